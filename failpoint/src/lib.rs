@@ -37,6 +37,19 @@ pub fn bug(name: &'static str) -> bool {
     hit(name).is_some()
 }
 
+/// Plants a bug for the simulator to find: while the point `$name` is set, the function returns `$wrong` and skips its
+/// body.
+///
+/// It must be the first statement of its function, so the real control flow reads as if it were not there.
+#[macro_export]
+macro_rules! plant {
+    ($name:literal, $wrong:expr) => {
+        if $crate::hit($name).is_some() {
+            return $wrong;
+        }
+    };
+}
+
 /// Takes the terms of `GOFAIL_FAILPOINTS` and listens at `GOFAIL_HTTP`.
 ///
 /// # Errors

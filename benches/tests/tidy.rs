@@ -42,8 +42,8 @@ const BANNED: [&str; 6] =
 
 /// Where a banned word may stand, and why.
 const MAY_USE: &[(&str, &str, &str)] = &[
-    ("disk/src/gentle.rs", "Instant::now", "how long a step takes says how long the next may be"),
-    ("disk/src/gentle.rs", "sleep(", "the disk is left to others for a while"),
+    ("disk/src/throttled.rs", "Instant::now", "how long a step takes says how long the next may be"),
+    ("disk/src/throttled.rs", "sleep(", "the disk is left to others for a while"),
     ("server/src/bin/etcd.rs", "thread::Builder", "free memory is given back by a thread of its own"),
     ("server/src/bin/etcd.rs", "sleep(", "once a second"),
     ("server/src/background.rs", "thread::Builder", "work that gives way to all other threads"),

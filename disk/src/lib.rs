@@ -9,15 +9,15 @@
 //! `sync_dir` of its folder, for names) has answered. It never caches and never retries.
 
 mod aligned;
-mod gentle;
 mod layer;
 mod real;
 pub mod sim;
+mod throttled;
 
 pub use aligned::{ALIGNMENT, AlignedBuf};
-pub use gentle::{Gentle, STEP_MAX};
 pub use layer::{Layer, Layered};
 pub use real::RealDisk;
+pub use throttled::{STEP_MAX, Throttled};
 
 use std::io;
 use std::os::fd::BorrowedFd;

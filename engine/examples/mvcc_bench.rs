@@ -137,12 +137,12 @@ impl Bench {
         loop {
             let start = used();
             let Some(job) = self.store.begin_compaction()? else { break };
-            let mut doomed = job.run()?;
+            let mut obsolete = job.run()?;
             searching += used() - start;
-            entries += doomed.entries();
-            while !doomed.is_done() {
+            entries += obsolete.entries();
+            while !obsolete.is_done() {
                 let start = used();
-                self.store.remove_doomed(&mut doomed, SLICE)?;
+                self.store.remove_obsolete(&mut obsolete, SLICE)?;
                 self.store.publish();
                 let took = used() - start;
                 removing += took;

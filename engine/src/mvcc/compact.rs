@@ -4,7 +4,7 @@
 //! the newest one of each user key. If that one is a tombstone, it is kept only at R itself. All other entries at or
 //! below R are obsolete.
 //!
-//! Obsolete revisions are found in pieces: a [`CompactionJob`] scans a published root on any thread (`doomed`). The
+//! Obsolete revisions are found in pieces: a [`CompactionJob`] scans a published root on any thread (`obsolete`). The
 //! writer then removes them from its own, newer state, as many at a time as the caller has time for. An obsolete
 //! revision stays obsolete, whatever is written or compacted later. So a result cannot become wrong while it waits,
 //! and entries that are gone already are skipped.
@@ -20,8 +20,8 @@
 use std::sync::Arc;
 
 use super::codec::{self, RevisionKey};
-use super::doomed::{CompactionJob, Doomed, Limit, Position};
 use super::hash::CompactionHash;
+use super::obsolete::{CompactionJob, Limit, ObsoleteRevisions, Position};
 use super::read::inconsistent;
 use super::{COMPACT_REVISION, Revision};
 use crate::edit_bulk::{SortedKeys, Successor};
@@ -42,7 +42,7 @@ pub(crate) struct Removal {
     /// Whether this process knows that no obsolete revision is left: `Key` and `Index` then have the same entries.
     settled: bool,
     /// What `compact_step` has found but not removed yet.
-    piece: Option<Doomed>,
+    piece: Option<ObsoleteRevisions>,
     /// The previous compacted revision and the new one, if the previous compaction had finished when the new one was
     /// requested. The job that scans for it first computes the hash that [`View::hash_kv`] keeps for a compaction.
     hash: Option<(i64, i64)>,
@@ -101,7 +101,7 @@ impl Store {
     }
 
     /// Starts the next piece of a compaction. The job may run on any thread, one at a time. Its result goes to
-    /// [`Store::remove_doomed`]. None if no published compaction has anything left to remove. After a restart this
+    /// [`Store::remove_obsolete`]. None if no published compaction has anything left to remove. After a restart this
     /// continues an unfinished compaction.
     pub fn begin_compaction(&mut self) -> Result<Option<CompactionJob>, StoreError> {
         let published = self.reader().root().0;
@@ -146,35 +146,39 @@ impl Store {
     }
 
     /// Removes the revisions that a job has found, up to `work` units: an entry counts as 1, and a touched leaf as
-    /// 16. Returns the work done; `Doomed::is_done` says whether anything is left. After the last piece of a
+    /// 16. Returns the work done; `ObsoleteRevisions::is_done` says whether anything is left. After the last piece of a
     /// compaction this writes meta/finishedCompactRev. Errors: Io, Corrupt, Stopped.
-    pub fn remove_doomed(&mut self, doomed: &mut Doomed, work: usize) -> Result<usize, StoreError> {
+    pub fn remove_obsolete(
+        &mut self,
+        obsolete: &mut ObsoleteRevisions,
+        work: usize,
+    ) -> Result<usize, StoreError> {
         let mut left = work.max(1);
         let lists = [
-            (TreeId::Key, None, &mut doomed.history),
-            (TreeId::Index, Some(codec::as_first as Successor), &mut doomed.index),
+            (TreeId::Key, None, &mut obsolete.history),
+            (TreeId::Index, Some(codec::as_first as Successor), &mut obsolete.index),
         ];
         for (tree, successor, list) in lists {
             while left > 0 && list.removed < list.keys.len() {
                 list.removed = self.remove_sorted(tree, &list.keys, successor, list.removed, &mut left)?;
             }
         }
-        if doomed.is_listed() {
+        if obsolete.is_listed() {
             return Ok(work.max(1) - left);
         }
         // A piece of another compaction than the running one was only done twice.
         if let Some(walk) = &mut self.removal.walk
-            && walk.target == doomed.target
-            && walk.position == doomed.from
+            && walk.target == obsolete.target
+            && walk.position == obsolete.from
         {
-            walk.hash = walk.hash.or(doomed.hash);
-            match doomed.next.take() {
+            walk.hash = walk.hash.or(obsolete.hash);
+            match obsolete.next.take() {
                 Some(next) => walk.position = next,
-                None => self.end_walk(doomed.target)?,
+                None => self.end_walk(obsolete.target)?,
             }
         }
-        doomed.done = true;
-        let lists = [&mut doomed.history, &mut doomed.index];
+        obsolete.done = true;
+        let lists = [&mut obsolete.history, &mut obsolete.index];
         self.removal.spent.extend(lists.map(|list| std::mem::take(&mut list.keys)));
         Ok(work.max(1) - left)
     }
@@ -195,8 +199,8 @@ impl Store {
     /// another thread. `budget` sets the approximate number of entries in a step. Returns true when nothing is left
     /// to remove.
     pub fn compact_step(&mut self, budget: usize) -> Result<bool, StoreError> {
-        let mut doomed = match self.removal.piece.take() {
-            Some(doomed) => doomed,
+        let mut obsolete = match self.removal.piece.take() {
+            Some(obsolete) => obsolete,
             None => {
                 let state = Arc::new(self.state().clone());
                 match self.compaction_in(state, Limit::of(budget))? {
@@ -205,9 +209,9 @@ impl Store {
                 }
             }
         };
-        self.remove_doomed(&mut doomed, budget)?;
-        if !doomed.is_done() {
-            self.removal.piece = Some(doomed);
+        self.remove_obsolete(&mut obsolete, budget)?;
+        if !obsolete.is_done() {
+            self.removal.piece = Some(obsolete);
         }
         Ok(self.view().finished_compaction()? >= self.view().compact_revision())
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::codec::{self, RevisionKey};
-use super::doomed::is_tombstone;
+use super::obsolete::is_tombstone;
 use super::read::{inconsistent, parse_index_key};
 use super::{KeyRange, Revision};
 use crate::{Cursor, StoreError, TreeId, View, crc};

@@ -15,15 +15,15 @@
 
 mod codec;
 mod compact;
-mod doomed;
 mod hash;
 mod newest;
+mod obsolete;
 mod read;
 mod rebuild;
 mod txn;
 
-pub use doomed::{CompactionJob, Doomed};
 pub use hash::BUCKETS;
+pub use obsolete::{CompactionJob, ObsoleteRevisions};
 pub use read::{Changes, Keys};
 pub use txn::Txn;
 

@@ -118,19 +118,19 @@ impl Txn<'_> {
 
     fn delete_range_with(&mut self, room: &mut Writer, range: KeyRange<'_>) -> Result<i64, StoreError> {
         // Copies the keys first, since the deletes change the trees that the iterator reads.
-        let mut doomed = Vec::new();
+        let mut obsolete = Vec::new();
         for key in self.view().keys(range, 0)? {
             let key = key?;
-            doomed.push((key.key.into_owned(), key.lease));
+            obsolete.push((key.key.into_owned(), key.lease));
         }
-        for (key, lease) in &doomed {
+        for (key, lease) in &obsolete {
             let revision = self.next_revision();
             let (kv, kept_key) = codec::encode_tombstone(&mut room.chunks, key);
             room.value.clear();
             room.value.extend_from_slice(&codec::TOMBSTONE_VALUE);
             self.write(room, Change { revision, deleted: true, key: kept_key, kv }, (*lease, 0), false)?;
         }
-        Ok(doomed.len() as i64)
+        Ok(obsolete.len() as i64)
     }
 
     /// Ends the transaction and returns its changes.

@@ -88,10 +88,10 @@ fn compact(store: &mut Store, rng: &mut Rng) -> Result<(), StoreError> {
     if rng.one_in(2) {
         store.publish();
         let Some(job) = store.begin_compaction()? else { return Ok(()) };
-        let mut doomed = job.run()?;
+        let mut obsolete = job.run()?;
         for _ in 0..WALK {
-            store.remove_doomed(&mut doomed, 1 + rng.below(200))?;
-            if doomed.is_done() {
+            store.remove_obsolete(&mut obsolete, 1 + rng.below(200))?;
+            if obsolete.is_done() {
                 return Ok(());
             }
         }

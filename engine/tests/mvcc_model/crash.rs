@@ -14,7 +14,7 @@ use std::sync::Arc;
 use trilith_disk::Disk;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_engine::bolt::{Export, Import, import};
-use trilith_engine::{Doomed, KeyRange, Options, Revision, Store};
+use trilith_engine::{KeyRange, ObsoleteRevisions, Options, Revision, Store};
 
 use crate::model::Model;
 use crate::mvcc_common::Random;
@@ -46,7 +46,7 @@ struct Run<'r> {
     model: Model,
     published: Rc<Model>,
     number: u64,
-    doomed: Option<Doomed>,
+    obsolete: Option<ObsoleteRevisions>,
     points: Vec<Point>,
     /// The number of installed snapshots, and the most bytes by which a checkpoint shortened the file.
     installed: usize,
@@ -90,7 +90,18 @@ impl<'r> Run<'r> {
         assert_eq!(store.applied().0, number);
         let points = vec![Point { acknowledged_at: 0, number, model: model.clone() }];
         let (published, model, store) = (model.clone(), Model::clone(&model), Some(store));
-        Run { disk, random, store, model, published, number, doomed: None, points, installed: 0, shorter: 0 }
+        Run {
+            disk,
+            random,
+            store,
+            model,
+            published,
+            number,
+            obsolete: None,
+            points,
+            installed: 0,
+            shorter: 0,
+        }
     }
 
     fn store(&mut self) -> &mut Store {
@@ -135,12 +146,12 @@ impl<'r> Run<'r> {
         self.publish();
         let work = self.random.below(80);
         let store = self.store.as_mut().expect("the store is open");
-        if self.doomed.is_none() {
-            self.doomed = store.begin_compaction().unwrap().map(|job| job.run().unwrap());
+        if self.obsolete.is_none() {
+            self.obsolete = store.begin_compaction().unwrap().map(|job| job.run().unwrap());
         }
-        if let Some(piece) = &mut self.doomed {
-            store.remove_doomed(piece, work).unwrap();
-            self.doomed = self.doomed.take().filter(|piece| !piece.is_done());
+        if let Some(piece) = &mut self.obsolete {
+            store.remove_obsolete(piece, work).unwrap();
+            self.obsolete = self.obsolete.take().filter(|piece| !piece.is_done());
         }
     }
 
@@ -210,7 +221,7 @@ impl<'r> Run<'r> {
         };
         let imported = import(&options, &mut |_, _| ()).unwrap();
         assert_eq!((imported.applied.0, imported.revision), (self.number, model.revision));
-        (self.doomed, self.store) = (None, None);
+        (self.obsolete, self.store) = (None, None);
         self.disk.rename(Path::new(NEW), Path::new(STORE)).unwrap();
         self.disk.sync_dir(Path::new("d")).unwrap();
         self.store = Some(open(&self.disk));
@@ -259,9 +270,9 @@ impl<'r> Run<'r> {
 fn remove_all(store: &mut Store) {
     store.publish();
     while let Some(job) = store.begin_compaction().unwrap() {
-        let mut doomed = job.run().unwrap();
-        while !doomed.is_done() {
-            store.remove_doomed(&mut doomed, 50).unwrap();
+        let mut obsolete = job.run().unwrap();
+        while !obsolete.is_done() {
+            store.remove_obsolete(&mut obsolete, 50).unwrap();
         }
         store.publish();
     }

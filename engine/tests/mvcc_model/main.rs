@@ -15,7 +15,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use mvcc_common::{ALL, Folder, Random};
 use trilith_engine::{
-    Change, CompactionJob, Doomed, KeyMeta, KeyRange, Revision, Root, Store, StoreError, TreeId, View,
+    Change, CompactionJob, KeyMeta, KeyRange, ObsoleteRevisions, Revision, Root, Store, StoreError, TreeId,
+    View,
 };
 
 use model::Model;
@@ -40,7 +41,7 @@ struct Run {
 enum Piece {
     None,
     Job(CompactionJob),
-    Doomed(Doomed),
+    ObsoleteRevisions(ObsoleteRevisions),
 }
 
 fn operations() -> usize {
@@ -259,11 +260,11 @@ impl Run {
                 None => Piece::None,
                 Some(job) => Piece::Job(job),
             },
-            Piece::Job(job) => Piece::Doomed(job.run().unwrap()),
-            Piece::Doomed(mut doomed) => {
+            Piece::Job(job) => Piece::ObsoleteRevisions(job.run().unwrap()),
+            Piece::ObsoleteRevisions(mut obsolete) => {
                 let work = if self.random.one_in(2) { self.random.below(30) } else { 1000 };
-                self.store().remove_doomed(&mut doomed, work).unwrap();
-                if doomed.is_done() { Piece::None } else { Piece::Doomed(doomed) }
+                self.store().remove_obsolete(&mut obsolete, work).unwrap();
+                if obsolete.is_done() { Piece::None } else { Piece::ObsoleteRevisions(obsolete) }
             }
         };
     }

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use trilith_engine::{CompactionJob, Doomed, StoreError};
+use trilith_engine::{CompactionJob, ObsoleteRevisions, StoreError};
 
 use super::{Core, Fatal};
 use crate::apply::Answer;
@@ -18,7 +18,7 @@ use crate::status::Status;
 
 /// How long a slice should take: what a put may have to wait at most on account of a compaction.
 const SLICE: Duration = Duration::from_micros(250);
-/// How much work a slice may have at least and at most, as `Store::remove_doomed` counts it: whatever was measured.
+/// How much work a slice may have at least and at most, as `Store::remove_obsolete` counts it: whatever was measured.
 const WORK_MIN: usize = 64;
 const WORK_MAX: usize = 64 << 10;
 /// Before anything was measured.
@@ -57,7 +57,7 @@ enum Stage {
     Wanted,
     /// A job is looking for it.
     Searching,
-    Removing(Box<Doomed>),
+    Removing(Box<ObsoleteRevisions>),
 }
 
 impl Compaction {
@@ -127,9 +127,9 @@ impl Core {
 
     /// Takes what a search has found. One that met damage, or could not read, is given up until the next compaction: the
     /// removal is no reason to stop serving.
-    pub fn compaction_found(&mut self, outcome: Result<Doomed, StoreError>) {
+    pub fn compaction_found(&mut self, outcome: Result<ObsoleteRevisions, StoreError>) {
         self.compaction.stage = match outcome {
-            Ok(doomed) => Stage::Removing(Box::new(doomed)),
+            Ok(obsolete) => Stage::Removing(Box::new(obsolete)),
             Err(error) => {
                 log::error!(error:%; "compaction scan failed; old revisions are kept until the next compaction");
                 let status = Status::from(error);
@@ -147,16 +147,16 @@ impl Core {
     /// and says so to `slice_took`.
     pub fn remove_slice(&mut self) -> Result<bool, Fatal> {
         let compaction = &mut self.compaction;
-        let Stage::Removing(doomed) = &mut compaction.stage else { return Ok(false) };
+        let Stage::Removing(obsolete) = &mut compaction.stage else { return Ok(false) };
         if self.now < compaction.resume_at {
             return Ok(false);
         }
         trilith_failpoint::hit("compactAfterAcquiredBatchTxLock");
-        let (entries, removed) = (doomed.entries() as u64, doomed.removed());
+        let (entries, removed) = (obsolete.entries() as u64, obsolete.removed());
         let left_in_batch = self.config.compaction_batch.saturating_sub(compaction.batch);
-        compaction.last = self.store.remove_doomed(doomed, compaction.work.min(left_in_batch))?;
-        compaction.batch += doomed.removed() - removed;
-        if doomed.is_done() {
+        compaction.last = self.store.remove_obsolete(obsolete, compaction.work.min(left_in_batch))?;
+        compaction.batch += obsolete.removed() - removed;
+        if obsolete.is_done() {
             self.shared.metrics.compacted.inc_by(entries);
             compaction.stage = Stage::Wanted;
         }

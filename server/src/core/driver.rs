@@ -11,7 +11,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
-use trilith_engine::{CheckpointDone, Doomed, ShrinkPlan, StoreError};
+use trilith_engine::{CheckpointDone, ObsoleteRevisions, ShrinkPlan, StoreError};
 use trilith_proto::raftpb;
 use trilith_wal::WalError;
 
@@ -34,7 +34,7 @@ pub enum Ended {
 #[derive(Default)]
 struct Jobs {
     checkpoint: Job<Result<CheckpointDone, StoreError>>,
-    search: Job<Result<Doomed, StoreError>>,
+    search: Job<Result<ObsoleteRevisions, StoreError>>,
     scrub: Job<ScrubJob>,
     scan: Job<Result<ShrinkPlan, StoreError>>,
     read: Job<Result<Option<Vec<raftpb::Entry>>, WalError>>,

@@ -43,7 +43,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trilith_disk::{Disk, Gentle, Layered};
+use trilith_disk::{Disk, Layered, Throttled};
 use trilith_engine::StoreError;
 use trilith_raft::RaftError;
 use trilith_wal::{IoChoice, WalError};
@@ -94,7 +94,7 @@ pub struct Config {
     pub wal_dir: Option<PathBuf>,
     /// The disk that holds both.
     pub disk: Arc<dyn Disk>,
-    /// Whether much work that nobody waits for spares the disk: see [`Gentle`]. A simulated disk has no time to spare.
+    /// Whether much work that nobody waits for spares the disk: see [`Throttled`]. A simulated disk has no time to spare.
     pub spares_disk: bool,
     /// Read the store through a memory map.
     pub map: bool,
@@ -235,7 +235,7 @@ impl Config {
 
     /// The disk for much work that nobody waits for.
     fn bulk_disk(&self) -> Arc<dyn Disk> {
-        if self.spares_disk { Arc::new(Layered(self.disk.clone(), Gentle)) } else { self.disk.clone() }
+        if self.spares_disk { Arc::new(Layered(self.disk.clone(), Throttled)) } else { self.disk.clone() }
     }
 
     /// The folder of the store and of snapshots.

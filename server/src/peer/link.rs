@@ -8,7 +8,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue, Request};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
-use trilith_disk::{Disk, Gentle, Layered};
+use trilith_disk::{Disk, Layered, Throttled};
 use trilith_proto::raftpb::{Message, MessageType};
 
 use super::client::Calls;
@@ -106,7 +106,7 @@ impl Link {
     /// The disk for databases: slow while clients are served, so that they do not wait for it.
     pub(super) fn disk(&self) -> Arc<dyn Disk> {
         let disk = self.options.disk.clone();
-        if self.sink.serves() { Arc::new(Layered(disk, Gentle)) } else { disk }
+        if self.sink.serves() { Arc::new(Layered(disk, Throttled)) } else { disk }
     }
 
     /// These were removed from the cluster.

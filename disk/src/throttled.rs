@@ -30,7 +30,7 @@ const CUT: u64 = 16 << 20;
 
 /// Writes to the files of the disk below with regard for others. See the module.
 #[derive(Debug, Clone, Copy)]
-pub struct Gentle;
+pub struct Throttled;
 
 /// How a file is written to.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ fn sync(file: &dyn File, pace: &mut Pace, began: Instant) -> io::Result<()> {
     Ok(())
 }
 
-impl Layer for Gentle {
+impl Layer for Throttled {
     type Kept = Paced;
 
     fn opened(&self, _: &Path) -> Paced {
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn what_is_written_is_there_and_all_but_the_last_step_durable() {
         let below = SimDisk::new();
-        let disk = Layered(Arc::new(below.clone()), Gentle);
+        let disk = Layered(Arc::new(below.clone()), Throttled);
         let path = Path::new("d/file");
         disk.create_dir_all(Path::new("d")).unwrap();
         let file = disk.open(path, Open::CreateNew).unwrap();

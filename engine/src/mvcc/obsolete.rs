@@ -91,9 +91,9 @@ pub(super) struct List {
     pub(super) removed: usize,
 }
 
-/// The obsolete revisions that a job has found, for [`crate::Store::remove_doomed`].
+/// The obsolete revisions that a job has found, for [`crate::Store::remove_obsolete`].
 #[derive(Debug)]
-pub struct Doomed {
+pub struct ObsoleteRevisions {
     pub(super) target: i64,
     pub(super) from: Position,
     /// The position where the next piece begins; None after the last piece.
@@ -106,7 +106,7 @@ pub struct Doomed {
     pub(super) done: bool,
 }
 
-impl Doomed {
+impl ObsoleteRevisions {
     /// Whether all of them have been removed.
     pub fn is_done(&self) -> bool {
         self.done
@@ -130,7 +130,7 @@ impl Doomed {
 
 impl CompactionJob {
     /// Scans the piece. Blocks, so it must not run on the writer's thread. Errors: Io, Corrupt, Inconsistent.
-    pub fn run(mut self) -> Result<Doomed, StoreError> {
+    pub fn run(mut self) -> Result<ObsoleteRevisions, StoreError> {
         self.spent.clear();
         let view = View { state: &self.state };
         let hash =
@@ -156,7 +156,7 @@ impl CompactionJob {
         history.iter().for_each(|(revision, tombstone)| keys.push(&RevisionKey::new(*revision, *tombstone)));
         let (tree, root) = self.state.tree(TreeId::Key);
         edit_bulk::touch(&tree, root, &keys)?;
-        Ok(Doomed {
+        Ok(ObsoleteRevisions {
             target: self.target,
             from: self.position,
             next: next.map(Position::Index),

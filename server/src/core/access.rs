@@ -12,7 +12,7 @@ use super::shared::Handle;
 use crate::apply::auth::{Guard, ROOT, Switch};
 use crate::apply::command::Command;
 use crate::auth::{Caller, Identity, Logins, Provider, tokens};
-use crate::metrics::Watch;
+use crate::metrics::Stopwatch;
 use crate::status::{self, Status};
 
 impl Handle {
@@ -29,7 +29,7 @@ impl Handle {
     /// Waits for a linearizable read point on behalf of a request that etcd sends through the log although it only
     /// reads. The request is counted like those, and fails like those when no leader is known.
     pub async fn read_point_for(&self, command: &Command) -> Result<(), Status> {
-        let (mut watch, leader) = (Watch::start(), self.facts().leader);
+        let (mut watch, leader) = (Stopwatch::start(), self.facts().leader);
         let outcome = self.read_point().await.map_err(|error| match leader {
             0 if error == status::TIMEOUT => status::DEADLINE_EXCEEDED,
             _ => error,

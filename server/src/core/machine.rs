@@ -40,7 +40,7 @@ use crate::apply::command::{self, Command};
 use crate::apply::conf_change::conf_change;
 use crate::apply::{self, Answer, Applied, ApplyError, Context, members, quota, v2};
 use crate::lease;
-use crate::metrics::Watch;
+use crate::metrics::Stopwatch;
 use crate::reply::Reply;
 use crate::slow;
 use crate::status;
@@ -116,7 +116,7 @@ pub struct Core {
     lease_scan_at: Duration,
     pub(super) observations: Observations,
     /// Runs while entries are applied.
-    watch: Watch,
+    watch: Stopwatch,
     // Buffers that keep their memory from step to step.
     pub(super) out: Output,
     inbox: Inbox,
@@ -176,7 +176,7 @@ impl Core {
             housekeeping_at: Duration::ZERO,
             lease_scan_at: Duration::ZERO,
             observations: Observations::default(),
-            watch: Watch::start(),
+            watch: Stopwatch::start(),
             out: Output::default(),
             inbox: Inbox::default(),
             changes: Vec::new(),
@@ -354,7 +354,7 @@ impl Core {
     /// Proposes something of the core's own.
     pub(super) fn propose_own(&mut self, purpose: Purpose, command: &Command) {
         let id = self.shared.next_request_id();
-        let own = OwnProposal { purpose, kind: command.kind(), watch: Watch::start() };
+        let own = OwnProposal { purpose, kind: command.kind(), watch: Stopwatch::start() };
         self.waiters.add(id, self.now, Waiter::Core(own));
         let data = match command {
             Command::ClusterMemberAttrSet(set) if self.version.has_old_members() => v2::encode(id, set),
@@ -430,7 +430,7 @@ impl Core {
         let (mut last, mut bytes) = (None, 0);
         let mut committed = std::mem::take(&mut self.out.committed);
         if !committed.is_empty() {
-            (self.watch, self.observations.applying) = (Watch::start(), Duration::ZERO);
+            (self.watch, self.observations.applying) = (Stopwatch::start(), Duration::ZERO);
         }
         let mut entries = committed.drain(..);
         for entry in entries.by_ref() {

@@ -25,7 +25,7 @@ use crate::apply::command::{self, Command};
 use crate::apply::quota::Quota;
 use crate::auth::{Caller, Identity, Logins};
 use crate::lease::{Lessor, Renewal};
-use crate::metrics::{Metrics, Watch};
+use crate::metrics::{Metrics, Stopwatch};
 use crate::reply::Reply;
 use crate::status::{self, Status};
 use crate::watch::Hub;
@@ -80,7 +80,7 @@ pub(super) struct Proposal {
     pub(super) data: Bytes,
     pub(super) started: Duration,
     /// Runs since its caller came.
-    pub(super) watch: Watch,
+    pub(super) watch: Stopwatch,
     pub(super) answer: oneshot::Sender<Answer>,
 }
 
@@ -437,7 +437,7 @@ impl Handle {
     ///
     /// Dropping the future gives up waiting, and drops the request unless it is in the log already.
     pub fn propose(&self, command: &Command) -> impl Future<Output = Answer> + Send + use<> {
-        let (kind, mut watch) = (command.kind(), Watch::start());
+        let (kind, mut watch) = (command.kind(), Stopwatch::start());
         let (submitted, metrics) = (self.submit(command, watch), Arc::clone(&self.shared.metrics));
         async move {
             let answer = match submitted {
@@ -450,7 +450,7 @@ impl Handle {
         }
     }
 
-    fn submit(&self, command: &Command, watch: Watch) -> Result<oneshot::Receiver<Answer>, Status> {
+    fn submit(&self, command: &Command, watch: Stopwatch) -> Result<oneshot::Receiver<Answer>, Status> {
         let facts = &self.shared.facts;
         let (commit, applied) = (facts.commit.load(Ordering::Relaxed), facts.applied.load(Ordering::Relaxed));
         if commit > applied.saturating_add(APPLY_GAP_MAX) {
@@ -724,7 +724,7 @@ mod tests {
         let put = Command::Put(trilith_proto::etcdserverpb::PutRequest::default());
         for (commit, refused) in [(5001, None), (5002, Some(status::TOO_MANY_REQUESTS))] {
             handle.shared.publish_facts(&Facts { commit, applied: 1, ..Facts::default() }, false, false);
-            assert_eq!(handle.submit(&put, Watch::start()).err(), refused);
+            assert_eq!(handle.submit(&put, Stopwatch::start()).err(), refused);
         }
     }
 

@@ -11,7 +11,7 @@ use trilith_proto::etcdserverpb::AlarmType;
 
 use super::waits::Times;
 use crate::apply::Answer;
-use crate::metrics::Watch;
+use crate::metrics::Stopwatch;
 
 /// Who waits for an entry.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub(super) struct OwnProposal {
     pub(super) purpose: Purpose,
     /// The kind of its command, and how long it has taken: for the metrics.
     pub(super) kind: usize,
-    pub(super) watch: Watch,
+    pub(super) watch: Stopwatch,
 }
 
 /// Why the core proposes something.
@@ -85,7 +85,7 @@ pub(super) struct Waiting {
     /// When raft took the proposal: since then it may be in the log.
     pub(super) proposed: Option<Duration>,
     /// Runs since a caller came; None for what gets no trace.
-    watch: Option<Watch>,
+    watch: Option<Stopwatch>,
     pub(super) waiter: Waiter,
 }
 
@@ -103,7 +103,7 @@ impl Waiters {
         &mut self,
         id: u64,
         started: Duration,
-        watch: Watch,
+        watch: Stopwatch,
         answer: oneshot::Sender<Answer>,
     ) {
         let waiter = Waiter::Call(answer);

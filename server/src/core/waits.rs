@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Core;
-use crate::metrics::Watch;
+use crate::metrics::Stopwatch;
 use crate::trace;
 
 /// Syncs that follow each other within this time count as one.
@@ -22,7 +22,7 @@ pub(super) struct Times {
     pub(super) started: Duration,
     pub(super) proposed: Duration,
     /// Runs since its caller came.
-    pub(super) watch: Watch,
+    pub(super) watch: Stopwatch,
 }
 
 /// Up to which entry the log was durable at which time, oldest first.

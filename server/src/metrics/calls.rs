@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use http::HeaderMap;
 use prometheus::proto::{Counter, Metric, MetricFamily};
 
-use super::cells::{Cells, Times, Watch, family, labels};
+use super::cells::{Cells, Stopwatch, Times, family, labels};
 use super::table::row;
 use crate::status::{Code, Status};
 use crate::tracing::Span;
@@ -193,7 +193,7 @@ pub(crate) struct Counting(Option<Call>);
 struct Call {
     calls: Arc<Calls>,
     method: usize,
-    watch: Option<Watch>,
+    watch: Option<Stopwatch>,
     /// The call's span, if the call is traced.
     span: Option<Box<Span>>,
 }
@@ -205,7 +205,7 @@ impl Counting {
             return Counting::default();
         };
         calls.cells.add(method * WIDTH + STARTED, 1);
-        let watch = calls.extensive.load(Ordering::Relaxed).then(Watch::start);
+        let watch = calls.extensive.load(Ordering::Relaxed).then(Stopwatch::start);
         Counting(Some(Call { calls: Arc::clone(calls), method, watch, span: None }))
     }
 

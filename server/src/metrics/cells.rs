@@ -36,12 +36,12 @@ impl Cells {
 
 /// Measures durations for metrics and logs. No decision may depend on them.
 #[derive(Debug, Clone, Copy)]
-pub struct Watch(Instant);
+pub struct Stopwatch(Instant);
 
-impl Watch {
+impl Stopwatch {
     /// Starts now.
-    pub fn start() -> Watch {
-        Watch(Instant::now())
+    pub fn start() -> Stopwatch {
+        Stopwatch(Instant::now())
     }
 
     /// The time since the start or the last lap. Does not start a new lap.

@@ -21,7 +21,7 @@ use prometheus::{Histogram, HistogramTimer, IntCounter, IntCounterVec, IntGauge,
 use trilith_tls::Source;
 
 pub(crate) use calls::{Calls, Counting, Sending};
-pub use cells::{Times, Watch};
+pub use cells::{Stopwatch, Times};
 pub(crate) use page::page;
 pub(crate) use peers::OfPeer;
 

@@ -27,7 +27,7 @@ use super::server::{Options, Stop};
 use super::wire::{self, Refusal};
 use crate::auth::Caller;
 use crate::blocking;
-use crate::metrics::{Calls, Counting, Sending, Watch};
+use crate::metrics::{Calls, Counting, Sending, Stopwatch};
 use crate::reply::{Body, Parts, Reply};
 use crate::slow;
 use crate::status::{self, Code, Status};
@@ -441,7 +441,7 @@ impl Call {
                 let answer = pin!(async {
                     let request = requests.only().await?;
                     let message = decode(request.clone())?;
-                    asked = Some((request, Watch::start()));
+                    asked = Some((request, Stopwatch::start()));
                     handler(message).await
                 });
                 guard(answer, &mut deadline, |cx| respond.poll_reset(cx).map(|_| ())).await

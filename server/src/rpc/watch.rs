@@ -1,4 +1,4 @@
-//! The Watch call: requests into a hub stream, deliveries out of it.
+//! The Stopwatch call: requests into a hub stream, deliveries out of it.
 
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
@@ -13,7 +13,7 @@ use trilith_proto::etcdserverpb::{ResponseHeader, WatchRequest};
 use super::{Replies, Requests};
 use crate::blocking;
 use crate::core::Handle;
-use crate::metrics::Watch;
+use crate::metrics::Stopwatch;
 use crate::service::watch::refusal;
 use crate::status::{Code, Status};
 use crate::watch::{Encoder, Hub, Refused, Stream};
@@ -65,7 +65,7 @@ impl Watches {
                         reading = false;
                         continue;
                     };
-                    let mut watch = Watch::start();
+                    let mut watch = Stopwatch::start();
                     if let Some(reply) = self.answer(core, &mut stream, request)
                         && replies.send(reply).await.is_err()
                     {
@@ -78,7 +78,7 @@ impl Watches {
                     let encoder = self.encoder(core);
                     let root = stream.root();
                     for delivery in &deliveries {
-                        let mut watch = Watch::start();
+                        let mut watch = Stopwatch::start();
                         for reply in encoder.delivery(delivery, &root).map_err(broken)? {
                             blocking::failpoint("beforeSendWatchResponse").await;
                             if replies.send(reply).await.is_err() {

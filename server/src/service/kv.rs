@@ -19,7 +19,7 @@ use crate::apply::range::{self, Budget, Found, ReadError};
 use crate::apply::txn::{self, Execution, Target, TxnError};
 use crate::blocking;
 use crate::core::Handle;
-use crate::metrics::Watch;
+use crate::metrics::Stopwatch;
 use crate::reply::{Body, Reply, put_embedded};
 use crate::slow;
 use crate::status::{self, Status};
@@ -40,7 +40,7 @@ pub async fn range(handle: &Handle, request: RangeRequest) -> Result<Body, Statu
         return Err(status::NOT_SUPPORTED_FOR_LEARNER);
     }
     check_range(&request)?;
-    let mut watch = Watch::start();
+    let mut watch = Stopwatch::start();
     let ready = if request.serializable { Ok(()) } else { handle.read_point().await };
     let waited = watch.lap();
     let answer = match ready {
@@ -106,7 +106,7 @@ pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Reply, Status> 
         let proposed = handle.propose(&Command::Txn(request));
         return proposed.await;
     }
-    let mut watch = Watch::start();
+    let mut watch = Stopwatch::start();
     if !txn::is_serializable(&request) {
         handle.read_point().await?;
     }

@@ -56,5 +56,13 @@ mod generated {
 
 pub use generated::*;
 
+/// The etcd release whose interfaces Trilith implements. The server and the tools report it as their version.
+pub const ETCD_VERSION: &str = "3.7.4";
+
+/// The major and minor number of [`ETCD_VERSION`].
+pub fn api_version() -> &'static str {
+    ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(api, _patch)| api)
+}
+
 /// The compiled descriptors of every .proto file, as an encoded `google.protobuf.FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -7,10 +7,12 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use trilith_proto::ETCD_VERSION;
+
 use crate::apply::members::{self, Member};
 use crate::config::Config;
 use crate::config::url::Url;
-use crate::core::{Join, SERVER_VERSION};
+use crate::core::Join;
 use crate::peer::{self, Remote, Versions};
 use crate::tls::Connector;
 use trilith_proto::ids;
@@ -216,7 +218,7 @@ async fn version_of(dialer: &Connector, member: &Member) -> Option<Versions> {
 /// supported. During a downgrade, the cluster version must be one minor version above this member's.
 fn is_compatible(versions: &[Option<Versions>], downgrade: bool) -> bool {
     let version = |text: &str| members::parse_version(text).map(|(major, minor, _)| (major, minor));
-    let Some((major, minor)) = version(SERVER_VERSION) else { return false };
+    let Some((major, minor)) = version(ETCD_VERSION) else { return false };
     let window = match downgrade {
         true => (major, minor + 1)..=(major, minor + 1),
         false => CLUSTER_VERSION_MIN..=(major, minor),

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep_until};
+use trilith_proto::ETCD_VERSION;
 
 use crate::apply::members::{self, Member};
-use crate::core::{Handle, LeaseAsked, Left, Outgoing, PeerEvent, SERVER_VERSION};
+use crate::core::{Handle, LeaseAsked, Left, Outgoing, PeerEvent};
 use crate::peer::{PeerError, Remote, Transport};
 use crate::service::cluster::{Peers, Promoting};
 use crate::status;
@@ -112,7 +113,7 @@ impl Peers for Transport {
 async fn ask_versions(transport: Transport, handle: Handle) {
     let members = members::list(handle.root().view()).unwrap_or_default();
     let own = handle.facts().member_id;
-    let mut lowest = Some(SERVER_VERSION.to_owned());
+    let mut lowest = Some(ETCD_VERSION.to_owned());
     let mut all_alike = true;
     for member in members.iter().filter(|member| member.id != own) {
         let mut said = None;
@@ -142,7 +143,7 @@ async fn ask_versions(transport: Transport, handle: Handle) {
 /// Whether a server is of this one's minor version.
 fn is_own_minor(version: &str) -> bool {
     let minor = |text| members::parse_version(text).map(|(major, minor, _)| (major, minor));
-    minor(version) == minor(SERVER_VERSION)
+    minor(version) == minor(ETCD_VERSION)
 }
 
 /// None when one of them is no version.

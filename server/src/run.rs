@@ -22,6 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 use trilith_disk::{Disk, RealDisk};
+use trilith_proto::ETCD_VERSION;
 use trilith_wal::Wal;
 
 use crate::apply::quota::Quota;
@@ -204,7 +205,7 @@ fn announce(config: &Config) {
     let lists: Vec<Vec<String>> = config.effective.iter().map(|setting| items(&setting.text)).collect();
     let lists: Vec<List<'_>> = lists.iter().map(|items| List(items)).collect();
     let mut settings: Vec<(&str, Value<'_>)> = vec![
-        ("etcd-version", core::SERVER_VERSION.into()),
+        ("etcd-version", ETCD_VERSION.into()),
         ("trilith-version", env!("CARGO_PKG_VERSION").into()),
         ("go-os", std::env::consts::OS.into()),
         ("go-arch", std::env::consts::ARCH.into()),

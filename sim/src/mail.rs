@@ -99,7 +99,7 @@ impl World {
         }
         if outgoing.asks_versions {
             let all = self.members.keys().all(|other| self.is_up(*other) && self.connects(number, *other));
-            let event = PeerEvent::Versions { lowest: all.then(|| "3.7.4".to_owned()) };
+            let event = PeerEvent::Versions { lowest: all.then(|| trilith_proto::ETCD_VERSION.to_owned()) };
             self.tell_later(number, Duration::from_millis(2), event);
             if all {
                 // All members run the newest version, which is also the target of any downgrade in progress.

@@ -35,9 +35,10 @@ use discovery::Discovery;
 use parse::Given;
 pub use parse::Note;
 use table::{Kind, ROWS, Support};
+use trilith_proto::ETCD_VERSION;
 use url::Url;
 
-use crate::core::{Retention, SERVER_VERSION};
+use crate::core::Retention;
 use crate::corruption::Checks;
 use crate::logging;
 
@@ -392,7 +393,7 @@ pub fn version() -> String {
         other => other,
     };
     format!(
-        "etcd Version: {SERVER_VERSION}\nGit SHA: {}\nGo Version: none\nGo OS/Arch: {}/{arch}\nTrilith Version: {}\n",
+        "etcd Version: {ETCD_VERSION}\nGit SHA: {}\nGo Version: none\nGo OS/Arch: {}/{arch}\nTrilith Version: {}\n",
         option_env!("TRILITH_GIT_SHA").unwrap_or("Not provided"),
         std::env::consts::OS,
         env!("CARGO_PKG_VERSION"),

@@ -64,9 +64,6 @@ pub use peers::{Membership, Outgoing};
 pub use scrub::ScrubJob;
 pub use shared::{Facts, Handle, Overflow, PeerEvent};
 
-/// The version that this server reports and brings the cluster to.
-pub const SERVER_VERSION: &str = "3.7.4";
-
 /// A member of the initial cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {

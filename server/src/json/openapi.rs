@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use serde_json::{Map, Value, json};
+use trilith_proto::ETCD_VERSION;
 
 use super::schema::{self, Enum, Field, Kind, Message, Method, Schema};
-use crate::core::SERVER_VERSION;
 
 /// The description of all methods, as JSON of OpenAPI 2.0.
 pub(crate) fn openapi() -> &'static str {
@@ -27,7 +27,7 @@ fn describe(schema: &Schema) -> Value {
     let definitions: BTreeMap<String, Value> = messages.chain(enums).chain(errors()).collect();
     json!({
         "swagger": "2.0",
-        "info": { "title": "etcd", "version": SERVER_VERSION },
+        "info": { "title": "etcd", "version": ETCD_VERSION },
         "consumes": ["application/json"],
         "produces": ["application/json"],
         "paths": paths,

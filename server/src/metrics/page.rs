@@ -6,6 +6,7 @@ use std::time::Instant;
 use prometheus::TextEncoder;
 use prometheus::proto::{Counter, Gauge, Metric, MetricFamily, MetricType};
 use trilith_engine::{KeyRange, StoreError};
+use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::AlarmType;
 use trilith_wal::SYNC_BUCKETS_MICROS;
 
@@ -15,7 +16,7 @@ use super::table::row;
 use crate::apply::alarm::Alarms;
 use crate::apply::auth::Switch;
 use crate::apply::members;
-use crate::core::{Handle, SERVER_VERSION};
+use crate::core::Handle;
 use crate::status::Status;
 
 /// Renders the page. May block while a few pages of the store are read.
@@ -75,7 +76,7 @@ impl Page {
         self.one("etcd_server_is_leader", is(facts.leader == facts.member_id));
         self.one("etcd_server_is_learner", is(facts.is_learner));
         self.label("etcd_server_id", format!("{:x}", facts.member_id));
-        self.label("etcd_server_version", SERVER_VERSION.to_owned());
+        self.label("etcd_server_version", ETCD_VERSION.to_owned());
         self.one("etcd_server_proposals_committed_total", facts.commit as f64);
         self.one("etcd_server_proposals_applied_total", facts.applied as f64);
         self.one("etcd_server_quota_backend_bytes", core.quota().bytes() as f64);

@@ -9,6 +9,7 @@ use http::{HeaderMap, HeaderValue, Request};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 use trilith_disk::{Disk, Layered, Throttled};
+use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::{Message, MessageType};
 
 use super::client::Calls;
@@ -16,7 +17,7 @@ use super::codec::Kind;
 use super::queue::{Queue, Refused};
 use super::receive::{Kept, Part};
 use super::{CLUSTER_ID, Options, Sink};
-use crate::core::{PeerEvent, SERVER_VERSION};
+use crate::core::PeerEvent;
 use crate::metrics::OfPeer;
 
 pub(super) const SERVER_FROM: &str = "x-server-from";
@@ -77,7 +78,7 @@ impl Link {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             (SERVER_FROM, format!("{:x}", options.member_id)),
-            (SERVER_VERSION_HEADER, SERVER_VERSION.to_owned()),
+            (SERVER_VERSION_HEADER, ETCD_VERSION.to_owned()),
             (MIN_CLUSTER_VERSION_HEADER, MIN_CLUSTER_VERSION.to_owned()),
             (CLUSTER_ID, format!("{:x}", options.cluster_id)),
             (PEER_URLS, options.advertise_urls.join(",")),

@@ -1,5 +1,6 @@
 //! The core as the peer port needs it.
 
+use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse, ResponseHeader};
 use trilith_proto::raftpb::Message;
 
@@ -8,7 +9,7 @@ use crate::apply::downgrade;
 use crate::apply::members::{self, Member};
 use crate::auth::Caller;
 use crate::blocking;
-use crate::core::{Handle, Overflow, PeerEvent, SERVER_VERSION};
+use crate::core::{Handle, Overflow, PeerEvent};
 use crate::service::cluster;
 use crate::status::Status;
 
@@ -38,7 +39,7 @@ impl Sink for Handle {
         let root = self.root();
         let known = |version: Option<String>, unknown: &str| version.unwrap_or_else(|| unknown.to_owned());
         Ok(Versions {
-            etcdserver: SERVER_VERSION.to_owned(),
+            etcdserver: ETCD_VERSION.to_owned(),
             etcdcluster: known(members::cluster_version(root.view())?, "not_decided"),
             storage: known(members::storage_version(root.view())?, "unknown"),
         })

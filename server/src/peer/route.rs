@@ -10,6 +10,7 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
+use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use trilith_proto::raftpb::MessageType;
@@ -27,7 +28,7 @@ use super::transport::Shared;
 use super::{CLUSTER_ID, Remote, receive};
 use crate::apply::members::{self, Member};
 use crate::blocking;
-use crate::core::{PeerEvent, SERVER_VERSION};
+use crate::core::PeerEvent;
 use crate::logging;
 use crate::status::{self, Status};
 
@@ -72,7 +73,7 @@ pub(super) async fn answer(shared: Arc<Shared>, request: Request<Incoming>) -> R
     if wants_id && knows_path {
         add(&mut response, CLUSTER_ID, &format!("{:x}", shared.link.options.cluster_id));
         if path.starts_with("/raft/stream/") {
-            add(&mut response, SERVER_VERSION_HEADER, SERVER_VERSION);
+            add(&mut response, SERVER_VERSION_HEADER, ETCD_VERSION);
         }
     }
     response
@@ -102,7 +103,7 @@ fn check_cluster(shared: &Shared, headers: &HeaderMap) -> Result<(), Refusal> {
     let theirs = version_of(headers, SERVER_VERSION_HEADER);
     let least = version_of(headers, MIN_CLUSTER_VERSION_HEADER);
     let new_enough = theirs.is_some() && theirs >= parse_version(MIN_CLUSTER_VERSION);
-    if !new_enough || least.is_none() || least > parse_version(SERVER_VERSION) {
+    if !new_enough || least.is_none() || least > parse_version(ETCD_VERSION) {
         return precondition("incompatible version");
     }
     let own = format!("{:x}", shared.link.options.cluster_id);

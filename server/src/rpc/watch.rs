@@ -1,4 +1,4 @@
-//! The Stopwatch call: requests into a hub stream, deliveries out of it.
+//! The Watch call: requests into a hub stream, deliveries out of it.
 
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};

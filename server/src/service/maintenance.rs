@@ -1,5 +1,6 @@
 //! The Maintenance service: alarms, status, defragmentation, leadership transfer and hashes.
 
+use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{
     AlarmRequest, DefragmentRequest, DefragmentResponse, DowngradeInfo, HashKvRequest, HashKvResponse,
@@ -10,7 +11,7 @@ use crate::apply::alarm::{self, Alarms};
 use crate::apply::command::Command;
 use crate::apply::{downgrade, members};
 use crate::blocking;
-use crate::core::{Handle, SERVER_VERSION};
+use crate::core::Handle;
 use crate::metrics::UnderWay;
 use crate::reply::Reply;
 use crate::status::{self, Status};
@@ -38,7 +39,7 @@ pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Reply, Status> 
     let this = members::get(root.view(), facts.member_id)?;
     Ok(Reply::of(&StatusResponse {
         header: Some(handle.header(root.view().revision(), root.applied().1)),
-        version: SERVER_VERSION.into(),
+        version: ETCD_VERSION.into(),
         db_size: facts.db_size as i64,
         leader: facts.leader,
         raft_index: facts.commit,

@@ -18,6 +18,7 @@ mod txn;
 mod watch;
 
 use tokio::time::Instant;
+use trilith_proto::{ETCD_VERSION, api_version};
 
 use crate::client::{Client, Config};
 use crate::commands;
@@ -32,9 +33,6 @@ pub(crate) use kv::prefix_range;
 pub(crate) use table::GLOBAL_FLAGS;
 use table::{COMMANDS, Command, Verb};
 
-/// The etcd release whose command line this tool has.
-const VERSION: &str = "3.7.4";
-const API_VERSION: &str = "3.7";
 const ENVIRONMENT: &str = "ETCDCTL";
 
 /// A running command with its flags and arguments.
@@ -85,7 +83,9 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     };
     match command.verb {
         Verb::Version => {
-            return say(format!("etcdctl version: {VERSION}\nAPI version: {API_VERSION}\n").as_bytes());
+            return say(
+                format!("etcdctl version: {ETCD_VERSION}\nAPI version: {}\n", api_version()).as_bytes()
+            );
         }
         Verb::Options => return say(help::options().as_bytes()),
         Verb::Help => return help_about(&rest.args),

@@ -16,6 +16,8 @@ mod status;
 mod table;
 mod upkeep;
 
+use trilith_proto::{ETCD_VERSION, api_version};
+
 use crate::commands;
 use crate::completion::{self, Entry};
 use crate::exit::Failure;
@@ -25,10 +27,6 @@ use files::wait_for;
 use help::{help, with_usage};
 use print::Printer;
 use table::{COMMANDS, Command, GLOBAL_FLAGS, HELP_FLAG, Verb};
-
-/// The etcd release whose command line this tool has.
-const VERSION: &str = "3.7.4";
-const API_VERSION: &str = "3.7";
 
 /// Runs `etcdutl`. `args` does not include the program's name.
 ///
@@ -77,7 +75,9 @@ fn carry_out(verb: Verb, flags: &Flags, rest: &Positional) -> Result<(), Failure
         _ => {}
     }
     match verb {
-        Verb::Version => say(format!("etcdutl version: {VERSION}\nAPI version: {API_VERSION}\n").as_bytes()),
+        Verb::Version => {
+            say(format!("etcdutl version: {ETCD_VERSION}\nAPI version: {}\n", api_version()).as_bytes())
+        }
         Verb::Help => help_about(&rest.args),
         Verb::Completion => completion(&rest.args[0]).map_err(|failure| with_usage(failure, &["completion"])),
         Verb::Defrag => upkeep::defrag(flags.text("data-dir")),

@@ -10,7 +10,7 @@
 
 mod endpoints;
 mod exchange;
-mod order;
+mod srv;
 mod system;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -135,7 +135,7 @@ impl Resolver {
             .filter(|srv| is_host(&srv.target)),
             _ => None,
         })?;
-        Ok(order::by_priority_and_weight(found, |bound| random() % bound))
+        Ok(crate::srv::by_priority_and_weight(found, |bound| random() % bound))
     }
 
     /// Looks up the addresses of a host, IPv4 first. An IP address is returned as it is. `/etc/hosts` takes precedence

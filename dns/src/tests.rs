@@ -141,7 +141,7 @@ fn weights_decide_who_comes_first() {
     let mut first: BTreeMap<u16, u32> = BTreeMap::new();
     for draw in 0..41 {
         let mut draws = [draw, 0, 0, 0].into_iter();
-        let ordered = order::by_priority_and_weight(all.clone(), |bound| draws.next().unwrap() % bound);
+        let ordered = crate::srv::by_priority_and_weight(all.clone(), |bound| draws.next().unwrap() % bound);
         let mut ports: Vec<u16> = ordered.iter().map(|srv| srv.port).collect();
         *first.entry(ports[0]).or_default() += 1;
         assert_eq!(ports[3], 4, "the higher number comes last");

@@ -8,6 +8,7 @@
 
 mod certificate;
 mod chain;
+mod error_text;
 mod files;
 #[cfg(test)]
 mod fuzz;
@@ -18,12 +19,11 @@ pub mod pem;
 mod signature;
 mod source;
 mod verify;
-mod words;
 
 pub use certificate::Facts;
+pub use error_text::words;
 pub use limits::Limits;
 pub use source::{Configs, Settings, Source};
-pub use words::words;
 
 use std::path::PathBuf;
 

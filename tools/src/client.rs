@@ -16,9 +16,9 @@ use trilith_proto::etcdserverpb::AuthenticateRequest;
 use crate::exit::Failure;
 use crate::flags::Flags;
 use crate::login::{Login, Token};
-use crate::reach::{Target, Tls};
 use crate::srv;
 use crate::terminal::warn;
+use crate::transport::{Target, Tls};
 
 mod stubs {
     //! The generated client stubs.

@@ -15,9 +15,9 @@ mod gojson;
 mod gotext;
 mod login;
 mod print;
-mod reach;
 mod srv;
 mod terminal;
+mod transport;
 pub mod utl;
 
 pub use exit::Failure;

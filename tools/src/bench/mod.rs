@@ -22,7 +22,7 @@ use crate::flags::Kind::{Bool, Duration as Time, Int, List, Text, Uint};
 use crate::flags::{Flag, Flags, describe, first_word, flag};
 use crate::gotext::{duration, human_bytes};
 use crate::login::Login;
-use crate::reach::Tls;
+use crate::transport::Tls;
 
 use crate::terminal::{note, say};
 use load::{Load, Operation, key_of, random};

@@ -4,7 +4,7 @@
 
 mod alarm;
 mod auth;
-mod contest;
+mod concurrency;
 mod defrag;
 mod downgrade;
 mod endpoint;
@@ -120,8 +120,8 @@ async fn carry_out(verb: Verb, session: Session) -> Result<(), Failure> {
         Verb::Compaction => kv::compaction(&session).await,
         Verb::Txn => txn::txn(&session).await,
         Verb::Watch => watch::watch(&session).await,
-        Verb::Lock => contest::lock(&session).await,
-        Verb::Elect => contest::elect(&session).await,
+        Verb::Lock => concurrency::lock(&session).await,
+        Verb::Elect => concurrency::elect(&session).await,
         Verb::LeaseGrant => lease::grant(&session).await,
         Verb::LeaseRevoke => lease::revoke(&session).await,
         Verb::LeaseTimeToLive => lease::time_to_live(&session).await,

@@ -10,11 +10,11 @@ mod export;
 mod files;
 mod help;
 mod in_place;
+mod maintenance;
 mod print;
 mod restore;
 mod status;
 mod table;
-mod upkeep;
 
 use trilith_proto::{ETCD_VERSION, api_version};
 
@@ -69,7 +69,7 @@ fn carry_out(verb: Verb, flags: &Flags, rest: &Positional) -> Result<(), Failure
     // As in etcd's tool, commands that open a database wait until no other process has it locked.
     match verb {
         Verb::Defrag | Verb::Migrate | Verb::Export => {
-            wait_for(&upkeep::store_file(flags.text("data-dir")), flags.duration("timeout"));
+            wait_for(&maintenance::store_file(flags.text("data-dir")), flags.duration("timeout"));
         }
         Verb::HashKv => wait_for(&one_argument(rest, "")?, flags.duration("timeout")),
         _ => {}
@@ -80,9 +80,9 @@ fn carry_out(verb: Verb, flags: &Flags, rest: &Positional) -> Result<(), Failure
         }
         Verb::Help => help_about(&rest.args),
         Verb::Completion => completion(&rest.args[0]).map_err(|failure| with_usage(failure, &["completion"])),
-        Verb::Defrag => upkeep::defrag(flags.text("data-dir")),
+        Verb::Defrag => maintenance::defrag(flags.text("data-dir")),
         Verb::Migrate => {
-            upkeep::migrate(flags.text("data-dir"), flags.text("target-version"), flags.bool("force"))
+            maintenance::migrate(flags.text("data-dir"), flags.text("target-version"), flags.bool("force"))
         }
         Verb::Status => {
             let file = one_argument(rest, "snapshot status requires exactly one argument")?;

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use crate::{LookupError, Resolver, Srv};
+use crate::resolver::{LookupError, Resolver};
+use crate::srv::Srv;
 
 /// An endpoint from an SRV record. `Display` formats it as etcd does, with the trailing dot of a full name.
 #[derive(Debug, Clone, PartialEq, Eq)]

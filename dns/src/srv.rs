@@ -1,6 +1,17 @@
-//! Sorts the instances of a service into the order in which clients try them (RFC 2782).
+//! SRV records, and the order in which clients try them (RFC 2782).
 
-use crate::Srv;
+/// An SRV record: one instance of a service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Srv {
+    /// Clients try instances with a lower priority first.
+    pub priority: u16,
+    /// The share of calls among the instances with the same priority.
+    pub weight: u16,
+    /// The TCP or UDP port.
+    pub port: u16,
+    /// The host name, without the trailing dot.
+    pub target: String,
+}
 
 /// Sorts by priority. Within a priority, each next instance is drawn with a probability proportional to its weight.
 /// `random` returns a number below its argument, which is never 0.

@@ -3,13 +3,16 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use crate::Resolver;
+use crate::resolver::Resolver;
 
 const PORT: u16 = 53;
 
-pub(crate) fn resolver() -> Resolver {
-    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    Resolver { hosts: hosts(&read("/etc/hosts")), ..of_conf(&read("/etc/resolv.conf")) }
+impl Resolver {
+    /// A resolver with the system's configuration. Defaults replace what cannot be read.
+    pub fn system() -> Resolver {
+        let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+        Resolver { hosts: hosts(&read("/etc/hosts")), ..of_conf(&read("/etc/resolv.conf")) }
+    }
 }
 
 /// Parses `/etc/resolv.conf`. Invalid lines and unsupported options are ignored.

@@ -1,7 +1,11 @@
 //! Tests the resolver against a mock name server, and against one that sends malformed answers.
 
 use std::collections::BTreeMap;
-use std::net::UdpSocket;
+use std::net::{IpAddr, UdpSocket};
+use std::time::Duration;
+
+use simple_dns::TYPE;
+use simple_dns::rdata::RData;
 
 use super::*;
 use crate::testing::{Record, serve};

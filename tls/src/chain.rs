@@ -4,13 +4,12 @@
 //! certificate or a version 1 certificate. On the other hand, every certificate of the chain, including the trusted
 //! root, must be within its validity period, allow the purpose, and satisfy the path length and name constraints.
 
-use std::sync::Arc;
-
+use rustls::CertificateError;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::{CertificateError, OtherError};
 use x509_parser::prelude::{ParsedExtension, X509Certificate, X509Version};
 
 use crate::certificate::{in_time, parse};
+use crate::error::refusal;
 use crate::files::Authorities;
 use crate::names;
 use crate::signature::{Method, verify};
@@ -23,15 +22,6 @@ const SIGNATURES_MAX: usize = 100;
 pub(crate) enum Purpose {
     Client,
     Server,
-}
-
-/// A verification error that `CertificateError` has no variant for.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Refusal(&'static str);
-
-pub(crate) fn refusal(why: &'static str) -> CertificateError {
-    CertificateError::Other(OtherError(Arc::new(Refusal(why))))
 }
 
 /// Checks a certificate. `others` are the certificates that were sent with it, in any order.

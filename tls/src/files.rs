@@ -10,7 +10,8 @@ use rustls::sign::CertifiedKey;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use crate::certificate::{parse, without_zeros};
-use crate::{Error, keys, pem};
+use crate::error::Error;
+use crate::{keys, pem};
 
 /// Where Linux distributions keep the system's trusted CAs. The first file that exists is used.
 const SYSTEM_AUTHORITIES: [&str; 6] = [

@@ -4,7 +4,7 @@ use rustls::CertificateError;
 use x509_parser::oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME;
 use x509_parser::prelude::{GeneralName, GeneralSubtree, NameConstraints, X509Certificate};
 
-use crate::chain::refusal;
+use crate::error::refusal;
 
 /// Checks every subject alternative name of a certificate against the constraints of a CA above it.
 pub(crate) fn check(

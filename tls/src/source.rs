@@ -11,9 +11,10 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
 
 use crate::certificate::not_after;
+use crate::error::Error;
 use crate::files::{self, Stamp};
+use crate::limits::Limits;
 use crate::verify::{Clients, Rules, Servers};
-use crate::{Error, Limits};
 
 /// The minimum time between two checks for changed files.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);

@@ -59,9 +59,9 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub(crate) fn new(authorities: Authorities, rules: Rules) -> Result<Clients, crate::Error> {
+    pub(crate) fn new(authorities: Authorities, rules: Rules) -> Result<Clients, crate::error::Error> {
         if authorities.is_empty() {
-            return Err(crate::Error::NoAuthorities);
+            return Err(crate::error::Error::NoAuthorities);
         }
         let hints = authorities.subjects().filter_map(|subject| match Any::from_der(subject) {
             Ok((_, name)) => Some(DistinguishedName::in_sequence(name.data)),

@@ -277,7 +277,7 @@ pub(crate) fn status_text(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::GLOBAL_FLAGS;
+    use crate::global_flags::GLOBAL_FLAGS;
 
     fn flags(args: &[&str]) -> Flags {
         let mut flags = Flags::new(&[GLOBAL_FLAGS]);

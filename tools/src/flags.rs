@@ -44,6 +44,11 @@ pub(crate) const fn flag(name: &'static str, kind: Kind, default: &'static str, 
     Flag { name, short: None, kind, default, help }
 }
 
+/// Adds a short form to a flag.
+pub(crate) const fn short(short: char, flag: Flag) -> Flag {
+    Flag { short: Some(short), ..flag }
+}
+
 #[derive(Clone, Debug)]
 enum Value {
     Bool(bool),

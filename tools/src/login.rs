@@ -73,7 +73,7 @@ impl Interceptor for Token {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::GLOBAL_FLAGS;
+    use crate::global_flags::GLOBAL_FLAGS;
 
     fn login(args: &[&str]) -> Result<Login, Failure> {
         let mut flags = Flags::new(&[GLOBAL_FLAGS]);

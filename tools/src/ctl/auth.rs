@@ -6,14 +6,12 @@ use trilith_proto::authpb::{Permission, UserAddOptions};
 use trilith_proto::etcdserverpb as pb;
 
 use super::Session;
-use super::kv::prefix_range;
 use crate::exit::Failure;
+use crate::key_range::{ZERO, prefix_range};
 use crate::print::Answer;
 use crate::terminal::{ask_hidden, read_line, say};
 
 const ROOT: &str = "root";
-/// As the end of a range, this stands for an unlimited range.
-const ZERO: &[u8] = &[0];
 
 /// Returns the arguments, of which there must be exactly `N`. Otherwise, `usage` is the error.
 fn names<const N: usize>(session: &Session, usage: &str) -> Result<[String; N], Failure> {

@@ -28,9 +28,10 @@ use trilith_proto::mvccpb::KeyValue;
 use trilith_proto::mvccpb::event::EventType;
 
 use super::snapshot::reason;
-use super::{Session, kv, lease};
+use super::{Session, lease};
 use crate::client::{Client, status_text};
 use crate::exit::Failure;
+use crate::key_range::prefix_range;
 use crate::print::Answer;
 
 /// The lease's TTL in seconds, unless `--ttl` is set: how long the key outlives a killed process.
@@ -175,7 +176,7 @@ impl<'a> Claim<'a> {
 
 /// A request for the keys below a name, limited to the first one by create revision.
 fn all(name: &[u8]) -> pb::RangeRequest {
-    let (key, range_end) = kv::prefix_range(Bytes::from([name, b"/"].concat()));
+    let (key, range_end) = prefix_range(Bytes::from([name, b"/"].concat()));
     pb::RangeRequest {
         key,
         range_end,

@@ -1,8 +1,9 @@
 //! The help texts of `etcdctl`, in the layout of etcd's tool: usage, examples and flags.
 
-use super::table::{COMMANDS, Command, ENDPOINT_FLAGS, GLOBAL_FLAGS};
+use super::table::{COMMANDS, Command, ENDPOINT_FLAGS};
 use crate::commands::listing;
 use crate::flags::{Flag, describe_with_help};
+use crate::global_flags::GLOBAL_FLAGS;
 
 /// The last line of each help text. It explains where the global flags are listed.
 const OPTIONS: &str =

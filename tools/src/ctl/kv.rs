@@ -11,13 +11,12 @@ use super::Session;
 use crate::exit::Failure;
 use crate::flags::Flags;
 use crate::gotext::{parse_int, quote};
+use crate::key_range::{ZERO, prefix_range};
 use crate::print::{Answer, Format};
 use crate::terminal::{note, say};
 
 /// The time for interrupting the deletion of a range, as in etcd's tool.
 const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
-/// As the end of a range, this stands for an unlimited range. It is also the smallest possible key.
-const ZERO: &[u8] = b"\0";
 
 pub(super) async fn get(mut session: Session) -> Result<(), Failure> {
     let request = range_request(&session.flags, session.args())?;
@@ -219,22 +218,6 @@ fn key_range(prefix: bool, from_key: bool, args: &[Vec<u8>]) -> Result<(Bytes, B
     })
 }
 
-/// The range of all keys with a prefix.
-pub(crate) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
-    if prefix.is_empty() {
-        return (Bytes::from_static(ZERO), Bytes::from_static(ZERO));
-    }
-    let end = match prefix.iter().rposition(|byte| *byte < 0xff) {
-        Some(at) => {
-            let mut end = prefix[..=at].to_vec();
-            end[at] += 1;
-            Bytes::from(end)
-        }
-        None => Bytes::from_static(ZERO),
-    };
-    (prefix, end)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -250,21 +233,6 @@ mod tests {
     fn range(line: &[&[u8]]) -> Result<pb::RangeRequest, Failure> {
         let (flags, args) = parse(GET_FLAGS, line);
         range_request(&flags, &args)
-    }
-
-    #[test]
-    fn prefixes_end_after_their_last_key() {
-        for (prefix, start, end) in [
-            (&b"foo"[..], &b"foo"[..], &b"fop"[..]),
-            (b"a\xff", b"a\xff", b"b"),
-            (b"\xff\xff", b"\xff\xff", b"\0"),
-            (b"", b"\0", b"\0"),
-        ] {
-            assert_eq!(
-                prefix_range(Bytes::from_static(prefix)),
-                (Bytes::from_static(start), Bytes::from_static(end))
-            );
-        }
     }
 
     #[test]

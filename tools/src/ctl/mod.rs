@@ -25,12 +25,10 @@ use crate::commands;
 use crate::completion::{self, Entry};
 use crate::exit::Failure;
 use crate::flags::{Flags, Positional};
+use crate::global_flags::GLOBAL_FLAGS;
 use crate::print::{Answer, Printer};
 use crate::terminal::{note, say};
 
-pub(crate) use kv::prefix_range;
-#[cfg(test)]
-pub(crate) use table::GLOBAL_FLAGS;
 use table::{COMMANDS, Command, Verb};
 
 const ENVIRONMENT: &str = "ETCDCTL";
@@ -76,7 +74,7 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     let (path, args) = find(&args)?;
     let command = COMMANDS.iter().find(|command| command.path == path.as_slice());
     let own = command.map_or(table::ENDPOINT_FLAGS, |command| command.flags);
-    let mut flags = Flags::new(&[own, table::GLOBAL_FLAGS, table::HELP_FLAG]);
+    let mut flags = Flags::new(&[own, GLOBAL_FLAGS, table::HELP_FLAG]);
     let rest = flags.parse(&args).map_err(|failure| with_usage(failure, &path))?;
     let Some(command) = command.filter(|_| !flags.bool("help")) else {
         return say(help::help(&path).as_bytes());
@@ -165,14 +163,14 @@ async fn carry_out(verb: Verb, session: Session) -> Result<(), Failure> {
 
 fn find(args: &[Vec<u8>]) -> Result<(Vec<&'static str>, Vec<Vec<u8>>), Failure> {
     let paths: Vec<_> = COMMANDS.iter().map(|command| command.path).collect();
-    let tables = [table::GLOBAL_FLAGS, table::HELP_FLAG, table::ENDPOINT_FLAGS];
+    let tables = [GLOBAL_FLAGS, table::HELP_FLAG, table::ENDPOINT_FLAGS];
     commands::find("etcdctl", &paths, &tables, args)
         .map_err(|failure| Failure { text: failure.text + "\nRun 'etcdctl --help' for usage.", ..failure })
 }
 
 /// Sets flags from `ETCDCTL_*` variables, and warns about unknown ones.
 fn read_environment(flags: &mut Flags, command: &Command) -> Result<(), Failure> {
-    let globals = Flags::new(&[table::GLOBAL_FLAGS]).listing(ENVIRONMENT);
+    let globals = Flags::new(&[GLOBAL_FLAGS]).listing(ENVIRONMENT);
     let known = |name: &str| globals.iter().any(|(known, _)| known == name);
     flags.read_environment(ENVIRONMENT, |name| if known(name) { std::env::var_os(name) } else { None })?;
     for (name, value) in std::env::vars_os() {
@@ -200,7 +198,7 @@ fn completion(rest: &Positional) -> Result<(), Failure> {
     let entries: Vec<Entry> = COMMANDS.iter().map(entry).collect();
     match rest.args.as_slice() {
         [shell] => {
-            let script = completion::script("etcdctl", shell, &entries, table::GLOBAL_FLAGS)?;
+            let script = completion::script("etcdctl", shell, &entries, GLOBAL_FLAGS)?;
             say(script.as_bytes())
         }
         args => Err(Failure::error(format_args!("accepts 1 arg(s), received {}", args.len()))),
@@ -257,7 +255,7 @@ mod tests {
     #[test]
     fn every_command_has_readable_flags() {
         for command in COMMANDS {
-            let flags = Flags::new(&[command.flags, table::GLOBAL_FLAGS, table::HELP_FLAG]);
+            let flags = Flags::new(&[command.flags, GLOBAL_FLAGS, table::HELP_FLAG]);
             assert!(!flags.bool("help") && !flags.changed("help"));
             assert!(command.usage.starts_with(&command.path.join(" ")), "{:?}", command.path);
         }

@@ -1,7 +1,7 @@
 //! The tables of `etcdctl`'s commands and their flags. The texts are etcd's.
 
-use crate::flags::Kind::{Bool, Duration, Int, List, Text};
-use crate::flags::{Flag, flag};
+use crate::flags::Kind::{Bool, Int, Text};
+use crate::flags::{Flag, flag, short};
 
 /// Identifies the function of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,77 +68,6 @@ pub(super) struct Command {
     pub(super) flags: &'static [Flag],
     pub(super) verb: Verb,
 }
-
-const fn short(short: char, flag: Flag) -> Flag {
-    Flag { short: Some(short), ..flag }
-}
-
-/// The flags of all commands. Each can also be set with an `ETCDCTL_` variable.
-pub(crate) static GLOBAL_FLAGS: &[Flag] = &[
-    flag(
-        "auth-jwt-token",
-        Text,
-        "",
-        "JWT token used for authentication (if this option is used, --user and \
-             --password should not be set)",
-    ),
-    flag("cacert", Text, "", "verify certificates of TLS-enabled secure servers using this CA bundle"),
-    flag("cert", Text, "", "identify secure client using this TLS certificate file"),
-    flag("command-timeout", Duration, "5s", "timeout for short running command (excluding dial timeout)"),
-    flag("debug", Bool, "false", "enable client-side debug logging"),
-    flag("dial-timeout", Duration, "2s", "dial timeout for client connections"),
-    short(
-        'd',
-        flag("discovery-srv", Text, "", "domain name to query for SRV records describing cluster endpoints"),
-    ),
-    flag("discovery-srv-name", Text, "", "service name to query when using DNS discovery"),
-    flag("endpoints", List, "127.0.0.1:2379", "gRPC endpoints"),
-    flag("hex", Bool, "false", "print byte strings as hex encoded strings"),
-    flag("insecure-discovery", Bool, "true", "accept insecure SRV records describing cluster endpoints"),
-    flag(
-        "insecure-skip-tls-verify",
-        Bool,
-        "false",
-        "skip server certificate verification (CAUTION: this option should be \
-             enabled only for testing purposes)",
-    ),
-    flag("insecure-transport", Bool, "true", "disable transport security for client connections"),
-    flag("keepalive-time", Duration, "2s", "keepalive time for client connections"),
-    flag("keepalive-timeout", Duration, "6s", "keepalive timeout for client connections"),
-    flag("key", Text, "", "identify secure client using this TLS key file"),
-    flag(
-        "max-recv-bytes",
-        Int,
-        "0",
-        "client-side response receive limit in bytes (if 0, it defaults to \
-             \"math.MaxInt32\")",
-    ),
-    flag(
-        "max-request-bytes",
-        Int,
-        "0",
-        "client-side request send limit in bytes (if 0, it defaults to 2.0 MiB \
-             (2 * 1024 * 1024).)",
-    ),
-    flag(
-        "password",
-        Text,
-        "",
-        "password for authentication (if this option is used, --user option \
-             shouldn't include password)",
-    ),
-    flag(
-        "user",
-        Text,
-        "",
-        "username[:password] for authentication (prompt if password is not \
-             supplied)",
-    ),
-    short(
-        'w',
-        flag("write-out", Text, "simple", "set the output format (fields, json, protobuf, simple, table)"),
-    ),
-];
 
 pub(super) static HELP_FLAG: &[Flag] = &[short('h', flag("help", Bool, "false", "show this help"))];
 

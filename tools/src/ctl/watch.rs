@@ -19,11 +19,12 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::mvccpb::Event;
 
-use super::{Session, kv, table, txn};
+use super::{Session, table, txn};
 use crate::client::status_text;
 use crate::exit::Failure;
 use crate::flags::{Flags, Positional};
 use crate::gotext::quote;
+use crate::key_range::prefix_range;
 use crate::print::{Answer, event_type};
 use crate::terminal::{note, say};
 
@@ -103,7 +104,7 @@ fn plan(flags: &Flags, rest: &Positional, environment: &Environment) -> Result<P
     let (key, range_end) = match words {
         [_, _] if prefix => return Err("`range_end` and `--prefix` are mutually exclusive"),
         [_, end] => (key, Bytes::copy_from_slice(end)),
-        _ if prefix => kv::prefix_range(key),
+        _ if prefix => prefix_range(key),
         _ => (key, Bytes::new()),
     };
     let request = pb::WatchCreateRequest {

@@ -10,7 +10,7 @@ use trilith_proto::mvccpb::KeyValue;
 use trilith_proto::mvccpb::event::EventType;
 
 use super::{Answer, table};
-use crate::ctl::prefix_range;
+use crate::key_range::prefix_range;
 
 /// `writeln!` for a `Vec`, which cannot fail.
 macro_rules! line {

@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 
 use trilith_disk::RealDisk;
 use trilith_engine::bolt::{Kind, kind_of};
-use trilith_wal::{IoChoice, Replay, Wal, WalError};
 
 use super::files::{open_store, save_as_bolt};
 use super::in_place::export_in_place;
-use super::restore::log_options;
+use super::wal::open_log;
 use crate::exit::Failure;
 use crate::flags::Flags;
 use crate::terminal::say;
@@ -52,14 +51,4 @@ pub(super) fn export(to: Option<&Path>, flags: &Flags) -> Result<(), Failure> {
     }
     save_as_bolt(&store, to)?;
     say(format!("Snapshot saved at {}\n", to.display()).as_bytes())
-}
-
-/// Opens the log at the last entry that the store contains, or after it if the log no longer has this entry.
-pub(super) fn open_log(dir: &Path, applied: u64) -> Result<(Wal, Replay), Failure> {
-    let options = trilith_wal::Options { io: IoChoice::Sync, ..log_options(dir.to_owned()) };
-    let opened = match Wal::open(options.clone(), applied.saturating_sub(1)) {
-        Err(WalError::Missing { .. }) if applied > 0 => Wal::open(options, applied),
-        opened => opened,
-    };
-    opened.map_err(Failure::error)
 }

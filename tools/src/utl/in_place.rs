@@ -22,8 +22,8 @@ use trilith_engine::{Store, StoreError, TreeId, View};
 use trilith_proto::{raftpb, walpb};
 use trilith_wal::{Replay, snapshot_file};
 
-use super::export::open_log;
 use super::files::{disk, kind, open_store, reason, save_as_bolt};
+use super::wal::open_log;
 use crate::exit::Failure;
 use crate::gojson::object;
 use crate::terminal::say;

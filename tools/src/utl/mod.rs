@@ -15,6 +15,7 @@ mod print;
 mod restore;
 mod status;
 mod table;
+mod wal;
 
 use trilith_proto::{ETCD_VERSION, api_version};
 

@@ -12,10 +12,11 @@ use prost::Message;
 use trilith_engine::bolt::{BoltError, Import, Kind, import};
 use trilith_engine::{Store, StoreError, TreeId};
 use trilith_proto::{raftpb, walpb};
-use trilith_wal::{EntryRef, IoChoice, Metadata, Wal};
+use trilith_wal::{EntryRef, Metadata, Wal};
 
 use super::cluster::Cluster;
 use super::files::{MEMORY, bar, disk, kind, open_store, read_store, reason, save_as_bolt};
+use super::wal::log_options;
 use crate::exit::Failure;
 use crate::flags::Flags;
 use crate::gotext::quote;
@@ -24,22 +25,8 @@ use crate::terminal::column_info as info;
 const CALLER: &str = "snapshot/v3_snapshot.go";
 /// etcd's error text for a snapshot without a hash.
 const HASH_MISSING: &str = "snapshot missing hash but --skip-hash-check=false";
-/// The size of a log segment, as in etcd.
-const SEGMENT_BYTES: u64 = 64_000_000;
 /// The Raft term of the log's first entries.
 const TERM: u64 = 1;
-
-/// The options for logs. Synchronous I/O is sufficient, because the tools write little.
-pub(super) fn log_options(dir: PathBuf) -> trilith_wal::Options {
-    trilith_wal::Options {
-        dir,
-        disk: disk(),
-        io: IoChoice::Sync,
-        segment_bytes: SEGMENT_BYTES,
-        fsync: true,
-        max_segments: 0,
-    }
-}
 
 pub(super) fn restore(snapshot: &Path, flags: &Flags) -> Result<(), Failure> {
     if (flags.int("bump-revision") > 0) != flags.bool("mark-compacted") {

@@ -1,0 +1,69 @@
+//! Errors of invalid TLS settings, and of certificate chains that are refused.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rustls::{CertificateError, OtherError};
+
+/// Why no configuration could be built.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A file cannot be read.
+    #[error("open {}: {source}", path.display())]
+    Open {
+        /// The file.
+        path: PathBuf,
+        /// The operating system's error.
+        source: std::io::Error,
+    },
+    /// A file has the wrong content.
+    #[error("{}: {what}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        what: String,
+    },
+    /// Only one of `cert_file` and `key_file` is set.
+    #[error("KeyFile and CertFile must both be present[key: {}, cert: {}]", key.display(), cert.display())]
+    HalfPair {
+        /// The key file, or empty.
+        key: PathBuf,
+        /// The certificate file, or empty.
+        cert: PathBuf,
+    },
+    /// Only one of `client_cert_file` and `client_key_file` is set.
+    #[error(
+        "ClientKeyFile and ClientCertFile must both be present or both absent: key: {}, cert: {}]",
+        key.display(), cert.display()
+    )]
+    HalfClientPair {
+        /// The key file, or empty.
+        key: PathBuf,
+        /// The certificate file, or empty.
+        cert: PathBuf,
+    },
+    /// Both allowed common names and allowed host names are set.
+    #[error("AllowedCNs and AllowedHostnames are mutually exclusive (cns={cns:?}, hostnames={hostnames:?})")]
+    TwoRules {
+        /// The allowed common names.
+        cns: Vec<String>,
+        /// The allowed host names.
+        hostnames: Vec<String>,
+    },
+    /// Client certificates are required, but no CA is trusted.
+    #[error("no certificate authority is trusted: no file is named, and this system has none")]
+    NoAuthorities,
+    /// rustls rejected the configuration.
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+}
+
+/// A verification error that `CertificateError` has no variant for.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Refusal(&'static str);
+
+pub(crate) fn refusal(why: &'static str) -> CertificateError {
+    CertificateError::Other(OtherError(Arc::new(Refusal(why))))
+}

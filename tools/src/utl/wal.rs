@@ -1,0 +1,33 @@
+//! Opens the write-ahead log of a stopped member.
+
+use std::path::{Path, PathBuf};
+
+use trilith_wal::{IoChoice, Replay, Wal, WalError};
+
+use super::files::disk;
+use crate::exit::Failure;
+
+/// The size of a log segment, as in etcd.
+const SEGMENT_BYTES: u64 = 64_000_000;
+
+/// The options for logs. Synchronous I/O is sufficient, because the tools write little.
+pub(super) fn log_options(dir: PathBuf) -> trilith_wal::Options {
+    trilith_wal::Options {
+        dir,
+        disk: disk(),
+        io: IoChoice::Sync,
+        segment_bytes: SEGMENT_BYTES,
+        fsync: true,
+        max_segments: 0,
+    }
+}
+
+/// Opens the log at the last entry that the store contains, or after it if the log no longer has this entry.
+pub(super) fn open_log(dir: &Path, applied: u64) -> Result<(Wal, Replay), Failure> {
+    let options = log_options(dir.to_owned());
+    let opened = match Wal::open(options.clone(), applied.saturating_sub(1)) {
+        Err(WalError::Missing { .. }) if applied > 0 => Wal::open(options, applied),
+        opened => opened,
+    };
+    opened.map_err(Failure::error)
+}

@@ -7,7 +7,9 @@
 mod authority;
 mod real_etcd;
 
-use std::process::{Child, Command, Output, Stdio};
+use std::io::{BufRead, BufReader, Read};
+use std::net::SocketAddr;
+use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::Duration;
 
 use authority::{Authority, Files, as_usual};
@@ -285,8 +287,8 @@ fn watches_look_the_same() {
     let look = &|format: &str, args: &[&str]| {
         // The format must stand before the command that is run.
         let args = [&["-w", format], args].concat();
-        let theirs = shown_within(&etcd, &THEIRS, &args, None);
-        let ours = shown_within(&etcd, OURS, &args, Some(theirs.len()));
+        let theirs = shown_within(etcd.endpoint, &THEIRS, &args, None);
+        let ours = shown_within(etcd.endpoint, OURS, &args, Some(theirs.len()));
         assert_eq!(String::from_utf8_lossy(&ours), String::from_utf8_lossy(&theirs), "{args:?}");
     };
     // Together, since each waits until nothing more comes.
@@ -314,12 +316,8 @@ fn watches_look_the_same() {
 }
 
 /// What a watch prints: `wanted` bytes, or all until nothing more comes for a while.
-fn shown_within(etcd: &Etcd, program: &str, args: &[&str], wanted: Option<usize>) -> Vec<u8> {
-    use std::io::Read;
-    let mut command = Command::new(program);
-    command.args(["--endpoints", &etcd.endpoint]).args(args).env_clear().env("PATH", "/usr/bin:/bin");
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("the program starts");
-    let mut pipe = child.stdout.take().expect("a pipe");
+fn shown_within(endpoint: SocketAddr, program: &str, args: &[&str], wanted: Option<usize>) -> Vec<u8> {
+    let (mut child, mut pipe) = spawn_tool(endpoint, program, args);
     let (parts, queue) = std::sync::mpsc::channel();
     let reader = std::thread::spawn(move || {
         let mut buffer = [0; 65536];
@@ -397,12 +395,9 @@ fn tls_of_a_real_etcd() {
 #[test]
 #[ignore = "needs a real etcd"]
 fn a_watch_outlives_its_server() {
-    use std::io::{BufRead, BufReader};
     let mut etcd = Etcd::start("outlives");
-    let mut command = Command::new(OURS);
-    command.args(["--endpoints", &etcd.endpoint, "watch", "k", "--rev=2"]).env_clear();
-    let mut watch = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("etcdctl starts");
-    let mut lines = BufReader::new(watch.stdout.take().expect("a pipe")).lines();
+    let (mut watch, stdout) = spawn_tool(etcd.endpoint, OURS, &["watch", "k", "--rev=2"]);
+    let mut lines = stdout.lines();
     for value in ["1", "2", "3"] {
         etcd.prepare(&["put", "k", value]);
         let event: Vec<_> = lines.by_ref().take(3).map(|line| line.expect("text")).collect();
@@ -494,7 +489,7 @@ fn run_with_names(etcd: &Etcd, program: &str, args: &[&str]) -> Output {
     let mut ids = if after.len() < before.len() { before } else { after };
     ids.push(cluster_id(etcd));
     let mut names =
-        vec![(etcd.endpoint.clone(), "CLIENT".to_owned()), (etcd.peer.clone(), "PEER".to_owned())];
+        vec![(etcd.endpoint.to_string(), "CLIENT".to_owned()), (etcd.peer.to_string(), "PEER".to_owned())];
     for (at, id) in ids.iter().enumerate() {
         for word in ["Member", "cluster"] {
             names.push((format!("{word} {id:>16}"), format!("{word} <{at}>")));
@@ -573,18 +568,14 @@ fn changes_of_members_look_the_same() {
     }
 }
 
-/// What a process that goes on prints first.
-fn begin(
-    etcd: &Etcd,
-    program: &str,
-    args: &[&str],
-) -> (Child, std::io::Lines<std::io::BufReader<std::process::ChildStdout>>) {
-    use std::io::BufRead;
+/// Starts a command that keeps running. Returns the process and its standard output.
+fn spawn_tool(endpoint: SocketAddr, program: &str, args: &[&str]) -> (Child, BufReader<ChildStdout>) {
     let mut command = Command::new(program);
-    command.args(["--endpoints", &etcd.endpoint]).args(args).env_clear().env("PATH", "/usr/bin:/bin");
+    command.args(["--endpoints", &endpoint.to_string()]).args(args);
+    command.env_clear().env("PATH", "/usr/bin:/bin");
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("the program starts");
-    let lines = std::io::BufReader::new(child.stdout.take().expect("a pipe")).lines();
-    (child, lines)
+    let stdout = BufReader::new(child.stdout.take().expect("a pipe"));
+    (child, stdout)
 }
 
 fn interrupt(child: &Child) {
@@ -613,7 +604,8 @@ fn u11_locks_and_elections_are_shared_by_both_tools() {
     for verb in [&["lock", "name"][..], &["elect", "name", "value"]] {
         let mut before: Option<Child> = None;
         for program in [THEIRS.as_str(), OURS, &THEIRS, OURS] {
-            let (child, mut lines) = begin(&etcd, program, verb);
+            let (child, stdout) = spawn_tool(etcd.endpoint, program, verb);
+            let mut lines = stdout.lines();
             if let Some(mut before) = before.replace(child) {
                 // The next one has its key there before the first goes.
                 while !etcd

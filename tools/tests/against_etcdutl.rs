@@ -5,10 +5,11 @@
 
 mod real_etcd;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use real_etcd::{Etcd, binary, compare};
+use trilith_testkit::TempDir;
 
 const OURS: &str = env!("CARGO_BIN_EXE_etcdutl");
 /// Written by etcd 3.4.23.
@@ -17,16 +18,11 @@ const OLD_SNAPSHOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../engine/tests
 const HASH_BYTES: usize = 32;
 
 /// A folder for each tool, with the same files in it.
-struct Folders([PathBuf; 2]);
+struct Folders([TempDir; 2]);
 
 impl Folders {
     fn new(name: &str) -> Folders {
-        let folder = std::env::temp_dir().join(format!("trilith-against-utl-{name}-{}", std::process::id()));
-        let folders = ["theirs", "ours"].map(|tool| folder.join(tool));
-        for folder in &folders {
-            std::fs::create_dir_all(folder).expect("a new folder");
-        }
-        Folders(folders)
+        Folders(["theirs", "ours"].map(|tool| TempDir::new(&format!("utl-{name}-{tool}"))))
     }
 
     fn put(&self, name: &str, bytes: &[u8]) {
@@ -41,12 +37,6 @@ impl Folders {
         let ours = run(OURS, &self.0[1], args);
         compare(args, &theirs, &ours);
         ours
-    }
-}
-
-impl Drop for Folders {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(self.0[0].parent().expect("the folder of both"));
     }
 }
 

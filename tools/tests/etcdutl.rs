@@ -1,7 +1,7 @@
 //! `etcdutl` as a process: on a snapshot that a real etcd 3.4.23 wrote, and on the data directories it makes.
 #![allow(clippy::unwrap_used)]
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::sync::{Arc, Mutex};
 
@@ -9,31 +9,16 @@ use trilith_disk::{Disk, Open, RealDisk};
 use trilith_engine::bolt::{Kind, kind_of};
 use trilith_engine::{Options, Store, TreeId};
 use trilith_proto::raftpb::{EntryType, HardState};
+use trilith_testkit::TempDir;
 use trilith_wal::{EntryRef, IoChoice, Replay, Wal};
 
 const ETCDUTL: &str = env!("CARGO_BIN_EXE_etcdutl");
 /// Written by etcd 3.4.23; engine/tests/bolt/small.txt has what it and its tool said of it.
 const SNAPSHOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../engine/tests/bolt/small.snapshot");
 
-/// A temporary folder that goes when it is dropped.
-struct Folder(PathBuf);
-
-impl Folder {
-    fn new(name: &str) -> Folder {
-        let path = std::env::temp_dir().join(format!("trilith-utl-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&path).unwrap();
-        Folder(path)
-    }
-
-    fn path(&self, name: &str) -> String {
-        self.0.join(name).display().to_string()
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
+/// The path of a file in a directory, as a command line argument.
+fn path_in(dir: &Path, name: &str) -> String {
+    dir.join(name).display().to_string()
 }
 
 /// Until its program runs, a process that another test starts holds the locks that this test has released. So one is started
@@ -82,27 +67,27 @@ fn status_says_what_etcds_tool_says() {
 
 #[test]
 fn damage_is_refused_with_its_place() {
-    let folder = Folder::new("damage");
+    let dir = TempDir::new("utl-damage");
     let whole = std::fs::read(SNAPSHOT).unwrap();
-    let cut = folder.path("cut");
+    let cut = path_in(&dir, "cut");
     std::fs::write(&cut, &whole[..50_000]).unwrap();
     let mut flipped = whole.clone();
     flipped[4096 * 5 + 9] ^= 1;
-    let harmed = folder.path("harmed");
+    let harmed = path_in(&dir, "harmed");
     std::fs::write(&harmed, &flipped).unwrap();
-    for command in [&["status"][..], &["restore", "--data-dir", &folder.path("data")]] {
+    for command in [&["status"][..], &["restore", "--data-dir", &path_in(&dir, "data")]] {
         for (file, what) in [(&cut, "truncated"), (&harmed, "page 5")] {
             let (code, text) = refused(&[&["snapshot"], command, &[file]].concat());
             assert!(code == 1 && text.contains(what) && text.contains(file.as_str()), "{command:?}: {text}");
         }
     }
-    assert!(!Path::new(&folder.path("data")).exists(), "a failed restore leaves nothing");
+    assert!(!Path::new(&path_in(&dir, "data")).exists(), "a failed restore leaves nothing");
 }
 
 /// Writes the files of an archive to a folder.
-fn unpack(archive: &[u8], folder: &Folder) {
+fn unpack(archive: &[u8], dir: &Path) {
     for (name, content) in trilith_testkit::unpack(archive) {
-        let path = PathBuf::from(folder.path(&name));
+        let path = dir.join(name);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, content).unwrap();
     }
@@ -111,34 +96,34 @@ fn unpack(archive: &[u8], folder: &Folder) {
 /// The store is ours, and the log begins with what etcd 3.7.4 wrote: entries without the fields that are zero.
 #[test]
 fn a_directory_that_was_taken_over_from_etcd_3_7_is_exported() {
-    let folder = Folder::new("taken-over");
-    unpack(include_bytes!("../../tests/stores/etcd-3.7.4-taken-over.tar.zst"), &folder);
-    let (exported, data) = (folder.path("exported"), folder.path(""));
+    let dir = TempDir::new("utl-taken-over");
+    unpack(include_bytes!("../../tests/stores/etcd-3.7.4-taken-over.tar.zst"), &dir);
+    let (exported, data) = (path_in(&dir, "exported"), path_in(&dir, ""));
     assert_eq!(said(&["export", &exported, "--data-dir", &data]), format!("Snapshot saved at {exported}\n"));
     assert_eq!(said(&["hashkv", &exported]), "2638472063, 179, 100\n", "what etcd had said");
 }
 
 #[test]
 fn a_directory_of_etcd_is_not_taken_for_a_damaged_one() {
-    let folder = Folder::new("of-etcd");
-    unpack(include_bytes!("../../tests/stores/etcd-3.7.4-killed.tar.zst"), &folder);
-    let data = folder.path("");
-    let (code, text) = refused(&["export", &folder.path("exported"), "--data-dir", &data]);
+    let dir = TempDir::new("utl-of-etcd");
+    unpack(include_bytes!("../../tests/stores/etcd-3.7.4-killed.tar.zst"), &dir);
+    let data = path_in(&dir, "");
+    let (code, text) = refused(&["export", &path_in(&dir, "exported"), "--data-dir", &data]);
     assert!(code == 1 && text.starts_with(&format!("{data} is a data directory of etcd")), "{text}");
 }
 
 #[test]
 fn a_restore_makes_a_data_directory_of_a_new_cluster() {
-    let folder = Folder::new("restore");
-    let data = folder.path("data");
+    let dir = TempDir::new("utl-restore");
+    let data = path_in(&dir, "data");
     said(&["snapshot", "restore", SNAPSHOT, "--data-dir", &data]);
     // What is in the history is the snapshot's.
-    let db = folder.path("data/member/snap/db");
+    let db = path_in(&dir, "data/member/snap/db");
     assert_eq!(said(&["hashkv", &db]), "3767851565, 285, 100\n");
     let status = said(&["snapshot", "status", &db]);
     assert!(status.contains(", 285, 203, "), "{status}");
     // The log begins with the one member.
-    let (log, replay) = open_log(&folder.path("data/member/wal"));
+    let (log, replay) = open_log(&path_in(&dir, "data/member/wal"));
     drop(log);
     assert_eq!(replay.metadata.node_id, 0x8e9e_05c5_2164_694d);
     assert_eq!(replay.metadata.cluster_id, 0xcdf8_1819_4e3a_8c32);
@@ -148,12 +133,12 @@ fn a_restore_makes_a_data_directory_of_a_new_cluster() {
     assert_eq!((mark.index, mark.term), (Some(1), Some(1)));
     assert_eq!(mark.conf_state.as_ref().unwrap().voters, [0x8e9e_05c5_2164_694d]);
     // And back.
-    let exported = folder.path("exported");
+    let exported = path_in(&dir, "exported");
     assert_eq!(said(&["export", &exported, "--data-dir", &data]), format!("Snapshot saved at {exported}\n"));
     assert_eq!(said(&["hashkv", &exported]), "3767851565, 285, 100\n");
-    let again = folder.path("again");
+    let again = path_in(&dir, "again");
     said(&["snapshot", "restore", &exported, "--data-dir", &again]);
-    assert_eq!(said(&["hashkv", &folder.path("again/member/snap/db")]), "3767851565, 285, 100\n");
+    assert_eq!(said(&["hashkv", &path_in(&dir, "again/member/snap/db")]), "3767851565, 285, 100\n");
 
     let wanted = format!("data-dir \"{data}\" not empty or could not be read");
     assert_eq!(refused(&["snapshot", "restore", SNAPSHOT, "--data-dir", &data]), (1, wanted));
@@ -161,8 +146,8 @@ fn a_restore_makes_a_data_directory_of_a_new_cluster() {
 
 #[test]
 fn a_restore_takes_bare_files_and_lifts_revisions_when_told() {
-    let folder = Folder::new("bare");
-    let (bare, data) = (folder.path("bare"), folder.path("data"));
+    let dir = TempDir::new("utl-bare");
+    let (bare, data) = (path_in(&dir, "bare"), path_in(&dir, "data"));
     let whole = std::fs::read(SNAPSHOT).unwrap();
     std::fs::write(&bare, &whole[..whole.len() - 32]).unwrap();
     let restore = ["snapshot", "restore", bare.as_str(), "--data-dir", data.as_str()];
@@ -172,17 +157,17 @@ fn a_restore_takes_bare_files_and_lifts_revisions_when_told() {
     let group = "--mark-compacted required if --revision-bump > 0";
     assert_eq!(refused(&lifted), (128, group.to_owned()));
     said(&[&lifted[..], &["--mark-compacted"]].concat());
-    let hash = said(&["hashkv", &folder.path("data/member/snap/db")]);
+    let hash = said(&["hashkv", &path_in(&dir, "data/member/snap/db")]);
     assert!(hash.ends_with(", 1285, 1285\n"), "{hash}");
 }
 
 /// `member/snap/db` alone is enough to get everything back, and is not written to.
 #[test]
 fn a_copy_of_a_store_is_taken_like_a_copy_of_a_database() {
-    let folder = Folder::new("copy");
-    let (data, copy, again) = (folder.path("data"), folder.path("copy"), folder.path("again"));
+    let dir = TempDir::new("utl-copy");
+    let (data, copy, again) = (path_in(&dir, "data"), path_in(&dir, "copy"), path_in(&dir, "again"));
     said(&["snapshot", "restore", SNAPSHOT, "--data-dir", &data]);
-    std::fs::copy(folder.path("data/member/snap/db"), &copy).unwrap();
+    std::fs::copy(path_in(&dir, "data/member/snap/db"), &copy).unwrap();
     std::fs::remove_dir_all(&data).unwrap();
     let bytes = std::fs::read(&copy).unwrap();
     std::fs::set_permissions(&copy, std::os::unix::fs::PermissionsExt::from_mode(0o400)).unwrap();
@@ -194,16 +179,16 @@ fn a_copy_of_a_store_is_taken_like_a_copy_of_a_database() {
     assert_eq!(refused(&restore), (1, missing));
     assert!(!Path::new(&again).exists(), "a failed restore leaves nothing");
     said(&[&restore[..], &["--skip-hash-check"]].concat());
-    assert_eq!(said(&["hashkv", &folder.path("again/member/snap/db")]), "3767851565, 285, 100\n");
-    assert_eq!(names(&folder.path("again/member/snap")), ["db"]);
+    assert_eq!(said(&["hashkv", &path_in(&dir, "again/member/snap/db")]), "3767851565, 285, 100\n");
+    assert_eq!(names(&path_in(&dir, "again/member/snap")), ["db"]);
     assert_eq!(std::fs::read(&copy).unwrap(), bytes);
 }
 
 /// A member that is killed in its first seconds leaves such a store. A new cluster made of it would lack everything.
 #[test]
 fn a_store_without_a_checkpoint_is_refused() {
-    let folder = Folder::new("empty");
-    let (store, data) = (folder.path("store"), folder.path("data"));
+    let dir = TempDir::new("utl-empty");
+    let (store, data) = (path_in(&dir, "store"), path_in(&dir, "data"));
     drop(open(&store));
     let wanted = format!(
         "{store} is empty: its member stopped before the first checkpoint, so its data is only in its log, member/wal"
@@ -240,10 +225,13 @@ fn open_log(dir: &str) -> (Wal, Replay) {
 /// it is, so one that was interrupted before it is done again.
 #[test]
 fn a_data_directory_becomes_one_of_etcd_in_place() {
-    let folder = Folder::new("in-place");
-    let (data, store) = (folder.path("data"), folder.path("store"));
-    let (db, snap, wal) =
-        (folder.path("data/member/snap/db"), folder.path("data/member/snap"), folder.path("data/member/wal"));
+    let dir = TempDir::new("utl-in-place");
+    let (data, store) = (path_in(&dir, "data"), path_in(&dir, "store"));
+    let (db, snap, wal) = (
+        path_in(&dir, "data/member/snap/db"),
+        path_in(&dir, "data/member/snap"),
+        path_in(&dir, "data/member/wal"),
+    );
     said(&["snapshot", "restore", SNAPSHOT, "--data-dir", &data]);
     let (mut log, _) = open_log(&wal);
     let entry = EntryRef { kind: EntryType::EntryNormal, term: 4, index: 2, data: b"not applied yet" };
@@ -293,10 +281,10 @@ fn a_data_directory_becomes_one_of_etcd_in_place() {
 /// What was removed is given back, and what is there is the same.
 #[test]
 fn defrag_makes_the_store_short() {
-    let folder = Folder::new("defrag");
-    let data = folder.path("data");
+    let dir = TempDir::new("utl-defrag");
+    let data = path_in(&dir, "data");
     said(&["snapshot", "restore", SNAPSHOT, "--data-dir", &data]);
-    let db = folder.path("data/member/snap/db");
+    let db = path_in(&dir, "data/member/snap/db");
     let mut store = open(&db);
     for n in 0..600u32 {
         let value: Vec<u8> = (0..3000u32).map(|i| (i.wrapping_mul(n + 7) >> 3) as u8).collect();
@@ -319,22 +307,22 @@ fn defrag_makes_the_store_short() {
     assert!(short * 3 < long, "{short} of {long} bytes");
     assert_eq!(said(&["hashkv", &db]), "3767851565, 285, 100\n");
     open(&db).check().unwrap();
-    let (code, text) = refused(&["defrag", "--data-dir", &folder.path("nothing")]);
+    let (code, text) = refused(&["defrag", "--data-dir", &path_in(&dir, "nothing")]);
     assert!(code == 1 && text.contains("no such file or directory"), "{text}");
 }
 
 /// The version that an export carries, which decides which etcd takes it.
 #[test]
 fn migrate_sets_the_storage_version() {
-    let folder = Folder::new("migrate");
-    let data = folder.path("data");
+    let dir = TempDir::new("utl-migrate");
+    let data = path_in(&dir, "data");
     said(&["snapshot", "restore", SNAPSHOT, "--data-dir", &data]);
-    let db = folder.path("data/member/snap/db");
+    let db = path_in(&dir, "data/member/snap/db");
     let mut exports = 0;
     let mut version = |target: &str, force: &[&str]| {
         said(&[&["migrate", "--data-dir", &data, "--target-version", target][..], force].concat());
         exports += 1;
-        let file = folder.path(&format!("exported-{exports}"));
+        let file = path_in(&dir, &format!("exported-{exports}"));
         said(&["export", &file, "--data-dir", &data]);
         let status = said(&["snapshot", "status", &file]);
         status.strip_suffix('\n').unwrap().rsplit_once(", ").unwrap().1.to_owned()
@@ -349,10 +337,10 @@ fn migrate_sets_the_storage_version() {
     assert_eq!(version("3.8", &["--force"]), "3.8.0");
     assert_eq!(said(&["hashkv", &db]), "3767851565, 285, 100\n");
     // A database of etcd's own is not ours to change.
-    let bolt = folder.path("etcd/member/snap");
+    let bolt = path_in(&dir, "etcd/member/snap");
     std::fs::create_dir_all(&bolt).unwrap();
     std::fs::copy(SNAPSHOT, format!("{bolt}/db")).unwrap();
-    let (code, text) = refused(&["migrate", "--data-dir", &folder.path("etcd"), "--target-version", "3.6"]);
+    let (code, text) = refused(&["migrate", "--data-dir", &path_in(&dir, "etcd"), "--target-version", "3.6"]);
     assert!(
         code == 1 && text.ends_with("is no store of this version: etcd's own etcdutl knows it"),
         "{text}"

@@ -8,6 +8,7 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
     date_time_ymd,
 };
+use trilith_testkit::TempDir;
 
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 
@@ -129,14 +130,11 @@ impl Authority {
 }
 
 /// A folder for files, gone with the test.
-pub struct Files(PathBuf);
+pub struct Files(TempDir);
 
 impl Files {
     pub fn new(name: &str) -> Files {
-        let path = std::env::temp_dir().join(format!("trilith-tls-{name}-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&path);
-        std::fs::create_dir_all(&path).unwrap();
-        Files(path)
+        Files(TempDir::new(&format!("tls-{name}")))
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -158,11 +156,5 @@ impl Files {
 
     pub fn folder(&self) -> &Path {
         &self.0
-    }
-}
-
-impl Drop for Files {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
     }
 }

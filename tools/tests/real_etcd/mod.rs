@@ -1,16 +1,14 @@
 //! A real etcd 3.7.4 for tests that compare its tools with ours.
 #![allow(dead_code, reason = "each test uses a part of it")]
 
-#[path = "../../../benches/src/real.rs"]
-#[allow(unreachable_pub, reason = "it is public in the crate that it belongs to")]
-mod real;
-
 use std::io::Write;
-use std::net::TcpListener;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
+
+use trilith_testkit::{Process, TempDir, free_address, member_flags, real_etcd};
 
 const OURS: &str = env!("CARGO_BIN_EXE_etcdctl");
 
@@ -18,35 +16,29 @@ const OURS: &str = env!("CARGO_BIN_EXE_etcdctl");
 pub(crate) static THEIRS: LazyLock<String> = LazyLock::new(|| binary("etcdctl"));
 
 pub(crate) fn binary(name: &str) -> String {
-    let path = real::binary(name).unwrap_or_else(|error| panic!("{error}"));
+    let path = real_etcd(name).unwrap_or_else(|error| panic!("{error}"));
     path.into_os_string().into_string().expect("a path in UTF-8")
 }
 
-/// A member in a temporary folder; both go when it is dropped.
+/// A member in a temporary directory. Dropping it kills the process, then removes the directory.
 pub(crate) struct Etcd {
-    child: Child,
-    pub(crate) folder: PathBuf,
-    pub(crate) endpoint: String,
-    pub(crate) peer: String,
-    /// What the tools are given beside the endpoint.
+    /// None only during a restart.
+    process: Option<Process>,
+    pub(crate) folder: TempDir,
+    pub(crate) endpoint: SocketAddr,
+    pub(crate) peer: SocketAddr,
+    /// The flags that the tools get in addition to `--endpoints`.
     pub(crate) with: Vec<String>,
 }
 
-/// With a certificate among the flags, clients are served over TLS.
-fn spawn(folder: &Path, client: &str, peer: &str, flags: &[&str]) -> Child {
+/// Starts etcd. It serves clients over TLS if `flags` has a certificate.
+fn spawn(dir: &Path, client: SocketAddr, peer: SocketAddr, flags: &[&str]) -> Process {
     let scheme = if flags.iter().any(|flag| flag.starts_with("--cert-file=")) { "https" } else { "http" };
-    let urls = [format!("{scheme}://{client}"), format!("http://{peer}")];
-    Command::new(binary("etcd"))
-        .arg("--data-dir")
-        .arg(folder)
-        .args(["--listen-client-urls", &urls[0], "--advertise-client-urls", &urls[0]])
-        .args(["--listen-peer-urls", &urls[1], "--initial-advertise-peer-urls", &urls[1]])
-        .args(["--initial-cluster", &format!("default={}", urls[1])])
-        .args(flags)
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap_or_else(|error| panic!("etcd does not start: {error}"))
+    let with_scheme = |flag: String| flag.replace("-client-urls=http:", &format!("-client-urls={scheme}:"));
+    let mut command = Command::new(binary("etcd"));
+    command.args(member_flags("default", &dir.join("data"), client, peer).into_iter().map(with_scheme));
+    command.arg(format!("--initial-cluster=default=http://{peer}")).args(flags);
+    Process::spawn(command)
 }
 
 impl Etcd {
@@ -55,12 +47,10 @@ impl Etcd {
     }
 
     pub(crate) fn start_with(name: &str, flags: &[&str], with: Vec<String>) -> Etcd {
-        // Both stay bound until both numbers are known, so they differ.
-        let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
-        let [client, peer] = ports.map(|port| port.local_addr().expect("a bound port").to_string());
-        let folder = std::env::temp_dir().join(format!("trilith-{name}-{}", std::process::id()));
-        let child = spawn(&folder, &client, &peer, flags);
-        let etcd = Etcd { child, folder, endpoint: client, peer, with };
+        let (endpoint, peer) = (free_address(), free_address());
+        let folder = TempDir::new(name);
+        let process = Some(spawn(&folder, endpoint, peer, flags));
+        let etcd = Etcd { process, folder, endpoint, peer, with };
         etcd.wait_until_healthy();
         etcd
     }
@@ -73,9 +63,9 @@ impl Etcd {
 
     /// The same with further flags; waits until it answers, healthy or not.
     pub(crate) fn restart_with(&mut self, flags: &[&str]) {
-        self.child.kill().expect("a running process");
-        self.child.wait().expect("the process can be waited for");
-        self.child = spawn(&self.folder, &self.endpoint, &self.peer, flags);
+        // The old process must release its ports and files first.
+        drop(self.process.take());
+        self.process = Some(spawn(&self.folder, self.endpoint, self.peer, flags));
         let begun = Instant::now();
         while !self.run(&THEIRS, &["endpoint", "status"], b"").status.success() {
             assert!(begun.elapsed() < Duration::from_secs(30), "etcd does not answer");
@@ -91,7 +81,7 @@ impl Etcd {
 
     pub(crate) fn run(&self, program: &str, args: &[&str], input: &[u8]) -> Output {
         let mut command = Command::new(program);
-        command.args(["--endpoints", &self.endpoint]).args(&self.with).args(args).env_clear();
+        command.args(["--endpoints", &self.endpoint.to_string()]).args(&self.with).args(args).env_clear();
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -122,14 +112,7 @@ impl Etcd {
     }
 }
 
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        let _ = std::fs::remove_dir_all(&self.folder);
-    }
-}
-
+/// Asserts that both tools have the same standard output, exit code and error text.
 pub(crate) fn compare(args: &[&str], theirs: &Output, ours: &Output) {
     let shown = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     // Go's text format of protobuf has one space or two here, which differs between builds.

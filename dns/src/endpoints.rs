@@ -37,8 +37,8 @@ impl Resolver {
     /// There are no endpoints.
     pub fn endpoints(&self, domain: &str, service_name: &str) -> Result<Vec<Endpoint>, NoEndpoints> {
         let suffix = if service_name.is_empty() { "" } else { "-" };
-        let of = |service: &str| self.srv(&format!("{service}{suffix}{service_name}"), domain);
-        let found = match (of("etcd-client-ssl"), of("etcd-client")) {
+        let lookup = |service: &str| self.srv(&format!("{service}{suffix}{service_name}"), domain);
+        let found = match (lookup("etcd-client-ssl"), lookup("etcd-client")) {
             (Err(secure), Err(plain)) => {
                 return Err(NoEndpoints { secure: secure.into(), plain: plain.into() });
             }

@@ -68,7 +68,7 @@ impl Resolver {
     /// A resolver that only queries these servers: it has no search domains and ignores `/etc/hosts`. `servers` must
     /// not be empty.
     pub fn of_servers(servers: Vec<SocketAddr>) -> Resolver {
-        assert!(!servers.is_empty(), "a resolver has a server");
+        assert!(!servers.is_empty(), "a resolver needs at least one server");
         Resolver {
             servers,
             search: Vec::new(),
@@ -91,7 +91,7 @@ impl Resolver {
     /// There are no such records, or no server answers.
     pub fn srv(&self, service: &str, domain: &str) -> Result<Vec<Srv>, LookupError> {
         let name = format!("_{service}._tcp.{domain}");
-        let found = self.ask(&name, TYPE::SRV, |data| match data {
+        let found = self.lookup(&name, TYPE::SRV, |data| match data {
             RData::SRV(srv) => Some(Srv {
                 priority: srv.priority,
                 weight: srv.weight,
@@ -114,26 +114,26 @@ impl Resolver {
             return Ok(vec![address]);
         }
         let plain = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
-        let mut here: Vec<IpAddr> =
+        let mut local: Vec<IpAddr> =
             self.hosts.iter().filter(|(name, _)| *name == plain).map(|(_, address)| *address).collect();
-        if here.is_empty() && plain == "localhost" {
-            here.push(Ipv4Addr::LOCALHOST.into());
+        if local.is_empty() && plain == "localhost" {
+            local.push(Ipv4Addr::LOCALHOST.into());
         }
-        if !here.is_empty() {
-            here.sort_by_key(IpAddr::is_ipv6);
-            return Ok(here);
+        if !local.is_empty() {
+            local.sort_by_key(IpAddr::is_ipv6);
+            return Ok(local);
         }
-        let four = self.ask(host, TYPE::A, |data| match data {
+        let v4 = self.lookup(host, TYPE::A, |data| match data {
             RData::A(a) => Some(IpAddr::from(a.address.to_be_bytes())),
             _ => None,
         });
-        let six = self.ask(host, TYPE::AAAA, |data| match data {
+        let v6 = self.lookup(host, TYPE::AAAA, |data| match data {
             RData::AAAA(a) => Some(IpAddr::from(a.address.to_be_bytes())),
             _ => None,
         });
-        match (four, six) {
-            (Ok(four), six) => Ok(four.into_iter().chain(six.unwrap_or_default()).collect()),
-            (Err(_), Ok(six)) => Ok(six),
+        match (v4, v6) {
+            (Ok(v4), v6) => Ok(v4.into_iter().chain(v6.unwrap_or_default()).collect()),
+            (Err(_), Ok(v6)) => Ok(v6),
             (Err(error), Err(_)) => Err(error),
         }
     }
@@ -143,27 +143,27 @@ impl Resolver {
     /// # Errors
     /// The address has no name, or no server answers.
     pub fn names(&self, address: IpAddr) -> Result<Vec<String>, LookupError> {
-        let here = self.hosts.iter().filter(|(_, other)| *other == address);
-        let here: Vec<String> = here.map(|(name, _)| name.clone()).collect();
-        if !here.is_empty() {
-            return Ok(here);
+        let local = self.hosts.iter().filter(|(_, other)| *other == address);
+        let local: Vec<String> = local.map(|(name, _)| name.clone()).collect();
+        if !local.is_empty() {
+            return Ok(local);
         }
-        self.ask(&reverse(address), TYPE::PTR, |data| match data {
+        self.lookup(&reverse_name(address), TYPE::PTR, |data| match data {
             RData::PTR(name) => Some(name.0.to_string().to_ascii_lowercase()).filter(|name| is_host(name)),
             _ => None,
         })
     }
 
     /// Looks up a name with and without the search domains. Returns the first records that are found.
-    pub(crate) fn ask<T>(
+    pub(crate) fn lookup<T>(
         &self,
         name: &str,
         kind: TYPE,
-        take: impl Fn(&RData<'_>) -> Option<T>,
+        extract: impl Fn(&RData<'_>) -> Option<T>,
     ) -> Result<Vec<T>, LookupError> {
         let mut first_error = None;
         for full in self.candidates(name) {
-            match self.ask_servers(&full, kind, &take) {
+            match self.query_servers(&full, kind, &extract) {
                 Ok(found) => return Ok(found),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
@@ -182,20 +182,22 @@ impl Resolver {
         names
     }
 
-    fn ask_servers<T>(
+    fn query_servers<T>(
         &self,
         name: &str,
         kind: TYPE,
-        take: impl Fn(&RData<'_>) -> Option<T>,
+        extract: impl Fn(&RData<'_>) -> Option<T>,
     ) -> Result<Vec<T>, LookupError> {
-        let mut last = LookupError::BadName { name: name.to_owned() };
-        let Some(question) = exchange::question(random() as u16, name, kind) else { return Err(last) };
+        let mut last_error = LookupError::BadName { name: name.to_owned() };
+        let Some(question) = exchange::encode_query(random() as u16, name, kind) else {
+            return Err(last_error);
+        };
         for _ in 0..self.attempts {
             for &server in &self.servers {
-                match exchange::ask(&question, server, self.timeout, &take) {
+                match exchange::query(&question, server, self.timeout, &extract) {
                     Ok(Some(found)) if !found.is_empty() => return Ok(found),
                     Ok(Some(_)) => return Err(LookupError::NoSuchHost { name: name.to_owned(), server }),
-                    Ok(None) => last = LookupError::Misbehaving { name: name.to_owned(), server },
+                    Ok(None) => last_error = LookupError::Misbehaving { name: name.to_owned(), server },
                     Err(error) => {
                         let reason = match error.kind() {
                             std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut => {
@@ -203,24 +205,24 @@ impl Resolver {
                             }
                             _ => error.to_string(),
                         };
-                        last = LookupError::Unreachable { name: name.to_owned(), server, reason };
+                        last_error = LookupError::Unreachable { name: name.to_owned(), server, reason };
                     }
                 }
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
 /// The domain name for reverse lookups of an address.
-fn reverse(address: IpAddr) -> String {
+fn reverse_name(address: IpAddr) -> String {
     match address {
-        IpAddr::V4(four) => {
-            let [a, b, c, d] = four.octets();
+        IpAddr::V4(v4) => {
+            let [a, b, c, d] = v4.octets();
             format!("{d}.{c}.{b}.{a}.in-addr.arpa.")
         }
-        IpAddr::V6(six) => {
-            let digits = six.octets().into_iter().rev().flat_map(|byte| [byte & 15, byte >> 4]);
+        IpAddr::V6(v6) => {
+            let digits = v6.octets().into_iter().rev().flat_map(|byte| [byte & 15, byte >> 4]);
             digits.map(|digit| format!("{digit:x}.")).collect::<String>() + "ip6.arpa."
         }
     }

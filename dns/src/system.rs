@@ -11,12 +11,12 @@ impl Resolver {
     /// A resolver with the system's configuration. Defaults replace what cannot be read.
     pub fn system() -> Resolver {
         let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-        Resolver { hosts: hosts(&read("/etc/hosts")), ..of_conf(&read("/etc/resolv.conf")) }
+        Resolver { hosts: hosts(&read("/etc/hosts")), ..parse_resolv_conf(&read("/etc/resolv.conf")) }
     }
 }
 
 /// Parses `/etc/resolv.conf`. Invalid lines and unsupported options are ignored.
-fn of_conf(text: &str) -> Resolver {
+fn parse_resolv_conf(text: &str) -> Resolver {
     let mut servers = Vec::new();
     let mut search = Vec::new();
     let mut resolver = Resolver::of_servers(vec![(Ipv4Addr::LOCALHOST, PORT).into()]);
@@ -34,7 +34,7 @@ fn of_conf(text: &str) -> Resolver {
             Some("search" | "domain") => {
                 search = words.map(|suffix| suffix.trim_matches('.').to_owned()).collect();
             }
-            Some("options") => words.for_each(|option| set(&mut resolver, option)),
+            Some("options") => words.for_each(|option| set_option(&mut resolver, option)),
             _ => {}
         }
     }
@@ -46,7 +46,7 @@ fn of_conf(text: &str) -> Resolver {
     Resolver { search, ..resolver }
 }
 
-fn set(resolver: &mut Resolver, option: &str) {
+fn set_option(resolver: &mut Resolver, option: &str) {
     let Some((name, Ok(number))) = option.split_once(':').map(|(name, n)| (name, n.parse::<u32>())) else {
         return;
     };
@@ -73,8 +73,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_the_system() {
-        let resolver = of_conf(
+    fn parses_resolv_conf_and_hosts() {
+        let resolver = parse_resolv_conf(
             "# comment\nnameserver 10.0.0.1\nnameserver ::1 ; two\nnameserver nonsense\nsearch a.example b.example.\n\
              options ndots:2 timeout:1 attempts:9 rotate\n",
         );
@@ -83,9 +83,11 @@ mod tests {
         assert_eq!(resolver.candidates("x.y"), ["x.y.a.example", "x.y.b.example", "x.y"]);
         assert_eq!(resolver.candidates("x.y.z"), ["x.y.z", "x.y.z.a.example", "x.y.z.b.example"]);
         assert_eq!(resolver.candidates("x."), ["x."]);
-        assert_eq!(of_conf("").servers, ["127.0.0.1:53".parse().unwrap()]);
-        let resolver =
-            Resolver { hosts: hosts("::1 localhost\n127.0.0.1\tlocalhost  Me # x\nbad me\n"), ..of_conf("") };
+        assert_eq!(parse_resolv_conf("").servers, ["127.0.0.1:53".parse().unwrap()]);
+        let resolver = Resolver {
+            hosts: hosts("::1 localhost\n127.0.0.1\tlocalhost  Me # x\nbad me\n"),
+            ..parse_resolv_conf("")
+        };
         assert_eq!(
             resolver.addresses("LOCALHOST.").unwrap(),
             ["127.0.0.1", "::1"].map(|ip| ip.parse::<IpAddr>().unwrap())

@@ -20,7 +20,7 @@ pub enum Record {
 }
 
 /// The largest answer over UDP, in bytes. Longer ones are truncated.
-const UDP_BYTES: usize = 512;
+const UDP_BYTES_MAX: usize = 512;
 
 /// Starts a server and returns its address. `zone` has the owner of each record, in lower case. The server runs until
 /// the process ends.
@@ -39,12 +39,12 @@ pub fn serve(zone: Vec<(String, Record)>) -> SocketAddr {
     .next()
     .unwrap();
     let address = udp.local_addr().unwrap();
-    let zone_of_tcp = zone.clone();
+    let tcp_zone = zone.clone();
     std::thread::spawn(move || {
         let mut buffer = [0; 4096];
         while let Ok((len, from)) = udp.recv_from(&mut buffer) {
             let mut bytes = answer(&zone, &buffer[..len]);
-            if bytes.len() > UDP_BYTES {
+            if bytes.len() > UDP_BYTES_MAX {
                 // A truncated answer: the query itself, with the bits for an answer (QR) and for truncation (TC).
                 bytes = buffer[..len].to_vec();
                 bytes[2] |= 0x82;
@@ -59,7 +59,7 @@ pub fn serve(zone: Vec<(String, Record)>) -> SocketAddr {
             socket.read_exact(&mut len).unwrap();
             let mut question = vec![0; usize::from(u16::from_be_bytes(len))];
             socket.read_exact(&mut question).unwrap();
-            let bytes = answer(&zone_of_tcp, &question);
+            let bytes = answer(&tcp_zone, &question);
             socket.write_all(&(bytes.len() as u16).to_be_bytes()).unwrap();
             socket.write_all(&bytes).unwrap();
         }
@@ -73,8 +73,8 @@ fn answer(zone: &[(String, Record)], question: &[u8]) -> Vec<u8> {
     let mut reply = Packet::new_reply(question.id());
     reply.set_flags(PacketFlag::RECURSION_AVAILABLE);
     reply.questions.clone_from(&question.questions);
-    let asked = &question.questions[0];
-    let name = asked.qname.to_string().to_ascii_lowercase();
+    let query = &question.questions[0];
+    let name = query.qname.to_string().to_ascii_lowercase();
     let mut known = false;
     for (_, record) in zone.iter().filter(|(owner, _)| *owner == name) {
         known = true;
@@ -92,8 +92,8 @@ fn answer(zone: &[(String, Record)], question: &[u8]) -> Vec<u8> {
             Record::Address(IpAddr::V4(ip)) => (TYPE::A, RData::A(A::from(*ip))),
             Record::Address(IpAddr::V6(ip)) => (TYPE::AAAA, RData::AAAA(AAAA::from(*ip))),
         };
-        if asked.qtype == QTYPE::TYPE(kind) {
-            reply.answers.push(ResourceRecord::new(asked.qname.clone(), CLASS::IN, 60, data));
+        if query.qtype == QTYPE::TYPE(kind) {
+            reply.answers.push(ResourceRecord::new(query.qname.clone(), CLASS::IN, 60, data));
         }
     }
     if !known {

@@ -32,22 +32,22 @@ fn finds_instances_and_addresses() {
     let found = resolver.srv("etcd-server", "example.com").unwrap();
     let found: Vec<_> = found.iter().map(|srv| (srv.port, srv.target.as_str())).collect();
     assert_eq!(found, [(2381, "b.example.com"), (2380, "c.example.com")]);
-    let of =
+    let lookup =
         |host: &str| resolver.addresses(host).map(|found| format!("{found:?}")).map_err(|e| e.to_string());
-    assert_eq!(of("B.example.com").unwrap(), "[10.0.0.2, ::2]");
-    assert_eq!(of("six.example.com").unwrap(), "[::6]");
-    assert_eq!(of("127.0.0.9").unwrap(), "[127.0.0.9]");
-    assert_eq!(of("localhost").unwrap(), "[127.0.0.1]");
+    assert_eq!(lookup("B.example.com").unwrap(), "[10.0.0.2, ::2]");
+    assert_eq!(lookup("six.example.com").unwrap(), "[::6]");
+    assert_eq!(lookup("127.0.0.9").unwrap(), "[127.0.0.9]");
+    assert_eq!(lookup("localhost").unwrap(), "[127.0.0.1]");
     assert_eq!(
-        of("none.example.com").unwrap_err(),
+        lookup("none.example.com").unwrap_err(),
         format!("lookup none.example.com on {server}: no such host")
     );
     assert_eq!(
-        of("broken.example.com").unwrap_err(),
+        lookup("broken.example.com").unwrap_err(),
         format!("lookup broken.example.com on {server}: server misbehaving")
     );
     for bad in ["", ".", &"x".repeat(64), &"x.".repeat(200)] {
-        assert_eq!(of(bad).unwrap_err(), format!("lookup {bad}: no such host"));
+        assert_eq!(lookup(bad).unwrap_err(), format!("lookup {bad}: no such host"));
     }
 }
 
@@ -61,14 +61,14 @@ fn finds_all_names_of_an_address() {
         name(six, "six.example.com"),
     ]);
     let resolver = Resolver::of_servers(vec![server]);
-    let of = |address: &str| resolver.names(address.parse().unwrap());
-    assert_eq!(of("10.2.3.4").unwrap(), ["etcd-0.peers.example.com", "10-2-3-4.clients.example.com"]);
-    assert_eq!(of("2001:db8::1").unwrap(), ["six.example.com"]);
-    assert!(matches!(of("10.2.3.5"), Err(LookupError::NoSuchHost { .. })));
+    let lookup = |address: &str| resolver.names(address.parse().unwrap());
+    assert_eq!(lookup("10.2.3.4").unwrap(), ["etcd-0.peers.example.com", "10-2-3-4.clients.example.com"]);
+    assert_eq!(lookup("2001:db8::1").unwrap(), ["six.example.com"]);
+    assert!(matches!(lookup("10.2.3.5"), Err(LookupError::NoSuchHost { .. })));
 }
 
 #[test]
-fn an_answer_that_was_cut_off_is_asked_for_over_tcp() {
+fn a_truncated_answer_is_retried_over_tcp() {
     let target = |n| format!("member-{n}.a-rather-long-name.example.com");
     let zone = (0..100).map(|n| srv("_x._tcp.example.com", 0, 0, n, &target(n))).collect();
     let found = Resolver::of_servers(vec![serve(zone)]).srv("x", "example.com").unwrap();
@@ -78,7 +78,7 @@ fn an_answer_that_was_cut_off_is_asked_for_over_tcp() {
 }
 
 #[test]
-fn the_next_server_is_asked_when_one_is_silent() {
+fn the_next_server_is_queried_after_a_timeout() {
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let silent_address = silent.local_addr().unwrap();
     let server = serve(vec![address("a.example.com", "10.0.0.1")]);
@@ -93,7 +93,7 @@ fn the_next_server_is_asked_when_one_is_silent() {
 /// Before each correct answer, the server sends one that is truncated at any byte, has any byte changed, or has
 /// trailing garbage. The resolver must return an answer or a lookup error, and mostly still find the correct address.
 #[test]
-fn nonsense_is_no_answer() {
+fn malformed_answers_are_ignored_or_reported() {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let server = socket.local_addr().unwrap();
     let mut round = 0;
@@ -122,24 +122,24 @@ fn nonsense_is_no_answer() {
     });
     let resolver = Resolver { attempts: 1, ..Resolver::of_servers(vec![server]) }
         .with_timeout(Duration::from_millis(200));
-    let mut right = 0;
+    let mut correct = 0;
     for _ in 0..300 {
-        let take = |data: &RData<'_>| match data {
+        let extract = |data: &RData<'_>| match data {
             RData::A(a) => Some(IpAddr::from(a.address.to_be_bytes())),
             _ => None,
         };
-        match resolver.ask("a.example.com", TYPE::A, take) {
-            Ok(found) => right += usize::from(found == ["10.0.0.1".parse::<IpAddr>().unwrap()]),
+        match resolver.lookup("a.example.com", TYPE::A, extract) {
+            Ok(found) => correct += usize::from(found == ["10.0.0.1".parse::<IpAddr>().unwrap()]),
             Err(error) => assert!(error.to_string().starts_with("lookup a.example.com on "), "{error}"),
         }
     }
     UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"end", server).unwrap();
     assert_eq!(rounds.join().unwrap(), 300);
-    assert!(right > 100, "{right}");
+    assert!(correct > 100, "{correct}");
 }
 
 #[test]
-fn weights_decide_who_comes_first() {
+fn instances_come_first_in_proportion_to_their_weight() {
     let one = |port, priority, weight| Srv { priority, weight, port, target: "t".to_owned() };
     let all = vec![one(1, 0, 30), one(2, 0, 10), one(3, 0, 0), one(4, 9, 99)];
     let mut first: BTreeMap<u16, u32> = BTreeMap::new();

@@ -10,7 +10,7 @@
 
 pub mod ids;
 
-/// Generated code. Its only documentation are the comments in the .proto files.
+/// Generated code. The comments in the .proto files document it.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 mod generated {
     pub mod authpb {

@@ -52,13 +52,13 @@ fn type_name(field: &FieldDescriptorProto, maps: &BTreeMap<String, String>) -> S
     }
 }
 
-struct Walk {
+struct ItemCollector {
     items: Vec<Item>,
     file: String,
     proto2: bool,
 }
 
-impl Walk {
+impl ItemCollector {
     fn push(
         &mut self,
         message: &str,
@@ -158,9 +158,9 @@ fn differences<T: Ord + std::fmt::Debug>(table: &BTreeSet<T>, ours: &BTreeSet<T>
 
 #[test]
 fn every_message_field_and_value_is_as_in_the_table() {
-    let mut walk = Walk { items: Vec::new(), file: String::new(), proto2: false };
+    let mut collector = ItemCollector { items: Vec::new(), file: String::new(), proto2: false };
     for file in files() {
-        walk.file(&file);
+        collector.file(&file);
     }
     let rows: Vec<Item> = table("messages.tsv")
         .into_iter()
@@ -182,9 +182,9 @@ fn every_message_field_and_value_is_as_in_the_table() {
         })
         .collect();
     assert!(rows.len() > 400, "messages.tsv is complete: {} rows", rows.len());
-    let (count, ours_count) = (rows.len(), walk.items.len());
+    let (count, ours_count) = (rows.len(), collector.items.len());
     let table: BTreeSet<Item> = rows.into_iter().collect();
-    let ours: BTreeSet<Item> = walk.items.into_iter().collect();
+    let ours: BTreeSet<Item> = collector.items.into_iter().collect();
     assert_eq!((table.len(), ours.len()), (count, ours_count), "no row is repeated");
     let differences = differences(&table, &ours);
     assert!(differences.is_empty(), "{differences}");

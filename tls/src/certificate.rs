@@ -38,7 +38,7 @@ impl Facts {
         let names = parsed.subject().iter_common_name().filter_map(|name| name.as_str().ok());
         let mut facts = Facts {
             common_name: names.last().unwrap_or_default().to_owned(),
-            serial: without_zeros(parsed.raw_serial()),
+            serial: strip_leading_zeros(parsed.raw_serial()),
             ..Facts::default()
         };
         let alternatives = parsed.subject_alternative_name().ok().flatten();
@@ -103,7 +103,10 @@ pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'
 }
 
 /// Checks that the current time is within the certificate's validity period.
-pub(crate) fn in_time(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), CertificateError> {
+pub(crate) fn check_validity_period(
+    certificate: &X509Certificate<'_>,
+    now: UnixTime,
+) -> Result<(), CertificateError> {
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     let validity = certificate.validity();
     if now < validity.not_before.timestamp() {
@@ -115,7 +118,7 @@ pub(crate) fn in_time(certificate: &X509Certificate<'_>, now: UnixTime) -> Resul
     Ok(())
 }
 
-pub(crate) fn without_zeros(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn strip_leading_zeros(bytes: &[u8]) -> Vec<u8> {
     let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
     bytes[zeros..].to_vec()
 }
@@ -125,16 +128,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts() {
+    fn hosts_match_addresses_names_and_wildcards() {
         let facts = Facts {
             ip_addresses: vec!["10.0.0.1".parse().unwrap(), "::1".parse().unwrap()],
             dns_names: ["a.example.com", "*.b.example", "*", "*.*.c", "d."].map(str::to_owned).to_vec(),
             common_name: "cn.example".into(),
             ..Facts::default()
         };
-        for good in "10.0.0.1 ::1 [::1] ::ffff:10.0.0.1 A.example.COM a.example.com. x.b.example *.B.example * *.*.c d."
-            .split(' ')
-        {
+        let valid = "10.0.0.1 ::1 [::1] ::ffff:10.0.0.1 A.example.COM a.example.com. x.b.example \
+                     *.B.example * *.*.c d.";
+        for good in valid.split(' ') {
             assert!(facts.is_for(good), "{good}");
         }
         for bad in

@@ -8,14 +8,14 @@ use rustls::CertificateError;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use x509_parser::prelude::{ParsedExtension, X509Certificate, X509Version};
 
-use crate::certificate::{in_time, parse};
+use crate::certificate::{check_validity_period, parse};
 use crate::error::refusal;
 use crate::files::Authorities;
 use crate::names;
 use crate::signature::{Method, verify};
 
 /// Limits the signature checks for one certificate: a client could send many intermediates with the same name.
-const SIGNATURES_MAX: usize = 100;
+const SIGNATURE_CHECKS_MAX: usize = 100;
 
 /// The role in which the other side presents its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,28 +24,29 @@ pub(crate) enum Purpose {
     Server,
 }
 
-/// Checks a certificate. `others` are the certificates that were sent with it, in any order.
+/// Checks a certificate. `intermediates` are the certificates that were sent with it, in any order.
 pub(crate) fn check(
     certificate: &CertificateDer<'_>,
-    others: &[CertificateDer<'_>],
+    intermediates: &[CertificateDer<'_>],
     authorities: &Authorities,
     purpose: Purpose,
     now: UnixTime,
 ) -> Result<(), CertificateError> {
     let leaf = parse(certificate)?;
-    usable(&leaf, now)?;
-    if authorities.has(certificate) {
-        return permitted(&[&leaf], purpose);
+    check_usable(&leaf, now)?;
+    if authorities.contains(certificate) {
+        return check_constraints(&[&leaf], purpose);
     }
     // A certificate that cannot be parsed cannot complete a chain either, so it is ignored.
-    let others: Vec<_> = others.iter().filter_map(|der| parse(der).ok()).collect();
-    Search { authorities, others: &others, purpose, now, signatures_left: SIGNATURES_MAX }.extend(&[&leaf])
+    let intermediates: Vec<_> = intermediates.iter().filter_map(|der| parse(der).ok()).collect();
+    Search { authorities, intermediates: &intermediates, purpose, now, signatures_left: SIGNATURE_CHECKS_MAX }
+        .extend(&[&leaf])
 }
 
 /// A depth-first search for a chain that satisfies all rules.
 struct Search<'s> {
     authorities: &'s Authorities,
-    others: &'s [X509Certificate<'s>],
+    intermediates: &'s [X509Certificate<'s>],
     purpose: Purpose,
     now: UnixTime,
     signatures_left: usize,
@@ -57,20 +58,23 @@ impl Search<'_> {
     fn extend(&mut self, chain: &[&X509Certificate<'_>]) -> Result<(), CertificateError> {
         let issuer = chain[chain.len() - 1].issuer().as_raw();
         let mut error = CertificateError::UnknownIssuer;
-        for authority in self.authorities.named(issuer) {
+        for authority in self.authorities.with_subject(issuer) {
             let Ok(authority) = parse(authority) else { continue };
             let complete = [chain, &[&authority]].concat();
-            match self.signed(chain, &authority).and_then(|()| permitted(&complete, self.purpose)) {
+            match self
+                .check_issuer(chain, &authority)
+                .and_then(|()| check_constraints(&complete, self.purpose))
+            {
                 Ok(()) => return Ok(()),
                 Err(CertificateError::UnknownIssuer) => {}
                 Err(other) => error = other,
             }
         }
-        let others = self.others;
-        for other in others.iter().filter(|other| other.subject().as_raw() == issuer) {
+        let intermediates = self.intermediates;
+        for other in intermediates.iter().filter(|other| other.subject().as_raw() == issuer) {
             // An intermediate must declare that it is a CA, which only version 3 certificates can do.
             let longer = [chain, &[other]].concat();
-            match self.signed(chain, other).and_then(|()| match other.is_ca() {
+            match self.check_issuer(chain, other).and_then(|()| match other.is_ca() {
                 true => self.extend(&longer),
                 false => Err(CertificateError::UnknownIssuer),
             }) {
@@ -83,7 +87,7 @@ impl Search<'_> {
     }
 
     /// Checks that an authority signed the last certificate of a chain, and that it was allowed to.
-    fn signed(
+    fn check_issuer(
         &mut self,
         chain: &[&X509Certificate<'_>],
         authority: &X509Certificate<'_>,
@@ -105,12 +109,12 @@ impl Search<'_> {
         if *algorithm != child.tbs_certificate.signature {
             return Err(unknown);
         }
-        let method = Method::of_certificate(algorithm).ok_or(unknown.clone())?;
+        let method = Method::from_algorithm(algorithm).ok_or(unknown.clone())?;
         let signature = &child.signature_value.data;
         if !verify(authority.public_key(), method, child.tbs_certificate.as_ref(), signature) {
             return Err(unknown);
         }
-        usable(authority, self.now)?;
+        check_usable(authority, self.now)?;
         let length_max =
             authority.basic_constraints().ok().flatten().and_then(|basic| basic.value.path_len_constraint);
         if length_max.is_some_and(|max| chain.len() - 1 > max as usize) {
@@ -128,7 +132,7 @@ fn may_sign(authority: &X509Certificate<'_>) -> bool {
 }
 
 /// Checks that a certificate is within its validity period and has no unsupported critical extension.
-fn usable(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), CertificateError> {
+fn check_usable(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), CertificateError> {
     let is_known = |extension: &ParsedExtension<'_>| match extension {
         ParsedExtension::KeyUsage(_)
         | ParsedExtension::BasicConstraints(_)
@@ -151,11 +155,11 @@ fn usable(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), Certif
     if !critical.all(|extension| is_known(extension.parsed_extension())) {
         return Err(CertificateError::UnhandledCriticalExtension);
     }
-    in_time(certificate, now)
+    check_validity_period(certificate, now)
 }
 
 /// Checks that every certificate of a chain allows the purpose, and permits the names of the certificates below it.
-fn permitted(chain: &[&X509Certificate<'_>], purpose: Purpose) -> Result<(), CertificateError> {
+fn check_constraints(chain: &[&X509Certificate<'_>], purpose: Purpose) -> Result<(), CertificateError> {
     for (at, certificate) in chain.iter().enumerate() {
         let usage = certificate.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
         let allowed = usage.is_none_or(|usage| {

@@ -17,16 +17,16 @@ pub enum Error {
         source: std::io::Error,
     },
     /// A file has the wrong content.
-    #[error("{}: {what}", path.display())]
+    #[error("{}: {reason}", path.display())]
     File {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
-        what: String,
+        reason: String,
     },
     /// Only one of `cert_file` and `key_file` is set.
     #[error("KeyFile and CertFile must both be present[key: {}, cert: {}]", key.display(), cert.display())]
-    HalfPair {
+    IncompleteKeyPair {
         /// The key file, or empty.
         key: PathBuf,
         /// The certificate file, or empty.
@@ -37,7 +37,7 @@ pub enum Error {
         "ClientKeyFile and ClientCertFile must both be present or both absent: key: {}, cert: {}]",
         key.display(), cert.display()
     )]
-    HalfClientPair {
+    IncompleteClientKeyPair {
         /// The key file, or empty.
         key: PathBuf,
         /// The certificate file, or empty.
@@ -45,14 +45,14 @@ pub enum Error {
     },
     /// Both allowed common names and allowed host names are set.
     #[error("AllowedCNs and AllowedHostnames are mutually exclusive (cns={cns:?}, hostnames={hostnames:?})")]
-    TwoRules {
+    ConflictingAllowedNames {
         /// The allowed common names.
         cns: Vec<String>,
         /// The allowed host names.
         hostnames: Vec<String>,
     },
     /// Client certificates are required, but no CA is trusted.
-    #[error("no certificate authority is trusted: no file is named, and this system has none")]
+    #[error("no certificate authority is trusted: the system has none; set a trusted CA file")]
     NoAuthorities,
     /// rustls rejected the configuration.
     #[error(transparent)]
@@ -64,6 +64,6 @@ pub enum Error {
 #[error("{0}")]
 struct Refusal(&'static str);
 
-pub(crate) fn refusal(why: &'static str) -> CertificateError {
-    CertificateError::Other(OtherError(Arc::new(Refusal(why))))
+pub(crate) fn refusal(reason: &'static str) -> CertificateError {
+    CertificateError::Other(OtherError(Arc::new(Refusal(reason))))
 }

@@ -38,17 +38,17 @@ fn tls(error: &Error) -> String {
         }
         Error::InvalidCertificate(CertificateError::Revoked) => "transport: certificate revoked".to_owned(),
         Error::InvalidCertificate(other) => {
-            let why = match other {
+            let reason = match other {
                 CertificateError::InvalidPurpose => {
                     "x509: certificate specifies an incompatible key usage".to_owned()
                 }
                 CertificateError::UnhandledCriticalExtension => {
                     "x509: unhandled critical extension".to_owned()
                 }
-                CertificateError::Other(why) => why.0.to_string(),
+                CertificateError::Other(reason) => reason.0.to_string(),
                 other => other.to_string(),
             };
-            format!("tls: failed to verify certificate: {why}")
+            format!("tls: failed to verify certificate: {reason}")
         }
         other => format!("tls: {other}"),
     }

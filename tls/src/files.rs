@@ -9,12 +9,12 @@ use rustls::pki_types::pem::PemObject;
 use rustls::sign::CertifiedKey;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
-use crate::certificate::{parse, without_zeros};
+use crate::certificate::{parse, strip_leading_zeros};
 use crate::error::Error;
 use crate::{keys, pem};
 
 /// Where Linux distributions keep the system's trusted CAs. The first file that exists is used.
-const SYSTEM_AUTHORITIES: [&str; 6] = [
+const SYSTEM_CA_FILES: [&str; 6] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
@@ -27,8 +27,8 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
     std::fs::read(path).map_err(|source| Error::Open { path: path.to_owned(), source })
 }
 
-fn wrong(path: &Path, what: impl ToString) -> Error {
-    Error::File { path: path.to_owned(), what: what.to_string() }
+fn invalid_file(path: &Path, reason: impl ToString) -> Error {
+    Error::File { path: path.to_owned(), reason: reason.to_string() }
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
@@ -41,7 +41,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
             Ok(([], _)) => found.push(CertificateDer::from(block.der)),
             Ok(_) => {
                 let name = path.display();
-                return Err(wrong(
+                return Err(invalid_file(
                     path,
                     format!(
                         "a certificate is followed by OpenSSL's trust settings, which are not supported; \
@@ -50,13 +50,16 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
                 ));
             }
             Err(_) => {
-                return Err(wrong(path, "a certificate in it is malformed, or it is a file of another kind"));
+                return Err(invalid_file(
+                    path,
+                    "a certificate is malformed, or this is not a certificate file",
+                ));
             }
         }
     }
     if found.is_empty() {
-        let nothing = || "there is no certificate in it, neither in PEM nor in DER".to_owned();
-        return Err(wrong(path, damage.unwrap_or_else(nothing)));
+        let nothing = || "the file contains no certificate in PEM or DER".to_owned();
+        return Err(invalid_file(path, damage.unwrap_or_else(nothing)));
     }
     if let Some(damage) = damage {
         // As in etcd, the intact certificates of the file are used.
@@ -69,16 +72,16 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
 /// Reads a certificate with its intermediates, and the matching private key.
 pub(crate) fn key_pair(cert: &Path, key: &Path, provider: &CryptoProvider) -> Result<CertifiedKey, Error> {
     let chain = certificates(cert)?;
-    let der = pem::private_key(&read(key)?, key).map_err(|what| wrong(key, what))?;
-    let cannot = |why: &dyn std::fmt::Display| {
-        wrong(key, format!("the key of the certificate {} cannot be used: {why}", cert.display()))
+    let der = pem::private_key(&read(key)?, key).map_err(|reason| invalid_file(key, reason))?;
+    let unusable_key = |reason: &dyn std::fmt::Display| {
+        invalid_file(key, format!("the key of the certificate {} cannot be used: {reason}", cert.display()))
     };
-    let own = keys::load(&der, provider.key_provider).map_err(|error| cannot(&error))?;
-    let shown = parse(&chain[0]).map_err(|error| wrong(cert, format!("{error:?}")))?;
-    match keys::belong_together(&*own, shown.public_key()) {
+    let own = keys::load(&der, provider.key_provider).map_err(|error| unusable_key(&error))?;
+    let leaf = parse(&chain[0]).map_err(|error| invalid_file(cert, format!("{error:?}")))?;
+    match keys::is_key_pair(&*own, leaf.public_key()) {
         Ok(true) => Ok(CertifiedKey::new(chain, own)),
-        Ok(false) => Err(cannot(&"it belongs to another certificate")),
-        Err(error) => Err(cannot(&error)),
+        Ok(false) => Err(unusable_key(&"it belongs to another certificate")),
+        Err(error) => Err(unusable_key(&error)),
     }
 }
 
@@ -108,12 +111,12 @@ impl Authorities {
     }
 
     /// Whether a certificate is itself trusted.
-    pub(crate) fn has(&self, der: &CertificateDer<'_>) -> bool {
+    pub(crate) fn contains(&self, der: &CertificateDer<'_>) -> bool {
         self.0.iter().any(|own| own.certificate.as_ref() == der.as_ref())
     }
 
     /// The CAs with a subject. There are several after a key rotation.
-    pub(crate) fn named(&self, subject: &[u8]) -> impl Iterator<Item = &CertificateDer<'static>> {
+    pub(crate) fn with_subject(&self, subject: &[u8]) -> impl Iterator<Item = &CertificateDer<'static>> {
         self.0.iter().filter(move |own| own.subject == subject).map(|own| &own.certificate)
     }
 
@@ -130,7 +133,7 @@ pub(crate) fn authorities(path: &Path) -> Result<Authorities, Error> {
 /// The system's trusted CAs. Unreadable ones are ignored, and the result may be empty.
 pub(crate) fn system_authorities() -> Authorities {
     let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    let usual = SYSTEM_AUTHORITIES.into_iter().map(PathBuf::from);
+    let usual = SYSTEM_CA_FILES.into_iter().map(PathBuf::from);
     let bytes = named.into_iter().chain(usual).find_map(|path| std::fs::read(path).ok()).unwrap_or_default();
     Authorities::new(CertificateDer::pem_slice_iter(&bytes).filter_map(Result::ok))
 }
@@ -138,30 +141,30 @@ pub(crate) fn system_authorities() -> Authorities {
 /// Reads the serial numbers of revoked certificates. As in etcd, neither the signature nor the age of a list is
 /// checked.
 pub(crate) fn revoked(path: &Path) -> Result<HashSet<Vec<u8>>, Error> {
-    let mut lists = pem::blocks(&read(path)?).map_err(|what| wrong(path, what))?;
+    let mut lists = pem::blocks(&read(path)?).map_err(|reason| invalid_file(path, reason))?;
     lists.retain(|block| block.label.is_empty() || block.label == "X509 CRL");
     if lists.is_empty() {
-        return Err(wrong(path, "there is no list of revoked certificates in it"));
+        return Err(invalid_file(path, "the file contains no certificate revocation list"));
     }
-    let mut numbers = HashSet::new();
+    let mut serials = HashSet::new();
     for list in &lists {
         let Ok(([], list)) = CertificateRevocationList::from_der(&list.der) else {
-            return Err(wrong(path, "what stands there as a list of revoked certificates is none"));
+            return Err(invalid_file(path, "the certificate revocation list is malformed"));
         };
-        numbers.extend(list.iter_revoked_certificates().map(|entry| without_zeros(entry.raw_serial())));
+        serials.extend(list.iter_revoked_certificates().map(|entry| strip_leading_zeros(entry.raw_serial())));
     }
-    Ok(numbers)
+    Ok(serials)
 }
 
 /// A file's modification time (seconds, nanoseconds), length and inode number. Any difference means that the file was
 /// rewritten. None if it does not exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Stamp(Option<(i64, i64, u64, u64)>);
+pub(crate) struct FileStamp(Option<(i64, i64, u64, u64)>);
 
-impl Stamp {
-    pub(crate) fn of(path: &Path) -> Stamp {
+impl FileStamp {
+    pub(crate) fn of(path: &Path) -> FileStamp {
         use std::os::unix::fs::MetadataExt;
         let found = std::fs::metadata(path).ok();
-        Stamp(found.map(|found| (found.mtime(), found.mtime_nsec(), found.len(), found.ino())))
+        FileStamp(found.map(|found| (found.mtime(), found.mtime_nsec(), found.len(), found.ino())))
     }
 }

@@ -23,7 +23,7 @@ use crate::{Facts, names, pem};
 const MEMORY_BYTES: u64 = 256 << 20;
 const SECONDS: u64 = 2;
 /// The size of the pieces that a mutation removes, copies or overwrites, in bytes.
-const UNIT: usize = 32;
+const MUTATION_BYTES: usize = 32;
 
 fn as_pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der))
@@ -31,13 +31,13 @@ fn as_pem(label: &str, der: &[u8]) -> String {
 
 /// Puts a damaged block between two intact ones.
 #[test]
-fn damaged_blocks_leave_others_alone() {
+fn a_damaged_block_does_not_affect_its_neighbours() {
     trilith_testkit::run("pem", SECONDS, MEMORY_BYTES, |rng| {
         let len = 1 + rng.below(300);
         let (first, last) = (rng.bytes(len), rng.bytes(1 + len / 2));
         let label = rng.pick(&["CERTIFICATE", "X509 CRL", "EC PRIVATE KEY", ""]);
         let mut changed = as_pem(label, &rng.bytes(len)).into_bytes();
-        trilith_testkit::mutate(&mut changed, UNIT, rng);
+        trilith_testkit::mutate(&mut changed, MUTATION_BYTES, rng);
         let file = [as_pem("FIRST", &first).as_bytes(), &changed, as_pem("LAST", &last).as_bytes()].concat();
 
         let (blocks, damage) = pem::intact_blocks(&file);
@@ -55,10 +55,10 @@ fn damaged_blocks_leave_others_alone() {
 }
 
 /// A certificate, the intermediate that signed it, and the trusted root.
-struct Signed([CertificateDer<'static>; 3]);
+struct Chain([CertificateDer<'static>; 3]);
 
-impl Signed {
-    fn new() -> Signed {
+impl Chain {
+    fn new() -> Chain {
         let params = |name: &str, names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
             let mut params = CertificateParams::new(names).unwrap();
@@ -83,7 +83,7 @@ impl Signed {
             CertifiedIssuer::signed_by(authority("below"), KeyPair::generate().unwrap(), &root).unwrap();
         let own = params("own", &["a.example", "*.b.example", "10.0.0.1"]);
         let own = own.signed_by(&KeyPair::generate().unwrap(), &below).unwrap();
-        Signed([own.der().clone(), below.der().clone(), root.der().clone()])
+        Chain([own.der().clone(), below.der().clone(), root.der().clone()])
     }
 
     fn check(&self) -> bool {
@@ -96,18 +96,18 @@ impl Signed {
 }
 
 #[test]
-fn nothing_but_the_signed_content_is_accepted() {
-    let sound = Signed::new();
-    assert!(sound.check());
+fn changed_signed_content_is_refused() {
+    let intact = Chain::new();
+    assert!(intact.check());
     let content =
         |der: &CertificateDer<'_>| parse(der).map(|parsed| parsed.tbs_certificate.as_ref().to_vec());
-    let contents = sound.0.each_ref().map(|der| content(der).unwrap());
+    let contents = intact.0.each_ref().map(|der| content(der).unwrap());
     trilith_testkit::run("chain", SECONDS, MEMORY_BYTES, |rng| {
-        let mut changed = Signed(sound.0.clone());
+        let mut changed = Chain(intact.0.clone());
         let which = rng.below(3);
         let mut der = changed.0[which].to_vec();
         match rng.one_in(3) {
-            true => trilith_testkit::mutate(&mut der, UNIT, rng),
+            true => trilith_testkit::mutate(&mut der, MUTATION_BYTES, rng),
             // Larger changes rarely get past the parser.
             false => {
                 let (at, any) = (rng.below(der.len()), rng.next() as u8);
@@ -136,7 +136,7 @@ fn labels(name: &str) -> Vec<String> {
 }
 
 #[test]
-fn constraints_cover_what_a_comparison_of_labels_and_bits_covers() {
+fn name_constraints_match_a_simple_model() {
     trilith_testkit::run("names", SECONDS, MEMORY_BYTES, |rng| {
         let (rule, name) = (domain(rng), domain(rng));
         let (own, below) = (labels(&rule), labels(&name));

@@ -72,13 +72,10 @@ pub(crate) fn load(der: &[u8], provider: &dyn KeyProvider) -> Result<Arc<dyn Sig
 ///
 /// # Errors
 /// The private key cannot sign.
-pub(crate) fn belong_together(
-    key: &dyn SigningKey,
-    public: &SubjectPublicKeyInfo<'_>,
-) -> Result<bool, Error> {
+pub(crate) fn is_key_pair(key: &dyn SigningKey, public: &SubjectPublicKeyInfo<'_>) -> Result<bool, Error> {
     let message = b"a message that only the owner of the key can sign";
     let Some(signer) = key.choose_scheme(&TLS_SCHEMES) else { return Ok(false) };
-    let Some(method) = Method::of_handshake(signer.scheme()) else { return Ok(false) };
+    let Some(method) = Method::from_scheme(signer.scheme()) else { return Ok(false) };
     Ok(verify(public, method, message, &signer.sign(message)?))
 }
 
@@ -124,7 +121,7 @@ struct KeyWithScheme {
 
 impl Signer for KeyWithScheme {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
-        let signed = match (&self.key, Method::of_handshake(self.scheme)) {
+        let signed = match (&self.key, Method::from_scheme(self.scheme)) {
             (Key::P521(key), Some(Method::Ecdsa(hash))) => {
                 let signature: Result<p521::ecdsa::Signature, _> =
                     key.sign_prehash(hash.of(message).as_ref());
@@ -137,7 +134,7 @@ impl Signer for KeyWithScheme {
             (Key::Rsa(key), Some(Method::Pkcs1(Hash::Sha256))) => key.pkcs1v15_sign::<Sha256>(message),
             (Key::Rsa(key), Some(Method::Pkcs1(Hash::Sha384))) => key.pkcs1v15_sign::<Sha384>(message),
             (Key::Rsa(key), Some(Method::Pkcs1(Hash::Sha512))) => key.pkcs1v15_sign::<Sha512>(message),
-            _ => return Err(Error::General("the key has no such signatures".to_owned())),
+            _ => return Err(Error::General("the key does not support the signature scheme".to_owned())),
         };
         signed.map_err(|error| Error::General(error.to_string()))
     }

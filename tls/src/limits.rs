@@ -6,7 +6,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::{CipherSuite, SupportedProtocolVersion, version};
 
 /// Cipher suites that Go knows but Trilith does not support: they are broken or lack forward secrecy.
-const GO_ONLY: [&str; 16] = [
+const UNSUPPORTED_SUITES: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
     "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
     "TLS_RSA_WITH_AES_128_CBC_SHA",
@@ -40,14 +40,14 @@ impl Limits {
     /// # Errors
     /// A value is invalid (etcd's error text), or Go knows a suite but Trilith does not support it.
     pub fn parse(min: &str, max: &str, suites: &[String]) -> Result<Limits, String> {
-        let (lowest, highest) = (version_of(min)?, version_of(max)?);
+        let (lowest, highest) = (parse_version(min)?, parse_version(max)?);
         if highest != 0 && lowest > highest {
             return Err(format!("min version ({min}) is greater than max version ({max})"));
         }
         if lowest == 13 && !suites.is_empty() {
             return Err("cipher suites cannot be configured when only TLS1.3 is enabled".to_owned());
         }
-        let suites = suites.iter().map(|name| suite_of(name)).collect::<Result<Vec<_>, _>>()?;
+        let suites = suites.iter().map(|name| parse_suite(name)).collect::<Result<Vec<_>, _>>()?;
         Ok(Limits {
             tls13_only: lowest == 13,
             tls12_only: highest == 12,
@@ -75,7 +75,7 @@ impl Limits {
     }
 }
 
-fn version_of(text: &str) -> Result<u8, String> {
+fn parse_version(text: &str) -> Result<u8, String> {
     match text {
         "" => Ok(0),
         "TLS1.2" => Ok(12),
@@ -84,7 +84,7 @@ fn version_of(text: &str) -> Result<u8, String> {
     }
 }
 
-fn suite_of(name: &str) -> Result<CipherSuite, String> {
+fn parse_suite(name: &str) -> Result<CipherSuite, String> {
     // Go accepts these two names with and without the hash.
     let full = match name {
         "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305" | "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305" => {
@@ -96,7 +96,7 @@ fn suite_of(name: &str) -> Result<CipherSuite, String> {
     let go_name = |suite: CipherSuite| format!("{suite:?}").replace("TLS13_", "TLS_");
     match all.iter().map(rustls::SupportedCipherSuite::suite).find(|suite| go_name(*suite) == full) {
         Some(suite) => Ok(suite),
-        None if GO_ONLY.contains(&name) => {
+        None if UNSUPPORTED_SUITES.contains(&name) => {
             Err(format!("TLS cipher suite {name:?} is not supported by Trilith"))
         }
         None => Err(format!("unexpected TLS cipher suite {name:?}")),

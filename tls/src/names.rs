@@ -69,31 +69,31 @@ pub(crate) fn is_comparable(name: &GeneralName<'_>) -> bool {
 /// Whether a constraint covers a name of its kind. `excluding` says that the constraint excludes names.
 pub(crate) fn covers(rule: &GeneralName<'_>, name: &GeneralName<'_>, excluding: bool) -> bool {
     match (rule, name) {
-        (GeneralName::IPAddress(rule), GeneralName::IPAddress(address)) => network_has(rule, address),
+        (GeneralName::IPAddress(rule), GeneralName::IPAddress(address)) => network_contains(rule, address),
         (GeneralName::DNSName(rule), GeneralName::DNSName(name)) => {
             // A wildcard certificate is also valid for the excluded name if the wildcard matches it.
-            let hidden = || {
+            let wildcard_matches = || {
                 let parents = rule.split_once('.').zip(name.split_once('.'));
                 name.starts_with('*')
                     && parents.is_some_and(|((_, rule), (_, name))| rule.eq_ignore_ascii_case(name))
             };
-            domain_has(rule, name) || (excluding && hidden())
+            domain_contains(rule, name) || (excluding && wildcard_matches())
         }
         (GeneralName::RFC822Name(rule), GeneralName::RFC822Name(mailbox)) => match rule.split_once('@') {
             Some((user, domain)) => mailbox
                 .split_once('@')
                 .is_some_and(|(own, at)| own == user && at.eq_ignore_ascii_case(domain)),
-            None => domain_of(mailbox).is_some_and(|domain| domain_has(rule, domain)),
+            None => domain_of(mailbox).is_some_and(|domain| domain_contains(rule, domain)),
         },
         (GeneralName::URI(rule), GeneralName::URI(uri)) => {
-            host_of(uri).is_some_and(|host| domain_has(rule, host))
+            host_of(uri).is_some_and(|host| domain_contains(rule, host))
         }
         _ => false,
     }
 }
 
 /// Whether a network contains an address. The network is encoded as its address followed by its mask.
-fn network_has(network: &[u8], address: &[u8]) -> bool {
+fn network_contains(network: &[u8], address: &[u8]) -> bool {
     let (base, mask) = network.split_at(network.len() / 2);
     let bytes = base.iter().zip(mask).zip(address);
     base.len() == address.len() && bytes.into_iter().all(|((base, mask), byte)| base & mask == byte & mask)
@@ -101,7 +101,7 @@ fn network_has(network: &[u8], address: &[u8]) -> bool {
 
 /// Whether a domain equals the constraint or is a subdomain of it. A constraint with a leading dot covers only
 /// subdomains.
-fn domain_has(rule: &str, domain: &str) -> bool {
+fn domain_contains(rule: &str, domain: &str) -> bool {
     let (rule, domain) = (rule.to_ascii_lowercase(), domain.to_ascii_lowercase());
     let Some(before) = domain.strip_suffix(&rule) else { return false };
     rule.is_empty() || before.is_empty() || before.ends_with('.') || rule.starts_with('.')

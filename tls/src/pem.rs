@@ -111,7 +111,8 @@ fn text(file: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    const TWO: &str = "text: -----\n-----BEGIN A-----\nAQID\n-----END A-----\n-----BEGIN B C-----\nx: y\n\nBA==\n-----END B C-----\n";
+    const TWO_BLOCKS: &str = "text: -----\n-----BEGIN A-----\nAQID\n-----END A-----\n\
+        -----BEGIN B C-----\nx: y\n\nBA==\n-----END B C-----\n";
 
     fn block(label: &str, der: &[u8]) -> Block {
         Block { label: label.to_owned(), der: der.to_vec(), encrypted: false }
@@ -120,21 +121,21 @@ mod tests {
     #[test]
     fn text_in_any_encoding_has_the_same_blocks() {
         let two = [block("A", &[1, 2, 3]), block("B C", &[4])];
-        let bom = format!("\u{feff}{TWO}");
+        let bom = format!("\u{feff}{TWO_BLOCKS}");
         let utf16 =
             |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<_>>();
-        let bare = &TWO["text: -----\n".len()..];
+        let bare = &TWO_BLOCKS["text: -----\n".len()..];
         for file in [
-            TWO.as_bytes().to_vec(),
+            TWO_BLOCKS.as_bytes().to_vec(),
             bom.as_bytes().to_vec(),
             utf16(&bom, u16::to_le_bytes),
             utf16(&bom, u16::to_be_bytes),
             utf16(bare, u16::to_le_bytes),
             utf16(bare, u16::to_be_bytes),
-            TWO.replace('\n', "\r\n").into_bytes(),
-            TWO.replace('\n', "\r").into_bytes(),
-            TWO.replace('\n', "\n   ").into_bytes(),
-            TWO.replace("-----\n-----BEGIN", "----------BEGIN").into_bytes(),
+            TWO_BLOCKS.replace('\n', "\r\n").into_bytes(),
+            TWO_BLOCKS.replace('\n', "\r").into_bytes(),
+            TWO_BLOCKS.replace('\n', "\n   ").into_bytes(),
+            TWO_BLOCKS.replace("-----\n-----BEGIN", "----------BEGIN").into_bytes(),
         ] {
             assert_eq!(blocks(&file).unwrap(), two, "{:?}", String::from_utf8_lossy(&file));
         }
@@ -159,7 +160,7 @@ mod tests {
         ] {
             assert!(blocks(file.as_bytes()).unwrap_err().starts_with(error), "{file}");
             // The intact blocks around it can still be used.
-            let (intact, damage) = intact_blocks(format!("{TWO}{file}\n{TWO}").as_bytes());
+            let (intact, damage) = intact_blocks(format!("{TWO_BLOCKS}{file}\n{TWO_BLOCKS}").as_bytes());
             assert_eq!(intact.len(), 4, "{file}");
             assert!(damage.unwrap().starts_with(error), "{file}");
         }
@@ -170,12 +171,13 @@ mod tests {
         let key = |text: &str| private_key(text.as_bytes(), Path::new("a.key"));
         let command =
             "the private key is encrypted; decrypt it with: openssl pkey -in a.key -out a.key.decrypted";
-        let old = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\nAQID\n-----END RSA PRIVATE KEY-----\n";
+        let old = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n\
+            AQID\n-----END RSA PRIVATE KEY-----\n";
         let new = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAQID\n-----END ENCRYPTED PRIVATE KEY-----\n";
         assert_eq!([key(old), key(new)], [Err(command.to_owned()), Err(command.to_owned())]);
-        assert_eq!(key(TWO), Err("there is no private key in it".to_owned()));
+        assert_eq!(key(TWO_BLOCKS), Err("there is no private key in it".to_owned()));
         let after_parameters =
-            format!("{TWO}-----BEGIN EC PRIVATE KEY-----\nAQID\n-----END EC PRIVATE KEY-----");
+            format!("{TWO_BLOCKS}-----BEGIN EC PRIVATE KEY-----\nAQID\n-----END EC PRIVATE KEY-----");
         assert_eq!(key(&after_parameters), Ok(vec![1, 2, 3]));
     }
 }

@@ -20,7 +20,7 @@ use x509_parser::public_key::PublicKey;
 use x509_parser::signature_algorithm::RsaSsaPssParams;
 use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
 
-use crate::certificate::without_zeros;
+use crate::certificate::strip_leading_zeros;
 
 /// The signature schemes that are offered to the other side of a handshake.
 pub(crate) const TLS_SCHEMES: [SignatureScheme; 10] = [
@@ -67,7 +67,7 @@ pub(crate) enum Method {
 }
 
 impl Method {
-    pub(crate) fn of_handshake(scheme: SignatureScheme) -> Option<Method> {
+    pub(crate) fn from_scheme(scheme: SignatureScheme) -> Option<Method> {
         Some(match scheme {
             SignatureScheme::ECDSA_NISTP256_SHA256 => Method::Ecdsa(Hash::Sha256),
             SignatureScheme::ECDSA_NISTP384_SHA384 => Method::Ecdsa(Hash::Sha384),
@@ -84,7 +84,7 @@ impl Method {
     }
 
     /// None for algorithms that are unknown or unsafe, such as those with SHA-1.
-    pub(crate) fn of_certificate(algorithm: &AlgorithmIdentifier<'_>) -> Option<Method> {
+    pub(crate) fn from_algorithm(algorithm: &AlgorithmIdentifier<'_>) -> Option<Method> {
         let known = [
             (OID_PKCS1_SHA256WITHRSA, Method::Pkcs1(Hash::Sha256)),
             (OID_PKCS1_SHA384WITHRSA, Method::Pkcs1(Hash::Sha384)),
@@ -95,13 +95,13 @@ impl Method {
             (OID_SIG_ED25519, Method::Ed25519),
         ];
         if algorithm.algorithm == OID_PKCS1_RSASSAPSS {
-            return Method::of_pss(&RsaSsaPssParams::try_from(algorithm.parameters.as_ref()?).ok()?);
+            return Method::from_pss(&RsaSsaPssParams::try_from(algorithm.parameters.as_ref()?).ok()?);
         }
         known.into_iter().find(|(oid, _)| *oid == algorithm.algorithm).map(|(_, method)| method)
     }
 
     /// Accepts only the parameters that TLS uses: the same hash for message and mask, and a salt as long as the hash.
-    fn of_pss(parameters: &RsaSsaPssParams<'_>) -> Option<Method> {
+    fn from_pss(parameters: &RsaSsaPssParams<'_>) -> Option<Method> {
         let known = [
             (OID_NIST_HASH_SHA256, Hash::Sha256, 32),
             (OID_NIST_HASH_SHA384, Hash::Sha384, 48),
@@ -199,7 +199,7 @@ fn verify_hash<K: PrehashVerifier<S>, S, E>(key: Result<K, E>, signature: Result
 
 fn verify_rsa(key: &SubjectPublicKeyInfo<'_>, method: Method, message: &[u8], signature: &[u8]) -> bool {
     let Ok(PublicKey::RSA(numbers)) = key.parsed() else { return false };
-    if without_zeros(numbers.modulus).len() >= RING_RSA_BYTES_MIN {
+    if strip_leading_zeros(numbers.modulus).len() >= RING_RSA_BYTES_MIN {
         let algorithm = match method {
             Method::Pkcs1(Hash::Sha256) => &ring_method::RSA_PKCS1_2048_8192_SHA256,
             Method::Pkcs1(Hash::Sha384) => &ring_method::RSA_PKCS1_2048_8192_SHA384,

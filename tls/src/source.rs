@@ -12,12 +12,12 @@ use rustls::{ClientConfig, ServerConfig};
 
 use crate::certificate::not_after;
 use crate::error::Error;
-use crate::files::{self, Stamp};
+use crate::files::{self, FileStamp};
 use crate::limits::Limits;
-use crate::verify::{Clients, Rules, Servers};
+use crate::verify::{ClientVerifier, Rules, ServerVerifier};
 
 /// The minimum time between two checks for changed files.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The TLS flags of a listener or a client. An empty path means that the flag is not set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -71,57 +71,64 @@ impl Settings {
         all.into_iter().map(PathBuf::as_path).filter(|path| !path.as_os_str().is_empty())
     }
 
-    fn stamps(&self) -> Vec<Stamp> {
-        self.paths().map(Stamp::of).collect()
+    fn stamps(&self) -> Vec<FileStamp> {
+        self.paths().map(FileStamp::of).collect()
     }
 
     /// Reads all files and builds the configurations.
     fn load(&self) -> Result<Configs, Error> {
-        let is_there = |path: &PathBuf| !path.as_os_str().is_empty();
-        if !self.is_empty() && (is_there(&self.cert_file) != is_there(&self.key_file)) {
-            return Err(Error::HalfPair { key: self.key_file.clone(), cert: self.cert_file.clone() });
+        let is_set = |path: &PathBuf| !path.as_os_str().is_empty();
+        if !self.is_empty() && (is_set(&self.cert_file) != is_set(&self.key_file)) {
+            return Err(Error::IncompleteKeyPair {
+                key: self.key_file.clone(),
+                cert: self.cert_file.clone(),
+            });
         }
-        if is_there(&self.client_cert_file) != is_there(&self.client_key_file) {
+        if is_set(&self.client_cert_file) != is_set(&self.client_key_file) {
             let (key, cert) = (self.client_key_file.clone(), self.client_cert_file.clone());
-            return Err(Error::HalfClientPair { key, cert });
+            return Err(Error::IncompleteClientKeyPair { key, cert });
         }
         if !self.allowed_cns.is_empty() && !self.allowed_hostnames.is_empty() {
             let (cns, hostnames) = (self.allowed_cns.clone(), self.allowed_hostnames.clone());
-            return Err(Error::TwoRules { cns, hostnames });
+            return Err(Error::ConflictingAllowedNames { cns, hostnames });
         }
         let provider = self.limits.provider();
-        let pair = |cert: &PathBuf, key: &PathBuf| match is_there(cert) {
+        let pair = |cert: &PathBuf, key: &PathBuf| match is_set(cert) {
             true => files::key_pair(cert, key, &provider).map(|pair| Some(Arc::new(pair))),
             false => Ok(None),
         };
-        let own = pair(&self.cert_file, &self.key_file)?;
-        let shown = pair(&self.client_cert_file, &self.client_key_file)?.or_else(|| own.clone());
+        let server_pair = pair(&self.cert_file, &self.key_file)?;
+        let client_pair =
+            pair(&self.client_cert_file, &self.client_key_file)?.or_else(|| server_pair.clone());
         let rules = Rules {
             common_names: self.allowed_cns.clone(),
             hostnames: self.allowed_hostnames.clone(),
-            revoked: match is_there(&self.crl_file) {
+            revoked: match is_set(&self.crl_file) {
                 true => files::revoked(&self.crl_file)?,
                 false => Default::default(),
             },
         };
-        let authorities = match is_there(&self.trusted_ca_file) {
+        let authorities = match is_set(&self.trusted_ca_file) {
             true => files::authorities(&self.trusted_ca_file)?,
             false => files::system_authorities(),
         };
-        let expires = own.as_ref().and_then(|own| own.cert.first()).and_then(not_after);
-        let server = match own {
-            Some(own) => Some(Arc::new(self.server(own, &authorities, &rules, provider.clone())?)),
+        let expires =
+            server_pair.as_ref().and_then(|server_pair| server_pair.cert.first()).and_then(not_after);
+        let server = match server_pair {
+            Some(server_pair) => {
+                Some(Arc::new(self.server(server_pair, &authorities, &rules, provider.clone())?))
+            }
             None => None,
         };
         let authorities = (!self.insecure_skip_verify).then_some(authorities);
-        let servers = Servers { authorities, rules };
-        let client = Arc::new(self.client(shown, Arc::new(servers), provider)?);
+        let verifier = ServerVerifier { authorities, rules };
+        let client = Arc::new(self.client(client_pair, Arc::new(verifier), provider)?);
         Ok(Configs { server, client, expires })
     }
 
     fn server(
         &self,
-        own: Arc<CertifiedKey>,
+        server_pair: Arc<CertifiedKey>,
         authorities: &files::Authorities,
         rules: &Rules,
         provider: Arc<CryptoProvider>,
@@ -130,12 +137,12 @@ impl Settings {
         let builder = builder.with_protocol_versions(&self.limits.versions())?;
         let builder = match self.wants_client_certificates() {
             true => {
-                let clients = Clients::new(authorities.clone(), rules.clone())?;
-                builder.with_client_cert_verifier(Arc::new(clients))
+                let verifier = ClientVerifier::new(authorities.clone(), rules.clone())?;
+                builder.with_client_cert_verifier(Arc::new(verifier))
             }
             false => builder.with_no_client_auth(),
         };
-        let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
+        let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(server_pair)));
         config.alpn_protocols.clone_from(&self.alpn);
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -144,15 +151,17 @@ impl Settings {
 
     fn client(
         &self,
-        shown: Option<Arc<CertifiedKey>>,
-        servers: Arc<dyn ServerCertVerifier>,
+        client_pair: Option<Arc<CertifiedKey>>,
+        verifier: Arc<dyn ServerCertVerifier>,
         provider: Arc<CryptoProvider>,
     ) -> Result<ClientConfig, Error> {
         let builder = ClientConfig::builder_with_provider(provider);
         let builder = builder.with_protocol_versions(&self.limits.versions())?;
-        let builder = builder.dangerous().with_custom_certificate_verifier(servers);
-        let mut config = match shown {
-            Some(shown) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(shown))),
+        let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
+        let mut config = match client_pair {
+            Some(client_pair) => {
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client_pair)))
+            }
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols.clone_from(&self.alpn);
@@ -182,13 +191,13 @@ pub struct Source {
 #[derive(Debug)]
 struct State {
     configs: Configs,
-    stamps: Vec<Stamp>,
-    looked: Option<Instant>,
+    stamps: Vec<FileStamp>,
+    last_check: Option<Instant>,
     /// The next check reloads the files even if they look unchanged. Set after a change: a file may have been read
     /// half written, and its modification time may not change again within the same tick of the file system's clock.
-    again: bool,
+    force_reload: bool,
     /// The last logged error, so that the same one is not repeated with every check.
-    said: String,
+    last_error: String,
 }
 
 impl Source {
@@ -199,7 +208,8 @@ impl Source {
     pub fn open(settings: Settings) -> Result<Source, Error> {
         let stamps = settings.stamps();
         let configs = settings.load()?;
-        let state = State { configs, stamps, looked: None, again: true, said: String::new() };
+        let state =
+            State { configs, stamps, last_check: None, force_reload: true, last_error: String::new() };
         Ok(Source { settings, state: Mutex::new(state) })
     }
 
@@ -211,36 +221,36 @@ impl Source {
     /// The current configurations. Blocks while it reads changed files.
     pub fn current(&self, now: Instant) -> Configs {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let due = |looked: Instant| now.saturating_duration_since(looked) >= LOOK_INTERVAL;
-        if state.looked.is_none_or(due) {
-            state.looked = Some(now);
-            self.look(&mut state);
+        let due = |last_check: Instant| now.saturating_duration_since(last_check) >= RELOAD_CHECK_INTERVAL;
+        if state.last_check.is_none_or(due) {
+            state.last_check = Some(now);
+            self.reload_if_changed(&mut state);
         }
         state.configs.clone()
     }
 
-    fn look(&self, state: &mut State) {
+    fn reload_if_changed(&self, state: &mut State) {
         let stamps = self.settings.stamps();
         let changed = stamps != state.stamps;
-        if !changed && !state.again {
+        if !changed && !state.force_reload {
             return;
         }
         state.stamps = stamps;
         match self.settings.load() {
             Ok(configs) => {
                 state.configs = configs;
-                state.again = changed;
-                state.said.clear();
+                state.force_reload = changed;
+                state.last_error.clear();
                 if changed {
                     log::info!("TLS files have changed; new connections use them");
                 }
             }
             Err(error) => {
-                state.again = true;
+                state.force_reload = true;
                 let error = error.to_string();
-                if changed || state.said != error {
-                    log::warn!(error = error.as_str(); "TLS files have changed and cannot be used; those before stay in use");
-                    state.said = error;
+                if changed || state.last_error != error {
+                    log::warn!(error = error.as_str(); "cannot reload TLS files; keeping the previous ones");
+                    state.last_error = error;
                 }
             }
         }

@@ -27,39 +27,39 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
-    fn check(&self, own: &Facts, others: &[CertificateDer<'_>]) -> Result<(), CertificateError> {
+    fn check(&self, leaf: &Facts, intermediates: &[CertificateDer<'_>]) -> Result<(), CertificateError> {
         let is_revoked = |facts: &Facts| self.revoked.contains(&facts.serial);
-        if is_revoked(own) {
+        if is_revoked(leaf) {
             return Err(CertificateError::Revoked);
         }
         // Without a revocation list, the other certificates are not parsed: a malformed one must not fail the
         // handshake if the chain does not need it.
-        for other in others.iter().filter(|_| !self.revoked.is_empty()) {
+        for other in intermediates.iter().filter(|_| !self.revoked.is_empty()) {
             if is_revoked(&Facts::of(other)?) {
                 return Err(CertificateError::Revoked);
             }
         }
         let allowed = if !self.common_names.is_empty() {
-            self.common_names.contains(&own.common_name)
+            self.common_names.contains(&leaf.common_name)
         } else {
-            self.hostnames.is_empty() || self.hostnames.iter().any(|host| own.is_for(host))
+            self.hostnames.is_empty() || self.hostnames.iter().any(|host| leaf.is_for(host))
         };
-        // Names that a client must have are checked nowhere else: words.rs knows the error by that.
+        // Only this check returns `NotValidForName`, so `error_text` can translate it to etcd's text for it.
         if allowed { Ok(()) } else { Err(CertificateError::NotValidForName) }
     }
 }
 
 /// Verifies client certificates.
 #[derive(Debug)]
-pub(crate) struct Clients {
+pub(crate) struct ClientVerifier {
     authorities: Authorities,
     /// The subjects of the CAs. The server sends them, so that a client can choose the right certificate.
     hints: Vec<DistinguishedName>,
     rules: Rules,
 }
 
-impl Clients {
-    pub(crate) fn new(authorities: Authorities, rules: Rules) -> Result<Clients, crate::error::Error> {
+impl ClientVerifier {
+    pub(crate) fn new(authorities: Authorities, rules: Rules) -> Result<ClientVerifier, crate::error::Error> {
         if authorities.is_empty() {
             return Err(crate::error::Error::NoAuthorities);
         }
@@ -67,11 +67,11 @@ impl Clients {
             Ok((_, name)) => Some(DistinguishedName::in_sequence(name.data)),
             Err(_) => None,
         });
-        Ok(Clients { hints: hints.collect(), authorities, rules })
+        Ok(ClientVerifier { hints: hints.collect(), authorities, rules })
     }
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &self.hints
     }
@@ -112,13 +112,13 @@ impl ClientCertVerifier for Clients {
 
 /// Verifies server certificates.
 #[derive(Debug)]
-pub(crate) struct Servers {
+pub(crate) struct ServerVerifier {
     /// The trusted CAs. None accepts any certificate whose key the server has.
     pub(crate) authorities: Option<Authorities>,
     pub(crate) rules: Rules,
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -169,7 +169,7 @@ fn tls12_signature(
     dss: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
     let unknown = PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme;
-    let method = Method::of_handshake(dss.scheme).ok_or(unknown)?;
+    let method = Method::from_scheme(dss.scheme).ok_or(unknown)?;
     match verify(parse(cert)?.public_key(), method, message, dss.signature()) {
         true => Ok(HandshakeSignatureValid::assertion()),
         false => Err(CertificateError::BadSignature.into()),

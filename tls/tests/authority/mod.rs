@@ -1,4 +1,4 @@
-//! A certificate authority for tests, and a folder for its files.
+//! A certificate authority for tests, and a temporary directory for its files.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, reason = "each test binary uses a part")]
 
 use std::path::{Path, PathBuf};
@@ -19,32 +19,32 @@ pub struct Pair {
     pub key: String,
 }
 
-/// What is not as usual about a certificate.
+/// Changes the default parameters of a certificate.
 pub type Change = fn(&mut CertificateParams);
 
-/// Its time is over.
+/// Moves the validity period into the past.
 pub fn expired(params: &mut CertificateParams) {
     params.not_before = date_time_ymd(2020, 1, 1);
     params.not_after = date_time_ymd(2021, 1, 1);
 }
 
-/// It may sign others.
+/// Makes the certificate a CA.
 pub fn ca(params: &mut CertificateParams) {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
 }
 
-/// Only for servers.
+/// Restricts the extended key usage to servers.
 pub fn server_only(params: &mut CertificateParams) {
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
 }
 
-/// It says that it may not sign others.
+/// Declares that the certificate is not a CA.
 pub fn no_ca(params: &mut CertificateParams) {
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
 }
 
-/// It may sign something, but no certificates.
+/// Restricts the key usage to signing revocation lists.
 pub fn signs_no_certificates(params: &mut CertificateParams) {
     params.key_usages = vec![KeyUsagePurpose::CrlSign];
 }
@@ -63,12 +63,12 @@ fn params(common_name: &str, names: &[&str], serial: u64, change: Change) -> Cer
     params
 }
 
-/// A certificate that signed itself.
+/// Creates a self-signed certificate with a new key.
 pub fn self_signed(common_name: &str, names: &[&str], change: Change) -> Pair {
     signed_with(KeyPair::generate().unwrap(), common_name, names, change)
 }
 
-/// The same with the key of an older one.
+/// Creates a self-signed certificate with the key of an older one.
 pub fn renewed(old: &Pair, common_name: &str, names: &[&str], change: Change) -> Pair {
     signed_with(KeyPair::from_pem(&old.key).unwrap(), common_name, names, change)
 }
@@ -83,7 +83,7 @@ impl Authority {
         Authority::changed(name, as_usual)
     }
 
-    /// One that has something unusual about it.
+    /// Creates a root CA with changed parameters.
     pub fn changed(name: &str, change: Change) -> Authority {
         let mut own = params(name, &[], 1, ca);
         own.extended_key_usages.clear();
@@ -92,7 +92,7 @@ impl Authority {
         Authority(CertifiedIssuer::self_signed(own, KeyPair::generate().unwrap()).unwrap())
     }
 
-    /// An authority below this one.
+    /// Creates an intermediate CA that this one signs.
     pub fn below(&self, name: &str) -> Authority {
         let own = params(name, &[], 2, ca);
         Authority(CertifiedIssuer::signed_by(own, KeyPair::generate().unwrap(), &self.0).unwrap())
@@ -108,7 +108,7 @@ impl Authority {
         Pair { cert: cert.pem(), key: key.serialize_pem() }
     }
 
-    /// A list of revoked numbers, whose own time is over. PEM, and DER.
+    /// Creates a revocation list, in PEM and in DER. The list itself has expired, which must not matter.
     pub fn revoke(&self, serials: &[u64]) -> (String, Vec<u8>) {
         let revoked = |serial: &u64| RevokedCertParams {
             serial_number: SerialNumber::from(*serial),
@@ -129,7 +129,7 @@ impl Authority {
     }
 }
 
-/// A folder for files, gone with the test.
+/// A temporary directory for certificates and keys.
 pub struct Files(TempDir);
 
 impl Files {
@@ -141,7 +141,7 @@ impl Files {
         self.0.join(name)
     }
 
-    /// Puts a file there whole, as those do who rotate certificates with care.
+    /// Replaces a file atomically, like a careful certificate rotation.
     pub fn put(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
         let (path, temporary) = (self.path(name), self.path("temporary"));
         std::fs::write(&temporary, content).unwrap();
@@ -149,7 +149,7 @@ impl Files {
         path
     }
 
-    /// Puts `NAME.crt` and `NAME.key`.
+    /// Writes `NAME.crt` and `NAME.key`.
     pub fn pair(&self, name: &str, pair: &Pair) -> (PathBuf, PathBuf) {
         (self.put(&format!("{name}.crt"), &pair.cert), self.put(&format!("{name}.key"), &pair.key))
     }

@@ -44,9 +44,9 @@ const CALLER: &str = "client/client.rs";
 /// The pause before all endpoints are tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The maximum size of a request in bytes, unless `--max-request-bytes` is set.
-const DEFAULT_MAX_REQUEST: usize = 2 << 20;
+const DEFAULT_MAX_REQUEST_BYTES: usize = 2 << 20;
 /// Error texts of etcd that its client does not know. It shows the whole gRPC status for them.
-const NOT_IN_CLIENT_MAP: [&str; 7] = [
+const ERRORS_UNKNOWN_TO_CLIENT: [&str; 7] = [
     "etcdserver: request canceled",
     "etcdserver: context deadline exceeded",
     "etcdserver: invalid client api version",
@@ -68,9 +68,9 @@ pub(crate) struct Config {
     pub(crate) keepalive_time: Duration,
     pub(crate) keepalive_timeout: Duration,
     /// The maximum size of a request in bytes; 0 for the default.
-    pub(crate) max_request: usize,
+    pub(crate) max_request_bytes: usize,
     /// The maximum size of an answer in bytes; 0 for the default.
-    pub(crate) max_answer: usize,
+    pub(crate) max_response_bytes: usize,
 }
 
 impl Config {
@@ -92,8 +92,8 @@ impl Config {
             command_timeout: flags.duration("command-timeout"),
             keepalive_time: flags.duration("keepalive-time"),
             keepalive_timeout: flags.duration("keepalive-timeout"),
-            max_request: flags.size("max-request-bytes"),
-            max_answer: flags.size("max-recv-bytes"),
+            max_request_bytes: flags.size("max-request-bytes"),
+            max_response_bytes: flags.size("max-recv-bytes"),
         };
         config.check()?;
         Ok(config)
@@ -140,20 +140,20 @@ impl Config {
             targets.push(self.target(endpoint)?);
         }
         let mut reason = DEADLINE_EXCEEDED.to_owned();
-        let mut at = "";
+        let mut failed_endpoint = "";
         loop {
             for (target, endpoint) in targets.iter().zip(&self.endpoints) {
                 let until = deadline.min(Instant::now() + self.dial_timeout);
                 match tokio::time::timeout_at(until, target.connect()).await {
                     Ok(Ok(channel)) => return self.log_in(self.client(channel, deadline)).await,
-                    Ok(Err(error)) => (reason, at) = (error, endpoint),
+                    Ok(Err(error)) => (reason, failed_endpoint) = (error, endpoint),
                     Err(_) => {}
                 }
             }
             if Instant::now() + RETRY_PAUSE >= deadline {
                 tokio::time::sleep_until(deadline).await;
                 warn(CALLER, "no endpoint could be reached", |line| {
-                    line.text("endpoint", at);
+                    line.text("endpoint", failed_endpoint);
                     line.text("error", &reason);
                 });
                 return Err(Failure::error(DEADLINE_EXCEEDED));
@@ -165,7 +165,7 @@ impl Config {
     /// Obtains a token for the user. If authentication is disabled, any name and password are accepted.
     async fn log_in(&self, client: Client) -> Result<Client, Failure> {
         let token = match &self.login {
-            Login::Nobody => return Ok(client),
+            Login::Anonymous => return Ok(client),
             Login::Token(token) => token.clone(),
             Login::User { name, password } => {
                 let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
@@ -185,8 +185,8 @@ impl Config {
             channel,
             token: Token::default(),
             deadline,
-            max_request: or(self.max_request, DEFAULT_MAX_REQUEST),
-            max_answer: or(self.max_answer, i32::MAX as usize),
+            max_request_bytes: or(self.max_request_bytes, DEFAULT_MAX_REQUEST_BYTES),
+            max_response_bytes: or(self.max_response_bytes, i32::MAX as usize),
         }
     }
 }
@@ -209,8 +209,8 @@ pub(crate) struct Client {
     channel: Channel,
     token: Token,
     deadline: Instant,
-    max_request: usize,
-    max_answer: usize,
+    max_request_bytes: usize,
+    max_response_bytes: usize,
 }
 
 /// Defines a method that returns the client of one of etcd's gRPC services.
@@ -218,7 +218,7 @@ macro_rules! service {
     ($name:ident, $client:ident) => {
         pub(crate) fn $name(&self) -> $client<InterceptedService<Channel, Token>> {
             $client::with_interceptor(self.channel.clone(), self.token.clone())
-                .max_decoding_message_size(self.max_answer)
+                .max_decoding_message_size(self.max_response_bytes)
         }
     };
 }
@@ -236,7 +236,7 @@ impl Client {
     /// # Errors
     /// Code 1, with the text of Go's gRPC library.
     pub(crate) fn check_size(&self, request: &impl prost::Message) -> Result<(), Failure> {
-        let (size, max) = (request.encoded_len(), self.max_request);
+        let (size, max) = (request.encoded_len(), self.max_request_bytes);
         if size > max {
             let text = format!("trying to send message larger than max ({size} vs. {max})");
             return Err(Failure::error(status_text(&Status::resource_exhausted(text))));
@@ -264,7 +264,7 @@ impl Client {
 /// `rpc error: code = ... desc = ...`.
 pub(crate) fn status_text(status: &Status) -> String {
     let message = status.message();
-    if message.starts_with("etcdserver: ") && !NOT_IN_CLIENT_MAP.contains(&message) {
+    if message.starts_with("etcdserver: ") && !ERRORS_UNKNOWN_TO_CLIENT.contains(&message) {
         return message.to_owned();
     }
     let code = match status.code() {
@@ -287,28 +287,28 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_come_with_and_without_a_scheme() {
+    fn the_scheme_of_an_endpoint_is_optional() {
         let config =
             Config::from_flags(&flags(&["--endpoints=127.0.0.1:1,http://localhost:2,[::1]:3"])).unwrap();
-        let shown = |config: &Config| -> Vec<_> {
-            config.endpoints.iter().map(|endpoint| config.target(endpoint).unwrap().shown()).collect()
+        let uri = |config: &Config| -> Vec<_> {
+            config.endpoints.iter().map(|endpoint| config.target(endpoint).unwrap().uri()).collect()
         };
-        assert_eq!(shown(&config), ["http://127.0.0.1:1/", "http://localhost:2/", "http://[::1]:3/"]);
+        assert_eq!(uri(&config), ["http://127.0.0.1:1/", "http://localhost:2/", "http://[::1]:3/"]);
         let endpoints = "--endpoints=a:1,http://b:2,https://[::1]:3,unix:///tmp/c,unix:d,unixs://e:1";
         let config = Config::from_flags(&flags(&[endpoints])).unwrap();
         let unix = ["http://localhost//tmp/c", "http://localhost/d", "https://localhost/e:1"];
-        assert_eq!(shown(&config)[..3], ["http://a:1/", "http://b:2/", "https://[::1]:3/"]);
-        assert_eq!(shown(&config)[3..], unix);
+        assert_eq!(uri(&config)[..3], ["http://a:1/", "http://b:2/", "https://[::1]:3/"]);
+        assert_eq!(uri(&config)[3..], unix);
         for flag in ["--insecure-transport=false", "--insecure-skip-tls-verify"] {
             let config = Config::from_flags(&flags(&[endpoints, flag])).unwrap();
             let unix = ["https://localhost//tmp/c", "https://localhost/d", "https://localhost/e:1"];
-            assert_eq!(shown(&config)[..3], ["https://a:1/", "http://b:2/", "https://[::1]:3/"]);
-            assert_eq!(shown(&config)[3..], unix);
+            assert_eq!(uri(&config)[..3], ["https://a:1/", "http://b:2/", "https://[::1]:3/"]);
+            assert_eq!(uri(&config)[3..], unix);
         }
     }
 
     #[test]
-    fn what_is_not_there_is_refused_by_name() {
+    fn errors_name_the_invalid_flag_or_endpoint() {
         for (args, part) in [
             (&["--cert=a"][..], "KeyFile and CertFile must both be present[key: , cert: a]"),
             (&["--cacert=/nothing/here"], "open /nothing/here: "),
@@ -338,7 +338,8 @@ mod tests {
                 Status::unavailable(
                     "etcdserver: request timed out, waiting for the applied index took too long",
                 ),
-                "rpc error: code = Unavailable desc = etcdserver: request timed out, waiting for the applied index took too long",
+                "rpc error: code = Unavailable desc = etcdserver: request timed out, \
+                 waiting for the applied index took too long",
             ),
             (Status::unknown("raft: stopped"), "rpc error: code = Unknown desc = raft: stopped"),
             (Status::cancelled("x"), "rpc error: code = Canceled desc = x"),

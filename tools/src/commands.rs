@@ -2,7 +2,7 @@
 //! abbreviated. For unknown commands, it suggests similar ones.
 
 use crate::exit::Failure;
-use crate::flags::{Flag, first_word};
+use crate::flags::{Flag, first_positional};
 
 /// The words of a command, such as `["snapshot", "save"]`.
 pub(crate) type Path = &'static [&'static str];
@@ -10,7 +10,7 @@ pub(crate) type Path = &'static [&'static str];
 /// The minimum width of the names in a list of commands.
 const MIN_NAME_WIDTH: usize = 11;
 /// The maximum edit distance between an unknown command and a suggested one.
-const MAX_TYPING_ERRORS: usize = 2;
+const MAX_EDIT_DISTANCE: usize = 2;
 
 /// Finds one of the `known` commands in `args`. Returns its path, and the remaining arguments.
 ///
@@ -31,14 +31,14 @@ pub(crate) fn find(
         if known.contains(&path.as_slice()) {
             return Ok((path, rest));
         }
-        let Some(at) = first_word(&rest, tables) else { return Ok((path, rest)) };
+        let Some(at) = first_positional(&rest, tables) else { return Ok((path, rest)) };
         let word = String::from_utf8_lossy(&rest[at]).into_owned();
         let below = known.iter().filter(|known| known.starts_with(&path));
         let mut words: Vec<&'static str> = below.filter_map(|known| known.get(path.len()).copied()).collect();
         words.dedup();
         let exact = words.iter().copied().find(|known| *known == word);
-        let mut close = words.iter().copied().filter(|known| known.starts_with(&word));
-        match exact.or_else(|| close.next().filter(|_| close.next().is_none())) {
+        let mut similar = words.iter().copied().filter(|known| known.starts_with(&word));
+        match exact.or_else(|| similar.next().filter(|_| similar.next().is_none())) {
             Some(known) => path.push(known),
             None if path.is_empty() => {
                 let suggestions = suggestions(&words, &word);
@@ -61,13 +61,13 @@ pub(crate) fn listing(commands: &[(&str, String)]) -> String {
 /// The text that suggests commands similar to an unknown one. Empty if there are none.
 fn suggestions(names: &[&str], word: &str) -> String {
     let word = word.to_lowercase();
-    let mut close: Vec<&str> = names.to_vec();
-    close.retain(|name| name.starts_with(&word) || distance(name, &word) <= MAX_TYPING_ERRORS);
-    close.sort_unstable();
-    if close.is_empty() {
+    let mut similar: Vec<&str> = names.to_vec();
+    similar.retain(|name| name.starts_with(&word) || distance(name, &word) <= MAX_EDIT_DISTANCE);
+    similar.sort_unstable();
+    if similar.is_empty() {
         return String::new();
     }
-    let lines: String = close.iter().map(|name| format!("\t{name}\n")).collect();
+    let lines: String = similar.iter().map(|name| format!("\t{name}\n")).collect();
     format!("\n\nDid you mean this?\n{lines}")
 }
 
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_that_may_have_been_meant_are_suggested() {
+    fn similar_commands_are_suggested() {
         let names = ["get", "compaction", "completion", "put"];
         assert_eq!(suggestions(&names, "gte"), "\n\nDid you mean this?\n\tget\n");
         assert_eq!(suggestions(&names, "COMP"), "\n\nDid you mean this?\n\tcompaction\n\tcompletion\n");

@@ -22,7 +22,7 @@ pub(crate) struct Entry {
 
 /// The possible completions after some words of a command, such as `lease`: the next words with their descriptions,
 /// and the flags.
-struct Place {
+struct Context {
     words: Vec<&'static str>,
     next: Vec<(&'static str, &'static str)>,
     flags: Vec<&'static Flag>,
@@ -38,11 +38,11 @@ pub(crate) fn script(
     commands: &[Entry],
     globals: &'static [Flag],
 ) -> Result<String, Failure> {
-    let places = places(commands, globals);
+    let contexts = contexts(commands, globals);
     match shell {
-        b"bash" => Ok(bash(tool, &places)),
-        b"zsh" => Ok(zsh(tool, &places)),
-        b"fish" => Ok(fish(tool, &places)),
+        b"bash" => Ok(bash(tool, &contexts)),
+        b"zsh" => Ok(zsh(tool, &contexts)),
+        b"fish" => Ok(fish(tool, &contexts)),
         b"powershell" => {
             Err(Failure::bad_args("there is no script for powershell; bash, zsh and fish have one"))
         }
@@ -53,7 +53,7 @@ pub(crate) fn script(
     }
 }
 
-fn places(commands: &[Entry], globals: &'static [Flag]) -> Vec<Place> {
+fn contexts(commands: &[Entry], globals: &'static [Flag]) -> Vec<Context> {
     let mut all: Vec<Vec<&'static str>> = vec![Vec::new()];
     for command in commands {
         for depth in 1..=command.path.len() {
@@ -63,7 +63,7 @@ fn places(commands: &[Entry], globals: &'static [Flag]) -> Vec<Place> {
             }
         }
     }
-    let place = |words: Vec<&'static str>| {
+    let context = |words: Vec<&'static str>| {
         let mut next: Vec<(&str, &str)> = Vec::new();
         for command in commands.iter().filter(|command| command.path.starts_with(&words)) {
             let Some(word) = command.path.get(words.len()) else { continue };
@@ -77,15 +77,15 @@ fn places(commands: &[Entry], globals: &'static [Flag]) -> Vec<Place> {
         }
         let own =
             commands.iter().find(|command| command.path == words).map_or(&[][..], |command| command.flags);
-        Place { words, next, flags: own.iter().chain(globals).collect() }
+        Context { words, next, flags: own.iter().chain(globals).collect() }
     };
-    all.into_iter().map(place).collect()
+    all.into_iter().map(context).collect()
 }
 
 /// All spellings of the flags that have a value, as a shell pattern.
-fn valued(places: &[Place]) -> String {
+fn value_flags(contexts: &[Context]) -> String {
     let mut all: Vec<String> = Vec::new();
-    for flag in places.iter().flat_map(|place| &place.flags).filter(|flag| flag.kind != Kind::Bool) {
+    for flag in contexts.iter().flat_map(|context| &context.flags).filter(|flag| flag.kind != Kind::Bool) {
         let short = flag.short.map(|short| format!("-{short}"));
         for spelling in [Some(format!("--{}", flag.name)), short].into_iter().flatten() {
             if !all.contains(&spelling) {
@@ -97,30 +97,30 @@ fn valued(places: &[Place]) -> String {
 }
 
 /// All groups and commands, as patterns for a shell's `case`.
-fn known(places: &[Place]) -> String {
+fn known(contexts: &[Context]) -> String {
     let known: Vec<String> =
-        places[1..].iter().map(|place| format!("\" {}\"", place.words.join(" "))).collect();
+        contexts[1..].iter().map(|context| format!("\" {}\"", context.words.join(" "))).collect();
     known.join("|")
 }
 
 fn spellings(flags: &[&'static Flag]) -> String {
-    let of = |flag: &&Flag| format!("--{}", flag.name);
-    flags.iter().map(of).collect::<Vec<_>>().join(" ")
+    let long_form = |flag: &&Flag| format!("--{}", flag.name);
+    flags.iter().map(long_form).collect::<Vec<_>>().join(" ")
 }
 
-fn key(place: &Place) -> String {
-    place.words.iter().map(|word| format!(" {word}")).collect()
+fn key(context: &Context) -> String {
+    context.words.iter().map(|word| format!(" {word}")).collect()
 }
 
-fn bash(tool: &str, places: &[Place]) -> String {
+fn bash(tool: &str, contexts: &[Context]) -> String {
     let mut cases = String::new();
-    for place in places {
-        let next: Vec<&str> = place.next.iter().map(|(word, _)| *word).collect();
+    for context in contexts {
+        let next: Vec<&str> = context.next.iter().map(|(word, _)| *word).collect();
         cases += &format!(
             "        \"{}\")\n            words=\"{}\"\n            flags=\"{}\"\n            ;;\n",
-            key(place),
+            key(context),
             next.join(" "),
-            spellings(&place.flags)
+            spellings(&context.flags)
         );
     }
     format!(
@@ -131,7 +131,7 @@ _{tool}() {{
     COMPREPLY=()
     for ((i = 1; i < COMP_CWORD; i++)); do
         case "${{COMP_WORDS[i]}}" in
-            {valued})
+            {value_flags})
                 [[ "${{COMP_WORDS[i + 1]}}" == "=" ]] && ((i++))
                 ((i++))
                 ((i < COMP_CWORD)) || return 0
@@ -154,8 +154,8 @@ _{tool}() {{
 
 complete -o default -F _{tool} {tool}
 "#,
-        valued = valued(places),
-        known = known(places),
+        value_flags = value_flags(contexts),
+        known = known(contexts),
     )
 }
 
@@ -164,16 +164,16 @@ fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\\', r"\\").replace('\'', r"'\''"))
 }
 
-fn zsh(tool: &str, places: &[Place]) -> String {
+fn zsh(tool: &str, contexts: &[Context]) -> String {
     let described = |name: &str, help: &str| quoted(&format!("{}:{help}", name.replace(':', r"\:")));
     let mut cases = String::new();
-    for place in places {
-        let next: Vec<String> = place.next.iter().map(|(word, help)| described(word, help)).collect();
+    for context in contexts {
+        let next: Vec<String> = context.next.iter().map(|(word, help)| described(word, help)).collect();
         let flags: Vec<String> =
-            place.flags.iter().map(|flag| described(&format!("--{}", flag.name), flag.help)).collect();
+            context.flags.iter().map(|flag| described(&format!("--{}", flag.name), flag.help)).collect();
         cases += &format!(
             "        \"{}\")\n            next=({})\n            flags=({})\n            ;;\n",
-            key(place),
+            key(context),
             next.join(" "),
             flags.join(" ")
         );
@@ -187,7 +187,7 @@ _{tool}() {{
     local -a next flags
     for ((i = 2; i < CURRENT; i++)); do
         case "${{words[i]}}" in
-            {valued})
+            {value_flags})
                 ((i++))
                 if ((i >= CURRENT)); then
                     _files
@@ -218,29 +218,29 @@ else
     compdef _{tool} {tool}
 fi
 "#,
-        valued = valued(places),
-        known = known(places),
+        value_flags = value_flags(contexts),
+        known = known(contexts),
     )
 }
 
-fn fish(tool: &str, places: &[Place]) -> String {
+fn fish(tool: &str, contexts: &[Context]) -> String {
     let mut lines = String::new();
-    for place in places {
-        let here = format!("-n {}", quoted(&format!("__{tool}_at{}", key(place))));
-        for (word, help) in &place.next {
-            lines += &format!("complete -c {tool} {here} -f -a {} -d {}\n", quoted(word), quoted(help));
+    for context in contexts {
+        let condition = format!("-n {}", quoted(&format!("__{tool}_at{}", key(context))));
+        for (word, help) in &context.next {
+            lines += &format!("complete -c {tool} {condition} -f -a {} -d {}\n", quoted(word), quoted(help));
         }
-        for flag in &place.flags {
+        for flag in &context.flags {
             let short = flag.short.map(|short| format!(" -s {short}")).unwrap_or_default();
             let value = if flag.kind == Kind::Bool { "" } else { " -r" };
             lines += &format!(
-                "complete -c {tool} {here} -l {}{short}{value} -d {}\n",
+                "complete -c {tool} {condition} -l {}{short}{value} -d {}\n",
                 flag.name,
                 quoted(flag.help)
             );
         }
     }
-    let (valued, known) = (valued(places).replace('|', " "), known(places).replace('|', " "));
+    let (value_flags, known) = (value_flags(contexts).replace('|', " "), known(contexts).replace('|', " "));
     format!(
         r#"# fish completion for {tool}: {tool} completion fish | source
 
@@ -253,7 +253,7 @@ function __{tool}_at
             set skip no
             continue
         end
-        if contains -- $word {valued}
+        if contains -- $word {value_flags}
             set skip yes
             continue
         end
@@ -286,11 +286,11 @@ mod tests {
         ]
     }
 
-    fn said(program: &str, text: &str) -> Vec<String> {
+    fn run_shell(program: &str, text: &str) -> Vec<String> {
         let output = std::process::Command::new(program).args(["-c", text]).output().unwrap();
-        let said = String::from_utf8(output.stdout.clone()).unwrap();
+        let stdout = String::from_utf8(output.stdout.clone()).unwrap();
         assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
-        said.split_whitespace().map(str::to_owned).collect()
+        stdout.split_whitespace().map(str::to_owned).collect()
     }
 
     #[test]
@@ -313,7 +313,7 @@ mod tests {
             let text = format!(
                 "{script}\nCOMP_WORDS=({words})\nCOMP_CWORD={last}\n_tool\necho \"${{COMPREPLY[@]}}\""
             );
-            assert_eq!(said("bash", &text), expected, "{line:?}");
+            assert_eq!(run_shell("bash", &text), expected, "{line:?}");
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::exit::Failure;
 use crate::gotext::{parse_bool, parse_duration, parse_int, quote};
-use crate::terminal::note;
+use crate::terminal::print_err;
 
 /// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +77,7 @@ impl Flags {
     pub(crate) fn new(tables: &[&'static [Flag]]) -> Flags {
         let rows = tables.iter().copied().flatten();
         let default = |flag: &Flag| {
-            read(flag.kind, flag.default).expect("the tables' defaults are valid: a test reads all")
+            parse_value(flag.kind, flag.default).expect("the tables' defaults are valid: a test reads all")
         };
         Flags { rows: rows.map(|flag| (flag, default(flag), false)).collect() }
     }
@@ -134,19 +134,19 @@ impl Flags {
         text: &[u8],
         args: &mut impl Iterator<Item = &'a Vec<u8>>,
     ) -> Result<(), Failure> {
-        for (place, byte) in text.iter().enumerate() {
-            let shown = String::from_utf8_lossy(&text[place..]);
+        for (offset, byte) in text.iter().enumerate() {
+            let shown = String::from_utf8_lossy(&text[offset..]);
             let letter = char::from(*byte);
             let Some(at) = self.rows.iter().position(|row| row.0.short == Some(letter)) else {
                 return Err(Failure::error(format_args!("unknown shorthand flag: '{letter}' in -{shown}")));
             };
-            let value = match text[place + 1..].strip_prefix(b"=") {
+            let value = match text[offset + 1..].strip_prefix(b"=") {
                 Some(value) => value,
                 None if self.rows[at].0.kind == Kind::Bool => {
                     self.set_bytes(at, b"true")?;
                     continue;
                 }
-                None if place + 1 < text.len() => &text[place + 1..],
+                None if offset + 1 < text.len() => &text[offset + 1..],
                 None => match args.next() {
                     Some(value) => value,
                     None => {
@@ -178,7 +178,7 @@ impl Flags {
 
     fn set(&mut self, at: usize, text: &str) -> Result<(), String> {
         let (flag, value, changed) = &mut self.rows[at];
-        let new = read(flag.kind, text)?;
+        let new = parse_value(flag.kind, text)?;
         match (value, new) {
             (Value::List(old), Value::List(new)) if *changed => old.extend(new),
             (value, new) => *value = new,
@@ -213,7 +213,7 @@ impl Flags {
                 None => Err("not valid UTF-8".to_owned()),
             };
             if let Err(reason) = outcome {
-                note(format_args!("warning: {variable} is ignored, since its value is invalid: {reason}"));
+                print_err(format_args!("warning: ignoring the invalid value of {variable}: {reason}"));
             }
         }
         Ok(())
@@ -294,7 +294,7 @@ fn variable(prefix: &str, name: &str) -> String {
     format!("{prefix}_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 
-fn read(kind: Kind, text: &str) -> Result<Value, String> {
+fn parse_value(kind: Kind, text: &str) -> Result<Value, String> {
     match kind {
         Kind::Bool => parse_bool(text).map(Value::Bool),
         Kind::Int => parse_int(text, 0).map(Value::Int),
@@ -312,8 +312,8 @@ fn read(kind: Kind, text: &str) -> Result<Value, String> {
 
 /// The index of the first argument that is neither a flag nor a flag's value. Long flags that are not in `tables` are
 /// assumed to have a value.
-pub(crate) fn first_word(args: &[Vec<u8>], tables: &[&[Flag]]) -> Option<usize> {
-    let stands_alone = |name: &[u8]| {
+pub(crate) fn first_positional(args: &[Vec<u8>], tables: &[&[Flag]]) -> Option<usize> {
+    let takes_no_value = |name: &[u8]| {
         let boolean = |flag: &&Flag| flag.kind == Kind::Bool;
         tables.iter().copied().flatten().filter(boolean).any(|flag| match name {
             [b'-', b'-', long @ ..] => flag.name.as_bytes() == long,
@@ -327,7 +327,7 @@ pub(crate) fn first_word(args: &[Vec<u8>], tables: &[&[Flag]]) -> Option<usize> 
             b"--" => return None,
             [b'-', _, ..] => {
                 let long = arg.starts_with(b"--");
-                let takes_next = !arg.contains(&b'=') && (long || arg.len() == 2) && !stands_alone(arg);
+                let takes_next = !arg.contains(&b'=') && (long || arg.len() == 2) && !takes_no_value(arg);
                 at += 1 + usize::from(takes_next);
             }
             _ => return Some(at),
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_flag_is_said_in_etcds_words() {
+    fn invalid_flags_have_etcds_errors() {
         for (args, text) in [
             (&["--bogus"][..], "unknown flag: --bogus"),
             (&["a", "--limit"], "flag needs an argument: --limit"),
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_gives_what_the_command_line_did_not() {
+    fn environment_variables_set_the_remaining_flags() {
         let lookup = |name: &str| match name {
             "T_WRITE_OUT" => Some("json".into()),
             "T_LIMIT" => Some("".into()),

@@ -6,9 +6,9 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-const NANOS: [(&str, f64); 7] =
+const NANOS_PER_UNIT: [(&str, f64); 7] =
     [("ns", 1.0), ("us", 1e3), ("\u{b5}s", 1e3), ("\u{3bc}s", 1e3), ("ms", 1e6), ("s", 1e9), ("m", 60e9)];
-const HOUR: f64 = 3600e9;
+const NANOS_PER_HOUR: f64 = 3600e9;
 
 /// Quotes a string like Go's `%q`: printable characters are kept, and bytes that are not UTF-8 become `\xNN`.
 pub(crate) fn quote(bytes: &[u8]) -> String {
@@ -130,7 +130,7 @@ pub(crate) fn parse_int(text: &str, radix: u32) -> Result<i64, String> {
         _ => (false, text),
     };
     let (digits, radix) = if radix == 0 { radix_of(digits) } else { (digits, radix) };
-    let fail = |what: &str| format!("strconv.ParseInt: parsing {}: {what}", quote(text.as_bytes()));
+    let fail = |reason: &str| format!("strconv.ParseInt: parsing {}: {reason}", quote(text.as_bytes()));
     if digits.is_empty() || !digits.chars().all(|c| c.is_digit(radix)) {
         return Err(fail("invalid syntax"));
     }
@@ -143,7 +143,7 @@ pub(crate) fn parse_int(text: &str, radix: u32) -> Result<i64, String> {
 /// # Errors
 /// The number is invalid, with Go's error text.
 pub(crate) fn parse_hex(text: &str) -> Result<u64, String> {
-    let fail = |what: &str| format!("strconv.ParseUint: parsing {}: {what}", quote(text.as_bytes()));
+    let fail = |reason: &str| format!("strconv.ParseUint: parsing {}: {reason}", quote(text.as_bytes()));
     if text.is_empty() || !text.chars().all(|c| c.is_ascii_hexdigit()) {
         return Err(fail("invalid syntax"));
     }
@@ -172,7 +172,7 @@ pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
 
 /// Parses a duration such as `5s`, `1m30s` or `100ms`. Negative durations become 0: no flag has a use for them.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let fail = |what: &str| format!("time: {what} {}", quote(text.as_bytes()));
+    let fail = |reason: &str| format!("time: {reason} {}", quote(text.as_bytes()));
     let (negative, mut rest) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
@@ -192,9 +192,9 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
         let length = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
         let unit = &rest[..length];
         rest = &rest[length..];
-        let scale = match NANOS.iter().find(|(name, _)| *name == unit) {
+        let scale = match NANOS_PER_UNIT.iter().find(|(name, _)| *name == unit) {
             Some((_, scale)) => *scale,
-            None if unit == "h" => HOUR,
+            None if unit == "h" => NANOS_PER_HOUR,
             None if unit.is_empty() => return Err(fail("missing unit in duration")),
             None => {
                 let unit = quote(unit.as_bytes());
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_their_errors_are_gos() {
+    fn numbers_and_their_errors_match_go() {
         assert_eq!(parse_int("-12", 10), Ok(-12));
         assert_eq!(parse_int("7fffffffffffffff", 16), Ok(i64::MAX));
         assert_eq!(parse_int("-9223372036854775808", 10), Ok(i64::MIN));
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_gos() {
+    fn durations_match_go() {
         for (text, nanos) in
             [("5s", 5e9), ("1m30s", 90e9), ("1.5h", 5400e9), ("100ms", 1e8), ("7us", 7e3), ("0", 0.0)]
         {
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_for_people() {
+    fn sizes_are_human_readable() {
         for (size, text) in [
             (0, "0 B"),
             (9, "9 B"),

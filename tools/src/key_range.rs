@@ -3,12 +3,12 @@
 use bytes::Bytes;
 
 /// As the end of a range, this stands for an unlimited range. It is also the smallest possible key.
-pub(crate) const ZERO: &[u8] = b"\0";
+pub(crate) const ZERO_KEY: &[u8] = b"\0";
 
 /// The range of all keys with a prefix.
 pub(crate) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
     if prefix.is_empty() {
-        return (Bytes::from_static(ZERO), Bytes::from_static(ZERO));
+        return (Bytes::from_static(ZERO_KEY), Bytes::from_static(ZERO_KEY));
     }
     let end = match prefix.iter().rposition(|byte| *byte < 0xff) {
         Some(at) => {
@@ -16,7 +16,7 @@ pub(crate) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
             end[at] += 1;
             Bytes::from(end)
         }
-        None => Bytes::from_static(ZERO),
+        None => Bytes::from_static(ZERO_KEY),
     };
     (prefix, end)
 }

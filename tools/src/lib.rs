@@ -27,12 +27,12 @@ pub use exit::Failure;
 use std::process::ExitCode;
 
 /// Prints the error of a failed tool to standard error, and returns the exit code.
-pub fn conclude(outcome: Result<(), Failure>) -> ExitCode {
+pub fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !failure.text.is_empty() {
-                terminal::note(format_args!("Error: {}", failure.text));
+                terminal::print_err(format_args!("Error: {}", failure.text));
             }
             ExitCode::from(failure.code)
         }

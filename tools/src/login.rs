@@ -6,13 +6,13 @@ use tonic::{Request, Status};
 
 use crate::exit::Failure;
 use crate::flags::Flags;
-use crate::terminal::ask_hidden;
+use crate::terminal::prompt_password;
 
 /// The credentials from the flags.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Login {
     #[default]
-    Nobody,
+    Anonymous,
     User {
         name: String,
         password: String,
@@ -33,16 +33,16 @@ impl Login {
             return Token::new(token).map(Login::Token).map_err(Failure::bad_args);
         }
         if user.is_empty() {
-            return Ok(Login::Nobody);
+            return Ok(Login::Anonymous);
         }
         let (name, password) = match user.split_once(':') {
             _ if !password.is_empty() => (user, password.to_owned()),
             Some((name, password)) => (name, password.to_owned()),
-            None => (user, ask_hidden("Password: ").map_err(Failure::error)?),
+            None => (user, prompt_password("Password: ").map_err(Failure::error)?),
         };
         // As in etcd, an empty name or password means no authentication.
         if name.is_empty() || password.is_empty() {
-            return Ok(Login::Nobody);
+            return Ok(Login::Anonymous);
         }
         Ok(Login::User { name: name.to_owned(), password })
     }
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn users_and_passwords_come_together_or_apart() {
+    fn the_password_comes_from_either_flag() {
         for (args, user) in [
             (&["--user=root:pw"][..], Some(("root", "pw"))),
             (&["--user=root:p:w"], Some(("root", "p:w"))),

@@ -3,7 +3,7 @@
 use trilith_dns::Resolver;
 
 use crate::exit::Failure;
-use crate::terminal::note;
+use crate::terminal::print_err;
 
 /// Looks up a cluster's endpoints, those with TLS first. Without `insecure`, only those with TLS are returned. A
 /// non-empty `service_name` is appended to the names of the services.
@@ -17,11 +17,12 @@ pub(crate) fn endpoints(
     insecure: bool,
 ) -> Result<Vec<String>, Failure> {
     let found = resolver.endpoints(domain, service_name).map_err(Failure::error)?;
-    let (taken, ignored): (Vec<_>, Vec<_>) = found.iter().partition(|endpoint| endpoint.secure || insecure);
+    let (accepted, ignored): (Vec<_>, Vec<_>) =
+        found.iter().partition(|endpoint| endpoint.secure || insecure);
     for endpoint in ignored {
-        note(format_args!("ignoring discovered insecure endpoint \"{endpoint}\""));
+        print_err(format_args!("ignoring discovered insecure endpoint \"{endpoint}\""));
     }
-    Ok(taken.iter().map(ToString::to_string).collect())
+    Ok(accepted.iter().map(ToString::to_string).collect())
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use crate::gotext::timestamp;
 ///
 /// # Errors
 /// Code 6: standard output is closed.
-pub(crate) fn say(text: &[u8]) -> Result<(), Failure> {
+pub(crate) fn print_out(text: &[u8]) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     let outcome = out.write_all(text).and_then(|()| out.flush());
     outcome.map_err(|error| Failure::io(format_args!("standard output: {error}")))
@@ -25,20 +25,20 @@ pub(crate) fn say(text: &[u8]) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The terminal or standard input fails.
-pub(crate) fn ask_hidden(prompt: &str) -> io::Result<String> {
+pub(crate) fn prompt_password(prompt: &str) -> io::Result<String> {
     let stdin = io::stdin();
     let mut out = io::stdout().lock();
     out.write_all(prompt.as_bytes())?;
     out.flush()?;
-    let shown = tcgetattr(&stdin).ok();
-    if let Some(shown) = &shown {
-        let mut hidden = shown.clone();
+    let original = tcgetattr(&stdin).ok();
+    if let Some(original) = &original {
+        let mut hidden = original.clone();
         hidden.local_modes.remove(LocalModes::ECHO);
         tcsetattr(&stdin, OptionalActions::Flush, &hidden)?;
     }
     let line = read_line();
-    if let Some(shown) = &shown {
-        tcsetattr(&stdin, OptionalActions::Now, shown)?;
+    if let Some(original) = &original {
+        tcsetattr(&stdin, OptionalActions::Now, original)?;
     }
     out.write_all(b"\n")?;
     out.flush()?;
@@ -56,7 +56,7 @@ pub(crate) fn read_line() -> io::Result<String> {
 }
 
 /// Writes a line to standard error.
-pub(crate) fn note(text: Arguments<'_>) {
+pub(crate) fn print_err(text: Arguments<'_>) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn column_info(caller: &str, message: &str, fill: impl FnOnce(&mut Ob
     let seconds = time.split('.').next().unwrap_or_default();
     let mut fields = String::new();
     object(&mut fields, fill);
-    note(format_args!("{seconds}Z\tinfo\t{caller}\t{message}\t{}", spaced(&fields)));
+    print_err(format_args!("{seconds}Z\tinfo\t{caller}\t{message}\t{}", spaced(&fields)));
 }
 
 /// Adds a space after each comma and colon outside of strings, like etcd's logger.
@@ -105,7 +105,7 @@ fn log(level: &str, caller: &str, message: &str, fill: impl FnOnce(&mut Object<'
         line.text("msg", message);
         fill(line);
     });
-    note(format_args!("{line}"));
+    print_err(format_args!("{line}"));
 }
 
 #[cfg(test)]
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_gets_blanks_outside_of_texts() {
+    fn spaces_are_added_only_outside_of_strings() {
         assert_eq!(spaced(r#"{"a":"b,\"c:\\","d":[1,2]}"#), r#"{"a": "b,\"c:\\", "d": [1, 2]}"#);
     }
 }

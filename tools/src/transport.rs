@@ -25,7 +25,7 @@ use crate::exit::Failure;
 use crate::flags::Flags;
 
 /// The frame type SETTINGS of HTTP/2.
-const SETTINGS: u8 = 4;
+const SETTINGS_FRAME: u8 = 4;
 
 /// The TLS settings from the flags.
 #[derive(Clone, Debug, Default)]
@@ -55,13 +55,15 @@ impl Tls {
             alpn: vec![b"h2".to_vec()],
             ..Settings::default()
         };
-        let named = !settings.is_empty() || !settings.trusted_ca_file.as_os_str().is_empty();
-        let wanted = flags.has("insecure-transport") && !flags.bool("insecure-transport");
+        let has_files = !settings.is_empty() || !settings.trusted_ca_file.as_os_str().is_empty();
+        let secure_transport = flags.has("insecure-transport") && !flags.bool("insecure-transport");
         // Endpoints from DNS must have a certificate for the queried domain, unless insecure discovery is allowed. DNS
         // answers could be forged.
-        let asked = flags.has("discovery-srv") && !flags.bool("insecure-discovery");
-        let server_name = if asked { flags.text("discovery-srv").to_owned() } else { String::new() };
-        let by_default = named || wanted || settings.insecure_skip_verify || !server_name.is_empty();
+        let secure_discovery = flags.has("discovery-srv") && !flags.bool("insecure-discovery");
+        let server_name =
+            if secure_discovery { flags.text("discovery-srv").to_owned() } else { String::new() };
+        let by_default =
+            has_files || secure_transport || settings.insecure_skip_verify || !server_name.is_empty();
         let tls = Tls { settings, by_default, server_name, config: OnceLock::new() };
         if by_default {
             tls.config()?;
@@ -77,33 +79,33 @@ impl Tls {
         Ok(self.config.get_or_init(|| source.current(Instant::now()).client).clone())
     }
 
-    /// Parses an endpoint of the command line. `tune` sets the connection's options.
+    /// Parses an endpoint of the command line. `configure` sets the connection's options.
     ///
     /// # Errors
     /// Code 128: the endpoint is invalid, or a TLS file cannot be used.
     pub(crate) fn target(
         &self,
         endpoint: &str,
-        tune: impl FnOnce(Endpoint) -> Endpoint,
+        configure: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<Target, Failure> {
-        let refuse = |why: &str| Failure::bad_args(format_args!("endpoint {endpoint:?}: {why}"));
-        let (secure, place) = match endpoint.split_once("://") {
-            Some(("http", rest)) => (false, Place::tcp(rest)),
-            Some(("https", rest)) => (true, Place::tcp(rest)),
+        let refuse = |reason: &str| Failure::bad_args(format_args!("endpoint {endpoint:?}: {reason}"));
+        let (secure, address) = match endpoint.split_once("://") {
+            Some(("http", rest)) => (false, Address::tcp(rest)),
+            Some(("https", rest)) => (true, Address::tcp(rest)),
             // Three slashes (`unix:///run/a`) make an absolute path.
-            Some(("unix", path)) => (self.by_default, Place::unix(path)),
-            Some(("unixs", path)) => (true, Place::unix(path)),
+            Some(("unix", path)) => (self.by_default, Address::unix(path)),
+            Some(("unixs", path)) => (true, Address::unix(path)),
             Some((scheme, _)) => return Err(refuse(&format!("the scheme {scheme} is not supported"))),
             None => match endpoint.split_once(':') {
-                Some(("unix", path)) => (self.by_default, Place::unix(path)),
-                Some(("unixs", path)) => (true, Place::unix(path)),
-                _ => (self.by_default, Place::tcp(endpoint)),
+                Some(("unix", path)) => (self.by_default, Address::unix(path)),
+                Some(("unixs", path)) => (true, Address::unix(path)),
+                _ => (self.by_default, Address::tcp(endpoint)),
             },
         };
         let scheme = if secure { "https" } else { "http" };
-        let authority = match &place {
-            Place::Tcp(authority) => authority,
-            Place::Unix(_) => "localhost",
+        let authority = match &address {
+            Address::Tcp(authority) => authority,
+            Address::Unix(_) => "localhost",
         };
         let inner = Endpoint::from_shared(format!("{scheme}://{authority}"));
         let inner = inner.map_err(|error| refuse(&error.to_string()))?;
@@ -113,7 +115,7 @@ impl Tls {
         let tls = match secure {
             true => {
                 let name = match self.server_name.as_str() {
-                    "" => place.server_name(host),
+                    "" => address.server_name(host),
                     name => name,
                 };
                 let name = ServerName::try_from(name.to_owned());
@@ -122,32 +124,32 @@ impl Tls {
             }
             false => None,
         };
-        Ok(Target { dial: Dial { place, tls }, endpoint: tune(inner) })
+        Ok(Target { dialer: Dialer { address, tls }, endpoint: configure(inner) })
     }
 }
 
 #[derive(Clone, Debug)]
-enum Place {
+enum Address {
     /// A host and a port. A path after them is ignored.
     Tcp(String),
     Unix(PathBuf),
 }
 
-impl Place {
-    fn tcp(text: &str) -> Place {
-        Place::Tcp(text.to_owned())
+impl Address {
+    fn tcp(text: &str) -> Address {
+        Address::Tcp(text.to_owned())
     }
 
-    fn unix(path: &str) -> Place {
-        Place::Unix(PathBuf::from(path))
+    fn unix(path: &str) -> Address {
+        Address::Unix(PathBuf::from(path))
     }
 
     /// The name that the server's certificate must be valid for: the host, or for Unix sockets, as in etcd, the file
     /// name up to a colon.
     fn server_name<'a>(&'a self, host: &'a str) -> &'a str {
         match self {
-            Place::Tcp(_) => host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host),
-            Place::Unix(path) => {
+            Address::Tcp(_) => host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host),
+            Address::Unix(path) => {
                 let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
                 name.split_once(':').map_or(name, |(name, _)| name)
             }
@@ -159,31 +161,31 @@ impl Place {
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     endpoint: Endpoint,
-    dial: Dial,
+    dialer: Dialer,
 }
 
 impl Target {
     #[cfg(test)]
-    pub(crate) fn shown(&self) -> String {
-        match &self.dial.place {
-            Place::Tcp(_) => self.endpoint.uri().to_string(),
-            Place::Unix(path) => format!("{}{}", self.endpoint.uri(), path.display()),
+    pub(crate) fn uri(&self) -> String {
+        match &self.dialer.address {
+            Address::Tcp(_) => self.endpoint.uri().to_string(),
+            Address::Unix(path) => format!("{}{}", self.endpoint.uri(), path.display()),
         }
     }
 
     /// Connects, and waits for the server's first bytes: a load balancer without a backend also accepts connections,
     /// but then closes them. The error says why there is no connection.
     pub(crate) async fn connect(&self) -> Result<Channel, String> {
-        let (greeted, greeting) = oneshot::channel();
+        let (report, preface) = oneshot::channel();
         // Only the first connection reports its first bytes. The channel may reconnect later.
-        let greeted = Arc::new(Mutex::new(Some(greeted)));
-        let dial = self.dial.clone();
+        let report = Arc::new(Mutex::new(Some(report)));
+        let dialer = self.dialer.clone();
         let connector = tower::service_fn(move |uri: Uri| {
-            let (dial, greeted) = (dial.clone(), greeted.clone());
+            let (dialer, report) = (dialer.clone(), report.clone());
             async move {
-                let stream = dial.connect(&uri).await?;
-                let greeted = greeted.lock().unwrap_or_else(PoisonError::into_inner).take();
-                io::Result::Ok(TokioIo::new(Greeted { stream, greeted }))
+                let stream = dialer.connect(&uri).await?;
+                let report = report.lock().unwrap_or_else(PoisonError::into_inner).take();
+                io::Result::Ok(TokioIo::new(PrefaceCheck { stream, report }))
             }
         });
         let channel = self.endpoint.connect_with_connector(connector).await.map_err(|error| {
@@ -194,42 +196,44 @@ impl Target {
             }
             inner.to_string()
         })?;
-        let unheard = |reason: &str| format!("error reading server preface: {reason}");
-        match greeting.await {
+        let preface_error = |reason: &str| format!("error reading server preface: {reason}");
+        match preface.await {
             Ok(Ok(())) => Ok(channel),
-            Ok(Err(reason)) => Err(unheard(&reason)),
-            Err(_) => Err(unheard("the connection ended")),
+            Ok(Err(reason)) => Err(preface_error(&reason)),
+            Err(_) => Err(preface_error("the connection ended")),
         }
     }
 }
 
 /// A stream that reports once, after its first read, whether the server speaks HTTP/2.
-struct Greeted {
+struct PrefaceCheck {
     stream: Box<dyn Stream>,
-    greeted: Option<oneshot::Sender<Result<(), String>>>,
+    report: Option<oneshot::Sender<Result<(), String>>>,
 }
 
-impl AsyncRead for Greeted {
+impl AsyncRead for PrefaceCheck {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let before = buf.filled().len();
         let read = ready!(Pin::new(&mut this.stream).poll_read(cx, buf));
-        if let Some(greeted) = this.greeted.take() {
-            let heard = match (&read, &buf.filled()[before..]) {
+        if let Some(report) = this.report.take() {
+            let outcome = match (&read, &buf.filled()[before..]) {
                 (Err(error), _) => Err(error.to_string()),
                 (Ok(()), []) => Err("EOF".to_owned()),
                 // The fourth byte of a frame is its type. A server must send SETTINGS first.
-                (Ok(()), [_, _, _, kind, ..]) if *kind != SETTINGS => Err("this is not HTTP/2".to_owned()),
+                (Ok(()), [_, _, _, kind, ..]) if *kind != SETTINGS_FRAME => {
+                    Err("this is not HTTP/2".to_owned())
+                }
                 (Ok(()), _) => Ok(()),
             };
             // Fails if the caller's deadline has passed.
-            let _ = greeted.send(heard);
+            let _ = report.send(outcome);
         }
         Poll::Ready(read)
     }
 }
 
-impl AsyncWrite for Greeted {
+impl AsyncWrite for PrefaceCheck {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, data)
     }
@@ -244,34 +248,34 @@ impl AsyncWrite for Greeted {
 }
 
 #[derive(Clone, Debug)]
-struct Dial {
-    place: Place,
+struct Dialer {
+    address: Address,
     tls: Option<(ServerName<'static>, Arc<ClientConfig>)>,
 }
 
-impl Dial {
+impl Dialer {
     async fn connect(self, uri: &Uri) -> io::Result<Box<dyn Stream>> {
-        match self.place {
-            Place::Tcp(_) => {
+        match self.address {
+            Address::Tcp(_) => {
                 let host = uri.host().unwrap_or_default();
                 let host = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
                 let port = uri.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
                 let socket = TcpStream::connect((host, port)).await?;
                 socket.set_nodelay(true)?;
-                shake(self.tls, socket).await
+                handshake(self.tls, socket).await
             }
-            Place::Unix(path) => shake(self.tls, UnixStream::connect(path).await?).await,
+            Address::Unix(path) => handshake(self.tls, UnixStream::connect(path).await?).await,
         }
     }
 }
 
-async fn shake(
+async fn handshake(
     tls: Option<(ServerName<'static>, Arc<ClientConfig>)>,
     socket: impl Stream + 'static,
 ) -> io::Result<Box<dyn Stream>> {
     let Some((name, config)) = tls else { return Ok(Box::new(socket)) };
-    let shaken = TlsConnector::from(config).connect(name, socket).await;
-    let stream = shaken.map_err(|error| {
+    let connected = TlsConnector::from(config).connect(name, socket).await;
+    let stream = connected.map_err(|error| {
         io::Error::new(error.kind(), format!("authentication handshake failed: {}", words(&error)))
     })?;
     Ok(Box::new(stream))
@@ -289,15 +293,15 @@ mod tests {
 
     use super::*;
 
-    /// Connects to a server that answers the client's first bytes with `greeting` and closes the connection.
-    async fn connect_to(greeting: &'static [u8]) -> Result<(), String> {
+    /// Connects to a server that answers the client's first bytes with `preface` and closes the connection.
+    async fn connect_to(preface: &'static [u8]) -> Result<(), String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = listener.local_addr().unwrap().to_string();
         let server = async {
             let (mut socket, _) = listener.accept().await.unwrap();
-            if !greeting.is_empty() {
+            if !preface.is_empty() {
                 let _ = socket.read(&mut [0; 100]).await;
-                socket.write_all(greeting).await.unwrap();
+                socket.write_all(preface).await.unwrap();
             }
         };
         let target = Tls::default().target(&endpoint, |inner| inner).unwrap();
@@ -307,8 +311,8 @@ mod tests {
     #[tokio::test]
     async fn only_a_server_that_speaks_http_2_is_connected() {
         assert_eq!(connect_to(b"\0\0\0\x04\0\0\0\0\0").await, Ok(()));
-        let unheard = connect_to(b"").await.unwrap_err();
-        assert!(unheard.starts_with("error reading server preface: "), "{unheard}");
+        let preface_error = connect_to(b"").await.unwrap_err();
+        assert!(preface_error.starts_with("error reading server preface: "), "{preface_error}");
         let other = connect_to(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
         assert_eq!(other, Err("error reading server preface: this is not HTTP/2".to_owned()));
     }

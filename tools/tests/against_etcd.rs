@@ -17,29 +17,29 @@ use real_etcd::{Etcd, THEIRS, compare};
 
 const OURS: &str = env!("CARGO_BIN_EXE_etcdctl");
 
-/// Reads change nothing, so both tools list the alarm; each disarms it once.
+/// Both tools list the same alarm. Each disarms it once, so it is raised twice.
 #[test]
 #[ignore = "needs a real etcd"]
-fn alarms_look_the_same() {
+fn alarms_match_etcd() {
     let mut etcd = Etcd::start("alarms");
     etcd.restart_with(&["--quota-backend-bytes=1"]);
     let full = etcd.run(&THEIRS, &["put", "a", "b"], b"");
     assert!(!full.status.success(), "{full:?}");
     etcd.restart_with(&[]);
     for args in [&["alarm", "list"][..], &["alarm", "list", "x"], &["alarm", "disarm", "x"]] {
-        etcd.same(args);
+        etcd.assert_same(args);
     }
     for format in FORMATS {
-        etcd.same(&["alarm", "list", "-w", format]);
+        etcd.assert_same(&["alarm", "list", "-w", format]);
     }
     let ours = etcd.run(OURS, &["alarm", "disarm"], b"");
     etcd.restart_with(&["--quota-backend-bytes=1"]);
     etcd.run(&THEIRS, &["put", "a", "b"], b"");
     etcd.restart_with(&[]);
     compare(&["alarm", "disarm"], &etcd.run(&THEIRS, &["alarm", "disarm"], b""), &ours);
-    etcd.same(&["alarm", "list"]);
+    etcd.assert_same(&["alarm", "list"]);
     for format in FORMATS {
-        etcd.same(&["alarm", "disarm", "-w", format]);
+        etcd.assert_same(&["alarm", "disarm", "-w", format]);
     }
 }
 
@@ -47,7 +47,7 @@ const FORMATS: [&str; 5] = ["simple", "json", "fields", "protobuf", "table"];
 
 #[test]
 #[ignore = "needs a real etcd"]
-fn reads_look_the_same() {
+fn reads_match_etcd() {
     let etcd = Etcd::start("reads");
     for [key, value] in [
         ["foo", "bar"],
@@ -74,7 +74,7 @@ fn reads_look_the_same() {
             &["lease", "timetolive", "1234"],
             &["lease", "timetolive", "1234", "--keys"],
         ] {
-            etcd.same(&[args, &["-w", format]].concat());
+            etcd.assert_same(&[args, &["-w", format]].concat());
         }
     }
     for args in [
@@ -86,13 +86,13 @@ fn reads_look_the_same() {
         &["--write-out=json", "get", "foo"],
         &["endpoint", "hashkv", "-w", "json"],
     ] {
-        etcd.same(args);
+        etcd.assert_same(args);
     }
 }
 
 #[test]
 #[ignore = "needs a real etcd"]
-fn mistakes_are_named_the_same() {
+fn errors_match_etcd() {
     let etcd = Etcd::start("mistakes");
     for _ in 0..4 {
         etcd.prepare(&["put", "foo", "bar"]);
@@ -134,23 +134,23 @@ fn mistakes_are_named_the_same() {
         &["watch", "foo", "--"],
         &["watch", "foo", "--rev=2"],
     ] {
-        etcd.same(args);
+        etcd.assert_same(args);
     }
     for input in ["bla\n", "\nfoo a\n", "foo(\"a\") > \"1\"\n\n\n\n", ""] {
-        etcd.same_with(&["txn"], input.as_bytes());
+        etcd.assert_same_with_input(&["txn"], input.as_bytes());
     }
 }
 
-/// The help of each command, and its usage after a flag that it does not have.
+/// Compares the help of each command, and its usage text after an unknown flag.
 #[test]
 #[ignore = "needs a real etcd"]
-fn help_texts_look_the_same() {
+fn help_texts_match_etcd() {
     let run = |program: &str, args: &[&str]| {
         let output = Command::new(program).args(args).env_clear().stdin(Stdio::null()).output();
         output.expect("the program starts")
     };
-    // Commands that ours lacks; flags whose help says the opposite of what they do, or has a slip in it.
-    let differs =
+    // Skips unsupported commands, and flags whose help text in etcd is wrong or has a typo.
+    let is_compared =
         |line: &&str| !["make-mirror", "--interactive  ", "--once  "].iter().any(|part| line.contains(part));
     let mut paths = vec![Vec::new()];
     let mut seen = 0;
@@ -162,7 +162,7 @@ fn help_texts_look_the_same() {
                 let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
                 (output.status.code(), text)
             });
-            let lines = |text: &str| text.lines().filter(differs).map(str::to_owned).collect::<Vec<_>>();
+            let lines = |text: &str| text.lines().filter(is_compared).map(str::to_owned).collect::<Vec<_>>();
             assert_eq!((ours.0, lines(&ours.1)), (theirs.0, lines(&theirs.1)), "{args:?}");
             let command = |line: &str| {
                 let name = line.strip_prefix("  ")?.split_once(' ')?.0;
@@ -179,15 +179,15 @@ fn help_texts_look_the_same() {
     assert!(seen > 50, "only {seen} commands were found");
 }
 
-/// Writes cannot be repeated: each tool gets an etcd of its own, and only what is random differs.
+/// Writes cannot be repeated, so each tool gets its own etcd. Only their ids differ.
 #[test]
 #[ignore = "needs a real etcd"]
-fn a_session_of_writes_looks_the_same() {
+fn writes_match_etcd() {
     let (for_theirs, for_ours) = (Etcd::start("writes-theirs"), Etcd::start("writes-ours"));
     let both = |args: &[&str], input: &str| {
         let theirs = for_theirs.run(&THEIRS, args, input.as_bytes());
         let mut ours = for_ours.run(OURS, args, input.as_bytes());
-        // Ports decide on the ids of members and clusters, and so on the header.
+        // The member and cluster ids in the header are derived from the ports.
         let ids = |etcd: &Etcd| {
             let text = etcd.prepare(&["get", "x", "-w", "json"]);
             let id = |name: &str| {
@@ -219,7 +219,8 @@ fn a_session_of_writes_looks_the_same() {
             both(&[args, &["-w", format]].concat(), "");
         }
         both(&["put", "stdin", "-w", format], "from\nstandard input\n");
-        let txn = "mod(\"k\") > \"0\"\n\nput k \"over wrote\"\nget k\n\nput k new\nput l \"\\x01é\"\ndel stdin\nget k\n\n";
+        let txn = "mod(\"k\") > \"0\"\n\nput k \"over wrote\"\nget k\n\n\
+            put k new\nput l \"\\x01é\"\ndel stdin\nget k\n\n";
         for _ in 0..2 {
             both(&["txn", "-w", format], txn);
         }
@@ -238,17 +239,17 @@ fn a_session_of_writes_looks_the_same() {
     both(&["watch", "-i"], "watch\nbogus\n");
 }
 
-/// etcd's own tool ends the password at its first blank and puts a file in the place of the pipe.
+/// etcd's own tool truncates the password at its first space, and replaces the pipe with a file.
 #[test]
 #[ignore = "needs a real etcd"]
-fn a_password_is_a_whole_line_and_a_pipe_stays_one() {
+fn passwords_may_have_spaces_and_snapshots_may_go_to_pipes() {
     let etcd = Etcd::start("whole");
     let ours = |args: &[&str], input: &[u8]| {
         let output = etcd.run(OURS, args, input);
         assert!(output.status.success(), "{args:?}: {output:?}");
         output.stdout
     };
-    let pipe = etcd.folder.join("pipe");
+    let pipe = etcd.dir.join("pipe");
     let path = pipe.to_str().expect("a path in UTF-8");
     assert!(Command::new("mkfifo").arg(&pipe).status().expect("mkfifo runs").success());
     let reader = std::thread::spawn({
@@ -258,7 +259,7 @@ fn a_password_is_a_whole_line_and_a_pipe_stays_one() {
     ours(&["snapshot", "save", path], b"");
     let saved =
         [reader.join().expect("the reader does not panic"), ours(&["snapshot", "save", "/dev/stdout"], b"")];
-    // A store is made of whole pages, and its hash follows.
+    // A snapshot consists of whole pages, followed by a hash.
     assert!(saved.iter().all(|bytes| bytes.len() > 4096 && bytes.len() % 4096 == 32));
     assert!(!pipe.metadata().expect("the pipe is there").is_file());
 
@@ -273,10 +274,10 @@ fn a_password_is_a_whole_line_and_a_pipe_stays_one() {
     }
 }
 
-/// A watch shows the past; it is ended once it has shown as much as the other one.
+/// Watches past revisions. Our tool is killed once it has printed as many bytes as etcd's.
 #[test]
 #[ignore = "needs a real etcd"]
-fn watches_look_the_same() {
+fn watches_match_etcd() {
     let etcd = Etcd::start("watches");
     for [verb, key, value] in
         [["put", "foo", "1"], ["put", "foo", "<2>"], ["del", "foo", ""], ["put", "fop", "3"]]
@@ -284,14 +285,14 @@ fn watches_look_the_same() {
         let args = [verb, key, value];
         etcd.prepare(if verb == "del" { &args[..2] } else { &args });
     }
-    let look = &|format: &str, args: &[&str]| {
-        // The format must stand before the command that is run.
+    let compare_watch = &|format: &str, args: &[&str]| {
+        // The flag must precede the command that the watch runs.
         let args = [&["-w", format], args].concat();
-        let theirs = shown_within(etcd.endpoint, &THEIRS, &args, None);
-        let ours = shown_within(etcd.endpoint, OURS, &args, Some(theirs.len()));
+        let theirs = watch_output(etcd.endpoint, &THEIRS, &args, None);
+        let ours = watch_output(etcd.endpoint, OURS, &args, Some(theirs.len()));
         assert_eq!(String::from_utf8_lossy(&ours), String::from_utf8_lossy(&theirs), "{args:?}");
     };
-    // Together, since each waits until nothing more comes.
+    // Runs in parallel, because each case waits for the output to pause.
     std::thread::scope(|scope| {
         for args in [
             &["watch", "foo", "--rev=2"][..],
@@ -309,14 +310,19 @@ fn watches_look_the_same() {
             ],
         ] {
             for format in ["simple", "json", "fields", "protobuf"] {
-                scope.spawn(move || look(format, args));
+                scope.spawn(move || compare_watch(format, args));
             }
         }
     });
 }
 
-/// What a watch prints: `wanted` bytes, or all until nothing more comes for a while.
-fn shown_within(endpoint: SocketAddr, program: &str, args: &[&str], wanted: Option<usize>) -> Vec<u8> {
+/// Collects the output of a watch: up to `expected_bytes`, or otherwise until it pauses.
+fn watch_output(
+    endpoint: SocketAddr,
+    program: &str,
+    args: &[&str],
+    expected_bytes: Option<usize>,
+) -> Vec<u8> {
     let (mut child, mut pipe) = spawn_tool(endpoint, program, args);
     let (parts, queue) = std::sync::mpsc::channel();
     let reader = std::thread::spawn(move || {
@@ -328,15 +334,15 @@ fn shown_within(endpoint: SocketAddr, program: &str, args: &[&str], wanted: Opti
         }
     });
     let mut out = Vec::new();
-    // The first bytes may take long on a busy machine; between later ones there is no reason to pause.
-    let mut patience = Duration::from_secs(20);
-    while wanted.is_none_or(|wanted| out.len() < wanted) {
-        match queue.recv_timeout(patience) {
+    // The first bytes may take long on a busy machine. The rest follows without a pause.
+    let mut timeout = Duration::from_secs(20);
+    while expected_bytes.is_none_or(|expected_bytes| out.len() < expected_bytes) {
+        match queue.recv_timeout(timeout) {
             Ok(part) => out.extend(part),
             Err(_) => break,
         }
-        if wanted.is_none() {
-            patience = Duration::from_secs(1);
+        if expected_bytes.is_none() {
+            timeout = Duration::from_secs(1);
         }
     }
     child.kill().expect("a running process");
@@ -349,7 +355,7 @@ fn shown_within(endpoint: SocketAddr, program: &str, args: &[&str], wanted: Opti
 
 #[test]
 #[ignore = "needs a real etcd"]
-fn tls_of_a_real_etcd() {
+fn connects_to_a_real_etcd_over_tls() {
     let files = Files::new("against-etcd");
     let authority = Authority::new("the authority");
     let flag = |flag: &str, file: &str| format!("{flag}={}", files.path(file).display());
@@ -368,40 +374,43 @@ fn tls_of_a_real_etcd() {
     let mut etcd = Etcd::start_with("tls", &flags.each_ref().map(String::as_str), alice.clone());
     etcd.prepare(&["put", "foo", "bar"]);
     for args in [&["get", "foo", "-w", "json"][..], &["get", "--prefix", ""], &["member", "list"]] {
-        etcd.same(args);
+        etcd.assert_same(args);
     }
     assert_eq!(etcd.run(OURS, &["put", "foo", "over TLS"], b"").stdout, b"OK\n");
     assert_eq!(etcd.prepare(&["get", "foo", "--print-value-only"]), "over TLS\n");
-    etcd.with = [vec!["--insecure-skip-tls-verify".to_owned()], pair("alice").to_vec()].concat();
-    etcd.same(&["get", "foo"]);
-    // Who shows no certificate, a wrong one, or trusts nobody who has signed the server's, is served by neither.
+    etcd.tool_flags = [vec!["--insecure-skip-tls-verify".to_owned()], pair("alice").to_vec()].concat();
+    etcd.assert_same(&["get", "foo"]);
+    // Both tools fail without a client certificate, with an untrusted one, without the server's CA, and without TLS.
     let short = ["--dial-timeout=1s", "--command-timeout=1s"].map(str::to_owned);
-    for (with, reason) in [
+    for (tool_flags, reason) in [
         (vec![alice[0].clone()], ""),
         ([vec![alice[0].clone()], pair("eve").to_vec()].concat(), ""),
         (pair("alice").to_vec(), "x509: certificate signed by unknown authority"),
         (vec!["--insecure-transport=true".to_owned()], ""),
     ] {
-        etcd.with = [&with[..], &short].concat();
+        etcd.tool_flags = [&tool_flags[..], &short].concat();
         for program in [THEIRS.as_str(), OURS] {
             let output = etcd.run(program, &["get", "foo"], b"");
-            let said = String::from_utf8_lossy(&output.stderr);
-            assert!(!output.status.success() && output.stdout.is_empty(), "{program} {with:?}: {output:?}");
-            assert!(said.contains(reason), "{program} {with:?}: {said}");
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert!(
+                !output.status.success() && output.stdout.is_empty(),
+                "{program} {tool_flags:?}: {output:?}"
+            );
+            assert!(stderr.contains(reason), "{program} {tool_flags:?}: {stderr}");
         }
     }
 }
 
 #[test]
 #[ignore = "needs a real etcd"]
-fn a_watch_outlives_its_server() {
+fn a_watch_survives_server_restarts() {
     let mut etcd = Etcd::start("outlives");
     let (mut watch, stdout) = spawn_tool(etcd.endpoint, OURS, &["watch", "k", "--rev=2"]);
     let mut lines = stdout.lines();
     for value in ["1", "2", "3"] {
         etcd.prepare(&["put", "k", value]);
         let event: Vec<_> = lines.by_ref().take(3).map(|line| line.expect("text")).collect();
-        assert_eq!(event, ["PUT", "k", value], "each event once, and none left out");
+        assert_eq!(event, ["PUT", "k", value], "each event is printed exactly once");
         etcd.restart();
     }
     watch.kill().expect("a running process");
@@ -410,7 +419,7 @@ fn a_watch_outlives_its_server() {
 
 #[test]
 #[ignore = "needs a real etcd"]
-fn the_benchmark_writes_and_reads_what_it_says() {
+fn the_benchmark_sends_the_requests_that_it_reports() {
     let etcd = Etcd::start("benchmark");
     let benchmark = |args: &[&str]| {
         let output = etcd.run(env!("CARGO_BIN_EXE_benchmark"), args, b"");
@@ -435,8 +444,8 @@ fn the_benchmark_writes_and_reads_what_it_says() {
     assert!(report.starts_with("bench with serializable range\n") && answered(&report) == 50, "{report}");
 }
 
-/// Members stand in the order of their ids, which are random: here in that of their texts.
-fn in_one_order(text: &str) -> String {
+/// Sorts the members in a tool's output as text. The tools sort them by id, which differs between clusters.
+fn sort_members(text: &str) -> String {
     let sorted = |parts: &str, by: &str| {
         let mut parts: Vec<&str> = parts.split(by).collect();
         parts.sort_unstable();
@@ -461,8 +470,8 @@ fn in_one_order(text: &str) -> String {
     lines.join("\n")
 }
 
-/// The ids of the members: of the one that runs, and of one that was added.
-fn members(etcd: &Etcd) -> Vec<String> {
+/// The id of the running member, then that of the added member if there is one.
+fn member_ids(etcd: &Etcd) -> Vec<String> {
     let list = etcd.prepare(&["member", "list"]);
     let mut ids: Vec<String> =
         list.lines().map(|line| line.split(',').next().expect("an id").to_owned()).collect();
@@ -478,14 +487,14 @@ fn cluster_id(etcd: &Etcd) -> String {
     format!("{:x}", id.expect("a cluster id").parse::<u64>().expect("a number"))
 }
 
-/// Runs a command; `@0` in it stands for the id of the member that runs, `@1` for that of the added one. What depends on the
-/// etcd gets the same names everywhere.
-fn run_with_names(etcd: &Etcd, program: &str, args: &[&str]) -> Output {
-    let before = members(etcd);
-    let id = |at: &str| before[at.parse::<usize>().expect("a place")].as_str();
+/// Runs a command, and replaces the ids and addresses in its output with placeholders. In `args`, `@0` stands for the
+/// id of the running member, and `@1` for that of the added one.
+fn run_normalized(etcd: &Etcd, program: &str, args: &[&str]) -> Output {
+    let before = member_ids(etcd);
+    let id = |at: &str| before[at.parse::<usize>().expect("an index")].as_str();
     let with_ids: Vec<&str> = args.iter().map(|arg| arg.strip_prefix('@').map_or(*arg, id)).collect();
     let mut output = etcd.run(program, &with_ids, b"");
-    let after = members(etcd);
+    let after = member_ids(etcd);
     let mut ids = if after.len() < before.len() { before } else { after };
     ids.push(cluster_id(etcd));
     let mut names =
@@ -503,22 +512,23 @@ fn run_with_names(etcd: &Etcd, program: &str, args: &[&str]) -> Output {
         for (from, to) in &names {
             text = text.replace(from, to);
         }
-        *bytes = in_one_order(&text).into_bytes();
+        *bytes = sort_members(&text).into_bytes();
     }
     output
 }
 
-/// Each tool changes the members of an etcd of its own. A learner that is not there leaves a lone member its quorum.
+/// Each tool changes the membership of its own etcd. The new member is a learner, so the quorum holds although it
+/// never starts.
 #[test]
 #[ignore = "needs a real etcd"]
-fn changes_of_members_look_the_same() {
+fn membership_changes_match_etcd() {
     let (for_theirs, for_ours) = (Etcd::start("members-theirs"), Etcd::start("members-ours"));
     let both = |args: &[&str]| {
         let (theirs, ours) =
-            (run_with_names(&for_theirs, &THEIRS, args), run_with_names(&for_ours, OURS, args));
+            (run_normalized(&for_theirs, &THEIRS, args), run_normalized(&for_ours, OURS, args));
         compare(args, &theirs, &ours);
     };
-    // An id is made of URLs and seconds, and never returns.
+    // An id is derived from the URLs and the time in seconds. Removed ids cannot be reused, so the URLs differ.
     for (format, urls) in
         [("simple", "http://127.0.0.1:1,http://127.0.0.1:2"), ("json", "http://127.0.0.1:4")]
     {
@@ -599,7 +609,7 @@ fn u11_locks_and_elections_are_shared_by_both_tools() {
         &["elect", "a", "b", "c"],
         &["lock", "a", "--", "/bin/sh", "-c", "exit 7"],
     ] {
-        etcd.same(args);
+        etcd.assert_same(args);
     }
     for verb in [&["lock", "name"][..], &["elect", "name", "value"]] {
         let mut before: Option<Child> = None;
@@ -607,7 +617,7 @@ fn u11_locks_and_elections_are_shared_by_both_tools() {
             let (child, stdout) = spawn_tool(etcd.endpoint, program, verb);
             let mut lines = stdout.lines();
             if let Some(mut before) = before.replace(child) {
-                // The next one has its key there before the first goes.
+                // Waits until the next contender has written its key, then stops the holder.
                 while !etcd
                     .prepare(&["get", "name/", "--prefix", "--keys-only", "-w", "json"])
                     .contains("\"count\":2")
@@ -622,6 +632,6 @@ fn u11_locks_and_elections_are_shared_by_both_tools() {
         let mut last = before.expect("four have run");
         interrupt(&last);
         assert!(last.wait().expect("the process can be waited for").success());
-        assert_eq!(etcd.prepare(&["get", "name/", "--prefix"]), "", "nobody leaves a key behind");
+        assert_eq!(etcd.prepare(&["get", "name/", "--prefix"]), "", "every contender deletes its key");
     }
 }

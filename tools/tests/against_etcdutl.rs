@@ -1,5 +1,5 @@
-//! Our `etcdutl` and that of etcd 3.7.4 give the same standard output, exit code and error text for the same command on
-//! the same files.
+//! Our `etcdutl` and that of etcd 3.7.4 give the same standard output, exit code and error text for the same command
+//! on the same files.
 //!
 //! `tests/real` runs these tests, with the real etcd that it builds.
 
@@ -14,25 +14,25 @@ use trilith_testkit::TempDir;
 const OURS: &str = env!("CARGO_BIN_EXE_etcdutl");
 /// Written by etcd 3.4.23.
 const OLD_SNAPSHOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../engine/tests/bolt/small.snapshot");
-/// Bytes of the SHA-256 at the end of a snapshot. A copy of a database has none.
+/// The size of the SHA-256 at the end of a snapshot. A copy of a database has no hash.
 const HASH_BYTES: usize = 32;
 
-/// A folder for each tool, with the same files in it.
-struct Folders([TempDir; 2]);
+/// A working directory for each tool, with the same files in both: etcd's first, then ours.
+struct WorkDirs([TempDir; 2]);
 
-impl Folders {
-    fn new(name: &str) -> Folders {
-        Folders(["theirs", "ours"].map(|tool| TempDir::new(&format!("utl-{name}-{tool}"))))
+impl WorkDirs {
+    fn new(name: &str) -> WorkDirs {
+        WorkDirs(["theirs", "ours"].map(|tool| TempDir::new(&format!("utl-{name}-{tool}"))))
     }
 
     fn put(&self, name: &str, bytes: &[u8]) {
-        for folder in &self.0 {
-            std::fs::write(folder.join(name), bytes).expect("a file is written");
+        for dir in &self.0 {
+            std::fs::write(dir.join(name), bytes).expect("a file is written");
         }
     }
 
-    /// Runs a command with each tool in its folder, and compares what they say.
-    fn same(&self, args: &[&str]) -> Output {
+    /// Runs a command with each tool in its directory, and compares their output.
+    fn assert_same(&self, args: &[&str]) -> Output {
         let theirs = run(&binary("etcdutl"), &self.0[0], args);
         let ours = run(OURS, &self.0[1], args);
         compare(args, &theirs, &ours);
@@ -40,13 +40,13 @@ impl Folders {
     }
 }
 
-fn run(program: &str, folder: &Path, args: &[&str]) -> Output {
+fn run(program: &str, dir: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(program);
-    command.args(args).current_dir(folder).env_clear().stdin(Stdio::null());
+    command.args(args).current_dir(dir).env_clear().stdin(Stdio::null());
     command.output().unwrap_or_else(|error| panic!("{program}: {error}"))
 }
 
-/// What a real etcd saves that has seen changes of all kinds.
+/// Takes a snapshot of a real etcd after puts, a deletion, a lease grant and a compaction.
 fn snapshot(name: &str) -> Vec<u8> {
     let etcd = Etcd::start(name);
     for round in ["1", "2", "3"] {
@@ -58,7 +58,7 @@ fn snapshot(name: &str) -> Vec<u8> {
     etcd.prepare(&["lease", "grant", "1000"]);
     etcd.prepare(&["compaction", "5"]);
     etcd.prepare(&["put", "long", &"value ".repeat(1000)]);
-    let path = etcd.folder.join("saved");
+    let path = etcd.dir.join("saved");
     etcd.prepare(&["snapshot", "save", path.to_str().expect("a path in UTF-8")]);
     std::fs::read(path).expect("the snapshot")
 }
@@ -66,31 +66,31 @@ fn snapshot(name: &str) -> Vec<u8> {
 #[test]
 #[ignore = "needs a real etcd"]
 fn files_have_the_same_status_and_hashes() {
-    let folders = Folders::new("status");
+    let dirs = WorkDirs::new("status");
     let new = snapshot("etcdutl-status");
     let old = std::fs::read(OLD_SNAPSHOT).expect("a stored snapshot");
     for format in ["simple", "json", "fields", "table", "protobuf", "yaml"] {
         for file in [&new[..], &new[..new.len() - HASH_BYTES], &old] {
             // etcd's tool writes to a file that it hashes.
-            folders.put("file", file);
-            folders.same(&["snapshot", "status", "file", "-w", format]);
-            folders.same(&["hashkv", "file", "-w", format]);
-            folders.same(&["hashkv", "file", "--rev=14", "-w", format]);
+            dirs.put("file", file);
+            dirs.assert_same(&["snapshot", "status", "file", "-w", format]);
+            dirs.assert_same(&["hashkv", "file", "-w", format]);
+            dirs.assert_same(&["hashkv", "file", "--rev=14", "-w", format]);
         }
     }
     for revision in ["4", "5", "999", "-1", "x"] {
-        folders.put("file", &new);
-        folders.same(&["hashkv", "file", "--rev", revision]);
+        dirs.put("file", &new);
+        dirs.assert_same(&["hashkv", "file", "--rev", revision]);
     }
 }
 
 #[test]
 #[ignore = "needs a real etcd"]
-fn data_directories_are_treated_the_same() {
-    let folders = Folders::new("directories");
+fn data_directory_commands_match_etcd() {
+    let dirs = WorkDirs::new("directories");
     let whole = snapshot("etcdutl-directories");
-    folders.put("whole", &whole);
-    folders.put("bare", &whole[..whole.len() - HASH_BYTES]);
+    dirs.put("whole", &whole);
+    dirs.put("bare", &whole[..whole.len() - HASH_BYTES]);
     for args in [
         "snapshot restore whole --data-dir data",
         "snapshot restore whole --data-dir data",
@@ -131,24 +131,24 @@ fn data_directories_are_treated_the_same() {
         "migrate --data-dir none --target-version 3.6",
         "hashkv data/member/snap/db",
     ] {
-        folders.same(&args.split(' ').collect::<Vec<_>>());
+        dirs.assert_same(&args.split(' ').collect::<Vec<_>>());
     }
 }
 
-/// The help of each command, and what follows a mistake on the command line.
+/// Compares the help of each command, and the output for invalid command lines.
 #[test]
 #[ignore = "needs a real etcd"]
-fn help_texts_and_mistakes_look_the_same() {
-    let folders = Folders::new("help");
+fn help_texts_and_usage_errors_match_etcd() {
+    let dirs = WorkDirs::new("help");
     let theirs = binary("etcdutl");
-    // A command that etcd's tool does not have.
-    let differs = |line: &&str| !line.starts_with("  export ");
-    let same = |args: &[&str]| {
+    // etcd's tool has no `export` command.
+    let is_compared = |line: &&str| !line.starts_with("  export ");
+    let assert_same = |args: &[&str]| {
         let [theirs, ours] = [theirs.as_str(), OURS].map(|program| {
-            let output = run(program, &folders.0[0], args);
+            let output = run(program, &dirs.0[0], args);
             let lines = |bytes: Vec<u8>| {
                 let text = String::from_utf8(bytes).expect("text");
-                text.lines().filter(differs).map(str::to_owned).collect::<Vec<_>>()
+                text.lines().filter(is_compared).map(str::to_owned).collect::<Vec<_>>()
             };
             (output.status.code(), lines(output.stdout), lines(output.stderr))
         });
@@ -160,9 +160,9 @@ fn help_texts_and_mistakes_look_the_same() {
     {
         let words: Vec<&str> = command.split_whitespace().collect();
         for last in ["--help", "--no-such-flag", "--write-out"] {
-            same(&[&words[..], &[last]].concat());
+            assert_same(&[&words[..], &[last]].concat());
         }
-        same(&[&["help"], &words[..]].concat());
+        assert_same(&[&["help"], &words[..]].concat());
     }
     for line in [
         "",
@@ -191,6 +191,6 @@ fn help_texts_and_mistakes_look_the_same() {
         "completion tcsh",
         "completion bash x",
     ] {
-        same(&line.split_whitespace().collect::<Vec<_>>());
+        assert_same(&line.split_whitespace().collect::<Vec<_>>());
     }
 }

@@ -21,7 +21,7 @@ pub(super) enum Op {
 }
 
 /// Creates the request with a number. Numbers begin at 0.
-pub(super) type Operation = Arc<dyn Fn(u64) -> Op + Send + Sync>;
+pub(super) type OpGenerator = Arc<dyn Fn(u64) -> Op + Send + Sync>;
 
 /// The amount of requests to send.
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +36,7 @@ pub(super) struct Load {
 /// The state that all clients share.
 struct Shared {
     load: Load,
-    operation: Operation,
+    generator: OpGenerator,
     next: AtomicU64,
     started: Instant,
     recorder: Mutex<Recorder>,
@@ -47,12 +47,12 @@ struct Shared {
 pub(super) async fn drive(
     load: &Load,
     connections: &[Client],
-    operation: Operation,
+    generator: OpGenerator,
     bar: &ProgressBar,
 ) -> Recorder {
     let shared = Arc::new(Shared {
         load: *load,
-        operation,
+        generator,
         next: AtomicU64::new(0),
         started: Instant::now(),
         recorder: Mutex::new(Recorder::new()),
@@ -79,7 +79,7 @@ async fn send_all(connection: Client, shared: Arc<Shared>) {
         if let Some(after) = (at * 1_000_000_000).checked_div(shared.load.rate) {
             tokio::time::sleep_until(shared.started + Duration::from_nanos(after)).await;
         }
-        let request = (shared.operation)(at);
+        let request = (shared.generator)(at);
         let second = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs());
         let sent = Instant::now();
         let outcome = match request {

@@ -19,56 +19,56 @@ use trilith_proto::etcdserverpb::request_op::Request;
 use crate::client::{Client, Config};
 use crate::exit::Failure;
 use crate::flags::Kind::{Bool, Duration as Time, Int, List, Text, Uint};
-use crate::flags::{Flag, Flags, describe, first_word, flag};
+use crate::flags::{Flag, Flags, describe, first_positional, flag};
 use crate::gotext::{duration, human_bytes};
 use crate::login::Login;
 use crate::transport::Tls;
 
-use crate::terminal::{note, say};
-use load::{Load, Operation, key_of, random};
+use crate::terminal::{print_err, print_out};
+use load::{Load, OpGenerator, key_of, random};
 
 /// The limit for connecting, unless `--dial-timeout` is set.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit for requests that are not measured: status, hash and compaction.
-const SIDE_REQUEST: Duration = Duration::from_secs(60);
+const UNMEASURED_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 static GLOBAL_FLAGS: &[Flag] = &[
-    flag("cacert", Text, "", "CA bundle to check servers with"),
+    flag("cacert", Text, "", "CA bundle for verifying server certificates"),
     flag("cert", Text, "", "certificate file of the client"),
-    flag("clients", Uint, "1", "clients that send requests, each one at a time"),
-    flag("conns", Uint, "1", "connections that the clients share"),
-    flag("dial-timeout", Time, "0s", "time to connect (0s: 5s)"),
-    flag("endpoints", List, "127.0.0.1:2379", "where the cluster's members serve clients"),
+    flag("clients", Uint, "1", "number of clients, each with one request in flight"),
+    flag("conns", Uint, "1", "number of connections that the clients share"),
+    flag("dial-timeout", Time, "0s", "timeout for connecting (0s: 5s)"),
+    flag("endpoints", List, "127.0.0.1:2379", "client endpoints of the cluster's members"),
     flag("key", Text, "", "key file of the client's certificate"),
     flag("precise", Bool, "false", "print all digits of the figures"),
-    flag("sample", Bool, "false", "print figures of each second too"),
-    flag("target-leader", Bool, "false", "connect to the leader alone"),
-    flag("user", Text, "", "user to act for, as name[:password]"),
+    flag("sample", Bool, "false", "also print the figures of each second"),
+    flag("target-leader", Bool, "false", "connect only to the leader"),
+    flag("user", Text, "", "user to authenticate, as name[:password]"),
 ];
 static HELP_FLAG: &[Flag] = &[Flag { short: Some('h'), ..flag("help", Bool, "false", "show this help") }];
 static PUT_FLAGS: &[Flag] = &[
-    flag("check-hashkv", Bool, "false", "ask for the store's hash at the end"),
+    flag("check-hashkv", Bool, "false", "print the store's hash at the end"),
     flag("compact-index-delta", Int, "1000", "revisions that a compaction keeps"),
     flag("compact-interval", Time, "0s", "time between compactions (0s: none)"),
-    flag("key-size", Int, "8", "bytes of a key"),
+    flag("key-size", Int, "8", "key size in bytes"),
     flag("key-space-size", Int, "1", "number of different keys"),
-    flag("rate", Int, "0", "most requests in a second (0: no limit)"),
-    flag("sequential-keys", Bool, "false", "take the keys in turn instead of at random"),
+    flag("rate", Int, "0", "maximum requests per second (0: no limit)"),
+    flag("sequential-keys", Bool, "false", "use the keys in order instead of at random"),
     flag("total", Int, "10000", "number of requests"),
-    flag("val-size", Int, "8", "bytes of a value"),
+    flag("val-size", Int, "8", "value size in bytes"),
 ];
 static RANGE_FLAGS: &[Flag] = &[
     flag("consistency", Text, "l", "linearizable (l) or serializable (s)"),
-    flag("rate", Int, "0", "most requests in a second (0: no limit)"),
+    flag("rate", Int, "0", "maximum requests per second (0: no limit)"),
     flag("total", Int, "10000", "number of requests"),
 ];
 static TXN_PUT_FLAGS: &[Flag] = &[
-    flag("key-size", Int, "8", "bytes of a key"),
+    flag("key-size", Int, "8", "key size in bytes"),
     flag("key-space-size", Int, "1", "number of different keys"),
-    flag("rate", Int, "0", "most transactions in a second (0: no limit)"),
+    flag("rate", Int, "0", "maximum transactions per second (0: no limit)"),
     flag("total", Int, "10000", "number of transactions"),
     flag("txn-ops", Int, "1", "puts in a transaction"),
-    flag("val-size", Int, "8", "bytes of a value"),
+    flag("val-size", Int, "8", "value size in bytes"),
 ];
 
 static COMMANDS: [(&str, &str, &[Flag]); 3] = [
@@ -83,8 +83,8 @@ static COMMANDS: [(&str, &str, &[Flag]); 3] = [
 /// Code 1: a flag is invalid, or there is no connection. Failed requests are not an error of the tool: the report
 /// counts them.
 pub fn run(mut args: Vec<Vec<u8>>) -> Result<(), Failure> {
-    let Some(at) = first_word(&args, &[GLOBAL_FLAGS, HELP_FLAG]) else {
-        return say(help().as_bytes());
+    let Some(at) = first_positional(&args, &[GLOBAL_FLAGS, HELP_FLAG]) else {
+        return print_out(help().as_bytes());
     };
     let name = args.remove(at);
     let Some((name, usage, own_flags)) =
@@ -97,25 +97,26 @@ pub fn run(mut args: Vec<Vec<u8>>) -> Result<(), Failure> {
     let args = flags.parse(&args)?.args;
     if flags.bool("help") {
         let (own, global) = (describe(own_flags), describe(GLOBAL_FLAGS));
-        return say(
-            format!("Usage:\n  benchmark {usage}\n\nFlags:\n{own}\nGlobal flags:\n{global}").as_bytes()
+        return print_out(
+            format!("Usage:\n  benchmark {usage}\n\nFlags:\n{own}\nGlobal flags:\n{global}").as_bytes(),
         );
     }
-    let operation = match *name {
+    let generator = match *name {
         "put" => put(&flags)?,
         "range" => range(&flags, &args)?,
         _ => txn_put(&flags)?,
     };
     let config = config(&flags)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::error(format_args!("no event loop: {error}")))?;
-    runtime.block_on(Box::pin(measure(&flags, config, operation)))
+    let runtime =
+        runtime.map_err(|error| Failure::error(format_args!("cannot start the runtime: {error}")))?;
+    runtime.block_on(Box::pin(measure(&flags, config, generator)))
 }
 
 fn help() -> String {
     let commands: String = COMMANDS.iter().map(|command| format!("  {}\n", command.1)).collect();
     format!(
-        "A load tool for etcd's gRPC interface.\n\nCommands:\n{commands}\nGlobal flags:\n{}",
+        "A load generator for etcd's gRPC interface.\n\nCommands:\n{commands}\nGlobal flags:\n{}",
         describe(GLOBAL_FLAGS)
     )
 }
@@ -127,18 +128,18 @@ fn config(flags: &Flags) -> Result<Config, Failure> {
         tls: Tls::from_flags(flags)?,
         login: Login::from_flags(flags)?,
         dial_timeout: if dial_timeout.is_zero() { DIAL_TIMEOUT } else { dial_timeout },
-        command_timeout: SIDE_REQUEST,
+        command_timeout: UNMEASURED_REQUEST_TIMEOUT,
         keepalive_time: Duration::from_secs(30),
         keepalive_timeout: Duration::from_secs(20),
-        max_request: usize::MAX,
-        max_answer: 0,
+        max_request_bytes: usize::MAX,
+        max_response_bytes: 0,
     };
     config.check()?;
     Ok(config)
 }
 
 /// Sends the load and prints the report. With `--compact-interval`, compacts the store meanwhile.
-async fn measure(flags: &Flags, config: Config, operation: Operation) -> Result<(), Failure> {
+async fn measure(flags: &Flags, config: Config, generator: OpGenerator) -> Result<(), Failure> {
     let config = if flags.bool("target-leader") { leader(&config).await? } else { config };
     let at_least_one = |name| flags.size(name).max(1);
     let mut connections = Vec::new();
@@ -152,20 +153,20 @@ async fn measure(flags: &Flags, config: Config, operation: Operation) -> Result<
     if !std::io::stderr().is_terminal() {
         bar.set_draw_target(indicatif::ProgressDrawTarget::hidden());
     }
-    let side = &connections[0];
+    let compaction_client = &connections[0];
     let compactions = async {
         if flags.has("compact-interval") && !flags.duration("compact-interval").is_zero() {
-            compact_now_and_then(flags, side).await;
+            compact_periodically(flags, compaction_client).await;
         }
         std::future::pending::<()>().await;
     };
     let recorder = tokio::select! {
-        recorder = load::drive(&load, &connections, operation, &bar) => recorder,
+        recorder = load::drive(&load, &connections, generator, &bar) => recorder,
         () = compactions => unreachable!("the compactions never end"),
     };
     bar.finish_and_clear();
     let report = recorder.report(flags.bool("precise"), flags.bool("sample"));
-    say(format!("{report}\n").as_bytes())?;
+    print_out(format!("{report}\n").as_bytes())?;
     if flags.has("check-hashkv") && flags.bool("check-hashkv") {
         check_hash(&config).await?;
     }
@@ -191,7 +192,7 @@ async fn leader(config: &Config) -> Result<Config, Failure> {
     Err(Failure::error("none of the endpoints is the leader"))
 }
 
-fn put(flags: &Flags) -> Result<Operation, Failure> {
+fn put(flags: &Flags) -> Result<OpGenerator, Failure> {
     let keys = Keys::read(flags)?;
     let value = keys.value.clone();
     let sequential = flags.bool("sequential-keys");
@@ -201,7 +202,7 @@ fn put(flags: &Flags) -> Result<Operation, Failure> {
     }))
 }
 
-fn txn_put(flags: &Flags) -> Result<Operation, Failure> {
+fn txn_put(flags: &Flags) -> Result<OpGenerator, Failure> {
     let keys = Keys::read(flags)?;
     let value = keys.value.clone();
     let wanted = flags.int("txn-ops");
@@ -221,19 +222,21 @@ fn txn_put(flags: &Flags) -> Result<Operation, Failure> {
     }))
 }
 
-fn range(flags: &Flags, args: &[Vec<u8>]) -> Result<Operation, Failure> {
+fn range(flags: &Flags, args: &[Vec<u8>]) -> Result<OpGenerator, Failure> {
     let (key, range_end) = match args {
         [key] => (key.clone(), Vec::new()),
         [key, end] => (key.clone(), end.clone()),
-        _ => return Err(Failure::error("range needs a key, and may have an end")),
+        _ => return Err(Failure::error("range needs a key and an optional range end")),
     };
     let serializable = match flags.text("consistency") {
         "l" => false,
         "s" => true,
         other => return Err(Failure::error(format_args!("expected --consistency l or s, got ({other})"))),
     };
-    say(format!("bench with {} range\n", if serializable { "serializable" } else { "linearizable" })
-        .as_bytes())?;
+    print_out(
+        format!("bench with {} range\n", if serializable { "serializable" } else { "linearizable" })
+            .as_bytes(),
+    )?;
     let request =
         pb::RangeRequest { key: key.into(), range_end: range_end.into(), serializable, ..Default::default() };
     Ok(Arc::new(move |_| load::Op::Range(request.clone())))
@@ -263,13 +266,13 @@ impl Keys {
     }
 
     fn key(&self, number: u64) -> Bytes {
-        key_of(number, self.size).expect("the largest number fits: it was tried").into()
+        key_of(number, self.size).expect("`read` checked that the largest number fits").into()
     }
 }
 
 /// Compacts the store regularly, and keeps the last `--compact-index-delta` revisions. Failures are reported and do
 /// not end the loop.
-async fn compact_now_and_then(flags: &Flags, client: &Client) {
+async fn compact_periodically(flags: &Flags, client: &Client) {
     loop {
         tokio::time::sleep(flags.duration("compact-interval")).await;
         let outcome = async {
@@ -282,7 +285,7 @@ async fn compact_now_and_then(flags: &Flags, client: &Client) {
             Ok::<(), tonic::Status>(())
         };
         if let Err(status) = outcome.await {
-            note(format_args!("compaction failed: {}", crate::client::status_text(&status)));
+            print_err(format_args!("compaction failed: {}", crate::client::status_text(&status)));
         }
     }
 }
@@ -302,10 +305,11 @@ async fn check_hash(config: &Config) -> Result<(), Failure> {
     })?;
     let size = human_bytes(u64::try_from(status.db_size).unwrap_or(0));
     let text = format!(
-        "HashKV Summary:\n\tHashKV: {}\n\tEndpoint: {endpoint}\n\tTime taken to get hashkv: {took}\n\tDB size: {size}\n",
+        "HashKV Summary:\n\tHashKV: {}\n\tEndpoint: {endpoint}\n\
+         \tTime taken to get hashkv: {took}\n\tDB size: {size}\n",
         hash.hash
     );
-    say(text.as_bytes())
+    print_out(text.as_bytes())
 }
 
 #[cfg(test)]
@@ -321,14 +325,14 @@ mod tests {
     }
 
     #[test]
-    fn every_command_has_readable_flags() {
+    fn every_command_has_valid_default_flags() {
         for (name, usage, table) in COMMANDS {
             assert!(usage.starts_with(name) && !parsed(table, "").bool("help"));
         }
     }
 
     #[test]
-    fn puts_have_the_sizes_that_were_asked_for() {
+    fn puts_have_the_requested_sizes() {
         let make =
             put(&parsed(PUT_FLAGS, "--key-size 10 --val-size 300 --key-space-size 5 --sequential-keys"))
                 .unwrap();

@@ -10,14 +10,14 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 
 /// The highest latency that the histogram can hold: an hour, in nanoseconds.
-const LONGEST: u64 = 3_600_000_000_000;
+const MAX_LATENCY_NANOS: u64 = 3_600_000_000_000;
 const PERCENTILES: [f64; 8] = [10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.9];
 const BUCKETS: u32 = 10;
 const BAR_LENGTH: u64 = 40;
 
 /// The latencies and the number of the requests that were sent within one second.
 #[derive(Clone, Copy, Debug)]
-struct Second {
+struct SecondStats {
     min: Duration,
     max: Duration,
     sum: Duration,
@@ -37,7 +37,7 @@ pub(super) struct Recorder {
     /// The number of failed requests by error text.
     errors: BTreeMap<String, u64>,
     /// The figures of each second, by Unix time.
-    seconds: BTreeMap<u64, Second>,
+    seconds: BTreeMap<u64, SecondStats>,
     total: Duration,
 }
 
@@ -50,8 +50,8 @@ impl Default for Recorder {
 impl Recorder {
     pub(super) fn new() -> Recorder {
         Recorder {
-            latencies: Histogram::new_with_bounds(1, LONGEST, 3)
-                .expect("the bounds are in order and 3 digits allowed"),
+            latencies: Histogram::new_with_bounds(1, MAX_LATENCY_NANOS, 3)
+                .expect("the bounds and the precision are valid"),
             fastest: Duration::MAX,
             slowest: Duration::ZERO,
             sum: 0.0,
@@ -64,12 +64,12 @@ impl Recorder {
 
     /// Records a successful request. `second` is the Unix time when it was sent, `took` its latency.
     pub(super) fn success(&mut self, second: u64, took: Duration) {
-        self.latencies.saturating_record(u64::try_from(took.as_nanos()).unwrap_or(LONGEST).max(1));
+        self.latencies.saturating_record(u64::try_from(took.as_nanos()).unwrap_or(MAX_LATENCY_NANOS).max(1));
         self.fastest = self.fastest.min(took);
         self.slowest = self.slowest.max(took);
         self.sum += took.as_secs_f64();
         self.squares += took.as_secs_f64().powi(2);
-        let empty = Second { min: Duration::MAX, max: Duration::ZERO, sum: Duration::ZERO, count: 0 };
+        let empty = SecondStats { min: Duration::MAX, max: Duration::ZERO, sum: Duration::ZERO, count: 0 };
         let entry = self.seconds.entry(second).or_insert(empty);
         entry.min = entry.min.min(took);
         entry.max = entry.max.max(took);
@@ -111,7 +111,7 @@ impl Recorder {
             for percentile in PERCENTILES {
                 let latency = self.latencies.value_at_quantile(percentile / 100.0);
                 let _ =
-                    writeln!(out, "  {percentile}% in {} secs.", show(self.within(latency).as_secs_f64()));
+                    writeln!(out, "  {percentile}% in {} secs.", show(self.clamped(latency).as_secs_f64()));
             }
             if sample {
                 self.samples(&mut out);
@@ -127,7 +127,7 @@ impl Recorder {
     }
 
     /// Corrects a rounded value of the histogram: it must not be outside of the exact extremes.
-    fn within(&self, nanos: u64) -> Duration {
+    fn clamped(&self, nanos: u64) -> Duration {
         Duration::from_nanos(nanos).clamp(self.fastest, self.slowest)
     }
 
@@ -138,14 +138,14 @@ impl Recorder {
         limits.push(self.slowest);
         let mut counts = vec![0u64; limits.len()];
         for latency in self.latencies.iter_recorded() {
-            let value = self.within(self.latencies.lowest_equivalent(latency.value_iterated_to()));
+            let value = self.clamped(self.latencies.lowest_equivalent(latency.value_iterated_to()));
             let bucket = limits.iter().position(|limit| value <= *limit).unwrap_or(limits.len() - 1);
             counts[bucket] += latency.count_since_last_iteration();
         }
-        let most = counts.iter().copied().max().unwrap_or(0).max(1);
+        let max_count = counts.iter().copied().max().unwrap_or(0).max(1);
         let _ = writeln!(out, "\nResponse time histogram:");
         for (limit, count) in limits.iter().zip(&counts) {
-            let bar = "∎".repeat((count * BAR_LENGTH / most) as usize);
+            let bar = "∎".repeat((count * BAR_LENGTH / max_count) as usize);
             let _ = writeln!(out, "  {} [{count}]\t|{bar}", show(limit.as_secs_f64()));
         }
     }
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_has_etcds_shape() {
+    fn a_report_has_etcds_format() {
         let mut recorder = Recorder::new();
         for millis in 1..=100 {
             recorder.success(1_700_000_000 + millis / 60, Duration::from_millis(millis));

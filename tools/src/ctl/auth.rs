@@ -7,9 +7,9 @@ use trilith_proto::etcdserverpb as pb;
 
 use super::Session;
 use crate::exit::Failure;
-use crate::key_range::{ZERO, prefix_range};
+use crate::key_range::{ZERO_KEY, prefix_range};
 use crate::print::Answer;
-use crate::terminal::{ask_hidden, read_line, say};
+use crate::terminal::{print_out, prompt_password, read_line};
 
 const ROOT: &str = "root";
 
@@ -23,7 +23,7 @@ fn names<const N: usize>(session: &Session, usage: &str) -> Result<[String; N], 
 }
 
 /// Sends a request, and prints a success message.
-macro_rules! done {
+macro_rules! call_and_report {
     ($session:expr, $method:ident, $request:expr, $($text:tt)*) => {{
         let client = $session.connect().await?;
         let answer = client.call(client.auth().$method($request)).await.map_err(Failure::error)?;
@@ -45,14 +45,14 @@ pub(super) async fn enable(session: &Session) -> Result<(), Failure> {
         enabled = client.call(client.auth().auth_enable(pb::AuthEnableRequest {})).await;
     }
     enabled.map_err(Failure::error)?;
-    say(b"Authentication Enabled\n")
+    print_out(b"Authentication Enabled\n")
 }
 
 pub(super) async fn disable(session: &Session) -> Result<(), Failure> {
     let [] = names(session, "auth disable command does not accept any arguments")?;
     let client = session.connect().await?;
     client.call(client.auth().auth_disable(pb::AuthDisableRequest {})).await.map_err(Failure::error)?;
-    say(b"Authentication Disabled\n")
+    print_out(b"Authentication Disabled\n")
 }
 
 pub(super) async fn status(session: &Session) -> Result<(), Failure> {
@@ -79,14 +79,14 @@ pub(super) async fn user_add(session: &Session) -> Result<(), Failure> {
     };
     let options = Some(UserAddOptions { no_password: flags.bool("no-password") });
     let request = pb::AuthUserAddRequest { name: name.clone(), password, options, ..Default::default() };
-    done!(session, user_add, request, "User {name} created")
+    call_and_report!(session, user_add, request, "User {name} created")
 }
 
 pub(super) async fn user_passwd(session: &Session) -> Result<(), Failure> {
     let [name] = names(session, "user passwd command requires user name as its argument")?;
     let password = new_password(session, &name)?;
     let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-    done!(session, user_change_password, request, "Password updated")
+    call_and_report!(session, user_change_password, request, "Password updated")
 }
 
 /// Reads a new password: twice from the terminal, or once as a line of standard input.
@@ -98,7 +98,7 @@ fn new_password(session: &Session, name: &str) -> Result<String, Failure> {
     if !session.flags.bool("interactive") {
         return read_line().map_err(failed);
     }
-    let ask = |prompt: String| ask_hidden(&prompt).map_err(failed);
+    let ask = |prompt: String| prompt_password(&prompt).map_err(failed);
     let password = ask(format!("Password of {name}: "))?;
     if password.is_empty() {
         return Err(Failure::bad_args("empty password"));
@@ -111,7 +111,12 @@ fn new_password(session: &Session, name: &str) -> Result<String, Failure> {
 
 pub(super) async fn user_delete(session: &Session) -> Result<(), Failure> {
     let [name] = names(session, "user delete command requires user name as its argument")?;
-    done!(session, user_delete, pb::AuthUserDeleteRequest { name: name.clone() }, "User {name} deleted")
+    call_and_report!(
+        session,
+        user_delete,
+        pb::AuthUserDeleteRequest { name: name.clone() },
+        "User {name} deleted"
+    )
 }
 
 pub(super) async fn user_get(session: &Session) -> Result<(), Failure> {
@@ -122,10 +127,10 @@ pub(super) async fn user_get(session: &Session) -> Result<(), Failure> {
     if !session.flags.bool("detail") {
         return session.print(&Answer::UserGet(&name, &answer));
     }
-    say(format!("User: {name}\n").as_bytes())?;
+    print_out(format!("User: {name}\n").as_bytes())?;
     for role in answer.roles {
         let found = client.call(client.auth().role_get(pb::AuthRoleGetRequest { role: role.clone() })).await;
-        say(b"\n")?;
+        print_out(b"\n")?;
         session.print(&Answer::RoleGet(&role, &found.map_err(Failure::error)?))?;
     }
     Ok(())
@@ -141,23 +146,28 @@ pub(super) async fn user_list(session: &Session) -> Result<(), Failure> {
 pub(super) async fn user_grant_role(session: &Session) -> Result<(), Failure> {
     let [user, role] = names(session, "user grant command requires user name and role name as its argument")?;
     let text = format!("Role {role} is granted to user {user}");
-    done!(session, user_grant_role, pb::AuthUserGrantRoleRequest { user, role }, "{text}")
+    call_and_report!(session, user_grant_role, pb::AuthUserGrantRoleRequest { user, role }, "{text}")
 }
 
 pub(super) async fn user_revoke_role(session: &Session) -> Result<(), Failure> {
     let [name, role] = names(session, "user revoke-role requires user name and role name as its argument")?;
     let text = format!("Role {role} is revoked from user {name}");
-    done!(session, user_revoke_role, pb::AuthUserRevokeRoleRequest { name, role }, "{text}")
+    call_and_report!(session, user_revoke_role, pb::AuthUserRevokeRoleRequest { name, role }, "{text}")
 }
 
 pub(super) async fn role_add(session: &Session) -> Result<(), Failure> {
     let [name] = names(session, "role add command requires role name as its argument")?;
-    done!(session, role_add, pb::AuthRoleAddRequest { name: name.clone() }, "Role {name} created")
+    call_and_report!(session, role_add, pb::AuthRoleAddRequest { name: name.clone() }, "Role {name} created")
 }
 
 pub(super) async fn role_delete(session: &Session) -> Result<(), Failure> {
     let [role] = names(session, "role delete command requires role name as its argument")?;
-    done!(session, role_delete, pb::AuthRoleDeleteRequest { role: role.clone() }, "Role {role} deleted")
+    call_and_report!(
+        session,
+        role_delete,
+        pb::AuthRoleDeleteRequest { role: role.clone() },
+        "Role {role} deleted"
+    )
 }
 
 pub(super) async fn role_get(session: &Session) -> Result<(), Failure> {
@@ -187,7 +197,12 @@ pub(super) async fn role_grant_permission(session: &Session) -> Result<(), Failu
     let (key, range_end) = range(session, &session.args()[2..])?;
     let perm = Some(Permission { perm_type: perm_type as i32, key, range_end });
     let text = format!("Role {name} updated");
-    done!(session, role_grant_permission, pb::AuthRoleGrantPermissionRequest { name, perm }, "{text}")
+    call_and_report!(
+        session,
+        role_grant_permission,
+        pb::AuthRoleGrantPermissionRequest { name, perm },
+        "{text}"
+    )
 }
 
 pub(super) async fn role_revoke_permission(session: &Session) -> Result<(), Failure> {
@@ -200,11 +215,16 @@ pub(super) async fn role_revoke_permission(session: &Session) -> Result<(), Fail
     let shown = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     let what = match &*range_end {
         [] => format!("key {}", shown(&key)),
-        ZERO => format!("range [{}, <open ended>", shown(&key)),
+        ZERO_KEY => format!("range [{}, <open ended>", shown(&key)),
         _ => format!("range [{}, {})", shown(&key), shown(&range_end)),
     };
     let request = pb::AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end };
-    done!(session, role_revoke_permission, request, "Permission of {what} is revoked from role {role}")
+    call_and_report!(
+        session,
+        role_revoke_permission,
+        request,
+        "Permission of {what} is revoked from role {role}"
+    )
 }
 
 /// The key and the range end of a permission. An empty key with `--prefix` or `--from-key` means all keys.
@@ -212,8 +232,8 @@ fn range(session: &Session, args: &[Vec<u8>]) -> Result<(Bytes, Bytes), Failure>
     let (prefix, from_key) = (session.flags.bool("prefix"), session.flags.bool("from-key"));
     let key = Bytes::copy_from_slice(&args[0]);
     if key.is_empty() {
-        let end = if prefix || from_key { ZERO } else { &[] };
-        return Ok((Bytes::from_static(ZERO), Bytes::from_static(end)));
+        let end = if prefix || from_key { ZERO_KEY } else { &[] };
+        return Ok((Bytes::from_static(ZERO_KEY), Bytes::from_static(end)));
     }
     match args.get(1) {
         Some(_) if prefix => Err(Failure::bad_args("unexpected endkey argument with --prefix flag")),
@@ -223,7 +243,7 @@ fn range(session: &Session, args: &[Vec<u8>]) -> Result<(Bytes, Bytes), Failure>
             Err(Failure::bad_args("--from-key and --prefix flags are mutually exclusive"))
         }
         None if prefix => Ok(prefix_range(key)),
-        None if from_key => Ok((key, Bytes::from_static(ZERO))),
+        None if from_key => Ok((key, Bytes::from_static(ZERO_KEY))),
         None => Ok((key, Bytes::new())),
     }
 }

@@ -27,7 +27,7 @@ use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::mvccpb::KeyValue;
 use trilith_proto::mvccpb::event::EventType;
 
-use super::snapshot::reason;
+use super::snapshot::os_error_text;
 use super::{Session, lease};
 use crate::client::{Client, status_text};
 use crate::exit::Failure;
@@ -35,9 +35,9 @@ use crate::key_range::prefix_range;
 use crate::print::Answer;
 
 /// The lease's TTL in seconds, unless `--ttl` is set: how long the key outlives a killed process.
-const SESSION_TTL: i64 = 60;
+const SESSION_TTL_SECONDS: i64 = 60;
 /// The deadline of a single attempt to reconnect. Attempts are repeated without a limit.
-const RECONNECT_ROUND: Duration = Duration::from_secs(3600);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The pause before a request is repeated because the cluster was unavailable.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -46,26 +46,26 @@ pub(super) async fn lock(session: &Session) -> Result<(), Failure> {
         let usage = "lock takes a lock name argument and an optional command to execute";
         return Err(Failure::bad_args(usage));
     };
-    let ttl = Some(session.flags.int("ttl")).filter(|ttl| *ttl > 0).unwrap_or(SESSION_TTL);
-    let mut claim = Claim::new(session, name, ttl, Bytes::new()).await?;
-    let own = claim.be_first("mutex: session is expired").await?;
+    let ttl = Some(session.flags.int("ttl")).filter(|ttl| *ttl > 0).unwrap_or(SESSION_TTL_SECONDS);
+    let mut contender = Contender::new(session, name, ttl, Bytes::new()).await?;
+    let own = contender.acquire("mutex: session is expired").await?;
     if command.is_empty() {
         session.print(&Answer::Get(&own))?;
-        return claim.hold("session expired").await;
+        return contender.hold("session expired").await;
     }
     let revision = own.header.map_or(0, |header| header.revision);
     let done = {
         // Keeps the command running even if the lease expires: killing it halfway could do more harm.
         let renewed = async {
-            let _ = lease::keep(session, claim.lease, &|_| Ok(())).await;
+            let _ = lease::keep_renewing(session, contender.lease, &|_| Ok(())).await;
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            done = execute(command, &claim.key, revision) => done,
+            done = execute(command, &contender.key, revision) => done,
             () = renewed => Ok(()),
         }
     };
-    let released = claim.take_back().await;
+    let released = contender.release().await;
     done.and(released)
 }
 
@@ -74,10 +74,10 @@ pub(super) async fn elect(session: &Session) -> Result<(), Failure> {
         ([name], true) => observe(session, name).await,
         ([name, value], false) => {
             let value = Bytes::copy_from_slice(value);
-            let mut claim = Claim::new(session, name, SESSION_TTL, value).await?;
-            let own = claim.be_first("elect: session expired").await?;
+            let mut contender = Contender::new(session, name, SESSION_TTL_SECONDS, value).await?;
+            let own = contender.acquire("elect: session expired").await?;
             session.print(&Answer::Get(&own))?;
-            claim.hold("elect: session expired").await
+            contender.hold("elect: session expired").await
         }
         ([_], false) => Err(Failure::bad_args("no proposal argument but -l not set")),
         ([_, _], true) => Err(Failure::bad_args("proposal given but -l is set")),
@@ -93,7 +93,9 @@ struct Signals([Signal; 2]);
 
 impl Signals {
     fn new() -> Result<Signals, Failure> {
-        let listen = |kind| signal(kind).map_err(|error| Failure::error(format_args!("signals: {error}")));
+        let listen = |kind| {
+            signal(kind).map_err(|error| Failure::error(format_args!("cannot listen for signals: {error}")))
+        };
         Ok(Signals([listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?]))
     }
 
@@ -107,7 +109,7 @@ impl Signals {
 }
 
 /// This process's key below the name of a lock or an election.
-struct Claim<'a> {
+struct Contender<'a> {
     session: &'a Session,
     signals: Signals,
     name: Bytes,
@@ -117,8 +119,13 @@ struct Claim<'a> {
     revision: i64,
 }
 
-impl<'a> Claim<'a> {
-    async fn new(session: &'a Session, name: &[u8], ttl: i64, value: Bytes) -> Result<Claim<'a>, Failure> {
+impl<'a> Contender<'a> {
+    async fn new(
+        session: &'a Session,
+        name: &[u8],
+        ttl: i64,
+        value: Bytes,
+    ) -> Result<Contender<'a>, Failure> {
         let signals = Signals::new()?;
         let client = session.connect().await?;
         let granted = client.call(client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id: 0 })).await;
@@ -127,25 +134,25 @@ impl<'a> Claim<'a> {
         let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
         let put = client.call(client.kv().put(put)).await.map_err(Failure::error)?;
         let revision = put.header.map_or(0, |header| header.revision);
-        Ok(Claim { session, signals, name: Bytes::copy_from_slice(name), lease, key, revision })
+        Ok(Contender { session, signals, name: Bytes::copy_from_slice(name), lease, key, revision })
     }
 
     /// Waits until this key is the oldest one. Returns the key.
-    async fn be_first(&mut self, expired: &str) -> Result<pb::RangeResponse, Failure> {
+    async fn acquire(&mut self, expired: &str) -> Result<pb::RangeResponse, Failure> {
         let session = self.session;
-        let waiting = wait(session, &self.name, self.revision);
+        let waiting = wait_for_older_keys(session, &self.name, self.revision);
         let outcome = tokio::select! {
             outcome = waiting => outcome,
-            _ = lease::keep(session, self.lease, &|_| Ok(())) => Err(Failure::error(expired)),
+            _ = lease::keep_renewing(session, self.lease, &|_| Ok(())) => Err(Failure::error(expired)),
             () = self.signals.recv() => Err(Failure::error("context canceled")),
         };
         if let Err(failure) = outcome {
             // Can be ignored if it fails: the key also disappears when the lease expires.
-            let _ = self.take_back().await;
+            let _ = self.release().await;
             return Err(failure);
         }
         let own = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
-        let own = ask(session, async |client| client.kv().range(own.clone()).await).await?;
+        let own = call_with_retry(session, async |client| client.kv().range(own.clone()).await).await?;
         if own.kvs.is_empty() { Err(Failure::error(expired)) } else { Ok(own) }
     }
 
@@ -153,12 +160,12 @@ impl<'a> Claim<'a> {
     async fn hold(mut self, expired: &str) -> Result<(), Failure> {
         tokio::select! {
             () = self.signals.recv() => {}
-            _ = lease::keep(self.session, self.lease, &|_| Ok(())) => return Err(Failure::error(expired)),
+            _ = lease::keep_renewing(self.session, self.lease, &|_| Ok(())) => return Err(Failure::error(expired)),
         }
-        self.take_back().await
+        self.release().await
     }
 
-    async fn take_back(&self) -> Result<(), Failure> {
+    async fn release(&self) -> Result<(), Failure> {
         let compare = pb::Compare {
             key: self.key.clone(),
             target: CompareTarget::Create.into(),
@@ -175,7 +182,7 @@ impl<'a> Claim<'a> {
 }
 
 /// A request for the keys below a name, limited to the first one by create revision.
-fn all(name: &[u8]) -> pb::RangeRequest {
+fn first_key_request(name: &[u8]) -> pb::RangeRequest {
     let (key, range_end) = prefix_range(Bytes::from([name, b"/"].concat()));
     pb::RangeRequest {
         key,
@@ -187,20 +194,20 @@ fn all(name: &[u8]) -> pb::RangeRequest {
 }
 
 /// Waits until no key below a name is older than a create revision.
-async fn wait(session: &Session, name: &[u8], revision: i64) -> Result<(), Failure> {
+async fn wait_for_older_keys(session: &Session, name: &[u8], revision: i64) -> Result<(), Failure> {
     let older = pb::RangeRequest {
         sort_order: SortOrder::Descend.into(),
         max_create_revision: revision - 1,
         keys_only: true,
-        ..all(name)
+        ..first_key_request(name)
     };
     loop {
-        let found = ask(session, async |client| client.kv().range(older.clone()).await).await?;
+        let found = call_with_retry(session, async |client| client.kv().range(older.clone()).await).await?;
         let Some(next) = found.kvs.first() else { return Ok(()) };
         let deletion = pb::WatchCreateRequest {
             key: next.key.clone(),
             filters: vec![FilterType::Noput.into()],
-            ..after(&found.header)
+            ..watch_after(&found.header)
         };
         let mut events = watch(session, deletion).await?;
         // Reads the keys again after a deletion, and also after the end of the watch or a broken stream.
@@ -222,23 +229,23 @@ async fn observe(session: &Session, name: &[u8]) -> Result<(), Failure> {
 }
 
 async fn follow(session: &Session, name: &[u8]) -> Result<(), Failure> {
-    let mut shown = 0;
+    let mut printed_revision = 0;
     let mut show = |header: Option<pb::ResponseHeader>, kv: KeyValue| {
-        if kv.mod_revision <= shown {
+        if kv.mod_revision <= printed_revision {
             return Ok(());
         }
-        shown = kv.mod_revision;
+        printed_revision = kv.mod_revision;
         session.print(&Answer::Get(&pb::RangeResponse { header, kvs: vec![kv], ..Default::default() }))
     };
-    let oldest = pb::RangeRequest { sort_order: SortOrder::Ascend.into(), ..all(name) };
+    let oldest = pb::RangeRequest { sort_order: SortOrder::Ascend.into(), ..first_key_request(name) };
     loop {
-        let found = ask(session, async |client| client.kv().range(oldest.clone()).await).await?;
+        let found = call_with_retry(session, async |client| client.kv().range(oldest.clone()).await).await?;
         let Some(leader) = found.kvs.into_iter().next() else {
             let first = pb::WatchCreateRequest {
                 key: oldest.key.clone(),
                 range_end: oldest.range_end.clone(),
                 filters: vec![FilterType::Nodelete.into()],
-                ..after(&found.header)
+                ..watch_after(&found.header)
             };
             let mut events = watch(session, first).await?;
             while matches!(events.message().await, Ok(Some(answer)) if answer.events.is_empty() && !answer.canceled)
@@ -246,9 +253,9 @@ async fn follow(session: &Session, name: &[u8]) -> Result<(), Failure> {
             }
             continue;
         };
-        let of_leader = pb::WatchCreateRequest { key: leader.key.clone(), ..after(&found.header) };
+        let leader_changes = pb::WatchCreateRequest { key: leader.key.clone(), ..watch_after(&found.header) };
         show(found.header, leader)?;
-        let mut events = watch(session, of_leader).await?;
+        let mut events = watch(session, leader_changes).await?;
         'leader: while let Ok(Some(answer)) = events.message().await
             && !answer.canceled
         {
@@ -263,7 +270,7 @@ async fn follow(session: &Session, name: &[u8]) -> Result<(), Failure> {
 }
 
 /// Creates a request for a watch that continues after the revision of a read.
-fn after(header: &Option<pb::ResponseHeader>) -> pb::WatchCreateRequest {
+fn watch_after(header: &Option<pb::ResponseHeader>) -> pb::WatchCreateRequest {
     let start_revision = header.as_ref().map_or(0, |header| header.revision + 1);
     pb::WatchCreateRequest { start_revision, ..Default::default() }
 }
@@ -273,7 +280,7 @@ async fn watch(
     create: pb::WatchCreateRequest,
 ) -> Result<Streaming<pb::WatchResponse>, Failure> {
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    ask(session, async |client| {
+    call_with_retry(session, async |client| {
         // `pending` keeps the client's side of the stream open.
         let requests = tokio_stream::once(request.clone()).chain(tokio_stream::pending());
         client.watch().watch(requests).await
@@ -282,12 +289,12 @@ async fn watch(
 }
 
 /// Sends a request. Reconnects and repeats it while the cluster is unavailable.
-async fn ask<T>(
+async fn call_with_retry<T>(
     session: &Session,
     request: impl AsyncFn(Client) -> Result<Response<T>, Status>,
 ) -> Result<T, Failure> {
     loop {
-        let client = session.config.connect(Instant::now() + RECONNECT_ROUND).await?;
+        let client = session.config.connect(Instant::now() + RECONNECT_TIMEOUT).await?;
         match request(client).await {
             Ok(answer) => return Ok(answer.into_inner()),
             Err(status) if status.code() == Code::Unavailable => tokio::time::sleep(RETRY_PAUSE).await,
@@ -324,7 +331,7 @@ async fn execute(command: &[Vec<u8>], key: &[u8], revision: i64) -> Result<(), F
                 ErrorKind::NotFound if !name.contains('/') => {
                     Failure::error(format_args!("exec: {name:?}: executable file not found in $PATH"))
                 }
-                _ => Failure::error(format_args!("fork/exec {name}: {}", reason(&error))),
+                _ => Failure::error(format_args!("fork/exec {name}: {}", os_error_text(&error))),
             })
         }
         Err(error) => Err(Failure::error(error)),

@@ -7,7 +7,7 @@ use super::{Session, endpoint};
 use crate::client::Config;
 use crate::exit::Failure;
 use crate::gotext::duration;
-use crate::terminal::{note, say};
+use crate::terminal::{print_err, print_out};
 
 pub(super) async fn defrag(session: &Session) -> Result<(), Failure> {
     let mut failed = false;
@@ -17,11 +17,15 @@ pub(super) async fn defrag(session: &Session) -> Result<(), Failure> {
         let took = duration(started.elapsed());
         match outcome {
             Ok(()) => {
-                say(format!("Finished defragmenting etcd member[{endpoint}]. took {took}\n").as_bytes())?;
+                print_out(
+                    format!("Finished defragmenting etcd member[{endpoint}]. took {took}\n").as_bytes(),
+                )?;
             }
             Err(reason) => {
                 failed = true;
-                note(format_args!("Failed to defragment etcd member[{endpoint}]. took {took}. ({reason})"));
+                print_err(format_args!(
+                    "Failed to defragment etcd member[{endpoint}]. took {took}. ({reason})"
+                ));
             }
         }
     }

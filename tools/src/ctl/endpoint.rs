@@ -8,7 +8,7 @@ use crate::client::{Client, Config};
 use crate::exit::Failure;
 use crate::gotext::duration;
 use crate::print::{Answer, Format, Health};
-use crate::terminal::note;
+use crate::terminal::print_err;
 
 /// This error still proves that the cluster is healthy: the read went through consensus.
 const PERMISSION_DENIED: &str = "etcdserver: permission denied";
@@ -21,7 +21,7 @@ pub(super) async fn status(session: &Session) -> Result<(), Failure> {
             Ok(answer) => answers.push((endpoint, answer)),
             Err(reason) => {
                 failed = true;
-                note(format_args!("Failed to get the status of endpoint {endpoint} ({reason})"));
+                print_err(format_args!("Failed to get the status of endpoint {endpoint} ({reason})"));
             }
         }
     }
@@ -36,7 +36,7 @@ pub(super) async fn hash_kv(session: &Session) -> Result<(), Failure> {
         match member_hash(&session.config.only(&endpoint), session.flags.int("rev")).await {
             Ok(answer) => answers.push((endpoint, answer)),
             Err(reason) => {
-                note(format_args!("Failed to get the hash of endpoint {endpoint} ({reason})"));
+                print_err(format_args!("Failed to get the hash of endpoint {endpoint} ({reason})"));
                 outcome = Err(Failure::error(reason));
             }
         }
@@ -57,16 +57,16 @@ pub(super) async fn health(session: &Session) -> Result<(), Failure> {
     found.sort_unstable_by_key(|(at, _)| *at);
     let found: Vec<Health> = found.into_iter().map(|(_, health)| health).collect();
     session.print(&Answer::Health(&found))?;
-    let sick: Vec<_> = found.iter().filter(|health| !health.error.is_empty()).collect();
+    let unhealthy: Vec<_> = found.iter().filter(|health| !health.error.is_empty()).collect();
     if session.printer.format == Format::Simple {
-        for health in &sick {
-            note(format_args!(
+        for health in &unhealthy {
+            print_err(format_args!(
                 "{} is unhealthy: failed to commit proposal: {}",
                 health.endpoint, health.error
             ));
         }
     }
-    if sick.is_empty() { Ok(()) } else { Err(Failure::error("unhealthy cluster")) }
+    if unhealthy.is_empty() { Ok(()) } else { Err(Failure::error("unhealthy cluster")) }
 }
 
 /// Checks an endpoint with a linearizable read, which needs a quorum. The key need not exist.

@@ -6,7 +6,7 @@ use crate::flags::{Flag, describe_with_help};
 use crate::global_flags::GLOBAL_FLAGS;
 
 /// The last line of each help text. It explains where the global flags are listed.
-const OPTIONS: &str =
+const OPTIONS_HINT: &str =
     "Use \"etcdctl options\" for a list of global command-line options (applies to all commands).\n";
 
 /// A group of commands with the same first word.
@@ -68,7 +68,7 @@ pub(super) fn help(path: &[&str]) -> String {
             None => group_of(path).map_or("", |group| group.help),
         },
     };
-    format!("{}\n\n{}{OPTIONS}", about.trim_end(), usage(path))
+    format!("{}\n\n{}{OPTIONS_HINT}", about.trim_end(), usage(path))
 }
 
 /// The part of the help that also follows an error in the command line.
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_command_stands_in_one_section() {
+    fn each_command_is_in_exactly_one_section() {
         for command in COMMANDS {
             let sections = SECTIONS.iter().filter(|section| section.1.contains(&command.path[0]));
             assert_eq!(sections.count(), 1, "{:?}", command.path);

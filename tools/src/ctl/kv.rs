@@ -11,12 +11,12 @@ use super::Session;
 use crate::exit::Failure;
 use crate::flags::Flags;
 use crate::gotext::{parse_int, quote};
-use crate::key_range::{ZERO, prefix_range};
+use crate::key_range::{ZERO_KEY, prefix_range};
 use crate::print::{Answer, Format};
-use crate::terminal::{note, say};
+use crate::terminal::{print_err, print_out};
 
 /// The time for interrupting the deletion of a range, as in etcd's tool.
-const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
+const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) async fn get(mut session: Session) -> Result<(), Failure> {
     let request = range_request(&session.flags, session.args())?;
@@ -70,13 +70,13 @@ pub(super) async fn put(session: &Session) -> Result<(), Failure> {
 pub(super) async fn delete(session: &Session) -> Result<(), Failure> {
     let request = delete_request(&session.flags, session.args())?;
     if let ([from, to], false) = (session.args(), session.flags.bool("range")) {
-        note(format_args!(
+        print_err(format_args!(
             "Warning: Keys between {} and {} will be deleted. Please interrupt the command within next 2 seconds to \
              cancel. You can provide `--range` flag to avoid the delay.",
             quote(from),
             quote(to)
         ));
-        tokio::time::sleep(SECOND_THOUGHTS).await;
+        tokio::time::sleep(RANGE_DELETE_DELAY).await;
     }
     let client = session.config.connect(session.config.deadline()).await?;
     let answer = client.call(client.kv().delete_range(request)).await.map_err(Failure::error)?;
@@ -91,7 +91,7 @@ pub(super) async fn compaction(session: &Session) -> Result<(), Failure> {
     let client = session.connect().await?;
     let request = pb::CompactionRequest { revision, physical: session.flags.bool("physical") };
     client.call(client.kv().compact(request)).await.map_err(Failure::error)?;
-    say(format!("compacted revision {revision}\n").as_bytes())
+    print_out(format!("compacted revision {revision}\n").as_bytes())
 }
 
 pub(super) fn range_request(flags: &Flags, args: &[Vec<u8>]) -> Result<pb::RangeRequest, Failure> {
@@ -212,8 +212,8 @@ fn key_range(prefix: bool, from_key: bool, args: &[Vec<u8>]) -> Result<(Bytes, B
     Ok(match args.get(1) {
         Some(end) => (key, Bytes::copy_from_slice(end)),
         None if prefix => prefix_range(key),
-        None if from_key && key.is_empty() => (Bytes::from_static(ZERO), Bytes::from_static(ZERO)),
-        None if from_key => (key, Bytes::from_static(ZERO)),
+        None if from_key && key.is_empty() => (Bytes::from_static(ZERO_KEY), Bytes::from_static(ZERO_KEY)),
+        None if from_key => (key, Bytes::from_static(ZERO_KEY)),
         None => (key, Bytes::new()),
     })
 }
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_arguments_are_named() {
+    fn invalid_arguments_have_etcds_errors() {
         for (line, code, text) in [
             (&[][..], 128, "get command needs one argument as key and an optional argument as range_end"),
             (
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_comes_from_the_line_or_from_elsewhere() {
+    fn a_value_comes_from_the_arguments_or_standard_input() {
         let put = |line: &[&[u8]], stdin: &[u8]| {
             let (flags, args) = parse(PUT_FLAGS, line);
             put_request(&flags, &args, || stdin.to_vec())

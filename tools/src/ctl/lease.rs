@@ -11,10 +11,10 @@ use crate::client::{Client, status_text};
 use crate::exit::Failure;
 use crate::gotext::parse_int;
 use crate::print::{Answer, Format};
-use crate::terminal::say;
+use crate::terminal::print_out;
 
 /// The limit for the first answer to a keep-alive request. Afterwards, the lease's TTL is the limit.
-const FIRST_ANSWER: Duration = Duration::from_secs(5);
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a broken stream is opened again.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -66,7 +66,7 @@ pub(super) async fn keep_alive(session: &Session) -> Result<(), Failure> {
     let id = lease_id(session, "lease keep-alive command needs lease ID as argument")?;
     if session.flags.bool("once") {
         let client = connect(session).await?;
-        let mut answers = client.call(client.lease().lease_keep_alive(tokio_stream::once(ask(id)))).await;
+        let mut answers = client.call(client.lease().lease_keep_alive(tokio_stream::once(renewal(id)))).await;
         let answers = answers.as_mut().map_err(|text| Failure::bad_connection(&*text))?;
         let answer = tokio::time::timeout_at(session.deadline(), answers.message()).await;
         let answer = answer.map_err(|_| Failure::bad_connection(crate::client::DEADLINE_EXCEEDED))?;
@@ -75,65 +75,74 @@ pub(super) async fn keep_alive(session: &Session) -> Result<(), Failure> {
             _ => Err(Failure::bad_connection("etcdserver: requested lease not found")),
         };
     }
-    keep(session, id, &|answer| session.print(&Answer::KeepAlive(answer))).await?;
+    keep_renewing(session, id, &|answer| session.print(&Answer::KeepAlive(answer))).await?;
     if session.printer.format == Format::Simple {
-        say(format!("lease {id:016x} expired or revoked.\n").as_bytes())?;
+        print_out(format!("lease {id:016x} expired or revoked.\n").as_bytes())?;
     }
     Ok(())
 }
 
 /// Renews a lease until it has expired or was revoked. Also ends if the cluster has not answered for the lease's TTL.
-/// Calls `each` with each answer, and ends if it fails.
-pub(super) async fn keep(session: &Session, id: i64, each: &Each<'_>) -> Result<(), Failure> {
-    let mut until = Instant::now() + FIRST_ANSWER;
-    while Instant::now() < until {
-        match renew(session, id, &mut until, each).await {
+/// Calls `on_renewal` with each answer, and ends if it fails.
+pub(super) async fn keep_renewing(
+    session: &Session,
+    id: i64,
+    on_renewal: &OnRenewal<'_>,
+) -> Result<(), Failure> {
+    let mut expiry = Instant::now() + FIRST_ANSWER_TIMEOUT;
+    while Instant::now() < expiry {
+        match renew(session, id, &mut expiry, on_renewal).await {
             Ok(()) => break,
-            Err(Broken::Output(failure)) => return Err(failure),
-            Err(Broken::Stream(status))
+            Err(RenewError::Output(failure)) => return Err(failure),
+            Err(RenewError::Stream(status))
                 if !matches!(status.code(), Code::Unavailable | Code::Internal | Code::Unknown) =>
             {
                 break;
             }
-            Err(Broken::Stream(_)) => tokio::time::sleep(RETRY_PAUSE).await,
+            Err(RenewError::Stream(_)) => tokio::time::sleep(RETRY_PAUSE).await,
         }
     }
     Ok(())
 }
 
 /// The callback for keep-alive answers.
-type Each<'a> = dyn Fn(&pb::LeaseKeepAliveResponse) -> Result<(), Failure> + 'a;
+type OnRenewal<'a> = dyn Fn(&pb::LeaseKeepAliveResponse) -> Result<(), Failure> + 'a;
 
 /// Why a keep-alive stream ended before the lease.
-enum Broken {
+enum RenewError {
     Stream(Status),
     Output(Failure),
 }
 
-/// Renews a lease over a single stream, three times per TTL, until the lease is gone. `until` is the time when the
+/// Renews a lease over a single stream, three times per TTL, until the lease is gone. `expiry` is the time when the
 /// lease expires without a further renewal.
-async fn renew(session: &Session, id: i64, until: &mut Instant, each: &Each<'_>) -> Result<(), Broken> {
-    let late = || Broken::Stream(Status::unavailable("no answer"));
-    let client = session.config.connect(*until).await.map_err(|_| late())?;
+async fn renew(
+    session: &Session,
+    id: i64,
+    expiry: &mut Instant,
+    on_renewal: &OnRenewal<'_>,
+) -> Result<(), RenewError> {
+    let no_answer = || RenewError::Stream(Status::unavailable("no answer"));
+    let client = session.config.connect(*expiry).await.map_err(|_| no_answer())?;
     let (requests, queue) = tokio::sync::mpsc::channel(1);
     let queue = tokio_stream::wrappers::ReceiverStream::new(queue);
     let mut service = client.lease();
     // The server sends no headers before it has received the first request, so that must be queued first.
-    requests.send(ask(id)).await.map_err(|_| late())?;
-    let answers = tokio::time::timeout_at(*until, service.lease_keep_alive(queue)).await;
-    let mut answers = answers.map_err(|_| late())?.map_err(Broken::Stream)?.into_inner();
+    requests.send(renewal(id)).await.map_err(|_| no_answer())?;
+    let answers = tokio::time::timeout_at(*expiry, service.lease_keep_alive(queue)).await;
+    let mut answers = answers.map_err(|_| no_answer())?.map_err(RenewError::Stream)?.into_inner();
     loop {
-        let answer = tokio::time::timeout_at(*until, answers.message()).await.map_err(|_| late())?;
-        let answer = answer.map_err(Broken::Stream)?.ok_or_else(late)?;
+        let answer = tokio::time::timeout_at(*expiry, answers.message()).await.map_err(|_| no_answer())?;
+        let answer = answer.map_err(RenewError::Stream)?.ok_or_else(no_answer)?;
         let Some(ttl) = u64::try_from(answer.ttl).ok().filter(|ttl| *ttl > 0) else { return Ok(()) };
-        each(&answer).map_err(Broken::Output)?;
-        *until = Instant::now() + Duration::from_secs(ttl);
+        on_renewal(&answer).map_err(RenewError::Output)?;
+        *expiry = Instant::now() + Duration::from_secs(ttl);
         tokio::time::sleep(Duration::from_secs(ttl) / 3).await;
-        requests.send(ask(id)).await.map_err(|_| late())?;
+        requests.send(renewal(id)).await.map_err(|_| no_answer())?;
     }
 }
 
-fn ask(id: i64) -> pb::LeaseKeepAliveRequest {
+fn renewal(id: i64) -> pb::LeaseKeepAliveRequest {
     pb::LeaseKeepAliveRequest { id }
 }
 

@@ -6,7 +6,7 @@ use super::{Session, kv};
 use crate::exit::Failure;
 use crate::gotext::{parse_hex, quote};
 use crate::print::{Answer, Format};
-use crate::terminal::say;
+use crate::terminal::print_out;
 
 pub(super) async fn list(session: &Session) -> Result<(), Failure> {
     let linearizable = kv::linearizable(&session.flags)?;
@@ -47,7 +47,7 @@ pub(super) async fn add(session: &Session) -> Result<(), Failure> {
             ("INITIAL_CLUSTER_STATE", "existing"),
         ];
         let lines = settings.map(|(key, value)| format!("ETCD_{key}={}\n", quote(value.as_bytes())));
-        say(format!("\n{}", lines.concat()).as_bytes())?;
+        print_out(format!("\n{}", lines.concat()).as_bytes())?;
     }
     Ok(())
 }
@@ -134,12 +134,12 @@ fn check_urls(urls: &[String]) -> Result<(), Failure> {
 }
 
 fn check_url(url: &str) -> Result<(), String> {
-    let unread = |what: String| Err(format!("parse {}: {what}", quote(url.as_bytes())));
+    let parse_error = |reason: String| Err(format!("parse {}: {reason}", quote(url.as_bytes())));
     let Some((scheme, rest)) = split_scheme(url) else {
         return match url.split('/').next() {
-            Some(first) if first.starts_with(':') => unread("missing protocol scheme".to_owned()),
+            Some(first) if first.starts_with(':') => parse_error("missing protocol scheme".to_owned()),
             Some(first) if first.contains(':') => {
-                unread("first path segment in URL cannot contain colon".to_owned())
+                parse_error("first path segment in URL cannot contain colon".to_owned())
             }
             _ => Err(format!("URL scheme must be http, https, unix, or unixs: {url}")),
         };
@@ -157,7 +157,7 @@ fn check_url(url: &str) -> Result<(), String> {
         _ => (host, None),
     };
     if let Some(port) = port.filter(|port| !port.bytes().all(|digit| digit.is_ascii_digit())) {
-        return unread(format!("invalid port {} after host", quote(format!(":{port}").as_bytes())));
+        return parse_error(format!("invalid port {} after host", quote(format!(":{port}").as_bytes())));
     }
     if port.is_none() || name.contains(':') && !name.starts_with('[') {
         return Err(format!("URL address does not have the form \"host:port\": {url}"));

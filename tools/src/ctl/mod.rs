@@ -27,11 +27,11 @@ use crate::exit::Failure;
 use crate::flags::{Flags, Positional};
 use crate::global_flags::GLOBAL_FLAGS;
 use crate::print::{Answer, Printer};
-use crate::terminal::{note, say};
+use crate::terminal::{print_err, print_out};
 
 use table::{COMMANDS, Command, Verb};
 
-const ENVIRONMENT: &str = "ETCDCTL";
+const ENV_PREFIX: &str = "ETCDCTL";
 
 /// A running command with its flags and arguments.
 struct Session {
@@ -77,18 +77,18 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     let mut flags = Flags::new(&[own, GLOBAL_FLAGS, table::HELP_FLAG]);
     let rest = flags.parse(&args).map_err(|failure| with_usage(failure, &path))?;
     let Some(command) = command.filter(|_| !flags.bool("help")) else {
-        return say(help::help(&path).as_bytes());
+        return print_out(help::help(&path).as_bytes());
     };
     match command.verb {
         Verb::Version => {
-            return say(
-                format!("etcdctl version: {ETCD_VERSION}\nAPI version: {}\n", api_version()).as_bytes()
+            return print_out(
+                format!("etcdctl version: {ETCD_VERSION}\nAPI version: {}\n", api_version()).as_bytes(),
             );
         }
-        Verb::Options => return say(help::options().as_bytes()),
-        Verb::Help => return help_about(&rest.args),
+        Verb::Options => return print_out(help::options().as_bytes()),
+        Verb::Help => return help_topic(&rest.args),
         Verb::Completion => return completion(&rest).map_err(|failure| with_usage(failure, &path)),
-        Verb::Later => {
+        Verb::Unsupported => {
             return Err(Failure::bad_feature(format_args!(
                 "{} is not supported yet",
                 command.path.join(" ")
@@ -100,17 +100,18 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     let printer = Printer::new(flags.text("write-out"), flags.bool("hex"))?;
     let config = Config::from_flags(&flags)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::error(format_args!("no event loop: {error}")))?;
+    let runtime =
+        runtime.map_err(|error| Failure::error(format_args!("cannot start the runtime: {error}")))?;
     let outcome = runtime.block_on(async {
         let session = Session { flags, rest, config, printer, started: Instant::now() };
-        Box::pin(carry_out(command.verb, session)).await
+        Box::pin(dispatch(command.verb, session)).await
     });
     // Does not wait for the thread that may still read standard input.
     runtime.shutdown_background();
     outcome
 }
 
-async fn carry_out(verb: Verb, session: Session) -> Result<(), Failure> {
+async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
     match verb {
         Verb::Get => kv::get(session).await,
         Verb::Put => kv::put(&session).await,
@@ -157,7 +158,7 @@ async fn carry_out(verb: Verb, session: Session) -> Result<(), Failure> {
         Verb::RoleGrantPermission => auth::role_grant_permission(&session).await,
         Verb::RoleList => auth::role_list(&session).await,
         Verb::RoleRevokePermission => auth::role_revoke_permission(&session).await,
-        Verb::Completion | Verb::Version | Verb::Options | Verb::Help | Verb::Later => Ok(()),
+        Verb::Completion | Verb::Version | Verb::Options | Verb::Help | Verb::Unsupported => Ok(()),
     }
 }
 
@@ -170,24 +171,24 @@ fn find(args: &[Vec<u8>]) -> Result<(Vec<&'static str>, Vec<Vec<u8>>), Failure> 
 
 /// Sets flags from `ETCDCTL_*` variables, and warns about unknown ones.
 fn read_environment(flags: &mut Flags, command: &Command) -> Result<(), Failure> {
-    let globals = Flags::new(&[GLOBAL_FLAGS]).listing(ENVIRONMENT);
+    let globals = Flags::new(&[GLOBAL_FLAGS]).listing(ENV_PREFIX);
     let known = |name: &str| globals.iter().any(|(known, _)| known == name);
-    flags.read_environment(ENVIRONMENT, |name| if known(name) { std::env::var_os(name) } else { None })?;
+    flags.read_environment(ENV_PREFIX, |name| if known(name) { std::env::var_os(name) } else { None })?;
     for (name, value) in std::env::vars_os() {
         let Some(name) = name.to_str().filter(|name| name.starts_with("ETCDCTL_")) else { continue };
-        let of_watch =
+        let is_watch_variable =
             command.verb == Verb::Watch && ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"].contains(&name);
-        let old_habit = name == "ETCDCTL_API" && value == "3";
-        if !known(name) && !of_watch && !old_habit {
-            note(format_args!(
+        let is_legacy_api = name == "ETCDCTL_API" && value == "3";
+        if !known(name) && !is_watch_variable && !is_legacy_api {
+            print_err(format_args!(
                 "warning: unrecognized environment variable {name}={}",
                 value.to_string_lossy()
             ));
         }
     }
     if flags.bool("debug") {
-        for (name, value) in flags.listing(ENVIRONMENT).into_iter().filter(|(name, _)| known(name)) {
-            note(format_args!("{name}={value}"));
+        for (name, value) in flags.listing(ENV_PREFIX).into_iter().filter(|(name, _)| known(name)) {
+            print_err(format_args!("{name}={value}"));
         }
     }
     Ok(())
@@ -199,20 +200,24 @@ fn completion(rest: &Positional) -> Result<(), Failure> {
     match rest.args.as_slice() {
         [shell] => {
             let script = completion::script("etcdctl", shell, &entries, GLOBAL_FLAGS)?;
-            say(script.as_bytes())
+            print_out(script.as_bytes())
         }
         args => Err(Failure::error(format_args!("accepts 1 arg(s), received {}", args.len()))),
     }
 }
 
 /// Runs `help` and `help COMMAND`.
-fn help_about(words: &[Vec<u8>]) -> Result<(), Failure> {
+fn help_topic(words: &[Vec<u8>]) -> Result<(), Failure> {
     match find(words) {
-        Ok((path, _)) => say(help::help(&path).as_bytes()),
+        Ok((path, _)) => print_out(help::help(&path).as_bytes()),
         Err(_) => {
             let words: Vec<_> =
                 words.iter().map(|word| format!("`{}`", String::from_utf8_lossy(word))).collect();
-            note(format_args!("Unknown help topic [{}]\n{}", words.join(" "), help::usage(&[]).trim_end()));
+            print_err(format_args!(
+                "Unknown help topic [{}]\n{}",
+                words.join(" "),
+                help::usage(&[]).trim_end()
+            ));
             Ok(())
         }
     }
@@ -253,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_has_readable_flags() {
+    fn every_command_has_valid_default_flags() {
         for command in COMMANDS {
             let flags = Flags::new(&[command.flags, GLOBAL_FLAGS, table::HELP_FLAG]);
             assert!(!flags.bool("help") && !flags.changed("help"));

@@ -21,11 +21,12 @@ use super::Session;
 use crate::client::{DEADLINE_EXCEEDED, status_text};
 use crate::exit::Failure;
 use crate::gotext::{duration, human_bytes};
-use crate::terminal::{info, note, say};
+use crate::terminal::{info, print_err, print_out};
 
-/// A database consists of whole sectors. A snapshot also has a hash at its end, so its size modulo `SECTOR` is `HASH`.
-const SECTOR: u64 = 512;
-const HASH: u64 = 32;
+/// A database consists of whole sectors. A snapshot also ends with a hash, so its size modulo `SECTOR_BYTES` is
+/// `HASH_BYTES`.
+const SECTOR_BYTES: u64 = 512;
+const HASH_BYTES: u64 = 32;
 /// The `caller` field of etcd's log lines about snapshots.
 const CALLER: &str = "snapshot/v3_snapshot.go";
 
@@ -53,10 +54,10 @@ pub(super) async fn save(session: &Session) -> Result<(), Failure> {
     }
     // If the snapshot itself went to standard output, the text would damage it.
     if std::fs::metadata(&name).is_ok_and(|found| is_stdout(&found)) {
-        note(format_args!("{text}"));
+        print_err(format_args!("{text}"));
         return Ok(());
     }
-    say((text + "\n").as_bytes())
+    print_out((text + "\n").as_bytes())
 }
 
 fn is_stdout(found: &Metadata) -> bool {
@@ -92,8 +93,8 @@ impl Target {
         };
         let opened = path.clone();
         // Opening a named pipe blocks until it has a reader.
-        let file = unblocked(move || options.open(opened)).await.map_err(|error| {
-            let (path, reason) = (path.display(), reason(&error));
+        let file = run_blocking(move || options.open(opened)).await.map_err(|error| {
+            let (path, reason) = (path.display(), os_error_text(&error));
             Failure::interrupted(format_args!("could not open {path} (open {path}: {reason})"))
         })?;
         Ok(Target { path, file: Arc::new(file), is_stream: stream.is_some() })
@@ -101,8 +102,8 @@ impl Target {
 
     async fn write(&self, part: Bytes) -> Result<(), Failure> {
         let file = self.file.clone();
-        unblocked(move || (&*file).write_all(&part)).await.map_err(|error| {
-            let (path, reason) = (self.path.display(), reason(&error));
+        run_blocking(move || (&*file).write_all(&part)).await.map_err(|error| {
+            let (path, reason) = (self.path.display(), os_error_text(&error));
             Failure::interrupted(format_args!("could not write snapshot: write {path}: {reason}"))
         })
     }
@@ -112,15 +113,15 @@ impl Target {
         if self.is_stream {
             return Ok(());
         }
-        let failed = |what: &str, error: io::Error| {
-            let (part, error) = (self.path.display(), reason(&error));
-            Failure::interrupted(format_args!("could not {what} {part} to {name} ({error})"))
+        let failed = |action: &str, error: io::Error| {
+            let (part, error) = (self.path.display(), os_error_text(&error));
+            Failure::interrupted(format_args!("could not {action} {part} to {name} ({error})"))
         };
         self.file.sync_all().map_err(|error| failed("sync", error))?;
         std::fs::rename(&self.path, name).map_err(|error| failed("rename", error))?;
-        let folder = Path::new(name).parent().filter(|folder| !folder.as_os_str().is_empty());
-        let folder = File::open(folder.unwrap_or(Path::new(".")));
-        folder.and_then(|folder| folder.sync_all()).map_err(|error| failed("sync the rename of", error))
+        let dir = Path::new(name).parent().filter(|dir| !dir.as_os_str().is_empty());
+        let dir = File::open(dir.unwrap_or(Path::new(".")));
+        dir.and_then(|dir| dir.sync_all()).map_err(|error| failed("sync the rename of", error))
     }
 }
 
@@ -134,15 +135,15 @@ impl Drop for Target {
 }
 
 /// Runs blocking I/O on another thread. The command can then still be ended by a signal or its deadline, for example
-/// while nobody reads from the pipe.
-async fn unblocked<T: Send + 'static>(
+/// while no process reads from the pipe.
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 /// The text of an operating system error, as Go formats it.
-pub(super) fn reason(error: &std::io::Error) -> String {
+pub(super) fn os_error_text(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     text[..1].to_lowercase() + &text[1..]
@@ -167,7 +168,7 @@ async fn fetch(session: &Session, name: &str) -> Result<String, Failure> {
     let mut stream = answer.map_err(|status| Failure::interrupted(status_text(&status)))?.into_inner();
     info(CALLER, "fetching snapshot", |line| line.text("endpoint", endpoint));
     let (size, version) = receive(&mut stream, &target).await?;
-    if size % SECTOR != HASH {
+    if size % SECTOR_BYTES != HASH_BYTES {
         return Err(Failure::interrupted(format_args!("sha256 checksum not found [bytes: {size}]")));
     }
     info(CALLER, "fetched snapshot", |line| {

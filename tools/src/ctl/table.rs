@@ -56,7 +56,7 @@ pub(super) enum Verb {
     Options,
     Help,
     /// A command of etcd's tool that is not supported yet.
-    Later,
+    Unsupported,
 }
 
 /// A command.
@@ -153,7 +153,7 @@ const INTERACTIVE: Flag = flag(
     "interactive",
     Bool,
     "true",
-    "ask for the password at the terminal; else it is a line on standard input",
+    "prompt for the password; if false, read it as a line from standard input",
 );
 static USER_ADD_FLAGS: &[Flag] = &[
     INTERACTIVE,
@@ -196,8 +196,8 @@ const fn command(
     Command { path, usage, help, flags, verb }
 }
 
-const fn later(path: &'static [&'static str], usage: &'static str) -> Command {
-    Command { path, usage, help: "(not supported yet)", flags: NO_FLAGS, verb: Verb::Later }
+const fn unsupported(path: &'static [&'static str], usage: &'static str) -> Command {
+    Command { path, usage, help: "(not supported yet)", flags: NO_FLAGS, verb: Verb::Unsupported }
 }
 
 /// All commands, in the order of the help texts. The commands of a group are adjacent.
@@ -207,8 +207,8 @@ pub(super) static COMMANDS: &[Command] = &[
     command(&["auth", "disable"], "auth disable", "Disables authentication", NO_FLAGS, Verb::AuthDisable),
     command(&["auth", "enable"], "auth enable", "Enables authentication", NO_FLAGS, Verb::AuthEnable),
     command(&["auth", "status"], "auth status", "Returns authentication status", NO_FLAGS, Verb::AuthStatus),
-    later(&["check", "datascale"], "check datascale [options]"),
-    later(&["check", "perf"], "check perf [options]"),
+    unsupported(&["check", "datascale"], "check datascale [options]"),
+    unsupported(&["check", "perf"], "check perf [options]"),
     command(
         &["compaction"],
         "compaction [options] <revision>",
@@ -318,7 +318,7 @@ pub(super) static COMMANDS: &[Command] = &[
         LOCK_FLAGS,
         Verb::Lock,
     ),
-    later(&["make-mirror"], "make-mirror [options] <destination>"),
+    unsupported(&["make-mirror"], "make-mirror [options] <destination>"),
     command(
         &["member", "add"],
         "member add <memberName> [options]",

@@ -12,14 +12,14 @@ use crate::exit::Failure;
 use crate::flags::Flags;
 use crate::gotext::{parse_int, quote, unquote_prefix};
 use crate::print::Answer;
-use crate::terminal::say;
+use crate::terminal::print_out;
 
 pub(super) async fn txn(session: &Session) -> Result<(), Failure> {
     if !session.args().is_empty() {
         return Err(Failure::bad_args("txn command does not accept argument"));
     }
     let interactive = session.flags.bool("interactive");
-    let prompt = |text: &str| if interactive { say(format!("{text}\n").as_bytes()) } else { Ok(()) };
+    let prompt = |text: &str| if interactive { print_out(format!("{text}\n").as_bytes()) } else { Ok(()) };
     let request = read_request(&mut std::io::stdin().lock(), prompt)?;
     // The timeout begins now, so that reading standard input does not count.
     let client = session.config.connect(session.config.deadline()).await?;

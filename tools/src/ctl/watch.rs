@@ -26,14 +26,14 @@ use crate::flags::{Flags, Positional};
 use crate::gotext::quote;
 use crate::key_range::prefix_range;
 use crate::print::{Answer, event_type};
-use crate::terminal::{note, say};
+use crate::terminal::{print_err, print_out};
 
 /// The deadline of a single attempt to reconnect. Attempts are repeated without a limit.
-const RECONNECT_ROUND: Duration = Duration::from_secs(3600);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The pause before the stream is opened again because the cluster was unavailable.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
-const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
+const COMPACTED_ERROR: &str = "etcdserver: mvcc: required revision has been compacted";
+const FUTURE_REVISION_ERROR: &str = "etcdserver: mvcc: required revision is a future revision";
 
 /// What to watch, and the command to run for each event.
 #[derive(Clone, Debug, PartialEq)]
@@ -92,10 +92,10 @@ fn plan(flags: &Flags, rest: &Positional, environment: &Environment) -> Result<P
     if !environment.key.is_empty() && !words.is_empty() {
         return Err("bad number of arguments (found conflicting environment key)");
     }
-    let of_environment = [environment.key.clone(), environment.range_end.clone()];
+    let from_environment = [environment.key.clone(), environment.range_end.clone()];
     let words = match words {
-        [] if !environment.key.is_empty() && environment.range_end.is_empty() => &of_environment[..1],
-        [] if !environment.key.is_empty() => &of_environment[..],
+        [] if !environment.key.is_empty() && environment.range_end.is_empty() => &from_environment[..1],
+        [] if !environment.key.is_empty() => &from_environment[..],
         [] => return Err("bad number of arguments"),
         words => words,
     };
@@ -168,18 +168,18 @@ impl<'a> Watches<'a> {
         loop {
             tokio::select! {
                 line = next_line(&mut lines) => match line {
-                    Ok(line) => self.obey(&line, &mut stream).await?,
+                    Ok(line) => self.handle_line(&line, &mut stream).await?,
                     Err(reason) => {
                         let text = format_args!("error reading watch request line: {reason}");
                         return Err(Failure::invalid_input(text));
                     }
                 },
                 answer = next_answer(&mut stream) => match answer {
-                    Ok(Some(answer)) => self.take(answer).await?,
+                    Ok(Some(answer)) => self.handle_answer(answer).await?,
                     Ok(None) => stream = Some(self.reopen().await?),
-                    Err(status) if passing(&status) => stream = Some(self.reopen().await?),
+                    Err(status) if is_transient(&status) => stream = Some(self.reopen().await?),
                     Err(status) => {
-                        note(format_args!("watch was canceled ({})", status_text(&status)));
+                        print_err(format_args!("watch was canceled ({})", status_text(&status)));
                         self.all.clear();
                         stream = None;
                     }
@@ -193,7 +193,7 @@ impl<'a> Watches<'a> {
 
     async fn reopen(&mut self) -> Result<Stream, Failure> {
         loop {
-            match self.open(Instant::now() + RECONNECT_ROUND).await {
+            match self.open(Instant::now() + RECONNECT_TIMEOUT).await {
                 Err(failure) if failure.code == 1 => continue,
                 outcome => return outcome,
             }
@@ -213,11 +213,11 @@ impl<'a> Watches<'a> {
             self.unconfirmed.clear();
             for at in 0..self.all.len() {
                 self.all[at].id = None;
-                self.ask(at, &requests);
+                self.send_create(at, &requests);
             }
             match client.watch().watch(request).await {
                 Ok(answers) => return Ok(Stream { requests, answers: answers.into_inner() }),
-                Err(status) if passing(&status) && Instant::now() < deadline => {
+                Err(status) if is_transient(&status) && Instant::now() < deadline => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(status) => return Err(Failure::bad_connection(status_text(&status))),
@@ -226,19 +226,19 @@ impl<'a> Watches<'a> {
     }
 
     /// Requests a watch. Errors are ignored: they mean that the stream is broken, which the next read reports.
-    fn ask(&mut self, at: usize, requests: &mpsc::UnboundedSender<pb::WatchRequest>) {
+    fn send_create(&mut self, at: usize, requests: &mpsc::UnboundedSender<pb::WatchRequest>) {
         let create = RequestUnion::CreateRequest(self.all[at].plan.request.clone());
         let _ = requests.send(pb::WatchRequest { request_union: Some(create) });
         self.unconfirmed.push_back(at);
     }
 
     /// Runs a line of standard input.
-    async fn obey(&mut self, line: &[u8], stream: &mut Option<Stream>) -> Result<(), Failure> {
+    async fn handle_line(&mut self, line: &[u8], stream: &mut Option<Stream>) -> Result<(), Failure> {
         let shown = String::from_utf8_lossy(line);
         let words = txn::split(line).map_err(Failure::invalid_input)?;
         match words.first().map(Vec::as_slice) {
             Some(b"watch") if words.len() < 2 && self.environment.key.is_empty() => {
-                note(format_args!("Invalid command {shown} (command type or key is not provided)"));
+                print_err(format_args!("Invalid command {shown} (command type or key is not provided)"));
             }
             Some(b"watch") => {
                 let mut flags = Flags::new(&[table::WATCH_FLAGS]);
@@ -247,12 +247,12 @@ impl<'a> Watches<'a> {
                     Ok(plan) => {
                         self.all.push(Watch { plan, id: None });
                         match stream {
-                            Some(stream) => self.ask(self.all.len() - 1, &stream.requests),
+                            Some(stream) => self.send_create(self.all.len() - 1, &stream.requests),
                             None => *stream = Some(self.reopen().await?),
                         }
                     }
                     Err(reason) if reason.starts_with('`') => {
-                        note(format_args!("Invalid command {shown} ({reason})"))
+                        print_err(format_args!("Invalid command {shown} ({reason})"))
                     }
                     Err(reason) => return Err(Failure::bad_args(reason)),
                 }
@@ -263,14 +263,14 @@ impl<'a> Watches<'a> {
                     let _ = stream.requests.send(pb::WatchRequest { request_union: Some(request) });
                 }
             }
-            Some(_) => note(format_args!("Invalid command {shown} (only support watch)")),
-            None => note(format_args!("Invalid command: {shown} (watch and progress supported)")),
+            Some(_) => print_err(format_args!("Invalid command {shown} (only support watch)")),
+            None => print_err(format_args!("Invalid command: {shown} (watch and progress supported)")),
         }
         Ok(())
     }
 
     /// Handles an answer: updates the watches that it belongs to, and prints its events.
-    async fn take(&mut self, answer: pb::WatchResponse) -> Result<(), Failure> {
+    async fn handle_answer(&mut self, answer: pb::WatchResponse) -> Result<(), Failure> {
         if answer.created
             && let Some(at) = self.unconfirmed.pop_front()
         {
@@ -284,19 +284,20 @@ impl<'a> Watches<'a> {
                 return Ok(());
             }
         }
-        let of_all = answer.watch_id == -1;
-        let concerned = |watch: &Watch| watch.id.is_some() && (of_all || watch.id == Some(answer.watch_id));
+        let is_broadcast = answer.watch_id == -1;
+        let is_addressed =
+            |watch: &Watch| watch.id.is_some() && (is_broadcast || watch.id == Some(answer.watch_id));
         for at in 0..self.all.len() {
-            if concerned(&self.all[at]) {
+            if is_addressed(&self.all[at]) {
                 self.show(at, &answer).await?;
             }
         }
         if answer.canceled {
             // Removing a watch shifts the indexes of the later ones.
-            let gone = self.all.iter().position(|watch| watch.id == Some(answer.watch_id));
-            if let Some(gone) = gone {
-                self.all.remove(gone);
-                self.unconfirmed.iter_mut().filter(|at| **at > gone).for_each(|at| *at -= 1);
+            let removed = self.all.iter().position(|watch| watch.id == Some(answer.watch_id));
+            if let Some(removed) = removed {
+                self.all.remove(removed);
+                self.unconfirmed.iter_mut().filter(|at| **at > removed).for_each(|at| *at -= 1);
             }
         }
         Ok(())
@@ -305,9 +306,9 @@ impl<'a> Watches<'a> {
     async fn show(&mut self, at: usize, answer: &pb::WatchResponse) -> Result<(), Failure> {
         let revision = answer.header.map_or(0, |header| header.revision);
         if answer.canceled {
-            note(format_args!("watch was canceled ({})", cancel_text(answer)));
+            print_err(format_args!("watch was canceled ({})", cancel_text(answer)));
         } else if answer.events.is_empty() {
-            say(format!("progress notify: {revision}\n").as_bytes())?;
+            print_out(format!("progress notify: {revision}\n").as_bytes())?;
         }
         self.session.print(&Answer::Watch(answer))?;
         let plan = &mut self.all[at].plan;
@@ -338,15 +339,15 @@ async fn next_answer(stream: &mut Option<Stream>) -> Result<Option<pb::WatchResp
 }
 
 /// Whether an error is temporary, so that the stream can be opened again.
-fn passing(status: &Status) -> bool {
+fn is_transient(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Internal | Code::Unknown)
 }
 
 fn cancel_text(answer: &pb::WatchResponse) -> String {
     if answer.compact_revision != 0 {
-        COMPACTED.to_owned()
+        COMPACTED_ERROR.to_owned()
     } else if answer.cancel_reason.is_empty() {
-        FUTURE.to_owned()
+        FUTURE_REVISION_ERROR.to_owned()
     } else {
         status_text(&Status::failed_precondition(&answer.cancel_reason))
     }
@@ -373,7 +374,7 @@ async fn execute(exec: Vec<Vec<u8>>, revision: i64, event: &Event) -> Result<(),
         Err(error) => error.to_string(),
     };
     let shown: Vec<_> = words.iter().map(|word| quote(word.as_bytes())).collect();
-    note(format_args!("command [{}] error ({reason})", shown.join(" ")));
+    print_err(format_args!("command [{}] error ({reason})", shown.join(" ")));
     Err(Failure::silent(1))
 }
 
@@ -430,15 +431,15 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_says_why_it_ended() {
+    fn a_canceled_watch_reports_the_reason() {
         let answer = |compact_revision, reason: &str| pb::WatchResponse {
             compact_revision,
             cancel_reason: reason.into(),
             canceled: true,
             ..Default::default()
         };
-        assert_eq!(cancel_text(&answer(5, "")), COMPACTED);
-        assert_eq!(cancel_text(&answer(0, "")), FUTURE);
+        assert_eq!(cancel_text(&answer(5, "")), COMPACTED_ERROR);
+        assert_eq!(cancel_text(&answer(0, "")), FUTURE_REVISION_ERROR);
         assert_eq!(cancel_text(&answer(0, "etcdserver: permission denied")), "etcdserver: permission denied");
         let text = "rpc error: code = FailedPrecondition desc = mvcc: watcher range is empty";
         assert_eq!(cancel_text(&answer(0, "mvcc: watcher range is empty")), text);

@@ -11,47 +11,47 @@ use super::simple::{alarm_type, event_type};
 use crate::gotext::quote;
 
 pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
-    let mut view = View { out: String::new(), hex };
+    let mut writer = Writer { out: String::new(), hex };
     match answer {
-        Answer::Get(answer) => view.get(answer),
-        Answer::Put(answer) => view.put(answer),
-        Answer::Delete(answer) => view.delete(answer),
-        Answer::Txn(answer) => view.txn(answer),
-        Answer::Watch(answer) => view.watch(answer),
+        Answer::Get(answer) => writer.get(answer),
+        Answer::Put(answer) => writer.put(answer),
+        Answer::Delete(answer) => writer.delete(answer),
+        Answer::Txn(answer) => writer.txn(answer),
+        Answer::Watch(answer) => writer.watch(answer),
         Answer::Grant(answer) => {
-            view.header(&answer.header);
-            view.lease("ID", answer.id);
-            view.field("TTL", answer.ttl);
+            writer.header(&answer.header);
+            writer.lease("ID", answer.id);
+            writer.field("TTL", answer.ttl);
         }
-        Answer::Revoke(_, answer) => view.header(&answer.header),
+        Answer::Revoke(_, answer) => writer.header(&answer.header),
         Answer::KeepAlive(answer) => {
-            view.header(&answer.header);
-            view.lease("ID", answer.id);
-            view.field("TTL", answer.ttl);
+            writer.header(&answer.header);
+            writer.lease("ID", answer.id);
+            writer.field("TTL", answer.ttl);
         }
         Answer::TimeToLive { answer, .. } => {
-            view.header(&answer.header);
-            view.lease("ID", answer.id);
-            view.field("TTL", answer.ttl);
-            view.field("GrantedTTL", answer.granted_ttl);
-            answer.keys.iter().for_each(|key| view.field("Key", quote(key)));
+            writer.header(&answer.header);
+            writer.lease("ID", answer.id);
+            writer.field("TTL", answer.ttl);
+            writer.field("GrantedTTL", answer.granted_ttl);
+            answer.keys.iter().for_each(|key| writer.field("Key", quote(key)));
         }
         Answer::Leases(answer) => {
-            view.header(&answer.header);
-            answer.leases.iter().for_each(|lease| view.lease("ID", lease.id));
+            writer.header(&answer.header);
+            answer.leases.iter().for_each(|lease| writer.lease("ID", lease.id));
         }
-        Answer::Alarm(answer) => view.alarms(answer),
-        Answer::Done(_, header) => view.header(header),
-        Answer::RoleGet(_, answer) => view.role(answer),
+        Answer::Alarm(answer) => writer.alarms(answer),
+        Answer::Done(_, header) => writer.header(header),
+        Answer::RoleGet(_, answer) => writer.role(answer),
         Answer::RoleList(answer) => {
-            view.header(&answer.header);
+            writer.header(&answer.header);
             let names: String =
                 answer.roles.iter().map(|role| format!(" {}", quote(role.as_bytes()))).collect();
-            let _ = writeln!(view.out, "\"Roles\" :{names}");
+            let _ = writeln!(writer.out, "\"Roles\" :{names}");
         }
         Answer::MemberList(answer) => {
-            view.header(&answer.header);
-            answer.members.iter().for_each(|member| view.member(member));
+            writer.header(&answer.header);
+            answer.members.iter().for_each(|member| writer.member(member));
         }
         // `Printer::render` refuses these, like etcd's tool.
         Answer::Downgrade { .. }
@@ -65,29 +65,29 @@ pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
         | Answer::MoveLeader(..) => {}
         Answer::Health(endpoints) => {
             for health in *endpoints {
-                view.field("Endpoint", quote(health.endpoint.as_bytes()));
-                view.field("Health", health.healthy());
-                view.field("Took", &health.took);
-                view.field("Error", &health.error);
-                view.out.push('\n');
+                writer.field("Endpoint", quote(health.endpoint.as_bytes()));
+                writer.field("Health", health.healthy());
+                writer.field("Took", &health.took);
+                writer.field("Error", &health.error);
+                writer.out.push('\n');
             }
         }
         Answer::Status(endpoints) => {
-            endpoints.iter().for_each(|(endpoint, answer)| view.status(endpoint, answer))
+            endpoints.iter().for_each(|(endpoint, answer)| writer.status(endpoint, answer))
         }
         Answer::HashKv(endpoints) => {
-            endpoints.iter().for_each(|(endpoint, answer)| view.hash(endpoint, answer))
+            endpoints.iter().for_each(|(endpoint, answer)| writer.hash(endpoint, answer))
         }
     }
-    view.out
+    writer.out
 }
 
-struct View {
+struct Writer {
     out: String,
     hex: bool,
 }
 
-impl View {
+impl Writer {
     fn field(&mut self, name: &str, value: impl Display) {
         let _ = writeln!(self.out, "\"{name}\" : {value}");
     }

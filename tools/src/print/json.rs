@@ -18,20 +18,20 @@ pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
         Answer::Txn(answer) => txn(out, answer),
         Answer::Watch(answer) => watch(out, answer),
         Answer::Grant(answer) => object(out, |o| {
-            header_members(o, &answer.header);
+            header_fields(o, &answer.header);
             o.plain("ID", answer.id);
             o.plain("TTL", answer.ttl);
             o.text("Error", &answer.error);
         }),
         Answer::Revoke(_, answer) => object(out, |o| header_set(o, &answer.header)),
         Answer::KeepAlive(answer) => object(out, |o| {
-            header_members(o, &answer.header);
+            header_fields(o, &answer.header);
             o.plain("ID", answer.id);
             o.plain("TTL", answer.ttl);
         }),
         Answer::TimeToLive { answer, .. } => time_to_live(out, answer),
         Answer::Leases(answer) => object(out, |o| {
-            header_members(o, &answer.header);
+            header_fields(o, &answer.header);
             array(o.name("leases"), &answer.leases, |out, lease| object(out, |o| o.plain("id", lease.id)));
         }),
         Answer::Alarm(answer) => alarms(out, answer),
@@ -95,11 +95,11 @@ fn array_set<T>(o: &mut Object<'_>, name: &str, items: &[T], each: impl Fn(&mut 
 
 fn header_set(o: &mut Object<'_>, header: &Option<pb::ResponseHeader>) {
     if header.is_some() {
-        object(o.name("header"), |o| header_members(o, header));
+        object(o.name("header"), |o| header_fields(o, header));
     }
 }
 
-fn header_members(o: &mut Object<'_>, header: &Option<pb::ResponseHeader>) {
+fn header_fields(o: &mut Object<'_>, header: &Option<pb::ResponseHeader>) {
     if let Some(header) = header {
         o.plain_set("cluster_id", header.cluster_id);
         o.plain_set("member_id", header.member_id);
@@ -171,7 +171,7 @@ fn response(out: &mut String, response: Option<&Response>) {
 /// etcd's client has its own structure for watch responses. Its fields have capitalized names and are never omitted.
 fn watch(out: &mut String, answer: &pb::WatchResponse) {
     object(out, |o| {
-        object(o.name("Header"), |o| header_members(o, &answer.header));
+        object(o.name("Header"), |o| header_fields(o, &answer.header));
         match answer.events.as_slice() {
             [] => o.plain("Events", "null"),
             events => array(o.name("Events"), events, event),
@@ -197,7 +197,7 @@ fn event(out: &mut String, event: &Event) {
 
 fn time_to_live(out: &mut String, answer: &pb::LeaseTimeToLiveResponse) {
     object(out, |o| {
-        header_members(o, &answer.header);
+        header_fields(o, &answer.header);
         o.plain("id", answer.id);
         o.plain("ttl", answer.ttl);
         o.plain("granted-ttl", answer.granted_ttl);

@@ -14,7 +14,7 @@ use prost::Message;
 use trilith_proto::etcdserverpb as pb;
 
 use crate::exit::Failure;
-use crate::terminal::say;
+use crate::terminal::print_out;
 
 /// The output format (`--write-out`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,7 +141,7 @@ impl Printer {
     /// # Errors
     /// Code 4: the format does not support this answer. Code 6: standard output is closed.
     pub(crate) fn print(&self, answer: &Answer<'_>) -> Result<(), Failure> {
-        say(&self.render(answer)?)
+        print_out(&self.render(answer)?)
     }
 
     fn render(&self, answer: &Answer<'_>) -> Result<Vec<u8>, Failure> {

@@ -20,14 +20,14 @@ macro_rules! line {
 }
 
 pub(super) fn render(answer: &Answer<'_>, hex: bool, value_only: bool) -> Vec<u8> {
-    let mut view = View { out: Vec::new(), hex, value_only };
-    let out = &mut view.out;
+    let mut writer = Writer { out: Vec::new(), hex, value_only };
+    let out = &mut writer.out;
     match answer {
-        Answer::Get(answer) => view.get(answer),
-        Answer::Put(answer) => view.put(answer),
-        Answer::Delete(answer) => view.delete(answer),
-        Answer::Txn(answer) => view.txn(answer),
-        Answer::Watch(answer) => view.watch(answer),
+        Answer::Get(answer) => writer.get(answer),
+        Answer::Put(answer) => writer.put(answer),
+        Answer::Delete(answer) => writer.delete(answer),
+        Answer::Txn(answer) => writer.txn(answer),
+        Answer::Watch(answer) => writer.watch(answer),
         Answer::Grant(answer) => {
             line!(out, "lease {:016x} granted with TTL({}s)", answer.id, answer.ttl);
         }
@@ -92,7 +92,7 @@ pub(super) fn render(answer: &Answer<'_>, hex: bool, value_only: bool) -> Vec<u8
         Answer::Status(endpoints) => rows(out, &table::status(endpoints).1),
         Answer::HashKv(endpoints) => rows(out, &table::hash_kv(endpoints).1),
     }
-    view.out
+    writer.out
 }
 
 fn role(out: &mut Vec<u8>, name: &str, permissions: &[Permission]) {
@@ -152,13 +152,13 @@ fn time_to_live(out: &mut Vec<u8>, answer: &pb::LeaseTimeToLiveResponse, keys: b
     out.push(b'\n');
 }
 
-struct View {
+struct Writer {
     out: Vec<u8>,
     hex: bool,
     value_only: bool,
 }
 
-impl View {
+impl Writer {
     fn pair(&mut self, kv: &KeyValue) {
         if !self.value_only {
             self.bytes(&kv.key);

@@ -33,8 +33,12 @@ fn printed(format: &str, hex: bool, answer: Answer<'_>) -> String {
 
 const JSON_HEADER: &str =
     r#"{"cluster_id":14841639068965178418,"member_id":10276657743932975437,"revision":5,"raft_term":2}"#;
-const JSON_PAIR: &str = r#"{"key":"Zm9v","create_revision":2,"mod_revision":4,"version":2,"value":"YjxhPgA=","lease":7587848390499041807}"#;
-const FIELDS_HEADER: &str = "\"ClusterID\" : 14841639068965178418\n\"MemberID\" : 10276657743932975437\n\"Revision\" : 5\n\"RaftTerm\" : 2\n";
+const JSON_PAIR: &str = concat!(
+    r#"{"key":"Zm9v","create_revision":2,"mod_revision":4,"version":2,"#,
+    r#""value":"YjxhPgA=","lease":7587848390499041807}"#
+);
+const FIELDS_HEADER: &str = "\"ClusterID\" : 14841639068965178418\n\"MemberID\" : 10276657743932975437\n\
+    \"Revision\" : 5\n\"RaftTerm\" : 2\n";
 const FIELDS_PAIR: &str = "\"Key\" : \"foo\"\n\"CreateRevision\" : 2\n\"ModRevision\" : 4\n\"Version\" : 2\n\
                            \"Value\" : \"b<a>\\x00\"\n\"Lease\" : 7587848390499041807\n";
 
@@ -69,7 +73,7 @@ fn a_range_in_every_format() {
 }
 
 #[test]
-fn writes_show_what_was_there() {
+fn writes_show_previous_values() {
     let put = pb::PutResponse { header: header(5), prev_kv: Some(pair(b"foo", b"b<a>\0")) };
     assert_eq!(printed("simple", false, Answer::Put(&put)), "OK\nfoo\nb<a>\0\n");
     let json = format!("{{\"header\":{JSON_HEADER},\"prev_kv\":{JSON_PAIR}}}\n");
@@ -121,7 +125,7 @@ fn a_transaction_shows_each_answer() {
 }
 
 #[test]
-fn events_are_shown_with_what_was_there() {
+fn events_show_previous_values() {
     let gone = KeyValue { key: "foo".into(), mod_revision: 5, ..Default::default() };
     let events = vec![
         Event { r#type: 0, kv: Some(pair(b"foo", b"b<a>\0")), prev_kv: None },
@@ -139,7 +143,8 @@ fn events_are_shown_with_what_was_there() {
     let compacted = pb::WatchResponse { compact_revision: 4, canceled: true, ..Default::default() };
     assert_eq!(
         printed("json", false, Answer::Watch(&compacted)),
-        "{\"Header\":{},\"Events\":null,\"CompactRevision\":4,\"Canceled\":true,\"Created\":false,\"CancelReason\":\"\"}\n"
+        "{\"Header\":{},\"Events\":null,\"CompactRevision\":4,\"Canceled\":true,\
+         \"Created\":false,\"CancelReason\":\"\"}\n"
     );
     let fields = printed("fields", false, watch());
     assert!(
@@ -225,13 +230,16 @@ fn members_are_shown() {
     let list = || Answer::MemberList(&answer);
     assert_eq!(
         printed("simple", false, list()),
-        "8e9e05c52164694d, started, a&b, http://p:1, http://c:1,http://c:2, false\n1, unstarted, , http://n:1, , true\n"
+        "8e9e05c52164694d, started, a&b, http://p:1, http://c:1,http://c:2, false\n\
+         1, unstarted, , http://n:1, , true\n"
     );
     assert_eq!(
         printed("json", false, list()),
-        "{\"header\":{\"cluster_id\":14841639068965178418,\"member_id\":10276657743932975437,\"raft_term\":2},\"members\":[\
+        "{\"header\":{\"cluster_id\":14841639068965178418,\"member_id\":10276657743932975437,\
+         \"raft_term\":2},\"members\":[\
          {\"ID\":10276657743932975437,\"name\":\"a\\u0026b\",\"peerURLs\":[\"http://p:1\"],\
-         \"clientURLs\":[\"http://c:1\",\"http://c:2\"]},{\"ID\":1,\"peerURLs\":[\"http://n:1\"],\"isLearner\":true}]}\n"
+         \"clientURLs\":[\"http://c:1\",\"http://c:2\"]},\
+         {\"ID\":1,\"peerURLs\":[\"http://n:1\"],\"isLearner\":true}]}\n"
     );
     assert!(printed("json", true, list()).starts_with(
         "{\"header\":{\"cluster_id\":\"cdf818194e3a8c32\",\"member_id\":\"8e9e05c52164694d\",\"raft_term\":2},\
@@ -240,7 +248,8 @@ fn members_are_shown() {
     assert_eq!(
         printed("fields", false, list()),
         "\"ClusterID\" : 14841639068965178418\n\"MemberID\" : 10276657743932975437\n\"RaftTerm\" : 2\n\
-         \"ID\" : 10276657743932975437\n\"Name\" : \"a&b\"\n\"PeerURL\" : \"http://p:1\"\n\"ClientURL\" : \"http://c:1\"\n\
+         \"ID\" : 10276657743932975437\n\"Name\" : \"a&b\"\n\
+         \"PeerURL\" : \"http://p:1\"\n\"ClientURL\" : \"http://c:1\"\n\
          \"ClientURL\" : \"http://c:2\"\n\"IsLearner\" : false\n\n\
          \"ID\" : 1\n\"Name\" : \"\"\n\"PeerURL\" : \"http://n:1\"\n\"IsLearner\" : true\n\n"
     );
@@ -277,10 +286,12 @@ fn endpoints_are_shown() {
     let all = [("127.0.0.1:2379".to_owned(), status)];
     assert_eq!(
         printed("simple", false, Answer::Status(&all)),
-        "127.0.0.1:2379, 8e9e05c52164694d, 3.7.4, 3.7.0, 20 kB, 16 kB, 20%, 2.1 GB, true, false, 2, 9, 8, x <y>, z, , false\n"
+        "127.0.0.1:2379, 8e9e05c52164694d, 3.7.4, 3.7.0, 20 kB, 16 kB, 20%, 2.1 GB, \
+         true, false, 2, 9, 8, x <y>, z, , false\n"
     );
     let json = format!(
-        "[{{\"Endpoint\":\"127.0.0.1:2379\",\"Status\":{{\"header\":{JSON_HEADER},\"version\":\"3.7.4\",\"dbSize\":20480,\
+        "[{{\"Endpoint\":\"127.0.0.1:2379\",\"Status\":{{\"header\":{JSON_HEADER},\
+         \"version\":\"3.7.4\",\"dbSize\":20480,\
          \"leader\":10276657743932975437,\"raftIndex\":9,\"raftTerm\":2,\"raftAppliedIndex\":8,\
          \"errors\":[\"x \\u003cy\\u003e\",\"z\"],\"dbSizeInUse\":16384,\"storageVersion\":\"3.7.0\",\
          \"dbSizeQuota\":2147483648,\"downgradeInfo\":{{}}}}}}]\n"
@@ -298,7 +309,8 @@ fn endpoints_are_shown() {
     let all = [("e".to_owned(), hash)];
     assert_eq!(printed("simple", false, Answer::HashKv(&all)), "e, 77, 5\n");
     let json = format!(
-        "[{{\"Endpoint\":\"e\",\"HashKV\":{{\"header\":{JSON_HEADER},\"hash\":77,\"compact_revision\":-1,\"hash_revision\":5}}}}]\n"
+        "[{{\"Endpoint\":\"e\",\"HashKV\":{{\"header\":{JSON_HEADER},\
+         \"hash\":77,\"compact_revision\":-1,\"hash_revision\":5}}}}]\n"
     );
     assert_eq!(printed("json", false, Answer::HashKv(&all)), json);
     assert_eq!(
@@ -318,7 +330,8 @@ fn endpoints_are_shown() {
     assert_eq!(printed("simple", false, Answer::Health(&all)), text);
     assert_eq!(
         printed("json", false, Answer::Health(&all)),
-        "[{\"endpoint\":\"a\",\"health\":true,\"took\":\"1.5ms\"},{\"endpoint\":\"b\",\"health\":false,\"took\":\"1.5ms\",\"error\":\"no\"}]\n"
+        "[{\"endpoint\":\"a\",\"health\":true,\"took\":\"1.5ms\"},\
+         {\"endpoint\":\"b\",\"health\":false,\"took\":\"1.5ms\",\"error\":\"no\"}]\n"
     );
     assert_eq!(
         printed("fields", false, Answer::Health(&all[1..])),
@@ -366,7 +379,7 @@ fn alarms_in_every_format() {
 }
 
 #[test]
-fn changes_of_members() {
+fn membership_changes_are_shown() {
     let new = pb::Member { id: 0xab, peer_ur_ls: vec!["http://a:1".into()], ..pb::Member::default() };
     let learner = pb::Member { is_learner: true, ..new.clone() };
     let added =

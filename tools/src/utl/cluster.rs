@@ -68,7 +68,7 @@ impl Cluster {
         if all.len() < count {
             return Err(Failure::error(format_args!("initial cluster {initial_cluster} has duplicate url")));
         }
-        same_urls(name, own, &advertised)?;
+        check_same_urls(name, own, &advertised)?;
         let mut members: Vec<Member> = named
             .iter()
             .map(|(name, peer_urls)| Member {
@@ -112,8 +112,8 @@ fn parse(text: &str) -> Result<BTreeMap<String, Vec<String>>, Failure> {
 
 /// Checks that a member's advertised URLs are the same as those in `--initial-cluster`. Both lists must be sorted. A
 /// host name equals its IP address.
-fn same_urls(name: &str, own: &[String], advertised: &[String]) -> Result<(), Failure> {
-    let Err(reason) = equal(advertised, own) else { return Ok(()) };
+fn check_same_urls(name: &str, own: &[String], advertised: &[String]) -> Result<(), Failure> {
+    let Err(reason) = compare_urls(advertised, own) else { return Ok(()) };
     let missing = |from: &[String], list: &[String], prefix: &str| {
         let missing = from.iter().filter(|url| !list.contains(url));
         missing.map(|url| format!("{prefix}{url}")).collect::<Vec<_>>().join(",")
@@ -136,7 +136,7 @@ fn same_urls(name: &str, own: &[String], advertised: &[String]) -> Result<(), Fa
 }
 
 /// Compares two lists of URLs. The error describes the first difference.
-fn equal(one: &[String], other: &[String]) -> Result<(), String> {
+fn compare_urls(one: &[String], other: &[String]) -> Result<(), String> {
     let quoted = |list: &[String]| list.iter().map(|url| quote(url.as_bytes())).collect::<Vec<_>>().join(" ");
     if one.len() != other.len() {
         return Err(format!("len([{}]) != len([{}])", quoted(one), quoted(other)));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_flags_are_refused_in_etcds_words() {
+    fn invalid_flags_have_etcds_errors() {
         let urls = |url: &str| [url.to_owned()];
         for (name, all, own, text) in [
             (
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn members_come_by_their_ids() {
+    fn members_are_sorted_by_id() {
         let urls = ["http://h:1".to_owned()];
         let cluster = Cluster::new("a", "a=http://h:1,b=http://h:2,c=http://h:3", "t", &urls).unwrap();
         assert!(cluster.members.is_sorted_by_key(|member| member.id));

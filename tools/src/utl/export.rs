@@ -13,7 +13,7 @@ use super::in_place::export_in_place;
 use super::wal::open_log;
 use crate::exit::Failure;
 use crate::flags::Flags;
-use crate::terminal::say;
+use crate::terminal::print_out;
 
 /// Runs `export`. `to` is None with `--in-place`.
 pub(super) fn export(to: Option<&Path>, flags: &Flags) -> Result<(), Failure> {
@@ -30,8 +30,8 @@ pub(super) fn export(to: Option<&Path>, flags: &Flags) -> Result<(), Failure> {
     let db = member.join("snap").join("db");
     if let Ok(Kind::Bolt) = kind_of(&RealDisk, &db) {
         return Err(Failure::error(format_args!(
-            "{data_dir} is a data directory of etcd: start Trilith on it and stop it again, or take a snapshot from the \
-             member while it runs"
+            "{data_dir} is a data directory of etcd: start Trilith on it and stop it again, or take a snapshot \
+             from the running member"
         )));
     }
     let store = open_store(&db)?;
@@ -39,10 +39,10 @@ pub(super) fn export(to: Option<&Path>, flags: &Flags) -> Result<(), Failure> {
     let (log, replay) = open_log(&wal_dir, applied)?;
     drop(log);
     // Entries without data do not change the store, so it need not contain them.
-    let behind = replay.entries.iter().rev().find(|entry| {
+    let unapplied = replay.entries.iter().rev().find(|entry| {
         entry.index.unwrap_or_default() > applied && entry.data.as_ref().is_some_and(|data| !data.is_empty())
     });
-    if let Some(entry) = behind {
+    if let Some(entry) = unapplied {
         return Err(Failure::error(format_args!(
             "the log holds entries up to {}, the store only up to {applied}: start the member on {data_dir} and stop \
              it again, or take a snapshot from it while it runs",
@@ -50,5 +50,5 @@ pub(super) fn export(to: Option<&Path>, flags: &Flags) -> Result<(), Failure> {
         )));
     }
     save_as_bolt(&store, to)?;
-    say(format!("Snapshot saved at {}\n", to.display()).as_bytes())
+    print_out(format!("Snapshot saved at {}\n", to.display()).as_bytes())
 }

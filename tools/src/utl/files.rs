@@ -13,34 +13,34 @@ use trilith_engine::{Options, Store};
 use crate::exit::Failure;
 
 /// The memory that a command may use for sorting and for unwritten data, in bytes.
-pub(super) const MEMORY: usize = 256 << 20;
+pub(super) const MEMORY_BYTES: usize = 256 << 20;
 
 /// The time between two attempts to lock a file.
-const LOCK_RETRY: Duration = Duration::from_millis(50);
+const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 pub(super) fn disk() -> Arc<dyn Disk> {
     Arc::new(RealDisk)
 }
 
 /// Formats an operating system error about a path like Go.
-pub(super) fn reason(doing: &str, path: &Path, error: &Error) -> Failure {
+pub(super) fn path_error(operation: &str, path: &Path, error: &Error) -> Failure {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     let first = text.chars().next().map(|c| c.to_ascii_lowercase());
     let rest: String = first.into_iter().chain(text.chars().skip(1)).collect();
-    Failure::error(format_args!("{doing} {}: {rest}", path.display()))
+    Failure::error(format_args!("{operation} {}: {rest}", path.display()))
 }
 
 /// Waits until no other process has a file locked. A `timeout` of zero means no limit. Reports no errors: the command
 /// opens the file next, and then gets the same error.
-pub(super) fn wait_for(path: &Path, timeout: Duration) {
-    let begun = Instant::now();
-    while timeout.is_zero() || begun.elapsed() < timeout {
+pub(super) fn wait_until_unlocked(path: &Path, timeout: Duration) {
+    let started = Instant::now();
+    while timeout.is_zero() || started.elapsed() < timeout {
         let lock = disk().open(path, Open::ReadOnly).and_then(|file| file.lock());
         if !lock.is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
             return;
         }
-        std::thread::sleep(LOCK_RETRY);
+        std::thread::sleep(LOCK_RETRY_PAUSE);
     }
 }
 
@@ -51,14 +51,14 @@ pub(super) fn open_store(path: &Path) -> Result<Store, Failure> {
 
 /// Opens a store for reading only. The file is not changed, and need not be writable.
 pub(super) fn read_store(path: &Path) -> Result<Store, Failure> {
-    open_on(Arc::new(Layered(Arc::new(Readable), Unwritten)), path)
+    open_on(Arc::new(Layered(Arc::new(ReadOnlyDisk), DiscardWrites)), path)
 }
 
 /// The operating system's disk in read-only mode.
 #[derive(Debug)]
-struct Readable;
+struct ReadOnlyDisk;
 
-impl Disk for Readable {
+impl Disk for ReadOnlyDisk {
     fn open(&self, path: &Path, _: Open) -> Result<Arc<dyn File>, Error> {
         RealDisk.open(path, Open::ReadOnly)
     }
@@ -91,9 +91,9 @@ impl Disk for Readable {
 /// Discards writes. `Store::open` only rewrites the newest meta page with the bytes that it has just read, so nothing
 /// is lost.
 #[derive(Debug)]
-struct Unwritten;
+struct DiscardWrites;
 
-impl Layer for Unwritten {
+impl Layer for DiscardWrites {
     type Kept = ();
 
     fn opened(&self, _: &Path) {}
@@ -109,10 +109,16 @@ impl Layer for Unwritten {
 
 fn open_on(disk: Arc<dyn Disk>, path: &Path) -> Result<Store, Failure> {
     if let Err(error) = std::fs::metadata(path) {
-        return Err(reason("stat", path, &error));
+        return Err(path_error("stat", path, &error));
     }
-    Store::open(Options { path: path.to_owned(), disk, map: true, dirty_bytes_max: MEMORY, compress: true })
-        .map_err(Failure::error)
+    Store::open(Options {
+        path: path.to_owned(),
+        disk,
+        map: true,
+        dirty_bytes_max: MEMORY_BYTES,
+        compress: true,
+    })
+    .map_err(Failure::error)
 }
 
 /// Whether a file is a database of etcd or a store of Trilith.
@@ -121,9 +127,9 @@ fn open_on(disk: Arc<dyn Disk>, path: &Path) -> Result<Store, Failure> {
 /// The file cannot be read.
 pub(super) fn kind(path: &Path) -> Result<Kind, Failure> {
     if let Err(error) = std::fs::metadata(path) {
-        return Err(reason("stat", path, &error));
+        return Err(path_error("stat", path, &error));
     }
-    match kind_of(&RealDisk, path).map_err(|error| reason("open", path, &error))? {
+    match kind_of(&RealDisk, path).map_err(|error| path_error("open", path, &error))? {
         // The parser for etcd's databases reports best what is wrong with the file.
         Kind::Unknown => Ok(Kind::Bolt),
         kind => Ok(kind),
@@ -132,13 +138,13 @@ pub(super) fn kind(path: &Path) -> Result<Kind, Failure> {
 
 /// A temporary directory. It is removed with its contents when the value is dropped.
 #[derive(Debug)]
-pub(super) struct Scratch(PathBuf);
+pub(super) struct ScratchDir(PathBuf);
 
-impl Scratch {
-    pub(super) fn new() -> Result<Scratch, Failure> {
+impl ScratchDir {
+    pub(super) fn new() -> Result<ScratchDir, Failure> {
         let path = std::env::temp_dir().join(format!("etcdutl-{}", std::process::id()));
-        disk().create_dir_all(&path).map_err(|error| reason("mkdir", &path, &error))?;
-        Ok(Scratch(path))
+        disk().create_dir_all(&path).map_err(|error| path_error("mkdir", &path, &error))?;
+        Ok(ScratchDir(path))
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -146,7 +152,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         // Leftovers in the system's temporary directory do no harm.
         let _ = std::fs::remove_dir_all(&self.0);

@@ -22,18 +22,18 @@ use trilith_engine::{Store, StoreError, TreeId, View};
 use trilith_proto::{raftpb, walpb};
 use trilith_wal::{Replay, snapshot_file};
 
-use super::files::{disk, kind, open_store, reason, save_as_bolt};
+use super::files::{disk, kind, open_store, path_error, save_as_bolt};
 use super::wal::open_log;
 use crate::exit::Failure;
 use crate::gojson::object;
-use crate::terminal::say;
+use crate::terminal::print_out;
 
 /// The name of the new database until it replaces the store.
-const NEW: &str = "db.export";
+const EXPORT_FILE: &str = "db.export";
 /// The name of a store that a member has received from the leader, until it replaces the old store.
-const INSTALLED: &str = "db.snap";
+const RECEIVED_STORE_FILE: &str = "db.snap";
 /// The suffix of databases that an etcd member has received from the leader. etcd assumes that they are complete.
-const RECEIVED: &str = ".snap.db";
+const ETCD_RECEIVED_SUFFIX: &str = ".snap.db";
 
 pub(super) fn export_in_place(data_dir: &str, wal_dir: &Path) -> Result<(), Failure> {
     let snap_dir = Path::new(data_dir).join("member").join("snap");
@@ -44,19 +44,19 @@ pub(super) fn export_in_place(data_dir: &str, wal_dir: &Path) -> Result<(), Fail
         // The directory has already been converted. An etcd member locks only the database.
         _ => drop(lock(&db, data_dir)?),
     }
-    remove(&snap_dir, |name| name == INSTALLED)?;
-    say(format!("{data_dir} is a data directory of etcd now\n").as_bytes())
+    remove(&snap_dir, |name| name == RECEIVED_STORE_FILE)?;
+    print_out(format!("{data_dir} is a data directory of etcd now\n").as_bytes())
 }
 
 /// Locks a data directory, or the database in it, like a running member.
 fn lock(path: &Path, data_dir: &str) -> Result<Arc<dyn File>, Failure> {
-    let file = disk().open(path, Open::ReadOnly).map_err(|error| reason("open", path, &error))?;
+    let file = disk().open(path, Open::ReadOnly).map_err(|error| path_error("open", path, &error))?;
     match file.lock() {
         Ok(()) => Ok(file),
         Err(error) if error.kind() == ErrorKind::WouldBlock => Err(Failure::error(format_args!(
             "data directory {data_dir} is in use by another process; stop the member that runs on it first"
         ))),
-        Err(error) => Err(reason("lock", path, &error)),
+        Err(error) => Err(path_error("lock", path, &error)),
     }
 }
 
@@ -64,9 +64,9 @@ fn convert(snap_dir: &Path, db: &Path, wal_dir: &Path) -> Result<(), Failure> {
     let mut store = open_store(db)?;
     let (mut log, replay) = open_log(wal_dir, store.applied().0)?;
     if store.applied().0 < replay.after {
-        store = installed(snap_dir, &replay)?;
+        store = open_received_store(snap_dir, &replay)?;
     }
-    let new = snap_dir.join(NEW);
+    let new = snap_dir.join(EXPORT_FILE);
     save_as_bolt(&store, &new)?;
     let (index, term) = store.applied();
     if index > 0 {
@@ -83,20 +83,20 @@ fn convert(snap_dir: &Path, db: &Path, wal_dir: &Path) -> Result<(), Failure> {
     drop(log);
     // etcd would reuse these files for its next log segments, and read their old content as log entries.
     remove(wal_dir, |name| name.ends_with(".tmp"))?;
-    remove(snap_dir, |name| name.ends_with(RECEIVED))?;
+    remove(snap_dir, |name| name.ends_with(ETCD_RECEIVED_SUFFIX))?;
     let renamed = disk().rename(&new, db).and_then(|()| disk().sync_dir(snap_dir));
-    renamed.map_err(|error| reason("rename", &new, &error))
+    renamed.map_err(|error| path_error("rename", &new, &error))
 }
 
 /// Opens the store that was received from the leader, if the log continues after it. The member was stopped before it
 /// could replace its old store.
-fn installed(snap_dir: &Path, replay: &Replay) -> Result<Store, Failure> {
-    let path = snap_dir.join(INSTALLED);
+fn open_received_store(snap_dir: &Path, replay: &Replay) -> Result<Store, Failure> {
+    let path = snap_dir.join(RECEIVED_STORE_FILE);
     let store = open_store(&path)?;
     if store.applied().0 != replay.after {
-        let (path, holds, after) = (path.display(), store.applied().0, replay.after);
+        let (path, applied, after) = (path.display(), store.applied().0, replay.after);
         return Err(Failure::error(format_args!(
-            "the log goes on behind a snapshot of entry {after}, and {path} is of entry {holds}"
+            "the log continues after a snapshot at index {after}, but {path} is at index {applied}"
         )));
     }
     Ok(store)
@@ -114,14 +114,14 @@ fn hard_state(replay: &Replay, index: u64, term: u64) -> raftpb::HardState {
 }
 
 /// Removes the files of a directory whose names match.
-fn remove(dir: &Path, which: impl Fn(&str) -> bool) -> Result<(), Failure> {
-    let paths: Vec<PathBuf> = disk().list(dir).map_err(|error| reason("open", dir, &error))?;
+fn remove(dir: &Path, matches: impl Fn(&str) -> bool) -> Result<(), Failure> {
+    let paths: Vec<PathBuf> = disk().list(dir).map_err(|error| path_error("open", dir, &error))?;
     for path in
-        paths.iter().filter(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(&which))
+        paths.iter().filter(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(&matches))
     {
-        disk().remove(path).map_err(|error| reason("remove", path, &error))?;
+        disk().remove(path).map_err(|error| path_error("remove", path, &error))?;
     }
-    disk().sync_dir(dir).map_err(|error| reason("sync", dir, &error))
+    disk().sync_dir(dir).map_err(|error| path_error("sync", dir, &error))
 }
 
 /// Reads the Raft configuration from the store, where it is JSON with lists of member ids.
@@ -158,7 +158,7 @@ fn save_snapshot_file(dir: &Path, store: &Store, conf_state: &raftpb::ConfState)
         open.write_all_at(&file, 0)?;
         open.sync_data()
     });
-    written.and_then(|()| disk().sync_dir(dir)).map_err(|error| reason("write", &path, &error))
+    written.and_then(|()| disk().sync_dir(dir)).map_err(|error| path_error("write", &path, &error))
 }
 
 /// The members in the format of etcd's v2 store: a JSON tree whose leaves are texts. Each member has two leaves with
@@ -169,7 +169,7 @@ fn members_document(view: View<'_>) -> Result<String, StoreError> {
     while let Some(id) = cursor.key().map(|key| String::from_utf8_lossy(key).into_owned()) {
         let json = String::from_utf8_lossy(cursor.value()?.as_deref().unwrap_or_default()).into_owned();
         let leaves = ["attributes", "raftAttributes"].map(|name| (name.to_owned(), Node::Leaf(json.clone())));
-        members.push((id, Node::Folder(leaves.into())));
+        members.push((id, Node::Dir(leaves.into())));
         cursor.next()?;
     }
     let mut removed = Vec::new();
@@ -178,17 +178,12 @@ fn members_document(view: View<'_>) -> Result<String, StoreError> {
         removed.push((id, Node::Leaf(String::new())));
         cursor.next()?;
     }
-    let mut cluster = vec![
-        ("members".to_owned(), Node::Folder(members)),
-        ("removed_members".to_owned(), Node::Folder(removed)),
-    ];
+    let mut cluster =
+        vec![("members".to_owned(), Node::Dir(members)), ("removed_members".to_owned(), Node::Dir(removed))];
     if let Some(version) = view.get(TreeId::Cluster, b"clusterVersion")? {
         cluster.push(("version".to_owned(), Node::Leaf(String::from_utf8_lossy(&version).into_owned())));
     }
-    let root = Node::Folder(vec![
-        ("0".to_owned(), Node::Folder(cluster)),
-        ("1".to_owned(), Node::Folder(Vec::new())),
-    ]);
+    let root = Node::Dir(vec![("0".to_owned(), Node::Dir(cluster)), ("1".to_owned(), Node::Dir(Vec::new()))]);
     let mut out = String::new();
     object(&mut out, |document| {
         root.write(document.name("Root"), "/");
@@ -201,7 +196,7 @@ fn members_document(view: View<'_>) -> Result<String, StoreError> {
 /// A node of etcd's v2 store.
 enum Node {
     Leaf(String),
-    Folder(Vec<(String, Node)>),
+    Dir(Vec<(String, Node)>),
 }
 
 impl Node {
@@ -216,11 +211,11 @@ impl Node {
                     node.text("Value", value);
                     node.plain("Children", "null");
                 }
-                Node::Folder(children) => {
+                Node::Dir(children) => {
                     node.text("Value", "");
-                    object(node.name("Children"), |folder| {
+                    object(node.name("Children"), |dir| {
                         for (name, child) in children {
-                            child.write(folder.name(name), &format!("{}/{name}", path.trim_end_matches('/')));
+                            child.write(dir.name(name), &format!("{}/{name}", path.trim_end_matches('/')));
                         }
                     });
                 }

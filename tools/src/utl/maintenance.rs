@@ -31,7 +31,7 @@ fn open(path: &Path) -> Result<Store, Failure> {
     match kind(path)? {
         Kind::Store => open_store(path),
         _ => Err(Failure::error(format_args!(
-            "{} is no store of this version: etcd's own etcdutl knows it",
+            "{} is not a Trilith store; use etcd's own etcdutl for it",
             path.display()
         ))),
     }
@@ -80,7 +80,7 @@ fn shrink(store: &mut Store) -> Result<(), StoreError> {
 /// than its own. The rest of the content does not depend on the version.
 pub(super) fn migrate(data_dir: &str, target: &str, force: bool) -> Result<(), Failure> {
     let path = store_file(data_dir);
-    let minor = minor_of(target)?;
+    let minor = parse_minor(target)?;
     let mut store = open(&path)?;
     let current = store.view().get(TreeId::Meta, STORAGE_VERSION).map_err(Failure::error)?;
     let current = current.map(|version| String::from_utf8_lossy(&version).into_owned());
@@ -105,7 +105,7 @@ pub(super) fn migrate(data_dir: &str, target: &str, force: bool) -> Result<(), F
 }
 
 /// Parses a target version 3.Y with Y of at least 5. Returns Y.
-fn minor_of(target: &str) -> Result<u64, Failure> {
+fn parse_minor(target: &str) -> Result<u64, Failure> {
     let Some((major, minor)) = target.split_once('.').filter(|(_, minor)| !minor.contains('.')) else {
         return Err(Failure::bad_args(format_args!(
             "wrong target version format, expected \"X.Y\", got {target:?}"

@@ -2,7 +2,7 @@
 //!
 //! - Commands, output and exit codes are those of etcd's tool.
 //! - Each command accepts files of etcd and of Trilith. It recognizes them by their content.
-//! - Damaged files are refused, and the error names the damaged place.
+//! - Damaged files are refused, and the error says where the damage is.
 //! - New files get their final name only when they are complete and durable.
 
 mod cluster;
@@ -23,8 +23,8 @@ use crate::commands;
 use crate::completion::{self, Entry};
 use crate::exit::Failure;
 use crate::flags::{Flags, Positional};
-use crate::terminal::{note, say};
-use files::wait_for;
+use crate::terminal::{print_err, print_out};
+use files::wait_until_unlocked;
 use help::{help, with_usage};
 use print::Printer;
 use table::{COMMANDS, Command, GLOBAL_FLAGS, HELP_FLAG, Verb};
@@ -42,10 +42,10 @@ pub fn run(args: &[Vec<u8>]) -> Result<(), Failure> {
     let mut flags = Flags::new(&[command.map_or(&[], |command| command.flags), GLOBAL_FLAGS, HELP_FLAG]);
     let rest = flags.parse(&args).map_err(|failure| with_usage(failure, &path))?;
     let Some(command) = command.filter(|_| !flags.bool("help")) else {
-        return say(help(&path).as_bytes());
+        return print_out(help(&path).as_bytes());
     };
     check_command_line(command, &flags, &rest).map_err(|failure| with_usage(failure, &path))?;
-    carry_out(command.verb, &flags, &rest)
+    dispatch(command.verb, &flags, &rest)
 }
 
 /// Checks the number of arguments and the required flags.
@@ -66,20 +66,20 @@ fn check_command_line(command: &Command, flags: &Flags, rest: &Positional) -> Re
     }
 }
 
-fn carry_out(verb: Verb, flags: &Flags, rest: &Positional) -> Result<(), Failure> {
+fn dispatch(verb: Verb, flags: &Flags, rest: &Positional) -> Result<(), Failure> {
     // As in etcd's tool, commands that open a database wait until no other process has it locked.
     match verb {
         Verb::Defrag | Verb::Migrate | Verb::Export => {
-            wait_for(&maintenance::store_file(flags.text("data-dir")), flags.duration("timeout"));
+            wait_until_unlocked(&maintenance::store_file(flags.text("data-dir")), flags.duration("timeout"));
         }
-        Verb::HashKv => wait_for(&one_argument(rest, "")?, flags.duration("timeout")),
+        Verb::HashKv => wait_until_unlocked(&one_argument(rest, "")?, flags.duration("timeout")),
         _ => {}
     }
     match verb {
         Verb::Version => {
-            say(format!("etcdutl version: {ETCD_VERSION}\nAPI version: {}\n", api_version()).as_bytes())
+            print_out(format!("etcdutl version: {ETCD_VERSION}\nAPI version: {}\n", api_version()).as_bytes())
         }
-        Verb::Help => help_about(&rest.args),
+        Verb::Help => help_topic(&rest.args),
         Verb::Completion => completion(&rest.args[0]).map_err(|failure| with_usage(failure, &["completion"])),
         Verb::Defrag => maintenance::defrag(flags.text("data-dir")),
         Verb::Migrate => {
@@ -111,15 +111,15 @@ fn carry_out(verb: Verb, flags: &Flags, rest: &Positional) -> Result<(), Failure
 }
 
 /// Runs `help` and `help COMMAND`.
-fn help_about(words: &[Vec<u8>]) -> Result<(), Failure> {
+fn help_topic(words: &[Vec<u8>]) -> Result<(), Failure> {
     match find(words) {
-        Ok((path, _)) => say(help(&path).as_bytes()),
+        Ok((path, _)) => print_out(help(&path).as_bytes()),
         Err(_) => {
             let topic: Vec<_> =
                 words.iter().map(|word| format!("`{}`", String::from_utf8_lossy(word))).collect();
             let usage: String =
                 help(&[]).split_inclusive('\n').filter(|line| !line.starts_with("  -h, --help")).collect();
-            note(format_args!("Unknown help topic [{}]\n{}", topic.join(" "), usage.trim_end()));
+            print_err(format_args!("Unknown help topic [{}]\n{}", topic.join(" "), usage.trim_end()));
             Ok(())
         }
     }
@@ -128,14 +128,14 @@ fn help_about(words: &[Vec<u8>]) -> Result<(), Failure> {
 fn completion(shell: &[u8]) -> Result<(), Failure> {
     let entry = |command: &Command| Entry { path: command.path, help: command.help, flags: command.flags };
     let entries: Vec<Entry> = COMMANDS.iter().map(entry).collect();
-    say(completion::script("etcdutl", shell, &entries, GLOBAL_FLAGS)?.as_bytes())
+    print_out(completion::script("etcdutl", shell, &entries, GLOBAL_FLAGS)?.as_bytes())
 }
 
-fn one_argument(rest: &Positional, otherwise: &str) -> Result<std::path::PathBuf, Failure> {
+fn one_argument(rest: &Positional, usage: &str) -> Result<std::path::PathBuf, Failure> {
     use std::os::unix::ffi::OsStrExt;
     match rest.args.as_slice() {
         [only] => Ok(std::ffi::OsStr::from_bytes(only).into()),
-        _ => Err(Failure::bad_args(otherwise)),
+        _ => Err(Failure::bad_args(usage)),
     }
 }
 
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_has_readable_flags() {
+    fn every_command_has_valid_default_flags() {
         for command in COMMANDS {
             let flags = Flags::new(&[command.flags, GLOBAL_FLAGS, HELP_FLAG]);
             assert!(!flags.bool("help") && command.required.iter().all(|name| flags.has(name)));

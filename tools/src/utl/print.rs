@@ -3,18 +3,18 @@
 use crate::exit::Failure;
 use crate::gojson::object;
 use crate::print::draw;
-use crate::terminal::say;
+use crate::terminal::print_out;
 
-/// The value of a field.
+/// The value of a column.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Value<'a> {
     Number(i64),
     Text(&'a str),
 }
 
-/// A field of a result. Each output format has its own name for it.
+/// A column of a result. Each output format has its own name for it.
 #[derive(Debug)]
-pub(super) struct Part<'a> {
+pub(super) struct Column<'a> {
     pub(super) title: &'static str,
     pub(super) field: &'static str,
     pub(super) json: &'static str,
@@ -53,39 +53,39 @@ impl Printer {
 
     /// # Errors
     /// Code 4: the format is not supported. Code 6: standard output is closed.
-    pub(super) fn print(self, parts: &[Part<'_>]) -> Result<(), Failure> {
+    pub(super) fn print(self, columns: &[Column<'_>]) -> Result<(), Failure> {
         match self.0 {
             Format::Protobuf => Err(Failure::bad_feature("protobuf not supported as output format")),
-            _ => say(self.render(parts).as_bytes()),
+            _ => print_out(self.render(columns).as_bytes()),
         }
     }
 
-    fn render(self, parts: &[Part<'_>]) -> String {
-        let shown = || parts.iter().map(|part| part.shown.clone()).collect::<Vec<_>>();
+    fn render(self, columns: &[Column<'_>]) -> String {
+        let shown = || columns.iter().map(|column| column.shown.clone()).collect::<Vec<_>>();
         let mut out = String::new();
         match self.0 {
             Format::Simple => out = shown().join(", ") + "\n",
             Format::Protobuf => {}
             Format::Table => {
-                let titles: Vec<_> = parts.iter().map(|part| part.title).collect();
+                let titles: Vec<_> = columns.iter().map(|column| column.title).collect();
                 out = draw(&titles, &[shown()]);
             }
             Format::Json => {
                 object(&mut out, |line| {
-                    for part in parts {
-                        match part.value {
-                            Value::Number(number) => line.plain(part.json, number),
-                            Value::Text(text) => line.text(part.json, text),
+                    for column in columns {
+                        match column.value {
+                            Value::Number(number) => line.plain(column.json, number),
+                            Value::Text(text) => line.text(column.json, text),
                         }
                     }
                 });
                 out.push('\n');
             }
             Format::Fields => {
-                for part in parts {
-                    match part.value {
-                        Value::Number(number) => out += &format!("\"{}\" : {number}\n", part.field),
-                        Value::Text(text) => out += &format!("\"{}\" : {text}\n", part.field),
+                for column in columns {
+                    match column.value {
+                        Value::Number(number) => out += &format!("\"{}\" : {number}\n", column.field),
+                        Value::Text(text) => out += &format!("\"{}\" : {text}\n", column.field),
                     }
                 }
             }

@@ -15,7 +15,7 @@ use trilith_proto::{raftpb, walpb};
 use trilith_wal::{EntryRef, Metadata, Wal};
 
 use super::cluster::Cluster;
-use super::files::{MEMORY, bar, disk, kind, open_store, read_store, reason, save_as_bolt};
+use super::files::{MEMORY_BYTES, bar, disk, kind, open_store, path_error, read_store, save_as_bolt};
 use super::wal::log_options;
 use crate::exit::Failure;
 use crate::flags::Flags;
@@ -58,7 +58,7 @@ pub(super) fn restore(snapshot: &Path, flags: &Flags) -> Result<(), Failure> {
         return Err(Failure::error(format_args!("wal-dir {} exists", quoted(&wal_dir))));
     }
     let snap_dir = member.join("snap");
-    let say = |message| {
+    let log_step = |message| {
         info(CALLER, message, |line| {
             line.text("path", &snapshot.display().to_string());
             line.text("wal-dir", &wal_dir.display().to_string());
@@ -67,11 +67,11 @@ pub(super) fn restore(snapshot: &Path, flags: &Flags) -> Result<(), Failure> {
             line.plain("initial-memory-map-size", flags.int("initial-memory-map-size"));
         });
     };
-    say("restoring snapshot");
-    std::fs::File::open(snapshot).map_err(|error| reason("open", snapshot, &error))?;
-    disk().create_dir_all(&snap_dir).map_err(|error| reason("mkdir", &snap_dir, &error))?;
+    log_step("restoring snapshot");
+    std::fs::File::open(snapshot).map_err(|error| path_error("open", snapshot, &error))?;
+    disk().create_dir_all(&snap_dir).map_err(|error| path_error("mkdir", &snap_dir, &error))?;
     let db = snap_dir.join("db");
-    if let Err(failure) = fill(snapshot, &db, flags) {
+    if let Err(failure) = create_store(snapshot, &db, flags) {
         // Removes the new directories if they are empty: the next attempt refuses existing ones.
         for dir in [&snap_dir, &member, &data_dir] {
             let _ = std::fs::remove_dir(dir);
@@ -79,10 +79,10 @@ pub(super) fn restore(snapshot: &Path, flags: &Flags) -> Result<(), Failure> {
         return Err(failure);
     }
     let mut store = open_store(&db)?;
-    begin_cluster(&mut store, &cluster).map_err(Failure::error)?;
+    replace_membership(&mut store, &cluster).map_err(Failure::error)?;
     drop(store);
-    begin_log(wal_dir.clone(), &cluster)?;
-    say("restored snapshot");
+    create_log(wal_dir.clone(), &cluster)?;
+    log_step("restored snapshot");
     Ok(())
 }
 
@@ -92,9 +92,9 @@ fn is_empty(dir: &Path) -> bool {
 
 /// Creates the store from a snapshot. A copy of a Trilith store is first converted to a snapshot. Like a copy of
 /// etcd's database, it has no hash, so it needs `--skip-hash-check`.
-fn fill(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failure> {
+fn create_store(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failure> {
     if kind(snapshot)? != Kind::Store {
-        return fill_from_bolt(snapshot, db, flags);
+        return import_bolt(snapshot, db, flags);
     }
     if !flags.bool("skip-hash-check") {
         return Err(Failure::error(HASH_MISSING));
@@ -107,21 +107,21 @@ fn fill(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failure> {
         )));
     }
     let exported = db.with_file_name("db.exported");
-    let filled = save_as_bolt(&store, &exported).and_then(|()| fill_from_bolt(&exported, db, flags));
+    let created = save_as_bolt(&store, &exported).and_then(|()| import_bolt(&exported, db, flags));
     // A leftover file does no harm: members ignore it.
     let _ = disk().remove(&exported);
-    filled
+    created
 }
 
-fn fill_from_bolt(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failure> {
-    let bump = u64::try_from(flags.int("bump-revision")).expect("a flag that is not negative");
+fn import_bolt(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failure> {
+    let bump = u64::try_from(flags.int("bump-revision")).expect("the flag is unsigned");
     let options = Import {
         disk: disk(),
         from: snapshot.to_owned(),
         to: db.to_owned(),
         skip_hash_check: flags.bool("skip-hash-check"),
         bump_revision: if flags.bool("mark-compacted") { bump } else { 0 },
-        memory: MEMORY,
+        memory: MEMORY_BYTES,
     };
     let bar = bar(0);
     let imported = import(&options, &mut |done, total| {
@@ -134,13 +134,13 @@ fn fill_from_bolt(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failu
         error => Failure::error(error),
     })?;
     for bucket in imported.left_out {
-        info(CALLER, "left out a bucket that etcd does not have", |line| line.text("bucket", &bucket));
+        info(CALLER, "skipped an unknown bucket", |line| line.text("bucket", &bucket));
     }
     Ok(())
 }
 
 /// Replaces the store's membership, and sets its applied index to the last entry of the new log.
-fn begin_cluster(store: &mut Store, cluster: &Cluster) -> Result<(), StoreError> {
+fn replace_membership(store: &mut Store, cluster: &Cluster) -> Result<(), StoreError> {
     store.clear(TreeId::Members)?;
     store.clear(TreeId::MembersRemoved)?;
     for member in &cluster.members {
@@ -154,9 +154,9 @@ fn begin_cluster(store: &mut Store, cluster: &Cluster) -> Result<(), StoreError>
 }
 
 /// Creates the log: a committed entry for each member, and a snapshot record for the store.
-fn begin_log(dir: PathBuf, cluster: &Cluster) -> Result<(), Failure> {
+fn create_log(dir: PathBuf, cluster: &Cluster) -> Result<(), Failure> {
     let parent = dir.parent().unwrap_or(Path::new("."));
-    disk().create_dir_all(parent).map_err(|error| reason("mkdir", parent, &error))?;
+    disk().create_dir_all(parent).map_err(|error| path_error("mkdir", parent, &error))?;
     let owner = Metadata { node_id: cluster.own, cluster_id: cluster.id };
     let mut log = Wal::create(log_options(dir), owner).map_err(Failure::error)?;
     let changes: Vec<Vec<u8>> = cluster

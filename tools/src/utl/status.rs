@@ -8,15 +8,15 @@ use std::path::Path;
 use trilith_disk::RealDisk;
 use trilith_engine::bolt::{BoltFile, Import, Kind, import, summarize};
 
-use super::files::{MEMORY, Scratch, bar, disk, kind, read_store, save_as_bolt};
-use super::print::{Part, Printer, Value};
+use super::files::{MEMORY_BYTES, ScratchDir, bar, disk, kind, read_store, save_as_bolt};
+use super::print::{Column, Printer, Value};
 use crate::exit::Failure;
 use crate::gotext::human_bytes;
 
 pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
     let kind = kind(path)?;
     let printer = Printer::new(format)?;
-    let scratch = Scratch::new()?;
+    let scratch = ScratchDir::new()?;
     let exported = scratch.path("store");
     if kind == Kind::Store {
         save_as_bolt(&read_store(path)?, &exported)?;
@@ -30,12 +30,12 @@ pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
     file.check().map_err(|error| {
         Failure::error(format_args!("snapshot file integrity check failed. 1 errors found.\n{error}"))
     })?;
-    let summary = summarize(&file, &disk(), scratch.path("keys"), MEMORY, &mut |done| {
+    let summary = summarize(&file, &disk(), scratch.path("keys"), MEMORY_BYTES, &mut |done| {
         bar.set_position(file.size() + done);
     });
     bar.finish_and_clear();
     let summary = summary.map_err(Failure::error)?;
-    let number = |title, field, json, value: i64| Part {
+    let number = |title, field, json, value: i64| Column {
         title,
         field,
         json,
@@ -45,11 +45,11 @@ pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
     let hash = number("HASH", "Hash", "hash", i64::from(summary.hash));
     let size = number("TOTAL SIZE", "Size", "totalSize", summary.bytes as i64);
     printer.print(&[
-        Part { shown: format!("{:x}", summary.hash), ..hash },
+        Column { shown: format!("{:x}", summary.hash), ..hash },
         number("REVISION", "Revision", "revision", summary.revision),
         number("TOTAL KEYS", "Keys", "totalKey", summary.live_keys as i64),
-        Part { shown: human_bytes(summary.bytes), ..size },
-        Part {
+        Column { shown: human_bytes(summary.bytes), ..size },
+        Column {
             title: "VERSION",
             field: "Version",
             json: "version",
@@ -62,7 +62,7 @@ pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
 /// Runs `hashkv`. A bbolt file is imported into a temporary store first, because the hash needs the store's index.
 pub(super) fn hash_kv(path: &Path, revision: i64, printer: Printer) -> Result<(), Failure> {
     let kind = kind(path)?;
-    let scratch = Scratch::new()?;
+    let scratch = ScratchDir::new()?;
     let imported = scratch.path("db");
     if kind == Kind::Bolt {
         let options = Import {
@@ -71,19 +71,19 @@ pub(super) fn hash_kv(path: &Path, revision: i64, printer: Printer) -> Result<()
             to: imported.clone(),
             skip_hash_check: true,
             bump_revision: 0,
-            memory: MEMORY,
+            memory: MEMORY_BYTES,
         };
         let bar = bar(0);
-        let made = import(&options, &mut |done, total| {
+        let outcome = import(&options, &mut |done, total| {
             bar.set_length(total);
             bar.set_position(done);
         });
         bar.finish_and_clear();
-        made.map_err(Failure::error)?;
+        outcome.map_err(Failure::error)?;
     }
     let store = read_store(if kind == Kind::Bolt { &imported } else { path })?;
     let (hash, compacted, revision) = store.view().hash_kv(revision).map_err(Failure::error)?;
-    let number = |title, field, json, value: i64| Part {
+    let number = |title, field, json, value: i64| Column {
         title,
         field,
         json,

@@ -94,7 +94,7 @@ static HASHKV_FLAGS: &[Flag] =
     &[flag("rev", Int, "0", "maximum revision to hash (default: latest revision)")];
 static EXPORT_FLAGS: &[Flag] = &[
     flag("data-dir", Text, "", "Required. Data directory of a member that is not running"),
-    flag("in-place", Bool, "false", "Turn the directory itself into one that etcd starts on"),
+    flag("in-place", Bool, "false", "Convert the data directory itself to etcd's format"),
     flag("wal-dir", Text, "", "Path to the WAL directory (use --data-dir if none given)"),
 ];
 static DEFRAG_FLAGS: &[Flag] =
@@ -135,7 +135,7 @@ pub(super) static COMMANDS: &[Command] = &[
         required: &["data-dir"],
         ..command(
             &["export"],
-            "Writes a data directory's store as a snapshot file that etcd restores, or makes the directory etcd's",
+            "Exports a data directory for etcd: as a snapshot file, or by converting it in place",
             Verb::Export,
         )
     },

@@ -24,11 +24,11 @@ pub(crate) fn binary(name: &str) -> String {
 pub(crate) struct Etcd {
     /// None only during a restart.
     process: Option<Process>,
-    pub(crate) folder: TempDir,
+    pub(crate) dir: TempDir,
     pub(crate) endpoint: SocketAddr,
     pub(crate) peer: SocketAddr,
     /// The flags that the tools get in addition to `--endpoints`.
-    pub(crate) with: Vec<String>,
+    pub(crate) tool_flags: Vec<String>,
 }
 
 /// Starts etcd. It serves clients over TLS if `flags` has a certificate.
@@ -46,42 +46,46 @@ impl Etcd {
         Etcd::start_with(name, &[], Vec::new())
     }
 
-    pub(crate) fn start_with(name: &str, flags: &[&str], with: Vec<String>) -> Etcd {
+    pub(crate) fn start_with(name: &str, flags: &[&str], tool_flags: Vec<String>) -> Etcd {
         let (endpoint, peer) = (free_address(), free_address());
-        let folder = TempDir::new(name);
-        let process = Some(spawn(&folder, endpoint, peer, flags));
-        let etcd = Etcd { process, folder, endpoint, peer, with };
+        let dir = TempDir::new(name);
+        let process = Some(spawn(&dir, endpoint, peer, flags));
+        let etcd = Etcd { process, dir, endpoint, peer, tool_flags };
         etcd.wait_until_healthy();
         etcd
     }
 
-    /// Ends the member by SIGKILL and starts it again on the same folder and ports.
+    /// Kills the member with SIGKILL, and starts it again with the same directory and ports.
     pub(crate) fn restart(&mut self) {
         self.restart_with(&[]);
         self.wait_until_healthy();
     }
 
-    /// The same with further flags; waits until it answers, healthy or not.
+    /// Restarts the member with additional flags. Waits until it answers, even if it is unhealthy.
     pub(crate) fn restart_with(&mut self, flags: &[&str]) {
         // The old process must release its ports and files first.
         drop(self.process.take());
-        self.process = Some(spawn(&self.folder, self.endpoint, self.peer, flags));
-        let begun = Instant::now();
+        self.process = Some(spawn(&self.dir, self.endpoint, self.peer, flags));
+        let started = Instant::now();
         while !self.run(&THEIRS, &["endpoint", "status"], b"").status.success() {
-            assert!(begun.elapsed() < Duration::from_secs(30), "etcd does not answer");
+            assert!(started.elapsed() < Duration::from_secs(30), "etcd does not answer");
         }
     }
 
     pub(crate) fn wait_until_healthy(&self) {
-        let begun = Instant::now();
+        let started = Instant::now();
         while !self.run(&THEIRS, &["endpoint", "health"], b"").status.success() {
-            assert!(begun.elapsed() < Duration::from_secs(30), "etcd does not become healthy");
+            assert!(started.elapsed() < Duration::from_secs(30), "etcd does not become healthy");
         }
     }
 
     pub(crate) fn run(&self, program: &str, args: &[&str], input: &[u8]) -> Output {
         let mut command = Command::new(program);
-        command.args(["--endpoints", &self.endpoint.to_string()]).args(&self.with).args(args).env_clear();
+        command
+            .args(["--endpoints", &self.endpoint.to_string()])
+            .args(&self.tool_flags)
+            .args(args)
+            .env_clear();
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -100,12 +104,12 @@ impl Etcd {
         String::from_utf8(output.stdout).expect("text")
     }
 
-    /// Runs a command that changes nothing with both tools, and compares all that they say.
-    pub(crate) fn same(&self, args: &[&str]) {
-        self.same_with(args, b"");
+    /// Runs a read-only command with both tools, and compares their output.
+    pub(crate) fn assert_same(&self, args: &[&str]) {
+        self.assert_same_with_input(args, b"");
     }
 
-    pub(crate) fn same_with(&self, args: &[&str], input: &[u8]) {
+    pub(crate) fn assert_same_with_input(&self, args: &[&str], input: &[u8]) {
         let theirs = self.run(&THEIRS, args, input);
         let ours = self.run(OURS, args, input);
         compare(args, &theirs, &ours);
@@ -123,8 +127,7 @@ pub(crate) fn compare(args: &[&str], theirs: &Output, ours: &Output) {
     assert_eq!(shown(&ours.stdout), shown(&wanted), "standard output of {args:?}");
     assert_eq!(ours.stdout, wanted, "bytes of {args:?}");
     assert_eq!(ours.status.code(), theirs.status.code(), "exit code of {args:?}: {}", shown(&ours.stderr));
-    // Logs are left out, since their times and places in the source differ: lines in JSON or in columns, and the stack
-    // below an error.
+    // Ignores log lines (in JSON or in columns) and stack traces: their times and source locations differ.
     let is_log = |line: &&str| {
         let columns = ["\tinfo\t", "\twarn\t", "\terror\t"].iter().any(|level| line.contains(level));
         let source = ["\t", "go.etcd.io/", "github.com/", "main.", "runtime."];

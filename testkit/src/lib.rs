@@ -16,5 +16,5 @@ pub use fuzz::{mutate, run};
 pub use ports::free_address;
 pub use process::{Process, member_flags};
 pub use real_etcd::real_etcd;
-pub use rng::Rng;
+pub use rng::{Rng, fresh_seed};
 pub use temp_dir::TempDir;

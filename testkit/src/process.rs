@@ -1,10 +1,11 @@
 //! Child processes whose log lines a test can wait for.
 
-use std::io::{BufRead, BufReader};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
 use std::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
@@ -38,6 +39,19 @@ impl Process {
             }
         });
         Process { child, lines }
+    }
+
+    /// Starts a program that appends both output streams to `log`. Benchmarks use this, because a thread that drains a
+    /// pipe would compete with the server for the CPU. [`Process::wait_for`] and [`Process::wait`] see no lines.
+    pub fn spawn_with_log(mut command: Command, log: &Path) -> io::Result<Process> {
+        let log = File::options().create(true).append(true).open(log)?;
+        let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?;
+        Ok(Process { child, lines: channel().1 })
+    }
+
+    /// The exit status, if the process has exited. Do not call [`Process::signal`] once this has returned a status.
+    pub fn try_wait(&mut self) -> io::Result<Option<ExitStatus>> {
+        self.child.try_wait()
     }
 
     /// The process id.
@@ -105,6 +119,18 @@ mod tests {
         let process = Process::spawn(command);
         assert_eq!(process.wait_for("tw"), ["one", "two"]);
         assert_eq!(process.wait(), (Some(3), vec!["three".to_owned()]));
+    }
+
+    #[test]
+    fn a_log_file_collects_both_streams_of_every_start() {
+        let dir = crate::TempDir::new("log");
+        let log = dir.join("log");
+        for _ in 0..2 {
+            let mut command = Command::new("sh");
+            command.args(["-c", "echo out; echo err >&2"]);
+            assert_eq!(Process::spawn_with_log(command, &log).unwrap().wait(), (Some(0), Vec::new()));
+        }
+        assert_eq!(std::fs::read_to_string(log).unwrap(), "out\nerr\nout\nerr\n");
     }
 
     #[test]

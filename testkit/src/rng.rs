@@ -22,7 +22,23 @@ impl Rng {
 
     /// A number below `n`; 0 if `n` is 0.
     pub fn below(&mut self, n: usize) -> usize {
-        if n == 0 { 0 } else { (self.next() % n as u64) as usize }
+        self.below_u64(n as u64) as usize
+    }
+
+    /// Like [`Rng::below`], for numbers that are not lengths or indexes.
+    pub fn below_u64(&mut self, n: u64) -> u64 {
+        if n == 0 { 0 } else { self.next() % n }
+    }
+
+    /// A number in `low..=high`.
+    pub fn between(&mut self, low: i64, high: i64) -> i64 {
+        assert!(low <= high, "the range {low}..={high} is empty");
+        low + self.below_u64(high.abs_diff(low) + 1) as i64
+    }
+
+    /// True with a probability of `percent` in 100.
+    pub fn chance(&mut self, percent: u64) -> bool {
+        self.below_u64(100) < percent
     }
 
     /// True with a probability of one in `n`.
@@ -32,7 +48,12 @@ impl Rng {
 
     /// One of the items, which must not be empty.
     pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len())]
+        *self.pick_ref(from)
+    }
+
+    /// Like [`Rng::pick`], for items that are not `Copy`.
+    pub fn pick_ref<'a, T>(&mut self, from: &'a [T]) -> &'a T {
+        &from[self.below(from.len())]
     }
 
     /// Random bytes.
@@ -51,5 +72,33 @@ impl Rng {
             3 => self.below(300) as u64,
             _ => self.next(),
         }
+    }
+}
+
+/// A new seed from the clock, short enough to type. The caller prints it, so that the run can be repeated.
+pub fn fresh_seed() -> u64 {
+    let since_epoch = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    since_epoch.as_nanos() as u64 % 1_000_000_007
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn between_includes_both_bounds() {
+        let mut rng = Rng::new(1);
+        let drawn: BTreeSet<i64> = (0..1000).map(|_| rng.between(-2, 1)).collect();
+        assert_eq!(drawn, BTreeSet::from([-2, -1, 0, 1]));
+    }
+
+    #[test]
+    fn chance_is_a_percentage() {
+        let mut rng = Rng::new(1);
+        let mut hits = |percent| (0..10_000).filter(|_| rng.chance(percent)).count();
+        assert_eq!((hits(0), hits(100)), (0, 10_000));
+        assert!((2700..3300).contains(&hits(30)));
     }
 }

@@ -20,15 +20,19 @@ impl TempDir {
 
     /// Creates a directory below `parent`: for tests that need a particular disk.
     pub fn below(parent: &Path, name: &str) -> TempDir {
+        TempDir::try_below(parent, name).unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// Like [`TempDir::below`], but returns an error instead of panicking: for a `parent` that a user has named.
+    pub fn try_below(parent: &Path, name: &str) -> Result<TempDir, String> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = parent.join(format!("trilith-{name}-{}-{number}", std::process::id()));
         // An earlier process with the same id may have been killed before it could clean up.
         let _ = std::fs::remove_dir_all(&path);
-        std::fs::create_dir_all(&path).unwrap_or_else(|error| {
-            panic!("cannot create the temporary directory {}: {error}", path.display())
-        });
-        TempDir { path, keep: false }
+        std::fs::create_dir_all(&path)
+            .map_err(|error| format!("cannot create the temporary directory {}: {error}", path.display()))?;
+        Ok(TempDir { path, keep: false })
     }
 
     /// Leaves the directory in place, so that a failure can be examined.
@@ -72,6 +76,14 @@ mod tests {
         std::fs::write(one.join("file"), "content").expect("a new directory can be written");
         drop(one);
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn an_unusable_parent_is_an_error() {
+        let dir = TempDir::new("parent");
+        std::fs::write(dir.join("file"), "").expect("a new directory can be written");
+        let error = TempDir::try_below(&dir.join("file"), "child").expect_err("the parent is a file");
+        assert!(error.contains("file/trilith-child-"), "{error}");
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tokio::net::TcpListener;
 use trilith_proto::etcdserverpb::{
     MemberAddRequest, MemberAddResponse, MemberRemoveRequest, MemberRemoveResponse, StatusRequest,
@@ -140,7 +140,7 @@ impl Cluster {
     /// Stops a member with SIGTERM and waits for its orderly end.
     pub async fn stop(&mut self, at: usize) -> Result<()> {
         let Some(mut member) = self.members[at].take() else { return Ok(()) };
-        signal(&member, Signal::TERM)?;
+        member.signal(Signal::TERM);
         let began = Instant::now();
         while began.elapsed() < PATIENCE {
             if let Some(status) = member.try_wait()? {
@@ -157,13 +157,17 @@ impl Cluster {
     }
 
     /// Suspends a member with SIGSTOP.
-    pub fn freeze(&self, at: usize) -> Result<()> {
-        self.members[at].as_ref().map_or(Ok(()), |member| signal(member, Signal::STOP))
+    pub fn freeze(&self, at: usize) {
+        if let Some(member) = &self.members[at] {
+            member.signal(Signal::STOP);
+        }
     }
 
     /// Resumes a suspended member with SIGCONT.
-    pub fn thaw(&self, at: usize) -> Result<()> {
-        self.members[at].as_ref().map_or(Ok(()), |member| signal(member, Signal::CONT))
+    pub fn thaw(&self, at: usize) {
+        if let Some(member) = &self.members[at] {
+            member.signal(Signal::CONT);
+        }
     }
 
     /// Disconnects a member from all others.
@@ -247,9 +251,4 @@ async fn change<Q: prost::Message, A: prost::Message + Default>(
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-}
-
-fn signal(member: &Member, signal: Signal) -> Result<()> {
-    let pid = Pid::from_raw(member.pid() as i32).ok_or("a process without an id")?;
-    Ok(kill_process(pid, signal)?)
 }

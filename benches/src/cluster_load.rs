@@ -10,10 +10,10 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use trilith_testkit::Rng;
 
 use crate::Result;
 use crate::client::{Client, path};
-use crate::rng::Rng;
 
 /// The prefix of all keys.
 pub const KEY_PREFIX: &str = "k";
@@ -182,7 +182,7 @@ impl Worker {
         path: &str,
         request: &Q,
     ) -> Result<A> {
-        let address = *self.rng.pick(&self.addresses);
+        let address = self.rng.pick(&self.addresses);
         let call = async {
             if self.connection.is_none() {
                 self.connection = Some(Client::connect(address).await?);
@@ -218,7 +218,7 @@ impl Worker {
     async fn read(&mut self) {
         let written = self.history.written();
         let newest = self.history.newest.get();
-        let recent = (self.rng.below(200) as usize).min(written);
+        let recent = self.rng.below(200).min(written);
         let number = written - recent;
         let Some(revision) = self.history.revision_of(number) else {
             return sleep(PAUSE).await;

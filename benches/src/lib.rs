@@ -15,8 +15,6 @@ pub mod load;
 pub mod member;
 pub mod namespaces;
 pub mod proxy;
-pub mod real;
-pub mod rng;
 
 /// An error that ends a harness. It is printed.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use trilith_testkit::Rng;
 
 use crate::client::{Client, frame, path};
 use crate::host::{self, Usage};
-use crate::rng::Rng;
 use crate::{Error, Result};
 
 /// The size of each value. With keys of 8 bytes, etcd's own benchmark calls this a small record.
@@ -134,7 +134,7 @@ impl Run {
         Ok(Rc::new(Run {
             work,
             keys: data.keys,
-            value: (0..data.value_bytes).map(|_| rng.next_u64() as u8).collect(),
+            value: rng.bytes(data.value_bytes).into(),
             sequence: sequence.then(|| Cell::new(0)),
             stop: Cell::new(false),
             measuring: Cell::new(sequence),
@@ -148,7 +148,7 @@ impl Run {
             Some(next) if next.get() >= self.keys => None,
             Some(next) => Some(next.replace(next.get() + 1)),
             None if self.stop.get() => None,
-            None => Some(rng.below(self.keys)),
+            None => Some(rng.below_u64(self.keys)),
         }
     }
 

@@ -5,14 +5,15 @@
 use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use trilith_testkit::free_address;
+use trilith_testkit::{Process, free_address, member_flags};
 
+use crate::Result;
 use crate::client::{Client, path};
-use crate::{Error, Result};
 
 /// The timeout of a start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,7 +44,7 @@ pub struct Launch {
 /// A running server. It is killed when the value is dropped.
 #[derive(Debug)]
 pub struct Member {
-    child: Child,
+    process: Process,
     /// The listen address for clients.
     pub client: SocketAddr,
     log: PathBuf,
@@ -78,8 +79,6 @@ impl Launch {
     /// Starts the process. Does not wait for it.
     pub fn spawn(&self) -> Result<Member> {
         std::fs::create_dir_all(&self.folder)?;
-        let log = std::fs::File::options().create(true).append(true).open(self.log_path())?;
-        let (client, peer) = (format!("http://{}", self.client), format!("http://{}", self.peer));
         let advertised = format!("http://{}", self.peer_advertised);
         let cluster = match self.initial_cluster.as_str() {
             "" => format!("{}={advertised}", self.name),
@@ -87,24 +86,22 @@ impl Launch {
         };
         let started = Instant::now();
         let mut words = self.inside.iter().map(OsStr::new).chain([self.binary.as_os_str()]);
-        let child = Command::new(words.next().unwrap_or_default())
+        let mut command = Command::new(words.next().unwrap_or_default());
+        command
             .args(words)
             .env_clear()
             .env("PATH", std::env::var_os("PATH").unwrap_or_default())
-            .arg(format!("--name={}", self.name))
-            .arg(format!("--data-dir={}", self.folder.join("data").display()))
-            .arg(format!("--listen-client-urls={client}"))
-            .arg(format!("--advertise-client-urls={client}"))
-            .arg(format!("--listen-peer-urls={peer}"))
-            .arg(format!("--initial-advertise-peer-urls={advertised}"))
-            .arg(format!("--initial-cluster={cluster}"))
-            .args(&self.flags)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()
-            .map_err(|e| format!("{}: {e}", self.binary.display()))?;
-        Ok(Member { child, client: self.client, log: self.log_path(), started })
+            .args(member_flags(&self.name, &self.folder.join("data"), self.client, self.peer));
+        if self.peer_advertised != self.peer {
+            // The last occurrence of a flag wins.
+            command.arg(format!("--initial-advertise-peer-urls={advertised}"));
+        }
+        command.arg(format!("--initial-cluster={cluster}")).args(&self.flags);
+        let log = self.log_path();
+        let process = Process::spawn_with_log(command, &log).map_err(|e| {
+            format!("cannot start {} with the log {}: {e}", self.binary.display(), log.display())
+        })?;
+        Ok(Member { process, client: self.client, log, started })
     }
 
     /// Starts the process, and waits until it answers a linearizable read.
@@ -118,19 +115,24 @@ impl Launch {
 impl Member {
     /// The process id.
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.id()
+    }
+
+    /// Sends a signal to the process.
+    pub fn signal(&self, signal: Signal) {
+        self.process.signal(signal);
     }
 
     /// The exit status, if the process has ended.
     pub fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
-        Ok(self.child.try_wait()?)
+        Ok(self.process.try_wait()?)
     }
 
     /// Waits until the server answers a linearizable read. Returns the time since the process started.
     pub async fn ready(&mut self) -> Result<Duration> {
         let asked = Instant::now();
         loop {
-            if let Some(status) = self.child.try_wait()? {
+            if let Some(status) = self.process.try_wait()? {
                 return Err(format!("the server ended with {status}: {}", self.log_tail()).into());
             }
             if self.read_once().await.is_ok() {
@@ -152,10 +154,8 @@ impl Member {
 
     /// Kills the process with SIGKILL. Returns an error if it had already ended by itself.
     pub fn kill(mut self) -> Result<()> {
-        let ended = self.child.try_wait()?;
-        self.child.kill()?;
-        self.child.wait()?;
-        match ended {
+        // Dropping the process kills it and waits for its exit.
+        match self.process.try_wait()? {
             Some(status) => Err(format!("the server ended with {status}: {}", self.log_tail()).into()),
             None => Ok(()),
         }
@@ -171,14 +171,6 @@ impl Member {
     }
 }
 
-impl Drop for Member {
-    fn drop(&mut self) {
-        // Both fail if the process has already ended.
-        drop(self.child.kill());
-        drop(self.child.wait());
-    }
-}
-
 /// The path of a directory below `parent`. Deletes what an earlier run left there.
 pub fn unused(parent: &Path, name: &str) -> Result<PathBuf> {
     let path = parent.join(name);
@@ -186,37 +178,6 @@ pub fn unused(parent: &Path, name: &str) -> Result<PathBuf> {
         std::fs::remove_dir_all(&path)?;
     }
     Ok(path)
-}
-
-/// A folder that is removed at the end, unless it is kept for a look at what went wrong.
-#[derive(Debug)]
-pub struct Scratch {
-    /// The folder.
-    pub path: PathBuf,
-    keep: bool,
-}
-
-impl Scratch {
-    /// A new folder under `parent`.
-    pub fn new(parent: &Path, name: &str) -> Result<Scratch> {
-        let path = unused(parent, &format!("trilith-{name}-{}", std::process::id()))?;
-        std::fs::create_dir_all(&path).map_err(|e| Error::from(format!("{}: {e}", path.display())))?;
-        Ok(Scratch { path, keep: false })
-    }
-
-    /// Leaves the folder where it is.
-    pub fn keep(&mut self) {
-        self.keep = true;
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        if !self.keep {
-            // What is left of a scratch folder harms nobody.
-            drop(std::fs::remove_dir_all(&self.path));
-        }
-    }
 }
 
 /// The Trilith binary, which cargo puts beside the harness.

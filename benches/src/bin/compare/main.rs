@@ -15,8 +15,9 @@ use std::time::Duration;
 
 use clap::Parser;
 use trilith_benches::load::{self, Data, Measured, Server, Shape, Work};
-use trilith_benches::member::{Launch, Member, Scratch, our_binary, unused};
-use trilith_benches::{Result, block_on, host, real};
+use trilith_benches::member::{Launch, Member, our_binary, unused};
+use trilith_benches::{Result, block_on, host};
+use trilith_testkit::{TempDir, real_etcd};
 
 use table::{Cell, Memory, Results};
 
@@ -93,15 +94,15 @@ fn main() -> Result<()> {
     if cfg!(debug_assertions) {
         eprintln!("this is a build without optimisation: its figures say little");
     }
-    let scratch = Scratch::new(&args.folder, "compare")?;
-    println!("{}", host::describe(&scratch.path));
-    block_on(compare(&args, &scratch.path))
+    let scratch = TempDir::try_below(&args.folder, "compare")?;
+    println!("{}", host::describe(&scratch));
+    block_on(compare(&args, &scratch))
 }
 
 fn contestants(args: &Args) -> Result<Vec<Contestant>> {
     let etcd = Contestant {
         name: "etcd".into(),
-        binary: args.etcd.clone().map_or_else(|| real::binary("etcd"), Ok)?,
+        binary: args.etcd.clone().map_or_else(|| real_etcd("etcd"), Ok)?,
         // A million keys with their history exceed the default quota of 2 GiB.
         flags: vec!["--quota-backend-bytes=8589934592".into(), "--log-level=error".into()],
     };

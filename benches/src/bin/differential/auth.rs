@@ -4,10 +4,10 @@
 use bytes::Bytes;
 use trilith_benches::Result;
 use trilith_benches::client::path;
-use trilith_benches::rng::Rng;
 use trilith_proto::authpb::{Permission, UserAddOptions};
 use trilith_proto::etcdserverpb::request_op::Request as Inner;
 use trilith_proto::etcdserverpb::*;
+use trilith_testkit::Rng;
 
 use crate::actor::{Actor, Call, call};
 use crate::run::{Pair, Setup};
@@ -44,8 +44,7 @@ pub(crate) async fn compare(setup: &Setup, seed: u64, steps: usize) -> Result<us
         if step % LOGINS_EVERY == 0 {
             actors = log_in(&mut pair).await?;
         }
-        let chosen =
-            if program.rng.chance(45) { 0 } else { program.rng.below(actors.len() as u64 + 1) as usize };
+        let chosen = if program.rng.chance(45) { 0 } else { program.rng.below(actors.len() + 1) };
         let actor = actors.get_mut(chosen).unwrap_or(&mut nobody);
         match program.rng.below(100) {
             0..3 => actor.watch(program.watch()).await?,
@@ -143,8 +142,8 @@ impl Program {
 
     fn manage(&mut self) -> Call {
         let people: Vec<&str> = PEOPLE.iter().chain(&OTHERS).copied().collect();
-        let name = (*self.rng.pick(&people)).to_owned();
-        let role = (*self.rng.pick(&ROLES)).to_owned();
+        let name = self.rng.pick(&people).to_owned();
+        let role = self.rng.pick(&ROLES).to_owned();
         match self.rng.below(100) {
             0..12 => user_add(&name, OTHERS.contains(&&*name)),
             12..15 => call("/etcdserverpb.Auth/UserDelete", AuthUserDeleteRequest { name }),
@@ -162,7 +161,7 @@ impl Program {
             59..65 => call("/etcdserverpb.Auth/RoleGet", AuthRoleGetRequest { role }),
             65..68 => call("/etcdserverpb.Auth/RoleList", AuthRoleListRequest {}),
             68..92 => {
-                let (key, range_end) = self.rng.pick(&self.permissions).clone();
+                let (key, range_end) = self.rng.pick_ref(&self.permissions).clone();
                 let perm = Permission { perm_type: self.rng.below(3) as i32, key, range_end };
                 let perm = match self.rng.below(30) {
                     0 => None,
@@ -174,7 +173,7 @@ impl Program {
                 call("/etcdserverpb.Auth/RoleGrantPermission", request)
             }
             _ => {
-                let (key, range_end) = self.rng.pick(&self.permissions).clone();
+                let (key, range_end) = self.rng.pick_ref(&self.permissions).clone();
                 let request = AuthRoleRevokePermissionRequest { role, key, range_end };
                 call("/etcdserverpb.Auth/RoleRevokePermission", request)
             }
@@ -182,8 +181,8 @@ impl Program {
     }
 
     fn key(&mut self) -> Bytes {
-        let len = 1 + self.rng.below(2) as usize;
-        (0..len).map(|_| *self.rng.pick(b"abcd")).collect()
+        let len = 1 + self.rng.below(2);
+        (0..len).map(|_| self.rng.pick(b"abcd")).collect()
     }
 
     /// A single key, a non-empty range, or all keys from one on.

@@ -11,10 +11,10 @@ use prost::Message;
 use tokio::task::JoinHandle;
 use trilith_benches::Result;
 use trilith_benches::client::{Answer, Client, Stream, path};
-use trilith_benches::rng::Rng;
 use trilith_proto::etcdserverpb::*;
 use trilith_proto::v3electionpb::*;
 use trilith_proto::v3lockpb::*;
+use trilith_testkit::Rng;
 
 use crate::compare::explain;
 use crate::run::Pair;
@@ -31,7 +31,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Runs programs on both servers. Returns the number of equal steps.
 pub(crate) async fn compare(pair: &mut Pair, rng: &mut Rng, programs: usize, steps: usize) -> Result<usize> {
     for program in 0..programs {
-        let seed = rng.next_u64();
+        let seed = rng.next();
         let etcd = Program::run(&pair.etcd.client, seed, steps).await?;
         let ours = Program::run(&pair.ours.client, seed, steps).await?;
         if etcd != ours {

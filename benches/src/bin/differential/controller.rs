@@ -4,11 +4,11 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use trilith_benches::rng::Rng;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::response_op::Response as Inner;
 use trilith_proto::etcdserverpb::*;
 use trilith_proto::mvccpb::KeyValue;
+use trilith_testkit::Rng;
 
 use crate::generate::prefix_end;
 use crate::op::{Op, Response};
@@ -64,7 +64,7 @@ impl Controller {
     /// A known key with its revision, or a key that may not exist.
     fn object(&self, rng: &mut Rng) -> (Bytes, i64) {
         if !self.known.is_empty() && rng.chance(75) {
-            return self.known[rng.below(self.known.len() as u64) as usize].clone();
+            return self.known[rng.below(self.known.len())].clone();
         }
         let (resource, object) = (rng.pick(&RESOURCES), rng.below(60));
         (format!("/registry/{resource}/default/{object}").into(), 0)

@@ -1,11 +1,11 @@
 //! Random requests: mostly valid ones on few keys, so that they interact, and some of every invalid kind.
 
 use bytes::Bytes;
-use trilith_benches::rng::Rng;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::*;
 use trilith_proto::v3electionpb::*;
 use trilith_proto::v3lockpb::*;
+use trilith_testkit::Rng;
 
 use crate::controller::Controller;
 use crate::op::{Op, Response};
@@ -140,9 +140,9 @@ impl Generator {
     fn key(&mut self) -> Bytes {
         const FIRST: &[u8] = b"abcde";
         const LATER: &[u8] = &[b'a', b'b', 0, 0xff, b'/'];
-        let mut key = vec![*self.rng.pick(FIRST)];
+        let mut key = vec![self.rng.pick(FIRST)];
         for _ in 0..self.rng.below(3) {
-            key.push(*self.rng.pick(LATER));
+            key.push(self.rng.pick(LATER));
         }
         match self.rng.below(1000) {
             0..8 => return Bytes::new(),
@@ -158,9 +158,9 @@ impl Generator {
         let len = match self.rng.below(1000) {
             0..50 => return Bytes::new(),
             50..150 => return Bytes::from_static(b"same"),
-            150..960 => self.rng.below(40) as usize,
-            960..999 => self.rng.below(9000) as usize,
-            _ => self.rng.below(300_000) as usize,
+            150..960 => self.rng.below(40),
+            960..999 => self.rng.below(9000),
+            _ => self.rng.below(300_000),
         };
         let mut value = format!("{}-", self.values).into_bytes();
         value.resize(len.max(value.len()), b'v');
@@ -249,7 +249,7 @@ impl Generator {
     }
 
     fn lease(&mut self) -> i64 {
-        if self.rng.chance(3) { self.rng.between(100, 110) } else { *self.rng.pick(&LEASES) }
+        if self.rng.chance(3) { self.rng.between(100, 110) } else { self.rng.pick(&LEASES) }
     }
 
     fn put(&mut self) -> PutRequest {
@@ -278,7 +278,7 @@ impl Generator {
         let len = match self.rng.below(10) {
             0 => REQUEST_BYTES_MAX + 600_000,
             1..4 => REQUEST_BYTES_MAX + 1000,
-            _ => self.rng.below(100_000) as usize,
+            _ => self.rng.below(100_000),
         };
         PutRequest { key: self.key(), value: vec![b'V'; len].into(), ..Default::default() }
     }
@@ -315,7 +315,7 @@ impl Generator {
     /// at an unpredictable time.
     fn short_lease(&mut self) -> Op {
         let id = 1_000_000 + self.rng.between(0, 100);
-        let ttl = *self.rng.pick(&[0, -1, 1, 2]);
+        let ttl = self.rng.pick(&[0, -1, 1, 2]);
         self.pending.push(Op::Revoke(LeaseRevokeRequest { id }));
         Op::Grant(LeaseGrantRequest { ttl, id })
     }
@@ -351,7 +351,7 @@ impl Generator {
     }
 
     fn long_txn(&mut self) -> TxnRequest {
-        let len = TXN_OPS_MAX + self.rng.below(2) as usize;
+        let len = TXN_OPS_MAX + self.rng.below(2);
         let op = |i: usize| {
             let put = PutRequest { key: format!("long{i}").into(), value: "x".into(), ..Default::default() };
             RequestOp { request: Some(request_op::Request::RequestPut(put)) }
@@ -386,8 +386,8 @@ impl Generator {
             CompareTarget::Value,
             CompareTarget::Lease,
         ];
-        let target = *self.rng.pick(&TARGETS);
-        let result = *self.rng.pick(&[
+        let target = self.rng.pick(&TARGETS);
+        let result = self.rng.pick(&[
             CompareResult::Equal,
             CompareResult::Greater,
             CompareResult::Less,
@@ -399,7 +399,7 @@ impl Generator {
             _ => self.revision - self.rng.between(0, 30),
         };
         // Sometimes the value does not fit the target.
-        let given = if self.rng.chance(3) { *self.rng.pick(&TARGETS) } else { target };
+        let given = if self.rng.chance(3) { self.rng.pick(&TARGETS) } else { target };
         let target_union = match given {
             _ if self.rng.chance(5) => None,
             CompareTarget::Version => Some(TargetUnion::Version(self.rng.between(0, 5))),

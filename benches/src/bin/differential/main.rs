@@ -19,13 +19,13 @@ mod watch;
 mod watchers;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use trilith_benches::member::{Scratch, our_binary};
-use trilith_benches::rng::{Rng, fresh_seed};
-use trilith_benches::{Result, block_on, real};
+use trilith_benches::member::our_binary;
+use trilith_benches::{Result, block_on};
+use trilith_testkit::{Rng, TempDir, fresh_seed, real_etcd};
 
 use generate::Generator;
 use op::Op;
@@ -81,21 +81,21 @@ fn main() -> Result<()> {
     let args = Args::parse();
     let seed = args.seed.unwrap_or_else(fresh_seed);
     println!("differential: {} requests, seed {seed}", args.ops);
-    let mut scratch = Scratch::new(&args.folder, "differential")?;
+    let mut scratch = TempDir::try_below(&args.folder, "differential")?;
     let outcome = block_on(differential(&args, seed, &scratch));
     if outcome.is_err() {
         scratch.keep();
-        eprintln!("seed {seed} failed; data and logs are in {}", scratch.path.display());
+        eprintln!("seed {seed} failed; data and logs are in {}", scratch.display());
     }
     outcome
 }
 
-async fn differential(args: &Args, seed: u64, scratch: &Scratch) -> Result<()> {
+async fn differential(args: &Args, seed: u64, scratch: &Path) -> Result<()> {
     let setup = Setup {
-        etcd: args.etcd.clone().map_or_else(|| real::binary("etcd"), Ok)?,
+        etcd: args.etcd.clone().map_or_else(|| real_etcd("etcd"), Ok)?,
         ours: args.ours.clone().unwrap_or_else(our_binary),
         ours_flags: args.ours_flag.clone(),
-        folder: scratch.path.clone(),
+        folder: scratch.to_path_buf(),
     };
     if args.json_ops > 0 {
         match json::compare(&setup, seed, args.json_ops).await? {

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use trilith_benches::Result;
 use trilith_benches::client::{Client, Stream, path};
-use trilith_benches::rng::Rng;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::*;
 use trilith_proto::mvccpb::event::EventType;
 use trilith_proto::mvccpb::{Event, KeyValue};
+use trilith_testkit::Rng;
 
 use crate::compare::explain;
 use crate::run::Pair;
@@ -215,7 +215,7 @@ pub(crate) async fn compare_catch_up(
 
 /// Compares the answers of a watch stream to valid and invalid requests. Returns the number of equal answers.
 pub(crate) async fn compare_answers(pair: &Pair, rng: &mut Rng, compacted: i64) -> Result<usize> {
-    let seed = rng.next_u64();
+    let seed = rng.next();
     let mut etcd = answers(&pair.etcd.client, compacted).await?;
     let mut ours = answers(&pair.ours.client, compacted).await?;
     etcd.extend(random_answers(&pair.etcd.client, Rng::new(seed), compacted).await?);

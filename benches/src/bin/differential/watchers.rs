@@ -7,13 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use trilith_benches::Result;
 use trilith_benches::client::{Client, Stream, path};
-use trilith_benches::rng::Rng;
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::*;
 use trilith_proto::mvccpb::Event;
 use trilith_proto::mvccpb::event::EventType;
+use trilith_testkit::Rng;
 
 use crate::compare::explain;
 use crate::run::{Pair, Setup, Side};
@@ -134,8 +134,8 @@ impl Program {
     }
 
     fn key(&mut self) -> Bytes {
-        let len = 1 + self.rng.below(2) as usize;
-        (0..len).map(|_| *self.rng.pick(b"abc")).collect()
+        let len = 1 + self.rng.below(2);
+        (0..len).map(|_| self.rng.pick(b"abc")).collect()
     }
 
     fn range_end(&mut self) -> Bytes {
@@ -212,7 +212,7 @@ impl Program {
     async fn cancel(&mut self) -> Result<()> {
         let known: Vec<i64> = self.watchers.keys().copied().collect();
         let unknown = known.is_empty() || self.rng.chance(20);
-        let watch_id = if unknown { self.rng.between(0, CHOSEN_ID_MAX) } else { *self.rng.pick(&known) };
+        let watch_id = if unknown { self.rng.between(0, CHOSEN_ID_MAX) } else { self.rng.pick(&known) };
         self.stream.send(&request(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })))?;
         let mut responses = Vec::new();
         if self.watchers.remove(&watch_id).is_some() {

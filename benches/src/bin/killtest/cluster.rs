@@ -14,8 +14,8 @@ use trilith_benches::cluster::{Cluster, Network};
 use trilith_benches::cluster_load::{History, Load, Style};
 use trilith_benches::namespaces::Namespaces;
 use trilith_benches::proxy::Links;
-use trilith_benches::rng::Rng;
 use trilith_benches::{Result, block_on};
+use trilith_testkit::Rng;
 
 /// The kinds of faults.
 #[derive(Debug, Clone, Copy)]
@@ -127,11 +127,11 @@ pub(crate) fn run(plan: &Plan<'_>) -> Result<()> {
 /// Injects a random fault, and ends it after a while. Returns its description.
 async fn trouble(cluster: &mut Cluster, rng: &mut Rng, plan: &Plan<'_>) -> Result<String> {
     let possible = if plan.may_fill { &TROUBLES[..] } else { &TROUBLES[..TROUBLES.len() - 1] };
-    let what = *rng.pick(possible);
-    let count = cluster.members.len() as u64;
+    let what = rng.pick(possible);
+    let count = cluster.members.len();
     let leader = cluster.leader().await?;
-    let random = rng.below(count) as usize;
-    let pause = |rng: &mut Rng, most| Duration::from_millis(rng.below(most));
+    let random = rng.below(count);
+    let pause = |rng: &mut Rng, most| Duration::from_millis(rng.below_u64(most));
     sleep(pause(rng, 500)).await;
     match what {
         Trouble::KillOne => {
@@ -144,11 +144,11 @@ async fn trouble(cluster: &mut Cluster, rng: &mut Rng, plan: &Plan<'_>) -> Resul
         }
         Trouble::KillMost => {
             cluster.kill(random)?;
-            cluster.kill((random + 1) % count as usize)?;
+            cluster.kill((random + 1) % count)?;
             sleep(pause(rng, 1500)).await;
         }
         Trouble::KillAll => {
-            for at in 0..count as usize {
+            for at in 0..count {
                 cluster.kill(at)?;
             }
         }
@@ -160,9 +160,9 @@ async fn trouble(cluster: &mut Cluster, rng: &mut Rng, plan: &Plan<'_>) -> Resul
         }
         Trouble::Freeze | Trouble::FreezeLeader => {
             let at = if matches!(what, Trouble::Freeze) { random } else { leader };
-            cluster.freeze(at)?;
+            cluster.freeze(at);
             sleep(pause(rng, 4000)).await;
-            cluster.thaw(at)?;
+            cluster.thaw(at);
         }
         Trouble::CutOff | Trouble::CutOffLeader => {
             let at = if matches!(what, Trouble::CutOff) { random } else { leader };

@@ -12,16 +12,16 @@ mod cluster;
 mod writes;
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
 use trilith_benches::client::{Client, path};
-use trilith_benches::member::{Launch, Member, Scratch, our_binary};
-use trilith_benches::rng::{Rng, fresh_seed};
+use trilith_benches::member::{Launch, Member, our_binary};
 use trilith_benches::{Result, block_on, host, load};
 use trilith_proto::etcdserverpb::*;
+use trilith_testkit::{Rng, TempDir, fresh_seed};
 
 use check::Model;
 use writes::Round;
@@ -76,9 +76,9 @@ struct Args {
 }
 
 impl Args {
-    fn launch(&self, scratch: &Scratch) -> Result<Launch> {
+    fn launch(&self, scratch: &Path) -> Result<Launch> {
         let server = self.server.clone().unwrap_or_else(our_binary);
-        Launch::new(&server, scratch.path.clone(), &[])
+        Launch::new(&server, scratch.to_path_buf(), &[])
     }
 
     /// The flags of the start with this number.
@@ -94,14 +94,14 @@ impl Args {
 fn main() -> Result<()> {
     let args = Args::parse();
     let seed = args.seed.unwrap_or_else(fresh_seed);
-    let mut scratch = Scratch::new(&args.folder, "killtest")?;
-    println!("killtest: seed {seed}; {}", host::describe(&scratch.path));
+    let mut scratch = TempDir::try_below(&args.folder, "killtest")?;
+    println!("killtest: seed {seed}; {}", host::describe(&scratch));
     let server = args.server.clone().unwrap_or_else(our_binary);
     let outcome = match args.million {
         true => block_on(million(&args, &scratch)),
         false if args.members > 1 => cluster::run(&cluster::Plan {
             server: &server,
-            folder: args.disks.as_deref().unwrap_or(&scratch.path),
+            folder: args.disks.as_deref().unwrap_or(&scratch),
             may_fill: args.disks.is_some(),
             members: args.members,
             rounds: args.rounds,
@@ -115,12 +115,12 @@ fn main() -> Result<()> {
     };
     if outcome.is_err() {
         scratch.keep();
-        eprintln!("seed {seed} failed; data and log are in {}", scratch.path.display());
+        eprintln!("seed {seed} failed; data and log are in {}", scratch.display());
     }
     outcome
 }
 
-async fn rounds(args: &Args, seed: u64, scratch: &Scratch) -> Result<()> {
+async fn rounds(args: &Args, seed: u64, scratch: &Path) -> Result<()> {
     let begin = Instant::now();
     let mut rng = Rng::new(seed);
     let mut launch = args.launch(scratch)?;
@@ -180,7 +180,7 @@ async fn kill_while_starting(
     launch.flags = args.flags(*starts);
     *starts += 1;
     let member = launch.spawn()?;
-    tokio::time::sleep(Duration::from_micros(rng.below(80_000))).await;
+    tokio::time::sleep(Duration::from_micros(rng.below_u64(80_000))).await;
     member.kill()
 }
 
@@ -209,7 +209,7 @@ async fn load_and_kill(
     let mut tasks = Vec::new();
     for (i, client) in clients.into_iter().enumerate() {
         let name = format!("r{number}c{i}");
-        let rng = Rng::new(rng.next_u64());
+        let rng = Rng::new(rng.next());
         tasks.push(tokio::task::spawn_local(writes::client(client, round.clone(), rng, name)));
     }
     let time = Duration::from_micros(rng.between(15_000, args.load_ms_max as i64 * 1000) as u64);
@@ -245,7 +245,7 @@ async fn check_lease(client: &mut Client, newest: usize) -> Result<()> {
     (ids == expected).then_some(()).ok_or_else(|| format!("leases {ids:?} for 1 to {newest}").into())
 }
 
-async fn million(args: &Args, scratch: &Scratch) -> Result<()> {
+async fn million(args: &Args, scratch: &Path) -> Result<()> {
     let mut launch = args.launch(scratch)?;
     let mut starts = 0;
     let (mut member, _) = start(args, &mut launch, &mut starts).await?;

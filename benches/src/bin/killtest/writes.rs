@@ -6,11 +6,11 @@ use std::rc::Rc;
 use bytes::Bytes;
 use trilith_benches::Result;
 use trilith_benches::client::{Client, path};
-use trilith_benches::rng::Rng;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::response_op;
 use trilith_proto::etcdserverpb::*;
+use trilith_testkit::Rng;
 
 /// The number of keys, which all clients share.
 const KEYS: u64 = 300;
@@ -97,7 +97,7 @@ fn key(number: u64) -> Bytes {
 }
 
 fn put(rng: &mut Rng, key: Bytes, name: &str) -> Change {
-    let len = if rng.below(300) == 0 { LONG_VALUE_BYTES } else { rng.below(VALUE_BYTES_MAX) };
+    let len = if rng.below(300) == 0 { LONG_VALUE_BYTES } else { rng.below_u64(VALUE_BYTES_MAX) };
     let mut value = name.as_bytes().to_vec();
     value.push(b' ');
     value.resize(value.len().max(len as usize), b'.');
@@ -105,13 +105,13 @@ fn put(rng: &mut Rng, key: Bytes, name: &str) -> Change {
 }
 
 fn delete(rng: &mut Rng) -> Change {
-    let first = rng.below(KEYS);
+    let first = rng.below_u64(KEYS);
     let last = first + if rng.chance(70) { 1 } else { 3 };
     Change::Delete { key: key(first), end: key(last) }
 }
 
 async fn read(client: &mut Client, round: &Round, rng: &mut Rng) -> Result<()> {
-    let request = RangeRequest { key: key(rng.below(KEYS)), ..Default::default() };
+    let request = RangeRequest { key: key(rng.below_u64(KEYS)), ..Default::default() };
     let floor = round.shown.get();
     let response: RangeResponse = client.call(path::RANGE, &request).await?;
     let revision = response.header.map_or(0, |header| header.revision);
@@ -122,7 +122,7 @@ async fn read(client: &mut Client, round: &Round, rng: &mut Rng) -> Result<()> {
 }
 
 async fn write(client: &mut Client, round: &Round, rng: &mut Rng, name: &str) -> Result<()> {
-    let first = rng.below(KEYS);
+    let first = rng.below_u64(KEYS);
     let one = put(rng, key(first), name);
     let branches = match rng.below(10) {
         0..6 => [vec![one.clone()], vec![one]],

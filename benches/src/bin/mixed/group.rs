@@ -9,9 +9,9 @@ use trilith_benches::agreement;
 use trilith_benches::client::{Client, path};
 use trilith_benches::cluster::{Cluster, Network};
 use trilith_benches::cluster_load::{Load, Style};
-use trilith_benches::rng::Rng;
 use trilith_benches::{Error, Result};
 use trilith_proto::etcdserverpb::*;
+use trilith_testkit::Rng;
 
 /// With these limits, an empty member always needs a snapshot, and members compare their hashes every few seconds.
 const FLAGS: [&str; 6] = [
@@ -143,7 +143,7 @@ impl<'s> Group<'s> {
     pub(crate) async fn kill_leader(&mut self, rng: &mut Rng) -> Result<()> {
         let leader = self.cluster.leader().await?;
         self.cluster.kill(leader)?;
-        sleep(Duration::from_millis(rng.below(2500))).await;
+        sleep(Duration::from_millis(rng.below_u64(2500))).await;
         self.cluster.start(leader)
     }
 

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use trilith_benches::Result;
-use trilith_benches::rng::Rng;
+use trilith_testkit::Rng;
 
 use crate::group::{Group, Kind};
 

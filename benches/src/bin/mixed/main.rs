@@ -8,13 +8,13 @@ mod group;
 mod in_place;
 mod services;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::Parser;
-use trilith_benches::member::{Scratch, our_binary};
-use trilith_benches::rng::{Rng, fresh_seed};
-use trilith_benches::{Result, block_on, real};
+use trilith_benches::member::our_binary;
+use trilith_benches::{Result, block_on};
+use trilith_testkit::{Rng, TempDir, fresh_seed, real_etcd};
 
 use Kind::{Etcd, Trilith};
 use group::{Group, Kind, Setup};
@@ -62,19 +62,19 @@ const PARTS: [(&str, Part); 6] = [
 fn main() -> Result<()> {
     let args = Args::parse();
     let seed = args.seed.unwrap_or_else(fresh_seed);
-    let mut scratch = Scratch::new(&args.folder, "mixed")?;
+    let mut scratch = TempDir::try_below(&args.folder, "mixed")?;
     println!("mixed: seed {seed}");
     let setup = Setup {
-        etcd: real::binary("etcd")?,
+        etcd: real_etcd("etcd")?,
         trilith: our_binary(),
         export: our_binary().with_file_name("etcdutl"),
-        folder: scratch.path.clone(),
+        folder: scratch.to_path_buf(),
         seed,
     };
     let outcome = run(&args, &setup);
     if outcome.is_err() {
         scratch.keep();
-        eprintln!("seed {seed} failed; data and logs are in {}", scratch.path.display());
+        eprintln!("seed {seed} failed; data and logs are in {}", scratch.display());
     }
     outcome
 }
@@ -99,7 +99,7 @@ fn run(args: &Args, setup: &Setup) -> Result<()> {
 
 impl Part {
     /// Runs the part. Returns a summary of the clients' requests.
-    async fn run(self, setup: &Setup, folder: &std::path::Path, rng: &mut Rng) -> Result<String> {
+    async fn run(self, setup: &Setup, folder: &Path, rng: &mut Rng) -> Result<String> {
         match self {
             Part::Together(kinds) => {
                 let mut group = Group::start(setup, folder, &kinds).await?;

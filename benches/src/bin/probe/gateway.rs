@@ -12,8 +12,8 @@ use bytes::Bytes;
 use http::{Request, StatusCode};
 use trilith_benches::http::Http;
 use trilith_benches::load::{self, Data, Shape, Work};
-use trilith_benches::rng::Rng;
 use trilith_benches::{Result, host};
+use trilith_testkit::Rng;
 
 use crate::{Contestant, Running};
 
@@ -73,10 +73,10 @@ async fn puts(running: &Running, connections: usize, time: Duration) -> Result<f
 async fn put_random_keys(address: SocketAddr, seed: u64, answered: Rc<Cell<Option<u32>>>) -> Result<()> {
     let mut http = Http::new(address);
     let mut rng = Rng::new(seed);
-    let value: Vec<u8> = (0..DATA.value_bytes).map(|_| rng.next_u64() as u8).collect();
+    let value = rng.bytes(DATA.value_bytes);
     let value = STANDARD.encode(value);
     while answered.get().is_some() {
-        let key = STANDARD.encode(load::key(rng.below(DATA.keys)));
+        let key = STANDARD.encode(load::key(rng.below_u64(DATA.keys)));
         let body = Bytes::from(format!("{{\"key\":\"{key}\",\"value\":\"{value}\"}}"));
         let response = http.send(Request::post("/v3/kv/put").body(body)?).await?;
         if response.status() != StatusCode::OK {

@@ -21,11 +21,12 @@ use clap::{Parser, Subcommand};
 use trilith_benches::client::{Client, path};
 use trilith_benches::cluster::{Cluster, Network};
 use trilith_benches::load::{Data, Server, Shape};
-use trilith_benches::member::{Launch, Member, Scratch, our_binary, unused};
-use trilith_benches::{Result, block_on, host, real};
+use trilith_benches::member::{Launch, Member, our_binary, unused};
+use trilith_benches::{Result, block_on, host};
 use trilith_proto::etcdserverpb::{
     DeleteRangeRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse, request_op,
 };
+use trilith_testkit::{TempDir, real_etcd};
 
 const CROWD: Shape = Shape { connections: 100, in_flight: 1000 };
 /// The number of deletions per transaction. etcd accepts at most 128.
@@ -130,21 +131,21 @@ fn main() -> Result<()> {
     if cfg!(debug_assertions) {
         eprintln!("this is a build without optimisation: its figures say little");
     }
-    let scratch = Scratch::new(&args.folder, "probe")?;
-    println!("{}", host::describe(&scratch.path));
+    let scratch = TempDir::try_below(&args.folder, "probe")?;
+    println!("{}", host::describe(&scratch));
     let contestants = contestants(&args)?;
     block_on(async {
         match &args.mode {
-            Mode::Stall(mode) => stall::run(mode, &contestants, &scratch.path).await,
-            Mode::Compaction(mode) => compaction::run(mode, &contestants, &scratch.path).await,
-            Mode::Size(mode) => size::run(mode, &contestants, &scratch.path).await,
-            Mode::Written(mode) => written::run(mode, &contestants, &scratch.path).await,
-            Mode::List(mode) => list::run(mode, &contestants, &scratch.path).await,
-            Mode::Failover(mode) => failover::run(mode, &contestants, &scratch.path).await,
-            Mode::Watch(mode) => watch::run(mode, &contestants, &scratch.path).await,
-            Mode::Lease(mode) => lease::run(mode, &contestants, &scratch.path).await,
-            Mode::Gateway(mode) => gateway::run(mode, &contestants, &scratch.path).await,
-            Mode::Resync(mode) => resync::run(mode, &contestants, &scratch.path).await,
+            Mode::Stall(mode) => stall::run(mode, &contestants, &scratch).await,
+            Mode::Compaction(mode) => compaction::run(mode, &contestants, &scratch).await,
+            Mode::Size(mode) => size::run(mode, &contestants, &scratch).await,
+            Mode::Written(mode) => written::run(mode, &contestants, &scratch).await,
+            Mode::List(mode) => list::run(mode, &contestants, &scratch).await,
+            Mode::Failover(mode) => failover::run(mode, &contestants, &scratch).await,
+            Mode::Watch(mode) => watch::run(mode, &contestants, &scratch).await,
+            Mode::Lease(mode) => lease::run(mode, &contestants, &scratch).await,
+            Mode::Gateway(mode) => gateway::run(mode, &contestants, &scratch).await,
+            Mode::Resync(mode) => resync::run(mode, &contestants, &scratch).await,
         }
     })
 }
@@ -156,7 +157,7 @@ fn contestants(args: &Args) -> Result<Vec<Contestant>> {
     if wanted("etcd") {
         all.push(Contestant {
             name: "etcd",
-            binary: args.etcd.clone().map_or_else(|| real::binary("etcd"), Ok)?,
+            binary: args.etcd.clone().map_or_else(|| real_etcd("etcd"), Ok)?,
             flags: vec![quota.clone(), "--log-level=error".into()],
         });
     }

@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 
 use trilith_benches::client::{Client, frame, path};
 use trilith_benches::load::{self, Data};
-use trilith_benches::rng::Rng;
 use trilith_benches::{Result, block_on};
 use trilith_proto::etcdserverpb::*;
+use trilith_testkit::Rng;
 
 use crate::Contestant;
 use crate::disk::Writer;
@@ -178,9 +178,9 @@ async fn caller(
     waits: Rc<RefCell<Waits>>,
     stop: Arc<AtomicBool>,
 ) -> Result<()> {
-    let value: Vec<u8> = (0..data.value_bytes).map(|_| rng.next_u64() as u8).collect();
+    let value = rng.bytes(data.value_bytes);
     while !stop.load(Ordering::Relaxed) {
-        let key = load::key(rng.below(data.keys));
+        let key = load::key(rng.below_u64(data.keys));
         let (path, request) = match kind {
             Kind::Put => {
                 (path::PUT, frame(&PutRequest { key, value: value.clone().into(), ..Default::default() }))

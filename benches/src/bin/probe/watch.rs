@@ -11,10 +11,10 @@ use hdrhistogram::Histogram;
 use tokio::time::MissedTickBehavior;
 use trilith_benches::client::{Client, Stream, path};
 use trilith_benches::load::{self, Data, Work};
-use trilith_benches::rng::Rng;
 use trilith_benches::{Error, Result};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, WatchCreateRequest, WatchRequest, WatchResponse};
+use trilith_testkit::Rng;
 
 use crate::{CROWD, Contestant, Running};
 
@@ -120,7 +120,7 @@ async fn deliveries(args: &Args, name: &str, running: &Running) -> Result<()> {
         for _ in 0..each {
             let value = Bytes::copy_from_slice(&(seen.begin.elapsed().as_micros() as u64).to_be_bytes());
             let request =
-                PutRequest { key: load::key(rng.below(args.watchers)), value, ..Default::default() };
+                PutRequest { key: load::key(rng.below_u64(args.watchers)), value, ..Default::default() };
             let mut client = clients[sent as usize % CONNECTIONS].clone();
             puts.push(tokio::task::spawn_local(async move {
                 client.call::<_, PutResponse>(path::PUT, &request).await.map(drop)

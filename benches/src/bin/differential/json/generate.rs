@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use http::Method;
 use serde_json::json;
-use trilith_benches::rng::Rng;
+use trilith_testkit::Rng;
 
 use crate::op::Response;
 
@@ -138,7 +138,7 @@ impl Generator {
         if let Some(request) = self.pending.pop() {
             return request;
         }
-        self.lease = *self.rng.pick(&LEASES);
+        self.lease = self.rng.pick(&LEASES);
         match self.rng.below(100) {
             0..5 => self.stray(),
             5..8 if self.users() => self.login(),
@@ -156,10 +156,10 @@ impl Generator {
     /// A valid or slightly damaged request to a random route.
     fn call(&mut self) -> JsonRequest {
         let routes = &self.schema.routes;
-        let route = self.rng.pick(routes);
+        let route = self.rng.pick_ref(routes);
         let (mut path, mut message) = (route.path, route.request);
         if ENDLESS.contains(&path) || self.rng.chance(50) {
-            path = *self.rng.pick(&KEY_VALUE);
+            path = self.rng.pick(&KEY_VALUE);
             message = routes.iter().find(|route| route.path == path).map_or(message, |route| route.request);
         }
         let mut body = Vec::new();
@@ -190,9 +190,9 @@ impl Generator {
         if self.rng.chance(50) {
             const METHODS: [Method; 6] =
                 [Method::GET, Method::PUT, Method::DELETE, Method::HEAD, Method::PATCH, Method::OPTIONS];
-            request.method = self.rng.pick(&METHODS).clone();
+            request.method = self.rng.pick_ref(&METHODS).clone();
         } else {
-            request.path = (*self.rng.pick(&STRAY_PATHS)).to_owned();
+            request.path = self.rng.pick(&STRAY_PATHS).to_owned();
         }
         request
     }
@@ -254,7 +254,7 @@ impl Generator {
     fn watch(&mut self) -> JsonRequest {
         let mut create = json!({ "key": MARKER });
         if self.rng.chance(80) {
-            create = json!({ "key": spell::base64(&[*self.rng.pick(KEYS)]), "range_end": "AA==" });
+            create = json!({ "key": spell::base64(&[self.rng.pick(KEYS)]), "range_end": "AA==" });
         }
         let mut sees_deletes = true;
         if self.rng.chance(30) {
@@ -268,7 +268,7 @@ impl Generator {
         }
         create["prev_kv"] = self.rng.chance(30).into();
         create["watch_id"] = self.rng.below(5).into();
-        let name = *self.rng.pick(&["create_request", "createRequest"]);
+        let name = self.rng.pick(&["create_request", "createRequest"]);
         let mut request = post("/v3/watch", json!({ name: create }).to_string());
         request.end = End::Marker { start_revision, sees_deletes };
         request
@@ -293,7 +293,7 @@ impl Generator {
 
     fn message(&mut self, out: &mut Vec<u8>, message: &str, depth: u32) {
         let fields = self.schema.fields(message);
-        let choices = fields.iter().filter(|field| field.one_of).count().max(1) as u64;
+        let choices = fields.iter().filter(|field| field.one_of).count().max(1);
         let mut chosen = self.rng.below(choices);
         out.push(b'{');
         let begin = out.len();
@@ -363,7 +363,7 @@ impl Generator {
                 spell::text(&mut self.rng, text)
             }
             "uint64" => {
-                let id = *self.rng.pick(&UNKNOWN_MEMBERS);
+                let id = self.rng.pick(&UNKNOWN_MEMBERS);
                 spell::number(&mut self.rng, id)
             }
             "int64" => {
@@ -391,7 +391,7 @@ impl Generator {
                 format!("L{}/{sign}{:x}", self.lease, self.lease.unsigned_abs()).into_bytes()
             }
             (_, "key") => {
-                self.key = *self.rng.pick(KEYS);
+                self.key = self.rng.pick(KEYS);
                 vec![self.key]
             }
             ("authpb.Permission" | "etcdserverpb.AuthRoleRevokePermissionRequest", _) => match self.key % 3 {
@@ -402,7 +402,7 @@ impl Generator {
             (_, "range_end") => match self.rng.below(10) {
                 0..4 => vec![self.key + 1 + self.rng.below(5) as u8],
                 4..6 => vec![0],
-                6 => vec![*self.rng.pick(KEYS)],
+                6 => vec![self.rng.pick(KEYS)],
                 _ => Vec::new(),
             },
             _ => {
@@ -413,12 +413,12 @@ impl Generator {
                     2..10 => self.rng.below(100_000),
                     _ => self.rng.below(12),
                 };
-                (0..len).map(|_| self.rng.next_u64() as u8).collect()
+                self.rng.bytes(len)
             }
         }
     }
 
-    fn text(&mut self, message: &str, field: &str) -> &'static &'static str {
+    fn text(&mut self, message: &str, field: &str) -> &'static str {
         let choices: &[&str] = match field {
             "role" => &ROLES,
             "name" if message.contains("Role") && !message.contains("User") => &ROLES,
@@ -435,17 +435,17 @@ impl Generator {
     fn number(&mut self, message: &str, field: &str) -> i64 {
         match (message, field) {
             // During a compaction, the hash of other revisions depends on its progress.
-            ("etcdserverpb.HashKVRequest", _) => *self.rng.pick(&[0, i64::MAX]),
+            ("etcdserverpb.HashKVRequest", _) => self.rng.pick(&[0, i64::MAX]),
             // After a compaction at revision 0, etcd returns the hash of an empty store.
             ("etcdserverpb.CompactionRequest", _) => {
                 self.rng.between((self.revision - 50).max(1), self.revision + 1)
             }
             (_, "lease") if message.starts_with("v3") => self.lease,
-            (_, "lease" | "ID") => *self.rng.pick(&LEASES),
+            (_, "lease" | "ID") => self.rng.pick(&LEASES),
             (_, "TTL") => TTL_MIN_SECONDS + self.rng.between(0, 1000),
             (_, "rev") => self.won.get(&self.lease).copied().unwrap_or(self.revision),
             (_, "limit" | "version") => self.rng.between(-1, 6),
-            _ if self.rng.chance(5) => *self.rng.pick(&[i64::MIN, -1, i64::MAX]),
+            _ if self.rng.chance(5) => self.rng.pick(&[i64::MIN, -1, i64::MAX]),
             _ => self.rng.between(self.revision - 60, self.revision),
         }
     }

@@ -2,7 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE, URL_SAFE_NO_PAD};
-use trilith_benches::rng::Rng;
+use trilith_testkit::Rng;
 
 /// Values that are invalid for most fields.
 const ODD_VALUES: &[&str] = &[
@@ -77,7 +77,7 @@ pub(super) fn number(rng: &mut Rng, number: impl std::fmt::Display) -> String {
 
 /// A value of an enumeration, sometimes an invalid one. `names` is ordered by number.
 pub(super) fn enumeration(rng: &mut Rng, names: &[&str]) -> String {
-    let at = rng.below(names.len() as u64) as usize;
+    let at = rng.below(names.len());
     match rng.below(50) {
         0 => "9".to_owned(),
         1 => "\"NO_SUCH_NAME\"".to_owned(),
@@ -114,14 +114,14 @@ pub(super) fn text(rng: &mut Rng, text: &str) -> String {
     }
 }
 
-pub(super) fn odd_value(rng: &mut Rng) -> &'static &'static str {
+pub(super) fn odd_value(rng: &mut Rng) -> &'static str {
     rng.pick(ODD_VALUES)
 }
 
 /// Damages a request, so that it is probably no longer valid JSON.
 pub(super) fn damage(rng: &mut Rng, body: &mut Vec<u8>) {
-    let at = rng.below(body.len() as u64 + 1) as usize;
-    let byte = *rng.pick(DAMAGE);
+    let at = rng.below(body.len() + 1);
+    let byte = rng.pick(DAMAGE);
     match rng.below(5) {
         0 => body.truncate(at),
         1 => body.insert(at, byte),

@@ -4,15 +4,16 @@
 //! field and a short list of requests that reproduces it, and exits with status 1.
 
 mod actor;
+mod admin;
 mod auth;
 mod compare;
-mod contest;
 mod controller;
+mod gateway;
 mod generate;
 mod json;
 mod leases;
+mod locks;
 mod op;
-mod operate;
 mod run;
 mod stream;
 mod watch;
@@ -109,7 +110,7 @@ async fn differential(args: &Args, seed: u64, scratch: &Path) -> Result<()> {
 async fn over_grpc(args: &Args, seed: u64, setup: &Setup) -> Result<()> {
     let begin = Instant::now();
     // The short comparisons come first.
-    operate::compare(setup).await?;
+    admin::compare(setup).await?;
     leases::compare(setup).await?;
     let responses = watchers::compare(setup, Rng::new(seed), WATCH_STEPS).await?;
     println!("  {responses} responses of a watch stream equal, while keys changed");
@@ -151,7 +152,7 @@ async fn over_grpc(args: &Args, seed: u64, setup: &Setup) -> Result<()> {
         events += watch::compare_live(etcd, ours, compacted).await?;
     }
     let mut rng = Rng::new(seed);
-    let contests = contest::compare(&mut pair, &mut rng, CONTESTS.0, CONTESTS.1).await?;
+    let contests = locks::compare(&mut pair, &mut rng, CONTESTS.0, CONTESTS.1).await?;
     let last = watch::mark_end(&mut pair).await?;
     stream::compare(&mut pair.ours.client, &mut generator, STREAMS).await?;
     let answers = watch::compare_answers(&pair, &mut rng, compacted).await?;

@@ -7,7 +7,7 @@ use trilith_proto::etcdserverpb::*;
 use trilith_proto::v3electionpb::*;
 use trilith_proto::v3lockpb::*;
 
-use crate::json::{JsonAnswer, JsonRequest};
+use crate::gateway::{JsonAnswer, JsonRequest};
 use crate::stream;
 
 /// A request that is sent to both servers. `Restart` kills and starts only Trilith.

@@ -9,7 +9,7 @@ use trilith_benches::member::{Launch, Member};
 use trilith_benches::{Error, Result};
 
 use crate::compare::difference;
-use crate::json::Caller;
+use crate::gateway::Caller;
 use crate::op::{Op, Response};
 
 /// The maximum number of concurrent reads.

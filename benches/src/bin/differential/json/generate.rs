@@ -10,9 +10,9 @@ use http::Method;
 use serde_json::json;
 use trilith_testkit::Rng;
 
+use crate::gateway::{End, JsonRequest, MARKER};
 use crate::op::Response;
 
-use super::request::{End, JsonRequest, MARKER};
 use super::schema::{Field, Schema};
 use super::spell;
 

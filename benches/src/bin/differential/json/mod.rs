@@ -1,8 +1,6 @@
 //! Compares the JSON gateways with random requests: status, headers and JSON must be equal.
 
 mod generate;
-mod normalize;
-mod request;
 mod schema;
 mod spell;
 
@@ -14,7 +12,6 @@ use crate::op::Op;
 use crate::run::{Found, Pair, Setup};
 
 use generate::Generator;
-pub(crate) use request::{Caller, JsonAnswer, JsonRequest};
 
 /// How many tenths of the requests come before authentication is enabled.
 const WITHOUT_USERS: usize = 7;

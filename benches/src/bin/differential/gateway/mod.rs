@@ -1,5 +1,7 @@
 //! A request to the JSON gateway, and the comparable part of its answer.
 
+mod normalize;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
@@ -10,10 +12,10 @@ use serde_json::{Deserializer, Value, json};
 use trilith_benches::Result;
 use trilith_benches::http::Http;
 
-use super::normalize::normalize;
+use normalize::normalize;
 
 /// The key, in base64, that is put and deleted to give a watcher its last events.
-pub(super) const MARKER: &str = "bWFya2Vy";
+pub(crate) const MARKER: &str = "bWFya2Vy";
 /// Headers that describe the transfer and not the content. The real etcd's JSON has random spaces, so lengths differ.
 const TRANSPORT: [&str; 4] = ["connection", "content-length", "date", "transfer-encoding"];
 /// How much of a body a report shows.
@@ -33,15 +35,15 @@ pub(crate) enum End {
 /// A request to the JSON gateway.
 #[derive(Clone)]
 pub(crate) struct JsonRequest {
-    pub(super) method: Method,
-    pub(super) path: String,
-    pub(super) headers: Vec<(&'static str, String)>,
+    pub(crate) method: Method,
+    pub(crate) path: String,
+    pub(crate) headers: Vec<(&'static str, String)>,
     /// The header for the token, and the user to whom the token belongs.
-    pub(super) user: Option<(&'static str, &'static str)>,
-    pub(super) body: Bytes,
-    pub(super) end: End,
+    pub(crate) user: Option<(&'static str, &'static str)>,
+    pub(crate) body: Bytes,
+    pub(crate) end: End,
     /// The user whom the request logs in. Later requests of this user carry the token of the answer.
-    pub(super) login: Option<&'static str>,
+    pub(crate) login: Option<&'static str>,
 }
 
 impl fmt::Debug for JsonRequest {
@@ -62,7 +64,7 @@ pub(crate) struct JsonAnswer {
     pub(crate) status: u16,
     headers: BTreeMap<String, String>,
     /// One value per line; a single string if the body is not JSON.
-    pub(super) body: Vec<Value>,
+    pub(crate) body: Vec<Value>,
 }
 
 impl JsonAnswer {
@@ -74,7 +76,7 @@ impl JsonAnswer {
     }
 
     /// The number at a path in the first line. The gateway writes 64-bit numbers as strings.
-    pub(super) fn number(&self, path: &str) -> Option<i64> {
+    pub(crate) fn number(&self, path: &str) -> Option<i64> {
         self.body.first()?.pointer(path)?.as_str()?.parse().ok()
     }
 

@@ -4,11 +4,12 @@ use std::path::Path;
 
 use trilith_benches::Result;
 use trilith_benches::cluster::{Cluster, Network};
-use trilith_benches::load::{Data, Server, Work, fill};
+use trilith_benches::load::{Data, Server, Shape, Work, fill};
 use trilith_benches::member::{Member, unused};
 
+use crate::args::Args;
+use crate::measure::{ALONE, CROWD, Contestant, measure};
 use crate::table::Results;
-use crate::{ALONE, Args, CROWD, Contestant, Shape, measure};
 
 const LINES: [(&str, Work, Shape); 4] = [
     ("put, 1 client at the leader", Work::Put, ALONE),

@@ -6,28 +6,26 @@
 //! Client and server share the machine, so only the ratios are meaningful. Each is the median over all rounds, and
 //! each round measures both servers within the same minute. CPU per request varies least.
 
+mod args;
 mod cluster;
+mod measure;
 mod table;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use clap::Parser;
-use trilith_benches::load::{self, Data, Measured, Server, Shape, Work};
+use trilith_benches::load::{self, Data, Server, Shape, Work};
 use trilith_benches::member::{Launch, Member, our_binary, unused};
 use trilith_benches::{Result, block_on, host};
 use trilith_testkit::{TempDir, real_etcd};
 
-use table::{Cell, Memory, Results};
+use args::Args;
+use measure::{ALONE, CROWD, Contestant, MILLISECONDS_PER_SECOND, ONE_CONNECTION, measure};
+use table::{Memory, Results};
 
 /// The size of a put of 8 + 256 bytes in etcd's log, with its entry and padding.
 const LOG_RECORD_BYTES: usize = 320;
-const MILLISECONDS_PER_SECOND: f64 = 1000.0;
-
-const ALONE: Shape = Shape { connections: 1, in_flight: 1 };
-const ONE_CONNECTION: Shape = Shape { connections: 1, in_flight: 100 };
-const CROWD: Shape = Shape { connections: 100, in_flight: 1000 };
 
 const PUTS: [(&str, Work, Shape); 3] = [
     ("put, 1 client", Work::Put, ALONE),
@@ -42,52 +40,6 @@ const RANGES: [(&str, Work, Shape); 4] = [
 ];
 /// The prefix of results that are measured after 100,000 puts in a row.
 const BURST: &str = "after a burst, ";
-
-#[derive(Debug, Parser)]
-#[command(about = "Compares the speed of ours with a real etcd's")]
-struct Args {
-    /// Number of rounds. Each round measures every server once.
-    #[arg(long, default_value_t = 5)]
-    rounds: usize,
-    /// Measured seconds per result.
-    #[arg(long, default_value_t = 2.0)]
-    seconds: f64,
-    /// Seconds of load before each measurement.
-    #[arg(long, default_value_t = 0.7)]
-    warm: f64,
-    /// Measure only results whose name contains this text.
-    #[arg(long, default_value = "")]
-    only: String,
-    /// Number of keys.
-    #[arg(long, default_value_t = 100_000)]
-    keys: u64,
-    /// Number of keys for measuring memory and the start after SIGKILL; 0 skips these.
-    #[arg(long, default_value_t = 1_000_000)]
-    memory_keys: u64,
-    /// Number of members: 1 compares single servers, 3 compares clusters.
-    #[arg(long, default_value_t = 1)]
-    members: usize,
-    /// Comma-separated values of --trilith-wal-io. Each gets its own row; an empty value omits the flag.
-    #[arg(long, default_value = "auto")]
-    wal_io: String,
-    /// Real etcd binary. Default: the one in the directory that ETCD37 names.
-    #[arg(long)]
-    etcd: Option<PathBuf>,
-    /// Trilith binary. Default: the one beside this program.
-    #[arg(long)]
-    ours: Option<PathBuf>,
-    /// Directory for the data. It determines the disk that is measured.
-    #[arg(long, default_value_os_t = std::env::temp_dir())]
-    folder: PathBuf,
-}
-
-/// A server in the comparison.
-#[derive(Debug, Clone)]
-struct Contestant {
-    name: String,
-    binary: PathBuf,
-    flags: Vec<String>,
-}
 
 fn main() -> Result<()> {
     let args = Args::parse();
@@ -185,36 +137,6 @@ async fn one_round(
 
 fn server<'s>(launch: &'s Launch, member: &Member) -> Server<'s> {
     Server::alone(launch.client, member.pid(), &launch.folder)
-}
-
-async fn measure(
-    args: &Args,
-    server: Server<'_>,
-    when: &str,
-    lines: &[(&str, Work, Shape)],
-    measured: &mut Vec<(String, Cell)>,
-) -> Result<()> {
-    for (name, work, shape) in lines {
-        let name = format!("{when}{name}");
-        if !name.contains(&args.only) {
-            continue;
-        }
-        let (warm, time) = (Duration::from_secs_f64(args.warm), Duration::from_secs_f64(args.seconds));
-        let result = load::run(server.clone(), *work, *shape, Data::small(args.keys), warm, time).await?;
-        measured.push((name, cell(&result, &server.pids)?));
-    }
-    Ok(())
-}
-
-fn cell(measured: &Measured, pids: &[u32]) -> Result<Cell> {
-    Ok(Cell {
-        rate: measured.rate,
-        p50_us: measured.p50_us,
-        p99_us: measured.p99_us,
-        cpu_ms_per_1000: measured.cpu_per_1000 * MILLISECONDS_PER_SECOND,
-        written_per_1000: measured.written_per_1000,
-        rss_bytes: host::usage_of(pids)?.rss_bytes as f64,
-    })
 }
 
 /// The line of Trilith's log that names the I/O path of the write-ahead log.

@@ -10,8 +10,7 @@ use trilith_proto::etcdserverpb::*;
 use trilith_proto::mvccpb::KeyValue;
 use trilith_testkit::Rng;
 
-use crate::generate::prefix_end;
-use crate::op::{Op, Response};
+use crate::op::{Op, Response, prefix_end};
 
 /// The number of keys to remember.
 const KNOWN_MAX: usize = 64;

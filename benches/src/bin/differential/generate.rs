@@ -8,7 +8,7 @@ use trilith_proto::v3lockpb::*;
 use trilith_testkit::Rng;
 
 use crate::controller::Controller;
-use crate::op::{Op, Response};
+use crate::op::{Op, Response, prefix_end};
 
 /// Lease ids that are granted and revoked repeatedly, including a negative and the greatest one.
 const LEASES: [i64; 9] = [1, 2, 3, 4, 5, 77, 1 << 40, -5, i64::MAX];
@@ -413,16 +413,4 @@ impl Generator {
         let (target, result) = (odd(&mut self.rng, target as i32), odd(&mut self.rng, result as i32));
         Compare { result, target, key, range_end, target_union }
     }
-}
-
-/// The end of the range of all keys with this prefix; a zero byte for an open end.
-pub(crate) fn prefix_end(prefix: &[u8]) -> Bytes {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            return end.into();
-        }
-    }
-    Bytes::from_static(&[0])
 }

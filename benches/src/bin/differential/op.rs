@@ -1,5 +1,6 @@
 //! A request of a differential run, and its answer.
 
+use bytes::Bytes;
 use prost::Message;
 use trilith_benches::client::{Answer, Client, Stream, frame, path};
 use trilith_benches::{Error, Result};
@@ -8,7 +9,6 @@ use trilith_proto::v3electionpb::*;
 use trilith_proto::v3lockpb::*;
 
 use crate::gateway::{JsonAnswer, JsonRequest};
-use crate::stream;
 
 /// A request that is sent to both servers. `Restart` kills and starts only Trilith.
 #[derive(Debug, Clone)]
@@ -98,7 +98,7 @@ impl Op {
     pub(crate) async fn send_unary(&self, client: &mut Client) -> Result<Response> {
         match self {
             Op::Range(r) => call(client, path::RANGE, r, Response::Range).await,
-            Op::RangeStream(r) => stream::merged(client, r).await,
+            Op::RangeStream(r) => merged_range_stream(client, r).await,
             Op::Put(r) => call(client, path::PUT, r, Response::Put).await,
             Op::Delete(r) => call(client, path::DELETE_RANGE, r, Response::Delete).await,
             Op::Txn(r) => call(client, path::TXN, r, Response::Txn).await,
@@ -132,6 +132,42 @@ async fn call<Req: Message, Resp: Message + Default>(
         return Ok(Response::Error { code: answer.code, message: answer.message });
     }
     Ok(wrap(answer.decode()?))
+}
+
+/// Reads a range as a stream and merges the chunks.
+pub(crate) async fn merged_range_stream(client: &mut Client, request: &RangeRequest) -> Result<Response> {
+    let mut stream = client.stream(path::RANGE_STREAM).await?;
+    stream.send(request)?;
+    stream.finish()?;
+    let mut all = RangeResponse::default();
+    loop {
+        let chunk = match stream.next::<RangeStreamResponse>().await? {
+            Ok(Some(chunk)) => chunk.range_response.unwrap_or_default(),
+            Ok(None) => return Ok(Response::Range(all)),
+            Err(answer) => {
+                return Ok(Response::Error { code: answer.code, message: answer.message });
+            }
+        };
+        if all.header.is_some() {
+            return Err(format!("a chunk after the last one, which has the header, at {request:?}").into());
+        }
+        all.header = chunk.header;
+        all.more = chunk.more;
+        all.count = chunk.count;
+        all.kvs.extend(chunk.kvs);
+    }
+}
+
+/// The end of the range of all keys with this prefix; a zero byte for an open end.
+pub(crate) fn prefix_end(prefix: &[u8]) -> Bytes {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if last < 0xff {
+            end.push(last + 1);
+            return end.into();
+        }
+    }
+    Bytes::from_static(&[0])
 }
 
 impl Response {

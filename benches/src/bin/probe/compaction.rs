@@ -8,7 +8,7 @@ use trilith_benches::client::path;
 use trilith_benches::load::{self, Data, Measured, Work};
 use trilith_proto::etcdserverpb::{CompactionRequest, CompactionResponse};
 
-use crate::{CROWD, Contestant, Running};
+use crate::target::{CROWD, Contestant, Running};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {

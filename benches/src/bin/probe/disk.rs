@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use trilith_benches::Result;
 
-use crate::stall::Waits;
+use crate::latency::Waits;
 
 const BLOCK: usize = 4096;
 const BLOCKS: u64 = 1024;

@@ -11,7 +11,7 @@ use trilith_benches::client::{Client, path};
 use trilith_benches::cluster::Cluster;
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse};
 
-use crate::{Contestant, start_cluster};
+use crate::target::{Contestant, start_cluster};
 
 /// The timeout of an attempt. A member without a leader answers much later.
 const TRY: Duration = Duration::from_millis(100);

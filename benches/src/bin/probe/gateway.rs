@@ -15,7 +15,7 @@ use trilith_benches::load::{self, Data, Shape, Work};
 use trilith_benches::{Result, host};
 use trilith_testkit::Rng;
 
-use crate::{Contestant, Running};
+use crate::target::{Contestant, Running};
 
 const WARM_UP: Duration = Duration::from_secs(2);
 const DATA: Data = Data::small(100_000);

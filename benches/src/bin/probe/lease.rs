@@ -10,7 +10,7 @@ use trilith_benches::client::{Client, path};
 use trilith_benches::{Error, Result};
 use trilith_proto::etcdserverpb::*;
 
-use crate::{Contestant, Running};
+use crate::target::{Contestant, Running};
 
 const CONNECTIONS: usize = 20;
 /// The number of concurrent grants.

@@ -8,7 +8,7 @@ use trilith_benches::load::{self, Data};
 use trilith_benches::{Result, host};
 use trilith_proto::etcdserverpb::RangeRequest;
 
-use crate::Contestant;
+use crate::target::Contestant;
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {

@@ -13,7 +13,8 @@ use trilith_benches::member::Member;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use crate::disk::Writer;
-use crate::{Contestant, stall, start_cluster};
+use crate::stall;
+use crate::target::{Contestant, start_cluster};
 
 const PATIENCE: Duration = Duration::from_secs(300);
 /// How often the new member is checked.

@@ -8,7 +8,7 @@ use trilith_benches::client::path;
 use trilith_benches::load::{self, Data, Work};
 use trilith_proto::etcdserverpb::{CompactionRequest, CompactionResponse};
 
-use crate::Contestant;
+use crate::target::Contestant;
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {
@@ -38,7 +38,7 @@ pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) 
             false => |n| n.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32 & 0xffff >= 6554,
         };
         let live = (0..data.keys).filter(|n| !chosen(*n)).count() as u64 * (8 + args.value_bytes as u64);
-        crate::delete(&running, data, chosen).await?;
+        crate::target::delete(&running, data, chosen).await?;
         let revision = running.status().await?.header.map_or(0, |header| header.revision);
         let request = CompactionRequest { revision, physical: true };
         running.client().await?.call::<_, CompactionResponse>(path::COMPACT, &request).await?;

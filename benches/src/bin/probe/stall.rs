@@ -19,8 +19,9 @@ use trilith_benches::{Result, block_on};
 use trilith_proto::etcdserverpb::*;
 use trilith_testkit::Rng;
 
-use crate::Contestant;
 use crate::disk::Writer;
+use crate::latency::Waits;
+use crate::target::Contestant;
 
 /// The number of clients of each kind.
 const CALLERS: usize = 4;
@@ -53,31 +54,6 @@ enum Kind {
 const KINDS: [(Kind, &str); 3] =
     [(Kind::Put, "put"), (Kind::Linearizable, "linearizable get"), (Kind::Serializable, "serializable get")];
 
-/// The latencies of one kind of client.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Waits {
-    micros: Vec<u64>,
-}
-
-impl Waits {
-    pub(crate) fn add(&mut self, wait: Duration) {
-        self.micros.push(wait.as_micros() as u64);
-    }
-
-    pub(crate) fn describe(&mut self) -> String {
-        self.micros.sort_unstable();
-        let at = |q: f64| self.micros[((self.micros.len() - 1) as f64 * q) as usize] as f64 / 1000.0;
-        format!(
-            "{:6} answers, p50 {:6.2} ms, p99 {:6.2} ms, p99.9 {:7.2} ms, longest {:7.2} ms",
-            self.micros.len(),
-            at(0.5),
-            at(0.99),
-            at(0.999),
-            at(1.0)
-        )
-    }
-}
-
 pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) -> Result<()> {
     let data = Data {
         keys: args.megabytes * 1_000_000 / (8 + args.value_bytes as u64),
@@ -86,7 +62,7 @@ pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) 
     for contestant in contestants {
         let running = contestant.start(folder).await?;
         load::fill(running.server(), data).await?;
-        crate::delete(&running, data, |n| n % 2 == 1).await?;
+        crate::target::delete(&running, data, |n| n % 2 == 1).await?;
         let status = running.status().await?;
         println!(
             "\n{}: {} keys loaded, every second deleted; dbSize {} MB",

@@ -16,7 +16,7 @@ use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, WatchCreateRequest, WatchRequest, WatchResponse};
 use trilith_testkit::Rng;
 
-use crate::{CROWD, Contestant, Running};
+use crate::target::{CROWD, Contestant, Running};
 
 /// The number of connections, which streams and puts share.
 const CONNECTIONS: usize = 20;

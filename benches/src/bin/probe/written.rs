@@ -7,7 +7,7 @@ use std::time::Duration;
 use trilith_benches::Result;
 use trilith_benches::load::{self, Data, Work};
 
-use crate::{CROWD, Contestant};
+use crate::target::{CROWD, Contestant};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {

@@ -1,0 +1,43 @@
+//! The flags of `compare`.
+
+use std::path::PathBuf;
+
+use clap::Parser;
+
+#[derive(Debug, Parser)]
+#[command(about = "Compares the speed of ours with a real etcd's")]
+pub(crate) struct Args {
+    /// Number of rounds. Each round measures every server once.
+    #[arg(long, default_value_t = 5)]
+    pub(crate) rounds: usize,
+    /// Measured seconds per result.
+    #[arg(long, default_value_t = 2.0)]
+    pub(crate) seconds: f64,
+    /// Seconds of load before each measurement.
+    #[arg(long, default_value_t = 0.7)]
+    pub(crate) warm: f64,
+    /// Measure only results whose name contains this text.
+    #[arg(long, default_value = "")]
+    pub(crate) only: String,
+    /// Number of keys.
+    #[arg(long, default_value_t = 100_000)]
+    pub(crate) keys: u64,
+    /// Number of keys for measuring memory and the start after SIGKILL; 0 skips these.
+    #[arg(long, default_value_t = 1_000_000)]
+    pub(crate) memory_keys: u64,
+    /// Number of members: 1 compares single servers, 3 compares clusters.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) members: usize,
+    /// Comma-separated values of --trilith-wal-io. Each gets its own row; an empty value omits the flag.
+    #[arg(long, default_value = "auto")]
+    pub(crate) wal_io: String,
+    /// Real etcd binary. Default: the one in the directory that ETCD37 names.
+    #[arg(long)]
+    pub(crate) etcd: Option<PathBuf>,
+    /// Trilith binary. Default: the one beside this program.
+    #[arg(long)]
+    pub(crate) ours: Option<PathBuf>,
+    /// Directory for the data. It determines the disk that is measured.
+    #[arg(long, default_value_os_t = std::env::temp_dir())]
+    pub(crate) folder: PathBuf,
+}

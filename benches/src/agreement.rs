@@ -11,14 +11,16 @@ use crate::cluster::Cluster;
 use crate::cluster_load::{History, KEY_PREFIX, key};
 
 /// How long the members may take to agree after all faults have ended.
-pub const RECOVERY: Duration = Duration::from_secs(60);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of keys per read.
-const PAGE: i64 = 5_000;
+const KEYS_PER_PAGE: i64 = 5_000;
 
 /// Starts all members that are down, and compares them: each must have every acknowledged write from number `checked`
 /// on, and all must have the same HashKV.
 pub async fn check(cluster: &mut Cluster, history: &History, checked: &mut usize) -> Result<()> {
-    timeout(RECOVERY, cluster.ready()).await.map_err(|_| "not everybody came back")??;
+    timeout(RECOVERY_TIMEOUT, cluster.ready())
+        .await
+        .map_err(|_| "some members did not become ready in time")??;
     history.violation()?;
     let written = history.written();
     // A snapshot: a write that is acknowledged during the check need not be in what a member returned before.
@@ -26,15 +28,17 @@ pub async fn check(cluster: &mut Cluster, history: &History, checked: &mut usize
         (*checked..written).filter_map(|number| Some((number, history.revision_of(number)?))).collect();
     let mut hashes = Vec::new();
     let mut revision = 0;
-    for at in 0..cluster.members.len() {
-        let mut client = Client::connect(cluster.launches[at].client).await?;
-        let now = timeout(RECOVERY, present(&mut client))
+    for index in 0..cluster.members.len() {
+        let mut client = Client::connect(cluster.launches[index].client).await?;
+        let current = timeout(RECOVERY_TIMEOUT, current_revision(&mut client))
             .await
-            .map_err(|_| format!("m{at} does not catch up"))??;
-        if at == 0 {
-            revision = now;
+            .map_err(|_| format!("m{index} did not catch up in time"))??;
+        if index == 0 {
+            revision = current;
         }
-        find_all(&mut client, &expected, *checked..written).await.map_err(|e| format!("m{at}: {e}"))?;
+        verify_writes(&mut client, &expected, *checked..written)
+            .await
+            .map_err(|e| format!("m{index}: {e}"))?;
         let answer: HashKvResponse = client.call(path::HASH_KV, &HashKvRequest { revision }).await?;
         hashes.push((answer.hash, answer.compact_revision));
     }
@@ -46,7 +50,7 @@ pub async fn check(cluster: &mut Cluster, history: &History, checked: &mut usize
 }
 
 /// The current revision, by a linearizable read. Retries while the leader changes.
-async fn present(client: &mut Client) -> Result<i64> {
+async fn current_revision(client: &mut Client) -> Result<i64> {
     loop {
         let request = RangeRequest { key: "probe".into(), ..RangeRequest::default() };
         if let Ok(answer) = client.call::<_, RangeResponse>(path::RANGE, &request).await {
@@ -57,7 +61,7 @@ async fn present(client: &mut Client) -> Result<i64> {
 }
 
 /// Checks that a member's local state contains these writes (number and revision) with their values.
-async fn find_all(
+async fn verify_writes(
     client: &mut Client,
     expected: &[(usize, i64)],
     writes: std::ops::Range<usize>,
@@ -68,7 +72,7 @@ async fn find_all(
         let request = RangeRequest {
             key: from,
             range_end: key(writes.end),
-            limit: PAGE,
+            limit: KEYS_PER_PAGE,
             serializable: true,
             ..RangeRequest::default()
         };
@@ -92,9 +96,9 @@ async fn find_all(
                 );
             }
             // A write that was repeated after a lost answer may have been executed twice.
-            Some(at) if *at < revision => {
+            Some(stored) if *stored < revision => {
                 return Err(format!(
-                    "{KEY_PREFIX}{number} is of revision {at}, and was acknowledged at {revision}"
+                    "{KEY_PREFIX}{number} has revision {stored}, but was acknowledged at {revision}"
                 )
                 .into());
             }

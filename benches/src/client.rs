@@ -98,7 +98,7 @@ impl Client {
     pub async fn unary_frame(&mut self, path: &str, request: Bytes) -> Result<Answer> {
         match tokio::time::timeout(CALL_TIMEOUT, self.exchange(path, request)).await {
             Ok(answer) => answer,
-            Err(_) => Err(format!("{path}: no answer in {CALL_TIMEOUT:?}").into()),
+            Err(_) => Err(format!("{path}: timed out after {CALL_TIMEOUT:?}").into()),
         }
     }
 
@@ -189,7 +189,7 @@ impl Stream {
             self.body = Some((Body::new(response.into_body()), headers));
         }
         let Some((body, headers)) = &mut self.body else {
-            return Err("the stream has failed before".into());
+            return Err("the stream has already failed".into());
         };
         if let Some(message) = body.message().await? {
             return Ok(Ok(Some(M::decode(message)?)));
@@ -237,7 +237,7 @@ impl Body {
             return Ok(None);
         }
         if self.buf[0] != 0 {
-            return Err(format!("a frame with flag {}: nobody asked for compression", self.buf[0]).into());
+            return Err(format!("frame has flag {}, but compression was not requested", self.buf[0]).into());
         }
         let len = u32::from_be_bytes([self.buf[1], self.buf[2], self.buf[3], self.buf[4]]) as usize;
         if self.buf.len() < FRAME_HEADER_BYTES + len {
@@ -251,7 +251,7 @@ impl Body {
     async fn end(&mut self) -> Result<Option<HeaderMap>> {
         match self.message().await? {
             None => Ok(self.trailers.take()),
-            Some(_) => Err("a unary call answered twice".into()),
+            Some(_) => Err("a unary call returned two messages".into()),
         }
     }
 }
@@ -259,7 +259,7 @@ impl Body {
 /// The status code and text. They are in the trailers, or in the headers if the answer has nothing else.
 fn status(trailers: Option<&HeaderMap>, headers: &HeaderMap) -> Result<(u32, String)> {
     let map = trailers.filter(|map| map.contains_key("grpc-status")).unwrap_or(headers);
-    let code = map.get("grpc-status").ok_or_else(|| Error::from("an answer without grpc-status"))?;
+    let code = map.get("grpc-status").ok_or_else(|| Error::from("the response has no grpc-status"))?;
     let code = code.to_str()?.parse()?;
     let text = map.get("grpc-message").map(|text| percent_decode(text.as_bytes())).unwrap_or_default();
     Ok((code, text))

@@ -18,9 +18,9 @@ use crate::member::{Launch, Member};
 use crate::namespaces::Namespaces;
 use crate::proxy::Links;
 
-const TOKEN: &str = "trilith-cluster";
-/// The timeout for everything that a working cluster does in time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const CLUSTER_TOKEN: &str = "trilith-cluster";
+/// The timeout of a shutdown, an election or a membership change.
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The error of a membership change while some members are not connected.
 const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
 
@@ -48,10 +48,10 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Prepares `count` members, with their data below `folder`, without starting them.
+    /// Prepares `count` members, with their data below `dir`, without starting them.
     pub async fn new(
         binary: &Path,
-        folder: &Path,
+        dir: &Path,
         count: usize,
         flags: &[&str],
         network: Network,
@@ -59,9 +59,9 @@ impl Cluster {
         let mut launches = Vec::new();
         let mut ids = Vec::new();
         let mut proxies = Vec::new();
-        for at in 0..count {
-            let mut launch = Launch::new(binary, folder.join(format!("m{at}")), flags)?;
-            launch.name = format!("m{at}");
+        for index in 0..count {
+            let mut launch = Launch::new(binary, dir.join(format!("m{index}")), flags)?;
+            launch.name = format!("m{index}");
             match &network {
                 Network::Loopback => {}
                 Network::Proxies(_) => {
@@ -70,21 +70,21 @@ impl Cluster {
                     proxies.push((proxy, launch.peer));
                 }
                 Network::Namespaces(namespaces) => {
-                    launch.client = namespaces.client(at);
-                    launch.peer = namespaces.peer(at);
+                    launch.client = namespaces.client(index);
+                    launch.peer = namespaces.peer(index);
                     launch.peer_advertised = launch.peer;
-                    launch.inside = namespaces.inside(at);
+                    launch.command_prefix = namespaces.command_prefix(index);
                 }
             }
-            ids.push(ids::member_id(&[format!("http://{}", launch.peer_advertised)], TOKEN, None));
+            ids.push(ids::member_id(&[format!("http://{}", launch.peer_advertised)], CLUSTER_TOKEN, None));
             launches.push(launch);
         }
-        let parts =
+        let entries =
             launches.iter().map(|launch| format!("{}=http://{}", launch.name, launch.peer_advertised));
-        let all = parts.collect::<Vec<_>>().join(",");
+        let all = entries.collect::<Vec<_>>().join(",");
         for launch in &mut launches {
             launch.initial_cluster.clone_from(&all);
-            launch.flags.push(format!("--initial-cluster-token={TOKEN}"));
+            launch.flags.push(format!("--initial-cluster-token={CLUSTER_TOKEN}"));
         }
         if let Network::Proxies(links) = &network {
             for ((proxy, target), id) in proxies.into_iter().zip(&ids) {
@@ -96,8 +96,8 @@ impl Cluster {
 
     /// Starts all members that are down, and waits until each answers a linearizable read.
     pub async fn ready(&mut self) -> Result<()> {
-        for at in 0..self.launches.len() {
-            self.start(at)?;
+        for index in 0..self.launches.len() {
+            self.start(index)?;
         }
         for member in self.members.iter_mut().flatten() {
             member.ready().await?;
@@ -106,45 +106,48 @@ impl Cluster {
     }
 
     /// Starts a member if it is down. Does not wait for it.
-    pub fn start(&mut self, at: usize) -> Result<()> {
-        if self.members[at].is_none() {
-            self.members[at] = Some(self.launches[at].spawn()?);
+    pub fn start(&mut self, index: usize) -> Result<()> {
+        if self.members[index].is_none() {
+            self.members[index] = Some(self.launches[index].spawn()?);
         }
         Ok(())
     }
 
     /// Kills a member with SIGKILL.
-    pub fn kill(&mut self, at: usize) -> Result<()> {
-        self.members[at].take().map_or(Ok(()), Member::kill)
+    pub fn kill(&mut self, index: usize) -> Result<()> {
+        self.members[index].take().map_or(Ok(()), Member::kill)
     }
 
     /// Kills a member and deletes its data. Then has the member `by` remove it from the cluster and add it again, as
     /// etcd requires. Does not start it.
-    pub async fn replace(&mut self, at: usize, by: usize) -> Result<()> {
-        self.kill(at)?;
-        let launch = &mut self.launches[at];
-        std::fs::remove_dir_all(&launch.folder)?;
+    pub async fn replace(&mut self, index: usize, by: usize) -> Result<()> {
+        self.kill(index)?;
+        let launch = &mut self.launches[index];
+        std::fs::remove_dir_all(&launch.dir)?;
         // The file system finishes the deletion now, not while the new member starts.
         rustix::fs::sync();
-        let mut client = Client::connect(self.members[by].as_ref().ok_or("nobody to ask")?.client).await?;
-        let removal = MemberRemoveRequest { id: self.ids[at] };
-        change::<_, MemberRemoveResponse>(&mut client, path::MEMBER_REMOVE, &removal).await?;
+        let mut client = Client::connect(
+            self.members[by].as_ref().ok_or("the member that should make the change is down")?.client,
+        )
+        .await?;
+        let removal = MemberRemoveRequest { id: self.ids[index] };
+        change_membership::<_, MemberRemoveResponse>(&mut client, path::MEMBER_REMOVE, &removal).await?;
         let url = format!("http://{}", launch.peer_advertised);
         let addition = MemberAddRequest { peer_ur_ls: vec![url], is_learner: false };
-        let added: MemberAddResponse = change(&mut client, path::MEMBER_ADD, &addition).await?;
-        self.ids[at] = added.member.ok_or("an answer without a member")?.id;
+        let added: MemberAddResponse = change_membership(&mut client, path::MEMBER_ADD, &addition).await?;
+        self.ids[index] = added.member.ok_or("the MemberAdd response has no member")?.id;
         launch.flags.push("--initial-cluster-state=existing".to_owned());
         Ok(())
     }
 
-    /// Stops a member with SIGTERM and waits for its orderly end.
-    pub async fn stop(&mut self, at: usize) -> Result<()> {
-        let Some(mut member) = self.members[at].take() else { return Ok(()) };
+    /// Stops a member with SIGTERM and waits for its graceful shutdown.
+    pub async fn stop(&mut self, index: usize) -> Result<()> {
+        let Some(mut member) = self.members[index].take() else { return Ok(()) };
         member.signal(Signal::TERM);
-        let began = Instant::now();
-        while began.elapsed() < PATIENCE {
+        let started = Instant::now();
+        while started.elapsed() < TIMEOUT {
             if let Some(status) = member.try_wait()? {
-                let text = || format!("m{at} ended with {status}: {}", member.log_tail());
+                let text = || format!("m{index} exited with {status}: {}", member.log_tail());
                 return if status.signal() == Some(Signal::TERM.as_raw()) {
                     Ok(())
                 } else {
@@ -153,78 +156,78 @@ impl Cluster {
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        Err(format!("m{at} does not end: {}", member.log_tail()).into())
+        Err(format!("m{index} did not exit after SIGTERM: {}", member.log_tail()).into())
     }
 
     /// Suspends a member with SIGSTOP.
-    pub fn freeze(&self, at: usize) {
-        if let Some(member) = &self.members[at] {
+    pub fn suspend(&self, index: usize) {
+        if let Some(member) = &self.members[index] {
             member.signal(Signal::STOP);
         }
     }
 
     /// Resumes a suspended member with SIGCONT.
-    pub fn thaw(&self, at: usize) {
-        if let Some(member) = &self.members[at] {
+    pub fn resume(&self, index: usize) {
+        if let Some(member) = &self.members[index] {
             member.signal(Signal::CONT);
         }
     }
 
     /// Disconnects a member from all others.
-    pub fn isolate(&self, at: usize) -> Result<()> {
+    pub fn isolate(&self, index: usize) -> Result<()> {
         match &self.network {
-            Network::Loopback => Err("the loopback cannot be cut".into()),
+            Network::Loopback => Err("a partition needs proxies or namespaces".into()),
             Network::Proxies(links) => {
-                self.others(at).for_each(|other| links.cut(self.ids[at], other));
+                self.others(index).for_each(|other| links.cut(self.ids[index], other));
                 Ok(())
             }
-            Network::Namespaces(namespaces) => namespaces.cut(at),
+            Network::Namespaces(namespaces) => namespaces.cut(index),
         }
     }
 
     /// Delays all messages from and to a member.
-    pub fn slow_down(&self, at: usize, delay: Duration) -> Result<()> {
+    pub fn slow_down(&self, index: usize, delay: Duration) -> Result<()> {
         match &self.network {
-            Network::Loopback => Err("the loopback cannot be slow".into()),
+            Network::Loopback => Err("a network delay needs proxies or namespaces".into()),
             Network::Proxies(links) => {
-                self.others(at).for_each(|other| links.slow_down(self.ids[at], other, delay));
+                self.others(index).for_each(|other| links.slow_down(self.ids[index], other, delay));
                 Ok(())
             }
-            Network::Namespaces(namespaces) => namespaces.slow_down(at, delay),
+            Network::Namespaces(namespaces) => namespaces.slow_down(index, delay),
         }
     }
 
     /// Ends all network faults.
-    pub fn mend(&self) -> Result<()> {
+    pub fn heal(&self) -> Result<()> {
         match &self.network {
             Network::Loopback => Ok(()),
             Network::Proxies(links) => {
-                links.mend();
+                links.heal();
                 Ok(())
             }
-            Network::Namespaces(namespaces) => namespaces.mend(),
+            Network::Namespaces(namespaces) => namespaces.heal(),
         }
     }
 
-    fn others(&self, at: usize) -> impl Iterator<Item = u64> {
-        self.ids.iter().copied().filter(move |id| *id != self.ids[at])
+    fn others(&self, index: usize) -> impl Iterator<Item = u64> {
+        self.ids.iter().copied().filter(move |id| *id != self.ids[index])
     }
 
     /// The answer of a member to Maintenance.Status.
-    pub async fn status(&self, at: usize) -> Result<StatusResponse> {
-        let mut client = Client::connect(self.launches[at].client).await?;
+    pub async fn status(&self, index: usize) -> Result<StatusResponse> {
+        let mut client = Client::connect(self.launches[index].client).await?;
         client.call(path::STATUS, &StatusRequest {}).await
     }
 
     /// Waits until a running member knows the leader. Returns the leader's number.
     pub async fn leader(&self) -> Result<usize> {
-        let began = Instant::now();
-        while began.elapsed() < PATIENCE {
-            for at in 0..self.members.len() {
-                if self.members[at].is_none() {
+        let started = Instant::now();
+        while started.elapsed() < TIMEOUT {
+            for index in 0..self.members.len() {
+                if self.members[index].is_none() {
                     continue;
                 }
-                let known = tokio::time::timeout(Duration::from_secs(1), self.status(at)).await;
+                let known = tokio::time::timeout(Duration::from_secs(1), self.status(index)).await;
                 let Ok(Ok(status)) = known else { continue };
                 if let Some(leader) = self.ids.iter().position(|id| *id == status.leader) {
                     return Ok(leader);
@@ -232,21 +235,21 @@ impl Cluster {
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        Err(format!("nobody leads after {PATIENCE:?}").into())
+        Err(format!("no leader after {TIMEOUT:?}").into())
     }
 }
 
 /// Makes a membership change. Retries while it is refused because a connection between members is younger than five
 /// seconds.
-async fn change<Q: prost::Message, A: prost::Message + Default>(
+async fn change_membership<Q: prost::Message, A: prost::Message + Default>(
     client: &mut Client,
     path: &str,
     request: &Q,
 ) -> Result<A> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let answer = client.unary(path, request).await?;
-        if answer.message != UNHEALTHY || began.elapsed() > PATIENCE {
+        if answer.message != UNHEALTHY || started.elapsed() > TIMEOUT {
             return answer.decode();
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

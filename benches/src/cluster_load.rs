@@ -18,11 +18,11 @@ use crate::client::{Client, path};
 /// The prefix of all keys.
 pub const KEY_PREFIX: &str = "k";
 /// The timeout of a call. A write may be executed nevertheless.
-const CALL: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before a client retries.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// How long a client retries.
-const GIVE_UP: Duration = Duration::from_secs(20);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const READERS: usize = 4;
 /// The pause after each write of a steady load.
 const WRITE_PAUSE: Duration = Duration::from_millis(50);
@@ -69,11 +69,11 @@ impl History {
 
     /// An error if a client saw a violation of linearizability.
     pub fn violation(&self) -> Result<()> {
-        self.violation.borrow().as_ref().map_or(Ok(()), |what| Err(what.clone().into()))
+        self.violation.borrow().as_ref().map_or(Ok(()), |message| Err(message.clone().into()))
     }
 
-    fn violate(&self, what: String) {
-        self.violation.borrow_mut().get_or_insert(what);
+    fn record_violation(&self, message: String) {
+        self.violation.borrow_mut().get_or_insert(message);
     }
 
     fn begin(&self) -> usize {
@@ -93,14 +93,17 @@ impl fmt::Display for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (written, acknowledged, reads) = (self.written(), self.acknowledged(), self.reads());
         let (retries, failed) = (self.retries.get(), self.failed.get());
-        write!(f, "{acknowledged} of {written} writes acknowledged and there, {reads} reads, none stale; ")?;
-        write!(f, "{retries} calls without an answer of use, {failed} requests given up")
+        write!(
+            f,
+            "{acknowledged} of {written} writes acknowledged and verified, {reads} reads, none stale; "
+        )?;
+        write!(f, "{retries} failed calls, {failed} requests abandoned")
     }
 }
 
 /// The behaviour of the clients.
 #[derive(Debug, Clone, Copy)]
-pub struct Style {
+pub struct LoadOptions {
     /// The number of writers.
     pub clients: usize,
     /// The seed of all random choices.
@@ -124,8 +127,8 @@ pub struct Load {
 
 impl Load {
     /// Starts the clients. Each call goes to a random member.
-    pub fn start(addresses: Vec<SocketAddr>, style: Style) -> Load {
-        let Style { clients, seed, retrying, steady } = style;
+    pub fn start(addresses: Vec<SocketAddr>, options: LoadOptions) -> Load {
+        let LoadOptions { clients, seed, retrying, steady } = options;
         let (history, stop) = (Rc::new(History::default()), Rc::new(Cell::new(false)));
         let mut tasks = JoinSet::new();
         for number in 0..clients + READERS {
@@ -190,11 +193,11 @@ impl Worker {
             let Some(client) = &mut self.connection else { return Err("no connection".into()) };
             client.call(path, request).await
         };
-        let outcome = timeout(CALL, call).await.unwrap_or_else(|_| Err("no answer in time".into()));
+        let outcome = timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| Err("the call timed out".into()));
         if outcome.is_err() {
             self.connection = None;
             self.history.retries.set(self.history.retries.get() + 1);
-            sleep(PAUSE).await;
+            sleep(RETRY_PAUSE).await;
         }
         outcome
     }
@@ -202,13 +205,13 @@ impl Worker {
     async fn write(&mut self, retrying: bool) {
         let number = self.history.begin();
         let request = PutRequest { key: key(number), value: key(number), ..PutRequest::default() };
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             match self.call::<_, PutResponse>(path::PUT, &request).await {
                 Ok(answer) => {
                     return self.history.acknowledge(number, answer.header.unwrap_or_default().revision);
                 }
-                Err(_) if retrying && began.elapsed() < GIVE_UP => {}
+                Err(_) if retrying && started.elapsed() < RETRY_TIMEOUT => {}
                 Err(_) => return self.history.failed.set(self.history.failed.get() + 1),
             }
         }
@@ -221,20 +224,20 @@ impl Worker {
         let recent = self.rng.below(200).min(written);
         let number = written - recent;
         let Some(revision) = self.history.revision_of(number) else {
-            return sleep(PAUSE).await;
+            return sleep(RETRY_PAUSE).await;
         };
         let request = RangeRequest { key: key(number), ..RangeRequest::default() };
         let Ok(answer) = self.call::<_, RangeResponse>(path::RANGE, &request).await else { return };
         self.history.reads.set(self.history.reads.get() + 1);
-        let shown = answer.header.unwrap_or_default().revision;
-        if shown < newest {
+        let read_at = answer.header.unwrap_or_default().revision;
+        if read_at < newest {
             self.history
-                .violate(format!("a read shows revision {shown}, and {newest} was acknowledged before it"));
+                .record_violation(format!("stale read: revision {read_at} after {newest} was acknowledged"));
         }
         if answer.kvs.first().is_none_or(|kv| kv.mod_revision < revision) {
             let found = answer.kvs.first().map(|kv| kv.mod_revision);
-            self.history.violate(format!(
-                "a read of {KEY_PREFIX}{number} at revision {shown} found {found:?}, and {revision} was acknowledged"
+            self.history.record_violation(format!(
+                "stale read of {KEY_PREFIX}{number} at revision {read_at}: found {found:?}, acknowledged {revision}"
             ));
         }
     }

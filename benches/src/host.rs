@@ -50,15 +50,15 @@ pub fn usage_of(pids: &[u32]) -> Result<Usage> {
     Ok(sum)
 }
 
-/// Bytes written so far, by all processes, to the device that contains `folder`; 0 if there is no device.
+/// Bytes written so far, by all processes, to the device that contains `dir`; 0 if there is no device.
 ///
 /// The count in /proc for a single process is unsuitable: it adds a whole folio of the page cache, up to a megabyte,
 /// when a few bytes of it become dirty.
-pub fn device_written(folder: &Path) -> Result<u64> {
+pub fn device_written(dir: &Path) -> Result<u64> {
     const SECTOR_BYTES: u64 = 512;
     /// The position of "sectors written" in the statistics of a block device.
     const FIELD: usize = 6;
-    let device = std::fs::metadata(folder).map_err(|e| format!("{}: {e}", folder.display()))?.dev();
+    let device = std::fs::metadata(dir).map_err(|e| format!("{}: {e}", dir.display()))?.dev();
     // The encoding of device numbers in Linux.
     let major = (device >> 8) & 0xfff | (device >> 32) & !0xfff;
     let minor = device & 0xff | (device >> 12) & 0xff_ff00;
@@ -73,28 +73,22 @@ fn field(text: &str, name: &str) -> u64 {
     line.split_whitespace().next().and_then(|word| word.parse().ok()).unwrap_or(0)
 }
 
-/// Describes the machine in one line: kernel, CPUs, file system and device of a folder, commit.
-pub fn describe(folder: &Path) -> String {
+/// Describes the machine in one line: kernel, CPUs, file system and device of a directory, commit.
+pub fn describe(dir: &Path) -> String {
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let cpus = std::thread::available_parallelism().map_or(0, usize::from);
-    format!(
-        "kernel {}, {cpus} CPUs, {} on {}, commit {}",
-        kernel.trim(),
-        folder.display(),
-        mount(folder),
-        commit()
-    )
+    format!("kernel {}, {cpus} CPUs, {} on {}, commit {}", kernel.trim(), dir.display(), mount(dir), commit())
 }
 
-/// The file system, options and device of the mount that contains a folder.
-fn mount(folder: &Path) -> String {
-    let folder = folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
+/// The file system, options and device of the mount that contains a directory.
+fn mount(dir: &Path) -> String {
+    let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let text = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let mounts = text.lines().filter_map(|line| {
         let mut words = line.split(' ');
         let (device, point) = (words.next()?, words.next()?);
         let (kind, options) = (words.next()?, words.next()?);
-        folder.starts_with(point).then(|| (point.len(), format!("{kind} ({options}) {device}")))
+        dir.starts_with(point).then(|| (point.len(), format!("{kind} ({options}) {device}")))
     });
     mounts.max_by_key(|(len, _)| *len).map_or_else(|| "an unknown file system".into(), |(_, text)| text)
 }

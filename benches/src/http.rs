@@ -18,7 +18,7 @@ use hyper_util::rt::TokioIo;
 use crate::Result;
 
 /// The timeout of each read.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A connection to a server. It reconnects if the server closes the connection.
 #[derive(Debug)]
@@ -41,13 +41,13 @@ impl Http {
     }
 
     /// Sends a request and reads only the head of the answer.
-    pub async fn open(&mut self, request: Request<Bytes>) -> Result<Response<Answer>> {
+    pub async fn open(&mut self, request: Request<Bytes>) -> Result<Response<ResponseBody>> {
         let (mut head, body) = request.into_parts();
         head.headers.insert(header::HOST, HeaderValue::from_str(&self.address.to_string())?);
         let request = Request::from_parts(head, Payload(Some(body).filter(|body| !body.is_empty())));
         let response = self.connection().await?.send_request(request);
-        let response = tokio::time::timeout(SILENCE_TIMEOUT, response).await??;
-        Ok(response.map(|incoming| Answer { incoming, unread: BytesMut::new() }))
+        let response = tokio::time::timeout(READ_TIMEOUT, response).await??;
+        Ok(response.map(|incoming| ResponseBody { incoming, unread: BytesMut::new() }))
     }
 
     async fn connection(&mut self) -> Result<&mut SendRequest<Payload>> {
@@ -69,12 +69,12 @@ impl Http {
 
 /// The body of an answer while it arrives. Dropping it closes the connection.
 #[derive(Debug)]
-pub struct Answer {
+pub struct ResponseBody {
     incoming: Incoming,
     unread: BytesMut,
 }
 
-impl Answer {
+impl ResponseBody {
     /// The next line without its line break; None at the end of the body.
     pub async fn line(&mut self) -> Result<Option<Bytes>> {
         loop {
@@ -91,7 +91,7 @@ impl Answer {
     /// Waits for more bytes. Returns false at the end of the body.
     async fn read(&mut self) -> Result<bool> {
         let frame = poll_fn(|context| Pin::new(&mut self.incoming).poll_frame(context));
-        let frame = match tokio::time::timeout(SILENCE_TIMEOUT, frame).await? {
+        let frame = match tokio::time::timeout(READ_TIMEOUT, frame).await? {
             Some(frame) => frame?,
             None => return Ok(false),
         };

@@ -31,24 +31,24 @@ pub struct Server<'s> {
     /// The process ids of the members.
     pub pids: Vec<u32>,
     /// A directory on the device that the members write to.
-    pub folder: &'s Path,
+    pub dir: &'s Path,
 }
 
 impl<'s> Server<'s> {
     /// A single server.
-    pub fn alone(address: SocketAddr, pid: u32, folder: &'s Path) -> Server<'s> {
-        Server { addresses: vec![address], pids: vec![pid], folder }
+    pub fn single(address: SocketAddr, pid: u32, dir: &'s Path) -> Server<'s> {
+        Server { addresses: vec![address], pids: vec![pid], dir }
     }
 
     /// The resources that all processes use, and the bytes written to their device.
     fn usage(&self) -> Result<(Usage, u64)> {
-        Ok((host::usage_of(&self.pids)?, host::device_written(self.folder)?))
+        Ok((host::usage_of(&self.pids)?, host::device_written(self.dir)?))
     }
 }
 
 /// The kind of request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Work {
+pub enum RequestKind {
     /// Put a random key.
     Put,
     /// Read a random key with a linearizable read.
@@ -59,23 +59,23 @@ pub enum Work {
 
 /// The keys and values of a load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Data {
+pub struct Dataset {
     /// The number of keys. Each key is its number in eight digits.
     pub keys: u64,
     /// The size of each value in bytes. Values are random, so compression does not help.
     pub value_bytes: usize,
 }
 
-impl Data {
+impl Dataset {
     /// `keys` keys with values of [`VALUE_BYTES`].
-    pub const fn small(keys: u64) -> Data {
-        Data { keys, value_bytes: VALUE_BYTES }
+    pub const fn small(keys: u64) -> Dataset {
+        Dataset { keys, value_bytes: VALUE_BYTES }
     }
 }
 
 /// The concurrency of a load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shape {
+pub struct Concurrency {
     /// The number of connections.
     pub connections: usize,
     /// The number of requests in flight over all connections.
@@ -84,7 +84,7 @@ pub struct Shape {
 
 /// The results of a load.
 #[derive(Debug, Clone, Default)]
-pub struct Measured {
+pub struct Measurement {
     /// Requests answered in the measured time.
     pub requests: u64,
     /// Requests per second.
@@ -104,12 +104,14 @@ pub fn key(number: u64) -> Bytes {
     Bytes::from(format!("{number:08}"))
 }
 
-fn request(work: Work, number: u64, value: &Bytes) -> (&'static str, Bytes) {
+fn request(kind: RequestKind, number: u64, value: &Bytes) -> (&'static str, Bytes) {
     let key = key(number);
-    match work {
-        Work::Put => (path::PUT, frame(&PutRequest { key, value: value.clone(), ..Default::default() })),
-        Work::Range => (path::RANGE, frame(&RangeRequest { key, ..Default::default() })),
-        Work::RangeSerializable => {
+    match kind {
+        RequestKind::Put => {
+            (path::PUT, frame(&PutRequest { key, value: value.clone(), ..Default::default() }))
+        }
+        RequestKind::Range => (path::RANGE, frame(&RangeRequest { key, ..Default::default() })),
+        RequestKind::RangeSerializable => {
             (path::RANGE, frame(&RangeRequest { key, serializable: true, ..Default::default() }))
         }
     }
@@ -117,7 +119,7 @@ fn request(work: Work, number: u64, value: &Bytes) -> (&'static str, Bytes) {
 
 /// The state that all loops of a run share.
 struct Run {
-    work: Work,
+    kind: RequestKind,
     keys: u64,
     value: Bytes,
     /// The next key, if each key is written once. Otherwise keys are random until `stop`.
@@ -129,10 +131,10 @@ struct Run {
 }
 
 impl Run {
-    fn new(work: Work, data: Data, sequence: bool) -> Result<Rc<Run>> {
+    fn new(kind: RequestKind, data: Dataset, sequence: bool) -> Result<Rc<Run>> {
         let mut rng = Rng::new(data.value_bytes as u64);
         Ok(Rc::new(Run {
-            work,
+            kind,
             keys: data.keys,
             value: rng.bytes(data.value_bytes).into(),
             sequence: sequence.then(|| Cell::new(0)),
@@ -156,12 +158,14 @@ impl Run {
     async fn drive(self: Rc<Run>, mut client: Client, seed: u64) -> Result<()> {
         let mut rng = Rng::new(seed);
         while let Some(number) = self.next_key(&mut rng) {
-            let (path, body) = request(self.work, number, &self.value);
+            let (path, body) = request(self.kind, number, &self.value);
             let sent = Instant::now();
             let answer = client.unary_frame(path, body).await?;
-            match self.work {
-                Work::Put => drop(answer.decode::<PutResponse>()?),
-                Work::Range | Work::RangeSerializable => drop(answer.decode::<RangeResponse>()?),
+            match self.kind {
+                RequestKind::Put => drop(answer.decode::<PutResponse>()?),
+                RequestKind::Range | RequestKind::RangeSerializable => {
+                    drop(answer.decode::<RangeResponse>()?)
+                }
             }
             if self.measuring.get() {
                 let ticks = sent.elapsed().as_nanos() as u64 / NANOSECONDS_PER_TICK;
@@ -172,17 +176,17 @@ impl Run {
         Ok(())
     }
 
-    async fn start(self: &Rc<Run>, addresses: &[SocketAddr], shape: Shape) -> Result<Vec<Loop>> {
-        let mut clients = Vec::with_capacity(shape.connections);
-        for address in addresses.iter().cycle().take(shape.connections) {
+    async fn start(self: &Rc<Run>, addresses: &[SocketAddr], concurrency: Concurrency) -> Result<Vec<Loop>> {
+        let mut clients = Vec::with_capacity(concurrency.connections);
+        for address in addresses.iter().cycle().take(concurrency.connections) {
             clients.push(Client::connect(*address).await?);
         }
-        let in_flight = 0..shape.in_flight;
-        let drive = |i: usize| self.clone().drive(clients[i % shape.connections].clone(), i as u64 + 1);
+        let in_flight = 0..concurrency.in_flight;
+        let drive = |i: usize| self.clone().drive(clients[i % concurrency.connections].clone(), i as u64 + 1);
         Ok(in_flight.map(|i| tokio::task::spawn_local(drive(i))).collect())
     }
 
-    fn measured(&self, elapsed: Duration, before: (Usage, u64), after: (Usage, u64)) -> Result<Measured> {
+    fn measured(&self, elapsed: Duration, before: (Usage, u64), after: (Usage, u64)) -> Result<Measurement> {
         let requests = self.requests.get();
         if requests == 0 {
             return Err(Error::from("no request was answered in the measured time"));
@@ -190,7 +194,7 @@ impl Run {
         let latencies = self.latencies.borrow();
         let quantile = |q: f64| latencies.value_at_quantile(q) as f64 / TICKS_PER_MICROSECOND as f64;
         let thousands = requests as f64 / 1000.0;
-        Ok(Measured {
+        Ok(Measurement {
             requests,
             rate: requests as f64 / elapsed.as_secs_f64(),
             p50_us: quantile(0.5),
@@ -204,8 +208,8 @@ impl Run {
 type Loop = tokio::task::JoinHandle<Result<()>>;
 
 async fn finish(loops: Vec<Loop>) -> Result<()> {
-    for one in loops {
-        one.await??;
+    for task in loops {
+        task.await??;
     }
     Ok(())
 }
@@ -213,15 +217,15 @@ async fn finish(loops: Vec<Loop>) -> Result<()> {
 /// Sends requests for random keys, and measures them for `time` after a warm-up.
 pub async fn run(
     server: Server<'_>,
-    work: Work,
-    shape: Shape,
-    data: Data,
-    warm: Duration,
+    kind: RequestKind,
+    concurrency: Concurrency,
+    data: Dataset,
+    warm_up: Duration,
     time: Duration,
-) -> Result<Measured> {
-    let run = Run::new(work, data, false)?;
-    let loops = run.start(&server.addresses, shape).await?;
-    tokio::time::sleep(warm).await;
+) -> Result<Measurement> {
+    let run = Run::new(kind, data, false)?;
+    let loops = run.start(&server.addresses, concurrency).await?;
+    tokio::time::sleep(warm_up).await;
     let before = server.usage()?;
     let begin = Instant::now();
     run.measuring.set(true);
@@ -235,10 +239,10 @@ pub async fn run(
 }
 
 /// Writes each key once, in order, with 1000 requests in flight over 100 connections.
-pub async fn fill(server: Server<'_>, data: Data) -> Result<Measured> {
-    let run = Run::new(Work::Put, data, true)?;
+pub async fn fill(server: Server<'_>, data: Dataset) -> Result<Measurement> {
+    let run = Run::new(RequestKind::Put, data, true)?;
     let before = server.usage()?;
     let begin = Instant::now();
-    finish(run.start(&server.addresses, Shape { connections: 100, in_flight: 1000 }).await?).await?;
+    finish(run.start(&server.addresses, Concurrency { connections: 100, in_flight: 1000 }).await?).await?;
     run.measured(begin.elapsed(), before, server.usage()?)
 }

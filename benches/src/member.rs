@@ -24,7 +24,7 @@ pub struct Launch {
     /// The etcd binary.
     pub binary: PathBuf,
     /// The directory for the data directory and the log.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// Additional flags.
     pub flags: Vec<String>,
     /// The member's name.
@@ -38,7 +38,7 @@ pub struct Launch {
     /// The value of --initial-cluster; empty for a single member.
     pub initial_cluster: String,
     /// A command prefix that runs the server in another environment, such as a network namespace.
-    pub inside: Vec<String>,
+    pub command_prefix: Vec<String>,
 }
 
 /// A running server. It is killed when the value is dropped.
@@ -52,46 +52,46 @@ pub struct Member {
 }
 
 impl Launch {
-    /// Prepares a server on free ports, with its data in `folder`.
-    pub fn new(binary: &Path, folder: PathBuf, flags: &[&str]) -> Result<Launch> {
+    /// Prepares a server on free ports, with its data in `dir`.
+    pub fn new(binary: &Path, dir: PathBuf, flags: &[&str]) -> Result<Launch> {
         if !binary.is_file() {
-            return Err(format!("{}: there is no such server binary", binary.display()).into());
+            return Err(format!("{}: server binary not found; build it first", binary.display()).into());
         }
         let peer = free_address();
         Ok(Launch {
             binary: binary.to_owned(),
-            folder,
+            dir,
             flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
             name: "default".to_owned(),
             client: free_address(),
             peer,
             peer_advertised: peer,
             initial_cluster: String::new(),
-            inside: Vec::new(),
+            command_prefix: Vec::new(),
         })
     }
 
     /// The log file of all its starts.
     pub fn log_path(&self) -> PathBuf {
-        self.folder.join("log")
+        self.dir.join("log")
     }
 
     /// Starts the process. Does not wait for it.
     pub fn spawn(&self) -> Result<Member> {
-        std::fs::create_dir_all(&self.folder)?;
+        std::fs::create_dir_all(&self.dir)?;
         let advertised = format!("http://{}", self.peer_advertised);
         let cluster = match self.initial_cluster.as_str() {
             "" => format!("{}={advertised}", self.name),
             cluster => cluster.to_owned(),
         };
         let started = Instant::now();
-        let mut words = self.inside.iter().map(OsStr::new).chain([self.binary.as_os_str()]);
+        let mut words = self.command_prefix.iter().map(OsStr::new).chain([self.binary.as_os_str()]);
         let mut command = Command::new(words.next().unwrap_or_default());
         command
             .args(words)
             .env_clear()
             .env("PATH", std::env::var_os("PATH").unwrap_or_default())
-            .args(member_flags(&self.name, &self.folder.join("data"), self.client, self.peer));
+            .args(member_flags(&self.name, &self.dir.join("data"), self.client, self.peer));
         if self.peer_advertised != self.peer {
             // The last occurrence of a flag wins.
             command.arg(format!("--initial-advertise-peer-urls={advertised}"));
@@ -130,17 +130,17 @@ impl Member {
 
     /// Waits until the server answers a linearizable read. Returns the time since the process started.
     pub async fn ready(&mut self) -> Result<Duration> {
-        let asked = Instant::now();
+        let waiting_since = Instant::now();
         loop {
             if let Some(status) = self.process.try_wait()? {
-                return Err(format!("the server ended with {status}: {}", self.log_tail()).into());
+                return Err(format!("the server exited with {status}: {}", self.log_tail()).into());
             }
             if self.read_once().await.is_ok() {
                 return Ok(self.started.elapsed());
             }
-            if asked.elapsed() > START_TIMEOUT {
+            if waiting_since.elapsed() > START_TIMEOUT {
                 let tail = self.log_tail();
-                return Err(format!("the server did not answer in {START_TIMEOUT:?}: {tail}").into());
+                return Err(format!("the server was not ready after {START_TIMEOUT:?}: {tail}").into());
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -156,7 +156,7 @@ impl Member {
     pub fn kill(mut self) -> Result<()> {
         // Dropping the process kills it and waits for its exit.
         match self.process.try_wait()? {
-            Some(status) => Err(format!("the server ended with {status}: {}", self.log_tail()).into()),
+            Some(status) => Err(format!("the server exited with {status}: {}", self.log_tail()).into()),
             None => Ok(()),
         }
     }
@@ -172,7 +172,7 @@ impl Member {
 }
 
 /// The path of a directory below `parent`. Deletes what an earlier run left there.
-pub fn unused(parent: &Path, name: &str) -> Result<PathBuf> {
+pub fn cleared_path(parent: &Path, name: &str) -> Result<PathBuf> {
     let path = parent.join(name);
     if path.exists() {
         std::fs::remove_dir_all(&path)?;
@@ -181,7 +181,7 @@ pub fn unused(parent: &Path, name: &str) -> Result<PathBuf> {
 }
 
 /// The Trilith binary, which cargo puts beside the harness.
-pub fn our_binary() -> PathBuf {
+pub fn trilith_binary() -> PathBuf {
     let harness = std::env::current_exe().unwrap_or_default();
     harness.parent().unwrap_or(Path::new(".")).join("etcd")
 }

@@ -15,7 +15,7 @@ use crate::Result;
 
 /// The bandwidth of a slow link is this number divided by its delay in milliseconds, in bits per second. With a delay
 /// of one second, it barely carries heartbeats.
-const BITS_MS: u64 = 200_000_000;
+const BANDWIDTH_DELAY_PRODUCT: u64 = 200_000_000;
 
 /// The network; contains the number of members.
 #[derive(Debug)]
@@ -35,18 +35,18 @@ impl Namespaces {
     pub fn new(count: usize) -> Result<Namespaces> {
         run("ip", "link add peers type bridge")?;
         run("ip", "link set peers up")?;
-        for at in 0..count {
-            let (peer, client, net) = (at + 1, at + 1, format!("m{at}"));
+        for index in 0..count {
+            let (peer, client, net) = (index + 1, index + 1, format!("m{index}"));
             for command in [
                 format!("netns add {net}"),
                 format!("-n {net} link set lo up"),
-                format!("link add p{at} type veth peer name peers netns {net}"),
-                format!("link set p{at} master peers up"),
+                format!("link add p{index} type veth peer name peers netns {net}"),
+                format!("link set p{index} master peers up"),
                 format!("-n {net} addr add 10.77.0.{peer}/24 dev peers"),
                 format!("-n {net} link set peers up"),
-                format!("link add c{at} type veth peer name clients netns {net}"),
-                format!("addr add 10.77.{client}.1/24 dev c{at}"),
-                format!("link set c{at} up"),
+                format!("link add c{index} type veth peer name clients netns {net}"),
+                format!("addr add 10.77.{client}.1/24 dev c{index}"),
+                format!("link set c{index} up"),
                 format!("-n {net} addr add 10.77.{client}.2/24 dev clients"),
                 format!("-n {net} link set clients up"),
             ] {
@@ -57,38 +57,38 @@ impl Namespaces {
     }
 
     /// The address where a member listens for clients.
-    pub fn client(&self, at: usize) -> SocketAddr {
-        (Ipv4Addr::new(10, 77, at as u8 + 1, 2), 2379).into()
+    pub fn client(&self, index: usize) -> SocketAddr {
+        (Ipv4Addr::new(10, 77, index as u8 + 1, 2), 2379).into()
     }
 
     /// The address where a member listens for peers.
-    pub fn peer(&self, at: usize) -> SocketAddr {
-        (Ipv4Addr::new(10, 77, 0, at as u8 + 1), 2380).into()
+    pub fn peer(&self, index: usize) -> SocketAddr {
+        (Ipv4Addr::new(10, 77, 0, index as u8 + 1), 2380).into()
     }
 
     /// The command prefix that runs a program in a member's namespace.
-    pub fn inside(&self, at: usize) -> Vec<String> {
-        vec!["nsenter".to_owned(), format!("--net=/run/netns/m{at}")]
+    pub fn command_prefix(&self, index: usize) -> Vec<String> {
+        vec!["nsenter".to_owned(), format!("--net=/run/netns/m{index}")]
     }
 
     /// Cuts the link between a member and the others.
-    pub fn cut(&self, at: usize) -> Result<()> {
-        run("ip", &format!("link set p{at} down"))
+    pub fn cut(&self, index: usize) -> Result<()> {
+        run("ip", &format!("link set p{index} down"))
     }
 
     /// Limits the bandwidth of a member's link. Packets that would wait longer than `delay` are lost.
-    pub fn slow_down(&self, at: usize, delay: Duration) -> Result<()> {
+    pub fn slow_down(&self, index: usize, delay: Duration) -> Result<()> {
         let ms = delay.as_millis().max(1) as u64;
-        let rate = BITS_MS / ms;
-        run("tc", &format!("qdisc replace dev p{at} root tbf rate {rate}bit burst 32kb latency {ms}ms"))
+        let rate = BANDWIDTH_DELAY_PRODUCT / ms;
+        run("tc", &format!("qdisc replace dev p{index} root tbf rate {rate}bit burst 32kb latency {ms}ms"))
     }
 
     /// Restores all links.
-    pub fn mend(&self) -> Result<()> {
-        for at in 0..self.0 {
-            run("ip", &format!("link set p{at} up"))?;
+    pub fn heal(&self) -> Result<()> {
+        for index in 0..self.0 {
+            run("ip", &format!("link set p{index} up"))?;
             // This fails if the link is not slow.
-            let _ = run("tc", &format!("qdisc del dev p{at} root"));
+            let _ = run("tc", &format!("qdisc del dev p{index} root"));
         }
         Ok(())
     }

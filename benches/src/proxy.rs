@@ -51,11 +51,11 @@ impl Links {
     }
 
     /// Ends all faults, and delivers the data that has waited.
-    pub fn mend(&self) {
+    pub fn heal(&self) {
         self.0.send_modify(|faults| *faults = Faults::default());
     }
 
-    async fn open(&self, a: u64, b: u64) -> Result<()> {
+    async fn wait_for_link(&self, a: u64, b: u64) -> Result<()> {
         self.0.subscribe().wait_for(|faults| !faults.cut.contains(&pair(a, b))).await?;
         let delay = self.0.borrow().slow.get(&pair(a, b)).copied();
         if let Some(delay) = delay {
@@ -77,25 +77,25 @@ impl Links {
         let (mut from_read, from_write) = from.into_split();
         let head = read_head(&mut from_read).await?;
         let sender = sender_of(&head).unwrap_or(id);
-        self.open(sender, id).await?;
+        self.wait_for_link(sender, id).await?;
         let to = TcpStream::connect(target).await?;
         to.set_nodelay(true)?;
         let (to_read, mut to_write) = to.into_split();
         to_write.write_all(&head).await?;
         tokio::select! {
-            ended = self.pass(from_read, to_write, sender, id) => ended,
-            ended = self.pass(to_read, from_write, sender, id) => ended,
+            ended = self.forward(from_read, to_write, sender, id) => ended,
+            ended = self.forward(to_read, from_write, sender, id) => ended,
         }
     }
 
-    async fn pass(&self, mut from: OwnedReadHalf, mut to: OwnedWriteHalf, a: u64, b: u64) -> Result<()> {
+    async fn forward(&self, mut from: OwnedReadHalf, mut to: OwnedWriteHalf, a: u64, b: u64) -> Result<()> {
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
             let len = from.read(&mut chunk).await?;
             if len == 0 {
                 return Ok(());
             }
-            self.open(a, b).await?;
+            self.wait_for_link(a, b).await?;
             to.write_all(&chunk[..len]).await?;
         }
     }
@@ -106,7 +106,7 @@ async fn read_head(from: &mut OwnedReadHalf) -> Result<Vec<u8>> {
     let mut head = Vec::new();
     while !head.windows(4).any(|four| four == b"\r\n\r\n") {
         if head.len() > HEAD_BYTES_MAX || from.read_buf(&mut head).await? == 0 {
-            return Err("a connection without a request".into());
+            return Err("the connection sent no complete request head".into());
         }
     }
     Ok(head)
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sender_is_found_in_any_spelling() {
+    fn the_sender_header_is_case_insensitive() {
         let head =
             b"GET /raft/stream/message/1 HTTP/1.1\r\nhost: a\r\nx-server-from: 8e9e05c52164694d\r\n\r\n";
         assert_eq!(sender_of(head), Some(0x8e9e_05c5_2164_694d));

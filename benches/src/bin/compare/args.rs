@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Parser;
 
 #[derive(Debug, Parser)]
-#[command(about = "Compares the speed of ours with a real etcd's")]
+#[command(about = "Compares the speed of Trilith and a real etcd")]
 pub(crate) struct Args {
     /// Number of rounds. Each round measures every server once.
     #[arg(long, default_value_t = 5)]
@@ -38,6 +38,6 @@ pub(crate) struct Args {
     #[arg(long)]
     pub(crate) ours: Option<PathBuf>,
     /// Directory for the data. It determines the disk that is measured.
-    #[arg(long, default_value_os_t = std::env::temp_dir())]
-    pub(crate) folder: PathBuf,
+    #[arg(long = "folder", default_value_os_t = std::env::temp_dir())]
+    pub(crate) dir: PathBuf,
 }

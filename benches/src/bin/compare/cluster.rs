@@ -4,50 +4,49 @@ use std::path::Path;
 
 use trilith_benches::Result;
 use trilith_benches::cluster::{Cluster, Network};
-use trilith_benches::load::{Data, Server, Shape, Work, fill};
-use trilith_benches::member::{Member, unused};
+use trilith_benches::load::{Concurrency, Dataset, RequestKind, Server, fill};
+use trilith_benches::member::{Member, cleared_path};
 
 use crate::args::Args;
-use crate::measure::{ALONE, CROWD, Contestant, measure};
+use crate::measure::{MANY_CLIENTS, ONE_CLIENT, Target, measure};
 use crate::table::Results;
 
-const LINES: [(&str, Work, Shape); 4] = [
-    ("put, 1 client at the leader", Work::Put, ALONE),
-    ("put, 1000 in flight on 100 at all members", Work::Put, CROWD),
-    ("linearizable range, 1 client at the leader", Work::Range, ALONE),
-    ("linearizable range, 1000 in flight on 100 at all members", Work::Range, CROWD),
+const LOADS: [(&str, RequestKind, Concurrency); 4] = [
+    ("put, 1 client at the leader", RequestKind::Put, ONE_CLIENT),
+    ("put, 1000 in flight on 100 at all members", RequestKind::Put, MANY_CLIENTS),
+    ("linearizable range, 1 client at the leader", RequestKind::Range, ONE_CLIENT),
+    ("linearizable range, 1000 in flight on 100 at all members", RequestKind::Range, MANY_CLIENTS),
 ];
 
 /// Starts a cluster, measures it and ends it.
 pub(crate) async fn one_round(
     args: &Args,
-    contestant: &Contestant,
-    at: usize,
-    folder: &Path,
+    target: &Target,
+    index: usize,
+    dir: &Path,
     results: &mut Results,
 ) -> Result<()> {
-    let folder = unused(folder, "cluster")?;
-    let flags: Vec<&str> = contestant.flags.iter().map(String::as_str).collect();
-    let mut cluster =
-        Cluster::new(&contestant.binary, &folder, args.members, &flags, Network::Loopback).await?;
+    let dir = cleared_path(dir, "cluster")?;
+    let flags: Vec<&str> = target.flags.iter().map(String::as_str).collect();
+    let mut cluster = Cluster::new(&target.binary, &dir, args.members, &flags, Network::Loopback).await?;
     cluster.ready().await?;
     let leader = cluster.leader().await?;
     let mut addresses: Vec<_> = cluster.launches.iter().map(|launch| launch.client).collect();
     // A load with a single connection uses the first address.
     addresses.swap(0, leader);
     let pids = cluster.members.iter().flatten().map(Member::pid).collect();
-    let server = Server { addresses, pids, folder: &folder };
-    fill(server.clone(), Data::small(args.keys)).await?;
+    let server = Server { addresses, pids, dir: &dir };
+    fill(server.clone(), Dataset::small(args.keys)).await?;
     let mut measured = Vec::new();
-    measure(args, server, "", &LINES, &mut measured).await?;
+    measure(args, server, "", &LOADS, &mut measured).await?;
     if cluster.leader().await? != leader {
-        println!("  {}: the leader changed during the round", contestant.name);
+        println!("  {}: the leader changed during the round", target.name);
     }
     for number in 0..args.members {
         cluster.kill(number)?;
     }
     for (line, cell) in measured {
-        results.add(at, line, cell);
+        results.add(index, line, cell);
     }
     Ok(())
 }

@@ -15,51 +15,51 @@ use std::path::Path;
 use std::process::Command;
 
 use clap::Parser;
-use trilith_benches::load::{self, Data, Server, Shape, Work};
-use trilith_benches::member::{Launch, Member, our_binary, unused};
+use trilith_benches::load::{self, Concurrency, Dataset, RequestKind, Server};
+use trilith_benches::member::{Launch, Member, cleared_path, trilith_binary};
 use trilith_benches::{Result, block_on, host};
 use trilith_testkit::{TempDir, real_etcd};
 
 use args::Args;
-use measure::{ALONE, CROWD, Contestant, MILLISECONDS_PER_SECOND, ONE_CONNECTION, measure};
+use measure::{MANY_CLIENTS, MILLISECONDS_PER_SECOND, ONE_CLIENT, ONE_CONNECTION, Target, measure};
 use table::{Memory, Results};
 
 /// The size of a put of 8 + 256 bytes in etcd's log, with its entry and padding.
 const LOG_RECORD_BYTES: usize = 320;
 
-const PUTS: [(&str, Work, Shape); 3] = [
-    ("put, 1 client", Work::Put, ALONE),
-    ("put, 100 in flight on 1 connection", Work::Put, ONE_CONNECTION),
-    ("put, 1000 in flight on 100", Work::Put, CROWD),
+const PUTS: [(&str, RequestKind, Concurrency); 3] = [
+    ("put, 1 client", RequestKind::Put, ONE_CLIENT),
+    ("put, 100 in flight on 1 connection", RequestKind::Put, ONE_CONNECTION),
+    ("put, 1000 in flight on 100", RequestKind::Put, MANY_CLIENTS),
 ];
-const RANGES: [(&str, Work, Shape); 4] = [
-    ("linearizable range, 1 client", Work::Range, ALONE),
-    ("linearizable range, 1000 in flight on 100", Work::Range, CROWD),
-    ("serializable range, 1 client", Work::RangeSerializable, ALONE),
-    ("serializable range, 1000 in flight on 100", Work::RangeSerializable, CROWD),
+const RANGES: [(&str, RequestKind, Concurrency); 4] = [
+    ("linearizable range, 1 client", RequestKind::Range, ONE_CLIENT),
+    ("linearizable range, 1000 in flight on 100", RequestKind::Range, MANY_CLIENTS),
+    ("serializable range, 1 client", RequestKind::RangeSerializable, ONE_CLIENT),
+    ("serializable range, 1000 in flight on 100", RequestKind::RangeSerializable, MANY_CLIENTS),
 ];
 /// The prefix of results that are measured after 100,000 puts in a row.
-const BURST: &str = "after a burst, ";
+const AFTER_BURST: &str = "after a burst, ";
 
 fn main() -> Result<()> {
     let args = Args::parse();
     if cfg!(debug_assertions) {
-        eprintln!("this is a build without optimisation: its figures say little");
+        eprintln!("warning: this is a debug build; use --release for meaningful figures");
     }
-    let scratch = TempDir::try_below(&args.folder, "compare")?;
-    println!("{}", host::describe(&scratch));
-    block_on(compare(&args, &scratch))
+    let temp_dir = TempDir::try_below(&args.dir, "compare")?;
+    println!("{}", host::describe(&temp_dir));
+    block_on(compare(&args, &temp_dir))
 }
 
-fn contestants(args: &Args) -> Result<Vec<Contestant>> {
-    let etcd = Contestant {
+fn targets(args: &Args) -> Result<Vec<Target>> {
+    let etcd = Target {
         name: "etcd".into(),
         binary: args.etcd.clone().map_or_else(|| real_etcd("etcd"), Ok)?,
         // A million keys with their history exceed the default quota of 2 GiB.
         flags: vec!["--quota-backend-bytes=8589934592".into(), "--log-level=error".into()],
     };
-    let binary = args.ours.clone().unwrap_or_else(our_binary);
-    let ours = args.wal_io.split(',').map(|io| Contestant {
+    let binary = args.ours.clone().unwrap_or_else(trilith_binary);
+    let ours = args.wal_io.split(',').map(|io| Target {
         name: if io.is_empty() { "ours".into() } else { format!("ours, {io}") },
         binary: binary.clone(),
         flags: match io {
@@ -70,11 +70,11 @@ fn contestants(args: &Args) -> Result<Vec<Contestant>> {
     Ok(std::iter::once(etcd).chain(ours).collect())
 }
 
-async fn compare(args: &Args, folder: &Path) -> Result<()> {
-    let contestants = contestants(args)?;
-    let mut results = Results::new(contestants.iter().map(|c| c.name.clone()).collect());
+async fn compare(args: &Args, dir: &Path) -> Result<()> {
+    let targets = targets(args)?;
+    let mut results = Results::new(targets.iter().map(|c| c.name.clone()).collect());
     for round in 0..args.rounds {
-        let fio = fio(folder)?;
+        let fio = fio(dir)?;
         results.fio.push(fio);
         println!(
             "round {} of {}: fio {fio:.0} fdatasyncs/s of {LOG_RECORD_BYTES} bytes",
@@ -82,75 +82,75 @@ async fn compare(args: &Args, folder: &Path) -> Result<()> {
             args.rounds
         );
         // Each round begins with another server, since the speed of the machine may change during a round.
-        for turn in 0..contestants.len() {
-            let at = (turn + round) % contestants.len();
+        for turn in 0..targets.len() {
+            let index = (turn + round) % targets.len();
             match args.members {
-                1 => one_round(args, &contestants[at], at, folder, &mut results).await?,
-                _ => cluster::one_round(args, &contestants[at], at, folder, &mut results).await?,
+                1 => one_round(args, &targets[index], index, dir, &mut results).await?,
+                _ => cluster::one_round(args, &targets[index], index, dir, &mut results).await?,
             }
         }
     }
     if args.memory_keys > 0 && args.members == 1 {
-        for (at, contestant) in contestants.iter().enumerate() {
-            let memory = memory(args, contestant, folder).await?;
-            results.memory.push((at, memory));
+        for (index, target) in targets.iter().enumerate() {
+            let memory = memory(args, target, dir).await?;
+            results.memory.push((index, memory));
         }
     }
     print!("{}", results.render());
     Ok(())
 }
 
-fn launch(contestant: &Contestant, folder: &Path) -> Result<Launch> {
-    let data = unused(folder, "server")?;
-    let flags: Vec<&str> = contestant.flags.iter().map(String::as_str).collect();
-    Launch::new(&contestant.binary, data, &flags)
+fn launch(target: &Target, dir: &Path) -> Result<Launch> {
+    let data = cleared_path(dir, "server")?;
+    let flags: Vec<&str> = target.flags.iter().map(String::as_str).collect();
+    Launch::new(&target.binary, data, &flags)
 }
 
 async fn one_round(
     args: &Args,
-    contestant: &Contestant,
-    at: usize,
-    folder: &Path,
+    target: &Target,
+    index: usize,
+    dir: &Path,
     results: &mut Results,
 ) -> Result<()> {
-    let launch = launch(contestant, folder)?;
+    let launch = launch(target, dir)?;
     let mut measured = Vec::new();
     let mut member = launch.start().await?;
     measure(args, server(&launch, &member), "", &PUTS, &mut measured).await?;
-    if RANGES.iter().any(|(name, ..)| name.contains(&args.only) || args.only.starts_with(BURST)) {
-        load::fill(server(&launch, &member), Data::small(args.keys)).await?;
+    if RANGES.iter().any(|(name, ..)| name.contains(&args.only) || args.only.starts_with(AFTER_BURST)) {
+        load::fill(server(&launch, &member), Dataset::small(args.keys)).await?;
         member.kill()?;
         member = launch.start().await?;
         measure(args, server(&launch, &member), "", &RANGES, &mut measured).await?;
-        load::fill(server(&launch, &member), Data::small(args.keys)).await?;
-        measure(args, server(&launch, &member), BURST, &RANGES, &mut measured).await?;
+        load::fill(server(&launch, &member), Dataset::small(args.keys)).await?;
+        measure(args, server(&launch, &member), AFTER_BURST, &RANGES, &mut measured).await?;
     }
     let usage = host::usage(member.pid())?;
     member.kill()?;
-    let path = log_path_line(&launch);
-    println!("  {}: {} MB resident at the end of the round{path}", contestant.name, usage.rss_bytes >> 20);
+    let path = wal_io_log_line(&launch);
+    println!("  {}: {} MB resident at the end of the round{path}", target.name, usage.rss_bytes >> 20);
     for (line, cell) in measured {
-        results.add(at, line, cell);
+        results.add(index, line, cell);
     }
     Ok(())
 }
 
 fn server<'s>(launch: &'s Launch, member: &Member) -> Server<'s> {
-    Server::alone(launch.client, member.pid(), &launch.folder)
+    Server::single(launch.client, member.pid(), &launch.dir)
 }
 
 /// The line of Trilith's log that names the I/O path of the write-ahead log.
-fn log_path_line(launch: &Launch) -> String {
+fn wal_io_log_line(launch: &Launch) -> String {
     let text = std::fs::read_to_string(launch.log_path()).unwrap_or_default();
     let names_path =
         |line: &&str| line.contains("wal") && (line.contains("io_uring") || line.contains("\"sync\""));
     text.lines().rfind(names_path).map(|line| format!("; log: {line}")).unwrap_or_default()
 }
 
-async fn memory(args: &Args, contestant: &Contestant, folder: &Path) -> Result<Memory> {
-    let launch = launch(contestant, folder)?;
+async fn memory(args: &Args, target: &Target, dir: &Path) -> Result<Memory> {
+    let launch = launch(target, dir)?;
     let member = launch.start().await?;
-    let loaded = load::fill(server(&launch, &member), Data::small(args.memory_keys)).await?;
+    let loaded = load::fill(server(&launch, &member), Dataset::small(args.memory_keys)).await?;
     let before = host::usage(member.pid())?;
     member.kill()?;
     let mut starts = Vec::new();
@@ -174,7 +174,7 @@ async fn memory(args: &Args, contestant: &Contestant, folder: &Path) -> Result<M
 }
 
 /// The number of fdatasyncs per second that the disk currently does: one per record, on preallocated blocks.
-fn fio(folder: &Path) -> Result<f64> {
+fn fio(dir: &Path) -> Result<f64> {
     let output = Command::new("fio")
         .args([
             "--name=sync",
@@ -186,13 +186,13 @@ fn fio(folder: &Path) -> Result<f64> {
         ])
         .args(["--time_based", "--runtime=2", "--output-format=terse", "--terse-version=3"])
         .arg(format!("--bs={LOG_RECORD_BYTES}"))
-        .arg(format!("--directory={}", folder.display()))
+        .arg(format!("--directory={}", dir.display()))
         .output()
         .map_err(|e| format!("fio: {e}"))?;
     let text = String::from_utf8_lossy(&output.stdout);
     // In terse format version 3, field 49 is the number of writes per second.
     let iops = text.lines().find_map(|line| line.split(';').nth(48)?.parse().ok());
     iops.ok_or_else(|| {
-        format!("fio ended with {}: {text}{}", output.status, String::from_utf8_lossy(&output.stderr)).into()
+        format!("fio exited with {}: {text}{}", output.status, String::from_utf8_lossy(&output.stderr)).into()
     })
 }

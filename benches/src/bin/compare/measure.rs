@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use trilith_benches::load::{self, Data, Measured, Server, Shape, Work};
+use trilith_benches::load::{self, Concurrency, Dataset, Measurement, RequestKind, Server};
 use trilith_benches::{Result, host};
 
 use crate::args::Args;
@@ -11,13 +11,13 @@ use crate::table::Cell;
 
 pub(crate) const MILLISECONDS_PER_SECOND: f64 = 1000.0;
 
-pub(crate) const ALONE: Shape = Shape { connections: 1, in_flight: 1 };
-pub(crate) const ONE_CONNECTION: Shape = Shape { connections: 1, in_flight: 100 };
-pub(crate) const CROWD: Shape = Shape { connections: 100, in_flight: 1000 };
+pub(crate) const ONE_CLIENT: Concurrency = Concurrency { connections: 1, in_flight: 1 };
+pub(crate) const ONE_CONNECTION: Concurrency = Concurrency { connections: 1, in_flight: 100 };
+pub(crate) const MANY_CLIENTS: Concurrency = Concurrency { connections: 100, in_flight: 1000 };
 
 /// A server in the comparison.
 #[derive(Debug, Clone)]
-pub(crate) struct Contestant {
+pub(crate) struct Target {
     pub(crate) name: String,
     pub(crate) binary: PathBuf,
     pub(crate) flags: Vec<String>,
@@ -27,23 +27,24 @@ pub(crate) struct Contestant {
 pub(crate) async fn measure(
     args: &Args,
     server: Server<'_>,
-    when: &str,
-    lines: &[(&str, Work, Shape)],
+    prefix: &str,
+    loads: &[(&str, RequestKind, Concurrency)],
     measured: &mut Vec<(String, Cell)>,
 ) -> Result<()> {
-    for (name, work, shape) in lines {
-        let name = format!("{when}{name}");
+    for (name, kind, concurrency) in loads {
+        let name = format!("{prefix}{name}");
         if !name.contains(&args.only) {
             continue;
         }
         let (warm, time) = (Duration::from_secs_f64(args.warm), Duration::from_secs_f64(args.seconds));
-        let result = load::run(server.clone(), *work, *shape, Data::small(args.keys), warm, time).await?;
+        let result =
+            load::run(server.clone(), *kind, *concurrency, Dataset::small(args.keys), warm, time).await?;
         measured.push((name, cell(&result, &server.pids)?));
     }
     Ok(())
 }
 
-fn cell(measured: &Measured, pids: &[u32]) -> Result<Cell> {
+fn cell(measured: &Measurement, pids: &[u32]) -> Result<Cell> {
     Ok(Cell {
         rate: measured.rate,
         p50_us: measured.p50_us,

@@ -37,7 +37,7 @@ pub(crate) struct Results {
 /// The median of some values.
 pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     let mut values: Vec<f64> = values.into_iter().collect();
-    assert!(!values.is_empty(), "a median of nothing");
+    assert!(!values.is_empty(), "a median needs at least one value");
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;
     if values.len() % 2 == 1 { values[middle] } else { (values[middle - 1] + values[middle]) / 2.0 }
@@ -49,11 +49,11 @@ impl Results {
     }
 
     pub(crate) fn add(&mut self, server: usize, line: String, cell: Cell) {
-        let at = self.lines.iter().position(|(name, _)| *name == line).unwrap_or_else(|| {
+        let index = self.lines.iter().position(|(name, _)| *name == line).unwrap_or_else(|| {
             self.lines.push((line, vec![Vec::new(); self.servers.len()]));
             self.lines.len() - 1
         });
-        self.lines[at].1[server].push(cell);
+        self.lines[index].1[server].push(cell);
     }
 
     /// Formats the results as Markdown tables.
@@ -65,8 +65,8 @@ impl Results {
         put("| load | server | req/s | p50 us | p99 us | CPU ms/1000 | written KB/1000 | RSS MB |".into());
         put("|---|---|---|---|---|---|---|---|".into());
         for (name, servers) in &self.lines {
-            for (at, server) in self.servers.iter().enumerate() {
-                put(self.row(name, server, &servers[at], (at > 0).then_some(&servers[0][..])));
+            for (index, server) in self.servers.iter().enumerate() {
+                put(self.row(name, server, &servers[index], (index > 0).then_some(&servers[0][..])));
             }
         }
         if !self.memory.is_empty() {
@@ -75,8 +75,8 @@ impl Results {
                 .into());
             put("|---|---|---|---|---|---|---|---|".into());
         }
-        for (at, memory) in &self.memory {
-            put(self.memory_row(*at, memory));
+        for (index, memory) in &self.memory {
+            put(self.memory_row(*index, memory));
         }
         out
     }
@@ -106,9 +106,9 @@ impl Results {
         )
     }
 
-    fn memory_row(&self, at: usize, memory: &Memory) -> String {
+    fn memory_row(&self, index: usize, memory: &Memory) -> String {
         let base = &self.memory[0].1;
-        let figure = |of: fn(&Memory) -> f64| match at {
+        let figure = |of: fn(&Memory) -> f64| match index {
             0 => format!("{:.0}", of(memory)),
             _ => format!("{:.0} ({:.2}x)", of(memory), of(memory) / of(base)),
         };
@@ -116,7 +116,7 @@ impl Results {
         format!(
             "| {} | {} | {} | {} | {} | {} | {} | {} |",
             memory.keys,
-            self.servers[at],
+            self.servers[index],
             figure(|m| m.load_rate),
             figure(|m| m.written_per_put),
             figure(|m| m.rss_per_key),

@@ -17,12 +17,12 @@ use crate::watch::next_answer;
 /// An encoded request, with its text for error reports.
 pub(crate) struct Call {
     path: &'static str,
-    shown: String,
+    description: String,
     frame: Bytes,
 }
 
 pub(crate) fn call<M: Message + std::fmt::Debug>(path: &'static str, request: M) -> Call {
-    Call { path, shown: format!("{request:?}"), frame: frame(&request) }
+    Call { path, description: format!("{request:?}"), frame: frame(&request) }
 }
 
 /// A user with a connection to each server.
@@ -34,25 +34,25 @@ pub(crate) struct Actor {
 
 impl Actor {
     /// A user without a token.
-    pub(crate) fn nobody(pair: &Pair) -> Actor {
-        Actor { name: "nobody", etcd: pair.etcd.client.clone(), ours: pair.ours.client.clone() }
+    pub(crate) fn anonymous(pair: &Pair) -> Actor {
+        Actor { name: "anonymous", etcd: pair.etcd.client.clone(), ours: pair.ours.client.clone() }
     }
 
     /// Compares the complete answers.
-    pub(crate) async fn ask(&mut self, call: &Call) -> Result<Answer> {
+    pub(crate) async fn compare(&mut self, call: &Call) -> Result<Answer> {
         let (etcd, ours) = self.send(call).await?;
         self.equal(call, comparable(call, &etcd)?, comparable(call, &ours)?)?;
         Ok(etcd)
     }
 
     /// Compares only the status. The rest of the answer differs between servers.
-    pub(crate) async fn ask_outcome(&mut self, call: &Call) -> Result<()> {
+    pub(crate) async fn compare_status(&mut self, call: &Call) -> Result<()> {
         let (etcd, ours) = self.send(call).await?;
         self.equal(call, (etcd.code, &etcd.message), (ours.code, &ours.message))
     }
 
     /// Compares the merged chunks of a streamed range.
-    pub(crate) async fn ask_stream(&mut self, request: RangeRequest) -> Result<()> {
+    pub(crate) async fn compare_stream(&mut self, request: RangeRequest) -> Result<()> {
         let op = Op::RangeStream(request);
         let (etcd, ours) = tokio::join!(op.send_unary(&mut self.etcd), op.send_unary(&mut self.ours));
         match difference(&op, &etcd?, &ours?, 0) {
@@ -63,10 +63,10 @@ impl Actor {
 
     /// Compares whether a watcher is created, and otherwise the reason.
     pub(crate) async fn watch(&mut self, request: WatchCreateRequest) -> Result<()> {
-        let shown = format!("{request:?}");
+        let description = format!("{request:?}");
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
         let (etcd, ours) = tokio::join!(created(&self.etcd, &request), created(&self.ours, &request));
-        self.equal(&Call { path: path::WATCH, shown, frame: Bytes::new() }, etcd?, ours?)
+        self.equal(&Call { path: path::WATCH, description, frame: Bytes::new() }, etcd?, ours?)
     }
 
     async fn send(&mut self, call: &Call) -> Result<(Answer, Answer)> {
@@ -81,8 +81,8 @@ impl Actor {
         if etcd == ours {
             return Ok(());
         }
-        let (who, path, shown) = (self.name, call.path, &call.shown);
-        Err(format!("{who} at {path}: {shown}\n  etcd: {etcd:?}\n  ours: {ours:?}").into())
+        let (user, path, description) = (self.name, call.path, &call.description);
+        Err(format!("{user} at {path}: {description}\n  etcd: {etcd:?}\n  ours: {ours:?}").into())
     }
 }
 
@@ -96,7 +96,7 @@ async fn created(client: &Client, request: &WatchRequest) -> Result<WatchRespons
 /// The comparable part of an answer: code, text, revision of the header, and everything after the header.
 fn comparable(call: &Call, answer: &Answer) -> Result<(u32, String, i64, Bytes)> {
     #[derive(Clone, PartialEq, Message)]
-    struct Headed {
+    struct HeaderOnly {
         #[prost(message, optional, tag = "1")]
         header: Option<ResponseHeader>,
     }
@@ -107,8 +107,8 @@ fn comparable(call: &Call, answer: &Answer) -> Result<(u32, String, i64, Bytes)>
         response.leases.sort_by_key(|lease| lease.id);
         body = response.encode_to_vec().into();
     }
-    let header = Headed::decode(body.clone())?.header;
-    let behind = header.map_or(0, |header| Headed { header: Some(header) }.encoded_len());
+    let header = HeaderOnly::decode(body.clone())?.header;
+    let header_len = header.map_or(0, |header| HeaderOnly { header: Some(header) }.encoded_len());
     let revision = header.map_or(0, |header| header.revision);
-    Ok((answer.code, answer.message.clone(), revision, body.slice(behind.min(body.len())..)))
+    Ok((answer.code, answer.message.clone(), revision, body.slice(header_len.min(body.len())..)))
 }

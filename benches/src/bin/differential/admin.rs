@@ -20,15 +20,15 @@ pub(crate) async fn compare(setup: &Setup) -> Result<()> {
     let mut pair = Pair::start(setup, "operate").await?;
     let (etcd, ours) = (time_left(&mut pair.etcd.client).await?, time_left(&mut pair.ours.client).await?);
     if etcd != ours {
-        return Err(format!("time left after a grant and a renewal: etcd {etcd:?}, ours {ours:?}").into());
+        return Err(format!("time left after a grant and a renewal: etcd {etcd:?}, Trilith {ours:?}").into());
     }
-    let mut actor = Actor::nobody(&pair);
+    let mut actor = Actor::anonymous(&pair);
     let mut differences = Vec::new();
     for request in [members(), versions(), alarms(), users()].into_iter().flatten() {
-        differences.extend(actor.ask(&request).await.err());
+        differences.extend(actor.compare(&request).await.err());
     }
-    for request in own_answers() {
-        differences.extend(actor.ask_outcome(&request).await.err());
+    for request in server_specific_calls() {
+        differences.extend(actor.compare_status(&request).await.err());
     }
     if differences.is_empty() {
         return Ok(());
@@ -40,18 +40,18 @@ pub(crate) async fn compare(setup: &Setup) -> Result<()> {
 /// The remaining seconds of a lease right after its grant and after a renewal. Returns the maximum of several leases,
 /// since a second may pass before the server is asked.
 async fn time_left(client: &mut Client) -> Result<(i64, i64)> {
-    let mut most = (0, 0);
+    let mut max = (0, 0);
     for id in 100..100 + FRESH_LEASES {
         let _: LeaseGrantResponse =
             client.call(path::LEASE_GRANT, &LeaseGrantRequest { id, ttl: 90 }).await?;
-        let asked = LeaseTimeToLiveRequest { id, keys: false };
-        let granted: LeaseTimeToLiveResponse = client.call(path::LEASE_TIME_TO_LIVE, &asked).await?;
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        let granted: LeaseTimeToLiveResponse = client.call(path::LEASE_TIME_TO_LIVE, &request).await?;
         let _: LeaseKeepAliveResponse =
             client.call(path::LEASE_KEEP_ALIVE, &LeaseKeepAliveRequest { id }).await?;
-        let renewed: LeaseTimeToLiveResponse = client.call(path::LEASE_TIME_TO_LIVE, &asked).await?;
-        most = (most.0.max(granted.ttl), most.1.max(renewed.ttl));
+        let renewed: LeaseTimeToLiveResponse = client.call(path::LEASE_TIME_TO_LIVE, &request).await?;
+        max = (max.0.max(granted.ttl), max.1.max(renewed.ttl));
     }
-    Ok(most)
+    Ok(max)
 }
 
 fn members() -> Vec<Call> {
@@ -148,7 +148,7 @@ fn users() -> Vec<Call> {
 }
 
 /// Requests whose answers contain the server's own ids, sizes and addresses.
-fn own_answers() -> Vec<Call> {
+fn server_specific_calls() -> Vec<Call> {
     let learner = |urls: &[&str]| {
         let peer_ur_ls = urls.iter().map(|url| (*url).to_owned()).collect();
         call("/etcdserverpb.Cluster/MemberAdd", MemberAddRequest { peer_ur_ls, is_learner: true })

@@ -13,15 +13,15 @@ use crate::actor::{Actor, Call, call};
 use crate::run::{Pair, Setup};
 
 /// Users who can log in, root first.
-const PEOPLE: [&str; 4] = ["root", "ann", "bob", "cid"];
+const LOGIN_USERS: [&str; 4] = ["root", "ann", "bob", "cid"];
 /// Users without a password, and an invalid name.
-const OTHERS: [&str; 4] = ["dan", "eve", "nobody", ""];
+const PASSWORDLESS_USERS: [&str; 4] = ["dan", "eve", "nobody", ""];
 const ROLES: [&str; 5] = ["root", "r1", "r2", "r3", ""];
 /// The number of different permissions. Their keys are all different, because etcd leaves the order of permissions
 /// with equal keys to chance, and that order decides which one a later grant replaces.
 const PERMISSIONS: usize = 12;
 /// After how many steps all users log in again. Until then, deleted users and those with a new password are refused.
-const LOGINS_EVERY: usize = 50;
+const STEPS_PER_LOGIN: usize = 50;
 
 /// Sends `steps` requests. Returns how many were refused.
 pub(crate) async fn compare(setup: &Setup, seed: u64, steps: usize) -> Result<usize> {
@@ -33,24 +33,24 @@ pub(crate) async fn compare(setup: &Setup, seed: u64, steps: usize) -> Result<us
             program.permissions.push((key, range_end));
         }
     }
-    let mut nobody = Actor::nobody(&pair);
-    for name in PEOPLE {
-        nobody.ask(&user_add(name, false)).await?;
+    let mut anonymous = Actor::anonymous(&pair);
+    for name in LOGIN_USERS {
+        anonymous.compare(&user_add(name, false)).await?;
     }
-    nobody.ask(&call("/etcdserverpb.Auth/UserGrantRole", grant("root", "root"))).await?;
-    nobody.ask(&call("/etcdserverpb.Auth/AuthEnable", AuthEnableRequest {})).await?;
+    anonymous.compare(&call("/etcdserverpb.Auth/UserGrantRole", grant("root", "root"))).await?;
+    anonymous.compare(&call("/etcdserverpb.Auth/AuthEnable", AuthEnableRequest {})).await?;
     let (mut actors, mut refused) = (Vec::new(), 0);
     for step in 0..steps {
-        if step % LOGINS_EVERY == 0 {
+        if step % STEPS_PER_LOGIN == 0 {
             actors = log_in(&mut pair).await?;
         }
         let chosen = if program.rng.chance(45) { 0 } else { program.rng.below(actors.len() + 1) };
-        let actor = actors.get_mut(chosen).unwrap_or(&mut nobody);
+        let actor = actors.get_mut(chosen).unwrap_or(&mut anonymous);
         match program.rng.below(100) {
             0..3 => actor.watch(program.watch()).await?,
-            3..6 => actor.ask_stream(program.range()).await?,
-            6..8 => actor.ask_outcome(&program.time_to_live()).await?,
-            _ => refused += usize::from(actor.ask(&program.next()).await?.code != 0),
+            3..6 => actor.compare_stream(program.range()).await?,
+            6..8 => actor.compare_status(&program.time_to_live()).await?,
+            _ => refused += usize::from(actor.compare(&program.next()).await?.code != 0),
         }
     }
     let root = &mut log_in(&mut pair).await?[0];
@@ -60,7 +60,7 @@ pub(crate) async fn compare(setup: &Setup, seed: u64, steps: usize) -> Result<us
         hashes.push(answer.decode::<HashKvResponse>()?.hash);
     }
     if hashes[0] != hashes[1] {
-        return Err(format!("after what several users did the hashes differ: {hashes:x?}").into());
+        return Err(format!("hashes differ after the requests of several users: {hashes:x?}").into());
     }
     Ok(refused)
 }
@@ -68,7 +68,7 @@ pub(crate) async fn compare(setup: &Setup, seed: u64, steps: usize) -> Result<us
 /// Logs in all users who can: root always, others unless they were deleted or their password was changed.
 async fn log_in(pair: &mut Pair) -> Result<Vec<Actor>> {
     let mut actors = Vec::new();
-    for name in PEOPLE {
+    for name in LOGIN_USERS {
         let request = AuthenticateRequest { name: name.to_owned(), password: name.to_owned() };
         let mut tokens = Vec::new();
         for client in [&mut pair.etcd.client, &mut pair.ours.client] {
@@ -77,7 +77,7 @@ async fn log_in(pair: &mut Pair) -> Result<Vec<Actor>> {
         }
         let (Some(ours), Some(etcd)) = (tokens.pop(), tokens.pop()) else { continue };
         if (etcd.0, &etcd.1) != (ours.0, &ours.1) {
-            return Err(format!("{name} logs in: etcd {etcd:?}, ours {ours:?}").into());
+            return Err(format!("the login of {name} differs: etcd {etcd:?}, Trilith {ours:?}").into());
         }
         if let (Some(etcd), Some(ours)) = (etcd.2, ours.2) {
             let etcd = pair.etcd.client.with_token(&etcd.token);
@@ -141,11 +141,11 @@ impl Program {
     }
 
     fn manage(&mut self) -> Call {
-        let people: Vec<&str> = PEOPLE.iter().chain(&OTHERS).copied().collect();
-        let name = self.rng.pick(&people).to_owned();
+        let users: Vec<&str> = LOGIN_USERS.iter().chain(&PASSWORDLESS_USERS).copied().collect();
+        let name = self.rng.pick(&users).to_owned();
         let role = self.rng.pick(&ROLES).to_owned();
         match self.rng.below(100) {
-            0..12 => user_add(&name, OTHERS.contains(&&*name)),
+            0..12 => user_add(&name, PASSWORDLESS_USERS.contains(&&*name)),
             12..15 => call("/etcdserverpb.Auth/UserDelete", AuthUserDeleteRequest { name }),
             15..32 => call("/etcdserverpb.Auth/UserGrantRole", grant(&name, &role)),
             32..37 => call("/etcdserverpb.Auth/UserRevokeRole", AuthUserRevokeRoleRequest { name, role }),

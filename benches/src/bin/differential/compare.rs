@@ -13,7 +13,7 @@ const FIRST_CHUNK_KEYS: i64 = 10;
 
 /// Removes what may differ between two correct servers.
 fn normalize(op: &Op, response: &mut Response) {
-    headers(response, &mut |h| *h = own_header(h));
+    headers(response, &mut |h| *h = normalized_header(h));
     ranges(op, response, &mut order_ties);
     match response {
         // The keys of a lease have no defined order.
@@ -69,7 +69,7 @@ pub(crate) fn explain(etcd: &impl std::fmt::Debug, ours: &impl std::fmt::Debug) 
             out += &format!("  {name}  {line}\n");
         }
         if lines.len() > LINES_MAX {
-            out += &format!("  {name}  ... {} lines more\n", lines.len() - LINES_MAX);
+            out += &format!("  {name}  ... {} more lines\n", lines.len() - LINES_MAX);
         }
     };
     side("etcd", &left[same..left.len() - tail]);
@@ -77,7 +77,7 @@ pub(crate) fn explain(etcd: &impl std::fmt::Debug, ours: &impl std::fmt::Debug) 
     out
 }
 
-fn own_header(header: &ResponseHeader) -> ResponseHeader {
+fn normalized_header(header: &ResponseHeader) -> ResponseHeader {
     // Zero stays zero: whether an inner header has an id must be equal.
     ResponseHeader {
         cluster_id: u64::from(header.cluster_id != 0),

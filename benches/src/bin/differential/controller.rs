@@ -56,8 +56,8 @@ impl Controller {
             self.known.retain(|(key, _)| *key != kv.key);
             self.known.push_back((kv.key.clone(), kv.mod_revision));
         }
-        let beyond = self.known.len().saturating_sub(KNOWN_MAX);
-        self.known.drain(..beyond);
+        let excess = self.known.len().saturating_sub(KNOWN_MAX);
+        self.known.drain(..excess);
     }
 
     /// A known key with its revision, or a key that may not exist.
@@ -123,8 +123,8 @@ impl Controller {
             result: CompareResult::Less as i32,
             ..equal(key, CompareTarget::Mod, TargetUnion::ModRevision(first))
         }));
-        let again = read.iter().map(|(key, _)| get(key)).collect();
-        txn(compare, written.into_iter().map(put).collect(), again)
+        let rereads = read.iter().map(|(key, _)| get(key)).collect();
+        txn(compare, written.into_iter().map(put).collect(), rereads)
     }
 
     fn list(&mut self, rng: &mut Rng) -> RangeRequest {

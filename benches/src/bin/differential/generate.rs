@@ -107,12 +107,12 @@ impl Generator {
             925..955 => {
                 Op::TimeToLive(LeaseTimeToLiveRequest { id: self.lease(), keys: self.rng.chance(70) })
             }
-            955..970 => self.contest(),
+            955..970 => self.lock_or_election(),
             970..980 => Op::KeepAlive(LeaseKeepAliveRequest { id: self.lease() }),
             980..992 => Op::Leases,
             992..996 => self.short_lease(),
             996..998 => Op::Compact(self.compaction()),
-            _ => Op::Put(self.odd_put()),
+            _ => Op::Put(self.large_put()),
         }
     }
 
@@ -184,7 +184,7 @@ impl Generator {
         }
     }
 
-    fn past(&mut self) -> i64 {
+    fn past_revision(&mut self) -> i64 {
         match self.rng.below(100) {
             0..70 => self.rng.between(self.compacted, self.revision.max(self.compacted)),
             70..80 => self.compacted,
@@ -216,7 +216,7 @@ impl Generator {
         let serializable = rng.chance(50);
         let keys_only = rng.chance(15);
         let count_only = rng.chance(10);
-        let revision = if self.rng.chance(60) { 0 } else { self.past() };
+        let revision = if self.rng.chance(60) { 0 } else { self.past_revision() };
         RangeRequest {
             key,
             range_end,
@@ -274,7 +274,7 @@ impl Generator {
     }
 
     /// Puts with sizes near the limits of etcd and of gRPC.
-    fn odd_put(&mut self) -> PutRequest {
+    fn large_put(&mut self) -> PutRequest {
         let len = match self.rng.below(10) {
             0 => REQUEST_BYTES_MAX + 600_000,
             1..4 => REQUEST_BYTES_MAX + 1000,
@@ -321,7 +321,7 @@ impl Generator {
     }
 
     /// Locks and elections. Each lease uses its own name, so no request waits.
-    fn contest(&mut self) -> Op {
+    fn lock_or_election(&mut self) -> Op {
         let lease = self.lease();
         let name = Bytes::from(format!("L{lease}"));
         let sign = if lease < 0 { "-" } else { "" };
@@ -409,8 +409,9 @@ impl Generator {
             CompareTarget::Lease => Some(TargetUnion::Lease(self.lease())),
         };
         // Sometimes uses numbers that no version defines.
-        let odd = |rng: &mut Rng, number: i32| if rng.chance(1) { 9 } else { number };
-        let (target, result) = (odd(&mut self.rng, target as i32), odd(&mut self.rng, result as i32));
+        let maybe_undefined = |rng: &mut Rng, number: i32| if rng.chance(1) { 9 } else { number };
+        let (target, result) =
+            (maybe_undefined(&mut self.rng, target as i32), maybe_undefined(&mut self.rng, result as i32));
         Compare { result, target, key, range_end, target_union }
     }
 }

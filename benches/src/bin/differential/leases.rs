@@ -32,16 +32,16 @@ const KEYS: [(&str, i64); 9] = [
 /// Compares both servers.
 pub(crate) async fn compare(setup: &Setup) -> Result<()> {
     let pair = Pair::start(setup, "leases").await?;
-    let (etcd, ours) = tokio::join!(ends(&pair.etcd.client), ends(&pair.ours.client));
+    let (etcd, ours) = tokio::join!(trace_expiry(&pair.etcd.client), trace_expiry(&pair.ours.client));
     let (etcd, ours) = (etcd?, ours?);
     if etcd == ours {
         Ok(())
     } else {
-        Err(format!("leases end differently: {}", explain(&etcd, &ours)).into())
+        Err(format!("leases expire differently: {}", explain(&etcd, &ours)).into())
     }
 }
 
-async fn ends(client: &Client) -> Result<Vec<String>> {
+async fn trace_expiry(client: &Client) -> Result<Vec<String>> {
     let mut client = client.clone();
     for (id, ttl) in TTL_SECONDS {
         let _: LeaseGrantResponse = client.call(path::LEASE_GRANT, &LeaseGrantRequest { id, ttl }).await?;
@@ -53,24 +53,24 @@ async fn ends(client: &Client) -> Result<Vec<String>> {
     let mut events = client.stream(path::WATCH).await?;
     let all = RequestUnion::CreateRequest(everything_from(0, true));
     events.send(&WatchRequest { request_union: Some(all) })?;
-    let mut seen = vec![format!("{:?}", next_answer(&mut events).await?)];
+    let mut trace = vec![format!("{:?}", next_answer(&mut events).await?)];
     let mut renewals = client.stream(path::LEASE_KEEP_ALIVE).await?;
     // Each lease causes one event with deletions. The first lease is renewed after the second has expired.
     for _ in TTL_SECONDS {
-        seen.push(format!("{:?}", next_answer(&mut events).await?));
+        trace.push(format!("{:?}", next_answer(&mut events).await?));
         for id in [RENEWED, SHORT, UNKNOWN] {
             renewals.send(&LeaseKeepAliveRequest { id })?;
             let answer = renewals.next::<LeaseKeepAliveResponse>().await?;
-            seen.push(format!(
+            trace.push(format!(
                 "{:?}",
                 answer.map(|renewed| renewed.map(|renewed| (renewed.id, renewed.ttl)))
             ));
-            let asked = LeaseTimeToLiveRequest { id, keys: true };
-            let left: LeaseTimeToLiveResponse = client.call(path::LEASE_TIME_TO_LIVE, &asked).await?;
-            seen.push(format!("{} {} {:?}", left.id, left.granted_ttl, left.keys));
+            let request = LeaseTimeToLiveRequest { id, keys: true };
+            let left: LeaseTimeToLiveResponse = client.call(path::LEASE_TIME_TO_LIVE, &request).await?;
+            trace.push(format!("{} {} {:?}", left.id, left.granted_ttl, left.keys));
         }
         let leases: LeaseLeasesResponse = client.call(path::LEASE_LEASES, &LeaseLeasesRequest {}).await?;
-        seen.push(format!("{:?}", leases.leases));
+        trace.push(format!("{:?}", leases.leases));
     }
-    Ok(seen)
+    Ok(trace)
 }

@@ -24,27 +24,28 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use trilith_benches::member::our_binary;
+use trilith_benches::member::trilith_binary;
 use trilith_benches::{Result, block_on};
 use trilith_testkit::{Rng, TempDir, fresh_seed, real_etcd};
 
 use generate::Generator;
 use op::Op;
-use run::{Found, Pair, READS_MAX, Setup};
+use run::{Mismatch, Pair, READS_MAX, Setup};
 
 /// The number of times that hashes are compared.
-const HASHES: usize = 100;
+const HASH_ROUNDS: usize = 100;
 /// The number of watchers that read the history at the end.
 const WATCHERS: usize = 40;
 /// The number of programs with locks and elections, and the number of steps of each.
-const CONTESTS: (usize, usize) = (10, 30);
+const LOCK_PROGRAMS: usize = 10;
+const LOCK_PROGRAM_STEPS: usize = 30;
 /// The number of steps with watchers on one stream.
 const WATCH_STEPS: usize = 3000;
 /// The number of ranges that are compared with their streamed form at the end.
 const STREAMS: usize = 500;
 
 #[derive(Debug, Parser)]
-#[command(about = "Compares ours with a real etcd, request by request")]
+#[command(about = "Compares Trilith with a real etcd, request by request")]
 struct Args {
     /// Number of requests.
     #[arg(long, default_value_t = 100_000)]
@@ -71,8 +72,8 @@ struct Args {
     #[arg(long, default_value_t = 0)]
     json_ops: usize,
     /// Directory for the data.
-    #[arg(long, default_value = "/dev/shm")]
-    folder: PathBuf,
+    #[arg(long = "folder", default_value = "/dev/shm")]
+    dir: PathBuf,
     /// Seconds to spend on reducing the list of requests after a difference.
     #[arg(long, default_value_t = 60)]
     shrink_seconds: u64,
@@ -82,26 +83,26 @@ fn main() -> Result<()> {
     let args = Args::parse();
     let seed = args.seed.unwrap_or_else(fresh_seed);
     println!("differential: {} requests, seed {seed}", args.ops);
-    let mut scratch = TempDir::try_below(&args.folder, "differential")?;
-    let outcome = block_on(differential(&args, seed, &scratch));
+    let mut temp_dir = TempDir::try_below(&args.dir, "differential")?;
+    let outcome = block_on(differential(&args, seed, &temp_dir));
     if outcome.is_err() {
-        scratch.keep();
-        eprintln!("seed {seed} failed; data and logs are in {}", scratch.display());
+        temp_dir.keep();
+        eprintln!("seed {seed} failed; data and logs are in {}", temp_dir.display());
     }
     outcome
 }
 
-async fn differential(args: &Args, seed: u64, scratch: &Path) -> Result<()> {
+async fn differential(args: &Args, seed: u64, temp_dir: &Path) -> Result<()> {
     let setup = Setup {
         etcd: args.etcd.clone().map_or_else(|| real_etcd("etcd"), Ok)?,
-        ours: args.ours.clone().unwrap_or_else(our_binary),
+        ours: args.ours.clone().unwrap_or_else(trilith_binary),
         ours_flags: args.ours_flag.clone(),
-        folder: scratch.to_path_buf(),
+        dir: temp_dir.to_path_buf(),
     };
     if args.json_ops > 0 {
         match json::compare(&setup, seed, args.json_ops).await? {
-            Ok(kinds) => println!("  {} requests to the JSON gateway equal: {kinds}", args.json_ops),
-            Err((sent, found)) => return Err(report(args, &setup, sent, found).await),
+            Ok(kinds) => println!("  {} requests to the JSON gateway match: {kinds}", args.json_ops),
+            Err((sent, mismatch)) => return Err(report(args, &setup, sent, mismatch).await),
         }
     }
     if args.ops > 0 { over_grpc(args, seed, &setup).await } else { Ok(()) }
@@ -113,7 +114,7 @@ async fn over_grpc(args: &Args, seed: u64, setup: &Setup) -> Result<()> {
     admin::compare(setup).await?;
     leases::compare(setup).await?;
     let responses = watchers::compare(setup, Rng::new(seed), WATCH_STEPS).await?;
-    println!("  {responses} responses of a watch stream equal, while keys changed");
+    println!("  {responses} watch responses match while keys change");
     let mut pair = Pair::start(setup, "run").await?;
     let mut generator = Generator::new(seed);
     // A restart ends the streams. So with restarts, events are compared only at the end.
@@ -138,10 +139,10 @@ async fn over_grpc(args: &Args, seed: u64, setup: &Setup) -> Result<()> {
                     *kinds.entry(answer.kind()).or_default() += 1;
                 }
             }
-            Err(found) => {
-                sent.truncate(found.op + 1);
+            Err(mismatch) => {
+                sent.truncate(mismatch.op + 1);
                 drop(pair);
-                return Err(report(args, setup, sent, found).await);
+                return Err(report(args, setup, sent, mismatch).await);
             }
         }
     }
@@ -152,20 +153,20 @@ async fn over_grpc(args: &Args, seed: u64, setup: &Setup) -> Result<()> {
         events += watch::compare_live(etcd, ours, compacted).await?;
     }
     let mut rng = Rng::new(seed);
-    let contests = locks::compare(&mut pair, &mut rng, CONTESTS.0, CONTESTS.1).await?;
+    let lock_steps = locks::compare(&mut pair, &mut rng, LOCK_PROGRAMS, LOCK_PROGRAM_STEPS).await?;
     let last = watch::mark_end(&mut pair).await?;
     stream::compare(&mut pair.ours.client, &mut generator, STREAMS).await?;
     let answers = watch::compare_answers(&pair, &mut rng, compacted).await?;
     events += watch::compare_catch_up(&pair, &mut rng, WATCHERS, compacted, last).await?;
     drop(pair);
     let refused = auth::compare(setup, seed, args.auth_ops).await?;
-    println!("  {} requests by several users equal, of which {refused} were refused", args.auth_ops);
+    println!("  {} requests by several users match; {refused} of them were refused", args.auth_ops);
     for (kind, count) in &kinds {
         println!("  {count:>7} {kind}");
     }
     println!(
         "differential: {} requests, {hashes} hash rounds, {} restarts, {events} events, \
-         {contests} steps of contests and {answers} answers of a watch stream equal; revision {last}, \
+         {lock_steps} lock and election steps and {answers} watch responses match; revision {last}, \
          compacted {compacted}; seed {seed}; {:.1} s",
         sent.len(),
         kinds.get("restart").copied().unwrap_or(0),
@@ -176,10 +177,10 @@ async fn over_grpc(args: &Args, seed: u64, setup: &Setup) -> Result<()> {
 
 /// The next requests that can be generated without new answers. Only the last one may be a write.
 fn next_batch(args: &Args, generator: &mut Generator, sent: usize, hashes: &mut usize) -> Vec<Op> {
-    if sent + 1 >= (*hashes + 1) * args.ops / HASHES {
+    if sent + 1 >= (*hashes + 1) * args.ops / HASH_ROUNDS {
         *hashes += 1;
         // A restart comes right before a hash, so that the replayed state is compared.
-        let between = HASHES.div_ceil(args.restarts.max(1));
+        let between = HASH_ROUNDS.div_ceil(args.restarts.max(1));
         let restart = args.restarts > 0 && (*hashes + between / 2).is_multiple_of(between);
         let mut batch = if restart { vec![Op::Restart] } else { Vec::new() };
         batch.extend(generator.hash(restart));
@@ -196,18 +197,21 @@ fn next_batch(args: &Args, generator: &mut Generator, sent: usize, hashes: &mut 
     }
 }
 
-async fn report(args: &Args, setup: &Setup, sent: Vec<Op>, found: Found) -> trilith_benches::Error {
-    eprintln!("request {} differs: {:?}\n{}", found.op, sent[found.op], found.text);
+async fn report(args: &Args, setup: &Setup, sent: Vec<Op>, mismatch: Mismatch) -> trilith_benches::Error {
+    eprintln!("request {} differs: {:?}\n{}", mismatch.op, sent[mismatch.op], mismatch.text);
     let count = sent.len();
     match run::shrink(setup, sent, Duration::from_secs(args.shrink_seconds)).await {
-        Ok((ops, found)) => {
-            eprintln!("of {count} requests these {} still differ, at the last:", ops.len());
+        Ok((ops, mismatch)) => {
+            eprintln!(
+                "reduced {count} requests to these {}; the responses to the last one differ:",
+                ops.len()
+            );
             for op in &ops {
                 eprintln!("  {op:?}");
             }
-            eprintln!("{}", found.text);
+            eprintln!("{}", mismatch.text);
         }
-        Err(error) => eprintln!("no shorter list: {error}"),
+        Err(error) => eprintln!("cannot reduce the requests: {error}"),
     }
-    format!("request {} differs", found.op).into()
+    format!("request {} differs", mismatch.op).into()
 }

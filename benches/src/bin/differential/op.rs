@@ -115,7 +115,7 @@ impl Op {
             Op::Resign(r) => call(client, path::RESIGN, r, Response::Resign).await,
             Op::Leader(r) => call(client, path::LEADER, r, Response::Leader).await,
             Op::KeepAlive(_) | Op::Json(_) | Op::Restart => {
-                Err(Error::from("needs a stream, or is no call over gRPC"))
+                Err(Error::from("this request is not a unary gRPC call"))
             }
         }
     }
@@ -149,7 +149,7 @@ pub(crate) async fn merged_range_stream(client: &mut Client, request: &RangeRequ
             }
         };
         if all.header.is_some() {
-            return Err(format!("a chunk after the last one, which has the header, at {request:?}").into());
+            return Err(format!("a chunk follows the one with the header, for {request:?}").into());
         }
         all.header = chunk.header;
         all.more = chunk.more;

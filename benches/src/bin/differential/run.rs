@@ -9,7 +9,7 @@ use trilith_benches::member::{Launch, Member};
 use trilith_benches::{Error, Result};
 
 use crate::compare::difference;
-use crate::gateway::Caller;
+use crate::gateway::GatewayClient;
 use crate::op::{Op, Response};
 
 /// The maximum number of concurrent reads.
@@ -23,7 +23,7 @@ pub(crate) struct Side {
     launch: Launch,
     member: Option<Member>,
     pub(crate) client: Client,
-    json: Caller,
+    json: GatewayClient,
     keep_alive: Option<Stream>,
 }
 
@@ -31,7 +31,7 @@ impl Side {
     async fn start(launch: Launch) -> Result<Side> {
         let member = Some(launch.start().await?);
         let client = Client::connect(launch.client).await?;
-        let json = Caller::new(launch.client);
+        let json = GatewayClient::new(launch.client);
         Ok(Side { launch, member, client, json, keep_alive: None })
     }
 
@@ -72,7 +72,7 @@ pub(crate) struct Setup {
     pub(crate) etcd: PathBuf,
     pub(crate) ours: PathBuf,
     pub(crate) ours_flags: Vec<String>,
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
 }
 
 /// A real etcd and Trilith.
@@ -85,7 +85,7 @@ pub(crate) struct Pair {
 
 /// The request whose answers differ, and the difference.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct Mismatch {
     pub(crate) op: usize,
     pub(crate) text: String,
 }
@@ -96,11 +96,11 @@ impl Pair {
         let flags: Vec<&str> = setup.ours_flags.iter().map(String::as_str).collect();
         let flags = [&flags[..], &["--bcrypt-cost=4"]].concat();
         let etcd_flags = ["--quota-backend-bytes=8589934592", "--log-level=error", "--bcrypt-cost=4"];
-        let etcd = Launch::new(&setup.etcd, setup.folder.join(format!("{name}-etcd")), &etcd_flags)?;
-        let ours = Launch::new(&setup.ours, setup.folder.join(format!("{name}-ours")), &flags)?;
-        for folder in [&etcd.folder, &ours.folder] {
-            if folder.exists() {
-                std::fs::remove_dir_all(folder)?;
+        let etcd = Launch::new(&setup.etcd, setup.dir.join(format!("{name}-etcd")), &etcd_flags)?;
+        let ours = Launch::new(&setup.ours, setup.dir.join(format!("{name}-ours")), &flags)?;
+        for dir in [&etcd.dir, &ours.dir] {
+            if dir.exists() {
+                std::fs::remove_dir_all(dir)?;
             }
         }
         let (etcd, ours) = (Side::start(etcd).await?, Side::start(ours).await?);
@@ -113,8 +113,8 @@ impl Pair {
         TTL_SLACK_SECONDS + self.started.elapsed().as_secs() as i64
     }
 
-    fn compare(&self, index: usize, op: &Op, etcd: &Response, ours: &Response) -> Option<Found> {
-        difference(op, etcd, ours, self.ttl_slack()).map(|text| Found { op: index, text })
+    fn compare(&self, index: usize, op: &Op, etcd: &Response, ours: &Response) -> Option<Mismatch> {
+        difference(op, etcd, ours, self.ttl_slack()).map(|text| Mismatch { op: index, text })
     }
 
     /// Sends requests in order, consecutive reads concurrently. Returns the answers of the real etcd, or the first
@@ -123,7 +123,7 @@ impl Pair {
         &mut self,
         ops: &[Op],
         base: usize,
-    ) -> Result<std::result::Result<Vec<Response>, Found>> {
+    ) -> Result<std::result::Result<Vec<Response>, Mismatch>> {
         let mut answers = Vec::with_capacity(ops.len());
         let mut at = 0;
         while at < ops.len() {
@@ -132,8 +132,8 @@ impl Pair {
             let batch = &ops[at..at + step];
             let pairs = if reads > 1 { self.reads(batch).await? } else { vec![self.one(&batch[0]).await?] };
             for (i, (op, (etcd, ours))) in batch.iter().zip(pairs).enumerate() {
-                if let Some(found) = self.compare(base + at + i, op, &etcd, &ours) {
-                    return Ok(Err(found));
+                if let Some(mismatch) = self.compare(base + at + i, op, &etcd, &ours) {
+                    return Ok(Err(mismatch));
                 }
                 answers.push(etcd);
             }
@@ -168,35 +168,35 @@ impl Pair {
 }
 
 /// Reduces a list of requests: removes parts as long as two new servers still differ, until the time is over.
-pub(crate) async fn shrink(setup: &Setup, mut ops: Vec<Op>, time: Duration) -> Result<(Vec<Op>, Found)> {
+pub(crate) async fn shrink(setup: &Setup, mut ops: Vec<Op>, time: Duration) -> Result<(Vec<Op>, Mismatch)> {
     let begin = Instant::now();
-    let mut found = match replay(setup, &ops).await? {
-        Some(found) => found,
-        None => return Err("the operations do not differ when they are sent again".into()),
+    let mut mismatch = match replay(setup, &ops).await? {
+        Some(mismatch) => mismatch,
+        None => return Err("a replay does not reproduce the difference".into()),
     };
-    ops.truncate(found.op + 1);
-    let mut part = ops.len().div_ceil(2);
-    while part > 0 && begin.elapsed() < time {
+    ops.truncate(mismatch.op + 1);
+    let mut chunk_len = ops.len().div_ceil(2);
+    while chunk_len > 0 && begin.elapsed() < time {
         let mut at = 0;
         let mut shorter = false;
         // The last request shows the difference and must stay.
         while at + 1 < ops.len() && begin.elapsed() < time {
             let mut fewer = ops.clone();
-            fewer.drain(at..(at + part).min(ops.len() - 1));
+            fewer.drain(at..(at + chunk_len).min(ops.len() - 1));
             match replay(setup, &fewer).await? {
-                Some(less) => {
-                    fewer.truncate(less.op + 1);
-                    (ops, found, shorter) = (fewer, less, true);
+                Some(reproduced) => {
+                    fewer.truncate(reproduced.op + 1);
+                    (ops, mismatch, shorter) = (fewer, reproduced, true);
                 }
-                None => at += part,
+                None => at += chunk_len,
             }
         }
-        part = if part == 1 && shorter { 1 } else { part / 2 };
+        chunk_len = if chunk_len == 1 && shorter { 1 } else { chunk_len / 2 };
     }
-    Ok((ops, found))
+    Ok((ops, mismatch))
 }
 
-async fn replay(setup: &Setup, ops: &[Op]) -> Result<Option<Found>> {
+async fn replay(setup: &Setup, ops: &[Op]) -> Result<Option<Mismatch>> {
     let mut pair = Pair::start(setup, "replay").await?;
     Ok(pair.exchange(ops, 0).await?.err())
 }

@@ -16,7 +16,7 @@ use crate::run::Pair;
 
 /// What a watcher received: its events, and the reason if it was canceled.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(crate) struct Seen {
+pub(crate) struct Received {
     events: Vec<Event>,
     canceled: Option<(i64, String)>,
 }
@@ -50,7 +50,7 @@ impl Watcher {
             other => return Err(format!("a watch stream ended at its start: {other:?}").into()),
         };
         if !created.created {
-            return Err(format!("the first answer to a watch is not its creation: {created:?}").into());
+            return Err(format!("the first watch response does not confirm the creation: {created:?}").into());
         }
         let no_deletes = request.filters.contains(&(watch_create_request::FilterType::Nodelete as i32));
         let last = if no_deletes { EventType::Put } else { EventType::Delete };
@@ -58,36 +58,36 @@ impl Watcher {
     }
 
     /// Collects events up to the marker, or until the watcher is canceled.
-    pub(crate) async fn collect(mut self) -> Result<Seen> {
-        let mut seen = Seen::default();
+    pub(crate) async fn collect(mut self) -> Result<Received> {
+        let mut received = Received::default();
         loop {
             let response: WatchResponse = match self.stream.next().await? {
                 Ok(Some(response)) => response,
                 other => return Err(format!("a watch stream ended: {other:?}").into()),
             };
             if response.canceled {
-                seen.canceled = Some((response.compact_revision, response.cancel_reason));
-                return Ok(seen);
+                received.canceled = Some((response.compact_revision, response.cancel_reason));
+                return Ok(received);
             }
             if !self.fragment {
-                check_whole_revisions(&seen, &response)?;
+                check_whole_revisions(&received, &response)?;
             }
-            seen.events.extend(response.events);
+            received.events.extend(response.events);
             let ends = |event: &Event| {
                 let marks = |kv: &KeyValue| kv.key == MARKER && kv.mod_revision >= self.end;
                 event.r#type == self.last as i32 && event.kv.as_ref().is_some_and(marks)
             };
-            if seen.events.last().is_some_and(ends) {
-                return Ok(seen);
+            if received.events.last().is_some_and(ends) {
+                return Ok(received);
             }
         }
     }
 }
 
 /// Checks that all events of a revision come in one response.
-fn check_whole_revisions(seen: &Seen, response: &WatchResponse) -> Result<()> {
+fn check_whole_revisions(received: &Received, response: &WatchResponse) -> Result<()> {
     let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-    match (seen.events.last(), response.events.first()) {
+    match (received.events.last(), response.events.first()) {
         (Some(before), Some(next)) if revision(next) <= revision(before) => {
             Err(format!("revision {} after {} in a later response", revision(next), revision(before)).into())
         }
@@ -123,7 +123,7 @@ pub(crate) async fn mark_end(pair: &mut Pair) -> Result<i64> {
 }
 
 /// Compares what two watchers received.
-fn compare(name: &str, etcd: &Seen, ours: &Seen) -> Result<()> {
+fn compare(name: &str, etcd: &Received, ours: &Received) -> Result<()> {
     if etcd == ours {
         return Ok(());
     }
@@ -131,7 +131,7 @@ fn compare(name: &str, etcd: &Seen, ours: &Seen) -> Result<()> {
     let text = match differing {
         Some((l, r)) => explain(l, r),
         None => format!(
-            "{} events and {:?} from etcd, {} and {:?} from ours",
+            "{} events and {:?} from etcd, {} and {:?} from Trilith",
             etcd.events.len(),
             etcd.canceled,
             ours.events.len(),
@@ -149,19 +149,19 @@ pub(crate) async fn collect_live(client: &Client) -> Result<Live> {
 }
 
 /// The future result of a watcher that runs during the whole run.
-pub(crate) type Live = tokio::task::JoinHandle<Result<Seen>>;
+pub(crate) type Live = tokio::task::JoinHandle<Result<Received>>;
 
 /// Compares the watchers of the whole run. `compacted` is the revision of the last compaction.
 pub(crate) async fn compare_live(etcd: Live, ours: Live, compacted: i64) -> Result<usize> {
     let (etcd, mut ours) = (etcd.await??, ours.await??);
-    forgive_lost(&etcd, &mut ours, compacted);
+    ignore_compacted_prev_kvs(&etcd, &mut ours, compacted);
     compare("the watch over the whole run", &etcd, &ours)?;
     Ok(etcd.events.len())
 }
 
 /// Allows previous pairs that etcd left out. It looks them up when it sends an event, so a compaction may have removed
 /// them if the watcher is slow. Trilith must not leave out pairs that etcd has sent.
-fn forgive_lost(etcd: &Seen, ours: &mut Seen, compacted: i64) {
+fn ignore_compacted_prev_kvs(etcd: &Received, ours: &mut Received, compacted: i64) {
     let mut lost = 0;
     for (theirs, event) in etcd.events.iter().zip(&mut ours.events) {
         let compacted = theirs.kv.as_ref().is_some_and(|kv| kv.mod_revision <= compacted);
@@ -170,9 +170,7 @@ fn forgive_lost(etcd: &Seen, ours: &mut Seen, compacted: i64) {
         }
     }
     if lost > 0 {
-        println!(
-            "  the watch over the whole run: etcd left out {lost} previous pairs that were compacted meanwhile"
-        );
+        println!("  the watch over the whole run: etcd omitted {lost} compacted prev_kv values");
     }
 }
 
@@ -234,16 +232,20 @@ async fn answers(client: &Client, compacted: i64) -> Result<Vec<WatchResponse>> 
     };
     let cancel = |watch_id| CancelRequest(WatchCancelRequest { watch_id });
     // A compaction has removed the start revision.
-    let late =
-        WatchCreateRequest { watch_id: 9, start_revision: 1, key: "nobody".into(), ..Default::default() };
+    let late = WatchCreateRequest {
+        watch_id: 9,
+        start_revision: 1,
+        key: "no-such-key".into(),
+        ..Default::default()
+    };
     let is_late = compacted > 1;
     let mut stream = client.clone().stream(path::WATCH).await?;
-    let mut seen = Vec::new();
+    let mut received = Vec::new();
     // Each request with its number of answers.
     for (request, count) in [
-        (create(0, "nobody", ""), 1),
-        (create(5, "nobody", "\0"), 1),
-        (create(5, "nobody", ""), 1),
+        (create(0, "no-such-key", ""), 1),
+        (create(5, "no-such-key", "\0"), 1),
+        (create(5, "no-such-key", ""), 1),
         (create(0, "", ""), 1),
         (create(2, "b", "a"), 1),
         (create(2, "b", "b"), 1),
@@ -251,34 +253,34 @@ async fn answers(client: &Client, compacted: i64) -> Result<Vec<WatchResponse>> 
         (cancel(99), 0),
         (cancel(5), 1),
         (cancel(5), 0),
-        (create(0, "nobody", ""), 1),
-        (create(0, "nobody", ""), 1),
+        (create(0, "no-such-key", ""), 1),
+        (create(0, "no-such-key", ""), 1),
         (CreateRequest(late), if is_late { 2 } else { 1 }),
-        (create(9, "nobody", ""), 1),
+        (create(9, "no-such-key", ""), 1),
         (cancel(9), 1),
         (cancel(9), 0),
-        (create(9, "nobody", ""), 1),
+        (create(9, "no-such-key", ""), 1),
     ] {
         stream.send(&WatchRequest { request_union: Some(request) })?;
         for _ in 0..count {
-            seen.push(next_answer(&mut stream).await?);
+            received.push(next_answer(&mut stream).await?);
         }
     }
-    Ok(seen)
+    Ok(received)
 }
 
 /// Creates and cancels watchers at random, with start revisions around the compaction, and with free, used and
 /// canceled ids. Earlier answers determine how many answers the next request has.
 async fn random_answers(client: &Client, mut rng: Rng, compacted: i64) -> Result<Vec<WatchResponse>> {
     let mut stream = client.clone().stream(path::WATCH).await?;
-    let (mut seen, mut known) = (Vec::new(), BTreeSet::new());
+    let (mut received, mut known) = (Vec::new(), BTreeSet::new());
     for _ in 0..RANDOM_REQUESTS {
         let watch_id = rng.between(0, 9);
         if rng.chance(45) {
             let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id });
             stream.send(&WatchRequest { request_union: Some(cancel) })?;
             if known.remove(&watch_id) {
-                seen.push(next_answer(&mut stream).await?);
+                received.push(next_answer(&mut stream).await?);
             }
             continue;
         }
@@ -292,7 +294,7 @@ async fn random_answers(client: &Client, mut rng: Rng, compacted: i64) -> Result
         let create = WatchCreateRequest {
             watch_id,
             start_revision,
-            key: "nobody".into(),
+            key: "no-such-key".into(),
             fragment: rng.chance(50),
             ..Default::default()
         };
@@ -302,12 +304,12 @@ async fn random_answers(client: &Client, mut rng: Rng, compacted: i64) -> Result
         if is_new {
             known.insert(created.watch_id);
         }
-        seen.push(created);
+        received.push(created);
         if is_new && (1..compacted).contains(&start_revision) {
-            seen.push(next_answer(&mut stream).await?);
+            received.push(next_answer(&mut stream).await?);
         }
     }
-    Ok(seen)
+    Ok(received)
 }
 
 /// The next answer of a stream, without the server's own ids.

@@ -43,7 +43,7 @@ pub(crate) async fn compare(setup: &Setup, rng: Rng, steps: usize) -> Result<usi
 }
 
 /// A step and its responses.
-type Note = (String, Vec<WatchResponse>);
+type TraceEntry = (String, Vec<WatchResponse>);
 
 struct Watcher {
     key: Bytes,
@@ -81,11 +81,11 @@ struct Program {
     revision: i64,
     compacted: i64,
     watchers: BTreeMap<i64, Watcher>,
-    notes: Vec<Note>,
+    trace: Vec<TraceEntry>,
 }
 
 impl Program {
-    async fn run(side: &Side, rng: Rng, steps: usize) -> Result<Vec<Note>> {
+    async fn run(side: &Side, rng: Rng, steps: usize) -> Result<Vec<TraceEntry>> {
         let mut client = side.client.clone();
         let mut observer = side.connect().await?.stream(path::WATCH).await?;
         observer.send(&request(RequestUnion::CreateRequest(everything_from(2, true))))?;
@@ -99,12 +99,12 @@ impl Program {
             revision: 1,
             compacted: 0,
             watchers: BTreeMap::new(),
-            notes: Vec::new(),
+            trace: Vec::new(),
         };
         match program.steps(steps).await {
-            Ok(()) => Ok(program.notes),
+            Ok(()) => Ok(program.trace),
             Err(error) => {
-                let last = &program.notes[program.notes.len().saturating_sub(3)..];
+                let last = &program.trace[program.trace.len().saturating_sub(3)..];
                 Err(format!("{error}, at revision {} after {last:#?}", program.revision).into())
             }
         }
@@ -187,7 +187,7 @@ impl Program {
                 self.wait_for_sync().await?;
             }
         }
-        self.notes.push((step, responses));
+        self.trace.push((step, responses));
         Ok(())
     }
 
@@ -195,7 +195,7 @@ impl Program {
     /// watcher that this function creates is synced last.
     async fn wait_for_sync(&mut self) -> Result<()> {
         let mut stream = self.client.stream(path::WATCH).await?;
-        let (key, start_revision) = ("nobody".into(), self.revision);
+        let (key, start_revision) = ("no-such-key".into(), self.revision);
         let last = WatchCreateRequest { key, start_revision, ..Default::default() };
         stream.send(&request(RequestUnion::CreateRequest(last)))?;
         next_answer(&mut stream).await?;
@@ -205,7 +205,7 @@ impl Program {
                 return Ok(());
             }
         }
-        Err("a new watcher does not become synced".into())
+        Err("a new watcher did not become synced".into())
     }
 
     /// Cancels a watcher, which may not exist.
@@ -218,7 +218,7 @@ impl Program {
         if self.watchers.remove(&watch_id).is_some() {
             responses.push(next_answer(&mut self.stream).await?);
         }
-        self.notes.push((format!("cancel of {watch_id}"), responses));
+        self.trace.push((format!("cancel of {watch_id}"), responses));
         Ok(())
     }
 
@@ -235,7 +235,7 @@ impl Program {
             self.stream.send(&request(RequestUnion::CreateRequest(empty)))?;
         }
         let responses = vec![next_answer(&mut self.stream).await?];
-        self.notes.push(("a progress request".into(), responses));
+        self.trace.push(("a progress request".into(), responses));
         Ok(())
     }
 
@@ -286,7 +286,7 @@ impl Program {
         responses.sort_by_key(|response| response.watch_id);
         self.events.extend(seen.events.iter().cloned());
         responses.push(seen);
-        self.notes.push((format!("revision {revision}"), responses));
+        self.trace.push((format!("revision {revision}"), responses));
         Ok(())
     }
 

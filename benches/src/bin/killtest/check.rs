@@ -42,15 +42,15 @@ impl Model {
         clients: &[Client],
         writes: &[Write],
         reads: &[Read],
-        shown: i64,
+        max_revision: i64,
     ) -> Result<Tally> {
         let mut client = clients[0].clone();
         let everything =
             RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
         let stored: RangeResponse = client.call(path::RANGE, &everything).await?;
         let revision = stored.header.map_or(0, |header| header.revision);
-        if revision < shown {
-            return Err(format!("the revision is {revision}, and {shown} had been shown to a client").into());
+        if revision < max_revision {
+            return Err(format!("the revision went back to {revision}; a client saw {max_revision}").into());
         }
         let history = history(&mut client, self.revision + 1, revision).await?;
         let tally = match_writes(&history, writes, self.revision)?;
@@ -70,10 +70,12 @@ impl Model {
 
     fn apply(&mut self, main: i64, events: &[Event]) -> Result<()> {
         for event in events {
-            let Some(kv) = &event.kv else { return Err(format!("an event without a pair at {main}").into()) };
+            let Some(kv) = &event.kv else {
+                return Err(format!("an event of revision {main} has no kv").into());
+            };
             if event.r#type == EventType::Delete as i32 {
                 if self.keys.remove(&kv.key).is_none() {
-                    return Err(format!("revision {main} deletes {:?}, which is not there", kv.key).into());
+                    return Err(format!("revision {main} deletes {:?}, which does not exist", kv.key).into());
                 }
                 continue;
             }
@@ -107,11 +109,11 @@ fn first_difference(stored: &[KeyValue], model: &BTreeMap<Bytes, KeyValue>) -> S
     let differs = |key: &&Bytes| stored.get(*key).copied() != model.get(*key);
     match keys.into_iter().find(differs) {
         Some(key) => format!(
-            "the store holds {:?}, its events say {:?}",
+            "the store holds {:?}, but its events imply {:?}",
             stored.get(key).map(|kv| brief(kv)),
             model.get(key).map(brief)
         ),
-        None => "the store answers its keys out of order".into(),
+        None => "the store returns its keys out of order".into(),
     }
 }
 
@@ -154,9 +156,9 @@ fn match_writes(history: &BTreeMap<i64, Vec<Event>>, writes: &[Write], before: i
         }
         let events = history.get(&answer.revision).map_or(&[][..], Vec::as_slice);
         let branch = &write.branches[answer.branch];
-        if !made_by(events, branch) || !deleted_as_told(events, branch, answer) {
+        if !made_by(events, branch) || !delete_counts_match(events, branch, answer) {
             return Err(
-                format!("an acknowledged write {write:?} is not what revision holds: {events:?}").into()
+                format!("acknowledged write {write:?} does not match its revision: {events:?}").into()
             );
         }
         if let Some(other) = owner.insert(answer.revision, at) {
@@ -165,55 +167,55 @@ fn match_writes(history: &BTreeMap<i64, Vec<Event>>, writes: &[Write], before: i
         }
     }
     let unanswered: Vec<&Write> = writes.iter().filter(|write| write.answer.is_none()).collect();
-    let mut senders = Senders { choices: Vec::new(), taken: vec![None; unanswered.len()] };
+    let mut matching = Matching { choices: Vec::new(), assigned: vec![None; unanswered.len()] };
     let mut expected = before;
     for (main, events) in history {
         expected += 1;
         if *main != expected {
-            return Err(format!("after revision {} comes {main}", expected - 1).into());
+            return Err(format!("the history jumps from revision {} to {main}", expected - 1).into());
         }
         if owner.contains_key(main) {
             continue;
         }
         let may_have_sent = |write: &Write| write.branches.iter().any(|branch| made_by(events, branch));
         let choices = (0..unanswered.len()).filter(|at| may_have_sent(unanswered[*at])).collect();
-        if !senders.assign(choices) {
-            return Err(format!("revision {main} holds what nobody wrote: {events:?}").into());
+        if !matching.assign(choices) {
+            return Err(format!("revision {main} matches no client's write: {events:?}").into());
         }
     }
-    tally.unanswered_found = senders.choices.len();
+    tally.unanswered_found = matching.choices.len();
     tally.unanswered_lost = unanswered.len() - tally.unanswered_found;
     Ok(tally)
 }
 
 /// Assigns unanswered writes to revisions, each to one at most (bipartite matching). Deletions of the same keys look
 /// alike, so a later revision may change earlier assignments.
-struct Senders {
+struct Matching {
     /// The candidate writes of each revision.
     choices: Vec<Vec<usize>>,
     /// The revision to which each write is assigned.
-    taken: Vec<Option<usize>>,
+    assigned: Vec<Option<usize>>,
 }
 
-impl Senders {
+impl Matching {
     /// Adds a revision. Returns false if no assignment gives every revision its own write.
     fn assign(&mut self, choices: Vec<usize>) -> bool {
         self.choices.push(choices);
-        let mut tried = vec![false; self.taken.len()];
-        self.place(self.choices.len() - 1, &mut tried)
+        let mut tried = vec![false; self.assigned.len()];
+        self.augment(self.choices.len() - 1, &mut tried)
     }
 
-    fn place(&mut self, revision: usize, tried: &mut [bool]) -> bool {
+    fn augment(&mut self, revision: usize, tried: &mut [bool]) -> bool {
         for choice in self.choices[revision].clone() {
             if std::mem::replace(&mut tried[choice], true) {
                 continue;
             }
-            let free = match self.taken[choice] {
+            let free = match self.assigned[choice] {
                 None => true,
-                Some(other) => self.place(other, tried),
+                Some(other) => self.augment(other, tried),
             };
             if free {
-                self.taken[choice] = Some(revision);
+                self.assigned[choice] = Some(revision);
                 return true;
             }
         }
@@ -243,7 +245,7 @@ fn made_by(events: &[Event], changes: &[Change]) -> bool {
     rest.is_empty() && !events.is_empty()
 }
 
-fn deleted_as_told(events: &[Event], changes: &[Change], answer: &Acknowledged) -> bool {
+fn delete_counts_match(events: &[Event], changes: &[Change], answer: &Acknowledged) -> bool {
     let deletes = changes.iter().filter(|change| !is_put(change)).count();
     let found = events.iter().filter(|event| event.r#type == EventType::Delete as i32).count() as i64;
     deletes == answer.deleted.len() && found == answer.deleted.iter().sum::<i64>()
@@ -281,7 +283,7 @@ fn check_reads(
         }
         if state.get(&read.key) != read.value.as_ref() {
             return Err(
-                format!("{read:?} was answered, and the history says {:?}", state.get(&read.key)).into()
+                format!("a client read {read:?}, but the history has {:?}", state.get(&read.key)).into()
             );
         }
     }
@@ -311,7 +313,10 @@ async fn read_back(clients: &[Client], writes: &[Write]) -> Result<()> {
                 let response: RangeResponse = client.call(path::RANGE, &request).await?;
                 let found = response.kvs.first().map(|kv| kv.value.clone());
                 if found != *value {
-                    return Err(format!("{key:?} at revision {revision}: {found:?} for {value:?}").into());
+                    return Err(format!(
+                        "{key:?} at revision {revision}: found {found:?}, expected {value:?}"
+                    )
+                    .into());
                 }
             }
             Ok::<(), trilith_benches::Error>(())
@@ -361,7 +366,7 @@ mod tests {
     }
 
     /// Two acknowledged writes, an unanswered write that was executed, and one that was not.
-    fn good() -> (Vec<Event>, Vec<Write>) {
+    fn valid_history() -> (Vec<Event>, Vec<Write>) {
         let events = vec![
             event(EventType::Put, "a", "1", 2),
             event(EventType::Put, "b", "2", 3),
@@ -382,49 +387,49 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_found() {
-        let (events, writes) = good();
+    fn a_valid_history_is_accepted() {
+        let (events, writes) = valid_history();
         let tally = outcome(events, &writes).unwrap();
         assert_eq!((tally.acknowledged, tally.unanswered_found, tally.unanswered_lost), (2, 1, 1));
     }
 
     #[test]
-    fn a_lost_write_is_noticed() {
-        let (mut events, writes) = good();
+    fn a_lost_write_is_detected() {
+        let (mut events, writes) = valid_history();
         events.remove(0);
         assert!(outcome(events, &writes).is_err());
     }
 
     #[test]
-    fn a_half_transaction_is_noticed() {
-        let (mut events, writes) = good();
+    fn a_partial_transaction_is_detected() {
+        let (mut events, writes) = valid_history();
         events.remove(2);
         assert!(outcome(events, &writes).is_err());
     }
 
     #[test]
-    fn a_value_that_nobody_wrote_is_noticed() {
-        let (mut events, writes) = good();
+    fn a_phantom_write_is_detected() {
+        let (mut events, writes) = valid_history();
         events[3] = event(EventType::Put, "c", "5", 4);
         assert!(outcome(events, &writes).is_err());
     }
 
     #[test]
-    fn a_write_that_is_there_twice_is_noticed() {
-        let (mut events, writes) = good();
+    fn a_duplicate_write_is_detected() {
+        let (mut events, writes) = valid_history();
         events.push(event(EventType::Put, "c", "3", 5));
         assert!(outcome(events, &writes).is_err());
     }
 
     #[test]
-    fn a_revision_left_out_is_noticed() {
-        let (mut events, writes) = good();
+    fn a_revision_gap_is_detected() {
+        let (mut events, writes) = valid_history();
         events[3] = event(EventType::Put, "c", "3", 5);
         assert!(outcome(events, &writes).is_err());
     }
 
     #[test]
-    fn a_deletion_that_may_be_of_two_writers_goes_to_the_one_that_fits() {
+    fn ambiguous_deletions_are_matched_to_distinct_writes() {
         let events = vec![
             event(EventType::Delete, "a", "", 2),
             event(EventType::Delete, "a", "", 3),
@@ -439,8 +444,8 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_was_taken_back_is_noticed() {
-        let (events, _) = good();
+    fn a_read_of_lost_data_is_detected() {
+        let (events, _) = valid_history();
         let history = history(events);
         let before = HashMap::from([("z".into(), "0".into())]);
         let read = |key: &'static str, revision, value: Option<&'static str>| {
@@ -458,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_followed() {
+    fn the_model_tracks_key_versions() {
         let mut model = Model::new();
         let stored = |create_revision, version, mod_revision| Event {
             kv: Some(KeyValue {

@@ -9,9 +9,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
-use trilith_benches::agreement::{RECOVERY, check};
+use trilith_benches::agreement::{RECOVERY_TIMEOUT, check};
 use trilith_benches::cluster::{Cluster, Network};
-use trilith_benches::cluster_load::{History, Load, Style};
+use trilith_benches::cluster_load::{History, Load, LoadOptions};
 use trilith_benches::namespaces::Namespaces;
 use trilith_benches::proxy::Links;
 use trilith_benches::{Result, block_on};
@@ -19,35 +19,35 @@ use trilith_testkit::Rng;
 
 /// The kinds of faults.
 #[derive(Debug, Clone, Copy)]
-enum Trouble {
+enum Fault {
     KillOne,
     KillLeader,
-    KillMost,
+    KillTwo,
     KillAll,
     KillTwice,
-    Freeze,
-    FreezeLeader,
-    CutOff,
-    CutOffLeader,
+    Suspend,
+    SuspendLeader,
+    Isolate,
+    IsolateLeader,
     Slow,
     SlowLeader,
     /// Fills a disk. Only possible if each member has its own file system.
     FillDisk,
 }
 
-const TROUBLES: [Trouble; 12] = [
-    Trouble::KillOne,
-    Trouble::KillLeader,
-    Trouble::KillMost,
-    Trouble::KillAll,
-    Trouble::KillTwice,
-    Trouble::Freeze,
-    Trouble::FreezeLeader,
-    Trouble::CutOff,
-    Trouble::CutOffLeader,
-    Trouble::Slow,
-    Trouble::SlowLeader,
-    Trouble::FillDisk,
+const FAULTS: [Fault; 12] = [
+    Fault::KillOne,
+    Fault::KillLeader,
+    Fault::KillTwo,
+    Fault::KillAll,
+    Fault::KillTwice,
+    Fault::Suspend,
+    Fault::SuspendLeader,
+    Fault::Isolate,
+    Fault::IsolateLeader,
+    Fault::Slow,
+    Fault::SlowLeader,
+    Fault::FillDisk,
 ];
 /// The greatest network delay, longer than an election timeout.
 const DELAY_MAX_MS: u64 = 1500;
@@ -60,12 +60,12 @@ const FILLER: &str = "filler";
 #[derive(Debug)]
 pub(crate) struct Plan<'p> {
     pub(crate) server: &'p Path,
-    pub(crate) folder: &'p Path,
+    pub(crate) dir: &'p Path,
     pub(crate) members: usize,
     pub(crate) rounds: usize,
     pub(crate) clients: usize,
     pub(crate) seed: u64,
-    /// Whether each member has its own file system below `folder`, which may be filled.
+    /// Whether each member has its own file system below `dir`, which may be filled.
     pub(crate) may_fill: bool,
     /// Whether each member has its own network namespace.
     pub(crate) namespaces: bool,
@@ -83,24 +83,28 @@ pub(crate) fn run(plan: &Plan<'_>) -> Result<()> {
             (false, false) => Network::Proxies(Links::default()),
         };
         let flags: &[&str] = if plan.steady { &STEADY_FLAGS } else { &[] };
-        let mut cluster = Cluster::new(plan.server, plan.folder, plan.members, flags, network).await?;
+        let mut cluster = Cluster::new(plan.server, plan.dir, plan.members, flags, network).await?;
         cluster.ready().await?;
         let addresses = cluster.launches.iter().map(|launch| launch.client).collect();
-        let style =
-            Style { clients: plan.clients, seed: plan.seed, retrying: plan.rolling, steady: plan.steady };
-        let load = Load::start(addresses, style);
-        let began = Instant::now();
+        let options = LoadOptions {
+            clients: plan.clients,
+            seed: plan.seed,
+            retrying: plan.rolling,
+            steady: plan.steady,
+        };
+        let load = Load::start(addresses, options);
+        let started = Instant::now();
         let mut rng = Rng::new(plan.seed);
         let mut checked = 0;
         for round in 1..=plan.rounds {
             let outcome = match plan.rolling {
-                true => restart_in_turn(&mut cluster, &load.history).await,
-                false => trouble(&mut cluster, &mut rng, plan).await,
+                true => rolling_restart(&mut cluster, &load.history).await,
+                false => inject_fault(&mut cluster, &mut rng, plan).await,
             };
             let outcome = match outcome {
-                Ok(what) => {
-                    check(&mut cluster, &load.history, &mut checked).await.map_err(|e| format!("{what}: {e}"))
-                }
+                Ok(fault) => check(&mut cluster, &load.history, &mut checked)
+                    .await
+                    .map_err(|e| format!("{fault}: {e}")),
                 Err(error) => Err(error.to_string()),
             };
             outcome.map_err(|error| format!("round {round}: {error}"))?;
@@ -118,72 +122,72 @@ pub(crate) fn run(plan: &Plan<'_>) -> Result<()> {
             plan.rounds,
             load.history,
             plan.seed,
-            began.elapsed().as_secs_f64()
+            started.elapsed().as_secs_f64()
         );
         Ok(())
     })
 }
 
 /// Injects a random fault, and ends it after a while. Returns its description.
-async fn trouble(cluster: &mut Cluster, rng: &mut Rng, plan: &Plan<'_>) -> Result<String> {
-    let possible = if plan.may_fill { &TROUBLES[..] } else { &TROUBLES[..TROUBLES.len() - 1] };
-    let what = rng.pick(possible);
+async fn inject_fault(cluster: &mut Cluster, rng: &mut Rng, plan: &Plan<'_>) -> Result<String> {
+    let possible = if plan.may_fill { &FAULTS[..] } else { &FAULTS[..FAULTS.len() - 1] };
+    let fault = rng.pick(possible);
     let count = cluster.members.len();
     let leader = cluster.leader().await?;
     let random = rng.below(count);
-    let pause = |rng: &mut Rng, most| Duration::from_millis(rng.below_u64(most));
+    let pause = |rng: &mut Rng, max_ms| Duration::from_millis(rng.below_u64(max_ms));
     sleep(pause(rng, 500)).await;
-    match what {
-        Trouble::KillOne => {
+    match fault {
+        Fault::KillOne => {
             cluster.kill(random)?;
             sleep(pause(rng, 2000)).await;
         }
-        Trouble::KillLeader => {
+        Fault::KillLeader => {
             cluster.kill(leader)?;
             sleep(pause(rng, 3000)).await;
         }
-        Trouble::KillMost => {
+        Fault::KillTwo => {
             cluster.kill(random)?;
             cluster.kill((random + 1) % count)?;
             sleep(pause(rng, 1500)).await;
         }
-        Trouble::KillAll => {
-            for at in 0..count {
-                cluster.kill(at)?;
+        Fault::KillAll => {
+            for index in 0..count {
+                cluster.kill(index)?;
             }
         }
-        Trouble::KillTwice => {
+        Fault::KillTwice => {
             cluster.kill(random)?;
             cluster.start(random)?;
             sleep(pause(rng, 400)).await;
             cluster.kill(random)?;
         }
-        Trouble::Freeze | Trouble::FreezeLeader => {
-            let at = if matches!(what, Trouble::Freeze) { random } else { leader };
-            cluster.freeze(at);
+        Fault::Suspend | Fault::SuspendLeader => {
+            let index = if matches!(fault, Fault::Suspend) { random } else { leader };
+            cluster.suspend(index);
             sleep(pause(rng, 4000)).await;
-            cluster.thaw(at);
+            cluster.resume(index);
         }
-        Trouble::CutOff | Trouble::CutOffLeader => {
-            let at = if matches!(what, Trouble::CutOff) { random } else { leader };
-            cluster.isolate(at)?;
+        Fault::Isolate | Fault::IsolateLeader => {
+            let index = if matches!(fault, Fault::Isolate) { random } else { leader };
+            cluster.isolate(index)?;
             sleep(pause(rng, 5000)).await;
-            cluster.mend()?;
+            cluster.heal()?;
         }
-        Trouble::Slow | Trouble::SlowLeader => {
-            let at = if matches!(what, Trouble::Slow) { random } else { leader };
-            cluster.slow_down(at, pause(rng, DELAY_MAX_MS))?;
+        Fault::Slow | Fault::SlowLeader => {
+            let index = if matches!(fault, Fault::Slow) { random } else { leader };
+            cluster.slow_down(index, pause(rng, DELAY_MAX_MS))?;
             sleep(pause(rng, 5000)).await;
-            cluster.mend()?;
+            cluster.heal()?;
         }
-        Trouble::FillDisk => {
-            let filler = cluster.launches[random].folder.join(FILLER);
+        Fault::FillDisk => {
+            let filler = cluster.launches[random].dir.join(FILLER);
             fill(&filler)?;
             sleep(pause(rng, 4000)).await;
             std::fs::remove_file(&filler)?;
         }
     }
-    Ok(format!("{what:?} of m{random}, m{leader} leading"))
+    Ok(format!("{fault:?} of m{random}, m{leader} leading"))
 }
 
 /// Writes zeros until the disk is full.
@@ -200,14 +204,14 @@ fn fill(path: &Path) -> Result<()> {
 }
 
 /// Stops and starts one member after the other, and checks that writes continue.
-async fn restart_in_turn(cluster: &mut Cluster, history: &History) -> Result<String> {
-    for at in 0..cluster.members.len() {
-        cluster.stop(at).await?;
+async fn rolling_restart(cluster: &mut Cluster, history: &History) -> Result<String> {
+    for index in 0..cluster.members.len() {
+        cluster.stop(index).await?;
         let before = history.acknowledged();
         let waited = Instant::now();
         while history.acknowledged() < before + 20 {
-            if waited.elapsed() > RECOVERY {
-                return Err(format!("no writes while m{at} is away").into());
+            if waited.elapsed() > RECOVERY_TIMEOUT {
+                return Err(format!("no writes while m{index} is down").into());
             }
             sleep(Duration::from_millis(5)).await;
         }

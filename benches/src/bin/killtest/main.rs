@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use trilith_benches::client::{Client, path};
-use trilith_benches::member::{Launch, Member, our_binary};
+use trilith_benches::member::{Launch, Member, trilith_binary};
 use trilith_benches::{Result, block_on, host, load};
 use trilith_proto::etcdserverpb::*;
 use trilith_testkit::{Rng, TempDir, fresh_seed};
@@ -31,7 +31,7 @@ const MILLION: u64 = 1_000_000;
 const LEASE_SECONDS: i64 = 100_000;
 
 #[derive(Debug, Parser)]
-#[command(about = "Kills our server under load and checks what is there afterwards")]
+#[command(about = "Kills a server under load and checks that no acknowledged write is lost")]
 struct Args {
     /// Number of rounds.
     #[arg(long, default_value_t = 200)]
@@ -52,8 +52,8 @@ struct Args {
     #[arg(long, default_value_t = 250)]
     load_ms_max: u64,
     /// Directory for the data.
-    #[arg(long, default_value_os_t = std::env::temp_dir())]
-    folder: PathBuf,
+    #[arg(long = "folder", default_value_os_t = std::env::temp_dir())]
+    dir: PathBuf,
     /// Number of members; 1 is a single server.
     #[arg(long, default_value_t = 1)]
     members: usize,
@@ -76,9 +76,9 @@ struct Args {
 }
 
 impl Args {
-    fn launch(&self, scratch: &Path) -> Result<Launch> {
-        let server = self.server.clone().unwrap_or_else(our_binary);
-        Launch::new(&server, scratch.to_path_buf(), &[])
+    fn launch(&self, temp_dir: &Path) -> Result<Launch> {
+        let server = self.server.clone().unwrap_or_else(trilith_binary);
+        Launch::new(&server, temp_dir.to_path_buf(), &[])
     }
 
     /// The flags of the start with this number.
@@ -94,14 +94,14 @@ impl Args {
 fn main() -> Result<()> {
     let args = Args::parse();
     let seed = args.seed.unwrap_or_else(fresh_seed);
-    let mut scratch = TempDir::try_below(&args.folder, "killtest")?;
-    println!("killtest: seed {seed}; {}", host::describe(&scratch));
-    let server = args.server.clone().unwrap_or_else(our_binary);
+    let mut temp_dir = TempDir::try_below(&args.dir, "killtest")?;
+    println!("killtest: seed {seed}; {}", host::describe(&temp_dir));
+    let server = args.server.clone().unwrap_or_else(trilith_binary);
     let outcome = match args.million {
-        true => block_on(million(&args, &scratch)),
+        true => block_on(million(&args, &temp_dir)),
         false if args.members > 1 => cluster::run(&cluster::Plan {
             server: &server,
-            folder: args.disks.as_deref().unwrap_or(&scratch),
+            dir: args.disks.as_deref().unwrap_or(&temp_dir),
             may_fill: args.disks.is_some(),
             members: args.members,
             rounds: args.rounds,
@@ -111,19 +111,19 @@ fn main() -> Result<()> {
             rolling: args.rolling,
             steady: args.steady,
         }),
-        false => block_on(rounds(&args, seed, &scratch)),
+        false => block_on(rounds(&args, seed, &temp_dir)),
     };
     if outcome.is_err() {
-        scratch.keep();
-        eprintln!("seed {seed} failed; data and log are in {}", scratch.display());
+        temp_dir.keep();
+        eprintln!("seed {seed} failed; data and log are in {}", temp_dir.display());
     }
     outcome
 }
 
-async fn rounds(args: &Args, seed: u64, scratch: &Path) -> Result<()> {
+async fn rounds(args: &Args, seed: u64, temp_dir: &Path) -> Result<()> {
     let begin = Instant::now();
     let mut rng = Rng::new(seed);
-    let mut launch = args.launch(scratch)?;
+    let mut launch = args.launch(temp_dir)?;
     let mut model = Model::new();
     let (mut acknowledged, mut found, mut lost) = (0, 0, 0);
     let mut slowest = Duration::ZERO;
@@ -138,7 +138,7 @@ async fn rounds(args: &Args, seed: u64, scratch: &Path) -> Result<()> {
             let (next, time) = start(args, &mut launch, &mut starts).await?;
             let clients = connect(launch.client, 4).await?;
             let (writes, reads) = (state.writes.take(), state.reads.take());
-            let tally = model.check(&clients, &writes, &reads, state.shown.get()).await?;
+            let tally = model.check(&clients, &writes, &reads, state.max_revision.get()).await?;
             check_lease(&mut clients[0].clone(), round).await?;
             Ok::<_, trilith_benches::Error>((next, time, tally))
         };
@@ -154,8 +154,8 @@ async fn rounds(args: &Args, seed: u64, scratch: &Path) -> Result<()> {
     }
     member.kill()?;
     println!(
-        "killtest: {} rounds, {starts} starts, {acknowledged} acknowledged writes all there; of those without an \
-         answer {found} were done and {lost} not; slowest start {:.0} ms; seed {seed}; {:.1} s",
+        "killtest: {} rounds, {starts} starts, {acknowledged} acknowledged writes verified; unanswered writes: \
+         {found} applied, {lost} not applied; slowest start {:.0} ms; seed {seed}; {:.1} s",
         args.rounds,
         slowest.as_secs_f64() * 1e3,
         begin.elapsed().as_secs_f64()
@@ -202,7 +202,7 @@ async fn load_and_kill(
     number: usize,
 ) -> Result<Rc<Round>> {
     let round = Rc::new(Round::default());
-    round.shown.set(model.revision);
+    round.max_revision.set(model.revision);
     let clients = connect(address, args.clients).await?;
     grant_lease(&mut clients[0].clone(), number).await?;
     let compaction = rng.chance(30).then(|| (clients[0].clone(), model.revision));
@@ -224,8 +224,8 @@ async fn load_and_kill(
     for task in tasks {
         task.await?;
     }
-    if let Some(disorder) = round.disorder.borrow().as_ref() {
-        return Err(disorder.clone().into());
+    if let Some(violation) = round.violation.borrow().as_ref() {
+        return Err(violation.clone().into());
     }
     Ok(round)
 }
@@ -242,15 +242,17 @@ async fn check_lease(client: &mut Client, newest: usize) -> Result<()> {
     let mut ids: Vec<i64> = leases.leases.iter().map(|lease| lease.id).collect();
     ids.sort_unstable();
     let expected: Vec<i64> = (1..=newest as i64).collect();
-    (ids == expected).then_some(()).ok_or_else(|| format!("leases {ids:?} for 1 to {newest}").into())
+    (ids == expected)
+        .then_some(())
+        .ok_or_else(|| format!("found leases {ids:?}, expected 1 to {newest}").into())
 }
 
-async fn million(args: &Args, scratch: &Path) -> Result<()> {
-    let mut launch = args.launch(scratch)?;
+async fn million(args: &Args, temp_dir: &Path) -> Result<()> {
+    let mut launch = args.launch(temp_dir)?;
     let mut starts = 0;
     let (mut member, _) = start(args, &mut launch, &mut starts).await?;
-    let server = load::Server::alone(launch.client, member.pid(), &launch.folder);
-    let loaded = load::fill(server, load::Data::small(MILLION)).await?;
+    let server = load::Server::single(launch.client, member.pid(), &launch.dir);
+    let loaded = load::fill(server, load::Dataset::small(MILLION)).await?;
     print_memory("loaded", member.pid())?;
     println!(
         "  loaded at {:.0} puts/s, {:.0} bytes written per put",
@@ -276,7 +278,7 @@ async fn million(args: &Args, scratch: &Path) -> Result<()> {
         };
         let all: RangeResponse = client.call(path::RANGE, &request).await?;
         if all.count != MILLION as i64 {
-            return Err(format!("{} keys of {MILLION} are there", all.count).into());
+            return Err(format!("found {} keys, expected {MILLION}", all.count).into());
         }
     }
     member.kill()

@@ -16,7 +16,7 @@ use trilith_testkit::Rng;
 const KEYS: u64 = 300;
 /// The maximum size of a value. A few are much longer.
 const VALUE_BYTES_MAX: u64 = 400;
-const LONG_VALUE_BYTES: u64 = 60_000;
+const LARGE_VALUE_BYTES: u64 = 60_000;
 
 /// A change that a write requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub(crate) enum Change {
 /// A write that was sent.
 #[derive(Debug)]
 pub(crate) struct Write {
-    /// The changes if the comparison holds, and if it does not. They are equal if the write is no transaction.
+    /// The changes if the comparison holds, and if it does not. They are equal if the write is not a transaction.
     pub(crate) branches: [Vec<Change>; 2],
     /// None if the server was killed before it answered.
     pub(crate) answer: Option<Acknowledged>,
@@ -58,21 +58,21 @@ pub(crate) struct Read {
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     /// The greatest revision in any answer. Requests that are sent later must get a greater one.
-    pub(crate) shown: Cell<i64>,
+    pub(crate) max_revision: Cell<i64>,
     pub(crate) writes: RefCell<Vec<Write>>,
     pub(crate) reads: RefCell<Vec<Read>>,
     /// The first answer that violated this order.
-    pub(crate) disorder: RefCell<Option<String>>,
+    pub(crate) violation: RefCell<Option<String>>,
 }
 
 impl Round {
-    fn show(&self, what: &str, floor: i64, revision: i64) {
+    fn observe(&self, what: &str, floor: i64, revision: i64) {
         if revision < floor {
-            self.disorder.borrow_mut().get_or_insert_with(|| {
-                format!("{what} was answered at revision {revision} after revision {floor} had been shown")
+            self.violation.borrow_mut().get_or_insert_with(|| {
+                format!("{what} was answered at revision {revision} instead of at least {floor}")
             });
         }
-        self.shown.set(self.shown.get().max(revision));
+        self.max_revision.set(self.max_revision.get().max(revision));
     }
 }
 
@@ -97,7 +97,7 @@ fn key(number: u64) -> Bytes {
 }
 
 fn put(rng: &mut Rng, key: Bytes, name: &str) -> Change {
-    let len = if rng.below(300) == 0 { LONG_VALUE_BYTES } else { rng.below_u64(VALUE_BYTES_MAX) };
+    let len = if rng.below(300) == 0 { LARGE_VALUE_BYTES } else { rng.below_u64(VALUE_BYTES_MAX) };
     let mut value = name.as_bytes().to_vec();
     value.push(b' ');
     value.resize(value.len().max(len as usize), b'.');
@@ -112,10 +112,10 @@ fn delete(rng: &mut Rng) -> Change {
 
 async fn read(client: &mut Client, round: &Round, rng: &mut Rng) -> Result<()> {
     let request = RangeRequest { key: key(rng.below_u64(KEYS)), ..Default::default() };
-    let floor = round.shown.get();
+    let floor = round.max_revision.get();
     let response: RangeResponse = client.call(path::RANGE, &request).await?;
     let revision = response.header.map_or(0, |header| header.revision);
-    round.show("a read", floor, revision);
+    round.observe("a read", floor, revision);
     let value = response.kvs.into_iter().next().map(|kv| kv.value);
     round.reads.borrow_mut().push(Read { key: request.key, revision, value });
     Ok(())
@@ -141,7 +141,7 @@ async fn write(client: &mut Client, round: &Round, rng: &mut Rng, name: &str) ->
     let plain = branches[0] == branches[1];
     let compared = key(first);
     round.writes.borrow_mut().push(Write { branches: branches.clone(), answer: None });
-    let floor = round.shown.get();
+    let floor = round.max_revision.get();
     let answer = if plain {
         send_plain(client, &branches[0][0]).await?
     } else {
@@ -149,7 +149,7 @@ async fn write(client: &mut Client, round: &Round, rng: &mut Rng, name: &str) ->
     };
     let changed = !answer.deleted.iter().all(|n| *n == 0) || branches[answer.branch].iter().any(is_put);
     // A write that changes something creates a new revision.
-    round.show("a write", floor + i64::from(changed), answer.revision);
+    round.observe("a write", floor + i64::from(changed), answer.revision);
     round.writes.borrow_mut()[at].answer = Some(answer);
     Ok(())
 }

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use trilith_benches::agreement;
 use trilith_benches::client::{Client, path};
 use trilith_benches::cluster::{Cluster, Network};
-use trilith_benches::cluster_load::{Load, Style};
+use trilith_benches::cluster_load::{Load, LoadOptions};
 use trilith_benches::{Error, Result};
 use trilith_proto::etcdserverpb::*;
 use trilith_testkit::Rng;
@@ -27,7 +27,7 @@ const CLIENTS: usize = 8;
 /// The number of acknowledged writes between two steps, so that each step has data to lose.
 const WRITES_PER_STEP: usize = 300;
 /// The timeout of all conditions.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The server that a member runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,8 +44,8 @@ pub(crate) struct Setup {
     pub(crate) etcd: PathBuf,
     pub(crate) trilith: PathBuf,
     /// Trilith's `etcdutl`.
-    pub(crate) export: PathBuf,
-    pub(crate) folder: PathBuf,
+    pub(crate) etcdutl: PathBuf,
+    pub(crate) dir: PathBuf,
     pub(crate) seed: u64,
 }
 
@@ -71,30 +71,30 @@ pub(crate) struct Group<'s> {
 
 impl<'s> Group<'s> {
     /// Starts a new cluster and its clients.
-    pub(crate) async fn start(setup: &'s Setup, folder: &Path, kinds: &[Kind]) -> Result<Group<'s>> {
+    pub(crate) async fn start(setup: &'s Setup, dir: &Path, kinds: &[Kind]) -> Result<Group<'s>> {
         let binary = setup.binary(Kind::Trilith);
-        let mut cluster = Cluster::new(binary, folder, kinds.len(), &FLAGS, Network::Loopback).await?;
+        let mut cluster = Cluster::new(binary, dir, kinds.len(), &FLAGS, Network::Loopback).await?;
         for (launch, kind) in cluster.launches.iter_mut().zip(kinds) {
             launch.binary = setup.binary(*kind).to_owned();
         }
         cluster.ready().await?;
         let addresses = cluster.launches.iter().map(|launch| launch.client).collect();
-        let style = Style { clients: CLIENTS, seed: setup.seed, retrying: true, steady: true };
-        let load = Load::start(addresses, style);
+        let options = LoadOptions { clients: CLIENTS, seed: setup.seed, retrying: true, steady: true };
+        let load = Load::start(addresses, options);
         let mut group = Group { setup, cluster, kinds: kinds.to_owned(), load, checked: 0 };
         group.check("the start").await?;
         Ok(group)
     }
 
     /// Changes the server of a member for its next start.
-    pub(crate) fn becomes(&mut self, at: usize, kind: Kind) {
-        self.cluster.launches[at].binary = self.setup.binary(kind).to_owned();
-        self.kinds[at] = kind;
+    pub(crate) fn set_kind(&mut self, index: usize, kind: Kind) {
+        self.cluster.launches[index].binary = self.setup.binary(kind).to_owned();
+        self.kinds[index] = kind;
     }
 
     /// Connects to a member.
-    pub(crate) async fn client(&self, at: usize) -> Result<Client> {
-        Client::connect(self.cluster.launches[at].client).await
+    pub(crate) async fn client(&self, index: usize) -> Result<Client> {
+        Client::connect(self.cluster.launches[index].client).await
     }
 
     /// Waits for some writes, then compares all members.
@@ -122,10 +122,10 @@ impl<'s> Group<'s> {
         Ok(self.load.history.to_string())
     }
 
-    /// Makes a member of this kind the leader, but not the member `not`.
-    pub(crate) async fn lead(&mut self, kind: Kind, not: Option<usize>) -> Result<()> {
-        let fits = |at: usize| self.kinds[at] == kind && Some(at) != not;
-        let wanted = (0..self.kinds.len()).find(|at| fits(*at)).ok_or("no member is of this kind")?;
+    /// Makes a member of this kind the leader, but not the member `except`.
+    pub(crate) async fn move_leader_to(&mut self, kind: Kind, except: Option<usize>) -> Result<()> {
+        let fits = |index: usize| self.kinds[index] == kind && Some(index) != except;
+        let wanted = (0..self.kinds.len()).find(|index| fits(*index)).ok_or("no member is of this kind")?;
         let moved = async || {
             let leader = self.cluster.leader().await?;
             if fits(leader) {
@@ -148,20 +148,20 @@ impl<'s> Group<'s> {
     }
 
     /// Replaces a member by an empty one of another kind, while a member of kind `by` leads and sends the snapshot.
-    pub(crate) async fn replace(&mut self, at: usize, kind: Kind, by: Kind) -> Result<()> {
+    pub(crate) async fn replace(&mut self, index: usize, kind: Kind, by: Kind) -> Result<()> {
         // If the leader changed during a membership change, the change might never be answered.
-        self.lead(by, Some(at)).await?;
+        self.move_leader_to(by, Some(index)).await?;
         let leader = self.cluster.leader().await?;
-        self.cluster.replace(at, leader).await?;
-        self.becomes(at, kind);
+        self.cluster.replace(index, leader).await?;
+        self.set_kind(index, kind);
         self.cluster.ready().await?;
-        let received = async || Ok(self.metric(at, "etcd_network_snapshot_receive_success").await? > 0.0);
+        let received = async || Ok(self.metric(index, "etcd_network_snapshot_receive_success").await? > 0.0);
         eventually("the new member got a snapshot", received).await
     }
 
     /// The sum of a metric over all labels.
-    async fn metric(&self, at: usize, name: &str) -> Result<f64> {
-        let mut socket = tokio::net::TcpStream::connect(self.cluster.launches[at].client).await?;
+    async fn metric(&self, index: usize, name: &str) -> Result<f64> {
+        let mut socket = tokio::net::TcpStream::connect(self.cluster.launches[index].client).await?;
         socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
         let mut page = String::new();
         socket.read_to_string(&mut page).await?;
@@ -172,15 +172,15 @@ impl<'s> Group<'s> {
 
 /// Waits until a condition holds, with a timeout.
 pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let outcome = holds().await;
         if matches!(outcome, Ok(true)) {
             return Ok(());
         }
-        if began.elapsed() > PATIENCE {
+        if started.elapsed() > TIMEOUT {
             let why = outcome.err().map_or_else(String::new, |error| format!(": {error}"));
-            return Err(Error::from(format!("not within {PATIENCE:?}: {what}{why}")));
+            return Err(Error::from(format!("timed out after {TIMEOUT:?} waiting until {what}{why}")));
         }
         sleep(Duration::from_millis(20)).await;
     }

@@ -13,7 +13,7 @@ const SHORT_LEASE: i64 = 4712;
 const SHORT_SECONDS: i64 = 2;
 /// The number of tokens that each member issues.
 const LOGINS: usize = 10;
-const TARGET: &str = "3.6.0";
+const DOWNGRADE_TARGET: &str = "3.6.0";
 /// The version that both servers report for a cluster of 3.7.
 const CLUSTER_VERSION: &str = "3.7";
 
@@ -27,8 +27,8 @@ pub(crate) async fn check(group: &mut Group<'_>) -> Result<()> {
 
 async fn clients(group: &Group<'_>) -> Result<Vec<Client>> {
     let mut clients = Vec::new();
-    for at in 0..group.kinds.len() {
-        clients.push(group.client(at).await?);
+    for index in 0..group.kinds.len() {
+        clients.push(group.client(index).await?);
     }
     Ok(clients)
 }
@@ -42,17 +42,17 @@ async fn leases(group: &Group<'_>) -> Result<()> {
         let put = PutRequest { key, lease: id, ..PutRequest::default() };
         clients[1].call::<_, PutResponse>(path::PUT, &put).await?;
     }
-    for (at, client) in clients.iter_mut().enumerate() {
+    for (index, client) in clients.iter_mut().enumerate() {
         let mut stream = client.stream(path::LEASE_KEEP_ALIVE).await?;
         stream.send(&LeaseKeepAliveRequest { id: LEASE })?;
         let answer = stream.next::<LeaseKeepAliveResponse>().await?;
         if !matches!(&answer, Ok(Some(answer)) if answer.ttl == LEASE_SECONDS) {
-            return Err(format!("m{at} does not keep a lease alive: {answer:?}").into());
+            return Err(format!("m{index} does not keep a lease alive: {answer:?}").into());
         }
         let request = LeaseTimeToLiveRequest { id: LEASE, keys: true };
         let left: LeaseTimeToLiveResponse = client.call(path::LEASE_TIME_TO_LIVE, &request).await?;
         if left.keys != ["leased4711"] || !(LEASE_SECONDS - 60..=LEASE_SECONDS).contains(&left.ttl) {
-            return Err(format!("m{at} says of a lease: {left:?}").into());
+            return Err(format!("m{index} returned a wrong TimeToLive response: {left:?}").into());
         }
     }
     for client in &clients {
@@ -61,7 +61,7 @@ async fn leases(group: &Group<'_>) -> Result<()> {
             let answer: RangeResponse = client.clone().call(path::RANGE, &request).await?;
             Ok(answer.kvs.is_empty())
         };
-        eventually("a lease ends with its key", ended).await?;
+        eventually("an expired lease's key is deleted", ended).await?;
     }
     Ok(())
 }
@@ -71,13 +71,13 @@ async fn alarms(group: &Group<'_>) -> Result<()> {
     use alarm_request::AlarmAction;
     let mut clients = clients(group).await?;
     let put = PutRequest { key: "alarmed".into(), ..PutRequest::default() };
-    for at in 0..clients.len() {
+    for index in 0..clients.len() {
         let mut request = AlarmRequest {
             action: AlarmAction::Activate as i32,
-            member_id: group.cluster.ids[at],
+            member_id: group.cluster.ids[index],
             alarm: AlarmType::Nospace as i32,
         };
-        clients[at].call::<_, AlarmResponse>(path::ALARM, &request).await?;
+        clients[index].call::<_, AlarmResponse>(path::ALARM, &request).await?;
         for client in &clients {
             let refused = async || {
                 let answer = client.clone().unary(path::PUT, &put).await?;
@@ -86,11 +86,11 @@ async fn alarms(group: &Group<'_>) -> Result<()> {
             eventually("a put is refused while an alarm is on", refused).await?;
         }
         request.action = AlarmAction::Deactivate as i32;
-        let other = (at + 1) % clients.len();
+        let other = (index + 1) % clients.len();
         clients[other].call::<_, AlarmResponse>(path::ALARM, &request).await?;
         for client in &clients {
-            let taken = async || Ok(client.clone().unary(path::PUT, &put).await?.code == 0);
-            eventually("a put is taken after the alarm", taken).await?;
+            let accepted = async || Ok(client.clone().unary(path::PUT, &put).await?.code == 0);
+            eventually("a put is accepted after the alarm", accepted).await?;
         }
     }
     Ok(())
@@ -101,19 +101,21 @@ async fn downgrade(group: &Group<'_>) -> Result<()> {
     use downgrade_request::DowngradeAction;
     let mut clients = clients(group).await?;
     let count = clients.len();
-    let request =
-        |action: DowngradeAction| DowngradeRequest { action: action as i32, version: TARGET.into() };
-    for at in 0..count {
+    let request = |action: DowngradeAction| DowngradeRequest {
+        action: action as i32,
+        version: DOWNGRADE_TARGET.into(),
+    };
+    for index in 0..count {
         for client in &mut clients {
             let answer: DowngradeResponse =
                 client.call(path::DOWNGRADE, &request(DowngradeAction::Validate)).await?;
             if answer.version != CLUSTER_VERSION {
-                return Err(format!("the cluster is of version {}", answer.version).into());
+                return Err(format!("unexpected cluster version {}", answer.version).into());
             }
         }
         for (by, action, expected) in [
-            (at, DowngradeAction::Enable, (true, TARGET)),
-            ((at + 1) % count, DowngradeAction::Cancel, (false, "")),
+            (index, DowngradeAction::Enable, (true, DOWNGRADE_TARGET)),
+            ((index + 1) % count, DowngradeAction::Cancel, (false, "")),
         ] {
             clients[by].call::<_, DowngradeResponse>(path::DOWNGRADE, &request(action)).await?;
             for one in 0..count {
@@ -125,12 +127,12 @@ async fn downgrade(group: &Group<'_>) -> Result<()> {
             }
         }
         for client in &clients {
-            let back = async || {
+            let restored = async || {
                 let validate = request(DowngradeAction::Validate);
                 let answer: DowngradeResponse = client.clone().call(path::DOWNGRADE, &validate).await?;
                 Ok(answer.version == CLUSTER_VERSION)
             };
-            eventually("the cluster is of its old version again", back).await?;
+            eventually("the cluster has its old version again", restored).await?;
         }
     }
     Ok(())
@@ -151,19 +153,19 @@ async fn tokens(group: &Group<'_>) -> Result<()> {
         let by = turn % clients.len();
         let mut issuer = clients[by].clone();
         let issued: AuthenticateResponse = issuer.call(path::AUTHENTICATE, &login).await?;
-        for (at, client) in clients.iter().enumerate() {
+        for (index, client) in clients.iter().enumerate() {
             let answer = read_with(&client.with_token(&issued.token)).await?;
             if answer.code != 0 {
-                let (from, to) = (group.kinds[by], group.kinds[at]);
+                let (from, to) = (group.kinds[by], group.kinds[index]);
                 let text = answer.message;
                 return Err(
-                    format!("a token of {from:?} (m{by}) is refused by {to:?} (m{at}): {text}").into()
+                    format!("a token of {from:?} (m{by}) is refused by {to:?} (m{index}): {text}").into()
                 );
             }
             last = Some(client.with_token(&issued.token));
         }
     }
-    let mut client = last.ok_or("nobody has logged in")?;
+    let mut client = last.ok_or("no token was issued")?;
     client.call::<_, AuthDisableResponse>(path::AUTH_DISABLE, &AuthDisableRequest {}).await?;
     Ok(())
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use trilith_benches::Result;
 use trilith_benches::client::path;
-use trilith_benches::load::{self, Data, Measured, Work};
+use trilith_benches::load::{self, Dataset, Measurement, RequestKind};
 use trilith_proto::etcdserverpb::{CompactionRequest, CompactionResponse};
 
-use crate::target::{CROWD, Contestant, Running};
+use crate::target::{MANY_CLIENTS, Running, Target};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {
@@ -26,10 +26,10 @@ pub(crate) struct Args {
     keys: u64,
 }
 
-pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) -> Result<()> {
-    for contestant in contestants {
-        let running = contestant.start(folder).await?;
-        let data = Data::small(args.keys);
+pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
+    for target in targets {
+        let running = target.start(dir).await?;
+        let data = Dataset::small(args.keys);
         load::fill(running.server(), data).await?;
         let mut ratios = Vec::new();
         for _ in 0..args.rounds {
@@ -40,33 +40,33 @@ pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) 
             let ratio = compacting.rate / ((before.rate + after.rate) / 2.0);
             println!(
                 "{}: {}; with a compaction every {} s {}; {}: {ratio:.3}",
-                contestant.name,
-                shown(&before),
+                target.name,
+                summary(&before),
                 args.every,
-                shown(&compacting),
-                shown(&after)
+                summary(&compacting),
+                summary(&after)
             );
             ratios.push(ratio);
         }
         ratios.sort_by(f64::total_cmp);
-        println!("{}: median of the ratios {:.3}", contestant.name, ratios[ratios.len() / 2]);
+        println!("{}: median of the ratios {:.3}", target.name, ratios[ratios.len() / 2]);
         running.member.kill()?;
     }
     Ok(())
 }
 
 /// Formats puts per second, and CPU time and written bytes per put.
-fn shown(measured: &Measured) -> String {
+fn summary(measured: &Measurement) -> String {
     let (cpu_us, written) = (measured.cpu_per_1000 * 1000.0, measured.written_per_1000 / 1000.0);
     format!("{:.0} puts/s ({cpu_us:.1} us, {written:.0} bytes written)", measured.rate)
 }
 
-async fn measure(args: &Args, running: &Running, data: Data, compacting: bool) -> Result<Measured> {
+async fn measure(args: &Args, running: &Running, data: Dataset, compacting: bool) -> Result<Measurement> {
     // Old revisions are removed before the measurement, and the warm-up lasts as long as the interval between
     // compactions. So each measured compaction has the usual amount of work.
     compact(running, true).await?;
     let (warm, time) = (Duration::from_secs(args.every), Duration::from_secs(args.seconds));
-    let load = load::run(running.server(), Work::Put, CROWD, data, warm, time);
+    let load = load::run(running.server(), RequestKind::Put, MANY_CLIENTS, data, warm, time);
     if !compacting {
         return load.await;
     }

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use trilith_benches::Result;
 
-use crate::latency::Waits;
+use crate::latency::Latencies;
 
-const BLOCK: usize = 4096;
+const BLOCK_BYTES: usize = 4096;
 const BLOCKS: u64 = 1024;
 /// The flag of Linux that makes each write durable before it returns.
 const O_DSYNC: i32 = 0o10_000;
@@ -25,36 +25,36 @@ const PAUSE: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub(crate) struct Writer {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<std::io::Result<Waits>>,
+    thread: JoinHandle<std::io::Result<Latencies>>,
 }
 
 impl Writer {
-    pub(crate) fn start(folder: &Path) -> Result<Writer> {
-        let path = folder.join("syncs");
+    pub(crate) fn start(dir: &Path) -> Result<Writer> {
+        let path = dir.join("syncs");
         let mut file = std::fs::File::create(&path)?;
-        (0..BLOCKS).try_for_each(|_| file.write_all(&[1; BLOCK]))?;
+        (0..BLOCKS).try_for_each(|_| file.write_all(&[1; BLOCK_BYTES]))?;
         file.sync_all()?;
         let file = OpenOptions::new().write(true).custom_flags(O_DSYNC).open(&path)?;
         let stop = Arc::new(AtomicBool::new(false));
-        let seen = stop.clone();
+        let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
-            let mut waits = Waits::default();
+            let mut latencies = Latencies::default();
             for n in 0.. {
-                if seen.load(Ordering::Relaxed) {
+                if stopped.load(Ordering::Relaxed) {
                     break;
                 }
                 let begin = Instant::now();
-                file.write_all_at(&[n as u8; BLOCK], n % BLOCKS * BLOCK as u64)?;
-                waits.add(begin.elapsed());
+                file.write_all_at(&[n as u8; BLOCK_BYTES], n % BLOCKS * BLOCK_BYTES as u64)?;
+                latencies.add(begin.elapsed());
                 std::thread::sleep(PAUSE);
             }
-            Ok(waits)
+            Ok(latencies)
         });
         Ok(Writer { stop, thread })
     }
 
     /// Stops the thread. Returns the latencies of its writes.
-    pub(crate) fn end(self) -> Result<Waits> {
+    pub(crate) fn end(self) -> Result<Latencies> {
         self.stop.store(true, Ordering::Relaxed);
         Ok(self.thread.join().map_err(|_| "the writer panicked")??)
     }

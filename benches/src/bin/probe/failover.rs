@@ -11,11 +11,11 @@ use trilith_benches::client::{Client, path};
 use trilith_benches::cluster::Cluster;
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse};
 
-use crate::target::{Contestant, start_cluster};
+use crate::target::{Target, start_cluster};
 
 /// The timeout of an attempt. A member without a leader answers much later.
-const TRY: Duration = Duration::from_millis(100);
-const PATIENCE: Duration = Duration::from_secs(60);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {
@@ -24,17 +24,17 @@ pub(crate) struct Args {
     kills: usize,
 }
 
-pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) -> Result<()> {
-    for contestant in contestants {
-        let mut cluster = start_cluster(contestant, folder).await?;
+pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
+    for target in targets {
+        let mut cluster = start_cluster(target, dir).await?;
         let mut gaps = Vec::new();
         for _ in 0..args.kills {
-            gaps.push(one(&mut cluster).await?.as_millis());
+            gaps.push(measure_failover(&mut cluster).await?.as_millis());
         }
         gaps.sort_unstable();
         println!(
             "{}: no writes for {} ms (median of {}), {} to {} ms; the election timeout is 1000 ms",
-            contestant.name,
+            target.name,
             gaps[gaps.len() / 2],
             gaps.len(),
             gaps[0],
@@ -44,36 +44,36 @@ pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) 
     Ok(())
 }
 
-async fn one(cluster: &mut Cluster) -> Result<Duration> {
+async fn measure_failover(cluster: &mut Cluster) -> Result<Duration> {
     let leader = cluster.leader().await?;
-    put(cluster, leader, PATIENCE).await?;
+    put(cluster, leader, FAILOVER_TIMEOUT).await?;
     cluster.kill(leader)?;
-    let began = Instant::now();
-    let mut at = leader;
+    let started = Instant::now();
+    let mut index = leader;
     loop {
-        at = (at + 1) % cluster.members.len();
-        if at == leader {
+        index = (index + 1) % cluster.members.len();
+        if index == leader {
             continue;
         }
-        if put(cluster, at, TRY).await.is_ok() {
+        if put(cluster, index, ATTEMPT_TIMEOUT).await.is_ok() {
             break;
         }
-        if began.elapsed() > PATIENCE {
-            return Err("nobody takes a put any more".into());
+        if started.elapsed() > FAILOVER_TIMEOUT {
+            return Err("no member accepts puts after the leader was killed".into());
         }
         sleep(Duration::from_millis(1)).await;
     }
-    let gap = began.elapsed();
+    let gap = started.elapsed();
     cluster.ready().await?;
     Ok(gap)
 }
 
-async fn put(cluster: &Cluster, at: usize, patience: Duration) -> Result<()> {
-    let address = cluster.launches[at].client;
+async fn put(cluster: &Cluster, index: usize, limit: Duration) -> Result<()> {
+    let address = cluster.launches[index].client;
     let call = async {
         let request = PutRequest { key: "key".into(), value: "value".into(), ..PutRequest::default() };
         Client::connect(address).await?.call::<_, PutResponse>(path::PUT, &request).await
     };
-    timeout(patience, call).await.map_err(|_| "no answer in time")??;
+    timeout(limit, call).await.map_err(|_| "the put timed out")??;
     Ok(())
 }

@@ -11,14 +11,14 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::{Request, StatusCode};
 use trilith_benches::http::Http;
-use trilith_benches::load::{self, Data, Shape, Work};
+use trilith_benches::load::{self, Concurrency, Dataset, RequestKind};
 use trilith_benches::{Result, host};
 use trilith_testkit::Rng;
 
-use crate::target::{Contestant, Running};
+use crate::target::{Running, Target};
 
 const WARM_UP: Duration = Duration::from_secs(2);
-const DATA: Data = Data::small(100_000);
+const DATA: Dataset = Dataset::small(100_000);
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {
@@ -30,16 +30,16 @@ pub(crate) struct Args {
     seconds: u64,
 }
 
-pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) -> Result<()> {
+pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
     let time = Duration::from_secs(args.seconds);
-    let shape = Shape { connections: args.connections, in_flight: args.connections };
-    for contestant in contestants {
-        let running = contestant.start(folder).await?;
-        let grpc = load::run(running.server(), Work::Put, shape, DATA, WARM_UP, time).await?;
+    let concurrency = Concurrency { connections: args.connections, in_flight: args.connections };
+    for target in targets {
+        let running = target.start(dir).await?;
+        let grpc = load::run(running.server(), RequestKind::Put, concurrency, DATA, WARM_UP, time).await?;
         let json = puts(&running, args.connections, time).await?;
         println!(
             "{}: {:.0} us of CPU for a put over gRPC, {:.0} us through the JSON gateway: {:.2} times as much",
-            contestant.name,
+            target.name,
             grpc.cpu_per_1000 * 1000.0,
             json * 1e6,
             json * 1000.0 / grpc.cpu_per_1000

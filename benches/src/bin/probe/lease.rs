@@ -10,13 +10,13 @@ use trilith_benches::client::{Client, path};
 use trilith_benches::{Error, Result};
 use trilith_proto::etcdserverpb::*;
 
-use crate::target::{Contestant, Running};
+use crate::target::{Running, Target};
 
 const CONNECTIONS: usize = 20;
 /// The number of concurrent grants.
 const IN_FLIGHT: u64 = 1000;
 /// How long the leases may take to end.
-const PATIENCE: Duration = Duration::from_secs(60);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {
@@ -37,14 +37,14 @@ pub(crate) struct Args {
     seconds: u64,
 }
 
-pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) -> Result<()> {
-    for contestant in contestants {
-        let running = contestant.start(folder).await?;
+pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
+    for target in targets {
+        let running = target.start(dir).await?;
         if args.streams > 0 {
-            renew(args, contestant.name, &running).await?;
+            renew(args, target.name, &running).await?;
         }
         if args.leases > 0 {
-            expire(args, contestant.name, &running).await?;
+            expire(args, target.name, &running).await?;
         }
         running.member.kill()?;
     }
@@ -135,23 +135,25 @@ async fn expire(args: &Args, name: &str, running: &Running) -> Result<()> {
     let end = begin + Duration::from_secs(args.ttl + 1);
     let mut longest = [Duration::ZERO; 2];
     // The server needs time to list so many leases, so it is asked only now and then.
-    let (mut gone, mut next_look) = (None, end);
-    while gone.is_none() && Instant::now() < end + PATIENCE {
+    let (mut revoked_after, mut next_poll) = (None, end);
+    while revoked_after.is_none() && Instant::now() < end + EXPIRY_TIMEOUT {
         let sent = Instant::now();
         let request = PutRequest { key: "k".into(), value: Bytes::from_static(b"v"), ..Default::default() };
         client.call::<_, PutResponse>(path::PUT, &request).await?;
         let ending = usize::from(Instant::now() + Duration::from_secs(1) >= end);
         longest[ending] = longest[ending].max(sent.elapsed());
-        if Instant::now() >= next_look {
-            next_look = Instant::now() + Duration::from_millis(250);
-            gone = (leases(&mut client).await? <= others).then(|| end.elapsed());
+        if Instant::now() >= next_poll {
+            next_poll = Instant::now() + Duration::from_millis(250);
+            revoked_after = (leases(&mut client).await? <= others).then(|| end.elapsed());
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    match gone {
-        Some(gone) => print!("{name}: all gone {:.2} s after their second", gone.as_secs_f64()),
-        None => print!("{name}: {} left after {PATIENCE:?}", leases(&mut client).await? - others),
+    match revoked_after {
+        Some(revoked_after) => {
+            print!("{name}: all revoked {:.2} s after their expiry", revoked_after.as_secs_f64())
+        }
+        None => print!("{name}: {} left after {EXPIRY_TIMEOUT:?}", leases(&mut client).await? - others),
     }
-    println!("; the longest put took {:?} before that, {:?} meanwhile", longest[0], longest[1]);
+    println!("; the longest put took {:?} before the expiry, {:?} during it", longest[0], longest[1]);
     Ok(())
 }

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use trilith_benches::client::path;
-use trilith_benches::load::{self, Data};
+use trilith_benches::load::{self, Dataset};
 use trilith_benches::{Result, host};
 use trilith_proto::etcdserverpb::RangeRequest;
 
-use crate::target::Contestant;
+use crate::target::Target;
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {
@@ -23,10 +23,10 @@ pub(crate) struct Args {
     lists: usize,
 }
 
-pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) -> Result<()> {
-    let data = Data { keys: args.keys, value_bytes: args.value_bytes };
-    for contestant in contestants {
-        let mut running = contestant.start(folder).await?;
+pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
+    let data = Dataset { keys: args.keys, value_bytes: args.value_bytes };
+    for target in targets {
+        let mut running = target.start(dir).await?;
         load::fill(running.server(), data).await?;
         // A restart frees the memory that loading has used.
         running.member.kill()?;
@@ -39,7 +39,7 @@ pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) 
             let list = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
             tasks.push(tokio::task::spawn_local(async move { client.drain(path::RANGE, &list).await }));
         }
-        let mut most = before;
+        let mut peak = before;
         let mut bytes = 0;
         for mut task in tasks {
             loop {
@@ -49,20 +49,20 @@ pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) 
                         break;
                     }
                     () = tokio::time::sleep(Duration::from_millis(5)) => {
-                        most = most.max(host::usage(running.member.pid())?.anonymous_bytes);
+                        peak = peak.max(host::usage(running.member.pid())?.anonymous_bytes);
                     }
                 }
             }
         }
         println!(
-            "{}: {} lists of {} MB at once in {:.2} s; anonymous memory {} MB before, {} MB at most: {:.1} MB a list",
-            contestant.name,
+            "{}: {} lists of {} MB at once in {:.2} s; anonymous memory {} MB before, {} MB peak: {:.1} MB per list",
+            target.name,
             args.lists,
             bytes / args.lists as u64 / 1_000_000,
             begin.elapsed().as_secs_f64(),
             before / 1_000_000,
-            most / 1_000_000,
-            most.saturating_sub(before) as f64 / 1e6 / args.lists as f64
+            peak / 1_000_000,
+            peak.saturating_sub(before) as f64 / 1e6 / args.lists as f64
         );
         running.member.kill()?;
     }

@@ -20,14 +20,14 @@ mod written;
 use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
-use trilith_benches::member::our_binary;
+use trilith_benches::member::trilith_binary;
 use trilith_benches::{Result, block_on, host};
 use trilith_testkit::{TempDir, real_etcd};
 
-use target::Contestant;
+use target::Target;
 
 #[derive(Debug, Parser)]
-#[command(about = "Measures what maintenance costs, of ours and of a real etcd")]
+#[command(about = "Measures the cost of maintenance in Trilith and a real etcd")]
 struct Args {
     #[command(subcommand)]
     mode: Mode,
@@ -44,8 +44,8 @@ struct Args {
     #[arg(long, global = true, allow_hyphen_values = true)]
     flag: Vec<String>,
     /// Directory for the data. It determines the disk that is measured.
-    #[arg(long, default_value_os_t = std::env::temp_dir(), global = true)]
-    folder: PathBuf,
+    #[arg(long = "folder", default_value_os_t = std::env::temp_dir(), global = true)]
+    dir: PathBuf,
 }
 
 #[derive(Debug, Subcommand)]
@@ -75,47 +75,49 @@ enum Mode {
 fn main() -> Result<()> {
     let args = Args::parse();
     if cfg!(debug_assertions) {
-        eprintln!("this is a build without optimisation: its figures say little");
+        eprintln!("warning: this is a debug build; use --release for meaningful figures");
     }
-    let scratch = TempDir::try_below(&args.folder, "probe")?;
-    println!("{}", host::describe(&scratch));
-    let contestants = contestants(&args)?;
+    let temp_dir = TempDir::try_below(&args.dir, "probe")?;
+    println!("{}", host::describe(&temp_dir));
+    let targets = targets(&args)?;
     block_on(async {
         match &args.mode {
-            Mode::Stall(mode) => stall::run(mode, &contestants, &scratch).await,
-            Mode::Compaction(mode) => compaction::run(mode, &contestants, &scratch).await,
-            Mode::Size(mode) => size::run(mode, &contestants, &scratch).await,
-            Mode::Written(mode) => written::run(mode, &contestants, &scratch).await,
-            Mode::List(mode) => list::run(mode, &contestants, &scratch).await,
-            Mode::Failover(mode) => failover::run(mode, &contestants, &scratch).await,
-            Mode::Watch(mode) => watch::run(mode, &contestants, &scratch).await,
-            Mode::Lease(mode) => lease::run(mode, &contestants, &scratch).await,
-            Mode::Gateway(mode) => gateway::run(mode, &contestants, &scratch).await,
-            Mode::Resync(mode) => resync::run(mode, &contestants, &scratch).await,
+            Mode::Stall(mode) => stall::run(mode, &targets, &temp_dir).await,
+            Mode::Compaction(mode) => compaction::run(mode, &targets, &temp_dir).await,
+            Mode::Size(mode) => size::run(mode, &targets, &temp_dir).await,
+            Mode::Written(mode) => written::run(mode, &targets, &temp_dir).await,
+            Mode::List(mode) => list::run(mode, &targets, &temp_dir).await,
+            Mode::Failover(mode) => failover::run(mode, &targets, &temp_dir).await,
+            Mode::Watch(mode) => watch::run(mode, &targets, &temp_dir).await,
+            Mode::Lease(mode) => lease::run(mode, &targets, &temp_dir).await,
+            Mode::Gateway(mode) => gateway::run(mode, &targets, &temp_dir).await,
+            Mode::Resync(mode) => resync::run(mode, &targets, &temp_dir).await,
         }
     })
 }
 
-fn contestants(args: &Args) -> Result<Vec<Contestant>> {
+fn targets(args: &Args) -> Result<Vec<Target>> {
     let quota = "--quota-backend-bytes=8589934592".to_owned();
     let wanted = |name: &str| args.only.as_deref().is_none_or(|only| only == name);
     let mut all = Vec::new();
     if wanted("etcd") {
-        all.push(Contestant {
+        all.push(Target {
             name: "etcd",
             binary: args.etcd.clone().map_or_else(|| real_etcd("etcd"), Ok)?,
             flags: vec![quota.clone(), "--log-level=error".into()],
         });
     }
     if wanted("ours") {
-        all.push(Contestant {
+        all.push(Target {
             name: "ours",
-            binary: args.ours.clone().unwrap_or_else(our_binary),
+            binary: args.ours.clone().unwrap_or_else(trilith_binary),
             flags: std::iter::once(quota).chain(args.flag.iter().cloned()).collect(),
         });
     }
     if all.is_empty() {
-        return Err(format!("--only={}: it is etcd or ours", args.only.as_deref().unwrap_or_default()).into());
+        return Err(
+            format!("--only={}: expected etcd or ours", args.only.as_deref().unwrap_or_default()).into()
+        );
     }
     Ok(all)
 }

@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use trilith_benches::Result;
 use trilith_benches::client::{Client, path};
-use trilith_benches::load::{self, Data, Server};
+use trilith_benches::load::{self, Dataset, Server};
 use trilith_benches::member::Member;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use crate::disk::Writer;
 use crate::stall;
-use crate::target::{Contestant, start_cluster};
+use crate::target::{Target, start_cluster};
 
-const PATIENCE: Duration = Duration::from_secs(300);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often the new member is checked.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {
@@ -33,46 +33,46 @@ pub(crate) struct Args {
     quiet: u64,
 }
 
-pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) -> Result<()> {
-    let data = Data {
+pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
+    let data = Dataset {
         keys: args.megabytes * 1_000_000 / (8 + args.value_bytes as u64),
         value_bytes: args.value_bytes,
     };
-    for contestant in contestants {
-        let mut cluster = start_cluster(contestant, folder).await?;
+    for target in targets {
+        let mut cluster = start_cluster(target, dir).await?;
         let leader = cluster.leader().await?;
         let address = cluster.launches[leader].client;
         let pids = cluster.members.iter().flatten().map(Member::pid).collect();
-        load::fill(Server { addresses: vec![address], pids, folder }, data).await?;
-        println!("\n{}: {} keys on three members", contestant.name, data.keys);
+        load::fill(Server { addresses: vec![address], pids, dir }, data).await?;
+        println!("\n{}: {} keys on three members", target.name, data.keys);
         // Membership changes are refused until all connections are five seconds old.
         let time = Duration::from_secs(args.quiet.max(6));
-        let alone = Writer::start(folder)?;
-        let quiet = stall::watch(address, data, move || async move {
+        let control = Writer::start(dir)?;
+        let quiet = stall::measure_during(address, data, move || async move {
             sleep(time).await;
             Ok(())
         })?;
-        stall::print("quiet", quiet);
-        stall::print_disk("quiet", alone)?;
+        stall::print("baseline", quiet);
+        stall::print_disk("baseline", control)?;
         let wiped = (leader + 1) % cluster.members.len();
         cluster.replace(wiped, leader).await?;
-        let began = Instant::now();
+        let started = Instant::now();
         cluster.start(wiped)?;
-        let back = cluster.launches[wiped].client;
-        let beside = Writer::start(folder)?;
-        let meanwhile = stall::watch(address, data, move || async move {
+        let new_member = cluster.launches[wiped].client;
+        let control = Writer::start(dir)?;
+        let during = stall::measure_during(address, data, move || async move {
             // The member refuses connections until it serves.
-            while count(back).await.unwrap_or(0) < data.keys as i64 {
-                if began.elapsed() > PATIENCE {
-                    return Err("the member does not come back".into());
+            while count(new_member).await.unwrap_or(0) < data.keys as i64 {
+                if started.elapsed() > CATCH_UP_TIMEOUT {
+                    return Err("the new member did not catch up in time".into());
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
             Ok(())
         })?;
-        println!("  back in sync after {:.1} s", began.elapsed().as_secs_f64());
-        stall::print("meanwhile", meanwhile);
-        stall::print_disk("meanwhile", beside)?;
+        println!("  back in sync after {:.1} s", started.elapsed().as_secs_f64());
+        stall::print("during", during);
+        stall::print_disk("during", control)?;
         if cluster.leader().await? != leader {
             println!("  the leader changed");
         }

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use trilith_benches::Result;
 use trilith_benches::client::path;
-use trilith_benches::load::{self, Data, Work};
+use trilith_benches::load::{self, Dataset, RequestKind};
 use trilith_proto::etcdserverpb::{CompactionRequest, CompactionResponse};
 
-use crate::target::Contestant;
+use crate::target::Target;
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {
@@ -26,10 +26,10 @@ pub(crate) struct Args {
     in_a_row: bool,
 }
 
-pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) -> Result<()> {
-    let data = Data { keys: args.keys, value_bytes: args.value_bytes };
-    for contestant in contestants {
-        let running = contestant.start(folder).await?;
+pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
+    let data = Dataset { keys: args.keys, value_bytes: args.value_bytes };
+    for target in targets {
+        let running = target.start(dir).await?;
         load::fill(running.server(), data).await?;
         let before = running.status().await?.db_size;
         let chosen: fn(u64) -> bool = match args.in_a_row {
@@ -44,7 +44,7 @@ pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) 
         running.client().await?.call::<_, CompactionResponse>(path::COMPACT, &request).await?;
         println!(
             "\n{}: dbSize {} MB; deleted and compacted, {} MB of keys and values are left",
-            contestant.name,
+            target.name,
             before / 1_000_000,
             live / 1_000_000
         );
@@ -52,11 +52,12 @@ pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) 
         while begin.elapsed() < Duration::from_secs(args.seconds) {
             // A light load, since a real server is rarely idle.
             let (warm, time) = (Duration::ZERO, Duration::from_secs(5));
-            let shape = load::Shape { connections: 1, in_flight: 1 };
-            let trickle = load::run(running.server(), Work::Range, shape, data, warm, time).await?;
+            let concurrency = load::Concurrency { connections: 1, in_flight: 1 };
+            let trickle =
+                load::run(running.server(), RequestKind::Range, concurrency, data, warm, time).await?;
             let status = running.status().await?;
             println!(
-                "  {:3.0} s: dbSize {:4} MB ({:.2} of the data), in use {:4} MB; a read's p99 {:.0} us",
+                "  {:3.0} s: dbSize {:4} MB ({:.2} of the data), in use {:4} MB; read p99 {:.0} us",
                 begin.elapsed().as_secs_f64(),
                 status.db_size / 1_000_000,
                 status.db_size as f64 / live as f64,

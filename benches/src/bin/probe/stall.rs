@@ -14,17 +14,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use trilith_benches::client::{Client, frame, path};
-use trilith_benches::load::{self, Data};
+use trilith_benches::load::{self, Dataset};
 use trilith_benches::{Result, block_on};
 use trilith_proto::etcdserverpb::*;
 use trilith_testkit::Rng;
 
 use crate::disk::Writer;
-use crate::latency::Waits;
-use crate::target::Contestant;
+use crate::latency::Latencies;
+use crate::target::Target;
 
 /// The number of clients of each kind.
-const CALLERS: usize = 4;
+const CLIENTS_PER_KIND: usize = 4;
 /// The pause of a client after each answer, for a moderate load.
 const PAUSE: Duration = Duration::from_millis(1);
 
@@ -54,37 +54,37 @@ enum Kind {
 const KINDS: [(Kind, &str); 3] =
     [(Kind::Put, "put"), (Kind::Linearizable, "linearizable get"), (Kind::Serializable, "serializable get")];
 
-pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) -> Result<()> {
-    let data = Data {
+pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
+    let data = Dataset {
         keys: args.megabytes * 1_000_000 / (8 + args.value_bytes as u64),
         value_bytes: args.value_bytes,
     };
-    for contestant in contestants {
-        let running = contestant.start(folder).await?;
+    for target in targets {
+        let running = target.start(dir).await?;
         load::fill(running.server(), data).await?;
         crate::target::delete(&running, data, |n| n % 2 == 1).await?;
         let status = running.status().await?;
         println!(
-            "\n{}: {} keys loaded, every second deleted; dbSize {} MB",
-            contestant.name,
+            "\n{}: {} keys loaded, half of them deleted; dbSize {} MB",
+            target.name,
             data.keys,
             status.db_size / 1_000_000
         );
         let address = running.launch.client;
         let time = Duration::from_secs(args.quiet);
-        let disk = Writer::start(folder)?;
-        let quiet = watch(address, data, move || async move {
+        let disk = Writer::start(dir)?;
+        let quiet = measure_during(address, data, move || async move {
             tokio::time::sleep(time).await;
             Ok(())
         });
-        print("quiet", quiet?);
-        print_disk("quiet", disk)?;
+        print("baseline", quiet?);
+        print_disk("baseline", disk)?;
         for n in 0..args.storms {
-            let (begin, disk) = (Instant::now(), Writer::start(folder)?);
-            let waits = watch(address, data, move || storm(address))?;
+            let (begin, disk) = (Instant::now(), Writer::start(dir)?);
+            let latencies = measure_during(address, data, move || run_maintenance(address))?;
             println!("  maintenance {}, {:.1} s:", n + 1, begin.elapsed().as_secs_f64());
-            print("meanwhile", waits);
-            print_disk("meanwhile", disk)?;
+            print("during", latencies);
+            print_disk("during", disk)?;
         }
         let status = running.status().await?;
         let (size, used) = (status.db_size / 1_000_000, status.db_size_in_use / 1_000_000);
@@ -94,40 +94,40 @@ pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) 
     Ok(())
 }
 
-pub(crate) fn print(when: &str, waits: Vec<Waits>) {
-    for ((_, name), mut waits) in KINDS.iter().zip(waits) {
-        println!("    {when:9} {name:17} {}", waits.describe());
+pub(crate) fn print(phase: &str, latencies: Vec<Latencies>) {
+    for ((_, name), mut latencies) in KINDS.iter().zip(latencies) {
+        println!("    {phase:9} {name:17} {}", latencies.describe());
     }
 }
 
-pub(crate) fn print_disk(when: &str, disk: Writer) -> Result<()> {
-    println!("    {when:9} {:17} {}", "disk alone", disk.end()?.describe());
+pub(crate) fn print_disk(phase: &str, disk: Writer) -> Result<()> {
+    println!("    {phase:9} {:17} {}", "direct disk write", disk.end()?.describe());
     Ok(())
 }
 
 /// Runs clients until `work` is done on another thread. Returns the latencies of each kind of client.
-pub(crate) fn watch<W: Future<Output = Result<()>> + 'static>(
+pub(crate) fn measure_during<W: Future<Output = Result<()>> + 'static>(
     address: SocketAddr,
-    data: Data,
+    data: Dataset,
     work: impl FnOnce() -> W + Send + 'static,
-) -> Result<Vec<Waits>> {
+) -> Result<Vec<Latencies>> {
     let stop = Arc::new(AtomicBool::new(false));
-    let seen = stop.clone();
-    let callers = std::thread::spawn(move || block_on(callers(address, data, seen)));
+    let stopped = stop.clone();
+    let callers = std::thread::spawn(move || block_on(callers(address, data, stopped)));
     let worker = std::thread::spawn(move || block_on(async move { work().await }));
     let done = worker.join().map_err(|_| "the worker panicked")?;
     stop.store(true, Ordering::Relaxed);
-    let waits = callers.join().map_err(|_| "the callers panicked")?;
+    let latencies = callers.join().map_err(|_| "the callers panicked")?;
     done?;
-    waits
+    latencies
 }
 
-async fn callers(address: SocketAddr, data: Data, stop: Arc<AtomicBool>) -> Result<Vec<Waits>> {
+async fn callers(address: SocketAddr, data: Dataset, stop: Arc<AtomicBool>) -> Result<Vec<Latencies>> {
     let mut tasks = Vec::new();
-    let waits: Vec<Rc<RefCell<Waits>>> = KINDS.iter().map(|_| Rc::default()).collect();
+    let latencies: Vec<Rc<RefCell<Latencies>>> = KINDS.iter().map(|_| Rc::default()).collect();
     let seed = Rc::new(Cell::new(1));
-    for ((kind, _), waits) in KINDS.iter().zip(&waits) {
-        for _ in 0..CALLERS {
+    for ((kind, _), latencies) in KINDS.iter().zip(&latencies) {
+        for _ in 0..CLIENTS_PER_KIND {
             seed.set(seed.get() + 1);
             let (client, rng) = (Client::connect(address).await?, Rng::new(seed.get()));
             tasks.push(tokio::task::spawn_local(caller(
@@ -135,7 +135,7 @@ async fn callers(address: SocketAddr, data: Data, stop: Arc<AtomicBool>) -> Resu
                 *kind,
                 data,
                 rng,
-                waits.clone(),
+                latencies.clone(),
                 stop.clone(),
             )));
         }
@@ -143,15 +143,15 @@ async fn callers(address: SocketAddr, data: Data, stop: Arc<AtomicBool>) -> Resu
     for task in tasks {
         task.await??;
     }
-    Ok(waits.iter().map(|waits| waits.borrow().clone()).collect())
+    Ok(latencies.iter().map(|latencies| latencies.borrow().clone()).collect())
 }
 
 async fn caller(
     mut client: Client,
     kind: Kind,
-    data: Data,
+    data: Dataset,
     mut rng: Rng,
-    waits: Rc<RefCell<Waits>>,
+    latencies: Rc<RefCell<Latencies>>,
     stop: Arc<AtomicBool>,
 ) -> Result<()> {
     let value = rng.bytes(data.value_bytes);
@@ -171,25 +171,25 @@ async fn caller(
         if answer.code != 0 {
             return Err(format!("{path}: {}", answer.message).into());
         }
-        waits.borrow_mut().add(sent.elapsed());
+        latencies.borrow_mut().add(sent.elapsed());
         tokio::time::sleep(PAUSE).await;
     }
     Ok(())
 }
 
 /// Runs all kinds of maintenance at once, each over its own connection, and prints their durations.
-async fn storm(address: SocketAddr) -> Result<()> {
+async fn run_maintenance(address: SocketAddr) -> Result<()> {
     let mut client = Client::connect(address).await?;
     let status: StatusResponse = client.call(path::STATUS, &StatusRequest::default()).await?;
     let revision = status.header.map_or(0, |header| header.revision);
     let compaction = CompactionRequest { revision, physical: true };
     let list = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let tasks = [
-        ("compaction", started(address, path::COMPACT, compaction)),
-        ("defragment", started(address, path::DEFRAGMENT, DefragmentRequest::default())),
-        ("snapshot", started(address, path::SNAPSHOT, SnapshotRequest::default())),
-        ("list", started(address, path::RANGE, list)),
-        ("hash", started(address, path::HASH_KV, HashKvRequest::default())),
+        ("compaction", spawn_call(address, path::COMPACT, compaction)),
+        ("defragment", spawn_call(address, path::DEFRAGMENT, DefragmentRequest::default())),
+        ("snapshot", spawn_call(address, path::SNAPSHOT, SnapshotRequest::default())),
+        ("list", spawn_call(address, path::RANGE, list)),
+        ("hash", spawn_call(address, path::HASH_KV, HashKvRequest::default())),
     ];
     for (name, task) in tasks {
         let (time, bytes) = task.await?.map_err(|e| format!("{name}: {e}"))?;
@@ -198,9 +198,9 @@ async fn storm(address: SocketAddr) -> Result<()> {
     Ok(())
 }
 
-type Started = tokio::task::JoinHandle<Result<(Duration, u64)>>;
+type TimedCall = tokio::task::JoinHandle<Result<(Duration, u64)>>;
 
-fn started<M: prost::Message + 'static>(address: SocketAddr, path: &'static str, request: M) -> Started {
+fn spawn_call<M: prost::Message + 'static>(address: SocketAddr, path: &'static str, request: M) -> TimedCall {
     tokio::task::spawn_local(async move {
         let mut client = Client::connect(address).await?;
         let begin = Instant::now();

@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 use trilith_benches::Result;
 use trilith_benches::client::{Client, path};
 use trilith_benches::cluster::{Cluster, Network};
-use trilith_benches::load::{Data, Server, Shape};
-use trilith_benches::member::{Launch, Member, unused};
+use trilith_benches::load::{Concurrency, Dataset, Server};
+use trilith_benches::member::{Launch, Member, cleared_path};
 use trilith_proto::etcdserverpb::{
     DeleteRangeRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse, request_op,
 };
 
-pub(crate) const CROWD: Shape = Shape { connections: 100, in_flight: 1000 };
+pub(crate) const MANY_CLIENTS: Concurrency = Concurrency { connections: 100, in_flight: 1000 };
 /// The number of deletions per transaction. etcd accepts at most 128.
-const DELETES: u64 = 100;
+const DELETES_PER_TXN: u64 = 100;
 
 /// A server in the comparison.
 #[derive(Debug, Clone)]
-pub(crate) struct Contestant {
+pub(crate) struct Target {
     pub(crate) name: &'static str,
     pub(crate) binary: PathBuf,
     pub(crate) flags: Vec<String>,
@@ -30,9 +30,9 @@ pub(crate) struct Running {
     pub(crate) member: Member,
 }
 
-impl Contestant {
-    pub(crate) async fn start(&self, folder: &Path) -> Result<Running> {
-        let data = unused(folder, "server")?;
+impl Target {
+    pub(crate) async fn start(&self, dir: &Path) -> Result<Running> {
+        let data = cleared_path(dir, "server")?;
         let flags: Vec<&str> = self.flags.iter().map(String::as_str).collect();
         let launch = Launch::new(&self.binary, data, &flags)?;
         let member = launch.start().await?;
@@ -41,17 +41,17 @@ impl Contestant {
 }
 
 /// Starts a cluster of three with empty directories.
-pub(crate) async fn start_cluster(contestant: &Contestant, folder: &Path) -> Result<Cluster> {
-    let data = unused(folder, "cluster")?;
-    let flags: Vec<&str> = contestant.flags.iter().map(String::as_str).collect();
-    let mut cluster = Cluster::new(&contestant.binary, &data, 3, &flags, Network::Loopback).await?;
+pub(crate) async fn start_cluster(target: &Target, dir: &Path) -> Result<Cluster> {
+    let data = cleared_path(dir, "cluster")?;
+    let flags: Vec<&str> = target.flags.iter().map(String::as_str).collect();
+    let mut cluster = Cluster::new(&target.binary, &data, 3, &flags, Network::Loopback).await?;
     cluster.ready().await?;
     Ok(cluster)
 }
 
 impl Running {
     pub(crate) fn server(&self) -> Server<'_> {
-        Server::alone(self.launch.client, self.member.pid(), &self.launch.folder)
+        Server::single(self.launch.client, self.member.pid(), &self.launch.dir)
     }
 
     pub(crate) async fn client(&self) -> Result<Client> {
@@ -64,16 +64,16 @@ impl Running {
 }
 
 /// Deletes the selected keys, with several transactions at once.
-pub(crate) async fn delete(running: &Running, data: Data, chosen: fn(u64) -> bool) -> Result<()> {
+pub(crate) async fn delete(running: &Running, data: Dataset, chosen: fn(u64) -> bool) -> Result<()> {
     let mut tasks = Vec::new();
     const TASKS: u64 = 16;
     for task in 0..TASKS {
         let mut client = running.client().await?;
         let mut numbers =
-            (0..data.keys).filter(move |n| n / DELETES % TASKS == task && chosen(*n)).peekable();
+            (0..data.keys).filter(move |n| n / DELETES_PER_TXN % TASKS == task && chosen(*n)).peekable();
         tasks.push(tokio::task::spawn_local(async move {
             while numbers.peek().is_some() {
-                let success = numbers.by_ref().take(DELETES as usize).map(delete_one).collect();
+                let success = numbers.by_ref().take(DELETES_PER_TXN as usize).map(delete_one).collect();
                 let request = TxnRequest { success, ..Default::default() };
                 client.call::<_, TxnResponse>(path::TXN, &request).await?;
             }

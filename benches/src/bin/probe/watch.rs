@@ -10,20 +10,20 @@ use bytes::Bytes;
 use hdrhistogram::Histogram;
 use tokio::time::MissedTickBehavior;
 use trilith_benches::client::{Client, Stream, path};
-use trilith_benches::load::{self, Data, Work};
+use trilith_benches::load::{self, Dataset, RequestKind};
 use trilith_benches::{Error, Result};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, WatchCreateRequest, WatchRequest, WatchResponse};
 use trilith_testkit::Rng;
 
-use crate::target::{CROWD, Contestant, Running};
+use crate::target::{MANY_CLIENTS, Running, Target};
 
 /// The number of connections, which streams and puts share.
 const CONNECTIONS: usize = 20;
 /// The interval between bursts of puts.
-const BURST: Duration = Duration::from_millis(5);
+const BURST_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the last events may take.
-const PATIENCE: Duration = Duration::from_secs(20);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {
@@ -44,14 +44,14 @@ pub(crate) struct Args {
     behind: u64,
 }
 
-pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) -> Result<()> {
-    for contestant in contestants {
-        let running = contestant.start(folder).await?;
+pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
+    for target in targets {
+        let running = target.start(dir).await?;
         if args.watchers > 0 {
-            deliveries(args, contestant.name, &running).await?;
+            deliveries(args, target.name, &running).await?;
         }
         if args.behind > 0 {
-            far_behind(args, contestant.name, &running).await?;
+            catch_up(args, target.name, &running).await?;
         }
         running.member.kill()?;
     }
@@ -74,21 +74,21 @@ async fn watch(client: &mut Client, requests: Vec<WatchCreateRequest>) -> Result
 }
 
 /// The state that all tasks of the first part share.
-struct Seen {
+struct Received {
     begin: Instant,
     events: Cell<u64>,
     /// The time from sending a put to its event, in microseconds.
-    took: RefCell<Histogram<u64>>,
+    latency: RefCell<Histogram<u64>>,
 }
 
-impl Seen {
-    async fn listen(self: Rc<Seen>, mut stream: Stream) -> Result<()> {
+impl Received {
+    async fn listen(self: Rc<Received>, mut stream: Stream) -> Result<()> {
         while let Ok(Some(response)) = stream.next::<WatchResponse>().await? {
             let now = self.begin.elapsed().as_micros() as u64;
             for event in response.events {
                 let value = event.kv.map(|kv| kv.value).unwrap_or_default();
                 let sent = value.first_chunk().copied().map(u64::from_be_bytes).unwrap_or_default();
-                self.took.borrow_mut().saturating_record(now.saturating_sub(sent));
+                self.latency.borrow_mut().saturating_record(now.saturating_sub(sent));
                 self.events.set(self.events.get() + 1);
             }
         }
@@ -101,24 +101,24 @@ async fn deliveries(args: &Args, name: &str, running: &Running) -> Result<()> {
     for _ in 0..CONNECTIONS {
         clients.push(running.client().await?);
     }
-    let took = RefCell::new(Histogram::new_with_bounds(1, 60_000_000, 3)?);
-    let seen = Rc::new(Seen { begin: Instant::now(), events: Cell::new(0), took });
+    let latency = RefCell::new(Histogram::new_with_bounds(1, 60_000_000, 3)?);
+    let received = Rc::new(Received { begin: Instant::now(), events: Cell::new(0), latency });
     for stream in 0..args.streams {
         let numbers = (0..args.watchers).filter(|number| number % args.streams == stream);
         let request = |number| WatchCreateRequest { key: load::key(number), ..Default::default() };
         let client = &mut clients[stream as usize % CONNECTIONS];
         let stream = watch(client, numbers.map(request).collect()).await?;
-        tokio::task::spawn_local(seen.clone().listen(stream));
+        tokio::task::spawn_local(received.clone().listen(stream));
     }
-    let mut bursts = tokio::time::interval(BURST);
+    let mut bursts = tokio::time::interval(BURST_INTERVAL);
     bursts.set_missed_tick_behavior(MissedTickBehavior::Burst);
-    let each = args.rate * BURST.as_millis() as u64 / 1000;
+    let puts_per_burst = args.rate * BURST_INTERVAL.as_millis() as u64 / 1000;
     let mut rng = Rng::new(7);
     let (mut sent, mut puts) = (0, Vec::new());
     while sent < args.rate * args.seconds {
         bursts.tick().await;
-        for _ in 0..each {
-            let value = Bytes::copy_from_slice(&(seen.begin.elapsed().as_micros() as u64).to_be_bytes());
+        for _ in 0..puts_per_burst {
+            let value = Bytes::copy_from_slice(&(received.begin.elapsed().as_micros() as u64).to_be_bytes());
             let request =
                 PutRequest { key: load::key(rng.below_u64(args.watchers)), value, ..Default::default() };
             let mut client = clients[sent as usize % CONNECTIONS].clone();
@@ -128,35 +128,36 @@ async fn deliveries(args: &Args, name: &str, running: &Running) -> Result<()> {
             sent += 1;
         }
     }
-    let lasted = seen.begin.elapsed();
+    let elapsed = received.begin.elapsed();
     for put in puts {
         put.await??;
     }
     let last = Instant::now();
-    while seen.events.get() < sent && last.elapsed() < PATIENCE {
-        tokio::time::sleep(BURST).await;
+    while received.events.get() < sent && last.elapsed() < DELIVERY_TIMEOUT {
+        tokio::time::sleep(BURST_INTERVAL).await;
     }
-    let took = seen.took.borrow();
+    let latency = received.latency.borrow();
     println!(
-        "{name}: {} watchers on {} streams, {:.0} puts/s: {} of {sent} events; delivered after {} us (p50), {} us (p99), \
-         {} us (longest)",
+        "{name}: {} watchers on {} streams, {:.0} puts/s: {} of {sent} events; \
+         delivered after {} us (p50), {} us (p99), {} us (longest)",
         args.watchers,
         args.streams,
-        sent as f64 / lasted.as_secs_f64(),
-        seen.events.get(),
-        took.value_at_quantile(0.5),
-        took.value_at_quantile(0.99),
-        took.max()
+        sent as f64 / elapsed.as_secs_f64(),
+        received.events.get(),
+        latency.value_at_quantile(0.5),
+        latency.value_at_quantile(0.99),
+        latency.max()
     );
     Ok(())
 }
 
 /// Measures puts per second without a watcher, with one that reads the whole history, and again without.
-async fn far_behind(args: &Args, name: &str, running: &Running) -> Result<()> {
-    let data = Data::small(args.behind);
+async fn catch_up(args: &Args, name: &str, running: &Running) -> Result<()> {
+    let data = Dataset::small(args.behind);
     load::fill(running.server(), data).await?;
     let (warm, time) = (Duration::from_secs(2), Duration::from_secs(args.seconds));
-    let measure = async || load::run(running.server(), Work::Put, CROWD, data, warm, time).await;
+    let measure =
+        async || load::run(running.server(), RequestKind::Put, MANY_CLIENTS, data, warm, time).await;
     let before = measure().await?.rate;
     let caught_up = Rc::new(Cell::new(None));
     let behind = {
@@ -173,10 +174,10 @@ async fn far_behind(args: &Args, name: &str, running: &Running) -> Result<()> {
                 ..Default::default()
             };
             let mut stream = watch(&mut client, vec![request]).await?;
-            let mut seen = 0;
+            let mut received = 0;
             while let Ok(Some(response)) = stream.next::<WatchResponse>().await? {
-                seen += response.events.len() as u64;
-                if seen >= events && caught_up.get().is_none() {
+                received += response.events.len() as u64;
+                if received >= events && caught_up.get().is_none() {
                     caught_up.set(Some(begin.elapsed()));
                     return Ok::<_, Error>(());
                 }
@@ -192,7 +193,7 @@ async fn far_behind(args: &Args, name: &str, running: &Running) -> Result<()> {
         "{name}: {before:.0} puts/s, {during:.0} while a watcher reads {} revisions, {after:.0}: {:.3}; {}",
         args.behind,
         during / ((before + after) / 2.0),
-        caught_up.get().map_or("it did not catch up".to_owned(), |took| format!("it took {took:.1?}"))
+        caught_up.get().map_or("it did not catch up".to_owned(), |latency| format!("it took {latency:.1?}"))
     );
     Ok(())
 }

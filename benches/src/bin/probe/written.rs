@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use trilith_benches::Result;
-use trilith_benches::load::{self, Data, Work};
+use trilith_benches::load::{self, Dataset, RequestKind};
 
-use crate::target::{CROWD, Contestant};
+use crate::target::{MANY_CLIENTS, Target};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {
@@ -25,30 +25,31 @@ pub(crate) struct Args {
     value_bytes: usize,
 }
 
-pub(crate) async fn run(args: &Args, contestants: &[Contestant], folder: &Path) -> Result<()> {
-    let data = Data { keys: args.keys, value_bytes: args.value_bytes };
+pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
+    let data = Dataset { keys: args.keys, value_bytes: args.value_bytes };
     for round in 0..args.rounds {
-        for turn in 0..contestants.len() {
-            let contestant = &contestants[(turn + round) % contestants.len()];
-            let running = contestant.start(folder).await?;
+        for turn in 0..targets.len() {
+            let target = &targets[(turn + round) % targets.len()];
+            let running = target.start(dir).await?;
             let (warm, time) = (Duration::from_secs(5), Duration::from_secs(args.seconds));
-            let measured = load::run(running.server(), Work::Put, CROWD, data, warm, time).await?;
+            let measured =
+                load::run(running.server(), RequestKind::Put, MANY_CLIENTS, data, warm, time).await?;
             let bytes_per_put = measured.written_per_1000 / 1000.0;
             println!(
                 "{}: {:.0} puts/s, p99 {:.1} ms, {:.2} bytes written per byte",
-                contestant.name,
+                target.name,
                 measured.rate,
                 measured.p99_us / 1000.0,
                 bytes_per_put / (8 + args.value_bytes) as f64
             );
             running.member.kill()?;
-            let mut again = running.launch.spawn()?;
+            let mut restarted = running.launch.spawn()?;
             println!(
                 "{}: killed; first linearizable read after {:.0?}",
-                contestant.name,
-                again.ready().await?
+                target.name,
+                restarted.ready().await?
             );
-            again.kill()?;
+            restarted.kill()?;
         }
     }
     Ok(())

@@ -17,7 +17,7 @@ use normalize::normalize;
 /// The key, in base64, that is put and deleted to give a watcher its last events.
 pub(crate) const MARKER: &str = "bWFya2Vy";
 /// Headers that describe the transfer and not the content. The real etcd's JSON has random spaces, so lengths differ.
-const TRANSPORT: [&str; 4] = ["connection", "content-length", "date", "transfer-encoding"];
+const TRANSPORT_HEADERS: [&str; 4] = ["connection", "content-length", "date", "transfer-encoding"];
 /// How much of a body a report shows.
 const SHOWN_BYTES: usize = 2000;
 
@@ -54,7 +54,7 @@ impl fmt::Debug for JsonRequest {
         write!(f, "{} {} {:?}{user}\n    ", self.method, self.path, self.headers)?;
         write!(f, "{}", String::from_utf8_lossy(body))?;
         let hidden = self.body.len() - body.len();
-        if hidden > 0 { write!(f, "... {hidden} bytes more") } else { Ok(()) }
+        if hidden > 0 { write!(f, "... {hidden} more bytes") } else { Ok(()) }
     }
 }
 
@@ -69,7 +69,8 @@ pub(crate) struct JsonAnswer {
 
 impl JsonAnswer {
     fn new(response: &Response<impl Sized>, body: Vec<Value>) -> JsonAnswer {
-        let headers = response.headers().iter().filter(|(name, _)| !TRANSPORT.contains(&name.as_str()));
+        let headers =
+            response.headers().iter().filter(|(name, _)| !TRANSPORT_HEADERS.contains(&name.as_str()));
         let text = |value: &http::HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
         let headers = headers.map(|(name, value)| (name.to_string(), text(value))).collect();
         JsonAnswer { status: response.status().as_u16(), headers, body }
@@ -88,15 +89,15 @@ impl JsonAnswer {
 
 /// Connections to the gateway of a server, and the tokens that it has issued.
 #[derive(Debug)]
-pub(crate) struct Caller {
+pub(crate) struct GatewayClient {
     address: SocketAddr,
     http: Http,
     tokens: BTreeMap<&'static str, String>,
 }
 
-impl Caller {
-    pub(crate) fn new(address: SocketAddr) -> Caller {
-        Caller { address, http: Http::new(address), tokens: BTreeMap::new() }
+impl GatewayClient {
+    pub(crate) fn new(address: SocketAddr) -> GatewayClient {
+        GatewayClient { address, http: Http::new(address), tokens: BTreeMap::new() }
     }
 
     pub(crate) async fn send(&mut self, request: &JsonRequest) -> Result<JsonAnswer> {

@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 
 /// Fields whose values belong to each server. Only their presence is compared here. Where the values must be equal,
 /// the comparison over gRPC checks them.
-const OWN: [&str; 16] = [
+const SERVER_SPECIFIC_FIELDS: [&str; 16] = [
     "TTL",
     "blob",
     "cluster_id",
@@ -47,7 +47,7 @@ fn object(members: &mut Map<String, Value>) {
     for (name, value) in members.iter_mut() {
         // In elections, `leader` is an object. A negative number means that something does not exist.
         let has_meaning = value.is_object() || value.as_str().is_some_and(|text| text.starts_with('-'));
-        if OWN.contains(&name.as_str()) && !has_meaning || is_member && name == "ID" {
+        if SERVER_SPECIFIC_FIELDS.contains(&name.as_str()) && !has_meaning || is_member && name == "ID" {
             *value = "own".into();
             continue;
         }

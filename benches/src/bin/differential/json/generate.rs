@@ -31,11 +31,11 @@ const PEER_URLS: [&str; 4] = ["", "127.0.0.1:1", "http://127.0.0.1", "ftp://127.
 const VERSIONS: [&str; 5] = ["", "x", "3.7.0", "3.8.0", "3.5.0"];
 
 /// Half of all requests use these routes.
-const KEY_VALUE: [&str; 4] = ["/v3/kv/range", "/v3/kv/put", "/v3/kv/txn", "/v3/kv/deleterange"];
+const KV_ROUTES: [&str; 4] = ["/v3/kv/range", "/v3/kv/put", "/v3/kv/txn", "/v3/kv/deleterange"];
 /// Streams without an end. The generator creates requests for them separately.
-const ENDLESS: [&str; 2] = ["/v3/watch", "/v3/election/observe"];
+const ENDLESS_ROUTES: [&str; 2] = ["/v3/watch", "/v3/election/observe"];
 /// Routes whose requests would change their meaning if a field were lost. They are never damaged.
-const FRAGILE: [&str; 7] = [
+const UNDAMAGED_ROUTES: [&str; 7] = [
     "/v3/auth/role/",
     "/v3/cluster/member/",
     "/v3/election/",
@@ -62,7 +62,7 @@ const REQUIRED: [(&str, &str); 13] = [
     ("v3lockpb.LockRequest", "name"),
 ];
 
-const STRAY_PATHS: [&str; 12] = [
+const UNUSUAL_PATHS: [&str; 12] = [
     "/v3",
     "/v3/",
     "/v3/kv",
@@ -81,7 +81,7 @@ pub(super) struct Generator {
     schema: Schema,
     rng: Rng,
     /// The number of requests until authentication is enabled; None afterwards.
-    before_users: Option<usize>,
+    requests_before_auth: Option<usize>,
     revision: i64,
     /// The revision at which each lease won its election.
     won: BTreeMap<i64, i64>,
@@ -107,12 +107,12 @@ fn post(path: &str, body: impl Into<Bytes>) -> JsonRequest {
 }
 
 impl Generator {
-    /// Authentication is enabled after about `before_users` requests.
-    pub(super) fn new(seed: u64, before_users: usize) -> Generator {
+    /// Authentication is enabled after about `requests_before_auth` requests.
+    pub(super) fn new(seed: u64, requests_before_auth: usize) -> Generator {
         Generator {
             schema: Schema::read(),
             rng: Rng::new(seed),
-            before_users: Some(before_users),
+            requests_before_auth: Some(requests_before_auth),
             revision: 1,
             won: BTreeMap::new(),
             pending: Vec::new(),
@@ -130,18 +130,18 @@ impl Generator {
     }
 
     pub(super) fn next_request(&mut self) -> JsonRequest {
-        self.before_users = self.before_users.map(|left| left.saturating_sub(1));
-        if self.pending.is_empty() && self.before_users == Some(0) {
-            self.before_users = None;
-            self.pending = switch_on_users();
+        self.requests_before_auth = self.requests_before_auth.map(|left| left.saturating_sub(1));
+        if self.pending.is_empty() && self.requests_before_auth == Some(0) {
+            self.requests_before_auth = None;
+            self.pending = enable_auth();
         }
         if let Some(request) = self.pending.pop() {
             return request;
         }
         self.lease = self.rng.pick(&LEASES);
         match self.rng.below(100) {
-            0..5 => self.stray(),
-            5..8 if self.users() => self.login(),
+            0..5 => self.misrouted(),
+            5..8 if self.auth_enabled() => self.login(),
             5..7 => self.watch(),
             7 => self.observe(),
             _ => self.call(),
@@ -149,8 +149,8 @@ impl Generator {
     }
 
     /// Whether authentication is enabled.
-    fn users(&self) -> bool {
-        self.before_users.is_none()
+    fn auth_enabled(&self) -> bool {
+        self.requests_before_auth.is_none()
     }
 
     /// A valid or slightly damaged request to a random route.
@@ -158,13 +158,13 @@ impl Generator {
         let routes = &self.schema.routes;
         let route = self.rng.pick_ref(routes);
         let (mut path, mut message) = (route.path, route.request);
-        if ENDLESS.contains(&path) || self.rng.chance(50) {
-            path = self.rng.pick(&KEY_VALUE);
+        if ENDLESS_ROUTES.contains(&path) || self.rng.chance(50) {
+            path = self.rng.pick(&KV_ROUTES);
             message = routes.iter().find(|route| route.path == path).map_or(message, |route| route.request);
         }
         let mut body = Vec::new();
         self.message(&mut body, message, 2);
-        let fragile = FRAGILE.iter().any(|prefix| path.starts_with(prefix));
+        let fragile = UNDAMAGED_ROUTES.iter().any(|prefix| path.starts_with(prefix));
         if !fragile && self.rng.chance(8) {
             spell::damage(&mut self.rng, &mut body);
         }
@@ -178,21 +178,21 @@ impl Generator {
         request.headers = self.headers();
         request.user = self.user();
         // Authentication must stay enabled.
-        if self.users() && path == "/v3/auth/disable" {
+        if self.auth_enabled() && path == "/v3/auth/disable" {
             request.user = None;
         }
         request
     }
 
     /// A request with another method, or to an unknown path.
-    fn stray(&mut self) -> JsonRequest {
+    fn misrouted(&mut self) -> JsonRequest {
         let mut request = self.call();
         if self.rng.chance(50) {
             const METHODS: [Method; 6] =
                 [Method::GET, Method::PUT, Method::DELETE, Method::HEAD, Method::PATCH, Method::OPTIONS];
             request.method = self.rng.pick_ref(&METHODS).clone();
         } else {
-            request.path = self.rng.pick(&STRAY_PATHS).to_owned();
+            request.path = self.rng.pick(&UNUSUAL_PATHS).to_owned();
         }
         request
     }
@@ -230,7 +230,7 @@ impl Generator {
             8 => "nobody",
             _ => return None,
         };
-        self.users().then_some((header, name))
+        self.auth_enabled().then_some((header, name))
     }
 
     fn login(&mut self) -> JsonRequest {
@@ -244,7 +244,7 @@ impl Generator {
             for alarm in ["NONE", "NOSPACE", "CORRUPT"] {
                 let body = json!({ "action": "DEACTIVATE", "memberID": member, "alarm": alarm });
                 let mut request = post("/v3/maintenance/alarm", body.to_string());
-                request.user = self.users().then_some(("authorization", "root"));
+                request.user = self.auth_enabled().then_some(("authorization", "root"));
                 self.pending.push(request);
             }
         }
@@ -277,7 +277,7 @@ impl Generator {
     /// Observes an election that has just been won.
     fn observe(&mut self) -> JsonRequest {
         let lease = self.lease.to_string();
-        let name = spell::base64(&self.contest());
+        let name = spell::base64(&self.lock_name());
         let mut observe = post("/v3/election/observe", json!({ "name": name }).to_string());
         observe.end = End::FirstLine;
         let campaign = json!({ "name": name, "lease": lease, "value": MARKER });
@@ -287,7 +287,7 @@ impl Generator {
     }
 
     /// The name of a lock or an election. Each lease has its own, so no request waits for another holder.
-    fn contest(&self) -> Vec<u8> {
+    fn lock_name(&self) -> Vec<u8> {
         format!("L{}", self.lease).into_bytes()
     }
 
@@ -313,7 +313,7 @@ impl Generator {
             out.extend(spell::name(&mut self.rng, field.name).into_bytes());
             out.push(b':');
             if !required && self.rng.chance(1) {
-                out.extend(spell::odd_value(&mut self.rng).as_bytes());
+                out.extend(spell::invalid_value(&mut self.rng).as_bytes());
             } else if field.repeated {
                 self.list(out, message, *field, depth);
             } else {
@@ -323,7 +323,7 @@ impl Generator {
         if self.rng.chance(3) {
             self.comma(out, begin);
             out.extend(b"\"unknown\":");
-            out.extend(spell::odd_value(&mut self.rng).as_bytes());
+            out.extend(spell::invalid_value(&mut self.rng).as_bytes());
         }
         out.push(b'}');
     }
@@ -339,10 +339,10 @@ impl Generator {
 
     fn list(&mut self, out: &mut Vec<u8>, message: &str, field: Field, depth: u32) {
         // Nested transactions are short.
-        let most = if depth == 0 { 0 } else { 3 };
-        let least = i64::from(REQUIRED.contains(&(message, field.name)));
+        let max_len = if depth == 0 { 0 } else { 3 };
+        let min_len = i64::from(REQUIRED.contains(&(message, field.name)));
         out.push(b'[');
-        for at in 0..self.rng.between(least, most) {
+        for at in 0..self.rng.between(min_len, max_len) {
             if at > 0 {
                 out.push(b',');
             }
@@ -385,7 +385,7 @@ impl Generator {
     fn bytes(&mut self, message: &str, field: &str) -> Vec<u8> {
         match (message, field) {
             // All other names belong to locks and elections.
-            (_, "name") => self.contest(),
+            (_, "name") => self.lock_name(),
             ("v3electionpb.LeaderKey" | "v3lockpb.UnlockRequest", "key") => {
                 let sign = if self.lease < 0 { "-" } else { "" };
                 format!("L{}/{sign}{:x}", self.lease, self.lease.unsigned_abs()).into_bytes()
@@ -458,7 +458,7 @@ fn login(name: &'static str) -> JsonRequest {
 }
 
 /// Creates users, enables authentication and logs the users in. The first request is last.
-fn switch_on_users() -> Vec<JsonRequest> {
+fn enable_auth() -> Vec<JsonRequest> {
     let add = |name: &str| post("/v3/auth/user/add", json!({ "name": name, "password": "pw" }).to_string());
     let grant = |name: &str, role: &str| {
         post("/v3/auth/user/grant", json!({ "user": name, "role": role }).to_string())

@@ -9,21 +9,21 @@ use std::collections::BTreeMap;
 use trilith_benches::Result;
 
 use crate::op::Op;
-use crate::run::{Found, Pair, Setup};
+use crate::run::{Mismatch, Pair, Setup};
 
 use generate::Generator;
 
 /// How many tenths of the requests come before authentication is enabled.
-const WITHOUT_USERS: usize = 7;
+const TENTHS_BEFORE_AUTH: usize = 7;
 
 /// Sends `count` requests. Returns the number of answers by status, or the requests up to the first difference.
 pub(crate) async fn compare(
     setup: &Setup,
     seed: u64,
     count: usize,
-) -> Result<std::result::Result<String, (Vec<Op>, Found)>> {
+) -> Result<std::result::Result<String, (Vec<Op>, Mismatch)>> {
     let mut pair = Pair::start(setup, "json").await?;
-    let mut generator = Generator::new(seed, count * WITHOUT_USERS / 10);
+    let mut generator = Generator::new(seed, count * TENTHS_BEFORE_AUTH / 10);
     let mut sent: Vec<Op> = Vec::with_capacity(count);
     let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
     for number in 0..count {

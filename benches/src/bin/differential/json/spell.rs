@@ -5,7 +5,7 @@ use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE, URL_S
 use trilith_testkit::Rng;
 
 /// Values that are invalid for most fields.
-const ODD_VALUES: &[&str] = &[
+const INVALID_VALUES: &[&str] = &[
     "null",
     "true",
     "false",
@@ -28,7 +28,7 @@ const ODD_VALUES: &[&str] = &[
     "{\"a\":[{}]}",
 ];
 /// Replacements for a whole request.
-const ODD_BODIES: [&str; 16] = [
+const INVALID_BODIES: [&str; 16] = [
     "",
     " ",
     "null",
@@ -114,8 +114,8 @@ pub(super) fn text(rng: &mut Rng, text: &str) -> String {
     }
 }
 
-pub(super) fn odd_value(rng: &mut Rng) -> &'static str {
-    rng.pick(ODD_VALUES)
+pub(super) fn invalid_value(rng: &mut Rng) -> &'static str {
+    rng.pick(INVALID_VALUES)
 }
 
 /// Damages a request, so that it is probably no longer valid JSON.
@@ -129,6 +129,6 @@ pub(super) fn damage(rng: &mut Rng, body: &mut Vec<u8>) {
             body.remove(at);
         }
         3 if at < body.len() => body[at] = byte,
-        _ => *body = rng.pick(&ODD_BODIES).as_bytes().to_vec(),
+        _ => *body = rng.pick(&INVALID_BODIES).as_bytes().to_vec(),
     }
 }

@@ -1,11 +1,11 @@
 # Shared by the tests that run the commands of a page in docs/ as they are written.
 
-# run_commands PAGE CHECK: runs each block of commands of the page, from top to bottom, in an empty folder and a network of
-# its own, and after block N the function `check N`, which the text CHECK defines. Needs root, or user namespaces.
+# run_commands PAGE CHECK: runs the page's `sh` blocks in order, in an empty directory and a private network namespace.
+# CHECK is shell code that defines `check`; `check N` runs after block N. Needs root or user namespaces.
 run_commands() {
     local work
     work=$(mktemp -d)
-    # shellcheck disable=SC2064 # the folder is known now
+    # shellcheck disable=SC2064 # $work must expand now
     trap "rm -rf '$work'" EXIT
     {
         cat <<'HEAD'
@@ -21,11 +21,11 @@ HEAD
             /^```sh$/ { inside = 1 }' "$1"
     } >"$work/script"
 
-    local spaces=(--net --pid --fork --kill-child --mount-proc)
-    [ "$(id -u)" = 0 ] || spaces+=(--map-root-user)
+    local namespaces=(--net --pid --fork --kill-child --mount-proc)
+    [ "$(id -u)" = 0 ] || namespaces+=(--map-root-user)
     (
         cd "$work"
-        if ! timeout --signal=KILL 300 unshare "${spaces[@]}" bash script >output 2>&1; then
+        if ! timeout --signal=KILL 300 unshare "${namespaces[@]}" bash script >output 2>&1; then
             cat output >&2
             for log in *.log; do echo "--- end of $log"; tail -n 5 "$log"; done >&2
             exit 1

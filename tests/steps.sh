@@ -3,12 +3,12 @@
 #   STEP_TIMES    the file that gets a line for each finished step; none when it is not set
 
 STEP=
-# Steps that run side by side, at most.
-BESIDE_MAX=3
-# A folder for them, once there is one.
-BESIDE=
+# The maximum number of parallel steps.
+PARALLEL_MAX=3
+# The directory for their output, created on first use.
+PARALLEL_DIR=
 
-# step NAME: ends the step before, if there is one, and begins another.
+# step NAME: ends the previous step, if any, and starts a new one.
 step() {
     end_step
     STEP=$1
@@ -31,40 +31,40 @@ took() {
     [ -z "${STEP_TIMES:-}" ] || echo "$line" >>"$STEP_TIMES"
 }
 
-# beside NAME COMMAND...: begins a step that waits more than it computes, beside others of its kind. Its output follows
-# in one piece when it has ended. `end_beside` waits for all of them.
-beside() {
-    [ -n "$BESIDE" ] || BESIDE=$(mktemp -d)
-    while [ "$(jobs -pr | wc -l)" -ge "$BESIDE_MAX" ]; do wait -n || true; done
-    # With a process group each, they end with this script.
+# parallel_step NAME COMMAND...: starts a step in the background; for steps that mostly wait. Its output is printed in
+# one piece when it ends. `end_parallel_steps` waits for all of them.
+parallel_step() {
+    [ -n "$PARALLEL_DIR" ] || PARALLEL_DIR=$(mktemp -d)
+    while [ "$(jobs -pr | wc -l)" -ge "$PARALLEL_MAX" ]; do wait -n || true; done
+    # Each step gets its own process group, so that `finish` can kill it with its children.
     set -m
     (
         trap - EXIT
         began=$SECONDS
-        output=$(mktemp -p "$BESIDE")
+        output=$(mktemp -p "$PARALLEL_DIR")
         code=0
         "${@:2}" >"$output" 2>&1 || code=$?
-        exec 9>"$BESIDE/lock"
+        exec 9>"$PARALLEL_DIR/lock"
         flock 9
         echo
         echo "=== $1"
         cat "$output"
         took $((SECONDS - began)) "$1"
-        [ "$code" = 0 ] || echo "$1" >>"$BESIDE/failed"
+        [ "$code" = 0 ] || echo "$1" >>"$PARALLEL_DIR/failed"
     ) </dev/null &
     set +m
 }
 
-end_beside() {
-    [ -n "$BESIDE" ] || return 0
+end_parallel_steps() {
+    [ -n "$PARALLEL_DIR" ] || return 0
     wait
-    [ ! -e "$BESIDE/failed" ] || { sed 's/^/=== FAILED: /' "$BESIDE/failed" >&2; exit 1; }
+    [ ! -e "$PARALLEL_DIR/failed" ] || { sed 's/^/=== FAILED: /' "$PARALLEL_DIR/failed" >&2; exit 1; }
 }
 
 finish() {
     local code=$? group
     for group in $(jobs -pr); do kill -- "-$group" 2>/dev/null || true; done
-    [ -z "$BESIDE" ] || rm -rf "$BESIDE"
+    [ -z "$PARALLEL_DIR" ] || rm -rf "$PARALLEL_DIR"
     # Names the step that failed, since its output may be long.
     [ "$code" = 0 ] || [ -z "$STEP" ] || echo "=== FAILED after $((SECONDS - STEP_BEGAN)) s: $STEP" >&2
     exit "$code"

@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
-# A real etcd's data directory, taken over by ours: after a stop in order and after SIGKILL, with and without raft
-# snapshots. Keys, revisions and HashKV are compared, a watch goes back, writes go on; and the way back through a
-# snapshot that etcd's own tool restores, and from there to ours again. Then a running cluster of etcd 3.4, member by member.
+# Trilith takes over a real etcd's data directory: after SIGTERM and after SIGKILL, with and without raft snapshots.
+# Keys, revisions and HashKV must match, and watches from old revisions and new writes must work. The data then returns
+# to etcd through a snapshot that etcd's etcdutl restores, and Trilith takes it over again. Finally, Trilith takes over
+# a running etcd 3.4 cluster, one member at a time.
 
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 OURS=$SERVER
-THEIRS=$(command -v etcd)
-# Debian's, release 3.4: the oldest that is taken over.
-OLD=/usr/bin/etcd
+REAL_ETCD=$(command -v etcd)
+# Debian's etcd 3.4, the oldest release that Trilith can take over.
+ETCD_3_4=/usr/bin/etcd
 
 at() {
     local port=$1
@@ -16,7 +17,7 @@ at() {
     etcdctl --endpoints="127.0.0.1:$port" "$@"
 }
 
-# Starts the binary in SERVER on a folder, which may have been used.
+# start_on PORT DIR: starts $SERVER on a new or existing data directory.
 start_on() {
     local port=$1 dir=$2
     env -i PATH="$PATH" "$SERVER" --data-dir="$dir" --listen-client-urls="http://127.0.0.1:$port" \
@@ -25,7 +26,7 @@ start_on() {
         >"$SERVER_LOG" 2>&1 &
     SERVER_PID=$!
     for _ in $(seq 300); do
-        kill -0 "$SERVER_PID" 2>/dev/null || fail "the server ended at its start"
+        kill -0 "$SERVER_PID" 2>/dev/null || fail "the server exited during startup"
         at "$port" endpoint health >/dev/null 2>&1 && return
         sleep 0.1
     done
@@ -54,19 +55,19 @@ fill() {
     at "$port" put /last "of all" >/dev/null
 }
 
-# taken_over SIGNAL COUNT FLAGS...
-taken_over() {
+# check_takeover SIGNAL COUNT FLAGS...
+check_takeover() {
     local signal=$1 count=$2 port keys hash out members
     shift 2
     port=$(free_port)
     PEER=$(free_port)
     rm -rf "$WORK/dir"
-    SERVER=$THEIRS start_on "$port" "$WORK/dir"
+    SERVER=$REAL_ETCD start_on "$port" "$WORK/dir"
     if [ $# -gt 0 ]; then
-        # The flag of this run.
+        # Starts again through a wrapper that adds this run's flags.
         stop_server
         rm -rf "$WORK/dir"
-        printf '#!/bin/sh\nexec %s "$@" %s\n' "$THEIRS" "$*" >"$WORK/etcd"
+        printf '#!/bin/sh\nexec %s "$@" %s\n' "$REAL_ETCD" "$*" >"$WORK/etcd"
         chmod +x "$WORK/etcd"
         SERVER=$WORK/etcd start_on "$port" "$WORK/dir"
     fi
@@ -81,7 +82,7 @@ taken_over() {
     [ "$(hash_of "$port")" = "$hash" ] || fail "HashKV differs: $hash, $(hash_of "$port")"
     [ -e "$WORK/dir/member/snap/db.etcd" ] || fail "etcd's database is not kept"
     out=$(timeout 3 etcdctl --endpoints="127.0.0.1:$port" watch /last --rev=11 || true)
-    [[ $out == *"of all"* ]] || fail "a watch from the past says: $out"
+    [[ $out == *"of all"* ]] || fail "a watch from an old revision returned: $out"
     at "$port" put /goes on >/dev/null
     keys=$(keys_of "$port")
     at "$port" snapshot save "$WORK/back" >/dev/null 2>&1
@@ -93,14 +94,14 @@ taken_over() {
     etcdutl snapshot restore "$WORK/back" --data-dir "$WORK/restored" --name default \
         --initial-cluster "default=http://127.0.0.1:$PEER" \
         --initial-advertise-peer-urls "http://127.0.0.1:$PEER" --initial-cluster-token another \
-        >/dev/null 2>&1 || fail "etcd's tool does not restore"
-    SERVER=$THEIRS start_on "$port" "$WORK/restored"
-    [ "$(keys_of "$port")" = "$keys" ] || fail "the keys differ in etcd again"
+        >/dev/null 2>&1 || fail "etcd's etcdutl cannot restore the snapshot"
+    SERVER=$REAL_ETCD start_on "$port" "$WORK/restored"
+    [ "$(keys_of "$port")" = "$keys" ] || fail "the keys differ after the return to etcd"
     members=$(at "$port" member list)
     stop_server
-    # The tool leaves the members of the old cluster in the database, and etcd does not look there.
+    # etcdutl leaves the old cluster's members in the database, where etcd ignores them.
     SERVER=$OURS start_on "$port" "$WORK/restored"
-    [ "$(keys_of "$port")" = "$keys" ] || fail "the keys differ in what was restored and taken over again"
+    [ "$(keys_of "$port")" = "$keys" ] || fail "the keys differ after the takeover of the restored directory"
     [ "$(at "$port" member list)" = "$members" ] || fail "the members differ: $members, $(at "$port" member list)"
     stop_server
     rm -f "$WORK/back"
@@ -110,12 +111,12 @@ CLIENTS=()
 PEERS=()
 PIDS=()
 
-end_members() {
+stop_members() {
     kill "${PIDS[@]}" 2>/dev/null || true
     wait "${PIDS[@]}" 2>/dev/null || true
 }
 
-# start_member N FLAGS...: starts the binary in SERVER as that member, on the folder that it may have already.
+# start_member N FLAGS...: starts $SERVER as member N, on its existing data directory if it has one.
 start_member() {
     local client=http://127.0.0.1:${CLIENTS[$1]} peer=http://127.0.0.1:${PEERS[$1]}
     env -i PATH="$PATH" "$SERVER" --name="m$1" --data-dir="$WORK/m$1" --listen-client-urls="$client" \
@@ -124,16 +125,16 @@ start_member() {
     PIDS[$1]=$!
 }
 
-# eventually COMMAND...: repeats it until it succeeds, for 30 seconds.
+# eventually COMMAND...: retries the command until it succeeds, for up to 30 seconds.
 eventually() {
     local end=$((SECONDS + 30))
     until "$@" >"$WORK/out" 2>&1; do
-        [ "$SECONDS" -lt "$end" ] || fail "not within 30 seconds: $*: $(tail -n 1 "$WORK/out")"
+        [ "$SECONDS" -lt "$end" ] || fail "timed out after 30 seconds: $*: $(tail -n 1 "$WORK/out")"
         sleep 0.1
     done
 }
 
-# all_have KEY MEMBER...: these are running and have the key, and their hashes are the same.
+# all_have KEY MEMBER...: succeeds if the members are running, have the key and report the same hash.
 all_have() {
     local key=$1 member port hashes=
     shift
@@ -147,28 +148,28 @@ all_have() {
     [ "$(sort -u <<<"${hashes%$'\n'}" | wc -l)" = 1 ]
 }
 
-# A learner answers no other reads.
+# A learner serves only serializable reads.
 learner_has() {
     [ "$(at "${CLIENTS[4]}" get "$1" --consistency=s --print-value-only)" = there ]
 }
 
-# Three voters and a learner. Members of 3.4 end at an entry of the log that they do not know, so ours must not write one
-# while there is one of them.
-cluster_taken_over() {
+# Three voters and a learner. etcd 3.4 crashes on a log entry that it does not know, so Trilith must not propose one
+# while a 3.4 member remains.
+check_cluster_takeover() {
     local member cluster learner first
-    trap 'end_members; cleanup' EXIT
+    trap 'stop_members; cleanup' EXIT
     for member in 1 2 3 4; do
         CLIENTS[member]=$(free_port)
         PEERS[member]=$(free_port)
     done
     first=${CLIENTS[1]}
     cluster=m1=http://127.0.0.1:${PEERS[1]},m2=http://127.0.0.1:${PEERS[2]},m3=http://127.0.0.1:${PEERS[3]}
-    for member in 1 2 3; do SERVER=$OLD start_member "$member" --initial-cluster="$cluster"; done
-    # Refused while the connections between the members are young.
+    for member in 1 2 3; do SERVER=$ETCD_3_4 start_member "$member" --initial-cluster="$cluster"; done
+    # The request is refused until the members have been connected for five seconds.
     eventually at "$first" member add m4 --learner --peer-urls="http://127.0.0.1:${PEERS[4]}"
     learner=$(sed -n 's/^Member *\([0-9a-f]*\) added.*/\1/p' "$WORK/out")
     cluster+=,m4=http://127.0.0.1:${PEERS[4]}
-    SERVER=$OLD start_member 4 --initial-cluster="$cluster" --initial-cluster-state=existing
+    SERVER=$ETCD_3_4 start_member 4 --initial-cluster="$cluster" --initial-cluster-state=existing
     for member in 4 1 2 3; do
         eventually at "$first" put "/before/$member" there
         eventually all_have "/before/$member" 1 2 3
@@ -180,12 +181,12 @@ cluster_taken_over() {
     done
     eventually at "$first" member promote "$learner"
     eventually all_have /before/3 1 2 3 4
-    end_members
+    stop_members
 }
 
-taken_over TERM 60
-taken_over KILL 60
-taken_over KILL 150 --snapshot-count=100
-taken_over TERM 150 --snapshot-count=100
-cluster_taken_over
-echo "etcd's data directories are taken over, and go back"
+check_takeover TERM 60
+check_takeover KILL 60
+check_takeover KILL 150 --snapshot-count=100
+check_takeover TERM 150 --snapshot-count=100
+check_cluster_takeover
+echo "takeover of etcd's data directories and return to etcd: ok"

@@ -1,34 +1,34 @@
 #!/usr/bin/env bash
-# R1: what people start etcd with starts ours unchanged: configuration files, unit files, start scripts and a Procfile, in the
-# shape in which projects publish them. Each server must be healthy, and take and give a key.
+# Checks that existing etcd setups start Trilith unchanged: configuration files, unit files, start scripts and a
+# Procfile, in the form that projects publish. Each server must become healthy and serve a put and a get.
 #
-# They name etcd's own ports and paths. Root has a network and mounts of its own for that; others need the ports free, and
-# the unit files are left out.
+# The setups use etcd's default ports and paths. As root, the script runs in private network and mount namespaces.
+# Otherwise the ports must be free, and the unit files are skipped.
 
 if [ "$(id -u)" = 0 ] && [ -z "${IN_NAMESPACE:-}" ]; then
     IN_NAMESPACE=1 exec unshare --net --mount "${BASH:-bash}" "$0" "$@"
 fi
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-[ -x "$SERVER" ] || fail "$SERVER is not there: build it first"
+[ -x "$SERVER" ] || fail "$SERVER is missing: build it first"
 SERVER=$(realpath "$SERVER")
 mkdir "$WORK/bin" "$WORK/run" "$WORK/tls"
 ln -s "$SERVER" "$WORK/bin/etcd"
 if [ -n "${IN_NAMESPACE:-}" ]; then
     ip link set lo up
-    # Where packages and unit files have the binary and its data.
+    # Packages and unit files expect the binary and its data here.
     mount --bind "$SERVER" /usr/bin/etcd
     mount -t tmpfs -o mode=777 tmpfs /var/lib/etcd
 fi
 
 TLS=()
 
-# ready ENDPOINT...: waits until all are healthy, and writes through the first what the last reads.
+# ready ENDPOINT...: waits until all are healthy, then writes a key through the first and reads it from the last.
 ready() {
     local endpoints
     endpoints=$(IFS=,; echo "$*")
     for _ in $(seq 300); do
-        kill -0 "$SERVER_PID" 2>/dev/null || fail "$WHAT: it ended"
+        kill -0 "$SERVER_PID" 2>/dev/null || fail "$WHAT: the server exited"
         if etcdctl "${TLS[@]}" --endpoints="$endpoints" endpoint health >/dev/null 2>&1; then
             expect "$WHAT: put" OK "$(etcdctl "${TLS[@]}" --endpoints="$1" put key "$WHAT")"
             expect "$WHAT: get" "$WHAT" "$(etcdctl "${TLS[@]}" --endpoints="${*: -1}" get key --print-value-only)"
@@ -39,7 +39,7 @@ ready() {
     fail "$WHAT: not healthy after 30 seconds"
 }
 
-# begin WHAT COMMAND...: runs a command in an empty folder, without our environment.
+# begin WHAT COMMAND...: starts a command in an empty directory, with a clean environment.
 begin() {
     WHAT=$1
     shift
@@ -54,10 +54,10 @@ end() {
     echo "$WHAT: ok"
 }
 
-# The settings of etcd's own sample, those too that etcd has dropped since.
+# The settings of etcd's sample file, including those that etcd has since removed.
 sample_file() {
     cat >"$WORK/etcd.conf.yml" <<'YAML'
-# A member alone.
+# A single member.
 name: 'default'
 data-dir:
 wal-dir:
@@ -121,7 +121,7 @@ YAML
     end
 }
 
-# certificate NAME SUBJECT: signed by the authority of this test, for 127.0.0.1.
+# certificate NAME SUBJECT: creates a certificate for 127.0.0.1, signed by the test CA.
 certificate() {
     openssl req -newkey rsa:2048 -nodes -keyout "$WORK/tls/$1.key" -subj "/CN=$2" -out "$WORK/tls/$1.csr" 2>/dev/null
     openssl x509 -req -in "$WORK/tls/$1.csr" -CA "$WORK/tls/ca.crt" -CAkey "$WORK/tls/ca.key" -days 2 \
@@ -136,8 +136,7 @@ certificates() {
     certificate client etcd-client
 }
 
-# Distributions of Kubernetes write their settings in the order of their names, durations in nanoseconds, and serve HTTP on
-# a port of its own.
+# Kubernetes distributions sort settings by name, write durations in nanoseconds, and serve HTTP on a separate port.
 kubernetes_file() {
     cat >"$WORK/config" <<YAML
 advertise-client-urls: https://127.0.0.1:2379
@@ -198,8 +197,8 @@ kubernetes_flags() {
     TLS=()
 }
 
-# Starts what a unit file says, as systemd does: with its variables, as its user, and with a socket that is told when the
-# service is ready.
+# Starts a unit file as systemd does: with its variables, as its user, and with a socket for the readiness
+# notification.
 unit() {
     WHAT="the unit file of $1"
     python3 - "$2" >"$SERVER_LOG" 2>&1 <<'PYTHON' &
@@ -222,11 +221,15 @@ words = []
 for word in shlex.split(settings["ExecStart"]):
     # $NAME is split into words, ${NAME} is not.
     split = re.fullmatch(r"\$(\w+)", word)
-    words += variables.get(split[1], "").split() if split else [re.sub(r"\$\{(\w+)\}", lambda v: variables.get(v[1], ""), word)]
+    if split:
+        words += variables.get(split[1], "").split()
+    else:
+        words += [re.sub(r"\$\{(\w+)\}", lambda v: variables.get(v[1], ""), word)]
 notified = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 notified.bind("\0etcd-unit-test")
 notified.settimeout(30)
-service = subprocess.Popen(words, env=variables | {"NOTIFY_SOCKET": "@etcd-unit-test"}, user=settings.get("User"), cwd="/")
+variables["NOTIFY_SOCKET"] = "@etcd-unit-test"
+service = subprocess.Popen(words, env=variables, user=settings.get("User"), cwd="/")
 import signal
 signal.signal(signal.SIGTERM, lambda *_: service.terminate())
 assert notified.recv(100).startswith(b"READY=1")
@@ -235,7 +238,7 @@ service.wait()
 PYTHON
     SERVER_PID=$!
     ready http://127.0.0.1:2379
-    grep -q '^READY=1 was sent' "$SERVER_LOG" || fail "$WHAT: systemd was not told"
+    grep -q '^READY=1 was sent' "$SERVER_LOG" || fail "$WHAT: no readiness notification"
     end
     find /var/lib/etcd -mindepth 1 -delete
 }
@@ -268,7 +271,7 @@ UNIT
     unit "a guide" "$WORK/etcd.service"
 }
 
-# As for a container: addresses of all interfaces, and a data directory at the root.
+# A typical container setup, which listens on all interfaces.
 start_script() {
     cat >"$WORK/start.sh" <<'SCRIPT'
 NODE1=127.0.0.1
@@ -289,13 +292,15 @@ SCRIPT
     end
 }
 
-# Three members, each a line for a shell, as goreman starts them.
+# Three members, each started from one shell line, as goreman does.
 procfile() {
-    local name number cluster="infra1=http://127.0.0.1:12380,infra2=http://127.0.0.1:22380,infra3=http://127.0.0.1:32380"
+    local name number
+    local cluster="infra1=http://127.0.0.1:12380,infra2=http://127.0.0.1:22380,infra3=http://127.0.0.1:32380"
     local clients=(2379 22379 32379)
     for number in 1 2 3; do
         echo "etcd$number: etcd --name infra$number --listen-client-urls http://127.0.0.1:${clients[number - 1]}" \
-            "--advertise-client-urls http://127.0.0.1:${clients[number - 1]} --listen-peer-urls http://127.0.0.1:${number}2380" \
+            "--advertise-client-urls http://127.0.0.1:${clients[number - 1]}" \
+            "--listen-peer-urls http://127.0.0.1:${number}2380" \
             "--initial-advertise-peer-urls http://127.0.0.1:${number}2380 --initial-cluster-token etcd-cluster-1" \
             "--initial-cluster '$cluster' --initial-cluster-state new --enable-pprof --logger=zap --log-outputs=stderr"
     done >"$WORK/Procfile"
@@ -309,7 +314,7 @@ SCRIPT
     end
 }
 
-command -v openssl >/dev/null || fail "openssl is not there: install it first"
+command -v openssl >/dev/null || fail "openssl is missing: install it first"
 certificates
 sample_file
 kubernetes_file
@@ -319,5 +324,5 @@ procfile
 if [ -n "${IN_NAMESPACE:-}" ]; then
     unit_files
 else
-    echo "not root: the unit files, which name paths of the system, are left out"
+    echo "not root: skipping the unit files, which use system paths"
 fi

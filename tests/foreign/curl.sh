@@ -1,24 +1,25 @@
 #!/usr/bin/env bash
-# The guides' commands for JSON over HTTP, with curl: keys (J1), watches (J2), transactions (J3), users (J4) and what is
-# refused. The answers of our server, or of $SERVER, must be those of the real etcd. Then what only ours has: the paths
-# that releases before 3.4 had, and a description of the interface (J5). Last, Prometheus' own parser reads the metrics of
-# both listeners (M1).
+# Runs the curl commands of etcd's guides against the JSON gateway: keys, watches, transactions, users and invalid
+# requests. The responses of Trilith, or of $SERVER, must match those of the real etcd. Then checks what only Trilith
+# serves: the paths of releases before 3.4, and an OpenAPI description. Finally, the Prometheus parser reads the
+# metrics of both listeners.
 
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 PROMETHEUS_CLIENT=0.26.0
 
-command -v curl >/dev/null || fail "curl is not there: install it first"
+command -v curl >/dev/null || fail "curl is missing: install it first"
 
 # call PATH BODY [CURL ARGUMENTS]: prints the request, and status and body of the answer.
 call() {
     local path=$1 body=$2
     shift 2
     echo "$path $body $*"
-    curl --silent --show-error --max-time 30 -L "http://127.0.0.1:$PORT$path" -X POST -d "$body" "$@" -w '\n%{http_code}\n'
+    curl --silent --show-error --max-time 30 -L "http://127.0.0.1:$PORT$path" -X POST -d "$body" "$@" \
+        -w '\n%{http_code}\n'
 }
 
-# Reads lines, and writes those in JSON with their members in order, without what is each server's own.
+# Normalizes lines of JSON: sorts the keys and masks server-specific values. Other lines pass through.
 comparable() {
     python3 -c '
 import json, sys
@@ -67,7 +68,8 @@ wait_for() {
 watch() {
     local watcher
     : >"$WORK/watch"
-    curl --silent -N "http://127.0.0.1:$PORT/v3/watch" -X POST -d '{"create_request": {"key": "Zm9v"}}' >"$WORK/watch" &
+    curl --silent -N "http://127.0.0.1:$PORT/v3/watch" -X POST -d '{"create_request": {"key": "Zm9v"}}' \
+        >"$WORK/watch" &
     watcher=$!
     wait_for created "$WORK/watch"
     call /v3/kv/put '{"key": "Zm9v", "value": "YmFy"}'
@@ -140,7 +142,7 @@ answers "$(command -v etcd)" "$WORK/etcd"
 stop_server
 answers "$SERVER" "$WORK/ours"
 diff "$WORK/etcd" "$WORK/ours" >"$WORK/difference" || fail "$(lines "etcd <, > ours:" "$(cat "$WORK/difference")")"
-echo "curl: $(grep -c '^/v3' "$WORK/ours") requests answered alike"
+echo "curl: $(grep -c '^/v3' "$WORK/ours") requests got matching responses"
 
 if ! [ "$SERVER" -ef "$(command -v etcd)" ]; then
     # The guides of release 3.2 and before.
@@ -149,11 +151,13 @@ if ! [ "$SERVER" -ef "$(command -v etcd)" ]; then
 import json, sys
 answer = json.load(sys.stdin)
 print(json.dumps({"count": answer["count"], "header": "own", "kvs": [{"key": kv["key"]} for kv in answer["kvs"]]}))')"
-    expect "paths of etcd's that the description lacks" "" "$(curl --silent --fail "http://127.0.0.1:$PORT/openapi.json" | python3 -c '
+    expect "routes missing from openapi.json" "" \
+        "$(curl --silent --fail "http://127.0.0.1:$PORT/openapi.json" | python3 -c '
 import json, sys
 described = json.load(sys.stdin)["paths"]
 rows = [line.split("\t") for line in open(sys.argv[1])]
-print(*[row[1] for row in rows if row[3].startswith("gateway to ") and row[1] not in described])' "$ROOT/reference/http.tsv")"
+print(*[row[1] for row in rows if row[3].startswith("gateway to ") and row[1] not in described])
+' "$ROOT/reference/http.tsv")"
 fi
 
 python3 -m venv "$WORK/venv"
@@ -162,8 +166,9 @@ for port in "$PORT" "$METRICS"; do
     curl --silent --fail "http://127.0.0.1:$port/metrics" | "$WORK/venv/bin/python" -c '
 import sys
 from prometheus_client.parser import text_string_to_metric_families
-samples = {sample.name: sample.value for family in text_string_to_metric_families(sys.stdin.read()) for sample in family.samples}
+families = text_string_to_metric_families(sys.stdin.read())
+samples = {sample.name: sample.value for family in families for sample in family.samples}
 assert samples["etcd_server_has_leader"] == 1, samples
 assert samples["etcd_mvcc_put_total"] > 0, samples
-print("metrics:", len(samples), "names of samples read")' || fail "the metrics of port $port cannot be read"
+print("metrics:", len(samples), "sample names parsed")' || fail "the metrics of port $port cannot be read"
 done

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Runs the tests that the Rust crate etcd-client ships against a server on port 2379, where they look for it.
+# Runs the test suite of the Rust crate etcd-client, which expects a server on port 2379.
 #
-# The crate itself marks two as ignored: test_auth, which wants a user and is run by itself, and test_cluster, which adds
-# members that never start.
+# The crate marks two tests as ignored: test_auth, which needs a user and runs separately here, and test_cluster, which
+# adds members that never start.
 
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
@@ -11,7 +11,7 @@ TESTS=(test_put test_get test_delete test_compact test_txn test_watch test_grant
     test_time_to_live test_leases test_lock test_election test_alarm test_status test_defragment test_hash test_hash_kv
     test_snapshot test_move_leader test_role test_user test_remove_and_add_endpoint)
 
-# Its source comes out of the registry's cache, where a manifest that depends on it has brought it.
+# A dummy package that depends on the crate makes cargo download its source.
 mkdir -p "$WORK/fetch/src"
 cat >"$WORK/fetch/Cargo.toml" <<EOF
 [package]
@@ -35,10 +35,10 @@ cd "$WORK/etcd-client"
 export CARGO_TARGET_DIR=$TARGET/foreign
 cargo build --quiet --locked --tests
 start_server 2379
-# test_auth enables authentication, for a user who has to be there.
+# test_auth enables authentication, which requires the root user.
 etcdctl --endpoints=127.0.0.1:2379 user add root:rootpwd >/dev/null
 etcdctl --endpoints=127.0.0.1:2379 user grant-role root root >/dev/null
-# A compaction takes away what another test has just written, so one after the other.
+# The tests run serially, because a compaction would remove revisions that another test has just written.
 cargo test --quiet --locked --test client -- --exact --test-threads=1 "${TESTS[@]}" | tee "$WORK/client.txt"
 cargo test --quiet --locked --test client -- --exact --ignored test_auth | tee "$WORK/auth.txt"
 cargo test --quiet --locked --test namespace -- --test-threads=1 | tee "$WORK/namespace.txt"

@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Runs the tests that the source package of Python's etcd3gw ships, a client of the JSON gateway, against a server on port
-# 2379, where they look for it.
+# Runs the test suite of Python's etcd3gw, a client of the JSON gateway. It expects a server on port 2379.
 
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 

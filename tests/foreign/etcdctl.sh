@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# A session as users have it, through an etcdctl, with every output compared: put, get with prefixes and at old
-# revisions, watch from a past revision, a transaction, a lease that expires and takes its keys along, compaction and
-# the error after it, locks and elections (scenarios U1 to U11 of the guides, by the names of the functions). Then the
-# same over TLS, with a certificate that the server made and with certificates for clients, and through a unix socket.
+# Runs the etcdctl session of etcd's user guides and checks every output: puts, gets by prefix and at old revisions,
+# watches, transactions, lease expiry, compaction, locks and elections. Parts of it then run again over TLS, with a
+# self-signed certificate and with client certificates, and over a unix socket.
 #
-#   etcdctl.sh [ETCDCTL]...    etcd's and ours when none is named
+#   etcdctl.sh [ETCDCTL]...    default: etcd's and Trilith's
 
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
@@ -15,7 +14,7 @@ watched() {
     exec {fd}< <(exec "$CTL" --endpoints="${ENDPOINT:-$SCHEME://127.0.0.1:$PORT}" "${SECURE[@]}" watch "$@" 2>&1)
     pid=$!
     for _ in $(seq "$lines"); do
-        IFS= read -r -t 20 line <&"$fd" || { out+="(nothing more came)"$'\n'; break; }
+        IFS= read -r -t 20 line <&"$fd" || { out+="(no more output)"$'\n'; break; }
         out+=$line$'\n'
     done
     kill "$pid" 2>/dev/null || true
@@ -23,7 +22,7 @@ watched() {
     printf '%s' "$out"
 }
 
-u2_u3_u4_keys_and_revisions() {
+keys_and_revisions() {
     expect "put" OK "$(ctl put foo bar)"
     ctl put foo1 bar1 >/dev/null
     ctl put foo bar_new >/dev/null
@@ -46,34 +45,34 @@ u2_u3_u4_keys_and_revisions() {
     refused "an empty key" "etcdserver: key is not provided" put "" value
 }
 
-u6_watches() {
+watches() {
     expect "watch from revision 2" "$(lines PUT foo bar PUT foo bar_new)" "$(watched 6 --rev=2 foo)"
     expect "watch of a prefix from revision 3" "$(lines PUT foo1 bar1 PUT foo bar_new PUT foo1 bar1_new)" \
         "$(watched 9 --rev=3 --prefix foo)"
-    expect "watch with the pair before" "$(lines PUT foo bar foo bar_new)" "$(watched 5 --rev=4 --prev-kv foo)"
+    expect "watch with the previous value" "$(lines PUT foo bar foo bar_new)" "$(watched 5 --rev=4 --prev-kv foo)"
 }
 
 transactions() {
     local yes no
     yes=$(ctl txn <<<$'value("foo") = "bar_new"\nversion("foo") > "1"\n\nput result yes\nget foo\n\nput result no\n\n')
-    expect "a transaction that holds" "$(lines SUCCESS "" OK "" foo bar_new)" "$yes"
+    expect "a transaction that succeeds" "$(lines SUCCESS "" OK "" foo bar_new)" "$yes"
     expect "its effect" yes "$(ctl get --print-value-only result)"
     no=$(ctl txn <<<$'create("nothing") > "0"\n\nput result again\n\ndel result\n\n')
-    expect "a transaction that does not hold" "$(lines FAILURE "" 1)" "$no"
+    expect "a transaction that fails" "$(lines FAILURE "" 1)" "$no"
     expect "its effect" "" "$(ctl get result)"
 }
 
-u5_deletions() {
+deletions() {
     ctl put zoo 1 >/dev/null
     ctl put zoo1 2 >/dev/null
     ctl put zoo2 3 >/dev/null
     expect "del" 1 "$(ctl del zoo)"
     expect "del of nothing" 0 "$(ctl del zoo)"
-    expect "del with the pair before" "$(lines 1 zoo1 2)" "$(ctl del --prev-kv zoo1)"
+    expect "del with the previous value" "$(lines 1 zoo1 2)" "$(ctl del --prev-kv zoo1)"
     expect "del by prefix" 1 "$(ctl del --prefix zoo)"
 }
 
-u9_leases() {
+leases() {
     local granted id revision
     granted=$(ctl lease grant 2)
     [[ $granted =~ ^lease\ ([0-9a-f]{16})\ granted\ with\ TTL\(2s\)$ ]] || fail "lease grant: $granted"
@@ -83,8 +82,9 @@ u9_leases() {
     ctl put leased2 y --lease="$id" >/dev/null
     expect "keys of a lease" "granted with TTL(2s)" \
         "$(ctl lease timetolive --keys "$id" | grep -o 'granted with TTL(2s)')"
-    expect "the end of a lease" "$(lines DELETE leased1 "" DELETE leased2 "")" \
-        "$(revision=$(ctl get leased1 -w json | sed 's/.*"revision":\([0-9]*\).*/\1/') && watched 6 --prefix --rev=$((revision + 1)) leased)"
+    expect "lease expiry" "$(lines DELETE leased1 "" DELETE leased2 "")" \
+        "$(revision=$(ctl get leased1 -w json | sed 's/.*"revision":\([0-9]*\).*/\1/') &&
+            watched 6 --prefix --rev=$((revision + 1)) leased)"
     expect "its keys are gone" "" "$(ctl get --prefix leased)"
     expect "it is gone" "lease $id already expired" "$(ctl lease timetolive "$id")"
     refused "a put with it" "etcdserver: requested lease not found" put leased1 z --lease="$id"
@@ -95,27 +95,28 @@ u9_leases() {
     expect "its key is gone" "" "$(ctl get leased3)"
 }
 
-u7_compaction() {
+compaction() {
     expect "compaction" "compacted revision 5" "$(ctl compaction 5)"
     refused "a compacted revision" "etcdserver: mvcc: required revision has been compacted" get --rev=4 foo
-    refused "a compaction again" "etcdserver: mvcc: required revision has been compacted" compaction 5
+    refused "a repeated compaction" "etcdserver: mvcc: required revision has been compacted" compaction 5
     expect "the revision of the compaction" "$(lines foo bar_new)" "$(ctl get --rev=5 foo)"
     expect "the newest" "$(lines foo bar_new)" "$(ctl get foo)"
 }
 
-u1_versions() {
-    [[ $(ctl version) =~ ^etcdctl\ version:\ 3\.[0-9.]+$'\n'API\ version:\ 3\.[0-9]+$ ]] || fail "version: $(ctl version)"
+versions() {
+    [[ $(ctl version) =~ ^etcdctl\ version:\ 3\.[0-9.]+$'\n'API\ version:\ 3\.[0-9]+$ ]] ||
+        fail "version: $(ctl version)"
     CHECKS=$((CHECKS + 1))
 }
 
-u8_a_missing_key() {
+missing_key() {
     local revision
     revision=$(ctl get foo -w json | sed 's/.*"revision":\([0-9]*\).*/\1/')
     expect "a missing key has a header" "{\"header\":{\"revision\":$revision}}" \
         "$(ctl get mykey -w=json | sed 's/"cluster_id":[0-9]*,"member_id":[0-9]*,//; s/,"raft_term":[0-9]*//')"
 }
 
-# in_background ARGUMENTS...: runs a command whose lines come from descriptor $FROM; its process is $PID.
+# in_background ARGUMENTS...: starts etcdctl. Sets FROM to a descriptor for its output, and PID to its process id.
 in_background() {
     exec {FROM}< <(exec "$CTL" --endpoints="$SCHEME://127.0.0.1:$PORT" "${SECURE[@]}" "$@" 2>&1)
     PID=$!
@@ -124,11 +125,11 @@ in_background() {
 # The next line of a descriptor.
 next_line() {
     local line
-    IFS= read -r -t 20 line <&"$1" || line="(nothing more came)"
+    IFS= read -r -t 20 line <&"$1" || line="(no more output)"
     printf '%s' "$line"
 }
 
-u10_a_service() {
+service_registration() {
     local id keeper revision
     id=$(ctl lease grant 2 | sed 's/lease \([0-9a-f]*\) .*/\1/')
     ctl put my-service/1.2.3.4 '{"Addr":"1.2.3.4"}' --lease="$id" >/dev/null
@@ -137,58 +138,59 @@ u10_a_service() {
     for _ in 1 2 3 4 5; do
         expect "the lease is kept alive" "lease $id keepalived with TTL(2)" "$(next_line "$keeper")"
     done
-    expect "the service is there" '{"Addr":"1.2.3.4"}' "$(ctl get --print-value-only my-service/1.2.3.4)"
+    expect "the service is registered" '{"Addr":"1.2.3.4"}' "$(ctl get --print-value-only my-service/1.2.3.4)"
     kill -KILL "$PID"
     exec {keeper}<&-
     revision=$(ctl get my-service/1.2.3.4 -w json | sed 's/.*"revision":\([0-9]*\).*/\1/')
-    expect "it goes when its keeper dies" "$(lines DELETE my-service/1.2.3.4)" "$(watched 2 --rev=$((revision + 1)) my-service/1.2.3.4)"
+    expect "the key expires without keep-alives" "$(lines DELETE my-service/1.2.3.4)" \
+        "$(watched 2 --rev=$((revision + 1)) my-service/1.2.3.4)"
 }
 
-u11_locks() {
+locks() {
     local out holder key next pid code=0
-    # shellcheck disable=SC2016 # for the shell that is started
-    out=$(ctl lock u11 -- sh -c 'echo "$ETCD_LOCK_KEY $ETCD_LOCK_REV"')
-    [[ $out =~ ^u11/[0-9a-f]+\ [0-9]+$ ]] || fail "a command with a lock is told: $out"
-    expect "the lock goes with the command" "" "$(ctl get --prefix u11/)"
-    ctl lock u11 false >/dev/null 2>&1 || code=$?
+    # shellcheck disable=SC2016 # the child shell expands the variables
+    out=$(ctl lock mutex -- sh -c 'echo "$ETCD_LOCK_KEY $ETCD_LOCK_REV"')
+    [[ $out =~ ^mutex/[0-9a-f]+\ [0-9]+$ ]] || fail "unexpected lock variables: $out"
+    expect "the lock is released after the command" "" "$(ctl get --prefix mutex/)"
+    ctl lock mutex false >/dev/null 2>&1 || code=$?
     expect "a command that fails" 1 "$code"
-    in_background lock u11
+    in_background lock mutex
     holder=$FROM pid=$PID
     key=$(next_line "$holder")
-    expect "the key of the lock is there" "$key" "$(ctl get "$key" --keys-only | head -n 1)"
-    in_background lock u11 echo "mine now"
+    expect "the lock key exists" "$key" "$(ctl get "$key" --keys-only | head -n 1)"
+    in_background lock mutex echo "mine now"
     next=$FROM
-    until [ "$(ctl get --prefix u11/ --keys-only | grep -c u11/)" = 2 ]; do :; done
+    until [ "$(ctl get --prefix mutex/ --keys-only | grep -c mutex/)" = 2 ]; do :; done
     kill -INT "$pid"
-    expect "who waits is next" "mine now" "$(next_line "$next")"
+    expect "the waiter gets the lock" "mine now" "$(next_line "$next")"
     exec {holder}<&- {next}<&-
 }
 
-u11_elections() {
+elections() {
     local first second observer observer_pid pid
-    in_background elect -l u11e
+    in_background elect -l election
     observer=$FROM observer_pid=$PID
-    in_background elect u11e "the first"
+    in_background elect election "the first"
     first=$FROM pid=$PID
     next_line "$first" >/dev/null
     expect "the first leads" "the first" "$(next_line "$first")"
-    in_background elect u11e "the second"
+    in_background elect election "the second"
     second=$FROM
-    until [ "$(ctl get --prefix u11e/ --keys-only | grep -c u11e/)" = 2 ]; do :; done
+    until [ "$(ctl get --prefix election/ --keys-only | grep -c election/)" = 2 ]; do :; done
     next_line "$observer" >/dev/null
-    expect "that is observed" "the first" "$(next_line "$observer")"
+    expect "the observer sees the first leader" "the first" "$(next_line "$observer")"
     kill -INT "$pid"
     next_line "$second" >/dev/null
     expect "then the second" "the second" "$(next_line "$second")"
     next_line "$observer" >/dev/null
-    expect "that is observed, too" "the second" "$(next_line "$observer")"
+    expect "the observer sees the second leader" "the second" "$(next_line "$observer")"
     kill -INT "$PID"
-    # etcd's own goes on after any other signal.
+    # etcd's etcdctl keeps observing after any other signal.
     kill -KILL "$observer_pid"
     exec {first}<&- {second}<&- {observer}<&-
 }
 
-# Where it dials an endpoint by itself, etcdctl 3.4 names the server as it was given, with the scheme.
+# When etcdctl 3.4 dials a single endpoint, it uses the endpoint as the server name, scheme included.
 endpoints() {
     local given
     for given in "127.0.0.1:$PORT" "http://127.0.0.1:$PORT" "http://localhost:$PORT"; do
@@ -198,7 +200,7 @@ endpoints() {
     done
 }
 
-# A certificate of the authority: certify NAME EXTENSIONS
+# certify NAME EXTENSIONS: creates a certificate signed by the test CA.
 certify() {
     openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj "/CN=$1" \
         -keyout "$WORK/$1.key" -out "$WORK/$1.csr" 2>/dev/null
@@ -206,11 +208,13 @@ certify() {
         -extfile <(printf '%s' "$2") -out "$WORK/$1.crt" 2>/dev/null
 }
 
-# An answer of any kind is no refusal: with TLS 1.3 a client learns of one after its handshake.
-turned_away() {
+# Checks that a request fails. A handshake proves nothing: with TLS 1.3, a client learns of a rejection only
+# afterwards.
+tls_rejected() {
     local what=$1
     shift
-    if "$CTL" --endpoints="https://127.0.0.1:$PORT" --command-timeout=2s --dial-timeout=2s "$@" get foo >"$WORK/out" 2>&1; then
+    if "$CTL" --endpoints="https://127.0.0.1:$PORT" --command-timeout=2s --dial-timeout=2s "$@" \
+        get foo >"$WORK/out" 2>&1; then
         fail "$what: $(cat "$WORK/out")"
     fi
     CHECKS=$((CHECKS + 1))
@@ -220,9 +224,9 @@ secure_sessions() {
     SCHEME=https
     start_server "$PORT" --auto-tls
     SECURE=(--cacert "$WORK/data/fixtures/client/cert.pem")
-    turned_away "a client that knows no authority"
-    u2_u3_u4_keys_and_revisions
-    u6_watches
+    tls_rejected "a client that trusts no CA"
+    keys_and_revisions
+    watches
     SECURE=(--insecure-transport=false --insecure-skip-tls-verify)
     transactions
     stop_server
@@ -234,10 +238,10 @@ secure_sessions() {
     SECURE=(--cacert "$WORK/ca.crt" --cert "$WORK/client.crt" --key "$WORK/client.key")
     start_server "$PORT" --client-cert-auth --trusted-ca-file="$WORK/ca.crt" --cert-file="$WORK/server.crt" \
         --key-file="$WORK/server.key"
-    turned_away "a client without a certificate" --cacert "$WORK/ca.crt"
-    u2_u3_u4_keys_and_revisions
-    u6_watches
-    u9_leases
+    tls_rejected "a client without a certificate" --cacert "$WORK/ca.crt"
+    keys_and_revisions
+    watches
+    leases
     stop_server
     SCHEME=http SECURE=()
 }
@@ -245,23 +249,23 @@ secure_sessions() {
 unix_socket() {
     start_server "$PORT" --listen-client-urls="http://127.0.0.1:$PORT,unix://$WORK/client.sock"
     ENDPOINT=unix://$WORK/client.sock
-    u2_u3_u4_keys_and_revisions
-    u6_watches
+    keys_and_revisions
+    watches
     stop_server
     ENDPOINT=
 }
 
-command -v openssl >/dev/null || fail "openssl is not there: install it first"
+command -v openssl >/dev/null || fail "openssl is missing: install it first"
 SCHEME=http
 [ $# -gt 0 ] || set -- "$(command -v etcdctl)" "$TARGET/debug/etcdctl"
 for CTL in "$@"; do
-    [ -x "$CTL" ] || fail "$CTL is not there: install or build it first"
+    [ -x "$CTL" ] || fail "$CTL is missing: install or build it first"
     PORT=$(free_port)
     CHECKS=0
     start_server "$PORT"
-    for part in u1_versions u2_u3_u4_keys_and_revisions u6_watches transactions u5_deletions u9_leases u7_compaction \
-        u8_a_missing_key u10_a_service u11_locks u11_elections endpoints; do
-        $part
+    for scenario in versions keys_and_revisions watches transactions deletions leases compaction \
+        missing_key service_registration locks elections endpoints; do
+        $scenario
     done
     stop_server
     secure_sessions

@@ -1,8 +1,8 @@
-# Shared by the scripts of this folder: a server to test, started and stopped, and assertions.
+# Shared by the scripts in this directory: starts and stops the server under test, and provides assertions.
 #
-#   SERVER    the etcd binary under test; ours from the dev profile when it is not set
-#   WORK      a throwaway folder, removed at the end
-#   CTL       the etcdctl that speaks to it, at PORT (by SCHEME) or at ENDPOINT
+#   SERVER    the etcd binary under test; default: Trilith's debug build
+#   WORK      a temporary directory, removed on exit
+#   CTL       the etcdctl to use; it connects to PORT with SCHEME, or to ENDPOINT
 
 set -euo pipefail
 
@@ -12,8 +12,8 @@ SERVER=${SERVER:-$TARGET/debug/etcd}
 WORK=$(mktemp -d)
 SERVER_PID=
 SERVER_LOG=$WORK/server.log
-# The real etcd, etcdctl and etcdutl come from here; Debian's of release 3.4 are in /usr/bin.
-export PATH=${ETCD37:?is not set: run tests/etcd37/build DIR and set it to the absolute path of DIR, or run tests/real}:$PATH
+# ETCD37 has the real etcd, etcdctl and etcdutl. Debian's 3.4 binaries are in /usr/bin.
+export PATH=${ETCD37:?is not set: run tests/etcd37/build DIR and export the absolute DIR, or run tests/real}:$PATH
 
 cleanup() {
     stop_server
@@ -27,8 +27,8 @@ fail() {
     exit 1
 }
 
-# A port of the loopback address is in use.
-taken() {
+# Succeeds if the loopback port is in use.
+port_in_use() {
     (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null
 }
 
@@ -36,12 +36,12 @@ free_port() {
     local port
     for _ in $(seq 100); do
         port=$((20000 + RANDOM % 12000))
-        taken "$port" || { echo "$port"; return; }
+        port_in_use "$port" || { echo "$port"; return; }
     done
     fail "no free port in 100 tries"
 }
 
-# With SCHEME=https, the line that says so has to do: whom the server takes is the suite's affair.
+# With SCHEME=https, checks the log instead: only the calling script knows which clients the server accepts.
 healthy() {
     if [ "${SCHEME:-http}" = https ]; then
         grep -q 'ready to serve client requests' "$SERVER_LOG"
@@ -54,24 +54,25 @@ healthy() {
 start_server() {
     local port=$1 peer flags=()
     shift
-    [ -x "$SERVER" ] || fail "$SERVER is not there: build it first"
-    if taken "$port"; then
-        fail "port $port is taken: end what listens there, since this suite needs it"
+    [ -x "$SERVER" ] || fail "$SERVER is missing: build it first"
+    if port_in_use "$port"; then
+        fail "port $port is in use, and this suite needs it: stop the process that listens on it"
     fi
-    # On its usual port a server is started as users do it, without a word on addresses.
+    # On the default port, the server starts without address flags, as it does for most users.
     if [ "$port" != 2379 ]; then
         peer=$(free_port)
-        flags=(--listen-client-urls="${SCHEME:-http}://127.0.0.1:$port" --advertise-client-urls="${SCHEME:-http}://127.0.0.1:$port"
+        flags=(--listen-client-urls="${SCHEME:-http}://127.0.0.1:$port"
+            --advertise-client-urls="${SCHEME:-http}://127.0.0.1:$port"
             --listen-peer-urls="http://127.0.0.1:$peer" --initial-advertise-peer-urls="http://127.0.0.1:$peer"
             --initial-cluster="default=http://127.0.0.1:$peer")
     fi
     rm -rf "$WORK/data"
-    # Nothing of our own environment: a variable that a flag names as well ends an etcd.
+    # A clean environment: etcd exits if a setting is given both as a variable and as a flag.
     env -i PATH="$PATH" "$SERVER" --data-dir="$WORK/data" "${flags[@]}" "$@" >"$SERVER_LOG" 2>&1 &
     SERVER_PID=$!
     for _ in $(seq 300); do
-        kill -0 "$SERVER_PID" 2>/dev/null || fail "the server ended at its start"
-        if taken "$port" && healthy "$port"; then
+        kill -0 "$SERVER_PID" 2>/dev/null || fail "the server exited during startup"
+        if port_in_use "$port" && healthy "$port"; then
             return
         fi
         sleep 0.1
@@ -94,14 +95,14 @@ expect() {
     [ "$3" = "$2" ] || fail "$1:"$'\n'"--- expected"$'\n'"$2"$'\n'"--- found"$'\n'"$3"
 }
 
-# What every call has beside its arguments.
+# TLS flags for every etcdctl call.
 SECURE=()
 
 ctl() {
     "$CTL" --endpoints="${ENDPOINT:-$SCHEME://127.0.0.1:$PORT}" "${SECURE[@]}" "$@"
 }
 
-# refused WHAT TEXT ARGUMENTS...: ends with 1, says "Error: TEXT" on standard error and nothing on standard output.
+# refused WHAT TEXT ARGUMENTS...: expects exit code 1, "Error: TEXT" on standard error and no standard output.
 refused() {
     local what=$1 text=$2 code=0
     shift 2

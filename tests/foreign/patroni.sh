@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
-# Patroni keeps two PostgreSQL servers through the JSON gateway: one leads, the other follows. The leader is killed, and the
-# other has to take its place with all that was written.
+# Patroni manages a PostgreSQL primary and a replica through the JSON gateway. After the primary is killed, the replica
+# must take over with all data.
 
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 PATRONI=4.1.5
 PSYCOPG=3.3.9
-# Seconds after which a leader that says nothing has lost its place: the least that Patroni takes.
+# The TTL of the leader key in seconds: the minimum that Patroni accepts.
 TTL=20
 
 BIN=$(find /usr/lib/postgresql -name pg_ctl -printf '%h\n' 2>/dev/null | sort -V | tail -n 1)
-[ -n "$BIN" ] || fail "PostgreSQL is not there: install Debian's package postgresql"
+[ -n "$BIN" ] || fail "PostgreSQL is missing: install Debian's package postgresql"
 
-# PostgreSQL refuses to run as root, and its user cannot read root's own Python. The shared memory of a server that is
-# killed goes with its namespace.
+# PostgreSQL refuses to run as root, and its user cannot read root's Python. A private IPC namespace frees the shared
+# memory of a killed server.
 AS=()
 PYTHON=python3
 if [ "$(id -u)" = 0 ]; then
@@ -25,15 +25,15 @@ mkdir "$WORK/home"
 [ ${#AS[@]} = 0 ] || chown postgres: "$WORK/home"
 
 declare -A PATRONI_PID REST SQL
-end_cluster() {
+stop_cluster() {
     local name
     for name in "${!PATRONI_PID[@]}"; do
-        # It stops its PostgreSQL first.
+        # Patroni stops its PostgreSQL first.
         kill "${PATRONI_PID[$name]}" 2>/dev/null || true
         wait "${PATRONI_PID[$name]}" 2>/dev/null || true
     done
 }
-trap 'end_cluster; cleanup' EXIT
+trap 'stop_cluster; cleanup' EXIT
 
 start_patroni() {
     local name=$1
@@ -64,19 +64,24 @@ postgresql:
     superuser: {username: postgres, password: secret}
     replication: {username: replicator, password: secret}
   pg_hba: [local all all trust, host all all 127.0.0.1/32 trust, host replication all 127.0.0.1/32 trust]
-  parameters: {unix_socket_directories: $WORK/home, shared_buffers: 8MB, fsync: "off", dynamic_shared_memory_type: mmap}
+  parameters:
+    unix_socket_directories: $WORK/home
+    shared_buffers: 8MB
+    fsync: "off"
+    dynamic_shared_memory_type: mmap
 YAML
     "${AS[@]}" "$WORK/venv/bin/patroni" "$WORK/$name.yml" >"$WORK/$name.log" 2>&1 &
     PATRONI_PID[$name]=$!
 }
 
-# is NAME ROLE: what Patroni tells a load balancer.
+# is NAME ROLE: queries the health endpoint that Patroni offers to load balancers.
 is() {
     curl --silent --fail --output /dev/null "http://127.0.0.1:${REST[$1]}/$2"
 }
 
 sql() {
-    "$BIN/psql" --host=127.0.0.1 --port="${SQL[$1]}" --username=postgres --no-psqlrc --tuples-only --no-align --command="$2" 2>&1
+    "$BIN/psql" --host=127.0.0.1 --port="${SQL[$1]}" --username=postgres --no-psqlrc --tuples-only --no-align \
+        --command="$2" 2>&1
 }
 
 # within SECONDS WHAT COMMAND...
@@ -84,7 +89,8 @@ within() {
     local seconds=$1 what=$2 began=$SECONDS
     shift 2
     until "$@"; do
-        [ $((SECONDS - began)) -lt "$seconds" ] || fail "not after $seconds seconds: $what"$'\n'"$(tail -n 15 "$WORK"/*.log)"
+        [ $((SECONDS - began)) -lt "$seconds" ] ||
+            fail "timed out after $seconds seconds waiting until $what"$'\n'"$(tail -n 15 "$WORK"/*.log)"
         sleep 0.2
     done
 }
@@ -101,7 +107,7 @@ start_patroni second
 within 60 "the second server follows" is second replica
 sql first "create table kept (word text); insert into kept values ('written')" >/dev/null
 follows() { [ "$(sql second 'select word from kept')" = written ]; }
-within 20 "the second server has what was written" follows
+within 20 "the second server has replicated the row" follows
 
 postmaster=$(head -n 1 "$WORK/home/first/postmaster.pid")
 began=$SECONDS
@@ -109,5 +115,5 @@ began=$SECONDS
 takes_writes() { [ "$(sql second "insert into kept values ('more')")" = "INSERT 0 1" ]; }
 within $((TTL + 40)) "the second server takes writes" takes_writes
 is second primary || fail "Patroni does not say that the second server leads"
-expect "all that was written" "$(lines written more)" "$(sql second 'select word from kept')"
+expect "all rows" "$(lines written more)" "$(sql second 'select word from kept')"
 echo "patroni: the second server took writes $((SECONDS - began)) s after the first was killed"

@@ -1,22 +1,22 @@
 #!/usr/bin/env bash
-# Runs the tests that the source package of Python's etcd3 ships against a server on port 2379. They call etcdctl, in the
-# words of etcd 3.4: `snapshot status` is a command of etcdutl since.
+# Runs the test suite of Python's etcd3 against a server on port 2379. The tests use the etcdctl commands of 3.4, so a
+# wrapper passes `snapshot status` on to etcdutl.
 #
-# Left out: test_member_list wants three members; test_user_pwd_auth fails by itself on a current Python (it patches a module
-# that is not there); test_get_key_serializable and test_get_prefix_serializable stop the other members of a cluster that
-# another tool has started.
+# Skipped: test_member_list needs three members; test_user_pwd_auth fails on a current Python, because it patches a
+# missing module; test_get_key_serializable and test_get_prefix_serializable stop members of a cluster that another
+# tool has started.
 
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 VERSION=0.12.0
-LEFT_OUT='not test_member_list and not test_user_pwd_auth
+FILTER='not test_member_list and not test_user_pwd_auth
     and not test_get_key_serializable and not test_get_prefix_serializable'
 PASSED=78
 
 command -v etcdctl >/dev/null || fail "etcdctl is not in the path"
 python3 -m venv "$WORK/venv"
-# The package is of 2020: these go together with it. Later protobufs refuse its generated code, later tenacities its
-# locks, later hypotheses its fixtures.
+# The package dates from 2020 and needs these versions. A newer protobuf rejects its generated code, a newer tenacity
+# breaks its locks, and a newer hypothesis rejects its fixtures.
 "$WORK/venv/bin/pip" install --quiet --disable-pip-version-check \
     grpcio==1.85.1 protobuf==3.20.3 six==1.17.0 tenacity==6.1.0 pytest==7.4.4 hypothesis==5.37.0 mock==5.2.0
 (cd "$WORK" && "$WORK/venv/bin/pip" download --quiet --disable-pip-version-check --no-deps --no-binary etcd3 \
@@ -35,7 +35,7 @@ export PATH=$WORK/bin:$PATH
 cd "$WORK/etcd3-$VERSION"
 export PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION=python TEST_ETCD_VERSION=v3.4.23
 export PYTHON_ETCD_HTTP_URL=http://127.0.0.1:2379
-# The seed keeps hypothesis from values that begin with a dash, which etcdctl takes for flags.
-"$WORK/venv/bin/python" -m pytest -q -W ignore -p no:cacheprovider --hypothesis-seed=0 -k "${LEFT_OUT//$'\n'/ }" tests |
+# With this seed, hypothesis generates no value that begins with a dash, which etcdctl would parse as a flag.
+"$WORK/venv/bin/python" -m pytest -q -W ignore -p no:cacheprovider --hypothesis-seed=0 -k "${FILTER//$'\n'/ }" tests |
     tee "$WORK/pytest.txt"
 grep -q "^$PASSED passed" "$WORK/pytest.txt" || fail "not all of the $PASSED tests ran"

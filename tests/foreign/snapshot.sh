@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Snapshots both ways between ours and a real etcd: saved from ours with each etcdctl, restored by etcd's tool, served by
-# a real etcd; saved from a real etcd, imported by ours. Keys and HashKV are compared, damaged files refused.
+# Exchanges snapshots between Trilith and a real etcd. Each etcdctl saves one from Trilith, which etcd restores and
+# serves, and one from etcd, which Trilith imports. Keys and HashKV must match, and a damaged file must be refused.
 #
-#   snapshot.sh [ETCDCTL]...    etcd's and ours when none is named
+#   snapshot.sh [ETCDCTL]...    default: etcd's and Trilith's
 
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 BOLT=$TARGET/debug/examples/bolt
 OURS=$SERVER
-THEIRS=$(command -v etcd)
+REAL_ETCD=$(command -v etcd)
 
 # at PORT ARGUMENTS...: etcd's etcdctl.
 at() {
@@ -23,12 +23,13 @@ hash_of() {
         sed 's/.*"revision":\([0-9]*\).*"hash":\([0-9]*\),*\("compact_revision":\([0-9]*\)\)*.*/\2 \4 \1/'
 }
 
-# Fills what listens on a port: versions, deletions, leases, transactions, a compaction, long values, a user.
+# fill PORT: writes several versions of keys, deletions, a lease, a transaction and a large value, and compacts.
 fill() {
     local port=$1 lease i
     lease=$(at "$port" lease grant 36000 | sed 's/lease \([0-9a-f]*\) .*/\1/')
     for i in $(seq 40); do
-        at "$port" put "/registry/pods/$((i % 23))" "$(head -c $((i * 37)) /dev/zero | tr '\0' "$((i % 10))")" >/dev/null
+        at "$port" put "/registry/pods/$((i % 23))" \
+            "$(head -c $((i * 37)) /dev/zero | tr '\0' "$((i % 10))")" >/dev/null
     done
     at "$port" put /leased x --lease="$lease" >/dev/null
     at "$port" put /empty "" >/dev/null
@@ -46,8 +47,9 @@ restored_by_etcd() {
     fill "$port"
     keys=$(at "$port" get --prefix / -w json | sed 's/"header":{[^}]*},//')
     hash=$(hash_of "$port")
-    out=$("$ctl" --endpoints="127.0.0.1:$port" snapshot save "$WORK/ours.snapshot" 2>"$WORK/err") || fail "save: $(cat "$WORK/err")"
-    [[ $out == "Snapshot saved at $WORK/ours.snapshot"* ]] || fail "save says: $out"
+    out=$("$ctl" --endpoints="127.0.0.1:$port" snapshot save "$WORK/ours.snapshot" 2>"$WORK/err") ||
+        fail "save: $(cat "$WORK/err")"
+    [[ $out == "Snapshot saved at $WORK/ours.snapshot"* ]] || fail "save printed: $out"
     [ ! -e "$WORK/ours.snapshot.part" ] || fail "the .part file is left"
     stop_server
     [ $(($(stat -c %s "$WORK/ours.snapshot") % 512)) = 32 ] || fail "no hash at the end"
@@ -61,29 +63,31 @@ restored_by_etcd() {
     peer=$(free_port)
     etcdutl snapshot restore "$WORK/ours.snapshot" --data-dir "$WORK/restored" --name default \
         --initial-cluster "default=http://127.0.0.1:$peer" \
-        --initial-advertise-peer-urls "http://127.0.0.1:$peer" >/dev/null 2>&1 || fail "etcd's tool does not restore it"
-    KEEP=$WORK/restored SERVER=$THEIRS start_on "$port" "$peer"
-    [ "$(at "$port" get --prefix / -w json | sed 's/"header":{[^}]*},//')" = "$keys" ] || fail "other keys after the restore"
+        --initial-advertise-peer-urls "http://127.0.0.1:$peer" >/dev/null 2>&1 ||
+            fail "etcd's etcdutl cannot restore it"
+    DATA_DIR=$WORK/restored SERVER=$REAL_ETCD start_on "$port" "$peer"
+    [ "$(at "$port" get --prefix / -w json | sed 's/"header":{[^}]*},//')" = "$keys" ] ||
+        fail "the keys differ after the restore"
     [ "$(hash_of "$port")" = "$hash" ] || fail "HashKV $(hash_of "$port") after the restore, and $hash before"
     at "$port" put /more x >/dev/null
     at "$port" defrag >/dev/null || fail "etcd does not defragment it"
     at "$port" compaction "$revision" --physical >/dev/null
-    [ "$(at "$port" get /more --print-value-only)" = x ] || fail "the restored etcd does not go on"
+    [ "$(at "$port" get /more --print-value-only)" = x ] || fail "the restored etcd lost a new write"
     stop_server
-    echo "snapshot of ours by $ctl: restored and served by etcd"
+    echo "snapshot of Trilith by $ctl: restored and served by etcd"
 }
 
-# start_on PORT PEER: the server on the data of $KEEP.
+# start_on PORT PEER: starts $SERVER on the data directory $DATA_DIR.
 start_on() {
     local port=$1 peer=$2
-    env -i PATH="$PATH" "$SERVER" --data-dir="$KEEP" --listen-client-urls="http://127.0.0.1:$port" \
+    env -i PATH="$PATH" "$SERVER" --data-dir="$DATA_DIR" --listen-client-urls="http://127.0.0.1:$port" \
         --advertise-client-urls="http://127.0.0.1:$port" --listen-peer-urls="http://127.0.0.1:$peer" \
         --initial-advertise-peer-urls="http://127.0.0.1:$peer" --initial-cluster="default=http://127.0.0.1:$peer" \
         >"$SERVER_LOG" 2>&1 &
     SERVER_PID=$!
     for _ in $(seq 300); do
-        kill -0 "$SERVER_PID" 2>/dev/null || fail "the server ended at its start"
-        if taken "$port" && at "$port" endpoint health >/dev/null 2>&1; then
+        kill -0 "$SERVER_PID" 2>/dev/null || fail "the server exited during startup"
+        if port_in_use "$port" && at "$port" endpoint health >/dev/null 2>&1; then
             return
         fi
         sleep 0.1
@@ -91,10 +95,10 @@ start_on() {
     fail "the server is not healthy after 30 seconds"
 }
 
-imported_by_ours() {
+imported_by_trilith() {
     local ctl=$1 port hash out
     port=$(free_port)
-    SERVER=$THEIRS start_server "$port"
+    SERVER=$REAL_ETCD start_server "$port"
     fill "$port"
     hash=$(hash_of "$port")
     "$ctl" --endpoints="127.0.0.1:$port" snapshot save "$WORK/theirs.snapshot" >/dev/null 2>&1 || fail "save from etcd"
@@ -106,29 +110,29 @@ imported_by_ours() {
     head -c -1 "$WORK/theirs.snapshot" >"$WORK/cut"
     ! "$BOLT" import "$WORK/cut" "$WORK/imported" >/dev/null 2>&1 || fail "a file that lacks a byte is imported"
     [ ! -e "$WORK/imported" ] || fail "a refused import leaves a store"
-    echo "snapshot of etcd by $ctl: imported by ours"
+    echo "snapshot of etcd by $ctl: imported by Trilith"
 }
 
-# What cannot be saved ends alike with both tools: the same code, the same error.
-refused_alike() {
-    local ctl code said arguments first=
+# Both etcdctl binaries must reject invalid arguments with the same exit code and error.
+same_errors() {
+    local ctl code output arguments first=
     for ctl in "$(command -v etcdctl)" "$TARGET/debug/etcdctl"; do
-        said=
+        output=
         for arguments in "" "$WORK/a $WORK/b" "$WORK/none/file" "--endpoints=127.0.0.1:1,127.0.0.1:2 $WORK/file"; do
             code=0
             # shellcheck disable=SC2086 # one word for each argument
             "$ctl" snapshot save $arguments >"$WORK/out" 2>"$WORK/err" || code=$?
-            said+="$code $(cat "$WORK/out")$(grep -v '^{' "$WORK/err")"$'\n'
+            output+="$code $(cat "$WORK/out")$(grep -v '^{' "$WORK/err")"$'\n'
         done
-        [ -n "$first" ] || first=$said
-        [ "$said" = "$first" ] || fail "refused otherwise:"$'\n'"$first--- by $ctl"$'\n'"$said"
+        [ -n "$first" ] || first=$output
+        [ "$output" = "$first" ] || fail "the errors differ:"$'\n'"$first--- by $ctl"$'\n'"$output"
     done
-    echo "snapshot save: refused alike by both tools"
+    echo "snapshot save: both tools report the same errors"
 }
 
-refused_alike
+same_errors
 [ $# -gt 0 ] || set -- "$(command -v etcdctl)" "$TARGET/debug/etcdctl"
 for ctl in "$@"; do
     restored_by_etcd "$ctl"
-    imported_by_ours "$ctl"
+    imported_by_trilith "$ctl"
 done

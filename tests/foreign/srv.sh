@@ -1,13 +1,12 @@
 #!/usr/bin/env bash
-# R5, R9: three members that find each other by DNS SRV records, and clients and a gateway that find them the same way, without
-# TLS and with it.
-# The names are in a name server of this script's own, in namespaces of its own: so it needs root.
+# Three members discover each other through DNS SRV records. Clients and a gateway discover them the same way, with and
+# without TLS. The script runs its own name server in private namespaces, so it needs root.
 #
-#   srv.sh [ETCDCTL]...    etcd's and ours when none is named
+#   srv.sh [ETCDCTL]...    default: etcd's and Trilith's
 
 if [ -z "${IN_NAMESPACE:-}" ]; then
     if [ "$(id -u)" != 0 ]; then
-        echo "not root: the suite with DNS SRV records is left out"
+        echo "not root: skipping the DNS SRV suite"
         exit 0
     fi
     IN_NAMESPACE=1 exec unshare --mount --net --propagation private "${BASH:-bash}" "$0" "$@"
@@ -15,12 +14,12 @@ fi
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 PIDS=()
-end_all() {
+stop_members() {
     [ ${#PIDS[@]} -eq 0 ] || kill "${PIDS[@]}" 2>/dev/null || true
     for pid in "${PIDS[@]}"; do wait "$pid" 2>/dev/null || true; done
     PIDS=()
 }
-trap 'end_all; cleanup' EXIT
+trap 'stop_members; cleanup' EXIT
 
 ip link set lo up
 echo "nameserver 127.0.0.1" >"$WORK/resolv.conf"
@@ -46,7 +45,8 @@ while True:
     hosts = {target for _, _, target in zone}
     answers = []
     if kind == 33:
-        answers = [struct.pack(">HHH", 0, 0, int(port)) + labels(target) for owner, port, target in zone if owner == name]
+        answers = [struct.pack(">HHH", 0, 0, int(port)) + labels(target)
+                   for owner, port, target in zone if owner == name]
     elif kind == 1 and name in hosts:
         answers = [bytes([127, 0, 0, 1])]
     known = answers or name in hosts or any(owner == name for owner, _, _ in zone)
@@ -57,8 +57,8 @@ while True:
 PY
 touch "$WORK/zone"
 python3 "$WORK/names.py" "$WORK/zone" &
-NAMES_PID=$!
-trap 'end_all; kill $NAMES_PID; cleanup' EXIT
+DNS_PID=$!
+trap 'stop_members; kill $DNS_PID; cleanup' EXIT
 
 certificates() {
     openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj "/CN=authority" -keyout "$WORK/ca.key" -out "$WORK/ca.pem"
@@ -67,27 +67,28 @@ certificates() {
         -extfile <(echo "subjectAltName=DNS:example.com,DNS:*.example.com,IP:127.0.0.1") -out "$WORK/member.pem"
 }
 
-# gateway SCHEME [FLAG]...: R9, by the same records; the flags are those of an etcdctl. It goes on without one of the members.
+# gateway SCHEME [ETCDCTL-FLAG]...: starts a gateway from the same records. It must survive the loss of a member.
 gateway() {
     local scheme=$1 insecure=() found
     shift
     [ "$scheme" = https ] || insecure=(--insecure-discovery)
-    "$SERVER" gateway start --discovery-srv=example.com "${insecure[@]}" --listen-addr=127.0.0.1:23790 2>"$WORK/gateway.log" &
+    "$SERVER" gateway start --discovery-srv=example.com "${insecure[@]}" --listen-addr=127.0.0.1:23790 \
+        2>"$WORK/gateway.log" &
     PIDS+=($!)
     for _ in $(seq 100); do
-        taken 23790 && break
+        port_in_use 23790 && break
         sleep 0.1
     done
     kill "${PIDS[0]}"
     wait "${PIDS[0]}" || true
     for _ in 1 2 3 4; do
         found=$("${CTLS[0]}" --endpoints="$scheme://127.0.0.1:23790" "$@" get by --print-value-only 2>"$WORK/err") ||
-            { cat "$WORK/gateway.log" "$WORK/err" >&2; fail "$scheme: nothing comes through the gateway"; }
+            { cat "$WORK/gateway.log" "$WORK/err" >&2; fail "$scheme: a get through the gateway failed"; }
         [ "$found" = "${CTLS[-1]}" ] || fail "$scheme: through the gateway: found $found"
     done
 }
 
-# session SCHEME SUFFIX: SUFFIX is -ssl where the records are those of TLS.
+# session SCHEME SUFFIX: SUFFIX is -ssl for the TLS records.
 session() {
     local scheme=$1 suffix=$2 name peer client flags=() trust=() found
     rm -rf "$WORK"/infra*
@@ -107,22 +108,25 @@ session() {
         env -i PATH="$PATH" "$SERVER" --name="infra$name" --data-dir="$WORK/infra$name" --discovery-srv=example.com \
             --initial-cluster-token=r5 --initial-advertise-peer-urls="$scheme://infra$name.example.com:$peer" \
             --listen-peer-urls="$scheme://127.0.0.1:$peer" --listen-client-urls="$scheme://127.0.0.1:$client" \
-            --advertise-client-urls="$scheme://infra$name.example.com:$client" "${flags[@]}" >"$WORK/infra$name.log" 2>&1 &
+            --advertise-client-urls="$scheme://infra$name.example.com:$client" "${flags[@]}" \
+            >"$WORK/infra$name.log" 2>&1 &
         PIDS+=($!)
     done
     for ctl in "${CTLS[@]}"; do
         for _ in $(seq 60); do
-            if found=$("$ctl" --dial-timeout=2s --command-timeout=2s --discovery-srv=example.com "${trust[@]}" put by "$ctl" 2>&1); then break; fi
+            if found=$("$ctl" --dial-timeout=2s --command-timeout=2s --discovery-srv=example.com "${trust[@]}" \
+                put by "$ctl" 2>&1); then break; fi
             sleep 0.1
         done
         [ "$found" = OK ] || { tail -n 5 "$WORK"/infra*.log >&2; fail "$scheme: $ctl: $found"; }
         found=$("$ctl" --discovery-srv=example.com "${trust[@]}" get by --print-value-only)
         [ "$found" = "$ctl" ] || fail "$scheme: $ctl: found $found"
-        found=$("$ctl" --discovery-srv=example.com "${trust[@]}" member list | grep -c "infra[123], $scheme://infra[123]\.example\.com")
+        found=$("$ctl" --discovery-srv=example.com "${trust[@]}" member list |
+            grep -c "infra[123], $scheme://infra[123]\.example\.com")
         [ "$found" = 3 ] || fail "$scheme: $ctl: $found members"
     done
     gateway "$scheme" "${trust[@]}"
-    end_all
+    stop_members
     echo "DNS SRV, $scheme: ok"
 }
 

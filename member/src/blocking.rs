@@ -5,43 +5,43 @@
 //! the core. A response that is read at the pace of a slow client consists of many short reads, so it never holds a
 //! slot while it waits.
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 
+use crate::runtime::Runtime;
 use crate::status::Status;
-
-/// The nice value of blocking threads. Next to a busy thread that serves connections, such a thread gets a quarter of
-/// a processor.
-const NICE: i32 = 5;
 
 /// The maximum number of long reads that run at a time.
 const READS_MAX: usize = 4;
 
 static READS: Semaphore = Semaphore::const_new(READS_MAX);
 
-/// Lowers the priority of the calling thread below those that serve connections. It still makes progress when they are
-/// always busy, which a checkpoint needs.
-pub fn give_way() {
-    // On Linux this affects only the calling thread. If it fails, the work still runs, but slows down other requests
-    // more.
-    if let Err(error) = rustix::process::setpriority_process(None, NICE) {
-        log::debug!(error:%; "a thread that may block has the usual priority");
-    }
+/// Starts work on a thread that may block. The receiver fails if the work panics, or if the runtime shuts down first.
+pub(crate) fn start<T: Send + 'static>(
+    runtime: &dyn Runtime,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> oneshot::Receiver<T> {
+    let (done, outcome) = oneshot::channel();
+    // The receiver is gone if the caller stopped waiting.
+    runtime.spawn_blocking(Box::new(move || drop(done.send(work()))));
+    outcome
 }
 
 /// Runs long work on a thread that may block.
-pub(crate) async fn run<T: Send + 'static>(
+pub async fn run<T: Send + 'static>(
+    runtime: &dyn Runtime,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    tokio::task::spawn_blocking(work).await.map_err(Status::internal)?
+    start(runtime, work).await.map_err(Status::internal)?
 }
 
 /// Runs a long read on a thread that may block, once fewer than [`READS_MAX`] others run. Once started it runs to its
 /// end, even if its caller stops waiting.
-pub(crate) async fn read<T: Send + 'static>(
+pub async fn read<T: Send + 'static>(
+    runtime: &dyn Runtime,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     let permit = READS.acquire().await.map_err(Status::internal)?;
-    run(move || {
+    run(runtime, move || {
         let _permit = permit;
         work()
     })
@@ -49,9 +49,9 @@ pub(crate) async fn read<T: Send + 'static>(
 }
 
 /// Triggers a failpoint. If it sleeps, only this call is delayed, like one goroutine in etcd.
-pub(crate) async fn failpoint(name: &'static str) -> Option<String> {
+pub async fn failpoint(runtime: &dyn Runtime, name: &'static str) -> Option<String> {
     if !trilith_failpoint::is_set(name) {
         return None;
     }
-    tokio::task::spawn_blocking(move || trilith_failpoint::hit(name)).await.ok().flatten()
+    start(runtime, move || trilith_failpoint::hit(name)).await.ok().flatten()
 }

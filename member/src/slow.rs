@@ -12,30 +12,29 @@ use trilith_proto::etcdserverpb::{
 };
 
 use crate::apply::{Applied, command};
-use crate::core::Handle;
-use crate::logging;
 use crate::metrics::Metrics;
 use crate::reply::{Body, RangeSize, Reply};
-use crate::request_text;
 use crate::status::Status;
+use crate::{log_value, request_text};
 
 /// A finished unary call.
 #[derive(Debug)]
-pub(crate) struct Call {
+pub struct Call {
     /// `/package.Service/Method`
-    pub(crate) method: &'static str,
+    pub method: &'static str,
     /// The client's address, unless it came over a unix socket.
-    pub(crate) remote: Option<SocketAddr>,
+    pub remote: Option<SocketAddr>,
     /// The encoded request message.
-    pub(crate) request: Bytes,
-    pub(crate) took: Duration,
+    pub request: Bytes,
+    /// How long the call took.
+    pub took: Duration,
     /// `--warning-unary-request-duration`
-    pub(crate) expected: Duration,
+    pub expected: Duration,
 }
 
 impl Call {
     /// Logs the call if it took longer than expected. At debug level, logs every call.
-    pub(crate) fn log(self, answer: Option<&Body>) {
+    pub fn log(self, answer: Option<&Body>) {
         let level = match log::max_level() >= Level::Debug {
             true => Level::Debug,
             false if self.took > self.expected => Level::Warn,
@@ -45,8 +44,8 @@ impl Call {
         let remote = self.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
         log::log!(
             level,
-            "start time" = logging::time_before(self.took).as_str(),
-            "time spent" = logging::duration(self.took).as_str(),
+            "start time" = log_value::time_before(self.took).as_str(),
+            "time spent" = log_value::duration(self.took).as_str(),
             "remote" = remote.as_str(),
             "response type" = self.method,
             "request count" = figures.request_count,
@@ -133,25 +132,32 @@ fn range_size(answer: &Body) -> RangeSize {
 }
 
 /// Logs and counts a range that took longer than `--warning-apply-duration`.
-pub(crate) fn range(core: &Handle, took: Duration, request: &RangeRequest, answer: &Result<Body, Status>) {
-    if took <= core.slow_apply() {
+pub(crate) fn range(
+    metrics: &Metrics,
+    took: Duration,
+    expected: Duration,
+    request: &RangeRequest,
+    answer: &Result<Body, Status>,
+) {
+    if took <= expected {
         return;
     }
     let response = answer.as_ref().map(|answer| {
         format!("range_response_count:{} size:{}", range_size(answer).pairs, answer.message_len())
     });
     let request = request_text::range(request);
-    applied(core.metrics(), (took, core.slow_apply()), "read-only range ", &request, response);
+    applied(metrics, (took, expected), "read-only range ", &request, response);
 }
 
 /// Logs and counts a transaction that only reads and took longer than `--warning-apply-duration`.
 pub(crate) fn read_only_txn(
-    core: &Handle,
+    metrics: &Metrics,
     took: Duration,
+    expected: Duration,
     request: &TxnRequest,
     answer: &Result<Reply, Status>,
 ) {
-    if took <= core.slow_apply() {
+    if took <= expected {
         return;
     }
     let response = answer.as_ref().map(|reply| {
@@ -167,7 +173,7 @@ pub(crate) fn read_only_txn(
         format!("responses:<{}> size:{size}", counts.collect::<Vec<_>>().join(" "))
     });
     let request = request_text::txn(request);
-    applied(core.metrics(), (took, core.slow_apply()), "read-only txn ", &request, response);
+    applied(metrics, (took, expected), "read-only txn ", &request, response);
 }
 
 /// Logs and counts an entry that took longer to apply than expected.
@@ -190,7 +196,7 @@ fn applied(
     response: Result<String, &Status>,
 ) {
     metrics.slow_applies.inc();
-    let (took, expected) = (logging::duration(took), logging::duration(expected));
+    let (took, expected) = (log_value::duration(took), log_value::duration(expected));
     match response {
         Ok(response) => log::warn!(
             took = took.as_str(),

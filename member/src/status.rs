@@ -91,7 +91,7 @@ impl From<StoreError> for Status {
 }
 
 /// The status of a successful call.
-pub(crate) static OK: Status = Status::new(Code::Ok, "");
+pub static OK: Status = Status::new(Code::Ok, "");
 
 /// gRPC's status for an exceeded deadline. As in etcd, proposals also fail with it if there is no leader in time.
 pub const DEADLINE_EXCEEDED: Status = Status::new(Code::DeadlineExceeded, "context deadline exceeded");

@@ -11,7 +11,7 @@ use prost::Message;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use crate::apply::command::{self, Command};
-use crate::logging::{self, List};
+use crate::log_value::{self, List};
 use crate::reply::Body;
 use crate::status::Status;
 
@@ -100,7 +100,7 @@ fn log(operation: &str, detail: &Detail, steps: &[Step], only_long: bool) {
     let least = if only_long { THRESHOLD / (steps.len() as u32 + 1) } else { Duration::ZERO };
     let long = steps.iter().filter(|(_, took)| *took > least);
     let shown: Vec<String> =
-        long.map(|(what, took)| format!("'{what}'  (duration: {})", logging::duration(*took))).collect();
+        long.map(|(what, took)| format!("'{what}'  (duration: {})", log_value::duration(*took))).collect();
     let took = total(steps);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     log::info!(
@@ -108,9 +108,9 @@ fn log(operation: &str, detail: &Detail, steps: &[Step], only_long: bool) {
         trace_id = now.as_nanos() as u32 & i32::MAX as u32,
         operation,
         detail:% = format!("{{{}}}", detail.0),
-        duration:% = logging::duration(took),
-        start:% = logging::time_before(took),
-        end:% = logging::time_before(Duration::ZERO),
+        duration:% = log_value::duration(took),
+        start:% = log_value::time_before(took),
+        end:% = log_value::time_before(Duration::ZERO),
         steps:% = List(&shown),
         step_count = shown.len();
         "trace"

@@ -77,7 +77,7 @@ impl Url {
 }
 
 /// Splits `host:port`, and removes brackets around the host.
-pub(super) fn split_host_port(address: &str) -> Option<(&str, u16)> {
+pub fn split_host_port(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     let host = match host.strip_prefix('[') {
         Some(rest) => rest.strip_suffix(']')?,

@@ -5,7 +5,7 @@
 //! until the end of its time slice.
 //!
 //! This is for work that lasts seconds and that no client waits for, such as building and sending whole databases.
-//! Work that a caller waits for belongs to `blocking.rs`.
+//! Work that a caller waits for belongs to `trilith_member::blocking`.
 
 use std::thread::Builder;
 

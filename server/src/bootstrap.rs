@@ -7,15 +7,15 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use trilith_proto::ETCD_VERSION;
+use trilith_member::apply::members::{self, Member};
+use trilith_member::config::Join;
+use trilith_member::url::Url;
+use trilith_proto::{ETCD_VERSION, ids};
 
-use crate::apply::members::{self, Member};
 use crate::config::Config;
-use crate::config::url::Url;
-use crate::core::Join;
-use crate::peer::{self, Remote, Versions};
+use crate::peer::{self, Remote};
 use crate::tls::Connector;
-use trilith_proto::ids;
+use crate::versions::Versions;
 
 /// Time limit for a request to a member of the cluster to join.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     fn cluster(parts: &[(&str, &str)]) -> Vec<(String, Vec<Url>)> {
-        let urls = |text: &str| crate::config::url::parse_list(text).unwrap();
+        let urls = |text: &str| trilith_member::url::parse_list(text).unwrap();
         parts.iter().map(|(name, text)| ((*name).to_owned(), urls(text))).collect()
     }
 

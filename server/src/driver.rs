@@ -12,10 +12,12 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
 use trilith_engine::{CheckpointDone, ObsoleteRevisions, ShrinkPlan, StoreError};
+use trilith_member::core::{Core, Installed, Outgoing};
+use trilith_member::error::Fatal;
+use trilith_member::upkeep::ScrubJob;
 use trilith_proto::raftpb;
 use trilith_wal::WalError;
 
-use super::{Core, Fatal, Installed, Outgoing, ScrubJob};
 use crate::background;
 
 /// A job on a thread that may block.
@@ -107,7 +109,7 @@ pub async fn run(
     mut outlet: impl FnMut(Outgoing),
     shutdown: impl Future<Output = ()>,
 ) -> Result<Ended, Fatal> {
-    let shared = core.shared();
+    let handle = core.handle();
     let log = watch_log(&core)?;
     let start = Instant::now();
     let mut jobs = Jobs::default();
@@ -148,7 +150,7 @@ pub async fn run(
                 None => break Ended::Asked,
             },
             outcome = jobs.finish_one(&mut core) => outcome?,
-            () = shared.woken() => {}
+            () = handle.woken() => {}
             written = log_moved(log.as_ref()) => written?,
             () = &mut timer => {}
             // The timer is only exact to the millisecond.

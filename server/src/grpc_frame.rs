@@ -5,8 +5,7 @@
 //! limit.
 
 use bytes::{Buf, Bytes, BytesMut};
-
-use crate::status::{Code, Status};
+use trilith_member::status::{Code, Status};
 
 pub(crate) const HEADER_BYTES: usize = 5;
 /// Room that is made for a message on the word of its header alone, in bytes.

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep_until};
+use trilith_member::apply::members::{self, Member};
+use trilith_member::core::{Handle, LeaseAsked, Left, Outgoing, PeerEvent};
+use trilith_member::service::cluster::{Peers, Promoting};
+use trilith_member::status;
 use trilith_proto::ETCD_VERSION;
 
-use crate::apply::members::{self, Member};
-use crate::core::{Handle, LeaseAsked, Left, Outgoing, PeerEvent};
 use crate::peer::{PeerError, Remote, Transport};
-use crate::service::cluster::{Peers, Promoting};
-use crate::status;
 
 /// How long a member may take to say which version it has.
 const VERSION_PATIENCE: Duration = Duration::from_secs(1);

@@ -9,13 +9,14 @@ use std::sync::Arc;
 
 use rustix::process::{Resource, Rlimit};
 use tokio::task::{JoinHandle, spawn_local};
+use trilith_member::core::Handle;
+use trilith_member::url::Url;
 
 use crate::config::Config;
-use crate::config::url::Url;
-use crate::core::Handle;
+use crate::metrics::{Calls, ServerMetrics};
 use crate::peer::Transport;
 use crate::rpc::{Api, Options, Server, Stop};
-use crate::tls::Acceptor;
+use crate::tls;
 use crate::web::Pages;
 
 /// Files that the process needs for itself, connections to monitoring among them.
@@ -34,17 +35,19 @@ pub(crate) struct Ports {
     http: Server,
     /// --listen-metrics-urls
     monitoring: Option<Server>,
+    metrics: Arc<ServerMetrics>,
 }
 
 /// Ports that are served, until the stop.
 pub(crate) type Serving = JoinHandle<io::Result<()>>;
 
 impl Ports {
-    /// Binds all URLs; those of TLS shake hands with the acceptor.
+    /// Binds all URLs; those of TLS shake hands with the clients' acceptor.
     ///
     /// # Errors
     /// The text names the address.
-    pub(crate) fn bind(config: &Config, acceptor: Option<&Acceptor>) -> io::Result<Ports> {
+    pub(crate) fn bind(config: &Config, tls: &tls::Ports) -> io::Result<Ports> {
+        let acceptor = tls.client.as_ref();
         let bind = |urls: &[Url]| {
             let with_tls = |url: &Url| (url.clone(), acceptor.filter(|_| url.is_tls()).cloned());
             Server::bind(urls.iter().map(with_tls).collect(), config.system.reuse_port)
@@ -53,6 +56,11 @@ impl Ports {
             clients: bind(&config.listen_client_urls)?,
             http: bind(&config.web.client_urls)?,
             monitoring: Some(bind(&config.web.metrics_urls)?),
+            metrics: Arc::new(ServerMetrics {
+                calls: Arc::new(Calls::new(config.web.extensive_metrics)),
+                features: config.gates.clone(),
+                certificates: tls.certificates(),
+            }),
         })
     }
 
@@ -68,7 +76,7 @@ impl Ports {
             log::info!(address = address.as_str(); "serving metrics");
         }
         let options = Options { io_threads: 0, ..options(config, MONITORS_MAX) };
-        let pages = Pages::for_monitoring(core.clone());
+        let pages = Pages::for_monitoring(core.clone(), Arc::clone(&self.metrics));
         Ok(Some(spawn_local(server.run(pages, options, stop.clone()))))
     }
 
@@ -92,10 +100,11 @@ impl Ports {
             }
         }
         let interval = config.watch_progress_interval;
-        let api = Api::new(core.clone(), Arc::new(peers.clone()), config.grpc_message_bytes(), interval);
+        let (peers, calls) = (Arc::new(peers.clone()), Arc::clone(&self.metrics.calls));
+        let api = Api::new(core.clone(), peers, calls, config.grpc_message_bytes(), interval);
         let gateway = config.web.gateway.then(|| api.clone());
-        let pages = Pages::for_clients(core, config.web.access.clone(), gateway);
-        let api = if apart { api } else { api.with_pages(pages.clone()) };
+        let pages = Pages::for_clients(core, self.metrics, config.web.access.clone(), gateway);
+        let api = if apart { api } else { api.with_pages(Arc::new(pages.clone())) };
         let all = max_connections();
         let for_http = if apart { (all / HTTP_PART).max(1) } else { 0 };
         let clients = self.clients.run(api, options(config, all - for_http), stop.clone());

@@ -6,7 +6,7 @@
 
 use std::ffi::OsString;
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::ExitCode;
@@ -22,29 +22,29 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 use trilith_disk::{Disk, RealDisk};
+use trilith_member::apply::quota::Quota;
+use trilith_member::auth::Options as AuthOptions;
+use trilith_member::config::{Config as MemberConfig, Join, Peer};
+use trilith_member::core::{Core, Handle};
+use trilith_member::error::Fatal;
+use trilith_member::log_value::List;
+use trilith_member::url::Url;
 use trilith_proto::ETCD_VERSION;
 use trilith_wal::Wal;
 
-use crate::apply::quota::Quota;
-use crate::auth;
-use crate::blocking;
-use crate::bootstrap;
 use crate::config::discovery::Discovery;
-use crate::config::{self, Config, Note, Refusal, Setting, help, suggest};
-use crate::core::{self, Core, Ended, Handle, Join, Peer};
-use crate::corruption;
-use crate::debug;
+use crate::config::{Config, Note, Refusal, Setting, help, suggest};
 use crate::default_host::default_host;
 use crate::discovery::{self, JoinError};
-use crate::logging::{self, List};
-use crate::metrics::Process;
+use crate::driver::{self, Ended};
 use crate::outlet::carry_out;
 use crate::peer::{self, Remote, Transport};
 use crate::ports::Ports;
 use crate::rpc::Stop;
+use crate::runtime::{Tokio, give_way};
 use crate::tls::{self, Connector};
 use crate::tracing::Exporter;
-use crate::{disk_space, gateway, memory, systemd};
+use crate::{auth, bootstrap, corruption, debug, disk_space, gateway, logging, memory, systemd};
 
 /// How long the process waits for its threads at the end.
 const END_MAX: Duration = Duration::from_secs(1);
@@ -103,7 +103,7 @@ fn run(
         Some("gateway") => return Err(gateway::main(&args[1..])),
         Some("grpc-proxy") => return grpc_proxy(&args[1..]),
         Some("help") => {
-            show(&help::text());
+            help::show(&help::text());
             return Ok(None);
         }
         _ => {}
@@ -111,7 +111,7 @@ fn run(
     let config = match Config::read(args, env, default_host) {
         Ok(config) => config,
         Err(Refusal::Print(text)) => {
-            show(&text);
+            help::show(&text);
             return Ok(None);
         }
         Err(Refusal::Usage(text)) => {
@@ -147,16 +147,11 @@ fn refuse(error: &str) -> ExitCode {
 /// Runs `etcd grpc-proxy`, which only has a help text.
 fn grpc_proxy(args: &[OsString]) -> Result<Option<Signal>, ExitCode> {
     if args.is_empty() || args.iter().any(|arg| arg == "-h" || arg == "--help") {
-        show(help::GRPC_PROXY);
+        help::show(help::GRPC_PROXY);
         return Ok(None);
     }
     eprintln!("etcd grpc-proxy is not in this version of Trilith: see 'etcd grpc-proxy --help'");
     Err(ExitCode::from(1))
-}
-
-/// Prints a text to standard output. Errors are ignored, because a reader such as `head` may stop early.
-pub(crate) fn show(text: &str) {
-    let _ = io::stdout().write_all(text.as_bytes());
 }
 
 /// Sets the failpoints that the environment asks for, in builds that have failpoints.
@@ -248,7 +243,7 @@ fn setting<'a>(setting: &'a Setting, list: &'a List<'a>) -> (&'a str, Value<'a>)
 /// been removed from its cluster.
 fn serve(mut config: Config) -> Result<Option<Signal>, String> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let auth = auth::Options::open(&config.auth_token, config.auth_token_ttl, config.bcrypt_cost)?;
+    let auth = auth::open(&config.auth_token, config.auth_token_ttl, config.bcrypt_cost)?;
     let first_start = !Wal::exists(disk.as_ref(), &config.wal_folder());
     if first_start {
         look_up_members(&mut config)?;
@@ -264,7 +259,7 @@ fn serve(mut config: Config) -> Result<Option<Signal>, String> {
     }
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
-        .on_thread_start(blocking::give_way)
+        .on_thread_start(give_way)
         .build()
         .map_err(|error| format!("failed to start the runtime: {error}"))?;
     let outcome = LocalSet::new().block_on(&runtime, member(config, auth, disk));
@@ -307,12 +302,12 @@ async fn join_members(config: &mut Config) -> Result<(), String> {
 
 async fn member(
     mut config: Config,
-    auth: auth::Options,
+    auth: AuthOptions,
     disk: Arc<dyn Disk>,
 ) -> Result<Option<Signal>, String> {
     let mut signalled = std::pin::pin!(signalled()?);
     let tls = tls::Ports::open(&config)?;
-    let ports = Ports::bind(&config, tls.client.as_ref()).map_err(|error| error.to_string())?;
+    let ports = Ports::bind(&config, &tls).map_err(|error| error.to_string())?;
     let reuse_port = config.system.reuse_port;
     let listener = peer::Listener::bind(&config.listen_peer_urls, tls.peer.as_ref(), reuse_port);
     let listener = listener.map_err(|error| error.to_string())?;
@@ -336,7 +331,7 @@ async fn member(
         signal = &mut signalled => return Ok(Some(shut_down(signal))),
     };
     let (join, remotes) = asked.unzip();
-    let core_config = core::Config { join, auth, ..core_config(&config, Arc::clone(&disk)) };
+    let core_config = MemberConfig { join, auth, ..core_config(&config, Arc::clone(&disk)) };
     let snap_dir = core_config.snap_dir();
     let (core, handle) = Core::open(core_config).map_err(|error| error.to_string())?;
     let facts = handle.facts();
@@ -364,8 +359,6 @@ async fn member(
         dialer: tls.dialer.clone(),
         metrics: Arc::clone(handle.metrics()),
     };
-    let process = Process { features: config.gates.clone(), certificates: tls.certificates() };
-    handle.metrics().set_process(process, config.web.extensive_metrics);
     if config.pprof {
         debug::enable();
     }
@@ -417,7 +410,7 @@ fn shut_down(signal: Signal) -> Signal {
 }
 
 fn core_outcome(
-    outcome: Result<Result<Ended, core::Fatal>, tokio::task::JoinError>,
+    outcome: Result<Result<Ended, Fatal>, tokio::task::JoinError>,
 ) -> Result<Option<Signal>, String> {
     match outcome {
         // The core has logged the removal.
@@ -445,7 +438,7 @@ async fn with_peers(
         let (transport, handle) = (transport.clone(), handle.clone());
         move |outgoing| carry_out(&transport, &handle, outgoing)
     };
-    let running = core::run(core, outlet, async {
+    let running = driver::run(core, outlet, async {
         // A dropped sender also asks the core to stop.
         let _ = core_ends.await;
     });
@@ -494,13 +487,13 @@ async fn with_peers(
     }
 }
 
-fn texts(urls: &[config::url::Url]) -> Vec<String> {
+fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(ToString::to_string).collect()
 }
 
-fn core_config(config: &Config, disk: Arc<dyn Disk>) -> core::Config {
+fn core_config(config: &Config, disk: Arc<dyn Disk>) -> MemberConfig {
     let members = config.initial_cluster.iter();
-    core::Config {
+    MemberConfig {
         spares_disk: true,
         wal_dir: config.wal_dir.clone(),
         wal_io: config.wal_io,
@@ -537,7 +530,7 @@ fn core_config(config: &Config, disk: Arc<dyn Disk>) -> core::Config {
         memory_budget: config.memory_budget.unwrap_or_else(|| memory::default_budget() as usize),
         seed: RandomState::new().hash_one(std::process::id()),
         unix_ms: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
-        ..core::Config::new(config.data_dir.clone(), disk)
+        ..MemberConfig::new(config.data_dir.clone(), disk, &Tokio)
     }
 }
 

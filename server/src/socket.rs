@@ -18,8 +18,7 @@ use rustix::net::RecvFlags;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::time::{Instant, Sleep, sleep_until};
-
-use crate::config::url::Url;
+use trilith_member::url::Url;
 
 /// Connections that the system holds until they are accepted. Whoever comes when there are that many waits a second
 /// for its next attempt, and all clients of a member may reconnect at once. The system's own limit (somaxconn) is the
@@ -369,7 +368,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_has_the_address_that_it_was_to_come_from() {
-        let url = |text: &str| crate::config::url::Url::parse(text).unwrap();
+        let url = |text: &str| trilith_member::url::Url::parse(text).unwrap();
         let listener = Listener::bind(&url("http://127.0.0.1:0"), false).unwrap();
         let there = url(&format!("http://{}", listener.local_addr().unwrap().unwrap()));
         let from: IpAddr = "127.7.7.7".parse().unwrap();
@@ -382,7 +381,7 @@ mod tests {
 
     #[tokio::test]
     async fn clients_that_come_all_at_once_need_not_wait() {
-        let url = |text: &str| crate::config::url::Url::parse(text).unwrap();
+        let url = |text: &str| trilith_member::url::Url::parse(text).unwrap();
         let listener = Listener::bind(&url("http://127.0.0.1:0"), false).unwrap();
         let address = listener.local_addr().unwrap().unwrap();
         // With a full queue the system ignores a client's first packet, and the client repeats it after a second.

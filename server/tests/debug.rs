@@ -91,7 +91,7 @@ fn profiles_name_the_functions_of_the_member() {
         let cpu = cpu.profile();
         assert_eq!(names(&cpu), ["samples", "cpu"]);
         let all = sum(&cpu, 1, "");
-        let [metrics, threads] = ["trilith_server::metrics::page::page", "__rust_begin_short_backtrace"]
+        let [metrics, threads] = ["trilith_member::web::metrics::page", "__rust_begin_short_backtrace"]
             .map(|name| sum(&cpu, 1, name));
         assert!(all > 50_000_000, "{all} ns of CPU time in three seconds of making pages");
         assert!(metrics > all / 4, "{metrics} of {all} ns make pages");

@@ -10,14 +10,13 @@ use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use bytes::Bytes;
+use support::{Client, Folder, block_on, spawn, start};
+use trilith_member::url;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use trilith_proto::ids;
 use trilith_server::config::discovery::Service;
-use trilith_server::config::url;
 use trilith_server::discovery::{Members, join};
 use trilith_tls::Settings;
-
-use support::{Client, Folder, block_on, spawn, start};
 
 fn service(address: SocketAddr, token: &str) -> Service {
     Service {

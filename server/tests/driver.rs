@@ -7,11 +7,13 @@ use std::sync::Arc;
 use prost::Message;
 use tokio::sync::oneshot;
 use trilith_disk::{Disk, RealDisk};
+use trilith_member::config::Config;
+use trilith_member::core::{Core, Handle};
+use trilith_member::reply::Body;
+use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
-use trilith_server::core::{self, Config, Core, Handle};
-use trilith_server::reply::Body;
-use trilith_server::service;
-use trilith_server::status;
+use trilith_server::driver;
+use trilith_server::runtime::Tokio;
 use trilith_wal::IoChoice;
 
 struct Folder(PathBuf);
@@ -25,7 +27,7 @@ impl Folder {
 
     fn config(&self, wal_io: IoChoice) -> Config {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-        let base = Config::new(self.0.clone(), disk);
+        let base = Config::new(self.0.clone(), disk, &Tokio);
         Config { wal_io, wal_segment_bytes: 1 << 20, checkpoint_log_bytes: 64 << 10, unix_ms: 1, ..base }
     }
 }
@@ -44,7 +46,7 @@ fn with_member<F: Future>(config: Config, work: impl FnOnce(Handle) -> F) -> F::
     let member = std::thread::spawn(move || {
         let (core, handle) = Core::open(config).unwrap();
         give.send(handle).unwrap();
-        runtime().block_on(core::run(core, |_| {}, async {
+        runtime().block_on(driver::run(core, |_| {}, async {
             let _ = stopped.await;
         }))
     });

@@ -9,10 +9,10 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use prost::Message;
 use support::{Client, Folder, block_on, frame, start};
+use trilith_member::status;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
-use trilith_proto::etcdserverpb::{self as pb, PutRequest, RangeRequest};
-use trilith_proto::{healthpb, v3electionpb, v3lockpb};
-use trilith_server::status;
+use trilith_proto::etcdserverpb::{PutRequest, RangeRequest};
+use trilith_proto::{etcdserverpb as pb, healthpb, v3electionpb, v3lockpb};
 
 /// The rows of the table, by name.
 fn rows() -> HashMap<&'static str, Vec<&'static str>> {

@@ -12,9 +12,9 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use support::Folder;
-use trilith_server::auth::jwt::Jwt;
-use trilith_server::auth::{Identity, Options, Provider};
-use trilith_server::status;
+use trilith_member::auth::{Identity, Provider, SignedTokens};
+use trilith_member::status;
+use trilith_server::auth;
 
 fn openssl(dir: &Path, line: &str) -> Output {
     let output = Command::new("openssl").args(line.split(' ')).current_dir(dir).output().unwrap();
@@ -22,9 +22,9 @@ fn openssl(dir: &Path, line: &str) -> Output {
     output
 }
 
-fn open(dir: &Path, options: &str) -> Result<Arc<Jwt>, String> {
+fn open(dir: &Path, options: &str) -> Result<Arc<dyn SignedTokens>, String> {
     let options = options.replace("=@", &format!("={}/", dir.display()));
-    match Options::open(&format!("jwt,{options}"), Duration::ZERO, 4)?.provider {
+    match auth::open(&format!("jwt,{options}"), Duration::ZERO, 4)?.provider {
         Provider::Jwt(jwt) => Ok(jwt),
         other => panic!("{other:?}"),
     }
@@ -179,6 +179,6 @@ fn a7_what_cannot_be_used_is_refused_at_the_start() {
         let error = open(dir, options).unwrap_err();
         assert!(error.starts_with(why), "{options}: {error}");
     }
-    assert!(Options::open("bogus", Duration::ZERO, 4).is_err());
-    assert!(matches!(Options::open("", Duration::ZERO, 4).unwrap().provider, Provider::Nothing));
+    assert!(auth::open("bogus", Duration::ZERO, 4).is_err());
+    assert!(matches!(auth::open("", Duration::ZERO, 4).unwrap().provider, Provider::Nothing));
 }

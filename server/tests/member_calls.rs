@@ -10,11 +10,14 @@ use prost::Message;
 use support::{Client, Folder, block_on};
 use tokio::sync::oneshot;
 use trilith_disk::RealDisk;
+use trilith_member::config::Config;
+use trilith_member::core::Core;
+use trilith_member::service::cluster::{Peers, Promoting};
+use trilith_member::url::Url;
 use trilith_proto::etcdserverpb as pb;
-use trilith_server::config::url::Url;
-use trilith_server::core::{self, Config, Core};
+use trilith_server::driver;
 use trilith_server::rpc::{Api, Options, Server, Stop};
-use trilith_server::service::cluster::{Peers, Promoting};
+use trilith_server::runtime::Tokio;
 
 /// A member that has no way to others.
 #[derive(Debug)]
@@ -33,18 +36,19 @@ impl Peers for Alone {
 /// Runs a lone member and its client port in this process, for as long as a test takes.
 fn with_member<F: Future<Output = ()>>(name: &str, test: impl FnOnce(Client) -> F) {
     let folder = Folder::new(name);
-    let config = Config { unix_ms: 1_700_000_000_000, ..Config::new(folder.0.clone(), Arc::new(RealDisk)) };
+    let config =
+        Config { unix_ms: 1_700_000_000_000, ..Config::new(folder.0.clone(), Arc::new(RealDisk), &Tokio) };
     block_on(async {
         let (core, handle) = Core::open(config).unwrap();
         let (end, ends) = oneshot::channel::<()>();
-        let core = tokio::task::spawn_local(core::run(core, |_| {}, async {
+        let core = tokio::task::spawn_local(driver::run(core, |_| {}, async {
             let _ = ends.await;
         }));
         assert!(handle.ready().await);
         let server = Server::bind(vec![(Url::parse("http://127.0.0.1:0").unwrap(), None)], false).unwrap();
         let address = server.local_addrs().unwrap()[0];
         let (stop, stopped) = Stop::new();
-        let api = Api::new(handle, Arc::new(Alone), 1 << 20, Duration::from_secs(600));
+        let api = Api::new(handle, Arc::new(Alone), Arc::default(), 1 << 20, Duration::from_secs(600));
         let options = Options {
             receive_limit: 2 << 20,
             slow_call: Duration::MAX,

@@ -14,9 +14,9 @@ use tokio::net::TcpListener;
 use trilith_disk::STEP_MAX;
 use trilith_engine::Store;
 use trilith_engine::bolt::Export;
+use trilith_member::core::PeerEvent;
+use trilith_member::url::Url;
 use trilith_proto::raftpb::{Message, MessageType};
-use trilith_server::config::url::Url;
-use trilith_server::core::PeerEvent;
 use trilith_server::peer::{Listener, Options, Remote, Transport};
 
 /// Two members, and everything between them goes through proxies: to 1, and to 2.

@@ -9,11 +9,11 @@ use peers::{Answer, Node, Proxy, ask, block_on, files, message};
 use prost::Message as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use trilith_member::apply::members::Member;
+use trilith_member::core::PeerEvent;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest};
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use trilith_proto::raftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
-use trilith_server::apply::members::Member;
-use trilith_server::core::PeerEvent;
 
 const FROM: (&str, &str) = ("X-Server-From", "2");
 const VERSION: (&str, &str) = ("X-Server-Version", "3.7.4");

@@ -20,10 +20,10 @@ use tokio::time::timeout;
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_engine::bolt::{Export, Import, import};
+use trilith_member::apply::members::Member;
+use trilith_member::core::PeerEvent;
+use trilith_member::url::Url;
 use trilith_proto::raftpb::{Message, MessageType};
-use trilith_server::apply::members::Member;
-use trilith_server::config::url::Url;
-use trilith_server::core::PeerEvent;
 use trilith_server::peer::{
     Listener, Options, PeerError, Remote, Transport, fetch_downgrade_enabled, fetch_members, fetch_version,
 };

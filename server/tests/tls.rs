@@ -17,9 +17,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ProtocolVersion;
+use trilith_member::reply::Reply;
+use trilith_member::url::Url;
 use trilith_proto::mvccpb::KeyValue;
-use trilith_server::config::url::Url;
-use trilith_server::reply::Reply;
 use trilith_server::rpc::{Call, Options, Routes, Server, Stop};
 use trilith_server::tls::{Acceptor, Connector, HANDSHAKES_MAX, Handshakes};
 use trilith_testkit::free_address;
@@ -540,7 +540,7 @@ fn peers_check_each_other() {
         let (came, said) = meet(&one, &stranger, "127.0.0.1").await;
         assert!(!came && said.is_err());
         // Certificates that sign themselves know nobody, and check nobody.
-        let urls = trilith_server::config::url::parse_list("https://127.0.0.1:1").unwrap();
+        let urls = trilith_member::url::parse_list("https://127.0.0.1:1").unwrap();
         let folder = bed.files.path("fixtures/peer");
         let own = trilith_server::tls::self_signed(Settings::default(), &folder, &urls, 1).unwrap();
         assert_eq!(meet(&own, &own, "somewhere.example").await, (true, Ok(b'x')));

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use trilith_server::core::Handle;
+use trilith_member::core::Handle;
 
 use crate::member::{Member, poll};
 use crate::world::World;

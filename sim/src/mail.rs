@@ -11,9 +11,9 @@ use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_engine::Root;
 use trilith_engine::bolt::{CHUNK_BYTES, Export};
+use trilith_member::core::{LeaseAsked, Outgoing, PeerEvent, stored_snapshot};
+use trilith_member::status::Status;
 use trilith_proto::raftpb;
-use trilith_server::core::{LeaseAsked, Outgoing, PeerEvent, stored_snapshot};
-use trilith_server::status::Status;
 
 use crate::member::{Member, poll};
 use crate::net::Transfer;

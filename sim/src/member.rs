@@ -8,9 +8,13 @@ use std::time::Duration;
 use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
 use trilith_engine::{CheckpointJob, CompactionJob, ShrinkScan};
-use trilith_server::core::{Config, Core, Fatal, Handle, InstallJob, LogRead, Membership, Peer, ScrubJob};
-use trilith_server::reply::Reply;
-use trilith_server::status::Status;
+use trilith_member::config::{Config, Peer};
+use trilith_member::core::{Core, Handle, InstallJob, Membership};
+use trilith_member::error::Fatal;
+use trilith_member::reply::Reply;
+use trilith_member::runtime::Inline;
+use trilith_member::status::Status;
+use trilith_member::upkeep::{LogRead, ScrubJob};
 
 use crate::clock::Clock;
 use crate::random::Random;
@@ -126,7 +130,7 @@ pub fn small(number: u64, count: u64, seed: u64) -> Config {
         raft_tail_bytes: 2 << 10,
         lease_checkpoints: true,
         seed: seed ^ number << 32,
-        ..Config::new("data".into(), Arc::new(SimDisk::new()) as Arc<dyn Disk>)
+        ..Config::new("data".into(), Arc::new(SimDisk::new()) as Arc<dyn Disk>, &Inline)
     }
 }
 
@@ -206,7 +210,7 @@ impl Member {
     }
 
     /// Its published state; None while it is down.
-    pub fn facts(&self) -> Option<trilith_server::core::Facts> {
+    pub fn facts(&self) -> Option<trilith_member::core::Facts> {
         self.process.as_ref().map(|process| process.handle.facts())
     }
 }

@@ -164,7 +164,7 @@ impl World {
 
     fn rests(&self) -> bool {
         let facts: Vec<_> = self.members.values().filter_map(|member| member.facts()).collect();
-        let same = |of: fn(&trilith_server::core::Facts) -> u64| facts.iter().all(|f| of(f) == of(&facts[0]));
+        let same = |of: fn(&trilith_member::core::Facts) -> u64| facts.iter().all(|f| of(f) == of(&facts[0]));
         facts.len() == self.members.len()
             && same(|facts| facts.applied)
             && same(|facts| facts.leader)

@@ -8,10 +8,12 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::time::Duration;
 
 use trilith_disk::sim::Survivors;
-use trilith_server::apply::members;
-use trilith_server::core::{Config, Fatal, LeaseAsked, PeerEvent};
-use trilith_server::reply::Reply;
-use trilith_server::status::Status;
+use trilith_member::apply::members;
+use trilith_member::config::Config;
+use trilith_member::core::{LeaseAsked, PeerEvent};
+use trilith_member::error::Fatal;
+use trilith_member::reply::Reply;
+use trilith_member::status::Status;
 
 use crate::judge::Judge;
 use crate::mail::{Installation, LATENCY, Letter};

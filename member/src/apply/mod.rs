@@ -125,7 +125,7 @@ pub fn apply(store: &mut Store, command: Command, cx: &mut Context<'_>) -> Resul
         }
     }
     let had_room = cx.quota.has_room(quota::db_size(store), quota::cost(&command));
-    let ops = Ops::of(&command);
+    let ops = ops_of(&command);
     let answer = match command {
         Command::Put(request) => in_txn(store, cx, |txn, header, buf| txn::put(txn, &request, header, buf))?,
         Command::DeleteRange(request) => {
@@ -336,6 +336,19 @@ fn set_cluster_version(
     }
     members::put_cluster_version(store, &request.ver)?;
     Ok(empty_answer())
+}
+
+/// The operations of a single command. Those of a transaction are counted as they are executed.
+fn ops_of(command: &Command) -> Ops {
+    match command {
+        Command::Range(_) => Ops { ranges: 1, ..Ops::default() },
+        Command::Put(put) => {
+            let put_bytes = (put.key.len() + put.value.len()) as u64;
+            Ops { puts: 1, put_bytes, ..Ops::default() }
+        }
+        Command::DeleteRange(_) => Ops { deletes: 1, ..Ops::default() },
+        _ => Ops::default(),
+    }
 }
 
 /// Sets a member's name and client URLs. Ignores a member that has been removed since the request was proposed.

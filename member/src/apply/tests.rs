@@ -38,13 +38,13 @@ impl Bench {
         let mut store = store();
         Bench {
             auth: Auth::restore(&mut store).unwrap(),
-            logins: Logins::new(Default::default()),
+            logins: Logins::new(Default::default(), &crate::runtime::Inline),
             store,
             lessor: Mutex::new(Lessor::new(2)),
             changes: Vec::new(),
             alarms: Alarms::default(),
             quota: Quota::new(0),
-            metrics: Metrics::default(),
+            metrics: Metrics::new(command::KINDS),
         }
     }
 

@@ -6,9 +6,9 @@ use base64::engine::general_purpose::NO_PAD;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 
 /// The valid costs.
-pub(super) const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
+pub const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 /// The cost if --bcrypt-cost is invalid.
-pub(super) const DEFAULT_COST: u32 = 10;
+pub const DEFAULT_COST: u32 = 10;
 /// bcrypt uses only this many bytes of a password. Longer ones are rejected when they are set.
 pub(super) const PASSWORD_BYTES_MAX: usize = 72;
 

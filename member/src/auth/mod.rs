@@ -5,10 +5,6 @@
 //! update this state but must never depend on it, because it differs between members.
 
 mod bcrypt;
-mod der;
-pub mod jwt;
-mod keys;
-mod options;
 pub mod passwords;
 pub mod tokens;
 
@@ -16,9 +12,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jwt::Jwt;
+use crate::runtime::Runtime;
+use crate::status::Status;
 use passwords::Passwords;
 use tokens::Tokens;
+
+pub use bcrypt::{COSTS as BCRYPT_COSTS, DEFAULT_COST as BCRYPT_DEFAULT_COST};
 
 /// The credentials of a call. Clones share them.
 #[derive(Clone, Default)]
@@ -80,9 +79,19 @@ pub enum Provider {
     /// Random tokens, which every member stores in memory.
     Simple,
     /// Signed JSON Web Tokens, which no member has to store.
-    Jwt(Arc<Jwt>),
+    Jwt(Arc<dyn SignedTokens>),
     /// No tokens: only client certificates identify callers.
     Nothing,
+}
+
+/// Issues and verifies signed tokens. The embedding supplies it, because it needs key files and the wall clock.
+pub trait SignedTokens: fmt::Debug + Send + Sync {
+    /// Issues a token for a user whose password was correct at this auth revision. Signing can take several
+    /// milliseconds.
+    fn sign(&self, user: &str, revision: u64) -> Result<String, Status>;
+
+    /// Verifies a token and returns its user. None if it is invalid or has expired.
+    fn identity(&self, token: &str) -> Option<Identity>;
 }
 
 impl Default for Options {
@@ -108,11 +117,11 @@ pub struct Logins {
 
 impl Logins {
     /// Creates the state without any logins.
-    pub fn new(options: Options) -> Logins {
+    pub fn new(options: Options, runtime: &'static dyn Runtime) -> Logins {
         Logins {
             provider: options.provider,
             tokens: Tokens::new(options.token_ttl),
-            passwords: Passwords::new(options.bcrypt_cost),
+            passwords: Passwords::new(options.bcrypt_cost, runtime),
         }
     }
 }

@@ -22,6 +22,7 @@ use tokio::sync::Semaphore;
 
 use super::bcrypt;
 use crate::blocking;
+use crate::runtime::Runtime;
 use crate::status::{Code, Status};
 
 /// How long a verified password stays in the cache.
@@ -33,6 +34,7 @@ const TOO_LONG: Status = Status::new(Code::Unknown, "bcrypt: password length exc
 
 /// Verifies and hashes passwords.
 pub struct Passwords {
+    runtime: &'static dyn Runtime,
     cost: u32,
     turns: Semaphore,
     key: hmac::Key,
@@ -59,10 +61,11 @@ pub(super) fn random<const N: usize>() -> Result<[u8; N], Status> {
 
 impl Passwords {
     /// Creates a verifier that hashes new passwords with this cost.
-    pub fn new(cost: u32) -> Passwords {
+    pub fn new(cost: u32, runtime: &'static dyn Runtime) -> Passwords {
         let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new());
         Passwords {
+            runtime,
             cost: if bcrypt::COSTS.contains(&cost) { cost } else { bcrypt::DEFAULT_COST },
             turns: Semaphore::new((cores / 2).max(1)),
             key: key.expect("a process that cannot get random numbers from the system cannot start"),
@@ -80,7 +83,7 @@ impl Passwords {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let _turn = self.turns.acquire().await.map_err(Status::internal)?;
-        blocking::run(move || Ok(work())).await
+        blocking::run(self.runtime, move || Ok(work())).await
     }
 
     /// Hashes a new password, in the format that entries of the log have.
@@ -134,6 +137,7 @@ pub fn stored(password: &str, hashed: &str, entry: u64) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::Inline;
 
     fn run<F: Future>(call: F) -> F::Output {
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(call)
@@ -141,7 +145,7 @@ mod tests {
 
     #[test]
     fn a_right_password_is_known_for_a_while_and_for_one_hash() {
-        let passwords = Passwords::new(4);
+        let passwords = Passwords::new(4, &Inline);
         let hash = |password: &str| {
             let hashed = run(passwords.hash(password.to_owned())).unwrap();
             stored("", &hashed, 0).unwrap()
@@ -168,7 +172,7 @@ mod tests {
         assert_ne!(stored("plain", "", 8), Some(first.clone()));
         assert!(bcrypt::is_of(b"plain", &first));
         assert_eq!(stored("", "no base64!", 7), None);
-        let long = run(Passwords::new(4).hash("x".repeat(73)));
+        let long = run(Passwords::new(4, &Inline).hash("x".repeat(73)));
         assert_eq!(long, Err(TOO_LONG));
     }
 }

@@ -19,7 +19,7 @@ use crate::status::{self, Status};
 
 /// What is on its way.
 #[derive(Debug)]
-pub(super) struct Raising {
+pub(crate) struct Raising {
     no_space: Announcement,
     corrupt: Announcement,
     /// Answered as soon as NOSPACE stands, or cannot be proposed.

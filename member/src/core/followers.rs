@@ -15,7 +15,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the leader knows of the others' delay.
 #[derive(Debug, Default)]
-pub(super) struct Followers {
+pub(crate) struct Followers {
     /// Commit indexes and their times, oldest first: the first one is `BEHIND` old, once there are enough.
     commits: VecDeque<(Duration, u64)>,
     behind: Vec<u64>,

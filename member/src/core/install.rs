@@ -23,10 +23,12 @@ use trilith_proto::raftpb;
 use trilith_raft::RaftError;
 use trilith_wal::Replay;
 
-use super::{Config, Core, Fatal};
+use super::Core;
 use crate::apply::alarm::Alarms;
 use crate::apply::auth::Auth;
 use crate::apply::{members, restore_leases};
+use crate::config::Config;
+use crate::error::Fatal;
 use crate::status::{self, Status};
 
 /// The new store, until it takes the place of the old one.
@@ -36,15 +38,15 @@ pub const STORED: &str = ".snap.db";
 
 /// A MsgSnap whose database is stored.
 #[derive(Debug)]
-pub(super) struct Received {
-    pub(super) message: raftpb::Message,
+pub(crate) struct Received {
+    pub(crate) message: raftpb::Message,
     /// Told when a store is made of it, or why none is.
-    pub(super) answer: oneshot::Sender<Result<(), Status>>,
+    pub(crate) answer: oneshot::Sender<Result<(), Status>>,
 }
 
 /// How far a snapshot is.
 #[derive(Debug, Default)]
-pub(super) enum Installing {
+pub(crate) enum Installing {
     #[default]
     Idle,
     /// Its database is stored.
@@ -126,7 +128,7 @@ impl InstallJob {
             Part::Rename => {
                 trilith_failpoint::hit("applyBeforeOpenSnapshot");
                 rename(&self.config, &new, &path).map_err(|error| error.to_string())?;
-                let store = Store::open(super::boot::store_options(&self.config, &path));
+                let store = Store::open(crate::start::boot::store_options(&self.config, &path));
                 let store = store.map_err(|error| error.to_string())?;
                 if self.config.lock_memory
                     && let Err(error) = store.lock_in_memory()
@@ -171,7 +173,7 @@ fn make(
 
 /// What the database need not have. Both checkpoints of the new store are whole then.
 fn complete_state(config: &Config, to: &Path, metadata: &raftpb::SnapshotMetadata) -> Result<(), StoreError> {
-    let mut store = Store::open(super::boot::store_options(config, to))?;
+    let mut store = Store::open(crate::start::boot::store_options(config, to))?;
     members::put_conf_state(&mut store, &metadata.conf_state.clone().unwrap_or_default())?;
     if trilith_failpoint::bug("bugHalfSnapshot") {
         let last = store.view().last(trilith_engine::TreeId::Key)?.key().map(<[u8]>::to_vec);
@@ -202,7 +204,7 @@ fn rename(config: &Config, from: &Path, to: &Path) -> Result<(), Fatal> {
 
 /// At the start: a new store takes the old one's place if the log has its mark, and goes otherwise, like all that was
 /// stored. The store to go on with.
-pub(super) fn complete(config: &Config, store: Store, replay: Option<&Replay>) -> Result<Store, Fatal> {
+pub(crate) fn complete(config: &Config, store: Store, replay: Option<&Replay>) -> Result<Store, Fatal> {
     let disk = config.disk.as_ref();
     let (dir, path) = (config.snap_dir(), config.store_path());
     let new = dir.join(NEW);
@@ -211,7 +213,8 @@ pub(super) fn complete(config: &Config, store: Store, replay: Option<&Replay>) -
     let applied = store.applied().0;
     let mut store = store;
     if disk.exists(&new) {
-        let offered = Store::open(super::boot::store_options(config, &new)).map(|store| store.applied());
+        let offered =
+            Store::open(crate::start::boot::store_options(config, &new)).map(|store| store.applied());
         let is_marked = |(index, term): &(u64, u64)| {
             marks.iter().any(|mark| (mark.index, mark.term) == (Some(*index), Some(*term)))
         };
@@ -221,7 +224,7 @@ pub(super) fn complete(config: &Config, store: Store, replay: Option<&Replay>) -
                     "finishing the installation of a snapshot, which was interrupted before its last step");
                 drop(store);
                 rename(config, &new, &path)?;
-                store = Store::open(super::boot::store_options(config, &path))?;
+                store = Store::open(crate::start::boot::store_options(config, &path))?;
             }
             _ => disk.remove(&new).map_err(failed)?,
         }
@@ -348,12 +351,12 @@ impl Core {
     }
 
     /// Whether nothing may begin that works on the store in use, since it is about to be replaced.
-    pub(super) fn awaits_install(&self) -> bool {
+    pub(crate) fn awaits_install(&self) -> bool {
         matches!(self.installing, Installing::Made(_)) || self.is_replacing()
     }
 
     /// Whether the log goes on behind another state than that of the store in use.
-    pub(super) fn is_replacing(&self) -> bool {
+    pub(crate) fn is_replacing(&self) -> bool {
         use Installing::{Marked, Renamed, Renaming, Taken};
         matches!(self.installing, Taken | Marked(_) | Renaming(_) | Renamed(..))
     }

@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use trilith_raft::Status as RaftStatus;
 
-use super::{Config, Core, Fatal};
-use crate::logging;
+use super::Core;
+use crate::config::Config;
+use crate::error::Fatal;
+use crate::log_value;
 use crate::status::{self, Status};
 
 /// Time after the start within which the first election may be hastened.
@@ -21,7 +23,7 @@ const COMPLAINT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The leader as this member sees it.
 #[derive(Debug)]
-pub(super) struct Leadership {
+pub(crate) struct Leadership {
     /// 0 for nobody.
     pub(super) leader: u64,
     /// When the last leader was first seen; None before the first.
@@ -36,7 +38,7 @@ pub(super) struct Leadership {
 }
 
 impl Leadership {
-    pub(super) fn new(config: &Config) -> Leadership {
+    pub(crate) fn new(config: &Config) -> Leadership {
         Leadership {
             leader: 0,
             elected: None,
@@ -74,7 +76,7 @@ impl Core {
     }
 
     /// Whether this member leads, and has applied the first entry of its term.
-    pub(super) fn is_primary(&self) -> bool {
+    pub(crate) fn is_primary(&self) -> bool {
         self.leadership.primary_term != 0
     }
 
@@ -108,7 +110,7 @@ impl Core {
         Ok(())
     }
 
-    pub(super) fn is_lone_voter(&self) -> bool {
+    pub(crate) fn is_lone_voter(&self) -> bool {
         self.conf_state.voters == [self.member_id] && self.conf_state.voters_outgoing.is_empty()
     }
 
@@ -149,9 +151,9 @@ impl Core {
         self.observations.late_heartbeat_at = self.now + COMPLAINT_INTERVAL;
         let interval = self.config.heartbeat;
         log::warn!(
-            "heartbeat-interval":% = logging::duration(interval),
-            "expected-duration":% = logging::duration(2 * interval),
-            "exceeded-duration":% = logging::duration(self.now.saturating_sub(due + interval));
+            "heartbeat-interval":% = log_value::duration(interval),
+            "expected-duration":% = log_value::duration(2 * interval),
+            "exceeded-duration":% = log_value::duration(self.now.saturating_sub(due + interval));
             "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
         );
     }

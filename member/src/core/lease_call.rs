@@ -107,7 +107,7 @@ impl Handle {
             Err(error) if error == status::LEADER_CHANGED => return Err(status::NOT_PRIMARY),
             led => led?,
         }
-        blocking::failpoint("beforeCheckpointInLeaseRenew").await;
+        blocking::failpoint(self.runtime(), "beforeCheckpointInLeaseRenew").await;
         if self.is_checkpointed(lease) {
             // Its remaining TTL goes first (L12).
             let checkpoints = vec![LeaseCheckpoint { id: lease, remaining_ttl: 0 }];
@@ -156,7 +156,7 @@ impl Handle {
     pub async fn lease_left(&self, id: i64, keys: bool) -> Result<Option<Left>, Status> {
         let here = async || {
             if self.is_primary() {
-                blocking::failpoint("beforeLookupWhenLeaseTimeToLive").await;
+                blocking::failpoint(self.runtime(), "beforeLookupWhenLeaseTimeToLive").await;
             }
             self.lease_left_here(id, keys).await
         };

@@ -17,33 +17,33 @@ use trilith_proto::{etcdserverpb as pb, membershippb, raftpb};
 use trilith_raft::{Body, Committed, Node, Output, RaftError};
 use trilith_wal::WalError;
 
+use super::LeaseAsked;
 use super::alarm::Raising;
-use super::auto_compaction::AutoCompaction;
-use super::checkpoints::Checkpoints;
-use super::compaction::Compaction;
 use super::install::Installing;
 use super::leadership::Leadership;
-use super::log_cut::LogCut;
 use super::observations::Observations;
 use super::peers::{Outgoing, Transfers};
-use super::pressure::Pressure;
 use super::reads::Reads;
-use super::scrub::Scrubbing;
-use super::shared::{Facts, Inbox, Shared};
-use super::shrink::Shrinking;
+use super::shared::{Facts, Handle, Inbox, Shared};
 use super::version::ClusterVersion;
 use super::waiters::{OwnProposal, Purpose, Waiter, Waiters};
-use super::{Config, Fatal, LeaseAsked};
 use crate::apply::alarm::Alarms;
 use crate::apply::auth::Auth;
 use crate::apply::command::{self, Command};
 use crate::apply::conf_change::conf_change;
 use crate::apply::{self, Answer, Applied, ApplyError, Context, members, quota, v2};
-use crate::lease;
+use crate::config::Config;
+use crate::error::Fatal;
 use crate::metrics::Stopwatch;
 use crate::reply::Reply;
-use crate::slow;
-use crate::status;
+use crate::upkeep::auto_compaction::AutoCompaction;
+use crate::upkeep::checkpoints::Checkpoints;
+use crate::upkeep::compaction::Compaction;
+use crate::upkeep::log_truncation::LogCut;
+use crate::upkeep::pressure::Pressure;
+use crate::upkeep::scrub::Scrubbing;
+use crate::upkeep::shrink::Shrinking;
+use crate::{lease, slow, status};
 
 /// How often time-outs are looked for and the shared time moves on, at least.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(100);
@@ -61,7 +61,7 @@ const LOST_AFTER: u32 = 3;
 
 /// Something that every member does once, through the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Announcement {
+pub(crate) enum Announcement {
     Needed,
     UnderWay,
     Done,
@@ -77,13 +77,13 @@ enum Proposed {
 /// The core. Owned by one task.
 #[derive(Debug)]
 pub struct Core {
-    pub(super) node: Node,
-    pub(super) store: Store,
-    pub(super) shared: Arc<Shared>,
-    pub(super) config: Config,
-    pub(super) member_id: u64,
-    pub(super) conf_state: raftpb::ConfState,
-    pub(super) waiters: Waiters,
+    pub(crate) node: Node,
+    pub(crate) store: Store,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) config: Config,
+    pub(crate) member_id: u64,
+    pub(crate) conf_state: raftpb::ConfState,
+    pub(crate) waiters: Waiters,
     pub(super) reads: Reads,
     /// Proposals that raft has not taken yet, since nobody leads.
     backlog: VecDeque<(u64, Proposed)>,
@@ -91,26 +91,26 @@ pub struct Core {
     publication: Announcement,
     pub(super) version: ClusterVersion,
     revokes_under_way: usize,
-    pub(super) alarms: Alarms,
+    pub(crate) alarms: Alarms,
     pub(super) auth: Auth,
     pub(super) raising: Raising,
-    pub(super) checkpoints: Checkpoints,
-    pub(super) pressure: Pressure,
-    pub(super) scrubbing: Scrubbing,
-    pub(super) shrinking: Shrinking,
-    pub(super) compaction: Compaction,
-    pub(super) auto_compaction: AutoCompaction,
+    pub(crate) checkpoints: Checkpoints,
+    pub(crate) pressure: Pressure,
+    pub(crate) scrubbing: Scrubbing,
+    pub(crate) shrinking: Shrinking,
+    pub(crate) compaction: Compaction,
+    pub(crate) auto_compaction: AutoCompaction,
     pub(super) transfers: Transfers,
     pub(super) outgoing: Outgoing,
     /// Calls for the leader.
     pub(super) lease_calls: Vec<LeaseAsked>,
     pub(super) installing: Installing,
-    pub(super) cut: LogCut,
+    pub(crate) cut: LogCut,
     /// When to end, since this member was removed.
     pub(super) ends_at: Option<Duration>,
     /// When the next message of a peer that makes no sense is worth a warning.
     pub(super) complains_at: Duration,
-    pub(super) now: Duration,
+    pub(crate) now: Duration,
     tick_at: Duration,
     housekeeping_at: Duration,
     lease_scan_at: Duration,
@@ -121,13 +121,13 @@ pub struct Core {
     pub(super) out: Output,
     inbox: Inbox,
     changes: Vec<Change>,
-    pub(super) answers: Vec<(oneshot::Sender<Answer>, Answer)>,
+    pub(crate) answers: Vec<(oneshot::Sender<Answer>, Answer)>,
     /// Length of the answers that this step has given.
     answer_bytes: usize,
 }
 
 impl Core {
-    pub(super) fn new(
+    pub(crate) fn new(
         node: Node,
         mut store: Store,
         shared: Arc<Shared>,
@@ -188,8 +188,9 @@ impl Core {
         Ok(core)
     }
 
-    pub(super) fn shared(&self) -> Arc<Shared> {
-        Arc::clone(&self.shared)
+    /// A handle to this core, without a caller.
+    pub fn handle(&self) -> Handle {
+        Handle::new(Arc::clone(&self.shared))
     }
 
     /// Readable when `step` should be called because of the log; None when steps themselves do the writing.
@@ -344,7 +345,7 @@ impl Core {
         }
     }
 
-    pub(super) fn send_answers(&mut self) {
+    pub(crate) fn send_answers(&mut self) {
         for (sender, answer) in self.answers.drain(..) {
             // Whoever has gone away meanwhile does not mind.
             let _ = sender.send(answer);
@@ -352,7 +353,7 @@ impl Core {
     }
 
     /// Proposes something of the core's own.
-    pub(super) fn propose_own(&mut self, purpose: Purpose, command: &Command) {
+    pub(crate) fn propose_own(&mut self, purpose: Purpose, command: &Command) {
         let id = self.shared.next_request_id();
         let own = OwnProposal { purpose, kind: command.kind(), watch: Stopwatch::start() };
         self.waiters.add(id, self.now, Waiter::Core(own));
@@ -418,7 +419,7 @@ impl Core {
     }
 
     /// Whether the last step has left committed entries to the next one.
-    pub(super) fn has_more_to_apply(&self) -> bool {
+    pub fn has_more_to_apply(&self) -> bool {
         !self.out.committed.is_empty() && !self.is_replacing()
     }
 
@@ -686,7 +687,8 @@ mod tests {
     fn i3_an_entry_that_is_not_understood_ends_the_member_by_name() {
         for (data, named) in [(&[0xe2, 0xea, 0x04, 0x00][..], "[9900]"), (&[0x22, 0x7f], "does not decode")] {
             let disk = SimDisk::new();
-            let config = Config { map: false, ..Config::new("data".into(), Arc::new(disk)) };
+            let config =
+                Config { map: false, ..Config::new("data".into(), Arc::new(disk), &crate::runtime::Inline) };
             let (mut core, handle) = Core::open(config).unwrap();
             core.step(Duration::ZERO).unwrap();
             let applied = handle.facts().applied;

@@ -6,7 +6,7 @@ use super::followers::Followers;
 use super::waits::Syncs;
 
 #[derive(Debug, Default)]
-pub(super) struct Observations {
+pub(crate) struct Observations {
     pub(super) syncs: Syncs,
     /// How long this step has been applying entries.
     pub(super) applying: Duration,

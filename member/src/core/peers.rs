@@ -12,16 +12,17 @@ use trilith_proto::raftpb;
 use trilith_raft::RaftError;
 
 use super::shared::{PeerEvent, Transfer};
-use super::{Core, Fatal, LeaseAsked};
+use super::{Core, LeaseAsked};
 use crate::apply::members::{self, Member};
 use crate::apply::v2_store;
+use crate::error::Fatal;
 use crate::status;
 
 /// L8: from the removal of this member to its end.
 const PAUSE_AFTER_REMOVAL: Duration = Duration::from_secs(1);
 
 /// What a member that was removed says once: when it hears of that, or when it is started again.
-pub(super) const REMOVED: &str = "the member has been permanently removed from the cluster: to add it again, run \
+pub(crate) const REMOVED: &str = "the member has been permanently removed from the cluster: to add it again, run \
     'etcdctl member add', delete its data directory and start it with --initial-cluster-state=existing";
 
 /// From one complaint about a peer's message to the next.
@@ -53,7 +54,7 @@ pub struct Membership {
 
 /// Those who wait for another leader.
 #[derive(Debug, Default)]
-pub(super) struct Transfers(Vec<Transfer>);
+pub(crate) struct Transfers(Vec<Transfer>);
 
 impl Core {
     /// What has to be sent since this was last called, if anything.

@@ -35,7 +35,7 @@ enum Complaint {
 
 /// The rounds of this member, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Reads {
+pub(crate) struct Reads {
     gathering: Vec<Reading>,
     rounds: VecDeque<Round>,
     /// The log has said since the last answer that there is none, or that readers were given up.
@@ -49,7 +49,7 @@ impl Reads {
     }
 
     /// Begins a round if anybody waits for one; the context to ask with.
-    pub(super) fn begin(&mut self, now: Duration, context: impl FnOnce() -> u64) -> Option<u64> {
+    pub(crate) fn begin(&mut self, now: Duration, context: impl FnOnce() -> u64) -> Option<u64> {
         self.gathering.retain(|reader| !reader.answer.is_closed());
         if self.gathering.is_empty() {
             return None;
@@ -85,7 +85,7 @@ impl Reads {
     }
 
     /// Lets through whoever waits for an index up to here.
-    pub(super) fn release(&mut self, applied: u64, now: Duration) {
+    pub(crate) fn release(&mut self, applied: u64, now: Duration) {
         while let Some(&Round { began, index: Some((index, known)), .. }) = self.rounds.front()
             && index <= applied
         {

@@ -15,19 +15,20 @@ use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_proto::raftpb;
 use trilith_wal::Stats;
 
-use super::Config;
 use super::install::Received;
 use super::lease_call::LeaseAsked;
-use super::pressure::takes_space;
 use crate::apply::Answer;
 use crate::apply::auth::{RightsCache, Switch};
 use crate::apply::command::{self, Command};
 use crate::apply::quota::Quota;
 use crate::auth::{Caller, Identity, Logins};
+use crate::config::Config;
 use crate::lease::{Lessor, Renewal};
 use crate::metrics::{Metrics, Stopwatch};
 use crate::reply::Reply;
+use crate::runtime::Runtime;
 use crate::status::{self, Status};
+use crate::upkeep::pressure::takes_space;
 use crate::watch::Hub;
 
 /// Z2: committed entries that may wait to be applied.
@@ -75,50 +76,50 @@ struct FactCells {
 
 /// A proposal on its way to the core.
 #[derive(Debug)]
-pub(super) struct Proposal {
-    pub(super) id: u64,
-    pub(super) data: Bytes,
+pub(crate) struct Proposal {
+    pub(crate) id: u64,
+    pub(crate) data: Bytes,
     pub(super) started: Duration,
     /// Runs since its caller came.
     pub(super) watch: Stopwatch,
-    pub(super) answer: oneshot::Sender<Answer>,
+    pub(crate) answer: oneshot::Sender<Answer>,
 }
 
 /// Somebody who waits for a read point.
 #[derive(Debug)]
-pub(super) struct Reading {
+pub(crate) struct Reading {
     pub(super) started: Duration,
-    pub(super) answer: oneshot::Sender<Result<(), Status>>,
+    pub(crate) answer: oneshot::Sender<Result<(), Status>>,
 }
 
 /// A change of the group on its way to the core, which gives it its id.
 #[derive(Debug)]
-pub(super) struct ConfProposal {
-    pub(super) id: u64,
-    pub(super) change: raftpb::ConfChange,
+pub(crate) struct ConfProposal {
+    pub(crate) id: u64,
+    pub(crate) change: raftpb::ConfChange,
     pub(super) started: Duration,
-    pub(super) answer: oneshot::Sender<Answer>,
+    pub(crate) answer: oneshot::Sender<Answer>,
 }
 
 /// Somebody wants another member to lead.
 #[derive(Debug)]
-pub(super) struct Transfer {
-    pub(super) to: u64,
+pub(crate) struct Transfer {
+    pub(crate) to: u64,
     pub(super) started: Duration,
-    pub(super) answer: oneshot::Sender<Result<(), Status>>,
+    pub(crate) answer: oneshot::Sender<Result<(), Status>>,
 }
 
 /// What came in since the core last looked.
 #[derive(Debug, Default)]
-pub(super) struct Inbox {
+pub(crate) struct Inbox {
     pub(super) proposals: Vec<Proposal>,
     pub(super) conf_changes: Vec<ConfProposal>,
     pub(super) reads: Vec<Reading>,
     /// Those who want the store's file made shorter.
     pub(super) defragments: Vec<oneshot::Sender<()>>,
     pub(super) transfers: Vec<Transfer>,
-    pub(super) peers: Vec<PeerEvent>,
-    pub(super) snapshots: Vec<Received>,
+    pub(crate) peers: Vec<PeerEvent>,
+    pub(crate) snapshots: Vec<Received>,
     /// For the leader.
     pub(super) leases: Vec<LeaseAsked>,
     /// How many of `peers` carry proposals: they have a limit of their own.
@@ -176,7 +177,7 @@ pub struct Overflow;
 const PEER_EVENTS_MAX: usize = 4096;
 
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(crate) struct Shared {
     cluster_id: u64,
     member_id: u64,
     max_request_bytes: usize,
@@ -187,6 +188,7 @@ pub(super) struct Shared {
     unix_ms: u64,
     quota: Quota,
     request_timeout: Duration,
+    runtime: &'static dyn Runtime,
     inbox: Mutex<Inbox>,
     wake: Notify,
     facts: FactCells,
@@ -204,7 +206,7 @@ pub(super) struct Shared {
     /// The auth revision; 0 with auth off.
     auth_revision: AtomicU64,
     pub(super) logins: Logins,
-    pub(super) metrics: Arc<Metrics>,
+    pub(crate) metrics: Arc<Metrics>,
     /// Proposals that wait, and what the log says of itself, as of a moment ago.
     figures: Mutex<(usize, Stats)>,
     /// Of callers whose reads were held against them.
@@ -216,7 +218,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn new(
+    pub(crate) fn new(
         config: &Config,
         member_id: u64,
         cluster_id: u64,
@@ -233,6 +235,7 @@ impl Shared {
             unix_ms: config.unix_ms,
             quota: config.quota,
             request_timeout: config.request_timeout(),
+            runtime: config.runtime,
             inbox: Mutex::default(),
             wake: Notify::new(),
             facts: FactCells::default(),
@@ -242,11 +245,11 @@ impl Shared {
             disk_full: AtomicBool::new(false),
             now_nanos: AtomicU64::new(0),
             last_request_id: AtomicU64::new(first_request_id(member_id, config.unix_ms ^ config.seed)),
-            hub: Hub::new(reader.clone()),
+            hub: Hub::new(reader.clone(), config.runtime),
             reader,
             lessor: Mutex::new(lessor),
             auth_revision: AtomicU64::new(0),
-            logins: Logins::new(config.auth.clone()),
+            logins: Logins::new(config.auth.clone(), config.runtime),
             metrics: Arc::clone(&config.metrics),
             figures: Mutex::default(),
             rights: Mutex::default(),
@@ -275,7 +278,7 @@ impl Shared {
     }
 
     /// Swaps the inbox for the one given, whose queues are empty.
-    pub(super) fn take(&self, empty: &mut Inbox) {
+    pub(crate) fn take(&self, empty: &mut Inbox) {
         let mut inbox = self.inbox();
         (empty.woken, empty.closed, empty.peer_proposals) = (false, inbox.closed, 0);
         std::mem::swap(&mut *inbox, empty);
@@ -292,20 +295,16 @@ impl Shared {
         self.contacts.0.get().is_none_or(|contact| contact(id).is_some_and(|since| since > time))
     }
 
-    pub(super) async fn woken(&self) {
-        self.wake.notified().await;
-    }
-
     pub(super) fn set_now(&self, now: Duration) {
         self.now_nanos.store(now.as_nanos() as u64, Ordering::Relaxed);
     }
 
     /// The core's time as of its last step.
-    pub(super) fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         Duration::from_nanos(self.now_nanos.load(Ordering::Relaxed))
     }
 
-    pub(super) fn unix_seconds(&self) -> u64 {
+    pub(crate) fn unix_seconds(&self) -> u64 {
         (self.unix_ms + self.now().as_millis() as u64) / 1000
     }
 
@@ -314,7 +313,7 @@ impl Shared {
         self.last_request_id.fetch_add(1, Ordering::Relaxed).wrapping_add(1)
     }
 
-    pub(super) fn lessor(&self) -> MutexGuard<'_, Lessor> {
+    pub(crate) fn lessor(&self) -> MutexGuard<'_, Lessor> {
         self.lessor.lock().expect("no holder of this lock panics")
     }
 
@@ -362,7 +361,7 @@ impl Shared {
         self.auth_revision.load(Ordering::Acquire)
     }
 
-    pub(super) fn set_disk_full(&self, full: bool) {
+    pub(crate) fn set_disk_full(&self, full: bool) {
         self.disk_full.store(full, Ordering::Release);
     }
 
@@ -423,13 +422,23 @@ fn first_request_id(member_id: u64, start: u64) -> u64 {
 /// Every request that is made with a handle is made for its caller: for nobody, unless `called_by` says who it is.
 #[derive(Debug, Clone)]
 pub struct Handle {
-    pub(super) shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     pub(super) caller: Caller,
 }
 
 impl Handle {
-    pub(super) fn new(shared: Arc<Shared>) -> Handle {
+    pub(crate) fn new(shared: Arc<Shared>) -> Handle {
         Handle { shared, caller: Caller::default() }
+    }
+
+    /// Waits until the inbox has something for the core. Only the task that steps the core may call this.
+    pub async fn woken(&self) {
+        self.shared.wake.notified().await;
+    }
+
+    /// The runtime that the embedding has supplied.
+    pub(crate) fn runtime(&self) -> &'static dyn Runtime {
+        self.shared.runtime
     }
 
     /// Proposes a request and waits until it has been applied here. The answer is the encoded response of the
@@ -571,7 +580,7 @@ impl Handle {
         answered.await.unwrap_or(Err(status::STOPPED))
     }
 
-    pub(super) fn ask_to_defragment(&self, answer: oneshot::Sender<()>) -> Result<(), Status> {
+    pub(crate) fn ask_to_defragment(&self, answer: oneshot::Sender<()>) -> Result<(), Status> {
         self.shared.put(|inbox| inbox.defragments.push(answer))
     }
 
@@ -618,7 +627,7 @@ impl Handle {
     }
 
     /// Proposals that wait to be applied, and what the log says of itself, as of a moment ago.
-    pub(crate) fn figures(&self) -> (usize, Stats) {
+    pub fn figures(&self) -> (usize, Stats) {
         self.shared.figures.lock().expect("no holder of this lock panics").clone()
     }
 
@@ -676,7 +685,7 @@ impl Handle {
     }
 
     /// Whether this member leads and has its lessor running.
-    pub(super) fn is_primary(&self) -> bool {
+    pub(crate) fn is_primary(&self) -> bool {
         self.shared.lessor().is_primary()
     }
 
@@ -719,7 +728,7 @@ mod tests {
     #[test]
     fn z2_requests_are_refused_while_too_many_entries_wait_to_be_applied() {
         let disk = std::sync::Arc::new(trilith_disk::sim::SimDisk::new());
-        let config = Config { map: false, ..Config::new("data".into(), disk) };
+        let config = Config { map: false, ..Config::new("data".into(), disk, &crate::runtime::Inline) };
         let (_core, handle) = crate::core::Core::open(config).unwrap();
         let put = Command::Put(trilith_proto::etcdserverpb::PutRequest::default());
         for (commit, refused) in [(5001, None), (5002, Some(status::TOO_MANY_REQUESTS))] {

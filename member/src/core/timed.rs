@@ -8,7 +8,7 @@ use trilith_disk::{File, Layer};
 
 /// Syncs are timed.
 #[derive(Debug)]
-pub(super) struct Timed(pub(super) Histogram);
+pub(crate) struct Timed(pub(crate) Histogram);
 
 impl Layer for Timed {
     type Kept = Histogram;

@@ -28,7 +28,7 @@ type Version = (u32, u32, u32);
 
 /// What the core knows of the cluster's version.
 #[derive(Debug, Default)]
-pub(super) struct ClusterVersion {
+pub(crate) struct ClusterVersion {
     /// What the store says.
     known: Option<Version>,
     /// Of the downgrade that is under way, as the store says.
@@ -44,7 +44,7 @@ pub(super) struct ClusterVersion {
 
 impl ClusterVersion {
     /// As the store says.
-    pub(super) fn new(view: View<'_>) -> Result<ClusterVersion, StoreError> {
+    pub(crate) fn new(view: View<'_>) -> Result<ClusterVersion, StoreError> {
         let text = members::cluster_version(view)?;
         let downgrade = downgrade::get(view)?;
         let target = Some(downgrade.target_version).filter(|_| downgrade.enabled);

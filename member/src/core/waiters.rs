@@ -15,7 +15,7 @@ use crate::metrics::Stopwatch;
 
 /// Who waits for an entry.
 #[derive(Debug)]
-pub(super) enum Waiter {
+pub(crate) enum Waiter {
     /// A handler.
     Call(oneshot::Sender<Answer>),
     /// The core itself.
@@ -24,16 +24,16 @@ pub(super) enum Waiter {
 
 /// A proposal of the core's own.
 #[derive(Debug)]
-pub(super) struct OwnProposal {
+pub(crate) struct OwnProposal {
     pub(super) purpose: Purpose,
     /// The kind of its command, and how long it has taken: for the metrics.
-    pub(super) kind: usize,
+    pub(crate) kind: usize,
     pub(super) watch: Stopwatch,
 }
 
 /// Why the core proposes something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(crate) enum Purpose {
     /// To raise this alarm.
     Alarm(AlarmType),
     /// To compact to this revision, as `--auto-compaction-*` ask for.
@@ -80,7 +80,7 @@ impl Waiter {
 
 /// A waiter and how far its proposal is.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(crate) struct Waiting {
     pub(super) started: Duration,
     /// When raft took the proposal: since then it may be in the log.
     pub(super) proposed: Option<Duration>,
@@ -91,10 +91,10 @@ pub(super) struct Waiting {
 
 /// All waiters, by request id.
 #[derive(Debug, Default)]
-pub(super) struct Waiters(HashMap<u64, Waiting>);
+pub(crate) struct Waiters(HashMap<u64, Waiting>);
 
 impl Waiters {
-    pub(super) fn add(&mut self, id: u64, started: Duration, waiter: Waiter) {
+    pub(crate) fn add(&mut self, id: u64, started: Duration, waiter: Waiter) {
         self.insert(id, Waiting { started, proposed: None, watch: None, waiter });
     }
 
@@ -115,16 +115,16 @@ impl Waiters {
         debug_assert!(before.is_none(), "request ids are unique");
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
     /// The waiter of a request, if there is one.
-    pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut Waiting> {
+    pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut Waiting> {
         self.0.get_mut(&id)
     }
 
-    pub(super) fn take(&mut self, id: u64) -> Option<Waiter> {
+    pub(crate) fn take(&mut self, id: u64) -> Option<Waiter> {
         self.0.remove(&id).map(|waiting| waiting.waiter)
     }
 
@@ -137,7 +137,7 @@ impl Waiters {
     }
 
     /// Whether anybody waits for that request.
-    pub(super) fn contains(&self, id: u64) -> bool {
+    pub(crate) fn contains(&self, id: u64) -> bool {
         self.0.contains_key(&id)
     }
 

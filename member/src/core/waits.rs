@@ -18,7 +18,7 @@ const SYNCS_MAX: usize = 2000;
 
 /// When a proposal came, by the core's time, and when raft took it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Times {
+pub(crate) struct Times {
     pub(super) started: Duration,
     pub(super) proposed: Duration,
     /// Runs since its caller came.
@@ -27,7 +27,7 @@ pub(super) struct Times {
 
 /// Up to which entry the log was durable at which time, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Syncs(VecDeque<(u64, Duration)>);
+pub(crate) struct Syncs(VecDeque<(u64, Duration)>);
 
 impl Syncs {
     /// The log is durable up to an entry now.

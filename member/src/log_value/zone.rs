@@ -13,7 +13,7 @@ const FOLDERS: [&str; 4] =
 static ZONE: OnceLock<TimeZone> = OnceLock::new();
 
 /// Reads the zone, once, from the variable TZ or the machine's configuration.
-pub(super) fn read() {
+pub fn read() {
     let named = std::env::var("TZ").ok();
     // UTC is as good as an unknown zone, and etcd takes it as well.
     let _ = find(named.as_deref()).map(|zone| ZONE.set(zone));

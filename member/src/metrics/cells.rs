@@ -18,18 +18,21 @@ thread_local!(static PART: usize = NEXT.fetch_add(1, Ordering::Relaxed) % PARTS)
 
 /// A set of counters, identified by number.
 #[derive(Debug)]
-pub(super) struct Cells([Box<[AtomicU64]>; PARTS]);
+pub struct Cells([Box<[AtomicU64]>; PARTS]);
 
 impl Cells {
-    pub(super) fn new(count: usize) -> Cells {
+    /// Creates `count` counters.
+    pub fn new(count: usize) -> Cells {
         Cells(std::array::from_fn(|_| (0..count).map(|_| AtomicU64::new(0)).collect()))
     }
 
-    pub(super) fn add(&self, at: usize, more: u64) {
+    /// Adds to a counter.
+    pub fn add(&self, at: usize, more: u64) {
         self.0[PART.with(|part| *part)][at].fetch_add(more, Ordering::Relaxed);
     }
 
-    pub(super) fn sum(&self, at: usize) -> u64 {
+    /// The value of a counter.
+    pub fn sum(&self, at: usize) -> u64 {
         self.0.iter().map(|part| part[at].load(Ordering::Relaxed)).sum()
     }
 }
@@ -67,7 +70,8 @@ pub struct Times {
 }
 
 impl Times {
-    pub(super) fn new(name: &str, kinds: Vec<Vec<String>>) -> Times {
+    /// Creates the histograms of a metric. `kinds` has the label values of each.
+    pub fn new(name: &str, kinds: Vec<Vec<String>>) -> Times {
         let row = row(name);
         let bounds: Vec<u64> = row.buckets.iter().map(|seconds| (seconds * 1e9).round() as u64).collect();
         let cells = Cells::new(kinds.len() * (bounds.len() + 2));
@@ -79,14 +83,15 @@ impl Times {
         self.bounds.len() + 2
     }
 
-    pub(super) fn observe(&self, kind: usize, took: Duration) {
+    /// Counts an event.
+    pub fn observe(&self, kind: usize, took: Duration) {
         let (nanos, first) = (took.as_nanos() as u64, kind * self.width());
         self.cells.add(first + self.bounds.partition_point(|bound| *bound < nanos), 1);
         self.cells.add(first + self.width() - 1, nanos);
     }
 
     /// The histograms for the page. Kinds without events are omitted unless `preset` is set.
-    pub(super) fn family(&self, preset: bool) -> MetricFamily {
+    pub fn family(&self, preset: bool) -> MetricFamily {
         let mut metrics = Vec::new();
         for (kind, values) in self.kinds.iter().enumerate() {
             let cell = |at: usize| self.cells.sum(kind * self.width() + at);
@@ -103,7 +108,7 @@ impl Times {
 }
 
 /// Builds a histogram. `counts` has one element more than `bounds`, for the values above them.
-pub(super) fn histogram(bounds: &[f64], counts: &[u64], sum: f64) -> Histogram {
+pub fn histogram(bounds: &[f64], counts: &[u64], sum: f64) -> Histogram {
     let mut so_far = 0;
     let buckets = bounds.iter().zip(counts).map(|(bound, count)| {
         so_far += count;
@@ -120,7 +125,7 @@ pub(super) fn histogram(bounds: &[f64], counts: &[u64], sum: f64) -> Histogram {
 }
 
 /// Pairs the labels of a metric with their values, sorted by name as the Prometheus library does.
-pub(super) fn labels(row: &Row, values: &[impl AsRef<str>]) -> Vec<LabelPair> {
+pub fn labels(row: &Row, values: &[impl AsRef<str>]) -> Vec<LabelPair> {
     assert_eq!(row.labels.len(), values.len(), "{}", row.name);
     let pairs = row.labels.iter().zip(values).map(|(name, value)| {
         let mut pair = LabelPair::default();
@@ -133,7 +138,8 @@ pub(super) fn labels(row: &Row, values: &[impl AsRef<str>]) -> Vec<LabelPair> {
     pairs
 }
 
-pub(super) fn family(row: &Row, metrics: Vec<Metric>) -> MetricFamily {
+/// Combines the values of a metric with its definition.
+pub fn family(row: &Row, metrics: Vec<Metric>) -> MetricFamily {
     let mut family = MetricFamily::default();
     family.set_name(row.name.to_owned());
     family.set_help(row.help.to_owned());

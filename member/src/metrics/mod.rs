@@ -1,54 +1,38 @@
 //! The member's metrics, served at `/metrics`: etcd's metrics as far as they apply, and a few of our own.
 //!
 //! Events are counted in the member's [`Metrics`] when they happen. Values that can be read from the member's state
-//! are collected when a client requests the page (`page.rs`). Names, types, labels and buckets come from a table
+//! are collected by the server when it renders the page. Names, types, labels and buckets come from a table
 //! (`table.rs`).
 //!
 //! Counting takes no lock on the request path, and no decision depends on a metric. Labels with values from clients
 //! have a bounded number of values.
 
-mod calls;
-mod cells;
-mod page;
+pub mod cells;
 mod peers;
-mod process;
-mod table;
+pub mod table;
 
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use prometheus::proto::MetricFamily;
 use prometheus::{Histogram, HistogramTimer, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
-use trilith_tls::Source;
 
-pub(crate) use calls::{Calls, Counting, Sending};
-pub use cells::{Stopwatch, Times};
-pub(crate) use page::page;
-pub(crate) use peers::OfPeer;
-
-use crate::apply::command::{Command, KINDS};
 use crate::status::{self, Code, Status};
 use table::Maker;
+
+pub use cells::{Stopwatch, Times};
+pub use peers::{OfPeer, Transfer};
 
 /// The label of read-only transactions, which are no commands of the log.
 const READ_ONLY_TXN: &str = "ReadonlyTxn";
 /// The API version in the labels of applied entries.
 const VERSION: &str = "v3";
 
-/// Facts about the process.
-#[derive(Debug, Default)]
-pub struct Process {
-    /// Feature gates: name, stage, and whether it is enabled.
-    pub features: Vec<(&'static str, &'static str, bool)>,
-    /// The certificates of the listeners, by port.
-    pub certificates: Vec<(&'static str, Arc<Source>)>,
-}
-
 /// The metrics that are updated as events happen.
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
-    process: OnceLock<Process>,
-    pub(crate) calls: Arc<Calls>,
+    /// The kind of request that read-only transactions count as.
+    read_only_txn: usize,
     requests: Times,
     applies: Times,
     ranges: Times,
@@ -80,14 +64,18 @@ pub struct Metrics {
     pub(crate) defragmenting: IntGauge,
     pub(crate) installing: IntGauge,
     pub(crate) store_syncs: Histogram,
-    pub(crate) received_snapshots: Histogram,
-    pub(crate) received_snapshot_syncs: Histogram,
+    /// How long it takes to store a received snapshot.
+    pub received_snapshots: Histogram,
+    /// How long it takes to sync a received snapshot.
+    pub received_snapshot_syncs: Histogram,
     pub(crate) compacted: IntCounter,
     pub(crate) compacted_at: IntGauge,
     pub(crate) compaction_pauses: Histogram,
     pub(crate) compactions: Histogram,
-    pub(crate) healthy: IntCounter,
-    pub(crate) unhealthy: IntCounter,
+    /// Health checks that passed.
+    pub healthy: IntCounter,
+    /// Health checks that failed.
+    pub unhealthy: IntCounter,
     pub(crate) checks: IntGaugeVec,
     pub(crate) checks_done: IntCounterVec,
     pages: IntCounterVec,
@@ -122,11 +110,12 @@ fn by_success(names: impl Iterator<Item = Vec<String>>) -> Vec<Vec<String>> {
     names.flat_map(both).collect()
 }
 
-impl Default for Metrics {
-    fn default() -> Metrics {
+impl Metrics {
+    /// Creates the metrics. `commands` has the name of each kind of command.
+    pub fn new(commands: &[&str]) -> Metrics {
         let registry = Registry::new();
         let make = Maker(&registry);
-        let kinds = || KINDS.iter().copied();
+        let kinds = || commands.iter().copied();
         let requests = kinds().chain([READ_ONLY_TXN]).map(|kind| vec![kind.to_owned()]);
         let applies = kinds().map(|kind| vec![VERSION.to_owned(), kind.to_owned()]);
         let pages = make.counters("promhttp_metric_handler_requests_total");
@@ -134,8 +123,7 @@ impl Default for Metrics {
             pages.with_label_values(&[code]);
         }
         Metrics {
-            process: OnceLock::new(),
-            calls: Arc::new(Calls::new()),
+            read_only_txn: commands.len(),
             requests: Times::new("etcd_server_request_duration_seconds", by_success(requests)),
             applies: Times::new("etcd_server_apply_duration_seconds", by_success(applies)),
             ranges: Times::new("etcd_server_range_duration_seconds", by_success([Vec::new()].into_iter())),
@@ -204,17 +192,21 @@ impl WatchSends {
 }
 
 impl Metrics {
-    /// Sets the facts about the process. Called once.
-    pub fn set_process(&self, process: Process, extensive: bool) {
-        if extensive {
-            self.calls.set_extensive();
-        }
-        // A second call has no effect.
-        let _ = self.process.set(process);
+    /// The current values of all metrics.
+    pub fn families(&self) -> Vec<MetricFamily> {
+        let mut families = self.registry.gather();
+        families.extend([&self.requests, &self.applies, &self.ranges].map(|times| times.family(false)));
+        families.extend(self.watch_sends.all().map(|times| times.family(true)));
+        families
+    }
+
+    /// Counts a successful request for the metrics.
+    pub fn scraped(&self) {
+        self.pages.with_label_values(&["200"]).inc();
     }
 
     /// Counts a message that could not be received on a stream. A client that cancels its stream is not a failure.
-    pub(crate) fn receive_failed(&self, stream: &str, status: &Status) {
+    pub fn receive_failed(&self, stream: &str, status: &Status) {
         if status.code != Code::Canceled {
             self.stream_failures.with_label_values(&["receive", stream]).inc();
         }
@@ -234,7 +226,7 @@ impl Metrics {
 
     /// Counts a read-only transaction.
     pub(crate) fn read_txn(&self, ok: bool, took: Duration) {
-        self.observe_request(KINDS.len(), ok, took);
+        self.observe_request(self.read_only_txn, ok, took);
     }
 
     /// Counts a range. `took` is the time of reading the store, `whole` that of the request.
@@ -268,12 +260,12 @@ impl Metrics {
     }
 
     /// Counts a response to a request on a watch stream.
-    pub(crate) fn controlled(&self, took: Duration) {
+    pub fn controlled(&self, took: Duration) {
         self.watch_sends.control.observe(0, took);
     }
 
     /// Counts a message to a watcher. One without events is a progress response.
-    pub(crate) fn delivered(&self, events: usize, took: Duration) {
+    pub fn delivered(&self, events: usize, took: Duration) {
         let sends = &self.watch_sends;
         if events == 0 {
             return sends.progress.observe(0, took);
@@ -284,25 +276,10 @@ impl Metrics {
     }
 
     /// Counts a health check of `/livez` or `/readyz`.
-    pub(crate) fn checked(&self, of: &str, name: &str, ok: bool) {
+    pub fn checked(&self, of: &str, name: &str, ok: bool) {
         self.checks.with_label_values(&[of, name]).set(i64::from(ok));
         let status = if ok { "success" } else { "error" };
         self.checks_done.with_label_values(&[of, name, status]).inc();
-    }
-}
-
-impl Ops {
-    /// The operations of a single command. Those of a transaction are counted as they are executed.
-    pub(crate) fn of(command: &Command) -> Ops {
-        match command {
-            Command::Range(_) => Ops { ranges: 1, ..Ops::default() },
-            Command::Put(put) => {
-                let put_bytes = (put.key.len() + put.value.len()) as u64;
-                Ops { puts: 1, put_bytes, ..Ops::default() }
-            }
-            Command::DeleteRange(_) => Ops { deletes: 1, ..Ops::default() },
-            _ => Ops::default(),
-        }
     }
 }
 

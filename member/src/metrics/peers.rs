@@ -71,19 +71,26 @@ impl Peers {
 
 /// The metrics of one other member.
 #[derive(Debug)]
-pub(crate) struct OfPeer {
-    pub(crate) active: IntGauge,
-    pub(crate) disconnected: IntCounter,
-    pub(crate) received_bytes: IntCounter,
-    pub(crate) received_failures: IntCounter,
-    pub(crate) sent_bytes: IntCounter,
-    pub(crate) sent_failures: IntCounter,
-    pub(crate) round_trips: Histogram,
+pub struct OfPeer {
+    /// 1 while the member is connected.
+    pub active: IntGauge,
+    /// Lost connections.
+    pub disconnected: IntCounter,
+    /// Bytes received from the member.
+    pub received_bytes: IntCounter,
+    /// Messages that could not be received.
+    pub received_failures: IntCounter,
+    /// Bytes sent to the member.
+    pub sent_bytes: IntCounter,
+    /// Messages that could not be sent.
+    pub sent_failures: IntCounter,
+    /// Round-trip times of probes.
+    pub round_trips: Histogram,
 }
 
 impl Metrics {
     /// The metrics of member `id`, as seen by member `own`.
-    pub(crate) fn of_peer(&self, own: u64, id: u64) -> OfPeer {
+    pub fn of_peer(&self, own: u64, id: u64) -> OfPeer {
         let (own, id) = (format!("{own:x}"), format!("{id:x}"));
         let peers = &self.peers;
         OfPeer {
@@ -98,19 +105,19 @@ impl Metrics {
     }
 
     /// Counts the start of sending a database to another member.
-    pub(crate) fn sends_snapshot(&self, to: u64) -> Transfer {
+    pub fn sends_snapshot(&self, to: u64) -> Transfer {
         self.peers.sending.begin(to)
     }
 
     /// Counts the start of receiving a database from another member.
-    pub(crate) fn receives_snapshot(&self, from: u64) -> Transfer {
+    pub fn receives_snapshot(&self, from: u64) -> Transfer {
         self.peers.receiving.begin(from)
     }
 }
 
 /// A running transfer of a database. It counts as failed unless `arrived` is called.
 #[derive(Debug)]
-pub(crate) struct Transfer {
+pub struct Transfer {
     _under_way: UnderWay,
     /// The counter that is incremented when the transfer ends.
     outcome: IntCounter,
@@ -118,7 +125,8 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
-    pub(crate) fn arrived(mut self) {
+    /// Ends the transfer as a success.
+    pub fn arrived(mut self) {
         self.outcome = self.success.clone();
     }
 }

@@ -20,12 +20,14 @@ trilith_disk_full\tgauge\t\t\twrites are refused for lack of disk space: 1/0
 
 /// The definition of a metric.
 #[derive(Debug)]
-pub(super) struct Row {
+pub struct Row {
     pub(super) name: &'static str,
-    pub(super) kind: MetricType,
+    /// Counter, gauge or histogram.
+    pub kind: MetricType,
     pub(super) labels: Vec<&'static str>,
     pub(super) help: &'static str,
-    pub(super) buckets: Vec<f64>,
+    /// The upper bounds of a histogram's buckets.
+    pub buckets: Vec<f64>,
 }
 
 static ROWS: LazyLock<Vec<Row>> =
@@ -57,7 +59,7 @@ fn buckets_of(text: &str) -> Vec<f64> {
 }
 
 /// The definition of a metric. Panics if there is none with this name.
-pub(super) fn row(name: &str) -> &'static Row {
+pub fn row(name: &str) -> &'static Row {
     ROWS.iter().find(|row| row.name == name).unwrap_or_else(|| panic!("{name} is in no table of metrics"))
 }
 

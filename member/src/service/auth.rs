@@ -106,7 +106,7 @@ pub async fn authenticate(handle: &Handle, request: pb::AuthenticateRequest) -> 
 async fn signed(handle: &Handle, user: String, revision: u64, answer: Reply) -> Result<Reply, Status> {
     let Provider::Jwt(jwt) = &handle.logins().provider else { return Ok(answer) };
     let jwt = Arc::clone(jwt);
-    let token = blocking::run(move || jwt.sign(&user, revision)).await?;
+    let token = blocking::run(handle.runtime(), move || jwt.sign(&user, revision)).await?;
     let answer = pb::AuthenticateResponse::decode(answer.message()).map_err(Status::internal)?;
     Ok(Reply::of(&pb::AuthenticateResponse { token, ..answer }))
 }

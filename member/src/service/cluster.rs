@@ -8,17 +8,16 @@ use std::fmt::Debug;
 use std::pin::Pin;
 use std::time::Duration;
 
-use tokio::time::timeout;
-use trilith_proto::etcdserverpb as pb;
-use trilith_proto::ids;
 use trilith_proto::raftpb::{ConfChange, ConfChangeType};
+use trilith_proto::{etcdserverpb as pb, ids};
 
 use crate::apply::conf_change::promotion;
 use crate::apply::members::{self, Member};
-use crate::config::url::Url;
 use crate::core::Handle;
 use crate::reply::Reply;
+use crate::runtime::timeout;
 use crate::status::{self, Status};
+use crate::url::Url;
 
 /// A member counts as healthy once its connection has been up for this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
@@ -106,7 +105,8 @@ pub async fn member_promote(
     peers: &dyn Peers,
     request: pb::MemberPromoteRequest,
 ) -> Result<Reply, Status> {
-    let promoted = timeout(handle.request_timeout(), promote(handle, peers, request.id)).await;
+    let promoted =
+        timeout(handle.runtime(), handle.request_timeout(), promote(handle, peers, request.id)).await;
     let members = promoted.unwrap_or(Err(status::TIMEOUT)).map_err(|error| match handle.facts().leader {
         0 if error == status::TIMEOUT => status::NO_LEADER,
         _ => error,

@@ -28,6 +28,7 @@ use crate::apply::command::Command;
 use crate::blocking;
 use crate::core::Handle;
 use crate::reply::{Body, Reply};
+use crate::runtime::Runtime;
 use crate::status::{Code, Status};
 
 /// TTL in seconds of a lease that the server grants because the client named none, as in etcd.
@@ -73,7 +74,7 @@ async fn read(handle: &Handle, request: RangeRequest) -> Result<RangeResponse, S
     match kv::range(handle, request).await? {
         Body::Whole(reply) => decode(&reply),
         Body::Parts(mut parts) => {
-            let whole = blocking::read(move || {
+            let whole = blocking::read(handle.runtime(), move || {
                 let mut whole = Vec::new();
                 while let Some(part) = parts.next().transpose()? {
                     whole.extend_from_slice(&part);
@@ -145,7 +146,7 @@ impl Claim {
         value: Bytes,
     ) -> Result<Claim, Status> {
         let (handle, name) = (handle.clone(), name.clone());
-        ToTheEnd(Some(Box::pin(async move {
+        ToTheEnd::new(handle.runtime(), async move {
             let key = Bytes::from([&name[..], b"/", hex(lease).as_bytes()].concat());
             let count = Op::RequestRange(RangeRequest { count_only: true, ..claims(&name) });
             let put = Op::RequestPut(PutRequest { key: key.clone(), value, lease, ..PutRequest::default() });
@@ -161,7 +162,7 @@ impl Claim {
             let of_txn = answer.header.as_ref().map_or(0, |header| header.revision);
             let revision = found.as_ref().map_or(of_txn, |found| found.create_revision);
             Ok(Claim { handle, name, key, revision, header: answer.header, found, waits: count > 1 })
-        })))
+        })
         .await
     }
 
@@ -220,7 +221,7 @@ impl Claim {
         let request = if_created_at(&self.key, self.revision, [vec![Op::RequestDeleteRange(delete)], vec![]]);
         // The proposal needs a task that waits for its response, because the core drops proposals without a waiting
         // caller.
-        drop(ToTheEnd(Some(Box::pin(self.handle.propose(&Command::Txn(request))))));
+        drop(ToTheEnd::new(self.handle.runtime(), self.handle.propose(&Command::Txn(request))));
     }
 }
 
@@ -234,24 +235,33 @@ impl Drop for Claim {
 
 /// A future that completes even if its caller drops it: it then continues as a task. So its result is dropped
 /// properly, which deletes the key of a claim.
-struct ToTheEnd<T: 'static>(Option<Pin<Box<dyn Future<Output = T> + Send>>>);
+struct ToTheEnd<T: 'static> {
+    runtime: &'static dyn Runtime,
+    rest: Option<Pin<Box<dyn Future<Output = T> + Send>>>,
+}
+
+impl<T> ToTheEnd<T> {
+    fn new(runtime: &'static dyn Runtime, future: impl Future<Output = T> + Send + 'static) -> ToTheEnd<T> {
+        ToTheEnd { runtime, rest: Some(Box::pin(future)) }
+    }
+}
 
 impl<T: 'static> Future for ToTheEnd<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        let future = self.0.as_mut().expect("not polled after its end");
+        let future = self.rest.as_mut().expect("not polled after its end");
         let output = std::task::ready!(future.as_mut().poll(cx));
-        self.0 = None;
+        self.rest = None;
         Poll::Ready(output)
     }
 }
 
 impl<T: 'static> Drop for ToTheEnd<T> {
     fn drop(&mut self) {
-        // Without a runtime the process is shutting down, and the lease will end the claim.
-        if let (Some(rest), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
-            runtime.spawn(async move { drop(rest.await) });
+        // If the runtime drops the task, the lease will end the claim.
+        if let Some(rest) = self.rest.take() {
+            self.runtime.spawn(Box::pin(async move { drop(rest.await) }));
         }
     }
 }

@@ -13,17 +13,15 @@ use trilith_proto::etcdserverpb::{
 use super::intervals;
 use crate::apply::auth::permit;
 use crate::apply::command::Command;
-use crate::apply::list;
-use crate::apply::quota;
 use crate::apply::range::{self, Budget, Found, ReadError};
 use crate::apply::txn::{self, Execution, Target, TxnError};
-use crate::blocking;
+use crate::apply::{list, quota};
 use crate::core::Handle;
 use crate::metrics::Stopwatch;
 use crate::reply::{Body, Reply, put_embedded};
-use crate::slow;
+use crate::runtime::Runtime;
 use crate::status::{self, Status};
-use crate::trace;
+use crate::{blocking, slow, trace};
 
 /// The step of a read trace in which the store is read.
 const READ_STORE: &str = "range keys from the store";
@@ -49,7 +47,7 @@ pub async fn range(handle: &Handle, request: RangeRequest) -> Result<Body, Statu
     };
     let took = watch.lap();
     handle.metrics().ranged(answer.is_ok(), took, waited + took);
-    slow::range(handle, waited + took, &request, &answer);
+    slow::range(handle.metrics(), waited + took, handle.slow_apply(), &request, &answer);
     trace::range(&[(trace::READ_INDEX, waited), (READ_STORE, took)], &request, &answer);
     answer
 }
@@ -67,7 +65,7 @@ async fn read(handle: &Handle, request: &RangeRequest) -> Result<Body, Status> {
         done => return Ok(done?.into()),
     }
     let request = request.clone();
-    blocking::read(move || Ok(list::answer(root, request, header)?)).await
+    blocking::read(handle.runtime(), move || Ok(list::answer(root, request, header)?)).await
 }
 
 /// Writes a key-value pair.
@@ -114,7 +112,7 @@ pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Reply, Status> 
     let answer = only_read(handle, &request).await;
     let took = watch.lap();
     handle.metrics().read_txn(answer.is_ok(), took);
-    slow::read_only_txn(handle, took, &request, &answer);
+    slow::read_only_txn(handle.metrics(), took, handle.slow_apply(), &request, &answer);
     trace::read_only_txn(&[(trace::READ_INDEX, waited), (READ_STORE, took)]);
     answer
 }
@@ -141,7 +139,7 @@ async fn only_read(handle: &Handle, request: &TxnRequest) -> Result<Reply, Statu
         done => return done.map_err(Status::from)?,
     }
     let request = request.clone();
-    blocking::read(move || run(&request, Budget::UNLIMITED).map_err(Status::from)?).await
+    blocking::read(handle.runtime(), move || run(&request, Budget::UNLIMITED).map_err(Status::from)?).await
 }
 
 fn read_txn(
@@ -233,6 +231,7 @@ fn check_op(op: &RequestOp, max_ops: usize) -> Result<(), Status> {
 /// A range whose response is streamed in chunks. All chunks come from the same root.
 #[derive(Debug)]
 pub struct RangeStream {
+    runtime: &'static dyn Runtime,
     root: Root,
     request: RangeRequest,
     header: ResponseHeader,
@@ -271,6 +270,7 @@ pub async fn range_stream(handle: &Handle, request: RangeRequest) -> Result<Rang
     let header = header(handle, &root);
     let revision = if request.revision > 0 { request.revision } else { header.revision };
     Ok(RangeStream {
+        runtime: handle.runtime(),
         header,
         revision,
         chunk_bytes: handle.max_request_bytes(),
@@ -286,7 +286,7 @@ impl RangeStream {
     /// Returns the next message, and the stream to continue with. There is no message after the last one.
     pub async fn next_chunk(mut self) -> Result<(Option<Reply>, RangeStream), Status> {
         let Some(next) = self.next.take() else { return Ok((None, self)) };
-        blocking::read(move || {
+        blocking::read(self.runtime, move || {
             trilith_failpoint::hit("beforeRangeStreamChunk");
             let chunk = match next {
                 Next::Key(start) => self.chunk(&start)?,

@@ -4,13 +4,15 @@
 //! snapshot delays no other request, and a slow client holds little memory.
 
 use prometheus::HistogramTimer;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::sync::oneshot;
 use trilith_engine::bolt::{CHUNK_BYTES, Export};
 use trilith_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
 use crate::apply::members;
+use crate::blocking;
 use crate::core::Handle;
 use crate::reply::Reply;
+use crate::runtime::Runtime;
 use crate::status::Status;
 
 /// The number of messages in a batch, which are half a MiB together.
@@ -19,8 +21,9 @@ const PART: usize = (512 << 10) / CHUNK_BYTES;
 /// A snapshot that is being sent to a client.
 #[derive(Debug)]
 pub struct Snapshot {
+    runtime: &'static dyn Runtime,
     /// The task that reads the next batch. It returns the reader for the batches after that.
-    ahead: JoinHandle<Result<(Rest, Vec<Reply>), Status>>,
+    ahead: oneshot::Receiver<Result<(Rest, Vec<Reply>), Status>>,
     _timer: HistogramTimer,
 }
 
@@ -36,20 +39,21 @@ struct Rest {
 pub fn begin(handle: &Handle, _: SnapshotRequest) -> Result<Snapshot, Status> {
     handle.only_for_root()?;
     let root = handle.root();
-    let ahead = spawn_blocking(move || {
+    let runtime = handle.runtime();
+    let ahead = blocking::start(runtime, move || {
         let version = members::storage_version(root.view())?.unwrap_or_default();
         let export = Export::new(root)?;
         let left = export.total_bytes();
         Rest { export, left, version }.read()
     });
-    Ok(Snapshot { ahead, _timer: handle.metrics().snapshots.start_timer() })
+    Ok(Snapshot { runtime, ahead, _timer: handle.metrics().snapshots.start_timer() })
 }
 
 impl Snapshot {
     /// Returns the next messages. Empty after the last one.
     pub async fn next_part(&mut self) -> Result<Vec<Reply>, Status> {
         let (rest, part) = (&mut self.ahead).await.map_err(Status::internal)??;
-        self.ahead = spawn_blocking(move || rest.read());
+        self.ahead = blocking::start(self.runtime, move || rest.read());
         Ok(part)
     }
 }

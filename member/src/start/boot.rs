@@ -13,13 +13,16 @@ use trilith_proto::{ids, raftpb};
 use trilith_raft::Node;
 use trilith_wal::{Metadata, Replay, Wal, WalError};
 
-use super::adopt::adopt;
-use super::peers::REMOVED;
-use super::shared::{Handle, Shared};
-use super::timed::Timed;
-use super::{Config, Core, Fatal, Peer, force_new, install};
+use super::force_new;
+use super::takeover::adopt;
 use crate::apply::members::{self, Member};
 use crate::apply::restore_leases;
+use crate::config::{Config, Peer};
+use crate::core::peers::REMOVED;
+use crate::core::shared::{Handle, Shared};
+use crate::core::timed::Timed;
+use crate::core::{Core, install};
+use crate::error::Fatal;
 use crate::lease::Lessor;
 
 /// Who this member is.
@@ -63,7 +66,7 @@ impl Core {
     }
 }
 
-pub(super) fn store_options(config: &Config, path: &Path) -> trilith_engine::Options {
+pub(crate) fn store_options(config: &Config, path: &Path) -> trilith_engine::Options {
     trilith_engine::Options {
         path: path.to_owned(),
         disk: Arc::new(Layered(Arc::clone(&config.disk), Timed(config.metrics.store_syncs.clone()))),

@@ -14,9 +14,10 @@ use trilith_engine::View;
 use trilith_proto::raftpb::{ConfChange, ConfChangeType, Entry, EntryType, HardState};
 use trilith_wal::{EntryRef, Replay, Wal};
 
-use super::{Config, Fatal};
 use crate::apply::conf_change::promotion;
 use crate::apply::members::{self, Member};
+use crate::config::Config;
+use crate::error::Fatal;
 
 /// Makes log and replay those of a cluster of this member alone. `applied` is the store's.
 pub(super) fn leave_the_others(

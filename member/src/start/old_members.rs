@@ -23,9 +23,9 @@ const PIECE_BYTES: usize = 4 << 20;
 
 /// The members as of an entry.
 #[derive(Debug, Default)]
-pub(super) struct OldMembers {
+pub(crate) struct OldMembers {
     /// The entry's index; 0 for the time before the first.
-    pub(super) index: u64,
+    pub(crate) index: u64,
     /// None when the database has to say.
     known: Option<Membership>,
 }

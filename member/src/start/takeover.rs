@@ -17,10 +17,11 @@ use trilith_proto::raftpb;
 use trilith_wal::{Replay, Wal};
 
 use super::boot::{log_options, open_log};
-use super::install::stored_snapshot;
 use super::old_members::OldMembers;
-use super::{Config, Fatal};
 use crate::apply::members;
+use crate::config::Config;
+use crate::core::install::stored_snapshot;
+use crate::error::Fatal;
 
 /// The store while it is made, and until it takes the database's place.
 const NEW: &str = "db.trilith";

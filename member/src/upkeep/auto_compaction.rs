@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use trilith_proto::etcdserverpb as pb;
 
-use super::Core;
-use super::waiters::Purpose;
 use crate::apply::Answer;
 use crate::apply::command::Command;
+use crate::config::Retention;
+use crate::core::Core;
+use crate::core::waiters::Purpose;
 use crate::status;
 
 /// Between compactions by revision.
@@ -21,20 +22,9 @@ const PERIOD_MAX: Duration = Duration::from_secs(3600);
 /// Samples of the revision in such an interval.
 const SAMPLES: u32 = 10;
 
-/// How much of the history is kept: --auto-compaction-mode and --auto-compaction-retention.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Retention {
-    /// All of it.
-    All,
-    /// What is not older than this.
-    Period(Duration),
-    /// So many revisions.
-    Revisions(i64),
-}
-
 /// Where it stands.
 #[derive(Debug)]
-pub(super) struct AutoCompaction {
+pub(crate) struct AutoCompaction {
     retention: Retention,
     /// Revisions at the times of the last samples, oldest first.
     samples: VecDeque<i64>,
@@ -49,7 +39,7 @@ pub(super) struct AutoCompaction {
 }
 
 impl AutoCompaction {
-    pub(super) fn new(retention: Retention) -> AutoCompaction {
+    pub(crate) fn new(retention: Retention) -> AutoCompaction {
         let (due, wait) = match retention {
             Retention::Revisions(_) => (REVISION_INTERVAL, Duration::ZERO),
             Retention::Period(period) => (Duration::ZERO, period),
@@ -91,7 +81,7 @@ impl AutoCompaction {
 
 impl Core {
     /// Proposes a compaction, if one is due.
-    pub(super) fn compact_by_itself(&mut self) {
+    pub(crate) fn compact_by_itself(&mut self) {
         let (now, revision, leads) = (self.now, self.store.view().revision(), self.is_primary());
         let Some(revision) = self.auto_compaction.target(now, revision, leads) else { return };
         self.auto_compaction.under_way = true;
@@ -101,7 +91,7 @@ impl Core {
     }
 
     /// What came of it. After a failure the next sample tries again.
-    pub(super) fn compacted_by_itself(&mut self, revision: i64, answer: &Answer) {
+    pub(crate) fn compacted_by_itself(&mut self, revision: i64, answer: &Answer) {
         let state = &mut self.auto_compaction;
         state.under_way = false;
         match answer {

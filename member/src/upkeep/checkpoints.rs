@@ -8,17 +8,18 @@ use std::time::Duration;
 use trilith_engine::{CheckpointDone, CheckpointJob, StoreError};
 use trilith_proto::raftpb;
 
-use super::{Core, Fatal};
+use crate::core::Core;
+use crate::error::Fatal;
 
 /// From so many bytes on that are kept for readers of old states it is told.
 const KEPT_NOTABLE: u64 = 64 << 20;
 
 /// The state of the running checkpoint, and of what the next one will hold.
 #[derive(Debug, Default)]
-pub(super) struct Checkpoints {
+pub(crate) struct Checkpoints {
     /// The conf state as of the running one.
     running: Option<raftpb::ConfState>,
-    pub(super) began: Duration,
+    pub(crate) began: Duration,
     /// Bytes of entries applied since the last one began; and what the log had written by then.
     entry_bytes: u64,
     log_began: u64,
@@ -31,12 +32,12 @@ pub(super) struct Checkpoints {
 
 impl Checkpoints {
     /// Another store has taken the place of the one that was written, and is durable.
-    pub(super) fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         (self.running, self.entry_bytes, self.changed) = (None, 0, false);
     }
 
     /// An entry of so many bytes was applied.
-    pub(super) fn add_entry(&mut self, bytes: usize) {
+    pub(crate) fn add_entry(&mut self, bytes: usize) {
         self.entry_bytes += bytes as u64;
     }
 
@@ -54,12 +55,12 @@ impl Checkpoints {
 
 impl Core {
     /// Something changed in the store that is in no checkpoint yet.
-    pub(super) fn note_store_changed(&mut self) {
+    pub(crate) fn note_store_changed(&mut self) {
         self.checkpoints.changed = true;
     }
 
     /// Whether a job is under way that works on the store's file.
-    pub(super) fn works_on_store(&self) -> bool {
+    pub(crate) fn works_on_store(&self) -> bool {
         self.checkpoints.running.is_some() || self.shrinking.scanning || self.compaction.is_searching()
     }
 

@@ -12,8 +12,9 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use trilith_engine::{CompactionJob, ObsoleteRevisions, StoreError};
 
-use super::{Core, Fatal};
 use crate::apply::Answer;
+use crate::core::Core;
+use crate::error::Fatal;
 use crate::status::Status;
 
 /// How long a slice should take: what a put may have to wait at most on account of a compaction.
@@ -31,7 +32,7 @@ const PAUSE_IDLE: u32 = 1;
 
 /// How far the removal is.
 #[derive(Debug)]
-pub(super) struct Compaction {
+pub(crate) struct Compaction {
     stage: Stage,
     /// When the next slice may be removed.
     resume_at: Duration,
@@ -62,7 +63,7 @@ enum Stage {
 
 impl Compaction {
     /// Whether something is left from before a restart is for the store to say.
-    pub(super) fn new() -> Compaction {
+    pub(crate) fn new() -> Compaction {
         Compaction {
             stage: Stage::Wanted,
             resume_at: Duration::ZERO,
@@ -76,7 +77,7 @@ impl Compaction {
     }
 
     /// A compaction was marked.
-    pub(super) fn want(&mut self) {
+    pub(crate) fn want(&mut self) {
         if let Stage::Idle = self.stage {
             self.stage = Stage::Wanted;
         }
@@ -88,17 +89,17 @@ impl Compaction {
     }
 
     /// Another store has taken the place of the one that was searched.
-    pub(super) fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.stage = Stage::Wanted;
     }
 
     /// To be answered when everything up to the revision is removed.
-    pub(super) fn answer_after(&mut self, revision: i64, sender: oneshot::Sender<Answer>, answer: Answer) {
+    pub(crate) fn answer_after(&mut self, revision: i64, sender: oneshot::Sender<Answer>, answer: Answer) {
         self.waiting.push((revision, sender, answer));
     }
 
     /// When the core should be driven on account of this; None: no sooner than otherwise.
-    pub(super) fn deadline(&self) -> Option<Duration> {
+    pub(crate) fn deadline(&self) -> Option<Duration> {
         matches!(self.stage, Stage::Removing(_)).then_some(self.resume_at)
     }
 }

@@ -11,8 +11,8 @@ use std::time::Duration;
 use trilith_proto::raftpb;
 use trilith_wal::{EntryReader, WalError};
 
-use super::Core;
 use crate::apply::members::Member;
+use crate::core::Core;
 
 /// N6: how long the log waits for a member that got a snapshot and needs what follows it, but takes nothing.
 const PAUSE_AFTER_SNAPSHOT: Duration = Duration::from_secs(30);
@@ -24,7 +24,7 @@ const READ_BYTES: usize = 8 << 20;
 
 /// Where the log was cut, and what keeps it from being cut again.
 #[derive(Debug, Default)]
-pub(super) struct LogCut {
+pub(crate) struct LogCut {
     /// What was applied at the last cut.
     at: u64,
     /// The newest entry that is cut off.
@@ -57,11 +57,11 @@ impl Sent {
 }
 
 impl LogCut {
-    pub(super) fn snapshot_begins(&mut self, to: u64, index: u64) {
+    pub(crate) fn snapshot_begins(&mut self, to: u64, index: u64) {
         self.snapshots.insert(to, Sent { index, arrived: None, moved: Duration::ZERO, has: 0 });
     }
 
-    pub(super) fn snapshot_sent(&mut self, to: u64, delivered: bool, now: Duration) {
+    pub(crate) fn snapshot_sent(&mut self, to: u64, delivered: bool, now: Duration) {
         if let Some(sent) = self.snapshots.get_mut(&to) {
             (sent.arrived, sent.moved) = (Some(now), now);
             sent.index = if delivered { sent.index } else { 0 };
@@ -69,7 +69,7 @@ impl LogCut {
     }
 
     /// Nobody waits for a snapshot who is no member.
-    pub(super) fn keep_members(&mut self, members: &[Member]) {
+    pub(crate) fn keep_members(&mut self, members: &[Member]) {
         self.snapshots.retain(|id, _| members.iter().any(|member| member.id == *id));
     }
 
@@ -100,7 +100,7 @@ impl LogRead {
 
 impl Core {
     /// Entries up to here are applied: cuts the log if that is due.
-    pub(super) fn cut_log(&mut self, applied: u64) {
+    pub(crate) fn cut_log(&mut self, applied: u64) {
         let node = &self.node;
         let cut = applied.saturating_sub(self.config.catchup_entries);
         if applied < self.cut.at + self.config.snapshot_count

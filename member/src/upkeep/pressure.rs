@@ -18,8 +18,8 @@ use trilith_engine::StoreError;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{RequestOp, TxnRequest};
 
-use super::Core;
 use crate::apply::command::Command;
+use crate::core::Core;
 
 /// From an attempt that found no room to the next; doubled up to the longest.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -29,7 +29,7 @@ const PAUSE_FOR_LOG: Duration = Duration::from_secs(2);
 
 /// The member's want of space and memory.
 #[derive(Debug, Default)]
-pub(super) struct Pressure {
+pub(crate) struct Pressure {
     /// When the store's file may be tried again; None while it has room.
     retry_at: Option<Duration>,
     pause: Duration,
@@ -62,14 +62,14 @@ impl Core {
     }
 
     /// A checkpoint is durable.
-    pub(super) fn store_has_room(&mut self) {
+    pub(crate) fn store_has_room(&mut self) {
         self.pressure.retry_at = None;
         self.watch_space();
     }
 
     /// Refuses what would take space, as long as there is none for the store's file, or none for more of the log:
     /// which says so while it still has some for what is served.
-    pub(super) fn watch_space(&mut self) {
+    pub(crate) fn watch_space(&mut self) {
         let (store, log) = (self.pressure.retry_at.is_some(), self.node.log_full());
         let full = store || log;
         if full != self.pressure.full {
@@ -84,7 +84,7 @@ impl Core {
     }
 
     /// Whether proposals have to wait, because of what is in memory and a checkpoint is about to free.
-    pub(super) fn holds_back(&mut self) -> bool {
+    pub(crate) fn holds_back(&mut self) -> bool {
         let budget = self.config.memory_budget;
         let joined = self.store.memory_since_checkpoint();
         let holds = self.store.memory_bytes() >= budget / 4 * 3 && joined >= Some(budget / 4);
@@ -98,7 +98,7 @@ impl Core {
 }
 
 /// Whether a request adds to what is stored.
-pub(super) fn takes_space(command: &Command) -> bool {
+pub(crate) fn takes_space(command: &Command) -> bool {
     match command {
         Command::Put(_) | Command::LeaseGrant(_) => true,
         Command::Txn(txn) => has_puts(txn),

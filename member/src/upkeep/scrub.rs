@@ -11,7 +11,7 @@ use std::time::Duration;
 use trilith_engine::{Root, Scrub};
 use trilith_proto::etcdserverpb::AlarmType;
 
-use super::Core;
+use crate::core::Core;
 
 /// What is read at a time, in bytes: the root is held for that long.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -22,7 +22,7 @@ const PASS: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The walk over the store.
 #[derive(Debug, Default)]
-pub(super) struct Scrubbing {
+pub(crate) struct Scrubbing {
     /// None while a piece is being read.
     idle: Option<Scrub>,
     begun: bool,
@@ -68,7 +68,7 @@ impl Core {
     }
 
     /// Raises CORRUPT for damage that somebody found.
-    pub(super) fn watch_damage(&mut self) {
+    pub(crate) fn watch_damage(&mut self) {
         for damage in self.store.take_damage() {
             let (tree, page, error) = (damage.tree.name(), damage.page, damage.what.as_str());
             log::error!(tree, page, error; "found damaged data in the database file: replace this member");

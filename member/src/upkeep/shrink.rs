@@ -12,9 +12,11 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use trilith_engine::{ShrinkPlan, ShrinkScan, StoreError};
 
-use super::shared::Handle;
-use super::{Core, Fatal};
 use crate::blocking;
+use crate::core::Core;
+use crate::core::shared::Handle;
+use crate::error::Fatal;
+use crate::runtime::Runtime;
 use crate::status::{self, Code, Status};
 
 /// Pages that a step takes, and the pause after it: at most 32 MiB a second, for a twentieth of the core's time.
@@ -28,7 +30,7 @@ const CHECKPOINT_PAUSE_ASKED: Duration = Duration::from_millis(20);
 
 /// How far the core is with it.
 #[derive(Debug, Default)]
-pub(super) struct Shrinking {
+pub(crate) struct Shrinking {
     /// When the next step may be taken.
     step_at: Duration,
     /// A walk is being run.
@@ -56,7 +58,7 @@ impl Core {
     }
 
     /// Takes in who asks.
-    pub(super) fn take_defragments(&mut self, asked: &mut Vec<oneshot::Sender<()>>) {
+    pub(crate) fn take_defragments(&mut self, asked: &mut Vec<oneshot::Sender<()>>) {
         if !asked.is_empty() {
             self.store.shrink_now();
             self.shrinking.waiting.append(asked);
@@ -64,7 +66,7 @@ impl Core {
     }
 
     /// Takes a step if its time has come, and answers those who asked when there is nothing left to do.
-    pub(super) fn shrink(&mut self) -> Result<(), Fatal> {
+    pub(crate) fn shrink(&mut self) -> Result<(), Fatal> {
         if self.now >= self.shrinking.step_at && self.store.shrink_has_work() {
             if self.store.shrink_step(STEP_PAGES)? {
                 self.note_store_changed();
@@ -84,7 +86,7 @@ impl Core {
     }
 
     /// When the next step is due; None if there is none.
-    pub(super) fn shrink_deadline(&self) -> Option<Duration> {
+    pub(crate) fn shrink_deadline(&self) -> Option<Duration> {
         self.store.shrink_has_work().then_some(self.shrinking.step_at)
     }
 
@@ -100,9 +102,9 @@ impl Handle {
     /// Has the store's file made as short as it gets, and waits until it is. Requests go on meanwhile, and calls at
     /// the same time share the work.
     pub async fn defragment(&self) -> Result<(), Status> {
-        fail_at("defragOpenFileError").await?;
-        blocking::failpoint("defragBeforeCopy").await;
-        fail_at("defragdbFail").await?;
+        fail_at(self.runtime(), "defragOpenFileError").await?;
+        blocking::failpoint(self.runtime(), "defragBeforeCopy").await;
+        fail_at(self.runtime(), "defragdbFail").await?;
         let (answer, answered) = oneshot::channel();
         self.ask_to_defragment(answer)?;
         answered.await.map_err(|_| status::STOPPED)
@@ -127,8 +129,8 @@ impl Handle {
 }
 
 /// Passes a failpoint whose text is an error.
-async fn fail_at(point: &'static str) -> Result<(), Status> {
-    match blocking::failpoint(point).await {
+async fn fail_at(runtime: &dyn Runtime, point: &'static str) -> Result<(), Status> {
+    match blocking::failpoint(runtime, point).await {
         Some(text) => Err(Status { code: Code::Unknown, message: text.into() }),
         None => Ok(()),
     }

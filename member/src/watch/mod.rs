@@ -17,9 +17,6 @@ mod state;
 #[cfg(test)]
 mod model;
 
-pub use encode::Encoder;
-pub use state::{Counts, Created, Delivery, Refused, What};
-
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
@@ -28,22 +25,27 @@ use trilith_engine::{Change, Reader, StoreError};
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 
 use crate::blocking;
+use crate::runtime::Runtime;
 use crate::status::Status;
 use catchup::Done;
 use state::{State, Work};
+
+pub use encode::Encoder;
+pub use state::{Counts, Created, Delivery, Refused, What};
 
 /// Distributes applied changes to all watch streams of a member.
 #[derive(Debug)]
 pub struct Hub {
     reader: Reader,
+    runtime: &'static dyn Runtime,
     state: Mutex<State>,
 }
 
 impl Hub {
     /// Creates a hub for the changes after the store's current revision.
-    pub fn new(reader: Reader) -> Arc<Hub> {
+    pub fn new(reader: Reader, runtime: &'static dyn Runtime) -> Arc<Hub> {
         let revision = reader.root().view().revision();
-        Arc::new(Hub { reader, state: Mutex::new(State::new(revision)) })
+        Arc::new(Hub { reader, runtime, state: Mutex::new(State::new(revision)) })
     }
 
     /// Queues changes for their watchers. Must be called after each publication of the store that changed keys, in
@@ -147,7 +149,8 @@ impl Stream {
                 let done = round.run(&root.view())?;
                 return Poll::Ready(Ok(self.hub.lock().finish_round(self.key, done)));
             }
-            self.reading = Some(Box::pin(blocking::read(move || Ok(round.run(&root.view())))));
+            self.reading =
+                Some(Box::pin(blocking::read(self.hub.runtime, move || Ok(round.run(&root.view())))));
         }
         // Meanwhile, deliver the changes of synced watchers.
         let queued = self.hub.lock().take_queue(self.key, cx.waker());

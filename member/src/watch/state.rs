@@ -484,7 +484,7 @@ impl Stream {
 
 impl Delivery {
     /// The number of changes.
-    pub(crate) fn events(&self) -> usize {
+    pub fn events(&self) -> usize {
         match &self.what {
             What::Changes { changes, .. } => changes.len(),
             What::Compacted { .. } | What::Progress { .. } => 0,

@@ -1,21 +1,19 @@
 //! Quota and alarms of a single member (X1 to X6 of `reference/behaviours.md`).
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::pin::pin;
 use std::time::Duration;
 
-use common::{Bed, config, decode, delete, get, op_delete, op_get, op_put, put, txn};
 use trilith_disk::sim::SimDisk;
+use trilith_member::apply::command::Command;
+use trilith_member::apply::quota::Quota;
+use trilith_member::config::Config;
+use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmMember, AlarmType};
-use trilith_server::apply::command::Command;
-use trilith_server::apply::quota::Quota;
-use trilith_server::core::Config;
-use trilith_server::service;
-use trilith_server::status;
+
+use crate::bed::{Bed, config};
+use crate::messages::{decode, delete, get, op_delete, op_get, op_put, put, txn};
 
 fn alarm(bed: &mut Bed, action: AlarmAction, member_id: u64, alarm: AlarmType) -> Vec<AlarmMember> {
     let handle = bed.handle.clone();

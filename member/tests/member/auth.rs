@@ -1,33 +1,29 @@
 //! Users, roles and permissions: section 9 of `reference/behaviours.md`, in its order.
 //!
 //! A4 and A21 concern the credentials of connections: see `member_calls.rs` and `tls.rs`. The key sets behind A13 have
-//! a model test in `apply/auth/intervals.rs`. A7 is in `jwt.rs`.
-#![allow(clippy::unwrap_used)]
-
-mod common;
+//! a model test in `apply/auth/intervals.rs`. A7 is in `server/tests/jwt.rs`.
 
 use std::path::Path;
 use std::time::Duration;
 
-use common::{
-    Bed, bytes, config, decode, delete, get, get_range, op, op_delete, op_get, op_put, op_txn, put, txn,
-};
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
+use trilith_member::apply::command::Command;
+use trilith_member::auth::{Caller, Options};
+use trilith_member::config::Config;
+use trilith_member::reply::Reply;
+use trilith_member::service::cluster::{self, Peers, Promoting};
+use trilith_member::service::{auth, downgrade, election, kv, lease, lock, maintenance, snapshot, watch};
+use trilith_member::status::{self, Status};
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::authpb::{Permission, UserAddOptions};
-use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
-use trilith_proto::{v3electionpb, v3lockpb};
-use trilith_server::apply::command::Command;
-use trilith_server::auth::{Caller, Options};
-use trilith_server::core::Config;
-use trilith_server::reply::Reply;
-use trilith_server::service::cluster::{Peers, Promoting};
-use trilith_server::service::{
-    auth, cluster, downgrade, election, kv, lease, lock, maintenance, snapshot, watch,
+use trilith_proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
+
+use crate::bed::{Bed, config};
+use crate::messages::{
+    bytes, decode, delete, get, get_range, op, op_delete, op_get, op_put, op_txn, put, txn,
 };
-use trilith_server::status::{self, Status};
 
 /// Calls a service as the given caller.
 macro_rules! ask {
@@ -120,8 +116,8 @@ fn login(bed: &mut Bed, name: &str, password: &str) -> Result<String, Status> {
         .map(|reply| decode::<pb::AuthenticateResponse>(reply).token)
 }
 
-async fn read(handle: &trilith_server::core::Handle, request: pb::RangeRequest) -> Result<Reply, Status> {
-    kv::range(handle, request).await.map(common::whole)
+async fn read(handle: &trilith_member::core::Handle, request: pb::RangeRequest) -> Result<Reply, Status> {
+    kv::range(handle, request).await.map(crate::messages::whole)
 }
 
 /// The connections of a single member: none.
@@ -330,7 +326,7 @@ fn a10_the_log_has_no_password() {
     let mut bed = bed();
     try_ask!(bed, nobody(), auth::user_add, user("u")).unwrap();
     let root = bed.handle.root();
-    let stored = trilith_server::apply::auth::user(root.view(), "u").unwrap().unwrap();
+    let stored = trilith_member::apply::auth::user(root.view(), "u").unwrap().unwrap();
     assert!(stored.password.starts_with(b"$2a$04$") && stored.password.len() == 60, "{stored:?}");
     assert_eq!(stored.options, Some(UserAddOptions { no_password: false }));
     let written = log_of(&bed.disk);
@@ -386,8 +382,8 @@ fn a12_a_read_sees_one_state_of_keys_and_permissions() {
     try_ask!(bed, root, auth::role_revoke_permission, forbid("u", "k", "")).unwrap();
     try_ask!(bed, root, kv::put, put("k", "secret")).unwrap();
     let caller = bed.handle.called_by(named("u"));
-    let range = common::get("k");
-    let may = |root| trilith_server::apply::auth::permit::range(&caller.guard(root).unwrap(), &range);
+    let range = crate::messages::get("k");
+    let may = |root| trilith_member::apply::auth::permit::range(&caller.guard(root).unwrap(), &range);
     assert_eq!(may(&before), Ok(()), "and there the key is not");
     assert_eq!(may(&bed.handle.root()), Err(status::PERMISSION_DENIED));
 }

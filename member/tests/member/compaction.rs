@@ -1,17 +1,16 @@
 //! Compaction while clients write: which revisions it removes, when a physical compaction responds, and how it slows
 //! down on a slow machine.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-mod common;
 
 use std::pin::pin;
 use std::time::Duration;
 
-use common::{Bed, config, decode};
 use trilith_disk::sim::SimDisk;
+use trilith_member::config::{Config, Retention};
+use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
-use trilith_server::core::{Config, Retention};
-use trilith_server::service;
+
+use crate::bed::{Bed, config};
+use crate::messages::decode;
 
 /// All revisions in the history, with their keys.
 fn history(bed: &Bed) -> Vec<(i64, String)> {

@@ -2,21 +2,21 @@
 //!
 //! After each cut the member must start with exactly the state of some revision, which must not be older than the last
 //! one acknowledged before the cut. Then it continues, loses power again, and must still have that state.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
-use common::{Bed, config, delete, get_range, put, revision_of, text};
 use trilith_disk::sim::{SimDisk, Survivors};
+use trilith_member::config::Config;
+use trilith_member::core::Core;
+use trilith_member::reply::Reply;
+use trilith_member::service;
+use trilith_member::status::Status;
 use trilith_proto::etcdserverpb as pb;
-use trilith_server::core::{Config, Core};
-use trilith_server::reply::Reply;
-use trilith_server::service;
-use trilith_server::status::Status;
+
+use crate::bed::{Bed, config};
+use crate::messages::{delete, get_range, put, revision_of, text};
 
 type State = BTreeMap<String, String>;
 type Call = Pin<Box<dyn Future<Output = Result<Reply, Status>>>>;

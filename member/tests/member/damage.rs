@@ -1,16 +1,14 @@
 //! Damage in the store's file raises the alarm CORRUPT, whether the scrub or a reader finds it, and no wrong data is
 //! returned.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::path::Path;
 use std::time::Duration;
 
-use common::{Bed, bytes, decode, get, put};
+use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
-use trilith_server::service;
-use trilith_server::status;
+
+use crate::bed::Bed;
+use crate::messages::{bytes, decode, get, put};
 
 fn alarms(bed: &mut Bed) -> Vec<i32> {
     let handle = bed.handle.clone();

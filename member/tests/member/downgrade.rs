@@ -1,15 +1,14 @@
 //! Downgrades and the cluster version on a single member (X14, X16 and X17 of `reference/behaviours.md`).
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::time::Duration;
 
-use common::{Bed, decode};
+use trilith_member::status::{self, Status};
+use trilith_member::{apply, service};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::downgrade_request::DowngradeAction;
-use trilith_server::status::{self, Status};
-use trilith_server::{apply, service};
+
+use crate::bed::Bed;
+use crate::messages::decode;
 
 /// Longer than the interval at which the leader checks the cluster version.
 const A_LOOK: Duration = Duration::from_secs(5);

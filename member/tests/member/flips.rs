@@ -5,12 +5,9 @@
 //! The long form runs more rounds. A failure prints the seed and the bit:
 //!
 //! ```text
-//! TRILITH_FLIPS=10000 cargo test -p trilith-server --test flips -- --nocapture
-//! TRILITH_SEED=12345 TRILITH_FLIPS=10000 cargo test -p trilith-server --test flips -- --nocapture
+//! TRILITH_FLIPS=10000 cargo test -p trilith-member --test member flips -- --nocapture
+//! TRILITH_SEED=12345 TRILITH_FLIPS=10000 cargo test -p trilith-member --test member flips -- --nocapture
 //! ```
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,17 +16,20 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use common::{Bed, config, delete, get_range, op_delete, op_put, txn};
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_engine::bolt::Export;
+use trilith_member::config::Config;
+use trilith_member::error::Fatal;
+use trilith_member::reply::{Body, Reply};
+use trilith_member::service;
+use trilith_member::status::{self, Status};
+use trilith_member::watch::What;
 use trilith_proto::etcdserverpb as pb;
-use trilith_server::core::{Config, Fatal};
-use trilith_server::reply::{Body, Reply};
-use trilith_server::service;
-use trilith_server::status::{self, Status};
-use trilith_server::watch::What;
 use trilith_testkit::Rng;
+
+use crate::bed::{Bed, config};
+use crate::messages::{delete, get_range, op_delete, op_put, txn};
 
 const STORE: &str = "data/member/snap/db";
 const LOG: &str = "data/member/wal";
@@ -150,7 +150,10 @@ impl Reader {
             let all = pb::RangeRequest { revision, ..get_range("\0", "\0") };
             self.range(format!("range {revision}"), pb::RangeRequest { serializable: true, ..all.clone() })?;
             self.range(format!("count {revision}"), pb::RangeRequest { count_only: true, ..all.clone() })?;
-            self.range(format!("one {revision}"), pb::RangeRequest { revision, ..common::get("key/000") })?;
+            self.range(
+                format!("one {revision}"),
+                pb::RangeRequest { revision, ..crate::messages::get("key/000") },
+            )?;
             let handle = self.bed.handle.clone();
             // At the revision of a compaction, the hash depends on whether this process ran the compaction.
             let revision = revision + i64::from(revision == revisions[0]);
@@ -187,7 +190,7 @@ impl Reader {
             self.range(format!("range {revision}{LEFT}"), all.clone())?;
             let count = pb::RangeRequest { count_only: true, ..all };
             self.range(format!("count {revision}{LEFT}"), count)?;
-            let one = pb::RangeRequest { revision, ..common::get("key/000") };
+            let one = pb::RangeRequest { revision, ..crate::messages::get("key/000") };
             self.range(format!("one {revision}{LEFT}"), one)?;
         }
         Ok(())

@@ -1,17 +1,15 @@
 //! A full disk: requests that need space are rejected, all others are served, and the member recovers once there is
 //! space.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::time::Duration;
 
-use common::{Bed, config, decode, delete, get_range, op_delete, op_put, op_txn, put, text, txn};
 use trilith_disk::sim::{SimDisk, Survivors};
+use trilith_member::config::Config;
+use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
-use trilith_server::core::Config;
-use trilith_server::service;
-use trilith_server::status;
+
+use crate::bed::{Bed, config};
+use crate::messages::{decode, delete, get_range, op_delete, op_put, op_txn, put, text, txn};
 
 fn errors(bed: &mut Bed) -> Vec<String> {
     let handle = bed.handle.clone();
@@ -191,7 +189,7 @@ fn proposals_wait_for_the_memory_that_a_checkpoint_frees() {
     assert!(job.is_some() && (50..190).contains(&acknowledged), "{acknowledged} went through");
     // Reads do not wait.
     let handle = bed.handle.clone();
-    let call = service::kv::range(&handle, common::get("small"));
+    let call = service::kv::range(&handle, crate::messages::get("small"));
     let mut call = std::pin::pin!(call);
     let read = (0..10_000).find_map(|_| {
         bed.core.step(bed.now).unwrap();

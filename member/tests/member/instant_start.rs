@@ -1,16 +1,14 @@
 //! A start reads only the necessary parts of the store, however large it is.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use common::{Bed, config};
 use trilith_disk::{AlignedBuf, File, Layer, Layered};
-use trilith_server::core::Config;
+use trilith_member::config::Config;
+
+use crate::bed::{Bed, config};
 
 /// Counts the bytes read from the store's file.
 #[derive(Debug)]

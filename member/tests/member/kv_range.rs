@@ -1,13 +1,13 @@
 //! Range and RangeStream (R1 to R16 of `reference/behaviours.md`), and their headers (H1, H2 and H4).
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{Bed, decode, get, get_range, keys, put, revision_of, text};
+use trilith_member::service;
+use trilith_member::status::{self, Status};
+use trilith_proto::etcdserverpb as pb;
+use trilith_proto::etcdserverpb::RangeRequest;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use trilith_proto::etcdserverpb::{self as pb, RangeRequest};
-use trilith_server::service;
-use trilith_server::status::{self, Status};
+
+use crate::bed::Bed;
+use crate::messages::{decode, get, get_range, keys, put, revision_of, text};
 
 /// Puts a at revision 2 (with lease 7), b at 3 and 5, c at 4, d at 6 (deleted at 7) and e at 8.
 fn bed() -> Bed {
@@ -17,7 +17,7 @@ fn bed() -> Bed {
     for (key, value) in [("b", "x"), ("c", "1"), ("b", "5"), ("d", "x")] {
         bed.put(key, value);
     }
-    bed.delete(common::delete("d", "")).unwrap();
+    bed.delete(crate::messages::delete("d", "")).unwrap();
     bed.put("e", "7");
     bed
 }

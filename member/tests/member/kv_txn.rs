@@ -1,17 +1,16 @@
 //! Transactions (T1 to T14 of `reference/behaviours.md`), and the headers inside their responses (H3).
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{
-    Bed, bytes, delete, get, inner, inner_range, keys, op, op_delete, op_get, op_put, op_txn, put,
-    revision_of, text, txn,
-};
+use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::response_op::Response;
 use trilith_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
-use trilith_server::status::{self, Status};
+
+use crate::bed::Bed;
+use crate::messages::{
+    bytes, delete, get, inner, inner_range, keys, op, op_delete, op_get, op_put, op_txn, put, revision_of,
+    text, txn,
+};
 
 const DUPLICATE: Status = status::DUPLICATE_KEY;
 

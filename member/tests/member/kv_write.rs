@@ -1,11 +1,10 @@
 //! Put, DeleteRange and Compact (P1 to P7, D1 to D6, C1 to C6, H1 and Z1 of `reference/behaviours.md`).
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{Bed, bytes, delete, get, get_range, keys, put, revision_of, text};
+use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb::{PutRequest, RangeRequest};
-use trilith_server::status::{self, Status};
+
+use crate::bed::Bed;
+use crate::messages::{bytes, delete, get, get_range, keys, put, revision_of, text};
 
 #[test]
 fn p1_to_p3_refusals() {

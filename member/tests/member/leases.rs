@@ -1,16 +1,14 @@
 //! Leases on a single member (L1 to L11, H6 and disk-V3 of `reference/`). The lessor has its own tests in `lease.rs`.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::pin::pin;
 use std::time::Duration;
 
-use common::{Bed, config, delete, get_range, keys, put, revision_of, text};
+use trilith_member::core::Core;
+use trilith_member::{service, status};
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, PutRequest};
-use trilith_server::core::Core;
-use trilith_server::service;
-use trilith_server::status;
+
+use crate::bed::{Bed, config};
+use crate::messages::{delete, get_range, keys, put, revision_of, text};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -85,7 +83,8 @@ fn l6_keep_alives() {
         Some(response) => response,
         None => bed.run(call),
     };
-    let response: trilith_proto::etcdserverpb::LeaseKeepAliveResponse = common::decode(response.unwrap());
+    let response: trilith_proto::etcdserverpb::LeaseKeepAliveResponse =
+        crate::messages::decode(response.unwrap());
     assert_eq!(response.ttl, 0, "L6: expired");
     assert_eq!(bed.get("a"), None);
 }

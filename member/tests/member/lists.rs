@@ -1,17 +1,16 @@
 //! Range responses that are too large to be built in one piece.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use bytes::Bytes;
-use common::{Bed, put, whole};
 use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
+use trilith_member::apply::range::{self, Budget, ReadError};
+use trilith_member::config::Config;
+use trilith_member::reply::{Body, Reply};
+use trilith_member::service;
 use trilith_proto::etcdserverpb::RangeRequest;
-use trilith_server::apply::range::{self, Budget, ReadError};
-use trilith_server::core::Config;
-use trilith_server::reply::{Body, Reply};
-use trilith_server::service;
+
+use crate::bed::Bed;
+use crate::messages::{put, whole};
 
 /// The maximum size of a chunk without its last pair.
 const PART_BYTES: usize = (256 << 10) + 4096;
@@ -41,7 +40,7 @@ fn bed(rng: &mut Rng) -> Bed {
     for _ in 0..800 {
         let key = key(rng.below(500));
         if rng.below(8) == 0 {
-            bed.delete(common::delete(&key, "")).unwrap();
+            bed.delete(crate::messages::delete(&key, "")).unwrap();
             continue;
         }
         let len = rng.below(VALUE_MAX as u64) as usize;
@@ -138,7 +137,10 @@ fn a_list_is_of_the_revision_at_which_it_began() {
     while let Some(part) = parts.next() {
         bytes.extend_from_slice(&part.unwrap());
     }
-    assert_eq!(common::decode::<trilith_proto::etcdserverpb::RangeResponse>(Reply(bytes.into())), before);
+    assert_eq!(
+        crate::messages::decode::<trilith_proto::etcdserverpb::RangeResponse>(Reply(bytes.into())),
+        before
+    );
     assert_ne!(bed.range(all).unwrap(), before);
 }
 
@@ -147,7 +149,7 @@ fn a_list_over_a_damaged_value_ends_with_an_error() {
     let mut rng = Rng(77);
     // Without compression, the value can be found in the file.
     let disk = SimDisk::new();
-    let config = Config { compress_values: false, ..common::config(&disk) };
+    let config = Config { compress_values: false, ..crate::bed::config(&disk) };
     let mut bed = Bed::with(config, disk).unwrap();
     let mut needle = String::new();
     for i in 0..200 {

@@ -1,25 +1,20 @@
-//! Lock and Election (K1 to K8 of `reference/behaviours.md`), on a single member that the test steps, and with clients
-//! that disconnect.
-#![allow(clippy::unwrap_used)]
-
-mod common;
-mod support;
+//! Lock and Election (K1 to K8 of `reference/behaviours.md`), on a single member that the test steps.
 
 use std::pin::pin;
 use std::time::Duration;
 
-use common::{Bed, bytes, decode, delete, get_range, keys, put, revision_of, text};
-use support::{Client, Folder, block_on, start};
-use trilith_proto::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse, RangeRequest, RangeResponse};
+use trilith_member::core::Handle;
+use trilith_member::reply::Reply;
+use trilith_member::service::{election, lock};
+use trilith_member::status::{self, Code, Status};
 use trilith_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use trilith_server::core::Handle;
-use trilith_server::reply::Reply;
-use trilith_server::service::{election, lock};
-use trilith_server::status::{self, Code, Status};
+
+use crate::bed::Bed;
+use crate::messages::{bytes, decode, delete, get_range, keys, put, revision_of, text};
 
 type Answer = Result<Reply, Status>;
 
@@ -227,42 +222,4 @@ fn k8_an_observer_is_told_of_each_value_and_each_leader() {
     assert_eq!(told(&mut bed), ("e/2".into(), "b".into(), 3, 6));
     bed.try_put(put("e/2", "by hand")).unwrap();
     assert_eq!(told(&mut bed), ("e/2".into(), "by hand".into(), 7, 7));
-}
-
-/// K3: a client that disconnects while it waits leaves no key, at any moment: before the key is in the log,
-/// while it is being written, and while older keys exist.
-#[test]
-fn k3_clients_that_go_away_leave_no_key_behind() {
-    let folder = Folder::new("locks");
-    let member = start(&folder, &["--trilith-io-threads=2"]);
-    block_on(async {
-        let client = Client::connect(member.address).await;
-        for id in 1..=61 {
-            let request = LeaseGrantRequest { id, ttl: 3600 };
-            let _: LeaseGrantResponse = client.call("/etcdserverpb.Lease/LeaseGrant", &request).await;
-        }
-        let request = |lease| LockRequest { name: bytes("n"), lease };
-        let held: LockResponse = client.call("/v3lockpb.Lock/Lock", &request(1)).await;
-        for lease in 2..=60 {
-            let other = Client::connect(member.address).await;
-            let request = request(lease);
-            let locking = other.try_call::<_, LockResponse>("/v3lockpb.Lock/Lock", &request);
-            let patience = Duration::from_micros(lease as u64 * 50);
-            tokio::time::timeout(patience, locking).await.expect_err("somebody else has the lock");
-        }
-        let all = RangeRequest { key: bytes("n/"), range_end: bytes("n0"), ..Default::default() };
-        loop {
-            let found: RangeResponse = client.call("/etcdserverpb.KV/Range", &all).await;
-            if found.count == 1 {
-                assert_eq!(found.kvs[0].key, held.key);
-                break;
-            }
-        }
-        let request = UnlockRequest { key: held.key };
-        let _: UnlockResponse = client.call("/v3lockpb.Lock/Unlock", &request).await;
-        let next: LockResponse =
-            client.call("/v3lockpb.Lock/Lock", &LockRequest { name: bytes("n"), lease: 61 }).await;
-        assert_eq!(next.key, "n/3d");
-    });
-    member.stop();
 }

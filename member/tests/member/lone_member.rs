@@ -1,22 +1,22 @@
 //! A single member: first start, restarts, checkpoints, membership, status, hashes and shutdown.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::path::Path;
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use common::{Bed, config, decode, delete, get, get_range, op, op_delete, op_put, put, revision_of, txn};
 use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
 use trilith_engine::CheckpointJob;
+use trilith_member::config::Config;
+use trilith_member::core::Core;
+use trilith_member::error::Fatal;
+use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
-use trilith_server::core::{Config, Core, Fatal};
-use trilith_server::service;
-use trilith_server::status;
+
+use crate::bed::{Bed, config};
+use crate::messages::{decode, delete, get, get_range, op, op_delete, op_put, put, revision_of, txn};
 
 fn members(bed: &mut Bed) -> pb::MemberListResponse {
     let handle = bed.handle.clone();
@@ -283,7 +283,7 @@ fn folders_that_do_not_fit_are_refused_by_name() {
     let bed = Bed::new().restart();
     let disk = bed.disk.fork();
     drop(bed);
-    let wal_gone = trilith_server::core::Config { wal_dir: Some("elsewhere".into()), ..config(&disk) };
+    let wal_gone = trilith_member::config::Config { wal_dir: Some("elsewhere".into()), ..config(&disk) };
     let error = Core::open(wal_gone).unwrap_err().to_string();
     assert!(error.contains("data/member/snap/db") && error.contains("elsewhere"), "{error}");
 

@@ -2,22 +2,21 @@
 //!
 //! `tests/stores/make` makes the archives. Their content is the same but for the ids of leases, and so the hashes. Those of
 //! this server are from its first release: store format 2, log in etcd's format with typed batch ends.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use common::{Bed, bytes, config, decode};
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
+use trilith_member::auth::Caller;
+use trilith_member::config::Config;
+use trilith_member::service::{auth, maintenance};
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::{etcdserverpb as pb, mvccpb};
-use trilith_server::auth::Caller;
-use trilith_server::core::Config;
-use trilith_server::service::{auth, maintenance};
+
+use crate::bed::{Bed, config};
+use crate::messages::{bytes, decode};
 
 const REVISION: i64 = 179;
 const COMPACTED: i64 = 100;
@@ -111,11 +110,15 @@ fn check(bed: &mut Bed, hashes: [(i64, u32); 2]) {
     assert_eq!((used.granted_ttl, used.keys), (100_000_000, vec![bytes("leased")]));
     assert_eq!((idle.granted_ttl, idle.keys), (200_000_000, vec![]));
     for revision in COMPACTED..=REVISION {
-        let all = pb::RangeRequest { range_end: bytes("\0"), revision, ..common::get("\0") };
+        let all = pb::RangeRequest { range_end: bytes("\0"), revision, ..crate::messages::get("\0") };
         let found = bed.range(all).unwrap();
-        assert!(found.kvs == content(revision, lease), "at revision {revision}: {}", common::keys(&found));
+        assert!(
+            found.kvs == content(revision, lease),
+            "at revision {revision}: {}",
+            crate::messages::keys(&found)
+        );
     }
-    let compacted = bed.range(pb::RangeRequest { revision: COMPACTED - 1, ..common::get("key1") });
+    let compacted = bed.range(pb::RangeRequest { revision: COMPACTED - 1, ..crate::messages::get("key1") });
     assert!(compacted.unwrap_err().message.contains("compacted"));
     let root = bed.handle.clone();
     for (revision, hash) in hashes {
@@ -140,7 +143,7 @@ fn check(bed: &mut Bed, hashes: [(i64, u32); 2]) {
     let ann = nobody.called_by(Caller::new(None, Some("ann".into())));
     let root = std::mem::replace(&mut bed.handle, ann);
     assert_eq!(bed.get("key15").unwrap(), "again 15");
-    assert!(bed.range(common::get("key2")).is_err(), "ann may not read that");
+    assert!(bed.range(crate::messages::get("key2")).is_err(), "ann may not read that");
     bed.handle = root;
 }
 
@@ -160,18 +163,18 @@ fn opens(archive: &[u8], hashes: [(i64, u32); 2]) {
 
 #[test]
 fn a_store_of_format_2_opens_after_its_server_ended() {
-    let archive = include_bytes!("../../tests/stores/trilith-ended.tar.zst");
+    let archive = include_bytes!("../../../tests/stores/trilith-ended.tar.zst");
     opens(archive, [(179, 4_158_039_629), (160, 4_093_646_687)]);
 }
 
 #[test]
 fn a_store_of_format_2_opens_after_its_server_was_killed() {
-    let archive = include_bytes!("../../tests/stores/trilith-killed.tar.zst");
+    let archive = include_bytes!("../../../tests/stores/trilith-killed.tar.zst");
     opens(archive, [(179, 89_632_706), (160, 2_216_921_886)]);
 }
 
 #[test]
 fn a_directory_of_etcd_3_7_opens_after_its_server_was_killed() {
-    let archive = include_bytes!("../../tests/stores/etcd-3.7.4-killed.tar.zst");
+    let archive = include_bytes!("../../../tests/stores/etcd-3.7.4-killed.tar.zst");
     opens(archive, [(179, 1_696_377_973), (160, 884_897_491)]);
 }

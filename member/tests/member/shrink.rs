@@ -1,16 +1,15 @@
 //! The store's file shrinks on its own after data was deleted, and on request, while reads and writes go on.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::pin::pin;
 use std::time::Duration;
 
-use common::{Bed, config, decode, delete, get_range};
 use trilith_disk::sim::SimDisk;
+use trilith_member::config::Config;
+use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
-use trilith_server::core::Config;
-use trilith_server::service;
+
+use crate::bed::{Bed, config};
+use crate::messages::{decode, delete, get_range};
 
 const KEYS: usize = 700;
 const VALUE: usize = 16 << 10;

@@ -1,37 +1,23 @@
 //! Starting on a data directory of etcd: its log, which has the same format, and its bbolt database, which is
 //! converted.
-#![allow(clippy::unwrap_used)]
-
-mod cluster_sim;
-mod common;
 
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
 
-use cluster_sim::Sim;
-use common::{Bed, config, decode, get_range, put};
 use prost::Message;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, Open};
-use trilith_engine::bolt::Export;
-use trilith_engine::{KeyRange, Options, Store, TreeId};
-use trilith_proto::etcdserverpb as pb;
-use trilith_proto::{raftpb, walpb};
-use trilith_server::apply::members::{self, Member};
-use trilith_server::apply::v2_store;
-use trilith_server::auth::Caller;
-use trilith_server::core::{Core, stored_snapshot};
-use trilith_server::{service, status};
-use trilith_wal::{IoChoice, Wal, snapshot_file};
+use trilith_engine::{KeyRange, Store, TreeId};
+use trilith_member::apply::members::{self, Member};
+use trilith_member::apply::v2_store;
+use trilith_member::auth::Caller;
+use trilith_member::core::Core;
+use trilith_member::{service, status};
+use trilith_proto::{etcdserverpb as pb, raftpb};
+use trilith_wal::{Wal, snapshot_file};
 
-const DB: &str = "data/member/snap/db";
-
-fn open_store(disk: &SimDisk) -> Store {
-    let disk = Arc::new(disk.clone());
-    Store::open(Options { path: DB.into(), disk, map: false, dirty_bytes_max: 1 << 20, compress: true })
-        .unwrap()
-}
+use crate::bed::{Bed, config};
+use crate::etcd_dir::{as_of_3_4, log_options, names, replace_by_database};
+use crate::messages::{decode, get_range};
 
 /// Creates a data directory as etcd 3.4 leaves it when it is killed: the log has entries that the database lacks, and
 /// the database has neither a term nor a conf state. Also returns the number of keys.
@@ -51,43 +37,6 @@ fn etcds(change: impl FnOnce(&mut Store)) -> (SimDisk, usize) {
         change(store);
     });
     (disk, 30)
-}
-
-/// etcd 3.4 stores neither the term of the applied entry nor the conf state, and no version before 3.6 stores a
-/// storage version.
-fn as_of_3_4(store: &mut Store) {
-    store.remove(TreeId::Meta, b"confState").unwrap();
-    store.remove(TreeId::Meta, b"storageVersion").unwrap();
-    let (applied, _) = store.applied();
-    store.set_applied(applied, 0);
-}
-
-/// Replaces the store by an etcd database with the same content, after `change` has modified it.
-fn replace_by_database(disk: &SimDisk, change: impl FnOnce(&mut Store)) {
-    let mut store = open_store(disk);
-    change(&mut store);
-    store.publish();
-    let bolt = Path::new("data/member/snap/bolt");
-    Export::new(store.reader().root()).unwrap().save(disk, bolt, &mut |_| ()).unwrap();
-    drop(store);
-    disk.rename(bolt, Path::new(DB)).unwrap();
-    disk.sync_dir(Path::new("data/member/snap")).unwrap();
-}
-
-fn log_options(disk: &SimDisk) -> trilith_wal::Options {
-    trilith_wal::Options {
-        dir: "data/member/wal".into(),
-        disk: Arc::new(disk.clone()),
-        io: IoChoice::Sync,
-        segment_bytes: 32 << 10,
-        fsync: true,
-        max_segments: 0,
-    }
-}
-
-fn names(disk: &SimDisk) -> Vec<String> {
-    let paths = disk.list(Path::new("data/member/snap")).unwrap();
-    paths.iter().map(|path| path.file_name().unwrap().to_string_lossy().into_owned()).collect()
 }
 
 #[test]
@@ -278,105 +227,6 @@ fn a_removed_member_is_refused_and_left_alone() {
     let error = Bed::try_on(disk.clone()).err().expect("it is refused").to_string();
     assert!(error.contains(&format!("member {own:x} was removed from the cluster")), "{error}");
     assert_eq!(names(&disk), before);
-}
-
-fn put_through(sim: &mut Sim, number: u64, key: &str) {
-    let handle = sim.handle(number);
-    sim.run(async move { service::kv::put(&handle, put(key, key)).await }).unwrap();
-}
-
-fn all_equal(sim: &mut Sim, members: usize) {
-    sim.agree();
-    let hashes = sim.hashes();
-    assert!(hashes.len() == members && hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
-}
-
-/// Each member in turn is killed as an etcd member and starts as a Trilith member, while the other two continue.
-#[test]
-fn the_members_of_a_running_cluster_are_replaced_one_by_one() {
-    for (seed, old) in [(51, true), (52, false)] {
-        let mut sim = Sim::new(3, seed);
-        for number in 1..=3 {
-            let leader = sim.elect();
-            put_through(&mut sim, leader, &format!("before-{number}"));
-            sim.crash(number, Survivors::All);
-            let disk = sim.members[&number].disk.clone();
-            replace_by_database(&disk, |store| {
-                if old {
-                    as_of_3_4(store)
-                }
-            });
-            let leader = sim.elect();
-            put_through(&mut sim, leader, &format!("without-{number}"));
-            sim.start(number);
-            all_equal(&mut sim, 3);
-            assert!(names(&disk).contains(&"db.etcd".to_owned()));
-        }
-    }
-}
-
-/// Uncommitted entries of an old leader are replaced by those of the next leader.
-#[test]
-fn an_uncommitted_tail_is_replaced() {
-    let mut sim = Sim::new(3, 53);
-    let leader = sim.elect();
-    put_through(&mut sim, leader, "for all");
-    sim.agree();
-    sim.cut = vec![leader];
-    let before = sim.members[&leader].disk.bytes_written();
-    let handle = sim.handle(leader);
-    let mut lost = Box::pin(async move { service::kv::put(&handle, put("lost", "x")).await });
-    while sim.members[&leader].disk.bytes_written() == before {
-        assert!(sim.poll(lost.as_mut()).is_none(), "nobody else has it");
-        sim.pass(Duration::from_millis(1));
-    }
-    sim.crash(leader, Survivors::All);
-    drop(lost);
-    replace_by_database(&sim.members[&leader].disk.clone(), |_| ());
-    let next = sim.elect();
-    put_through(&mut sim, next, "instead");
-    sim.cut.clear();
-    sim.start(leader);
-    all_equal(&mut sim, 3);
-    let view = sim.handle(leader).root();
-    let keys = |key: &[u8]| view.view().keys(KeyRange { start: key, end: None }, 0).unwrap().count();
-    assert_eq!((keys(b"lost"), keys(b"instead"), keys(b"for all")), (0, 1, 1));
-}
-
-/// The log records a snapshot from the leader, but its database has not replaced the old one yet.
-#[test]
-fn a_snapshot_that_was_not_installed_yet_is_taken() {
-    let mut sim = Sim::new(3, 54);
-    let leader = sim.elect();
-    put_through(&mut sim, leader, "before");
-    sim.agree();
-    let behind = (1..=3).find(|number| *number != leader).unwrap();
-    sim.crash(behind, Survivors::All);
-    for n in 0..120 {
-        put_through(&mut sim, leader, &format!("missed-{n}"));
-    }
-    let disk = sim.members[&behind].disk.clone();
-    replace_by_database(&disk, |_| ());
-    let root = sim.handle(leader).root();
-    let (index, term) = root.applied();
-    let conf_state = members::conf_state(root.view()).unwrap();
-    let (mut log, _) = Wal::open(log_options(&disk), 0).unwrap();
-    let mark = walpb::Snapshot { index: Some(index), term: Some(term), conf_state: Some(conf_state) };
-    log.append_snapshot(&mark);
-    log.flush().unwrap();
-    drop(log);
-    let without = disk.fork();
-    let received = stored_snapshot(Path::new("data/member/snap"), index);
-    Export::new(root).unwrap().save(&disk, &received, &mut |_| ()).unwrap();
-
-    let error = Core::open(config(&without)).expect_err("it is refused").to_string();
-    assert!(error.contains(&format!("{} is missing", received.display())), "{error}");
-    assert_eq!(names(&without), ["db"]);
-    sim.start(behind);
-    assert_eq!(sim.handle(behind).root().applied(), (index, term));
-    assert_eq!(names(&disk), ["db", "db.etcd"]);
-    all_equal(&mut sim, 3);
-    assert_eq!(sim.installed, 0, "no other snapshot was needed");
 }
 
 #[test]

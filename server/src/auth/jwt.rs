@@ -14,10 +14,10 @@ use base64::alphabet::URL_SAFE;
 use base64::engine::general_purpose::NO_PAD;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use serde::{Deserialize, Serialize};
+use trilith_member::auth::{Identity, SignedTokens};
+use trilith_member::status::{self, Status};
 
-use super::Identity;
 use super::keys::Key;
-use crate::status::{self, Status};
 
 /// The size of the cache of verified tokens.
 const KNOWN_MAX: usize = 4096;
@@ -27,7 +27,7 @@ const TEXT: GeneralPurpose = GeneralPurpose::new(&URL_SAFE, LENIENT);
 const LENIENT: GeneralPurposeConfig = NO_PAD.with_decode_allow_trailing_bits(true);
 
 /// Signs and verifies tokens.
-pub struct Jwt {
+pub(super) struct Jwt {
     method: &'static str,
     key: Key,
     ttl: Duration,
@@ -81,12 +81,6 @@ impl Jwt {
         self.known.lock().expect("no holder of this lock panics")
     }
 
-    /// Issues a token for a user whose password was correct at this auth revision. Signing can take several
-    /// milliseconds.
-    pub fn sign(&self, user: &str, revision: u64) -> Result<String, Status> {
-        self.sign_at(user, revision, now())
-    }
-
     fn sign_at(&self, user: &str, revision: u64, now: u64) -> Result<String, Status> {
         let made = Made { exp: now + self.ttl.as_secs(), revision, username: user };
         let json =
@@ -97,11 +91,6 @@ impl Jwt {
         token.push('.');
         TEXT.encode_string(signature, &mut token);
         Ok(token)
-    }
-
-    /// Verifies a token and returns its user. None if it is invalid or has expired.
-    pub fn identity(&self, token: &str) -> Option<Identity> {
-        self.identity_at(token, now())
     }
 
     fn identity_at(&self, token: &str, now: u64) -> Option<Identity> {
@@ -132,5 +121,15 @@ impl Jwt {
         }
         known.insert(token.into(), (identity.clone(), until));
         Some(identity)
+    }
+}
+
+impl SignedTokens for Jwt {
+    fn sign(&self, user: &str, revision: u64) -> Result<String, Status> {
+        self.sign_at(user, revision, now())
+    }
+
+    fn identity(&self, token: &str) -> Option<Identity> {
+        self.identity_at(token, now())
     }
 }

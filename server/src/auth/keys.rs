@@ -8,15 +8,15 @@ use std::path::PathBuf;
 use p521::ecdsa::signature::{Signer, Verifier};
 use ring::rand::SystemRandom;
 use ring::rsa::KeyPair as RsaKeyPair;
-use ring::signature::{self as scheme, KeyPair, UnparsedPublicKey, VerificationAlgorithm};
-use ring::{hmac, signature};
+use ring::signature::{self, KeyPair, UnparsedPublicKey, VerificationAlgorithm};
+use ring::{hmac, signature as scheme};
 use rsa::pkcs1::{DecodeRsaPrivateKey, DecodeRsaPublicKey, EncodeRsaPublicKey};
 use rsa::traits::PublicKeyParts;
 use sha2::{Sha256, Sha384, Sha512};
+use trilith_member::status::Status;
 use trilith_tls::pem;
 
 use super::der;
-use crate::status::Status;
 
 /// A key with its method.
 pub(super) enum Key {

@@ -5,45 +5,43 @@
 
 use std::time::Duration;
 
+use trilith_member::auth::{BCRYPT_COSTS, BCRYPT_DEFAULT_COST, Options, Provider};
+
 use super::jwt::Jwt;
 use super::keys::{Files, Key};
-use super::{Options, Provider, bcrypt};
 use crate::config::value::duration_of;
 
 const INVALID: &str = "auth: invalid auth options";
 /// The default lifetime of a signed token, and of a simple one if --auth-token-ttl is 0.
 const TTL: Duration = Duration::from_secs(300);
 
-impl Options {
-    /// Parses the flags, and reads the files that they name.
-    pub fn open(auth_token: &str, token_ttl: Duration, bcrypt_cost: u32) -> Result<Options, String> {
-        let mut parts = auth_token.split(',');
-        let kind = parts.next().unwrap_or_default();
-        let mut given = Vec::new();
-        for part in parts {
-            let (name, value) =
-                part.split_once('=').filter(|(_, value)| !value.contains('=')).ok_or(INVALID)?;
-            if given.iter().any(|(other, _)| *other == name) {
-                return Err(INVALID.to_owned());
-            }
-            given.push((name, value));
+/// Parses the flags, and reads the files that they name.
+pub fn open(auth_token: &str, token_ttl: Duration, bcrypt_cost: u32) -> Result<Options, String> {
+    let mut parts = auth_token.split(',');
+    let kind = parts.next().unwrap_or_default();
+    let mut given = Vec::new();
+    for part in parts {
+        let (name, value) = part.split_once('=').filter(|(_, value)| !value.contains('=')).ok_or(INVALID)?;
+        if given.iter().any(|(other, _)| *other == name) {
+            return Err(INVALID.to_owned());
         }
-        let provider = match kind {
-            "simple" => {
-                log::warn!("simple token is not cryptographically signed");
-                Provider::Simple
-            }
-            "jwt" => Provider::Jwt(open_jwt(&given)?),
-            "" => Provider::Nothing,
-            _ => return Err(INVALID.to_owned()),
-        };
-        if !bcrypt::COSTS.contains(&bcrypt_cost) {
-            log::warn!("given-cost" = bcrypt_cost, "default-cost" = bcrypt::DEFAULT_COST;
-                "use default bcrypt cost instead of the invalid given cost");
-        }
-        let token_ttl = if token_ttl.is_zero() { TTL } else { token_ttl };
-        Ok(Options { provider, token_ttl, bcrypt_cost })
+        given.push((name, value));
     }
+    let provider = match kind {
+        "simple" => {
+            log::warn!("simple token is not cryptographically signed");
+            Provider::Simple
+        }
+        "jwt" => Provider::Jwt(open_jwt(&given)?),
+        "" => Provider::Nothing,
+        _ => return Err(INVALID.to_owned()),
+    };
+    if !BCRYPT_COSTS.contains(&bcrypt_cost) {
+        log::warn!("given-cost" = bcrypt_cost, "default-cost" = BCRYPT_DEFAULT_COST;
+            "use default bcrypt cost instead of the invalid given cost");
+    }
+    let token_ttl = if token_ttl.is_zero() { TTL } else { token_ttl };
+    Ok(Options { provider, token_ttl, bcrypt_cost })
 }
 
 fn open_jwt(given: &[(&str, &str)]) -> Result<std::sync::Arc<Jwt>, String> {

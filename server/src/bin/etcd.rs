@@ -76,7 +76,7 @@ fn main() -> ExitCode {
     // SAFETY: it may not be called while other threads allocate, and there are none yet.
     unsafe { mi_option_set(PURGE_DELAY, A_DAY) };
     let giving_back = std::thread::Builder::new().name("memory".to_owned()).spawn(|| {
-        trilith_server::blocking::give_way();
+        trilith_server::runtime::give_way();
         loop {
             std::thread::sleep(PAUSE);
             // SAFETY: any thread may call it at any time.

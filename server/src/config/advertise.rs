@@ -2,10 +2,11 @@
 
 use std::net::IpAddr;
 
+use trilith_member::url::{self, Url};
+
 use super::Note;
 use super::parse::Given;
 use super::table::flag;
-use super::url::{self, Url};
 
 const PEER_FLAG: &str = "initial-advertise-peer-urls";
 const CLIENT_FLAG: &str = "advertise-client-urls";

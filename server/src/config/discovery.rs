@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use trilith_member::url::Url;
 use trilith_tls::Settings;
 
 use super::advertise::lists_cluster;
-use super::url::Url;
 use super::{Given, cluster_of, duration, flag_is_true};
 
 /// Members with their peer URLs, by name.
@@ -174,7 +174,7 @@ fn check_endpoint(endpoint: &str) -> Result<(), String> {
             return Err(format!("--discovery-endpoints: {endpoint}: {scheme} is neither http nor https"));
         }
     };
-    match super::url::split_host_port(address) {
+    match trilith_member::url::split_host_port(address) {
         Some((host, _)) if !host.is_empty() => Ok(()),
         _ => Err(format!("--discovery-endpoints: {endpoint} does not have the form \"host:port\"")),
     }

@@ -9,11 +9,12 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::time::Duration;
 
+use trilith_member::log_value;
+
 use super::parse::{self, Given, Note, SECRET};
 use super::table::{Kind, ROWS, Row, Support, flag};
 use super::yaml::{self, Problem, Section, Value};
 use super::{Refusal, encoding, suggest, value};
-use crate::logging;
 
 /// Common names that certificates of clients may have. It is the only key without a flag that has an effect.
 pub(super) const CLIENT_CNS: &str = "client-transport-security.allowed-cn";
@@ -145,7 +146,7 @@ fn text_of(row: &Row, value: &Value) -> Result<String, String> {
         (_, Value::Null) => return Ok(String::new()),
         ("bool", Value::Bool(value)) => Some(value.to_string()),
         ("duration", Value::Whole(nanos)) => {
-            u64::try_from(*nanos).ok().map(|nanos| logging::duration(Duration::from_nanos(nanos)))
+            u64::try_from(*nanos).ok().map(|nanos| log_value::duration(Duration::from_nanos(nanos)))
         }
         ("int" | "int64" | "uint" | "uint32" | "uint64" | "size", Value::Whole(number)) => {
             Some(number.to_string())

@@ -1,6 +1,7 @@
 //! Formats the text of `etcd --help` from the table of flags.
 
 use std::fmt::Write;
+use std::io::{self, Write as _};
 
 use super::table::{Kind, Row, described};
 
@@ -80,4 +81,9 @@ fn paragraph(text: &mut String, indent: usize, words: &str) {
         line += word;
     }
     let _ = writeln!(text, "{:indent$}{line}", "");
+}
+
+/// Prints a text to standard output. Errors are ignored, because a reader such as `head` may stop early.
+pub(crate) fn show(text: &str) {
+    let _ = io::stdout().write_all(text.as_bytes());
 }

@@ -14,8 +14,7 @@ pub(crate) mod suggest;
 pub mod system;
 mod table;
 pub mod tls;
-mod tracing;
-pub mod url;
+pub mod tracing;
 pub(crate) mod value;
 pub mod web;
 mod yaml;
@@ -28,19 +27,18 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use trilith_member::config::Retention;
+use trilith_member::url::{self, Url};
+use trilith_proto::ETCD_VERSION;
 use trilith_wal::IoChoice;
 
-pub use advertise::DefaultHost;
+use crate::logging;
 use discovery::Discovery;
 use parse::Given;
-pub use parse::Note;
 use table::{Kind, ROWS, Support};
-use trilith_proto::ETCD_VERSION;
-use url::Url;
 
-use crate::core::Retention;
-use crate::corruption::Checks;
-use crate::logging;
+pub use advertise::DefaultHost;
+pub use parse::Note;
 
 const ELECTION_MS_MAX: u64 = 50_000;
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
@@ -176,7 +174,7 @@ pub struct Config {
     pub lease_checkpoints: bool,
     /// Gate LeaseCheckpointPersist: members also store that time, whatever the cluster version is.
     pub lease_checkpoint_persist: bool,
-    /// Kind of tokens for users that log in, as `auth::Options::open` parses it.
+    /// Kind of tokens for users that log in, as `auth::open` parses it.
     pub auth_token: String,
     /// Time without use after which a simple token expires.
     pub auth_token_ttl: Duration,
@@ -203,7 +201,7 @@ pub struct Config {
     /// Whether clients can fetch profiles.
     pub pprof: bool,
     /// The collector for traces of calls, if tracing is enabled.
-    pub tracing: Option<crate::tracing::Options>,
+    pub tracing: Option<tracing::Options>,
     /// Level, format and outputs of the log.
     pub logging: logging::Options,
     /// Every flag with its effective value, for the log.
@@ -429,6 +427,15 @@ fn lease_checkpoint_persist(given: &Given) -> Result<bool, String> {
         );
     }
     Ok(persist)
+}
+
+/// How often a leader makes its checks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Checks {
+    /// Interval of the check at the newest revision (--corrupt-check-time); zero disables it.
+    pub periodic: Duration,
+    /// Interval of the check at compactions (--compact-hash-check-time); zero without the feature CompactHashCheck.
+    pub compactions: Duration,
 }
 
 fn checks(given: &Given) -> Result<Checks, String> {

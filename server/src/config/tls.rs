@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
+use trilith_member::url::Url;
 use trilith_tls::{Limits, Settings};
 
 use super::parse::Given;
-use super::url::Url;
 use super::{file, flag_is_true, list, uint};
 
 /// The TLS configuration of a port.

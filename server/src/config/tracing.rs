@@ -2,7 +2,22 @@
 
 use super::parse::Given;
 use super::{flag_is_true, value};
-use crate::tracing::{Options, RATE_MAX};
+
+/// The `--distributed-tracing-sampling-rate` that records all calls.
+pub const RATE_MAX: u32 = 1_000_000;
+
+/// The settings of the flags that begin with `--distributed-tracing-`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Options {
+    /// The collector's `host:port`.
+    pub address: String,
+    /// Name of the cluster in traces: the same for all members.
+    pub service_name: String,
+    /// Name of this member in traces; may be empty.
+    pub instance_id: String,
+    /// How many of a million calls without a trace id from the client are recorded.
+    pub sampling_rate: u32,
+}
 
 /// Parses the flags; None if tracing is disabled. Like etcd, it then ignores errors in the other flags.
 pub(super) fn read(given: &Given) -> Result<Option<Options>, String> {

@@ -22,7 +22,7 @@ pub(super) fn check(type_name: &str, text: &str) -> Result<(), String> {
         )),
         "duration" if duration_of(text).is_none() => parse_error(),
         "url-list" if text == "*" => Ok(()),
-        "url-list" => super::url::parse_list(text).map(|_| ()),
+        "url-list" => trilith_member::url::parse_list(text).map(|_| ()),
         _ if type_name.starts_with("map[string]bool") => super::gates::check(text),
         _ => match type_name.strip_prefix("enum(").and_then(|rest| rest.strip_suffix(')')) {
             Some(choices) if !choices.split('|').any(|choice| choice == text) => {

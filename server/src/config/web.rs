@@ -1,9 +1,9 @@
 //! Flags for plain HTTP: its extra listeners, and which hosts and origins it accepts.
 
+use trilith_member::url::{self, Url};
+
 use super::parse::Given;
-use super::url::{self, Url};
 use super::{flag_is_true, list, listen_urls};
-use crate::web::{Access, Names};
 
 /// The configuration of plain HTTP.
 #[derive(Debug, Clone, Default)]
@@ -39,4 +39,32 @@ impl Web {
             access: Access { hosts: Names::new(list(given, "host-whitelist")), origins: Names::new(origins) },
         })
     }
+}
+
+/// Names that are let in.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Names(Vec<String>);
+
+impl Names {
+    /// Only these; everybody when there are none, or `*` is among them.
+    pub fn new(names: Vec<String>) -> Names {
+        Names(if names.iter().any(|name| name == "*") { Vec::new() } else { names })
+    }
+
+    pub(crate) fn has_all(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.has_all() || self.0.iter().any(|other| other == name)
+    }
+}
+
+/// Who may ask.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Access {
+    /// Names of this member that requests without TLS may come to.
+    pub hosts: Names,
+    /// Where the pages come from whose scripts may read answers.
+    pub origins: Names,
 }

@@ -17,27 +17,20 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use trilith_engine::{KeyRange, Root};
+use trilith_member::apply::alarm::Alarms;
+use trilith_member::apply::command::Command;
+use trilith_member::apply::members;
+use trilith_member::blocking;
+use trilith_member::core::Handle;
+use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmRequest, AlarmType};
 
-use crate::apply::alarm::Alarms;
-use crate::apply::command::Command;
-use crate::apply::members;
-use crate::blocking;
-use crate::core::Handle;
+use crate::config::Checks;
 use crate::peer::{PeerError, fetch_hash_kv};
-use crate::status::Status;
+use crate::runtime::Tokio;
 use crate::tls::Connector;
 use decide::{Answer, Hashed, Round, Sight};
-
-/// How often a leader makes its checks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Checks {
-    /// Interval of the check at the newest revision (--corrupt-check-time); zero disables it.
-    pub periodic: Duration,
-    /// Interval of the check at compactions (--compact-hash-check-time); zero without the feature CompactHashCheck.
-    pub compactions: Duration,
-}
 
 /// Compares a member that starts with the others, at its newest revision.
 ///
@@ -211,7 +204,7 @@ async fn look(handle: &Handle) -> Result<Sight, Status> {
 }
 
 async fn hash_at(root: Root, revision: i64) -> Result<Hashed, Status> {
-    blocking::run(move || {
+    blocking::run(&Tokio, move || {
         let newest = root.view().revision();
         let (hash, compacted, _) = root.view().hash_kv(revision)?;
         Ok(Hashed { hash, compacted, newest })

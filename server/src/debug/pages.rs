@@ -16,7 +16,7 @@ use super::modules::{self, Module};
 use super::profile::{Samples, Value};
 use super::symbols::{self, Function, Functions};
 use super::{cpu, heap, threads, vars};
-use crate::web::Query;
+use crate::http_text::Query;
 
 /// Path of all pages. That of the index ends with another slash.
 const PREFIX: &str = "/debug/pprof";

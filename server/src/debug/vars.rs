@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use rustix::process::Resource;
 use serde_json::{Value, json};
-
-use crate::core::Handle;
+use trilith_member::core::Handle;
 
 /// The flag whose value is never shown.
 const SECRET: &str = "-discovery-password";

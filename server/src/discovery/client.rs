@@ -11,12 +11,12 @@ use h2::{Ping, PingPong, RecvStream, SendStream};
 use http::{HeaderMap, Request};
 use prost::Message;
 use tokio::time::{sleep, timeout};
+use trilith_member::status::{AUTH_NOT_ENABLED, Code, Status};
 use trilith_proto::etcdserverpb as pb;
 
 use crate::config::discovery::Service;
+use crate::grpc_frame::{Frames, HEADER_BYTES};
 use crate::percent;
-use crate::rpc::frame::{Frames, HEADER_BYTES};
-use crate::status::{AUTH_NOT_ENABLED, Code, Status};
 use crate::tls::{Connector, Handshakes};
 
 /// Shortest interval between two pings. Servers close the connections of clients that ping more often.

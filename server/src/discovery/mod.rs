@@ -7,11 +7,11 @@ pub(crate) mod client;
 mod registry;
 mod srv;
 
-pub use registry::{JoinError, join};
-pub use srv::{SrvError, cluster_of_srv};
+use trilith_member::url::{self, Url};
 
 pub use crate::config::discovery::Members;
-use crate::config::url::{self, Url};
+pub use registry::{JoinError, join};
+pub use srv::{SrvError, cluster_of_srv};
 
 /// The members as the text of `--initial-cluster`, sorted.
 fn text_of(members: &Members) -> String {

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::sleep;
+use trilith_member::status::Status;
+use trilith_member::url::Url;
 use trilith_proto::mvccpb::{Event, KeyValue};
 use trilith_proto::{etcdserverpb as pb, ids};
 
@@ -20,8 +22,6 @@ use super::client::Client;
 use super::{Members, text_of, texts};
 use crate::config::cluster_of;
 use crate::config::discovery::Service;
-use crate::config::url::Url;
-use crate::status::Status;
 
 const PREFIX: &str = "/_etcd/registry";
 /// How many times the pause between retries doubles.

@@ -6,11 +6,11 @@
 use std::net::SocketAddr;
 
 use trilith_dns::{LookupError, Resolver};
+use trilith_member::url::{self, Url};
 
 use super::{Members, text_of};
 use crate::config::cluster_of;
 use crate::config::discovery::Srv;
-use crate::config::url::{self, Url};
 
 /// Why the records do not yield a cluster. The texts are etcd's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

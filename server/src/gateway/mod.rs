@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::LocalSet;
 use trilith_dns::{Endpoint, Resolver, Srv};
 
-use crate::run::show;
+use crate::config::help::show;
 use crate::socket::lengthen_queue;
 use crate::{logging, systemd};
 use flags::{Flags, Refusal};

@@ -9,19 +9,19 @@ mod outputs;
 mod queue;
 mod rotation;
 mod sampler;
-mod zone;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use log::{LevelFilter, Log, Metadata, Record};
+use trilith_member::log_value::{Timestamp, zone};
 
-pub(crate) use format::{List, Timestamp, duration, time_before};
-pub use outputs::{Output, read as read_outputs};
 use queue::{Line, Queue};
-pub use rotation::Rotation;
 use sampler::Sampler;
+
+pub use outputs::{Output, read as read_outputs};
+pub use rotation::Rotation;
 
 /// How long the process waits at its end for an output that accepts no lines.
 const FLUSH_MAX: Duration = Duration::from_secs(1);

@@ -18,8 +18,8 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::Value;
 use serde_json::error::Category;
+use trilith_member::log_value::Timestamp;
 
-use super::format::Timestamp;
 use super::outputs::Output;
 use crate::background;
 

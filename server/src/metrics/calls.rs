@@ -4,15 +4,14 @@
 //! `--metrics=extensive`.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use http::HeaderMap;
 use prometheus::proto::{Counter, Metric, MetricFamily};
+use trilith_member::metrics::cells::{Cells, Stopwatch, Times, family, labels};
+use trilith_member::metrics::table::row;
+use trilith_member::status::{Code, Status};
 
-use super::cells::{Cells, Stopwatch, Times, family, labels};
-use super::table::row;
-use crate::status::{Code, Status};
 use crate::tracing::Span;
 
 const METHODS_TABLE: &str = include_str!("../../../reference/rpcs.tsv");
@@ -78,19 +77,26 @@ fn method(line: &'static str) -> Method {
 
 /// The counters of all calls of a member.
 #[derive(Debug)]
-pub(crate) struct Calls {
+pub struct Calls {
     cells: Cells,
     received_bytes: usize,
     sent_bytes: usize,
     /// Client versions. Each has two cells: unary calls and streams.
     versions: [OnceLock<Box<str>>; VERSIONS_MAX],
     versions_at: usize,
-    extensive: AtomicBool,
+    extensive: bool,
     times: Times,
 }
 
+impl Default for Calls {
+    fn default() -> Calls {
+        Calls::new(false)
+    }
+}
+
 impl Calls {
-    pub(super) fn new() -> Calls {
+    /// Creates the counters. With `extensive`, durations are measured too.
+    pub(crate) fn new(extensive: bool) -> Calls {
         let all = METHODS.len() * WIDTH;
         let values = |method: &Method| labels_of(method).map(str::to_owned).to_vec();
         let versions: [OnceLock<Box<str>>; VERSIONS_MAX] = Default::default();
@@ -102,14 +108,9 @@ impl Calls {
             sent_bytes: all + 1,
             versions,
             versions_at: all + 2,
-            extensive: AtomicBool::new(false),
+            extensive,
             times: Times::new("grpc_server_handling_seconds", METHODS.iter().map(values).collect()),
         }
-    }
-
-    /// Enables the measurement of durations.
-    pub(super) fn set_extensive(&self) {
-        self.extensive.store(true, Ordering::Relaxed);
     }
 
     fn count_version(&self, headers: &HeaderMap, is_stream: bool) {
@@ -129,7 +130,7 @@ impl Calls {
         self.cells.add(self.sent_bytes, bytes as u64);
     }
 
-    pub(super) fn families(&self) -> Vec<MetricFamily> {
+    pub(crate) fn families(&self) -> Vec<MetricFamily> {
         let by_method = |name: &str, at: usize| {
             let row = row(name);
             let metrics = METHODS.iter().enumerate();
@@ -165,7 +166,7 @@ impl Calls {
             only("etcd_network_client_grpc_sent_bytes_total", self.sent_bytes),
             family(requests, versions.flatten().collect()),
         ];
-        if self.extensive.load(Ordering::Relaxed) {
+        if self.extensive {
             families.push(self.times.family(true));
         }
         families
@@ -205,7 +206,7 @@ impl Counting {
             return Counting::default();
         };
         calls.cells.add(method * WIDTH + STARTED, 1);
-        let watch = calls.extensive.load(Ordering::Relaxed).then(Stopwatch::start);
+        let watch = calls.extensive.then(Stopwatch::start);
         Counting(Some(Call { calls: Arc::clone(calls), method, watch, span: None }))
     }
 

@@ -18,9 +18,9 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use trilith_member::url::Url;
 
 use super::PeerError;
-use crate::config::url::Url;
 use crate::tls::Connector;
 
 /// T3: how long a peer may take nothing, or say nothing where it should, unless flags give it longer.

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use http::{Method, Response, StatusCode};
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep_until, timeout};
+use trilith_member::core::PeerEvent;
 
 use super::client::{Connection, Payload, next_data, read_answer};
 use super::codec::{CodecError, Decoder, Frame, Kind};
 use super::link::{Link, Peer, RAFT_TO, SERVER_VERSION_HEADER};
 use super::route::version_of;
 use super::{CLUSTER_ID, PeerError};
-use crate::core::PeerEvent;
 
 /// T4: from one dial to the next.
 const PACE: Duration = Duration::from_millis(100);

@@ -7,16 +7,17 @@ use bytes::Bytes;
 use http::request::Builder;
 use http::{Method, Request, header};
 use prost::Message as _;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tokio::time::{Instant, sleep_until, timeout};
+use trilith_member::apply::members::Member;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest};
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 
 use super::client::call;
 use super::link::Link;
 use super::{CLUSTER_ID, PeerError};
-use crate::apply::members::Member;
 use crate::tls::Connector;
+use crate::versions::Versions;
 
 /// Of an answer with members or a version.
 const SMALL: usize = 4 << 20;
@@ -24,18 +25,6 @@ const SMALL: usize = 4 << 20;
 const KEYS: usize = 1 << 30;
 /// Between two rounds over the leader's URLs.
 const PAUSE: Duration = Duration::from_millis(50);
-
-/// What a member says of its versions at /version.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Versions {
-    /// Of the binary, `X.Y.Z`.
-    pub etcdserver: String,
-    /// Of the cluster, `X.Y.0`, or `not_decided`.
-    pub etcdcluster: String,
-    /// Of the store's content, `X.Y.0`, or `unknown`; empty from members before 3.6.
-    pub storage: String,
-}
 
 /// What a member says of its keys and values at /members/hashkv. Zeros may be left out.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]

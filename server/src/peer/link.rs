@@ -9,6 +9,8 @@ use http::{HeaderMap, HeaderValue, Request};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 use trilith_disk::{Disk, Layered, Throttled};
+use trilith_member::core::PeerEvent;
+use trilith_member::metrics::OfPeer;
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::{Message, MessageType};
 
@@ -17,8 +19,6 @@ use super::codec::Kind;
 use super::queue::{Queue, Refused};
 use super::receive::{Kept, Part};
 use super::{CLUSTER_ID, Options, Sink};
-use crate::core::PeerEvent;
-use crate::metrics::OfPeer;
 
 pub(super) const SERVER_FROM: &str = "x-server-from";
 pub(super) const SERVER_VERSION_HEADER: &str = "x-server-version";

@@ -1,17 +1,18 @@
 //! The core as the peer port needs it.
 
-use trilith_proto::ETCD_VERSION;
+use trilith_member::apply::downgrade;
+use trilith_member::apply::members::{self, Member};
+use trilith_member::auth::Caller;
+use trilith_member::blocking;
+use trilith_member::core::{Handle, Overflow, PeerEvent};
+use trilith_member::service::cluster;
+use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse, ResponseHeader};
 use trilith_proto::raftpb::Message;
 
-use super::{Later, Sink, Versions};
-use crate::apply::downgrade;
-use crate::apply::members::{self, Member};
-use crate::auth::Caller;
-use crate::blocking;
-use crate::core::{Handle, Overflow, PeerEvent};
-use crate::service::cluster;
-use crate::status::Status;
+use super::{Later, Sink};
+use crate::runtime::Tokio;
+use crate::versions::Versions;
 
 impl Sink for Handle {
     fn event(&self, event: PeerEvent) -> Result<(), Overflow> {
@@ -36,13 +37,7 @@ impl Sink for Handle {
     }
 
     fn versions(&self) -> Result<Versions, Status> {
-        let root = self.root();
-        let known = |version: Option<String>, unknown: &str| version.unwrap_or_else(|| unknown.to_owned());
-        Ok(Versions {
-            etcdserver: ETCD_VERSION.to_owned(),
-            etcdcluster: known(members::cluster_version(root.view())?, "not_decided"),
-            storage: known(members::storage_version(root.view())?, "unknown"),
-        })
+        Versions::of(self)
     }
 
     fn renew(&self, lease: i64) -> Later<Result<i64, Status>> {
@@ -62,7 +57,7 @@ impl Sink for Handle {
     fn hash_kv(&self, revision: i64) -> Later<Result<HashKvResponse, Status>> {
         let root = self.root();
         let header = Some(self.header(root.view().revision(), root.applied().1));
-        Box::pin(blocking::run(move || {
+        Box::pin(blocking::run(&Tokio, move || {
             let (hash, compact_revision, hash_revision) = root.view().hash_kv(revision)?;
             Ok(HashKvResponse { header, hash, compact_revision, hash_revision })
         }))

@@ -40,18 +40,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trilith_disk::{Disk, RealDisk};
+use trilith_member::apply::command::KINDS;
+use trilith_member::apply::members::Member;
+use trilith_member::core::{Overflow, PeerEvent};
+use trilith_member::metrics::Metrics;
+use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse};
 use trilith_proto::raftpb::Message;
 
-use crate::apply::members::Member;
-use crate::core::{Overflow, PeerEvent};
-use crate::metrics::Metrics;
-use crate::status::Status;
 use crate::tls::Connector;
+use crate::versions::Versions;
 
-pub use fetch::{
-    HashHeader, HashKv, Versions, fetch_downgrade_enabled, fetch_hash_kv, fetch_members, fetch_version,
-};
+pub use fetch::{HashHeader, HashKv, fetch_downgrade_enabled, fetch_hash_kv, fetch_members, fetch_version};
 pub use port::Listener;
 pub use transport::Transport;
 
@@ -105,7 +105,7 @@ impl Options {
             snap_dir,
             disk: Arc::new(RealDisk),
             dialer: Connector::default(),
-            metrics: Arc::default(),
+            metrics: Arc::new(Metrics::new(KINDS)),
         }
     }
 }
@@ -113,7 +113,7 @@ impl Options {
 /// An answer that comes later.
 pub type Later<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// What the peer port needs of its member. [`crate::core::Handle`] is one; tests have their own.
+/// What the peer port needs of its member. [`trilith_member::core::Handle`] is one; tests have their own.
 pub trait Sink: Send + Sync + 'static {
     /// Takes what a peer said, or what became of what was said to it.
     ///

@@ -11,10 +11,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
+use trilith_member::url::Url;
 
 use super::transport::Shared;
 use super::{Options, route};
-use crate::config::url::Url;
 use crate::socket::{self, Socket};
 use crate::tls::{Acceptor, Stream};
 

@@ -17,6 +17,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 use trilith_disk::{Disk, Open, STEP_MAX};
+use trilith_member::core::{STORED, stored_snapshot};
 use trilith_proto::raftpb::{Message, MessageType};
 
 use super::client::next_data;
@@ -25,7 +26,6 @@ use super::link::Link;
 use super::reply::Refusal;
 use super::snapshot::{Held, metadata_index};
 use crate::background;
-use crate::core::{STORED, stored_snapshot};
 
 /// N1: of the message, in bytes.
 const MESSAGE_MAX: u64 = 64 << 20;

@@ -5,7 +5,7 @@ use http::header::{self, HeaderName};
 use http::{HeaderValue, Response, StatusCode};
 
 use super::stream::Reply;
-use crate::web;
+use crate::http_text;
 
 /// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Refusal {
             let text = serde_json::json!({ "message": self.text }).to_string();
             with_type("application/json", text)
         } else {
-            web::error(self.code, &self.text).map(|text| Reply::Whole(text.into()))
+            http_text::error(self.code, &self.text).map(|text| Reply::Whole(text.into()))
         };
         *response.status_mut() = self.code;
         if let Some(allow) = self.allow {

@@ -10,6 +10,10 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
+use trilith_member::apply::members::{self, Member};
+use trilith_member::core::PeerEvent;
+use trilith_member::status::{self, Status};
+use trilith_member::{blocking, log_value};
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
@@ -26,11 +30,7 @@ use super::snapshot::OFFSET;
 use super::stream::{Reply, StreamBody};
 use super::transport::Shared;
 use super::{CLUSTER_ID, Remote, receive};
-use crate::apply::members::{self, Member};
-use crate::blocking;
-use crate::core::PeerEvent;
-use crate::logging;
-use crate::status::{self, Status};
+use crate::runtime::Tokio;
 
 /// O2.
 const LEASE_BODY_MAX: u64 = 64 << 10;
@@ -233,7 +233,7 @@ fn stream(shared: &Arc<Shared>, request: &Request<Incoming>, rest: &str) -> Outc
 
 fn probing() -> Response<Reply> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now = logging::Timestamp::utc(since);
+    let now = log_value::Timestamp::utc(since);
     with_type("text/plain; charset=utf-8", format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n"))
 }
 
@@ -371,7 +371,7 @@ async fn caught_up<T>(answer: impl Future<Output = T>) -> Result<T, Refusal> {
 async fn renew(shared: &Shared, request: Request<Incoming>) -> Outcome {
     let body = lease_body(shared, request).await?;
     let LeaseKeepAliveRequest { id } = LeaseKeepAliveRequest::decode(body).map_err(|_| not_understood())?;
-    blocking::failpoint("beforeServeHTTPLeaseRenew").await;
+    blocking::failpoint(&Tokio, "beforeServeHTTPLeaseRenew").await;
     match caught_up(shared.link.sink.renew(id)).await? {
         Ok(0) => Err(Refusal::new(StatusCode::NOT_FOUND, NO_LEASE)),
         Ok(ttl) => {
@@ -386,7 +386,7 @@ async fn lease(shared: &Shared, request: Request<Incoming>) -> Outcome {
     let body = lease_body(shared, request).await?;
     let request = LeaseInternalRequest::decode(body).map_err(|_| not_understood())?;
     let request = request.lease_time_to_live_request.ok_or_else(not_understood)?;
-    blocking::failpoint("beforeLookupWhenForwardLeaseTimeToLive").await;
+    blocking::failpoint(&Tokio, "beforeLookupWhenForwardLeaseTimeToLive").await;
     match caught_up(shared.link.sink.lease(request.id, request.keys)).await? {
         Ok(None) => Err(Refusal::new(StatusCode::NOT_FOUND, NO_LEASE)),
         Ok(found) => {

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use trilith_engine::{Root, StoreError};
+use trilith_member::core::PeerEvent;
 use trilith_proto::raftpb::Message;
 
 use super::PeerError;
@@ -28,7 +29,6 @@ use super::client::{Connection, Payload, call, read_answer};
 use super::database::Database;
 use super::link::{Link, Peer};
 use crate::background;
-use crate::core::PeerEvent;
 
 /// Ours on a POST: how many bytes of the database the receiver has. Its sender can go on, so what came is worth keeping.
 pub(super) const OFFSET: &str = "x-trilith-snapshot-offset";

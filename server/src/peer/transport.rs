@@ -8,17 +8,17 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinSet};
 use trilith_engine::Root;
+use trilith_member::apply::members::Member;
+use trilith_member::url::Url;
 use trilith_proto::leasepb::LeaseInternalResponse;
 use trilith_proto::raftpb::{Message, MessageType};
 
 use super::codec::Kind;
 use super::link::{Link, Peer};
 use super::{
-    Listener, Options, PeerError, Remote, Sink, Versions, dial, fetch, pipeline, port, probe, receive,
-    snapshot,
+    Listener, Options, PeerError, Remote, Sink, dial, fetch, pipeline, port, probe, receive, snapshot,
 };
-use crate::apply::members::Member;
-use crate::config::url::Url;
+use crate::versions::Versions;
 
 /// H3: how many senders that are no members are answered.
 const SENDERS_MAX: usize = 64;

@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
 use super::server::{GRACE, Port};
-use super::{Options, Routes, Stop, conn, page};
+use super::{Options, Routes, Stop, conn};
 use crate::socket::Socket;
 use crate::tls::{Acceptor, Parked, Stream};
 
@@ -145,7 +145,7 @@ impl<R: Routes> Front<R> {
         let (routes, stop) = (self.routes.clone(), self.stop.clone());
         if !speaks_http2 {
             if let Some(pages) = routes.pages() {
-                page::serve_http1(stream, pages.clone(), self.options, stop).await;
+                pages.serve_http1(stream, self.options, stop).await;
             }
         } else if self.shares.is_empty() {
             conn::serve(stream, routes, self.options, stop).await;

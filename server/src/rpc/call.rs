@@ -21,16 +21,17 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, StatusCode, request};
 use prost::Message;
 use tokio::time::Sleep;
+use trilith_member::auth::Caller;
+use trilith_member::metrics::Stopwatch;
+use trilith_member::reply::{Body, Parts, Reply};
+use trilith_member::status::{self, Code, Status};
+use trilith_member::{blocking, slow};
 
-use super::frame::{Frames, HEADER_BYTES};
 use super::server::{Options, Stop};
 use super::wire::{self, Refusal};
-use crate::auth::Caller;
-use crate::blocking;
-use crate::metrics::{Calls, Counting, Sending, Stopwatch};
-use crate::reply::{Body, Parts, Reply};
-use crate::slow;
-use crate::status::{self, Code, Status};
+use crate::grpc_frame::{Frames, HEADER_BYTES};
+use crate::metrics::{Calls, Counting, Sending};
+use crate::runtime::Tokio;
 use crate::tracing;
 
 /// The client is gone: nobody reads further replies.
@@ -290,7 +291,7 @@ fn status_of<T>(outcome: &Result<T, Status>) -> &Status {
 }
 
 async fn next_part(mut parts: Box<dyn Parts>) -> Result<(Option<Bytes>, Box<dyn Parts>), Status> {
-    blocking::read(move || {
+    blocking::read(&Tokio, move || {
         let part = parts.next().transpose()?;
         Ok((part, parts))
     })
@@ -328,10 +329,10 @@ async fn guard<T>(
 }
 
 /// A request that is no call, and why.
-pub(super) struct NoCall {
-    pub(super) head: request::Parts,
-    pub(super) body: RecvStream,
-    pub(super) respond: SendResponse<Bytes>,
+pub struct NoCall {
+    pub(crate) head: request::Parts,
+    pub(crate) body: RecvStream,
+    pub(crate) respond: SendResponse<Bytes>,
     refusal: Refusal,
 }
 

@@ -13,10 +13,9 @@ use tokio::time::{Instant, Sleep, timeout};
 
 use super::authority::AnyAuthority;
 use super::call::Connection;
-use super::page::Beside;
 use super::pings::Policed;
 use super::server::{Options, Stop};
-use super::{Call, Routes};
+use super::{Call, NoCall, Routes};
 use crate::tls::Stream;
 use crate::tracing;
 
@@ -35,7 +34,7 @@ const RESETS_BEFORE_ACCEPT_MAX: usize = 4096;
 
 /// Serves a client's connection until it ends, or, after `stop`, until its calls have ended.
 pub(super) async fn serve<R: Routes>(mut stream: Stream, routes: R, options: Options, stop: Stop) {
-    let beside = routes.pages().map(|pages| Beside::new(pages.clone(), &mut stream, options, stop.clone()));
+    let beside = routes.pages().map(|pages| pages.beside_calls(&mut stream, options, stop.clone()));
     let shared = Connection {
         common_name: stream.common_name().cloned(),
         remote: stream.peer_addr(),
@@ -63,7 +62,7 @@ pub async fn serve_local<R: Routes>(
 async fn drive<R: Routes>(
     io: impl AsyncRead + AsyncWrite + Unpin,
     routes: R,
-    beside: Option<Beside>,
+    beside: Option<Box<dyn Fn(NoCall)>>,
     options: &Options,
     shared: Rc<Connection>,
 ) {
@@ -98,7 +97,7 @@ async fn drive<R: Routes>(
             Some(Ok((request, respond))) => match Call::accept(request, respond, &shared) {
                 Ok((path, call)) => routes.route(path.path(), call),
                 Err(other) => match beside.as_ref().filter(|_| other.is_foreign()) {
-                    Some(beside) => beside.answer(*other),
+                    Some(beside) => beside(*other),
                     None => other.refuse(),
                 },
             },

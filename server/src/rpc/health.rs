@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
+use trilith_member::reply::Reply;
+use trilith_member::status::{Code, Status};
 use trilith_proto::healthpb::health_check_response::ServingStatus;
 use trilith_proto::healthpb::{HealthCheckRequest, HealthCheckResponse, HealthListResponse};
 
 use super::Replies;
-use crate::reply::Reply;
-use crate::status::{Code, Status};
 
 fn response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status as i32 }

@@ -3,7 +3,7 @@
 //! One mechanism carries every kind of call: [`Call`] reads gRPC frames from an h2 stream and writes frames and
 //! trailers back. [`accept`] takes connections in on a thread of its own, [`server`] deals those of HTTP/2 out over
 //! current-thread runtimes, [`conn`] drives one of them, and a [`Routes`] maps paths to handlers. What is no call, and
-//! all of HTTP/1.1, is answered with a page (`page.rs`), where a port has any.
+//! all of HTTP/1.1, goes to the port's [`PlainHttp`], if it has one.
 //!
 //! Promises: a reply of a streaming call waits for the client's flow-control window, so a slow reader bounds what
 //! is held for it; a client that cancels, or whose deadline passes, drops its handler; a broken or hostile
@@ -13,9 +13,7 @@ mod accept;
 mod authority;
 mod call;
 mod conn;
-pub(crate) mod frame;
 mod health;
-mod page;
 mod pings;
 mod router;
 mod server;
@@ -25,13 +23,17 @@ mod wire;
 #[cfg(test)]
 mod tests;
 
+use std::fmt::Debug;
+use std::pin::Pin;
+
+use crate::tls::Stream;
+
 pub(crate) use call::poll_send;
-pub use call::{Call, Gone, Replies, Requests};
+pub use call::{Call, Gone, NoCall, Replies, Requests};
 pub use conn::serve_local;
 pub use router::Api;
+pub(crate) use router::no_such_method;
 pub use server::{Options, Server, Stop};
-
-use crate::web::Pages;
 
 /// What a server serves: all calls of all connections. Clones are handed to each thread and connection.
 pub trait Routes: Clone + Send + 'static {
@@ -39,7 +41,16 @@ pub trait Routes: Clone + Send + 'static {
     fn route(&self, path: &str, call: Call);
 
     /// What answers requests that are no calls; None where nothing but gRPC is spoken.
-    fn pages(&self) -> Option<&Pages> {
+    fn pages(&self) -> Option<&dyn PlainHttp> {
         None
     }
+}
+
+/// Serves the requests that are no gRPC calls. Runs inside a `LocalSet`.
+pub trait PlainHttp: Debug + Send + Sync {
+    /// Serves a connection of HTTP/1.1 to its end.
+    fn serve_http1(&self, stream: Stream, options: Options, stop: Stop) -> Pin<Box<dyn Future<Output = ()>>>;
+
+    /// Returns the handler of such requests for one connection of HTTP/2.
+    fn beside_calls(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(NoCall)>;
 }

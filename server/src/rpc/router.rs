@@ -4,25 +4,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderMap;
+use trilith_member::core::Handle;
+use trilith_member::service::cluster::{self, Peers};
+use trilith_member::service::{auth, downgrade, election, kv, lease, lock, maintenance, snapshot};
+use trilith_member::status::{self, Code, Status};
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, RangeRequest, SnapshotRequest};
 use trilith_proto::healthpb::HealthListRequest;
 use trilith_proto::v3electionpb::LeaderRequest;
 
 use super::watch::Watches;
-use super::{Call, Replies, Requests, Routes, health};
-use crate::core::Handle;
-use crate::service::cluster::Peers;
-use crate::service::{auth, cluster, downgrade, election, kv, lease, lock, maintenance, snapshot};
-use crate::status::{self, Code, Status};
-use crate::web::Pages;
+use super::{Call, PlainHttp, Replies, Requests, Routes, health};
+use crate::metrics::Calls;
 
 /// All services of a member's client port. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Api {
     core: Handle,
     peers: Arc<dyn Peers>,
+    calls: Arc<Calls>,
     watches: Arc<Watches>,
-    pages: Option<Pages>,
+    pages: Option<Arc<dyn PlainHttp>>,
 }
 
 impl Api {
@@ -31,16 +32,17 @@ impl Api {
     pub fn new(
         core: Handle,
         peers: Arc<dyn Peers>,
+        calls: Arc<Calls>,
         fragment_bytes: usize,
         progress_interval: Duration,
     ) -> Api {
         let watches = Watches { hub: core.hub(), fragment_bytes, progress_interval };
-        Api { core, peers, watches: Arc::new(watches), pages: None }
+        Api { core, peers, calls, watches: Arc::new(watches), pages: None }
     }
 
     /// The same with plain HTTP beside it.
     #[must_use]
-    pub fn with_pages(self, pages: Pages) -> Api {
+    pub fn with_pages(self, pages: Arc<dyn PlainHttp>) -> Api {
         Api { pages: Some(pages), ..self }
     }
 }
@@ -61,26 +63,15 @@ impl Routes for Api {
         });
     }
 
-    fn pages(&self) -> Option<&Pages> {
-        self.pages.as_ref()
-    }
-}
-
-/// A port of HTTP alone: who calls there in gRPC is in the wrong place.
-impl Routes for Pages {
-    fn route(&self, path: &str, call: Call) {
-        call.refuse(no_such_method(path));
-    }
-
-    fn pages(&self) -> Option<&Pages> {
-        Some(self)
+    fn pages(&self) -> Option<&dyn PlainHttp> {
+        self.pages.as_deref()
     }
 }
 
 impl Api {
     /// Each handler is a task of its own size: a put does not pay for what a rare call needs.
     fn dispatch(&self, core: Handle, path: &str, mut call: Call) {
-        call.count(&core.metrics().calls, path);
+        call.count(&self.calls, path);
         if let Err(status) = admit(&core, path, &call) {
             return call.refuse(status);
         }
@@ -350,7 +341,7 @@ async fn keep_alive(core: &Handle, requests: &mut Requests, replies: &mut Replie
 }
 
 /// gRPC's own text for a path that is not served: unknown method where the service is known, else unknown service.
-pub(super) fn no_such_method(path: &str) -> Status {
+pub(crate) fn no_such_method(path: &str) -> Status {
     let message = match path.strip_prefix('/').unwrap_or(path).rsplit_once('/') {
         None => format!("malformed method name: {path:?}"),
         Some((service, method)) if SERVICES.contains(&service) => {

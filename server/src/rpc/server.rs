@@ -12,11 +12,11 @@ use std::time::Duration;
 use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::LocalSet;
+use trilith_member::url::Url;
 
 use super::accept::{self, Incoming};
 use super::{Routes, conn};
-use crate::blocking;
-use crate::config::url::Url;
+use crate::runtime::give_way;
 use crate::socket::Listener;
 use crate::tls::Acceptor;
 
@@ -62,7 +62,7 @@ impl Stop {
     }
 
     /// Waits for the stop, on a receiver of its own.
-    pub(super) fn clone_wait(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn clone_wait(&self) -> impl Future<Output = ()> + use<> {
         let mut own = self.clone();
         async move { own.wait().await }
     }
@@ -202,10 +202,8 @@ fn start_thread<F: Future<Output = io::Result<()>>>(
     work: impl FnOnce() -> F + Send + 'static,
 ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
     let run = move || {
-        let runtime = runtime::Builder::new_current_thread()
-            .enable_all()
-            .on_thread_start(blocking::give_way)
-            .build()?;
+        let runtime =
+            runtime::Builder::new_current_thread().enable_all().on_thread_start(give_way).build()?;
         let outcome = LocalSet::new().block_on(&runtime, work());
         // Long reads whose callers are gone may go on; nothing waits for them.
         runtime.shutdown_background();

@@ -18,14 +18,16 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
 use trilith_disk::sim::SimDisk;
+use trilith_member::config::Config;
+use trilith_member::core::Core;
+use trilith_member::reply::{Body, Parts, RangeSize, Reply};
+use trilith_member::status::{Code, Status};
+use trilith_member::url::Url;
 use trilith_proto::mvccpb::KeyValue;
 
 use super::server::Stop;
 use super::{Call, Options, Replies, Requests, Routes, Server, health, router, serve_local};
-use crate::config::url::Url;
-use crate::core::{Config, Core};
-use crate::reply::{Body, Parts, RangeSize, Reply};
-use crate::status::{Code, Status};
+use crate::runtime::Tokio;
 use crate::web::Pages;
 
 const LIMIT: usize = 100_000;
@@ -290,9 +292,9 @@ fn unary_calls_on_one_and_on_several_threads() {
 /// The thread that serves calls is the core's: here it is blocked, and the core never runs.
 #[test]
 fn health_and_metrics_wait_neither_for_calls_nor_for_the_core() {
-    let config = Config { map: false, ..Config::new("data".into(), Arc::new(SimDisk::new())) };
+    let config = Config { map: false, ..Config::new("data".into(), Arc::new(SimDisk::new()), &Tokio) };
     let (_core, handle) = Core::open(config).unwrap();
-    let pages = Pages::for_monitoring(handle);
+    let pages = Pages::for_monitoring(handle, Arc::default());
     with_routes(pages, OPTIONS, async |address, _| {
         // Lets the server's task start its threads.
         tokio::task::yield_now().await;

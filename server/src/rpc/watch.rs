@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use trilith_engine::StoreError;
+use trilith_member::blocking;
+use trilith_member::core::Handle;
+use trilith_member::metrics::Stopwatch;
+use trilith_member::service::watch::refusal;
+use trilith_member::status::{Code, Status};
+use trilith_member::watch::{Encoder, Hub, Refused, Stream};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchRequest};
 
 use super::{Replies, Requests};
-use crate::blocking;
-use crate::core::Handle;
-use crate::metrics::Stopwatch;
-use crate::service::watch::refusal;
-use crate::status::{Code, Status};
-use crate::watch::{Encoder, Hub, Refused, Stream};
+use crate::runtime::Tokio;
 
 /// What watch streams need to know.
 #[derive(Debug, Clone)]
@@ -80,7 +81,7 @@ impl Watches {
                     for delivery in &deliveries {
                         let mut watch = Stopwatch::start();
                         for reply in encoder.delivery(delivery, &root).map_err(broken)? {
-                            blocking::failpoint("beforeSendWatchResponse").await;
+                            blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
                             if replies.send(reply).await.is_err() {
                                 return Ok(());
                             }
@@ -100,7 +101,7 @@ impl Watches {
         core: &Handle,
         stream: &mut Stream,
         request: WatchRequest,
-    ) -> Option<crate::reply::Reply> {
+    ) -> Option<trilith_member::reply::Reply> {
         match request.request_union? {
             RequestUnion::CreateRequest(create) => {
                 let created = match refusal(core, &create) {

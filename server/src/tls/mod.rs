@@ -12,16 +12,11 @@ mod ports;
 mod self_signed;
 mod stream;
 
-pub use ports::Ports;
-pub use self_signed::self_signed;
-pub use stream::{Parked, Stream};
-
 use std::collections::VecDeque;
-use std::fmt;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use tokio::runtime;
 use tokio::sync::oneshot;
@@ -30,13 +25,16 @@ use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::server::Acceptor as Hello;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
+use trilith_member::log_value::List;
+use trilith_member::url::Url;
 use trilith_tls::{Configs, Facts, Settings, Source, words};
 
+use crate::socket::Socket;
 use stream::Below;
 
-use crate::config::url::Url;
-use crate::logging::List;
-use crate::socket::Socket;
+pub use ports::Ports;
+pub use self_signed::self_signed;
+pub use stream::{Parked, Stream};
 
 /// How long a handshake may take.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

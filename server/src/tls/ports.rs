@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use trilith_member::url::Url;
 use trilith_tls::{Settings, Source};
 
 use super::{Acceptor, Connector, Handshakes, self_signed};
 use crate::config::Config;
 use crate::config::tls::Port;
-use crate::config::url::Url;
 
 /// TLS of a member.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ fn local_address(urls: &[Url]) -> Option<IpAddr> {
             log::info!("LocalAddr" = address.to_string().as_str(); "setting member local address");
         }
         None => log::warn!(
-            "advertise-peer-urls" = crate::config::url::join(urls).as_str();
+            "advertise-peer-urls" = trilith_member::url::join(urls).as_str();
             "unable to set a member local address due to lack of suitable local addresses"
         ),
     }

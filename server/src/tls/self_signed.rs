@@ -10,9 +10,8 @@ use rcgen::{
     KeyUsagePurpose,
 };
 use trilith_disk::{Disk, RealDisk};
+use trilith_member::url::Url;
 use trilith_tls::Settings;
-
-use crate::config::url::Url;
 
 /// A certificate's last year has four digits.
 const YEARS_MAX: u32 = 5000;

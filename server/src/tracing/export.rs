@@ -13,8 +13,9 @@ use trilith_proto::otlp::{
 };
 use trilith_tls::Settings;
 
-use super::{Options, Scope, TRACER, Tracer, attribute};
+use super::{Scope, TRACER, Tracer, attribute};
 use crate::config::discovery::Service;
+use crate::config::tracing::Options;
 use crate::discovery::client::Client;
 
 /// The instrumentation scopes that etcd's spans have. Dashboards may filter by them.

@@ -20,17 +20,16 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use http::HeaderMap;
 use tokio::sync::mpsc;
+use trilith_member::status::{Code, Status};
 use trilith_proto::otlp::any_value::Value;
 use trilith_proto::otlp::span::SpanKind;
 use trilith_proto::otlp::status::StatusCode;
 use trilith_proto::otlp::{self, AnyValue, KeyValue};
 
-use crate::status::{Code, Status};
+use crate::config::tracing::RATE_MAX;
 use context::Parent;
-pub(crate) use export::Exporter;
 
-/// The `--distributed-tracing-sampling-rate` that records all calls.
-pub const RATE_MAX: u32 = 1_000_000;
+pub(crate) use export::Exporter;
 
 /// Flags of a span beside those of its trace: whether it is known if the parent is remote, and whether the parent is
 /// remote. Like etcd, Trilith sets both even for calls without a parent.
@@ -57,19 +56,6 @@ const CODES: [&str; 17] = [
     "DATA_LOSS",
     "UNAUTHENTICATED",
 ];
-
-/// The settings of the flags that begin with `--distributed-tracing-`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Options {
-    /// The collector's `host:port`.
-    pub address: String,
-    /// Name of the cluster in traces: the same for all members.
-    pub service_name: String,
-    /// Name of this member in traces; may be empty.
-    pub instance_id: String,
-    /// How many of a million calls without a trace id from the client are recorded.
-    pub sampling_rate: u32,
-}
 
 /// The part of the server that a span is about. Each part is an instrumentation scope of OpenTelemetry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
+use trilith_member::apply::txn::is_read_only;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
@@ -10,7 +11,6 @@ use trilith_proto::etcdserverpb::{
 use trilith_proto::otlp::KeyValue;
 
 use super::attribute;
-use crate::apply::txn::is_read_only;
 
 /// The span's name and attributes for a request. None for methods whose operations etcd does not trace.
 pub(super) fn describe(method: &str, request: Bytes) -> Option<(&'static str, Vec<KeyValue>)> {

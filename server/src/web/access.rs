@@ -9,71 +9,43 @@ use http::header::{self, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Response, StatusCode};
 
-use super::error;
+use crate::config::web::Access;
+use crate::http_text::error;
 
-/// Names that are let in.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Names(Vec<String>);
-
-impl Names {
-    /// Only these; everybody when there are none, or `*` is among them.
-    pub fn new(names: Vec<String>) -> Names {
-        Names(if names.iter().any(|name| name == "*") { Vec::new() } else { names })
+/// What a request gets that comes to a name that is not this member's.
+pub(super) fn refuse_host(access: &Access, head: &Parts, secure: bool) -> Option<Response<String>> {
+    let named = head.uri.authority().map(|authority| authority.as_str());
+    let named = named.or_else(|| head.headers.get(header::HOST)?.to_str().ok());
+    let host = host_of(named.unwrap_or_default());
+    if secure || access.hosts.has(host) {
+        return None;
     }
-
-    fn has(&self, name: &str) -> bool {
-        self.0.is_empty() || self.0.iter().any(|other| other == name)
-    }
-}
-
-/// Who may ask.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Access {
-    /// Names of this member that requests without TLS may come to.
-    pub hosts: Names,
-    /// Where the pages come from whose scripts may read answers.
-    pub origins: Names,
-}
-
-impl Access {
-    /// What a request gets that comes to a name that is not this member's.
-    pub(super) fn refuse_host(&self, head: &Parts, secure: bool) -> Option<Response<String>> {
-        let named = head.uri.authority().map(|authority| authority.as_str());
-        let named = named.or_else(|| head.headers.get(header::HOST)?.to_str().ok());
-        let host = host_of(named.unwrap_or_default());
-        if secure || self.hosts.has(host) {
-            return None;
-        }
-        log::warn!(host; "rejecting HTTP request to prevent DNS rebinding attacks");
-        let text = format!(
-            "This member does not know itself by the name {host:?}.\n\n\
+    log::warn!(host; "rejecting HTTP request to prevent DNS rebinding attacks");
+    let text = format!(
+        "This member does not know itself by the name {host:?}.\n\n\
              Without TLS it answers HTTP only under the names that --host-whitelist has, so that no web page reaches it by a \
              name of the page's own (DNS rebinding). Either add this name there:\n\n    etcd --host-whitelist {host:?}\n\n\
              or use https."
-        );
-        Some(error(StatusCode::MISDIRECTED_REQUEST, &text))
-    }
+    );
+    Some(error(StatusCode::MISDIRECTED_REQUEST, &text))
+}
 
-    /// Says to browsers who may read the answer.
-    pub(super) fn allow_origin<B>(&self, head: &Parts, response: &mut Response<B>) {
-        let everybody = HeaderValue::from_static("*");
-        let asking = head.headers.get(header::ORIGIN);
-        let origin = match asking {
-            _ if self.origins.0.is_empty() => &everybody,
-            Some(origin) if origin.to_str().is_ok_and(|origin| self.origins.has(origin)) => origin,
-            _ => return,
-        };
-        let mut add = |name: HeaderName, value: HeaderValue| response.headers_mut().insert(name, value);
-        add(
-            header::ACCESS_CONTROL_ALLOW_METHODS,
-            HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"),
-        );
-        add(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
-        add(
-            header::ACCESS_CONTROL_ALLOW_HEADERS,
-            HeaderValue::from_static("accept, content-type, authorization"),
-        );
-    }
+/// Says to browsers who may read the answer.
+pub(super) fn allow_origin<B>(access: &Access, head: &Parts, response: &mut Response<B>) {
+    let everybody = HeaderValue::from_static("*");
+    let asking = head.headers.get(header::ORIGIN);
+    let origin = match asking {
+        _ if access.origins.has_all() => &everybody,
+        Some(origin) if origin.to_str().is_ok_and(|origin| access.origins.has(origin)) => origin,
+        _ => return,
+    };
+    let mut add = |name: HeaderName, value: HeaderValue| response.headers_mut().insert(name, value);
+    add(header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"));
+    add(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+    add(
+        header::ACCESS_CONTROL_ALLOW_HEADERS,
+        HeaderValue::from_static("accept, content-type, authorization"),
+    );
 }
 
 /// Without its port and brackets; as it is where that makes no sense.

@@ -23,10 +23,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::call::{Gone, NoCall, poll_send};
-use super::server::{Options, Stop};
+use super::{Client, Download, Pages, Upload};
+use crate::rpc::{Call, Gone, NoCall, Options, PlainHttp, Routes, Stop, no_such_method, poll_send};
 use crate::tls::Stream;
-use crate::web::{Client, Download, Pages, Upload};
 
 /// From the beginning of a connection, or an answer, to the end of the next request's head.
 const IDLE_MAX: Duration = Duration::from_secs(120);
@@ -38,8 +37,30 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pages that are made or sent at a time on a connection of HTTP/2; the others wait.
 const PAGES_MAX: usize = 4;
 
+/// A port of HTTP alone: who calls there in gRPC is in the wrong place.
+impl Routes for Pages {
+    fn route(&self, path: &str, call: Call) {
+        call.refuse(no_such_method(path));
+    }
+
+    fn pages(&self) -> Option<&dyn PlainHttp> {
+        Some(self)
+    }
+}
+
+impl PlainHttp for Pages {
+    fn serve_http1(&self, stream: Stream, options: Options, stop: Stop) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(serve_http1(stream, self.clone(), options, stop))
+    }
+
+    fn beside_calls(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(NoCall)> {
+        let beside = Beside::new(self.clone(), stream, options, stop);
+        Box::new(move |request| beside.answer(request))
+    }
+}
+
 /// Serves a connection of HTTP/1.1 until it ends, or, after `stop`, until its request has its answer.
-pub(super) async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, stop: Stop) {
+async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, stop: Stop) {
     let client = Client::new(pages, &mut stream, options, stop.clone());
     let client = &client;
     let service = service_fn(move |request: Request<Incoming>| async move {
@@ -69,19 +90,19 @@ pub(super) async fn serve_http1(mut stream: Stream, pages: Pages, options: Optio
 
 /// Pages and the JSON gateway beside calls, on one connection of HTTP/2.
 #[derive(Debug)]
-pub(super) struct Beside {
+struct Beside {
     client: Rc<Client>,
     turns: Rc<Semaphore>,
 }
 
 impl Beside {
-    pub(super) fn new(pages: Pages, stream: &mut Stream, options: Options, stop: Stop) -> Beside {
+    fn new(pages: Pages, stream: &mut Stream, options: Options, stop: Stop) -> Beside {
         let client = Rc::new(Client::new(pages, stream, options, stop));
         Beside { client, turns: Rc::new(Semaphore::new(PAGES_MAX)) }
     }
 
     /// Starts a task for a request.
-    pub(super) fn answer(&self, request: NoCall) {
+    fn answer(&self, request: NoCall) {
         let NoCall { head, body, mut respond, .. } = request;
         let (client, turns) = (self.client.clone(), self.turns.clone());
         tokio::task::spawn_local(async move {

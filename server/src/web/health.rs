@@ -8,12 +8,12 @@ use std::fmt::Write as _;
 use http::{Response, StatusCode, header};
 use tokio::time::timeout;
 use trilith_engine::KeyRange;
+use trilith_member::apply::alarm::Alarms;
+use trilith_member::core::Handle;
+use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb::AlarmType;
 
-use super::{PLAIN, Query, error, with_type};
-use crate::apply::alarm::Alarms;
-use crate::core::Handle;
-use crate::status::{self, Status};
+use crate::http_text::{PLAIN, Query, error, with_type};
 
 /// GET /health.
 pub(super) async fn health(core: &Handle, query: &Query) -> Response<String> {

@@ -6,35 +6,33 @@ use std::time::Instant;
 use prometheus::TextEncoder;
 use prometheus::proto::{Counter, Gauge, Metric, MetricFamily, MetricType};
 use trilith_engine::{KeyRange, StoreError};
+use trilith_member::apply::alarm::Alarms;
+use trilith_member::apply::auth::Switch;
+use trilith_member::apply::members;
+use trilith_member::core::Handle;
+use trilith_member::metrics::cells::{family, histogram, labels};
+use trilith_member::metrics::table::row;
+use trilith_member::status::Status;
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::AlarmType;
 use trilith_wal::SYNC_BUCKETS_MICROS;
 
-use super::cells::{family, histogram, labels};
-use super::process;
-use super::table::row;
-use crate::apply::alarm::Alarms;
-use crate::apply::auth::Switch;
-use crate::apply::members;
-use crate::core::Handle;
-use crate::status::Status;
+use crate::metrics::{ServerMetrics, process};
 
 /// Renders the page. May block while a few pages of the store are read.
-pub(crate) fn page(core: &Handle) -> Result<String, Status> {
+pub(super) fn page(core: &Handle, server: &ServerMetrics) -> Result<String, Status> {
     let metrics = core.metrics();
-    let mut page = Page(metrics.registry.gather());
-    page.0.extend(metrics.calls.families());
-    page.0.extend([&metrics.requests, &metrics.applies, &metrics.ranges].map(|times| times.family(false)));
-    page.0.extend(metrics.watch_sends.all().map(|times| times.family(true)));
+    let mut page = Page(metrics.families());
+    page.0.extend(server.calls.families());
     page.member(core);
     page.store(core)?;
     page.log(core);
     page.watchers(core);
-    page.process(core);
+    page.process(server);
     page.0.retain(|family| !family.get_metric().is_empty());
     page.0.sort_by(|a, b| a.name().cmp(b.name()));
     let text = TextEncoder::new().encode_to_string(&page.0).map_err(Status::internal)?;
-    metrics.pages.with_label_values(&["200"]).inc();
+    metrics.scraped();
     Ok(text)
 }
 
@@ -138,18 +136,17 @@ impl Page {
         self.one("etcd_debugging_mvcc_pending_events_total", counts.queued as f64);
     }
 
-    fn process(&mut self, core: &Handle) {
+    fn process(&mut self, server: &ServerMetrics) {
         for (name, value) in process::all() {
             self.one(name, value);
         }
         self.one("promhttp_metric_handler_requests_in_flight", 1.0);
-        let Some(process) = core.metrics().process.get() else { return };
-        let features = process.features.iter();
+        let features = server.features.iter();
         let features = features
             .map(|(name, stage, on)| ([(*name).to_owned(), (*stage).to_owned()], f64::from(u8::from(*on))));
         self.all("etcd_server_feature_enabled", features);
         let now = Instant::now();
-        let certificates = process
+        let certificates = server
             .certificates
             .iter()
             .filter_map(|(port, source)| Some(([(*port).to_owned()], source.current(now).expires? as f64)));

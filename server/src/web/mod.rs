@@ -1,13 +1,15 @@
 //! What a member answers to plain HTTP: the JSON gateway, and pages for health, version and metrics, as etcd has them.
 //!
-//! [`Client`] is independent of the transport: `rpc` reads requests and writes answers. A page depends on the head of
-//! the request alone and is held whole until it is sent, so it must be short. Pages need no authentication: every
-//! client that reaches the port may read them. The gateway's calls are checked as all others.
+//! [`Client`] is independent of the transport: `connection` reads requests and writes answers. A page depends on the
+//! head of the request alone and is held whole until it is sent, so it must be short. Pages need no authentication:
+//! every client that reaches the port may read them. The gateway's calls are checked as all others.
 
 mod access;
 mod body;
+mod connection;
 mod gateway;
 mod health;
+mod metrics;
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -15,23 +17,20 @@ use std::sync::Arc;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
-
-pub use access::{Access, Names};
-pub(crate) use body::{Download, Upload};
 use tokio::sync::Semaphore;
+use trilith_member::blocking;
+use trilith_member::core::Handle;
 
-use crate::blocking;
-use crate::core::Handle;
-use crate::debug;
-use crate::json;
-use crate::metrics;
-use crate::peer::Sink;
-use crate::percent;
+use crate::config::web::Access;
+use crate::http_text::{Query, error, with_type};
+use crate::metrics::ServerMetrics;
 use crate::rpc::{Api, Options, Stop};
+use crate::runtime::Tokio;
 use crate::tls::Stream;
+use crate::versions::Versions;
+use crate::{debug, json};
+use body::{Download, Upload};
 use gateway::{Gateway, WebSocket};
-
-const PLAIN: &str = "text/plain; charset=utf-8";
 
 /// The pages of a port. Clones share them.
 #[derive(Debug, Clone)]
@@ -40,6 +39,7 @@ pub struct Pages(Arc<Shown>);
 #[derive(Debug)]
 struct Shown {
     core: Handle,
+    metrics: Arc<ServerMetrics>,
     /// Who may ask; None at a port for monitoring, which has fewer pages and shows them to everybody.
     access: Option<Access>,
     /// The services behind the JSON gateway; None without `--enable-grpc-gateway`.
@@ -48,13 +48,18 @@ struct Shown {
 
 impl Pages {
     /// For a port of clients. With an API there is a JSON gateway to it.
-    pub fn for_clients(core: Handle, access: Access, gateway: Option<Api>) -> Pages {
-        Pages(Arc::new(Shown { core, access: Some(access), gateway }))
+    pub fn for_clients(
+        core: Handle,
+        metrics: Arc<ServerMetrics>,
+        access: Access,
+        gateway: Option<Api>,
+    ) -> Pages {
+        Pages(Arc::new(Shown { core, metrics, access: Some(access), gateway }))
     }
 
     /// For a port where monitoring looks.
-    pub fn for_monitoring(core: Handle) -> Pages {
-        Pages(Arc::new(Shown { core, access: None, gateway: None }))
+    pub fn for_monitoring(core: Handle, metrics: Arc<ServerMetrics>) -> Pages {
+        Pages(Arc::new(Shown { core, metrics, access: None, gateway: None }))
     }
 
     /// Answers a request for a page.
@@ -62,7 +67,7 @@ impl Pages {
         let (core, at_client_port) = (&self.0.core, self.0.access.is_some());
         let path = head.uri.path();
         if path == "/metrics" {
-            return metrics_page(core).await;
+            return metrics_page(Arc::clone(&self.0)).await;
         }
         let checks = health::checks_of(path);
         let is_there = match path {
@@ -118,7 +123,7 @@ impl Client {
     pub(crate) async fn answer(&self, mut head: Parts, body: &mut Upload) -> Response<Download> {
         let shown = &self.pages.0;
         let Some(access) = &shown.access else { return self.pages.page(&head).await.map(Download::from) };
-        if let Some(refusal) = access.refuse_host(&head, self.secure) {
+        if let Some(refusal) = access::refuse_host(access, &head, self.secure) {
             return refusal.map(Download::from);
         }
         let call = self.gateway.as_ref().zip(gateway::path_of(&head));
@@ -143,7 +148,7 @@ impl Client {
                 None => self.pages.page(&head).await.map(Download::from),
             },
         };
-        access.allow_origin(&head, &mut response);
+        access::allow_origin(access, &head, &mut response);
         response
     }
 
@@ -194,53 +199,21 @@ fn redirect(head: &Parts) -> Response<Download> {
 }
 
 /// Made in turn, on a thread that may block: whoever asks all the time keeps only others waiting who do.
-async fn metrics_page(core: &Handle) -> Response<String> {
+async fn metrics_page(shown: Arc<Shown>) -> Response<String> {
     static TURN: Semaphore = Semaphore::const_new(1);
-    let (core, _turn) = (core.clone(), TURN.acquire().await);
-    match blocking::run(move || metrics::page(&core)).await {
+    let _turn = TURN.acquire().await;
+    match blocking::run(&Tokio, move || metrics::page(&shown.core, &shown.metrics)).await {
         Ok(text) => with_type("text/plain; version=0.0.4; charset=utf-8; escaping=underscores", text),
         Err(status) => error(StatusCode::INTERNAL_SERVER_ERROR, &status.message),
     }
 }
 
 fn version(core: &Handle) -> Response<String> {
-    match core.versions() {
+    match Versions::of(core) {
         Ok(versions) => {
             let json = serde_json::to_string(&versions).expect("a struct of texts always encodes");
             with_type("application/json", json)
         }
         Err(status) => error(StatusCode::INTERNAL_SERVER_ERROR, &status.message),
-    }
-}
-
-/// 200 with a body of this type.
-pub(crate) fn with_type(content: &'static str, body: String) -> Response<String> {
-    let mut response = Response::new(body);
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content));
-    response
-}
-
-/// An error as Go's HTTP server has it: a line of text.
-pub(crate) fn error(code: StatusCode, text: &str) -> Response<String> {
-    let mut response = with_type(PLAIN, format!("{text}\n"));
-    *response.status_mut() = code;
-    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    response
-}
-
-/// What stands behind the question mark.
-pub(crate) struct Query(Vec<(String, String)>);
-
-impl Query {
-    pub(crate) fn of(head: &Parts) -> Query {
-        let decode = |text: &str| percent::decode(text.replace('+', " ").as_bytes());
-        let pairs = head.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
-        let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        Query(pairs.map(|(name, value)| (decode(name), decode(value))).collect())
-    }
-
-    /// All values of a name.
-    pub(crate) fn all<'q>(&'q self, name: &'q str) -> impl Iterator<Item = &'q str> {
-        self.0.iter().filter(move |(other, _)| other == name).map(|(_, value)| value.as_str())
     }
 }

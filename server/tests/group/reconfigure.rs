@@ -1,6 +1,7 @@
 //! Members that come, go, move and get a vote.
 
-use std::net::SocketAddr;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
 
 use rustix::process::Signal;
 use trilith_proto::etcdserverpb as pb;
@@ -178,6 +179,16 @@ async fn refuses_all_but_three(learner: &Place) {
     assert!(refused > 40, "{refused}");
 }
 
+/// A learner fails the readiness check, so that load balancers send it no clients.
+fn is_not_ready(learner: &Place) {
+    let mut socket = TcpStream::connect(learner.client).unwrap();
+    socket.write_all(b"GET /readyz HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").unwrap();
+    let mut answer = String::new();
+    socket.read_to_string(&mut answer).unwrap();
+    assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+    assert!(answer.ends_with("[-]non_learner failed: not supported for learner\n\n"), "{answer}");
+}
+
 #[test]
 fn m9_a_learner_catches_up_and_gets_a_vote() {
     let group = Group::start("m9", 1, &[]);
@@ -201,6 +212,7 @@ fn m9_a_learner_catches_up_and_gets_a_vote() {
         assert_eq!(refused, "9 etcdserver: rpc not supported for learner", "R14");
         assert!(put(place.client, "key1", "2").await.unwrap_err().contains("not supported for learner"));
         refuses_all_but_three(&place).await;
+        is_not_ready(&place);
         let local = pb::RangeRequest { key: "key1".into(), serializable: true, ..Default::default() };
         until(async || {
             let answer: pb::RangeResponse =

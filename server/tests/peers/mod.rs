@@ -17,13 +17,14 @@ use tokio::time::timeout;
 use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
 use trilith_engine::{Options as StoreOptions, Store, TreeId};
+use trilith_member::apply::members::Member;
+use trilith_member::core::{Overflow, PeerEvent};
+use trilith_member::status::{self, Status};
+use trilith_member::url::Url;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse, ResponseHeader};
 use trilith_proto::raftpb::{Entry, Message, MessageType, Snapshot, SnapshotMetadata};
-use trilith_server::apply::members::Member;
-use trilith_server::config::url::Url;
-use trilith_server::core::{Overflow, PeerEvent};
-use trilith_server::peer::{Later, Listener, Options, Remote, Sink, Transport, Versions};
-use trilith_server::status::{self, Status};
+use trilith_server::peer::{Later, Listener, Options, Remote, Sink, Transport};
+use trilith_server::versions::Versions;
 
 pub const CLUSTER: u64 = 0xc1;
 /// How long anything may take.

@@ -19,15 +19,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trilith_engine::{TreeId, View};
-use trilith_server::apply::members;
-use trilith_server::core::{Core, Handle};
+use trilith_member::apply::members;
+use trilith_member::core::{Core, Handle};
+
+use crate::trace::Trace;
 
 pub use leases::Leases;
 pub(crate) use model::without_headers;
 pub use requests::{Answer, Fate, Request, Requests};
 pub use truth::{Truth, holds};
-
-use crate::trace::Trace;
 
 /// The first key whose requests are checked individually. Keys of locks and elections sort before it.
 pub(crate) const FIRST_KEY: &[u8] = b"k";

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
+use trilith_member::core::Handle;
+use trilith_member::reply::{Body, Reply};
+use trilith_member::service;
+use trilith_member::service::cluster::Peers;
+use trilith_member::status::{self, Code, Status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
-use trilith_server::core::Handle;
-use trilith_server::reply::{Body, Reply};
-use trilith_server::service::{self, cluster::Peers};
-use trilith_server::status::{self, Code, Status};
 
 use super::Cue;
 use super::contests::{self, Contest, Move};

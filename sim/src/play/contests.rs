@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use trilith_member::core::Handle;
+use trilith_member::reply::Reply;
+use trilith_member::service;
 use trilith_proto::{v3electionpb as election, v3lockpb as lock};
-use trilith_server::core::Handle;
-use trilith_server::reply::Reply;
-use trilith_server::service;
 
 use super::calls::{Want, decode};
 use crate::member::Answering;

@@ -11,8 +11,8 @@ mod watchers;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use trilith_server::reply::Reply;
-use trilith_server::status::Status;
+use trilith_member::reply::Reply;
+use trilith_member::status::Status;
 
 use crate::random::Random;
 use crate::script::{Step, What};

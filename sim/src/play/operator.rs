@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use trilith_member::apply::alarm::Alarms;
+use trilith_member::apply::members::{self, Member};
+use trilith_member::config::{Config, Join};
 use trilith_proto::etcdserverpb::AlarmType;
-use trilith_server::apply::alarm::Alarms;
-use trilith_server::apply::members::{self, Member};
-use trilith_server::core::{Config, Join};
 
 use super::Cue;
 use super::calls::Want;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
+use trilith_member::watch::{Encoder, Stream};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::event::EventType;
 use trilith_proto::mvccpb::{Event as Seen, KeyValue};
-use trilith_server::watch::{Encoder, Stream};
 
 use super::Cue;
 use super::requests::interval;

@@ -1,21 +1,16 @@
 //! Users, logins and permissions in a cluster. A change through one member applies to all, whichever leads, and so
 //! does one that arrives in a snapshot.
-#![allow(clippy::unwrap_used)]
 
-mod cluster_sim;
-mod common;
-
-use cluster_sim::{Sim, small};
-use common::{bytes, decode, get, put, whole};
-use tokio::runtime::{Builder, Runtime};
+use trilith_member::auth::{Caller, Options, tokens};
+use trilith_member::config::Config;
+use trilith_member::service::{auth, kv};
+use trilith_member::status::{self, Status};
 use trilith_proto::authpb::Permission;
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::etcdserverpb as pb;
-use trilith_server::auth::{Caller, Options, tokens};
-use trilith_server::core::Config;
-use trilith_server::peer::Sink;
-use trilith_server::service::{auth, kv};
-use trilith_server::status::{self, Status};
+use trilith_sim::{World as Sim, small};
+
+use crate::messages::{bytes, decode, get, put, whole};
 
 /// Calls a service of one member as the given caller.
 macro_rules! ask {
@@ -71,15 +66,8 @@ fn answers(sim: &mut Sim, member: u64, who: &Caller, key: &str) -> [Result<(), S
     [read, ask!(sim, member, who, kv::put, put(key, "1")).map(drop)]
 }
 
-/// The runtime on whose threads passwords are hashed.
-fn runtime() -> Runtime {
-    Builder::new_current_thread().build().unwrap()
-}
-
 #[test]
 fn a6_logins_and_permissions_hold_at_every_member() {
-    let runtime = runtime();
-    let _inside = runtime.enter();
     let mut sim = guarded(31);
     for login in 1..=3 {
         let user = log_in(&mut sim, login);
@@ -102,8 +90,6 @@ fn a6_logins_and_permissions_hold_at_every_member() {
 
 #[test]
 fn a6_a_cluster_with_an_older_build_uses_its_form_of_tokens() {
-    let runtime = runtime();
-    let _inside = runtime.enter();
     let mut sim = guarded(33);
     let older = sim.handle(3).facts().member_id;
     let index = |sim: &mut Sim| {
@@ -115,17 +101,15 @@ fn a6_a_cluster_with_an_older_build_uses_its_form_of_tokens() {
         user.token().and_then(tokens::index_of).unwrap() as i64 - login as i64
     };
     assert_eq!(index(&mut sim), -1, "the index before the login's, as etcd has it");
-    Sink::older_build(&sim.handle(1), older, true);
+    sim.handle(1).logins().tokens.set_older_build(older, true);
     assert_eq!(index(&mut sim), 0, "an older build knows the login's own index alone");
-    Sink::older_build(&sim.handle(1), older, false);
-    Sink::older_build(&sim.handle(1), 99, true);
+    sim.handle(1).logins().tokens.set_older_build(older, false);
+    sim.handle(1).logins().tokens.set_older_build(99, true);
     assert_eq!(index(&mut sim), -1, "one that is no member does not matter");
 }
 
 #[test]
 fn a1_permissions_come_with_a_snapshot() {
-    let runtime = runtime();
-    let _inside = runtime.enter();
     let mut sim = guarded(32);
     let leader = sim.elect();
     let behind = (1..=3).find(|member| *member != leader).unwrap();

@@ -1,26 +1,23 @@
 //! Conf changes in a cluster on simulated disks: their effects on all members, and their durability across power cuts.
-#![allow(clippy::unwrap_used)]
-
-mod cluster_sim;
-mod common;
 
 use std::time::Duration;
 
-use cluster_sim::{Sim, small};
-use common::{decode, put};
 use raftpb::ConfChangeType::{
     self, ConfChangeAddLearnerNode as AddLearner, ConfChangeAddNode as Add, ConfChangeRemoveNode as Remove,
     ConfChangeUpdateNode as Update,
 };
 use trilith_disk::sim::Survivors;
 use trilith_engine::{TreeId, View};
-use trilith_proto::etcdserverpb as pb;
-use trilith_proto::{ids, raftpb};
-use trilith_server::apply::conf_change::promotion;
-use trilith_server::apply::members::{self, Member};
-use trilith_server::core::{Config, Core, Join};
-use trilith_server::service;
-use trilith_server::status::{self, Status};
+use trilith_member::apply::conf_change::promotion;
+use trilith_member::apply::members::{self, Member};
+use trilith_member::config::{Config, Join};
+use trilith_member::core::Core;
+use trilith_member::service;
+use trilith_member::status::{self, Status};
+use trilith_proto::{etcdserverpb as pb, ids, raftpb};
+use trilith_sim::{World as Sim, small};
+
+use crate::messages::{decode, put};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -1,28 +1,23 @@
 //! Members of a cluster: installing snapshots, joining, leases, leadership transfers and the loss of leaders.
-#![allow(clippy::unwrap_used)]
 
-mod cluster_sim;
-mod common;
-
-use std::cell::RefCell;
 use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster_sim::{Sim, Weather, small};
-use common::{decode, get, put, text, whole};
 use trilith_disk::sim::Survivors;
-use trilith_proto::etcdserverpb as pb;
+use trilith_member::apply::command::Command;
+use trilith_member::apply::downgrade;
+use trilith_member::apply::members::{self, Member};
+use trilith_member::config::{Config, Join};
+use trilith_member::service;
+use trilith_member::status::{self, Status};
+use trilith_member::watch::What;
 use trilith_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use trilith_proto::membershippb::DowngradeInfoSetRequest;
-use trilith_proto::{ids, raftpb};
-use trilith_server::apply::command::Command;
-use trilith_server::apply::downgrade;
-use trilith_server::apply::members::{self, Member};
-use trilith_server::core::{Config, Join};
-use trilith_server::service;
-use trilith_server::status::{self, Status};
-use trilith_server::watch::What;
+use trilith_proto::{etcdserverpb as pb, ids, raftpb};
+use trilith_sim::{Weather, World as Sim, small};
+
+use crate::messages::{decode, get, put, text, whole};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -442,54 +437,6 @@ fn requests_that_a_lonely_leader_has_taken_time_out() {
     let handle = sim.handle(leader);
     let asked = sim.run(async move { service::auth::status(&handle, pb::AuthStatusRequest {}).await });
     assert_eq!(asked.map(drop), Err(status::TIMEOUT));
-}
-
-thread_local! {
-    /// The lines that this thread wrote to raft's logger.
-    static RAFT_LINES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
-}
-
-struct RaftLines;
-
-impl log::Log for RaftLines {
-    fn enabled(&self, _: &log::Metadata<'_>) -> bool {
-        true
-    }
-
-    fn log(&self, record: &log::Record<'_>) {
-        let logger = record.key_values().get("logger".into());
-        if logger.is_some_and(|name| name.to_string() == "raft") {
-            RAFT_LINES.with_borrow_mut(|lines| lines.push(format!("{} {}", record.level(), record.args())));
-        }
-    }
-
-    fn flush(&self) {}
-}
-
-/// Scripts, and tests of etcd, look for these lines.
-#[test]
-fn the_log_tells_in_etcds_words_who_leads() {
-    log::set_logger(&RaftLines).unwrap();
-    log::set_max_level(log::LevelFilter::Info);
-    let mut sim = Sim::new(3, 38);
-    let number = sim.elect();
-    sim.agree();
-    let told = |sim: &Sim, what: &str| {
-        let leader = sim.handle(number).facts();
-        let line = |member: u64| {
-            let member = sim.handle(member).facts().member_id;
-            format!("INFO raft.node: {member:x} {what} {:x} at term {}", leader.member_id, leader.term)
-        };
-        let mut told = RAFT_LINES.take();
-        told.sort_unstable();
-        let mut expected = [1, 2, 3].map(line);
-        expected.sort_unstable();
-        assert_eq!(told, expected);
-    };
-    told(&sim, "elected leader");
-    sim.cut = vec![1, 2, 3];
-    sim.pass(3 * SECOND);
-    told(&sim, "lost leader");
 }
 
 /// All requests that etcd sends through the log fail in the same way if there is no leader in time, even those that

@@ -1,22 +1,19 @@
 //! The Cluster service in a cluster on simulated disks: the checks before a change is proposed, and where they run.
-#![allow(clippy::unwrap_used)]
-
-mod cluster_sim;
-mod common;
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use cluster_sim::{Sim, small};
-use common::{decode, get, put, whole};
+use trilith_member::apply::members::{self, Member};
+use trilith_member::config::{Config, Join};
+use trilith_member::core::Handle;
+use trilith_member::reply::Reply;
+use trilith_member::service::cluster::{self, Peers, Promoting};
+use trilith_member::service::{kv, maintenance};
+use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb as pb;
-use trilith_server::apply::members::{self, Member};
-use trilith_server::core::{Config, Handle, Join};
-use trilith_server::reply::Reply;
-use trilith_server::service::cluster::{self, Peers, Promoting};
-use trilith_server::service::{kv, maintenance};
-use trilith_server::status::{self, Status};
-use trilith_server::web::Pages;
+use trilith_sim::{World as Sim, small};
+
+use crate::messages::{decode, get, put, whole};
 
 /// A member's connections: for how long each other member has been connected, and the leader with its URL.
 #[derive(Debug, Default)]
@@ -80,9 +77,6 @@ fn update(sim: &mut Sim, through: u64, id: u64, url: &str) -> Result<pb::MemberU
 fn promote(sim: &mut Sim, through: u64, ways: &Ways, id: u64) -> Result<pb::MemberPromoteResponse, Status> {
     let handle = sim.handle(through);
     let request = pb::MemberPromoteRequest { id };
-    // The call has a timeout, which needs a runtime.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-    let _runtime = runtime.enter();
     sim.run(async move { cluster::member_promote(&handle, ways, request).await }).map(decode)
 }
 
@@ -145,16 +139,6 @@ fn a_learner_is_added_and_promoted() {
     let handle = learner.clone();
     let refused = sim.run(async move { kv::range(&handle, get("k")).await }).unwrap_err();
     assert_eq!(refused, status::NOT_SUPPORTED_FOR_LEARNER);
-    let pages = Pages::for_monitoring(learner.clone());
-    let ready = http::Request::get("/readyz").body(()).unwrap().into_parts().0;
-    // The checks have a timeout, which needs a runtime.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-    let ready = {
-        let _clock = runtime.enter();
-        sim.run(async move { pages.page(&ready).await })
-    };
-    assert_eq!(ready.status(), 503);
-    assert!(ready.body().ends_with("[-]non_learner failed: not supported for learner\n\n"), "{ready:?}");
     let serializable = pb::RangeRequest { serializable: true, ..get("k") };
     let found: pb::RangeResponse =
         decode(whole(sim.run(async move { kv::range(&learner, serializable).await }).unwrap()));

@@ -169,7 +169,7 @@ fn defaults_beside_a_file() {
     let urls = |text: &str| {
         let (config, remarks) = config(text);
         assert_eq!(remarks, [], "{text}");
-        [config.listen_client_urls, config.advertise_client_urls].map(|urls| crate::config::url::join(&urls))
+        [config.listen_client_urls, config.advertise_client_urls].map(|urls| trilith_member::url::join(&urls))
     };
     let (localhost, other) = ("http://localhost:2379", "http://127.0.0.1:1");
     assert_eq!(urls(""), [localhost, localhost]);
@@ -286,7 +286,7 @@ tls-max-version: 'TLS1.3'
 fn the_settings_of_published_files() {
     let (config, remarks) = config(SAMPLE);
     assert_eq!(config.verify_bootstrap(), Ok(()));
-    assert_eq!(config.retention, crate::core::Retention::Period(Duration::from_secs(3600)));
+    assert_eq!(config.retention, trilith_member::config::Retention::Period(Duration::from_secs(3600)));
     assert_eq!((config.strict_reconfig_check, config.logging.level), (false, log::LevelFilter::Debug));
     let lines: Vec<usize> = remarks.iter().map(|(line, _)| *line).collect();
     assert_eq!(lines, [14, 15, 22, 23], "{remarks:?}");

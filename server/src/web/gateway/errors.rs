@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
 use http::{Response, StatusCode};
+use trilith_member::status::{Code, Status};
 
 use super::JSON;
-use crate::status::{Code, Status};
 use crate::web::body::Download;
 
 /// nginx's number for a request whose client went away, which has no name in HTTP.

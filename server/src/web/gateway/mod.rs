@@ -20,15 +20,14 @@ use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response};
 use tokio::time::timeout;
+use trilith_member::status::{Code, Status};
+
+use super::body::{Download, Upload};
+use crate::rpc::{Api, Options, Stop};
+use crate::{json, percent};
 
 pub(crate) use streams::Lines;
 pub(super) use websocket::{WebSocket, accept, is_asked_for as is_websocket};
-
-use super::body::{Download, Upload};
-use crate::json;
-use crate::percent;
-use crate::rpc::{Api, Options, Stop};
-use crate::status::{Code, Status};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// Every header of gRPC's answers comes through with a prefix, and this is the only one.

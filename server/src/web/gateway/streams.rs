@@ -11,12 +11,12 @@ use std::task::{Context, Poll, ready};
 use bytes::{Bytes, BytesMut};
 use h2::SendStream;
 use http::Response;
+use trilith_member::status::Status;
 
 use super::transport::{Replies, frame};
 use super::{errors, success};
 use crate::json::{Method, Values};
 use crate::rpc::poll_send;
-use crate::status::Status;
 use crate::web::body::{Download, Upload};
 
 /// The lines of an answer.

@@ -14,12 +14,12 @@ use h2::client::{self, ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request, Uri};
+use trilith_member::reply::Reply;
+use trilith_member::status::{self, Code, Status};
 
+use crate::grpc_frame::Frames;
 use crate::percent;
-use crate::reply::Reply;
-use crate::rpc::frame::Frames;
 use crate::rpc::{self, Api, Options, Stop};
-use crate::status::{self, Code, Status};
 
 /// What the pipe holds in each direction, in bytes.
 const PIPE_BYTES: usize = 64 << 10;

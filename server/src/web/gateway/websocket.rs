@@ -21,8 +21,8 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
 use super::Gateway;
+use crate::http_text::error;
 use crate::web::body::{Download, Upload};
-use crate::web::error;
 
 /// What a server appends to the client's key, to show that it speaks the protocol.
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";

@@ -1,0 +1,30 @@
+//! One member of an etcd cluster, without sockets, HTTP, TLS or an async runtime.
+//!
+//! `core` owns raft, the log and the store's writer, and is stepped by one task. `start` opens it, and `upkeep` has
+//! its maintenance work. `apply` turns committed entries into changes, `watch` delivers them, and `auth` identifies
+//! callers. `service` has the request handlers.
+//!
+//! The server and the simulator embed this crate. They step the core, carry its messages, and supply a
+//! [`runtime::Runtime`].
+#![forbid(unsafe_code)]
+
+pub mod apply;
+pub mod auth;
+pub mod blocking;
+pub mod config;
+pub mod core;
+pub mod error;
+pub mod lease;
+pub mod log_value;
+pub mod metrics;
+pub mod reply;
+mod request_text;
+pub mod runtime;
+pub mod service;
+pub mod slow;
+mod start;
+pub mod status;
+mod trace;
+pub mod upkeep;
+pub mod url;
+pub mod watch;

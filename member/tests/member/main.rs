@@ -1,0 +1,31 @@
+//! Tests of one member that is stepped by hand on a simulated disk (`bed.rs`). One binary, to save link time.
+#![allow(clippy::unwrap_used)]
+
+#[path = "../shared/etcd_dir.rs"]
+mod etcd_dir;
+#[path = "../shared/import.rs"]
+mod import;
+#[path = "../shared/messages.rs"]
+mod messages;
+
+mod alarms;
+mod auth;
+mod bed;
+mod compaction;
+mod crash;
+mod damage;
+mod downgrade;
+mod flips;
+mod full_disk;
+mod instant_start;
+mod kv_range;
+mod kv_txn;
+mod kv_write;
+mod leases;
+mod lists;
+mod locks;
+mod lone_member;
+mod older_stores;
+mod shrink;
+mod snapshot;
+mod takeover;

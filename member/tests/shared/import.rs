@@ -1,0 +1,27 @@
+//! Turns a downloaded snapshot into a store, for the tests of the member and of the server.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use trilith_disk::sim::SimDisk;
+use trilith_disk::{Disk, Open};
+use trilith_engine::bolt::{Import, import};
+use trilith_engine::{Options, Store};
+
+pub(crate) fn import_of(file: &[u8]) -> Store {
+    let disk = SimDisk::new();
+    disk.create_dir_all(Path::new("d")).unwrap();
+    disk.open(Path::new("d/snapshot"), Open::CreateNew).unwrap().write_all_at(file, 0).unwrap();
+    let disk: Arc<dyn Disk> = Arc::new(disk);
+    let options = Import {
+        disk: disk.clone(),
+        from: "d/snapshot".into(),
+        to: "d/db".into(),
+        skip_hash_check: false,
+        bump_revision: 0,
+        memory: 0,
+    };
+    import(&options, &mut |_, _| ()).unwrap();
+    Store::open(Options { path: "d/db".into(), disk, map: false, dirty_bytes_max: 1 << 20, compress: true })
+        .unwrap()
+}

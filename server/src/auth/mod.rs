@@ -1,0 +1,8 @@
+//! Turns the authentication flags into the member's options, and supplies the member with signed tokens.
+
+mod der;
+mod jwt;
+mod keys;
+mod options;
+
+pub use options::open;

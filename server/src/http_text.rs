@@ -1,0 +1,41 @@
+//! Text responses and query strings as Go's HTTP server has them, for all ports.
+
+use http::header::{self, HeaderValue};
+use http::request::Parts;
+use http::{Response, StatusCode};
+
+use crate::percent;
+
+pub(crate) const PLAIN: &str = "text/plain; charset=utf-8";
+
+/// 200 with a body of this type.
+pub(crate) fn with_type(content: &'static str, body: String) -> Response<String> {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content));
+    response
+}
+
+/// An error as Go's HTTP server has it: a line of text.
+pub(crate) fn error(code: StatusCode, text: &str) -> Response<String> {
+    let mut response = with_type(PLAIN, format!("{text}\n"));
+    *response.status_mut() = code;
+    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+/// What stands behind the question mark.
+pub(crate) struct Query(Vec<(String, String)>);
+
+impl Query {
+    pub(crate) fn of(head: &Parts) -> Query {
+        let decode = |text: &str| percent::decode(text.replace('+', " ").as_bytes());
+        let pairs = head.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+        let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        Query(pairs.map(|(name, value)| (decode(name), decode(value))).collect())
+    }
+
+    /// All values of a name.
+    pub(crate) fn all<'q>(&'q self, name: &'q str) -> impl Iterator<Item = &'q str> {
+        self.0.iter().filter(move |(other, _)| other == name).map(|(_, value)| value.as_str())
+    }
+}

@@ -1,0 +1,40 @@
+//! The member's runtime on tokio, and the priority of the threads in tokio's blocking pool.
+
+use std::time::Duration;
+
+use trilith_member::runtime::{Runtime, Task};
+
+/// The nice value of blocking threads. Next to a busy thread that serves connections, such a thread gets a quarter of
+/// a processor.
+const NICE: i32 = 5;
+
+/// Uses the tokio runtime of the calling thread.
+#[derive(Debug)]
+pub struct Tokio;
+
+impl Runtime for Tokio {
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        tokio::task::spawn_blocking(work);
+    }
+
+    fn spawn(&self, task: Task) {
+        // Without a runtime the process is shutting down.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(task);
+        }
+    }
+
+    fn timer(&self, after: Duration) -> Task {
+        Box::pin(tokio::time::sleep(after))
+    }
+}
+
+/// Lowers the priority of the calling thread below those that serve connections. It still makes progress when they are
+/// always busy, which a checkpoint needs.
+pub fn give_way() {
+    // On Linux this affects only the calling thread. If it fails, the work still runs, but slows down other requests
+    // more.
+    if let Err(error) = rustix::process::setpriority_process(None, NICE) {
+        log::debug!(error:%; "a thread that may block has the usual priority");
+    }
+}

@@ -1,0 +1,54 @@
+//! Maintenance.Snapshot with a slow client, which must not delay others.
+#![allow(clippy::unwrap_used)]
+
+#[path = "../../member/tests/shared/import.rs"]
+mod import;
+mod support;
+
+use bytes::Bytes;
+use import::import_of;
+use trilith_proto::etcdserverpb as pb;
+
+#[test]
+fn a_client_that_takes_nothing_holds_up_nobody() {
+    let folder = support::Folder::new("snapshot");
+    let member = support::start(&folder, &[]);
+    let file = support::block_on(async {
+        let client = support::Client::connect(member.address).await;
+        for i in 0..200 {
+            // Values that do not compress.
+            let value: Vec<u8> =
+                (0..20_000u32).map(|n| (n.wrapping_mul(2_654_435_769) >> 7) as u8 ^ i as u8).collect();
+            client.put(&format!("k{i}"), value).await;
+        }
+        let path = "/etcdserverpb.Maintenance/Snapshot";
+        let mut stream = client.open(path, &pb::SnapshotRequest {}, true).await;
+        let first: pb::SnapshotResponse = stream.next().await.unwrap();
+        // From here on the flow-control window is full.
+        let other = support::Client::connect(member.address).await;
+        for i in 0..200 {
+            other.put(&format!("later{i}"), Bytes::from_static(b"x")).await;
+        }
+        let mut file = first.blob.to_vec();
+        let mut last = first;
+        loop {
+            match stream.next::<pb::SnapshotResponse>().await {
+                Ok(message) => {
+                    file.extend_from_slice(&message.blob);
+                    last = message;
+                }
+                Err(end) => {
+                    assert_eq!(end, "0 ");
+                    break;
+                }
+            }
+        }
+        assert_eq!((last.remaining_bytes, last.blob.len()), (0, 32));
+        assert!(file.len() > 4_000_000);
+        file
+    });
+    // The file contains the store as of the start of the call.
+    let copy = import_of(&file);
+    assert_eq!(copy.view().revision(), 201);
+    member.stop();
+}

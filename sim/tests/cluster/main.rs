@@ -1,0 +1,13 @@
+//! Tests of simulated clusters that are driven step by step. One binary, to save link time.
+#![allow(clippy::unwrap_used)]
+
+#[path = "../../../member/tests/shared/etcd_dir.rs"]
+mod etcd_dir;
+#[path = "../../../member/tests/shared/messages.rs"]
+mod messages;
+
+mod auth;
+mod conf_changes;
+mod members;
+mod membership;
+mod takeover;

@@ -1,0 +1,55 @@
+//! The log lines of simulated members. A binary of its own, because it installs the process's logger.
+#![allow(clippy::unwrap_used)]
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use trilith_sim::World as Sim;
+
+thread_local! {
+    /// The lines that this thread wrote to raft's logger.
+    static RAFT_LINES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+}
+
+struct RaftLines;
+
+impl log::Log for RaftLines {
+    fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        let logger = record.key_values().get("logger".into());
+        if logger.is_some_and(|name| name.to_string() == "raft") {
+            RAFT_LINES.with_borrow_mut(|lines| lines.push(format!("{} {}", record.level(), record.args())));
+        }
+    }
+
+    fn flush(&self) {}
+}
+
+/// Scripts, and tests of etcd, look for these lines.
+#[test]
+fn the_log_tells_in_etcds_words_who_leads() {
+    log::set_logger(&RaftLines).unwrap();
+    log::set_max_level(log::LevelFilter::Info);
+    let mut sim = Sim::new(3, 38);
+    let number = sim.elect();
+    sim.agree();
+    let told = |sim: &Sim, what: &str| {
+        let leader = sim.handle(number).facts();
+        let line = |member: u64| {
+            let member = sim.handle(member).facts().member_id;
+            format!("INFO raft.node: {member:x} {what} {:x} at term {}", leader.member_id, leader.term)
+        };
+        let mut told = RAFT_LINES.take();
+        told.sort_unstable();
+        let mut expected = [1, 2, 3].map(line);
+        expected.sort_unstable();
+        assert_eq!(told, expected);
+    };
+    told(&sim, "elected leader");
+    sim.cut = vec![1, 2, 3];
+    sim.pass(Duration::from_secs(3));
+    told(&sim, "lost leader");
+}

@@ -1,0 +1,143 @@
+//! Dependencies point downwards: between crates, and between the modules of each crate.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::lexer::{expand_path, is_word_char, paths_within_crate};
+use crate::tree::{SOURCES, assert_none, paths, read};
+
+/// Our crates from the bottom up, each with those that it may depend on. Tests may also use `testkit`.
+const CRATES: &[(&str, &[&str])] = &[
+    ("tidy", &[]),
+    ("testkit", &[]),
+    ("failpoint", &[]),
+    ("proto", &[]),
+    ("disk", &[]),
+    ("tls", &[]),
+    ("dns", &[]),
+    ("wal", &["disk", "failpoint", "proto"]),
+    ("engine", &["disk", "failpoint", "proto"]),
+    ("raft", &["disk", "failpoint", "proto", "wal"]),
+    ("member", &["disk", "engine", "failpoint", "proto", "raft", "wal"]),
+    ("server", &["disk", "dns", "engine", "failpoint", "member", "proto", "raft", "tls", "wal"]),
+    ("sim", &["disk", "engine", "failpoint", "member", "proto", "raft", "wal"]),
+    ("tools", &["disk", "dns", "engine", "proto", "tls", "wal"]),
+    ("benches", &["proto", "testkit"]),
+    ("benches/engine", &["disk", "engine", "testkit"]),
+];
+
+/// Directories whose modules must not form a cycle, in addition to each crate's `src`.
+const LAYERED_DIRECTORIES: &[&str] = &["engine/src/mvcc"];
+
+/// For each module, the sibling modules that it uses.
+type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+
+#[test]
+fn every_crate_is_listed_after_its_dependencies() {
+    let mut manifests = BTreeSet::new();
+    for (name, allowed) in CRATES {
+        assert!(allowed.iter().all(|other| manifests.contains(&format!("{other}/Cargo.toml"))), "{name}");
+        manifests.insert(format!("{name}/Cargo.toml"));
+    }
+    assert_eq!(Vec::from_iter(manifests), paths("/Cargo.toml"));
+}
+
+#[test]
+fn crates_and_their_tests_depend_downwards() {
+    let mut violations = Vec::new();
+    for (name, allowed) in CRATES {
+        let manifest = read(&format!("{name}/Cargo.toml"));
+        let mut section = "";
+        for line in manifest.lines() {
+            if line.starts_with('[') {
+                section = line;
+            }
+            let Some(other) = line.strip_prefix("trilith-") else { continue };
+            let other = other.split(|c| !is_word_char(c)).next().unwrap_or_default();
+            let is_test_support = section == "[dev-dependencies]" && other == "testkit";
+            if !is_test_support && !allowed.contains(&other) {
+                violations.push(format!("{name} must not have {other} in {section}"));
+            }
+        }
+    }
+    assert_none(violations);
+}
+
+/// Cargo unifies features across the workspace, so the compiler alone would not notice.
+#[test]
+fn the_member_uses_no_runtime_and_no_sockets() {
+    let violations = SOURCES.iter().filter(|source| source.path.starts_with("member/")).filter(|source| {
+        let code = source.production_code().replace("tokio::sync", "");
+        ["tokio::", "TcpStream", "TcpListener", "UdpSocket", "unix::net"].iter().any(|name| code.contains(name))
+    });
+    assert_none(violations.map(|source| format!("{} uses a runtime or a socket", source.path)));
+}
+
+#[test]
+fn modules_form_no_cycles() {
+    let roots = CRATES.iter().map(|(name, _)| format!("{name}/src"));
+    let directories = roots.chain(LAYERED_DIRECTORIES.iter().map(ToString::to_string));
+    assert_none(directories.filter_map(|directory| {
+        let cycles = cycles(module_graph(&directory));
+        (!cycles.is_empty()).then(|| format!("modules of {directory} use each other: {cycles:?}"))
+    }));
+}
+
+/// The path of a file's module within its crate.
+fn module_path(path: &str) -> Vec<&str> {
+    let below_src = path.split_once("/src").map_or("", |(_, rest)| rest).trim_end_matches(".rs");
+    below_src.split('/').filter(|name| !["", "lib", "mod"].contains(name)).collect()
+}
+
+/// The module that each name comes from which a `lib.rs` or `mod.rs` imports or re-exports.
+fn origins(code: &str) -> BTreeMap<&str, &str> {
+    let mut imports = Vec::new();
+    for (at, keyword) in code.match_indices("use ") {
+        expand_path(&code[at + keyword.len()..], Vec::new(), &mut imports);
+    }
+    let origin = |path: &Vec<_>| path.iter().copied().find(|name| !["crate", "self"].contains(name));
+    imports.iter().filter_map(|path| Some((*path.last()?, origin(path)?))).collect()
+}
+
+fn module_graph(directory: &str) -> Graph<'static> {
+    let parent = module_path(directory);
+    let files = || SOURCES.iter().filter(|source| source.path.starts_with(&format!("{directory}/")));
+    let parent_file = files().find(|source| module_path(&source.path) == parent).expect("a lib.rs or mod.rs");
+    let origins = origins(parent_file.production_code());
+    let mut graph = Graph::new();
+    for source in files().filter(|source| !source.path.contains("/bin/")) {
+        let module = module_path(&source.path);
+        let Some(user) = module.get(parent.len()) else { continue };
+        for path in paths_within_crate(source.production_code()) {
+            let absolute = match path.iter().take_while(|name| **name == "super").count() {
+                0 => path[1..].to_vec(),
+                up => [&module[..module.len().saturating_sub(up)], &path[up..]].concat(),
+            };
+            let name = absolute.get(parent.len()).filter(|_| absolute.iter().zip(&parent).all(|(a, b)| a == b));
+            let used = name.map(|name| origins.get(name).unwrap_or(name));
+            graph.entry(user).or_default().extend(used.filter(|used| *used != user));
+        }
+    }
+    graph
+}
+
+/// Removes modules from the top and the bottom of the graph until only cycles are left.
+fn cycles(mut graph: Graph<'_>) -> Graph<'_> {
+    loop {
+        let before = graph.clone();
+        graph.retain(|module, used| {
+            used.retain(|other| before.contains_key(other));
+            !used.is_empty() && before.values().any(|used| used.contains(module))
+        });
+        if graph == before {
+            return graph;
+        }
+    }
+}
+
+#[test]
+fn the_check_sees_imports_and_finds_a_cycle() {
+    let mut graph = module_graph("tidy/src");
+    assert_eq!(graph["style"], BTreeSet::from(["lexer", "tree"]));
+    graph.insert("lexer", BTreeSet::from(["tree"]));
+    assert_eq!(Vec::from_iter(cycles(graph).into_keys()), ["lexer", "tree"]);
+}

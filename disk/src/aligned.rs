@@ -1,14 +1,14 @@
-//! Buffers aligned for direct I/O. One of the few files with unsafe code.
+//! Buffers aligned for direct I/O. This file contains unsafe code.
 //!
-//! Promises: the bytes start at a multiple of [`ALIGNMENT`], and the capacity is a multiple of it; all bytes up to
-//! the length are initialised.
+//! Invariants: the address and the capacity are multiples of [`ALIGNMENT`], and all bytes up to the length are
+//! initialised.
 #![allow(unsafe_code)]
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 
-/// What direct I/O asks of addresses, offsets and lengths on every disk we know: 4 KiB.
+/// The alignment of addresses, offsets and lengths for direct I/O. 4 KiB satisfies every disk we know.
 pub const ALIGNMENT: usize = 4096;
 
 /// A growable byte buffer for direct I/O.
@@ -25,7 +25,7 @@ unsafe impl Send for AlignedBuf {}
 unsafe impl Sync for AlignedBuf {}
 
 impl AlignedBuf {
-    /// An empty buffer that can hold `capacity` bytes, rounded up to the alignment and to one block at least.
+    /// Creates an empty buffer. `capacity` is rounded up to a whole number of blocks, at least one.
     pub fn with_capacity(capacity: usize) -> AlignedBuf {
         let capacity = capacity.max(1).next_multiple_of(ALIGNMENT);
         let layout = Self::layout(capacity);
@@ -39,12 +39,12 @@ impl AlignedBuf {
         Layout::from_size_align(capacity, ALIGNMENT).expect("a buffer is far smaller than the address space")
     }
 
-    /// Bytes it can hold before it grows.
+    /// The number of bytes the buffer can hold without reallocating.
     pub fn capacity(&self) -> usize {
         self.capacity
     }
 
-    /// Forgets the bytes and keeps the memory.
+    /// Empties the buffer and keeps its allocation.
     pub fn clear(&mut self) {
         self.len = 0;
     }

@@ -1,6 +1,6 @@
-//! A disk over another one that does a few things in its own way.
+//! Wraps a disk to intercept some of its operations, for throttling or fault injection.
 //!
-//! Promises: what a [`Layer`] says nothing of goes straight to the disk below.
+//! Operations that a [`Layer`] does not override go straight to the underlying disk.
 
 use std::fmt;
 use std::io;
@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use crate::{AlignedBuf, Disk, File, Open};
 
-/// What is done in another way, each with the file (or disk) below.
-#[allow(missing_docs, reason = "each stands for the operation of its name in `File` or `Disk`")]
+/// The operations that a wrapper can override. Each receives the underlying file or disk.
+#[allow(missing_docs, reason = "each method overrides the one of the same name in `File` or `Disk`")]
 pub trait Layer: fmt::Debug + Send + Sync + 'static {
-    /// What is kept of each open file.
+    /// The layer's state for one open file.
     type Kept: fmt::Debug + Send + Sync + 'static;
 
-    /// A file was opened.
+    /// Creates the state for a file that was just opened.
     fn opened(&self, path: &Path) -> Self::Kept;
 
     fn remove(&self, disk: &dyn Disk, path: &Path) -> io::Result<()> {
@@ -40,20 +40,20 @@ pub trait Layer: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// A disk, and what is done there in another way.
+/// A disk wrapped in a [`Layer`].
 #[derive(Debug, Clone)]
 pub struct Layered<L>(pub Arc<dyn Disk>, pub L);
 
 #[derive(Debug)]
 struct LayeredFile<L: Layer> {
     file: Arc<dyn File>,
-    kept: L::Kept,
+    state: L::Kept,
 }
 
 impl<L: Layer> Disk for Layered<L> {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
         let file = self.0.open(path, how)?;
-        Ok(Arc::new(LayeredFile::<L> { file, kept: self.1.opened(path) }))
+        Ok(Arc::new(LayeredFile::<L> { file, state: self.1.opened(path) }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -83,19 +83,19 @@ impl<L: Layer> Disk for Layered<L> {
 
 impl<L: Layer> File for LayeredFile<L> {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        L::read_exact_at(&self.kept, &*self.file, buf, offset)
+        L::read_exact_at(&self.state, &*self.file, buf, offset)
     }
 
     fn read_medium_at(&self, offset: u64, len: usize) -> io::Result<AlignedBuf> {
-        L::read_medium_at(&self.kept, &*self.file, offset, len)
+        L::read_medium_at(&self.state, &*self.file, offset, len)
     }
 
     fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        L::write_all_at(&self.kept, &*self.file, buf, offset)
+        L::write_all_at(&self.state, &*self.file, buf, offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        L::sync_data(&self.kept, &*self.file)
+        L::sync_data(&self.state, &*self.file)
     }
 
     fn is_busy(&self) -> bool {

@@ -1,12 +1,11 @@
-//! The one door to the disk.
+//! The interface through which a member accesses its files.
 //!
-//! Whoever writes or reads a file of a member does it through [`Disk`] and [`File`], so that the same code runs on
-//! real files ([`RealDisk`]) and on a simulated disk ([`sim::SimDisk`]) that records every operation and can be
-//! cut at any of them. The write-ahead log's ring writes real files by their descriptor; everything else of it
-//! goes through here as well.
+//! All file I/O goes through [`Disk`] and [`File`]. The same code therefore runs on real files ([`RealDisk`]) and on a
+//! simulated disk ([`sim::SimDisk`]) that can lose power at any operation. The exception is the write-ahead log's
+//! direct I/O, which uses file descriptors.
 //!
-//! Promises: `write_all_at` writes everything or fails; nothing is durable before `sync_data` of the file (and
-//! `sync_dir` of its folder, for names) has answered. It never caches and never retries.
+//! `write_all_at` writes everything or fails. Data is durable only after `sync_data`, and directory entries only after
+//! `sync_dir`. This crate never caches data and never retries a failed operation.
 
 mod aligned;
 mod layer;
@@ -24,43 +23,43 @@ use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// How a file is opened: for reading and writing, unless it says otherwise.
+/// How to open a file. All modes but `ReadOnly` allow reading and writing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Open {
-    /// The file must be there.
+    /// The file must exist.
     Existing,
-    /// The file must be there, and is only read: a write fails.
+    /// The file must exist. Writes fail.
     ReadOnly,
-    /// The file must not be there; it is made with mode 0600.
+    /// Creates the file with mode 0600. It must not exist yet.
     CreateNew,
-    /// The file is made with mode 0600 unless it is there.
+    /// Creates the file with mode 0600 unless it exists.
     OpenOrCreate,
 }
 
-/// A folder of files: the names, not the bytes.
+/// A file system: operations on paths and directories.
 pub trait Disk: Send + Sync + std::fmt::Debug {
-    /// Opens or makes a file.
+    /// Opens or creates a file.
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>>;
-    /// Renames a file, replacing what is there. Durable after `sync_dir` of the folder.
+    /// Renames a file, replacing the target. Durable after `sync_dir` of the directory.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Removes a file. Durable after `sync_dir` of the folder.
+    /// Removes a file. Durable after `sync_dir` of the directory.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Full paths of the files in a folder, sorted by name.
+    /// Lists the full paths of the files in a directory, sorted by name.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
-    /// Makes a folder and its parents, mode 0700 for those that are new. Their names are durable on return.
+    /// Creates a directory and its missing parents with mode 0700. They are durable on return.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
-    /// Makes the names in a folder durable.
+    /// Makes the entries of a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Whether there is a file or folder of that name.
+    /// Whether a file or directory exists at the path.
     fn exists(&self, path: &Path) -> bool;
 }
 
 /// An open file. Offsets and lengths are bytes.
 pub trait File: Send + Sync + std::fmt::Debug {
-    /// Fills the buffer from the offset; an end of file before that is `UnexpectedEof`.
+    /// Fills the buffer from the offset. Fails with `UnexpectedEof` if the file is too short.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
-    /// `len` bytes (a multiple of [`ALIGNMENT`], like the offset) from the medium itself, past what the operating
-    /// system keeps of the file in memory; where it cannot, as `read_exact_at`.
+    /// Reads from the device, bypassing the page cache if possible. `offset` and `len` must be multiples of
+    /// [`ALIGNMENT`].
     fn read_medium_at(&self, offset: u64, len: usize) -> io::Result<AlignedBuf> {
         let mut bytes = AlignedBuf::with_capacity(len);
         bytes.pad_to(len);
@@ -71,20 +70,21 @@ pub trait File: Send + Sync + std::fmt::Debug {
     fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Makes the bytes (and the length) durable.
     fn sync_data(&self) -> io::Result<()>;
-    /// Writes bytes again that the file shows already, so that the next sync makes them durable: after a sync that
-    /// failed in an earlier process, the operating system may show bytes that never reached the medium, and regard
-    /// them as written.
+    /// Rewrites bytes that the file already contains, so that the next sync makes them durable. After a failed sync in
+    /// an earlier process, the page cache may hold pages that are marked clean but never reached the device.
     ///
-    /// On a copy-on-write file system even this takes new space. Where there is none, it suffices that the medium has
-    /// them.
+    /// On a copy-on-write file system the rewrite needs free space. If there is none, the call still succeeds provided
+    /// that the device has the bytes.
     fn write_again(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         match self.write_all_at(buf, offset) {
-            Err(error) if is_no_space(&error) && medium_has(self, buf, offset).unwrap_or(false) => Ok(()),
+            Err(error) if is_no_space(&error) && device_contains(self, buf, offset).unwrap_or(false) => {
+                Ok(())
+            }
             written => written,
         }
     }
-    /// Whether a sync would have to wait. Only a simulated disk says so, to those who come back later instead: what
-    /// syncs real files is a thread that may wait.
+    /// Whether a sync would block. Only a simulated disk returns true, and its caller polls again later. Real files
+    /// are synced on threads that may block.
     fn is_busy(&self) -> bool {
         false
     }
@@ -94,35 +94,36 @@ pub trait File: Send + Sync + std::fmt::Debug {
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Cuts the file or grows it by a hole.
+    /// Truncates the file, or extends it with a hole.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Takes the space of `len` bytes from `offset` on, growing the file if need be: what is written there later
-    /// finds room. What was there stays, and what was not reads as zeros. `StorageFull` when there is no such room;
-    /// where the file system cannot promise any, the file only grows.
+    /// Preallocates a range, extending the file if necessary. Existing data is kept and new blocks read as zeros.
+    ///
+    /// Fails with `StorageFull` if space is short. If the file system cannot preallocate, the file is only extended.
     fn allocate(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// Makes a range read as zeros and takes the space for it, so that no later write there can fail for lack of
-    /// it; the length of the file stays. Durable after `sync_data`. `StorageFull` (or `QuotaExceeded`) when the
-    /// space is not there: part of it may have been taken then. `Unsupported` where the file system cannot.
+    /// Preallocates a range and makes it read as zeros, without changing the file's length. Durable after `sync_data`.
+    ///
+    /// Fails with `StorageFull` or `QuotaExceeded` if space is short, possibly after allocating part of the range.
+    /// Fails with `Unsupported` if the file system lacks the operation.
     fn zero_range(&self, offset: u64, len: u64) -> io::Result<()>;
     /// Takes the exclusive lock of the file without waiting; `WouldBlock` if another process has it.
     fn lock(&self) -> io::Result<()>;
-    /// The descriptor, where there is one: what a memory map and the ring need. None on a simulated disk.
+    /// The file descriptor, for mmap and io_uring. None on a simulated disk.
     fn fd(&self) -> Option<BorrowedFd<'_>>;
 }
 
-/// Whether the disk is full, or the user's quota of it.
+/// Whether the error means a full disk or an exhausted quota.
 pub fn is_no_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Compares bytes with those on the medium, a part at a time.
-fn medium_has<F: File + ?Sized>(file: &F, buf: &[u8], offset: u64) -> io::Result<bool> {
-    const PART_BYTES: u64 = 1 << 20;
+/// Whether the device, not just the page cache, holds these bytes.
+fn device_contains<F: File + ?Sized>(file: &F, buf: &[u8], offset: u64) -> io::Result<bool> {
+    const CHUNK_BYTES: u64 = 1 << 20;
     let end = offset + buf.len() as u64;
     let mut at = offset;
     while at < end {
         let from = at / ALIGNMENT as u64 * ALIGNMENT as u64;
-        let to = end.min(from + PART_BYTES);
+        let to = end.min(from + CHUNK_BYTES);
         let found = file.read_medium_at(from, ((to - from) as usize).next_multiple_of(ALIGNMENT))?;
         let expected = &buf[(at - offset) as usize..(to - offset) as usize];
         if found[(at - from) as usize..][..expected.len()] != *expected {
@@ -138,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn on_a_full_copy_on_write_disk_bytes_need_not_be_written_again() {
+    fn a_rewrite_on_a_full_copy_on_write_disk_succeeds_if_the_device_has_the_bytes() {
         let disk = sim::SimDisk::new();
         let file = disk.open(Path::new("d/f"), Open::CreateNew).unwrap();
         let bytes: Vec<u8> = (0..3 << 20).map(|at| (at % 251) as u8).collect();
@@ -150,10 +151,10 @@ mod tests {
         let mut other = bytes[from..to].to_vec();
         *other.last_mut().unwrap() ^= 1;
         let error = file.write_again(&other, from as u64).unwrap_err();
-        assert!(is_no_space(&error), "the medium has other bytes: {error}");
+        assert!(is_no_space(&error), "the device has different bytes: {error}");
         let before = disk.op_count();
         disk.set_limit(None);
         file.write_again(&bytes[from..to], from as u64).unwrap();
-        assert_eq!(disk.op_count(), before + 1, "with space they are written");
+        assert_eq!(disk.op_count(), before + 1, "with free space the bytes are rewritten");
     }
 }

@@ -1,4 +1,4 @@
-//! Files of the operating system.
+//! [`Disk`] and [`File`] on the operating system's file system.
 
 use std::fs;
 use std::io;
@@ -11,7 +11,7 @@ use rustix::fs::{FallocateFlags, OFlags};
 
 use crate::{AlignedBuf, Disk, File, Open};
 
-/// What the operating system counts the space of a file in, whatever the file system's blocks are.
+/// The unit of `st_blocks`, which is independent of the file system's block size.
 const STAT_BLOCK_BYTES: u64 = 512;
 
 /// The operating system's file system.
@@ -21,7 +21,7 @@ pub struct RealDisk;
 #[derive(Debug)]
 struct RealFile {
     file: fs::File,
-    /// The same for direct reads, once there were any; None where the file system has no such.
+    /// A second descriptor with O_DIRECT, opened on first use. None if the file system does not support it.
     direct: OnceLock<Option<fs::File>>,
     /// fallocate(2); tests replace it.
     fallocate: fn(&fs::File, FallocateFlags, u64, u64) -> rustix::io::Result<()>,
@@ -36,12 +36,12 @@ impl RealFile {
         }
     }
 
-    /// Takes long, so a signal may interrupt it.
+    /// Calls fallocate(2) and retries on EINTR. The call is slow, so signals do interrupt it.
     fn fallocate(&self, how: FallocateFlags, offset: u64, len: u64) -> rustix::io::Result<()> {
         rustix::io::retry_on_intr(|| (self.fallocate)(&self.file, how, offset, len))
     }
 
-    /// Opened by its descriptor: its name may be another file's by now.
+    /// Reopens the file through its descriptor, because its path may name another file by now.
     fn open_direct(&self) -> Option<fs::File> {
         let flags = OFlags::DIRECT.bits() as i32;
         let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
@@ -86,7 +86,9 @@ impl Disk for RealDisk {
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        make_folders(dir, &|dir| fs::DirBuilder::new().mode(0o700).create(dir), &|dir| self.sync_dir(dir))
+        create_directories(dir, &|dir| fs::DirBuilder::new().mode(0o700).create(dir), &|dir| {
+            self.sync_dir(dir)
+        })
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
@@ -108,7 +110,7 @@ impl File for RealFile {
         bytes.pad_to(len);
         let direct = self.direct.get_or_init(|| self.open_direct());
         match direct.as_ref().map(|direct| direct.read_exact_at(&mut bytes, offset)) {
-            // The file system takes the flag, and not the read.
+            // Some file systems accept O_DIRECT at open but reject the read.
             Some(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {}
             Some(read) => return read.map(|()| bytes),
             None => {}
@@ -143,11 +145,11 @@ impl File for RealFile {
     }
 
     fn zero_range(&self, offset: u64, len: u64) -> io::Result<()> {
-        // A call that fails half way has taken what was left, and somebody else may need it just then. So it is not
-        // even tried when the file system says that it has not what the file lacks.
-        let lacking = (offset + len).saturating_sub(self.file.metadata()?.blocks() * STAT_BLOCK_BYTES);
+        // A call that fails halfway uses up the remaining space, which another writer may need at that moment. So
+        // check the free space first.
+        let needed_bytes = (offset + len).saturating_sub(self.file.metadata()?.blocks() * STAT_BLOCK_BYTES);
         if let Ok(space) = rustix::fs::fstatvfs(&self.file)
-            && space.f_bavail.saturating_mul(space.f_frsize) < lacking
+            && space.f_bavail.saturating_mul(space.f_frsize) < needed_bytes
         {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -164,11 +166,11 @@ impl File for RealFile {
     }
 }
 
-/// Makes what is missing of a folder and its parents, from the top down. The sync of a folder covers the names in it
-/// and not its own (fsync(2)), so the folder that contains a new one is synced each time.
-fn make_folders(
+/// Creates a directory and its missing parents, from the top down. Syncing a directory covers its entries but not its
+/// own name (fsync(2)), so the parent of each new directory is synced.
+fn create_directories(
     dir: &Path,
-    make: &dyn Fn(&Path) -> io::Result<()>,
+    create: &dyn Fn(&Path) -> io::Result<()>,
     sync: &dyn Fn(&Path) -> io::Result<()>,
 ) -> io::Result<()> {
     if dir.as_os_str().is_empty() {
@@ -176,24 +178,24 @@ fn make_folders(
     }
     let parent =
         dir.parent().map(|parent| if parent.as_os_str().is_empty() { Path::new(".") } else { parent });
-    let made = match (make(dir), parent) {
+    let created = match (create(dir), parent) {
         (Err(error), Some(parent)) if error.kind() == io::ErrorKind::NotFound => {
-            make_folders(parent, make, sync)?;
-            make(dir)
+            create_directories(parent, create, sync)?;
+            create(dir)
         }
-        (made, _) => made,
+        (created, _) => created,
     };
-    match (made, parent) {
+    match (created, parent) {
         (Err(_), _) if dir.is_dir() => Ok(()),
         (Ok(()), Some(parent)) => match sync(parent) {
-            // The owner of a data directory need not be able to read the folder that contains it, and some network
-            // file systems do not sync folders.
+            // The owner of a data directory may lack read access to its parent, and some network file systems cannot
+            // sync directories.
             Err(e) if matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) => {
                 Ok(())
             }
             synced => synced,
         },
-        (made, _) => made,
+        (created, _) => created,
     }
 }
 
@@ -205,12 +207,12 @@ mod tests {
     use crate::ALIGNMENT;
 
     thread_local! {
-        /// How often fallocate is interrupted on this thread before it does its work.
+        /// How many more calls of fallocate on this thread fail with EINTR.
         static INTERRUPTIONS: Cell<u32> = const { Cell::new(0) };
     }
 
     #[test]
-    fn an_interrupted_allocation_is_tried_again() {
+    fn an_interrupted_allocation_is_retried() {
         let path = std::env::temp_dir().join(format!("trilith-disk-interrupted-{}", std::process::id()));
         let mut file = RealFile::new(fs::File::create_new(&path).unwrap());
         fs::remove_file(&path).unwrap();
@@ -224,47 +226,47 @@ mod tests {
         INTERRUPTIONS.set(2);
         file.allocate(0, 8192).unwrap();
         assert_eq!((file.len().unwrap(), INTERRUPTIONS.replace(2)), (8192, 0));
-        // Not every file system can do it.
+        // Not every file system supports zeroing a range.
         assert!(file.zero_range(0, 8192).map_or_else(|e| e.kind() == io::ErrorKind::Unsupported, |()| true));
         assert_eq!(INTERRUPTIONS.get(), 0);
     }
 
     #[test]
-    fn the_folder_that_contains_a_new_one_is_synced() {
+    fn the_parent_of_a_new_directory_is_synced() {
         let base = std::env::temp_dir().join(format!("trilith-disk-folders-{}", std::process::id()));
         fs::create_dir(&base).unwrap();
         let synced = RefCell::new(Vec::new());
-        let make = |dir: &Path| {
-            make_folders(dir, &|dir| fs::create_dir(dir), &|dir| {
+        let create = |dir: &Path| {
+            create_directories(dir, &|dir| fs::create_dir(dir), &|dir| {
                 synced.borrow_mut().push(dir.to_owned());
                 Err(io::ErrorKind::PermissionDenied.into())
             })
         };
-        make(&base.join("a/b/c")).unwrap();
+        create(&base.join("a/b/c")).unwrap();
         assert_eq!(synced.take(), [base.clone(), base.join("a"), base.join("a/b")]);
-        make(&base.join("a/b/c")).unwrap();
+        create(&base.join("a/b/c")).unwrap();
         assert!(synced.take().is_empty(), "nothing is new");
         fs::write(base.join("file"), "").unwrap();
-        assert!(make(&base.join("file")).is_err() && make(&base.join("file/a")).is_err());
+        assert!(create(&base.join("file")).is_err() && create(&base.join("file/a")).is_err());
         let broken =
-            make_folders(&base.join("d"), &|dir| fs::create_dir(dir), &|_| Err(io::Error::other("x")));
-        assert!(broken.is_err(), "a name that may be lost is an error");
+            create_directories(&base.join("d"), &|dir| fs::create_dir(dir), &|_| Err(io::Error::other("x")));
+        assert!(broken.is_err(), "a failed directory sync is an error");
         RealDisk.create_dir_all(&base.join("e/f")).unwrap();
         assert!(base.join("e/f").is_dir());
         fs::remove_dir_all(&base).unwrap();
     }
 
     #[test]
-    fn the_medium_has_what_was_written() {
+    fn direct_reads_see_the_latest_write() {
         let path = std::env::temp_dir().join(format!("trilith-disk-medium-{}", std::process::id()));
         let file = RealDisk.open(&path, Open::OpenOrCreate).unwrap();
-        // The name is of no matter.
+        // Direct reads must not depend on the path.
         fs::remove_file(&path).unwrap();
         for n in 1..5u8 {
             file.write_all_at(&[n; 3 * ALIGNMENT], 0).unwrap();
             assert_eq!(file.read_medium_at(ALIGNMENT as u64, ALIGNMENT).unwrap()[..], [n; ALIGNMENT]);
         }
-        let behind = file.read_medium_at(2 * ALIGNMENT as u64, 2 * ALIGNMENT).unwrap_err();
-        assert_eq!(behind.kind(), io::ErrorKind::UnexpectedEof);
+        let past_end = file.read_medium_at(2 * ALIGNMENT as u64, 2 * ALIGNMENT).unwrap_err();
+        assert_eq!(past_end.kind(), io::ErrorKind::UnexpectedEof);
     }
 }

@@ -1,15 +1,17 @@
-//! A simulated disk in memory: records every operation, and can be cut at each of them.
+//! An in-memory disk that records every operation and can lose power at any of them.
 //!
-//! The model is the one that journalling file systems and drives give: a write or a name is durable only after the
-//! sync that covers it; before that, any part of it may have reached the platter, in any order, torn at sectors of
-//! 512 bytes. [`SimDisk::crash`] builds the disk that a machine would find after losing power at an operation.
+//! The model follows journalling file systems: a write or a directory entry is durable only after a sync covers it.
+//! Until then any subset of its 512-byte sectors may have reached the device, in any order. [`SimDisk::crash`] builds
+//! the disk that a machine would find after a power failure.
 //!
-//! A disk may be given a size ([`SimDisk::set_limit`]). What takes space is blocks of 4 KiB that were written or
-//! allocated; holes take none, and what was taken once can be written again on a full disk, unless the disk copies on
-//! write ([`SimDisk::set_copy_on_write`]).
+//! Other faults that tests can inject:
+//! - A full disk ([`SimDisk::set_limit`]). Written and preallocated 4 KiB blocks use space; holes do not. Overwriting
+//!   needs no space, except with [`SimDisk::set_copy_on_write`].
+//! - I/O errors ([`SimDisk::fail_after`], [`SimDisk::fail_syncs`]), and syncs that lose data ([`SimDisk::lose_sync`]).
+//! - Slow syncs ([`SimDisk::set_sync_time`]).
+//! - Misdirected writes ([`SimDisk::misdirect_next_write`]) and bit flips ([`SimDisk::corrupt`]).
 //!
-//! For simulations of whole clusters it takes time over syncs, loses what a failed one was for, writes to the wrong
-//! place once, and forgets operations that no cut can undo any more ([`SimDisk::settle`]).
+//! Long simulations call [`SimDisk::settle`] to bound the memory of the recording.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,17 +25,17 @@ use crate::{Disk, File, Open};
 
 mod contents;
 
-/// The unit that a torn write is torn at.
+/// The unit of atomic writes: a crash tears writes at multiples of this size.
 pub const SECTOR_BYTES: usize = 512;
 
-/// What the operations that were not synced before the cut leave behind.
+/// Which unsynced operations survive a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Survivors {
     /// All of them, whole.
     All,
     /// None of them.
     None,
-    /// A random choice, by sectors, from this seed.
+    /// A random subset of their sectors, chosen from this seed.
     Random(u64),
 }
 
@@ -49,13 +51,13 @@ enum Op {
     Allocate(FileId, u64, u64),
     ZeroRange(FileId, u64, u64),
     Sync(FileId),
-    /// A sync that failed: what it was for is never made durable by a later one.
+    /// A failed sync. Later syncs do not make the writes before it durable.
     LostSync(FileId),
     SyncDir(PathBuf),
 }
 
 impl Op {
-    /// Whose bytes or length it changes.
+    /// The file whose contents or length the operation changes.
     fn file(&self) -> Option<FileId> {
         match self {
             Op::Write(id, ..) | Op::SetLen(id, _) | Op::Allocate(id, ..) | Op::ZeroRange(id, ..) => Some(*id),
@@ -73,34 +75,34 @@ struct State {
 #[derive(Debug, Default)]
 struct Inner {
     now: State,
-    /// What the disk held when recording began; all of it durable.
+    /// The durable state at the start of the recording.
     start: State,
     ops: Vec<Op>,
     fail_after: Option<usize>,
-    /// What syncs of bytes fail with.
+    /// The error that file syncs fail with.
     fail_syncs: Option<io::ErrorKind>,
-    /// Bytes that named files may take.
+    /// The capacity in bytes. Unlinked files do not count against it.
     limit: Option<u64>,
     copies_on_write: bool,
-    pace: Pace,
-    /// Syncs of bytes that succeed before one fails.
+    latency: SyncLatency,
+    /// The number of file syncs that succeed before one loses data.
     lose_sync: Option<usize>,
-    /// The next write of that file lands so many bytes further on.
+    /// The file whose next write is misdirected, and by how many bytes.
     misdirect: Option<(FileId, u64)>,
-    /// How often each file is open.
+    /// The number of open handles of each file.
     handles: BTreeMap<FileId, usize>,
 }
 
-/// How long syncs take whose callers do not wait ([`File::is_busy`]).
+/// Simulated sync latency, for callers that poll [`File::is_busy`].
 #[derive(Debug, Default)]
-struct Pace {
+struct SyncLatency {
     now: Duration,
     sync_time: Duration,
-    /// When the one under way is through.
-    through: Option<Duration>,
+    /// When the sync in flight completes.
+    completes_at: Option<Duration>,
 }
 
-/// The disk. Clones share it.
+/// A simulated disk. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct SimDisk(Arc<Mutex<Inner>>);
 
@@ -120,7 +122,7 @@ impl SimDisk {
         self.0.lock().expect("no holder of this lock panics")
     }
 
-    /// How many operations have been recorded: the cuts go from 0 to this number.
+    /// The number of recorded operations. Crash points range from 0 to this number.
     pub fn op_count(&self) -> usize {
         self.inner().ops.len()
     }
@@ -131,7 +133,7 @@ impl SimDisk {
         self.inner().ops.iter().map(written).sum()
     }
 
-    /// Whether the operation of that number is a sync of bytes or names.
+    /// Whether the operation with this number syncs a file or a directory.
     pub fn is_sync(&self, op: usize) -> bool {
         matches!(self.inner().ops.get(op), Some(Op::Sync(_) | Op::SyncDir(_)))
     }
@@ -141,58 +143,56 @@ impl SimDisk {
         self.inner().fail_after = Some(ops);
     }
 
-    /// Every sync of a file's bytes fails with this, and makes nothing durable.
+    /// Makes every file sync fail with this error, without making anything durable.
     pub fn fail_syncs(&self, kind: io::ErrorKind) {
         self.inner().fail_syncs = Some(kind);
     }
 
-    /// Operations succeed again.
+    /// Undoes `fail_after` and `fail_syncs`.
     pub fn heal(&self) {
         let mut inner = self.inner();
         (inner.fail_after, inner.fail_syncs) = (None, None);
     }
 
-    /// What would take new space beyond this many bytes fails with `StorageFull` and changes nothing, as long as
-    /// the limit stands. A limit below what is taken already is a full disk.
+    /// Sets the capacity. An operation that needs space beyond it fails with `StorageFull` and changes nothing. A
+    /// limit below the current usage gives a full disk.
     pub fn set_limit(&self, bytes: Option<u64>) {
         self.inner().limit = bytes;
     }
 
-    /// Whether a write takes new space also for blocks that were written before, and gives up the old ones afterwards:
-    /// as btrfs does, and XFS where files share blocks.
+    /// Makes overwrites allocate new blocks before they free the old ones, as on btrfs, or on XFS with reflinks.
     pub fn set_copy_on_write(&self, copies: bool) {
         self.inner().copies_on_write = copies;
     }
 
-    /// Tells the time, which only goes forward.
+    /// Advances the simulated clock.
     pub fn set_now(&self, now: Duration) {
-        self.inner().pace.now = now;
+        self.inner().latency.now = now;
     }
 
-    /// How long a sync takes from now on, also the one that is under way, for callers that do not wait for it.
+    /// Sets the sync latency for callers that poll [`File::is_busy`]. It can also shorten the sync in flight.
     pub fn set_sync_time(&self, time: Duration) {
-        let pace = &mut self.inner().pace;
-        pace.sync_time = time;
-        pace.through = pace.through.map(|at| at.min(pace.now.saturating_add(time)));
+        let latency = &mut self.inner().latency;
+        latency.sync_time = time;
+        latency.completes_at = latency.completes_at.map(|at| at.min(latency.now.saturating_add(time)));
     }
 
-    /// When the sync that somebody comes back for is through.
+    /// When the sync in flight completes.
     pub fn busy_until(&self) -> Option<Duration> {
-        self.inner().pace.through
+        self.inner().latency.completes_at
     }
 
-    /// After so many more syncs of bytes one fails with an I/O error, and what it should have made durable is lost:
-    /// no later sync covers it.
+    /// Lets `after` more file syncs succeed and fails the next. Its data is lost: no later sync covers it.
     pub fn lose_sync(&self, after: usize) {
         self.inner().lose_sync = Some(after);
     }
 
-    /// No sync is lost any more.
+    /// Undoes `lose_sync`.
     pub fn keep_syncs(&self) {
         self.inner().lose_sync = None;
     }
 
-    /// The next write of the file lands so many bytes further on than it should.
+    /// Makes the next write to the file land `by` bytes after its offset.
     pub fn misdirect_next_write(&self, path: &Path, by: u64) -> io::Result<()> {
         let mut inner = self.inner();
         let id = *inner.now.names.get(path).ok_or(io::ErrorKind::NotFound)?;
@@ -200,8 +200,8 @@ impl SimDisk {
         Ok(())
     }
 
-    /// What is durable by now cannot be cut off any more: its operations are forgotten, and `op_count` begins anew
-    /// with those that are left. So a long run needs no more memory than its files.
+    /// Drops the recorded operations that are durable, so that a long run needs no more memory than its files. The
+    /// remaining operations are renumbered from 0.
     pub fn settle(&self) {
         let inner = &mut *self.inner();
         let durable = durable_ops(&inner.ops);
@@ -213,46 +213,46 @@ impl SimDisk {
             .filter(|(at, _)| durable[*at])
             .filter_map(|(at, op)| Some((op.file()?, at)))
             .collect();
-        let mut left = Vec::new();
-        let (mut names_wait, mut open) = (false, BTreeSet::new());
+        let mut remaining = Vec::new();
+        let (mut names_pending, mut unsynced_files) = (false, BTreeSet::new());
         for (at, (op, durable)) in ops.into_iter().zip(durable).enumerate() {
-            // What a failed sync has lost must not come back over what was written since.
+            // A write that a failed sync lost must not overwrite newer durable data in a crash.
             if !durable && op.file().is_some_and(|id| last_durable.get(&id) > Some(&at)) {
                 continue;
             }
             let keep = match &op {
-                // Names keep their order, so whatever follows one that is not durable waits for it.
+                // Directory operations stay in order: keep all that follow one that is not durable.
                 Op::Create(..) | Op::Rename(..) | Op::Remove(_) => {
-                    names_wait |= !durable;
-                    names_wait
+                    names_pending |= !durable;
+                    names_pending
                 }
-                Op::SyncDir(_) => names_wait,
+                Op::SyncDir(_) => names_pending,
                 Op::Sync(_) => false,
-                Op::LostSync(id) => open.contains(id),
+                Op::LostSync(id) => unsynced_files.contains(id),
                 Op::Write(id, ..) | Op::SetLen(id, _) | Op::Allocate(id, ..) | Op::ZeroRange(id, ..) => {
                     if !durable {
-                        open.insert(*id);
+                        unsynced_files.insert(*id);
                     }
                     !durable
                 }
             };
             if keep {
-                left.push(op);
+                remaining.push(op);
             } else {
                 inner.start.apply(&op);
             }
         }
-        inner.ops = left;
-        inner.forget_removed();
+        inner.ops = remaining;
+        inner.free_unlinked_files();
     }
 
-    /// Bytes that the files with a name take.
+    /// The bytes in use, not counting unlinked files.
     pub fn used(&self) -> u64 {
         self.inner().now.used()
     }
 
-    /// Flips bits of a byte of a file, durably and unrecorded. (A cut that replays a write of that byte brings it
-    /// back: see [`SimDisk::settle`].)
+    /// Flips bits of one byte, durably and without recording an operation. A crash that replays a write of that byte
+    /// restores it; call [`SimDisk::settle`] first to prevent that.
     pub fn corrupt(&self, path: &Path, offset: u64, mask: u8) -> io::Result<()> {
         let mut inner = self.inner();
         let id = *inner.now.names.get(path).ok_or(io::ErrorKind::NotFound)?;
@@ -265,13 +265,13 @@ impl SimDisk {
         Ok(())
     }
 
-    /// An independent copy of the disk as it stands, all of it durable.
+    /// An independent copy of the current state, all of it durable.
     pub fn fork(&self) -> SimDisk {
         let now = self.inner().now.clone();
-        SimDisk::holding(now)
+        SimDisk::from_state(now)
     }
 
-    /// The disk after losing power when the first `ops` operations had been done.
+    /// The disk after a power failure that follows the first `ops` operations.
     pub fn crash(&self, ops: usize, survivors: Survivors) -> SimDisk {
         let inner = self.inner();
         let done = &inner.ops[..ops];
@@ -290,7 +290,7 @@ impl SimDisk {
                     }
                 }
                 Op::ZeroRange(id, offset, len) if !whole && survivors != Survivors::None => {
-                    // File systems do it extent by extent, so any part of it may be there.
+                    // File systems zero a range extent by extent, so any subset may survive.
                     for (start, len) in contents::extents(*offset, *len).filter(|_| rng.flip()) {
                         state.file(*id).zero(start, len);
                     }
@@ -299,11 +299,11 @@ impl SimDisk {
                 _ => {}
             }
         }
-        SimDisk::holding(state)
+        SimDisk::from_state(state)
     }
 
-    /// The disk after its writer was killed when the first `ops` operations had been done: all of them are there, and
-    /// no more is durable than was.
+    /// The disk after the process is killed following the first `ops` operations. All of them are visible, but the
+    /// unsynced ones are still not durable.
     pub fn killed(&self, ops: usize) -> SimDisk {
         let inner = self.inner();
         let (mut now, ops) = (inner.start.clone(), inner.ops[..ops].to_vec());
@@ -313,12 +313,12 @@ impl SimDisk {
         SimDisk(Arc::new(Mutex::new(Inner { start, now, ops, ..Inner::default() })))
     }
 
-    /// A disk without a limit that holds this durably.
-    fn holding(state: State) -> SimDisk {
+    /// A disk of unlimited capacity on which `state` is durable.
+    fn from_state(state: State) -> SimDisk {
         SimDisk(Arc::new(Mutex::new(Inner { start: state.clone(), now: state, ..Inner::default() })))
     }
 
-    /// Whether it is this sync that fails.
+    /// Counts a sync and returns whether it is the one to fail.
     fn loses_sync(&self) -> bool {
         let mut inner = self.inner();
         let fails = inner.lose_sync == Some(0);
@@ -341,8 +341,8 @@ impl SimDisk {
 }
 
 impl Inner {
-    /// Files that nothing names and nobody has open take no memory.
-    fn forget_removed(&mut self) {
+    /// Frees the memory of files that are unlinked and closed.
+    fn free_unlinked_files(&mut self) {
         let mut needed: BTreeSet<FileId> = self.handles.keys().copied().collect();
         needed.extend(self.now.names.values().chain(self.start.names.values()));
         needed.extend(
@@ -367,7 +367,7 @@ impl State {
                 if let Some(id) = self.names.remove(from) {
                     self.names.insert(to.clone(), id);
                 }
-                // A folder is the common start of its files' paths.
+                // Directories exist only as path prefixes.
                 let inside = |path: &PathBuf| path.strip_prefix(from).ok().map(|rest| to.join(rest));
                 let moved: Vec<_> =
                     self.names.iter().filter_map(|(p, id)| Some((p.clone(), inside(p)?, *id))).collect();
@@ -396,10 +396,10 @@ impl State {
     }
 
     fn used(&self) -> u64 {
-        self.names.values().map(|id| self.files[*id].taken() * BLOCK_BYTES).sum()
+        self.names.values().map(|id| self.files[*id].allocated_blocks() * BLOCK_BYTES).sum()
     }
 
-    /// Whether the operation takes new space beyond the limit.
+    /// Whether the operation needs new space beyond the limit.
     fn exceeds(&self, limit: u64, op: &Op, copies_on_write: bool) -> bool {
         let (id, offset, len) = match op {
             Op::Write(id, offset, bytes) => (id, *offset, bytes.len() as u64),
@@ -430,7 +430,7 @@ impl State {
 
 impl Drop for SimFile {
     fn drop(&mut self) {
-        // A test that has failed drops files whatever state the disk is in.
+        // Avoid a second panic while a failed test unwinds.
         let Ok(mut inner) = self.disk.0.lock() else { return };
         if let Some(count) = inner.handles.get_mut(&self.id) {
             *count -= 1;
@@ -444,29 +444,29 @@ impl Drop for SimFile {
 /// For each operation, whether a later one makes it durable.
 fn durable_ops(ops: &[Op]) -> Vec<bool> {
     let mut files = BTreeSet::new();
-    let mut folders = BTreeSet::new();
+    let mut directories = BTreeSet::new();
     let mut durable = vec![false; ops.len()];
     for (i, op) in ops.iter().enumerate().rev() {
-        let named = |path: &Path| path.parent().is_some_and(|dir| folders.contains(dir));
+        let parent_synced = |path: &Path| path.parent().is_some_and(|dir| directories.contains(dir));
         durable[i] = match op {
             Op::Write(id, ..) | Op::SetLen(id, _) | Op::Allocate(id, ..) | Op::ZeroRange(id, ..) => {
                 files.contains(id)
             }
-            Op::Create(path, _) | Op::Remove(path) => named(path),
-            Op::Rename(from, to) => named(from) || named(to),
+            Op::Create(path, _) | Op::Remove(path) => parent_synced(path),
+            Op::Rename(from, to) => parent_synced(from) || parent_synced(to),
             Op::Sync(_) | Op::LostSync(_) | Op::SyncDir(_) => false,
         };
         match op {
             Op::Sync(id) => drop(files.insert(*id)),
             Op::LostSync(id) => drop(files.remove(id)),
-            Op::SyncDir(dir) => drop(folders.insert(dir.as_path())),
+            Op::SyncDir(dir) => drop(directories.insert(dir.as_path())),
             _ => {}
         }
     }
     durable
 }
 
-/// xorshift64: the simulated disk needs no more.
+/// xorshift64. Simulator seeds depend on its exact sequence.
 #[derive(Debug)]
 struct Rng(u64);
 
@@ -535,8 +535,8 @@ impl File for SimFile {
     }
 
     fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        let elsewhere = self.disk.inner().misdirect.take_if(|(id, _)| *id == self.id);
-        let offset = offset + elsewhere.map_or(0, |(_, by)| by);
+        let misdirected = self.disk.inner().misdirect.take_if(|(id, _)| *id == self.id);
+        let offset = offset + misdirected.map_or(0, |(_, by)| by);
         self.disk.record(Op::Write(self.id, offset, buf.to_vec()))
     }
 
@@ -546,22 +546,22 @@ impl File for SimFile {
         }
         if self.disk.loses_sync() {
             self.disk.record(Op::LostSync(self.id))?;
-            return Err(io::Error::other("simulated loss of what was to be synced"));
+            return Err(io::Error::other("simulated sync failure with data loss"));
         }
         self.disk.record(Op::Sync(self.id))
     }
 
     fn is_busy(&self) -> bool {
-        let pace = &mut self.disk.inner().pace;
-        match pace.through {
-            None if pace.sync_time.is_zero() => false,
+        let latency = &mut self.disk.inner().latency;
+        match latency.completes_at {
+            None if latency.sync_time.is_zero() => false,
             None => {
-                pace.through = Some(pace.now.saturating_add(pace.sync_time));
+                latency.completes_at = Some(latency.now.saturating_add(latency.sync_time));
                 true
             }
-            Some(through) if pace.now < through => true,
+            Some(completes_at) if latency.now < completes_at => true,
             Some(_) => {
-                pace.through = None;
+                latency.completes_at = None;
                 false
             }
         }
@@ -604,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_keeps_what_was_synced_and_tears_the_rest() {
+    fn a_crash_keeps_synced_data_and_tears_the_rest() {
         let disk = SimDisk::new();
         let file = disk.open(Path::new("d/f"), Open::CreateNew).unwrap();
         file.write_all_at(&[1; 2048], 0).unwrap();
@@ -627,20 +627,20 @@ mod tests {
     }
 
     #[test]
-    fn a_renamed_folder_takes_its_files_along() {
+    fn renaming_a_directory_moves_its_files() {
         let disk = SimDisk::new();
         disk.open(Path::new("m/d.tmp/f"), Open::CreateNew).unwrap();
         disk.sync_dir(Path::new("m/d.tmp")).unwrap();
         disk.rename(Path::new("m/d.tmp"), Path::new("m/d")).unwrap();
         assert!(disk.exists(Path::new("m/d/f")) && !disk.exists(Path::new("m/d.tmp")));
-        let cut = disk.crash(disk.op_count(), Survivors::None);
-        assert!(cut.exists(Path::new("m/d.tmp/f")) && !cut.exists(Path::new("m/d")));
+        let crashed = disk.crash(disk.op_count(), Survivors::None);
+        assert!(crashed.exists(Path::new("m/d.tmp/f")) && !crashed.exists(Path::new("m/d")));
         disk.sync_dir(Path::new("m")).unwrap();
         assert!(disk.crash(disk.op_count(), Survivors::None).exists(Path::new("m/d/f")));
     }
 
     #[test]
-    fn what_is_settled_survives_and_the_rest_is_torn_as_before() {
+    fn settling_does_not_change_the_outcome_of_a_crash() {
         let disk = SimDisk::new();
         let old = disk.open(Path::new("d/old"), Open::CreateNew).unwrap();
         old.write_all_at(&[9; 4096], 0).unwrap();
@@ -658,25 +658,25 @@ mod tests {
             let expected = expected.map(|survivors| read(&disk.crash(ops, survivors), "d/f"));
             disk.settle();
             assert!(disk.op_count() <= 3, "{} operations are left", disk.op_count());
-            let cut = |survivors| disk.crash(disk.op_count(), survivors);
-            assert_eq!(read(&cut(Survivors::None), "d/f"), expected[0]);
-            assert_eq!(read(&cut(Survivors::All), "d/f"), expected[1]);
+            let crashed = |survivors| disk.crash(disk.op_count(), survivors);
+            assert_eq!(read(&crashed(Survivors::None), "d/f"), expected[0]);
+            assert_eq!(read(&crashed(Survivors::All), "d/f"), expected[1]);
             assert_eq!(
-                cut(Survivors::None).exists(Path::new("d/old")),
+                crashed(Survivors::None).exists(Path::new("d/old")),
                 n <= 10,
                 "durable with the next sync"
             );
         }
         let mut byte = [0];
         old.read_exact_at(&mut byte, 0).unwrap();
-        assert_eq!(byte, [9], "whoever has it open reads on");
+        assert_eq!(byte, [9], "an unlinked file stays readable while it is open");
         drop(old);
         disk.settle();
-        assert!(disk.inner().now.files[0].taken() == 0);
+        assert!(disk.inner().now.files[0].allocated_blocks() == 0);
     }
 
     #[test]
-    fn a_failed_sync_loses_what_it_was_for() {
+    fn a_failed_sync_loses_its_data() {
         let disk = SimDisk::new();
         let file = disk.open(Path::new("d/f"), Open::CreateNew).unwrap();
         file.write_all_at(&[1; 512], 0).unwrap();
@@ -690,7 +690,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_syncs_are_through_in_time() {
+    fn a_slow_sync_completes_after_its_latency() {
         let disk = SimDisk::new();
         let file = disk.open(Path::new("d/f"), Open::CreateNew).unwrap();
         assert!(!file.is_busy());
@@ -725,17 +725,17 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_takes_what_needs_no_new_space_and_recovers() {
+    fn a_full_disk_accepts_overwrites_and_recovers() {
         let full = |result: io::Result<()>| result.unwrap_err().kind() == io::ErrorKind::StorageFull;
         let disk = SimDisk::new();
         let (a, b) = (Path::new("d/a"), Path::new("d/b"));
         let file = disk.open(a, Open::CreateNew).unwrap();
         file.write_all_at(&[1; 5000], 0).unwrap();
         file.set_len(1 << 20).unwrap();
-        assert_eq!(disk.used(), 8192, "a hole takes nothing");
+        assert_eq!(disk.used(), 8192, "a hole uses no space");
         file.allocate(4096, 8192).unwrap();
         file.set_len(8192).unwrap();
-        assert_eq!(disk.used(), 8192, "what is cut off takes nothing");
+        assert_eq!(disk.used(), 8192, "truncation frees space");
         disk.set_limit(Some(8192));
         file.write_all_at(&[2; 8192], 0).unwrap();
         let ops = disk.op_count();

@@ -1,12 +1,11 @@
-//! A disk for much work that nobody waits for, as others want it who do wait for the same device.
+//! Throttles background I/O to keep foreground syncs fast.
 //!
-//! What the page cache is given without a sync it hands to the device all at once, sooner or later, and then everybody's
-//! syncs stand behind it. So files of this disk are synced after every few hundred kilobytes: so many that a step takes
-//! [`STEP_TIME`], and never more than [`STEP_MAX`]. After a step the device is left alone for [`REST`] times as long as it
-//! took. Whoever else keeps the device busy makes steps longer, and with them the pauses, so this work gives way.
+//! The kernel writes dirty pages back in large bursts, and all syncs on the device queue behind them. This layer
+//! instead syncs after each step of a few hundred kilobytes. Steps are sized to take [`TARGET_STEP_TIME`], and each is
+//! followed by a pause of [`PAUSE_FACTOR`] times its duration. Foreground load lengthens the steps and thus the
+//! pauses, so background work yields to it.
 //!
-//! Promises: those of the disk below; besides, all but the last [`STEP_MAX`] bytes written to a file are durable. Only for
-//! threads that may block.
+//! All but the last [`STEP_MAX`] bytes written to a file are durable. Use this layer only on threads that may block.
 
 use std::io;
 use std::path::Path;
@@ -16,104 +15,104 @@ use std::time::{Duration, Instant};
 
 use crate::{Disk, File, Layer, Open};
 
-/// What others may have to wait for a step of this work.
-const STEP_TIME: Duration = Duration::from_millis(2);
-/// Bytes of a step, at least: below that a disk gains nothing.
-const STEP_MIN: u64 = 128 << 10;
-/// Bytes of a step, at most. Others begin to feel more than that, however fast the disk is.
+/// How long a step may delay foreground I/O.
+const TARGET_STEP_TIME: Duration = Duration::from_millis(2);
+/// The smallest step. Disks do not sync smaller ones any faster.
+const MIN_STEP_BYTES: u64 = 128 << 10;
+/// The largest step, in bytes. Larger ones delay foreground I/O noticeably, however fast the disk is.
 pub const STEP_MAX: u64 = 512 << 10;
-/// How much longer than a step the pause after it is.
-const REST: u32 = 3;
-/// Bytes that a file loses at a time. When a large one goes at once, the journal of the file system is busy with its blocks, and
-/// everybody's syncs wait for the journal.
-const CUT: u64 = 16 << 20;
+/// The length of a pause as a multiple of the step before it.
+const PAUSE_FACTOR: u32 = 3;
+/// Files are truncated in steps of this size before removal. Freeing a large file at once occupies the file system's
+/// journal, which blocks all syncs.
+const TRUNCATE_STEP_BYTES: u64 = 16 << 20;
 
-/// Writes to the files of the disk below with regard for others. See the module.
+/// A [`Layer`] that throttles writes and removals.
 #[derive(Debug, Clone, Copy)]
 pub struct Throttled;
 
-/// How a file is written to.
+/// The throttling state of one open file.
 #[derive(Debug)]
-pub struct Paced(Mutex<Pace>);
+pub struct FileThrottle(Mutex<Pace>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Pace {
-    /// Bytes of a step now.
+    /// The current step size in bytes.
     step: u64,
     /// Bytes written since the last sync: always less than a step.
-    waiting: u64,
+    unsynced: u64,
 }
 
 impl Pace {
-    const BEGIN: Pace = Pace { step: STEP_MIN, waiting: 0 };
+    const INITIAL: Pace = Pace { step: MIN_STEP_BYTES, unsynced: 0 };
 
-    /// What was waiting is synced, and that took so long. One that took too long makes the next shorter.
+    /// Adapts the step size to the duration of the last sync.
     fn synced(&mut self, took: Duration) {
-        if took > STEP_TIME {
-            self.step = (self.step / 2).max(STEP_MIN);
-        } else if took < STEP_TIME / 2 && self.waiting >= self.step {
+        if took > TARGET_STEP_TIME {
+            self.step = (self.step / 2).max(MIN_STEP_BYTES);
+        } else if took < TARGET_STEP_TIME / 2 && self.unsynced >= self.step {
             self.step = (self.step * 2).min(STEP_MAX);
         }
-        self.waiting = 0;
+        self.unsynced = 0;
     }
 }
 
-impl Paced {
+impl FileThrottle {
     fn pace(&self) -> MutexGuard<'_, Pace> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Ends a step that began then, and leaves the disk alone for a while.
-fn sync(file: &dyn File, pace: &mut Pace, began: Instant) -> io::Result<()> {
+/// Ends a step with a sync, then pauses.
+fn sync(file: &dyn File, pace: &mut Pace, started: Instant) -> io::Result<()> {
     file.sync_data()?;
-    let took = began.elapsed();
-    if pace.waiting > 0 {
-        sleep(took * REST);
+    let took = started.elapsed();
+    if pace.unsynced > 0 {
+        sleep(took * PAUSE_FACTOR);
     }
     pace.synced(took);
     Ok(())
 }
 
 impl Layer for Throttled {
-    type Kept = Paced;
+    type Kept = FileThrottle;
 
-    fn opened(&self, _: &Path) -> Paced {
-        Paced(Mutex::new(Pace::BEGIN))
+    fn opened(&self, _: &Path) -> FileThrottle {
+        FileThrottle(Mutex::new(Pace::INITIAL))
     }
 
     fn remove(&self, disk: &dyn Disk, path: &Path) -> io::Result<()> {
         let file = disk.open(path, Open::Existing)?;
         let mut len = file.len()?;
-        while len > CUT {
-            let began = Instant::now();
-            len -= CUT;
+        while len > TRUNCATE_STEP_BYTES {
+            let started = Instant::now();
+            len -= TRUNCATE_STEP_BYTES;
             file.set_len(len)?;
             file.sync_data()?;
-            sleep(began.elapsed() * REST);
+            sleep(started.elapsed() * PAUSE_FACTOR);
         }
         disk.remove(path)
     }
 
-    fn write_all_at(kept: &Paced, file: &dyn File, buf: &[u8], offset: u64) -> io::Result<()> {
+    fn write_all_at(throttle: &FileThrottle, file: &dyn File, buf: &[u8], offset: u64) -> io::Result<()> {
         let (mut rest, mut offset) = (buf, offset);
-        let mut pace = kept.pace();
+        let mut pace = throttle.pace();
         while !rest.is_empty() {
-            let began = Instant::now();
-            let room = (pace.step - pace.waiting).min(rest.len() as u64);
-            let (part, later) = rest.split_at(room as usize);
-            file.write_all_at(part, offset)?;
-            pace.waiting += room;
-            if pace.waiting == pace.step {
-                sync(file, &mut pace, began)?;
+            let started = Instant::now();
+            let room = (pace.step - pace.unsynced).min(rest.len() as u64);
+            let (chunk, later) = rest.split_at(room as usize);
+            file.write_all_at(chunk, offset)?;
+            pace.unsynced += room;
+            if pace.unsynced == pace.step {
+                sync(file, &mut pace, started)?;
             }
             (rest, offset) = (later, offset + room);
         }
         Ok(())
     }
 
-    fn sync_data(kept: &Paced, file: &dyn File) -> io::Result<()> {
-        sync(file, &mut kept.pace(), Instant::now())
+    fn sync_data(throttle: &FileThrottle, file: &dyn File) -> io::Result<()> {
+        sync(file, &mut throttle.pace(), Instant::now())
     }
 }
 
@@ -126,9 +125,9 @@ mod tests {
     use crate::sim::{SimDisk, Survivors};
 
     #[test]
-    fn what_is_written_is_there_and_all_but_the_last_step_durable() {
-        let below = SimDisk::new();
-        let disk = Layered(Arc::new(below.clone()), Throttled);
+    fn all_but_the_last_step_is_durable() {
+        let inner = SimDisk::new();
+        let disk = Layered(Arc::new(inner.clone()), Throttled);
         let path = Path::new("d/file");
         disk.create_dir_all(Path::new("d")).unwrap();
         let file = disk.open(path, Open::CreateNew).unwrap();
@@ -138,8 +137,8 @@ mod tests {
         for len in lengths.iter().cycle() {
             let end = bytes.len().min(at + len);
             file.write_all_at(&bytes[at..end], at as u64).unwrap();
-            let left = below.crash(below.op_count(), Survivors::None);
-            let durable = left.open(path, Open::Existing).unwrap().len().unwrap();
+            let crashed = inner.crash(inner.op_count(), Survivors::None);
+            let durable = crashed.open(path, Open::Existing).unwrap().len().unwrap();
             assert!(durable + STEP_MAX >= end as u64, "{durable} of {end} bytes are durable");
             at = end;
             if at == bytes.len() {
@@ -147,35 +146,35 @@ mod tests {
             }
         }
         file.sync_data().unwrap();
-        let left = below.crash(below.op_count(), Survivors::None).open(path, Open::Existing).unwrap();
+        let crashed = inner.crash(inner.op_count(), Survivors::None).open(path, Open::Existing).unwrap();
         let mut found = vec![0; bytes.len()];
-        left.read_exact_at(&mut found, 0).unwrap();
-        assert!(found == bytes && left.len().unwrap() == bytes.len() as u64);
-        file.set_len(3 * CUT + 1).unwrap();
+        crashed.read_exact_at(&mut found, 0).unwrap();
+        assert!(found == bytes && crashed.len().unwrap() == bytes.len() as u64);
+        file.set_len(3 * TRUNCATE_STEP_BYTES + 1).unwrap();
         disk.remove(path).unwrap();
-        assert!(!below.exists(path));
+        assert!(!inner.exists(path));
     }
 
     #[test]
-    fn steps_follow_the_disk() {
-        let mut pace = Pace::BEGIN;
+    fn the_step_size_adapts_to_sync_latency() {
+        let mut pace = Pace::INITIAL;
         let step = |pace: &mut Pace, took: Duration| {
-            pace.waiting = pace.step;
+            pace.unsynced = pace.step;
             pace.synced(took);
             pace.step
         };
         for _ in 0..10 {
-            step(&mut pace, STEP_TIME / 4);
+            step(&mut pace, TARGET_STEP_TIME / 4);
         }
-        assert_eq!(pace, Pace { step: STEP_MAX, waiting: 0 });
-        assert_eq!(step(&mut pace, STEP_TIME * 3 / 4), STEP_MAX, "just right");
-        assert_eq!(step(&mut pace, STEP_TIME * 2), STEP_MAX / 2);
+        assert_eq!(pace, Pace { step: STEP_MAX, unsynced: 0 });
+        assert_eq!(step(&mut pace, TARGET_STEP_TIME * 3 / 4), STEP_MAX, "on target");
+        assert_eq!(step(&mut pace, TARGET_STEP_TIME * 2), STEP_MAX / 2);
         for _ in 0..10 {
-            step(&mut pace, STEP_TIME * 9);
+            step(&mut pace, TARGET_STEP_TIME * 9);
         }
-        assert_eq!(pace.step, STEP_MIN);
-        pace.waiting = 1;
+        assert_eq!(pace.step, MIN_STEP_BYTES);
+        pace.unsynced = 1;
         pace.synced(Duration::ZERO);
-        assert_eq!(pace.step, STEP_MIN, "a sync of little says nothing of large ones");
+        assert_eq!(pace.step, MIN_STEP_BYTES, "a fast partial step does not increase the step size");
     }
 }

@@ -1,9 +1,11 @@
-//! Named points in the code that a test can make sleep, fail or end the process, with etcd's names and protocol
-//! (project gofail): over HTTP where `GOFAIL_HTTP` says, at start by `GOFAIL_FAILPOINTS`.
+//! Failpoints: named places in the code where a test can inject a delay, an error or a crash.
 //!
-//! Without the feature `on` [`hit`] is empty and compiled away, and the variables mean nothing: a release has no
-//! points. With it, a point that is off costs one look at an atomic. A point sleeps on its caller's thread, as one of
-//! etcd's does on its goroutine.
+//! Names and protocol are those of etcd's gofail. Failpoints are set at startup through `GOFAIL_FAILPOINTS`, or later
+//! over HTTP at the address in `GOFAIL_HTTP`.
+//!
+//! Without the feature `on`, as in releases, [`hit`] compiles to nothing and the variables are ignored. With it, `hit`
+//! costs one atomic load while no failpoint is set. A sleep blocks the calling thread, as it blocks the goroutine in
+//! etcd.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "on")]
@@ -16,22 +18,21 @@ mod term;
 #[cfg(feature = "on")]
 pub use points::{hit, is_set, start};
 
-/// Passes a point: does what its term says. A text is for the caller to act on, as an error or as a switch.
+/// Evaluates a failpoint. Returns the argument of a `return` action, which the caller uses as an error or a switch.
 #[cfg(not(feature = "on"))]
 #[inline(always)]
 pub fn hit(_name: &'static str) -> Option<String> {
     None
 }
 
-/// Whether the point is set: passing it may take time.
+/// Whether the failpoint is set, in which case `hit` may block.
 #[cfg(not(feature = "on"))]
 #[inline(always)]
 pub fn is_set(_name: &'static str) -> bool {
     false
 }
 
-/// Whether a test has planted this bug: a point whose term gives a text. The simulator must find each of them
-/// (`sim/tests/sabotage.rs`).
+/// Whether a test has planted this bug. The simulator must find each one (`sim/tests/sabotage.rs`).
 #[inline(always)]
 pub fn bug(name: &'static str) -> bool {
     hit(name).is_some()
@@ -50,7 +51,7 @@ macro_rules! plant {
     };
 }
 
-/// Takes the terms of `GOFAIL_FAILPOINTS` and listens at `GOFAIL_HTTP`.
+/// Does nothing: failpoints are compiled out.
 ///
 /// # Errors
 /// None without the feature `on`.

@@ -1,4 +1,4 @@
-//! The points: names, and what each is to do.
+//! The registry of failpoints: their names, current terms and hit counts.
 
 use std::collections::BTreeMap;
 use std::collections::hash_map::RandomState;
@@ -9,8 +9,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use crate::http;
 use crate::term::{Action, Terms};
 
-/// Every point there is, sorted; etcd's names where etcd has the place. Those that begin with `bug` are bugs, for
-/// `bug()`.
+/// All failpoints, sorted. They have etcd's names where etcd has an equivalent. Names that begin with `bug` are
+/// planted bugs.
 pub(crate) const NAMES: [&str; 62] = [
     "afterCommit",
     "afterWritebackBuf",
@@ -78,29 +78,29 @@ pub(crate) const NAMES: [&str; 62] = [
 
 struct State {
     terms: BTreeMap<&'static str, Terms>,
-    /// How often each point did something since it was set.
+    /// How often each failpoint has triggered since it was set.
     counts: BTreeMap<&'static str, u64>,
 }
 
-/// How many points are set: most of the time none is.
-static SET: AtomicUsize = AtomicUsize::new(0);
+/// The number of failpoints that are set. It is usually zero, which lets `hit` skip the lock.
+static SET_COUNT: AtomicUsize = AtomicUsize::new(0);
 static STATE: Mutex<State> = Mutex::new(State { terms: BTreeMap::new(), counts: BTreeMap::new() });
 
 fn state() -> MutexGuard<'static, State> {
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Passes a point: does what its term says. A text is for the caller to act on, as an error or as a switch.
+/// Evaluates a failpoint. Returns the argument of a `return` action, which the caller uses as an error or a switch.
 #[inline]
 pub fn hit(name: &'static str) -> Option<String> {
-    debug_assert!(NAMES.contains(&name), "{name} is listed");
-    if SET.load(Ordering::Relaxed) == 0 { None } else { act(name) }
+    debug_assert!(NAMES.contains(&name), "the failpoint {name} is missing from NAMES");
+    if SET_COUNT.load(Ordering::Relaxed) == 0 { None } else { act(name) }
 }
 
-/// Whether the point is set: passing it may take time.
+/// Whether the failpoint is set, in which case `hit` may block.
 #[inline]
 pub fn is_set(name: &'static str) -> bool {
-    SET.load(Ordering::Relaxed) != 0 && state().terms.contains_key(name)
+    SET_COUNT.load(Ordering::Relaxed) != 0 && state().terms.contains_key(name)
 }
 
 #[cold]
@@ -119,7 +119,7 @@ fn act(name: &'static str) -> Option<String> {
         Action::Sleep(time) => std::thread::sleep(time),
         Action::Return(text) => return Some(text),
         Action::Panic(text) => {
-            // The end of a Go process that panics: nothing is unwound, nothing is flushed.
+            // Exit like a Go process that panics, without unwinding or flushing.
             eprintln!("failpoint panic: {name} {text}");
             std::process::exit(2);
         }
@@ -127,49 +127,47 @@ fn act(name: &'static str) -> Option<String> {
     None
 }
 
-/// A name as it is listed.
-pub(crate) fn known(name: &str) -> Option<&'static str> {
+/// Finds a name in [`NAMES`].
+pub(crate) fn lookup(name: &str) -> Option<&'static str> {
     NAMES.iter().copied().find(|known| *known == name)
 }
 
-/// Sets a point.
 pub(crate) fn set(name: &'static str, text: &str) -> Result<(), String> {
     let terms = Terms::parse(text)?;
     let mut state = state();
     state.terms.insert(name, terms);
     state.counts.insert(name, 0);
-    SET.store(state.terms.len(), Ordering::Relaxed);
+    SET_COUNT.store(state.terms.len(), Ordering::Relaxed);
     Ok(())
 }
 
-/// Sets a point off.
 pub(crate) fn unset(name: &str) {
     let mut state = state();
     state.terms.remove(name);
-    SET.store(state.terms.len(), Ordering::Relaxed);
+    SET_COUNT.store(state.terms.len(), Ordering::Relaxed);
 }
 
-/// A point's term (empty where it is off), and how often it did something since it was set.
+/// Returns a failpoint's terms, empty if it is not set, and how often it has triggered.
 pub(crate) fn status(name: &str) -> (String, u64) {
     let state = state();
     let text = state.terms.get(name).map_or_else(String::new, |terms| terms.text.clone());
     (text, state.counts.get(name).copied().unwrap_or(0))
 }
 
-/// Sets several points: `a=term;b=term`.
+/// Sets several failpoints from `a=term;b=term`.
 pub(crate) fn set_all(text: &str) -> Result<(), String> {
     for part in text.split(';').map(str::trim).filter(|part| !part.is_empty()) {
         let (name, term) = part.split_once('=').ok_or_else(|| format!("failpoint: bad format {part:?}"))?;
-        let name = known(name).ok_or_else(|| format!("failpoint: {name} does not exist"))?;
+        let name = lookup(name).ok_or_else(|| format!("failpoint: {name} does not exist"))?;
         set(name, term)?;
     }
     Ok(())
 }
 
-/// Takes the terms of `GOFAIL_FAILPOINTS` and listens at `GOFAIL_HTTP`.
+/// Sets the failpoints in `terms` (`GOFAIL_FAILPOINTS`) and listens at `http` (`GOFAIL_HTTP`).
 ///
 /// # Errors
-/// A term that cannot be read, or an address that cannot be listened at.
+/// A term is malformed, or the address cannot be bound.
 pub fn start(http: Option<&str>, terms: Option<&str>) -> Result<(), String> {
     set_all(terms.unwrap_or_default())?;
     match http {
@@ -183,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_point_is_set_counted_and_off_again() {
+    fn a_failpoint_is_set_counted_and_cleared() {
         assert!(NAMES.is_sorted());
         assert_eq!(hit(NAMES[0]), None);
         set_all(&format!("{}=2*return(\"x\");{}=print", NAMES[0], NAMES[1])).unwrap();

@@ -1,8 +1,8 @@
-//! Terms: what a point does, as `2*sleep(50)->10%return("text")`.
+//! Parses and evaluates gofail terms, which say what a failpoint does: `2*sleep(50)->10%return("text")`.
 
 use std::time::Duration;
 
-/// What a point does.
+/// What a failpoint does when it triggers.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Action {
     Off,
@@ -12,79 +12,79 @@ pub(crate) enum Action {
     Print,
 }
 
-/// When a link of the chain acts.
+/// When a term applies.
 #[derive(Debug, Clone, PartialEq)]
-enum When {
+enum Trigger {
     Always,
-    /// So many times more.
+    /// This many more times.
     Times(u64),
-    /// In so many of a million cases.
+    /// With this probability, in millionths.
     Millionths(u64),
 }
 
 #[derive(Debug, Clone, PartialEq)]
-struct Link {
-    when: When,
+struct Term {
+    trigger: Trigger,
     action: Action,
 }
 
-/// A chain: the first link that has something left acts.
+/// A chain of terms. The first one that applies decides the action.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Terms {
-    links: Vec<Link>,
-    /// As it was given.
+    terms: Vec<Term>,
+    /// The source text.
     pub(crate) text: String,
 }
 
 impl Terms {
-    /// Reads a chain; `Err` has what cannot be read.
+    /// Parses a chain. The error quotes the malformed part.
     pub(crate) fn parse(text: &str) -> Result<Terms, String> {
-        let mut links = Vec::new();
+        let mut terms = Vec::new();
         let mut rest = text.trim();
         loop {
-            let (link, after) = link(rest).ok_or_else(|| format!("failpoint: could not parse {rest:?}"))?;
-            links.push(link);
+            let (term, after) = term(rest).ok_or_else(|| format!("failpoint: could not parse {rest:?}"))?;
+            terms.push(term);
             match after.strip_prefix("->") {
                 Some(next) => rest = next,
                 None if after.is_empty() => break,
                 None => return Err(format!("failpoint: could not parse {after:?}")),
             }
         }
-        Ok(Terms { links, text: text.trim().to_owned() })
+        Ok(Terms { terms, text: text.trim().to_owned() })
     }
 
-    /// The next action. `random` is below a million, drawn anew for each call.
+    /// Picks the next action. `random` is a fresh random number below one million.
     pub(crate) fn next(&mut self, random: u64) -> Action {
-        for link in &mut self.links {
-            match &mut link.when {
-                When::Times(0) => {}
-                When::Times(left) => {
+        for term in &mut self.terms {
+            match &mut term.trigger {
+                Trigger::Times(0) => {}
+                Trigger::Times(left) => {
                     *left -= 1;
-                    return link.action.clone();
+                    return term.action.clone();
                 }
-                When::Millionths(share) if random >= *share => {}
-                When::Always | When::Millionths(_) => return link.action.clone(),
+                Trigger::Millionths(share) if random >= *share => {}
+                Trigger::Always | Trigger::Millionths(_) => return term.action.clone(),
             }
         }
         Action::Off
     }
 }
 
-/// A link, and what stands behind it.
-fn link(text: &str) -> Option<(Link, &str)> {
-    let (when, rest) = match text.find(|c: char| !c.is_ascii_digit() && c != '.') {
+/// Parses one term and returns it with the remaining input.
+fn term(text: &str) -> Option<(Term, &str)> {
+    let (trigger, rest) = match text.find(|c: char| !c.is_ascii_digit() && c != '.') {
         Some(at) if at > 0 => {
             let (number, rest) = text.split_at(at);
             match rest.split_at_checked(1)? {
-                ("*", rest) => (When::Times(number.parse().ok()?), rest),
+                ("*", rest) => (Trigger::Times(number.parse().ok()?), rest),
                 ("%", rest) => {
                     let percent: f64 = number.parse().ok()?;
-                    (When::Millionths((percent.clamp(0.0, 100.0) * 10_000.0) as u64), rest)
+                    (Trigger::Millionths((percent.clamp(0.0, 100.0) * 10_000.0) as u64), rest)
                 }
                 _ => return None,
             }
         }
-        _ => (When::Always, text),
+        _ => (Trigger::Always, text),
     };
     let word = rest.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(rest.len());
     let (word, rest) = rest.split_at(word);
@@ -103,10 +103,10 @@ fn link(text: &str) -> Option<(Link, &str)> {
         ("sleep", Some(argument)) => Action::Sleep(duration(&argument)?),
         _ => return None,
     };
-    Some((Link { when, action }, rest))
+    Some((Term { trigger, action }, rest))
 }
 
-/// A text in quotes, or anything without them, up to the closing bracket; and what stands behind that.
+/// Parses an optionally quoted argument and its closing parenthesis. Returns it with the remaining input.
 fn argument(text: &str) -> Option<(String, &str)> {
     let Some(quoted) = text.strip_prefix('"') else {
         let (argument, rest) = text.split_once(')')?;
@@ -124,7 +124,7 @@ fn argument(text: &str) -> Option<(String, &str)> {
     None
 }
 
-/// Milliseconds, or Go's text of one or more numbers with units.
+/// Parses a number of milliseconds, or a Go duration such as `1s200ms`.
 fn duration(text: &str) -> Option<Duration> {
     if let Ok(ms) = text.parse() {
         return Some(Duration::from_millis(ms));
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn terms_do_what_they_say() {
+    fn terms_yield_their_actions_in_order() {
         let sleep = |ms| Action::Sleep(Duration::from_millis(ms));
         let text = |text: &str| Action::Return(text.to_owned());
         assert_eq!(actions("sleep(50)", 2), [sleep(50), sleep(50)]);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_terms_are_rejected() {
         for bad in [
             "",
             "x",

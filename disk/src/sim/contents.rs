@@ -1,21 +1,21 @@
-//! What a simulated file holds, in blocks that its copies share until one of them is written to: a disk with everything on it
-//! is copied at each cut.
+//! The contents of a simulated file, in copy-on-write blocks. Every simulated crash clones the whole disk, so clones
+//! must be cheap.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The unit that space is taken in.
+/// The unit of space allocation.
 pub(super) const BLOCK_BYTES: u64 = crate::ALIGNMENT as u64;
 
 type Block = [u8; BLOCK_BYTES as usize];
 
-/// The bytes of a file. Those behind its end are zeros, so that it may grow over them.
+/// The bytes of a file. Bytes past its end are always zero, so extending it needs no clearing.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Contents {
     len: u64,
-    /// The blocks that take space; None is one of zeros.
+    /// The allocated blocks by number. None is a preallocated block, which reads as zeros.
     blocks: BTreeMap<u64, Option<Arc<Block>>>,
 }
 
@@ -24,18 +24,18 @@ fn blocks(offset: u64, len: u64) -> Range<u64> {
     offset / BLOCK_BYTES..(offset + len).div_ceil(BLOCK_BYTES)
 }
 
-/// The bytes `offset..offset + len`, block by block: its number, which of its bytes, and where these begin in the whole.
-fn parts(offset: u64, len: u64) -> impl Iterator<Item = (u64, Range<usize>, usize)> {
+/// Splits a byte range at block boundaries into (block number, range in the block, distance from `offset`).
+fn split_by_block(offset: u64, len: u64) -> impl Iterator<Item = (u64, Range<usize>, usize)> {
     blocks(offset, len).map(move |block| {
-        let begins = block * BLOCK_BYTES;
-        let (from, to) = (offset.max(begins), (offset + len).min(begins + BLOCK_BYTES));
-        (block, (from - begins) as usize..(to - begins) as usize, (from - offset) as usize)
+        let block_start = block * BLOCK_BYTES;
+        let (from, to) = (offset.max(block_start), (offset + len).min(block_start + BLOCK_BYTES));
+        (block, (from - block_start) as usize..(to - block_start) as usize, (from - offset) as usize)
     })
 }
 
-/// The same bytes as (offset, length) in each block.
+/// Splits a byte range at block boundaries into (offset, length).
 pub(super) fn extents(offset: u64, len: u64) -> impl Iterator<Item = (u64, u64)> {
-    parts(offset, len).map(move |(_, part, at)| (offset + at as u64, part.len() as u64))
+    split_by_block(offset, len).map(move |(_, range, at)| (offset + at as u64, range.len() as u64))
 }
 
 impl Contents {
@@ -43,18 +43,17 @@ impl Contents {
         self.len
     }
 
-    /// Blocks that take space.
-    pub(super) fn taken(&self) -> u64 {
+    pub(super) fn allocated_blocks(&self) -> u64 {
         self.blocks.len() as u64
     }
 
-    /// How many blocks a write of these bytes would take anew.
+    /// The number of blocks that a write of this range must allocate.
     pub(super) fn new_blocks(&self, offset: u64, len: u64) -> u64 {
         let blocks = blocks(offset, len);
         (blocks.clone().count() - self.blocks.range(blocks).count()) as u64
     }
 
-    /// The same where a block that was written before is not written over: only one that was merely allocated is.
+    /// Like `new_blocks` on a copy-on-write file system, where only preallocated blocks are written in place.
     pub(super) fn copied_blocks(&self, offset: u64, len: u64) -> u64 {
         blocks(offset, len).filter(|block| !matches!(self.blocks.get(block), Some(None))).count() as u64
     }
@@ -64,10 +63,10 @@ impl Contents {
         if offset + len > self.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        for (block, part, at) in parts(offset, len) {
-            let to = &mut buf[at..at + part.len()];
+        for (block, range, at) in split_by_block(offset, len) {
+            let to = &mut buf[at..at + range.len()];
             match self.blocks.get(&block) {
-                Some(Some(block)) => to.copy_from_slice(&block[part]),
+                Some(Some(block)) => to.copy_from_slice(&block[range]),
                 _ => to.fill(0),
             }
         }
@@ -76,19 +75,19 @@ impl Contents {
 
     pub(super) fn write(&mut self, offset: u64, bytes: &[u8]) {
         self.len = self.len.max(offset + bytes.len() as u64);
-        for (block, part, at) in parts(offset, bytes.len() as u64) {
-            let (slot, from) = (self.blocks.entry(block).or_default(), &bytes[at..at + part.len()]);
+        for (block, range, at) in split_by_block(offset, bytes.len() as u64) {
+            let (slot, from) = (self.blocks.entry(block).or_default(), &bytes[at..at + range.len()]);
             match <&Block>::try_from(from) {
                 Ok(whole) => *slot = Some(Arc::new(*whole)),
                 Err(_) => {
                     let block = slot.get_or_insert_with(|| Arc::new([0; BLOCK_BYTES as usize]));
-                    Arc::make_mut(block)[part].copy_from_slice(from);
+                    Arc::make_mut(block)[range].copy_from_slice(from);
                 }
             }
         }
     }
 
-    /// Takes space for these bytes; the file reaches to their end at least.
+    /// Preallocates a range and extends the file to cover it.
     pub(super) fn allocate(&mut self, offset: u64, len: u64) {
         self.len = self.len.max(offset + len);
         for block in blocks(offset, len) {
@@ -96,14 +95,14 @@ impl Contents {
         }
     }
 
-    /// Takes space for these bytes, which become zeros. The file does not grow.
+    /// Preallocates and zeroes a range without extending the file.
     pub(super) fn zero(&mut self, offset: u64, len: u64) {
-        for (block, part, _) in parts(offset, len) {
+        for (block, range, _) in split_by_block(offset, len) {
             let slot = self.blocks.entry(block).or_default();
-            if part.len() as u64 == BLOCK_BYTES {
+            if range.len() as u64 == BLOCK_BYTES {
                 *slot = None;
             } else if let Some(block) = slot {
-                Arc::make_mut(block)[part].fill(0);
+                Arc::make_mut(block)[range].fill(0);
             }
         }
     }
@@ -132,16 +131,16 @@ impl Contents {
 mod tests {
     use super::*;
 
-    /// Against a plain vector: each operation, at places around the ends of blocks, and a copy that must not change.
+    /// Compares random operations near block boundaries with a `Vec`, and checks that they leave clones unchanged.
     #[test]
-    fn holds_what_a_vector_holds() {
+    fn contents_match_a_vector() {
         let mut random = 7u64;
         let mut pick = |below: u64| {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (random >> 33) % below
         };
         let (mut file, mut model) = (Contents::default(), Vec::new());
-        let mut former = (file.clone(), model.clone());
+        let mut clone = (file.clone(), model.clone());
         for step in 0..5000u64 {
             let offset = pick(5) * BLOCK_BYTES + [0, 1, 2000, BLOCK_BYTES - 1][pick(4) as usize];
             let len = [1, 100, BLOCK_BYTES, 2 * BLOCK_BYTES + 3][pick(4) as usize];
@@ -167,14 +166,14 @@ mod tests {
                     assert_eq!(file.new_blocks(offset, len), 0);
                 }
             }
-            for (file, model) in [(&file, &model), (&former.0, &former.1)] {
+            for (file, model) in [(&file, &model), (&clone.0, &clone.1)] {
                 let mut read = vec![1; file.len() as usize];
                 file.read(&mut read, 0).unwrap();
                 assert!(read == *model, "step {step}");
                 assert!(file.read(&mut [0], file.len()).is_err());
             }
             if step % 7 == 0 {
-                former = (file.clone(), model.clone());
+                clone = (file.clone(), model.clone());
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Making a log, opening one, and choosing its I/O path.
+//! Creates and opens logs: chooses the I/O path, replays the segments, repairs a torn tail and starts the writer.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -9,82 +9,87 @@ use std::sync::atomic::AtomicBool;
 use trilith_disk::{AlignedBuf, Disk, Open};
 
 use crate::error::io_error;
-use crate::io::{BatchIo, Inline, Plain, Wake};
-use crate::log_file::{Held, State, Wal, batch_bytes};
-use crate::names::{self, Name};
-use crate::prepare::{Preparer, Setup, step};
+use crate::io::{BatchIo, InlineIo, Notifier, ThreadedIo};
+use crate::log_file::{HardState, RetainedSegment, Wal, batch_bytes};
+use crate::names::{self, SegmentName};
+use crate::prepare::{Preparer, PreparerConfig, zeroing_step};
 use crate::record::{BLOCK_BYTES, Encoder};
 use crate::recover::{Reader, Verdict};
-use crate::segment::{ALL, Segment};
+use crate::segment::{NO_FRONTIER, Segment};
 use crate::uring::Uring;
 use crate::{IoChoice, Metadata, Options, Replay, WalError};
 
-/// The I/O path of a log, and what goes with it.
-struct Chosen {
+/// The I/O path chosen for a log.
+struct IoPath {
     io: Box<dyn BatchIo>,
-    wake: Wake,
+    notifier: Notifier,
     direct: bool,
     simulated: bool,
 }
 
-fn choose(options: &Options, dir: &Path, simulated: bool) -> Result<Chosen, WalError> {
-    let wake = Wake::new().map_err(io_error("make an eventfd for", dir))?;
+fn choose_io_path(options: &Options, dir: &Path, simulated: bool) -> Result<IoPath, WalError> {
+    let notifier = Notifier::new().map_err(io_error("create an eventfd for", dir))?;
     let fsync = options.fsync;
     let no_uring = |reason: String| WalError::NoUring { path: dir.to_owned(), reason };
     if simulated {
         if options.io == IoChoice::Uring {
             return Err(no_uring("the disk is simulated".into()));
         }
-        let io = Box::new(Inline { fsync, written: Vec::new(), refused: Vec::new(), waits: false });
-        return Ok(Chosen { io, wake, direct: false, simulated });
+        let io = Box::new(InlineIo { fsync, written: Vec::new(), refused: Vec::new(), may_block: false });
+        return Ok(IoPath { io, notifier, direct: false, simulated });
     }
-    let shown = options.dir.display();
-    let why = if options.io == IoChoice::Sync {
-        "asked for".to_owned()
+    let log_dir = options.dir.display();
+    let reason = if options.io == IoChoice::Sync {
+        "as configured".to_owned()
     } else {
-        match Uring::start(&*options.disk, dir, wake.clone(), fsync) {
+        match Uring::start(&*options.disk, dir, notifier.clone(), fsync) {
             Ok(uring) => {
-                log::info!("write-ahead log {shown}: I/O path io_uring (O_DIRECT, RWF_DSYNC)");
-                return Ok(Chosen { io: Box::new(uring), wake, direct: true, simulated });
+                log::info!("write-ahead log {log_dir}: I/O path io_uring (O_DIRECT, RWF_DSYNC)");
+                return Ok(IoPath { io: Box::new(uring), notifier, direct: true, simulated });
             }
             Err(reason) if options.io == IoChoice::Uring => return Err(no_uring(reason)),
             Err(reason) => reason,
         }
     };
-    log::info!("write-ahead log {shown}: I/O path sync (pwrite, fdatasync): {why}");
-    let plain = Plain::start(wake.clone(), fsync).map_err(io_error("start a thread for", dir))?;
-    Ok(Chosen { io: Box::new(plain), wake, direct: false, simulated })
+    log::info!("write-ahead log {log_dir}: I/O path sync (pwrite, fdatasync): {reason}");
+    let threaded = ThreadedIo::start(notifier.clone(), fsync).map_err(io_error("start a thread for", dir))?;
+    Ok(IoPath { io: Box::new(threaded), notifier, direct: false, simulated })
 }
 
-fn rounded(options: &Options) -> Options {
+fn align_segment_size(options: &Options) -> Options {
     let segment_bytes = options.segment_bytes.max(1).next_multiple_of(BLOCK_BYTES as u64);
     Options { segment_bytes, ..options.clone() }
 }
 
-/// The folder in which a new log is built, beside its own.
-fn building_site(dir: &Path) -> PathBuf {
+/// The sibling directory in which a new log is built.
+fn staging_dir(dir: &Path) -> PathBuf {
     let mut name = dir.file_name().map(OsString::from).unwrap_or_default();
     name.push(".tmp");
     dir.with_file_name(name)
 }
 
-/// The first block of a segment: crc record, metadata, and what else the caller puts there.
-pub(crate) fn head(
+/// Encodes the first block of a segment: a crc record, the metadata, and the records that `more` adds.
+pub(crate) fn encode_header(
     encoder: &mut Encoder,
     owner: Metadata,
     more: impl FnOnce(&mut Encoder, &mut AlignedBuf),
 ) -> AlignedBuf {
-    let mut head = AlignedBuf::with_capacity(BLOCK_BYTES);
-    encoder.mark(&mut head);
-    encoder.metadata(&mut head, owner.node_id, owner.cluster_id);
-    more(encoder, &mut head);
-    encoder.fill_block(&mut head);
-    head
+    let mut header = AlignedBuf::with_capacity(BLOCK_BYTES);
+    encoder.initial_crc(&mut header);
+    encoder.metadata(&mut header, owner.node_id, owner.cluster_id);
+    more(encoder, &mut header);
+    encoder.pad_block(&mut header);
+    header
 }
 
-fn start(options: Options, chosen: Chosen, segment: Segment, seed: Seed) -> Result<Wal, WalError> {
-    let Chosen { io, wake, direct, simulated } = chosen;
-    let setup = Setup {
+fn start(
+    options: Options,
+    io_path: IoPath,
+    segment: Segment,
+    initial: InitialState,
+) -> Result<Wal, WalError> {
+    let IoPath { io, notifier, direct, simulated } = io_path;
+    let config = PreparerConfig {
         disk: options.disk.clone(),
         dir: options.dir.clone(),
         segment_bytes: options.segment_bytes,
@@ -93,137 +98,140 @@ fn start(options: Options, chosen: Chosen, segment: Segment, seed: Seed) -> Resu
         fsync: options.fsync,
     };
     let segment = Arc::new(segment);
-    let mut preparer = Preparer::start(setup, wake.clone(), !simulated)?;
-    if segment.frontier() != ALL {
-        preparer.rest(segment.clone())?;
+    let mut preparer = Preparer::start(config, notifier.clone(), !simulated)?;
+    if segment.frontier() != NO_FRONTIER {
+        preparer.zero_remainder(segment.clone())?;
     }
-    let wake = (!simulated).then_some(wake);
-    Wal::start(options, io, preparer, wake, segment, seed)
+    let notifier = (!simulated).then_some(notifier);
+    Wal::start(options, io, preparer, notifier, segment, initial)
 }
 
-/// Where a log goes on.
-pub(crate) struct Seed {
+/// The state from which the writer starts.
+pub(crate) struct InitialState {
     pub(crate) metadata: Metadata,
-    pub(crate) state: State,
+    pub(crate) state: HardState,
     pub(crate) encoder: Encoder,
     pub(crate) last_index: u64,
     /// Offset of the next batch in the newest segment.
     pub(crate) position: u64,
-    pub(crate) held: VecDeque<Held>,
-    pub(crate) newest: Name,
+    pub(crate) retained: VecDeque<RetainedSegment>,
+    pub(crate) newest: SegmentName,
     pub(crate) released: VecDeque<PathBuf>,
 }
 
 impl Wal {
-    /// Whether the folder holds a log.
+    /// Whether the directory contains a log.
     pub fn exists(disk: &dyn Disk, dir: &Path) -> bool {
         names::list(disk, dir).is_ok_and(|names| !names.is_empty())
     }
 
-    /// Makes a new log: crc, metadata and the empty snapshot mark, durable on return. It is built in a folder
-    /// beside its own (`wal.tmp`) and renamed.
+    /// Creates a log with a crc record, the metadata and an empty snapshot marker. It is durable on return. The log is
+    /// built in a sibling directory (`wal.tmp`) and then renamed, so creation is atomic.
     pub fn create(options: Options, metadata: Metadata) -> Result<Wal, WalError> {
-        let options = rounded(&options);
+        let options = align_segment_size(&options);
         let (disk, dir) = (&*options.disk, options.dir.as_path());
         if Wal::exists(disk, dir) {
             return Err(WalError::Exists { path: dir.to_owned() });
         }
-        let site = building_site(dir);
-        disk.create_dir_all(&site).map_err(io_error("make folder", &site))?;
-        for left_over in disk.list(&site).map_err(io_error("list", &site))? {
+        let staging = staging_dir(dir);
+        disk.create_dir_all(&staging).map_err(io_error("create directory", &staging))?;
+        for left_over in disk.list(&staging).map_err(io_error("list", &staging))? {
             disk.remove(&left_over).map_err(io_error("remove", &left_over))?;
         }
-        let first = Name::new(&site, 0, 0);
+        let first = SegmentName::new(&staging, 0, 0);
         let mut segment = Segment::open(disk, &first.path, Open::CreateNew, false)?;
-        let chosen = choose(&options, &site, segment.file().fd().is_none())?;
-        if chosen.direct {
+        let io_path = choose_io_path(&options, &staging, segment.file().fd().is_none())?;
+        if io_path.direct {
             segment.make_direct()?;
         }
         segment.reserve(0, options.segment_bytes)?;
-        let zeroed = step(options.segment_bytes);
+        let zeroed = zeroing_step(options.segment_bytes);
         segment.zero(0, zeroed, &AtomicBool::new(false))?;
-        segment.set_frontier(if zeroed == options.segment_bytes { ALL } else { zeroed });
+        segment.set_frontier(if zeroed == options.segment_bytes { NO_FRONTIER } else { zeroed });
         let mut encoder = Encoder::default();
         // An empty walpb.Snapshot: index 0 and term 0, both written.
-        let block = head(&mut encoder, metadata, |e, out| e.snapshot(out, &[0x08, 0, 0x10, 0]));
+        let block = encode_header(&mut encoder, metadata, |e, out| e.snapshot(out, &[0x08, 0, 0x10, 0]));
         segment.write(&block, 0)?;
         if options.fsync {
             segment.sync()?;
         }
         let parent = dir.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        disk.sync_dir(&site).map_err(io_error("sync folder", &site))?;
-        disk.rename(&site, dir).map_err(io_error("rename", &site))?;
-        disk.sync_dir(parent).map_err(io_error("sync folder", parent))?;
-        let newest = Name::new(dir, 0, 0);
+        disk.sync_dir(&staging).map_err(io_error("sync directory", &staging))?;
+        disk.rename(&staging, dir).map_err(io_error("rename", &staging))?;
+        disk.sync_dir(parent).map_err(io_error("sync directory", parent))?;
+        let newest = SegmentName::new(dir, 0, 0);
         let segment = segment.renamed(&newest.path);
-        let seed = Seed {
+        let initial = InitialState {
             metadata,
-            state: State::default(),
+            state: HardState::default(),
             encoder,
             last_index: 0,
             position: block.len() as u64,
-            held: VecDeque::new(),
+            retained: VecDeque::new(),
             newest,
             released: VecDeque::new(),
         };
-        start(options, chosen, segment, seed)
+        start(options, io_path, segment, initial)
     }
 
-    /// Opens a log for appending; repairs a torn tail; refuses damage (see [`WalError::Corrupt`]). Entries up to
-    /// `after_index` are skipped: it is the index of the state that the caller holds durably, 0 for none.
+    /// Opens a log for appending. Repairs a torn tail and rejects corruption (see [`WalError::Corrupt`]).
     ///
-    /// What is returned is durable, even if a process that died had not synced it yet.
+    /// `after_index` is the index of the caller's durable state, or 0. Entries up to it are skipped. Everything
+    /// returned is durable, even if the previous process died before syncing it.
     pub fn open(options: Options, after_index: u64) -> Result<(Wal, Replay), WalError> {
         Wal::open_with_history(options, after_index, 0)
     }
 
-    /// The same, and keeps the segments of so many entries before `after_index` in use, as far as they are there:
-    /// they can be read back.
+    /// Like [`Wal::open`], but also retains the segments of up to `history` entries before `after_index`, so that they
+    /// can be read back.
     pub fn open_with_history(
         options: Options,
         after_index: u64,
         history: u64,
     ) -> Result<(Wal, Replay), WalError> {
-        let options = rounded(&options);
+        let options = align_segment_size(&options);
         let (disk, dir) = (&*options.disk, options.dir.as_path());
         let mut all = names::list(disk, dir)?;
         let start_at = find_start(dir, &all, after_index.saturating_sub(history))
             .or_else(|_| find_start(dir, &all, after_index))?;
         let names = all.split_off(start_at);
         let mut reader = Reader::new(after_index, &names[0]);
-        let mut held = VecDeque::new();
+        let mut retained = VecDeque::new();
         let mut bytes = Vec::new();
         let mut end = None;
         for (i, name) in names.iter().enumerate() {
             let segment = Segment::open(disk, &name.path, Open::Existing, false)?;
-            let len = segment.file().len().map_err(io_error("measure", &name.path))?;
+            let len = segment.file().len().map_err(io_error("stat", &name.path))?;
             bytes.resize(len as usize, 0);
             segment.file().read_exact_at(&mut bytes, 0).map_err(io_error("read", &name.path))?;
             reader.last_index = reader.last_index.max(name.index.saturating_sub(1));
             end = Some(reader.read(name, i + 1 == names.len(), &bytes)?);
-            held.push_back((name.clone(), segment));
+            retained.push_back((name.clone(), segment));
         }
-        let (Some(stop), Some((newest, mut segment))) = (end, held.pop_back()) else {
-            return Err(WalError::Missing { path: dir.to_owned(), what: "the folder holds no log".into() });
+        let (Some(end), Some((newest, mut segment))) = (end, retained.pop_back()) else {
+            return Err(WalError::Missing {
+                path: dir.to_owned(),
+                what: "the directory contains no log".into(),
+            });
         };
-        if stop.verdict == Verdict::Cut {
-            cut(disk, &segment, &bytes, stop.at)?;
+        if end.verdict == Verdict::Repair {
+            repair_torn_tail(disk, &segment, &bytes, end.at)?;
         }
         let mut encoder = reader.encoder();
-        let position = seal(&segment, stop.at, &mut encoder)?;
+        let position = pad_last_block(&segment, end.at, &mut encoder)?;
         if options.fsync {
-            // Where a sync had failed, the system may show what never reached the disk, and takes it for clean.
-            let unsure = &bytes[stop.sure_to..stop.at];
-            let written = segment.file().write_again(unsure, stop.sure_to as u64);
+            // After a failed sync, the page cache may hold clean pages that never reached the disk.
+            let maybe_unsynced = &bytes[end.durable_end..end.at];
+            let written = segment.file().write_again(maybe_unsynced, end.durable_end as u64);
             written.map_err(io_error("write", segment.path()))?;
             segment.sync()?;
         }
-        disk.sync_dir(dir).map_err(io_error("sync folder", dir))?;
-        let len = segment.file().len().map_err(io_error("measure", segment.path()))?;
+        disk.sync_dir(dir).map_err(io_error("sync directory", dir))?;
+        let len = segment.file().len().map_err(io_error("stat", segment.path()))?;
         let written = position.max(len / BLOCK_BYTES as u64 * BLOCK_BYTES as u64);
-        segment.set_frontier(if written < options.segment_bytes { written } else { ALL });
-        let chosen = choose(&options, dir, segment.file().fd().is_none())?;
-        if chosen.direct {
+        segment.set_frontier(if written < options.segment_bytes { written } else { NO_FRONTIER });
+        let io_path = choose_io_path(&options, dir, segment.file().fd().is_none())?;
+        if io_path.direct {
             segment.make_direct()?;
         }
         let last_index = reader.last_index;
@@ -231,32 +239,33 @@ impl Wal {
         if trilith_failpoint::bug("bugCutDurableTail") {
             replay.entries.pop();
         }
-        let held = held.into_iter().map(|(name, segment)| Held { name, segment: Arc::new(segment) });
-        let seed = Seed {
+        let retained =
+            retained.into_iter().map(|(name, segment)| RetainedSegment { name, segment: Arc::new(segment) });
+        let initial = InitialState {
             metadata: replay.metadata,
-            state: State::of(&replay.hard_state),
+            state: HardState::from_proto(&replay.hard_state),
             encoder,
             last_index,
             position,
-            held: held.collect(),
+            retained: retained.collect(),
             newest,
             released: all.into_iter().map(|n| n.path).collect(),
         };
-        Ok((start(options, chosen, segment, seed)?, replay))
+        Ok((start(options, io_path, segment, initial)?, replay))
     }
 }
 
-/// No log comes near; the segments that follow on this one can always be numbered.
-const SEQ_MAX: u64 = u64::MAX - (1 << 32);
+/// The highest sequence number accepted at startup. It leaves enough room that later ones cannot overflow.
+const MAX_SEQ: u64 = u64::MAX - (1 << 32);
 
-/// The segment to start reading at; all from there on must be there.
-fn find_start(dir: &Path, names: &[Name], after: u64) -> Result<usize, WalError> {
+/// Finds the segment at which replay starts, and checks that no later one is missing.
+fn find_start(dir: &Path, names: &[SegmentName], after: u64) -> Result<usize, WalError> {
     let missing = |what: String| WalError::Missing { path: dir.to_owned(), what };
-    let Some(first) = names.first() else { return Err(missing("the folder holds no log".into())) };
-    let Some(start) = names::start_for(names.iter().map(|n| n.index), after) else {
-        let begins = first.index;
+    let Some(first) = names.first() else { return Err(missing("the directory contains no log".into())) };
+    let Some(start) = names::replay_start(names.iter().map(|n| n.index), after) else {
+        let first_index = first.index;
         return Err(missing(format!(
-            "the log begins at entry {begins}, the state to start from ends at {after}"
+            "the log begins at entry {first_index}, but the store ends at entry {after}"
         )));
     };
     for pair in names[start..].windows(2) {
@@ -265,18 +274,18 @@ fn find_start(dir: &Path, names: &[Name], after: u64) -> Result<usize, WalError>
             return Err(missing(format!("the segments between {a} and {b} are missing")));
         }
     }
-    if let Some(last) = names.last().filter(|last| last.seq > SEQ_MAX) {
+    if let Some(last) = names.last().filter(|last| last.seq > MAX_SEQ) {
         return Err(missing(format!("no segment can follow {}", last.path.display())));
     }
     Ok(start)
 }
 
-/// Copies a torn segment to NAME.wal.broken and writes zeros from the tear on. A full disk gets no copy: that is
-/// for people to look at, and no reason not to start.
+/// Copies a torn segment to NAME.wal.broken and zeroes it from the tear on. The copy is only for diagnosis, so it is
+/// skipped on a full disk.
 ///
-/// On a copy-on-write file system even zeros take new space. Where there is none, the file is cut short instead,
-/// which frees some: what lies behind the end of a segment is as good as zeros.
-fn cut(disk: &dyn Disk, segment: &Segment, bytes: &[u8], from: usize) -> Result<(), WalError> {
+/// On a copy-on-write file system even zeros need new space. If there is none, the file is truncated instead. That
+/// frees space, and readers treat the end of a file like zeros.
+fn repair_torn_tail(disk: &dyn Disk, segment: &Segment, bytes: &[u8], from: usize) -> Result<(), WalError> {
     let mut broken = segment.path().as_os_str().to_owned();
     broken.push(".broken");
     let broken = PathBuf::from(broken);
@@ -284,7 +293,7 @@ fn cut(disk: &dyn Disk, segment: &Segment, bytes: &[u8], from: usize) -> Result<
     match copy(disk, &broken, &bytes[..used]) {
         Err(e) if e.is_full() => {
             log::warn!("cannot keep a copy of the torn log segment, for lack of disk space: {e}");
-            // What there is of it takes space that the log needs.
+            // The partial copy uses space that the log needs.
             let _ = disk.remove(&broken);
         }
         copied => copied?,
@@ -292,7 +301,7 @@ fn cut(disk: &dyn Disk, segment: &Segment, bytes: &[u8], from: usize) -> Result<
     match write_zeros(segment, from, used) {
         Err(e) if e.is_full() => {
             let block_end = from.next_multiple_of(BLOCK_BYTES);
-            segment.cut(block_end as u64)?;
+            segment.truncate(block_end as u64)?;
             write_zeros(segment, from, block_end)?;
         }
         written => written?,
@@ -313,33 +322,34 @@ fn write_zeros(segment: &Segment, from: usize, to: usize) -> Result<(), WalError
 
 fn copy(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), WalError> {
     let file = disk.open(path, Open::OpenOrCreate).map_err(io_error("open", path))?;
-    file.set_len(0).map_err(io_error("cut", path))?;
+    file.set_len(0).map_err(io_error("truncate", path))?;
     file.write_all_at(bytes, 0).map_err(io_error("write", path))?;
     file.sync_data().map_err(io_error("sync", path))
 }
 
-/// Closes the block that the last record ends in, so that the next batch begins at a block of its own. Our own
-/// batches end at one anyway. Returns where that is.
+/// Pads the block in which the last record ends, and returns the aligned offset of the next batch. Only etcd's logs
+/// and torn batches need padding.
 ///
-/// Where even that takes new space and there is none, the segment gives up what it has behind the block.
-fn seal(segment: &Segment, end: usize, encoder: &mut Encoder) -> Result<u64, WalError> {
-    let inside = end % BLOCK_BYTES;
-    if inside == 0 {
+/// If the write fails for lack of space, the segment is truncated after the block to free some.
+fn pad_last_block(segment: &Segment, end: usize, encoder: &mut Encoder) -> Result<u64, WalError> {
+    let offset_in_block = end % BLOCK_BYTES;
+    if offset_in_block == 0 {
         return Ok(end as u64);
     }
     let mut block = AlignedBuf::with_capacity(2 * BLOCK_BYTES);
-    block.pad_to(inside);
-    encoder.fill_block(&mut block);
-    let filler = &block[inside..];
-    let write = || segment.file().write_all_at(filler, end as u64).map_err(io_error("write", segment.path()));
+    block.pad_to(offset_in_block);
+    encoder.pad_block(&mut block);
+    let padding = &block[offset_in_block..];
+    let write =
+        || segment.file().write_all_at(padding, end as u64).map_err(io_error("write", segment.path()));
     match write() {
         Err(e) if e.is_full() => {
-            segment.cut(end.next_multiple_of(BLOCK_BYTES) as u64)?;
+            segment.truncate(end.next_multiple_of(BLOCK_BYTES) as u64)?;
             write()?;
         }
         written => written?,
     }
-    Ok((end + filler.len()) as u64)
+    Ok((end + padding.len()) as u64)
 }
 
 #[cfg(test)]
@@ -348,9 +358,9 @@ mod tests {
     use trilith_disk::RealDisk;
 
     #[test]
-    fn where_the_ring_cannot_write_plain_calls_do_unless_it_was_asked_for() {
-        // The trial write fails in a folder that is not there.
-        let dir = std::env::temp_dir().join("trilith-wal-no-such-folder").join("wal");
+    fn auto_falls_back_to_pwrite_but_explicit_io_uring_fails() {
+        // The probe write fails because the directory does not exist.
+        let dir = std::env::temp_dir().join("trilith-wal-no-such-directory").join("wal");
         let options = |io| Options {
             dir: dir.clone(),
             disk: Arc::new(RealDisk),
@@ -359,10 +369,14 @@ mod tests {
             fsync: true,
             max_segments: 0,
         };
-        assert_eq!(choose(&options(IoChoice::Auto), &dir, false).map(|c| c.io.name()).ok(), Some("sync"));
-        let error = choose(&options(IoChoice::Uring), &dir, false).err().expect("no ring without a folder");
+        assert_eq!(
+            choose_io_path(&options(IoChoice::Auto), &dir, false).map(|c| c.io.name()).ok(),
+            Some("sync")
+        );
+        let error =
+            choose_io_path(&options(IoChoice::Uring), &dir, false).err().expect("the probe write must fail");
         assert!(
-            matches!(error, WalError::NoUring { .. }) && error.to_string().contains("no-such-folder"),
+            matches!(error, WalError::NoUring { .. }) && error.to_string().contains("no-such-directory"),
             "{error}"
         );
     }

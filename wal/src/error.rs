@@ -1,24 +1,24 @@
-//! What can go wrong with a log. Every error names the file, and the offset where there is one.
+//! Errors of the write-ahead log. They name the file, and the offset if there is one.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why a log cannot be made, opened or written.
+/// Why a log cannot be created, opened or written.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// A call of the operating system failed.
+    /// A system call failed.
     #[error("write-ahead log: {what} {path}: {source}")]
     Io {
-        /// The call.
+        /// The operation.
         what: &'static str,
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// The operating system's answer.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// Bytes that were durable are damaged, and what was acknowledged may be lost; or, in case X, another version
-    /// wrote records that this one cannot read.
-    #[error("write-ahead log: {}", damage(path, *offset, *case, what))]
+    /// Durable bytes are damaged, so acknowledged records may be lost. In case X the cause may instead be a later
+    /// version whose records this one cannot read.
+    #[error("write-ahead log: {}", corruption_message(path, *offset, *case, what))]
     Corrupt {
         /// The segment.
         path: PathBuf,
@@ -38,12 +38,12 @@ pub enum WalError {
         path: PathBuf,
         /// Offset of the record of the entry found.
         offset: u64,
-        /// Index of the last entry before (or of the state that the reader starts from).
+        /// Index of the preceding entry, or of the state that replay starts from.
         last: u64,
         /// Index of the entry found.
         found: u64,
     },
-    /// Two records of one log name different owners.
+    /// Two metadata records of one log name different members or clusters.
     #[error("write-ahead log: {path}: metadata at offset {offset} differs from the log's own")]
     MetadataConflict {
         /// The segment.
@@ -51,52 +51,52 @@ pub enum WalError {
         /// Offset of the differing record.
         offset: u64,
     },
-    /// The folder holds no log, or not the segments that are needed.
+    /// The log, or a required segment or entry, is missing.
     #[error("write-ahead log: {path}: {what}")]
     Missing {
-        /// The folder or the segment.
+        /// The directory or the segment.
         path: PathBuf,
         /// What is missing.
         what: String,
     },
-    /// The folder holds a log already.
-    #[error("write-ahead log: {path} holds a log already")]
+    /// The directory already contains a log.
+    #[error("write-ahead log: {path} already contains a log")]
     Exists {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
     },
-    /// Another process holds the log.
-    #[error("write-ahead log: {path} is locked by another process")]
+    /// Another process has locked the log.
+    #[error("write-ahead log: {path} is locked by another process; stop that process first")]
     Locked {
         /// The segment.
         path: PathBuf,
     },
-    /// io_uring was asked for and is not possible here.
-    #[error("write-ahead log: io_uring was asked for, and is not possible in {path}: {reason}")]
+    /// io_uring was requested but is unavailable.
+    #[error("write-ahead log: io_uring is unavailable in {path}: {reason}; use --trilith-wal-io=auto")]
     NoUring {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
-        /// What the kernel said.
+        /// The step that failed, and the kernel's error.
         reason: String,
     },
-    /// The disk is full and nothing is lost: what was gathered waits until there is space. Only `flush` returns it,
-    /// which would have to wait for that.
-    #[error("write-ahead log: {path}: the disk is full, and what was gathered waits for space")]
+    /// The disk is full. Nothing is lost: buffered records wait for space. Only `flush` returns this error, instead of
+    /// blocking indefinitely.
+    #[error("write-ahead log: {path}: cannot write buffered records: the disk is full; free some space")]
     Full {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
     },
-    /// An earlier write or sync failed; the log takes no more.
+    /// An earlier write or sync failed, so the log accepts no more records.
     #[error("write-ahead log: stopped after an earlier failure: {0}")]
     Stopped(String),
 }
 
-/// The error text of a damaged log. A record with the right checksum may come from a later version, and its log be
-/// healthy.
-fn damage(path: &Path, offset: u64, case: char, what: &str) -> String {
+/// The text of [`WalError::Corrupt`]. In case X the checksum is valid, so the log may be a healthy one from a later
+/// version.
+fn corruption_message(path: &Path, offset: u64, case: char, what: &str) -> String {
     let path = path.display();
-    let rejoin = "remove this member from its cluster, move its data folder away, add it as a new member and start it \
-                  with an empty folder; for a cluster of one, restore a snapshot";
+    let rejoin = "remove this member from its cluster, move its data directory away, add it as a new member and \
+                  start it with an empty directory; for a cluster from_proto one, restore a snapshot";
     if case == 'X' {
         return format!(
             "{path} cannot be read at offset {offset} (case X): {what}. Nothing was changed. If a later version wrote \
@@ -105,26 +105,26 @@ fn damage(path: &Path, offset: u64, case: char, what: &str) -> String {
         );
     }
     format!(
-        "{path} is damaged at offset {offset} (case {case}): {what}. This is no torn write, so nothing was cut. To \
-         rejoin, {rejoin}"
+        "{path} is damaged at offset {offset} (case {case}): {what}. This is not a torn write, so nothing was \
+         discarded. To rejoin, {rejoin}"
     )
 }
 
 impl WalError {
-    /// Whether a disk or a quota without space is the reason.
+    /// Whether the cause is a full disk or an exhausted quota.
     pub(crate) fn is_full(&self) -> bool {
         matches!(self, WalError::Io { source, .. } if trilith_disk::is_no_space(source))
     }
 }
 
-/// For implementations of a log outside this crate, whose disk has no paths; the log itself names the file.
+/// For log implementations outside this crate that have no paths. This crate's errors always name the file.
 impl From<io::Error> for WalError {
     fn from(error: io::Error) -> WalError {
         WalError::Stopped(error.to_string())
     }
 }
 
-/// Turns the answer of a call on a path into an error that names both.
+/// Adds the operation and the path to an I/O error.
 pub(crate) fn io_error<'a>(what: &'static str, path: &'a Path) -> impl Fn(io::Error) -> WalError + 'a {
     move |source| WalError::Io { what, path: path.to_owned(), source }
 }

@@ -1,11 +1,11 @@
-//! The door through which batches reach the disk: one small trait, three ways.
+//! The I/O paths that write batches to disk, behind the trait [`BatchIo`].
 //!
-//! [`crate::uring::Uring`] drives a ring from the caller's thread; [`Plain`] writes and syncs on a thread of its
-//! own; [`Inline`] does both in the call, for a simulated disk.
+//! `Uring` (in `uring.rs`) drives io_uring from the caller's thread. [`ThreadedIo`] writes and syncs on its own
+//! thread. [`InlineIo`] does both within the call, for a simulated disk.
 //!
-//! Promises of each: a batch is reported once, after all its bytes are durable (or, without sync, written) or with
-//! the error that stopped it; the buffer is not touched in between. Completions may come in any order. Nothing
-//! here retries a failed write or sync. The log submits a batch again, whole, where only space was lacking.
+//! Each path completes a batch exactly once: when all its bytes are durable (or written, if fsync is off), or with an
+//! error. The buffer is not modified in between. Completions may arrive in any order. No path retries a failed write
+//! or sync; the writer resubmits a whole batch only if it failed for lack of space.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -20,10 +20,10 @@ use trilith_disk::AlignedBuf;
 use crate::WalError;
 use crate::segment::Segment;
 
-/// How long a caller that waits for the log sleeps before it looks again.
-const WAIT_MAX: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+/// The longest that a blocked caller sleeps before it polls again.
+const POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 
-/// Whole blocks on their way to a place in a segment.
+/// Whole blocks to write at an offset of a segment.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) ticket: u64,
@@ -32,73 +32,74 @@ pub(crate) struct Batch {
     pub(crate) buf: AlignedBuf,
 }
 
-/// A batch that is through.
+/// The outcome of writing a batch.
 #[derive(Debug)]
-pub(crate) struct Done {
+pub(crate) struct Completion {
     pub(crate) batch: Batch,
-    /// How long the sync took, where it was measured.
+    /// The duration of the sync, if it was measured.
     pub(crate) micros: Option<u64>,
     pub(crate) result: Result<(), WalError>,
 }
 
 pub(crate) trait BatchIo: Send + std::fmt::Debug {
-    /// How many batches may be under way together.
+    /// The maximum number of batches in flight.
     fn slots(&self) -> usize;
     /// Starts a batch. An error means that the path is broken.
     fn submit(&mut self, batch: Batch) -> Result<(), WalError>;
-    /// Takes what is through, without waiting.
-    fn reap(&mut self, done: &mut Vec<Done>) -> Result<(), WalError>;
-    /// The next `reap` may wait for the disk, where it is `reap` that does the work.
-    fn may_wait(&mut self) {}
+    /// Collects completions without blocking.
+    fn reap(&mut self, done: &mut Vec<Completion>) -> Result<(), WalError>;
+    /// Allows the next `reap` to block. This matters only if `reap` itself syncs.
+    fn allow_blocking(&mut self) {}
     /// "io_uring" or "sync".
     fn name(&self) -> &'static str;
 }
 
-/// Wakes whoever waits for the log: an eventfd that the ring and the threads announce their results on.
+/// An eventfd on which io_uring and the background threads signal their results to the log's owner.
 #[derive(Debug, Clone)]
-pub(crate) struct Wake(Arc<OwnedFd>);
+pub(crate) struct Notifier(Arc<OwnedFd>);
 
-impl Wake {
-    pub(crate) fn new() -> io::Result<Wake> {
-        Ok(Wake(Arc::new(rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?)))
+impl Notifier {
+    pub(crate) fn new() -> io::Result<Notifier> {
+        Ok(Notifier(Arc::new(rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?)))
     }
 
     pub(crate) fn fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
 
-    #[allow(clippy::host_endian_bytes)] // The kernel adds a number of this machine's own byte order.
+    #[allow(clippy::host_endian_bytes)] // An eventfd counter is in native byte order.
     pub(crate) fn notify(&self) {
-        // The counter cannot overflow with one added per result, and a write to it fails in no other way.
+        // The write fails only if the counter overflows, which adding one per result cannot cause.
         let _ = rustix::io::write(&self.0, &1u64.to_ne_bytes());
     }
 
-    /// Takes back earlier notices. What is announced after this makes the descriptor readable again.
+    /// Consumes pending notifications. A later one makes the descriptor readable again.
     pub(crate) fn clear(&self) {
         let mut counter = [0u8; 8];
-        // "Would block" only says that there was no notice.
+        // EAGAIN only means that none was pending.
         let _ = rustix::io::read(&self.0, &mut counter);
     }
 
-    /// Waits for a notice, or for [`WAIT_MAX`]: nothing announces that the kernel takes writes again that it refused.
+    /// Waits for a notification, at most for [`POLL_TIMEOUT`]. The timeout is needed because a busy kernel does not
+    /// signal when it accepts submissions again.
     pub(crate) fn wait(&self) -> io::Result<()> {
-        match rustix::event::poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&WAIT_MAX)) {
+        match rustix::event::poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&POLL_TIMEOUT)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
             Err(e) => Err(e.into()),
         }
     }
 }
 
-/// pwrite and fdatasync on a thread of its own, one batch at a time.
+/// Runs pwrite and fdatasync on a dedicated thread, one batch at a time.
 #[derive(Debug)]
-pub(crate) struct Plain {
+pub(crate) struct ThreadedIo {
     jobs: Option<Sender<Batch>>,
-    done: Receiver<Done>,
+    done: Receiver<Completion>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Plain {
-    pub(crate) fn start(wake: Wake, fsync: bool) -> io::Result<Plain> {
+impl ThreadedIo {
+    pub(crate) fn start(notifier: Notifier, fsync: bool) -> io::Result<ThreadedIo> {
         let (jobs, inbox) = channel::<Batch>();
         let (outbox, done) = channel();
         let thread = std::thread::Builder::new().name("wal-sync".into()).spawn(move || {
@@ -106,14 +107,14 @@ impl Plain {
                 if outbox.send(write_and_sync(batch, fsync)).is_err() {
                     return;
                 }
-                wake.notify();
+                notifier.notify();
             }
         })?;
-        Ok(Plain { jobs: Some(jobs), done, thread: Some(thread) })
+        Ok(ThreadedIo { jobs: Some(jobs), done, thread: Some(thread) })
     }
 }
 
-fn write_and_sync(batch: Batch, fsync: bool) -> Done {
+fn write_and_sync(batch: Batch, fsync: bool) -> Completion {
     let mut micros = None;
     let mut result = batch.segment.write(&batch.buf, batch.offset);
     if result.is_ok() && fsync {
@@ -123,25 +124,25 @@ fn write_and_sync(batch: Batch, fsync: bool) -> Done {
         trilith_failpoint::hit("walAfterSync");
         micros = Some(start.elapsed().as_micros() as u64);
     }
-    Done { batch, micros, result }
+    Completion { batch, micros, result }
 }
 
-/// What the log answers when a thread of it is gone, which no code path of the thread leads to.
-pub(crate) fn thread_gone() -> WalError {
-    WalError::Stopped("a thread of the log ended".into())
+/// The error for a background thread that has exited, which only a panic can cause.
+pub(crate) fn thread_exited() -> WalError {
+    WalError::Stopped("a background thread exited unexpectedly".into())
 }
 
-impl BatchIo for Plain {
+impl BatchIo for ThreadedIo {
     fn slots(&self) -> usize {
         1
     }
 
     fn submit(&mut self, batch: Batch) -> Result<(), WalError> {
-        let jobs = self.jobs.as_ref().ok_or_else(thread_gone)?;
-        jobs.send(batch).map_err(|_| thread_gone())
+        let jobs = self.jobs.as_ref().ok_or_else(thread_exited)?;
+        jobs.send(batch).map_err(|_| thread_exited())
     }
 
-    fn reap(&mut self, done: &mut Vec<Done>) -> Result<(), WalError> {
+    fn reap(&mut self, done: &mut Vec<Completion>) -> Result<(), WalError> {
         done.extend(self.done.try_iter());
         Ok(())
     }
@@ -151,35 +152,35 @@ impl BatchIo for Plain {
     }
 }
 
-impl Drop for Plain {
+impl Drop for ThreadedIo {
     fn drop(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
-            // A panic of the thread was reported where it happened.
+            // The panic hook has already reported any panic.
             let _ = thread.join();
         }
     }
 }
 
-/// Writes in `submit` and syncs in `reap`, as soon as the disk is not busy: deterministic, and with several batches
-/// under way at once, as the ring has them.
+/// Writes in `submit`, and syncs in `reap` once the disk is not busy. It is deterministic and, like io_uring, keeps
+/// several batches in flight.
 #[derive(Debug)]
-pub(crate) struct Inline {
+pub(crate) struct InlineIo {
     pub(crate) fsync: bool,
     pub(crate) written: Vec<Batch>,
-    /// Batches that found no space.
-    pub(crate) refused: Vec<Done>,
-    pub(crate) waits: bool,
+    /// Batches that failed for lack of space.
+    pub(crate) refused: Vec<Completion>,
+    pub(crate) may_block: bool,
 }
 
-impl BatchIo for Inline {
+impl BatchIo for InlineIo {
     fn slots(&self) -> usize {
         crate::MAX_IN_FLIGHT
     }
 
     fn submit(&mut self, batch: Batch) -> Result<(), WalError> {
         match batch.segment.write(&batch.buf, batch.offset) {
-            Err(e) if e.is_full() => self.refused.push(Done { batch, micros: None, result: Err(e) }),
+            Err(e) if e.is_full() => self.refused.push(Completion { batch, micros: None, result: Err(e) }),
             written => {
                 written?;
                 self.written.push(batch);
@@ -188,22 +189,22 @@ impl BatchIo for Inline {
         Ok(())
     }
 
-    fn reap(&mut self, done: &mut Vec<Done>) -> Result<(), WalError> {
+    fn reap(&mut self, done: &mut Vec<Completion>) -> Result<(), WalError> {
         done.append(&mut self.refused);
-        // All batches under way belong to one segment: a cut waits until nothing is.
-        let waits = std::mem::take(&mut self.waits);
+        // One sync covers all batches in flight: rotation waits for them, so they are in the same segment.
+        let may_block = std::mem::take(&mut self.may_block);
         if let (true, Some(batch)) = (self.fsync, self.written.first()) {
-            if !waits && batch.segment.file().is_busy() {
+            if !may_block && batch.segment.file().is_busy() {
                 return Ok(());
             }
             batch.segment.sync()?;
         }
-        done.extend(self.written.drain(..).map(|batch| Done { batch, micros: None, result: Ok(()) }));
+        done.extend(self.written.drain(..).map(|batch| Completion { batch, micros: None, result: Ok(()) }));
         Ok(())
     }
 
-    fn may_wait(&mut self) {
-        self.waits = true;
+    fn allow_blocking(&mut self) {
+        self.may_block = true;
     }
 
     fn name(&self) -> &'static str {

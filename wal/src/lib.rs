@@ -1,18 +1,19 @@
-//! The write-ahead log, in etcd's format to the byte.
+//! The write-ahead log, byte-compatible with etcd's.
 //!
-//! A log is a folder of segment files; a segment is a chain of records with a running checksum (docs/format-wal.md).
-//! [`Wal`] gathers records into batches, writes each batch with one sync, up to four of them at once, and reports
-//! them durable strictly in order. There is no timer: while batches are under way the next one gathers.
+//! A log is a directory of segment files. A segment is a sequence of records with a rolling checksum
+//! (docs/format-wal.md). [`Wal`] does group commit: it collects records into batches, writes each with one sync, keeps
+//! up to four in flight, and acknowledges them in order. There is no timer: the next batch fills while earlier ones
+//! are in flight.
 //!
-//! Promises:
-//! - A ticket that [`Wal::poll`] reported is on the disk, with all tickets before it, and stays there.
-//! - No block that holds records of a reported ticket is written again, and after the last record there are zeros.
-//! - A log left by a crash opens with every reported record, in order, and with nothing that was never appended.
-//! - Damage to bytes that were durable is an error that names file and offset; it is never cut away.
-//! - After a failed write or sync the log takes nothing more. A full disk is no such failure: no record is written to
-//!   a block that has no space yet, so only the next segment can be lacking, and what was gathered waits for it.
+//! Guarantees:
+//! - A ticket returned by [`Wal::poll`] is durable, and so are all earlier tickets.
+//! - A block with acknowledged records is never rewritten. Only zeros follow the last record.
+//! - After a crash the log contains every acknowledged record, in order, and none that was not appended.
+//! - Damage to durable bytes is an error that names the file and offset. It is never silently discarded.
+//! - After a failed write or sync the log accepts no more records. A full disk is not such a failure: segments are
+//!   preallocated, and buffered records wait until there is space.
 //!
-//! It must never know what an entry means, block in `append` or `poll`, or retry a failed sync.
+//! The log never interprets entries, never blocks in `append` or `poll`, and never retries a failed sync.
 
 mod create;
 mod error;
@@ -46,10 +47,10 @@ pub(crate) const MAX_IN_FLIGHT: usize = 4;
 /// Which I/O path writes the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum IoChoice {
-    /// io_uring where the kernel and the file system allow it, else plain calls.
+    /// io_uring if the kernel and the file system allow it, otherwise `Sync`.
     #[default]
     Auto,
-    /// io_uring, or an error that says why not.
+    /// io_uring. Opening the log fails if it is unavailable.
     Uring,
     /// pwrite and fdatasync on a thread.
     Sync,
@@ -58,19 +59,19 @@ pub enum IoChoice {
 /// Where and how a log is kept.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The folder of the segments.
+    /// The directory of the segments.
     pub dir: PathBuf,
-    /// The disk that it is on.
+    /// The disk that holds the directory.
     pub disk: Arc<dyn Disk>,
-    /// Which I/O path writes it.
+    /// The I/O path.
     pub io: IoChoice,
-    /// Size of a segment, rounded up to blocks of 4 KiB: 64_000_000 as in etcd; tests take less. A record that is
-    /// larger gets a segment of its own that is larger.
+    /// The segment size, rounded up to 4 KiB blocks. It is 64,000,000 as in etcd, except in tests. An oversized record
+    /// gets a larger segment to itself.
     pub segment_bytes: u64,
     /// False only with --unsafe-no-fsync.
     pub fsync: bool,
-    /// How many segments stay in the folder, those in use among them (--max-wals): of the released ones the oldest
-    /// are recycled while there are more, or the disk is full. 0 keeps all, unless the disk is full.
+    /// The number of segments to keep, including those in use (--max-wals); 0 means no limit. Beyond it, or when the
+    /// disk is full, the oldest released segments are recycled.
     pub max_segments: usize,
 }
 
@@ -83,7 +84,7 @@ pub struct Metadata {
     pub cluster_id: u64,
 }
 
-/// An entry to append; borrowed, so that nothing is copied but into the log's buffer.
+/// An entry to append. The data is borrowed, so it is copied only once, into the log's buffer.
 #[derive(Debug, Clone, Copy)]
 pub struct EntryRef<'a> {
     /// Normal, or one of the two kinds of conf change.
@@ -92,32 +93,32 @@ pub struct EntryRef<'a> {
     pub term: u64,
     /// Index of the entry.
     pub index: u64,
-    /// Its bytes; empty ones are left out of the record, as etcd does for a leader's first entry.
+    /// The payload. An empty one is omitted from the record, as etcd does for a leader's first entry.
     pub data: &'a [u8],
 }
 
-/// What a log holds after a snapshot mark.
+/// The state recovered when a log is opened.
 #[derive(Debug, Default)]
 pub struct Replay {
     /// The log's owner.
     pub metadata: Metadata,
     /// The newest hard state; all zeros if none was written.
     pub hard_state: raftpb::HardState,
-    /// Index of the state that the entries follow: the one asked for, or that of a snapshot that was installed since,
-    /// whose mark stands among `snapshots`.
+    /// The index that `entries` follow: the requested one, or that of a snapshot installed later. In that case its
+    /// marker is in `snapshots`.
     pub after: u64,
-    /// Where terms begin, (first index, term), of entries up to that index that the segments that were read hold: they can
-    /// be read back. Empty when there are none, or not without a gap.
+    /// (first index, term) for each term of the entries up to `after` that can be read back. Empty if there are no
+    /// such entries, or they do not reach `after`.
     pub earlier: Vec<(u64, u64)>,
-    /// Entries with an index above that, without gaps, the first following it.
+    /// Consecutive entries from `after + 1` on.
     pub entries: Vec<raftpb::Entry>,
-    /// Every snapshot mark in the segments that were read, in order. Segments that hold only entries up to the
-    /// index asked for are not read.
+    /// All snapshot markers in the replayed segments, in order. Segments that hold only entries up to the requested
+    /// index are not replayed.
     pub snapshots: Vec<walpb::Snapshot>,
-    /// Index of the log's last entry or mark, also when it is not above the one asked for; 0 for an empty log.
+    /// Index of the last entry or snapshot marker, even if it is not above `after`; 0 for an empty log.
     pub last_index: u64,
 }
 
-/// Number of a gathered batch; batches become durable in order.
+/// The sequence number of a batch. Batches are acknowledged in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Ticket(pub u64);

@@ -1,7 +1,7 @@
-//! The log that is written: gathers records into batches, cuts segments, and keeps the order.
+//! The log's writer: collects records into batches, rotates segments and acknowledges batches in order.
 //!
-//! Positions are settled when a record is encoded, since its checksum depends on all before it: `append` decides
-//! where a batch ends and where a segment is cut, `poll` only moves finished batches to the disk.
+//! A record's checksum depends on all earlier records, so its position is fixed when it is encoded. `append` therefore
+//! decides where batches and segments end, and `poll` only moves closed batches to the disk.
 
 use std::collections::VecDeque;
 use std::os::fd::BorrowedFd;
@@ -12,42 +12,42 @@ use prost::Message;
 use trilith_disk::AlignedBuf;
 use trilith_proto::{raftpb, walpb};
 
-use crate::create::{Seed, head};
+use crate::create::{InitialState, encode_header};
 use crate::error::io_error;
-use crate::io::{Batch, BatchIo, Done, Wake};
-use crate::names::{self, Name};
-use crate::prepare::{Preparer, step};
-use crate::record::{BLOCK_BYTES, Encoder, FILLER_MAX, frame_bound};
-use crate::segment::{ALL, Segment};
+use crate::io::{Batch, BatchIo, Completion, Notifier};
+use crate::names::{self, SegmentName};
+use crate::prepare::{Preparer, zeroing_step};
+use crate::record::{BLOCK_BYTES, Encoder, MAX_PADDING_BYTES, frame_bound};
+use crate::segment::{NO_FRONTIER, Segment};
 use crate::{EntryRef, Metadata, Options, Stats, Ticket, WalError};
 
 /// A batch is closed when it would grow beyond this, or beyond a sixteenth of a segment.
-const BATCH_BYTES_MAX: u64 = 1 << 20;
-/// Buffers that are kept for later batches, and how large they may be.
-const SPARE_BUFFERS: usize = crate::MAX_IN_FLIGHT + 1;
-const SPARE_BUFFER_BYTES_MAX: usize = 2 << 20;
+const MAX_BATCH_BYTES: u64 = 1 << 20;
+/// Limits on the buffers that are kept for reuse.
+const MAX_SPARE_BUFFERS: usize = crate::MAX_IN_FLIGHT + 1;
+const MAX_SPARE_BUFFER_BYTES: usize = 2 << 20;
 
 pub(crate) fn batch_bytes(segment_bytes: u64) -> u64 {
-    BATCH_BYTES_MAX.min(segment_bytes / 16).max(2 * BLOCK_BYTES as u64)
+    MAX_BATCH_BYTES.min(segment_bytes / 16).max(2 * BLOCK_BYTES as u64)
 }
 
 /// raftpb.HardState as plain numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct State {
+pub(crate) struct HardState {
     term: u64,
     vote: u64,
     commit: u64,
 }
 
-impl State {
-    pub(crate) fn of(state: &raftpb::HardState) -> State {
+impl HardState {
+    pub(crate) fn from_proto(state: &raftpb::HardState) -> HardState {
         let number = |n: Option<u64>| n.unwrap_or(0);
-        State { term: number(state.term), vote: number(state.vote), commit: number(state.commit) }
+        HardState { term: number(state.term), vote: number(state.vote), commit: number(state.commit) }
     }
 
     /// Raft's empty state is never written.
     fn is_empty(self) -> bool {
-        self == State::default()
+        self == HardState::default()
     }
 
     fn encode(self, encoder: &mut Encoder, out: &mut AlignedBuf) {
@@ -57,14 +57,14 @@ impl State {
     }
 }
 
-/// A segment with entries that may still be needed; its lock is held.
+/// An open, locked segment whose entries may still be needed.
 #[derive(Debug)]
-pub(crate) struct Held {
-    pub(crate) name: Name,
+pub(crate) struct RetainedSegment {
+    pub(crate) name: SegmentName,
     pub(crate) segment: Arc<Segment>,
 }
 
-/// What waits for its turn, in order.
+/// Work that waits to be submitted, in log order.
 #[derive(Debug)]
 enum Queued {
     Batch {
@@ -72,11 +72,10 @@ enum Queued {
         offset: u64,
         buf: AlignedBuf,
     },
-    /// The batches after it belong to a new segment. It waits until all before it are durable.
-    /// Its length is that of a segment unless a record needs more.
-    Cut {
-        name: Name,
-        head: AlignedBuf,
+    /// Starts a new segment of at least `bytes` bytes, once all earlier batches are durable.
+    Rotate {
+        name: SegmentName,
+        header: AlignedBuf,
         bytes: u64,
     },
 }
@@ -85,24 +84,25 @@ enum Queued {
 #[derive(Debug)]
 pub struct Wal {
     options: Options,
-    // The I/O path comes before the preparer: fields are dropped in order, and its batches may need no more
-    // than what is there already.
+    // Fields are dropped in order. The I/O path goes first: batches in flight need nothing more from the preparer.
     io: Box<dyn BatchIo>,
     preparer: Preparer,
-    wake: Option<Wake>,
+    notifier: Option<Notifier>,
 
     metadata: Metadata,
     encoder: Encoder,
-    /// The hard state given last; whether it still has to be written, and whether it may not wait for more.
-    state: State,
+    /// The latest hard state.
+    state: HardState,
+    /// `state` has not been encoded yet.
     state_pending: bool,
+    /// `state` must be written even if no other record follows.
     state_due: bool,
-    /// Index of the entry or mark appended last.
+    /// Index of the last appended entry or snapshot marker.
     last_index: u64,
 
-    /// Records that are in no batch yet, all due to become durable. Their ticket is `next_ticket`.
-    gather: AlignedBuf,
-    /// Sequence number of the segment that `gather` belongs to, and the offset there.
+    /// The records of the batch that is still being filled. Its ticket is `next_ticket`.
+    open_batch: AlignedBuf,
+    /// The segment and the offset at which `open_batch` will be written.
     seq: u64,
     position: u64,
     next_ticket: u64,
@@ -110,28 +110,28 @@ pub struct Wal {
 
     /// The segment that batches are submitted to.
     segment: Arc<Segment>,
-    /// The name of the segment that was asked for and is not there yet.
-    installing: Option<Name>,
-    /// The next segment was asked to be prepared.
-    prepared: bool,
+    /// The segment that the preparer is installing, during a rotation.
+    installing: Option<SegmentName>,
+    /// Whether the preparer has been asked for the next segment.
+    next_requested: bool,
     /// Tickets under way, oldest first, and whether they are through.
     in_flight: VecDeque<(u64, bool)>,
-    /// Batches among them that the disk had no space for, to be submitted again. On a copy-on-write file system a
-    /// write takes new space even where blocks were written before.
+    /// Batches in flight that failed for lack of space and must be resubmitted. On a copy-on-write file system this
+    /// can happen even in a preallocated segment.
     refused: Vec<Batch>,
     /// A batch was refused, and none has been written since.
     lacks_space: bool,
-    /// Refused batches have not been submitted again yet.
+    /// The first retry of the refused batches is still due.
     retry_now: bool,
     /// Where the last batch ends that was submitted to this segment.
-    submitted: u64,
+    submitted_end: u64,
     durable: u64,
-    done: Vec<Done>,
-    spare: Vec<AlignedBuf>,
+    completions: Vec<Completion>,
+    spare_buffers: Vec<AlignedBuf>,
 
-    /// Segments that may be needed, oldest first; the newest is last.
-    held: VecDeque<Held>,
-    /// Segments that are not, oldest first.
+    /// Segments that may still be needed, oldest first.
+    retained: VecDeque<RetainedSegment>,
+    /// Segments that are no longer needed, oldest first.
     released: VecDeque<PathBuf>,
     stats: Stats,
     failed: Option<String>,
@@ -142,41 +142,42 @@ impl Wal {
         options: Options,
         io: Box<dyn BatchIo>,
         preparer: Preparer,
-        wake: Option<Wake>,
+        notifier: Option<Notifier>,
         segment: Arc<Segment>,
-        seed: Seed,
+        initial: InitialState,
     ) -> Result<Wal, WalError> {
-        let Seed { metadata, state, encoder, last_index, position, mut held, newest, released } = seed;
+        let InitialState { metadata, state, encoder, last_index, position, mut retained, newest, released } =
+            initial;
         let seq = newest.seq;
-        held.push_back(Held { name: newest, segment: segment.clone() });
+        retained.push_back(RetainedSegment { name: newest, segment: segment.clone() });
         let mut wal = Wal {
             options,
             io,
             preparer,
-            wake,
+            notifier,
             metadata,
             encoder,
             state,
             state_pending: false,
             state_due: false,
             last_index,
-            gather: AlignedBuf::with_capacity(BLOCK_BYTES),
+            open_batch: AlignedBuf::with_capacity(BLOCK_BYTES),
             seq,
             position,
             next_ticket: 1,
             queue: VecDeque::new(),
             segment,
             installing: None,
-            prepared: false,
+            next_requested: false,
             in_flight: VecDeque::new(),
             refused: Vec::new(),
             lacks_space: false,
             retry_now: false,
-            submitted: 0,
+            submitted_end: 0,
             durable: 0,
-            done: Vec::new(),
-            spare: Vec::new(),
-            held,
+            completions: Vec::new(),
+            spare_buffers: Vec::new(),
+            retained,
             released,
             stats: Stats::default(),
             failed: None,
@@ -185,12 +186,11 @@ impl Wal {
         Ok(wal)
     }
 
-    /// Gathers entries, then a hard state, into the next batch; copies them into the log's buffer and does no I/O.
-    /// The batch must become durable before its ticket is reported. With `must_sync` false and no entries (only
-    /// the commit index moved) the hard state rides along with a later batch and never causes one by itself. An
-    /// empty hard state (all zeros) is not written. With `must_sync` and nothing else, one that waits waits no longer.
+    /// Buffers entries and then a hard state, without doing I/O. Returns the ticket of the newest buffered record.
     ///
-    /// The ticket is that of the newest record gathered. After a failure nothing is gathered.
+    /// Without entries and `must_sync`, only the commit index has changed. The hard state is then deferred to the next
+    /// batch. A call with only `must_sync` forces out a deferred hard state. An all-zero hard state is never written.
+    /// After a failure the call has no effect.
     pub fn append<'a>(
         &mut self,
         entries: impl IntoIterator<Item = EntryRef<'a>>,
@@ -202,10 +202,10 @@ impl Wal {
         }
         for entry in entries {
             self.make_room(frame_bound(entry.data.len()));
-            self.encoder.entry(&mut self.gather, &entry);
+            self.encoder.entry(&mut self.open_batch, &entry);
             self.last_index = entry.index;
         }
-        if let Some(state) = hard_state.map(State::of).filter(|s| !s.is_empty()) {
+        if let Some(state) = hard_state.map(HardState::from_proto).filter(|s| !s.is_empty()) {
             self.make_room(0);
             self.state = state;
             self.state_pending = true;
@@ -214,90 +214,91 @@ impl Wal {
         self.newest_ticket()
     }
 
-    /// Gathers a snapshot mark; always due to become durable.
+    /// Buffers a snapshot marker. It is never deferred.
     pub fn append_snapshot(&mut self, snapshot: &walpb::Snapshot) -> Ticket {
         if self.failed.is_some() {
             return self.newest_ticket();
         }
         let index = snapshot.index.unwrap_or(0);
-        let mut mark = snapshot.clone();
-        mark.index = Some(index);
-        mark.term.get_or_insert(0);
-        let data = mark.encode_to_vec();
+        let mut marker = snapshot.clone();
+        marker.index = Some(index);
+        marker.term.get_or_insert(0);
+        let data = marker.encode_to_vec();
         self.make_room(frame_bound(data.len()));
-        self.encoder.snapshot(&mut self.gather, &data);
+        self.encoder.snapshot(&mut self.open_batch, &data);
         self.last_index = self.last_index.max(index);
         self.newest_ticket()
     }
 
     fn newest_ticket(&self) -> Ticket {
-        let gathering = u64::from(!self.gather.is_empty() || self.state_pending);
-        Ticket(self.next_ticket - 1 + gathering)
+        let open = u64::from(!self.open_batch.is_empty() || self.state_pending);
+        Ticket(self.next_ticket - 1 + open)
     }
 
-    /// Makes sure that a frame of up to that many bytes can go into `gather`: closes the batch, and cuts the
-    /// segment, where it would grow too long. A record that no segment holds gets a longer one of its own.
+    /// Makes room in `open_batch` for a frame of up to `frame` bytes, by closing a full batch or rotating a full
+    /// segment. An oversized record gets a larger segment to itself.
     fn make_room(&mut self, frame: usize) {
-        // Closing adds the hard state and the filler.
-        let alone = (frame + frame_bound(0) + FILLER_MAX) as u64;
-        let with_frame = self.gather.len() as u64 + alone;
+        // Closing the batch adds a hard state and padding.
+        let needed = (frame + frame_bound(0) + MAX_PADDING_BYTES) as u64;
+        let with_frame = self.open_batch.len() as u64 + needed;
         if self.position + with_frame > self.options.segment_bytes {
-            self.cut((BLOCK_BYTES as u64 + alone).next_multiple_of(BLOCK_BYTES as u64));
-        } else if !self.gather.is_empty() && with_frame > batch_bytes(self.options.segment_bytes) {
+            self.rotate((BLOCK_BYTES as u64 + needed).next_multiple_of(BLOCK_BYTES as u64));
+        } else if !self.open_batch.is_empty() && with_frame > batch_bytes(self.options.segment_bytes) {
             self.close_batch();
         }
     }
 
-    /// Ends the batch: the newest hard state, of all that were given meanwhile, and the filler.
+    /// Ends the open batch with the latest hard state and padding, and queues it.
     fn close_batch(&mut self) {
         if self.state_pending {
-            self.state.encode(&mut self.encoder, &mut self.gather);
+            self.state.encode(&mut self.encoder, &mut self.open_batch);
             self.state_pending = false;
             self.state_due = false;
         }
-        if self.gather.is_empty() {
+        if self.open_batch.is_empty() {
             return;
         }
-        self.encoder.fill_block(&mut self.gather);
-        let mut next = self.spare.pop().unwrap_or_else(|| AlignedBuf::with_capacity(BLOCK_BYTES));
+        self.encoder.pad_block(&mut self.open_batch);
+        let mut next = self.spare_buffers.pop().unwrap_or_else(|| AlignedBuf::with_capacity(BLOCK_BYTES));
         next.clear();
-        let buf = std::mem::replace(&mut self.gather, next);
+        let buf = std::mem::replace(&mut self.open_batch, next);
         let (ticket, offset) = (self.next_ticket, self.position);
         self.next_ticket += 1;
         self.position += buf.len() as u64;
         self.queue.push_back(Queued::Batch { ticket, offset, buf });
     }
 
-    /// Ends the segment; the next one has to be that long. A hard state that no batch needs goes into its head.
-    fn cut(&mut self, bytes: u64) {
-        if !self.gather.is_empty() || self.state_due {
+    /// Queues the switch to a new segment of at least `bytes` bytes. A deferred hard state goes into its header.
+    fn rotate(&mut self, bytes: u64) {
+        if !self.open_batch.is_empty() || self.state_due {
             self.close_batch();
         }
         self.seq += 1;
-        let name = Name::new(&self.options.dir, self.seq, self.last_index.saturating_add(1));
+        let name = SegmentName::new(&self.options.dir, self.seq, self.last_index.saturating_add(1));
         let state = self.state;
-        let head = head(&mut self.encoder, self.metadata, |e, out| state.encode(e, out));
+        let header = encode_header(&mut self.encoder, self.metadata, |e, out| state.encode(e, out));
         self.state_pending = false;
         self.state_due = false;
-        self.position = head.len() as u64;
-        self.queue.push_back(Queued::Cut { name, head, bytes });
+        self.position = header.len() as u64;
+        self.queue.push_back(Queued::Rotate { name, header, bytes });
     }
 
-    /// Hands gathered batches to the I/O path as far as slots are free, and takes what is through. Never blocks.
-    /// Returns the newest ticket that is durable together with all before it. The first error of the disk is
-    /// returned as it is; after it the log is stopped and every call says so.
+    /// Submits batches and collects completions, without blocking. Returns the ticket up to which all batches are
+    /// durable.
+    ///
+    /// The first I/O error is returned unchanged. It stops the log, and later calls return [`WalError::Stopped`].
     pub fn poll(&mut self) -> Result<Ticket, WalError> {
-        self.check()?;
+        self.check_not_failed()?;
         let result = self.advance();
-        self.latch(result)?;
+        self.stop_on_error(result)?;
         Ok(Ticket(self.durable))
     }
 
-    fn check(&self) -> Result<(), WalError> {
+    fn check_not_failed(&self) -> Result<(), WalError> {
         self.failed.as_ref().map_or(Ok(()), |what| Err(WalError::Stopped(what.clone())))
     }
 
-    fn latch<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
+    fn stop_on_error<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
         if let Err(e) = &result {
             self.failed = Some(e.to_string());
         }
@@ -305,12 +306,12 @@ impl Wal {
     }
 
     fn advance(&mut self) -> Result<(), WalError> {
-        // Before looking: what comes in later wakes again. With nothing under way there is nothing to look for but
-        // a prepared segment, and a call of the kernel per poll would be dear.
-        if let Some(wake) = &self.wake
+        // Clear before reaping, so that a later completion wakes the owner again. With nothing in flight only an
+        // installed segment can be pending, which is not worth a system call per poll.
+        if let Some(notifier) = &self.notifier
             && !self.in_flight.is_empty()
         {
-            wake.clear();
+            notifier.clear();
         }
         loop {
             self.reap()?;
@@ -328,9 +329,9 @@ impl Wal {
     }
 
     fn reap(&mut self) -> Result<(), WalError> {
-        self.io.reap(&mut self.done)?;
-        let mut done = std::mem::take(&mut self.done);
-        for Done { batch, micros, result } in done.drain(..) {
+        self.io.reap(&mut self.completions)?;
+        let mut completions = std::mem::take(&mut self.completions);
+        for Completion { batch, micros, result } in completions.drain(..) {
             match result {
                 Err(e) if e.is_full() => {
                     if !std::mem::replace(&mut self.lacks_space, true) {
@@ -351,11 +352,12 @@ impl Wal {
             if let Some(micros) = micros {
                 self.stats.sync_times.record(micros);
             }
-            if self.spare.len() < SPARE_BUFFERS && batch.buf.capacity() <= SPARE_BUFFER_BYTES_MAX {
-                self.spare.push(batch.buf);
+            if self.spare_buffers.len() < MAX_SPARE_BUFFERS && batch.buf.capacity() <= MAX_SPARE_BUFFER_BYTES
+            {
+                self.spare_buffers.push(batch.buf);
             }
         }
-        self.done = done;
+        self.completions = completions;
         while let Some((ticket, true)) = self.in_flight.front() {
             debug_assert_eq!(*ticket, self.durable + 1, "batches become durable in order");
             self.durable = *ticket;
@@ -368,178 +370,180 @@ impl Wal {
         if let Some(installed) = self.preparer.installed() {
             self.segment = installed?;
             let name = self.installing.take();
-            let name = name.expect("the preparer answers only what it was asked, one at a time");
-            self.held.push_back(Held { name, segment: self.segment.clone() });
-            self.prepared = false;
+            let name = name.expect("the preparer installs only the requested segment");
+            self.retained.push_back(RetainedSegment { name, segment: self.segment.clone() });
+            self.next_requested = false;
             let zeroed = self.segment.frontier();
-            if zeroed != ALL && self.preparer.takes_unwritten() {
-                self.segment.set_frontier(ALL);
-            } else if zeroed != ALL {
-                // Batches were large when it was made, and are no more.
-                self.segment.set_frontier(zeroed.max(step(self.options.segment_bytes)));
-                self.preparer.rest(self.segment.clone())?;
+            if zeroed != NO_FRONTIER && self.preparer.skips_zeroing() {
+                self.segment.set_frontier(NO_FRONTIER);
+            } else if zeroed != NO_FRONTIER {
+                // Zeroing was skipped because batches were large, but they are small now.
+                self.segment.set_frontier(zeroed.max(zeroing_step(self.options.segment_bytes)));
+                self.preparer.zero_remainder(self.segment.clone())?;
             }
             self.recycle_surplus()?;
         }
         Ok(())
     }
 
-    /// Submits what may be submitted; whether it was anything.
+    /// Submits as much queued work as possible. Returns whether there was any.
     fn submit(&mut self) -> Result<bool, WalError> {
-        let mut any = false;
+        let mut progressed = false;
         while self.installing.is_none() {
-            // The window counts from the oldest batch that is not durable, not by free slots: recovery relies on
-            // it (see `recover`).
+            // The window starts at the oldest unacknowledged batch, even if later ones have completed. Recovery relies
+            // on this (see `recover`).
             let room = self.in_flight.len() < self.io.slots();
-            let due = !self.gather.is_empty() || self.state_due;
+            let due = !self.open_batch.is_empty() || self.state_due;
             if self.queue.is_empty() && due && room {
                 self.close_batch();
             }
             match self.queue.pop_front() {
                 None => break,
-                Some(Queued::Cut { name, head, bytes }) if self.in_flight.is_empty() => {
+                Some(Queued::Rotate { name, header, bytes }) if self.in_flight.is_empty() => {
                     self.installing = Some(name.clone());
-                    self.preparer.install(name, head, bytes)?;
-                    any = true;
+                    self.preparer.install(name, header, bytes)?;
+                    progressed = true;
                 }
                 Some(Queued::Batch { ticket, offset, buf })
                     if room && offset + buf.len() as u64 <= self.segment.frontier() =>
                 {
-                    self.preparer.batch(buf.len() as u64);
+                    self.preparer.record_batch(buf.len() as u64);
                     self.in_flight.push_back((ticket, false));
-                    self.submitted = offset + buf.len() as u64;
+                    self.submitted_end = offset + buf.len() as u64;
                     let segment = self.segment.clone();
                     self.io.submit(Batch { ticket, segment, offset, buf })?;
                     self.prepare_ahead(offset)?;
-                    any = true;
+                    progressed = true;
                 }
                 Some(waiting) => {
                     if let Queued::Batch { offset, buf, .. } = &waiting {
-                        self.preparer.used(offset + buf.len() as u64);
+                        self.preparer.report_position(offset + buf.len() as u64);
                     }
                     self.queue.push_front(waiting);
                     break;
                 }
             }
         }
-        Ok(any)
+        Ok(progressed)
     }
 
-    /// Asks for the next segment when a quarter of this one is used: early enough, and a log that is hardly
-    /// written never costs a second segment.
+    /// Requests the next segment once a quarter of the current one is used. That is early enough, and a mostly idle
+    /// log never pays for a second segment.
     fn prepare_ahead(&mut self, offset: u64) -> Result<(), WalError> {
-        self.preparer.used(offset);
-        if !self.prepared && offset > self.options.segment_bytes / 4 {
-            self.prepared = true;
+        self.preparer.report_position(offset);
+        if !self.next_requested && offset > self.options.segment_bytes / 4 {
+            self.next_requested = true;
             self.preparer.prepare()?;
         }
         Ok(())
     }
 
-    /// Submits the batches again that the disk had no space for, once nothing else is under way.
+    /// Resubmits the batches that failed for lack of space, once no other write is running.
     ///
-    /// Before that the segment gives up the space behind them. Where a write takes new space anyway, the blocks that
-    /// were taken ahead only keep it from these batches; and a file that ends there reads as one with zeros.
+    /// The segment is first truncated after them. On a copy-on-write file system its preallocated blocks only withhold
+    /// space from these batches, and readers treat the end of a file like zeros.
     fn submit_refused(&mut self) -> Result<(), WalError> {
         if self.refused.is_empty() || !self.only_refused_left() {
             return Ok(());
         }
-        // Nothing may be under way: the file system waits for direct writes before it cuts a file, and they may
-        // wait for this thread.
+        // Truncating during a write could deadlock: the file system waits for direct writes, and their completion may
+        // need this thread.
         self.retry_now = false;
-        if let Err(e) = self.segment.cut(self.submitted) {
+        if let Err(e) = self.segment.truncate(self.submitted_end) {
             log::warn!("cannot release the disk space that the log allocated in advance: {e}");
         }
         std::mem::take(&mut self.refused).into_iter().try_for_each(|batch| self.io.submit(batch))
     }
 
-    /// Whether the disk works on no batch.
+    /// Whether every incomplete batch is a refused one, so that no write is running.
     fn only_refused_left(&self) -> bool {
         self.in_flight.iter().filter(|(_, through)| !through).count() == self.refused.len()
     }
 
-    /// Whether the disk has no space for the next segment, nor for what is left of this one. Nothing is lost by
-    /// it: what was acknowledged is durable, what is appended is gathered, and is written as far as this segment
-    /// has room; the rest waits until [`Wal::retry`] finds space. Who proposes entries should stop for as long, since
-    /// what waits is kept in memory. Reported as early as a quarter of a segment is used.
+    /// Whether the disk lacks space for the next segment or for the rest of the current one. This can be reported as
+    /// soon as a quarter of a segment is used.
+    ///
+    /// Nothing is lost. Records are written while the segment has room, and then wait in memory until [`Wal::retry`]
+    /// finds space. The caller should stop proposing entries meanwhile.
     pub fn is_full(&self) -> bool {
         self.preparer.is_full() && self.released.is_empty() || self.lacks_space || !self.refused.is_empty()
     }
 
-    /// Looks whether a full disk has space again. Who owns the log calls it now and then; a release of segments
-    /// does the same by itself, since their blocks are taken before new ones.
+    /// Checks whether a full disk has space again. The owner calls this periodically. Releasing segments has the same
+    /// effect, because their blocks are reused first.
     pub fn retry(&mut self) -> Result<(), WalError> {
-        self.check()?;
+        self.check_not_failed()?;
         let result = self.submit_refused();
-        self.latch(result)?;
+        self.stop_on_error(result)?;
         if !self.preparer.is_full() || !self.preparer.is_idle() {
             return Ok(());
         }
         let result = self.preparer.retry();
-        self.latch(result)
+        self.stop_on_error(result)
     }
 
-    /// Blocks until everything gathered is durable: for shutdown and tests. A hard state that was to ride along
-    /// is written as well. [`WalError::Full`] when that needs space that is not there; the log goes on after it.
+    /// Blocks until all buffered records are durable, including a deferred hard state. For shutdown and tests.
+    ///
+    /// Returns [`WalError::Full`] if space is short. The log stays usable after that.
     pub fn flush(&mut self) -> Result<Ticket, WalError> {
-        self.check()?;
+        self.check_not_failed()?;
         self.close_batch();
         let target = Ticket(self.next_ticket - 1);
-        let mut tried_again = false;
+        let mut retried = false;
         loop {
-            self.io.may_wait();
+            self.io.allow_blocking();
             let durable = self.poll()?;
             if durable >= target && self.queue.is_empty() && self.installing.is_none() {
                 return Ok(durable);
             }
-            // In this order: a job that was not through when it was looked at may have changed the other. A refused
-            // batch does not wait for the preparer, which may wait for the writer.
+            // Check `is_idle` before `is_full`: a running job may still change the latter. A refused batch does not
+            // wait for the preparer, which may itself be waiting for the writer.
             let stuck = !self.refused.is_empty() || self.preparer.is_idle() && self.is_full();
             if stuck && self.only_refused_left() {
-                if std::mem::replace(&mut tried_again, true) {
+                if std::mem::replace(&mut retried, true) {
                     return Err(WalError::Full { path: self.options.dir.clone() });
                 }
                 self.retry()?;
                 continue;
             }
-            if let Some(wake) = &self.wake {
-                let waited = wake.wait().map_err(io_error("wait for", &self.options.dir));
-                wake.clear();
-                self.latch(waited)?;
+            if let Some(notifier) = &self.notifier {
+                let waited = notifier.wait().map_err(io_error("wait for", &self.options.dir));
+                notifier.clear();
+                self.stop_on_error(waited)?;
             }
         }
     }
 
-    /// Becomes readable when `poll` has something to do (edge-triggered: it may stay readable). None when completions
-    /// come with `poll` itself (simulated disk).
+    /// A descriptor that becomes readable when `poll` has work. Watch it edge-triggered: it may stay readable. None on
+    /// a simulated disk, where `poll` does the I/O itself.
     pub fn event_fd(&self) -> Option<BorrowedFd<'_>> {
-        self.wake.as_ref().map(Wake::fd)
+        self.notifier.as_ref().map(Notifier::fd)
     }
 
-    /// Entries up to and including this index are no longer needed, since a durable state holds them: segments
-    /// with only such entries are released, and recycled when there are more than `max_segments`. The segment that
-    /// a reader starts at who holds the state at `index` stays, by etcd's rule as well as ours.
+    /// Releases the segments that hold only entries up to `index`, which the caller has stored durably. Segments
+    /// beyond `max_segments` are then recycled. The segment at which etcd or Trilith would start replay from `index`
+    /// stays.
     pub fn release_to(&mut self, index: u64) -> Result<(), WalError> {
-        self.check()?;
-        let needed = names::start_for(self.held.iter().map(|h| h.name.index), index).unwrap_or(0);
-        self.released.extend(self.held.drain(..needed).map(|h| h.name.path));
+        self.check_not_failed()?;
+        let needed = names::replay_start(self.retained.iter().map(|h| h.name.index), index).unwrap_or(0);
+        self.released.extend(self.retained.drain(..needed).map(|h| h.name.path));
         let result = self.recycle_surplus();
-        self.latch(result)
+        self.stop_on_error(result)
     }
 
-    /// Gives up the segments that are only kept because `max_segments` allows it: for whoever needs their space more.
+    /// Recycles all released segments regardless of `max_segments`, to free disk space.
     pub fn give_up_released(&mut self) -> Result<(), WalError> {
-        self.check()?;
+        self.check_not_failed()?;
         while !self.released.is_empty() {
             let result = self.recycle_oldest().map(drop);
-            self.latch(result)?;
+            self.stop_on_error(result)?;
         }
         Ok(())
     }
 
     fn recycle_surplus(&mut self) -> Result<(), WalError> {
         let max = self.options.max_segments;
-        while max > 0 && self.released.len() + self.held.len() > max {
+        while max > 0 && self.released.len() + self.retained.len() > max {
             if !self.recycle_oldest()? {
                 break;
             }
@@ -553,8 +557,8 @@ impl Wal {
         Ok(true)
     }
 
-    pub(crate) fn held(&self) -> &VecDeque<Held> {
-        &self.held
+    pub(crate) fn retained(&self) -> &VecDeque<RetainedSegment> {
+        &self.retained
     }
 
     pub(crate) fn dir(&self) -> &Path {

@@ -1,13 +1,12 @@
-//! Segments ahead of need: makes the next one, gives it its name, and takes old ones back.
+//! Prepares segments in the background: preallocates and zeroes the next one, installs it, and recycles old ones.
 //!
-//! Promises: a segment gets its name only when it reads as zeros but for the head, its space is taken, and all that
-//! is durable; so a segment that has a name has a head. Names become durable in the order of the jobs. A preparation
-//! that fails is tried again when its segment is needed, and is an error only then.
+//! A segment is renamed to its final name only when it is preallocated, reads as zeros after its header, and is
+//! synced. So every `.wal` file has a header. Renames become durable in the order of the jobs.
 //!
-//! A full disk is no error: what was asked for stays asked for, and is tried again with every job, until there is
-//! space. A failed try leaves nothing behind that takes space.
+//! A failed preparation is retried when the segment is needed, and only then becomes an error. A full disk is never an
+//! error: the request stays pending and is retried with every job. A failed attempt frees the space it allocated.
 //!
-//! On real files the work is done by a thread; on a simulated disk in the call that asks for it.
+//! Jobs run on a thread for real files, and inline for a simulated disk.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -20,55 +19,54 @@ use trilith_disk::{AlignedBuf, Disk, Open};
 
 use crate::WalError;
 use crate::error::io_error;
-use crate::io::{Wake, thread_gone};
-use crate::names::Name;
-use crate::pace::{self, Pace, Place};
+use crate::io::{Notifier, thread_exited};
+use crate::names::SegmentName;
+use crate::pace::{self, Pace, SharedProgress};
 use crate::record::BLOCK_BYTES;
-use crate::segment::{ALL, Segment};
+use crate::segment::{NO_FRONTIER, Segment};
 
-/// The step of zeroing, unless a quarter of a segment is less.
-const STEP_BYTES: u64 = 4 << 20;
+const MAX_ZEROING_STEP_BYTES: u64 = 4 << 20;
 
-/// How much of a segment is zeroed between two syncs, and how far it is written while that is only about to begin.
-pub(crate) fn step(segment_bytes: u64) -> u64 {
-    STEP_BYTES.min((segment_bytes / 4).next_multiple_of(BLOCK_BYTES as u64)).min(segment_bytes)
+/// The bytes zeroed between two syncs. The writer may also use this much of a segment before zeroing begins.
+pub(crate) fn zeroing_step(segment_bytes: u64) -> u64 {
+    MAX_ZEROING_STEP_BYTES.min((segment_bytes / 4).next_multiple_of(BLOCK_BYTES as u64)).min(segment_bytes)
 }
 
 #[derive(Debug)]
 enum Job {
-    /// Make a segment in use ready from its frontier to its end.
-    Rest(Arc<Segment>),
-    /// Have the next segment ready.
+    /// Preallocate and zero the current segment from its frontier to its end.
+    ZeroRemainder(Arc<Segment>),
+    /// Prepare the next segment.
     Prepare,
-    /// Write the head into the ready segment and give it its name.
+    /// Write the header into the prepared segment and rename it.
     Install(Install),
-    /// A released segment: material for the next one.
+    /// Keep a released segment for reuse, or remove it.
     Recycle(PathBuf),
-    /// Try again what the disk had no space for.
+    /// Retry the requests that failed for lack of space.
     Retry,
 }
 
 #[derive(Debug)]
 struct Install {
-    name: Name,
-    head: AlignedBuf,
-    /// How long it has to be.
+    name: SegmentName,
+    header: AlignedBuf,
+    /// The minimum size of the segment.
     bytes: u64,
 }
 
-/// A segment under its name, or why there is none.
+/// The result of an `Install` job.
 pub(crate) type Installed = Result<Arc<Segment>, WalError>;
 
-/// What the worker tells beside its answers.
+/// The worker's status, shared with the writer.
 #[derive(Debug, Default)]
-struct Told {
-    /// There is no space for something that was asked for.
+struct WorkerStatus {
+    /// A request is pending for lack of space.
     full: AtomicBool,
-    /// Jobs that are through.
+    /// The number of finished jobs.
     done: AtomicU64,
 }
 
-/// What the worker does its work on.
+/// Runs the jobs and owns the temporary files.
 #[derive(Debug)]
 struct Worker {
     disk: Arc<dyn Disk>,
@@ -76,40 +74,40 @@ struct Worker {
     segment_bytes: u64,
     direct: bool,
     fsync: bool,
-    /// What was asked for and is not done: the next segment, its name.
-    next: bool,
+    /// Pending requests.
+    next_requested: bool,
     install: Option<Install>,
-    /// A segment under a temporary name that only lacks its head.
+    /// A prepared segment under a temporary name. It lacks only its header.
     ready: Option<(PathBuf, Segment)>,
-    /// A file under a temporary name whose blocks are there but hold old data.
+    /// A recycled file under a temporary name. Its blocks still hold old data.
     spare: Option<PathBuf>,
-    place: Place,
-    /// Nobody writes while the worker works, so it never waits for the writer.
+    progress: SharedProgress,
+    /// The worker runs on the writer's thread, so it must never wait for the writer.
     inline: bool,
     stop: Arc<AtomicBool>,
-    told: Arc<Told>,
-    wake: Wake,
+    status: Arc<WorkerStatus>,
+    notifier: Notifier,
 }
 
-/// How the worker is to work.
+/// The worker's configuration.
 #[derive(Debug)]
-pub(crate) struct Setup {
+pub(crate) struct PreparerConfig {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
     pub(crate) segment_bytes: u64,
-    /// The longest batch that is not a single record.
+    /// The batch size limit. Only a single record can exceed it.
     pub(crate) batch_bytes: u64,
     pub(crate) direct: bool,
     pub(crate) fsync: bool,
 }
 
 impl Worker {
-    /// Does a job, and what earlier ones left; answers if that made a segment.
-    fn work(&mut self, job: Job) -> Option<Installed> {
-        let mut rest = None;
+    /// Runs a job and any pending requests. Returns a result if an installation finished.
+    fn run(&mut self, job: Job) -> Option<Installed> {
+        let mut current = None;
         match job {
-            Job::Rest(segment) => rest = Some(segment),
-            Job::Prepare => self.next = true,
+            Job::ZeroRemainder(segment) => current = Some(segment),
+            Job::Prepare => self.next_requested = true,
             Job::Install(install) => self.install = Some(install),
             Job::Recycle(path) => {
                 if let Err(e) = self.recycle(&path) {
@@ -118,12 +116,12 @@ impl Worker {
             }
             Job::Retry => {}
         }
-        let (answer, full) = match self.satisfy(rest) {
+        let (result, full) = match self.run_pending(current) {
             Err(e) if e.is_full() => (None, Some(e)),
             Err(e) => (Some(Err(e)), None),
             Ok(installed) => (installed.map(Ok), None),
         };
-        let was_full = self.told.full.swap(full.is_some(), Ordering::Release);
+        let was_full = self.status.full.swap(full.is_some(), Ordering::Release);
         match &full {
             Some(e) if !was_full => {
                 log::warn!("no disk space for the next segment of the write-ahead log; free some space: {e}")
@@ -131,28 +129,28 @@ impl Worker {
             None if was_full => log::info!("the write-ahead log has disk space again"),
             _ => {}
         }
-        self.told.done.fetch_add(1, Ordering::Release);
+        self.status.done.fetch_add(1, Ordering::Release);
         if was_full || full.is_some() {
-            self.wake.notify();
+            self.notifier.notify();
         }
-        answer
+        result
     }
 
-    /// Does what was asked for, the most urgent first. An error is a full disk, or is the answer to `install`.
-    fn satisfy(&mut self, rest: Option<Arc<Segment>>) -> Result<Option<Arc<Segment>>, WalError> {
-        if let Some(segment) = rest {
-            match self.finish(&segment) {
+    /// Runs the pending requests, most urgent first. Any error but a full disk is reported to the writer.
+    fn run_pending(&mut self, current: Option<Arc<Segment>>) -> Result<Option<Arc<Segment>>, WalError> {
+        if let Some(segment) = current {
+            match self.zero_remainder(&segment) {
                 Err(e) if e.is_full() => {
-                    // The writer may use what space there is: it keeps a batch that finds none. The log counts as full
-                    // until there is space for a whole segment.
-                    segment.set_frontier(ALL);
-                    self.next = true;
-                    self.wake.notify();
+                    // Let the writer use the remaining space: it retries batches that fail. The log counts as full
+                    // until a whole segment fits.
+                    segment.set_frontier(NO_FRONTIER);
+                    self.next_requested = true;
+                    self.notifier.notify();
                 }
                 finished => finished?,
             }
         }
-        if self.next {
+        if self.next_requested {
             match self.prepare() {
                 Err(e) if e.is_full() => return Err(e),
                 Err(e) => {
@@ -160,7 +158,7 @@ impl Worker {
                 }
                 Ok(()) => {}
             }
-            self.next = false;
+            self.next_requested = false;
         }
         let Some(install) = self.install.take() else { return Ok(None) };
         match self.install(&install) {
@@ -172,20 +170,21 @@ impl Worker {
         }
     }
 
-    fn finish(&self, segment: &Segment) -> Result<(), WalError> {
+    fn zero_remainder(&self, segment: &Segment) -> Result<(), WalError> {
         let mut at = segment.frontier();
         if at >= self.segment_bytes {
             return Ok(());
         }
-        // The system reports a lost write once to each open file. So this one has its own: were it to share the
-        // writer's, a sync here could take the report of a lost batch, and the writer's own sync would succeed.
-        let own = self.disk.open(segment.path(), Open::Existing).map_err(io_error("open", segment.path()))?;
-        let sync = || if self.fsync { segment.sync_as(&*own) } else { Ok(()) };
+        // The kernel reports a writeback error once per open file. With the writer's descriptor, a sync here could
+        // consume the error of a lost batch, and the writer's own sync would then succeed.
+        let separate =
+            self.disk.open(segment.path(), Open::Existing).map_err(io_error("open", segment.path()))?;
+        let sync = || if self.fsync { segment.sync_through(&*separate) } else { Ok(()) };
         let reserved = segment.reserve(at, self.segment_bytes)?;
         while at < self.segment_bytes && !self.stopped() {
-            let end = (at + step(self.segment_bytes)).min(self.segment_bytes);
-            if self.batches_are_large(pace::rest(end)) && reserved {
-                self.lengthen(segment)?;
+            let end = (at + zeroing_step(self.segment_bytes)).min(self.segment_bytes);
+            if self.batches_are_large(pace::current_segment_threshold(end)) && reserved {
+                self.extend(segment)?;
                 sync()?;
                 at = self.segment_bytes;
             } else {
@@ -193,8 +192,8 @@ impl Worker {
                 sync()?;
                 at = end;
             }
-            segment.set_frontier(if at < self.segment_bytes { at } else { ALL });
-            self.wake.notify();
+            segment.set_frontier(if at < self.segment_bytes { at } else { NO_FRONTIER });
+            self.notifier.notify();
         }
         Ok(())
     }
@@ -203,10 +202,11 @@ impl Worker {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// Waits for the writer, unless it may wait for the worker: a log that counts as full takes hardly anything.
+    /// Waits until the writer reaches `used`, then returns whether batches are large. Does not wait while the log is
+    /// full: the writer then barely advances and may be waiting for the worker.
     fn batches_are_large(&self, used: u64) -> bool {
-        let at_once = self.inline || self.told.full.load(Ordering::Relaxed);
-        self.place.wait_for(if at_once { 0 } else { used })
+        let skip_wait = self.inline || self.status.full.load(Ordering::Relaxed);
+        self.progress.wait_for(if skip_wait { 0 } else { used })
     }
 
     /// Writes zeros and makes them durable.
@@ -215,17 +215,17 @@ impl Worker {
         if self.fsync { segment.sync() } else { Ok(()) }
     }
 
-    /// A write inside of the file's length is cheaper than one that moves it.
-    fn lengthen(&self, segment: &Segment) -> Result<(), WalError> {
+    /// Extends the file to the segment size. A write that changes the file's length is more expensive.
+    fn extend(&self, segment: &Segment) -> Result<(), WalError> {
         let file = segment.file();
-        if file.len().map_err(io_error("measure", segment.path()))? < self.segment_bytes {
-            file.set_len(self.segment_bytes).map_err(io_error("lengthen", segment.path()))?;
+        if file.len().map_err(io_error("stat", segment.path()))? < self.segment_bytes {
+            file.set_len(self.segment_bytes).map_err(io_error("extend", segment.path()))?;
         }
         Ok(())
     }
 
     fn sync_dir(&self) -> Result<(), WalError> {
-        self.disk.sync_dir(&self.dir).map_err(io_error("sync folder", &self.dir))
+        self.disk.sync_dir(&self.dir).map_err(io_error("sync directory", &self.dir))
     }
 
     /// A temporary name that is not in use: two are enough.
@@ -240,29 +240,29 @@ impl Worker {
             return Ok(());
         }
         let path = self.spare.take().unwrap_or_else(|| self.temporary_name());
-        match self.make(&path) {
+        match self.preallocate(&path) {
             Ok(segment) if !self.stopped() => self.ready = Some((path, segment)),
-            made => {
-                // A start takes it as material as well.
+            result => {
+                // Keep the file for the next attempt, or for the next process.
                 self.spare = Some(path);
-                made?;
+                result?;
             }
         }
         Ok(())
     }
 
-    /// Makes a file read as zeros, as long as a segment and with all its space; its frontier says how far real zeros
-    /// were written.
-    fn make(&self, path: &Path) -> Result<Segment, WalError> {
+    /// Turns a file into a preallocated segment that reads as zeros. Its frontier marks the end of the zeros that were
+    /// physically written.
+    fn preallocate(&self, path: &Path) -> Result<Segment, WalError> {
         let segment = Segment::open(&*self.disk, path, Open::OpenOrCreate, self.direct)?;
-        let set_len = |len: u64| segment.file().set_len(len).map_err(io_error("cut", path));
-        let len = segment.file().len().map_err(io_error("measure", path))?;
+        let set_len = |len: u64| segment.file().set_len(len).map_err(io_error("truncate", path));
+        let len = segment.file().len().map_err(io_error("stat", path))?;
         if len > self.segment_bytes {
             set_len(self.segment_bytes)?;
         }
         match self.fill(&segment, len) {
             Err(e) if e.is_full() && len < self.segment_bytes => {
-                // What there was left may be needed by somebody who can do with less.
+                // Free the partial allocation: a smaller write may need the space.
                 set_len(len)?;
                 Err(e)
             }
@@ -277,32 +277,32 @@ impl Worker {
         let mut at = 0;
         while at < self.segment_bytes && !self.stopped() {
             segment.set_frontier(at);
-            let end = (at + step(self.segment_bytes)).min(self.segment_bytes);
-            if self.batches_are_large(pace::next(end, self.segment_bytes))
+            let end = (at + zeroing_step(self.segment_bytes)).min(self.segment_bytes);
+            if self.batches_are_large(pace::next_segment_threshold(end, self.segment_bytes))
                 && segment.reserve(at, self.segment_bytes)?
             {
-                return self.lengthen(segment);
+                return self.extend(segment);
             }
             self.zero(segment, at, end)?;
             at = end;
         }
-        segment.set_frontier(ALL);
+        segment.set_frontier(NO_FRONTIER);
         Ok(())
     }
 
     fn install(&mut self, install: &Install) -> Result<Arc<Segment>, WalError> {
         self.prepare()?;
-        let (_, segment) = self.ready.as_ref().ok_or_else(thread_gone)?;
+        let (_, segment) = self.ready.as_ref().ok_or_else(thread_exited)?;
         if install.bytes > self.segment_bytes {
             segment.reserve(self.segment_bytes, install.bytes)?;
         }
-        segment.write(&install.head, 0)?;
+        segment.write(&install.header, 0)?;
         if self.fsync {
             segment.sync()?;
         }
-        // Only now: where a write takes new space the head may find none, and is tried again.
-        let (path, segment) = self.ready.take().ok_or_else(thread_gone)?;
-        let Name { path: name, .. } = &install.name;
+        // Take the segment only now. On a copy-on-write file system the header write may fail and be retried.
+        let (path, segment) = self.ready.take().ok_or_else(thread_exited)?;
+        let SegmentName { path: name, .. } = &install.name;
         self.disk.rename(&path, name).map_err(io_error("rename", &path))?;
         self.sync_dir()?;
         Ok(Arc::new(segment.renamed(name)))
@@ -316,12 +316,12 @@ impl Worker {
             self.disk.rename(path, &spare).map_err(io_error("rename", path))?;
             self.spare = Some(spare);
         }
-        // Only then may its blocks change: a segment that has its name must have its content.
+        // The rename must be durable before the blocks are overwritten, or a crash could leave an empty `.wal` file.
         self.sync_dir()
     }
 
-    /// Files that an earlier process prepared or took back: one is kept as material.
-    fn adopt(&mut self) -> Result<(), WalError> {
+    /// Keeps one temporary file of an earlier process for reuse, and removes the other.
+    fn adopt_temporary_files(&mut self) -> Result<(), WalError> {
         for n in ["0.tmp", "1.tmp"] {
             let path = self.dir.join(n);
             if !self.disk.exists(&path) {
@@ -336,138 +336,147 @@ impl Worker {
 }
 
 #[derive(Debug)]
-enum Seat {
+enum Executor {
     Thread { jobs: Option<Sender<Job>>, installed: Receiver<Installed>, thread: Option<JoinHandle<()>> },
     Inline { worker: Box<Worker>, installed: VecDeque<Installed> },
 }
 
-/// Where jobs are handed in.
+/// The writer's handle to the worker.
 #[derive(Debug)]
 pub(crate) struct Preparer {
-    seat: Seat,
+    executor: Executor,
     pace: Pace,
-    /// Jobs handed in.
-    given: u64,
+    /// The number of submitted jobs.
+    submitted: u64,
     stop: Arc<AtomicBool>,
-    told: Arc<Told>,
+    status: Arc<WorkerStatus>,
 }
 
 impl Preparer {
-    /// Starts the worker: on a thread for real files.
-    pub(crate) fn start(setup: Setup, wake: Wake, thread: bool) -> Result<Preparer, WalError> {
-        let Setup { disk, dir, segment_bytes, batch_bytes, direct, fsync } = setup;
-        let (stop, told) = (Arc::new(AtomicBool::new(false)), Arc::new(Told::default()));
-        let place = Place::new();
+    /// Starts the worker, on its own thread if `thread` is true.
+    pub(crate) fn start(
+        config: PreparerConfig,
+        notifier: Notifier,
+        thread: bool,
+    ) -> Result<Preparer, WalError> {
+        let PreparerConfig { disk, dir, segment_bytes, batch_bytes, direct, fsync } = config;
+        let (stop, status) = (Arc::new(AtomicBool::new(false)), Arc::new(WorkerStatus::default()));
+        let progress = SharedProgress::new();
         let mut worker = Worker {
             disk,
             dir: dir.clone(),
             segment_bytes,
             direct,
             fsync,
-            next: false,
+            next_requested: false,
             install: None,
             ready: None,
             spare: None,
-            place: place.clone(),
+            progress: progress.clone(),
             inline: !thread,
             stop: stop.clone(),
-            told: told.clone(),
-            wake,
+            status: status.clone(),
+            notifier,
         };
-        worker.adopt()?;
-        let seat = if thread {
+        worker.adopt_temporary_files()?;
+        let executor = if thread {
             let (jobs, inbox) = channel::<Job>();
             let (outbox, installed) = channel();
             let body = move || {
                 for job in inbox {
-                    if let Some(answer) = worker.work(job) {
-                        if outbox.send(answer).is_err() {
+                    if let Some(result) = worker.run(job) {
+                        if outbox.send(result).is_err() {
                             return;
                         }
-                        worker.wake.notify();
+                        worker.notifier.notify();
                     }
                 }
             };
             let thread = std::thread::Builder::new().name("wal-prepare".into()).spawn(body);
             let thread = thread.map_err(io_error("start a thread for", &dir))?;
-            Seat::Thread { jobs: Some(jobs), installed, thread: Some(thread) }
+            Executor::Thread { jobs: Some(jobs), installed, thread: Some(thread) }
         } else {
-            Seat::Inline { worker: Box::new(worker), installed: VecDeque::new() }
+            Executor::Inline { worker: Box::new(worker), installed: VecDeque::new() }
         };
-        let pace = Pace::new(place, segment_bytes, batch_bytes);
-        Ok(Preparer { seat, pace, given: 0, stop, told })
+        let pace = Pace::new(progress, segment_bytes, batch_bytes);
+        Ok(Preparer { executor, pace, submitted: 0, stop, status })
     }
 
-    fn hand_in(&mut self, job: Job) -> Result<(), WalError> {
-        self.given += 1;
-        match &mut self.seat {
-            Seat::Thread { jobs, .. } => {
-                let jobs = jobs.as_ref().ok_or_else(thread_gone)?;
-                jobs.send(job).map_err(|_| thread_gone())
+    fn submit(&mut self, job: Job) -> Result<(), WalError> {
+        self.submitted += 1;
+        match &mut self.executor {
+            Executor::Thread { jobs, .. } => {
+                let jobs = jobs.as_ref().ok_or_else(thread_exited)?;
+                jobs.send(job).map_err(|_| thread_exited())
             }
-            Seat::Inline { worker, installed } => {
-                installed.extend(worker.work(job));
+            Executor::Inline { worker, installed } => {
+                installed.extend(worker.run(job));
                 Ok(())
             }
         }
     }
 
-    /// Whether the disk has no space for what was asked for.
+    /// Whether a request is pending for lack of space.
     pub(crate) fn is_full(&self) -> bool {
-        self.told.full.load(Ordering::Acquire)
+        self.status.full.load(Ordering::Acquire)
     }
 
-    /// Whether all jobs are through; what is lacking then is lacking because of a full disk.
+    /// Whether all jobs have finished. Any request that is still pending then waits for space.
     pub(crate) fn is_idle(&self) -> bool {
-        self.told.done.load(Ordering::Acquire) == self.given
+        self.status.done.load(Ordering::Acquire) == self.submitted
     }
 
-    /// The writer has used this much of its segment, or wants to.
-    pub(crate) fn used(&mut self, bytes: u64) {
-        self.pace.used(bytes);
+    /// Reports the offset that the writer has reached or is waiting to reach.
+    pub(crate) fn report_position(&mut self, bytes: u64) {
+        self.pace.report_position(bytes);
     }
 
-    /// The writer has submitted a batch.
-    pub(crate) fn batch(&mut self, bytes: u64) {
-        self.pace.batch(bytes);
+    /// Reports the size of a submitted batch.
+    pub(crate) fn record_batch(&mut self, bytes: u64) {
+        self.pace.record_batch(bytes);
     }
 
-    /// Whether blocks that were only allocated are as good as zeroed ones: batches are large.
-    pub(crate) fn takes_unwritten(&self) -> bool {
+    /// Whether batches are large enough to skip zeroing.
+    pub(crate) fn skips_zeroing(&self) -> bool {
         self.pace.large()
     }
 
-    /// Makes the segment in use ready from its frontier to its end.
-    pub(crate) fn rest(&mut self, segment: Arc<Segment>) -> Result<(), WalError> {
-        self.hand_in(Job::Rest(segment))
+    /// Preallocates and zeroes the current segment from its frontier to its end.
+    pub(crate) fn zero_remainder(&mut self, segment: Arc<Segment>) -> Result<(), WalError> {
+        self.submit(Job::ZeroRemainder(segment))
     }
 
     pub(crate) fn prepare(&mut self) -> Result<(), WalError> {
-        self.hand_in(Job::Prepare)
+        self.submit(Job::Prepare)
     }
 
-    /// Asks for the next segment, at least that long.
-    pub(crate) fn install(&mut self, name: Name, head: AlignedBuf, bytes: u64) -> Result<(), WalError> {
+    /// Requests the installation of the next segment, with a size of at least `bytes`.
+    pub(crate) fn install(
+        &mut self,
+        name: SegmentName,
+        header: AlignedBuf,
+        bytes: u64,
+    ) -> Result<(), WalError> {
         self.pace.hurry();
-        self.hand_in(Job::Install(Install { name, head, bytes }))
+        self.submit(Job::Install(Install { name, header, bytes }))
     }
 
     pub(crate) fn recycle(&mut self, path: PathBuf) -> Result<(), WalError> {
-        self.hand_in(Job::Recycle(path))
+        self.submit(Job::Recycle(path))
     }
 
-    /// Tries again what the disk had no space for.
+    /// Retries the requests that failed for lack of space.
     pub(crate) fn retry(&mut self) -> Result<(), WalError> {
-        self.hand_in(Job::Retry)
+        self.submit(Job::Retry)
     }
 
-    /// The segment that was asked for, when it is there.
+    /// Returns the requested segment once it is installed.
     pub(crate) fn installed(&mut self) -> Option<Installed> {
-        let installed = match &mut self.seat {
-            Seat::Thread { installed, .. } => installed.try_recv().ok(),
-            Seat::Inline { installed, .. } => installed.pop_front(),
+        let installed = match &mut self.executor {
+            Executor::Thread { installed, .. } => installed.try_recv().ok(),
+            Executor::Inline { installed, .. } => installed.pop_front(),
         }?;
-        self.pace.begin();
+        self.pace.start_segment();
         Some(installed)
     }
 }
@@ -476,10 +485,10 @@ impl Drop for Preparer {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         self.pace.hurry();
-        if let Seat::Thread { jobs, thread, .. } = &mut self.seat {
+        if let Executor::Thread { jobs, thread, .. } = &mut self.executor {
             *jobs = None;
             if let Some(thread) = thread.take() {
-                // A panic of the thread was reported where it happened.
+                // The panic hook has already reported any panic.
                 let _ = thread.join();
             }
         }

@@ -1,10 +1,10 @@
-//! Entries read back from the segments while the log goes on: for a member that lags behind what is kept in memory.
+//! Reads entries back from a live log, for a follower that lags behind the entries in memory.
 //!
-//! Promises: every checksum from the head of a segment to the entry was right, and an entry is handed out only with
-//! the term that the caller knows for its index, so one that a later leader replaced never is. Memory is bounded by
-//! what was asked for, one piece of a file and one record. It runs on any thread and holds up nobody.
+//! All checksums from the segment's header to the entry are verified. An entry is returned only if it has the term
+//! that the caller expects, so overwritten entries never are. Memory is bounded by the requested bytes, one chunk and
+//! one record. A reader runs on any thread and never blocks the writer.
 //!
-//! Whoever asks knows that the entries are durable: this never looks for the end of what is written.
+//! The caller must request only durable entries: the reader does not check where the durable part ends.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use trilith_proto::raftpb;
 
 use crate::error::io_error;
 use crate::names;
-use crate::record::{self, Frame, LENGTH_BYTES, Sums, fields, frame_len};
+use crate::record::{self, Checksums, Frame, LENGTH_BYTES, fields, frame_len};
 use crate::segment::Segment;
 use crate::{Wal, WalError};
 
-/// What is read of a file at once.
-const PIECE_BYTES: usize = 256 << 10;
+/// The size of one read.
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// A range of entries to be read back.
 #[derive(Debug)]
@@ -30,32 +30,32 @@ pub struct EntryReader {
     to: u64,
     /// The terms that begin in or before the range: (first index, term), ascending.
     terms: Vec<(u64, u64)>,
-    bytes_max: usize,
+    max_bytes: usize,
 }
 
 impl Wal {
-    /// A reader for the entries `from..to`, or as many of them as hold `bytes_max` bytes, and at least one. `terms`
-    /// says which term begins at which index, as far back as `from`. None when the log has given up the segments.
+    /// Creates a reader for the entries `from..to`. It stops once it has `max_bytes` bytes, but returns at least one
+    /// entry. `terms` lists (first index, term) back to `from`. Returns None if the segments have been released.
     pub fn entry_reader(
         &self,
         from: u64,
         to: u64,
         terms: Vec<(u64, u64)>,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> Option<EntryReader> {
-        let held = self.held();
-        let start = names::start_for(held.iter().map(|held| held.name.index), from)?;
-        let segments = held.range(start..).map(|held| held.segment.clone()).collect();
-        Some(EntryReader { dir: self.dir().to_owned(), segments, from, to, terms, bytes_max })
+        let retained = self.retained();
+        let start = names::replay_start(retained.iter().map(|retained| retained.name.index), from)?;
+        let segments = retained.range(start..).map(|retained| retained.segment.clone()).collect();
+        Some(EntryReader { dir: self.dir().to_owned(), segments, from, to, terms, max_bytes })
     }
 }
 
 impl EntryReader {
-    /// Reads them; the first is the one at `from`.
+    /// Reads the entries, starting at `from`.
     ///
     /// # Errors
-    /// `Io`, and `Missing` when the first is not there, or something before it is not as it was written: a segment
-    /// may have been recycled meanwhile.
+    /// `Io` if a read fails. `Missing` if the first entry is absent or a record is invalid, which happens when a
+    /// segment is recycled during the read.
     pub fn run(self) -> Result<Vec<raftpb::Entry>, WalError> {
         let mut found = Vec::new();
         let mut bytes = 0;
@@ -68,13 +68,13 @@ impl EntryReader {
                 }
                 bytes += entry.data.as_ref().map_or(0, Bytes::len);
                 found.push(entry);
-                if index + 1 >= self.to || bytes >= self.bytes_max {
+                if index + 1 >= self.to || bytes >= self.max_bytes {
                     return Ok(found);
                 }
             }
         }
         if found.is_empty() {
-            let what = format!("entry {} is not there", self.from);
+            let what = format!("entry {} is not in the log", self.from);
             return Err(WalError::Missing { path: self.dir, what });
         }
         Ok(found)
@@ -86,74 +86,75 @@ impl EntryReader {
     }
 }
 
-/// A walk over the records of a segment.
+/// A sequential scan over the records of a segment.
 struct Scan<'s> {
     segment: &'s Segment,
     len: u64,
-    /// A part of the file, where it begins there, and where the next record begins in it.
-    piece: Vec<u8>,
-    begins: u64,
+    chunk: Vec<u8>,
+    /// The offset from_proto `chunk` in the file.
+    chunk_offset: u64,
+    /// The offset from_proto the next record in `chunk`.
     at: usize,
-    sums: Sums,
+    checksums: Checksums,
 }
 
 impl Scan<'_> {
     fn new(segment: &Segment) -> Result<Scan<'_>, WalError> {
-        let len = segment.file().len().map_err(io_error("measure", segment.path()))?;
-        Ok(Scan { segment, len, piece: Vec::new(), begins: 0, at: 0, sums: Sums::default() })
+        let len = segment.file().len().map_err(io_error("stat", segment.path()))?;
+        Ok(Scan { segment, len, chunk: Vec::new(), chunk_offset: 0, at: 0, checksums: Checksums::default() })
     }
 
-    /// Makes sure that so many bytes of the file are at hand; false when it ends before.
-    fn have(&mut self, bytes: usize) -> Result<bool, WalError> {
-        if self.piece.len() - self.at >= bytes {
+    /// Buffers at least `bytes` bytes from the current position. Returns false if the file is too short.
+    fn fill_buffer(&mut self, bytes: usize) -> Result<bool, WalError> {
+        if self.chunk.len() - self.at >= bytes {
             return Ok(true);
         }
-        self.begins += self.at as u64;
-        if self.len - self.begins < bytes as u64 {
+        self.chunk_offset += self.at as u64;
+        if self.len - self.chunk_offset < bytes as u64 {
             return Ok(false);
         }
-        let len = (self.len - self.begins).min(bytes.max(PIECE_BYTES) as u64);
+        let len = (self.len - self.chunk_offset).min(bytes.max(CHUNK_BYTES) as u64);
         self.at = 0;
-        self.piece.resize(len as usize, 0);
-        let read = self.segment.file().read_exact_at(&mut self.piece, self.begins);
+        self.chunk.resize(len as usize, 0);
+        let read = self.segment.file().read_exact_at(&mut self.chunk, self.chunk_offset);
         read.map_err(io_error("read", self.segment.path()))?;
         Ok(true)
     }
 
     fn damaged(&self, what: &str) -> WalError {
-        let offset = self.begins + self.at as u64;
+        let offset = self.chunk_offset + self.at as u64;
         WalError::Missing {
             path: self.segment.path().to_owned(),
             what: format!("cannot be read back at offset {offset}: {what}"),
         }
     }
 
-    /// The next entry; None where nothing more is written.
+    /// Returns the next entry, or None at the end of the written part.
     fn next_entry(&mut self) -> Result<Option<raftpb::Entry>, WalError> {
         loop {
-            if !self.have(LENGTH_BYTES)? {
+            if !self.fill_buffer(LENGTH_BYTES)? {
                 return Ok(None);
             }
-            let length = self.piece[self.at..].first_chunk().copied().unwrap_or_default();
+            let length = self.chunk[self.at..].first_chunk().copied().unwrap_or_default();
             if length == [0; LENGTH_BYTES] {
                 return Ok(None);
             }
-            if !self.have(frame_len(length))? {
+            if !self.fill_buffer(frame_len(length))? {
                 return Err(self.damaged("a record runs beyond the end of the file"));
             }
-            let record = match record::parse(&self.piece, self.at) {
+            let record = match record::parse(&self.chunk, self.at) {
                 Frame::Record(record) => record,
                 Frame::End => return Ok(None),
-                Frame::Bad(fault) => return Err(self.damaged(fault.what)),
+                Frame::Bad(error) => return Err(self.damaged(error.what)),
             };
-            if !self.sums.crc_holds(&record) {
+            if !self.checksums.verify_crc(&record) {
                 return Err(self.damaged("a record's checksum is wrong"));
             }
-            if let Err(fault) = self.sums.types_hold(&record) {
-                return Err(self.damaged(fault.what));
+            if let Err(error) = self.checksums.verify_types(&record) {
+                return Err(self.damaged(error.what));
             }
             let entry = match record.kind {
-                record::ENTRY => Some(entry(record.data).ok_or_else(|| self.damaged("no entry"))?),
+                record::ENTRY => Some(entry(record.data).ok_or_else(|| self.damaged("malformed entry"))?),
                 _ => None,
             };
             self.at = record.end;

@@ -1,8 +1,7 @@
-//! Records and their frames: what a log file is made of, to the byte (docs/format-wal.md, "WAL: frames and records").
+//! Encodes and parses log records and their frames (docs/format-wal.md, "Frames and records").
 //!
-//! Promises: the encoder writes straight into the batch's buffer, and what it writes is what etcd's encoder would
-//! write for the same record. The parser never panics and never reads outside the bytes that it is given; it
-//! checks the shape of a frame, not its checksum (the reader keeps the running value).
+//! The encoder writes directly into the batch's buffer, and produces the same bytes as etcd's. The parser never panics
+//! and never reads outside its input. It checks only the structure of a frame; [`Checksums`] verifies the contents.
 
 use std::ops::Range;
 
@@ -17,16 +16,16 @@ pub(crate) const HARD_STATE: u64 = 3;
 pub(crate) const CRC: u64 = 4;
 pub(crate) const SNAPSHOT: u64 = 5;
 
-/// Bytes of the length field in front of a record; also what every frame is aligned to.
+/// The size of the length field before a record, and the alignment of frames.
 pub(crate) const LENGTH_BYTES: usize = 8;
 /// Batches begin and end at multiples of this.
 pub(crate) const BLOCK_BYTES: usize = ALIGNMENT;
-/// A crc record without data, with its frame.
-const MARK_BYTES: usize = 16;
-/// The shortest crc record that closes a batch: it has data.
-const FILLER_MIN: usize = 24;
-/// The longest: a smaller gap cannot hold one, so it takes the next block as well.
-pub(crate) const FILLER_MAX: usize = BLOCK_BYTES + FILLER_MIN - LENGTH_BYTES;
+/// The frame size of a crc record without data.
+const EMPTY_CRC_BYTES: usize = 16;
+/// The smallest padding record, which is the crc record that closes a batch.
+const MIN_PADDING_BYTES: usize = 24;
+/// The largest padding record. If the gap in a block is too small for one, it fills the next block too.
+pub(crate) const MAX_PADDING_BYTES: usize = BLOCK_BYTES + MIN_PADDING_BYTES - LENGTH_BYTES;
 
 const PAD_FLAG: u64 = 0x80;
 const TAG_1: u8 = 0x08;
@@ -35,7 +34,7 @@ const TAG_3: u8 = 0x18;
 const TAG_3_BYTES: u8 = 0x1a;
 const TAG_4_BYTES: u8 = 0x22;
 
-/// The few bytes that stand before a record's data, gathered on the stack.
+/// A stack buffer for the bytes that precede a record's payload.
 struct Prefix {
     bytes: [u8; 96],
     len: usize,
@@ -81,12 +80,12 @@ fn varint_len(value: u64) -> usize {
     (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
 }
 
-/// Upper bound of a frame whose record carries this many bytes of data, or an entry's.
+/// An upper bound on the frame size of a record or entry with `data` bytes of payload.
 pub(crate) fn frame_bound(data: usize) -> usize {
     data + 80
 }
 
-/// Encodes records one after the other and keeps the running CRC-32C over all their data.
+/// Encodes consecutive records and maintains the rolling CRC-32C over their data.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Encoder {
     pub(crate) crc: u32,
@@ -94,21 +93,21 @@ pub(crate) struct Encoder {
     types: u32,
 }
 
-/// A type goes into the sum of a batch's types as one byte.
+/// Adds a record type, as one byte, to the checksum of a batch's types.
 fn add_type(types: u32, kind: u64) -> u32 {
     crc32c::crc32c_append(types, &[kind as u8])
 }
 
 impl Encoder {
     pub(crate) fn entry(&mut self, out: &mut AlignedBuf, entry: &EntryRef<'_>) {
-        let mut head = Prefix::new();
-        head.field(TAG_1, entry.kind as u64);
-        head.field(TAG_2, entry.term);
-        head.field(TAG_3, entry.index);
+        let mut header = Prefix::new();
+        header.field(TAG_1, entry.kind as u64);
+        header.field(TAG_2, entry.term);
+        header.field(TAG_3, entry.index);
         if !entry.data.is_empty() {
-            head.field(TAG_4_BYTES, entry.data.len() as u64);
+            header.field(TAG_4_BYTES, entry.data.len() as u64);
         }
-        self.record(out, ENTRY, &head, entry.data);
+        self.record(out, ENTRY, &header, entry.data);
     }
 
     pub(crate) fn hard_state(&mut self, out: &mut AlignedBuf, term: u64, vote: u64, commit: u64) {
@@ -126,37 +125,37 @@ impl Encoder {
         self.record(out, METADATA, &data, &[]);
     }
 
-    /// A snapshot mark; the data is an encoded walpb.Snapshot.
+    /// Encodes a snapshot marker. `data` is an encoded walpb.Snapshot.
     pub(crate) fn snapshot(&mut self, out: &mut AlignedBuf, data: &[u8]) {
         self.record(out, SNAPSHOT, &[], data);
     }
 
-    /// The record that opens a segment: the running value and no data.
-    pub(crate) fn mark(&mut self, out: &mut AlignedBuf) {
-        self.filler(out, None);
+    /// Encodes the first record of a segment, which carries the rolling checksum and no data.
+    pub(crate) fn initial_crc(&mut self, out: &mut AlignedBuf) {
+        self.crc_record(out, None);
     }
 
-    /// Pads a buffer that begins at a block boundary to one with a crc record. Every batch ends with one, so
-    /// that a reader can count batches; it is never left out, even when the records end at a boundary by chance.
-    pub(crate) fn fill_block(&mut self, out: &mut AlignedBuf) {
+    /// Pads the buffer to a block boundary with a crc record. The record is added even if the buffer is already
+    /// aligned, because recovery counts batches by it.
+    pub(crate) fn pad_block(&mut self, out: &mut AlignedBuf) {
         debug_assert!(out.len().is_multiple_of(LENGTH_BYTES));
         let mut gap = out.len().next_multiple_of(BLOCK_BYTES) - out.len();
-        if gap < FILLER_MIN {
+        if gap < MIN_PADDING_BYTES {
             gap += BLOCK_BYTES;
         }
-        self.filler(out, Some(gap));
+        self.crc_record(out, Some(gap));
         debug_assert!(out.len().is_multiple_of(BLOCK_BYTES));
     }
 
-    /// A crc record that takes exactly `frame` bytes with its length field, its data the sum of the types and then zeros;
-    /// None for no data.
-    fn filler(&mut self, out: &mut AlignedBuf, frame: Option<usize>) {
+    /// Encodes a crc record whose frame is exactly `frame` bytes long. Its data is the checksum of the types, followed
+    /// by zeros. With None it has no data.
+    fn crc_record(&mut self, out: &mut AlignedBuf, frame: Option<usize>) {
         let types = std::mem::take(&mut self.types);
         let mut body = Prefix::new();
         body.field(TAG_1, CRC);
         body.field(TAG_2, u64::from(self.crc));
         let mut len = body.len;
-        let room = frame.unwrap_or(MARK_BYTES) - LENGTH_BYTES;
+        let room = frame.unwrap_or(EMPTY_CRC_BYTES) - LENGTH_BYTES;
         if frame.is_some() {
             let left = room - body.len - 1;
             let data = (0..=2).map(|n| left - 1 - n).find(|d| varint_len(*d as u64) + d <= left);
@@ -190,14 +189,14 @@ impl Encoder {
     }
 }
 
-/// The length field of a record of that many bytes: low 56 bits the length, top byte the padding.
+/// Builds the length field of a record: the low 56 bits hold the length, and the top byte the padding.
 fn length_field(len: usize) -> u64 {
     let pad = (LENGTH_BYTES - len % LENGTH_BYTES) % LENGTH_BYTES;
     let top = if pad == 0 { 0 } else { PAD_FLAG | pad as u64 };
     len as u64 | top << 56
 }
 
-/// Bytes of the frame that begins with this length field, if that is one.
+/// The size of the frame that begins with this length field. The field is not validated.
 pub(crate) fn frame_len(field: [u8; LENGTH_BYTES]) -> usize {
     let field = u64::from_le_bytes(field);
     LENGTH_BYTES + (field & ((1 << 56) - 1)) as usize + (field >> 56 & 7) as usize
@@ -209,7 +208,7 @@ pub(crate) struct Record<'a> {
     pub(crate) kind: u64,
     pub(crate) crc: u32,
     pub(crate) data: &'a [u8],
-    /// Where the data stands in the file.
+    /// The offset of `data` in the file.
     pub(crate) data_at: usize,
     /// Where the next frame begins.
     pub(crate) end: usize,
@@ -217,7 +216,7 @@ pub(crate) struct Record<'a> {
 
 /// Why no record could be parsed.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Fault {
+pub(crate) struct ParseError {
     pub(crate) what: &'static str,
     /// The byte at which the parser gave up; at or beyond the end of the file when bytes are missing.
     pub(crate) at: usize,
@@ -228,7 +227,7 @@ pub(crate) enum Frame<'a> {
     /// A zero length or the end of the file: nothing was written from here on.
     End,
     Record(Record<'a>),
-    Bad(Fault),
+    Bad(ParseError),
 }
 
 /// Parses the frame that begins at `at`, which is a multiple of 8.
@@ -238,7 +237,7 @@ pub(crate) fn parse(file: &[u8], at: usize) -> Frame<'_> {
         if rest.iter().all(|b| *b == 0) {
             return Frame::End;
         }
-        return Frame::Bad(Fault { what: "length field cut off", at: file.len() });
+        return Frame::Bad(ParseError { what: "length field cut off", at: file.len() });
     };
     let field = u64::from_le_bytes(*field);
     if field == 0 {
@@ -246,18 +245,18 @@ pub(crate) fn parse(file: &[u8], at: usize) -> Frame<'_> {
     }
     match parse_frame(file, at, field) {
         Ok(record) => Frame::Record(record),
-        Err(fault) => Frame::Bad(fault),
+        Err(error) => Frame::Bad(error),
     }
 }
 
-fn parse_frame(file: &[u8], at: usize, field: u64) -> Result<Record<'_>, Fault> {
+fn parse_frame(file: &[u8], at: usize, field: u64) -> Result<Record<'_>, ParseError> {
     let (top, len) = (field >> 56, field & ((1 << 56) - 1));
     let pad = top & 7;
-    let shape = top == 0 || top == PAD_FLAG | pad && pad != 0;
-    if !shape || len == 0 || !(len + pad).is_multiple_of(LENGTH_BYTES as u64) {
-        return Err(Fault { what: "malformed length field", at });
+    let valid_padding = top == 0 || top == PAD_FLAG | pad && pad != 0;
+    if !valid_padding || len == 0 || !(len + pad).is_multiple_of(LENGTH_BYTES as u64) {
+        return Err(ParseError { what: "malformed length field", at });
     }
-    // A length of 56 bits fits a usize wherever this runs; the sum cannot overflow.
+    // A 56-bit length fits a usize on all supported targets, so the sum cannot overflow.
     let body_end = at + LENGTH_BYTES + len as usize;
     let end = body_end + pad as usize;
     let mut cursor = Cursor { file, at: at + LENGTH_BYTES, end: body_end, length_at: None };
@@ -266,32 +265,32 @@ fn parse_frame(file: &[u8], at: usize, field: u64) -> Result<Record<'_>, Fault> 
         match (number, value) {
             (1, Value::Number(n)) => kind = n,
             (2, Value::Number(n)) => {
-                crc = u32::try_from(n).map_err(|_| cursor.fault("checksum is wider than 32 bits"))?;
+                crc = u32::try_from(n).map_err(|_| cursor.error("checksum is wider than 32 bits"))?;
             }
             (3, Value::Bytes(range)) => data = range,
-            (1..=3, _) => return Err(cursor.fault("a field of the record has the wrong wire type")),
+            (1..=3, _) => return Err(cursor.error("a field of the record has the wrong wire type")),
             _ => {}
         }
     }
     if end > file.len() {
-        return Err(Fault { what: "record runs beyond the end of the file", at: file.len() });
+        return Err(ParseError { what: "record runs beyond the end of the file", at: file.len() });
     }
     Ok(Record { kind, crc, data: &file[data.clone()], data_at: data.start, end })
 }
 
-/// Parses the message of a record: fields 1 to N are numbers, field N + 1 is bytes.
+/// Parses the message in a record. Fields 1 to N are varints, and field N + 1 is bytes.
 ///
-/// Fields that the writer left out are zero or None, as protobuf has it: etcd writes zeros up to 3.6 and omits them from 3.7
-/// on. Numbers that this version does not know are skipped. None if this is no protobuf, or has bytes in another field: the
-/// record's checksum does not cover its type, so those may belong to a message of another type.
+/// Omitted fields are zero or None: etcd writes zero fields up to 3.6 and omits them from 3.7 on. Unknown numeric
+/// fields are skipped. Returns None for invalid protobuf, and for bytes in any other field. The checksum does not
+/// cover the record's type, so such a message may be of another type.
 pub(crate) fn fields<const N: usize>(data: &[u8]) -> Option<([u64; N], Option<&[u8]>)> {
     let mut cursor = Cursor { file: data, at: 0, end: data.len(), length_at: None };
     let (mut numbers, mut bytes) = ([0; N], None);
     while let Some((number, value)) = cursor.field().ok()? {
-        let place = usize::try_from(number - 1).ok()?;
+        let slot = usize::try_from(number - 1).ok()?;
         match value {
-            Value::Number(n) => numbers.iter_mut().skip(place).take(1).for_each(|number| *number = n),
-            Value::Bytes(range) if place == N => bytes = Some(&data[range]),
+            Value::Number(n) => numbers.iter_mut().skip(slot).take(1).for_each(|number| *number = n),
+            Value::Bytes(range) if slot == N => bytes = Some(&data[range]),
             Value::Bytes(_) => return None,
             Value::Fixed => {}
         }
@@ -299,17 +298,17 @@ pub(crate) fn fields<const N: usize>(data: &[u8]) -> Option<([u64; N], Option<&[
     Some((numbers, bytes.filter(|bytes| !bytes.is_empty())))
 }
 
-/// What the sums of a log say of its records, one after the other.
+/// Verifies the checksums of consecutive records.
 #[derive(Debug, Default)]
-pub(crate) struct Sums {
-    /// The running value; None before the first crc record.
+pub(crate) struct Checksums {
+    /// The rolling checksum; None before the first crc record.
     crc: Option<u32>,
     types: u32,
 }
 
-impl Sums {
-    /// Moves the running value over a record if that agrees with it.
-    pub(crate) fn crc_holds(&mut self, record: &Record<'_>) -> bool {
+impl Checksums {
+    /// Verifies a record's checksum, and advances the rolling checksum if it matches.
+    pub(crate) fn verify_crc(&mut self, record: &Record<'_>) -> bool {
         let next = match (self.crc, record.kind) {
             (None, CRC) => record.crc,
             (None, _) => return false,
@@ -322,22 +321,22 @@ impl Sums {
         next == record.crc
     }
 
-    /// The running value does not cover types, so the record that closes a batch of ours has a sum of them. In etcd's logs
-    /// no crc record has data.
-    pub(crate) fn types_hold(&mut self, record: &Record<'_>) -> Result<(), Fault> {
+    /// Verifies the checksum of record types in the record that closes a batch. The rolling checksum does not cover
+    /// types. etcd's crc records have no data, so they always pass.
+    pub(crate) fn verify_types(&mut self, record: &Record<'_>) -> Result<(), ParseError> {
         if record.kind != CRC {
             self.types = add_type(self.types, record.kind);
             return Ok(());
         }
         if !record.data.is_empty() && !record.data.starts_with(&self.types.to_le_bytes()) {
-            let what = "the types of a batch's records are not those that were written";
-            return Err(Fault { what, at: record.data_at + size_of::<u32>() - 1 });
+            let what = "the checksum of a batch's record types is wrong";
+            return Err(ParseError { what, at: record.data_at + size_of::<u32>() - 1 });
         }
         self.types = 0;
         Ok(())
     }
 
-    /// Goes on behind the records that were read.
+    /// An encoder that continues after the verified records.
     pub(crate) fn encoder(&self) -> Encoder {
         Encoder { crc: self.crc.unwrap_or(0), types: self.types }
     }
@@ -346,48 +345,48 @@ impl Sums {
 /// The value of a protobuf field.
 enum Value {
     Number(u64),
-    /// Where the bytes stand in the file.
+    /// The range of the bytes in the file.
     Bytes(Range<usize>),
     /// 4 or 8 bytes, which no message of the log has; skipped.
     Fixed,
 }
 
-/// Reads the protobuf fields of a record, and knows at which byte it failed.
+/// Reads the protobuf fields of a record and tracks the offset for errors.
 struct Cursor<'a> {
     file: &'a [u8],
     at: usize,
     end: usize,
-    /// The last byte of the length of the first bytes field. Every writer puts that field last, so whatever is wrong behind
-    /// it is wrong because of this length.
+    /// The offset of the last length byte of the first bytes field. All writers put that field last, so any later
+    /// parse error is attributed to this length.
     length_at: Option<usize>,
 }
 
 impl Cursor<'_> {
     /// A fault at the byte read last.
-    fn fault(&self, what: &'static str) -> Fault {
-        Fault { what, at: self.length_at.unwrap_or(self.at - 1) }
+    fn error(&self, what: &'static str) -> ParseError {
+        ParseError { what, at: self.length_at.unwrap_or(self.at - 1) }
     }
 
-    fn byte(&mut self) -> Result<u8, Fault> {
+    fn byte(&mut self) -> Result<u8, ParseError> {
         if self.at >= self.end {
-            return Err(self.fault("record ends inside a field"));
+            return Err(self.error("record ends inside a field"));
         }
         let Some(byte) = self.file.get(self.at) else {
             let at = self.length_at.unwrap_or(self.file.len());
-            return Err(Fault { what: "record runs beyond the end of the file", at });
+            return Err(ParseError { what: "record runs beyond the end of the file", at });
         };
         self.at += 1;
         Ok(*byte)
     }
 
     /// The next field and its number, which is never 0; None at the end.
-    fn field(&mut self) -> Result<Option<(u64, Value)>, Fault> {
+    fn field(&mut self) -> Result<Option<(u64, Value)>, ParseError> {
         if self.at >= self.end {
             return Ok(None);
         }
         let tag = self.varint()?;
         let value = match tag & 7 {
-            _ if tag >> 3 == 0 => return Err(self.fault("a field of the record has no number")),
+            _ if tag >> 3 == 0 => return Err(self.error("a field of the record has no number")),
             0 => Value::Number(self.varint()?),
             2 => Value::Bytes(self.bytes()?),
             wire @ (1 | 5) => {
@@ -396,16 +395,16 @@ impl Cursor<'_> {
                 }
                 Value::Fixed
             }
-            _ => return Err(self.fault("a field of the record has an unknown wire type")),
+            _ => return Err(self.error("a field of the record has an unknown wire type")),
         };
         Ok(Some((tag >> 3, value)))
     }
 
-    fn bytes(&mut self) -> Result<Range<usize>, Fault> {
+    fn bytes(&mut self) -> Result<Range<usize>, ParseError> {
         let len = self.varint()?;
         self.length_at.get_or_insert(self.at - 1);
         if len > (self.end - self.at) as u64 {
-            return Err(self.fault("bytes of the record are longer than the record"));
+            return Err(self.error("a field is longer than its record"));
         }
         let start = self.at;
         // At most the distance to the end, which is a usize.
@@ -413,7 +412,7 @@ impl Cursor<'_> {
         Ok(start..self.at)
     }
 
-    fn varint(&mut self) -> Result<u64, Fault> {
+    fn varint(&mut self) -> Result<u64, ParseError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
@@ -425,7 +424,7 @@ impl Cursor<'_> {
                 return Ok(value);
             }
         }
-        Err(self.fault("a number of the record is wider than 64 bits"))
+        Err(self.error("a varint of the record is wider than 64 bits"))
     }
 }
 
@@ -441,8 +440,8 @@ mod tests {
                 let mut encoder = Encoder { crc, types: 0x0403_0201 };
                 let mut out = AlignedBuf::with_capacity(0);
                 out.pad_to(len);
-                encoder.fill_block(&mut out);
-                assert!(out.len().is_multiple_of(BLOCK_BYTES) && out.len() - len <= FILLER_MAX);
+                encoder.pad_block(&mut out);
+                assert!(out.len().is_multiple_of(BLOCK_BYTES) && out.len() - len <= MAX_PADDING_BYTES);
                 let Frame::Record(record) = parse(&out, len) else { panic!("gap at {len}") };
                 assert_eq!((record.kind, record.crc, record.end), (CRC, crc, out.len()));
                 let (types, zeros) = record.data.split_at(4);
@@ -452,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_back_and_stay_below_the_bound() {
+    fn entries_round_trip_within_the_frame_bound() {
         let mut encoder = Encoder { crc: 7, types: 0 };
         for len in [0usize, 1, 7, 8, 100, 127, 128, 20_000, 3_000_000] {
             let data = vec![0xab; len];
@@ -469,9 +468,9 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_the_shortest_crc_record() {
+    fn the_initial_crc_record_has_no_data() {
         let mut out = AlignedBuf::with_capacity(0);
-        Encoder::default().mark(&mut out);
+        Encoder::default().initial_crc(&mut out);
         assert_eq!(out[..], [4, 0, 0, 0, 0, 0, 0, 0x84, 8, 4, 16, 0, 0, 0, 0, 0]);
     }
 }

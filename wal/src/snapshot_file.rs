@@ -1,30 +1,30 @@
-//! The snapshot files that etcd keeps beside its database: a raft snapshot with its CRC-32C.
+//! Encodes and decodes etcd's `.snap` files, which hold a raft snapshot and its CRC-32C.
 //!
-//! Their names are the term and the index of the snapshot, and mark the same entry as a snapshot record of the log.
+//! A file's name consists of the snapshot's term and index, and matches a snapshot marker in the log.
 
 use std::path::Path;
 
 use prost::Message;
 use trilith_proto::{raftpb, snappb};
 
-/// The name of the file of a snapshot.
+/// The file name of a snapshot.
 pub fn name(term: u64, index: u64) -> String {
     format!("{term:016x}-{index:016x}.snap")
 }
 
-/// Term and index from a file's name; None for other files.
+/// Parses (term, index) from a snapshot's file name. Returns None for other files.
 pub fn parse_name(path: &Path) -> Option<(u64, u64)> {
     let (term, index) = path.file_name()?.to_str()?.strip_suffix(".snap")?.split_once('-')?;
     Some((u64::from_str_radix(term, 16).ok()?, u64::from_str_radix(index, 16).ok()?))
 }
 
-/// The content of a snapshot's file.
+/// Encodes the contents of a snapshot file.
 pub fn encode(snapshot: &raftpb::Snapshot) -> Vec<u8> {
     let data = snapshot.encode_to_vec();
     snappb::Snapshot { crc: Some(crc32c::crc32c(&data)), data: Some(data.into()) }.encode_to_vec()
 }
 
-/// The snapshot in a file. Errors: what is wrong with the file.
+/// Decodes a snapshot file. The error describes the damage.
 pub fn decode(bytes: &[u8]) -> Result<raftpb::Snapshot, String> {
     let frame = snappb::Snapshot::decode(bytes).map_err(|error| error.to_string())?;
     if crc32c::crc32c(frame.data()) != frame.crc() {
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_back_and_every_changed_byte_is_noticed() {
+    fn a_file_round_trips_and_every_flipped_byte_is_detected() {
         let metadata = raftpb::SnapshotMetadata { index: Some(300), term: Some(7), ..Default::default() };
         let snapshot = raftpb::Snapshot { data: Some("members".into()), metadata: Some(metadata) };
         let bytes = encode(&snapshot);

@@ -9,15 +9,15 @@ pub const SYNC_BUCKETS_MICROS: [u64; 20] = [
     1_024_000, 2_048_000, 4_096_000, 8_192_000,
 ];
 
-/// etcd's limit for a sync of the log: one that takes longer is logged.
+/// Syncs that take longer are logged, as in etcd.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
-/// How often a sync took how long.
+/// A histogram of sync durations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SyncTimes {
     /// Syncs per bucket of [`SYNC_BUCKETS_MICROS`], not cumulative; the last one counts those above all bounds.
     pub counts: [u64; SYNC_BUCKETS_MICROS.len() + 1],
-    /// All times together, in microseconds.
+    /// The sum of all durations, in microseconds.
     pub sum_micros: u64,
 }
 
@@ -37,7 +37,7 @@ impl SyncTimes {
     }
 }
 
-/// How long a sync took, if that is to be logged, as Go prints it: `1.5s`, `2m3.000001s`.
+/// Formats the duration of a slow sync as Go does: `1.5s`, `2m3.000001s`. Returns None for a fast one.
 fn slow(took: Duration) -> Option<String> {
     if took <= SLOW_SYNC {
         return None;
@@ -53,10 +53,10 @@ fn slow(took: Duration) -> Option<String> {
 pub struct Stats {
     /// Bytes of batches written and durable, with their padding.
     pub bytes_written: u64,
-    /// Batches made durable by a sync of their own.
+    /// The number of synced batches.
     pub syncs: u64,
-    /// Times of those syncs; on io_uring of write and sync together, which are one call there. Empty on a
-    /// simulated disk, which has no clock.
+    /// The durations of those syncs. With io_uring they include the write, since both are one operation. Empty on a
+    /// simulated disk.
     pub sync_times: SyncTimes,
 }
 

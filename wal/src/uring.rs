@@ -1,10 +1,11 @@
-//! Batches through io_uring: O_DIRECT writes with RWF_DSYNC, driven inline from the caller's thread. The one file
-//! of this crate with unsafe code.
+//! Writes batches through io_uring with O_DIRECT and RWF_DSYNC, driven from the caller's thread. This is the crate's
+//! only file with unsafe code.
 //!
-//! Promises: a batch counts as done when the completions of all its bytes came; a short write is resubmitted from
-//! its last whole block, and what the kernel does not take for now stays queued until the next call. Every buffer and
-//! descriptor that the kernel may still use is owned by this module until its completion came; dropping it waits for
-//! them. Writes are never linked to anything, and there is no thread of the kernel that polls.
+//! A batch completes when all its bytes are written. A short write resumes after its last complete block. Submissions
+//! that a busy kernel rejects stay queued until the next call.
+//!
+//! This module owns every buffer and descriptor that the kernel may still use, and waits for their completions on
+//! drop. It uses neither linked operations nor SQPOLL.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -18,40 +19,45 @@ use rustix::io::ReadWriteFlags;
 use trilith_disk::{ALIGNMENT, AlignedBuf};
 use trilith_disk::{Disk, Open};
 
-use crate::io::{Batch, BatchIo, Done, Wake};
+use crate::io::{Batch, BatchIo, Completion, Notifier};
 use crate::segment::Segment;
 use crate::{MAX_IN_FLIGHT, WalError};
 
 const RING_ENTRIES: u32 = 8;
 
 #[derive(Debug)]
-struct Flight {
+struct PendingWrite {
     batch: Batch,
     /// Bytes of the batch that earlier completions covered; a multiple of the block size.
     written: usize,
     started: Instant,
 }
 
-/// A ring and the batches that it works on.
+/// An io_uring instance and its writes in flight.
 pub(crate) struct Uring {
     ring: IoUring,
-    flights: [Option<Flight>; MAX_IN_FLIGHT],
+    in_flight: [Option<PendingWrite>; MAX_IN_FLIGHT],
     fsync: bool,
     /// Hands the queued entries to the kernel; tests replace it.
     enter: fn(&IoUring) -> io::Result<usize>,
-    /// The eventfd that the ring announces completions on; it lives as long as the ring.
-    _wake: Wake,
+    /// Keeps the registered eventfd open for the lifetime of the ring.
+    _notifier: Notifier,
 }
 
 impl std::fmt::Debug for Uring {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Uring").field("flights", &self.flights).finish_non_exhaustive()
+        f.debug_struct("Uring").field("in_flight", &self.in_flight).finish_non_exhaustive()
     }
 }
 
 impl Uring {
-    /// Sets up a ring and proves it with one real write in the folder. The error says why it is not possible.
-    pub(crate) fn start(disk: &dyn Disk, dir: &Path, wake: Wake, fsync: bool) -> Result<Uring, String> {
+    /// Sets up a ring and probes it with a real write in `dir`. The error says why io_uring is unavailable.
+    pub(crate) fn start(
+        disk: &dyn Disk,
+        dir: &Path,
+        notifier: Notifier,
+        fsync: bool,
+    ) -> Result<Uring, String> {
         let ring = IoUring::builder()
             .setup_coop_taskrun()
             .build(RING_ENTRIES)
@@ -60,22 +66,22 @@ impl Uring {
         let mut probe = Probe::new();
         ring.submitter().register_probe(&mut probe).map_err(|e| format!("probing the ring: {e}"))?;
         if !probe.is_supported(opcode::Write::CODE) {
-            return Err("the kernel's ring has no write".into());
+            return Err("the kernel does not support IORING_OP_WRITE".into());
         }
         ring.submitter()
-            .register_eventfd(wake.fd().as_raw_fd())
+            .register_eventfd(notifier.fd().as_raw_fd())
             .map_err(|e| format!("registering an eventfd: {e}"))?;
-        let flights = [const { None }; MAX_IN_FLIGHT];
-        let mut uring = Uring { ring, flights, fsync, enter: |ring| ring.submit(), _wake: wake };
+        let in_flight = [const { None }; MAX_IN_FLIGHT];
+        let mut uring = Uring { ring, in_flight, fsync, enter: |ring| ring.submit(), _notifier: notifier };
         let path = dir.join("probe.tmp");
         let written = match uring.probe_write(disk, &path) {
-            // A full disk says that it would have been done otherwise.
+            // ENOSPC shows that the kernel supports the write.
             Err(e) if e.is_full() => Ok(()),
             written => written,
         };
-        // A file left behind does no harm: it is opened again the next time, and no reader looks at it.
+        // A leftover file is harmless: the next probe reuses it, and readers ignore it.
         let _ = disk.remove(&path);
-        written.map_err(|e| format!("a first write with O_DIRECT and RWF_DSYNC: {e}"))?;
+        written.map_err(|e| format!("probe write with O_DIRECT and RWF_DSYNC: {e}"))?;
         Ok(uring)
     }
 
@@ -99,21 +105,20 @@ impl Uring {
         }
     }
 
-    /// Queues what is left of a flight and tells the kernel.
+    /// Queues and submits the unwritten part of the batch in `slot`.
     fn push(&mut self, slot: usize) -> io::Result<()> {
-        let Some(flight) = &self.flights[slot] else { return Ok(()) };
-        let Some(fd) = flight.batch.segment.direct() else { return Err(io::ErrorKind::InvalidInput.into()) };
-        let entry = write_entry(fd, flight, self.fsync).user_data(slot as u64);
-        // SAFETY: the entry points into the flight's buffer and names its segment's descriptor. Both stay in
-        // `self.flights` until the completion of this entry was taken: `reap` empties a slot only then, `drop`
-        // waits for all and leaks what it cannot wait for. The buffer's bytes do not move with the flight, and
-        // nobody writes to them, since the batch is private to this module until it is done.
+        let Some(write) = &self.in_flight[slot] else { return Ok(()) };
+        let Some(fd) = write.batch.segment.direct() else { return Err(io::ErrorKind::InvalidInput.into()) };
+        let entry = write_entry(fd, write, self.fsync).user_data(slot as u64);
+        // SAFETY: the entry refers to the batch's buffer and its segment's descriptor. Both stay in `self.in_flight`
+        // until the entry completes: `reap` empties a slot only then, and `drop` waits for all writes or leaks them.
+        // The buffer's heap allocation does not move with the batch, and is not modified while this module owns it.
         let pushed = unsafe { self.ring.submission().push(&entry) };
-        pushed.map_err(|_| io::Error::other("the ring's queue is full, which its slots rule out"))?;
+        pushed.map_err(|_| io::Error::other("the submission queue is unexpectedly full"))?;
         self.submit_queued()
     }
 
-    /// Tells the kernel what is queued. What it does not take stays queued.
+    /// Submits the queued entries. Those that a busy kernel rejects stay queued.
     fn submit_queued(&mut self) -> io::Result<()> {
         while !self.ring.submission().is_empty() {
             match (self.enter)(&self.ring) {
@@ -125,17 +130,17 @@ impl Uring {
         Ok(())
     }
 
-    /// Takes one completion; the flight, if that was the last of it.
-    fn complete(&mut self, slot: usize, result: i32) -> Result<Option<Done>, WalError> {
-        let Some(flight) = self.flights.get_mut(slot).and_then(Option::as_mut) else {
-            return Err(WalError::Stopped(format!("the ring completed a write that nobody made ({slot})")));
+    /// Handles one completion queue entry. Returns the batch if it has finished or failed.
+    fn complete(&mut self, slot: usize, result: i32) -> Result<Option<Completion>, WalError> {
+        let Some(write) = self.in_flight.get_mut(slot).and_then(Option::as_mut) else {
+            return Err(WalError::Stopped(format!("io_uring completed an unknown write (slot {slot})")));
         };
-        let left = flight.batch.buf.len() - flight.written;
+        let left = write.batch.buf.len() - write.written;
         let outcome = match usize::try_from(result) {
             Ok(n) if n == left => Ok(true),
-            Ok(n) if n > left => Err(io::Error::other("more bytes written than given")),
+            Ok(n) if n > left => Err(io::Error::other("more bytes written than submitted")),
             Ok(n) if n / ALIGNMENT > 0 => {
-                flight.written += n / ALIGNMENT * ALIGNMENT;
+                write.written += n / ALIGNMENT * ALIGNMENT;
                 Ok(false)
             }
             Ok(_) => Err(io::ErrorKind::WriteZero.into()),
@@ -147,16 +152,16 @@ impl Uring {
         let outcome = match outcome {
             Ok(false) => match self.push(slot) {
                 Ok(()) => return Ok(None),
-                // The entry may sit in the queue still: the flight stays ours, the log is broken.
+                // The entry may still be queued, so the batch must stay in its slot. The log stops.
                 Err(e) => return Err(self.ring_error(e)),
             },
             Ok(true) => Ok(()),
             Err(e) => Err(e),
         };
-        let Some(Flight { batch, started, .. }) = self.flights[slot].take() else { return Ok(None) };
+        let Some(PendingWrite { batch, started, .. }) = self.in_flight[slot].take() else { return Ok(None) };
         let micros = self.fsync.then(|| started.elapsed().as_micros() as u64);
         let result = outcome.map_err(crate::error::io_error("write", batch.segment.path()));
-        Ok(Some(Done { batch, micros, result }))
+        Ok(Some(Completion { batch, micros, result }))
     }
 
     fn ring_error(&self, e: io::Error) -> WalError {
@@ -164,19 +169,19 @@ impl Uring {
     }
 }
 
-/// EAGAIN and EBUSY of io_uring_enter(2): the kernel lacks memory for the requests, or has completions to hand over
-/// first.
+/// Whether io_uring_enter(2) failed temporarily: the kernel is short of memory (EAGAIN), or completions must be reaped
+/// first (EBUSY).
 fn is_busy(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::ResourceBusy)
 }
 
-fn write_entry(fd: BorrowedFd<'_>, flight: &Flight, fsync: bool) -> io_uring::squeue::Entry {
-    let rest = &flight.batch.buf[flight.written..];
-    // A batch is far below 4 GiB unless one entry is larger; then several writes follow each other.
+fn write_entry(fd: BorrowedFd<'_>, write: &PendingWrite, fsync: bool) -> io_uring::squeue::Entry {
+    let rest = &write.batch.buf[write.written..];
+    // The length has 32 bits. A batch with a huge entry takes several consecutive writes.
     let len = rest.len().min(1 << 30) as u32;
     let flags = if fsync { ReadWriteFlags::DSYNC.bits() as i32 } else { 0 };
     opcode::Write::new(types::Fd(fd.as_raw_fd()), rest.as_ptr(), len)
-        .offset(flight.batch.offset + flight.written as u64)
+        .offset(write.batch.offset + write.written as u64)
         .rw_flags(flags)
         .build()
 }
@@ -187,16 +192,16 @@ impl BatchIo for Uring {
     }
 
     fn submit(&mut self, batch: Batch) -> Result<(), WalError> {
-        let Some(slot) = self.flights.iter().position(Option::is_none) else {
-            return Err(WalError::Stopped("more batches under way than the ring has slots".into()));
+        let Some(slot) = self.in_flight.iter().position(Option::is_none) else {
+            return Err(WalError::Stopped("more batches in flight than io_uring has slots".into()));
         };
-        // The write syncs by itself.
+        // RWF_DSYNC makes the sync part of the write.
         trilith_failpoint::hit("walBeforeSync");
-        self.flights[slot] = Some(Flight { batch, written: 0, started: Instant::now() });
+        self.in_flight[slot] = Some(PendingWrite { batch, written: 0, started: Instant::now() });
         self.push(slot).map_err(|e| self.ring_error(e))
     }
 
-    fn reap(&mut self, done: &mut Vec<Done>) -> Result<(), WalError> {
+    fn reap(&mut self, done: &mut Vec<Completion>) -> Result<(), WalError> {
         loop {
             let Some((slot, result)) = self.ring.completion().next().map(|c| (c.user_data(), c.result()))
             else {
@@ -214,15 +219,15 @@ impl BatchIo for Uring {
 
 impl Drop for Uring {
     fn drop(&mut self) {
-        while self.flights.iter().any(Option::is_some) {
+        while self.in_flight.iter().any(Option::is_some) {
             if self.wait_for_one().is_err() {
-                // The kernel may still read these buffers: better never freed than freed too early.
-                self.flights.iter_mut().filter_map(Option::take).for_each(std::mem::forget);
+                // Leak the buffers: the kernel may still read them.
+                self.in_flight.iter_mut().filter_map(Option::take).for_each(std::mem::forget);
                 return;
             }
             while let Some(slot) = self.ring.completion().next().map(|c| c.user_data() as usize) {
-                if let Some(flight) = self.flights.get_mut(slot) {
-                    *flight = None;
+                if let Some(write) = self.in_flight.get_mut(slot) {
+                    *write = None;
                 }
             }
         }
@@ -236,13 +241,13 @@ mod tests {
     use super::*;
     use trilith_disk::RealDisk;
 
-    /// A ring with one flight of two blocks of sevens in slot 0 that the kernel was not told of.
-    fn grounded(dir: &Path) -> Option<Uring> {
-        let wake = Wake::new().unwrap();
-        let mut uring = match Uring::start(&RealDisk, dir, wake, true) {
+    /// A ring whose slot 0 holds an unsubmitted write of two blocks of sevens.
+    fn ring_with_unsubmitted_write(dir: &Path) -> Option<Uring> {
+        let notifier = Notifier::new().unwrap();
+        let mut uring = match Uring::start(&RealDisk, dir, notifier, true) {
             Ok(uring) => uring,
             Err(e) => {
-                eprintln!("io_uring is left out: {e}");
+                eprintln!("skipping io_uring: {e}");
                 return None;
             }
         };
@@ -250,32 +255,32 @@ mod tests {
         let mut buf = AlignedBuf::with_capacity(2 * ALIGNMENT);
         buf.extend_from_slice(&[7; 2 * ALIGNMENT]);
         let batch = Batch { ticket: 1, segment: Arc::new(segment), offset: 0, buf };
-        uring.flights[0] = Some(Flight { batch, written: 0, started: Instant::now() });
+        uring.in_flight[0] = Some(PendingWrite { batch, written: 0, started: Instant::now() });
         Some(uring)
     }
 
     thread_local! {
-        /// What the kernel answers to the next submissions on this thread.
-        static ANSWERS: RefCell<Vec<rustix::io::Errno>> = const { RefCell::new(Vec::new()) };
+        /// The errors that the next submissions on this thread fail with, last first.
+        static SUBMIT_ERRORS: RefCell<Vec<rustix::io::Errno>> = const { RefCell::new(Vec::new()) };
     }
 
     #[test]
-    fn what_a_busy_kernel_refuses_is_submitted_at_the_next_poll() {
+    fn a_submission_that_a_busy_kernel_rejects_is_retried_at_the_next_poll() {
         use rustix::io::Errno;
         let dir = std::env::temp_dir().join(format!("trilith-uring-busy-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
-        if let Some(mut uring) = grounded(&dir) {
-            uring.enter = |ring| match ANSWERS.with_borrow_mut(Vec::pop) {
+        if let Some(mut uring) = ring_with_unsubmitted_write(&dir) {
+            uring.enter = |ring| match SUBMIT_ERRORS.with_borrow_mut(Vec::pop) {
                 Some(errno) => Err(errno.into()),
                 None => ring.submit(),
             };
-            ANSWERS.set(vec![Errno::BUSY, Errno::INTR, Errno::AGAIN]);
-            let batch = uring.flights[0].take().unwrap().batch;
+            SUBMIT_ERRORS.set(vec![Errno::BUSY, Errno::INTR, Errno::AGAIN]);
+            let batch = uring.in_flight[0].take().unwrap().batch;
             uring.submit(batch).unwrap();
-            assert_eq!(ANSWERS.with_borrow(Vec::len), 2, "it stays queued");
+            assert_eq!(SUBMIT_ERRORS.with_borrow(Vec::len), 2, "it stays queued");
             let mut done = Vec::new();
             uring.reap(&mut done).unwrap();
-            assert!(done.is_empty() && ANSWERS.with_borrow(Vec::is_empty));
+            assert!(done.is_empty() && SUBMIT_ERRORS.with_borrow(Vec::is_empty));
             uring.reap(&mut done).unwrap();
             while done.is_empty() {
                 uring.wait_for_one().unwrap();
@@ -283,19 +288,19 @@ mod tests {
             }
             done[0].result.as_ref().unwrap();
             assert_eq!(std::fs::read(dir.join("segment")).unwrap(), [7; 2 * ALIGNMENT]);
-            ANSWERS.set(vec![Errno::INVAL]);
+            SUBMIT_ERRORS.set(vec![Errno::INVAL]);
             let batch = done.remove(0).batch;
-            assert!(uring.submit(batch).is_err(), "any other error is one");
+            assert!(uring.submit(batch).is_err(), "other errors are not retried");
         }
         std::fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]
-    fn a_short_write_goes_on_from_its_last_whole_block() {
+    fn a_short_write_resumes_after_its_last_complete_block() {
         let dir = std::env::temp_dir().join(format!("trilith-uring-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
-        if let Some(mut uring) = grounded(&dir) {
-            // The kernel says that it wrote a block and a sector.
+        if let Some(mut uring) = ring_with_unsubmitted_write(&dir) {
+            // The kernel reports one block and one sector as written.
             assert!(uring.complete(0, ALIGNMENT as i32 + 512).unwrap().is_none());
             let mut done = Vec::new();
             while done.is_empty() {
@@ -306,13 +311,13 @@ mod tests {
             let bytes = std::fs::read(dir.join("segment")).unwrap();
             assert_eq!(bytes[..ALIGNMENT], [0; ALIGNMENT], "the first block is not written again");
             assert_eq!(bytes[ALIGNMENT..], [7; ALIGNMENT]);
-            assert!(uring.complete(0, 1).is_err(), "nothing is under way in this slot");
+            assert!(uring.complete(0, 1).is_err(), "the slot is empty");
         }
-        if let Some(mut uring) = grounded(&dir) {
+        if let Some(mut uring) = ring_with_unsubmitted_write(&dir) {
             let done = uring.complete(0, -5).unwrap().expect("an error ends the batch");
             assert!(done.result.unwrap_err().to_string().contains("segment"));
         }
-        if let Some(mut uring) = grounded(&dir) {
+        if let Some(mut uring) = ring_with_unsubmitted_write(&dir) {
             let done = uring.complete(0, 0).unwrap().expect("nothing written is an error");
             assert!(done.result.is_err());
         }

@@ -1,4 +1,4 @@
-//! The format and the behaviour that every I/O path has in common.
+//! The format and behaviour that all I/O paths share.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -10,7 +10,7 @@ use trilith_proto::raftpb::{self, EntryType};
 use trilith_proto::walpb;
 use trilith_wal::{EntryRef, IoChoice, Options, Ticket, Wal, WalError};
 
-fn mark(index: u64, term: u64) -> walpb::Snapshot {
+fn marker(index: u64, term: u64) -> walpb::Snapshot {
     let conf_state = raftpb::ConfState { voters: vec![3], auto_leave: Some(false), ..Default::default() };
     walpb::Snapshot { index: Some(index), term: Some(term), conf_state: Some(conf_state) }
 }
@@ -30,7 +30,7 @@ fn assert_run(entries: &[raftpb::Entry], from: u64, to: u64, len: usize) {
 }
 
 #[test]
-fn a_new_log_is_what_etcd_writes() {
+fn a_new_log_matches_etcds_format() {
     on_every_path(1 << 20, |options| {
         let (disk, dir) = (options.disk.clone(), options.dir.clone());
         assert!(!Wal::exists(&*disk, &dir));
@@ -41,7 +41,7 @@ fn a_new_log_is_what_etcd_writes() {
         assert_eq!(kinds, [4, 1, 5, 4]);
         assert_eq!((records[0].crc, records[0].data.len()), (0, 0));
         assert_eq!(records[1].fields(), [(1, Ok(OWNER.node_id)), (2, Ok(OWNER.cluster_id))]);
-        assert_eq!(records[2].data, [8, 0, 16, 0], "an empty mark has its zero fields");
+        assert_eq!(records[2].data, [8, 0, 16, 0], "an empty marker includes its zero fields");
         let name = segments(&*disk, &dir)[0].file_name().unwrap().to_owned();
         assert_eq!(name, "0000000000000000-0000000000000000.wal");
         assert!(matches!(Wal::create(options.clone(), OWNER), Err(WalError::Exists { .. })));
@@ -52,7 +52,7 @@ fn a_new_log_is_what_etcd_writes() {
 }
 
 #[test]
-fn everything_comes_back() {
+fn all_record_types_survive_a_reopen() {
     on_every_path(1 << 20, |options| {
         let mut wal = Wal::create(options.clone(), OWNER).unwrap();
         let conf = EntryRef { kind: EntryType::EntryConfChange, term: 1, index: 1, data: b"conf" };
@@ -61,7 +61,7 @@ fn everything_comes_back() {
         assert_eq!(first, Ticket(1));
         assert_eq!(wal.flush().unwrap(), first);
         append_run(&mut wal, 3, 40, 300);
-        let ticket = wal.append_snapshot(&mark(40, 1));
+        let ticket = wal.append_snapshot(&marker(40, 1));
         assert_eq!(wal.flush().unwrap(), ticket);
         assert!(wal.stats().syncs >= 2 && wal.stats().bytes_written.is_multiple_of(4096));
         drop(wal);
@@ -75,7 +75,7 @@ fn everything_comes_back() {
         assert_eq!(replay.hard_state, hard_state(1, 9, 39));
         assert_eq!(
             replay.snapshots,
-            [walpb::Snapshot { index: Some(0), term: Some(0), conf_state: None }, mark(40, 1)]
+            [walpb::Snapshot { index: Some(0), term: Some(0), conf_state: None }, marker(40, 1)]
         );
         append_run(&mut wal, 41, 50, 10);
         wal.flush().unwrap();
@@ -99,7 +99,7 @@ fn tickets_become_durable_in_order_and_without_flush() {
             assert!(wal.poll().unwrap() <= ticket);
         }
         while wal.poll().unwrap() < last {
-            let fd = wal.event_fd().expect("a simulated disk is through at once");
+            let fd = wal.event_fd().expect("a simulated disk completes batches within poll");
             let mut fds = [rustix::event::PollFd::new(&fd, rustix::event::PollFlags::IN)];
             rustix::event::poll(&mut fds, None).unwrap();
         }
@@ -109,7 +109,7 @@ fn tickets_become_durable_in_order_and_without_flush() {
 }
 
 #[test]
-fn a_commit_alone_rides_along() {
+fn a_commit_only_hard_state_is_deferred_to_the_next_batch() {
     on_every_path(1 << 20, |options| {
         let mut wal = Wal::create(options.clone(), OWNER).unwrap();
         wal.append([entry(1, 1, b"x")], Some(&hard_state(1, 1, 0)), true);
@@ -133,7 +133,7 @@ fn a_commit_alone_rides_along() {
 }
 
 #[test]
-fn segments_are_cut_and_chained() {
+fn segments_rotate_and_chain_their_checksums() {
     on_every_path(64 << 10, |options| {
         let mut wal = Wal::create(options.clone(), OWNER).unwrap();
         append_run(&mut wal, 1, 300, 1000);
@@ -196,7 +196,7 @@ fn released_segments_are_recycled() {
 }
 
 #[test]
-fn segments_that_are_only_kept_can_be_given_up() {
+fn released_segments_can_be_purged_on_demand() {
     on_every_path(64 << 10, |options| {
         let options = Options { max_segments: 0, ..options };
         let mut wal = Wal::create(options.clone(), OWNER).unwrap();
@@ -236,14 +236,14 @@ fn a_conflict_overwrites_the_tail_and_a_gap_is_an_error() {
 }
 
 #[test]
-fn another_owner_is_an_error() {
+fn a_segment_of_another_member_is_an_error() {
     let disk = SimDisk::new();
     let options = sim_options(&disk, 64 << 10);
     let mut wal = Wal::create(options.clone(), OWNER).unwrap();
     append_run(&mut wal, 1, 100, 1000);
     wal.flush().unwrap();
     drop(wal);
-    // The same log by another owner; its second segment is put in place of ours.
+    // Write the same entries as another member, and swap in its second segment.
     let other = Options { dir: "other/wal".into(), ..options.clone() };
     let owner = trilith_wal::Metadata { node_id: OWNER.node_id + 1, ..OWNER };
     let mut wal = Wal::create(other.clone(), owner).unwrap();
@@ -273,7 +273,7 @@ fn a_second_process_is_refused() {
 }
 
 #[test]
-fn a_simulated_disk_has_no_ring() {
+fn io_uring_is_unavailable_on_a_simulated_disk() {
     let options = Options { io: IoChoice::Uring, ..sim_options(&SimDisk::new(), 1 << 20) };
     let error = Wal::create(options, OWNER).unwrap_err();
     assert!(matches!(error, WalError::NoUring { .. }), "{error}");
@@ -290,14 +290,14 @@ fn a_failing_disk_stops_the_log() {
     append_run(&mut wal, 4, 5, 50);
     assert!(matches!(wal.poll(), Err(WalError::Io { .. })));
     disk.heal();
-    assert!(matches!(wal.poll(), Err(WalError::Stopped(_))), "a sync is never tried again");
+    assert!(matches!(wal.poll(), Err(WalError::Stopped(_))), "a failed sync is never retried");
     assert!(wal.flush().is_err() && wal.release_to(1).is_err());
     drop(wal);
     assert_run(&Wal::open(options, 0).unwrap().1.entries, 1, 3, 50);
 }
 
 #[test]
-fn what_a_failed_sync_has_lost_is_written_again_by_the_next_start() {
+fn open_rewrites_data_that_a_failed_sync_lost() {
     let disk = SimDisk::new();
     let options = sim_options(&disk, 1 << 20);
     let mut wal = Wal::create(options.clone(), OWNER).unwrap();
@@ -307,7 +307,7 @@ fn what_a_failed_sync_has_lost_is_written_again_by_the_next_start() {
     append_run(&mut wal, 4, 6, 50);
     assert!(matches!(wal.flush(), Err(WalError::Io { .. })));
     drop(wal);
-    // The system still shows what never reached the disk.
+    // The page cache still holds the data that never reached the disk.
     let (mut wal, replay) = Wal::open(options, 0).unwrap();
     assert_run(&replay.entries, 1, 6, 50);
     append_run(&mut wal, 7, 9, 50);
@@ -320,7 +320,7 @@ fn what_a_failed_sync_has_lost_is_written_again_by_the_next_start() {
 #[test]
 fn a_large_first_segment_is_zeroed_ahead_of_the_writer() {
     on_every_path(12 << 20, |options| {
-        // Only a part of it is zeroed when it is made; a start goes on where the last one stopped.
+        // Creation zeroes only part of the segment. Opening it resumes the work.
         drop(Wal::create(options.clone(), OWNER).unwrap());
         let (mut wal, _) = Wal::open(options.clone(), 0).unwrap();
         for index in 1..=10 {

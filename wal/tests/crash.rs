@@ -1,4 +1,4 @@
-//! Power cuts at every operation of a run: what was acknowledged is there, and nothing that was never appended.
+//! Power failures at every disk operation: acknowledged records survive, and no others than the appended ones appear.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -13,7 +13,7 @@ use trilith_wal::{Options, Replay, Ticket, Wal, WalError};
 
 const SEGMENT_BYTES: u64 = 32 << 10;
 
-/// How far a run was after a call.
+/// The progress of a run after one call.
 #[derive(Debug, Clone, Copy, Default)]
 struct Step {
     ops: usize,
@@ -22,12 +22,12 @@ struct Step {
     entries_acked: usize,
     commit: u64,
     commit_acked: u64,
-    marks: usize,
-    marks_acked: usize,
+    markers: usize,
+    markers_acked: usize,
     released: u64,
 }
 
-/// Everything that a run appended, in order, and how it went on.
+/// The history of a run: everything it appended, and its progress after each call.
 #[derive(Debug, Default)]
 struct Run {
     entries: Vec<(u64, u64)>,
@@ -35,7 +35,7 @@ struct Run {
     steps: Vec<Step>,
     /// What each ticket acknowledges.
     tickets: Vec<(Ticket, Step)>,
-    /// How often the log had no space when it looked.
+    /// How often the log was still full after a retry.
     full: usize,
 }
 
@@ -73,12 +73,12 @@ impl Run {
             if *ticket <= durable {
                 now.entries_acked = then.entries;
                 now.commit_acked = then.commit;
-                now.marks_acked = then.marks;
+                now.markers_acked = then.markers;
             }
         }
     }
 
-    /// What a reader finds after `after` if the first `count` entries reached the log.
+    /// The expected replay after index `after`, if the first `count` entries reached the log.
     fn replayed(&self, count: usize, after: u64) -> Vec<(u64, u64)> {
         let mut log: Vec<(u64, u64)> = Vec::new();
         for &(term, index) in self.entries[..count].iter().filter(|(_, index)| *index > after) {
@@ -88,30 +88,34 @@ impl Run {
         log
     }
 
-    /// Checks what was found after a cut that lost everything from operation `ops` on.
-    fn check(&self, replay: &Replay, ops: usize, after: u64, what: &str) {
+    /// Checks the replay after a crash that followed the first `ops` operations.
+    fn check(&self, replay: &Replay, ops: usize, after: u64, context: &str) {
         let before = self.steps.iter().rfind(|s| s.ops <= ops).copied().unwrap_or_default();
         let beyond =
             self.steps.iter().find(|s| s.ops >= ops).or(self.steps.last()).copied().unwrap_or_default();
         let found: Vec<_> = replay.entries.iter().map(|e| (e.term.unwrap(), e.index.unwrap())).collect();
         let possible = before.entries_acked..=beyond.entries;
         let matched = possible.clone().any(|count| self.replayed(count, after) == found);
-        assert!(matched, "{what}: {found:?} is no replay of {possible:?} entries after {after}");
+        assert!(matched, "{context}: {found:?} is not a replay of {possible:?} entries after {after}");
         for e in &replay.entries {
             let data = e.data.as_deref().unwrap_or(&[]);
-            assert!(data == self.data[&(e.term.unwrap(), e.index.unwrap())], "{what}: entry {:?}", e.index);
+            assert!(
+                data == self.data[&(e.term.unwrap(), e.index.unwrap())],
+                "{context}: entry {:?}",
+                e.index
+            );
         }
         let commit = replay.hard_state.commit.unwrap_or(0);
-        assert!((before.commit_acked..=beyond.commit).contains(&commit), "{what}: commit {commit}");
-        let marks = replay.snapshots.iter().filter(|s| s.index != Some(0)).count();
-        assert!(marks <= beyond.marks, "{what}: {marks} marks");
+        assert!((before.commit_acked..=beyond.commit).contains(&commit), "{context}: commit {commit}");
+        let markers = replay.snapshots.iter().filter(|s| s.index != Some(0)).count();
+        assert!(markers <= beyond.markers, "{context}: {markers} markers");
         if after == 0 {
-            assert!(marks >= before.marks_acked, "{what}: {marks} marks");
+            assert!(markers >= before.markers_acked, "{context}: {markers} markers");
         }
         assert_eq!(replay.metadata, OWNER);
     }
 
-    /// The state that the caller holds durably when operation `ops` is the first that is lost.
+    /// The index of the caller's durable state after the first `ops` operations.
     fn released(&self, ops: usize) -> u64 {
         self.steps.iter().filter(|s| s.ops <= ops).map(|s| s.released).max().unwrap_or(0)
     }
@@ -121,8 +125,9 @@ fn options(disk: &SimDisk) -> Options {
     Options { max_segments: 3, ..sim_options(disk, SEGMENT_BYTES) }
 }
 
-/// Appends, polls, marks and releases at random; on a disk that is full now and then, if it is to be.
-fn record(disk: &SimDisk, seed: u64, fills: bool) -> Run {
+/// Runs a random workload of appends, polls, snapshot markers and releases. With `fill_disk`, the disk is sometimes
+/// full.
+fn run_workload(disk: &SimDisk, seed: u64, fill_disk: bool) -> Run {
     let mut rng = Rng::new(seed);
     let mut wal = Wal::create(options(disk), OWNER).unwrap();
     let mut run = Run::default();
@@ -131,20 +136,20 @@ fn record(disk: &SimDisk, seed: u64, fills: bool) -> Run {
     for _ in 0..90 {
         match rng.below(12) {
             0 if next > now.released + 5 => {
-                // A conflict: a new term overwrites the tail, never what a durable state or a snapshot holds.
+                // A new term overwrites the tail, but never entries that the store or a snapshot covers.
                 term += 1;
                 next = (next - rng.below(4)).max(marked + 1);
                 next = run.append(&mut wal, &mut rng, term, next, &mut now);
             }
             1 if next > 1 => {
-                now.marks += 1;
+                now.markers += 1;
                 marked = next - 1;
-                let mark = walpb::Snapshot { index: Some(marked), term: Some(term), conf_state: None };
-                let ticket = wal.append_snapshot(&mark);
+                let marker = walpb::Snapshot { index: Some(marked), term: Some(term), conf_state: None };
+                let ticket = wal.append_snapshot(&marker);
                 run.tickets.push((ticket, now));
             }
             2 if now.entries_acked > 10 => {
-                // As a store would whose checkpoint holds a prefix that was acknowledged and is not in conflict.
+                // Act like a store that has checkpointed an acknowledged prefix without conflicts.
                 let acked = run.entries[now.entries_acked - 1].1.min(next - 1);
                 now.released = now.released.max(acked.saturating_sub(5));
                 now.ops = disk.op_count();
@@ -155,11 +160,11 @@ fn record(disk: &SimDisk, seed: u64, fills: bool) -> Run {
         }
         now.ops = disk.op_count();
         run.steps.push(now);
-        if fills && rng.below(6) == 0 {
+        if fill_disk && rng.below(6) == 0 {
             let room = [None, Some(0), Some(SEGMENT_BYTES - 1), Some(SEGMENT_BYTES)][rng.below(4) as usize];
             disk.set_limit(room.map(|room| disk.used() + room));
         }
-        if fills && rng.below(4) == 0 {
+        if fill_disk && rng.below(4) == 0 {
             wal.retry().unwrap();
             run.full += usize::from(wal.is_full());
         }
@@ -180,15 +185,15 @@ fn record(disk: &SimDisk, seed: u64, fills: bool) -> Run {
 }
 
 /// Opens, checks, appends, and opens once more.
-fn reopen(run: &Run, disk: &SimDisk, ops: usize, what: &str) {
+fn reopen(run: &Run, disk: &SimDisk, ops: usize, context: &str) {
     let after = run.released(ops);
     if !Wal::exists(disk, "member/wal".as_ref()) {
-        assert!(run.steps[0].ops > ops, "{what}: the log is gone");
+        assert!(run.steps[0].ops > ops, "{context}: the log is gone");
         Wal::create(options(disk), OWNER).unwrap();
         return;
     }
-    let (mut wal, replay) = Wal::open(options(disk), after).unwrap_or_else(|e| panic!("{what}: {e}"));
-    run.check(&replay, ops, after, what);
+    let (mut wal, replay) = Wal::open(options(disk), after).unwrap_or_else(|e| panic!("{context}: {e}"));
+    run.check(&replay, ops, after, context);
     let last = replay.entries.last().map_or(after, |e| e.index.unwrap());
     let mut expected = replay.entries.clone();
     for index in last + 1..last + 4 {
@@ -200,61 +205,65 @@ fn reopen(run: &Run, disk: &SimDisk, ops: usize, what: &str) {
     }
     wal.flush().unwrap();
     drop(wal);
-    let (_, again) = Wal::open(options(disk), after).unwrap_or_else(|e| panic!("{what}, again: {e}"));
-    assert!(again.entries == expected, "{what}: the second start finds something else");
+    let (_, again) = Wal::open(options(disk), after).unwrap_or_else(|e| panic!("{context}, again: {e}"));
+    assert!(again.entries == expected, "{context}: the second replay differs");
     assert_eq!(again.hard_state.term, Some(99));
 }
 
 #[test]
-fn every_acknowledged_record_survives_every_cut() {
+fn every_acknowledged_record_survives_every_crash() {
     let (mut torn, mut full) = (0, 0);
     for seed in 1..=8 {
         let disk = SimDisk::new();
-        let run = record(&disk, seed, seed % 2 == 0);
+        let run = run_workload(&disk, seed, seed % 2 == 0);
         full += run.full;
         let ops = disk.op_count();
-        assert!(disk.list("member/wal".as_ref()).unwrap().len() >= 3 && ops > 200, "the run cuts segments");
-        for cut in 0..=ops {
-            let random = |n: u64| Survivors::Random(seed * 1_000_000 + cut as u64 * 10 + n);
+        assert!(
+            disk.list("member/wal".as_ref()).unwrap().len() >= 3 && ops > 200,
+            "the run rotates segments"
+        );
+        for crash_at in 0..=ops {
+            let random = |n: u64| Survivors::Random(seed * 1_000_000 + crash_at as u64 * 10 + n);
             for survivors in [Survivors::All, Survivors::None, random(0), random(1), random(2)] {
-                let what = format!("seed {seed}, cut at {cut}, survivors {survivors:?}");
-                let crashed = disk.crash(cut, survivors);
-                reopen(&run, &crashed, cut, &what);
+                let context = format!("seed {seed}, crash at {crash_at}, survivors {survivors:?}");
+                let crashed = disk.crash(crash_at, survivors);
+                reopen(&run, &crashed, crash_at, &context);
                 let files = crashed.list("member/wal".as_ref()).unwrap();
                 torn += usize::from(files.iter().any(|p| p.extension().is_some_and(|e| e == "broken")));
             }
         }
     }
-    assert!(torn > 100, "{torn} of the cuts tore a write");
-    assert!(full > 20, "{full} times the disk was full");
+    assert!(torn > 100, "{torn} crashes tore a write");
+    assert!(full > 20, "the disk was full {full} times");
 }
 
 #[test]
-fn cuts_during_recovery_lose_nothing_either() {
+fn a_crash_during_recovery_loses_nothing() {
     let seed = 11;
     let disk = SimDisk::new();
-    let run = record(&disk, seed, true);
-    for cut in (0..=disk.op_count()).step_by(3) {
-        let torn = disk.crash(cut, Survivors::Random(cut as u64));
+    let run = run_workload(&disk, seed, true);
+    for crash_at in (0..=disk.op_count()).step_by(3) {
+        let torn = disk.crash(crash_at, Survivors::Random(crash_at as u64));
         if !Wal::exists(&torn, "member/wal".as_ref()) {
             continue;
         }
-        drop(Wal::open(options(&torn), run.released(cut)).unwrap());
+        drop(Wal::open(options(&torn), run.released(crash_at)).unwrap());
         for second in 0..=torn.op_count() {
             for survivors in [Survivors::All, Survivors::None, Survivors::Random(second as u64)] {
-                let what = format!("seed {seed}, cut at {cut}, then at {second} of recovery, {survivors:?}");
-                reopen(&run, &torn.crash(second, survivors), cut, &what);
+                let context =
+                    format!("seed {seed}, crash at {crash_at}, then at {second} of recovery, {survivors:?}");
+                reopen(&run, &torn.crash(second, survivors), crash_at, &context);
             }
         }
     }
 }
 
 #[test]
-fn what_open_returned_is_durable() {
+fn replayed_entries_are_durable() {
     for fail_at in 0..12 {
         let disk = SimDisk::new();
         let mut wal = Wal::create(options(&disk), OWNER).unwrap();
-        // The process dies between its writes and their sync; the machine goes on.
+        // The process dies between a write and its sync, but the machine stays up.
         disk.fail_after(disk.op_count() + fail_at);
         for index in 1..=20 {
             wal.append([entry(1, index, &data_of(index, 900))], None, true);
@@ -265,9 +274,9 @@ fn what_open_returned_is_durable() {
         drop(wal);
         disk.heal();
         let (_, first) = Wal::open(options(&disk), 0).unwrap();
-        // Now the power goes.
-        let cut = disk.crash(disk.op_count(), Survivors::None);
-        let (_, second) = Wal::open(options(&cut), 0).unwrap();
+        // Now the power fails.
+        let crashed = disk.crash(disk.op_count(), Survivors::None);
+        let (_, second) = Wal::open(options(&crashed), 0).unwrap();
         assert_eq!(first.entries, second.entries, "failure at {fail_at}");
     }
 }

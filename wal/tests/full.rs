@@ -1,4 +1,4 @@
-//! A full disk: reported early, survived without loss, and left by itself.
+//! A full disk: the log reports it early, loses nothing, and recovers when space is freed.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -40,7 +40,7 @@ fn a_full_disk_is_reported_early_and_loses_nothing() {
     let disk = SimDisk::new();
     let options = sim_options(&disk, SEGMENT_BYTES);
     let mut wal = Wal::create(options.clone(), OWNER).unwrap();
-    assert_eq!(disk.used(), SEGMENT_BYTES, "a segment has its space from the start");
+    assert_eq!(disk.used(), SEGMENT_BYTES, "a segment is preallocated");
     disk.set_limit(Some(disk.used() + SEGMENT_BYTES - 1));
     let mut last = 0;
     while !wal.is_full() {
@@ -50,10 +50,10 @@ fn a_full_disk_is_reported_early_and_loses_nothing() {
     let used = last * 4096;
     assert!(
         (SEGMENT_BYTES / 4..SEGMENT_BYTES / 3).contains(&used),
-        "there is room for what is under way: {used}"
+        "room remains for proposals in flight: {used}"
     );
-    assert_eq!(disk.used(), SEGMENT_BYTES, "a try in vain leaves nothing");
-    // What comes all the same fills the segment, then waits.
+    assert_eq!(disk.used(), SEGMENT_BYTES, "a failed attempt leaks no space");
+    // Further entries fill the segment and then wait.
     let mut newest = wal.flush().unwrap();
     while wal.poll().unwrap() == newest {
         last += 1;
@@ -67,19 +67,19 @@ fn a_full_disk_is_reported_early_and_loses_nothing() {
     let durable = wal.poll().unwrap();
     assert!(durable < newest && wal.is_full());
     assert!(matches!(wal.flush(), Err(WalError::Full { .. })));
-    // A power cut finds everything that was acknowledged, and starts on a full disk.
-    let cut = disk.crash(disk.op_count(), Survivors::None);
-    cut.set_limit(Some(cut.used()));
-    let after_cut = Options { disk: std::sync::Arc::new(cut.clone()), ..options.clone() };
-    let (again, replay) = Wal::open(after_cut, 0).unwrap();
+    // After a power failure, the log opens on the full disk with all acknowledged entries.
+    let crashed = disk.crash(disk.op_count(), Survivors::None);
+    crashed.set_limit(Some(crashed.used()));
+    let after_crash = Options { disk: std::sync::Arc::new(crashed.clone()), ..options.clone() };
+    let (again, replay) = Wal::open(after_crash, 0).unwrap();
     assert_eq!(replay.entries.len() as u64, last - 100 - 1);
     drop(again);
-    // A little more space is not enough; enough is.
+    // Recovery needs space for a whole segment.
     disk.set_limit(Some(disk.used() + SEGMENT_BYTES - 1));
     wal.retry().unwrap();
     assert!(wal.poll().unwrap() == durable && wal.is_full());
     disk.set_limit(Some(disk.used() + SEGMENT_BYTES));
-    assert_eq!(wal.poll().unwrap(), durable, "nothing is tried before it is asked for");
+    assert_eq!(wal.poll().unwrap(), durable, "poll alone does not retry");
     wal.retry().unwrap();
     assert_eq!(wal.flush().unwrap(), newest);
     disk.set_limit(None);
@@ -90,7 +90,7 @@ fn a_full_disk_is_reported_early_and_loses_nothing() {
 }
 
 #[test]
-fn released_segments_are_the_way_out() {
+fn recycling_released_segments_ends_the_shortage() {
     let disk = SimDisk::new();
     let options = Options { max_segments: 50, ..sim_options(&disk, SEGMENT_BYTES) };
     let mut wal = Wal::create(options.clone(), OWNER).unwrap();
@@ -105,7 +105,7 @@ fn released_segments_are_the_way_out() {
         append(&mut wal, last, 3000);
     }
     let used = disk.used();
-    // As after a checkpoint, again and again: the log goes on within the space that it has.
+    // With regular checkpoints, the log continues within the space it has.
     for _ in 0..3000 {
         wal.release_to(last - 5).unwrap();
         last += 1;
@@ -156,16 +156,16 @@ fn a_torn_log_opens_on_a_full_disk() {
     assert_entries(&options, 0, 20);
 }
 
-/// The disk after a power cut, full, on a file system where every write takes new space.
-fn cut_and_full(disk: &SimDisk, options: &Options) -> (SimDisk, Options) {
-    let cut = disk.crash(disk.op_count(), Survivors::None);
-    cut.set_copy_on_write(true);
-    cut.set_limit(Some(cut.used()));
-    (cut.clone(), Options { disk: std::sync::Arc::new(cut), ..options.clone() })
+/// The disk after a power failure, full and copy-on-write.
+fn crashed_and_full(disk: &SimDisk, options: &Options) -> (SimDisk, Options) {
+    let crashed = disk.crash(disk.op_count(), Survivors::None);
+    crashed.set_copy_on_write(true);
+    crashed.set_limit(Some(crashed.used()));
+    (crashed.clone(), Options { disk: std::sync::Arc::new(crashed), ..options.clone() })
 }
 
-/// A log of ten entries on a disk where every write takes new space, and its segment has all there is.
-fn copied_on_write() -> (SimDisk, Options, Wal) {
+/// A log of ten entries whose segment fills a copy-on-write disk.
+fn full_copy_on_write_log() -> (SimDisk, Options, Wal) {
     let disk = SimDisk::new();
     disk.set_copy_on_write(true);
     let options = sim_options(&disk, SEGMENT_BYTES);
@@ -179,8 +179,8 @@ fn copied_on_write() -> (SimDisk, Options, Wal) {
 }
 
 #[test]
-fn a_write_that_takes_new_space_gets_that_of_the_segment() {
-    let (disk, options, mut wal) = copied_on_write();
+fn copy_on_write_batches_use_the_space_freed_by_truncation() {
+    let (disk, options, mut wal) = full_copy_on_write_log();
     for index in 11..=40 {
         let ticket = append(&mut wal, index, 3000);
         assert_eq!(wal.poll().unwrap(), ticket, "entry {index}");
@@ -188,13 +188,13 @@ fn a_write_that_takes_new_space_gets_that_of_the_segment() {
     }
     assert!(disk.used() < SEGMENT_BYTES / 2);
     drop(wal);
-    // Another process may have taken it by the next start.
-    let (cut, options) = cut_and_full(&disk, &options);
+    // Another process may take the freed space before the next start.
+    let (crashed, options) = crashed_and_full(&disk, &options);
     let (mut wal, replay) = Wal::open(options.clone(), 0).unwrap();
     assert_eq!(replay.entries.len(), 40);
     append(&mut wal, 41, 3000);
     assert!(wal.is_full() && matches!(wal.flush(), Err(WalError::Full { .. })));
-    cut.set_limit(None);
+    crashed.set_limit(None);
     wal.flush().unwrap();
     assert!(!wal.is_full());
     drop(wal);
@@ -202,15 +202,15 @@ fn a_write_that_takes_new_space_gets_that_of_the_segment() {
 }
 
 #[test]
-fn a_write_that_finds_no_space_is_tried_again() {
-    let (disk, options, mut wal) = copied_on_write();
+fn a_write_that_fails_for_lack_of_space_is_retried() {
+    let (disk, options, mut wal) = full_copy_on_write_log();
     append(&mut wal, 11, 3000);
     wal.flush().unwrap();
-    // Room for two short batches: the long one between them finds none.
+    // There is room for two short batches, but not for the long one between them.
     disk.set_limit(Some(disk.used() + 2 * 4096));
     let (first, long) = (append(&mut wal, 12, 3000), append(&mut wal, 13, 9000));
     let newest = (14..=40).map(|index| append(&mut wal, index, 3000)).last().unwrap();
-    assert_eq!(wal.poll().unwrap(), first, "nothing behind a batch that is not written is reported");
+    assert_eq!(wal.poll().unwrap(), first, "no batch after an unwritten one is acknowledged");
     assert!(wal.is_full() && long < newest);
     for _ in 0..3 {
         wal.retry().unwrap();
@@ -218,12 +218,12 @@ fn a_write_that_finds_no_space_is_tried_again() {
         assert!(wal.is_full());
     }
     assert!(matches!(wal.flush(), Err(WalError::Full { .. })));
-    // A power cut leaves what was reported, and the log opens on the full disk.
-    let (_, after_cut) = cut_and_full(&disk, &options);
-    let (_, replay) = Wal::open(after_cut, 0).unwrap();
+    // After a power failure, the log opens on the full disk with the acknowledged entries.
+    let (_, after_crash) = crashed_and_full(&disk, &options);
+    let (_, replay) = Wal::open(after_crash, 0).unwrap();
     assert_eq!(replay.entries.len(), 12);
     disk.set_limit(None);
-    assert_eq!(wal.poll().unwrap(), first, "nothing is tried before it is asked for");
+    assert_eq!(wal.poll().unwrap(), first, "poll alone does not retry");
     wal.retry().unwrap();
     assert_eq!(wal.flush().unwrap(), newest);
     assert!(!wal.is_full());
@@ -232,12 +232,12 @@ fn a_write_that_finds_no_space_is_tried_again() {
 }
 
 #[test]
-fn the_head_of_a_segment_that_finds_no_space_is_tried_again() {
+fn a_header_write_that_fails_for_lack_of_space_is_retried() {
     let disk = SimDisk::new();
     disk.set_copy_on_write(true);
     let options = sim_options(&disk, SEGMENT_BYTES);
     let mut wal = Wal::create(options.clone(), OWNER).unwrap();
-    // The first has room for all but the last: a block each, behind the head and before one that a filler may need.
+    // All but the last entry fit the first segment. Each takes a block, and header and padding reserve one each.
     let last = SEGMENT_BYTES / 4096 - 1;
     for index in 1..last {
         append(&mut wal, index, 3000);
@@ -245,7 +245,7 @@ fn the_head_of_a_segment_that_finds_no_space_is_tried_again() {
     disk.set_limit(Some(disk.used()));
     append(&mut wal, last, 3000);
     assert!(wal.is_full() && segments(&disk, &options.dir).len() == 1);
-    // Room for the head, and not for all of the segment once more.
+    // There is room for the header, but not for another copy of the segment.
     disk.set_limit(Some(disk.used() + 4096));
     wal.retry().unwrap();
     wal.flush().unwrap();
@@ -255,14 +255,14 @@ fn the_head_of_a_segment_that_finds_no_space_is_tried_again() {
 }
 
 #[test]
-fn a_start_with_less_space_than_a_segment_takes_uses_what_there_is() {
-    let (disk, options, mut wal) = copied_on_write();
+fn a_log_opened_with_less_than_a_segment_free_uses_the_remaining_space() {
+    let (disk, options, mut wal) = full_copy_on_write_log();
     append(&mut wal, 11, 3000);
     wal.flush().unwrap();
     drop(wal);
-    assert!(disk.used() < SEGMENT_BYTES / 4, "the segment gave up what it had taken ahead");
-    let (cut, options) = cut_and_full(&disk, &options);
-    cut.set_limit(Some(cut.used() + 5 * 4096));
+    assert!(disk.used() < SEGMENT_BYTES / 4, "the segment freed its preallocated blocks");
+    let (crashed, options) = crashed_and_full(&disk, &options);
+    crashed.set_limit(Some(crashed.used() + 5 * 4096));
     let (mut wal, _) = Wal::open(options.clone(), 0).unwrap();
     for index in 12..=16 {
         append(&mut wal, index, 3000);
@@ -271,7 +271,7 @@ fn a_start_with_less_space_than_a_segment_takes_uses_what_there_is() {
     }
     append(&mut wal, 17, 3000);
     assert!(matches!(wal.flush(), Err(WalError::Full { .. })));
-    cut.set_limit(None);
+    crashed.set_limit(None);
     wal.flush().unwrap();
     assert!(!wal.is_full());
     drop(wal);
@@ -279,7 +279,7 @@ fn a_start_with_less_space_than_a_segment_takes_uses_what_there_is() {
 }
 
 #[test]
-fn a_torn_log_opens_where_even_zeros_take_space() {
+fn a_torn_log_opens_on_a_full_copy_on_write_disk() {
     let disk = SimDisk::new();
     let options = sim_options(&disk, SEGMENT_BYTES);
     let mut wal = Wal::create(options.clone(), OWNER).unwrap();
@@ -295,17 +295,17 @@ fn a_torn_log_opens_where_even_zeros_take_space() {
     let file = disk.open(&path, Open::Existing).unwrap();
     file.write_all_at(&[0; 512], 21 * 4096 + 1024).unwrap();
     file.sync_data().unwrap();
-    let (cut, options) = cut_and_full(&disk, &options);
+    let (crashed, options) = crashed_and_full(&disk, &options);
     let (mut wal, replay) = Wal::open(options.clone(), 0).unwrap();
     assert_eq!(replay.entries.len(), 21);
-    cut.set_limit(None);
+    crashed.set_limit(None);
     append(&mut wal, 22, 3000);
     wal.flush().unwrap();
     drop(wal);
     assert_entries(&options, 0, 22);
 }
 
-/// Segments that are being prepared find no space while this is set.
+/// While the flag is set, writes to temporary segments fail with ENOSPC.
 #[derive(Debug)]
 struct Full(Arc<AtomicBool>);
 
@@ -325,7 +325,7 @@ impl Layer for Full {
 }
 
 #[test]
-fn a_log_has_space_again_without_being_written() {
+fn an_idle_log_recovers_from_a_full_disk() {
     let (folder, full) = (Folder::new(), Arc::new(AtomicBool::new(true)));
     let options = Options {
         dir: folder.0.join("wal"),
@@ -347,15 +347,15 @@ fn a_log_has_space_again_without_being_written() {
     assert!(wal.is_full());
     full.store(false, Ordering::Relaxed);
     wal.retry().unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     while wal.is_full() {
-        assert!(begun.elapsed() < Duration::from_secs(30), "the worker waits for a writer that waits for it");
+        assert!(started.elapsed() < Duration::from_secs(30), "the worker and the writer wait for each other");
         std::thread::yield_now();
     }
 }
 
 #[test]
-fn there_is_no_making_of_a_log_without_space() {
+fn creating_a_log_fails_on_a_full_disk() {
     let disk = SimDisk::new();
     let options = sim_options(&disk, SEGMENT_BYTES);
     disk.set_limit(Some(SEGMENT_BYTES - 1));
@@ -365,8 +365,8 @@ fn there_is_no_making_of_a_log_without_space() {
     Wal::create(options, OWNER).unwrap();
 }
 
-/// Bytes that reach the disk for each byte of batches, with batches of that size.
-fn written_per_byte(batch: usize) -> f64 {
+/// Bytes written to disk per byte of log, for batches of the given size.
+fn write_amplification(batch: usize) -> f64 {
     let disk = SimDisk::new();
     let options = sim_options(&disk, 8 << 20);
     let mut wal = Wal::create(options.clone(), OWNER).unwrap();
@@ -383,8 +383,8 @@ fn written_per_byte(batch: usize) -> f64 {
 }
 
 #[test]
-fn large_batches_are_written_once_and_small_ones_on_zeros() {
-    let (small, large) = (written_per_byte(3000), written_per_byte(100_000));
+fn only_small_batches_pay_for_zeroing() {
+    let (small, large) = (write_amplification(3000), write_amplification(100_000));
     assert!((1.9..2.2).contains(&small) && (1.0..1.1).contains(&large), "{small} and {large}");
 }
 

@@ -1,6 +1,6 @@
-//! Logs that were changed in every way: no panic, no entry that was never appended, no memory at will.
+//! Fuzzes recovery: a damaged log never causes a panic, an invented entry or unbounded memory use.
 //!
-//! The long form is the same with more time: see the crate trilith-testkit.
+//! See the crate trilith-testkit for how to run it longer.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -8,7 +8,7 @@ mod common;
 use std::path::Path;
 
 use common::{
-    OWNER, Rec, crc32c, entry, hard_state, parse_segment, read_file, segments, sim_options, types_sum,
+    OWNER, Record, crc32c, entry, hard_state, parse_segment, read_file, segments, sim_options, types_checksum,
 };
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
@@ -16,7 +16,7 @@ use trilith_proto::{raftpb, walpb};
 use trilith_testkit::Rng;
 use trilith_wal::{Options, Wal, WalError};
 
-const BLOCK: usize = 4096;
+const BLOCK_BYTES: usize = 4096;
 const SEGMENT_BYTES: u64 = 32 << 10;
 const MEMORY_BYTES: u64 = 512 << 20;
 const SECONDS: u64 = 5;
@@ -24,8 +24,8 @@ const SECONDS: u64 = 5;
 /// Entries as they were appended: term, index, data.
 type Appended = Vec<(u64, u64, Vec<u8>)>;
 
-/// A log as our writer leaves it. What is committed is never replaced.
-fn written(rng: &mut Rng) -> (SimDisk, Options, Appended) {
+/// Writes a random valid log. Committed entries are never overwritten.
+fn random_log(rng: &mut Rng) -> (SimDisk, Options, Appended) {
     let disk = SimDisk::new();
     let options = sim_options(&disk, SEGMENT_BYTES);
     let mut wal = Wal::create(options.clone(), OWNER).unwrap();
@@ -48,10 +48,10 @@ fn written(rng: &mut Rng) -> (SimDisk, Options, Appended) {
             appended.push((term, index, data));
         }
         match rng.below(6) {
-            // A checkpoint's mark names an entry as it stands; any other is that of an installed snapshot.
+            // A checkpoint's marker must match its entry, or it would count as an installed snapshot.
             0 => {
-                let of = appended.iter().rfind(|e| e.1 == commit).map_or(0, |e| e.0);
-                wal.append_snapshot(&mark(commit, of));
+                let commit_term = appended.iter().rfind(|e| e.1 == commit).map_or(0, |e| e.0);
+                wal.append_snapshot(&marker(commit, commit_term));
             }
             1..4 => drop(wal.flush().unwrap()),
             _ => {}
@@ -61,11 +61,11 @@ fn written(rng: &mut Rng) -> (SimDisk, Options, Appended) {
     (disk, options, appended)
 }
 
-fn mark(index: u64, term: u64) -> walpb::Snapshot {
+fn marker(index: u64, term: u64) -> walpb::Snapshot {
     walpb::Snapshot { index: Some(index), term: Some(term), conf_state: None }
 }
 
-/// What a reader that holds the state at `after` finds when the first `count` entries are there.
+/// The expected replay after index `after`, if the first `count` entries reached the log.
 fn replayed(appended: &Appended, count: usize, after: u64) -> Vec<&(u64, u64, Vec<u8>)> {
     let mut log: Vec<&(u64, u64, Vec<u8>)> = Vec::new();
     for e in appended[..count].iter().filter(|e| e.1 > after) {
@@ -86,8 +86,8 @@ fn write(disk: &SimDisk, path: &Path, bytes: &[u8]) {
     file.write_all_at(bytes, 0).unwrap();
 }
 
-/// Opens a changed log. What opens has entries without gaps and with terms that never fall, takes more, and opens again
-/// with the same and that.
+/// Opens a damaged log. If that succeeds, checks that its indexes are consecutive, that its terms never decrease, and
+/// that it survives an append and a reopen.
 fn open(options: &Options, after: u64) -> Option<Appended> {
     let (mut wal, replay) = match Wal::open(options.clone(), after) {
         Ok(opened) => opened,
@@ -97,18 +97,18 @@ fn open(options: &Options, after: u64) -> Option<Appended> {
             | WalError::MetadataConflict { .. }
             | WalError::Missing { .. },
         ) => return None,
-        Err(e) => panic!("no error that bytes on disk can cause: {e}"),
+        Err(e) => panic!("damaged bytes must not cause this error: {e}"),
     };
     let mut found = flat(&replay.entries);
-    // A mark that names no entry is that of a snapshot: the log goes on behind it.
-    let begins = replay.after;
-    let marked = replay.snapshots.iter().any(|mark| mark.index == Some(begins));
-    assert!(begins == after || begins > after && marked);
-    for (place, e) in (1..).zip(&found) {
-        assert_eq!(Some(e.1), begins.checked_add(place), "entries follow each other");
+    // A marker that matches no entry records an installed snapshot, and the log continues after it.
+    let base = replay.after;
+    let marked = replay.snapshots.iter().any(|marker| marker.index == Some(base));
+    assert!(base == after || base > after && marked);
+    for (distance, e) in (1..).zip(&found) {
+        assert_eq!(Some(e.1), base.checked_add(distance), "indexes are consecutive");
     }
-    assert!(found.windows(2).all(|w| w[0].0 <= w[1].0), "terms never fall");
-    let last = found.last().map_or((1, begins), |e| (e.0, e.1));
+    assert!(found.windows(2).all(|w| w[0].0 <= w[1].0), "terms never decrease");
+    let last = found.last().map_or((1, base), |e| (e.0, e.1));
     // An index at the end of its range has no successor.
     if let Some(next) = last.1.checked_add(1) {
         wal.append([entry(last.0, next, b"more")], None, true);
@@ -116,22 +116,22 @@ fn open(options: &Options, after: u64) -> Option<Appended> {
         drop(wal);
         found.push((last.0, next, b"more".to_vec()));
         let (_, again) = Wal::open(options.clone(), after).unwrap();
-        assert!(flat(&again.entries) == found, "a second start finds the same");
+        assert!(flat(&again.entries) == found, "the second replay differs");
         found.pop();
     }
     Some(found)
 }
 
 #[test]
-fn blind_changes_leave_a_prefix_or_an_error() {
+fn random_mutations_leave_a_prefix_or_an_error() {
     let mut opened = 0;
     let rounds = trilith_testkit::run("wal, blind", SECONDS, MEMORY_BYTES, |rng| {
-        let (disk, options, appended) = written(rng);
+        let (disk, options, appended) = random_log(rng);
         let paths = segments(&disk, &options.dir);
         for _ in 0..1 + rng.below(2) {
             let path = &paths[rng.below(paths.len())];
             let mut bytes = read_file(&disk, path);
-            trilith_testkit::mutate(&mut bytes, BLOCK, rng);
+            trilith_testkit::mutate(&mut bytes, BLOCK_BYTES, rng);
             write(&disk, path, &bytes);
         }
         let last = appended.last().map_or(0, |e| e.1);
@@ -156,33 +156,33 @@ fn varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-/// A record in its frame; `odd` ones break a rule of the format and not the checksum.
-fn frame(out: &mut Vec<u8>, record: &Rec, odd: bool, rng: &mut Rng) {
-    let kind = if odd && rng.one_in(6) { rng.number() } else { record.kind };
+/// Encodes a frame. With `malformed`, it may break a rule of the format.
+fn frame(out: &mut Vec<u8>, record: &Record, malformed: bool, rng: &mut Rng) {
+    let kind = if malformed && rng.one_in(6) { rng.number() } else { record.kind };
     let mut body = vec![8];
     varint(&mut body, kind);
-    if !(odd && rng.one_in(8)) {
+    if !(malformed && rng.one_in(8)) {
         body.push(16);
-        varint(&mut body, if odd && rng.one_in(8) { rng.number() } else { record.crc.into() });
+        varint(&mut body, if malformed && rng.one_in(8) { rng.number() } else { record.crc.into() });
     }
     if !record.data.is_empty() || rng.one_in(20) {
         body.push(26);
-        varint(&mut body, if odd && rng.one_in(4) { rng.number() } else { record.data.len() as u64 });
+        varint(&mut body, if malformed && rng.one_in(4) { rng.number() } else { record.data.len() as u64 });
         body.extend(&record.data);
     }
-    if odd && rng.one_in(8) {
+    if malformed && rng.one_in(8) {
         body.extend([32, 1]);
     }
-    let len = if odd && rng.one_in(4) { rng.number() & ((1 << 56) - 1) } else { body.len() as u64 };
+    let len = if malformed && rng.one_in(4) { rng.number() & ((1 << 56) - 1) } else { body.len() as u64 };
     let pad = (8 - body.len() % 8) % 8;
     let top = if pad == 0 { 0 } else { 0x80 | pad as u64 };
-    let top = if odd && rng.one_in(8) { rng.number() & 0xff } else { top };
+    let top = if malformed && rng.one_in(8) { rng.number() & 0xff } else { top };
     out.extend((len | top << 56).to_le_bytes());
     out.extend(body);
     out.resize(out.len() + pad, 0);
 }
 
-/// Numbers of a message as varints, in order.
+/// Encodes a message of varint fields, optionally followed by a bytes field.
 fn message(numbers: &[u64], rest: Option<&[u8]>, rng: &mut Rng) -> Vec<u8> {
     let mut data = Vec::new();
     for (field, number) in (1u8..).zip(numbers) {
@@ -197,8 +197,8 @@ fn message(numbers: &[u64], rest: Option<&[u8]>, rng: &mut Rng) -> Vec<u8> {
     data
 }
 
-/// A change of the list of records: one taken out, doubled, moved, of another type, or with another message.
-fn restructure(records: &mut Vec<Rec>, rng: &mut Rng) {
+/// Removes, duplicates or moves a record, or changes its type or message.
+fn restructure(records: &mut Vec<Record>, rng: &mut Rng) {
     let at = rng.below(records.len());
     let other = rng.below(records.len());
     match rng.below(8) {
@@ -217,26 +217,26 @@ fn restructure(records: &mut Vec<Rec>, rng: &mut Rng) {
         }
     }
     if records.is_empty() {
-        records.push(Rec { kind: 4, crc: 0, data: Vec::new(), at: 0, end: 0 });
+        records.push(Record { kind: 4, crc: 0, data: Vec::new(), at: 0, end: 0 });
     }
 }
 
-/// The records as a file, the running value right over all of them, but for what is odd.
-fn chained(records: &[Rec], start: u32, rng: &mut Rng) -> Vec<u8> {
+/// Encodes the records as a segment with valid checksums. At most one frame is malformed.
+fn encode_segment(records: &[Record], start: u32, rng: &mut Rng) -> Vec<u8> {
     let mut file = Vec::new();
     let mut crc = start;
-    let odd = if rng.one_in(2) { rng.below(records.len()) } else { records.len() };
+    let malformed = if rng.one_in(2) { rng.below(records.len()) } else { records.len() };
     for (i, record) in records.iter().enumerate() {
         if record.kind != 4 {
             crc = crc32c(crc, &record.data);
         }
-        let mut record = Rec { crc, ..record.clone() };
+        let mut record = Record { crc, ..record.clone() };
         if record.kind == 4 && record.data.len() >= 4 {
-            record.data[..4].copy_from_slice(&types_sum(&records[..i]));
+            record.data[..4].copy_from_slice(&types_checksum(&records[..i]));
         }
-        frame(&mut file, &record, i == odd, rng);
+        frame(&mut file, &record, i == malformed, rng);
         if record.kind == 4 && !record.data.is_empty() {
-            file.resize(file.len().next_multiple_of(BLOCK), 0);
+            file.resize(file.len().next_multiple_of(BLOCK_BYTES), 0);
         }
     }
     file.resize(file.len().max(SEGMENT_BYTES as usize), 0);
@@ -244,11 +244,11 @@ fn chained(records: &[Rec], start: u32, rng: &mut Rng) -> Vec<u8> {
 }
 
 #[test]
-fn changes_with_right_checksums_leave_what_stands_in_the_file_or_an_error() {
+fn mutations_with_valid_checksums_never_invent_data() {
     let golden = include_bytes!("data/0000000000000000-0000000000000000.wal");
     let mut opened = 0;
     let rounds = trilith_testkit::run("wal, structure", SECONDS, MEMORY_BYTES, |rng| {
-        let (disk, options, _) = written(rng);
+        let (disk, options, _) = random_log(rng);
         let paths = segments(&disk, &options.dir);
         let at = rng.below(paths.len());
         let mut start = 0;
@@ -262,9 +262,9 @@ fn changes_with_right_checksums_leave_what_stands_in_the_file_or_an_error() {
         for _ in 0..rng.below(4) {
             restructure(&mut records, rng);
         }
-        let mut bytes = chained(&records, start, rng);
+        let mut bytes = encode_segment(&records, start, rng);
         if rng.one_in(4) {
-            trilith_testkit::mutate(&mut bytes, BLOCK, rng);
+            trilith_testkit::mutate(&mut bytes, BLOCK_BYTES, rng);
         }
         write(&disk, &paths[at], &bytes);
         if rng.one_in(6) {
@@ -276,8 +276,8 @@ fn changes_with_right_checksums_leave_what_stands_in_the_file_or_an_error() {
         let Some(found) = open(&options, after) else { return };
         opened += 1;
         for (_, index, data) in found.iter().filter(|e| !e.2.is_empty()) {
-            let stands = files.iter().any(|file| file.windows(data.len()).any(|w| w == data));
-            assert!(stands, "the data of entry {index} stands nowhere");
+            let present = files.iter().any(|file| file.windows(data.len()).any(|w| w == data));
+            assert!(present, "the data of entry {index} is in no segment");
         }
     });
     assert!(opened * 50 > rounds || rounds < 100, "{opened} of {rounds} logs opened");

@@ -1,5 +1,7 @@
-//! A log written by etcd 3.4.23 (puts, a delete, a lease, a learner added; the zeros at its end cut short), and logs whose
-//! records omit the fields that are zero, as etcd 3.7 writes them.
+//! Compatibility with logs written by etcd.
+//!
+//! The log in `data/` comes from etcd 3.4.23 and has its trailing zeros truncated. It holds puts, a delete, a lease
+//! and an added learner. Other tests cover records that omit zero fields, as etcd 3.7 writes them.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -24,7 +26,7 @@ fn etcds_log() -> (SimDisk, Options) {
 }
 
 #[test]
-fn the_tests_parser_and_the_log_read_the_same() {
+fn the_reference_parser_and_recovery_agree() {
     let records = parse_segment(BYTES, &mut 0);
     let (_, options) = etcds_log();
     let (_, replay) = Wal::open(options, 0).unwrap();
@@ -44,14 +46,14 @@ fn the_tests_parser_and_the_log_read_the_same() {
     let metadata: Vec<_> = records.iter().filter(|r| r.kind == 1).collect();
     let Metadata { node_id, cluster_id } = replay.metadata;
     assert_eq!(metadata[0].fields(), [(1, Ok(node_id)), (2, Ok(cluster_id))]);
-    let marks = records.iter().filter(|r| r.kind == 5).count();
-    assert!(marks >= 2 && marks == replay.snapshots.len());
+    let markers = records.iter().filter(|r| r.kind == 5).count();
+    assert!(markers >= 2 && markers == replay.snapshots.len());
     let state = records.iter().rfind(|r| r.kind == 3).unwrap().fields();
     assert_eq!(state[2].1, Ok(replay.hard_state.commit.unwrap()));
 }
 
 #[test]
-fn the_entries_are_what_clients_asked_for() {
+fn the_entries_contain_the_client_requests() {
     let (_, options) = etcds_log();
     let (_, replay) = Wal::open(options, 0).unwrap();
     let mut puts = Vec::new();
@@ -99,7 +101,7 @@ fn we_write_the_same_bytes_for_the_same_records() {
     }
     wal.flush().unwrap();
     let ours = parse_dir(&disk, &options.dir).concat();
-    let strip = |r: &Rec, bytes: &[u8]| bytes[r.at..r.end].to_vec();
+    let strip = |r: &Record, bytes: &[u8]| bytes[r.at..r.end].to_vec();
     let file = read_file(&disk, &options.dir.join(NAME));
     let ours: Vec<_> = ours.iter().filter(|r| r.kind != 4).map(|r| strip(r, &file)).collect();
     let theirs: Vec<_> = theirs.iter().filter(|r| r.kind != 4).map(|r| strip(r, BYTES)).collect();
@@ -107,7 +109,7 @@ fn we_write_the_same_bytes_for_the_same_records() {
 }
 
 #[test]
-fn etcds_log_goes_on() {
+fn a_log_written_by_etcd_can_be_appended_to() {
     let (_, options) = etcds_log();
     let (mut wal, replay) = Wal::open(options.clone(), 0).unwrap();
     let last = replay.entries.last().unwrap().index.unwrap();
@@ -145,11 +147,11 @@ fn etcds_log_opens_on_a_full_disk_that_copies_on_write() {
 /// The same log, each record without the fields that are zero.
 fn rewritten(options: &Options) -> Options {
     let disk = SimDisk::new();
-    let mut running = 0;
+    let mut rolling = 0;
     for (path, records) in
         segments(&*options.disk, &options.dir).iter().zip(parse_dir(&*options.disk, &options.dir))
     {
-        let bytes = without_zeros(&records, &mut running);
+        let bytes = without_zeros(&records, &mut rolling);
         disk.open(path, Open::CreateNew).unwrap().write_all_at(&bytes, 0).unwrap();
     }
     Options { disk: std::sync::Arc::new(disk), ..options.clone() }
@@ -183,16 +185,16 @@ fn a_log_of_etcd_3_7_opens_and_is_read_back() {
     assert!(normal > 200, "{normal} entries begin with their term");
     let (_, replay) = Wal::open(options.clone(), 0).unwrap();
     let entries = records.iter().filter(|r| r.kind == 2);
-    let places: Vec<u64> = replay.entries.iter().map(|entry| entry.index.unwrap()).collect();
-    assert_eq!(places, entries.map(Rec::index).collect::<Vec<_>>());
+    let indexes: Vec<u64> = replay.entries.iter().map(|entry| entry.index.unwrap()).collect();
+    assert_eq!(indexes, entries.map(Record::index).collect::<Vec<_>>());
     let last = replay.last_index;
-    assert_eq!(places, (1..=last).collect::<Vec<_>>());
+    assert_eq!(indexes, (1..=last).collect::<Vec<_>>());
     let requests = replay.entries.iter().filter(|entry| entry.r#type == Some(0) && entry.data.is_some());
     let puts = requests.filter(|entry| {
         let data = entry.data.clone().unwrap();
         etcdserverpb::InternalRaftRequest::decode(data).unwrap().put.is_some()
     });
-    assert_eq!(puts.count(), 175, "what tests/stores/make put");
+    assert_eq!(puts.count(), 175, "the puts of tests/stores/make");
 
     let (mut wal, later) = Wal::open_with_history(options.clone(), last - 5, last).unwrap();
     assert_eq!(later.entries, replay.entries[last as usize - 5..]);
@@ -208,8 +210,8 @@ fn a_log_of_etcd_3_7_opens_and_is_read_back() {
     assert_eq!(found, replay.entries[..last as usize - 5]);
 }
 
-/// A log of several segments with entries of all types, three terms, a replaced tail and a snapshot mark.
-fn log_of_everything() -> Options {
+/// A log of several segments with entries of all types, three terms, an overwritten tail and a snapshot marker.
+fn mixed_log() -> Options {
     let options = sim_options(&SimDisk::new(), 32 << 10);
     let mut wal = Wal::create(options.clone(), OWNER).unwrap();
     let kinds = [EntryType::EntryNormal, EntryType::EntryConfChange, EntryType::EntryConfChangeV2];
@@ -238,7 +240,7 @@ fn log_of_everything() -> Options {
 
 #[test]
 fn records_without_their_zero_fields_mean_the_same() {
-    for (options, after) in [(etcds_log().1, 7), (log_of_everything(), 85)] {
+    for (options, after) in [(etcds_log().1, 7), (mixed_log(), 85)] {
         let copy = rewritten(&options);
         for after in [0, after] {
             let open = |options: &Options| {
@@ -252,7 +254,7 @@ fn records_without_their_zero_fields_mean_the_same() {
 
 #[test]
 fn entries_without_their_zero_fields_are_read_back() {
-    let options = log_of_everything();
+    let options = mixed_log();
     let (_, expected) = Wal::open(options.clone(), 0).unwrap();
     let (wal, replay) = Wal::open_with_history(rewritten(&options), 110, 110).unwrap();
     assert_eq!(replay.earlier, [(1, 1), (39, 2), (89, 3)]);
@@ -261,12 +263,12 @@ fn entries_without_their_zero_fields_are_read_back() {
 }
 
 #[test]
-fn a_torn_entry_without_its_type_is_cut() {
-    let options = log_of_everything();
+fn a_torn_entry_without_its_type_is_repaired() {
+    let options = mixed_log();
     let copy = rewritten(&options);
     let path = segments(&*copy.disk, &copy.dir).pop().unwrap();
     let mut bytes = read_file(&*copy.disk, &path);
-    // The end of the file is that of the last entry with data; only its last sector never reached the disk.
+    // The file ends with the last entry that has data, and only that entry's last sector is lost.
     let records = parse_dir(&*copy.disk, &copy.dir).pop().unwrap();
     let last = records.iter().rfind(|r| r.data.len() > 900).unwrap();
     assert_eq!(last.data[0], 0x10, "it begins with its term");

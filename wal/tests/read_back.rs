@@ -1,4 +1,4 @@
-//! Entries read back from a log that goes on, and logs that go on behind a snapshot.
+//! Reading entries back from a live log, and replaying logs that contain installed snapshots.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -27,7 +27,7 @@ fn read(wal: &Wal, from: u64, to: u64, terms: &[(u64, u64)], bytes: usize) -> Ve
 }
 
 #[test]
-fn any_range_comes_back_from_a_log_of_several_segments() {
+fn any_range_can_be_read_across_segments() {
     let disk = SimDisk::new();
     let mut wal = Wal::create(sim_options(&disk, SEGMENT_BYTES), OWNER).unwrap();
     for index in 1..=100 {
@@ -40,16 +40,16 @@ fn any_range_comes_back_from_a_log_of_several_segments() {
         assert_eq!(read(&wal, from, to, &[(1, 1)], usize::MAX), expected, "{from}..{to}");
     }
     assert_eq!(read(&wal, 7, 90, &[(1, 1)], 9000), [(7, 1), (8, 1), (9, 1)], "bounded by bytes");
-    assert_eq!(read(&wal, 7, 90, &[(1, 1)], 1), [(7, 1)], "but one always comes");
+    assert_eq!(read(&wal, 7, 90, &[(1, 1)], 1), [(7, 1)], "at least one entry is returned");
     wal.release_to(60).unwrap();
-    assert!(wal.entry_reader(1, 5, vec![(1, 1)], 1).is_none(), "given up");
+    assert!(wal.entry_reader(1, 5, vec![(1, 1)], 1).is_none(), "the segment is released");
     assert_eq!(read(&wal, 61, 63, &[(1, 1)], usize::MAX), [(61, 1), (62, 1)]);
     let error = wal.entry_reader(101, 102, vec![(1, 1)], 1).unwrap().run().unwrap_err();
     assert!(matches!(&error, WalError::Missing { .. }) && error.to_string().contains("101"), "{error}");
 }
 
 #[test]
-fn what_a_later_leader_replaced_never_comes_back() {
+fn overwritten_entries_are_never_returned() {
     let disk = SimDisk::new();
     let mut wal = Wal::create(sim_options(&disk, SEGMENT_BYTES), OWNER).unwrap();
     for (term, from, to) in [(1, 1, 20), (2, 11, 40), (3, 15, 30)] {
@@ -66,7 +66,7 @@ fn what_a_later_leader_replaced_never_comes_back() {
 }
 
 #[test]
-fn damage_is_an_error_and_no_entry() {
+fn damage_is_an_error() {
     let disk = SimDisk::new();
     let options = sim_options(&disk, SEGMENT_BYTES);
     let mut wal = Wal::create(options.clone(), OWNER).unwrap();
@@ -83,13 +83,13 @@ fn damage_is_an_error_and_no_entry() {
     assert!(error.to_string().contains("checksum"), "{error}");
 }
 
-fn mark(index: u64, term: u64) -> walpb::Snapshot {
+fn marker(index: u64, term: u64) -> walpb::Snapshot {
     walpb::Snapshot { index: Some(index), term: Some(term), conf_state: None }
 }
 
-/// A member gets a snapshot beyond its log, within it, or at its end: what it held before is void. It goes on behind.
+/// An installed snapshot replaces the log, whether its index is beyond, within or at the end of it.
 #[test]
-fn a_log_goes_on_behind_a_snapshot() {
+fn a_log_continues_after_an_installed_snapshot() {
     for (last, installed) in [(10, 30), (40, 30), (30, 30)] {
         let disk = SimDisk::new();
         let options = sim_options(&disk, SEGMENT_BYTES);
@@ -97,10 +97,10 @@ fn a_log_goes_on_behind_a_snapshot() {
         for index in 1..=last {
             append(&mut wal, 1, index, 1000);
         }
-        wal.append_snapshot(&mark(installed, 2));
+        wal.append_snapshot(&marker(installed, 2));
         wal.append([], Some(&hard_state(2, 0, installed)), true);
         wal.flush().unwrap();
-        let after_mark = disk.op_count();
+        let after_marker = disk.op_count();
         for index in installed + 1..=installed + 3 {
             append(&mut wal, 2, index, 1000);
         }
@@ -108,33 +108,35 @@ fn a_log_goes_on_behind_a_snapshot() {
         let terms = |ops: usize, after: u64| {
             let disk = disk.crash(ops, Survivors::None);
             let (_, replay) = Wal::open(sim_options(&disk, SEGMENT_BYTES), after).unwrap();
-            assert!(after > installed || replay.snapshots.iter().any(|mark| mark.index == Some(installed)));
+            assert!(
+                after > installed || replay.snapshots.iter().any(|marker| marker.index == Some(installed))
+            );
             let entries: Vec<_> =
                 replay.entries.iter().map(|e| (e.index.unwrap(), e.term.unwrap())).collect();
             (entries, replay.last_index)
         };
-        // The store may be that of before, that of the snapshot, or the log is opened one before it.
+        // Open at the old store's index, just before the snapshot's, and at the snapshot's.
         for after in [5, installed - 1, installed] {
             let context = format!("{last} entries, snapshot {installed}, opened at {after}");
-            assert_eq!(terms(after_mark, after), (vec![], installed), "{context}");
+            assert_eq!(terms(after_marker, after), (vec![], installed), "{context}");
             let (entries, end) = terms(disk.op_count(), after);
             let expected: Vec<_> = (installed + 1..=installed + 3).map(|index| (index, 2)).collect();
             assert_eq!((entries, end), (expected, installed + 3), "{context}");
         }
         assert_eq!(terms(disk.op_count(), installed + 2).0, [(installed + 3, 2)]);
-        assert_eq!(terms(disk.op_count(), installed + 3), (vec![], installed + 3), "nothing of before");
+        assert_eq!(terms(disk.op_count(), installed + 3), (vec![], installed + 3), "no old entries");
     }
 }
 
-/// The store may have gone on since: what was held before the snapshot is no past of what it has now.
+/// Entries before an installed snapshot cannot be read back, even if the store has advanced past it.
 #[test]
-fn a_snapshot_ends_the_past() {
+fn an_installed_snapshot_discards_the_history() {
     let disk = SimDisk::new();
     let mut wal = Wal::create(sim_options(&disk, SEGMENT_BYTES), OWNER).unwrap();
     for index in 1..=7 {
         append(&mut wal, 1, index, 100);
     }
-    wal.append_snapshot(&mark(5, 2));
+    wal.append_snapshot(&marker(5, 2));
     for index in 6..=8 {
         append(&mut wal, 3, index, 100);
     }
@@ -144,9 +146,9 @@ fn a_snapshot_ends_the_past() {
     assert_eq!((replay.entries.len(), replay.earlier), (0, vec![(6, 3)]));
 }
 
-/// Another leader may have replaced the end of the log with less, all of which the store has.
+/// A new leader may overwrite the tail with fewer entries, all of which the store has applied.
 #[test]
-fn entries_behind_the_store_that_were_replaced_are_gone() {
+fn overwritten_entries_after_the_applied_index_are_not_replayed() {
     let disk = SimDisk::new();
     let mut wal = Wal::create(sim_options(&disk, SEGMENT_BYTES), OWNER).unwrap();
     for (term, from, to) in [(1, 1, 9), (2, 5, 7)] {
@@ -165,13 +167,13 @@ fn entries_behind_the_store_that_were_replaced_are_gone() {
 }
 
 #[test]
-fn a_checkpoints_mark_leaves_the_entries_alone() {
+fn a_checkpoint_marker_keeps_the_entries() {
     let disk = SimDisk::new();
     let mut wal = Wal::create(sim_options(&disk, SEGMENT_BYTES), OWNER).unwrap();
     for index in 1..=10 {
         append(&mut wal, 1, index, 100);
     }
-    wal.append_snapshot(&mark(7, 1));
+    wal.append_snapshot(&marker(7, 1));
     append(&mut wal, 1, 11, 100);
     wal.flush().unwrap();
     drop(wal);
@@ -184,7 +186,7 @@ fn a_checkpoints_mark_leaves_the_entries_alone() {
 }
 
 #[test]
-fn a_log_opens_with_what_it_has_of_the_past() {
+fn a_log_opens_with_the_available_history() {
     let disk = SimDisk::new();
     let mut wal = Wal::create(sim_options(&disk, SEGMENT_BYTES), OWNER).unwrap();
     for (term, from, to) in [(1, 1, 60), (4, 51, 100)] {

@@ -1,7 +1,7 @@
-//! What the tests of the log share: a parser of log files of its own, and folders and options to test with.
+//! Shared test support: an independent parser of log files, and options and data for test logs.
 //!
-//! The parser shares no code with the crate, not even the checksum: it is written from the description of the
-//! format, and proved on a log that a real etcd wrote.
+//! The parser shares no code with the crate, not even the checksum. It follows the format's description and is
+//! validated against a log from a real etcd.
 #![allow(dead_code, clippy::unwrap_used, unreachable_pub)]
 
 use std::path::{Path, PathBuf};
@@ -15,9 +15,9 @@ use trilith_wal::{EntryRef, IoChoice, Metadata, Options, Wal};
 
 pub const OWNER: Metadata = Metadata { node_id: 0x1234_5678_9abc_def0, cluster_id: 77 };
 
-/// A record as it stands in a file.
+/// A record and its position in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rec {
+pub struct Record {
     pub kind: u64,
     pub crc: u32,
     pub data: Vec<u8>,
@@ -25,8 +25,8 @@ pub struct Rec {
     pub end: usize,
 }
 
-impl Rec {
-    /// The numbers of the fields of the record's message; the last bytes field too.
+impl Record {
+    /// The fields of the record's message as (number, value): `Ok` for a varint, `Err` for bytes.
     pub fn fields(&self) -> Vec<(u64, Result<u64, Vec<u8>>)> {
         let mut at = 0;
         let mut out = Vec::new();
@@ -66,7 +66,7 @@ fn number(bytes: &[u8], at: &mut usize) -> u64 {
     }
 }
 
-/// Castagnoli's CRC bit by bit, as slow and as plain as it gets.
+/// A bitwise reference implementation of CRC-32C.
 pub fn crc32c(start: u32, bytes: &[u8]) -> u32 {
     let mut crc = !start;
     for byte in bytes {
@@ -78,17 +78,17 @@ pub fn crc32c(start: u32, bytes: &[u8]) -> u32 {
     !crc
 }
 
-/// What the crc record that follows on these says of their types, back to the one before it.
-pub fn types_sum(records: &[Rec]) -> [u8; 4] {
+/// The checksum of the record types since the last crc record.
+pub fn types_checksum(records: &[Record]) -> [u8; 4] {
     let begin = records.iter().rposition(|r| r.kind == 4).map_or(0, |before| before + 1);
     let types: Vec<u8> = records[begin..].iter().map(|r| r.kind as u8).collect();
     crc32c(0, &types).to_le_bytes()
 }
 
-/// Records of one segment as etcd's reader takes them; `running` is its running value. Panics on anything wrong.
-pub fn parse_segment(file: &[u8], running: &mut u32) -> Vec<Rec> {
+/// Parses a segment as etcd does and advances the rolling checksum. Panics on invalid input.
+pub fn parse_segment(file: &[u8], rolling: &mut u32) -> Vec<Record> {
     let mut at = 0;
-    let mut records: Vec<Rec> = Vec::new();
+    let mut records: Vec<Record> = Vec::new();
     while at + 8 <= file.len() {
         let field = u64::from_le_bytes(file[at..at + 8].try_into().unwrap());
         if field == 0 {
@@ -99,8 +99,8 @@ pub fn parse_segment(file: &[u8], running: &mut u32) -> Vec<Rec> {
         assert_eq!((len + pad) % 8, 0, "frames are aligned");
         let body = &file[at + 8..at + 8 + len];
         assert!(file[at + 8 + len..at + 8 + len + pad].iter().all(|b| *b == 0));
-        let whole = Rec { kind: 0, crc: 0, data: body.to_vec(), at, end: at + 8 + len + pad };
-        let mut record = Rec { data: Vec::new(), ..whole.clone() };
+        let whole = Record { kind: 0, crc: 0, data: body.to_vec(), at, end: at + 8 + len + pad };
+        let mut record = Record { data: Vec::new(), ..whole.clone() };
         for (number, value) in whole.fields() {
             match (number, value) {
                 (1, Ok(n)) => record.kind = n,
@@ -110,16 +110,16 @@ pub fn parse_segment(file: &[u8], running: &mut u32) -> Vec<Rec> {
             }
         }
         if record.kind == 4 {
-            assert!(*running == 0 || *running == record.crc, "crc record at {at}");
+            assert!(*rolling == 0 || *rolling == record.crc, "crc record at {at}");
             if !record.data.is_empty() {
                 let (types, zeros) = record.data.split_at(4);
-                assert_eq!(types, types_sum(&records), "types of the batch that ends at {at}");
-                assert!(zeros.iter().all(|b| *b == 0), "filler is zeros");
+                assert_eq!(types, types_checksum(&records), "types of the batch that ends at {at}");
+                assert!(zeros.iter().all(|b| *b == 0), "padding is zeros");
             }
-            *running = record.crc;
+            *rolling = record.crc;
         } else {
-            *running = crc32c(*running, &record.data);
-            assert_eq!(*running, record.crc, "checksum at {at}");
+            *rolling = crc32c(*rolling, &record.data);
+            assert_eq!(*rolling, record.crc, "checksum at {at}");
         }
         at = record.end;
         records.push(record);
@@ -154,16 +154,16 @@ fn put_fields(out: &mut Vec<u8>, fields: &[(u64, Result<u64, Vec<u8>>)]) {
     }
 }
 
-/// The same records as a segment by a writer that omits every field that is zero. etcd 3.7 omits the type of normal entries.
-pub fn without_zeros(records: &[Rec], running: &mut u32) -> Vec<u8> {
+/// Encodes the records as a segment with all zero fields omitted. etcd 3.7 omits the type of normal entries.
+pub fn without_zeros(records: &[Record], rolling: &mut u32) -> Vec<u8> {
     let mut file = Vec::new();
     // etcd's crc records have no data: they do not close batches.
     for record in records.iter().filter(|r| r.kind != 4 || r.data.is_empty()) {
         let mut data = Vec::new();
         put_fields(&mut data, &record.fields());
-        *running = crc32c(*running, &data);
+        *rolling = crc32c(*rolling, &data);
         let mut body = Vec::new();
-        put_fields(&mut body, &[(1, Ok(record.kind)), (2, Ok(u64::from(*running)))]);
+        put_fields(&mut body, &[(1, Ok(record.kind)), (2, Ok(u64::from(*rolling)))]);
         if !data.is_empty() {
             put_fields(&mut body, &[(3, Err(data))]);
         }
@@ -176,7 +176,6 @@ pub fn without_zeros(records: &[Rec], running: &mut u32) -> Vec<u8> {
     file
 }
 
-/// Bytes of a file of a disk.
 pub fn read_file(disk: &dyn Disk, path: &Path) -> Vec<u8> {
     let file = disk.open(path, Open::Existing).unwrap();
     let mut bytes = vec![0; file.len().unwrap() as usize];
@@ -184,16 +183,16 @@ pub fn read_file(disk: &dyn Disk, path: &Path) -> Vec<u8> {
     bytes
 }
 
-/// Names of the segments in a folder.
+/// The paths of the segments in a directory.
 pub fn segments(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
     let paths = disk.list(dir).unwrap();
     paths.into_iter().filter(|p| p.extension().is_some_and(|e| e == "wal")).collect()
 }
 
-/// All records of a folder's log by segment.
-pub fn parse_dir(disk: &dyn Disk, dir: &Path) -> Vec<Vec<Rec>> {
-    let mut running = 0;
-    segments(disk, dir).iter().map(|p| parse_segment(&read_file(disk, p), &mut running)).collect()
+/// All records of a log, by segment.
+pub fn parse_dir(disk: &dyn Disk, dir: &Path) -> Vec<Vec<Record>> {
+    let mut rolling = 0;
+    segments(disk, dir).iter().map(|p| parse_segment(&read_file(disk, p), &mut rolling)).collect()
 }
 
 /// A folder that goes away with the test.
@@ -228,7 +227,7 @@ pub fn sim_options(disk: &SimDisk, segment_bytes: u64) -> Options {
     }
 }
 
-/// Runs a test on each I/O path that is possible here.
+/// Runs a test on each available I/O path.
 pub fn on_every_path(segment_bytes: u64, test: impl Fn(Options)) {
     test(sim_options(&SimDisk::new(), segment_bytes));
     for io in [IoChoice::Sync, IoChoice::Uring] {
@@ -244,7 +243,7 @@ pub fn on_every_path(segment_bytes: u64, test: impl Fn(Options)) {
         if io == IoChoice::Uring {
             let trial = Options { dir: folder.0.join("trial"), ..options.clone() };
             if let Err(e) = Wal::create(trial, OWNER) {
-                eprintln!("io_uring is left out: {e}");
+                eprintln!("skipping io_uring: {e}");
                 continue;
             }
         }
@@ -278,7 +277,7 @@ impl Rng {
     }
 }
 
-/// The data of the entry of an index in most tests.
+/// Reproducible data for the entry at `index`.
 pub fn data_of(index: u64, len: usize) -> Vec<u8> {
     Rng::new(index).bytes(len)
 }

@@ -1,20 +1,20 @@
-//! What can go wrong in this crate, and what the owner of a node does about it.
+//! Errors of a raft node, and which of them are fatal.
 
 use trilith_wal::WalError;
 
 /// An error of a node.
 ///
-/// `Dropped` and `Message` concern one call: the node goes on. After any other the node is not to be used any more,
-/// and the member ends.
+/// `Dropped` and `Message` affect only one call. All others are fatal: the node must not be used again, and the member
+/// stops.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftError {
-    /// The write-ahead log failed: what it holds is no longer known.
+    /// The write-ahead log failed, so its contents are unknown.
     #[error(transparent)]
     Wal(#[from] WalError),
-    /// Nobody takes the proposal now: no leader is known, or leadership is being handed over.
+    /// The proposal was dropped because no leader is known or leadership is being transferred.
     #[error("raft proposal dropped")]
     Dropped,
-    /// A peer's message that no correct peer sends. It was not taken.
+    /// A peer sent an invalid message, which was ignored.
     #[error("raft message of type {kind} from member {from:x} refused: {reason}")]
     Message {
         /// Its sender.
@@ -25,15 +25,23 @@ pub enum RaftError {
         reason: String,
     },
     /// The store has applied entries that the log does not have.
-    #[error("the store has applied raft entry {applied}, but the write-ahead log ends with entry {last}: entry {} is missing", last + 1)]
+    #[error(
+        "the store has applied raft entry {applied}, but the write-ahead log ends with entry {last}: \
+         entry {} is missing",
+        last + 1
+    )]
     Missing {
         /// Last index that the store has applied.
         applied: u64,
         /// Last index of the log.
         last: u64,
     },
-    /// The log begins too late for the store.
-    #[error("the store has applied raft entry {applied}, but the write-ahead log begins with entry {first}: entry {} is missing", applied + 1)]
+    /// Entries are missing between the store and the start of the log.
+    #[error(
+        "the store has applied raft entry {applied}, but the write-ahead log begins with entry {first}: \
+         entry {} is missing",
+        applied + 1
+    )]
     Gap {
         /// Last index that the store has applied.
         applied: u64,
@@ -50,7 +58,7 @@ pub enum RaftError {
         /// Its term in the store.
         store: u64,
     },
-    /// The log lacks entries that it once had.
+    /// The log has lost committed entries.
     #[error("the write-ahead log has committed raft entry {commit}, but ends with entry {last}")]
     Commit {
         /// The commit index of its last hard state.
@@ -58,7 +66,7 @@ pub enum RaftError {
         /// Last index of the log.
         last: u64,
     },
-    /// An entry of the log that nobody can apply.
+    /// The log contains an invalid entry.
     #[error("raft entry {index}: {reason}")]
     Entry {
         /// Its index.

@@ -1,5 +1,7 @@
-//! What a peer may say. Raft stops the process on many messages that no correct peer sends; here they become
-//! errors that name the sender, before raft sees them.
+//! Validates messages from peers before raft sees them.
+//!
+//! raft-rs panics on many messages that no correct peer sends. This module turns them into errors that name the
+//! sender.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, StateRole};
@@ -8,11 +10,14 @@ use trilith_proto::raftpb;
 use crate::storage::LogStorage;
 use crate::{RaftError, start, transcode};
 
-/// Terms and indexes from here on are nonsense: sums with them must not overflow.
-const LIMIT: u64 = 1 << 62;
+/// Terms and indexes must be below this limit, so that arithmetic on them cannot overflow.
+const TERM_AND_INDEX_LIMIT: u64 = 1 << 62;
 
-/// Takes a peer's message. None when it is to be dropped quietly, as a message that came too late is.
-pub(crate) fn admit(raft: &Raft<LogStorage>, message: raftpb::Message) -> Result<Option<Message>, RaftError> {
+/// Validates and converts a peer's message. Returns None if it should be dropped silently, like a late one.
+pub(crate) fn validate(
+    raft: &Raft<LogStorage>,
+    message: raftpb::Message,
+) -> Result<Option<Message>, RaftError> {
     let from = message.from.unwrap_or_default();
     let kind = message.r#type.unwrap_or_default();
     let checked = transcode::message_in(message).and_then(|message| {
@@ -20,20 +25,20 @@ pub(crate) fn admit(raft: &Raft<LogStorage>, message: raftpb::Message) -> Result
         Ok(message)
     });
     match checked {
-        Ok(message) => Ok(settle(raft, message)),
+        Ok(message) => Ok(normalize(raft, message)),
         Err(reason) => Err(RaftError::Message { from, kind, reason }),
     }
 }
 
-/// Takes a snapshot that its owner can do something with.
-pub(crate) fn admit_snapshot(
+/// Validates and converts a snapshot message.
+pub(crate) fn validate_snapshot(
     raft: &Raft<LogStorage>,
     message: raftpb::Message,
 ) -> Result<Message, RaftError> {
     let from = message.from.unwrap_or_default();
     let kind = message.r#type.unwrap_or_default();
     let checked = transcode::message_in(message).and_then(|message| {
-        check_head(raft, &message)?;
+        check_header(raft, &message)?;
         check_snapshot(raft, &message)?;
         Ok(message)
     });
@@ -42,16 +47,23 @@ pub(crate) fn admit_snapshot(
 
 fn check_snapshot(raft: &Raft<LogStorage>, message: &Message) -> Result<(), String> {
     if message.msg_type != MessageType::MsgSnapshot {
-        return Err("it is no snapshot".to_owned());
+        return Err("it is not a snapshot".to_owned());
     }
     let metadata = message.get_snapshot().get_metadata();
-    if metadata.index == 0 || metadata.index >= LIMIT || metadata.term == 0 || metadata.term > message.term {
-        return Err(format!("its snapshot is of entry {} of term {}", metadata.index, metadata.term));
+    if metadata.index == 0
+        || metadata.index >= TERM_AND_INDEX_LIMIT
+        || metadata.term == 0
+        || metadata.term > message.term
+    {
+        return Err(format!(
+            "its snapshot has an invalid position: entry {} of term {}",
+            metadata.index, metadata.term
+        ));
     }
-    let group = transcode::conf_state_out(metadata.get_conf_state().clone());
-    start::check_conf_state(&group).map_err(|error| error.to_string())?;
-    if !group.voters.iter().chain(&group.learners).any(|id| *id == raft.id) {
-        return Err("its snapshot is of a group without this member".to_owned());
+    let conf_state = transcode::conf_state_out(metadata.get_conf_state().clone());
+    start::check_conf_state(&conf_state).map_err(|error| error.to_string())?;
+    if !conf_state.voters.iter().chain(&conf_state.learners).any(|id| *id == raft.id) {
+        return Err("its snapshot's configuration does not include this member".to_owned());
     }
     if raft.state == StateRole::Leader && message.term == raft.term {
         return Err(format!("it claims to lead term {}, which this member leads", raft.term));
@@ -60,22 +72,22 @@ fn check_snapshot(raft: &Raft<LogStorage>, message: &Message) -> Result<(), Stri
 }
 
 fn check(raft: &Raft<LogStorage>, message: &Message) -> Result<(), String> {
-    check_head(raft, message)?;
+    check_header(raft, message)?;
     check_body(raft, message)
 }
 
-fn check_head(raft: &Raft<LogStorage>, message: &Message) -> Result<(), String> {
+fn check_header(raft: &Raft<LogStorage>, message: &Message) -> Result<(), String> {
     if message.to != raft.id {
         return Err(format!("it is meant for member {:x}", message.to));
     }
     if message.from == 0 || message.from == raft.id {
         return Err("it has no sender".to_owned());
     }
-    let numbers = [message.term, message.log_term, message.index, message.commit, message.reject_hint]
+    let largest = [message.term, message.log_term, message.index, message.commit, message.reject_hint]
         .into_iter()
         .max();
-    if numbers >= Some(LIMIT) {
-        return Err("a term or index is beyond reason".to_owned());
+    if largest >= Some(TERM_AND_INDEX_LIMIT) {
+        return Err("a term or index is out of range".to_owned());
     }
     Ok(())
 }
@@ -86,15 +98,15 @@ fn check_body(raft: &Raft<LogStorage>, message: &Message) -> Result<(), String> 
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp if message.entries.len() != 1 => {
             Err(format!("{} entries instead of one", message.entries.len()))
         }
-        MessageType::MsgSnapshot => Err("a snapshot came without its state".to_owned()),
+        MessageType::MsgSnapshot => Err("a snapshot arrived without its data".to_owned()),
         MessageType::MsgPropose | MessageType::MsgReadIndex => Ok(()),
-        // All others answer for a term; one that is over is answered or dropped without a further look.
+        // All other types carry a term. Raft rejects or drops messages of an old term without reading their contents.
         _ if message.term == 0 => Err("it has no term".to_owned()),
         _ if message.term < raft.term => Ok(()),
         MessageType::MsgAppend => check_append(raft, message),
         MessageType::MsgHeartbeat if message.commit > raft.raft_log.last_index() => Err(format!(
-            "it commits entry {}, but the log ends with entry {} that was acknowledged: a member that has lost its data has \
-             to be removed from the cluster and added again",
+            "it commits entry {}, but the log ends with entry {}: this member has lost acknowledged entries; \
+             remove it from the cluster and add it again",
             message.commit,
             raft.raft_log.last_index()
         )),
@@ -114,11 +126,11 @@ fn check_append(raft: &Raft<LogStorage>, message: &Message) -> Result<(), String
     if raft.state == StateRole::Leader && message.term == raft.term {
         return Err(format!("it claims to lead term {}, which this member leads", raft.term));
     }
-    // Raft takes term 0 for an index beyond its log, and would believe that both match.
+    // Raft uses term 0 for an index beyond its log, and would take that for a match.
     if (message.log_term == 0) != (message.index == 0) {
-        return Err(format!("entry {} has no term {}", message.index, message.log_term));
+        return Err(format!("entry {} cannot have term {}", message.index, message.log_term));
     }
-    // Raft would look for a place where both agree, below what no leader can have otherwise.
+    // Raft would search for a common entry below the commit index, where no leader's log can differ.
     let committed = raft.raft_log.committed;
     if message.index >= committed && raft.raft_log.term(committed).is_ok_and(|term| message.log_term < term) {
         return Err(format!(
@@ -129,7 +141,7 @@ fn check_append(raft: &Raft<LogStorage>, message: &Message) -> Result<(), String
     let mut term = message.log_term.max(1);
     for (index, entry) in (message.index + 1..).zip(message.entries.iter()) {
         if entry.index != index {
-            return Err(format!("entry {} where {index} is due", entry.index));
+            return Err(format!("entry {} where {index} is expected", entry.index));
         }
         if entry.term < term || entry.term > message.term {
             return Err(format!("entry {index} of term {} after term {term}", entry.term));
@@ -139,15 +151,15 @@ fn check_append(raft: &Raft<LogStorage>, message: &Message) -> Result<(), String
     Ok(())
 }
 
-/// What raft cannot be given as it is, though the sender meant well.
-fn settle(raft: &Raft<LogStorage>, mut message: Message) -> Option<Message> {
+/// Adjusts or drops valid messages that raft-rs cannot handle in its current state.
+fn normalize(raft: &Raft<LogStorage>, mut message: Message) -> Option<Message> {
     match message.msg_type {
-        // These travel without a term; raft would stop on one when it forwards them.
+        // Raft panics when it forwards these types with a term set.
         MessageType::MsgPropose | MessageType::MsgReadIndex => message.term = 0,
-        // Forwarded to a leader that leads no more: whoever asked asks again.
+        // This member is no longer the leader. The requester will retry.
         MessageType::MsgTransferLeader if raft.state != StateRole::Leader => return None,
-        // An election is won by answers to questions that left only when all of the log was durable, or by an
-        // only voter, which the node holds back as long. Raft insists on that.
+        // Raft asserts that a new leader's whole log is durable. That normally holds: vote requests are sent only
+        // after a sync, and `Node` delays a single voter's campaign until then.
         MessageType::MsgRequestVoteResponse
         | MessageType::MsgRequestPreVoteResponse
         | MessageType::MsgTimeoutNow

@@ -1,8 +1,10 @@
-//! Consensus: raft-rs driven over our log.
+//! Consensus: raft-rs on top of the write-ahead log.
 //!
-//! A [`Node`] is one member's raft: proposals, ticks and peers' messages go in; committed entries, read points and
-//! messages come out of [`Node::poll`]. It never waits for the disk or the network, owns no thread and no clock, and
-//! knows nothing of keys. Types of raft-rs never leave this crate: at its border stand etcd's `raftpb` messages.
+//! A [`Node`] is one member's raft state machine. Its *owner*, the code that drives it, feeds in proposals, ticks and
+//! messages from peers. [`Node::poll`] returns committed entries, read indexes and outgoing messages.
+//!
+//! A node never waits for the disk or the network, has no thread or clock, and knows nothing about keys. The interface
+//! uses etcd's `raftpb` messages; raft-rs's types never leave this crate.
 #![forbid(unsafe_code)]
 
 mod catch_up;
@@ -24,60 +26,60 @@ pub use write_log::Log;
 use bytes::Bytes;
 use trilith_proto::raftpb;
 
-/// What a node is started with.
+/// The configuration of a node.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Id of this member, not 0.
     pub id: u64,
-    /// Ticks without a leader before an election; the jitter adds up to as many again.
+    /// The election timeout in ticks. Jitter can up to double it.
     pub election_ticks: usize,
     /// Ticks between two heartbeats of a leader; fewer than `election_ticks`.
     pub heartbeat_ticks: usize,
-    /// Whether to ask, before an election, if it can be won.
+    /// Whether a pre-vote round precedes each election.
     pub pre_vote: bool,
     /// Seeds the election jitter.
     pub seed: u64,
-    /// Bytes of log tail kept in memory once applied.
+    /// The memory limit for applied entries at the tail of the log, in bytes.
     pub tail_bytes: usize,
 }
 
-/// A committed entry, in index order.
+/// A committed entry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Committed {
     /// Its index in the log.
     pub index: u64,
     /// The term of the leader that wrote it.
     pub term: u64,
-    /// What it says.
+    /// Its payload.
     pub body: Body,
 }
 
-/// What a committed entry says.
+/// The payload of a committed entry.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Body {
     /// InternalRaftRequest bytes; empty for a leader's first entry, and for a conf change that raft has replaced.
     Normal(Bytes),
-    /// A change of the group; the owner decides on it and calls `Node::apply_conf_change` either way.
+    /// A membership change. The owner accepts or rejects it, and calls `Node::apply_conf_change` in both cases.
     ConfChange(raftpb::ConfChange),
 }
 
-/// What a call of [`Node::poll`] brought forth. Cleared by its owner, so that its memory is reused.
+/// The results of `Node::poll`. The owner clears and reuses it to avoid allocations.
 #[derive(Debug, Default, PartialEq)]
 pub struct Output {
     /// Entries to apply, in index order.
     pub committed: Vec<Committed>,
     /// Confirmed reads: the context given to `read_index`, and the index to wait for.
     pub reads: Vec<(u64, u64)>,
-    /// Messages for peers, each with its receiver in `to`. A MsgSnap is of the state that the owner has applied last, as
-    /// of the call that brought it forth; the owner sends that state beside it.
+    /// Messages for peers, addressed by `to`. A MsgSnap describes the owner's applied state at the time of the call
+    /// that produced it. The owner sends that state along with it.
     pub messages: Vec<raftpb::Message>,
-    /// Raft has taken a snapshot that was offered, and its mark is durable. The owner puts the snapshot's state in place of
-    /// its own, and calls `applied` with its index before it applies anything that comes out after it.
+    /// An offered snapshot that raft has accepted and whose marker is durable. The owner must install its state and
+    /// call `applied` with its index before applying any later entry.
     pub snapshot: Option<raftpb::SnapshotMetadata>,
 }
 
 impl Output {
-    /// Forgets everything and keeps the memory.
+    /// Empties the output and keeps its allocations.
     pub fn clear(&mut self) {
         self.committed.clear();
         self.reads.clear();
@@ -90,12 +92,12 @@ impl Output {
     }
 }
 
-/// Where a node stands.
+/// A node's role and log positions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Status {
     /// The current term.
     pub term: u64,
-    /// 0 when none is known.
+    /// The leader's id, or 0 if none is known.
     pub leader: u64,
     /// Whether this member leads.
     pub is_leader: bool,

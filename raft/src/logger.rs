@@ -1,4 +1,4 @@
-//! Raft's own log lines, handed on to the `log` crate with their keys behind the message.
+//! Forwards raft-rs's slog records to the `log` crate, with their key-value pairs appended to the message.
 
 use std::fmt::{self, Write};
 
@@ -6,7 +6,7 @@ use slog::{Drain, KV, Key, Level, Logger, OwnedKVList, Record, Serializer};
 
 const TARGET: &str = "raft";
 
-/// A logger whose lines come out with the target `raft`.
+/// A logger that writes to the target `raft`.
 pub(crate) fn logger() -> Logger {
     Logger::root(Bridge, slog::o!())
 }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_stand_behind_the_message() {
+    fn key_value_pairs_follow_the_message() {
         let mut line = Line("became leader".to_owned());
         line.emit_arguments("term", &format_args!("{}", 7)).unwrap();
         line.emit_arguments("id", &format_args!("{:x}", 255)).unwrap();

@@ -1,12 +1,11 @@
-//! One member's raft, driven over its log without ever waiting for the disk.
+//! The raft node: drives raft-rs's ready loop with asynchronous log writes.
 //!
-//! What raft wants written goes to the log in batches; raft goes on while a batch is being written, and several may
-//! be on their way. Whatever depends on a batch leaves only when the log says that it is durable: votes and
-//! acknowledgements to peers, and through raft's own count the commit of this member's entries. A leader's
-//! messages leave at once, and so do those of a follower that promise nothing about its log.
+//! Raft continues while batches are in flight. Votes and append acknowledgements are sent only when their batch is
+//! durable, and only then do the leader's own entries count towards a quorum. A leader's messages are sent at once, as
+//! are a follower's that do not depend on its log.
 //!
-//! Committed entries come out once each, in order, none of them before it is durable here. The same calls with
-//! the same seed and the same log give the same results: no clock and no randomness but the seed's.
+//! Each committed entry is returned once, in order, and only when it is durable locally. The node is deterministic:
+//! the same calls, seed and log give the same results.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,59 +18,59 @@ use raft::{RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
 use trilith_proto::{raftpb, walpb};
 use trilith_wal::{Replay, Stats, Ticket, Wal};
 
-use crate::forwarded::HeldChanges;
+use crate::forwarded::DeferredChanges;
 use crate::storage::{self, LogStorage};
 use crate::{Body, Committed, Config, Log, Output, RaftError, Status, inbound, logger, start, transcode};
 
-/// Entries in one append message, in bytes; with the next limit 4 MiB are on their way to one peer at most. etcd's limits are
-/// 1 MiB and 512 messages: a member that comes back would get all that it has missed in one step of the leader's, and put it
-/// on the disk at once, and everybody would wait for both.
-const MAX_MESSAGE_BYTES: u64 = 128 << 10;
-/// Append messages on their way to one peer.
-const MAX_INFLIGHT_MESSAGES: usize = 32;
-/// Reads that wait for the first commit of a term; more are dropped, their askers ask again.
-const MAX_HELD_READS: usize = 1024;
-
-/// One member's raft and its log. See the module's promises.
+/// The size limit of an append message. With `MAX_INFLIGHT_MESSAGES`, at most 4 MiB are in flight to one peer.
 ///
-/// Its owner calls `poll` after it has put something in and when the log's descriptor is readable, applies what
-/// came out, and tells `applied`.
+/// etcd allows 512 messages of 1 MiB. With those limits the leader would send a returning follower its whole backlog
+/// in one step, the follower would write it at once, and both would stall clients.
+const MAX_MESSAGE_BYTES: u64 = 128 << 10;
+/// The maximum number of append messages in flight to one peer.
+const MAX_INFLIGHT_MESSAGES: usize = 32;
+/// The maximum number of reads that wait for a term's first commit. Further ones are dropped and retried by callers.
+const MAX_DEFERRED_READS: usize = 1024;
+
+/// One member's raft state machine and its log.
+///
+/// The owner calls `poll` after each input and whenever the log's descriptor is readable. It then applies the output
+/// and calls `applied`.
 pub struct Node<L: Log = Wal> {
     pub(crate) raw: RawNode<LogStorage>,
     pub(crate) log: L,
     jitter: Jitter,
     tail_bytes: usize,
-    /// Proposals since raft was last touched: raft gets them as one message.
+    /// Buffered proposals, which raft receives as one message.
     proposals: Vec<Entry>,
     proposal_bytes: usize,
-    /// Asked of this leader before the first commit of its term.
-    held_reads: Vec<Message>,
-    pub(crate) held_changes: HeldChanges,
+    /// Read index requests that wait for the first commit of this leader's term.
+    deferred_reads: Vec<Message>,
+    pub(crate) deferred_changes: DeferredChanges,
     in_flight: VecDeque<InFlight>,
-    /// The newest batch that has to be durable before what raft does next may count as persisted.
+    /// The newest batch that must be durable before the next ready counts as persisted.
     barrier: Ticket,
     durable: Ticket,
     campaign_due: bool,
-    /// The oldest batch that is not durable, and for how many ticks it has been that.
-    waiting: (Ticket, usize),
-    /// Ticks since a full log was asked to try again.
+    /// The oldest batch that is not durable, and for how many ticks it has been the oldest.
+    oldest_write: (Ticket, usize),
+    /// Ticks since the last retry on a full disk.
     full_ticks: usize,
-    /// A snapshot that raft has taken and the owner has not applied.
-    taking: Option<Taking>,
-    /// An error of a call that could not return it; `poll` does.
+    pending_snapshot: Option<PendingSnapshot>,
+    /// An error from a method that cannot return one. The next `poll` returns it.
     failed: Option<RaftError>,
 }
 
-/// A snapshot between raft and its owner.
-struct Taking {
+/// A snapshot that raft has accepted and the owner has not applied yet.
+struct PendingSnapshot {
     metadata: raftpb::SnapshotMetadata,
-    /// Of its mark.
+    /// The batch that holds the snapshot marker.
     ticket: Ticket,
-    /// Whether the owner knows that the mark is durable.
-    told: bool,
+    /// Whether `poll` has returned the snapshot to the owner.
+    reported: bool,
 }
 
-/// A ready that the disk has not confirmed.
+/// A ready that is not durable yet, and the messages that wait for it.
 struct InFlight {
     number: u64,
     ticket: Ticket,
@@ -79,11 +78,11 @@ struct InFlight {
 }
 
 impl<L: Log> Node<L> {
-    /// First start: the log gets a ConfChangeAddNode for each peer (id, member JSON) at term 1, as etcd does, and is
-    /// durable on return. The peers are the voters; their entries come out of `poll` as committed.
+    /// Starts a member of a new cluster. Like etcd, it logs a ConfChangeAddNode at term 1 for each peer (id, member
+    /// JSON). These entries are durable on return, and `poll` returns them as committed. All peers are voters.
     ///
     /// # Errors
-    /// `Config` for a configuration that makes no sense, `Wal` when the log fails.
+    /// `Config` if the configuration is invalid, `Wal` if the log fails.
     pub fn bootstrap(config: Config, mut log: L, peers: &[(u64, Bytes)]) -> Result<Node<L>, RaftError> {
         let (storage, entries, hard_state) = start::bootstrap(peers)?;
         log.append(entries.iter().map(transcode::entry_ref), Some(&hard_state), true);
@@ -91,13 +90,13 @@ impl<L: Log> Node<L> {
         Node::start(&config, log, storage, 0)
     }
 
-    /// Restart: `applied`, `applied_term` and `conf_state` are the store's; the log holds what comes after (and
-    /// perhaps before). Entries up to `applied` do not come out again. Open the log at `applied` or below: opened
-    /// there, it is the log that refuses when it ends before.
+    /// Restarts a member. `applied`, `applied_term` and `conf_state` come from the store, and entries up to `applied`
+    /// are not returned again. Open the log at `applied` or below. At `applied`, the log itself rejects a tear before
+    /// that entry.
     ///
     /// # Errors
-    /// `Missing`, `Gap`, `Term`, `Commit` and `Entry` when log and store do not fit together, `Config` for a
-    /// configuration that makes no sense.
+    /// `Missing`, `Gap`, `Term`, `Commit` or `Entry` if the log and the store are inconsistent. `Config` if the
+    /// configuration is invalid.
     pub fn restart(
         config: Config,
         log: L,
@@ -107,7 +106,7 @@ impl<L: Log> Node<L> {
         conf_state: raftpb::ConfState,
     ) -> Result<Node<L>, RaftError> {
         let mut storage = start::restart(replay, applied, applied_term, conf_state)?;
-        storage.note_applied(applied);
+        storage.set_applied(applied);
         storage.trim(applied, config.tail_bytes);
         Node::start(&config, log, storage, applied)
     }
@@ -123,8 +122,8 @@ impl<L: Log> Node<L> {
             check_quorum: true,
             pre_vote: config.pre_vote,
             min_election_tick: config.election_ticks,
-            // Raft draws its timeout from the thread's randomness. In this range it practically never hits one
-            // that counts, so each draw of its own shows, and is replaced by one of ours.
+            // raft-rs draws election timeouts from a thread-local generator. With this bound its draws are practically
+            // always too large, so `reseed_election_timeout` detects and replaces each one.
             max_election_tick: usize::MAX,
             read_only_option: ReadOnlyOption::Safe,
             ..raft::Config::default()
@@ -138,46 +137,46 @@ impl<L: Log> Node<L> {
             tail_bytes: config.tail_bytes,
             proposals: Vec::new(),
             proposal_bytes: 0,
-            held_reads: Vec::new(),
-            held_changes: HeldChanges::default(),
+            deferred_reads: Vec::new(),
+            deferred_changes: DeferredChanges::default(),
             in_flight: VecDeque::new(),
             barrier: Ticket::default(),
             durable: Ticket::default(),
             campaign_due: false,
-            waiting: (Ticket::default(), 0),
+            oldest_write: (Ticket::default(), 0),
             full_ticks: 0,
-            taking: None,
+            pending_snapshot: None,
             failed: None,
         };
-        node.redraw();
+        node.reseed_election_timeout();
         Ok(node)
     }
 
-    /// Proposes a normal entry. It reaches the log with the next `poll`; there it may still get lost if leadership
-    /// does, so the proposer waits for it with a time limit.
+    /// Proposes a normal entry, which the next `poll` appends to the log. A leader change can still lose it, so the
+    /// proposer must use a timeout.
     ///
     /// # Errors
-    /// `Dropped` when no leader is known.
+    /// `Dropped` if no leader is known.
     pub fn propose(&mut self, data: Bytes) -> Result<(), RaftError> {
-        self.gather(Entry { data, ..Entry::default() })
+        self.buffer_proposal(Entry { data, ..Entry::default() })
     }
 
-    /// Proposes a change of the group, unless `is_changing_group`: then raft would write an empty entry in its place,
-    /// and the proposer would wait in vain.
+    /// Proposes a membership change. Do not call this while `is_changing_group`: raft would replace the change with an
+    /// empty entry.
     ///
     /// # Errors
-    /// `Dropped` when no leader is known.
+    /// `Dropped` if no leader is known.
     pub fn propose_conf_change(&mut self, change: raftpb::ConfChange) -> Result<(), RaftError> {
-        self.gather(transcode::conf_change_entry(change.encode_to_vec().into()))?;
-        // From now on raft knows that there is one.
-        self.hand_over_proposals();
+        self.buffer_proposal(transcode::conf_change_entry(change.encode_to_vec().into()))?;
+        // Flush now, so that `is_changing_group` sees the change.
+        self.flush_proposals();
         Ok(())
     }
 
-    fn gather(&mut self, entry: Entry) -> Result<(), RaftError> {
+    fn buffer_proposal(&mut self, entry: Entry) -> Result<(), RaftError> {
         let raft = &self.raw.raft;
-        // Exactly when raft itself would refuse; nothing can change in between, since whatever touches raft
-        // hands the gathered proposals over first.
+        // These are raft's own conditions for dropping a proposal. They cannot change before the flush, because every
+        // method that steps raft flushes first.
         let refused = match raft.state {
             StateRole::Leader => raft.lead_transferee.is_some() || raft.prs().get(raft.id).is_none(),
             StateRole::Follower => raft.leader_id == 0,
@@ -186,16 +185,16 @@ impl<L: Log> Node<L> {
         if refused {
             return Err(RaftError::Dropped);
         }
-        self.proposal_bytes += storage::cost(&entry);
+        self.proposal_bytes += storage::memory_bytes(&entry);
         self.proposals.push(entry);
         if self.proposal_bytes as u64 >= MAX_MESSAGE_BYTES {
-            self.hand_over_proposals();
+            self.flush_proposals();
         }
         Ok(())
     }
 
-    /// Gives raft the gathered proposals as one message: one round of append messages for all of them.
-    pub(crate) fn hand_over_proposals(&mut self) {
+    /// Passes the buffered proposals to raft as one message, so that they share one round of appends.
+    pub(crate) fn flush_proposals(&mut self) {
         if self.proposals.is_empty() {
             return;
         }
@@ -207,91 +206,97 @@ impl<L: Log> Node<L> {
             ..Message::default()
         };
         let result = self.raw.raft.step(message);
-        debug_assert!(result.is_ok(), "raft refused proposals after it was asked: {result:?}");
+        debug_assert!(result.is_ok(), "raft dropped proposals that `buffer_proposal` accepted: {result:?}");
     }
 
-    /// Asks for a read point; the context comes back in `Output::reads`. On a leader without a commit in its term
-    /// it waits for that. It may get lost, as when no leader is known: ask again, with a context never used before
-    /// by any member.
+    /// Requests a read index, which is returned with `context` in `Output::reads`. A new leader answers after the
+    /// first commit of its term.
+    ///
+    /// The request can be lost, for example if no leader is known. Retry with a context that no member has used
+    /// before.
     pub fn read_index(&mut self, context: u64) {
-        self.hand_over_proposals();
+        self.flush_proposals();
         let entry = Entry { data: Bytes::copy_from_slice(&context.to_be_bytes()), ..Entry::default() };
         let message = Message {
             msg_type: MessageType::MsgReadIndex,
             entries: vec![entry].into(),
             ..Message::default()
         };
-        self.ask_read_index(message);
+        self.request_read_index(message);
     }
 
-    fn ask_read_index(&mut self, message: Message) {
+    fn request_read_index(&mut self, message: Message) {
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::Leader && !raft.commit_to_current_term() {
-            if self.held_reads.len() < MAX_HELD_READS {
-                self.held_reads.push(message);
+            if self.deferred_reads.len() < MAX_DEFERRED_READS {
+                self.deferred_reads.push(message);
             }
             return;
         }
-        // Raft has no error for it: without a leader it drops the question.
+        // This never fails: without a leader, raft drops the request silently.
         let _ = raft.step(message);
     }
 
-    fn release_held_reads(&mut self) {
-        if self.held_reads.is_empty() {
+    fn release_deferred_reads(&mut self) {
+        if self.deferred_reads.is_empty() {
             return;
         }
         if self.raw.raft.state != StateRole::Leader {
-            self.held_reads.clear();
+            self.deferred_reads.clear();
         } else if self.raw.raft.commit_to_current_term() {
-            for message in std::mem::take(&mut self.held_reads) {
-                self.ask_read_index(message);
+            for message in std::mem::take(&mut self.deferred_reads) {
+                self.request_read_index(message);
             }
         }
     }
 
-    /// One tick of the raft clock.
+    /// Advances the raft clock by one tick.
     pub fn tick(&mut self) {
-        self.hand_over_proposals();
-        self.held_changes.tick();
-        self.watch_disk();
-        // An only voter wins its election without a message that waits for the disk, and raft then insists that
-        // all of its log is durable: until that is so, its clock stands. So it does while the disk hangs, and while a
-        // snapshot is taken: a candidate would look for entries that went with the old state.
-        if !self.alone_and_behind() && !self.disk_hangs() && !self.is_taking_snapshot() {
+        self.flush_proposals();
+        self.deferred_changes.tick();
+        self.step_down_if_stalled();
+        // The clock pauses whenever this member must not campaign:
+        // - A single voter wins at once, but raft asserts that a new leader's whole log is durable.
+        // - A member with a stalled disk cannot serve as leader.
+        // - During a snapshot installation, a candidate would read entries that were discarded.
+        if !self.is_single_voter_with_unsynced_log() && !self.is_disk_stalled() && !self.is_taking_snapshot()
+        {
             self.raw.tick();
-            self.redraw();
+            self.reseed_election_timeout();
         }
-        self.look_for_space();
+        self.retry_full_log();
     }
 
-    /// A leader whose disk has not finished a batch for an election timeout steps down: it cannot apply what the others
-    /// commit, and one of them can.
-    fn watch_disk(&mut self) {
+    /// Steps down if a log write has stalled for an election timeout. This leader cannot apply what the followers
+    /// commit, but one of them can.
+    fn step_down_if_stalled(&mut self) {
         let oldest = self.in_flight.front().map_or(self.durable, |batch| batch.ticket);
         if oldest <= self.durable {
-            self.waiting = (oldest, 0);
-        } else if oldest == self.waiting.0 {
-            self.waiting.1 += 1;
+            self.oldest_write = (oldest, 0);
+        } else if oldest == self.oldest_write.0 {
+            self.oldest_write.1 += 1;
         } else {
-            self.waiting = (oldest, 1);
+            self.oldest_write = (oldest, 1);
         }
         let raft = &mut self.raw.raft;
-        if raft.state == StateRole::Leader && !raft.prs().is_singleton() && self.waiting.1 > self.jitter.ticks
+        if raft.state == StateRole::Leader
+            && !raft.prs().is_singleton()
+            && self.oldest_write.1 > self.jitter.ticks
         {
             log::warn!("stepping down: log write stalled for an election timeout");
             let term = raft.term;
             raft.become_follower(term, 0);
-            self.redraw();
+            self.reseed_election_timeout();
         }
     }
 
-    /// Whether a write of the log has been under way for longer than an election timeout.
-    fn disk_hangs(&self) -> bool {
-        self.waiting.1 > self.jitter.ticks && !self.raw.raft.prs().is_singleton()
+    /// Whether a log write has been in flight for longer than an election timeout.
+    fn is_disk_stalled(&self) -> bool {
+        self.oldest_write.1 > self.jitter.ticks && !self.raw.raft.prs().is_singleton()
     }
 
-    /// Asks a full log once per election timeout to try again.
-    fn look_for_space(&mut self) {
+    /// While the disk is full, retries the log once per election timeout.
+    fn retry_full_log(&mut self) {
         if !self.log.is_full() {
             self.full_ticks = 0;
             return;
@@ -305,37 +310,37 @@ impl<L: Log> Node<L> {
         }
     }
 
-    /// Makes what room there is to make in the log's folder: segments go that nobody needs any more.
+    /// Frees disk space by recycling all released log segments.
     ///
     /// # Errors
-    /// `Wal` when one cannot be given up.
+    /// `Wal` if the log has failed.
     pub fn make_room(&mut self) -> Result<(), RaftError> {
         Ok(self.log.give_up_released()?)
     }
 
-    /// Whether the log has no disk space to go on for long. Nothing is lost and nothing fails: what is proposed all
-    /// the same waits, in memory, once the rest of the segment is used. It is over by itself when ticks find space.
+    /// Whether the log is running out of disk space. Nothing is lost: once the segment is full, proposals wait in
+    /// memory. The condition clears when a retry from `tick` finds space.
     pub fn log_full(&self) -> bool {
         self.log.is_full()
     }
 
-    /// Bytes that were written to the log since it was opened, what fills its blocks counted.
+    /// Bytes written to the log since it was opened, including padding.
     pub fn log_bytes(&self) -> u64 {
         self.log.stats().map_or(0, |stats| stats.bytes_written)
     }
 
-    /// What the log counts; nothing where it is none with files.
+    /// The log's counters. They are zero for a log without files.
     pub fn log_stats(&self) -> Stats {
         self.log.stats().cloned().unwrap_or_default()
     }
 
-    /// Starts an election at once: a single voter need not wait for its timeout. Waits until everything that is
-    /// committed has been applied, since among it may be a change of the group.
+    /// Starts an election without waiting for the timeout, as a single voter should. The election is deferred until
+    /// all committed entries are applied, because they may change the membership.
     ///
     /// # Errors
-    /// None at present; a failed election is no error.
+    /// None at present. A lost election is not an error.
     pub fn campaign(&mut self) -> Result<(), RaftError> {
-        self.hand_over_proposals();
+        self.flush_proposals();
         self.campaign_due = true;
         self.try_campaign();
         Ok(())
@@ -350,74 +355,74 @@ impl<L: Log> Node<L> {
             self.campaign_due = false;
         } else if raft.promotable()
             && raft.raft_log.applied >= raft.raft_log.committed
-            && !self.alone_and_behind()
+            && !self.is_single_voter_with_unsynced_log()
         {
             self.campaign_due = false;
             let result = self.raw.campaign();
             debug_assert!(result.is_ok(), "raft refused to campaign: {result:?}");
-            self.redraw();
+            self.reseed_election_timeout();
         }
     }
 
-    fn alone_and_behind(&self) -> bool {
+    fn is_single_voter_with_unsynced_log(&self) -> bool {
         let raft = &self.raw.raft;
         raft.state != StateRole::Leader
             && raft.prs().is_singleton()
             && raft.raft_log.persisted < raft.raft_log.last_index()
     }
 
-    /// Takes a peer's message.
+    /// Handles a message from a peer.
     ///
     /// # Errors
-    /// `Message` when no correct peer sends it, `Dropped` when it carries proposals and no leader is known. In
-    /// both cases nothing happened.
+    /// `Message` if it is invalid. `Dropped` if it carries proposals and no leader is known. In both cases the message
+    /// has no effect.
     pub fn step(&mut self, message: raftpb::Message) -> Result<(), RaftError> {
-        self.hand_over_proposals();
-        let Some(mut message) = inbound::admit(&self.raw.raft, message)? else { return Ok(()) };
+        self.flush_proposals();
+        let Some(mut message) = inbound::validate(&self.raw.raft, message)? else { return Ok(()) };
         if self.is_taking_snapshot() && message.msg_type == MessageType::MsgTimeoutNow {
             return Ok(());
         }
         if message.msg_type == MessageType::MsgReadIndex {
-            self.ask_read_index(message);
+            self.request_read_index(message);
             return Ok(());
         }
-        if message.msg_type == MessageType::MsgPropose && !self.hold_changes(&mut message) {
+        if message.msg_type == MessageType::MsgPropose && !self.defer_changes(&mut message) {
             return Ok(());
         }
         let (from, kind) = (message.from, message.msg_type as i32);
         let result = self.raw.step(message);
-        self.redraw();
+        self.reseed_election_timeout();
         match result {
-            // An answer of a member that is gone.
+            // `StepPeerNotFound` is a response from a removed member.
             Ok(()) | Err(raft::Error::StepPeerNotFound) => Ok(()),
             Err(raft::Error::ProposalDropped) => Err(RaftError::Dropped),
             Err(error) => Err(RaftError::Message { from, kind, reason: error.to_string() }),
         }
     }
 
-    /// Something sent to that peer was dropped on the way: raft asks what it has before it goes on sending.
+    /// Reports that a message to a peer was dropped. Raft then probes the peer's log before it sends more.
     pub fn report_unreachable(&mut self, id: u64) {
-        self.hand_over_proposals();
+        self.flush_proposals();
         self.raw.report_unreachable(id);
     }
 
-    /// A snapshot for that peer arrived, or did not.
+    /// Reports whether a snapshot reached a peer.
     pub fn report_snapshot(&mut self, id: u64, delivered: bool) {
-        self.hand_over_proposals();
+        self.flush_proposals();
         let status = if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raw.report_snapshot(id, status);
     }
 
-    /// Hands the leadership of this member to another voter. Proposals are `Dropped` until that one leads, or an
-    /// election timeout has passed. Nothing happens on a member that does not lead.
+    /// Transfers leadership to another voter. Proposals are `Dropped` until the transfer completes or an election
+    /// timeout passes. Does nothing unless this member is the leader.
     pub fn transfer_leader(&mut self, to: u64) {
-        self.hand_over_proposals();
+        self.flush_proposals();
         if self.raw.raft.state == StateRole::Leader {
             self.raw.transfer_leader(to);
         }
     }
 
-    /// Index of the last entry that each member is known to have, by id; empty unless this member leads.
+    /// (id, match index) of each member, sorted by id. Empty unless this member is the leader.
     pub fn progress(&self) -> Vec<(u64, u64)> {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader {
@@ -428,21 +433,21 @@ impl<L: Log> Node<L> {
         progress
     }
 
-    /// Runs the ready loop as far as it goes without waiting for the disk. Whether anything came out. It ends early with
-    /// a snapshot: see `Output::snapshot`.
+    /// Runs the ready loop until it would have to wait for the disk, and returns whether it produced output. It
+    /// returns early with a snapshot: see `Output::snapshot`.
     ///
     /// # Errors
-    /// Any error ends the member: the log failed, or the group agreed on something that cannot be applied.
+    /// All errors are fatal: the log has failed, or a committed entry cannot be applied.
     pub fn poll(&mut self, out: &mut Output) -> Result<bool, RaftError> {
         let before = out.count();
         if let Some(error) = self.failed.take() {
             return Err(error);
         }
         loop {
-            self.hand_over_proposals();
+            self.flush_proposals();
             self.try_campaign();
-            self.release_held_reads();
-            self.release_changes();
+            self.release_deferred_reads();
+            self.release_deferred_changes();
             while self.raw.has_ready() {
                 self.handle_ready(out)?;
             }
@@ -453,27 +458,28 @@ impl<L: Log> Node<L> {
             if !self.confirm_durable(out) {
                 break;
             }
-            // Before what was committed after it.
-            if self.tell_snapshot(out) {
+            // The owner must install the snapshot before it sees later entries.
+            if self.report_durable_snapshot(out) {
                 return Ok(true);
             }
         }
         Ok(out.count() > before)
     }
 
-    /// Tells the owner of a snapshot whose mark is durable. Whether there was one.
-    fn tell_snapshot(&mut self, out: &mut Output) -> bool {
+    /// Outputs the pending snapshot once its marker is durable. Returns whether it did.
+    fn report_durable_snapshot(&mut self, out: &mut Output) -> bool {
         let durable = self.durable;
-        let marked = self.taking.as_mut().filter(|taking| !taking.told && taking.ticket <= durable);
-        let Some(taking) = marked else { return false };
-        taking.told = true;
-        out.snapshot = Some(taking.metadata.clone());
+        let due =
+            self.pending_snapshot.as_mut().filter(|pending| !pending.reported && pending.ticket <= durable);
+        let Some(pending) = due else { return false };
+        pending.reported = true;
+        out.snapshot = Some(pending.metadata.clone());
         true
     }
 
-    /// Whether raft has taken a snapshot that the owner has not applied yet.
+    /// Whether raft has accepted a snapshot that the owner has not applied yet.
     pub fn is_taking_snapshot(&self) -> bool {
-        self.taking.is_some()
+        self.pending_snapshot.is_some()
     }
 
     fn handle_ready(&mut self, out: &mut Output) -> Result<(), RaftError> {
@@ -482,7 +488,7 @@ impl<L: Log> Node<L> {
             trilith_failpoint::hit("raftBeforeLeaderSend");
         }
         if !ready.snapshot().is_empty() {
-            self.take_snapshot(ready.snapshot().get_metadata());
+            self.restore_snapshot(ready.snapshot().get_metadata());
         }
         trilith_failpoint::hit("raftBeforeSave");
         let hard_state = ready.hs().map(transcode::hard_state_out);
@@ -493,13 +499,13 @@ impl<L: Log> Node<L> {
                 self.barrier = ticket;
             }
         }
-        // Raft reads them from here on; it knows by itself that they are not persisted yet.
+        // From now on raft reads the entries from storage. It tracks separately that they are not durable yet.
         let entries = ready.take_entries();
         self.raw.mut_store().append(entries);
         out.messages.extend(ready.take_messages().into_iter().map(transcode::message_out));
         let mut messages = ready.take_persisted_messages();
         messages.retain_mut(|message| {
-            let waits = promises(message.msg_type);
+            let waits = requires_sync(message.msg_type);
             if !waits {
                 out.messages.push(transcode::message_out(std::mem::take(message)));
             }
@@ -522,24 +528,28 @@ impl<L: Log> Node<L> {
         Ok(())
     }
 
-    /// Raft has taken a snapshot: the log goes on behind it.
-    fn take_snapshot(&mut self, metadata: &SnapshotMetadata) {
-        let said = transcode::metadata_out(metadata.clone());
-        let mark =
-            walpb::Snapshot { index: said.index, term: said.term, conf_state: said.conf_state.clone() };
+    /// Logs the marker of an accepted snapshot and resets the storage to its index.
+    fn restore_snapshot(&mut self, metadata: &SnapshotMetadata) {
+        let converted = transcode::metadata_out(metadata.clone());
+        let marker = walpb::Snapshot {
+            index: converted.index,
+            term: converted.term,
+            conf_state: converted.conf_state.clone(),
+        };
         trilith_failpoint::hit("raftBeforeSaveSnap");
         trilith_failpoint::hit("raftBeforeWALSaveSnaphot");
-        self.barrier = self.log.append_snapshot(&mark);
+        self.barrier = self.log.append_snapshot(&marker);
         trilith_failpoint::hit("raftAfterSaveSnap");
         let storage = self.raw.mut_store();
         trilith_failpoint::hit("raftBeforeApplySnap");
         storage.reset(metadata.index, metadata.term);
         storage.conf_state = metadata.get_conf_state().clone();
         trilith_failpoint::hit("raftAfterApplySnap");
-        self.taking = Some(Taking { metadata: said, ticket: self.barrier, told: false });
+        self.pending_snapshot =
+            Some(PendingSnapshot { metadata: converted, ticket: self.barrier, reported: false });
     }
 
-    /// Tells raft which readies are durable and lets go what waited for them. Whether there were any.
+    /// Reports durable readies to raft and releases their messages. Returns whether there were any.
     fn confirm_durable(&mut self, out: &mut Output) -> bool {
         let count = self.in_flight.iter().take_while(|ready| ready.ticket <= self.durable).count();
         let mut newest = None;
@@ -556,46 +566,45 @@ impl<L: Log> Node<L> {
         true
     }
 
-    /// Committed entries up to here have been applied, or the snapshot of that index is.
+    /// Reports that the owner has applied all entries up to `index`, or installed the snapshot at that index.
     pub fn applied(&mut self, index: u64) {
         let log = &self.raw.raft.raft_log;
         assert!(
             log.applied <= index && index <= log.committed.min(log.persisted),
-            "applied {index} is not in {}..={}, what was handed out",
+            "applied index {index} is outside the returned range {}..={}",
             log.applied,
             log.committed.min(log.persisted)
         );
         self.raw.advance_apply_to(index);
-        if self.taking.as_ref().is_some_and(|taking| taking.metadata.index() <= index) {
-            self.taking = None;
+        if self.pending_snapshot.as_ref().is_some_and(|pending| pending.metadata.index() <= index) {
+            self.pending_snapshot = None;
         }
-        let leads = self.raw.raft.state == StateRole::Leader;
+        let is_leader = self.raw.raft.state == StateRole::Leader;
         let storage = self.raw.mut_store();
-        storage.note_applied(index);
+        storage.set_applied(index);
         storage.trim(index, self.tail_bytes);
-        if !leads {
-            storage.forget_fetched();
+        if !is_leader {
+            storage.clear_fetched();
         }
     }
 
-    /// Applies a committed conf change (or, `None`, a rejected one) to the group, and gives the configuration that
-    /// follows. A change that raft cannot apply, such as the removal of the last voter, ends the member at the next
-    /// `poll`.
+    /// Applies a committed membership change and returns the resulting configuration. Pass None for a rejected change.
+    /// If raft cannot apply it, as when it removes the last voter, the next `poll` fails.
     pub fn apply_conf_change(&mut self, change: Option<&raftpb::ConfChange>) -> raftpb::ConfState {
-        self.hand_over_proposals();
+        self.flush_proposals();
         if let Some(change) = change.and_then(transcode::conf_change_in) {
             if let Err(error) = self.raw.apply_conf_change(&change) {
                 self.failed = Some(RaftError::Config(error.to_string()));
             }
             let raft = &mut self.raw.raft;
             if raft.state == StateRole::Leader && raft.prs().get(raft.id).is_none() {
-                // Raft would go on as a leader outside of its own group, and stop the process at the next sync.
+                // Raft would stay leader after its own removal, and panic at the next sync.
                 let term = raft.term;
                 raft.become_follower(term, 0);
             }
-            self.redraw();
-            // A start takes the group as it was at the commit index in the log. That must not wait for the next entry: in
-            // an older group somebody may have a vote who is gone by then, and nobody is ever elected.
+            self.reseed_election_timeout();
+            // Persist the commit index now: a restart recovers the membership only up to it. An older membership may
+            // need the vote of a member that is gone, and could then never elect a leader.
             self.log.append([], None, true);
         }
         let conf_state = self.raw.raft.prs().conf().to_conf_state();
@@ -603,11 +612,11 @@ impl<L: Log> Node<L> {
         transcode::conf_state_out(conf_state)
     }
 
-    /// The store holds everything up to `index` durably (and the checkpoint before it everything up to
-    /// `previous`): marks the snapshot in the log, releases segments up to `previous`, trims the tail in memory.
+    /// Reports a durable checkpoint at `index`; the one before it was at `previous`. Logs a snapshot marker, releases
+    /// the segments up to `previous`, and trims the tail in memory.
     ///
     /// # Errors
-    /// `Wal` when a segment cannot be released.
+    /// `Wal` if a segment cannot be released.
     pub fn checkpointed(
         &mut self,
         index: u64,
@@ -620,16 +629,16 @@ impl<L: Log> Node<L> {
             previous <= index && index <= applied,
             "checkpoint {previous}..={index} with {applied} applied"
         );
-        let mark = walpb::Snapshot { index: Some(index), term: Some(term), conf_state: Some(conf_state) };
+        let marker = walpb::Snapshot { index: Some(index), term: Some(term), conf_state: Some(conf_state) };
         trilith_failpoint::hit("raftBeforeWALSaveSnaphot");
-        self.log.append_snapshot(&mark);
+        self.log.append_snapshot(&marker);
         self.log.release_to(previous)?;
         trilith_failpoint::hit("raftAfterWALRelease");
         self.raw.mut_store().trim(index, self.tail_bytes);
         Ok(())
     }
 
-    /// Where raft stands.
+    /// The node's role and log positions.
     pub fn status(&self) -> Status {
         let raft = &self.raw.raft;
         Status {
@@ -643,22 +652,22 @@ impl<L: Log> Node<L> {
         }
     }
 
-    /// Readable when `poll` should be called because of the disk. None when `poll` itself brings completions.
+    /// A descriptor that becomes readable when the log has work for `poll`. None if `poll` does the I/O itself.
     pub fn event_fd(&self) -> Option<BorrowedFd<'_>> {
         self.log.event_fd()
     }
 
-    /// Blocks until all that was appended is durable. What that sets free comes with the next `poll`.
+    /// Blocks until all appended records are durable. The next `poll` returns the output that waited for them.
     ///
     /// # Errors
-    /// `Wal` when the log fails.
+    /// `Wal` if the log fails.
     pub fn flush(&mut self) -> Result<(), RaftError> {
         self.log.flush()?;
         Ok(())
     }
 
-    /// Replaces an election timeout that raft drew itself.
-    pub(crate) fn redraw(&mut self) {
+    /// Replaces an election timeout that raft-rs drew with one from the seeded generator.
+    pub(crate) fn reseed_election_timeout(&mut self) {
         let raft = &mut self.raw.raft;
         if raft.randomized_election_timeout() >= 2 * self.jitter.ticks {
             raft.set_randomized_election_timeout(self.jitter.draw());
@@ -675,9 +684,8 @@ impl<L: Log> fmt::Debug for Node<L> {
     }
 }
 
-/// Whether a follower's or candidate's message of this type says something about its log or vote that must survive
-/// a crash. The others only answer a question of the moment or pass one on.
-fn promises(kind: MessageType) -> bool {
+/// Whether a follower's or candidate's message of this type vouches for its log or vote, and so must wait for a sync.
+fn requires_sync(kind: MessageType) -> bool {
     !matches!(
         kind,
         MessageType::MsgHeartbeatResponse
@@ -696,13 +704,13 @@ fn committed(entry: Entry) -> Result<Committed, RaftError> {
                 .map_err(|reason| RaftError::Entry { index, reason })?,
         ),
         EntryType::EntryConfChangeV2 => {
-            return Err(RaftError::Entry { index, reason: "its type is not in use".to_owned() });
+            return Err(RaftError::Entry { index, reason: "its type is not supported".to_owned() });
         }
     };
     Ok(Committed { index, term, body })
 }
 
-/// Election timeouts of [ticks, 2 * ticks), from a seed.
+/// Draws election timeouts in `ticks..2 * ticks` from a seed.
 struct Jitter {
     state: u64,
     ticks: usize,

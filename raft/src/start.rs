@@ -1,6 +1,6 @@
-//! What a node starts from: the first log of a new member, or what log and store hold after a stop.
+//! Builds raft's initial state: the bootstrap log of a new cluster, or the recovered state after a restart.
 //!
-//! Promises that raft starts only on a log and a store that fit together; whatever is missing in between is named.
+//! Raft starts only if the log and the store are consistent. Otherwise the error names the entry at fault.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,8 @@ use trilith_wal::Replay;
 use crate::storage::LogStorage;
 use crate::{RaftError, transcode};
 
-/// The first log of a member, equal on all members: entry i adds the i-th peer by id, term 1, all committed.
-/// Gives the storage with the peers as voters, and the hard state that belongs to it.
+/// Builds the bootstrap log, which is identical on all members: one committed entry at term 1 for each peer, in id
+/// order. Returns the storage, the entries and the hard state.
 pub(crate) fn bootstrap(
     peers: &[(u64, Bytes)],
 ) -> Result<(LogStorage, Vec<Entry>, raftpb::HardState), RaftError> {
@@ -46,12 +46,12 @@ pub(crate) fn bootstrap(
         entries.push(transcode::entry_in(entry).map_err(|reason| RaftError::Entry { index, reason })?);
     }
     let hard_state = raftpb::HardState { term: Some(1), vote: Some(0), commit: Some(entries.len() as u64) };
-    let mut storage = LogStorage::new(start(&hard_state, conf_state), (0, 0));
+    let mut storage = LogStorage::new(raft_state(&hard_state, conf_state), (0, 0));
     storage.append(entries.clone());
     Ok((storage, entries, hard_state))
 }
 
-/// The log after a stop: `applied`, `applied_term` and `conf_state` are the store's.
+/// Builds the storage from a replayed log. `applied`, `applied_term` and `conf_state` come from the store.
 pub(crate) fn restart(
     replay: Replay,
     applied: u64,
@@ -71,19 +71,20 @@ pub(crate) fn restart(
     }
     let commit = hard_state.commit.unwrap_or_default();
     let Some(first) = entries.first().map(|entry| entry.index) else {
-        // Nothing comes after what the store has; the log must reach as far, or it is not the store's.
+        // There is nothing to replay, but a log that belongs to this store must reach the applied index.
         if replay.last_index < applied {
             return Err(RaftError::Missing { applied, last: replay.last_index });
         }
-        let marked = replay.snapshots.iter().filter_map(|mark| mark.index).max().unwrap_or_default();
-        if marked > applied {
-            return Err(RaftError::Gap { applied, first: marked + 1 });
+        let snapshot_index =
+            replay.snapshots.iter().filter_map(|marker| marker.index).max().unwrap_or_default();
+        if snapshot_index > applied {
+            return Err(RaftError::Gap { applied, first: snapshot_index + 1 });
         }
         if commit > applied {
             return Err(RaftError::Commit { commit, last: applied });
         }
         raise(&mut hard_state, applied, applied_term);
-        let mut storage = LogStorage::new(start(&hard_state, conf_state), (applied, applied_term));
+        let mut storage = LogStorage::new(raft_state(&hard_state, conf_state), (applied, applied_term));
         if replay.after == applied {
             storage.set_history(&earlier);
         }
@@ -106,8 +107,8 @@ pub(crate) fn restart(
             return Err(RaftError::Term { index: applied, log, store: applied_term });
         }
     }
-    // The entry before the tail's first must have a known term: the store's last, none at all, or else the first
-    // entry that is there gives its own.
+    // Raft needs the term of the entry before the tail. It is the store's term, or 0 at the start of the log.
+    // Otherwise the first replayed entry takes that role.
     let compacted = if first == applied + 1 {
         (applied, applied_term)
     } else if first == 1 {
@@ -118,7 +119,7 @@ pub(crate) fn restart(
     };
     let last_term = entries.last().map_or(compacted.1, |entry| entry.term);
     raise(&mut hard_state, applied, last_term);
-    let mut storage = LogStorage::new(start(&hard_state, conf_state), compacted);
+    let mut storage = LogStorage::new(raft_state(&hard_state, conf_state), compacted);
     if compacted.0 == replay.after || compacted.0 == replay.after + 1 {
         storage.set_history(&earlier);
     }
@@ -126,8 +127,8 @@ pub(crate) fn restart(
     Ok(storage)
 }
 
-/// A commit index is not always written before a stop, but what was applied was committed; and a torn batch may have
-/// lost the term that its entries carry. Both may be raised safely.
+/// The hard state to restart with. The logged commit index may lag, but applied entries were committed. A torn batch
+/// may also have lost the term of its entries. It is safe to raise both.
 fn raise(hard_state: &mut raftpb::HardState, applied: u64, term: u64) {
     hard_state.commit = hard_state.commit.max(Some(applied));
     if hard_state.term.unwrap_or_default() < term {
@@ -136,11 +137,11 @@ fn raise(hard_state: &mut raftpb::HardState, applied: u64, term: u64) {
     }
 }
 
-fn start(hard_state: &raftpb::HardState, conf_state: raftpb::ConfState) -> RaftState {
+fn raft_state(hard_state: &raftpb::HardState, conf_state: raftpb::ConfState) -> RaftState {
     RaftState::new(transcode::hard_state_in(hard_state), transcode::conf_state_in(conf_state))
 }
 
-/// Indexes from `first` on without gaps, terms that never fall, beginning with the term before them.
+/// Checks that indexes are consecutive from `first`, and that terms never decrease from `term`.
 fn check_entries(entries: &[Entry], first: u64, mut term: u64) -> Result<(), RaftError> {
     for (index, entry) in (first.max(1)..).zip(entries) {
         if entry.index != index {
@@ -157,16 +158,16 @@ fn check_entries(entries: &[Entry], first: u64, mut term: u64) -> Result<(), Raf
     Ok(())
 }
 
-/// Raft stops the process on a configuration that contradicts itself, so it is looked at first.
+/// Validates a configuration. raft-rs panics on an inconsistent one.
 pub(crate) fn check_conf_state(state: &raftpb::ConfState) -> Result<(), RaftError> {
     if !state.voters_outgoing.is_empty() || !state.learners_next.is_empty() || state.auto_leave == Some(true)
     {
-        return Err(RaftError::Config("joint configurations are not in use".to_owned()));
+        return Err(RaftError::Config("joint configurations are not supported".to_owned()));
     }
     let mut seen = BTreeSet::from([0]);
     for id in state.voters.iter().chain(&state.learners) {
         if !seen.insert(*id) {
-            return Err(RaftError::Config(format!("member {id:x} stands twice in it, or is none")));
+            return Err(RaftError::Config(format!("member {id:x} is listed twice or has an invalid id")));
         }
     }
     if state.voters.is_empty() && !state.learners.is_empty() {

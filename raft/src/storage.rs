@@ -1,12 +1,13 @@
-//! The log as raft reads it: its end in memory, the rest on the disk.
+//! raft-rs's `Storage`: the tail of the log in memory, and older entries fetched on demand.
 //!
-//! Holds the entries after a compacted index, without gaps and with terms that never fall, and knows the term of each
-//! of them and of the compacted index itself. The newest stand in memory (the tail); what raft reads there is not
-//! always durable yet; the driver tells raft what is. Entries leave the tail only once they are applied, and only when
-//! it is larger than its owner allows. Older ones are fetched: raft is told that they are on their way, the owner reads
-//! them back from the log, and they are kept here for a while, since a member that lags behind asks for the next ones.
+//! The storage covers the entries after the compacted index. Indexes are consecutive, terms never decrease, and every
+//! term is known, including that of the compacted index.
 //!
-//! This file never reads the disk.
+//! The tail may contain entries that are not durable yet; the node tells raft which are. An entry is evicted only
+//! after it is applied, and only when the tail exceeds its memory limit.
+//!
+//! This module never reads the disk. It reports evicted entries as temporarily unavailable until the owner has fetched
+//! them. Fetched ranges are cached, because a lagging follower needs the following entries next.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -16,57 +17,57 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use crate::Fetch;
 
-/// Fetched stretches of the log that are kept: as many members may lag behind without reading anything twice.
-const FETCHED_MAX: usize = 4;
-/// Stretches that may be asked for; more are asked for again by raft itself.
-const WANTED_MAX: usize = 16;
+/// The number of cached ranges. This many followers can lag without any entry being read twice.
+const MAX_CACHED_RANGES: usize = 4;
+/// The maximum number of queued fetches. Raft repeats requests that are dropped.
+const MAX_FETCH_REQUESTS: usize = 16;
 
 /// The log, with the state that raft starts from.
 pub(crate) struct LogStorage {
-    start: RaftState,
-    /// (index, term) of the entry that was compacted last: what comes before is of no use to anybody.
+    initial_state: RaftState,
+    /// (index, term) of the last compacted entry.
     compacted: (u64, u64),
-    /// Where terms begin, (first index, term), of the entries between the compacted one and the tail.
+    /// (first index, term) for each term between the compacted entry and the tail.
     terms: VecDeque<(u64, u64)>,
     /// (index, term) of the entry before the tail's first.
-    before: (u64, u64),
+    before_tail: (u64, u64),
     tail: VecDeque<Entry>,
     bytes: usize,
-    /// What a snapshot of the owner's state holds: (index, term) applied last, and the group as of there.
+    /// (index, term) of the last applied entry. With `conf_state` it forms the metadata of a snapshot.
     applied: (u64, u64),
     pub(crate) conf_state: ConfState,
     fetches: RefCell<Fetches>,
 }
 
-/// Entries before the tail that raft asked for.
+/// Requests for evicted entries, and their cached results.
 #[derive(Default)]
 struct Fetches {
-    wanted: VecDeque<Wanted>,
-    /// The first of `wanted` is being read.
+    requests: VecDeque<FetchRequest>,
+    /// Whether the first request is being read.
     running: bool,
     /// Oldest first.
     fetched: VecDeque<Vec<Entry>>,
 }
 
-struct Wanted {
+struct FetchRequest {
     low: u64,
     context: GetEntriesContext,
 }
 
 /// Memory that an entry takes in the tail, in bytes.
-pub(crate) fn cost(entry: &Entry) -> usize {
+pub(crate) fn memory_bytes(entry: &Entry) -> usize {
     size_of::<Entry>() + entry.data.len() + entry.context.len()
 }
 
 impl LogStorage {
     /// A log that holds nothing after the compacted (index, term).
-    pub(crate) fn new(start: RaftState, compacted: (u64, u64)) -> LogStorage {
+    pub(crate) fn new(initial_state: RaftState, compacted: (u64, u64)) -> LogStorage {
         LogStorage {
-            conf_state: start.conf_state.clone(),
-            start,
+            conf_state: initial_state.conf_state.clone(),
+            initial_state,
             compacted,
             terms: VecDeque::new(),
-            before: compacted,
+            before_tail: compacted,
             tail: VecDeque::new(),
             bytes: 0,
             applied: (0, 0),
@@ -74,38 +75,38 @@ impl LogStorage {
         }
     }
 
-    /// Index of the first entry that is here or on the disk, were it there.
+    /// The first index after the compacted one. The entry need not exist yet.
     pub(crate) fn first(&self) -> u64 {
         self.compacted.0 + 1
     }
 
-    /// Index of the first entry of the tail, were it there.
+    /// The first index of the tail, even if the tail is empty.
     fn tail_first(&self) -> u64 {
-        self.before.0 + 1
+        self.before_tail.0 + 1
     }
 
     /// Index of the last entry; the compacted index when there is none.
     pub(crate) fn last(&self) -> u64 {
-        self.before.0 + self.tail.len() as u64
+        self.before_tail.0 + self.tail.len() as u64
     }
 
-    /// Term of an entry that is here or on the disk, or was compacted last.
+    /// The term of an entry from the compacted index on.
     pub(crate) fn term_of(&self, index: u64) -> Option<u64> {
-        if index == self.before.0 {
-            return Some(self.before.1);
+        if index == self.before_tail.0 {
+            return Some(self.before_tail.1);
         }
         if index == self.compacted.0 {
             return Some(self.compacted.1);
         }
-        if index > self.before.0 {
+        if index > self.before_tail.0 {
             return self.get(index).map(|entry| entry.term);
         }
         let at = self.terms.partition_point(|(first, _)| *first <= index);
         at.checked_sub(1).filter(|_| index > self.compacted.0).map(|at| self.terms[at].1)
     }
 
-    /// The log on the disk holds older entries, too: where terms begin, (first index, term). They reach to the entry before
-    /// the tail, or to the one before that.
+    /// Makes older entries on disk available, given (first index, term) for each of their terms. They must end one or
+    /// two entries before the tail.
     pub(crate) fn set_history(&mut self, terms: &[(u64, u64)]) {
         let Some(oldest) = terms.first().copied().filter(|oldest| oldest.0 < self.compacted.0) else {
             return;
@@ -118,11 +119,11 @@ impl LogStorage {
         self.compacted = oldest;
     }
 
-    /// Appends entries; those that stand from the first one's index on give way.
+    /// Appends entries, replacing any from the first one's index on.
     pub(crate) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first() else { return };
         assert!(
-            first.index > self.before.0 && first.index <= self.last() + 1,
+            first.index > self.before_tail.0 && first.index <= self.last() + 1,
             "raft entry {} does not follow the log {}..={}",
             first.index,
             self.tail_first(),
@@ -130,12 +131,12 @@ impl LogStorage {
         );
         while self.last() >= first.index {
             let entry = self.tail.pop_back().expect("the last index is above the compacted one");
-            self.bytes -= cost(&entry);
+            self.bytes -= memory_bytes(&entry);
         }
-        let mut next = (first.index, self.tail.back().map_or(self.before.1, |entry| entry.term));
+        let mut next = (first.index, self.tail.back().map_or(self.before_tail.1, |entry| entry.term));
         self.tail.reserve(entries.len());
         for entry in entries {
-            assert!(entry.index == next.0, "raft entry {} where {} is due", entry.index, next.0);
+            assert!(entry.index == next.0, "raft entry {} where {} is expected", entry.index, next.0);
             assert!(
                 entry.term >= next.1,
                 "raft entry {} of term {} after term {}",
@@ -144,28 +145,28 @@ impl LogStorage {
                 next.1
             );
             next = (entry.index + 1, entry.term);
-            self.bytes += cost(&entry);
+            self.bytes += memory_bytes(&entry);
             self.tail.push_back(entry);
         }
     }
 
-    /// When the tail takes more than `limit` bytes, the oldest entries up to `applied` leave it until it takes half of that.
-    /// Its first entry stays the same between: whoever has got all that came before it finds it still there.
+    /// If the tail exceeds `limit` bytes, evicts entries up to `applied` until it is half that size. The hysteresis
+    /// keeps the start of the tail stable, so a follower that is served from disk can reach it.
     pub(crate) fn trim(&mut self, applied: u64, limit: usize) {
         if self.bytes <= limit {
             return;
         }
-        while self.bytes > limit / 2 && self.before.0 < applied {
+        while self.bytes > limit / 2 && self.before_tail.0 < applied {
             let Some(entry) = self.tail.pop_front() else { return };
-            self.bytes -= cost(&entry);
+            self.bytes -= memory_bytes(&entry);
             if self.terms.back().is_none_or(|(_, term)| *term != entry.term) {
                 self.terms.push_back((entry.index, entry.term));
             }
-            self.before = (entry.index, entry.term);
+            self.before_tail = (entry.index, entry.term);
         }
     }
 
-    /// Nobody gets entries up to `index` any more, nor those after it that are applied and that the disk has lost.
+    /// Makes the entries up to `index` unavailable.
     pub(crate) fn compact(&mut self, index: u64) {
         let Some(term) = self.term_of(index).filter(|_| index > self.compacted.0) else { return };
         self.trim(index, 0);
@@ -173,20 +174,20 @@ impl LogStorage {
         while self.terms.get(1).is_some_and(|(first, _)| *first <= index + 1) {
             self.terms.pop_front();
         }
-        if index >= self.before.0 {
+        if index >= self.before_tail.0 {
             self.terms.clear();
         }
     }
 
-    /// Everything up to (index, term) stands in a snapshot, and nothing of the log here counts any more.
+    /// Discards the whole log in favour of a snapshot at (index, term).
     pub(crate) fn reset(&mut self, index: u64, term: u64) {
-        let start = std::mem::take(&mut self.start);
+        let initial_state = std::mem::take(&mut self.initial_state);
         let conf_state = std::mem::take(&mut self.conf_state);
-        *self = LogStorage { conf_state, ..LogStorage::new(start, (index, term)) };
+        *self = LogStorage { conf_state, ..LogStorage::new(initial_state, (index, term)) };
     }
 
-    /// The owner has applied everything up to this entry.
-    pub(crate) fn note_applied(&mut self, index: u64) {
+    /// Records that the owner has applied all entries up to `index`.
+    pub(crate) fn set_applied(&mut self, index: u64) {
         if let Some(term) = self.term_of(index) {
             self.applied = (index, term);
         }
@@ -197,71 +198,77 @@ impl LogStorage {
         self.tail.get(usize::try_from(at).ok()?)
     }
 
-    /// The next stretch to be read back. Its outcome goes to `fetched`.
+    /// Returns the next range to read from disk. Pass the result to `fetched`.
     pub(crate) fn begin_fetch(&mut self) -> Option<Fetch> {
         let to = self.tail_first();
         let fetches = self.fetches.get_mut();
         if fetches.running {
             return None;
         }
-        let from = fetches.wanted.front()?.low;
+        let from = fetches.requests.front()?.low;
         fetches.running = true;
         Some(Fetch { from, to, terms: self.terms.iter().copied().collect() })
     }
 
-    /// Takes what was read back, None when it cannot be; then nobody gets it, nor what comes before it. What raft is to
-    /// be told, if anything.
+    /// Caches the result of a fetch. If it failed, all entries before the tail are compacted. Returns the context with
+    /// which raft resumes.
     pub(crate) fn fetched(&mut self, entries: Option<Vec<Entry>>) -> Option<GetEntriesContext> {
         let fetches = self.fetches.get_mut();
         fetches.running = false;
-        let wanted = fetches.wanted.pop_front()?;
+        let request = fetches.requests.pop_front()?;
         match entries {
-            Some(entries) if entries.first().is_some_and(|entry| entry.index == wanted.low) => {
+            Some(entries) if entries.first().is_some_and(|entry| entry.index == request.low) => {
                 fetches.fetched.push_back(entries);
-                if fetches.fetched.len() > FETCHED_MAX {
+                if fetches.fetched.len() > MAX_CACHED_RANGES {
                     fetches.fetched.pop_front();
                 }
             }
-            _ => self.compact(self.before.0),
+            _ => self.compact(self.before_tail.0),
         }
-        Some(wanted.context)
+        Some(request.context)
     }
 
-    /// What was read back is of no use any more, as when this member does not lead.
-    pub(crate) fn forget_fetched(&mut self) {
+    /// Drops cached ranges and queued requests, which only a leader needs.
+    pub(crate) fn clear_fetched(&mut self) {
         let fetches = self.fetches.get_mut();
         fetches.fetched.clear();
-        fetches.wanted.truncate(usize::from(fetches.running));
+        fetches.requests.truncate(usize::from(fetches.running));
     }
 
-    /// Entries before the tail: what was fetched, or the wish that they be.
-    fn older(&self, low: u64, high: u64, limit: u64, context: GetEntriesContext) -> raft::Result<Vec<Entry>> {
+    /// Returns evicted entries from the cache, or queues a fetch for them.
+    fn evicted_entries(
+        &self,
+        low: u64,
+        high: u64,
+        limit: u64,
+        context: GetEntriesContext,
+    ) -> raft::Result<Vec<Entry>> {
         let mut fetches = self.fetches.borrow_mut();
-        for stretch in &fetches.fetched {
-            let first = stretch.first().map_or(u64::MAX, |entry| entry.index);
-            if (first..first.saturating_add(stretch.len() as u64)).contains(&low) {
+        for range in &fetches.fetched {
+            let first = range.first().map_or(u64::MAX, |entry| entry.index);
+            if (first..first.saturating_add(range.len() as u64)).contains(&low) {
                 let from = (low - first) as usize;
-                let to = stretch.len().min((high - first) as usize);
-                return Ok(limited(stretch[from..to].iter(), limit));
+                let to = range.len().min((high - first) as usize);
+                return Ok(limit_size(range[from..to].iter(), limit));
             }
         }
         if !context.can_async() {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
-        let is_new = fetches.wanted.iter().all(|wanted| wanted.low != low);
-        if is_new && fetches.wanted.len() < WANTED_MAX {
-            fetches.wanted.push_back(Wanted { low, context });
+        let is_new = fetches.requests.iter().all(|request| request.low != low);
+        if is_new && fetches.requests.len() < MAX_FETCH_REQUESTS {
+            fetches.requests.push_back(FetchRequest { low, context });
         }
         Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable))
     }
 }
 
-/// Entries up to the limit in bytes; one always goes, however large.
-fn limited<'e>(entries: impl Iterator<Item = &'e Entry>, limit: u64) -> Vec<Entry> {
+/// Collects entries up to `limit` bytes, but at least one.
+fn limit_size<'e>(entries: impl Iterator<Item = &'e Entry>, limit: u64) -> Vec<Entry> {
     let mut out = Vec::new();
     let mut bytes = 0;
     for entry in entries {
-        bytes += cost(entry) as u64;
+        bytes += memory_bytes(entry) as u64;
         if bytes > limit && !out.is_empty() {
             break;
         }
@@ -272,7 +279,7 @@ fn limited<'e>(entries: impl Iterator<Item = &'e Entry>, limit: u64) -> Vec<Entr
 
 impl Storage for LogStorage {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(self.start.clone())
+        Ok(self.initial_state.clone())
     }
 
     fn entries(
@@ -290,11 +297,11 @@ impl Storage for LogStorage {
         }
         let limit = max_size.into().unwrap_or(u64::MAX);
         if low < self.tail_first() && low < high {
-            return self.older(low, high, limit, context);
+            return self.evicted_entries(low, high, limit, context);
         }
         let from = (low - self.tail_first()) as usize;
         let to = (high - self.tail_first()) as usize;
-        Ok(limited(self.tail.range(from..to), limit))
+        Ok(limit_size(self.tail.range(from..to), limit))
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -312,7 +319,7 @@ impl Storage for LogStorage {
         Ok(self.last())
     }
 
-    /// Only what it says of itself: the state travels beside raft's log.
+    /// Returns only the metadata. The owner transfers the state separately.
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         let (index, term) = self.applied;
         if index == 0 || index < request_index || index < self.compacted.0 {
@@ -346,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn knows_its_bounds_and_terms() {
+    fn reports_its_bounds_and_terms() {
         let storage = storage();
         assert_eq!((storage.first(), storage.last()), (5, 7));
         assert_eq!(storage.term(3), Err(raft::Error::Store(StorageError::Compacted)));
@@ -359,9 +366,9 @@ mod tests {
     }
 
     #[test]
-    fn limits_what_it_hands_out_but_never_to_nothing() {
+    fn a_size_limit_still_returns_one_entry() {
         let storage = storage();
-        let one = cost(&entry(5, 2, 10)) as u64;
+        let one = memory_bytes(&entry(5, 2, 10)) as u64;
         assert_eq!(read(&storage, 5, 8, Some(0)), Ok(vec![5]));
         assert_eq!(read(&storage, 5, 8, Some(2 * one)), Ok(vec![5, 6]));
         assert_eq!(read(&storage, 5, 8, Some(2 * one - 1)), Ok(vec![5]));
@@ -372,7 +379,7 @@ mod tests {
         let mut storage = storage();
         storage.append(vec![entry(6, 4, 1)]);
         assert_eq!((storage.last(), storage.term_of(6)), (6, Some(4)));
-        assert_eq!(storage.bytes, cost(&entry(5, 2, 10)) + cost(&entry(6, 4, 1)));
+        assert_eq!(storage.bytes, memory_bytes(&entry(5, 2, 10)) + memory_bytes(&entry(6, 4, 1)));
     }
 
     #[test]
@@ -390,9 +397,9 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_begins_at_the_same_entry_for_a_while() {
+    fn the_tail_is_trimmed_with_hysteresis() {
         let mut storage = storage();
-        let one = cost(&entry(5, 2, 10));
+        let one = memory_bytes(&entry(5, 2, 10));
         let mut firsts = Vec::new();
         for index in 8..40 {
             storage.append(vec![entry(index, 3, 10)]);
@@ -405,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn what_left_the_tail_is_fetched_and_what_is_compacted_is_gone() {
+    fn evicted_entries_are_fetched_and_compacted_ones_are_unavailable() {
         let unavailable = Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
         let fetch = |storage: &LogStorage, low, high| {
             let entries = storage.entries(low, high, u64::MAX, GetEntriesContext::empty(true))?;
@@ -415,7 +422,7 @@ mod tests {
         storage.trim(6, 0);
         assert_eq!(storage.begin_fetch(), None);
         assert_eq!(fetch(&storage, 5, 8), unavailable);
-        assert_eq!(fetch(&storage, 5, 8), unavailable, "asked for already");
+        assert_eq!(fetch(&storage, 5, 8), unavailable, "already requested");
         let terms = vec![(5, 2), (6, 3)];
         assert_eq!(storage.begin_fetch(), Some(Fetch { from: 5, to: 7, terms }));
         assert_eq!(storage.begin_fetch(), None, "it is being read");
@@ -424,7 +431,7 @@ mod tests {
         assert_eq!(fetch(&storage, 6, 8), Ok(vec![6]));
         assert_eq!(fetch(&storage, 7, 8), Ok(vec![7]));
         assert_eq!(storage.begin_fetch(), None);
-        storage.forget_fetched();
+        storage.clear_fetched();
         assert_eq!(fetch(&storage, 6, 8), unavailable);
         assert!(storage.begin_fetch().is_some() && storage.fetched(None).is_some());
         let compacted = Err(raft::Error::Store(StorageError::Compacted));
@@ -449,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_keeps_the_terms_of_what_stays() {
+    fn compaction_keeps_the_terms_of_remaining_entries() {
         let mut storage = LogStorage::new(RaftState::default(), (0, 0));
         let terms = [1, 1, 2, 2, 4, 4, 4, 9];
         storage.append((1..).zip(terms).map(|(index, term)| entry(index, term, 1)).collect());
@@ -461,7 +468,7 @@ mod tests {
                 assert_eq!(storage.term_of(index), known, "{index} with {compacted} compacted");
             }
         }
-        storage.note_applied(7);
+        storage.set_applied(7);
         let snapshot = storage.snapshot(0, 1).unwrap();
         assert_eq!((snapshot.get_metadata().index, snapshot.get_metadata().term), (7, 4));
         assert!(storage.snapshot(8, 1).is_err(), "it is not applied yet");
@@ -477,7 +484,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "of term 2 after term 3")]
-    fn refuses_a_falling_term() {
+    fn refuses_a_decreasing_term() {
         storage().append(vec![entry(8, 2, 1)]);
     }
 }

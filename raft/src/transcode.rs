@@ -1,11 +1,14 @@
-//! raft-rs's types and ours, into each other, by hand.
+//! Converts between raft-rs's `eraftpb` types and etcd's `raftpb` types.
 //!
-//! The two agree in most fields and differ in some: raft-rs's Message has a snapshot request, priorities and a commit
-//! term (13 to 16) where etcd has a vote and responses, and puts a commit index into messages where etcd puts none;
-//! its conf change types are numbered otherwise. None of that may reach a peer or the log, and raft-rs's codec never
-//! parses bytes from outside: it would read the data of a conf change entry, and refuse etcd's number for adding
-//! a learner. So inside raft such an entry has no data, and carries its bytes in the context that etcd's entries
-//! do not have ([`payload`]).
+//! They differ in three ways, none of which may reach a peer or the log:
+//! - Fields 13 to 16 of a message are a snapshot request, priorities and a commit term in raft-rs. etcd has a vote and
+//!   responses there.
+//! - raft-rs sets the commit index in more message types.
+//! - Conf change types have different numbers.
+//!
+//! raft-rs's codec must never parse external bytes. It would decode the data of a conf change entry and reject etcd's
+//! number for adding a learner. Inside raft such an entry therefore has no data, and carries its bytes in the
+//! `context` field, which etcd's entries lack ([`payload`]).
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -13,8 +16,8 @@ use raft::eraftpb;
 use trilith_proto::raftpb;
 use trilith_wal::EntryRef;
 
-/// The kinds of message that members exchange, in both tongues.
-const KINDS: [(raftpb::MessageType, eraftpb::MessageType); 14] = [
+/// The message types that members exchange, in etcd and in raft-rs.
+const MESSAGE_TYPES: [(raftpb::MessageType, eraftpb::MessageType); 14] = [
     (raftpb::MessageType::MsgProp, eraftpb::MessageType::MsgPropose),
     (raftpb::MessageType::MsgApp, eraftpb::MessageType::MsgAppend),
     (raftpb::MessageType::MsgAppResp, eraftpb::MessageType::MsgAppendResponse),
@@ -31,10 +34,10 @@ const KINDS: [(raftpb::MessageType, eraftpb::MessageType); 14] = [
     (raftpb::MessageType::MsgPreVoteResp, eraftpb::MessageType::MsgRequestPreVoteResponse),
 ];
 
-/// A message from a peer. The error says what is wrong with it.
+/// Converts a message from a peer. The error says why it is invalid.
 pub(crate) fn message_in(message: raftpb::Message) -> Result<eraftpb::Message, String> {
     let kind = message.r#type.unwrap_or_default();
-    let Some((_, kind)) = KINDS.iter().find(|(ours, _)| *ours as i32 == kind) else {
+    let Some((_, kind)) = MESSAGE_TYPES.iter().find(|(ours, _)| *ours as i32 == kind) else {
         return Err("members do not exchange this type".to_owned());
     };
     let mut entries = Vec::with_capacity(message.entries.len());
@@ -62,10 +65,10 @@ pub(crate) fn message_in(message: raftpb::Message) -> Result<eraftpb::Message, S
     Ok(into)
 }
 
-/// A message for a peer.
+/// Converts a message for a peer.
 pub(crate) fn message_out(mut message: eraftpb::Message) -> raftpb::Message {
-    let kind = KINDS.iter().find(|(_, theirs)| *theirs == message.msg_type);
-    let (kind, _) = kind.expect("raft sends peers no message of a local type");
+    let kind = MESSAGE_TYPES.iter().find(|(_, theirs)| *theirs == message.msg_type);
+    let (kind, _) = kind.expect("raft never sends local message types to peers");
     let carries_commit = matches!(
         kind,
         raftpb::MessageType::MsgApp | raftpb::MessageType::MsgHeartbeat | raftpb::MessageType::MsgSnap
@@ -82,26 +85,26 @@ pub(crate) fn message_out(mut message: eraftpb::Message) -> raftpb::Message {
         snapshot: message.snapshot.take().map(snapshot_out),
         reject: Some(message.reject),
         reject_hint: Some(message.reject_hint),
-        context: some_bytes(message.context),
+        context: non_empty(message.context),
         vote: None,
         responses: Vec::new(),
     }
 }
 
-/// An entry from a peer or from the log. The error says what is wrong with it.
+/// Converts an entry from a peer or from the log. The error says why it is invalid.
 pub(crate) fn entry_in(entry: raftpb::Entry) -> Result<eraftpb::Entry, String> {
     let index = entry.index.unwrap_or_default();
     let data = entry.data.unwrap_or_default();
     let kind = entry.r#type.unwrap_or_default();
-    let said = match raftpb::EntryType::try_from(kind) {
+    let converted = match raftpb::EntryType::try_from(kind) {
         Ok(raftpb::EntryType::EntryNormal) => eraftpb::Entry { data, ..eraftpb::Entry::default() },
         Ok(raftpb::EntryType::EntryConfChange) => {
-            conf_change(&data).map_err(|e| format!("entry {index} is no conf change: {e}"))?;
+            conf_change(&data).map_err(|e| format!("entry {index} is not a valid conf change: {e}"))?;
             conf_change_entry(data)
         }
-        _ => return Err(format!("entry {index} has type {kind}, which is not in use")),
+        _ => return Err(format!("entry {index} has type {kind}, which is not supported")),
     };
-    Ok(eraftpb::Entry { term: entry.term.unwrap_or_default(), index, ..said })
+    Ok(eraftpb::Entry { term: entry.term.unwrap_or_default(), index, ..converted })
 }
 
 /// An entry with the bytes of a conf change, without index and term.
@@ -113,7 +116,7 @@ pub(crate) fn conf_change_entry(change: Bytes) -> eraftpb::Entry {
     }
 }
 
-/// What an entry says, as it stands in the log and on the wire.
+/// An entry's data as it appears in the log and on the wire.
 pub(crate) fn payload(entry: &eraftpb::Entry) -> &Bytes {
     match entry.entry_type {
         eraftpb::EntryType::EntryNormal => &entry.data,
@@ -126,7 +129,7 @@ fn entry_out(entry: eraftpb::Entry) -> raftpb::Entry {
         r#type: Some(entry_kind(&entry) as i32),
         term: Some(entry.term),
         index: Some(entry.index),
-        data: some_bytes(payload(&entry).clone()),
+        data: non_empty(payload(&entry).clone()),
     }
 }
 
@@ -143,7 +146,7 @@ fn entry_kind(entry: &eraftpb::Entry) -> raftpb::EntryType {
     }
 }
 
-/// The conf change in an entry's data; its type is one of raftpb's.
+/// Decodes a conf change and validates its type.
 pub(crate) fn conf_change(data: &Bytes) -> Result<raftpb::ConfChange, String> {
     let change = raftpb::ConfChange::decode(data.clone()).map_err(|e| e.to_string())?;
     let kind = change.r#type.unwrap_or_default();
@@ -151,7 +154,7 @@ pub(crate) fn conf_change(data: &Bytes) -> Result<raftpb::ConfChange, String> {
     Ok(change)
 }
 
-/// What raft has to do for a conf change; None when it does not concern raft.
+/// Converts a conf change. Returns None if it does not affect raft.
 pub(crate) fn conf_change_in(change: &raftpb::ConfChange) -> Option<eraftpb::ConfChange> {
     let change_type = match change.r#type() {
         raftpb::ConfChangeType::ConfChangeAddNode => eraftpb::ConfChangeType::AddNode,
@@ -174,7 +177,7 @@ pub(crate) fn conf_state_in(state: raftpb::ConfState) -> eraftpb::ConfState {
     }
 }
 
-/// Ids come out ascending, so that equal configurations give equal bytes.
+/// Sorts the ids, so that equal configurations encode to equal bytes.
 pub(crate) fn conf_state_out(state: eraftpb::ConfState) -> raftpb::ConfState {
     let sorted = |mut ids: Vec<u64>| {
         ids.sort_unstable();
@@ -220,7 +223,7 @@ fn snapshot_in(snapshot: raftpb::Snapshot) -> eraftpb::Snapshot {
 
 fn snapshot_out(mut snapshot: eraftpb::Snapshot) -> raftpb::Snapshot {
     let metadata = Some(metadata_out(snapshot.take_metadata()));
-    raftpb::Snapshot { data: some_bytes(snapshot.data), metadata }
+    raftpb::Snapshot { data: non_empty(snapshot.data), metadata }
 }
 
 pub(crate) fn metadata_out(mut metadata: eraftpb::SnapshotMetadata) -> raftpb::SnapshotMetadata {
@@ -231,8 +234,8 @@ pub(crate) fn metadata_out(mut metadata: eraftpb::SnapshotMetadata) -> raftpb::S
     }
 }
 
-/// Empty bytes are left out, as etcd does: a peer echoes a context that is there, be it empty.
-fn some_bytes(bytes: Bytes) -> Option<Bytes> {
+/// Omits empty bytes, as etcd does. A peer would echo a context that is present but empty.
+fn non_empty(bytes: Bytes) -> Option<Bytes> {
     (!bytes.is_empty()).then_some(bytes)
 }
 
@@ -253,7 +256,7 @@ mod tests {
         }
         fn bytes(&mut self) -> Option<Bytes> {
             let len = self.below(5) as usize;
-            some_bytes((0..len).map(|_| self.below(256) as u8).collect::<Vec<u8>>().into())
+            non_empty((0..len).map(|_| self.below(256) as u8).collect::<Vec<u8>>().into())
         }
         fn entry(&mut self) -> raftpb::Entry {
             let mut entry = raftpb::Entry {
@@ -292,7 +295,7 @@ mod tests {
             }
         }
         fn message(&mut self) -> raftpb::Message {
-            let (kind, _) = KINDS[self.below(KINDS.len() as u64) as usize];
+            let (kind, _) = MESSAGE_TYPES[self.below(MESSAGE_TYPES.len() as u64) as usize];
             let carries_commit = matches!(kind as i32, 3 | 7 | 8);
             raftpb::Message {
                 r#type: Some(kind as i32),
@@ -314,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_survive_the_way_in_and_out() {
+    fn messages_round_trip() {
         let mut random = Random(7);
         for round in 0..2000 {
             let message = random.message();
@@ -325,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn what_etcd_does_not_know_stays_inside() {
+    fn fields_unknown_to_etcd_are_not_sent() {
         let message = eraftpb::Message {
             msg_type: eraftpb::MessageType::MsgRequestVote,
             commit: 5,
@@ -340,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn what_raft_does_not_know_stays_outside() {
+    fn types_and_fields_unknown_to_raft_rs_do_not_reach_it() {
         let of = |kind: i32| raftpb::Message { r#type: Some(kind), ..Default::default() };
         for kind in [0, 1, 10, 11, 12, 19, 20, 21, 22, 23, 24, -1] {
             assert!(message_in(of(kind)).is_err(), "type {kind}");
@@ -353,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_nobody_applies_are_refused() {
+    fn unsupported_entries_are_refused() {
         let entry = |kind: i32, data: &'static [u8]| {
             entry_in(raftpb::Entry {
                 r#type: Some(kind),
@@ -362,13 +365,13 @@ mod tests {
                 data: Some(Bytes::from_static(data)),
             })
         };
-        assert_eq!(entry(2, b"").unwrap_err(), "entry 3 has type 2, which is not in use");
-        assert_eq!(entry(7, b"").unwrap_err(), "entry 3 has type 7, which is not in use");
+        assert_eq!(entry(2, b"").unwrap_err(), "entry 3 has type 2, which is not supported");
+        assert_eq!(entry(7, b"").unwrap_err(), "entry 3 has type 7, which is not supported");
         assert_eq!(
             entry(1, b"\x10\x09").unwrap_err(),
-            "entry 3 is no conf change: unknown conf change type 9"
+            "entry 3 is not a valid conf change: unknown conf change type 9"
         );
-        assert!(entry(1, b"\xff").unwrap_err().starts_with("entry 3 is no conf change: "));
+        assert!(entry(1, b"\xff").unwrap_err().starts_with("entry 3 is not a valid conf change: "));
         assert!(entry(1, b"\x10\x03\x18\x05").is_ok());
     }
 

@@ -1,12 +1,14 @@
-//! What a node needs of its write-ahead log. The log of a running member is [`Wal`]; a simulator may hold
-//! completions back, to run raft through every order of disk and network.
+//! The interface between a node and its write-ahead log.
+//!
+//! A running member uses [`Wal`]. Tests substitute a log that delays completions, to explore interleavings of disk and
+//! network.
 
 use std::os::fd::BorrowedFd;
 
 use trilith_proto::{raftpb, walpb};
 use trilith_wal::{EntryRef, Stats, Ticket, Wal, WalError};
 
-/// A log that gathers batches and reports, in order, which are durable. [`Wal`] has the contract.
+/// A log that batches records and acknowledges them in order. [`Wal`] documents the contract.
 pub trait Log {
     /// See [`Wal::append`].
     fn append<'a>(
@@ -25,11 +27,11 @@ pub trait Log {
     fn event_fd(&self) -> Option<BorrowedFd<'_>>;
     /// See [`Wal::release_to`].
     fn release_to(&mut self, index: u64) -> Result<(), WalError>;
-    /// See [`Wal::give_up_released`]. A log that has no files has nothing to give.
+    /// See [`Wal::give_up_released`].
     fn give_up_released(&mut self) -> Result<(), WalError> {
         Ok(())
     }
-    /// See [`Wal::is_full`]. A log that waits for no space has nothing to say here.
+    /// See [`Wal::is_full`].
     fn is_full(&self) -> bool {
         false
     }
@@ -37,7 +39,7 @@ pub trait Log {
     fn retry(&mut self) -> Result<(), WalError> {
         Ok(())
     }
-    /// Counters since it was opened. A log that has no files has nothing to say here.
+    /// See [`Wal::stats`]. None for a log without files.
     fn stats(&self) -> Option<&Stats> {
         None
     }

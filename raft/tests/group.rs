@@ -1,6 +1,6 @@
-//! Groups of one and of three: what they agree on survives whatever the disks and the network do.
+//! Clusters of one and three nodes: committed entries survive disk and network faults.
 
-#![allow(clippy::unwrap_used, reason = "a test may")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod sim;
 
@@ -18,7 +18,7 @@ fn a_single_voter_leads_at_once_and_commits() {
     let log = sim::SimLog::default();
     let mut node = Node::bootstrap(config(1, 0), log, &peers(1)).unwrap();
     let mut out = Output::default();
-    // Its own membership is committed and not applied: the election waits for that.
+    // The election waits until the node has applied its own membership entry.
     node.campaign().unwrap();
     assert!(matches!(node.propose(Bytes::new()), Err(RaftError::Dropped)));
     assert!(node.poll(&mut out).unwrap());
@@ -51,11 +51,11 @@ fn a_single_voter_leads_at_once_and_commits() {
 }
 
 #[test]
-fn several_batches_are_on_their_way_and_come_back_in_order() {
+fn several_batches_are_in_flight_and_commit_in_order() {
     let mut sim = Sim::new(1, 3);
     assert_eq!(sim.elect(), 1);
     let log = sim.log(1);
-    log.hold(true);
+    log.stall(true);
     for data in ["a", "b", "c"] {
         sim.propose(1, data);
         sim.run(1);
@@ -71,7 +71,7 @@ fn several_batches_are_on_their_way_and_come_back_in_order() {
 }
 
 #[test]
-fn what_is_not_durable_is_not_promised() {
+fn entries_are_acknowledged_only_when_durable() {
     use raftpb::MessageType::*;
     let mut sim = Sim::new(3, 5);
     let leader = sim.elect();
@@ -79,7 +79,7 @@ fn what_is_not_durable_is_not_promised() {
         panic!()
     };
     for id in [leader, slow] {
-        sim.log(id).hold(true);
+        sim.log(id).stall(true);
     }
     // The leader sends before its own sync; the slow follower acknowledges after its own.
     sim.propose(leader, "a");
@@ -95,7 +95,7 @@ fn what_is_not_durable_is_not_promised() {
     sim.node(leader).read_index(77);
     sim.settle();
     assert_eq!(sim.members[&leader].reads, [(77, 4)]);
-    // The slow one is durable: a quorum without the leader. It commits, and applies after its own sync.
+    // The followers now form a quorum. The leader commits, but applies only after its own sync.
     sim.log(slow).sync(1);
     sim.settle();
     assert_eq!((sim.node(leader).status().commit, sim.normal(leader).len()), (5, 0));
@@ -106,11 +106,11 @@ fn what_is_not_durable_is_not_promised() {
 }
 
 #[test]
-fn a_vote_leaves_after_it_is_durable() {
+fn a_vote_is_sent_only_when_durable() {
     use raftpb::MessageType::*;
     let mut sim = Sim::new(3, 1);
-    sim.log(2).hold(true);
-    let ask = raftpb::Message {
+    sim.log(2).stall(true);
+    let request = raftpb::Message {
         r#type: Some(MsgVote as i32),
         from: Some(1),
         to: Some(2),
@@ -119,7 +119,7 @@ fn a_vote_leaves_after_it_is_durable() {
         log_term: Some(1),
         ..Default::default()
     };
-    sim.node(2).step(ask).unwrap();
+    sim.node(2).step(request).unwrap();
     sim.run(2);
     assert!(sim.network.is_empty());
     sim.log(2).sync(1);
@@ -143,13 +143,13 @@ fn a_vote_leaves_after_it_is_durable() {
 }
 
 #[test]
-fn three_voters_survive_their_leader() {
+fn three_voters_survive_a_leader_crash() {
     let mut sim = Sim::new(3, 9);
     let old = sim.elect();
     sim.propose(old, "a");
     sim.settle();
-    // Written by the leader alone, never acknowledged: it must give way.
-    sim.cut = vec![old];
+    // Only the leader logs this entry, so it must be overwritten.
+    sim.isolated = vec![old];
     sim.propose(old, "lost");
     sim.settle();
     sim.crash(old);
@@ -157,9 +157,9 @@ fn three_voters_survive_their_leader() {
     assert_ne!(new, old);
     sim.propose(new, "b");
     sim.settle();
-    sim.cut.clear();
+    sim.isolated.clear();
     sim.restart(old);
-    assert_eq!(sim.node(old).status().last, 6, "the entry that nobody else has");
+    assert_eq!(sim.node(old).status().last, 6, "the unreplicated entry is still in the log");
     let leader = sim.elect();
     sim.propose(leader, "c");
     sim.settle();
@@ -182,11 +182,11 @@ fn a_follower_forwards_proposals_and_reads() {
     assert_eq!(sim.members[&follower].reads[0].0, 5);
 }
 
-/// G4.
+/// G4. The leader confirms a read index with a quorum, and only after the first commit of its term.
 #[test]
 fn reads_wait_for_the_first_commit_and_for_a_quorum() {
     let mut sim = Sim::new(3, 4);
-    // Elected, but nothing of its term is committed, since its appends get lost: the question is held.
+    // Drop all appends, so that the new leader commits nothing in its term and must defer the read.
     while sim.leader().is_none() {
         sim.tick_all();
         while !sim.network.is_empty() {
@@ -208,7 +208,7 @@ fn reads_wait_for_the_first_commit_and_for_a_quorum() {
     }
     assert_eq!(sim.members[&leader].reads, [(1, 4)]);
     // Without a quorum there is no answer.
-    sim.cut = (1..=3).filter(|id| *id != leader).collect();
+    sim.isolated = (1..=3).filter(|id| *id != leader).collect();
     sim.node(leader).read_index(2);
     sim.settle();
     assert_eq!(sim.members[&leader].reads.len(), 1);
@@ -227,8 +227,7 @@ fn the_same_seed_gives_the_same_run() {
     assert_ne!(first, run(12));
 }
 
-/// Crashes, held disks, lost and reordered messages, cut members. Returns what was acknowledged: (index, data) that
-/// the proposing leader applied.
+/// Runs random proposals under crashes, stalled disks, lost and reordered messages, and partitions.
 fn chaos(sim: &mut Sim, steps: u32) {
     let mut random = Random(sim.seed ^ 0xc0ffee);
     for step in 0..steps {
@@ -253,12 +252,12 @@ fn chaos(sim: &mut Sim, steps: u32) {
                 let lost = random.below(3) as usize;
                 sim.network.drain(..lost.min(sim.network.len()));
             }
-            80..86 => sim.log(id).hold(random.below(2) == 0),
+            80..86 => sim.log(id).stall(random.below(2) == 0),
             86..91 => {
                 sim.log(id).sync(random.below(3) as usize);
                 sim.run(id);
             }
-            91..94 => sim.cut = if random.below(2) == 0 { vec![id] } else { vec![] },
+            91..94 => sim.isolated = if random.below(2) == 0 { vec![id] } else { vec![] },
             94..96 => sim.checkpoint(id),
             96..98 => sim.crash(id),
             _ => {
@@ -274,17 +273,17 @@ fn chaos(sim: &mut Sim, steps: u32) {
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_lets_another_lead() {
+fn a_leader_with_a_stalled_disk_steps_down() {
     let mut sim = Sim::new(3, 11);
     let first = sim.elect();
-    sim.log(first).hold(true);
+    sim.log(first).stall(true);
     sim.propose(first, "a");
     let mut ticks = 0;
     while sim.leader().is_none_or(|leader| leader == first) {
         sim.tick_all();
         sim.settle();
         ticks += 1;
-        assert!(ticks < 100, "nobody else leads");
+        assert!(ticks < 100, "no other member became leader");
     }
     assert!(ticks > 10, "a disk may be slow for an election timeout");
     assert_eq!(sim.normal(first), [""; 0], "it is not durable there");
@@ -296,15 +295,15 @@ fn a_leader_whose_disk_hangs_lets_another_lead() {
         sim.tick_all();
         sim.settle();
     }
-    assert_eq!(sim.leader(), Some(second), "who hangs does not stand for election");
-    sim.log(first).hold(false);
+    assert_eq!(sim.leader(), Some(second), "a stalled member does not campaign");
+    sim.log(first).stall(false);
     sim.tick_all();
     sim.settle();
     assert_eq!(sim.normal(first), ["a", "b"]);
 }
 
 #[test]
-fn leadership_is_handed_over() {
+fn leadership_is_transferred() {
     let mut sim = Sim::new(3, 12);
     let first = sim.elect();
     let next = first % 3 + 1;
@@ -325,7 +324,7 @@ fn members_that_lag_are_served_from_the_disk_and_by_snapshots() {
         let mut sim = Sim::with_tail(3, seed, 300);
         for round in 0..6 {
             chaos(&mut sim, 100);
-            // Now and then the disks keep only what is left in memory.
+            // Compact some logs, so that lagging followers need snapshots.
             for id in 1..=3 {
                 let applied = sim.members[&id].store.applied;
                 if let Some(node) = sim.members.get_mut(&id).unwrap().node.as_mut()
@@ -335,18 +334,18 @@ fn members_that_lag_are_served_from_the_disk_and_by_snapshots() {
                 }
             }
         }
-        end_in_agreement(&mut sim);
+        heal_and_check_agreement(&mut sim);
         (fetches, installed) = (fetches + sim.fetches, installed + sim.installed);
     }
     assert!(fetches > 60 && installed > 20, "{fetches} fetches, {installed} snapshots");
 }
 
-/// Everybody comes back, and agrees on all that was ever applied.
-fn end_in_agreement(sim: &mut Sim) {
+/// Heals all faults and checks that the members agree on every entry that was ever applied.
+fn heal_and_check_agreement(sim: &mut Sim) {
     let seed = sim.seed;
-    sim.cut.clear();
+    sim.isolated.clear();
     for id in 1..=3 {
-        sim.log(id).hold(false);
+        sim.log(id).stall(false);
         if sim.members[&id].node.is_none() {
             sim.restart(id);
         }
@@ -373,11 +372,11 @@ fn nothing_that_was_applied_anywhere_is_lost() {
     for seed in 0..60 {
         let mut sim = Sim::new(3, seed);
         chaos(&mut sim, 700);
-        end_in_agreement(&mut sim);
+        heal_and_check_agreement(&mut sim);
         let last = *sim.agreed.keys().last().unwrap();
         terms += sim.agreed[&last].term;
         entries += last;
     }
-    // The storm was one: leaders fell, and work was done all the same.
+    // The runs must include both leader changes and progress.
     assert!(terms > 60 * 5 && entries > 60 * 20, "{terms} terms, {entries} entries");
 }

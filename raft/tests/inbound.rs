@@ -1,6 +1,6 @@
-//! What peers may say: a wrong message is an error that names its sender, and never the end of the process.
+//! Messages from peers: an invalid one is an error that names its sender, and never a panic.
 
-#![allow(clippy::unwrap_used, reason = "a test may")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod sim;
 
@@ -25,7 +25,7 @@ fn entry(index: u64, term: u64) -> raftpb::Entry {
 }
 
 #[test]
-fn wrong_messages_are_refused_by_name() {
+fn invalid_messages_are_refused_with_a_reason() {
     use MessageType::*;
     let mut sim = Sim::new(3, 0);
     let append = |index, log_term, entries| raftpb::Message {
@@ -41,29 +41,32 @@ fn wrong_messages_are_refused_by_name() {
         (message(MsgHup, 2, 0), "members do not exchange this type"),
         (message(MsgStorageAppend, 2, 3), "members do not exchange this type"),
         (message(MsgApp, 2, 0), "it has no term"),
-        (message(MsgVote, 2, u64::MAX), "a term or index is beyond reason"),
-        (message(MsgSnap, 2, 3), "a snapshot came without its state"),
+        (message(MsgVote, 2, u64::MAX), "a term or index is out of range"),
+        (message(MsgSnap, 2, 3), "a snapshot arrived without its data"),
         (message(MsgProp, 2, 0), "it proposes nothing"),
         (message(MsgReadIndex, 2, 0), "0 entries instead of one"),
-        (append(9, 0, vec![]), "entry 9 has no term 0"),
+        (append(9, 0, vec![]), "entry 9 cannot have term 0"),
         (append(0, 0, vec![entry(1, 0)]), "entry 1 of term 0 after term 1"),
-        (append(3, 1, vec![entry(5, 3)]), "entry 5 where 4 is due"),
+        (append(3, 1, vec![entry(5, 3)]), "entry 5 where 4 is expected"),
         (append(3, 1, vec![entry(4, 4)]), "entry 4 of term 4 after term 1"),
         (append(3, 1, vec![entry(4, 3), entry(5, 2)]), "entry 5 of term 2 after term 3"),
         (
             append(3, 1, vec![raftpb::Entry { r#type: Some(2), ..entry(4, 3) }]),
-            "entry 4 has type 2, which is not in use",
+            "entry 4 has type 2, which is not supported",
         ),
         (
             raftpb::Message { commit: Some(9), ..message(MsgHeartbeat, 2, 3) },
-            "it commits entry 9, but the log ends with entry 3 that was acknowledged: a member that has lost its data has \
-             to be removed from the cluster and added again",
+            "it commits entry 9, but the log ends with entry 3: this member has lost acknowledged entries; \
+             remove it from the cluster and add it again",
         ),
     ];
-    for (wrong, expected) in cases {
-        match sim.node(1).step(wrong.clone()) {
+    for (invalid, expected) in cases {
+        match sim.node(1).step(invalid.clone()) {
             Err(RaftError::Message { from, kind, reason }) => {
-                assert_eq!((from, kind, reason.as_str()), (wrong.from(), wrong.r#type() as i32, expected));
+                assert_eq!(
+                    (from, kind, reason.as_str()),
+                    (invalid.from(), invalid.r#type() as i32, expected)
+                );
             }
             other => panic!("{expected}: {other:?}"),
         }
@@ -76,28 +79,34 @@ fn wrong_messages_are_refused_by_name() {
     );
 }
 
-fn snapshot(from: u64, term: u64, index: u64, of_term: u64, voters: &[u64]) -> raftpb::Message {
+fn snapshot(from: u64, term: u64, index: u64, snapshot_term: u64, voters: &[u64]) -> raftpb::Message {
     let conf_state = raftpb::ConfState { voters: voters.to_vec(), ..Default::default() };
-    let metadata =
-        raftpb::SnapshotMetadata { conf_state: Some(conf_state), index: Some(index), term: Some(of_term) };
+    let metadata = raftpb::SnapshotMetadata {
+        conf_state: Some(conf_state),
+        index: Some(index),
+        term: Some(snapshot_term),
+    };
     let snapshot = raftpb::Snapshot { data: None, metadata: Some(metadata) };
     raftpb::Message { snapshot: Some(snapshot), ..message(MessageType::MsgSnap, from, term) }
 }
 
 #[test]
-fn wrong_snapshots_are_refused_by_name() {
+fn invalid_snapshots_are_refused_with_a_reason() {
     let mut sim = Sim::new(3, 0);
     let cases = [
-        (message(MessageType::MsgApp, 2, 3), "it is no snapshot"),
-        (snapshot(2, 3, 0, 2, &[1]), "its snapshot is of entry 0 of term 0"),
-        (snapshot(2, 3, 9, 4, &[1]), "its snapshot is of entry 9 of term 4"),
-        (snapshot(2, 3, u64::MAX, 2, &[1]), "its snapshot is of entry 18446744073709551615 of term 2"),
-        (snapshot(2, 3, 9, 2, &[2, 3]), "its snapshot is of a group without this member"),
-        (snapshot(2, 3, 9, 2, &[1, 1]), "raft configuration: member 1 stands twice in it, or is none"),
+        (message(MessageType::MsgApp, 2, 3), "it is not a snapshot"),
+        (snapshot(2, 3, 0, 2, &[1]), "its snapshot has an invalid position: entry 0 of term 0"),
+        (snapshot(2, 3, 9, 4, &[1]), "its snapshot has an invalid position: entry 9 of term 4"),
+        (
+            snapshot(2, 3, u64::MAX, 2, &[1]),
+            "its snapshot has an invalid position: entry 18446744073709551615 of term 2",
+        ),
+        (snapshot(2, 3, 9, 2, &[2, 3]), "its snapshot's configuration does not include this member"),
+        (snapshot(2, 3, 9, 2, &[1, 1]), "raft configuration: member 1 is listed twice or has an invalid id"),
     ];
-    for (wrong, expected) in cases {
+    for (invalid, expected) in cases {
         for outcome in
-            [sim.node(1).needs_snapshot(&wrong).map(|_| ()), sim.node(1).offer_snapshot(wrong.clone())]
+            [sim.node(1).needs_snapshot(&invalid).map(|_| ()), sim.node(1).offer_snapshot(invalid.clone())]
         {
             match outcome {
                 Err(RaftError::Message { from: 2, reason, .. }) => assert_eq!(reason, expected),
@@ -113,14 +122,14 @@ fn wrong_snapshots_are_refused_by_name() {
     ] {
         assert_eq!(sim.node(1).needs_snapshot(&message).unwrap(), needed, "{message:?}");
     }
-    // It is offered as from whoever leads by then, so its store is needed.
+    // A former leader's snapshot is offered as the current leader's, so its state is still needed.
     sim.node(1).step(message(MessageType::MsgHeartbeat, 3, 5)).unwrap();
     assert_eq!(sim.node(1).status().term, 5);
-    assert!(sim.node(1).needs_snapshot(&snapshot(2, 3, 9, 2, &[1, 2])).unwrap(), "of who led before");
+    assert!(sim.node(1).needs_snapshot(&snapshot(2, 3, 9, 2, &[1, 2])).unwrap(), "from a former leader");
 }
 
 #[test]
-fn what_is_late_is_dropped() {
+fn late_messages_are_dropped() {
     use MessageType::*;
     let mut sim = Sim::new(3, 0);
     sim.node(1).step(message(MsgAppResp, 9, 1)).unwrap();
@@ -167,19 +176,19 @@ fn random_message(random: &mut Random) -> raftpb::Message {
     message
 }
 
-/// Whatever comes in, the node goes on, or ends with an error.
+/// After any input, the node either continues or returns an error.
 #[test]
-fn no_message_ends_the_process() {
+fn no_message_causes_a_panic() {
     let mut ended = 0;
     for seed in 0..400 {
         let mut random = Random(seed);
         let log = sim::SimLog::default();
         let mut node = Node::bootstrap(config(1, seed), log.clone(), &peers(1 + seed % 3)).unwrap();
-        let (mut out, mut told) = (Output::default(), None);
+        let (mut out, mut pending_snapshot) = (Output::default(), None);
         for _ in 0..300 {
             match random.below(10) {
                 0..2 => node.tick(),
-                2 => log.hold(random.below(2) == 0),
+                2 => log.stall(random.below(2) == 0),
                 3 => log.sync(1),
                 4 => drop(node.propose(Bytes::from_static(b"x"))),
                 5 => node.read_index(random.below(3)),
@@ -187,8 +196,8 @@ fn no_message_ends_the_process() {
                 7 if random.below(4) == 0 => {
                     let term = 1 + random.below(5);
                     let voters = [1, 2, 3, 4].map(|id| id * (1 + random.below(6) / 5));
-                    let (index, of_term) = (random.below(9), random.below(6));
-                    drop(node.offer_snapshot(snapshot(2, term, index, of_term, &voters)));
+                    let (index, snapshot_term) = (random.below(9), random.below(6));
+                    drop(node.offer_snapshot(snapshot(2, term, index, snapshot_term, &voters)));
                 }
                 _ => drop(node.step(random_message(&mut random))),
             }
@@ -199,9 +208,9 @@ fn no_message_ends_the_process() {
             if node.begin_fetch().is_some() {
                 node.fetched(None);
             }
-            told = out.snapshot.take().map(|metadata| metadata.index()).or(told);
+            pending_snapshot = out.snapshot.take().map(|metadata| metadata.index()).or(pending_snapshot);
             if random.below(3) == 0
-                && let Some(index) = told.take()
+                && let Some(index) = pending_snapshot.take()
             {
                 node.applied(index);
             }

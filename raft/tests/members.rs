@@ -1,6 +1,6 @@
-//! Changes of the group.
+//! Membership changes: adding and removing members, deferring concurrent changes, and restarting after a change.
 
-#![allow(clippy::unwrap_used, reason = "a test may")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod sim;
 
@@ -29,7 +29,7 @@ fn conf_state(voters: &[u64], learners: &[u64]) -> raftpb::ConfState {
 }
 
 #[test]
-fn members_come_and_go_one_at_a_time() {
+fn members_are_added_and_removed_one_at_a_time() {
     use ConfChangeType::*;
     let mut sim = Sim::new(1, 6);
     sim.elect();
@@ -47,7 +47,7 @@ fn members_come_and_go_one_at_a_time() {
 }
 
 #[test]
-fn the_proposer_of_a_second_change_is_told_to_wait() {
+fn a_change_is_pending_until_it_is_applied() {
     let mut sim = Sim::new(1, 6);
     sim.elect();
     let mut out = Output::default();
@@ -59,14 +59,14 @@ fn the_proposer_of_a_second_change_is_told_to_wait() {
     let [committed] = out.committed.as_slice() else { panic!("{out:?}") };
     let Body::ConfChange(first) = &committed.body else { panic!("{out:?}") };
     assert_eq!((first.node_id(), first.id(), first.context()), (2, 77, &b"{}"[..]));
-    // Its owner may refuse it: the group stays as it is.
+    // If the owner rejects the change, the membership stays the same.
     assert_eq!(node.apply_conf_change(None), conf_state(&[1], &[]));
     assert!(node.is_changing_group());
     node.applied(committed.index);
     assert!(!node.is_changing_group());
 }
 
-/// What a follower forwards: these changes in one message, a normal entry after each.
+/// A forwarded proposal with these changes, each followed by a normal entry.
 fn forwarded(changes: &[raftpb::ConfChange]) -> raftpb::Message {
     let entry = |kind, data: Bytes| raftpb::Entry {
         r#type: Some(kind as i32),
@@ -91,31 +91,31 @@ fn forwarded_changes_wait_until_the_previous_one_is_applied() {
     let mut sim = Sim::new(1, 6);
     sim.elect();
     let log = sim.log(1);
-    log.hold(true);
+    log.stall(true);
     let add = |id| change(ConfChangeType::ConfChangeAddLearnerNode, id);
     sim.node(1).step(forwarded(&[add(2), add(3)])).unwrap();
     sim.node(1).step(forwarded(&[add(4)])).unwrap();
     sim.run(1);
     assert_eq!(sim.members[&1].store.conf_state, conf_state(&[1], &[]), "the disk has none of them");
-    log.hold(false);
+    log.stall(false);
     sim.settle();
     assert_eq!(sim.members[&1].store.conf_state, conf_state(&[1], &[2, 3, 4]));
     assert_eq!(sim.normal(1), ["normal"; 3]);
 }
 
 #[test]
-fn a_forwarded_change_is_dropped_when_nobody_can_wait_for_it_any_more() {
+fn a_forwarded_change_expires_before_its_proposer_times_out() {
     let mut sim = Sim::new(1, 6);
     sim.elect();
     let log = sim.log(1);
-    log.hold(true);
+    log.stall(true);
     let add = |id| change(ConfChangeType::ConfChangeAddLearnerNode, id);
     sim.node(1).step(forwarded(&[add(2), add(3)])).unwrap();
     for _ in 0..20 {
         sim.node(1).tick();
         sim.run(1);
     }
-    log.hold(false);
+    log.stall(false);
     sim.settle();
     assert_eq!(sim.members[&1].store.conf_state, conf_state(&[1], &[2]), "one was in the log already");
 }
@@ -127,15 +127,15 @@ fn a_leader_that_removes_itself_steps_down() {
     let log = sim.log(leader);
     sim.node(leader).propose_conf_change(change(ConfChangeType::ConfChangeRemoveNode, leader)).unwrap();
     sim.run(leader);
-    // More is on its way to the disk when the removal is applied.
-    log.hold(true);
+    // Another write is in flight when the removal is applied.
+    log.stall(true);
     sim.propose(leader, "a");
     sim.settle();
     log.sync(9);
     sim.settle();
     assert!(!sim.node(leader).status().is_leader);
     assert!(!sim.members[&leader].store.conf_state.voters.contains(&leader));
-    sim.cut = vec![leader];
+    sim.isolated = vec![leader];
     let next = sim.elect();
     sim.propose(next, "b");
     sim.settle();
@@ -143,7 +143,7 @@ fn a_leader_that_removes_itself_steps_down() {
 }
 
 #[test]
-fn the_removal_of_the_last_voter_ends_the_member() {
+fn removing_the_last_voter_is_fatal() {
     let mut sim = Sim::new(1, 2);
     sim.elect();
     let node = sim.node(1);
@@ -154,7 +154,7 @@ fn the_removal_of_the_last_voter_ends_the_member() {
 }
 
 #[test]
-fn an_only_voter_left_over_waits_for_its_disk_before_it_leads() {
+fn the_last_remaining_voter_syncs_its_log_before_it_leads() {
     let mut sim = Sim::new(2, 1);
     let leader = sim.elect();
     let other = 3 - leader;
@@ -180,7 +180,7 @@ fn an_only_voter_left_over_waits_for_its_disk_before_it_leads() {
         commit: Some(sim.node(other).status().last),
         ..Default::default()
     };
-    sim.log(other).hold(true);
+    sim.log(other).stall(true);
     sim.node(other).step(append).unwrap();
     sim.run(other);
     assert_eq!(sim.members[&other].store.conf_state, conf_state(&[other], &[]));
@@ -189,7 +189,7 @@ fn an_only_voter_left_over_waits_for_its_disk_before_it_leads() {
         sim.run(other);
     }
     assert!(!sim.node(other).status().is_leader);
-    sim.log(other).hold(false);
+    sim.log(other).stall(false);
     for _ in 0..50 {
         sim.node(other).tick();
         sim.run(other);
@@ -199,17 +199,17 @@ fn an_only_voter_left_over_waits_for_its_disk_before_it_leads() {
 }
 
 #[test]
-fn a_group_is_known_after_a_start_without_a_later_entry() {
+fn a_change_survives_a_restart_without_a_later_entry() {
     let mut sim = Sim::new(2, 6);
     let leader = sim.elect();
     let other = 3 - leader;
     sim.node(leader).propose_conf_change(change(ConfChangeType::ConfChangeRemoveNode, other)).unwrap();
     sim.settle();
     assert_eq!(sim.members[&leader].store.conf_state, conf_state(&[leader], &[]));
-    // The one that was removed never comes back, and no entry came since.
+    // The removed member never returns, and no entry follows the change.
     sim.crash(other);
-    sim.cut.push(other);
+    sim.isolated.push(other);
     sim.crash(leader);
     sim.restart(leader);
-    assert_eq!(sim.elect(), leader, "it needs nobody else's vote");
+    assert_eq!(sim.elect(), leader, "it needs no other vote");
 }

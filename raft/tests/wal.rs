@@ -1,6 +1,6 @@
 //! A single voter on the real log, on a disk that loses power at every operation.
 
-#![allow(clippy::unwrap_used, reason = "a test may")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ fn config() -> Config {
     Config { id: 1, election_ticks: 10, heartbeat_ticks: 1, pre_vote: true, seed: 1, tail_bytes: 4096 }
 }
 
-/// What the store holds; a checkpoint is a copy of it.
+/// The applied state. A checkpoint is a copy of it.
 #[derive(Debug, Default, Clone)]
 struct Store {
     applied: u64,
@@ -36,7 +36,7 @@ struct Store {
     data: Vec<Bytes>,
 }
 
-/// Polls and applies until nothing comes out.
+/// Polls and applies until there is no more output.
 fn run(node: &mut Node, store: &mut Store) -> Result<(), RaftError> {
     let mut out = Output::default();
     while node.poll(&mut out)? {
@@ -66,20 +66,20 @@ fn restart(disk: &SimDisk, store: &Store) -> Result<Node, RaftError> {
     Node::restart(config(), wal, replay, store.applied, store.term, store.conf_state.clone())
 }
 
-/// What a life of the member acknowledged, by the number of disk operations that had been done.
-struct Life {
+/// The acknowledgements and checkpoints of a run, each with the number of disk operations before it.
+struct History {
     disk: SimDisk,
-    born: usize,
+    bootstrap_ops: usize,
     acknowledged: Vec<(usize, usize)>,
     checkpoints: Vec<(usize, Store)>,
     data: Vec<Bytes>,
 }
 
-fn live() -> Life {
+fn run_workload() -> History {
     let disk = SimDisk::new();
     let mut node = first_start(&disk).unwrap();
-    let mut life = Life {
-        born: disk.op_count(),
+    let mut history = History {
+        bootstrap_ops: disk.op_count(),
         disk: disk.clone(),
         acknowledged: Vec::new(),
         checkpoints: vec![(0, Store::default())],
@@ -94,50 +94,53 @@ fn live() -> Life {
             node.propose(Bytes::from(vec![round as u8; 10 + 900 * at])).unwrap();
         }
         run(&mut node, &mut store).unwrap();
-        life.acknowledged.push((disk.op_count(), store.data.len()));
+        history.acknowledged.push((disk.op_count(), store.data.len()));
         if round % 3 == 2 {
-            let previous = life.checkpoints.last().unwrap().1.applied;
-            life.checkpoints.push((disk.op_count(), store.clone()));
+            let previous = history.checkpoints.last().unwrap().1.applied;
+            history.checkpoints.push((disk.op_count(), store.clone()));
             node.checkpointed(store.applied, store.term, store.conf_state.clone(), previous).unwrap();
             run(&mut node, &mut store).unwrap();
         }
     }
-    life.data = store.data;
-    life
+    history.data = store.data;
+    history
 }
 
 #[test]
-fn what_was_acknowledged_survives_a_power_cut_at_any_operation() {
-    let life = live();
-    let cuts = life.disk.op_count() - life.born;
-    assert!(life.data.len() > 100 && life.checkpoints.len() > 15 && cuts > 120, "{cuts} cuts");
-    for ops in life.born..=life.disk.op_count() {
+fn acknowledged_entries_survive_a_power_failure_at_any_operation() {
+    let history = run_workload();
+    let crash_points = history.disk.op_count() - history.bootstrap_ops;
+    assert!(
+        history.data.len() > 100 && history.checkpoints.len() > 15 && crash_points > 120,
+        "{crash_points} crash points"
+    );
+    for ops in history.bootstrap_ops..=history.disk.op_count() {
         for survivors in [Survivors::All, Survivors::None, Survivors::Random(ops as u64)] {
-            let disk = life.disk.crash(ops, survivors);
-            let of = |(at, _): &&(usize, usize)| *at <= ops;
+            let disk = history.disk.crash(ops, survivors);
+            let before_crash = |(at, _): &&(usize, usize)| *at <= ops;
             let acknowledged =
-                life.acknowledged.iter().filter(of).map(|(_, count)| *count).max().unwrap_or(0);
-            let (_, mut store) = life.checkpoints.iter().rfind(|(at, _)| *at <= ops).unwrap().clone();
-            let mut node =
-                restart(&disk, &store).unwrap_or_else(|error| panic!("cut {ops}, {survivors:?}: {error}"));
+                history.acknowledged.iter().filter(before_crash).map(|(_, count)| *count).max().unwrap_or(0);
+            let (_, mut store) = history.checkpoints.iter().rfind(|(at, _)| *at <= ops).unwrap().clone();
+            let mut node = restart(&disk, &store)
+                .unwrap_or_else(|error| panic!("crash at {ops}, {survivors:?}: {error}"));
             run(&mut node, &mut store).unwrap();
             node.campaign().unwrap();
             run(&mut node, &mut store).unwrap();
-            assert!(node.status().is_leader, "cut {ops}, {survivors:?}");
+            assert!(node.status().is_leader, "crash at {ops}, {survivors:?}");
             assert!(
                 store.data.len() >= acknowledged,
-                "cut {ops}, {survivors:?}: an acknowledged entry is lost"
+                "crash at {ops}, {survivors:?}: an acknowledged entry is lost"
             );
-            assert_eq!(store.data, life.data[..store.data.len()], "cut {ops}, {survivors:?}");
+            assert_eq!(store.data, history.data[..store.data.len()], "crash at {ops}, {survivors:?}");
             node.propose(Bytes::from_static(b"again")).unwrap();
             run(&mut node, &mut store).unwrap();
-            assert_eq!(store.data.last().unwrap(), "again", "cut {ops}, {survivors:?}");
+            assert_eq!(store.data.last().unwrap(), "again", "crash at {ops}, {survivors:?}");
         }
     }
 }
 
 #[test]
-fn a_disk_that_fails_ends_the_member() {
+fn a_disk_failure_is_fatal() {
     let disk = SimDisk::new();
     let mut node = first_start(&disk).unwrap();
     let mut store = Store::default();

@@ -1,5 +1,7 @@
-//! A group of nodes in one thread: a disk that syncs when told, a network that delays, drops and reorders, a store
-//! that only keeps its checkpoints. Everything follows from the seed.
+//! A deterministic, single-threaded cluster of raft nodes.
+//!
+//! The test controls when each disk syncs, and which messages are delayed, dropped or reordered. After a crash a store
+//! falls back to its last checkpoint.
 
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses a part of it")]
 
@@ -26,34 +28,34 @@ impl Random {
 enum Record {
     Entry(raftpb::Entry),
     HardState(raftpb::HardState),
-    Mark(walpb::Snapshot),
+    SnapshotMarker(walpb::Snapshot),
 }
 
-/// What a log wrote, and how much of it would survive a crash.
+/// The records of a log, and how many of its batches would survive a crash.
 #[derive(Default)]
-struct Written {
+struct LogState {
     records: Vec<Record>,
     /// Length of `records` after each batch.
     batches: Vec<usize>,
     /// Batches that are durable.
     durable: usize,
-    held: bool,
+    stalled: bool,
 }
 
-/// The disk of one member. Unless held, everything that must be synced is durable with the next poll.
+/// One member's log. Unless it is stalled, all batches become durable at the next poll.
 #[derive(Clone, Default)]
-pub struct SimLog(Rc<RefCell<Written>>);
+pub struct SimLog(Rc<RefCell<LogState>>);
 
 impl SimLog {
-    pub fn hold(&self, held: bool) {
-        self.0.borrow_mut().held = held;
+    pub fn stall(&self, stalled: bool) {
+        self.0.borrow_mut().stalled = stalled;
     }
-    /// Makes up to `count` of the held batches durable.
+    /// Makes up to `count` pending batches durable.
     pub fn sync(&self, count: usize) {
         let mut written = self.0.borrow_mut();
         written.durable = (written.durable + count).min(written.batches.len());
     }
-    /// Entries that are durable, up to three of them.
+    /// Reads up to three durable entries of the range.
     pub fn read(&self, fetch: &Fetch) -> Option<Vec<raftpb::Entry>> {
         let entries = durable_entries(&self.0.borrow());
         let found = entries.range(fetch.from..fetch.to).take(3).map(|(_, entry)| entry.clone());
@@ -63,13 +65,13 @@ impl SimLog {
         let written = self.0.borrow();
         written.batches.len() - written.durable
     }
-    /// Forgets what was not durable and reads the rest as a new owner would.
+    /// Discards the records that are not durable and replays the rest.
     pub fn crash(&self) -> Replay {
         let mut written = self.0.borrow_mut();
         let (durable, records) = (written.durable, durable_records(&written));
         written.records.truncate(records);
         written.batches.truncate(durable);
-        written.held = false;
+        written.stalled = false;
         let mut replay = Replay::default();
         for record in &written.records {
             match record {
@@ -80,14 +82,15 @@ impl SimLog {
                     replay.last_index = entry.index.unwrap();
                 }
                 Record::HardState(state) => replay.hard_state = *state,
-                Record::Mark(mark) => {
-                    let named = replay.entries.iter().any(|e| (e.index, e.term) == (mark.index, mark.term));
-                    if !named {
-                        // Of a snapshot that was installed.
+                Record::SnapshotMarker(marker) => {
+                    let matches_entry =
+                        replay.entries.iter().any(|e| (e.index, e.term) == (marker.index, marker.term));
+                    if !matches_entry {
+                        // The marker records an installed snapshot.
                         replay.entries.clear();
                     }
-                    replay.last_index = replay.last_index.max(mark.index.unwrap());
-                    replay.snapshots.push(mark.clone());
+                    replay.last_index = replay.last_index.max(marker.index.unwrap());
+                    replay.snapshots.push(marker.clone());
                 }
             }
         }
@@ -95,8 +98,8 @@ impl SimLog {
     }
 }
 
-/// The newest of each entry that is durable.
-fn durable_entries(written: &Written) -> BTreeMap<u64, raftpb::Entry> {
+/// The durable entries, without overwritten ones.
+fn durable_entries(written: &LogState) -> BTreeMap<u64, raftpb::Entry> {
     let mut entries = BTreeMap::new();
     for record in &written.records[..durable_records(written)] {
         if let Record::Entry(entry) = record {
@@ -107,7 +110,7 @@ fn durable_entries(written: &Written) -> BTreeMap<u64, raftpb::Entry> {
     entries
 }
 
-fn durable_records(written: &Written) -> usize {
+fn durable_records(written: &LogState) -> usize {
     written.durable.checked_sub(1).map_or(0, |last| written.batches[last])
 }
 
@@ -137,13 +140,13 @@ impl Log for SimLog {
     }
 
     fn append_snapshot(&mut self, snapshot: &walpb::Snapshot) -> Ticket {
-        self.0.borrow_mut().records.push(Record::Mark(snapshot.clone()));
+        self.0.borrow_mut().records.push(Record::SnapshotMarker(snapshot.clone()));
         self.append([], None, true)
     }
 
     fn poll(&mut self) -> Result<Ticket, WalError> {
         let mut written = self.0.borrow_mut();
-        if !written.held {
+        if !written.stalled {
             written.durable = written.batches.len();
         }
         Ok(Ticket(written.durable as u64))
@@ -178,7 +181,7 @@ pub fn peers(count: u64) -> Vec<(u64, Bytes)> {
     (1..=count).map(|id| (id, Bytes::from(format!("{{\"id\":{id}}}")))).collect()
 }
 
-/// What a member has applied; `Sim` keeps the last checkpoint of it.
+/// A member's applied state. A checkpoint is a copy of it.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub struct Store {
     pub applied: u64,
@@ -195,11 +198,11 @@ pub struct Member {
     pub reads: Vec<(u64, u64)>,
 }
 
-/// The group. `cut` members neither send nor receive.
+/// The cluster. `isolated` members neither send nor receive.
 pub struct Sim {
     pub members: BTreeMap<u64, Member>,
     pub network: Vec<raftpb::Message>,
-    pub cut: Vec<u64>,
+    pub isolated: Vec<u64>,
     pub random: Random,
     pub seed: u64,
     /// Everything committed anywhere, by index: no two members may differ.
@@ -223,7 +226,7 @@ impl Sim {
         let mut sim = Sim {
             members: BTreeMap::new(),
             network: Vec::new(),
-            cut: Vec::new(),
+            isolated: Vec::new(),
             random: Random(seed),
             seed,
             agreed: BTreeMap::new(),
@@ -257,7 +260,7 @@ impl Sim {
         self.members[&id].store.normal.iter().map(|(_, data)| data.clone()).collect()
     }
 
-    /// Polls a member, applies what comes out, and puts its messages on the network.
+    /// Polls a member, applies its output, and puts its messages on the network.
     pub fn run(&mut self, id: u64) {
         let mut out = Output::default();
         loop {
@@ -273,7 +276,7 @@ impl Sim {
                 return;
             }
             if node.is_taking_snapshot() {
-                // Of the state that goes.
+                // The snapshot supersedes these entries.
                 out.committed.clear();
             }
             if let Some(metadata) = out.snapshot.take() {
@@ -285,7 +288,7 @@ impl Sim {
                 assert_eq!(Some(&member.store.conf_state), metadata.conf_state.as_ref());
                 node.applied(metadata.index());
             }
-            // Sent before what is committed is applied: they are of the state as it is.
+            // Capture snapshots before applying more entries: their metadata describes the current state.
             for message in out.messages.iter().filter(|m| m.r#type() == raftpb::MessageType::MsgSnap) {
                 let metadata = message.snapshot.as_ref().unwrap().metadata.as_ref().unwrap();
                 assert_eq!(metadata.index(), member.store.applied);
@@ -327,28 +330,28 @@ impl Sim {
         }
     }
 
-    /// Delivers the message at a place of the network, over its wire form.
+    /// Delivers the queued message at position `at`, through its wire encoding.
     pub fn deliver(&mut self, at: usize) {
         let message = self.network.remove(at);
         let (from, to) = (message.from(), message.to());
-        if self.cut.contains(&from) || self.cut.contains(&to) {
+        if self.isolated.contains(&from) || self.isolated.contains(&to) {
             return;
         }
         let Some(node) = self.members.get_mut(&to).and_then(|member| member.node.as_mut()) else { return };
         let message = raftpb::Message::decode(message.encode_to_vec().as_slice()).unwrap();
-        let taken = match message.r#type() {
-            // A member that does not know a leader has no use for it, nor has raft if it was refused.
+        let result = match message.r#type() {
+            // `step` rejects snapshot messages.
             raftpb::MessageType::MsgSnap => node.offer_snapshot(message),
             _ => node.step(message),
         };
-        match taken {
+        match result {
             Ok(()) | Err(trilith_raft::RaftError::Dropped) => {}
             Err(error) => panic!("seed {}: {error}", self.seed),
         }
         self.run(to);
     }
 
-    /// Delivers until nobody has anything to say.
+    /// Delivers messages until the network is empty.
     pub fn settle(&mut self) {
         self.run_all();
         while !self.network.is_empty() {
@@ -368,18 +371,18 @@ impl Sim {
     pub fn leader(&self) -> Option<u64> {
         let leads =
             |member: &Member| member.node.as_ref().map(Node::status).filter(|status| status.is_leader);
-        let leaders = self.members.iter().filter(|(id, _)| !self.cut.contains(id));
+        let leaders = self.members.iter().filter(|(id, _)| !self.isolated.contains(id));
         leaders.filter_map(|(id, member)| Some((leads(member)?.term, *id))).max().map(|(_, id)| id)
     }
 
-    /// Ticks and delivers until somebody leads and all that can know it do.
+    /// Ticks and delivers until all reachable members agree on a leader.
     pub fn elect(&mut self) -> u64 {
         for _ in 0..500 {
             self.tick_all();
             self.settle();
             let Some(leader) = self.leader() else { continue };
             let follows = |(id, member): (&u64, &Member)| {
-                self.cut.contains(id)
+                self.isolated.contains(id)
                     || member.node.as_ref().is_none_or(|node| node.status().leader == leader)
             };
             if self.members.iter().all(follows) {
@@ -401,7 +404,7 @@ impl Sim {
         node.checkpointed(store.applied, store.term, store.conf_state.clone(), previous).unwrap();
     }
 
-    /// The member loses all that is not durable.
+    /// Stops a member. It loses everything that is not durable.
     pub fn crash(&mut self, id: u64) {
         self.members.get_mut(&id).unwrap().node = None;
     }

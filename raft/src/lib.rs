@@ -7,9 +7,7 @@
 //! uses etcd's `raftpb` messages; raft-rs's types never leave this crate.
 #![forbid(unsafe_code)]
 
-mod catch_up;
 mod error;
-mod forwarded;
 mod inbound;
 mod logger;
 mod node;
@@ -18,9 +16,9 @@ mod storage;
 mod transcode;
 mod write_log;
 
-pub use catch_up::Fetch;
 pub use error::RaftError;
 pub use node::Node;
+pub use node::catch_up::Fetch;
 pub use write_log::Log;
 
 use bytes::Bytes;

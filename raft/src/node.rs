@@ -7,6 +7,9 @@
 //! Each committed entry is returned once, in order, and only when it is durable locally. The node is deterministic:
 //! the same calls, seed and log give the same results.
 
+pub(crate) mod catch_up;
+mod forwarded;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::os::fd::BorrowedFd;
@@ -18,7 +21,7 @@ use raft::{RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
 use trilith_proto::{raftpb, walpb};
 use trilith_wal::{Replay, Stats, Ticket, Wal};
 
-use crate::forwarded::DeferredChanges;
+use self::forwarded::DeferredChanges;
 use crate::storage::{self, LogStorage};
 use crate::{Body, Committed, Config, Log, Output, RaftError, Status, inbound, logger, start, transcode};
 

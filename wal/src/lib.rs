@@ -15,11 +15,10 @@
 //!
 //! The log never interprets entries, never blocks in `append` or `poll`, and never retries a failed sync.
 
-mod create;
 mod error;
 mod io;
-mod log_file;
 mod names;
+mod open;
 mod pace;
 mod prepare;
 mod read_back;
@@ -29,6 +28,7 @@ mod segment;
 pub mod snapshot_file;
 mod stats;
 mod uring;
+mod writer;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,9 +37,9 @@ use trilith_disk::Disk;
 use trilith_proto::{raftpb, walpb};
 
 pub use error::WalError;
-pub use log_file::Wal;
 pub use read_back::EntryReader;
 pub use stats::{SYNC_BUCKETS_MICROS, Stats, SyncTimes};
+pub use writer::Wal;
 
 /// How many batches may be under way together. Recovery relies on it: see `recover`.
 pub(crate) const MAX_IN_FLIGHT: usize = 4;

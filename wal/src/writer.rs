@@ -12,10 +12,10 @@ use prost::Message;
 use trilith_disk::AlignedBuf;
 use trilith_proto::{raftpb, walpb};
 
-use crate::create::{InitialState, encode_header};
 use crate::error::io_error;
 use crate::io::{Batch, BatchIo, Completion, Notifier};
 use crate::names::{self, SegmentName};
+use crate::open::{InitialState, encode_header};
 use crate::prepare::{Preparer, zeroing_step};
 use crate::record::{BLOCK_BYTES, Encoder, MAX_PADDING_BYTES, frame_bound};
 use crate::segment::{NO_FRONTIER, Segment};

@@ -10,13 +10,13 @@ use trilith_disk::{AlignedBuf, Disk, Open};
 
 use crate::error::io_error;
 use crate::io::{BatchIo, InlineIo, Notifier, ThreadedIo};
-use crate::log_file::{HardState, RetainedSegment, Wal, batch_bytes};
 use crate::names::{self, SegmentName};
 use crate::prepare::{Preparer, PreparerConfig, zeroing_step};
 use crate::record::{BLOCK_BYTES, Encoder};
 use crate::recover::{Reader, Verdict};
 use crate::segment::{NO_FRONTIER, Segment};
 use crate::uring::Uring;
+use crate::writer::{HardState, RetainedSegment, Wal, batch_bytes};
 use crate::{IoChoice, Metadata, Options, Replay, WalError};
 
 /// The I/O path chosen for a log.

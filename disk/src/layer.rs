@@ -8,7 +8,8 @@ use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::{AlignedBuf, Disk, File, Open};
+use crate::aligned::AlignedBuf;
+use crate::file::{Disk, File, Open};
 
 /// The operations that a wrapper can override. Each receives the underlying file or disk.
 #[allow(missing_docs, reason = "each method overrides the one of the same name in `File` or `Disk`")]

@@ -9,7 +9,8 @@ use std::sync::{Arc, OnceLock};
 
 use rustix::fs::{FallocateFlags, OFlags};
 
-use crate::{AlignedBuf, Disk, File, Open};
+use crate::aligned::AlignedBuf;
+use crate::file::{Disk, File, Open};
 
 /// The unit of `st_blocks`, which is independent of the file system's block size.
 const STAT_BLOCK_BYTES: u64 = 512;
@@ -204,7 +205,7 @@ mod tests {
     use std::cell::{Cell, RefCell};
 
     use super::*;
-    use crate::ALIGNMENT;
+    use crate::aligned::ALIGNMENT;
 
     thread_local! {
         /// How many more calls of fallocate on this thread fail with EINTR.

@@ -13,7 +13,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::{Disk, File, Layer, Open};
+use crate::file::{Disk, File, Open};
+use crate::layer::Layer;
 
 /// How long a step may delay foreground I/O.
 const TARGET_STEP_TIME: Duration = Duration::from_millis(2);
@@ -121,7 +122,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::Layered;
+    use crate::layer::Layered;
     use crate::sim::{SimDisk, Survivors};
 
     #[test]

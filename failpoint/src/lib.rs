@@ -16,7 +16,7 @@ mod points;
 mod term;
 
 #[cfg(feature = "on")]
-pub use points::{hit, is_set, start};
+pub use points::{hit, is_set};
 
 /// Evaluates a failpoint. Returns the argument of a `return` action, which the caller uses as an error or a switch.
 #[cfg(not(feature = "on"))]
@@ -49,6 +49,19 @@ macro_rules! plant {
             return $wrong;
         }
     };
+}
+
+/// Sets the failpoints in `terms` (`GOFAIL_FAILPOINTS`) and listens at `http` (`GOFAIL_HTTP`).
+///
+/// # Errors
+/// A term is malformed, or the address cannot be bound.
+#[cfg(feature = "on")]
+pub fn start(http: Option<&str>, terms: Option<&str>) -> Result<(), String> {
+    points::set_all(terms.unwrap_or_default())?;
+    match http {
+        Some(address) => http::listen(address).map_err(|error| format!("failpoint: {address}: {error}")),
+        None => Ok(()),
+    }
 }
 
 /// Does nothing: failpoints are compiled out.

@@ -6,7 +6,6 @@ use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::http;
 use crate::term::{Action, Terms};
 
 /// All failpoints, sorted. They have etcd's names where etcd has an equivalent. Names that begin with `bug` are
@@ -162,18 +161,6 @@ pub(crate) fn set_all(text: &str) -> Result<(), String> {
         set(name, term)?;
     }
     Ok(())
-}
-
-/// Sets the failpoints in `terms` (`GOFAIL_FAILPOINTS`) and listens at `http` (`GOFAIL_HTTP`).
-///
-/// # Errors
-/// A term is malformed, or the address cannot be bound.
-pub fn start(http: Option<&str>, terms: Option<&str>) -> Result<(), String> {
-    set_all(terms.unwrap_or_default())?;
-    match http {
-        Some(address) => http::listen(address).map_err(|error| format!("failpoint: {address}: {error}")),
-        None => Ok(()),
-    }
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, StateRole};
 use trilith_proto::raftpb;
 
+use crate::error::RaftError;
 use crate::storage::LogStorage;
-use crate::{RaftError, start, transcode};
+use crate::{start, transcode};
 
 /// Terms and indexes must be below this limit, so that arithmetic on them cannot overflow.
 const TERM_AND_INDEX_LIMIT: u64 = 1 << 62;

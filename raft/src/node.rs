@@ -7,7 +7,7 @@
 //! Each committed entry is returned once, in order, and only when it is durable locally. The node is deterministic:
 //! the same calls, seed and log give the same results.
 
-pub(crate) mod catch_up;
+mod catch_up;
 mod forwarded;
 
 use std::collections::VecDeque;
@@ -22,8 +22,11 @@ use trilith_proto::{raftpb, walpb};
 use trilith_wal::{Replay, Stats, Ticket, Wal};
 
 use self::forwarded::DeferredChanges;
+use crate::error::RaftError;
 use crate::storage::{self, LogStorage};
-use crate::{Body, Committed, Config, Log, Output, RaftError, Status, inbound, logger, start, transcode};
+use crate::types::{Body, Committed, Config, Output, Status};
+use crate::write_log::Log;
+use crate::{inbound, logger, start, transcode};
 
 /// The size limit of an append message. With `MAX_INFLIGHT_MESSAGES`, at most 4 MiB are in flight to one peer.
 ///
@@ -40,8 +43,8 @@ const MAX_DEFERRED_READS: usize = 1024;
 /// The owner calls `poll` after each input and whenever the log's descriptor is readable. It then applies the output
 /// and calls `applied`.
 pub struct Node<L: Log = Wal> {
-    pub(crate) raw: RawNode<LogStorage>,
-    pub(crate) log: L,
+    raw: RawNode<LogStorage>,
+    log: L,
     jitter: Jitter,
     tail_bytes: usize,
     /// Buffered proposals, which raft receives as one message.
@@ -49,7 +52,7 @@ pub struct Node<L: Log = Wal> {
     proposal_bytes: usize,
     /// Read index requests that wait for the first commit of this leader's term.
     deferred_reads: Vec<Message>,
-    pub(crate) deferred_changes: DeferredChanges,
+    deferred_changes: DeferredChanges,
     in_flight: VecDeque<InFlight>,
     /// The newest batch that must be durable before the next ready counts as persisted.
     barrier: Ticket,
@@ -197,7 +200,7 @@ impl<L: Log> Node<L> {
     }
 
     /// Passes the buffered proposals to raft as one message, so that they share one round of appends.
-    pub(crate) fn flush_proposals(&mut self) {
+    fn flush_proposals(&mut self) {
         if self.proposals.is_empty() {
             return;
         }
@@ -670,7 +673,7 @@ impl<L: Log> Node<L> {
     }
 
     /// Replaces an election timeout that raft-rs drew with one from the seeded generator.
-    pub(crate) fn reseed_election_timeout(&mut self) {
+    fn reseed_election_timeout(&mut self) {
         let raft = &mut self.raw.raft;
         if raft.randomized_election_timeout() >= 2 * self.jitter.ticks {
             raft.set_randomized_election_timeout(self.jitter.draw());

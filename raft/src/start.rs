@@ -11,8 +11,9 @@ use raft::eraftpb::Entry;
 use trilith_proto::raftpb;
 use trilith_wal::Replay;
 
+use crate::error::RaftError;
 use crate::storage::LogStorage;
-use crate::{RaftError, transcode};
+use crate::transcode;
 
 /// Builds the bootstrap log, which is identical on all members: one committed entry at term 1 for each peer, in id
 /// order. Returns the storage, the entries and the hard state.

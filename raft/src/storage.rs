@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use raft::eraftpb::{ConfState, Entry, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
-use crate::Fetch;
+use crate::types::Fetch;
 
 /// The number of cached ranges. This many followers can lag without any entry being read twice.
 const MAX_CACHED_RANGES: usize = 4;

@@ -17,8 +17,9 @@ use std::time::Instant;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 use trilith_disk::AlignedBuf;
 
-use crate::WalError;
+use crate::error::WalError;
 use crate::segment::Segment;
+use crate::window::MAX_IN_FLIGHT;
 
 /// The longest that a blocked caller sleeps before it polls again.
 const POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
@@ -175,7 +176,7 @@ pub(crate) struct InlineIo {
 
 impl BatchIo for InlineIo {
     fn slots(&self) -> usize {
-        crate::MAX_IN_FLIGHT
+        MAX_IN_FLIGHT
     }
 
     fn submit(&mut self, batch: Batch) -> Result<(), WalError> {

@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 
 use trilith_disk::Disk;
 
-use crate::WalError;
-use crate::error::io_error;
+use crate::error::{WalError, io_error};
 
 /// A parsed segment file name.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,16 +8,17 @@ use std::sync::atomic::AtomicBool;
 
 use trilith_disk::{AlignedBuf, Disk, Open};
 
-use crate::error::io_error;
+use crate::error::{WalError, io_error};
 use crate::io::{BatchIo, InlineIo, Notifier, ThreadedIo};
 use crate::names::{self, SegmentName};
+use crate::options::{IoChoice, Options};
 use crate::prepare::{Preparer, PreparerConfig, zeroing_step};
-use crate::record::{BLOCK_BYTES, Encoder};
+use crate::record::{BLOCK_BYTES, Encoder, encode_header};
 use crate::recover::{Reader, Verdict};
 use crate::segment::{NO_FRONTIER, Segment};
+use crate::types::{Metadata, Replay};
 use crate::uring::Uring;
-use crate::writer::{HardState, RetainedSegment, Wal, batch_bytes};
-use crate::{IoChoice, Metadata, Options, Replay, WalError};
+use crate::writer::{HardState, InitialState, RetainedSegment, Wal, batch_bytes};
 
 /// The I/O path chosen for a log.
 struct IoPath {
@@ -68,20 +69,6 @@ fn staging_dir(dir: &Path) -> PathBuf {
     dir.with_file_name(name)
 }
 
-/// Encodes the first block of a segment: a crc record, the metadata, and the records that `more` adds.
-pub(crate) fn encode_header(
-    encoder: &mut Encoder,
-    owner: Metadata,
-    more: impl FnOnce(&mut Encoder, &mut AlignedBuf),
-) -> AlignedBuf {
-    let mut header = AlignedBuf::with_capacity(BLOCK_BYTES);
-    encoder.initial_crc(&mut header);
-    encoder.metadata(&mut header, owner.node_id, owner.cluster_id);
-    more(encoder, &mut header);
-    encoder.pad_block(&mut header);
-    header
-}
-
 fn start(
     options: Options,
     io_path: IoPath,
@@ -104,19 +91,6 @@ fn start(
     }
     let notifier = (!simulated).then_some(notifier);
     Wal::start(options, io, preparer, notifier, segment, initial)
-}
-
-/// The state from which the writer starts.
-pub(crate) struct InitialState {
-    pub(crate) metadata: Metadata,
-    pub(crate) state: HardState,
-    pub(crate) encoder: Encoder,
-    pub(crate) last_index: u64,
-    /// Offset of the next batch in the newest segment.
-    pub(crate) position: u64,
-    pub(crate) retained: VecDeque<RetainedSegment>,
-    pub(crate) newest: SegmentName,
-    pub(crate) released: VecDeque<PathBuf>,
 }
 
 impl Wal {

@@ -17,8 +17,7 @@ use std::thread::JoinHandle;
 
 use trilith_disk::{AlignedBuf, Disk, Open};
 
-use crate::WalError;
-use crate::error::io_error;
+use crate::error::{WalError, io_error};
 use crate::io::{Notifier, thread_exited};
 use crate::names::SegmentName;
 use crate::pace::{self, Pace, SharedProgress};

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use trilith_proto::raftpb;
 
-use crate::error::io_error;
+use crate::error::{WalError, io_error};
 use crate::names;
 use crate::record::{self, Checksums, Frame, LENGTH_BYTES, fields, frame_len};
 use crate::segment::Segment;
-use crate::{Wal, WalError};
+use crate::writer::Wal;
 
 /// The size of one read.
 const CHUNK_BYTES: usize = 256 << 10;

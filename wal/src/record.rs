@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use trilith_disk::{ALIGNMENT, AlignedBuf};
 
-use crate::EntryRef;
+use crate::types::{EntryRef, Metadata};
 
 /// Record types of walpb.
 pub(crate) const METADATA: u64 = 1;
@@ -187,6 +187,20 @@ impl Encoder {
         out.extend_from_slice(second);
         out.pad_to(end);
     }
+}
+
+/// Encodes the first block of a segment: a crc record, the metadata, and the records that `more` adds.
+pub(crate) fn encode_header(
+    encoder: &mut Encoder,
+    owner: Metadata,
+    more: impl FnOnce(&mut Encoder, &mut AlignedBuf),
+) -> AlignedBuf {
+    let mut header = AlignedBuf::with_capacity(BLOCK_BYTES);
+    encoder.initial_crc(&mut header);
+    encoder.metadata(&mut header, owner.node_id, owner.cluster_id);
+    more(encoder, &mut header);
+    encoder.pad_block(&mut header);
+    header
 }
 
 /// Builds the length field of a record: the low 56 bits hold the length, and the top byte the padding.

@@ -39,9 +39,11 @@ use prost::Message;
 use trilith_proto::raftpb::{self, EntryType};
 use trilith_proto::walpb;
 
+use crate::error::WalError;
 use crate::names::SegmentName;
 use crate::record::{self, BLOCK_BYTES, Checksums, Encoder, Frame, ParseError, Record, fields};
-use crate::{MAX_IN_FLIGHT, Metadata, Replay, WalError};
+use crate::types::{Metadata, Replay};
+use crate::window::MAX_IN_FLIGHT;
 
 /// The unit of atomic writes: a power failure tears writes at multiples of this size.
 const SECTOR_BYTES: usize = 512;

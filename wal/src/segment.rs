@@ -14,8 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use rustix::fs::OFlags;
 use trilith_disk::{ALIGNMENT, AlignedBuf, Disk, File, Open};
 
-use crate::WalError;
-use crate::error::io_error;
+use crate::error::{WalError, io_error};
 
 /// The size of one write of zeros.
 const ZERO_CHUNK_BYTES: u64 = 1 << 20;

@@ -19,9 +19,10 @@ use rustix::io::ReadWriteFlags;
 use trilith_disk::{ALIGNMENT, AlignedBuf};
 use trilith_disk::{Disk, Open};
 
+use crate::error::WalError;
 use crate::io::{Batch, BatchIo, Completion, Notifier};
 use crate::segment::Segment;
-use crate::{MAX_IN_FLIGHT, WalError};
+use crate::window::MAX_IN_FLIGHT;
 
 const RING_ENTRIES: u32 = 8;
 

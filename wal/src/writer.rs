@@ -12,19 +12,21 @@ use prost::Message;
 use trilith_disk::AlignedBuf;
 use trilith_proto::{raftpb, walpb};
 
-use crate::error::io_error;
+use crate::error::{WalError, io_error};
 use crate::io::{Batch, BatchIo, Completion, Notifier};
 use crate::names::{self, SegmentName};
-use crate::open::{InitialState, encode_header};
+use crate::options::Options;
 use crate::prepare::{Preparer, zeroing_step};
-use crate::record::{BLOCK_BYTES, Encoder, MAX_PADDING_BYTES, frame_bound};
+use crate::record::{BLOCK_BYTES, Encoder, MAX_PADDING_BYTES, encode_header, frame_bound};
 use crate::segment::{NO_FRONTIER, Segment};
-use crate::{EntryRef, Metadata, Options, Stats, Ticket, WalError};
+use crate::stats::Stats;
+use crate::types::{EntryRef, Metadata, Ticket};
+use crate::window::MAX_IN_FLIGHT;
 
 /// A batch is closed when it would grow beyond this, or beyond a sixteenth of a segment.
 const MAX_BATCH_BYTES: u64 = 1 << 20;
 /// Limits on the buffers that are kept for reuse.
-const MAX_SPARE_BUFFERS: usize = crate::MAX_IN_FLIGHT + 1;
+const MAX_SPARE_BUFFERS: usize = MAX_IN_FLIGHT + 1;
 const MAX_SPARE_BUFFER_BYTES: usize = 2 << 20;
 
 pub(crate) fn batch_bytes(segment_bytes: u64) -> u64 {
@@ -62,6 +64,19 @@ impl HardState {
 pub(crate) struct RetainedSegment {
     pub(crate) name: SegmentName,
     pub(crate) segment: Arc<Segment>,
+}
+
+/// The state from which the writer starts.
+pub(crate) struct InitialState {
+    pub(crate) metadata: Metadata,
+    pub(crate) state: HardState,
+    pub(crate) encoder: Encoder,
+    pub(crate) last_index: u64,
+    /// Offset of the next batch in the newest segment.
+    pub(crate) position: u64,
+    pub(crate) retained: VecDeque<RetainedSegment>,
+    pub(crate) newest: SegmentName,
+    pub(crate) released: VecDeque<PathBuf>,
 }
 
 /// Work that waits to be submitted, in log order.

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The unit of space allocation.
-pub(super) const BLOCK_BYTES: u64 = crate::ALIGNMENT as u64;
+pub(super) const BLOCK_BYTES: u64 = crate::aligned::ALIGNMENT as u64;
 
 type Block = [u8; BLOCK_BYTES as usize];
 

@@ -9,18 +9,11 @@
 use raft::StateRole;
 use trilith_proto::raftpb;
 
-use crate::{Log, Node, RaftError, inbound, transcode};
-
-/// Entries to be read back from the log.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fetch {
-    /// Index of the first entry.
-    pub from: u64,
-    /// Index after the last entry.
-    pub to: u64,
-    /// (first index, term) for each term back to `from`. Entries in the log with other terms were overwritten.
-    pub terms: Vec<(u64, u64)>,
-}
+use crate::error::RaftError;
+use crate::node::Node;
+use crate::types::Fetch;
+use crate::write_log::Log;
+use crate::{inbound, transcode};
 
 impl<L: Log> Node<L> {
     /// The log, for reading entries back.

@@ -9,7 +9,8 @@ use std::collections::VecDeque;
 use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
-use crate::{Log, Node};
+use crate::node::Node;
+use crate::write_log::Log;
 
 /// The capacity of the queue. Further changes are dropped.
 const MAX_DEFERRED_CHANGES: usize = 128;
@@ -18,14 +19,14 @@ const MAX_ELECTION_TIMEOUTS: u64 = 2;
 
 /// The deferred changes, oldest first, each with the tick at which it expires.
 #[derive(Default)]
-pub(crate) struct DeferredChanges {
+pub(super) struct DeferredChanges {
     changes: VecDeque<(u64, Entry)>,
     ticks: u64,
 }
 
 impl DeferredChanges {
     /// Advances the clock and drops expired changes.
-    pub(crate) fn tick(&mut self) {
+    pub(super) fn tick(&mut self) {
         self.ticks += 1;
         while self.changes.front().is_some_and(|(expires, _)| *expires <= self.ticks) {
             self.changes.pop_front();
@@ -49,7 +50,7 @@ impl<L: Log> Node<L> {
 
     /// Moves the membership changes that must wait from a forwarded proposal to the queue. Returns whether any entries
     /// remain in the message.
-    pub(crate) fn defer_changes(&mut self, message: &mut Message) -> bool {
+    pub(super) fn defer_changes(&mut self, message: &mut Message) -> bool {
         let raft = &self.raw.raft;
         let is_change = |entry: &Entry| entry.entry_type != EntryType::EntryNormal;
         if raft.state != StateRole::Leader || !message.entries.iter().any(is_change) {
@@ -68,7 +69,7 @@ impl<L: Log> Node<L> {
     }
 
     /// Proposes the oldest deferred change once the previous one is applied. A former leader forwards all of them.
-    pub(crate) fn release_deferred_changes(&mut self) {
+    pub(super) fn release_deferred_changes(&mut self) {
         while !self.is_changing_group()
             && let Some((_, change)) = self.deferred_changes.changes.pop_front()
         {

@@ -19,7 +19,7 @@ use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType, SnapshotMetadata};
 use raft::{RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
 use trilith_proto::{raftpb, walpb};
-use trilith_wal::{Replay, Stats, Ticket, Wal};
+use trilith_wal::{Replay, Stats, Ticket, Wal, WalError};
 
 use self::forwarded::DeferredChanges;
 use crate::error::RaftError;
@@ -457,10 +457,7 @@ impl<L: Log> Node<L> {
             while self.raw.has_ready() {
                 self.handle_ready(out)?;
             }
-            self.durable = self.log.poll()?;
-            if trilith_failpoint::bug("bugAckBeforeSync") {
-                self.durable = self.barrier;
-            }
+            self.durable = self.poll_log()?;
             if !self.confirm_durable(out) {
                 break;
             }
@@ -470,6 +467,12 @@ impl<L: Log> Node<L> {
             }
         }
         Ok(out.count() > before)
+    }
+
+    /// Drives the log and returns the ticket up to which it is durable.
+    fn poll_log(&mut self) -> Result<Ticket, WalError> {
+        trilith_failpoint::plant!("bugAckBeforeSync", self.log.poll().map(|_| self.barrier));
+        self.log.poll()
     }
 
     /// Outputs the pending snapshot once its marker is durable. Returns whether it did.

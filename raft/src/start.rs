@@ -66,11 +66,7 @@ pub(crate) fn restart(
         let index = entry.index.unwrap_or_default();
         entries.push(transcode::entry_in(entry).map_err(|reason| RaftError::Entry { index, reason })?);
     }
-    let mut hard_state = replay.hard_state;
-    if trilith_failpoint::bug("bugForgetVote") {
-        hard_state.vote = Some(0);
-    }
-    let commit = hard_state.commit.unwrap_or_default();
+    let commit = replay.hard_state.commit();
     let Some(first) = entries.first().map(|entry| entry.index) else {
         // There is nothing to replay, but a log that belongs to this store must reach the applied index.
         if replay.last_index < applied {
@@ -84,7 +80,7 @@ pub(crate) fn restart(
         if commit > applied {
             return Err(RaftError::Commit { commit, last: applied });
         }
-        raise(&mut hard_state, applied, applied_term);
+        let hard_state = recover_hard_state(&replay.hard_state, applied, applied_term);
         let mut storage = LogStorage::new(raft_state(&hard_state, conf_state), (applied, applied_term));
         if replay.after == applied {
             storage.set_history(&earlier);
@@ -119,7 +115,7 @@ pub(crate) fn restart(
         (entry.index, entry.term)
     };
     let last_term = entries.last().map_or(compacted.1, |entry| entry.term);
-    raise(&mut hard_state, applied, last_term);
+    let hard_state = recover_hard_state(&replay.hard_state, applied, last_term);
     let mut storage = LogStorage::new(raft_state(&hard_state, conf_state), compacted);
     if compacted.0 == replay.after || compacted.0 == replay.after + 1 {
         storage.set_history(&earlier);
@@ -130,12 +126,19 @@ pub(crate) fn restart(
 
 /// The hard state to restart with. The logged commit index may lag, but applied entries were committed. A torn batch
 /// may also have lost the term of its entries. It is safe to raise both.
-fn raise(hard_state: &mut raftpb::HardState, applied: u64, term: u64) {
-    hard_state.commit = hard_state.commit.max(Some(applied));
-    if hard_state.term.unwrap_or_default() < term {
-        hard_state.term = Some(term);
-        hard_state.vote = Some(0);
+fn recover_hard_state(logged: &raftpb::HardState, applied: u64, last_term: u64) -> raftpb::HardState {
+    let term = logged.term().max(last_term);
+    raftpb::HardState {
+        term: Some(term),
+        vote: Some(vote_in(logged, term)),
+        commit: Some(logged.commit().max(applied)),
     }
+}
+
+/// The member that this one voted for in `term`, or 0. A vote counts only in the term in which it was logged.
+fn vote_in(logged: &raftpb::HardState, term: u64) -> u64 {
+    trilith_failpoint::plant!("bugForgetVote", 0);
+    if logged.term() == term { logged.vote() } else { 0 }
 }
 
 fn raft_state(hard_state: &raftpb::HardState, conf_state: raftpb::ConfState) -> RaftState {

@@ -209,10 +209,7 @@ impl Wal {
             segment.make_direct()?;
         }
         let last_index = reader.last_index;
-        let mut replay = reader.into_replay(dir)?;
-        if trilith_failpoint::bug("bugCutDurableTail") {
-            replay.entries.pop();
-        }
+        let replay = reader.into_replay(dir)?;
         let retained =
             retained.into_iter().map(|(name, segment)| RetainedSegment { name, segment: Arc::new(segment) });
         let initial = InitialState {

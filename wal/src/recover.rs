@@ -169,10 +169,20 @@ impl Reader {
         self.checksums.encoder()
     }
 
-    pub(crate) fn into_replay(self, dir: &Path) -> Result<Replay, WalError> {
+    /// Moves out the replayed entries that follow the caller's state.
+    fn take_entries(&mut self) -> Vec<raftpb::Entry> {
+        trilith_failpoint::plant!(
+            "bugCutDurableTail",
+            self.entries[..self.entries.len().saturating_sub(1)].to_vec()
+        );
+        std::mem::take(&mut self.entries)
+    }
+
+    pub(crate) fn into_replay(mut self, dir: &Path) -> Result<Replay, WalError> {
         let missing = || WalError::Missing { path: dir.to_owned(), what: "the log has no metadata".into() };
         let metadata = self.metadata.ok_or_else(missing)?;
-        let Reader { after, history, hard_state, entries, snapshots, last_index, .. } = self;
+        let entries = self.take_entries();
+        let Reader { after, history, hard_state, snapshots, last_index, .. } = self;
         let earlier = history.up_to(after);
         Ok(Replay { metadata, after, earlier, hard_state, entries, snapshots, last_index })
     }

@@ -122,8 +122,8 @@ impl Segment {
 
     /// Syncs the segment through the given descriptor. The kernel reports a writeback error once to each open file.
     pub(crate) fn sync_through(&self, file: &dyn File) -> Result<(), WalError> {
-        let synced = file.sync_data().map_err(io_error("sync", &self.path));
-        if trilith_failpoint::bug("bugSwallowFailedSync") { Ok(()) } else { synced }
+        trilith_failpoint::plant!("bugSwallowFailedSync", file.sync_data().or(Ok(())));
+        file.sync_data().map_err(io_error("sync", &self.path))
     }
 }
 

@@ -195,6 +195,8 @@ impl BatchIo for InlineIo {
         // One sync covers all batches in flight: rotation waits for them, so they are in the same segment.
         let may_block = std::mem::take(&mut self.may_block);
         if let (true, Some(batch)) = (self.fsync, self.written.first()) {
+            let same_segment = self.written.iter().all(|other| Arc::ptr_eq(&other.segment, &batch.segment));
+            assert!(same_segment, "batches of two segments are in flight");
             if !may_block && batch.segment.file().is_busy() {
                 return Ok(());
             }

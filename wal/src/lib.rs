@@ -14,6 +14,9 @@
 //!   preallocated, and buffered records wait until there is space.
 //!
 //! The log never interprets entries, never blocks in `append` or `poll`, and never retries a failed sync.
+//!
+//! The writer asserts its invariants in release builds too: a panic is better than a log that recovery misreads.
+//! Damaged bytes on disk cause errors and never reach an assertion.
 
 mod error;
 mod io;

@@ -27,6 +27,9 @@ const MIN_PADDING_BYTES: usize = 24;
 /// The largest padding record. If the gap in a block is too small for one, it fills the next block too.
 pub(crate) const MAX_PADDING_BYTES: usize = BLOCK_BYTES + MIN_PADDING_BYTES - LENGTH_BYTES;
 
+const _: () =
+    assert!(BLOCK_BYTES.is_multiple_of(LENGTH_BYTES) && MIN_PADDING_BYTES.is_multiple_of(LENGTH_BYTES));
+
 const PAD_FLAG: u64 = 0x80;
 const TAG_1: u8 = 0x08;
 const TAG_2: u8 = 0x10;
@@ -138,13 +141,13 @@ impl Encoder {
     /// Pads the buffer to a block boundary with a crc record. The record is added even if the buffer is already
     /// aligned, because recovery counts batches by it.
     pub(crate) fn pad_block(&mut self, out: &mut AlignedBuf) {
-        debug_assert!(out.len().is_multiple_of(LENGTH_BYTES));
+        assert!(out.len().is_multiple_of(LENGTH_BYTES), "the last frame is not aligned");
         let mut gap = out.len().next_multiple_of(BLOCK_BYTES) - out.len();
         if gap < MIN_PADDING_BYTES {
             gap += BLOCK_BYTES;
         }
         self.crc_record(out, Some(gap));
-        debug_assert!(out.len().is_multiple_of(BLOCK_BYTES));
+        assert!(out.len().is_multiple_of(BLOCK_BYTES), "padding does not end at a block boundary");
     }
 
     /// Encodes a crc record whose frame is exactly `frame` bytes long. Its data is the checksum of the types, followed

@@ -47,6 +47,7 @@ use crate::window::MAX_IN_FLIGHT;
 
 /// The unit of atomic writes: a power failure tears writes at multiples of this size.
 const SECTOR_BYTES: usize = 512;
+const _: () = assert!(BLOCK_BYTES.is_multiple_of(SECTOR_BYTES), "batches must not share a sector");
 /// The possible first bytes of a record's message: the tag of field 1, or of field 2 if field 1 is zero and omitted.
 /// Both fields are varints in all messages.
 const FIRST_DATA_BYTES: [u8; 2] = [0x08, 0x10];

@@ -79,7 +79,7 @@ impl Segment {
 
     /// Writes whole blocks from an aligned buffer.
     pub(crate) fn write(&self, buf: &[u8], offset: u64) -> Result<(), WalError> {
-        debug_assert!(offset.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT));
+        assert_aligned(buf, offset);
         let result = match self.direct() {
             None => self.file.write_all_at(buf, offset),
             Some(fd) => write_direct(fd, buf, offset),
@@ -127,6 +127,15 @@ impl Segment {
     }
 }
 
+/// Asserts that a write covers whole blocks. Otherwise it could tear a block that holds acknowledged records.
+pub(crate) fn assert_aligned(buf: &[u8], offset: u64) {
+    assert!(
+        offset.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT),
+        "unaligned write of {} bytes at offset {offset}",
+        buf.len()
+    );
+}
+
 fn open_direct(path: &Path) -> std::io::Result<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
     Ok(rustix::fs::open(path, flags, rustix::fs::Mode::empty())?)
@@ -151,4 +160,18 @@ fn write_direct(fd: BorrowedFd<'_>, buf: &[u8], offset: u64) -> std::io::Result<
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use trilith_disk::sim::SimDisk;
+
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "unaligned write")]
+    fn an_unaligned_write_panics() {
+        let segment = Segment::open(&SimDisk::new(), Path::new("d/f"), Open::CreateNew, false).unwrap();
+        segment.write(&[1; ALIGNMENT], 512).unwrap();
+    }
 }

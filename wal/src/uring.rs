@@ -21,10 +21,11 @@ use trilith_disk::{Disk, Open};
 
 use crate::error::WalError;
 use crate::io::{Batch, BatchIo, Completion, Notifier};
-use crate::segment::Segment;
+use crate::segment::{Segment, assert_aligned};
 use crate::window::MAX_IN_FLIGHT;
 
 const RING_ENTRIES: u32 = 8;
+const _: () = assert!(RING_ENTRIES as usize >= MAX_IN_FLIGHT, "every batch in flight needs a queue entry");
 
 #[derive(Debug)]
 struct PendingWrite {
@@ -196,6 +197,7 @@ impl BatchIo for Uring {
         let Some(slot) = self.in_flight.iter().position(Option::is_none) else {
             return Err(WalError::Stopped("more batches in flight than io_uring has slots".into()));
         };
+        assert_aligned(&batch.buf, batch.offset);
         // RWF_DSYNC makes the sync part of the write.
         trilith_failpoint::hit("walBeforeSync");
         self.in_flight[slot] = Some(PendingWrite { batch, written: 0, started: Instant::now() });

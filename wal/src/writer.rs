@@ -21,7 +21,7 @@ use crate::record::{BLOCK_BYTES, Encoder, MAX_PADDING_BYTES, encode_header, fram
 use crate::segment::{NO_FRONTIER, Segment};
 use crate::stats::Stats;
 use crate::types::{EntryRef, Metadata, Ticket};
-use crate::window::MAX_IN_FLIGHT;
+use crate::window::{MAX_IN_FLIGHT, Window};
 
 /// A batch is closed when it would grow beyond this, or beyond a sixteenth of a segment.
 const MAX_BATCH_BYTES: u64 = 1 << 20;
@@ -114,12 +114,16 @@ pub struct Wal {
     state_due: bool,
     /// Index of the last appended entry or snapshot marker.
     last_index: u64,
+    /// Whether this process has appended an entry. Until then `last_index` comes from disk and is not asserted on.
+    has_appended: bool,
 
     /// The records of the batch that is still being filled. Its ticket is `next_ticket`.
     open_batch: AlignedBuf,
     /// The segment and the offset at which `open_batch` will be written.
     seq: u64,
     position: u64,
+    /// The size of that segment.
+    segment_end: u64,
     next_ticket: u64,
     queue: VecDeque<Queued>,
 
@@ -129,8 +133,7 @@ pub struct Wal {
     installing: Option<SegmentName>,
     /// Whether the preparer has been asked for the next segment.
     next_requested: bool,
-    /// Tickets under way, oldest first, and whether they are through.
-    in_flight: VecDeque<(u64, bool)>,
+    in_flight: Window,
     /// Batches in flight that failed for lack of space and must be resubmitted. On a copy-on-write file system this
     /// can happen even in a preallocated segment.
     refused: Vec<Batch>,
@@ -138,9 +141,8 @@ pub struct Wal {
     lacks_space: bool,
     /// The first retry of the refused batches is still due.
     retry_now: bool,
-    /// Where the last batch ends that was submitted to this segment.
+    /// The offset at which the next submitted batch must begin.
     submitted_end: u64,
-    durable: u64,
     completions: Vec<Completion>,
     spare_buffers: Vec<AlignedBuf>,
 
@@ -163,7 +165,11 @@ impl Wal {
     ) -> Result<Wal, WalError> {
         let InitialState { metadata, state, encoder, last_index, position, mut retained, newest, released } =
             initial;
-        let seq = newest.seq;
+        assert!(
+            position.is_multiple_of(BLOCK_BYTES as u64),
+            "the log resumes at unaligned offset {position}"
+        );
+        let (seq, segment_end) = (newest.seq, options.segment_bytes);
         retained.push_back(RetainedSegment { name: newest, segment: segment.clone() });
         let mut wal = Wal {
             options,
@@ -176,20 +182,21 @@ impl Wal {
             state_pending: false,
             state_due: false,
             last_index,
+            has_appended: false,
             open_batch: AlignedBuf::with_capacity(BLOCK_BYTES),
             seq,
             position,
+            segment_end,
             next_ticket: 1,
             queue: VecDeque::new(),
             segment,
             installing: None,
             next_requested: false,
-            in_flight: VecDeque::new(),
+            in_flight: Window::default(),
             refused: Vec::new(),
             lacks_space: false,
             retry_now: false,
-            submitted_end: 0,
-            durable: 0,
+            submitted_end: position,
             completions: Vec::new(),
             spare_buffers: Vec::new(),
             retained,
@@ -206,6 +213,9 @@ impl Wal {
     /// Without entries and `must_sync`, only the commit index has changed. The hard state is then deferred to the next
     /// batch. A call with only `must_sync` forces out a deferred hard state. An all-zero hard state is never written.
     /// After a failure the call has no effect.
+    ///
+    /// # Panics
+    /// If an entry leaves a gap after those appended since the log was opened. Recovery would reject such a log.
     pub fn append<'a>(
         &mut self,
         entries: impl IntoIterator<Item = EntryRef<'a>>,
@@ -216,6 +226,13 @@ impl Wal {
             return self.newest_ticket();
         }
         for entry in entries {
+            assert!(
+                !self.has_appended || entry.index <= self.last_index.saturating_add(1),
+                "entry {} leaves a gap after entry {}",
+                entry.index,
+                self.last_index
+            );
+            self.has_appended = true;
             self.make_room(frame_bound(entry.data.len()));
             self.encoder.entry(&mut self.open_batch, &entry);
             self.last_index = entry.index;
@@ -280,6 +297,7 @@ impl Wal {
         let (ticket, offset) = (self.next_ticket, self.position);
         self.next_ticket += 1;
         self.position += buf.len() as u64;
+        assert!(self.position <= self.segment_end, "batch {ticket} at offset {offset} overruns its segment");
         self.queue.push_back(Queued::Batch { ticket, offset, buf });
     }
 
@@ -294,7 +312,9 @@ impl Wal {
         let header = encode_header(&mut self.encoder, self.metadata, |e, out| state.encode(e, out));
         self.state_pending = false;
         self.state_due = false;
+        assert_eq!(header.len(), BLOCK_BYTES, "a segment header must fill exactly one block");
         self.position = header.len() as u64;
+        self.segment_end = bytes.max(self.options.segment_bytes);
         self.queue.push_back(Queued::Rotate { name, header, bytes });
     }
 
@@ -306,7 +326,7 @@ impl Wal {
         self.check_not_failed()?;
         let result = self.advance();
         self.stop_on_error(result)?;
-        Ok(Ticket(self.durable))
+        Ok(Ticket(self.in_flight.durable()))
     }
 
     fn check_not_failed(&self) -> Result<(), WalError> {
@@ -359,9 +379,7 @@ impl Wal {
                 result => result?,
             }
             self.lacks_space = false;
-            if let Some(entry) = self.in_flight.iter_mut().find(|(ticket, _)| *ticket == batch.ticket) {
-                entry.1 = true;
-            }
+            self.in_flight.complete(batch.ticket);
             self.stats.bytes_written += batch.buf.len() as u64;
             self.stats.syncs += u64::from(self.options.fsync);
             if let Some(micros) = micros {
@@ -373,11 +391,7 @@ impl Wal {
             }
         }
         self.completions = completions;
-        while let Some((ticket, true)) = self.in_flight.front() {
-            debug_assert_eq!(*ticket, self.durable + 1, "batches become durable in order");
-            self.durable = *ticket;
-            self.in_flight.pop_front();
-        }
+        assert!(self.refused.len() <= self.in_flight.incomplete(), "a refused batch is no longer in flight");
         Ok(())
     }
 
@@ -386,6 +400,9 @@ impl Wal {
             self.segment = installed?;
             let name = self.installing.take();
             let name = name.expect("the preparer installs only the requested segment");
+            assert!(self.in_flight.is_empty(), "a segment was installed before the previous one was durable");
+            let expected_seq = self.retained.back().map(|previous| previous.name.seq + 1);
+            assert_eq!(Some(name.seq), expected_seq, "segments must be numbered consecutively");
             self.retained.push_back(RetainedSegment { name, segment: self.segment.clone() });
             self.next_requested = false;
             let zeroed = self.segment.frontier();
@@ -416,14 +433,16 @@ impl Wal {
                 None => break,
                 Some(Queued::Rotate { name, header, bytes }) if self.in_flight.is_empty() => {
                     self.installing = Some(name.clone());
+                    self.submitted_end = header.len() as u64;
                     self.preparer.install(name, header, bytes)?;
                     progressed = true;
                 }
                 Some(Queued::Batch { ticket, offset, buf })
                     if room && offset + buf.len() as u64 <= self.segment.frontier() =>
                 {
+                    assert_eq!(offset, self.submitted_end, "batch {ticket} does not follow the previous one");
                     self.preparer.record_batch(buf.len() as u64);
-                    self.in_flight.push_back((ticket, false));
+                    self.in_flight.submit(ticket);
                     self.submitted_end = offset + buf.len() as u64;
                     let segment = self.segment.clone();
                     self.io.submit(Batch { ticket, segment, offset, buf })?;
@@ -472,7 +491,7 @@ impl Wal {
 
     /// Whether every incomplete batch is a refused one, so that no write is running.
     fn only_refused_left(&self) -> bool {
-        self.in_flight.iter().filter(|(_, through)| !through).count() == self.refused.len()
+        self.in_flight.incomplete() == self.refused.len()
     }
 
     /// Whether the disk lacks space for the next segment or for the rest of the current one. This can be reported as
@@ -542,6 +561,7 @@ impl Wal {
         self.check_not_failed()?;
         let needed = names::replay_start(self.retained.iter().map(|h| h.name.index), index).unwrap_or(0);
         self.released.extend(self.retained.drain(..needed).map(|h| h.name.path));
+        assert!(!self.retained.is_empty(), "the current segment was released");
         let result = self.recycle_surplus();
         self.stop_on_error(result)
     }

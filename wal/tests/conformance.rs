@@ -332,3 +332,43 @@ fn a_large_first_segment_is_zeroed_ahead_of_the_writer() {
         assert_run(&Wal::open(options, 0).unwrap().1.entries, 1, 10, 1 << 20);
     });
 }
+
+#[test]
+#[should_panic(expected = "entry 5 leaves a gap after entry 3")]
+fn appending_after_a_gap_panics() {
+    let mut wal = Wal::create(sim_options(&SimDisk::new(), 1 << 20), OWNER).unwrap();
+    append_run(&mut wal, 1, 3, 50);
+    append_run(&mut wal, 5, 5, 50);
+}
+
+/// Padding takes an extra block when a batch ends just before a block boundary.
+#[test]
+fn batches_of_any_length_stay_within_their_segment() {
+    const SEGMENT_BYTES: u64 = 20 << 10;
+    for len in (3900..4200).step_by(8) {
+        let disk = SimDisk::new();
+        let options = sim_options(&disk, SEGMENT_BYTES);
+        let mut wal = Wal::create(options.clone(), OWNER).unwrap();
+        append_run(&mut wal, 1, 12, len);
+        wal.flush().unwrap();
+        for path in segments(&disk, &options.dir) {
+            assert!(read_file(&disk, &path).len() as u64 <= SEGMENT_BYTES, "entries of {len} bytes");
+        }
+    }
+}
+
+#[test]
+fn a_segment_longer_than_the_configured_size_is_rotated() {
+    let disk = SimDisk::new();
+    let mut wal = Wal::create(sim_options(&disk, 1 << 20), OWNER).unwrap();
+    append_run(&mut wal, 1, 100, 1000);
+    wal.flush().unwrap();
+    drop(wal);
+    let options = sim_options(&disk, 32 << 10);
+    let (mut wal, _) = Wal::open(options.clone(), 0).unwrap();
+    append_run(&mut wal, 101, 101, 1000);
+    wal.flush().unwrap();
+    drop(wal);
+    assert_eq!(segments(&disk, &options.dir).len(), 2);
+    assert_run(&Wal::open(options, 0).unwrap().1.entries, 1, 101, 1000);
+}

@@ -204,6 +204,8 @@ fn create_directories(
 mod tests {
     use std::cell::{Cell, RefCell};
 
+    use trilith_testkit::TempDir;
+
     use super::*;
     use crate::aligned::ALIGNMENT;
 
@@ -214,7 +216,8 @@ mod tests {
 
     #[test]
     fn an_interrupted_allocation_is_retried() {
-        let path = std::env::temp_dir().join(format!("trilith-disk-interrupted-{}", std::process::id()));
+        let dir = TempDir::new("disk-interrupted");
+        let path = dir.join("file");
         let mut file = RealFile::new(fs::File::create_new(&path).unwrap());
         fs::remove_file(&path).unwrap();
         file.fallocate = |file, how, at, len| match INTERRUPTIONS.get().checked_sub(1) {
@@ -234,8 +237,7 @@ mod tests {
 
     #[test]
     fn the_parent_of_a_new_directory_is_synced() {
-        let base = std::env::temp_dir().join(format!("trilith-disk-folders-{}", std::process::id()));
-        fs::create_dir(&base).unwrap();
+        let base = TempDir::new("disk-directories");
         let synced = RefCell::new(Vec::new());
         let create = |dir: &Path| {
             create_directories(dir, &|dir| fs::create_dir(dir), &|dir| {
@@ -244,7 +246,7 @@ mod tests {
             })
         };
         create(&base.join("a/b/c")).unwrap();
-        assert_eq!(synced.take(), [base.clone(), base.join("a"), base.join("a/b")]);
+        assert_eq!(synced.take(), [base.to_path_buf(), base.join("a"), base.join("a/b")]);
         create(&base.join("a/b/c")).unwrap();
         assert!(synced.take().is_empty(), "nothing is new");
         fs::write(base.join("file"), "").unwrap();
@@ -254,12 +256,12 @@ mod tests {
         assert!(broken.is_err(), "a failed directory sync is an error");
         RealDisk.create_dir_all(&base.join("e/f")).unwrap();
         assert!(base.join("e/f").is_dir());
-        fs::remove_dir_all(&base).unwrap();
     }
 
     #[test]
     fn direct_reads_see_the_latest_write() {
-        let path = std::env::temp_dir().join(format!("trilith-disk-medium-{}", std::process::id()));
+        let dir = TempDir::new("disk-medium");
+        let path = dir.join("file");
         let file = RealDisk.open(&path, Open::OpenOrCreate).unwrap();
         // Direct reads must not depend on the path.
         fs::remove_file(&path).unwrap();

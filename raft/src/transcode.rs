@@ -243,12 +243,12 @@ fn non_empty(bytes: Bytes) -> Option<Bytes> {
 mod tests {
     use super::*;
 
-    struct Random(u64);
+    /// Generates valid messages.
+    struct Generator(trilith_testkit::Rng);
 
-    impl Random {
+    impl Generator {
         fn below(&mut self, limit: u64) -> u64 {
-            self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (self.0 >> 33) % limit
+            self.0.next() % limit
         }
         fn number(&mut self) -> Option<u64> {
             let bits = self.below(64);
@@ -318,9 +318,9 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        let mut random = Random(7);
+        let mut generator = Generator(trilith_testkit::Rng::new(7));
         for round in 0..2000 {
-            let message = random.message();
+            let message = generator.message();
             let wire = raftpb::Message::decode(message.encode_to_vec().as_slice()).unwrap();
             let back = message_out(message_in(wire).unwrap());
             assert_eq!(back, message, "round {round} of seed 7");

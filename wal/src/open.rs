@@ -327,11 +327,13 @@ fn pad_last_block(segment: &Segment, end: usize, encoder: &mut Encoder) -> Resul
 mod tests {
     use super::*;
     use trilith_disk::RealDisk;
+    use trilith_testkit::TempDir;
 
     #[test]
     fn auto_falls_back_to_pwrite_but_explicit_io_uring_fails() {
         // The probe write fails because the directory does not exist.
-        let dir = std::env::temp_dir().join("trilith-wal-no-such-directory").join("wal");
+        let temp = TempDir::new("wal");
+        let dir = temp.join("no-such-directory");
         let options = |io| Options {
             dir: dir.clone(),
             disk: Arc::new(RealDisk),

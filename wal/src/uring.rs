@@ -243,6 +243,7 @@ mod tests {
 
     use super::*;
     use trilith_disk::RealDisk;
+    use trilith_testkit::TempDir;
 
     /// A ring whose slot 0 holds an unsubmitted write of two blocks of sevens.
     fn ring_with_unsubmitted_write(dir: &Path) -> Option<Uring> {
@@ -270,8 +271,7 @@ mod tests {
     #[test]
     fn a_submission_that_a_busy_kernel_rejects_is_retried_at_the_next_poll() {
         use rustix::io::Errno;
-        let dir = std::env::temp_dir().join(format!("trilith-uring-busy-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
+        let dir = TempDir::new("uring");
         if let Some(mut uring) = ring_with_unsubmitted_write(&dir) {
             uring.enter = |ring| match SUBMIT_ERRORS.with_borrow_mut(Vec::pop) {
                 Some(errno) => Err(errno.into()),
@@ -295,13 +295,11 @@ mod tests {
             let batch = done.remove(0).batch;
             assert!(uring.submit(batch).is_err(), "other errors are not retried");
         }
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]
     fn a_short_write_resumes_after_its_last_complete_block() {
-        let dir = std::env::temp_dir().join(format!("trilith-uring-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
+        let dir = TempDir::new("uring");
         if let Some(mut uring) = ring_with_unsubmitted_write(&dir) {
             // The kernel reports one block and one sector as written.
             assert!(uring.complete(0, ALIGNMENT as i32 + 512).unwrap().is_none());
@@ -324,6 +322,5 @@ mod tests {
             let done = uring.complete(0, 0).unwrap().expect("nothing written is an error");
             assert!(done.result.is_err());
         }
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -8,6 +8,7 @@ use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, RealDisk};
 use trilith_proto::raftpb::{self, EntryType};
 use trilith_proto::walpb;
+use trilith_testkit::TempDir;
 use trilith_wal::{EntryRef, IoChoice, Options, Ticket, Wal, WalError};
 
 fn marker(index: u64, term: u64) -> walpb::Snapshot {
@@ -259,9 +260,9 @@ fn a_segment_of_another_member_is_an_error() {
 
 #[test]
 fn a_second_process_is_refused() {
-    let folder = Folder::new();
+    let temp = TempDir::new("wal");
     let options = Options {
-        dir: folder.0.join("wal"),
+        dir: temp.join("wal"),
         disk: std::sync::Arc::new(RealDisk),
         ..sim_options(&SimDisk::new(), 1 << 20)
     };

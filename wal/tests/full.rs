@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use common::*;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, File, Layer, Layered, Open, RealDisk};
+use trilith_testkit::TempDir;
 use trilith_wal::{IoChoice, Options, Ticket, Wal, WalError};
 
 const SEGMENT_BYTES: u64 = 1 << 20;
@@ -326,9 +327,9 @@ impl Layer for Full {
 
 #[test]
 fn an_idle_log_recovers_from_a_full_disk() {
-    let (folder, full) = (Folder::new(), Arc::new(AtomicBool::new(true)));
+    let (temp, full) = (TempDir::new("wal"), Arc::new(AtomicBool::new(true)));
     let options = Options {
-        dir: folder.0.join("wal"),
+        dir: temp.join("wal"),
         disk: Arc::new(Layered(Arc::new(RealDisk), Full(full.clone()))),
         io: IoChoice::Sync,
         segment_bytes: 64_000_000,

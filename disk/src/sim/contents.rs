@@ -134,11 +134,8 @@ mod tests {
     /// Compares random operations near block boundaries with a `Vec`, and checks that they leave clones unchanged.
     #[test]
     fn contents_match_a_vector() {
-        let mut random = 7u64;
-        let mut pick = |below: u64| {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (random >> 33) % below
-        };
+        let mut rng = trilith_testkit::Rng::new(7);
+        let mut pick = |below| rng.below(below) as u64;
         let (mut file, mut model) = (Contents::default(), Vec::new());
         let mut clone = (file.clone(), model.clone());
         for step in 0..5000u64 {
@@ -169,7 +166,7 @@ mod tests {
             for (file, model) in [(&file, &model), (&clone.0, &clone.1)] {
                 let mut read = vec![1; file.len() as usize];
                 file.read(&mut read, 0).unwrap();
-                assert!(read == *model, "step {step}");
+                assert!(read == *model, "seed 7, step {step}");
                 assert!(file.read(&mut [0], file.len()).is_err());
             }
             if step % 7 == 0 {

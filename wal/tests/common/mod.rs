@@ -6,11 +6,11 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open, RealDisk};
 use trilith_proto::raftpb;
+use trilith_testkit::TempDir;
 use trilith_wal::{EntryRef, IoChoice, Metadata, Options, Wal};
 
 pub const OWNER: Metadata = Metadata { node_id: 0x1234_5678_9abc_def0, cluster_id: 77 };
@@ -195,26 +195,6 @@ pub fn parse_dir(disk: &dyn Disk, dir: &Path) -> Vec<Vec<Record>> {
     segments(disk, dir).iter().map(|p| parse_segment(&read_file(disk, p), &mut rolling)).collect()
 }
 
-/// A folder that goes away with the test.
-#[derive(Debug)]
-pub struct Folder(pub PathBuf);
-
-impl Folder {
-    pub fn new() -> Folder {
-        static NEXT: AtomicUsize = AtomicUsize::new(0);
-        let n = NEXT.fetch_add(1, Ordering::Relaxed);
-        let path = std::env::temp_dir().join(format!("trilith-wal-{}-{n}", std::process::id()));
-        std::fs::create_dir_all(&path).unwrap();
-        Folder(path)
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
 /// Options for a log on a simulated disk.
 pub fn sim_options(disk: &SimDisk, segment_bytes: u64) -> Options {
     Options {
@@ -231,9 +211,9 @@ pub fn sim_options(disk: &SimDisk, segment_bytes: u64) -> Options {
 pub fn on_every_path(segment_bytes: u64, test: impl Fn(Options)) {
     test(sim_options(&SimDisk::new(), segment_bytes));
     for io in [IoChoice::Sync, IoChoice::Uring] {
-        let folder = Folder::new();
+        let temp = TempDir::new("wal");
         let options = Options {
-            dir: folder.0.join("member").join("wal"),
+            dir: temp.join("member").join("wal"),
             disk: Arc::new(RealDisk),
             io,
             segment_bytes,
@@ -241,7 +221,7 @@ pub fn on_every_path(segment_bytes: u64, test: impl Fn(Options)) {
             max_segments: 0,
         };
         if io == IoChoice::Uring {
-            let trial = Options { dir: folder.0.join("trial"), ..options.clone() };
+            let trial = Options { dir: temp.join("trial"), ..options.clone() };
             if let Err(e) = Wal::create(trial, OWNER) {
                 eprintln!("skipping io_uring: {e}");
                 continue;

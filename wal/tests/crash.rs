@@ -9,6 +9,7 @@ use common::*;
 use trilith_disk::Disk;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_proto::{raftpb, walpb};
+use trilith_testkit::Rng;
 use trilith_wal::{Options, Replay, Ticket, Wal, WalError};
 
 const SEGMENT_BYTES: u64 = 32 << 10;
@@ -45,13 +46,13 @@ impl Run {
             0 => 0,
             1..=5 => 1 + rng.below(3),
             _ => 5 + rng.below(20),
-        };
+        } as u64;
         let mut batch = Vec::new();
         for index in first..first + count {
-            let len = if rng.below(40) == 0 { 9000 } else { rng.below(1600) as usize };
+            let len = if rng.one_in(40) { 9000 } else { rng.below(1600) };
             // Some entries have long runs of zeros, as a lost sector has.
-            let mut data = rng.bytes(len);
-            if rng.below(6) == 0 {
+            let mut data = nonzero_bytes(rng, len);
+            if rng.one_in(6) {
                 data.iter_mut().skip(20).for_each(|b| *b = 0);
             }
             self.data.insert((term, index), data);
@@ -60,7 +61,7 @@ impl Run {
         now.commit += 1;
         let state = hard_state(1, 1, now.commit);
         let refs = batch.iter().map(|&(term, index)| entry(term, index, &self.data[&(term, index)]));
-        let must_sync = rng.below(3) == 0;
+        let must_sync = rng.one_in(3);
         let ticket = wal.append(refs, Some(&state), must_sync);
         self.entries.extend(&batch);
         now.entries = self.entries.len();
@@ -138,12 +139,14 @@ fn run_workload(disk: &SimDisk, seed: u64, fill_disk: bool) -> Run {
             0 if next > now.released + 5 => {
                 // A new term overwrites the tail, but never entries that the store or a snapshot covers.
                 term += 1;
-                next = (next - rng.below(4)).max(marked + 1);
+                next = (next - rng.below(4) as u64).max(marked + 1);
                 next = run.append(&mut wal, &mut rng, term, next, &mut now);
             }
             1 if next > 1 => {
                 now.markers += 1;
                 marked = next - 1;
+                // A checkpoint's marker has its entry's term. The current term may have no entries yet.
+                let (term, _) = *run.entries.iter().rfind(|(_, index)| *index == marked).unwrap();
                 let marker = walpb::Snapshot { index: Some(marked), term: Some(term), conf_state: None };
                 let ticket = wal.append_snapshot(&marker);
                 run.tickets.push((ticket, now));
@@ -160,11 +163,11 @@ fn run_workload(disk: &SimDisk, seed: u64, fill_disk: bool) -> Run {
         }
         now.ops = disk.op_count();
         run.steps.push(now);
-        if fill_disk && rng.below(6) == 0 {
-            let room = [None, Some(0), Some(SEGMENT_BYTES - 1), Some(SEGMENT_BYTES)][rng.below(4) as usize];
+        if fill_disk && rng.one_in(6) {
+            let room = [None, Some(0), Some(SEGMENT_BYTES - 1), Some(SEGMENT_BYTES)][rng.below(4)];
             disk.set_limit(room.map(|room| disk.used() + room));
         }
-        if fill_disk && rng.below(4) == 0 {
+        if fill_disk && rng.one_in(4) {
             wal.retry().unwrap();
             run.full += usize::from(wal.is_full());
         }

@@ -9,6 +9,7 @@ use common::*;
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_proto::walpb;
+use trilith_testkit::Rng;
 use trilith_wal::{Options, Replay, Wal, WalError};
 
 const BLOCK_BYTES: usize = 4096;
@@ -322,7 +323,7 @@ fn random_damage_never_panics_and_never_leaves_a_gap() {
     let mut rng = Rng::new(seed);
     let log = log_of(&[100, 2000, 40, 700, 5000], 40 << 10);
     for round in 0..3000 {
-        let (_, result) = open_damaged(&log, rng.below(4), |bytes| mutate(bytes, &mut rng));
+        let (_, result) = open_damaged(&log, rng.below(4) as u64, |bytes| mutate(bytes, &mut rng));
         if let Ok(replay) = result {
             let indexes: Vec<_> = replay.entries.iter().map(|e| e.index.unwrap()).collect();
             assert!(indexes.windows(2).all(|w| w[0] + 1 == w[1]), "round {round}: {indexes:?}");
@@ -335,24 +336,23 @@ fn random_damage_never_panics_and_never_leaves_a_gap() {
 }
 
 fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng) {
-    let below = |rng: &mut Rng, n: usize| rng.below(n as u64) as usize;
     for _ in 0..1 + rng.below(4) {
         let len = bytes.len().max(16);
         bytes.resize(len, 0);
-        let at = below(rng, len - 8);
+        let at = rng.below(len - 8);
         match rng.below(7) {
             0 => bytes[at] ^= rng.next() as u8,
             1 => {
-                let n = below(rng, 600).min(len - at);
-                let noise = rng.bytes(n);
+                let n = rng.below(600).min(len - at);
+                let noise = nonzero_bytes(rng, n);
                 bytes[at..at + n].copy_from_slice(&noise);
             }
             2 => bytes.truncate(at),
             3 => bytes[at / SECTOR_BYTES * SECTOR_BYTES..].iter_mut().take(SECTOR_BYTES).for_each(|b| *b = 0),
             4 => {
                 let (from, to) = (
-                    below(rng, len / BLOCK_BYTES + 1) * BLOCK_BYTES,
-                    below(rng, len / BLOCK_BYTES + 1) * BLOCK_BYTES,
+                    rng.below(len / BLOCK_BYTES + 1) * BLOCK_BYTES,
+                    rng.below(len / BLOCK_BYTES + 1) * BLOCK_BYTES,
                 );
                 let block: Vec<u8> = bytes[from.min(len)..].iter().take(BLOCK_BYTES).copied().collect();
                 let end = (to + block.len()).min(len);
@@ -360,8 +360,8 @@ fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng) {
             }
             5 => bytes[at / 8 * 8..][..8].copy_from_slice(&(rng.next() >> rng.below(64)).to_le_bytes()),
             _ => {
-                let n = below(rng, 3 * BLOCK_BYTES);
-                *bytes = rng.bytes(n);
+                let n = rng.below(3 * BLOCK_BYTES);
+                *bytes = nonzero_bytes(rng, n);
             }
         }
     }

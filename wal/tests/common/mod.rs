@@ -10,7 +10,7 @@ use std::sync::Arc;
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open, RealDisk};
 use trilith_proto::raftpb;
-use trilith_testkit::TempDir;
+use trilith_testkit::{Rng, TempDir};
 use trilith_wal::{EntryRef, IoChoice, Metadata, Options, Wal};
 
 pub const OWNER: Metadata = Metadata { node_id: 0x1234_5678_9abc_def0, cluster_id: 77 };
@@ -231,35 +231,14 @@ pub fn on_every_path(segment_bytes: u64, test: impl Fn(Options)) {
     }
 }
 
-/// A small xorshift generator: a seed replays.
-#[derive(Debug, Clone)]
-pub struct Rng(pub u64);
-
-impl Rng {
-    pub fn new(seed: u64) -> Rng {
-        Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-
-    pub fn next(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0
-    }
-
-    pub fn below(&mut self, n: u64) -> u64 {
-        (self.next() >> 11) % n
-    }
-
-    /// Bytes none of which is zero.
-    pub fn bytes(&mut self, len: usize) -> Vec<u8> {
-        (0..len).map(|_| (self.next() >> 20) as u8 | 1).collect()
-    }
+/// Random bytes without zeros, which cannot be mistaken for a lost sector.
+pub fn nonzero_bytes(rng: &mut Rng, len: usize) -> Vec<u8> {
+    (0..len).map(|_| rng.next() as u8 | 1).collect()
 }
 
 /// Reproducible data for the entry at `index`.
 pub fn data_of(index: u64, len: usize) -> Vec<u8> {
-    Rng::new(index).bytes(len)
+    nonzero_bytes(&mut Rng::new(index), len)
 }
 
 pub fn entry(term: u64, index: u64, data: &[u8]) -> EntryRef<'_> {

@@ -5,9 +5,10 @@
 mod sim;
 
 use bytes::Bytes;
-use sim::{Random, Sim, config, peers};
+use sim::{Sim, config, peers};
 use trilith_proto::raftpb;
 use trilith_raft::{Body, Node, Output, RaftError};
+use trilith_testkit::Rng;
 
 fn kinds(messages: &[raftpb::Message]) -> Vec<(raftpb::MessageType, u64)> {
     messages.iter().map(|message| (message.r#type(), message.to())).collect()
@@ -229,10 +230,10 @@ fn the_same_seed_gives_the_same_run() {
 
 /// Runs random proposals under crashes, stalled disks, lost and reordered messages, and partitions.
 fn chaos(sim: &mut Sim, steps: u32) {
-    let mut random = Random(sim.seed ^ 0xc0ffee);
+    let mut rng = Rng::new(sim.seed ^ 0xc0ffee);
     for step in 0..steps {
-        let id = random.below(3) + 1;
-        match random.below(100) {
+        let id = rng.pick(&[1, 2, 3]);
+        match rng.below(100) {
             0..30 => sim.tick_all(),
             30..45 => {
                 if let Some(node) = sim.members.get_mut(&id).unwrap().node.as_mut() {
@@ -241,23 +242,23 @@ fn chaos(sim: &mut Sim, steps: u32) {
                 sim.run(id);
             }
             45..75 => {
-                for _ in 0..random.below(8) {
+                for _ in 0..rng.below(8) {
                     if !sim.network.is_empty() {
-                        let at = random.below(sim.network.len().min(6) as u64) as usize;
+                        let at = rng.below(sim.network.len().min(6));
                         sim.deliver(at);
                     }
                 }
             }
             75..80 => {
-                let lost = random.below(3) as usize;
+                let lost = rng.below(3);
                 sim.network.drain(..lost.min(sim.network.len()));
             }
-            80..86 => sim.log(id).stall(random.below(2) == 0),
+            80..86 => sim.log(id).stall(rng.one_in(2)),
             86..91 => {
-                sim.log(id).sync(random.below(3) as usize);
+                sim.log(id).sync(rng.below(3));
                 sim.run(id);
             }
-            91..94 => sim.isolated = if random.below(2) == 0 { vec![id] } else { vec![] },
+            91..94 => sim.isolated = if rng.one_in(2) { vec![id] } else { vec![] },
             94..96 => sim.checkpoint(id),
             96..98 => sim.crash(id),
             _ => {

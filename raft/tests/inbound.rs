@@ -6,9 +6,10 @@ mod sim;
 
 use bytes::Bytes;
 use prost::Message as _;
-use sim::{Random, Sim, config, peers};
+use sim::{Sim, config, peers};
 use trilith_proto::raftpb::{self, MessageType};
 use trilith_raft::{Body, Node, Output, RaftError};
+use trilith_testkit::Rng;
 
 fn message(kind: MessageType, from: u64, term: u64) -> raftpb::Message {
     raftpb::Message {
@@ -138,31 +139,31 @@ fn late_messages_are_dropped() {
     assert!(matches!(sim.node(1).step(forwarded), Err(RaftError::Dropped)));
 }
 
-fn random_message(random: &mut Random) -> raftpb::Message {
-    let term = random.below(6);
+fn random_message(rng: &mut Rng) -> raftpb::Message {
+    let term = rng.below(6) as u64;
     let mut message = raftpb::Message {
-        r#type: Some(random.below(20) as i32),
-        from: Some(random.below(5)),
+        r#type: Some(rng.below(20) as i32),
+        from: Some(rng.below(5) as u64),
         to: Some(1),
         term: Some(term),
-        log_term: Some(random.below(4)),
-        index: Some(random.below(9)),
-        commit: Some(random.below(9)),
-        reject: Some(random.below(2) == 0),
-        reject_hint: Some(random.below(9)),
-        context: (random.below(3) == 0).then(|| Bytes::from_static(&[0, 0, 0, 0, 0, 0, 0, 1])),
+        log_term: Some(rng.below(4) as u64),
+        index: Some(rng.below(9) as u64),
+        commit: Some(rng.below(9) as u64),
+        reject: Some(rng.one_in(2)),
+        reject_hint: Some(rng.below(9) as u64),
+        context: (rng.one_in(3)).then(|| Bytes::from_static(&[0, 0, 0, 0, 0, 0, 0, 1])),
         ..Default::default()
     };
     let mut entry_term = message.log_term();
-    for at in 0..random.below(4) {
-        entry_term = (entry_term + random.below(2)).min(term.max(1));
+    for at in 0..rng.below(4) as u64 {
+        entry_term = (entry_term + rng.below(2) as u64).min(term.max(1));
         let mut entry = entry(message.index() + 1 + at, entry_term);
-        match random.below(6) {
+        match rng.below(6) {
             0 => {
                 let change = raftpb::ConfChange {
                     id: None,
-                    r#type: Some(random.below(4) as i32),
-                    node_id: Some(random.below(5)),
+                    r#type: Some(rng.below(4) as i32),
+                    node_id: Some(rng.below(5) as u64),
                     context: None,
                 };
                 entry.r#type = Some(1);
@@ -181,25 +182,25 @@ fn random_message(random: &mut Random) -> raftpb::Message {
 fn no_message_causes_a_panic() {
     let mut ended = 0;
     for seed in 0..400 {
-        let mut random = Random(seed);
+        let mut rng = Rng::new(seed);
         let log = sim::SimLog::default();
         let mut node = Node::bootstrap(config(1, seed), log.clone(), &peers(1 + seed % 3)).unwrap();
         let (mut out, mut pending_snapshot) = (Output::default(), None);
         for _ in 0..300 {
-            match random.below(10) {
+            match rng.below(10) {
                 0..2 => node.tick(),
-                2 => log.stall(random.below(2) == 0),
+                2 => log.stall(rng.one_in(2)),
                 3 => log.sync(1),
                 4 => drop(node.propose(Bytes::from_static(b"x"))),
-                5 => node.read_index(random.below(3)),
+                5 => node.read_index(rng.below(3) as u64),
                 6 => node.campaign().unwrap(),
-                7 if random.below(4) == 0 => {
-                    let term = 1 + random.below(5);
-                    let voters = [1, 2, 3, 4].map(|id| id * (1 + random.below(6) / 5));
-                    let (index, snapshot_term) = (random.below(9), random.below(6));
+                7 if rng.one_in(4) => {
+                    let term = 1 + rng.below(5) as u64;
+                    let voters = [1, 2, 3, 4].map(|id| id * (1 + rng.below(6) as u64 / 5));
+                    let (index, snapshot_term) = (rng.below(9) as u64, rng.below(6) as u64);
                     drop(node.offer_snapshot(snapshot(2, term, index, snapshot_term, &voters)));
                 }
-                _ => drop(node.step(random_message(&mut random))),
+                _ => drop(node.step(random_message(&mut rng))),
             }
             if node.poll(&mut out).is_err() {
                 ended += 1;
@@ -209,7 +210,7 @@ fn no_message_causes_a_panic() {
                 node.fetched(None);
             }
             pending_snapshot = out.snapshot.take().map(|metadata| metadata.index()).or(pending_snapshot);
-            if random.below(3) == 0
+            if rng.one_in(3)
                 && let Some(index) = pending_snapshot.take()
             {
                 node.applied(index);
@@ -219,7 +220,7 @@ fn no_message_causes_a_panic() {
             }
             for entry in out.committed.drain(..) {
                 if let Body::ConfChange(change) = entry.body {
-                    node.apply_conf_change((random.below(4) > 0).then_some(&change));
+                    node.apply_conf_change((rng.below(4) > 0).then_some(&change));
                 }
                 node.applied(entry.index);
             }

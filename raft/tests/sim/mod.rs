@@ -16,15 +16,6 @@ use trilith_proto::{raftpb, walpb};
 use trilith_raft::{Body, Committed, Config, Fetch, Log, Node, Output};
 use trilith_wal::{EntryRef, Replay, Ticket, WalError};
 
-pub struct Random(pub u64);
-
-impl Random {
-    pub fn below(&mut self, limit: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % limit
-    }
-}
-
 enum Record {
     Entry(raftpb::Entry),
     HardState(raftpb::HardState),
@@ -203,7 +194,6 @@ pub struct Sim {
     pub members: BTreeMap<u64, Member>,
     pub network: Vec<raftpb::Message>,
     pub isolated: Vec<u64>,
-    pub random: Random,
     pub seed: u64,
     /// Everything committed anywhere, by index: no two members may differ.
     pub agreed: BTreeMap<u64, Committed>,
@@ -227,7 +217,6 @@ impl Sim {
             members: BTreeMap::new(),
             network: Vec::new(),
             isolated: Vec::new(),
-            random: Random(seed),
             seed,
             agreed: BTreeMap::new(),
             trace: Vec::new(),

@@ -67,7 +67,9 @@ fn crates_and_their_tests_depend_downwards() {
 fn the_member_uses_no_runtime_and_no_sockets() {
     let violations = SOURCES.iter().filter(|source| source.path.starts_with("member/")).filter(|source| {
         let code = source.production_code().replace("tokio::sync", "");
-        ["tokio::", "TcpStream", "TcpListener", "UdpSocket", "unix::net"].iter().any(|name| code.contains(name))
+        ["tokio::", "TcpStream", "TcpListener", "UdpSocket", "unix::net"]
+            .iter()
+            .any(|name| code.contains(name))
     });
     assert_none(violations.map(|source| format!("{} uses a runtime or a socket", source.path)));
 }
@@ -112,7 +114,8 @@ fn module_graph(directory: &str) -> Graph<'static> {
                 0 => path[1..].to_vec(),
                 up => [&module[..module.len().saturating_sub(up)], &path[up..]].concat(),
             };
-            let name = absolute.get(parent.len()).filter(|_| absolute.iter().zip(&parent).all(|(a, b)| a == b));
+            let name =
+                absolute.get(parent.len()).filter(|_| absolute.iter().zip(&parent).all(|(a, b)| a == b));
             let used = name.map(|name| origins.get(name).unwrap_or(name));
             graph.entry(user).or_default().extend(used.filter(|used| *used != user));
         }

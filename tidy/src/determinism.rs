@@ -68,7 +68,8 @@ fn clocks_threads_and_randomness_are_used_only_where_listed() {
             if !source.production_code().lines().any(calls) {
                 continue;
             }
-            match ALLOWED.iter().find(|(path, allowed, _)| source.path.starts_with(path) && *allowed == call) {
+            match ALLOWED.iter().find(|(path, allowed, _)| source.path.starts_with(path) && *allowed == call)
+            {
                 Some(exception) => _ = unused.remove(exception),
                 None => violations.push(format!("{} uses {call}", source.path)),
             }

@@ -116,7 +116,9 @@ fn every_behaviour_has_a_test() {
 fn every_error_is_provoked_by_a_test() {
     let statuses = read(STATUS_TABLE);
     let tests: Vec<&str> = sources()
-        .filter(|source| ["/tests", "member/src/", "server/src/"].iter().any(|part| source.path.contains(part)))
+        .filter(|source| {
+            ["/tests", "member/src/", "server/src/"].iter().any(|part| source.path.contains(part))
+        })
         .filter(|source| source.path != STATUS_TABLE)
         .map(|source| source.text.split_once("#[test]").map_or("", |(_, tests)| tests))
         .collect();
@@ -147,7 +149,9 @@ fn every_error_is_provoked_by_a_test() {
 
 #[test]
 fn codes_of_facts_are_unique() {
-    let text = ["behaviours", "rafthttp", "backend_layout"].map(|name| read(&format!("reference/{name}.md"))).concat();
+    let text = ["behaviours", "rafthttp", "backend_layout"]
+        .map(|name| read(&format!("reference/{name}.md")))
+        .concat();
     let labels = text.lines().filter_map(|line| line.strip_prefix("- ")?.split(['.', ' ']).next());
     let codes = labels.filter(|label| label.rsplit('-').next().and_then(code).is_some());
     let mut seen = BTreeSet::new();

@@ -85,7 +85,8 @@ pub(crate) fn functions(code: &str) -> Vec<(String, usize, usize)> {
 pub(crate) fn paths_within_crate(code: &str) -> Vec<Vec<&str>> {
     let mut found = Vec::new();
     for (at, _) in code.match_indices("crate::").chain(code.match_indices("super::")) {
-        if !code[..at].ends_with(|c| is_word_char(c) || c == ':' || c == '$') && !code[..at].ends_with("(in ") {
+        if !code[..at].ends_with(|c| is_word_char(c) || c == ':' || c == '$') && !code[..at].ends_with("(in ")
+        {
             expand_path(&code[at..], Vec::new(), &mut found);
         }
     }
@@ -93,11 +94,16 @@ pub(crate) fn paths_within_crate(code: &str) -> Vec<Vec<&str>> {
 }
 
 /// Adds the paths that `code` begins with to `found`, each after `prefix`. Returns the rest of the code.
-pub(crate) fn expand_path<'c>(code: &'c str, mut prefix: Vec<&'c str>, found: &mut Vec<Vec<&'c str>>) -> &'c str {
+pub(crate) fn expand_path<'c>(
+    code: &'c str,
+    mut prefix: Vec<&'c str>,
+    found: &mut Vec<Vec<&'c str>>,
+) -> &'c str {
     let mut rest = code.trim_start();
     if rest.starts_with('{') {
         while !rest.starts_with('}') {
-            rest = expand_path(&rest[1..], prefix.clone(), found).trim_start_matches(|c| c != ',' && c != '}');
+            rest =
+                expand_path(&rest[1..], prefix.clone(), found).trim_start_matches(|c| c != ',' && c != '}');
         }
         return &rest[1..];
     }

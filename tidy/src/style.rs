@@ -26,7 +26,9 @@ fn files_and_functions_are_short() {
         }
         for (name, line, lines) in functions(&source.code) {
             if lines > MAX_FUNCTION_LINES {
-                violations.push(format!("{path}:{line}: {name} has {lines} lines; the limit is {MAX_FUNCTION_LINES}"));
+                violations.push(format!(
+                    "{path}:{line}: {name} has {lines} lines; the limit is {MAX_FUNCTION_LINES}"
+                ));
             }
         }
     }
@@ -38,7 +40,8 @@ fn lines_are_short_except_in_tables() {
     let mut violations = Vec::new();
     for path in [".rs", ".md", ".sh", ".py", ".proto", ".toml"].into_iter().flat_map(paths) {
         for (number, line) in (1..).zip(read(&path).lines()) {
-            let is_table_row = line.trim_start_matches([' ', '/', '!']).starts_with("| ") && line.ends_with('|');
+            let is_table_row =
+                line.trim_start_matches([' ', '/', '!']).starts_with("| ") && line.ends_with('|');
             if line.chars().count() > MAX_LINE_CHARS && !is_table_row {
                 violations.push(format!("{path}:{number} is longer than {MAX_LINE_CHARS} characters"));
             }

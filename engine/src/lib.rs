@@ -9,43 +9,16 @@
 //! number that it keeps.
 
 pub mod bolt;
-mod cache;
-mod changes;
-mod check;
 mod checkpoint;
-mod compress;
-mod crc;
-mod cursor;
-mod damage;
-mod edit;
-mod edit_bulk;
-mod edit_longs;
-mod edit_put;
 mod error;
-mod extent;
-mod heads;
-mod map;
-mod mark;
-mod memory;
-mod meta;
+mod file;
 mod mvcc;
-mod node;
-mod open;
-mod order;
-mod pack;
 mod page;
-mod rearrange;
-mod repack;
 mod root;
 mod scrub;
-mod search;
-mod sheet;
 mod shrink;
-mod source;
-mod space;
 mod store;
-mod sums;
-mod valid;
+mod tree;
 
 #[cfg(test)]
 mod tests;
@@ -56,14 +29,14 @@ use std::sync::Arc;
 use trilith_disk::Disk;
 
 pub use checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob};
-pub use cursor::Cursor;
-pub use damage::Damage;
 pub use error::StoreError;
+pub use file::damage::Damage;
 pub use mvcc::*;
-pub use repack::{ShrinkPlan, ShrinkScan};
 pub use root::{Reader, Root, Value, View};
 pub use scrub::{Scrub, ScrubPiece};
+pub use shrink::scan::{ShrinkPlan, ShrinkScan};
 pub use store::Store;
+pub use tree::cursor::Cursor;
 
 /// How many numbers belong to a root beside its trees ([`View::counter`]).
 pub const COUNTERS: usize = 16;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
-use crate::cursor::Cursor;
+use crate::file::source::Source;
+use crate::file::space::InUse;
 use crate::mvcc::{CompactionHash, Newest};
-use crate::search::{Tree, TreeRoot};
-use crate::source::Source;
-use crate::space::InUse;
+use crate::tree::cursor::Cursor;
+use crate::tree::search::{Tree, TreeRoot};
 use crate::{COUNTERS, StoreError, TREES, TreeId};
 
 /// Held by every root of the time between two checkpoints: what it refers to in the file is among the pages that the first of

@@ -10,10 +10,10 @@
 //! Promises: what it reports is damaged: the root that it reads from keeps the pages from being written. After a
 //! finding no reader trusts the page any more. It never changes a byte and keeps no time.
 
-use crate::extent::Extent;
+use crate::file::source::NodeRef;
+use crate::page::extent::Extent;
 use crate::page::{Link, PAGE, Place};
-use crate::search::{Bounds, Tree, TreeRoot};
-use crate::source::NodeRef;
+use crate::tree::search::{Bounds, Tree, TreeRoot};
 use crate::{Root, StoreError, TREES, TreeId};
 
 /// Passing by a node in memory costs something too, or a piece might have no end.

@@ -5,19 +5,19 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
-use crate::changes;
-use crate::check::{check_pages, walk};
+use crate::checkpoint::index_delta;
 use crate::checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob, Durable};
-use crate::edit::{Edit, Garbage, own};
-use crate::edit_bulk::{SortedKeys, Successor};
-use crate::extent::Extent;
-use crate::meta::BOLT_ENTRY_BYTES;
-use crate::node::Node;
+use crate::file::meta::BOLT_ENTRY_BYTES;
+use crate::file::space::Space;
 use crate::page::PAGE;
+use crate::page::extent::Extent;
 use crate::root::{Generation, Reader, State, View};
-use crate::search::TreeRoot;
-use crate::shrink::{Shrink, ideal_pages};
-use crate::space::Space;
+use crate::shrink::schedule::{Shrink, ideal_pages};
+use crate::tree::check::{check_pages, walk};
+use crate::tree::edit::bulk::{SortedKeys, Successor};
+use crate::tree::edit::{Edit, Garbage, own};
+use crate::tree::node::Node;
+use crate::tree::search::TreeRoot;
 use crate::{Damage, KEY_MAX, Options, StoreError, TREES, TreeId, VALUE_MAX};
 
 /// No store comes near; what is computed with revisions does not overflow below it.
@@ -96,7 +96,7 @@ pub struct Store {
     pub(crate) mvcc: crate::mvcc::Writer,
     pub(crate) newest: crate::mvcc::Noted,
     /// Of the index.
-    noted: changes::Noted,
+    noted: index_delta::Noted,
     /// How far the removal of superseded revisions is.
     pub(crate) removal: crate::mvcc::Removal,
 }
@@ -105,7 +105,7 @@ impl Store {
     /// Opens or makes the store; the newest whole checkpoint is its state.
     /// Errors: Locked, Unsupported, Corrupt when no checkpoint of the file is whole, Io.
     pub fn open(options: Options) -> Result<Store, StoreError> {
-        let opened = crate::open::open(&options)?;
+        let opened = crate::checkpoint::open::open(&options)?;
         for (field, counter) in crate::mvcc::COUNTED.into_iter().zip(opened.meta.counters) {
             if counter > REVISION_MAX {
                 return Err(opened.source.corrupt(opened.durable.slot, field, REVISION_MAX, counter));

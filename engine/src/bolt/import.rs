@@ -14,7 +14,7 @@ use trilith_disk::Disk;
 use super::sort::Sorter;
 use super::{BoltError, BoltFile, CONSISTENT_INDEX, TERM};
 use crate::mvcc::{Indexer, index_record, lift};
-use crate::order::Order;
+use crate::page::order::Order;
 use crate::{BUCKETS, Options, Store, StoreError, TreeId};
 
 /// The least memory that an import uses, in bytes.

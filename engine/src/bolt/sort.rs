@@ -10,8 +10,8 @@ use std::sync::Arc;
 use trilith_disk::{Disk, File, Open};
 
 use super::BoltError;
-use crate::order::Order;
 use crate::page::get_u32;
+use crate::page::order::Order;
 
 /// Size in bytes of the two lengths before the key and value of a record.
 const LENGTHS: usize = 8;

@@ -10,7 +10,7 @@ use trilith_disk::Disk;
 use super::sort::Sorter;
 use super::{BoltError, BoltFile};
 use crate::mvcc::{index_record, indexed};
-use crate::order::Order;
+use crate::page::order::Order;
 
 /// The summary of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]

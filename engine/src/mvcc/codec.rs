@@ -9,7 +9,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::Revision;
-use crate::sums::{PUT_AGAIN, PUT_FIRST, TOMBSTONE, TOMBSTONE_FIRST};
+use crate::tree::sums::{PUT_AGAIN, PUT_FIRST, TOMBSTONE, TOMBSTONE_FIRST};
 
 /// A revision key is main, `_` and sub. That of a tombstone has one more byte, `t`.
 const REVISION_LEN: usize = 8 + 1 + 8;

@@ -24,8 +24,8 @@ use super::hash::CompactionHash;
 use super::obsolete::{CompactionJob, Limit, ObsoleteRevisions, Position};
 use super::read::inconsistent;
 use super::{COMPACT_REVISION, Revision};
-use crate::edit_bulk::{SortedKeys, Successor};
 use crate::root::State;
+use crate::tree::edit::bulk::{SortedKeys, Successor};
 use crate::{Store, StoreError, TreeId, View};
 
 /// The lists of a piece may use one part in this many of the memory for dirty nodes.

@@ -9,7 +9,8 @@ use super::codec::{self, RevisionKey};
 use super::obsolete::is_tombstone;
 use super::read::{inconsistent, parse_index_key};
 use super::{KeyRange, Revision};
-use crate::{Cursor, StoreError, TreeId, View, crc};
+use crate::page::crc;
+use crate::{Cursor, StoreError, TreeId, View};
 
 /// etcd's buckets, sorted by name as in its file.
 pub const BUCKETS: [(&str, TreeId); 10] = [

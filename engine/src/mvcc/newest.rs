@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Revision;
-use crate::map::fetch;
+use crate::file::map::fetch;
 
 /// Entries of a bucket. With the revision of the last change they fill a cache line of 64 bytes.
 const PLACES: usize = 7;

@@ -19,8 +19,8 @@ use super::Revision;
 use super::codec::{self, Live, RevisionKey};
 use super::hash::CompactionHash;
 use super::read::{inconsistent, parse_index_key};
-use crate::edit_bulk::{self, SortedKeys};
 use crate::root::State;
+use crate::tree::edit::bulk::{self, SortedKeys};
 use crate::{Cursor, StoreError, TreeId, View};
 
 /// Up to this many revisions since the last compaction, their keys are looked up one by one. A lookup costs as much
@@ -155,7 +155,7 @@ impl CompactionJob {
         let mut keys = SortedKeys::default();
         history.iter().for_each(|(revision, tombstone)| keys.push(&RevisionKey::new(*revision, *tombstone)));
         let (tree, root) = self.state.tree(TreeId::Key);
-        edit_bulk::touch(&tree, root, &keys)?;
+        bulk::touch(&tree, root, &keys)?;
         Ok(ObsoleteRevisions {
             target: self.target,
             from: self.position,

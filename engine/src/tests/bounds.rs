@@ -8,9 +8,9 @@ use trilith_disk::sim::SimDisk;
 use super::durable::{TempDir, checkpoint};
 use super::fuzz::{Sound, on_disk};
 use super::model::sim_options;
+use crate::file::source::NodeRef;
 use crate::page::{PAGE, PageView};
-use crate::search::{KEY_BOUNDS, Tree};
-use crate::source::NodeRef;
+use crate::tree::search::{KEY_BOUNDS, Tree};
 use crate::{Options, Scrub, Store, StoreError, TreeId};
 
 const TREE: TreeId = TreeId::Auth;

@@ -6,9 +6,9 @@ use trilith_disk::sim::SimDisk;
 use super::durable::checkpoint;
 use super::model::*;
 use super::rng::Rng;
-use crate::edit_bulk::{SortedKeys, touch};
-use crate::order::Order;
 use crate::page::VALUE_INLINE_MAX;
+use crate::page::order::Order;
+use crate::tree::edit::bulk::{SortedKeys, touch};
 use crate::{Store, TreeId};
 
 /// Changes the first byte of a short value, as a compaction does with the oldest remaining entry of a key.

@@ -1,6 +1,7 @@
 //! The tables in `docs/format.md` have the same offsets as the code.
 
-use crate::{extent, meta, page, space};
+use crate::file::{meta, space};
+use crate::page::{self, extent};
 
 #[test]
 fn the_tables_have_the_offsets_of_the_code() {

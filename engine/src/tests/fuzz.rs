@@ -14,13 +14,13 @@ use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_testkit::Rng;
 
-use super::changes::light_checkpoint;
 use super::durable::checkpoint;
+use super::index_delta::light_checkpoint;
 use super::model::{Model, change, sim_options};
 use super::rng;
 use crate::bolt::{BoltError, Export};
-use crate::extent::LONG_BYTES;
-use crate::meta::Meta;
+use crate::file::meta::Meta;
+use crate::page::extent::LONG_BYTES;
 use crate::page::{Link, PAGE, PageView, Place};
 use crate::{KeyRange, Scrub, Store, StoreError, TreeId};
 
@@ -122,7 +122,7 @@ impl Sound {
             |i: usize| usize::from(u16::from_le_bytes(bytes[SLOTS + 6 * i..][..2].try_into().unwrap()));
         for (i, part, long) in page.longs() {
             let key_end = page.key_range(i).0.end;
-            let behind_key = part == crate::extent::Part::Value && page.key_range(i).1;
+            let behind_key = part == crate::page::extent::Part::Value && page.key_range(i).1;
             self.longs.push(LongPart {
                 at: long.extent.page as usize * PAGE + long.at as usize,
                 bytes: long.stored as usize,

@@ -2,25 +2,25 @@
 
 mod bounds;
 mod bulk;
-mod changes;
 mod corruption;
 mod crash;
 mod durable;
+mod fast_puts;
 mod format;
-mod full;
+mod full_disk;
 mod fuzz;
 mod fuzz_write;
-mod longs;
+mod index_delta;
+mod large_values;
 mod memory;
 mod model;
 mod newest;
+mod node_pool;
 mod page;
 pub(crate) mod rng;
 mod scrub;
-mod short_puts;
 mod shrink;
 mod space;
-mod spare;
 mod sums;
 
 pub(crate) use model::{seed, sim_options as model_options};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use trilith_disk::sim::SimDisk;
 
 use super::rng::Rng;
-use crate::order::Order;
+use crate::page::order::Order;
 use crate::{Options, Root, Store, TreeId, View};
 
 /// A key that sorts in an ordinary map as in its tree: the user key, and the revision.

@@ -1,7 +1,7 @@
 //! Edits of a page against a vector, and searches within a page.
 
 use super::rng::Rng;
-use crate::order::Order;
+use crate::page::order::Order;
 use crate::page::*;
 
 fn random_key(rng: &mut Rng, order: Order) -> Vec<u8> {

@@ -9,7 +9,7 @@ use super::durable::{TempDir, checkpoint};
 use super::model::*;
 use super::rng::Rng;
 use crate::page::{PAGE, Place};
-use crate::search::Tree;
+use crate::tree::search::Tree;
 use crate::{Damage, Root, Scrub, Store, StoreError, TreeId};
 
 /// Runs a whole pass over the newest root, in pieces. Returns the number of bytes read.

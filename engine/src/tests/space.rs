@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::rng::Rng;
-use crate::space::*;
+use crate::file::space::*;
 
 #[test]
 fn allocation_takes_the_lowest_free_place() {

@@ -7,12 +7,12 @@ use trilith_disk::sim::SimDisk;
 use super::model::{Model, TREES, change, model_ops, random_key, seed, sim_options};
 use super::rng::Rng;
 use crate::page::Sums;
-use crate::sums::weight;
+use crate::tree::sums::weight;
 use crate::{Store, TreeId, View};
 
 /// Computes the sums from every entry.
 fn scan(view: View<'_>, tree: TreeId, from: Option<&[u8]>, to: Option<&[u8]>, holes: &[Vec<u8>]) -> Sums {
-    let order = crate::order::Order::of(tree);
+    let order = crate::page::order::Order::of(tree);
     let mut sums = Sums::default();
     let mut cursor = view.seek(tree, from.unwrap_or_default()).unwrap();
     while let Some(key) = cursor.key() {
@@ -47,7 +47,7 @@ fn check_interval(rng: &mut Rng, view: View<'_>) {
     let mut cursor = view.seek(tree, from.unwrap_or_default()).unwrap();
     let one_in = 1 + rng.below(200);
     while let Some(key) = cursor.key() {
-        if to.is_some_and(|to| crate::order::Order::of(tree).compare(key, to).is_ge()) {
+        if to.is_some_and(|to| crate::page::order::Order::of(tree).compare(key, to).is_ge()) {
             break;
         }
         if rng.chance(one_in) {

@@ -12,10 +12,10 @@
 
 use std::collections::VecDeque;
 
+use crate::file::space::Room;
 use crate::page::{LEAF_CELL_HEAD, PAGE, SLOT_BYTES, Sums};
-use crate::repack::{FULL, Position, ShrinkPlan, ShrinkScan, Work};
-use crate::search::TreeRoot;
-use crate::space::Room;
+use crate::shrink::scan::{FULL, Position, ShrinkPlan, ShrinkScan, Work};
+use crate::tree::search::TreeRoot;
 use crate::{Store, StoreError};
 
 /// Pages that the file may be longer than needed whatever its length: 2 MiB.

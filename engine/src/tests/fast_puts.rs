@@ -8,7 +8,7 @@ use trilith_disk::sim::SimDisk;
 use super::durable::checkpoint;
 use super::model::*;
 use super::rng::Rng;
-use crate::order::Order;
+use crate::page::order::Order;
 use crate::page::*;
 use crate::{Root, Store, StoreError, TreeId};
 

@@ -8,11 +8,11 @@
 
 use std::ops::{Deref, Range};
 
-use crate::extent::Long;
-use crate::node::Node;
+use crate::file::source::NodeRef;
+use crate::page::extent::Long;
 use crate::page::{CellValue, PageView, Place, Sums, VALUE_INLINE_MAX};
-use crate::search::{Tree, TreeRoot};
-use crate::source::NodeRef;
+use crate::tree::node::Node;
+use crate::tree::search::{Tree, TreeRoot};
 use crate::{StoreError, TreeId, View};
 
 /// The first byte of a value of tree `Index`: what its entry adds to the number of live keys, the entries before it of

@@ -9,13 +9,13 @@
 //! is not held up by them, and they take no notable room beside the pages that they spare. What is not an entry, new or with
 //! another value, cannot be said here: after a removal the index is written.
 
-use crate::check::{Extents, walk_tree};
-use crate::cursor::Cursor;
-use crate::edit::{Edit, Garbage};
-use crate::order::Order;
+use crate::file::source::Source;
+use crate::page::order::Order;
 use crate::page::{LEAF_CELL_HEAD, Link, PAGE, SLOT_BYTES};
-use crate::search::{Tree, TreeRoot};
-use crate::source::Source;
+use crate::tree::check::{Extents, walk_tree};
+use crate::tree::cursor::Cursor;
+use crate::tree::edit::{Edit, Garbage};
+use crate::tree::search::{Tree, TreeRoot};
 use crate::{StoreError, TreeId};
 
 /// A start takes some 150 ms for so many.

@@ -10,15 +10,15 @@
 use std::sync::{Arc, OnceLock};
 
 use crate::TreeId;
-use crate::extent::{Extent, Long, Part, count_in};
-use crate::mark::Mark;
-use crate::memory::{Memory, Taken};
-use crate::order::Order;
+use crate::file::memory::{Memory, Taken};
+use crate::page::extent::{Extent, Long, Part, count_in};
+use crate::page::order::Order;
 use crate::page::{
     CellValue, KEY_INLINE_MAX, Link, PAGE, PageBytes, PageMut, PageView, Place, Sums, VALUE_INLINE_MAX,
     branch_cell_bytes,
 };
-use crate::sheet::{Sheet, Spare};
+use crate::tree::page_buffer::{Sheet, Spare};
+use crate::tree::written_at::Mark;
 
 /// A long key or value in memory.
 #[derive(Debug)]

@@ -4,10 +4,10 @@
 //! parts of two nodes. It decides what stands where; allocating and writing are the caller's.
 
 use crate::StoreError;
-use crate::compress::Compressor;
-use crate::extent::{Extent, Long, Part};
-use crate::node::{Blob, Node};
+use crate::page::compress::Compressor;
+use crate::page::extent::{Extent, Long, Part};
 use crate::page::{PAGE, PageMut, Place};
+use crate::tree::node::{Blob, Node};
 
 /// An extent has no more bytes than this, unless a single value has more: long enough that the empty end of its last page
 /// does not matter, short enough to find room between others and to be written anew when it gets sparse.

@@ -21,8 +21,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use memmap2::{Mmap, MmapOptions};
 use rustix::mm::{MlockFlags, mlock_with};
 
+use crate::file::space::{REGION_PAGES, REGIONS_MAX};
 use crate::page::PAGE;
-use crate::space::{REGION_PAGES, REGIONS_MAX};
 
 const CHUNK_REGIONS: u64 = 8;
 /// An extent lies within a region, so it lies within a chunk.

@@ -5,9 +5,9 @@
 //! whoever reads a whole one compares it with that.) It looks at one page: that its keys lie where those of the pages above it
 //! say is found out by `search.rs`, which came from there. It changes nothing, and reads no other page.
 
-use crate::extent::LONG_BYTES;
-use crate::heads::head_of;
-use crate::order::Order;
+use crate::page::extent::LONG_BYTES;
+use crate::page::heads::head_of;
+use crate::page::order::Order;
 use crate::page::{
     CELLS, CellValue, DEAD, FLAG_LONG_KEY, FLAG_LONG_VALUE, KEY_INLINE_MAX, KEY_PREFIX, KIND, KIND_BRANCH,
     KIND_LEAF, Malformed, ORDER, PAGE, PageView, Place, VALUE_INLINE_MAX, get_u16, slot_at,

@@ -11,13 +11,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::extent::{Extent, Usage};
+use crate::file::source::NodeRef;
+use crate::page::extent::{Extent, Usage};
 use crate::page::{
     HEADER, KEY_INLINE_MAX, LEAF_CELL_HEAD, Link, PAGE, PageView, Place, SLOT_BYTES, VALUE_INLINE_MAX,
 };
 use crate::root::State;
-use crate::search::{Tree, TreeRoot};
-use crate::source::NodeRef;
+use crate::tree::search::{Tree, TreeRoot};
 use crate::{StoreError, TREES, TreeId};
 
 /// What cells may take of a page that is filled on purpose: the next insert should not split it at once.

@@ -1,8 +1,8 @@
 //! A position in a tree, moving both ways.
 
+use crate::file::source::NodeRef;
 use crate::page::CellValue;
-use crate::search::{Bounds, KEY_ORDER, Tree, TreeRoot};
-use crate::source::NodeRef;
+use crate::tree::search::{Bounds, KEY_ORDER, Tree, TreeRoot};
 use crate::{StoreError, Value};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

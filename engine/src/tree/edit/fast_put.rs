@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
-use crate::edit::Edit;
-use crate::node::Node;
+use crate::file::source::NodeRef;
 use crate::page::leaf_cell_bytes;
-use crate::search::{Tree, TreeRoot};
-use crate::source::NodeRef;
+use crate::tree::edit::Edit;
+use crate::tree::node::Node;
+use crate::tree::search::{Tree, TreeRoot};
 use crate::{StoreError, Value};
 
 impl<'s> Edit<'s> {

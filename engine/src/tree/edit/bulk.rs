@@ -11,13 +11,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::StoreError;
-use crate::cursor::Cursor;
-use crate::edit::{Edit, MERGE_BELOW};
-use crate::node::{Child, Node};
-use crate::order::Order;
+use crate::file::source::NodeRef;
+use crate::page::order::Order;
 use crate::page::{CellValue, PAGE, Place};
-use crate::search::{KEY_ORDER, Tree, TreeRoot};
-use crate::source::NodeRef;
+use crate::tree::cursor::Cursor;
+use crate::tree::edit::{Edit, MERGE_BELOW};
+use crate::tree::node::{Child, Node};
+use crate::tree::search::{KEY_ORDER, Tree, TreeRoot};
 
 /// What a leaf counts for beside its keys, in keys: finding it, copying it, and writing it later.
 const LEAF_WORK: usize = 16;

@@ -8,9 +8,9 @@
 
 use std::sync::Arc;
 
-use crate::memory::Memory;
-use crate::node::Node;
+use crate::file::memory::Memory;
 use crate::page::{PAGE, PageBytes, PageMut, PageView};
+use crate::tree::node::Node;
 
 /// So many nodes are kept. A batch gives back about as many as it takes, and larger batches have other costs.
 pub(crate) const SPARE_MAX: usize = 512;

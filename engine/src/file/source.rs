@@ -10,13 +10,13 @@ use std::sync::{Arc, OnceLock};
 
 use trilith_disk::File;
 
-use crate::cache::Cache;
-use crate::damage::Damages;
-use crate::extent::Long;
-use crate::map::{Map, fetch};
-use crate::memory::Memory;
-use crate::node::Node;
+use crate::file::cache::Cache;
+use crate::file::damage::Damages;
+use crate::file::map::{Map, fetch};
+use crate::file::memory::Memory;
+use crate::page::extent::Long;
 use crate::page::{Link, ORDER, PAGE, PageView};
+use crate::tree::node::Node;
 use crate::{Options, StoreError, TreeId, Value};
 
 /// The file grows by a sixteenth, but at least by 256 KiB and at most by 64 MiB.
@@ -356,7 +356,7 @@ impl Source {
         let corrupt = |field, expected, found| {
             Err(self.corrupt(long.extent.page, field, u64::from(expected), u64::from(found)))
         };
-        let Some(value) = crate::compress::decompress(stored, long.len as usize) else {
+        let Some(value) = crate::page::compress::decompress(stored, long.len as usize) else {
             return corrupt("compressed value", long.len, 0);
         };
         match crc32c::crc32c(&value) {

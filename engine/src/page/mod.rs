@@ -10,11 +10,18 @@
 //! Promises: a page that passed [`PageView::validate`] (`valid.rs`) can be read and edited without going outside its bytes.
 //! It never touches another page: long keys and values, and children, are references.
 
+pub(crate) mod compress;
+pub(crate) mod crc;
+pub(crate) mod extent;
+mod heads;
+pub(crate) mod order;
+mod validate;
+
 use std::ops::Range;
 
-use crate::extent::{LEN, LONG_BYTES, Long, Part};
-use crate::heads::head_of;
-use crate::order::{Order, common};
+use crate::page::extent::{LEN, LONG_BYTES, Long, Part};
+use crate::page::heads::head_of;
+use crate::page::order::{Order, common};
 
 /// Bytes of a page.
 pub(crate) const PAGE: usize = 4096;
@@ -145,7 +152,7 @@ impl Sums {
         Sums {
             count: self.count.wrapping_add(next.count),
             bytes: self.bytes.wrapping_add(next.bytes),
-            crc: crate::crc::combine(self.crc, next.crc, next.bytes),
+            crc: crate::page::crc::combine(self.crc, next.crc, next.bytes),
             live: self.live.wrapping_add(next.live),
         }
     }

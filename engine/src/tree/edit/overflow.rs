@@ -8,9 +8,9 @@
 
 use std::sync::Arc;
 
-use crate::edit::Edit;
-use crate::extent::{Extent, Part, Usage, count_in};
-use crate::node::{Blob, Node};
+use crate::page::extent::{Extent, Part, Usage, count_in};
+use crate::tree::edit::Edit;
+use crate::tree::node::{Blob, Node};
 use crate::{StoreError, Value};
 
 /// An extent of so few pages is written anew with what is new if more than an eighth of it is empty: a page that takes one

@@ -10,12 +10,12 @@
 use std::sync::Arc;
 
 use crate::StoreError;
-use crate::edit::Edit;
-use crate::node::{Child, Node};
+use crate::file::source::NodeRef;
 use crate::page::{KEY_INLINE_MAX, PAGE, Place, SLOT_BYTES, branch_cell_bytes};
-use crate::repack::{FULL, Work, unwanted};
-use crate::search::{KEY_ORDER, TreeRoot};
-use crate::source::NodeRef;
+use crate::shrink::scan::{FULL, Work, unwanted};
+use crate::tree::edit::Edit;
+use crate::tree::node::{Child, Node};
+use crate::tree::search::{KEY_ORDER, TreeRoot};
 
 /// How the cells of neighbours will be laid out.
 struct Packing {

@@ -4,16 +4,20 @@
 //! using is noted in the [`Garbage`]. An error leaves the tree with the content it had. It never allocates a
 //! place on disk: that is the checkpoint's.
 
+pub(crate) mod bulk;
+mod fast_put;
+mod overflow;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::extent::Extent;
-use crate::node::{Child, Node, Released};
+use crate::file::source::{NodeRef, Source};
+use crate::page::extent::Extent;
 use crate::page::{CellValue, HEADER, Link, PAGE, Place, SLOT_BYTES, branch_cell_bytes, leaf_cell_bytes};
 use crate::page::{KEY_INLINE_MAX, VALUE_INLINE_MAX};
-use crate::search::{KEY_ORDER, Tree, TreeRoot};
-use crate::sheet::Spare;
-use crate::source::{NodeRef, Source};
+use crate::tree::node::{Child, Node, Released};
+use crate::tree::page_buffer::Spare;
+use crate::tree::search::{KEY_ORDER, Tree, TreeRoot};
 use crate::{StoreError, TreeId};
 
 /// Below this use a node is merged with a sibling, if both together leave room.

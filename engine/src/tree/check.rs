@@ -1,11 +1,11 @@
 //! Walks whole trees and verifies every invariant: the order of keys, bounds, levels, sums, and which pages are
 //! reached. For tests, for the tools, and to rebuild the map of used pages when a part of it is lost.
 
+use crate::file::source::{NodeRef, Source};
+use crate::file::space::{RESERVED_PAGES, Space};
 use crate::page::{CellValue, PAGE, Place, Sums, VALUE_INLINE_MAX};
-use crate::search::{Tree, TreeRoot};
-use crate::source::{NodeRef, Source};
-use crate::space::{RESERVED_PAGES, Space};
-use crate::sums::weight;
+use crate::tree::search::{Tree, TreeRoot};
+use crate::tree::sums::weight;
 use crate::{StoreError, TREES, TreeId};
 
 /// Extents of the file that a walk reached: first page, pages.

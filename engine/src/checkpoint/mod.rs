@@ -21,21 +21,25 @@
 //! Promises: it writes only to places that no checkpoint and no root refers to. The first error that is not a
 //! lack of room stops the store.
 
+pub(crate) mod index_delta;
+pub(crate) mod open;
+mod pack;
+
 use std::sync::Arc;
 
-use crate::changes::{self, Addition, Entries};
-use crate::edit::Gone;
-use crate::edit_bulk::SortedKeys;
-use crate::extent::Extent;
-use crate::meta::Meta;
-use crate::node::Node;
-use crate::pack::Packer;
+use crate::checkpoint::index_delta::{Addition, Entries};
+use crate::checkpoint::pack::Packer;
+use crate::file::meta::Meta;
+use crate::file::source::Source;
+use crate::file::space::{REGION_PAGES, REGIONS_MAX, Space};
+use crate::page::extent::Extent;
 use crate::page::{Link, PAGE, PageMut, Place};
 use crate::root::State;
-use crate::search::TreeRoot;
-use crate::source::Source;
-use crate::space::{REGION_PAGES, REGIONS_MAX, Space};
-use crate::sums;
+use crate::tree::edit::Gone;
+use crate::tree::edit::bulk::SortedKeys;
+use crate::tree::node::Node;
+use crate::tree::search::TreeRoot;
+use crate::tree::sums;
 use crate::{StoreError, TREES, TreeId};
 
 /// Writes are gathered up to this many bytes.
@@ -54,7 +58,7 @@ pub(crate) struct Durable {
     /// The root of the index in the file.
     pub(crate) index: Option<Link>,
     /// What that lacks.
-    pub(crate) changes: Option<changes::Written>,
+    pub(crate) changes: Option<index_delta::Written>,
     /// See [`Meta::bolt_bytes`].
     pub(crate) bolt_bytes: u64,
 }
@@ -122,7 +126,7 @@ pub struct CheckpointDone {
 #[derive(Default)]
 struct Written {
     roots: [Option<Link>; TREES],
-    changes: Option<changes::Written>,
+    changes: Option<index_delta::Written>,
     /// What it gave up of the changes before.
     replaced: Vec<(u64, u32)>,
 }

@@ -10,14 +10,16 @@ use std::sync::Arc;
 
 use trilith_disk::{File, Open};
 
-use crate::changes::{Restored, carry_out};
-use crate::check::{walk, walk_tree};
 use crate::checkpoint::Durable;
-use crate::meta::{Meta, NoMeta};
+use crate::checkpoint::index_delta::{Restored, carry_out};
+use crate::file::meta::{Meta, NoMeta};
+use crate::file::source::Source;
+use crate::file::space::{
+    BITMAP_BYTES, Bitmap, REGION_PAGES, RESERVED_PAGES, Space, bitmap_page, decode_bitmap,
+};
 use crate::page::PAGE;
-use crate::search::{Tree, TreeRoot};
-use crate::source::Source;
-use crate::space::{BITMAP_BYTES, Bitmap, REGION_PAGES, RESERVED_PAGES, Space, bitmap_page, decode_bitmap};
+use crate::tree::check::{walk, walk_tree};
+use crate::tree::search::{Tree, TreeRoot};
 use crate::{Options, StoreError, TreeId};
 
 /// A file that has been opened.

@@ -5,11 +5,11 @@
 
 use std::cmp::Ordering;
 
-use crate::extent::Long;
-use crate::node::Node;
-use crate::order::Order;
+use crate::file::source::{NodeRef, Source};
+use crate::page::extent::Long;
+use crate::page::order::Order;
 use crate::page::{CellValue, LEAF_CELL_HEAD, Link, PAGE, Place, VALUE_INLINE_MAX};
-use crate::source::{NodeRef, Source};
+use crate::tree::node::Node;
 use crate::{StoreError, TreeId, Value};
 
 /// What is wrong where keys do not ascend.

@@ -5,9 +5,9 @@
 //!
 //! Promises: a meta page that decodes is whole. It says nothing of whether the pages it names are.
 
+use crate::file::space::REGIONS_MAX;
 use crate::page::{Link, PAGE, PageBytes, Sums, get_u32, get_u64, put_u32, put_u64};
-use crate::search::TreeRoot;
-use crate::space::REGIONS_MAX;
+use crate::tree::search::TreeRoot;
 use crate::{COUNTERS, TREES, TreeId};
 
 /// The version of everything in the file.

@@ -1,0 +1,12 @@
+//! The store's file as an array of pages: verified reads, the meta page and free space.
+//!
+//! [`source::Source`] is the handle that readers, the writer and checkpoints share. This layer never follows a link
+//! from one page to another.
+
+mod cache;
+pub(crate) mod damage;
+pub(crate) mod map;
+pub(crate) mod memory;
+pub(crate) mod meta;
+pub(crate) mod source;
+pub(crate) mod space;

@@ -1,0 +1,9 @@
+//! Online shrinking of the file, which replaces etcd's blocking defragmentation.
+//!
+//! Allocation takes the lowest free page, and each checkpoint truncates the unused end of the file. So shrinking only
+//! has to rewrite the pages near the end and pack sparse ones. `schedule` decides when, `scan` finds the pages, and
+//! `relocate` makes them dirty.
+
+mod relocate;
+pub(crate) mod scan;
+pub(crate) mod schedule;

@@ -1,0 +1,13 @@
+//! Copy-on-write B+trees.
+//!
+//! A tree mixes clean pages in the file with dirty nodes in memory (`node`). `search`, `cursor` and `sums` read it,
+//! `edit` changes it, and `check` verifies it. Nothing here writes to the file.
+
+pub(crate) mod check;
+pub(crate) mod cursor;
+pub(crate) mod edit;
+pub(crate) mod node;
+mod page_buffer;
+pub(crate) mod search;
+pub(crate) mod sums;
+mod written_at;

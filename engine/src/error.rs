@@ -1,4 +1,4 @@
-//! What can go wrong in the store, with the place where it did.
+//! Errors of the store. Each one names the file, page or entry where it occurred.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,28 +6,28 @@ use std::path::PathBuf;
 /// An error of the store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The disk refused.
+    /// The disk returned an error.
     #[error("{path}: {action}: {source}", path = path.display())]
     Io {
         /// The store's file.
         path: PathBuf,
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
-        /// The disk's answer.
+        /// The error of the disk.
         source: io::Error,
     },
-    /// Bytes on disk are not what was written. Nothing of the page has been used.
+    /// The bytes on disk differ from those written. No data of the page has been used.
     #[error("{path}: page {page}: {field} is {found}, expected {expected}: the file is corrupt", path = path.display())]
     Corrupt {
         /// The store's file.
         path: PathBuf,
         /// The page, or the first page of an extent.
         page: u64,
-        /// The field of it that is wrong.
+        /// The invalid field.
         field: &'static str,
-        /// What it should hold.
+        /// The expected value.
         expected: u64,
-        /// What it holds.
+        /// The value in the file.
         found: u64,
     },
     /// Another process has the file open.
@@ -43,9 +43,9 @@ pub enum StoreError {
         path: PathBuf,
         /// The field of the meta page.
         field: &'static str,
-        /// What this version reads.
+        /// The value that this version supports.
         expected: u64,
-        /// What the file has.
+        /// The value in the file.
         found: u64,
     },
     /// A key or a value is longer than the store can hold.
@@ -53,12 +53,12 @@ pub enum StoreError {
     TooLong {
         /// "key" or "value".
         what: &'static str,
-        /// Its bytes.
+        /// Its length in bytes.
         len: usize,
         /// The limit, in bytes.
         max: usize,
     },
-    /// The file has its greatest size.
+    /// The file has reached the maximum size of the format.
     #[error("{path}: the store has its greatest size, {max} bytes", path = path.display())]
     Full {
         /// The store's file.
@@ -74,8 +74,8 @@ pub enum StoreError {
         /// The first error.
         reason: String,
     },
-    /// Trees that change together disagree, or an entry is not what belongs into its tree, though the pages are as
-    /// they were written. The text names the tree and the entry.
+    /// The pages are intact, but related trees disagree, or an entry is malformed. The text names the tree and the
+    /// entry.
     #[error("the store is inconsistent: {0}")]
     Inconsistent(String),
     /// The revision has been compacted.
@@ -87,7 +87,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether there was no room: on the disk, for this user, or in the format.
+    /// Whether space ran out: on the disk, in the user's quota, or in the file format.
     pub fn is_no_space(&self) -> bool {
         match self {
             StoreError::Io { source, .. } => trilith_disk::is_no_space(source),

@@ -1,12 +1,25 @@
-//! The storage engine: copy-on-write B+trees under one published root, and MVCC on top.
+//! The storage engine: copy-on-write B+trees under one published root, with MVCC on top.
 //!
-//! The store is a set of trees ([`TreeId`]). The single writer ([`Store`]) changes them and publishes a new root
-//! once per batch; readers ([`Reader`], [`Root`], [`View`]) read from a root and lock nothing. A checkpoint writes
-//! what is new to the file, beside the running writer. `docs/format.md` has every byte of that file.
+//! The store is a set of trees ([`TreeId`]). The single writer ([`Store`]) changes them and publishes a new root once
+//! per batch. Readers ([`Reader`], [`Root`], [`View`]) read from a root without locks. A checkpoint writes the dirty
+//! nodes to the file while the writer continues. `docs/format.md` specifies that file.
 //!
-//! Promises: what a root holds never changes; a checkpoint is durable as a whole or not at all; no byte of the file
-//! is used before its checksum has been verified. It must never know of raft or of gRPC: an applied index is a
-//! number that it keeps.
+//! Invariants:
+//! - The content of a root never changes.
+//! - A checkpoint is atomic.
+//! - No byte of the file is used before its checksum is verified.
+//! - The engine knows neither raft nor gRPC: the applied index is just a number that it stores.
+//!
+//! The modules form layers. Each imports only from those listed before it:
+//! - `error`, `options`, `tree_id`: basic types.
+//! - `page`: the layout of a page.
+//! - `file`: verified reads, the meta page and free space.
+//! - `tree`: B+tree searches and edits.
+//! - `mvcc_state`, `root`: what the writer and its readers hold in memory.
+//! - `checkpoint`, `shrink`, `scrub`: background work.
+//! - `store`: the writer.
+//! - `mvcc`: etcd's revisions.
+//! - `bolt`: etcd's file format.
 
 pub mod bolt;
 mod checkpoint;
@@ -38,7 +51,7 @@ pub use shrink::scan::{ShrinkPlan, ShrinkScan};
 pub use store::Store;
 pub use tree::cursor::Cursor;
 
-/// How many numbers belong to a root beside its trees ([`View::counter`]).
+/// The number of counters that a root has in addition to its trees (`View::counter`).
 pub const COUNTERS: usize = 16;
 /// Longest key, in bytes.
 pub const KEY_MAX: usize = 64 << 20;
@@ -46,15 +59,15 @@ pub const KEY_MAX: usize = 64 << 20;
 pub const VALUE_MAX: usize = 64 << 20;
 const TREES: usize = 12;
 
-/// The trees under the root. All but Index and LeaseKey are etcd's buckets, byte for byte.
+/// The trees of a store. All but `Index`, `LeaseKey` and `IndexDelta` are etcd's buckets, byte for byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum TreeId {
     /// Revisions: etcd's bucket `key`.
     Key = 0,
-    /// Ours: user key then revision (8 + 4 bytes, big endian), ordered by key and then by revision.
+    /// The revisions of each user key. A key is the user key followed by a revision (8 + 4 bytes, big endian).
     Index = 1,
-    /// Ours: lease id (8 bytes, big endian) then user key: what is attached to a lease.
+    /// Lease attachments. A key is a lease id (8 bytes, big endian) followed by a user key.
     LeaseKey = 2,
     /// etcd's bucket `meta`.
     Meta = 3,
@@ -74,7 +87,7 @@ pub enum TreeId {
     MembersRemoved = 10,
     /// etcd's bucket `cluster`.
     Cluster = 11,
-    /// Ours, in the file only: what the index there lacks. No root has it.
+    /// The entries that the index on disk lacks. It exists only in the file, never in a root.
     IndexChanges = 12,
 }
 
@@ -100,7 +113,7 @@ impl TreeId {
         TreeId::Cluster,
     ];
 
-    /// Its name: of a bucket of etcd, or our own.
+    /// The name for messages. For one of etcd's buckets, it is the bucket's name.
     pub fn name(self) -> &'static str {
         match self {
             TreeId::Key => "key",
@@ -125,13 +138,13 @@ impl TreeId {
 pub struct Options {
     /// The store's file.
     pub path: PathBuf,
-    /// Where it lives.
+    /// The disk that holds the file.
     pub disk: Arc<dyn Disk>,
-    /// Read clean pages through a memory map; else through pread and a bounded cache (always so on a simulated disk).
+    /// Whether to read clean pages through a memory map. Otherwise, and always on a simulated disk, they are read
+    /// with pread into a bounded cache.
     pub map: bool,
-    /// A checkpoint is due when dirty nodes hold this many bytes. The cache of a file that is not mapped holds as
-    /// many.
+    /// A checkpoint is due when dirty nodes take this many bytes. Also the capacity of the cache.
     pub dirty_bytes_max: usize,
-    /// Store long values compressed where that pays.
+    /// Whether to compress large values where that saves space.
     pub compress: bool,
 }

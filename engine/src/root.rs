@@ -1,7 +1,7 @@
-//! The published root, and what reads from one.
+//! Published roots: the immutable snapshots that readers use.
 //!
-//! Promises: taking a root locks nothing and waits for nobody. A root keeps its pages: those in memory by its
-//! references, those on disk by its pin on the generation, which keeps the checkpoint from reusing them.
+//! Taking a root is lock-free. A root keeps its dirty nodes alive by reference counts. It pins its pages on disk
+//! through its generation, which keeps checkpoints from reusing them.
 
 use std::sync::Arc;
 
@@ -14,23 +14,23 @@ use crate::tree::cursor::Cursor;
 use crate::tree::search::{Tree, TreeRoot};
 use crate::{COUNTERS, StoreError, TREES, TreeId};
 
-/// Held by every root of the time between two checkpoints: what it refers to in the file is among the pages that the first of
-/// them uses.
+/// The pages of one checkpoint, pinned by every root published before the next. Such a root refers to no other pages
+/// in the file.
 #[derive(Debug)]
 pub(crate) struct Generation(pub(crate) InUse);
 
-/// Everything that a root is.
+/// The content of a root.
 #[derive(Debug, Clone)]
 pub(crate) struct State {
     pub(crate) trees: [TreeRoot; TREES],
     pub(crate) counters: [u64; COUNTERS],
     pub(crate) applied: (u64, u64),
-    /// The batch that ended with publishing this state; for the writer's own state, the one being built.
+    /// The batch that published this state. In the writer's own state, the current batch.
     pub(crate) batch: u64,
     pub(crate) generation: Arc<Generation>,
-    /// Of the last compactions that this process has seen to their ends.
+    /// The hashes of the last compactions that finished in this process.
     pub(crate) hashes: Arc<[CompactionHash]>,
-    /// A short way to the newest versions of keys. None for the writer's own state, which is ahead of it.
+    /// The cache of newest revisions. None in the writer's own state, which is ahead of the cache.
     pub(crate) newest: Option<Arc<Newest>>,
     pub(crate) source: Arc<Source>,
 }
@@ -41,12 +41,12 @@ impl State {
     }
 }
 
-/// A published root: cheap to clone, keeps its pages for as long as it lives, locks nothing. Send + Sync.
+/// A published root. It is cheap to clone, takes no locks, and pins its pages while it lives.
 #[derive(Debug, Clone)]
 pub struct Root(pub(crate) Arc<State>);
 
 impl Root {
-    /// What it holds, to read from.
+    /// Returns a view for reading.
     pub fn view(&self) -> View<'_> {
         View { state: &self.0 }
     }
@@ -68,7 +68,7 @@ impl Reader {
     }
 }
 
-/// Something to read from: a published root, or the writer's own unpublished state.
+/// Read access to a published root, or to the writer's own unpublished state.
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
     pub(crate) state: &'a State,
@@ -81,7 +81,7 @@ impl<'a> View<'a> {
         tree.get(root, key)
     }
 
-    /// Bytes of the value of a key, without reading a long one. Errors: Io, Corrupt.
+    /// The length of a key's value, without reading a large one. Errors: Io, Corrupt.
     pub fn value_len(&self, tree: TreeId, key: &[u8]) -> Result<Option<usize>, StoreError> {
         let (tree, root) = self.state.tree(tree);
         tree.value_len(root, key)
@@ -105,7 +105,7 @@ impl<'a> View<'a> {
         Cursor::last(tree, root)
     }
 
-    /// One of the [`COUNTERS`] numbers that belong to the root; 0 before it is set.
+    /// One of the root's [`COUNTERS`] counters; 0 until it is set.
     pub fn counter(&self, slot: usize) -> u64 {
         self.state.counters[slot]
     }

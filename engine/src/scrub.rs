@@ -1,14 +1,14 @@
-//! The scrub: reads what lies on the disk, page by page, and compares it with what its referrers know of it.
+//! The scrub: rereads every tree page and overflow extent from the disk to find latent damage.
 //!
-//! Readers verify a page when they first touch it, and trust it from then on; pages that nobody reads are verified by
-//! nobody. The scrub reads each page of each tree from the file, with its extents, however often it was verified; that its
-//! keys lie where those above it say is a part of that. It works in pieces: each takes a root, holds it for one piece only,
-//! and goes on by key where the last one ended, so pages that are written meanwhile are no matter. It reads on past damage.
-//! Meta pages and bitmaps are not its business: they are written over while it runs, have checksums of their own, and
-//! opening can do without the newest.
+//! Readers verify a page only on first use, and never verify pages that they do not need. The scrub bypasses all
+//! caches and checks checksums, structure and key bounds. It continues past damage, and makes readers verify a
+//! damaged page again. It changes nothing and uses no clock.
 //!
-//! Promises: what it reports is damaged: the root that it reads from keeps the pages from being written. After a
-//! finding no reader trusts the page any more. It never changes a byte and keeps no time.
+//! It works in pieces. Each piece holds a root, whose pages cannot be overwritten, so every finding is real damage.
+//! The next piece resumes by key in a newer root.
+//!
+//! Meta pages and bitmaps are skipped. Checkpoints overwrite them during a pass, they have their own checksums, and
+//! opening can recover without the newest ones.
 
 use crate::file::source::NodeRef;
 use crate::page::extent::Extent;
@@ -16,23 +16,23 @@ use crate::page::{Link, PAGE, Place};
 use crate::tree::search::{Bounds, Tree, TreeRoot};
 use crate::{Root, StoreError, TREES, TreeId};
 
-/// Passing by a node in memory costs something too, or a piece might have no end.
+/// The cost of visiting a node, in bytes of the budget. It bounds a piece that meets only dirty nodes.
 const NODE_BYTES: u64 = 64;
 
-/// A walk over the whole store, for ever: a pass ends where the next begins.
+/// The position of the scrub. After a pass over all trees it starts again.
 #[derive(Debug, Clone, Default)]
 pub struct Scrub {
     tree: usize,
-    /// Where in the tree it goes on.
+    /// The key at which the next piece resumes.
     from: Vec<u8>,
 }
 
-/// What one piece came to.
+/// The result of one piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScrubPiece {
     /// Bytes read from the file.
     pub bytes: u64,
-    /// Whether a pass ended: everything has been read since it began.
+    /// Whether this piece completed a pass over all trees.
     pub ended_pass: bool,
 }
 
@@ -41,15 +41,15 @@ struct Walk<'a> {
     read: u64,
     cost: u64,
     cost_max: u64,
-    /// The branches above the node in hand, and which child of each it is below.
+    /// The ancestors of the current node, each with the index of the child taken.
     path: Vec<(NodeRef<'a>, usize)>,
     /// Set when the piece ends in the middle of a tree.
     next: Option<Vec<u8>>,
 }
 
 impl Scrub {
-    /// Reads about so many bytes of the file as the root refers to it. Blocks: not for the writer's thread.
-    /// What is damaged is kept for `Store::take_damage`.
+    /// Scrubs about `bytes` bytes of the root's pages. Blocks, so it must not run on the writer's thread.
+    /// `Store::take_damage` returns the findings.
     pub fn run(&mut self, root: &Root, bytes: u64) -> ScrubPiece {
         let state = &root.0;
         if self.tree == 0 && self.from.is_empty() {
@@ -86,7 +86,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// A page, or a node in memory, with all below it from a key on. The parent: which child of it this is.
+    /// Scrubs a subtree from the key `from` on. `parent` has the parent node and the subtree's index in it.
     fn place(&mut self, place: Place<Link>, parent: Option<(&NodeRef<'a>, usize)>, from: &[u8]) {
         match (place, parent) {
             (Place::Disk(link), _) => {
@@ -129,7 +129,7 @@ impl<'a> Walk<'a> {
             return;
         }
         let order = self.tree.order();
-        // Separators that cannot be read are damage that has been noted, and are passed over.
+        // Skips unreadable separators. Their damage is already recorded.
         let first = self.tree.covering(node, from).unwrap_or_else(|_| {
             let leads =
                 |i: &usize| self.tree.key(node, *i).is_ok_and(|key| order.compare(&key, from).is_le());

@@ -1,4 +1,8 @@
-//! The single writer.
+//! The single writer: edits the trees, publishes roots, and starts and finishes background jobs.
+//!
+//! Changes accumulate in a *batch*, which [`Store::publish`] makes visible atomically. They become durable with the
+//! next checkpoint. Checkpoints and shrink scans are jobs: the store creates one, the caller runs it on another
+//! thread, and the store takes its result. The store itself starts no threads and uses no clock.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -20,7 +24,7 @@ use crate::tree::node::Node;
 use crate::tree::search::TreeRoot;
 use crate::{Damage, KEY_MAX, Options, StoreError, TREES, TreeId, VALUE_MAX};
 
-/// No store comes near; what is computed with revisions does not overflow below it.
+/// The highest valid revision. No store reaches it, and arithmetic on revisions cannot overflow below it.
 const REVISION_MAX: u64 = 1 << 62;
 /// How many written nodes each batch frees: about 20 us.
 const FREED_PER_BATCH: usize = 64;
@@ -28,7 +32,7 @@ const FREED_PER_BATCH: usize = 64;
 /// Two meta pages, the list of free pages and the root of a bbolt file.
 const BOLT_EMPTY_BYTES: u64 = 4 * PAGE as u64;
 
-/// The part of the memory for dirty nodes that those of the index may keep over a checkpoint.
+/// A light checkpoint requires that dirty index nodes take at most the dirty budget divided by this.
 const INDEX_PART: usize = 2;
 
 /// Pages that a checkpoint gave up.
@@ -63,12 +67,12 @@ pub struct Store {
     changed: bool,
     /// Whether the published root has nodes that a finished checkpoint wrote: the next one must not freeze it.
     relinked: bool,
-    /// What the batch being built stopped using; and the published batches since the last checkpoint froze a root.
+    /// The garbage of the current batch, and that of the batches published since the last checkpoint began.
     batch_garbage: Garbage,
     garbage: Garbage,
     /// The running checkpoint froze the root of this batch.
     frozen: Option<u64>,
-    /// The map of the file; the running checkpoint has it.
+    /// The space manager. None while a checkpoint has it.
     space: Option<Space>,
     durable: Durable,
     next_checkpoint: u64,
@@ -78,32 +82,30 @@ pub struct Store {
     generations: Vec<Kept>,
     /// Nodes that the last checkpoint wrote: freed a few at a time, since there may be very many.
     retired: Vec<Arc<Node>>,
-    /// The last checkpoint was abandoned for lack of room.
+    /// Whether the last checkpoint was abandoned for lack of space.
     no_space: bool,
     high_water: u64,
     used_pages: u64,
-    /// What was inserted into etcd's buckets since the last checkpoint began, in bytes of a bbolt file; and before
-    /// that, as long as that checkpoint is not durable.
+    /// Inserts into etcd's buckets, in bytes of a bbolt file: those since the last checkpoint began, and earlier ones
+    /// that are not durable yet.
     inserted_bytes: [u64; 2],
-    /// Memory taken when the running checkpoint began, or the first of those that found no room.
+    /// The memory in use when the running checkpoint began. Retries on a full disk keep the first value.
     memory_at_begin: usize,
-    /// Of each tree.
+    /// The size of the dirty nodes of each tree.
     dirty_bytes: [usize; TREES],
     pub(crate) dirty_bytes_max: usize,
     compress: bool,
     pub(crate) shrink: Shrink,
-    /// What MVCC keeps between transactions.
     pub(crate) mvcc: crate::mvcc::Writer,
     pub(crate) newest: crate::mvcc::Noted,
-    /// Of the index.
     noted: index_delta::Noted,
-    /// How far the removal of superseded revisions is.
     pub(crate) removal: crate::mvcc::Removal,
 }
 
 impl Store {
-    /// Opens or makes the store; the newest whole checkpoint is its state.
-    /// Errors: Locked, Unsupported, Corrupt when no checkpoint of the file is whole, Io.
+    /// Opens the store at its newest intact checkpoint, or creates it.
+    ///
+    /// Errors: Locked, Unsupported, Io; Corrupt if no checkpoint is intact.
     pub fn open(options: Options) -> Result<Store, StoreError> {
         let opened = crate::checkpoint::open::open(&options)?;
         for (field, counter) in crate::mvcc::COUNTED.into_iter().zip(opened.meta.counters) {
@@ -111,7 +113,7 @@ impl Store {
                 return Err(opened.source.corrupt(opened.durable.slot, field, REVISION_MAX, counter));
             }
         }
-        // What kept an older checkpoint from being taken is no part of this one.
+        // Damage in a rejected checkpoint does not affect the one that was opened.
         opened.source.damages().take();
         opened.source.damages().forget();
         let generation = Arc::new(Generation(opened.space.in_use()));
@@ -166,7 +168,7 @@ impl Store {
         Reader(self.published.clone())
     }
 
-    /// Reads a mapped file into memory, and keeps it there until the store is dropped, with all that it grows by.
+    /// Locks a mapped file in memory until the store is dropped, including future growth.
     ///
     /// # Errors
     /// The process may not lock that much.
@@ -174,8 +176,7 @@ impl Store {
         self.state.source.lock_in_memory()
     }
 
-    /// From now on the readers of another store read this one, beginning with what is published here; roots that they
-    /// have taken stay as they are.
+    /// Redirects the readers of another store to this one. Roots that they already hold stay valid.
     pub fn publish_to(&mut self, readers: &Reader) {
         readers.0.store(self.published.load_full());
         self.published = readers.0.clone();
@@ -190,13 +191,13 @@ impl Store {
         &self.state
     }
 
-    /// Keeps what a compaction that has ended found.
+    /// Keeps the hash of a finished compaction.
     pub(crate) fn keep_hash(&mut self, hash: crate::mvcc::CompactionHash) {
         self.state.hashes = crate::mvcc::with_hash(&self.state.hashes, hash);
         self.changed = true;
     }
 
-    /// What readers see.
+    /// The state that readers see.
     pub(crate) fn published(&self) -> Arc<State> {
         self.published.load_full()
     }
@@ -213,7 +214,7 @@ impl Store {
         (edit, &mut self.state.trees[tree as usize])
     }
 
-    /// Inserts or replaces. Errors: TooLong, Io, Corrupt, Stopped; the tree is then as it was.
+    /// Inserts or replaces an entry. Errors: TooLong, Io, Corrupt, Stopped; the tree is then unchanged.
     pub fn insert(&mut self, tree: TreeId, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         self.may_insert(key.len(), value.len())?;
         let (mut edit, root) = self.edit(tree);
@@ -222,7 +223,7 @@ impl Store {
         Ok(())
     }
 
-    /// An entry was inserted.
+    /// Records an insert in the index delta, or in the size estimate.
     fn note(&mut self, tree: TreeId, key: &[u8], value: &[u8]) {
         if tree == TreeId::Index {
             self.noted.note(key, value);
@@ -231,7 +232,7 @@ impl Store {
         }
     }
 
-    /// The same, quicker if the key is greater than all others. Errors: as of `insert`.
+    /// Like [`Store::insert`], but faster if the key is the greatest in the tree.
     pub(crate) fn append(&mut self, tree: TreeId, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         self.may_insert(key.len(), value.len())?;
         let (mut edit, root) = self.edit(tree);
@@ -242,9 +243,8 @@ impl Store {
         Ok(())
     }
 
-    /// Inserts an entry whose value depends on the one before it, if that is a matter of one leaf: `decide` gets key
-    /// and value of that one, and writes the value into `value`. None: nothing has changed. Errors: as of `insert`,
-    /// and those of `decide`.
+    /// Inserts an entry whose value depends on its predecessor: see [`Edit::insert_after`]. Errors: those of `insert`
+    /// and of `decide`.
     pub(crate) fn insert_behind<T>(
         &mut self,
         tree: TreeId,
@@ -271,7 +271,7 @@ impl Store {
         Ok(())
     }
 
-    /// Whether the key was there; it is gone now. Errors: Io, Corrupt, Stopped; the tree is then as it was.
+    /// Removes a key. Returns whether it existed. Errors: Io, Corrupt, Stopped; the tree is then unchanged.
     pub fn remove(&mut self, tree: TreeId, key: &[u8]) -> Result<bool, StoreError> {
         self.state.source.check_running()?;
         if self.view().get(tree, key)?.is_none() {
@@ -289,7 +289,7 @@ impl Store {
         }
     }
 
-    /// Removes all entries of a tree that has few. Errors: as those of `remove`; a part may be gone by then.
+    /// Removes all entries of a small tree. Errors: those of `remove`; some entries may be gone by then.
     pub fn clear(&mut self, tree: TreeId) -> Result<(), StoreError> {
         loop {
             let first = self.view().seek(tree, b"")?.key().map(<[u8]>::to_vec);
@@ -298,9 +298,8 @@ impl Store {
         }
     }
 
-    /// Removes those keys of the list that the tree holds, from `from` on, until the list or the work allowed is at
-    /// its end; where it stopped. What follows a removed entry and has its stem gets the value that `successor` says.
-    /// Errors: Io, Corrupt, Stopped; a part may be gone by then.
+    /// Removes a sorted list of keys: see [`Edit::remove_sorted`]. Errors: Io, Corrupt, Stopped; some keys may be
+    /// gone by then.
     pub(crate) fn remove_sorted(
         &mut self,
         tree: TreeId,
@@ -326,7 +325,7 @@ impl Store {
         self.state.applied
     }
 
-    /// Sets one of the [`COUNTERS`] numbers that belong to the root: `View::counter` reads it.
+    /// Sets one of the root's counters, which [`View::counter`] reads.
     pub fn set_counter(&mut self, slot: usize, value: u64) {
         self.state.counters[slot] = value;
         self.changed = true;
@@ -342,13 +341,13 @@ impl Store {
         self.published.store(Arc::new(State { newest, ..self.state.clone() }));
         self.relinked = false;
         self.free_retired();
-        // After those: what the batch replaced is in the processor's caches, and is used again first.
+        // Recycled last and so reused first: the nodes that this batch replaced are still in the CPU cache.
         self.garbage.publish(&mut self.batch_garbage, self.frozen);
         self.state.batch += 1;
         self.changed = false;
     }
 
-    /// Frees some nodes that a checkpoint wrote, and as many as it takes to have bytes for the next batch.
+    /// Frees some nodes that a checkpoint wrote, and at least enough to refill the pool for the next batch.
     fn free_retired(&mut self) {
         let spare = &mut self.batch_garbage.spare;
         for freed in 0.. {
@@ -370,14 +369,14 @@ impl Store {
         self.dirty_bytes.iter().sum()
     }
 
-    /// Bytes that nodes take in memory, with the long keys and values beside them: dirty ones, those that a checkpoint
-    /// is writing or has written and that are not freed yet, and those that only readers' roots still hold.
+    /// The memory of all nodes and their large keys and values: dirty ones, written ones that are not freed yet, and
+    /// those that only old roots hold.
     pub fn memory_bytes(&self) -> usize {
         self.state.source.memory().bytes()
     }
 
-    /// What a checkpoint that is running, or found no room, has been joined by in memory since it began. None
-    /// when there is none: then what is in memory is not about to be freed.
+    /// The growth in memory since the running checkpoint began, or one that was abandoned on a full disk. None if
+    /// there is no such checkpoint, so that no memory is about to be freed.
     pub fn memory_since_checkpoint(&self) -> Option<usize> {
         let waits = self.frozen.is_some() || self.no_space;
         waits.then(|| self.memory_bytes().saturating_sub(self.memory_at_begin))
@@ -388,16 +387,18 @@ impl Store {
         self.frozen.is_none() && self.dirty_bytes() >= self.dirty_bytes_max
     }
 
-    /// Freezes the published root for writing out. None while one is running, when one has been finished and nothing
-    /// published since, and after an error. The job may run
-    /// on any thread; the writer goes on meanwhile and hands the outcome to `finish_checkpoint`. (A job that is
-    /// dropped instead of run, or fails, was the last until the store is opened again.)
+    /// Freezes the published root for a checkpoint. The job may run on any thread while the writer continues. Its
+    /// result goes to [`Store::finish_checkpoint`]. If the job fails or is dropped, no other checkpoint can begin
+    /// until the store is reopened.
+    ///
+    /// Returns None while a checkpoint is running, if nothing was published since the last one finished, or if the
+    /// store has stopped.
     pub fn begin_checkpoint(&mut self) -> Option<CheckpointJob> {
         self.begin(false)
     }
 
-    /// The same, of a checkpoint that need not write the index where it is less to write what is new in it; the next
-    /// start has to carry that out. What the index has in memory stays there.
+    /// Like [`Store::begin_checkpoint`], but writes an index delta instead of the index if that is cheaper. The dirty
+    /// index nodes then stay in memory.
     pub fn begin_light_checkpoint(&mut self) -> Option<CheckpointJob> {
         let index_bytes = self.dirty_bytes[TreeId::Index as usize];
         let bounded = index_bytes <= self.dirty_bytes_max / INDEX_PART;
@@ -466,10 +467,10 @@ impl Store {
         }
     }
 
-    /// Takes note of a durable checkpoint: dirty nodes become clean, pages become free one checkpoint later.
+    /// Completes a checkpoint: the written nodes become clean. Freed pages can be reused one checkpoint later.
     ///
-    /// Errors: of the kind `StoreError::is_no_space`, when it was abandoned: what was dirty still is, and the next
-    /// checkpoint tries again. Until one succeeds every change stays in memory: the caller's to bound.
+    /// Errors: one with [`StoreError::is_no_space`] if the checkpoint was abandoned. The nodes then stay dirty until
+    /// a later checkpoint succeeds, and the caller must bound their memory.
     pub fn finish_checkpoint(&mut self, mut done: CheckpointDone) -> Result<CheckpointInfo, StoreError> {
         assert_eq!(self.frozen, Some(done.state.batch), "the outcome of the running checkpoint");
         self.frozen = None;
@@ -483,7 +484,7 @@ impl Store {
                 self.space = Some(done.space);
                 self.garbage.extents.append(&mut done.freed);
                 self.noted.put_back(done.noted);
-                // No checkpoint will write what roots before the next one held.
+                // No later checkpoint writes nodes that were already replaced.
                 self.retired.append(&mut self.garbage.nodes);
                 self.retire(&done.state);
                 return Err(error);
@@ -498,7 +499,7 @@ impl Store {
         let mut orphans = HashMap::new();
         self.garbage.resolve(&mut orphans);
         self.batch_garbage.resolve(&mut orphans);
-        // Nodes of an index that was not written: no checkpoint will.
+        // The remaining ones are replaced index nodes that a light checkpoint skipped.
         self.retired.append(&mut self.garbage.nodes);
         let mut relink =
             Relink { batch: self.state.batch, garbage: &mut self.batch_garbage, orphans: &mut orphans };
@@ -515,7 +516,7 @@ impl Store {
         self.retire(&done.state);
         drop(done.state);
         self.relinked = true;
-        // Between batches readers get the clean nodes at once, so that the written ones can go.
+        // Between batches, publishes the clean pages at once, so that the written nodes can be freed.
         if !self.changed {
             self.changed = true;
             self.publish();
@@ -523,7 +524,7 @@ impl Store {
         Ok(self.durable.info())
     }
 
-    /// The nodes of a root that was frozen are freed a few at a time.
+    /// Queues the nodes of a frozen root, to be freed a few at a time.
     fn retire(&mut self, frozen: &State) {
         for root in &frozen.trees {
             if let TreeRoot::Memory(node) = root {
@@ -532,22 +533,22 @@ impl Store {
         }
     }
 
-    /// Whether the last checkpoint found no room on the disk. Nothing is lost by that; the next one tries again.
+    /// Whether the last checkpoint was abandoned on a full disk. No data is lost, and the next one tries again.
     pub fn no_space(&self) -> bool {
         self.no_space
     }
 
-    /// What the newest durable checkpoint and the one before it hold.
+    /// The raft positions of the two newest durable checkpoints.
     pub fn checkpoint_info(&self) -> CheckpointInfo {
         self.durable.info()
     }
 
-    /// Number of the newest durable checkpoint; they ascend.
+    /// The number of the newest durable checkpoint.
     pub fn checkpoint_number(&self) -> u64 {
         self.durable.checkpoint
     }
 
-    /// What readers and the scrub found damaged since the last call. Cheap when there is nothing.
+    /// Returns the damage that readers and the scrub have found since the last call. Cheap if there is none.
     pub fn take_damage(&self) -> Vec<Damage> {
         self.state.source.damages().take()
     }
@@ -577,19 +578,18 @@ impl Store {
         self.high_water * PAGE as u64
     }
 
-    /// What a bbolt file with the same content takes at least; what was removed since the last checkpoint is counted
-    /// still.
+    /// The minimum size of a bbolt file with the same content. Entries removed since the last checkpoint still count.
     pub fn bolt_size_bytes(&self) -> u64 {
         let bytes = self.durable.bolt_bytes + self.inserted_bytes.iter().sum::<u64>();
         BOLT_EMPTY_BYTES + bytes.next_multiple_of(PAGE as u64)
     }
 
-    /// Bytes of the file that only readers of old roots need: of each no more than it refers to.
+    /// The size of the pages that only old roots pin.
     pub fn kept_for_readers_bytes(&self) -> u64 {
         self.generations.iter().map(|kept| kept.pages * PAGE as u64).sum()
     }
 
-    /// The same without free pages.
+    /// Like [`Store::size_bytes`], but counts only used pages.
     pub fn size_in_use_bytes(&self) -> u64 {
         self.used_pages * PAGE as u64
     }
@@ -607,7 +607,7 @@ impl Store {
         self.space.as_ref().is_some_and(|space| space.touched_bitmaps(0).next().is_some())
     }
 
-    /// Whether the newest meta page that is whole was taken; until the next checkpoint begins.
+    /// Whether the newest intact meta page was opened. Valid until the next checkpoint begins.
     pub(crate) fn took_the_newest(&self) -> bool {
         self.next_checkpoint == self.durable.checkpoint + 1
     }
@@ -642,17 +642,17 @@ impl Store {
     }
 }
 
-/// Puts links and references in place of what a checkpoint wrote.
+/// Replaces the nodes and blobs that a checkpoint has written with references to the file.
 struct Relink<'r> {
     batch: u64,
     garbage: &'r mut Garbage,
-    /// Extents that were written with nodes that have been replaced since. A copy of such a node may take its extents
-    /// over, but an extent belongs to one node: the first comes, and another keeps its parts in memory.
+    /// Extents written for nodes that have since been replaced. A copy of such a node may take one over. An extent
+    /// has one owner, so the first copy wins, and the others keep their values in memory.
     orphans: &'r mut HashMap<Extent, u8>,
 }
 
 impl Relink<'_> {
-    /// Bytes of the nodes that are still dirty.
+    /// Relinks a tree. Returns the size of the nodes that are still dirty.
     fn root(&mut self, root: &mut TreeRoot) -> usize {
         let TreeRoot::Memory(node) = root else { return 0 };
         match node.written.get() {

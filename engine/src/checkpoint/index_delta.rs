@@ -1,13 +1,13 @@
-//! What the index on disk lacks.
+//! The index delta: index entries that a checkpoint appends to a separate tree instead of rewriting the index.
 //!
-//! Puts to random keys change nearly every leaf of the index from one checkpoint to the next, each by an entry or two. So
-//! a checkpoint may leave the index in the file as it is, and add the entries that are new since the checkpoint before to
-//! a tree of their own, which nobody reads but the next start: that carries them out in memory. Each checkpoint adds a
-//! *run*, in the order of the index, behind those that are there, so that it writes hardly more than what is new.
+//! Between two checkpoints, puts to random keys change nearly every leaf of the index, each by an entry or two. A
+//! *light* checkpoint therefore leaves the index on disk as it is. It appends the new entries to the delta as one
+//! sorted *segment*. Only the next start reads the delta, and replays it in memory.
 //!
-//! Promises: the index on disk with these changes is the index that was frozen; there are so many at most that a start
-//! is not held up by them, and they take no notable room beside the pages that they spare. What is not an entry, new or with
-//! another value, cannot be said here: after a removal the index is written.
+//! Invariants:
+//! - The index on disk plus the delta equals the frozen index.
+//! - The delta is small enough not to delay a start, and much smaller than the index pages that it saves.
+//! - The delta holds only inserts and updates. After a removal, the next checkpoint writes the index.
 
 use crate::file::source::Source;
 use crate::page::order::Order;
@@ -18,24 +18,24 @@ use crate::tree::edit::{Edit, Garbage};
 use crate::tree::search::{Tree, TreeRoot};
 use crate::{StoreError, TreeId};
 
-/// A start takes some 150 ms for so many.
+/// Replaying this many entries at a start takes about 150 ms.
 const CHANGES_MAX: u64 = 256 << 10;
-/// And some 30 ms to read so many bytes.
+/// Reading this many bytes at a start takes about 30 ms.
 const BYTES_MAX: u64 = 32 << 20;
-/// They are kept in parts of so many bytes, since the writer would have to copy one that grows for ever.
+/// Pending entries are stored in chunks of this size: appending never copies the whole list.
 const PART_BYTES: usize = 256 << 10;
-/// They concern so many pages at most, each of which a start on a machine that has just booted has to read.
+/// The most index pages that a delta may touch. A start with a cold page cache reads each of them from disk.
 const PAGES_MAX: u64 = 32 << 10;
-/// They may take one page for so many that would be written else, and a few.
+/// The delta may use one page per `PAGES_SAVED_PER_DELTA_PAGE` index pages that it saves, plus `DELTA_PAGES_FREE`.
 const WORTH: u64 = 4;
 const FEW: u64 = 8;
 
-/// Entries of the index, in the order in which they came.
+/// Index entries in insertion order.
 #[derive(Debug, Default)]
 pub(crate) struct Entries {
-    /// Keys and values, one after the other.
+    /// Keys and values, concatenated.
     bytes: Vec<u8>,
-    /// The lengths of each entry's.
+    /// Key length and value length of each entry.
     lens: Vec<(u32, u32)>,
 }
 
@@ -61,17 +61,18 @@ impl Entries {
     }
 }
 
-/// In the order of the index; of those with one key the last is the newest.
+/// Sorts entries in index order. The sort is stable: among equal keys, the newest entry comes last.
 fn sorted(parts: &[Entries]) -> Vec<(&[u8], &[u8])> {
     let mut entries: Vec<_> = parts.iter().flat_map(Entries::iter).collect();
     entries.sort_by(|(a, _), (b, _)| Order::KeyThenRevision.compare(a, b));
     entries
 }
 
-/// What is new in the index since the last checkpoint froze it. None: more than entries, or too many.
+/// The index entries written since the last checkpoint froze its root. A field is None if a delta cannot express the
+/// changes: there was a removal, or there are too many.
 #[derive(Debug)]
 pub(crate) struct Noted {
-    /// By the batch being built.
+    /// The entries of the current batch.
     batch: Option<Entries>,
     published: Option<Vec<Entries>>,
 }
@@ -83,7 +84,7 @@ impl Default for Noted {
 }
 
 impl Noted {
-    /// An entry was inserted, or has got another value.
+    /// Records an insert or an update.
     pub(crate) fn note(&mut self, key: &[u8], value: &[u8]) {
         if let Some(batch) = &mut self.batch {
             batch.push(key, value);
@@ -93,7 +94,7 @@ impl Noted {
         }
     }
 
-    /// Something else was done to the index.
+    /// Records a change that a delta cannot express.
     pub(crate) fn lose(&mut self) {
         self.batch = None;
     }
@@ -111,15 +112,15 @@ impl Noted {
         }
     }
 
-    /// Whether a checkpoint had better add what is published to the changes of before than write the index, of which so
-    /// many bytes are in memory.
+    /// Whether appending the published entries to the delta `before` is cheaper than writing the `index_bytes` of
+    /// dirty index nodes, and stays within the limits.
     pub(crate) fn are_worth_it(&self, before: Option<&Written>, index_bytes: usize) -> bool {
         let Some(new) = &self.published else { return false };
         let (new_count, new_bytes) = new
             .iter()
             .fold((0, 0), |(count, bytes), part| (count + part.lens.len(), bytes + part.bytes.len()));
         let (runs, sums) = before.map_or_else(Default::default, |before| (before.runs, before.root.sums));
-        // What a damaged root says may be anything.
+        // The sums of a damaged root can have any value.
         let count = sums.count.saturating_add(new_count as u64);
         let bytes = sums.bytes.saturating_add(new_bytes as u64);
         let pages = index_bytes.div_ceil(PAGE) as u64;
@@ -130,12 +131,12 @@ impl Noted {
             && (bytes + count * (SLOT_BYTES + LEAF_CELL_HEAD) as u64) / PAGE as u64 <= pages / WORTH + FEW
     }
 
-    /// A checkpoint freezes what is published.
+    /// Hands the published entries to a checkpoint.
     pub(crate) fn freeze(&mut self) -> Option<Vec<Entries>> {
         self.published.replace(Vec::new())
     }
 
-    /// That checkpoint was abandoned.
+    /// Takes back the entries of an abandoned checkpoint.
     pub(crate) fn put_back(&mut self, frozen: Option<Vec<Entries>>) {
         let since = std::mem::replace(&mut self.published, frozen);
         self.published = self.published.take().zip(since).map(|(mut all, mut since)| {
@@ -145,29 +146,29 @@ impl Noted {
     }
 }
 
-/// The changes that a checkpoint has beside the index.
+/// The delta of a durable checkpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct Written {
     pub(crate) root: Link,
-    /// How many checkpoints have added to them.
+    /// The number of checkpoints that have appended to it.
     runs: u8,
-    /// Where they stand.
+    /// All pages that it occupies.
     pub(crate) places: Extents,
 }
 
-/// Changes with a run more, to be written.
+/// A delta with one more segment, not written yet.
 #[derive(Debug, Default)]
 pub(crate) struct Addition {
     pub(crate) root: TreeRoot,
     runs: u8,
-    /// Those of before that are where they were.
+    /// Pages of the previous delta that stay in use.
     places: Extents,
-    /// Pages of before that they do not use.
+    /// Pages of the previous delta that this one replaces.
     pub(crate) replaced: Extents,
 }
 
 impl Addition {
-    /// Adds a run. Errors: Io, Corrupt, if what is there cannot be read.
+    /// Appends a segment. Errors: Io or Corrupt if the previous delta cannot be read.
     pub(crate) fn new(
         source: &Source,
         before: Option<&Written>,
@@ -204,24 +205,24 @@ impl Addition {
         Ok(addition)
     }
 
-    /// It is written, with this root; what is new stands at these places.
+    /// Completes the update after the checkpoint has written it to the extents `new`.
     pub(crate) fn written(self, root: Option<Link>, new: Extents) -> Option<Written> {
         let places = [self.places, new].concat();
         root.map(|root| Written { root, runs: self.runs, places })
     }
 }
 
-/// An index as it was frozen.
+/// The index of a checkpoint, with its delta replayed.
 #[derive(Debug, Default)]
 pub(crate) struct Restored {
     pub(crate) root: TreeRoot,
-    /// What the changes replaced in memory.
+    /// The index pages that the replay replaced with dirty nodes.
     pub(crate) garbage: Garbage,
     pub(crate) dirty_bytes: usize,
     pub(crate) changes: Option<Written>,
 }
 
-/// Carries out the changes that a checkpoint has beside the index. Errors: Corrupt, Io.
+/// Applies a checkpoint's delta to its index, in memory. Errors: Corrupt, Io.
 pub(crate) fn carry_out(source: &Source, index: TreeRoot, changes: &Link) -> Result<Restored, StoreError> {
     let mut written = Written { root: *changes, runs: 0, places: Extents::new() };
     let root = TreeRoot::Disk(*changes);

@@ -1,25 +1,20 @@
-//! Writing a frozen root to the file, beside the running writer.
+//! Checkpoints: writing a frozen root to the file while the writer continues.
 //!
-//! Two phases: everything new (nodes bottom up, extents, bitmaps) and a sync; then the meta page and a sync. Until
-//! the second sync the checkpoint before is the state of the file, and nothing that it refers to has been
-//! written over.
+//! A checkpoint has two phases. It first writes dirty nodes (bottom up), overflow extents and bitmaps, and syncs.
+//! Then it writes the meta page, and syncs again. Until the second sync, the previous checkpoint is the state of the
+//! file. A checkpoint never writes to a page that a root or another checkpoint refers to. A *light* checkpoint writes
+//! an index delta instead of the index (`index_delta.rs`).
 //!
-//! Where there is no room for what is new, the checkpoint is abandoned: it has written to free pages only and nobody
-//! knows of it yet, so map and marks are put back and the writer has lost nothing. The same holds for the meta page,
-//! since a copy-on-write file system takes new space to overwrite it. It does not hold for a sync that fails: of the
-//! pages it was for nobody knows whether they are on disk.
+//! The first phase also syncs every [`SYNC_BYTES`]. One large sync would fill the disk's queue and delay the syncs of
+//! the log, which clients wait for.
 //!
-//! The index may stay as it is in the file, with what has changed since beside it (`changes.rs`).
+//! On a full disk the checkpoint is abandoned. It has written only to free pages, so rolling back the space manager
+//! and the nodes' locations loses nothing. This includes the meta page, since a copy-on-write file system needs space
+//! to overwrite it. Every other error stops the store. So does any failed sync, because the state of its pages on
+//! disk is unknown.
 //!
-//! What is new is synced in small parts on the way: one sync of everything at the end would hand the disk all at
-//! once, and the log's syncs, which callers wait for, would stand behind it.
-//!
-//! Then what lies behind the last page that anybody may need is cut off the file. A page there is used neither by
-//! this checkpoint nor by the one before it, nor can a root refer to it: it would be held (`space.rs`), and only the
-//! writer lets go of it, when no such root is left. New roots refer to what these two checkpoints use.
-//!
-//! Promises: it writes only to places that no checkpoint and no root refers to. The first error that is not a
-//! lack of room stops the store.
+//! Last, the file is truncated after the last page that is used or held. This is safe: a page stays held while the
+//! previous checkpoint or any root may refer to it (`reclaim.rs`).
 
 pub(crate) mod index_delta;
 pub(crate) mod open;
@@ -42,22 +37,22 @@ use crate::tree::search::TreeRoot;
 use crate::tree::sums;
 use crate::{StoreError, TREES, TreeId};
 
-/// Writes are gathered up to this many bytes.
+/// Writes to adjacent pages are combined up to this size.
 pub(crate) const WRITE_BYTES: usize = 1 << 20;
-/// Written bytes are synced when they are so many: some milliseconds of a disk.
+/// A checkpoint syncs after this many bytes, which take a disk a few milliseconds.
 pub(crate) const SYNC_BYTES: usize = if cfg!(test) { 16 * PAGE } else { 4 << 20 };
 
-/// A durable checkpoint, and where it stands.
+/// What the writer remembers about the newest durable checkpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct Durable {
-    /// Which of the two meta pages.
+    /// Its meta page: 0 or 1.
     pub(crate) slot: u64,
     pub(crate) checkpoint: u64,
     pub(crate) applied: (u64, u64),
     pub(crate) previous_applied_index: u64,
     /// The root of the index in the file.
     pub(crate) index: Option<Link>,
-    /// What that lacks.
+    /// The entries that the index in the file lacks.
     pub(crate) changes: Option<index_delta::Written>,
     /// See [`Meta::bolt_bytes`].
     pub(crate) bolt_bytes: u64,
@@ -73,14 +68,14 @@ impl Durable {
     }
 }
 
-/// What the newest durable checkpoint and the one before it hold.
+/// The raft positions of the two newest durable checkpoints.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CheckpointInfo {
     /// Raft index of the last entry that the newest checkpoint holds.
     pub applied_index: u64,
     /// Term of that entry.
     pub applied_term: u64,
-    /// The index that the checkpoint before it holds: the log must be kept from there.
+    /// The applied index of the previous checkpoint. The log must be kept from there.
     pub previous_applied_index: u64,
 }
 
@@ -90,51 +85,52 @@ pub struct CheckpointJob {
     pub(crate) state: Arc<State>,
     pub(crate) space: Space,
     pub(crate) durable: Durable,
-    /// The number that it gets.
+    /// The number of the new checkpoint.
     pub(crate) checkpoint: u64,
-    /// Leave the index in the file as it is, and add this to what it lacks.
+    /// Whether to append to the index delta instead of writing the index.
     pub(crate) light: bool,
-    /// What is new in the index since the checkpoint before. None: more than can be added.
+    /// The index entries written since the previous checkpoint. None if a delta cannot express the changes.
     pub(crate) noted: Option<Vec<Entries>>,
-    /// Compress long values.
+    /// Whether to compress large values.
     pub(crate) compress: bool,
-    /// What the checkpoint before uses and this one does not; of the index, if it is written.
+    /// Pages that only the previous checkpoint uses. A light checkpoint does not free those of the index.
     pub(crate) freed: Gone,
-    /// Nodes that the checkpoint before wrote, to be freed on this thread.
+    /// Nodes that the previous checkpoint wrote, to be dropped on this thread.
     pub(crate) retired: Vec<Arc<Node>>,
-    /// Lists of compactions, to be freed here, too.
+    /// Key lists of finished compactions, also to be dropped on this thread.
     pub(crate) spent: Vec<SortedKeys>,
 }
 
 /// A checkpoint that is durable, or was abandoned.
 #[derive(Debug)]
 pub struct CheckpointDone {
-    /// Kept, so that the writer sees what was written.
+    /// The frozen root. Its nodes tell the writer where they were written.
     pub(crate) state: Arc<State>,
     pub(crate) space: Space,
-    /// Why it was abandoned, if it was.
+    /// The new checkpoint, or the reason why it was abandoned.
     pub(crate) durable: Result<Durable, StoreError>,
-    /// What it gave up is among the others; what is left of the index is in use.
+    /// After a durable checkpoint, `others` has the pages that it freed, and those in `index` are still in use.
     pub(crate) freed: Gone,
-    /// Whether the index in the file is as it was.
+    /// Whether it left the index in the file unchanged.
     pub(crate) light: bool,
-    /// If it was abandoned, what it was to hold of the index: for the next one.
+    /// The index entries of an abandoned checkpoint, for the next attempt.
     pub(crate) noted: Option<Vec<Entries>>,
 }
 
-/// What a meta page says of the trees.
+/// The result of the first phase: the roots for the meta page.
 #[derive(Default)]
 struct Written {
     roots: [Option<Link>; TREES],
     changes: Option<index_delta::Written>,
-    /// What it gave up of the changes before.
+    /// Freed pages of the previous index delta.
     replaced: Vec<(u64, u32)>,
 }
 
 impl CheckpointJob {
-    /// Writes, syncs, writes the meta page, syncs. Blocks: not for the writer's thread. Where there was no room
-    /// the outcome says so, and `Store::finish_checkpoint` gives the error.
-    /// Errors: Io, Corrupt; after one the store takes no more changes.
+    /// Writes the checkpoint. Blocks, so it must not run on the writer's thread. A full disk is not an error here:
+    /// `Store::finish_checkpoint` reports it.
+    ///
+    /// Errors: Io, Corrupt. They stop the store.
     pub fn run(mut self) -> Result<CheckpointDone, StoreError> {
         self.retired.clear();
         self.spent.clear();
@@ -146,7 +142,7 @@ impl CheckpointJob {
             durable
         });
         let durable = match durable {
-            // Not if it was a sync's: that has stopped the store.
+            // A sync that failed for lack of space has stopped the store, and cannot be retried.
             Err(error) if error.is_no_space() && self.state.source.check_running().is_ok() => {
                 self.abandon();
                 Err(error)
@@ -161,7 +157,7 @@ impl CheckpointJob {
         Ok(CheckpointDone { state, space, durable, freed, light, noted })
     }
 
-    /// What the index in the file will lack, if it is to stay as it is.
+    /// Builds the new index delta of a light checkpoint. Falls back to a full checkpoint if that fails.
     fn changes(&mut self) -> Option<Addition> {
         let new = self.noted.as_ref().filter(|_| self.light);
         let added = new.map(|new| Addition::new(&self.state.source, self.durable.changes.as_ref(), new));
@@ -171,13 +167,13 @@ impl CheckpointJob {
         });
         self.light = added.is_some();
         if let TreeRoot::Memory(index) = &self.state.trees[TreeId::Index as usize] {
-            // Counts and hashes find the sums noted, as they do of nodes that were written.
+            // Caches the sums, as writing the nodes would. Counts and hashes use them.
             sums::of_node(index);
         }
         added
     }
 
-    /// Writes what is new to free places.
+    /// The first phase: writes dirty nodes and bitmaps.
     fn write_new(&mut self) -> Result<Written, StoreError> {
         let source = self.state.source.clone();
         let mut written = Written::default();
@@ -219,7 +215,7 @@ impl CheckpointJob {
         Ok(written)
     }
 
-    /// Nothing refers to what was written: it is as if it had not been.
+    /// Rolls back the checkpoint. Nothing on disk refers to the pages that it wrote.
     fn abandon(&mut self) {
         self.space.abandon();
         for root in &self.state.trees {
@@ -229,7 +225,7 @@ impl CheckpointJob {
         }
     }
 
-    /// Makes what was written the state of the file.
+    /// The second phase: switches the file to the new checkpoint by writing its meta page.
     fn commit(&mut self, written: Written) -> Result<Durable, StoreError> {
         let Written { roots, changes, mut replaced } = written;
         let source = &self.state.source;
@@ -263,7 +259,7 @@ impl CheckpointJob {
     }
 }
 
-/// Takes back the marks of an abandoned checkpoint.
+/// Clears the locations that an abandoned checkpoint has recorded in a subtree.
 fn clear_marks(node: &Node, abandoned: u64) {
     node.written.clear(abandoned);
     for blob in node.blobs() {
@@ -274,23 +270,23 @@ fn clear_marks(node: &Node, abandoned: u64) {
     }
 }
 
-/// Pages on their way to the file.
+/// Allocates pages, and buffers the writes to them.
 struct Output<'o> {
     source: &'o Source,
     space: &'o mut Space,
     checkpoint: u64,
-    /// Bytes not written yet, for the pages from `run_page` on.
+    /// Bytes not written yet, for the pages from `buffer_page` on.
     run: Vec<u8>,
     run_page: u64,
     /// Bytes written since the last sync.
     unsynced: usize,
-    /// Places that were taken since somebody looked.
+    /// The extents allocated since the caller last cleared the list.
     taken: Vec<(u64, u32)>,
     packer: Packer,
 }
 
 impl Output<'_> {
-    /// Writes what of a tree is new; its root.
+    /// Writes the dirty nodes of a tree. Returns the link to its root.
     fn root(&mut self, root: &TreeRoot) -> Result<Option<Link>, StoreError> {
         Ok(match root {
             TreeRoot::Empty => None,
@@ -299,7 +295,7 @@ impl Output<'_> {
         })
     }
 
-    /// Writes a node after its children; the link for its parent.
+    /// Writes a node after its children. Returns the link for its parent.
     fn node(&mut self, node: &Node) -> Result<Link, StoreError> {
         let mut bytes = *node.bytes();
         let mut page = PageMut(&mut bytes);
@@ -316,7 +312,7 @@ impl Output<'_> {
         }
         let sums = sums::of_node(node);
         if !sums.fit() {
-            // What is below it was read from links that say so.
+            // Only damaged links can add up to sums this large.
             return Err(self.source.corrupt(node.page().id(), "sums below the page", 1 << 48, sums.count));
         }
         page.clear_gap();
@@ -328,7 +324,7 @@ impl Output<'_> {
         Ok(link)
     }
 
-    /// Writes the long keys and values of a node.
+    /// Writes the large keys and values of a node.
     fn longs(&mut self, node: &Node, page: &mut PageMut<'_>) -> Result<(), StoreError> {
         let mut packer = std::mem::take(&mut self.packer);
         let packed = packer.pack(self.checkpoint, node, page, |bytes, pages| {

@@ -1,8 +1,8 @@
-//! Making and opening the store's file.
+//! Creates the store's file, or recovers its newest intact checkpoint.
 //!
-//! Promises: opening reads the meta pages, the bitmaps, the root pages and what a bounded number of changes to the
-//! index concerns, nothing else, unless a bitmap is lost. The state is the newest checkpoint that is whole; the one
-//! before stays whole until the next is durable.
+//! Opening reads only the meta pages, the bitmaps, the root pages, the index delta and the index pages that the delta
+//! touches. It walks the trees only if a bitmap is damaged. The previous checkpoint stays intact until the next one
+//! is durable.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,34 +22,33 @@ use crate::tree::check::{walk, walk_tree};
 use crate::tree::search::{Tree, TreeRoot};
 use crate::{Options, StoreError, TreeId};
 
-/// A file that has been opened.
+/// The state recovered from a file.
 #[derive(Debug)]
 pub(crate) struct Opened {
     pub(crate) source: Arc<Source>,
     pub(crate) meta: Meta,
-    /// The index as the checkpoint has it.
     pub(crate) index: Restored,
     pub(crate) durable: Durable,
     pub(crate) space: Space,
-    /// What only the checkpoint before uses.
+    /// Pages that only the previous checkpoint uses.
     pub(crate) held: Vec<(u64, u32)>,
     pub(crate) next_checkpoint: u64,
 }
 
-/// Opens the file, or makes it.
+/// Opens the file, creating it if necessary.
 pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
     let file = match options.disk.exists(&options.path) {
         true => locked(options, &options.path, Open::Existing)?,
         false => create(options)?,
     };
     let source = Arc::new(Source::new(options, file)?);
-    // What a crash left in the page cache must be on disk before we build on it.
+    // A crashed process may have left writes in the page cache. They must be durable before we build on them.
     source.sync()?;
     let (mut metas, mut errors) = (Vec::new(), Vec::new());
     for slot in [0, 1] {
         match read_meta(&source, slot) {
             Ok(meta) => metas.push((slot, meta)),
-            // Whatever the other page says: a newer version has been at work here.
+            // A newer version has written to this file, so the other meta page must not be used either.
             Err(error @ StoreError::Unsupported { .. }) => return Err(error),
             Err(error) => errors.push(error),
         }
@@ -77,7 +76,7 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
                     changes: index.changes.take(),
                     bolt_bytes: meta.bolt_bytes(),
                 };
-                // If the sync of this page had failed, the system may show it though it never reached the disk.
+                // After a failed sync, the page cache may show this page although it never reached the disk.
                 source.write_again(&source.read(*slot, PAGE)?, *slot)?;
                 source.sync()?;
                 let meta = meta.clone();
@@ -100,7 +99,7 @@ fn locked(options: &Options, path: &Path, how: Open) -> Result<Arc<dyn File>, St
     }
 }
 
-/// Makes the file under another name and renames it when it is whole, so that a crash leaves no half file.
+/// Creates the file under a temporary name and renames it, so that a crash leaves no partial file.
 fn create(options: &Options) -> Result<Arc<dyn File>, StoreError> {
     let (disk, path) = (&options.disk, &options.path);
     let io = |action| move |source| StoreError::Io { path: path.clone(), action, source };
@@ -109,7 +108,7 @@ fn create(options: &Options) -> Result<Arc<dyn File>, StoreError> {
     let new: PathBuf = path.with_file_name(name);
     let file = locked(options, &new, Open::OpenOrCreate)?;
     if disk.exists(path) {
-        // Another process has made it meanwhile, and has its lock.
+        // Another process has created it in the meantime, and holds its lock.
         return locked(options, path, Open::Existing);
     }
     file.set_len(0).map_err(io("make"))?;
@@ -140,7 +139,7 @@ fn read_meta(source: &Source, slot: u64) -> Result<Meta, StoreError> {
     })
 }
 
-/// Reads the map of the file as a checkpoint left it, the root pages, and what the index on disk lacks.
+/// Loads a checkpoint: verifies its root pages, reads its bitmaps, and replays its index delta.
 fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Restored), StoreError> {
     if meta.high_water > source.file_pages() {
         return Err(source.corrupt(
@@ -198,8 +197,7 @@ fn read_bitmap(source: &Source, region: usize, place: usize, newest: u64) -> Opt
     bytes.ok().and_then(|bytes| decode_bitmap(&bytes, region, newest))
 }
 
-/// Keeps the checkpoint before whole, as far as its bitmaps are there: a later checkpoint that was cut off may have
-/// written over some.
+/// Holds the pages of the previous checkpoint. Skips regions whose bitmap an interrupted checkpoint has overwritten.
 fn hold_older(source: &Source, older: &Meta, space: &mut Space) -> Vec<(u64, u32)> {
     let mut held = Vec::new();
     for (region, place) in older.places.iter().enumerate() {

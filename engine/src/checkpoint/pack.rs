@@ -1,7 +1,7 @@
-//! Long keys and values on their way to the file: packed one after the other into the extents of their page.
+//! Packs the large keys and values of a node into overflow extents during a checkpoint.
 //!
-//! Promises: what one node has in memory goes into as few extents as [`EXTENT_BYTES`] allows, and an extent never holds
-//! parts of two nodes. It decides what stands where; allocating and writing are the caller's.
+//! A node gets as few extents as [`EXTENT_BYTES`] allows, and never shares one with another node. The caller
+//! allocates and writes the extents.
 
 use crate::StoreError;
 use crate::page::compress::Compressor;
@@ -9,13 +9,13 @@ use crate::page::extent::{Extent, Long, Part};
 use crate::page::{PAGE, PageMut, Place};
 use crate::tree::node::{Blob, Node};
 
-/// An extent has no more bytes than this, unless a single value has more: long enough that the empty end of its last page
-/// does not matter, short enough to find room between others and to be written anew when it gets sparse.
+/// The maximum size of an extent, unless a single value is larger. It is large enough that the unused end of the last
+/// page does not matter, and small enough to fit into gaps and to be rewritten cheaply.
 const EXTENT_BYTES: usize = 64 << 10;
-/// Parts begin at multiples of this.
+/// The alignment of keys and values within an extent.
 const ALIGN: usize = 8;
 
-/// What packs the long parts of one checkpoint.
+/// The buffers for packing, reused throughout a checkpoint.
 #[derive(Default)]
 pub(crate) struct Packer {
     compressor: Compressor,
@@ -26,18 +26,17 @@ pub(crate) struct Packer {
 #[derive(Default)]
 struct Filling {
     bytes: Vec<u8>,
-    /// What it holds: cell, part, place in the node's side table, reference still without the extent.
+    /// For each key or value: cell index, part, index in the side table, and its reference without the extent.
     parts: Vec<(usize, Part, usize, Long)>,
 }
 
 impl Packer {
-    /// `compress`: values, where that pays.
     pub(crate) fn new(compress: bool) -> Packer {
         Packer { compressor: Compressor::new(compress), ..Packer::default() }
     }
 
-    /// Puts every long part that the node has in memory into an extent, and the references into `page`, a copy of the
-    /// node's. `put` finds pages for an extent and writes it. Errors: those of `put`.
+    /// Packs all blobs of a node, and writes the references into `page`, a copy of the node's page. `put` allocates
+    /// and writes an extent. Errors: those of `put`.
     pub(crate) fn pack(
         &mut self,
         checkpoint: u64,
@@ -74,7 +73,7 @@ impl Packer {
 }
 
 impl Filling {
-    /// `stored`: the part, or what it was compressed to.
+    /// Appends `stored`, which is the blob's content, compressed or not.
     fn add(&mut self, stored: &[u8], part: &Blob) -> Long {
         let bytes = |len| u32::try_from(len).expect("the store bounds the length of keys and values");
         let (len, crc) = (part.bytes.len(), part.crc());

@@ -1,7 +1,7 @@
-//! A bounded cache of clean pages, for files that are not mapped.
+//! A bounded cache of clean pages, for files that are not memory-mapped. Eviction uses the CLOCK algorithm.
 //!
-//! Promises: it holds no more bytes than it was made for (one entry per shard more at most); what it holds has been
-//! verified by its owner. An entry lives as long as somebody uses it, evicted or not.
+//! The cache exceeds its capacity by at most one page per shard. The caller verifies a page before adding it. An
+//! evicted page stays valid while a reader holds it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -11,7 +11,7 @@ const SHARDS: usize = 16;
 #[derive(Debug, Default)]
 struct Shard {
     entries: HashMap<u64, Entry>,
-    /// The clock's hand goes round in this order.
+    /// Page numbers in eviction order. The front is the clock hand.
     clock: VecDeque<u64>,
     bytes: usize,
 }
@@ -22,16 +22,16 @@ struct Entry {
     used: bool,
 }
 
-/// The cache; pages by number.
+/// Clean pages by page number.
 #[derive(Debug)]
 pub(crate) struct Cache {
     shards: Vec<Mutex<Shard>>,
-    /// What each shard may hold.
+    /// Capacity of each shard.
     shard_bytes: usize,
 }
 
 impl Cache {
-    /// A cache of so many bytes.
+    /// Creates a cache with a capacity of `bytes`.
     pub(crate) fn new(bytes: usize) -> Cache {
         Cache { shards: (0..SHARDS).map(|_| Mutex::default()).collect(), shard_bytes: bytes / SHARDS }
     }
@@ -65,7 +65,7 @@ impl Cache {
         }
     }
 
-    /// Forgets a page that is about to be written anew.
+    /// Removes a page that is about to be overwritten.
     pub(crate) fn forget(&self, page: u64) {
         let mut shard = self.shard(page);
         if let Some(entry) = shard.entries.remove(&page) {
@@ -76,7 +76,7 @@ impl Cache {
 }
 
 impl Shard {
-    /// Gives each entry that was used since the last round one more round, and drops the first that was not.
+    /// Evicts the first entry that was not used since the clock hand last passed it.
     fn evict(&mut self) {
         while let Some(page) = self.clock.pop_front() {
             let entry = self.entries.get_mut(&page).expect("the clock and the entries hold the same pages");

@@ -1,7 +1,7 @@
-//! Damage that was found in the file: by whoever read it, or by the scrub.
+//! Collects the damage that readers and the scrub find in the file, until the writer reports it.
 //!
-//! Promises: what is found is kept until it is taken, once for each page, and never more than a bounded number of
-//! findings; that there was damage is never forgotten. Looking whether there is any costs one load.
+//! Each page is reported once per scrub pass, and the number of findings is bounded. Polling an empty log costs one
+//! atomic operation.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use crate::{StoreError, TreeId};
 
-/// Pages that are told apart. Beyond so many damaged ones another adds nothing.
+/// The most damaged pages that are recorded. More would tell an operator nothing new.
 const PAGES_MAX: usize = 1000;
 
 /// A page or an extent that does not hold what was written there, or cannot be read.
@@ -17,9 +17,9 @@ const PAGES_MAX: usize = 1000;
 pub struct Damage {
     /// The tree that it belongs to.
     pub tree: TreeId,
-    /// Its number, or the extent's first.
+    /// The page number; for an extent, that of its first page.
     pub page: u64,
-    /// The error: it names file, page and field.
+    /// The error text, which names file, page and field.
     pub what: String,
 }
 
@@ -29,7 +29,7 @@ struct Found {
     fresh: Vec<Damage>,
 }
 
-/// What has been found in a file.
+/// The damage found in one file.
 #[derive(Debug, Default)]
 pub(crate) struct Damages {
     any: AtomicBool,
@@ -41,7 +41,7 @@ impl Damages {
         self.found.lock().expect("no holder of this lock panics")
     }
 
-    /// Keeps an error if it is damage: a reader cannot tell others.
+    /// Records an error if it means corruption. Readers have no other way to notify the writer.
     #[cold]
     pub(crate) fn note(&self, tree: TreeId, error: &StoreError) {
         if let StoreError::Corrupt { page, .. } = error {
@@ -49,7 +49,7 @@ impl Damages {
         }
     }
 
-    /// Keeps damage, unless the page's is known.
+    /// Records damage, unless the page is already known.
     pub(crate) fn add(&self, tree: TreeId, page: u64, error: &StoreError) {
         let mut found = self.found();
         if found.pages.len() < PAGES_MAX && found.pages.insert(page) {
@@ -58,7 +58,7 @@ impl Damages {
         }
     }
 
-    /// What was found since the last call.
+    /// Returns the findings since the last call.
     pub(crate) fn take(&self) -> Vec<Damage> {
         match self.any.swap(false, Ordering::Acquire) {
             true => std::mem::take(&mut self.found().fresh),
@@ -66,7 +66,7 @@ impl Damages {
         }
     }
 
-    /// Whatever is still damaged shall be found anew.
+    /// Forgets the pages that were reported, so that remaining damage is reported again.
     pub(crate) fn forget(&self) {
         let mut found = self.found();
         let fresh: BTreeSet<u64> = found.fresh.iter().map(|damage| damage.page).collect();

@@ -1,15 +1,16 @@
-//! The store's file in memory, read-only. The engine's only file with unsafe code, so [`fetch`] stands here, too.
+//! A read-only memory map of the store's file. It is the engine's only unsafe code, so [`prefetch`] is here, too.
 //!
-//! The file is mapped in chunks of 1 GiB at fixed places: when it grows, chunks are added and none moves, so a
-//! reader's slices stay good and nobody waits. Beside each chunk stands one bit per page: its bytes have been
-//! verified since it was last written.
+//! The file is mapped in chunks of 1 GiB. Growth adds chunks and never moves one, so slices stay valid and readers
+//! never wait. One bit per page records whether the page has been verified since it was last written.
 //!
-//! Promises: no slice that is handed out reaches beyond the end that [`Map::resize`] was told last. It must never be
-//! told an end beyond the file's, and the file must never be cut where somebody still has a slice, or may follow a
-//! reference to one: touching a page behind the file's end kills the process. So the checkpoint cuts only behind
-//! the last page that is in use or held, and pages are held for as long as a root that may refer to them lives; and
-//! every slice is borrowed from a root. The end goes down before the file is cut. When the file grows again, the
-//! same places of memory show its new pages; their bits are cleared before they are written.
+//! Touching a mapped page past the end of the file kills the process. These rules prevent it:
+//! - No slice extends past the length given to [`Map::resize`], which must never exceed the file's.
+//! - That length is lowered before the file is truncated.
+//! - Every slice is borrowed from a root. The pages of a live root are used or held, and a checkpoint truncates only
+//!   after the last such page.
+//!
+//! When the file grows again, its new pages appear at the same addresses. Their bits are cleared before they are
+//! written.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -39,9 +40,9 @@ struct Chunk {
 #[derive(Debug)]
 pub(crate) struct Map {
     chunks: Box<[OnceLock<Chunk>]>,
-    /// How many pages may be touched.
+    /// The number of pages that may be accessed.
     pages: AtomicU64,
-    /// They are locked in memory, and so is what the file grows by.
+    /// Whether the pages are locked in memory, including those added later.
     locked: AtomicBool,
 }
 
@@ -51,7 +52,7 @@ impl Map {
         Map { chunks, pages: AtomicU64::new(0), locked: AtomicBool::new(false) }
     }
 
-    /// The file has `pages` pages now, or is about to be cut to so many. Called by one thread at a time.
+    /// Sets the accessible length, after the file has grown or before it is truncated. Calls must not overlap.
     pub(crate) fn resize(&self, file: BorrowedFd<'_>, pages: u64) -> io::Result<()> {
         let chunks = pages.div_ceil(CHUNK_PAGES) as usize;
         for (i, chunk) in self.chunks.iter().enumerate().take(chunks) {
@@ -74,7 +75,7 @@ impl Map {
         Ok(())
     }
 
-    /// Reads the file into memory and keeps it there, with all that it grows by.
+    /// Reads the file into memory and locks it there, including future growth.
     pub(crate) fn lock(&self) -> io::Result<()> {
         self.lock_pages(0..self.pages.load(Ordering::Acquire), MlockFlags::empty())?;
         self.locked.store(true, Ordering::Relaxed);
@@ -125,7 +126,7 @@ impl Map {
         }
     }
 
-    /// The page is about to be written anew.
+    /// Clears the page's bit, so that the next read verifies it.
     pub(crate) fn forget(&self, page: u64) {
         let bit = page % CHUNK_PAGES;
         if let Some(chunk) = self.chunk(page) {
@@ -134,7 +135,7 @@ impl Map {
     }
 }
 
-/// Has the processor fetch something into its caches, and does not wait for it.
+/// Prefetches a value into the CPU cache.
 #[inline]
 pub(crate) fn fetch<T: ?Sized>(what: &T) {
     #[cfg(target_arch = "x86_64")]
@@ -149,9 +150,9 @@ pub(crate) fn fetch<T: ?Sized>(what: &T) {
 }
 
 fn map_chunk(file: BorrowedFd<'_>, offset: u64) -> io::Result<Mmap> {
-    // SAFETY: the map is read-only and of a file that this process holds the exclusive lock of. Pages that a root
-    // can reach are never written again while that root lives (the generation's pin), so the bytes behind a slice
-    // that was handed out do not change. The part beyond the end of the file is never touched: `slice` refuses it.
+    // SAFETY: the map is read-only, and this process holds the file's exclusive lock. A root pins its generation, so
+    // its pages are not overwritten while it lives, and the bytes of a slice never change. `slice` refuses access
+    // past the end of the file.
     unsafe {
         MmapOptions::new()
             .offset(offset)

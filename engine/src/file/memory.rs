@@ -1,16 +1,16 @@
-//! How much memory nodes, and the long keys and values beside them, take.
+//! Accounts for the memory of dirty nodes and their large keys and values.
 //!
-//! Counted where they are made and freed, so it holds for all of them: the writer's, those that the running
-//! checkpoint froze, those that wait to be freed, and those that only an old root still holds.
+//! Bytes are counted on allocation and on drop. So the total includes the writer's nodes, frozen nodes, nodes waiting
+//! to be dropped, and nodes that only an old root holds.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The count of one store, in bytes. Clones share it.
+/// The memory counter of one store, in bytes. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Memory(Arc<AtomicUsize>);
 
-/// So many bytes of the count, until it is dropped.
+/// Bytes that count towards the total until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Taken {
     memory: Memory,
@@ -29,7 +29,6 @@ impl Memory {
 }
 
 impl Taken {
-    /// The count that they are of.
     pub(crate) fn memory(&self) -> &Memory {
         &self.memory
     }

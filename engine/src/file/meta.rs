@@ -1,20 +1,18 @@
-//! The meta page: what a checkpoint is.
+//! The meta page: the record that commits a checkpoint and holds its tree roots.
 //!
-//! There are two, at pages 0 and 1; a checkpoint writes the one that the durable checkpoint does not stand on. The
-//! valid one with the higher number is the state of the file.
-//!
-//! Promises: a meta page that decodes is whole. It says nothing of whether the pages it names are.
+//! Pages 0 and 1 are meta pages, and checkpoints alternate between them. The valid one with the higher checkpoint
+//! number is the state of the file. Decoding verifies the meta page itself, but not the pages that it refers to.
 
 use crate::file::space::REGIONS_MAX;
 use crate::page::{Link, PAGE, PageBytes, Sums, get_u32, get_u64, put_u32, put_u64};
 use crate::tree::search::TreeRoot;
 use crate::{COUNTERS, TREES, TreeId};
 
-/// The version of everything in the file.
+/// The version of the file format.
 pub(crate) const FORMAT: u32 = 2;
-/// The highest number of a checkpoint: nobody gets there, and the next ones can always be counted.
+/// The highest valid checkpoint number. No store reaches it, and counting on from it cannot overflow.
 const CHECKPOINT_MAX: u64 = u64::MAX / 2;
-/// What bbolt keeps of an entry beside its key and value.
+/// bbolt's overhead per entry.
 pub(crate) const BOLT_ENTRY_BYTES: u64 = 16;
 const META_MAGIC: u64 = u64::from_le_bytes(*b"TRILITH\0");
 
@@ -30,7 +28,7 @@ const ROOTS: usize = 52;
 const COUNTERS_AT: usize = 64;
 const ROOTS_AT: usize = 192;
 const ROOT_BYTES: usize = 48;
-/// Those of the trees, and that of the changes to the index.
+/// One root for each tree, and one for the index delta.
 const ROOTS_USED: u32 = TREES as u32 + 1;
 const PLACES_AT: usize = 2048;
 const CHECK: usize = PAGE - 4;
@@ -45,34 +43,34 @@ const ROOT_LIVE: usize = 40;
 
 const _: () = assert!(COUNTERS_AT + 8 * COUNTERS == ROOTS_AT && PLACES_AT + REGIONS_MAX / 8 == CHECK);
 
-/// A checkpoint.
+/// The content of a meta page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Meta {
-    /// Its number: they ascend.
+    /// The checkpoint number, which only increases.
     pub(crate) checkpoint: u64,
     pub(crate) applied: (u64, u64),
     pub(crate) counters: [u64; COUNTERS],
     /// None: an empty tree.
     pub(crate) roots: [Option<Link>; TREES],
-    /// The tree of what the index lacks; None: nothing.
+    /// The root of the index delta, if there is one.
     pub(crate) changes: Option<Link>,
     /// One more than the highest page in use.
     pub(crate) high_water: u64,
-    /// The place of each region's bitmap, 0 or 1.
+    /// The current bitmap slot of each region: 0 or 1.
     pub(crate) places: Vec<usize>,
 }
 
-/// Why a page is no meta page.
+/// The reason why a meta page cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NoMeta {
-    /// It is damaged, or was never written whole.
+    /// It is damaged, or its write was torn.
     Damaged { field: &'static str, expected: u64, found: u64 },
-    /// It is whole, of a format that this version does not know.
+    /// It is intact, but this version does not know its format.
     Unsupported { field: &'static str, expected: u64, found: u64 },
 }
 
 impl Meta {
-    /// A store with nothing in it.
+    /// The meta page of an empty store.
     pub(crate) fn empty(checkpoint: u64, high_water: u64, places: Vec<usize>) -> Meta {
         Meta {
             checkpoint,

@@ -1,8 +1,9 @@
-//! Where clean pages come from: the store's file, by a memory map or by reads and a bounded cache.
+//! Access to the store's file: verified reads of clean pages, and the writes of checkpoints.
 //!
-//! Promises: no byte of a page or an extent is handed out before it has been checked against the checksum that its
-//! referrer holds; a mismatch names file, page and field. It never writes where a root or a checkpoint may look:
-//! what is written is the checkpoint's business.
+//! Pages are read through a memory map, or with pread into a bounded cache. No byte of a page or extent is returned
+//! before it matches the checksum in the reference to it. An error names file, page and field.
+//!
+//! The checkpoint decides where to write, and must only choose free pages.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,16 +24,16 @@ use crate::{Options, StoreError, TreeId, Value};
 const GROW_PAGES_MIN: u64 = 64;
 const GROW_PAGES_MAX: u64 = 16_384;
 
-/// So much is cut off at a time: 16 MiB. Where the file system tells the disk what is free (mounted with discard),
-/// the disk has to do with it at the next sync, whoever's that is, and keeps everybody waiting meanwhile.
+/// The file is truncated in steps of 16 MiB. On a file system mounted with `discard`, the next sync of any file waits
+/// for the disk to discard the freed blocks.
 const CUT_PAGES: u64 = 4096;
 
-/// By how much a file of so many pages grows.
+/// The growth step for a file of this size, in pages.
 fn growth(pages: u64) -> u64 {
     (pages / 16).clamp(GROW_PAGES_MIN, GROW_PAGES_MAX)
 }
 
-/// A page to read, wherever it is.
+/// A readable page: dirty or clean.
 #[derive(Debug, Clone)]
 pub(crate) enum NodeRef<'a> {
     /// In memory, not written yet.
@@ -78,20 +79,20 @@ pub(crate) struct Source {
     /// The file's length. Only the checkpoint changes it.
     file_pages: AtomicU64,
     pages: Pages,
-    /// The first error of a checkpoint: no change is taken after it.
+    /// The first fatal error. The store refuses changes after it.
     stopped: OnceLock<String>,
     memory: Memory,
     damages: Damages,
-    /// How often a page was asked for.
+    /// The number of page reads.
     #[cfg(test)]
     pub(crate) pages_read: AtomicU64,
-    /// How often each of the short ways of a put was taken: appended, inserted behind another entry.
+    /// The number of puts on each fast path: append, and insert after a predecessor.
     #[cfg(test)]
     pub(crate) short_puts: [AtomicU64; 2],
 }
 
 impl Source {
-    /// By a memory map if that is wanted and the file has a descriptor. Errors: Io.
+    /// Maps the file if the options ask for it and the file has a descriptor. Errors: Io.
     pub(crate) fn new(options: &Options, file: Arc<dyn File>) -> Result<Source, StoreError> {
         let pages = match options.map && file.fd().is_some() {
             true => Pages::Map(Map::new()),
@@ -128,7 +129,7 @@ impl Source {
         if let Pages::Map(map) = &self.pages { map.lock() } else { Ok(()) }
     }
 
-    /// What nodes and blobs take.
+    /// The memory counter for nodes and blobs.
     pub(crate) fn memory(&self) -> &Memory {
         &self.memory
     }
@@ -138,18 +139,16 @@ impl Source {
         if let Pages::Cache(cache) = &self.pages { cache.bytes() } else { 0 }
     }
 
-    /// What was found damaged.
     pub(crate) fn damages(&self) -> &Damages {
         &self.damages
     }
 
-    /// Length of the file.
     pub(crate) fn file_pages(&self) -> u64 {
         self.file_pages.load(Ordering::Acquire)
     }
 
-    /// Makes ready to write pages that nobody refers to: the file reaches that far and has its space, and what was
-    /// known of their old content is forgotten. Errors: Io, which may be a lack of space.
+    /// Prepares free pages for writing: grows the file if necessary, and invalidates their cached state. Errors: Io,
+    /// which may be a lack of space.
     pub(crate) fn prepare(&self, first: u64, pages: u64) -> Result<(), StoreError> {
         let (now, end) = (self.file_pages(), first + pages);
         if end > now {
@@ -168,20 +167,22 @@ impl Source {
         Ok(())
     }
 
-    /// Takes the space at once, so that a full disk shows here, where nothing depends on it yet, and not in a sync.
+    /// Allocates the space now, so that a full disk fails here, where the checkpoint can be abandoned, and not in a
+    /// sync.
     fn grow(&self, from: u64, to: u64) -> Result<(), StoreError> {
         let bytes = |pages| pages * PAGE as u64;
         if let Err(error) = self.file.allocate(bytes(from), bytes(to - from)) {
-            // A part of it may have been taken; whoever else needs it may have it.
+            // Returns a partial allocation to the file system.
             let _ = self.file.set_len(bytes(from));
             return Err(self.io("grow")(error));
         }
         self.set_file_pages(to)
     }
 
-    /// Cuts the file behind its first `pages` pages, if more than a step of its growth lies behind them. Only where
-    /// neither of the two checkpoints nor any root refers to a page there: a reader of the map would die of it.
-    /// A cut that fails leaves a file that is too long, which harms nobody. Errors: Io, of a sync.
+    /// Truncates the file to about `pages` pages, if that saves more than one growth step.
+    ///
+    /// No root and neither checkpoint may refer to a later page: reading it through the map would kill the process. A
+    /// failed truncation is harmless and only logged. Errors: Io from a sync.
     pub(crate) fn cut(&self, pages: u64) -> Result<(), StoreError> {
         let (mut now, end) = (self.file_pages(), pages.next_multiple_of(GROW_PAGES_MIN));
         if now <= end + growth(end) {
@@ -189,7 +190,7 @@ impl Source {
         }
         while now > end {
             let next = end.max(now.saturating_sub(CUT_PAGES));
-            // The bounds go down first: whoever follows a reference that leads astray gets an error.
+            // Lowers the bound first, so that following a damaged reference gives an error instead of a fault.
             let cut = self
                 .set_file_pages(next)
                 .and_then(|()| self.file.set_len(next * PAGE as u64).map_err(self.io("cut")));
@@ -217,7 +218,7 @@ impl Source {
         self.file.write_again(bytes, page * PAGE as u64).map_err(self.io("write"))
     }
 
-    /// These pages hold what has just been written: as good as verified, until they are written anew.
+    /// Marks pages that this process has just written as verified.
     pub(crate) fn note_written(&self, first: u64, pages: u64) {
         if let Pages::Map(map) = &self.pages {
             (first..first + pages).for_each(|page| map.set_verified(page));
@@ -255,8 +256,10 @@ impl Source {
         }
     }
 
-    /// A page, checked against its link, and that it is of this tree and level. When it is first read, `fits` is asked
-    /// whether it may stand where it stands, too; until that has said yes, the page is read as for the first time.
+    /// Reads a page, and checks it against its link, tree and level.
+    ///
+    /// On the first read, `fits` also checks its key bounds. The page counts as verified only after `fits` returns
+    /// true.
     #[inline]
     pub(crate) fn page<'a>(
         &'a self,
@@ -305,7 +308,7 @@ impl Source {
         fits(node)
     }
 
-    /// The same, read from the medium however often it was verified.
+    /// Reads and verifies a page from the medium, bypassing all caches.
     pub(crate) fn page_on_disk<'a>(
         &self,
         link: &Link,
@@ -318,15 +321,14 @@ impl Source {
         Ok(NodeRef::Cached(bytes))
     }
 
-    /// Pages turned out not to hold what they should: whoever reads them next verifies them anew. (What a cache holds
-    /// is good: it was verified, and is not the file.)
+    /// Makes the next reader verify damaged pages again. Copies in the cache stay valid, since they were verified.
     pub(crate) fn distrust(&self, first: u64, pages: u64) {
         if let Pages::Map(map) = &self.pages {
             (first..first + pages).for_each(|page| map.forget(page));
         }
     }
 
-    /// Has the processor fetch a part of a page, if the page is in the map.
+    /// Prefetches a part of a mapped page into the CPU cache.
     #[inline]
     pub(crate) fn fetch(&self, page: u64, part: std::ops::Range<usize>) {
         if let Pages::Map(map) = &self.pages
@@ -340,8 +342,8 @@ impl Source {
         map.slice(page, len).ok_or_else(|| self.corrupt(page, "place in the file", self.file_pages(), page))
     }
 
-    /// The bytes of a long key or value, verified each time: the map's bits are for pages, and the operating system
-    /// caches what is read.
+    /// Reads a large key or value. It is verified on every read, since the map's bits cover only tree pages. Caching
+    /// is left to the operating system.
     pub(crate) fn long<'a>(&'a self, long: &Long) -> Result<Value<'a>, StoreError> {
         let bytes = self.stored(long)?;
         let found = crc32c::crc32c(&bytes);
@@ -387,7 +389,7 @@ impl Source {
         Ok(bytes.into())
     }
 
-    /// The same as the medium has it, whatever the operating system keeps in memory; whole pages.
+    /// Reads whole pages from the medium, bypassing the page cache. Does not verify them.
     pub(crate) fn read_medium(&self, page: u64, len: usize) -> Result<Arc<[u8]>, StoreError> {
         self.must_reach(page, len)?;
         let bytes = self.file.read_medium_at(page * PAGE as u64, len).map_err(self.io("read"))?;

@@ -1,16 +1,16 @@
-//! Which pages of the file are in use.
+//! The space manager: a bitmap allocator for the pages of the file. It does no I/O and knows no trees.
 //!
-//! The file is divided into regions of [`REGION_PAGES`] pages. The first [`RESERVED_PAGES`] of each are set aside:
-//! two for the meta pages (used in the first region only), and two places of two pages for the region's bitmap.
-//! A checkpoint writes the bitmaps of the regions it touched to the place that the durable meta page does not name,
-//! so saving the allocator allocates nothing, and the checkpoint before stays whole.
+//! A page is *used* by the newest checkpoint, *held* for the previous checkpoint or a reader, or *free*. Allocation
+//! takes the lowest free pages, so the file can be truncated after the last page that is used or held.
 //!
-//! A region in which the checkpoint uses nothing is not named by its meta page. It stays in the map for as long as
-//! pages of it are held, and goes when nobody needs it: what lies behind the last page that is used or held may be
-//! cut off the file.
+//! The file consists of regions of [`REGION_PAGES`] pages. The first [`RESERVED_PAGES`] of each are reserved: two for
+//! the meta pages (used only in the first region), and two slots of two pages for the region's bitmap. A checkpoint
+//! writes a changed bitmap to the slot that the durable meta page does not refer to. So saving the allocator
+//! allocates nothing, and the previous checkpoint stays intact. The meta page omits trailing regions without used
+//! pages. They stay in memory while they have held pages.
 //!
-//! Promises: allocation takes the lowest free place. A page that was given up is held back until its owner
-//! releases it. It does no I/O and knows no trees.
+//! Invariants are asserted in production, since a wrong bitmap destroys data. Extents and bitmaps from the file are
+//! validated first, so damage gives an error and never reaches an assertion.
 
 use std::sync::Arc;
 
@@ -20,18 +20,18 @@ use crate::page::{PAGE, get_u32, get_u64, put_u32, put_u64};
 pub(crate) const REGION_PAGES: u64 = 32_768;
 /// Pages at the head of each region that hold no data.
 pub(crate) const RESERVED_PAGES: u64 = 6;
-/// Where a region's bitmap places are, from its first page.
+/// The first page of each bitmap slot, relative to the region.
 const BITMAP_AT: [u64; 2] = [2, 4];
-/// How many regions a meta page can name: 2 TiB less a little.
+/// The most regions that a meta page can list: just under 2 TiB.
 pub(crate) const REGIONS_MAX: usize = 16_352;
 /// Longest extent, in pages.
 pub(crate) const EXTENT_PAGES_MAX: u64 = REGION_PAGES - RESERVED_PAGES;
 
-/// The first word of a region's bitmap: the pages that hold no data.
+/// The bits of the reserved pages, in the first word of a bitmap.
 const SET_ASIDE: u64 = (1 << RESERVED_PAGES) - 1;
 const WORDS: usize = REGION_PAGES as usize / 64;
 type Bits = Box<[u64; WORDS]>;
-/// The same, shared with those who noted what was in use.
+/// A bitmap that is shared with [`InUse`] snapshots, and copied on write.
 type SharedBits = Arc<[u64; WORDS]>;
 
 /// Bytes of a bitmap on disk.
@@ -47,7 +47,7 @@ const BITS: usize = 32;
 struct Region {
     /// Pages of the newest checkpoint, or of the one being written.
     used: SharedBits,
-    /// Pages given up that the checkpoint before, or a root, may still need.
+    /// Freed pages that the previous checkpoint or a root may still need.
     held: Bits,
     /// Pages neither used nor held.
     free: u32,
@@ -57,9 +57,9 @@ struct Region {
     low_word: usize,
     /// Whether the bitmap differs from the one on disk.
     touched: bool,
-    /// The place of the bitmap that the durable meta page names.
+    /// The bitmap slot that the durable meta page refers to.
     place: usize,
-    /// Whether [`Undo`] knows it as it was before the checkpoint being written.
+    /// Whether [`Undo`] has a copy of the region.
     saved: bool,
 }
 
@@ -74,27 +74,27 @@ impl InUse {
     }
 }
 
-/// The regions that the checkpoint being written has changed, as they were before it.
+/// The original state of the regions that the running checkpoint has changed.
 #[derive(Debug)]
 struct Undo {
     regions: usize,
     before: Vec<(usize, Region)>,
 }
 
-/// How the file is filled, in pages; those set aside are left out.
+/// How full the file is, in pages. The counts exclude reserved pages.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Room {
     /// See [`Space::high_water`].
     pub(crate) high_water: u64,
     pub(crate) used: u64,
     pub(crate) held: u64,
-    /// Where the file could end: there is room before it for what is in use behind it.
+    /// The page at which the file could end: the used pages after it fit into the free pages before it.
     pub(crate) cut: u64,
-    /// Free pages before the cut.
+    /// Free pages before `target_end`.
     pub(crate) free: u64,
 }
 
-/// The map of the whole file.
+/// The allocation state of the whole file.
 #[derive(Debug, Default)]
 pub(crate) struct Space {
     regions: Vec<Region>,
@@ -132,7 +132,7 @@ impl Region {
         self.taken(word) & mask == 0
     }
 
-    /// The lowest free page, from the region's first.
+    /// The lowest free page, relative to the region.
     fn first_free(&mut self) -> Option<u64> {
         while self.low_word < WORDS {
             let taken = self.taken(self.low_word);
@@ -144,7 +144,7 @@ impl Region {
         None
     }
 
-    /// The lowest run of `pages` free pages, from the region's first; notes the longest run if there is none.
+    /// The lowest run of `pages` free pages, relative to the region. If there is none, updates `run_max`.
     fn first_run(&mut self, pages: u64) -> Option<u64> {
         let (mut start, mut longest) = (self.low_word as u64 * 64, 0);
         while start < REGION_PAGES {
@@ -186,7 +186,7 @@ impl Space {
         self.regions.len()
     }
 
-    /// Takes `pages` contiguous pages within a region; the first. None when the file has its greatest size.
+    /// Allocates contiguous pages within one region. Returns the first, or None if the file has its maximum size.
     pub(crate) fn allocate(&mut self, pages: u64) -> Option<u64> {
         assert!((1..=EXTENT_PAGES_MAX).contains(&pages), "the store bounds the length of keys and values");
         while self.regions.get(self.low_region).is_some_and(|r| r.free == 0) {
@@ -223,7 +223,7 @@ impl Space {
         region.free -= pages as u32;
     }
 
-    /// A region that the checkpoint being written changes.
+    /// Marks a region as changed, and saves its original state for `abandon`.
     fn touch(&mut self, at: usize) -> &mut Region {
         let region = &mut self.regions[at];
         if let Some(undo) = &mut self.undo
@@ -237,13 +237,13 @@ impl Space {
         region
     }
 
-    /// A checkpoint begins to be written: what it changes can be taken back by `abandon` until `written`.
+    /// Begins a checkpoint. It ends with `commit` or `abandon`.
     pub(crate) fn begin(&mut self) {
         assert!(self.undo.is_none(), "the checkpoint before was finished or abandoned");
         self.undo = Some(Undo { regions: self.regions.len(), before: Vec::new() });
     }
 
-    /// Takes back everything since `begin`.
+    /// Rolls back all changes since `begin`.
     pub(crate) fn abandon(&mut self) {
         let undo = self.undo.take().expect("a checkpoint was begun");
         self.regions.truncate(undo.regions);
@@ -253,8 +253,8 @@ impl Space {
         self.low_region = 0;
     }
 
-    /// The checkpoint being written does not use these pages any more; they stay held until `release`. Errors: a page
-    /// that was not in use, or given up already: the bitmap and the trees disagree.
+    /// Changes used pages to held, until `release`. Errors: the first page that is not in use, which means that the
+    /// bitmap and the trees disagree.
     pub(crate) fn hold(&mut self, first: u64, pages: u32) -> Result<(), u64> {
         let at = first / REGION_PAGES;
         let of_region = |page: u64| page / REGION_PAGES == at && page % REGION_PAGES >= RESERVED_PAGES;
@@ -271,7 +271,7 @@ impl Space {
         Ok(())
     }
 
-    /// Nobody needs these pages any more.
+    /// Changes held pages to free.
     pub(crate) fn release(&mut self, first: u64, pages: u32) {
         let at = (first / REGION_PAGES) as usize;
         let region = &mut self.regions[at];
@@ -286,7 +286,7 @@ impl Space {
         self.low_region = self.low_region.min(at);
     }
 
-    /// What the newest checkpoint uses.
+    /// Takes a snapshot of the used pages.
     pub(crate) fn in_use(&self) -> InUse {
         InUse(self.regions.iter().map(|region| region.used.clone()).collect())
     }
@@ -297,12 +297,12 @@ impl Space {
         self.regions.get((page / REGION_PAGES) as usize).is_some_and(|r| r.used[word] & mask != 0)
     }
 
-    /// Pages of the newest checkpoint, those set aside counted.
+    /// The number of used pages, including reserved ones.
     pub(crate) fn used_pages(&self) -> u64 {
         self.regions.iter().flat_map(|r| r.used.iter()).map(|word| u64::from(word.count_ones())).sum()
     }
 
-    /// One more than the highest page that is used or held: what lies behind it nobody needs.
+    /// One more than the highest page that is used or held.
     pub(crate) fn high_water(&self) -> u64 {
         self.end(Region::taken)
     }
@@ -312,8 +312,7 @@ impl Space {
         self.end(|region, word| region.used[word])
     }
 
-    /// One more than the highest page of which `bits` has the bit, those set aside left out; behind those of the
-    /// first region at least.
+    /// One more than the highest data page that is set in `bits`; at least [`RESERVED_PAGES`].
     fn end(&self, bits: impl Fn(&Region, usize) -> u64) -> u64 {
         for (i, region) in self.regions.iter().enumerate().rev() {
             let data = |word| bits(region, word) & if word == 0 { !SET_ASIDE } else { u64::MAX };
@@ -325,23 +324,22 @@ impl Space {
         RESERVED_PAGES
     }
 
-    /// How many regions the meta page names: those up to the last that has a page in use, one at least.
+    /// The number of regions in the meta page: up to the last one with a used page, and at least one.
     fn named(&self) -> usize {
         self.used_end().div_ceil(REGION_PAGES) as usize
     }
 
-    /// How the file was filled when it was last surveyed.
+    /// The occupancy as of the last `survey`.
     pub(crate) fn room(&self) -> Room {
         self.room
     }
 
-    /// Forgets the regions behind the high-water mark, and notes how the file is filled.
+    /// Drops the regions past the high-water mark, and measures the occupancy.
     pub(crate) fn survey(&mut self) {
         self.trim();
         self.room = self.count();
     }
 
-    /// How the file is filled, and how short it could be.
     fn count(&self) -> Room {
         let count = |bits: &[u64; WORDS]| bits.iter().map(|word| u64::from(word.count_ones())).sum::<u64>();
         let mut room = Room { high_water: self.high_water(), ..Room::default() };
@@ -357,7 +355,8 @@ impl Space {
                 let data = if word == 0 { !SET_ASIDE } else { u64::MAX };
                 let used = behind + u64::from((region.used[word] & data).count_ones());
                 let free = room.free - u64::from(region.taken(word).count_zeros());
-                // What moves takes branches along that stand before, and extents need places in one piece.
+                // Leaves an eighth as margin: moving a page also rewrites its ancestors, and extents need contiguous
+                // space.
                 if used + used / 8 > free {
                     return room;
                 }
@@ -368,26 +367,28 @@ impl Space {
         room
     }
 
-    /// Forgets the regions behind the high-water mark.
+    /// Drops the regions past the high-water mark.
     fn trim(&mut self) {
         self.regions.truncate(self.high_water().div_ceil(REGION_PAGES) as usize);
         self.low_region = self.low_region.min(self.regions.len());
     }
 
-    /// The place of each region's bitmap after the checkpoint being written: the other one where it was touched.
+    /// The bitmap slot of each region for the new meta page. Changed regions switch slots.
     pub(crate) fn next_places(&self) -> impl Iterator<Item = usize> {
         let named = self.regions.iter().take(self.named());
         named.map(|r| if r.touched { 1 - r.place } else { r.place })
     }
 
-    /// The bitmaps to write: first page of the place, and the bytes.
+    /// Encodes the changed bitmaps, each with the page to write it to.
     pub(crate) fn touched_bitmaps(&self, checkpoint: u64) -> impl Iterator<Item = (u64, Vec<u8>)> {
         let touched = self.regions.iter().enumerate().take(self.named()).filter(|(_, r)| r.touched);
         touched.map(move |(i, r)| (bitmap_page(i, 1 - r.place), encode_bitmap(checkpoint, i, &r.used)))
     }
 
-    /// The checkpoint is durable: its bitmaps are the ones that count. (A region that it does not name stays
-    /// touched: should it be used again, its bitmap goes to the place that the checkpoint before does not name.)
+    /// Switches to the new bitmap slots after the checkpoint is durable.
+    ///
+    /// A region that the meta page omits stays marked as changed. If it is used again, its bitmap goes to the slot
+    /// that the previous checkpoint does not refer to.
     pub(crate) fn written(&mut self) {
         for (at, _) in self.undo.take().into_iter().flat_map(|undo| undo.before) {
             self.regions[at].saved = false;
@@ -399,19 +400,19 @@ impl Space {
         }
     }
 
-    /// Adds the next region from its bitmap; its bitmap is at `place`.
+    /// Appends a region whose bitmap was read from `slot`.
     pub(crate) fn push(&mut self, bitmap: &Bitmap, place: usize) {
         self.regions.push(Region::from_bits(Arc::new(*bitmap.0), place, false));
     }
 
-    /// Adds a region of which the bitmap is lost: nothing in use until `mark` says so, to be written anew.
+    /// Appends an empty region in place of one with a damaged bitmap. The caller rebuilds it with `mark`.
     pub(crate) fn push_lost(&mut self, place: usize) {
         let mut region = Region::new();
         region.place = place;
         self.regions.push(region);
     }
 
-    /// Marks pages as used, where a walk over the trees found them.
+    /// Marks pages that a tree refers to as used. Errors: the first page outside all regions.
     pub(crate) fn mark(&mut self, first: u64, pages: u32) -> Result<(), u64> {
         for page in first..first + u64::from(pages) {
             let Some(region) = self.regions.get_mut((page / REGION_PAGES) as usize) else { return Err(page) };
@@ -422,11 +423,11 @@ impl Space {
         Ok(())
     }
 
-    /// Holds back the pages that an older checkpoint uses and this one does not; which. The older one has the
-    /// region's bitmap at `place`. In ascending order of regions.
+    /// Holds and returns the pages of a region that only the previous checkpoint uses. Its bitmap `older` was read
+    /// from `slot`. Must be called in ascending order of regions.
     pub(crate) fn hold_older(&mut self, region: usize, older: &Bitmap, place: usize) -> Vec<(u64, u32)> {
         while self.regions.len() <= region {
-            // This checkpoint uses nothing there and does not name it.
+            // The newest checkpoint omits this region.
             self.regions.push(Region { place, ..Region::new() });
         }
         let r = &mut self.regions[region];
@@ -447,7 +448,7 @@ impl Space {
     }
 }
 
-/// First page of a place of a region's bitmap.
+/// The first page of a bitmap slot.
 pub(crate) fn bitmap_page(region: usize, place: usize) -> u64 {
     region as u64 * REGION_PAGES + BITMAP_AT[place]
 }
@@ -473,7 +474,7 @@ fn encode_bitmap(checkpoint: u64, region: usize, used: &[u64; WORDS]) -> Vec<u8>
     bytes
 }
 
-/// Reads a bitmap that was written by the checkpoint `newest` or an earlier one. None: it was not, or is damaged.
+/// Decodes a bitmap. None if it is damaged, or was written after checkpoint `newest`.
 pub(crate) fn decode_bitmap(bytes: &[u8], region: usize, newest: u64) -> Option<Bitmap> {
     let good = bytes.len() == BITMAP_BYTES
         && get_u64(bytes, MAGIC) == BITMAP_MAGIC

@@ -28,7 +28,7 @@ use crate::root::State;
 use crate::tree::edit::bulk::{SortedKeys, Successor};
 use crate::{Store, StoreError, TreeId, View};
 
-/// The lists of a piece may use one part in this many of the memory for dirty nodes.
+/// The lists of a piece may use the budget for dirty nodes divided by this.
 const PIECE_PART: usize = 4;
 
 pub(super) const SCHEDULED: &[u8] = b"scheduledCompactRev";

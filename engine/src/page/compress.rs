@@ -1,20 +1,20 @@
-//! Compression of long values with zstd: by the checkpoint on their way to the file, and back when they are read.
+//! Compression of large values with zstd. Checkpoints compress, and readers decompress.
 //!
-//! Promises: what comes back has exactly the length that was asked for, or nothing comes back. Bytes reach the
-//! decoder only after their checksum has been verified by the caller.
+//! Decompression returns exactly the expected length, or fails. The caller verifies the checksum of the stored bytes
+//! before they reach the decoder.
 
 use std::cell::RefCell;
 use std::sync::Arc;
 
-/// Shorter values are not worth the work: see the figures in `docs/decisions.md`.
+/// Compressing shorter values does not pay off: see the figures in `docs/decisions.md`.
 const BYTES_MIN: usize = 1024;
 const LEVEL: i32 = 1;
 
-/// What compresses the values of one checkpoint.
+/// Compresses the values of one checkpoint.
 #[derive(Default)]
 pub(crate) struct Compressor {
     wanted: bool,
-    /// Made for the first value that is long enough: most checkpoints of a small store have none.
+    /// Created on first use: most checkpoints of a small store have no value that is large enough.
     zstd: Option<zstd::bulk::Compressor<'static>>,
     room: Vec<u8>,
 }
@@ -24,7 +24,7 @@ impl Compressor {
         Compressor { wanted: compress, ..Compressor::default() }
     }
 
-    /// The value compressed, if that saves an eighth of it at least.
+    /// Returns the compressed value, if that saves at least an eighth.
     pub(crate) fn compress(&mut self, value: &[u8]) -> Option<&[u8]> {
         if !self.wanted || value.len() < BYTES_MIN {
             return None;
@@ -43,11 +43,11 @@ impl Compressor {
 }
 
 thread_local! {
-    /// Kept, since making one costs more than a short value.
+    /// Reused, because creating a context costs more than decompressing a short value.
     static DECOMPRESSOR: RefCell<Option<zstd::bulk::Decompressor<'static>>> = const { RefCell::new(None) };
 }
 
-/// The `len` bytes that were compressed; None if that is not what they are.
+/// Decompresses a value of `len` bytes. None if the input is invalid or has another length.
 pub(crate) fn decompress(stored: &[u8], len: usize) -> Option<Arc<[u8]>> {
     let mut value: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
     let room = Arc::get_mut(&mut value).expect("nobody else has it yet");

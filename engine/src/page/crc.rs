@@ -1,7 +1,8 @@
-//! The CRC-32C of two parts put together, from the CRC-32C of each.
+//! Computes the CRC-32C of a concatenation from the CRC-32C of its two parts.
 //!
-//! With the first part's checksum a polynomial over GF(2), appending n bytes multiplies it by x^(8n) modulo the
-//! polynomial of CRC-32C. The powers for each byte of n are a table, so this takes one multiplication per byte of n.
+//! A checksum is a polynomial over GF(2). Appending n bytes multiplies it by x
+//! (8n) modulo the CRC-32C polynomial. A table has the powers for each byte of n, so combining takes one
+//! multiplication per byte of n.
 
 /// The polynomial, lowest power in the highest bit.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
@@ -18,7 +19,9 @@ const POWERS: [u32; 64] = {
     powers
 };
 
-/// x^(8 b 256^k) for each byte b at place k of a length. Lengths fit 48 bits, as on disk.
+/// x
+/// (8 b 256
+/// k) for each byte b at position k of a length. Lengths fit 48 bits, as on disk.
 static SHIFTS: [[u32; 256]; 6] = {
     let mut shifts = [[ONE; 256]; 6];
     let mut k = 0;
@@ -33,7 +36,7 @@ static SHIFTS: [[u32; 256]; 6] = {
     shifts
 };
 
-/// Without branches: which bits are set cannot be foreseen, and a wrong guess costs as much as all the rest.
+/// Multiplies two polynomials without branches: one misprediction costs as much as the whole loop.
 const fn multiply(mut a: u32, mut b: u32) -> u32 {
     let (mut product, mut bit) = (0, 0);
     while bit < u32::BITS {
@@ -45,7 +48,7 @@ const fn multiply(mut a: u32, mut b: u32) -> u32 {
     product
 }
 
-/// CRC-32C of A then B, from theirs and B's length in bytes.
+/// The CRC-32C of A followed by B, given their checksums and the length of B.
 pub(crate) fn combine(a: u32, b: u32, b_bytes: u64) -> u32 {
     let (mut product, mut rest) = (a, b_bytes);
     for shifts in &SHIFTS {

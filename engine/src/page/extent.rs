@@ -1,31 +1,31 @@
-//! Extents: where long keys and values stand on disk, and how a cell refers to them.
+//! Extents, and references to the large keys and values that are stored in them.
 //!
-//! An extent is a run of whole pages with long parts one after the other. It belongs to one page, the one whose
-//! cells refer into it, and is given up when none of them does any more.
+//! An *overflow extent* holds keys and values that are too large for a page, one after another. It belongs to the one
+//! page whose cells refer to it, and is freed with the last reference.
 //!
-//! Promises: a reference that passed [`Long::fault`] leads nowhere outside its extent. It does no I/O.
+//! A reference that passes [`LargeRef::fault`] never points outside its extent.
 
 use crate::VALUE_MAX;
 use crate::page::{CellValue, Malformed, PAGE, PageView, Place, get_u16, get_u32, get_u48, put_u16};
 use crate::page::{KEY_INLINE_MAX, VALUE_INLINE_MAX, put_u32, put_u48};
 
-/// Bytes of a reference.
+/// Size of an encoded reference. The offsets of its fields follow.
 pub(crate) const LONG_BYTES: usize = 28;
 const PAGE_AT: usize = 0;
 const PAGES: usize = 6;
 const OFFSET: usize = 8;
 const STORED: usize = 12;
-/// The only field that a reference in memory has, beside the place.
+/// A reference to a value in memory has only this field and the index in the side table.
 pub(crate) const LEN: usize = 16;
 const STORED_CRC: usize = 20;
 const CRC: usize = 24;
 
-/// A run of pages with long parts.
+/// A run of contiguous pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Extent {
-    /// The first.
+    /// The first page.
     pub(crate) page: u64,
-    /// How many.
+    /// The number of pages.
     pub(crate) pages: u32,
 }
 
@@ -34,23 +34,23 @@ impl Extent {
         u64::from(self.pages) * PAGE as u64
     }
 
-    /// Whether so few of its bytes are referred to that they had better be written anew.
+    /// Whether less than half of it is live, so that rewriting it pays off.
     pub(crate) fn is_sparse(self, live: u64) -> bool {
         live * 2 < self.bytes()
     }
 }
 
-/// A long key or value on disk.
+/// A reference to a large key or value in an overflow extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Long {
     pub(crate) extent: Extent,
-    /// Where in the extent it begins, in bytes.
+    /// The offset in the extent, in bytes.
     pub(crate) at: u32,
     /// Bytes in the extent.
     pub(crate) stored: u32,
     /// CRC-32C of those bytes.
     pub(crate) stored_crc: u32,
-    /// Bytes of the key or value itself. More than `stored`: it is a compressed value.
+    /// The length of the key or value itself. It exceeds `stored` if the value is compressed.
     pub(crate) len: u32,
     /// CRC-32C of the key or value itself.
     pub(crate) crc: u32,
@@ -82,7 +82,7 @@ impl Long {
         self.stored < self.len
     }
 
-    /// What is wrong with the reference.
+    /// Returns the first invalid field of the reference, if any.
     pub(crate) fn fault(&self, part: Part) -> Option<Malformed> {
         let inline_max = if part == Part::Key { KEY_INLINE_MAX } else { VALUE_INLINE_MAX };
         let end = u64::from(self.at) + u64::from(self.stored);
@@ -103,7 +103,7 @@ impl Long {
     }
 }
 
-/// Which part of a cell is long.
+/// The key or the value of a cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
     Key,
@@ -127,7 +127,7 @@ pub(crate) fn count_in(usages: &mut Vec<Usage>, long: &Long) {
 }
 
 impl<'p> PageView<'p> {
-    /// The long parts, wherever they are: cell, part, place.
+    /// All large keys and values, in memory or on disk, with the indexes of their cells.
     pub(crate) fn long_parts(self) -> impl Iterator<Item = (usize, Part, Place<Long>)> + 'p {
         (0..self.count()).flat_map(move |i| {
             let key = self.key_range(i).1.then(|| (i, Part::Key, self.long_key(i).0));
@@ -142,7 +142,7 @@ impl<'p> PageView<'p> {
         })
     }
 
-    /// The references into extents: cell, part, reference.
+    /// The large keys and values on disk, with the indexes of their cells.
     pub(crate) fn longs(self) -> impl Iterator<Item = (usize, Part, Long)> + 'p {
         self.long_parts().filter_map(|(i, part, place)| match place {
             Place::Disk(long) => Some((i, part, long)),

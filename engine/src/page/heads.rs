@@ -1,18 +1,20 @@
-//! Heads: the four bytes of each key that stand in its slot, and the search in them.
+//! Searches a page by *key heads*: the four bytes of each key that are stored in its slot.
 //!
-//! Promises: what the search leaves is found by comparing whole keys, so a head that is wrong loses keys but never
-//! leads out of the page. The search reads one head of each cache line first, and none of these reads waits for
-//! another: a page that is not in the processor's caches costs the time of one access, not of one per step.
+//! Heads only narrow the range of cells. The caller then compares whole keys. So a wrong head can hide a key, but
+//! never leads outside the page.
+//!
+//! The search first probes one head per cache line, with independent loads. A page that is not in the CPU cache
+//! therefore costs one memory latency, not one per step of a binary search.
 
 use std::ops::Range;
 
 use crate::page::{PageView, SLOT_BYTES, get_u32, slot_at};
 
-/// Of so many heads the last is looked at first: their slots are less than a cache line.
+/// Probe every eighth head first: eight slots are smaller than a cache line.
 const STRIDE: usize = 8;
 
-/// The head of a key: the four bytes of its stem behind the shared prefix, as a number. Heads of ascending keys do
-/// not descend; equal heads decide nothing.
+/// The head of a key: the four bytes of its stem after the shared prefix, as a number. Heads of ascending keys never
+/// decrease. Equal heads say nothing about the order.
 #[inline]
 pub(crate) fn head_of(stem: &[u8], prefix: usize) -> u32 {
     if let Some(last) = stem.len().checked_sub(4) {
@@ -26,14 +28,13 @@ pub(crate) fn head_of(stem: &[u8], prefix: usize) -> u32 {
     u32::from_be_bytes(bytes)
 }
 
-/// Head of a slot.
 #[inline]
 fn head(slot: &[u8]) -> u64 {
     u64::from(get_u32(slot, 2))
 }
 
 impl<'p> PageView<'p> {
-    /// The part of a cell's key that its head is taken of, as far as it stands in the cell.
+    /// The stem of a cell's key, as far as it is stored in the cell.
     pub(crate) fn stem(self, i: usize) -> &'p [u8] {
         match self.key(i) {
             (key, true) => key,
@@ -41,12 +42,11 @@ impl<'p> PageView<'p> {
         }
     }
 
-    /// The cells among which `key` must be looked for by comparing whole keys: those before the range are less,
-    /// those behind it greater.
+    /// Returns the range of cells that may hold `key`. Cells before it are less, and cells after it greater.
     #[inline]
     pub(crate) fn narrow(self, key: &[u8]) -> Range<usize> {
-        // A branch of the code for each kind of page: where the heads begin must not be computed from the header, or
-        // reading them would wait for it.
+        // Specialized for each kind of page: if the offset of the first head were computed from the header, the loads
+        // of the heads would wait for it.
         if self.is_leaf() { self.narrow_from::<0>(key) } else { self.narrow_from::<1>(key) }
     }
 
@@ -61,7 +61,8 @@ impl<'p> PageView<'p> {
         let low = self.first_head(first..count, wanted);
         let equal = low < count && u64::from(self.head(low)) == wanted;
         let high = if equal { self.first_head(low..count, wanted + 1) } else { low };
-        // That holds if the key shares the prefix. Any cell can tell; the caller will look at this one anyway.
+        // The range is valid only if the key has the shared prefix. Checks that against a cell that the caller will
+        // read anyway.
         let sample = if low < high { low } else { low.max(first + 1) - 1 };
         match stem[..stem.len().min(prefix)].cmp(&self.stem(sample)[..prefix]) {
             std::cmp::Ordering::Less => first..first,
@@ -75,8 +76,7 @@ impl<'p> PageView<'p> {
         get_u32(self.0, slot_at(i) + 2)
     }
 
-    /// The first cell of the range whose head is not below the bound. Heads that are follow those that are not, and
-    /// are counted.
+    /// Finds the first cell of the range whose head is not below `bound`, by counting the heads that are.
     #[inline]
     fn first_head(self, range: Range<usize>, bound: u64) -> usize {
         let slots = &self.0[slot_at(range.start)..slot_at(range.end)];

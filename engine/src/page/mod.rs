@@ -1,14 +1,13 @@
-//! The page: one format for leaves and branches, in memory and on disk.
+//! The slotted page: one format for leaves and branches, in memory and on disk.
 //!
-//! A page is [`PAGE`] bytes: a header, an array of slots in key order, a gap, and the cells, which grow from the
-//! end. `docs/format.md` has every byte; the constants here are its tables.
+//! A page has [`PAGE`] bytes: a header, slots in key order, a gap, and cells that grow from the end. The constants
+//! here match the tables in `docs/format.md`.
 //!
-//! A slot holds its cell's offset and the cell's head: four bytes of its key, taken behind the prefix that all
-//! keys of the page share. A search looks at heads first, which lie together, and at cells only where heads are
-//! equal.
+//! A slot holds the offset of its cell and a *key head*: four bytes of the key, taken after the prefix that all keys
+//! of the page share. A search compares heads first, and reads cells only where heads are equal.
 //!
-//! Promises: a page that passed [`PageView::validate`] (`valid.rs`) can be read and edited without going outside its bytes.
-//! It never touches another page: long keys and values, and children, are references.
+//! Reading and editing a page that passed [`PageView::validate`] never goes out of bounds. This module does no I/O:
+//! children and large keys and values are only references here.
 
 pub(crate) mod compress;
 pub(crate) mod crc;
@@ -58,23 +57,23 @@ const LINK_SUM: usize = 16;
 const LINK_CRC: usize = 22;
 const LINK_LIVE: usize = 26;
 
-/// The key is long: its first [`KEY_PREFIX`] bytes stand in the cell, all of it in an extent.
+/// The key is large: the cell has its first [`KEY_PREFIX`] bytes, and an overflow extent has all of it.
 pub(crate) const FLAG_LONG_KEY: u8 = 1;
-/// The value is long: it stands in an extent.
+/// The value is large: it is stored in an overflow extent.
 pub(crate) const FLAG_LONG_VALUE: u8 = 2;
 
-/// Keys up to this length stand in the page, so that a page holds two cells at least.
+/// Keys up to this length are stored inline, so that a page holds at least two cells.
 pub(crate) const KEY_INLINE_MAX: usize = 960;
-/// Values up to this length stand in the page: with a short key beside them, seven to a page or more, so that not much
-/// more than an eighth of it stays empty.
+/// Values up to this length are stored inline. With short keys, at least seven fit on a page, so little more than an
+/// eighth of it is wasted.
 pub(crate) const VALUE_INLINE_MAX: usize = 512;
-/// What a cell keeps of a long key, to compare without reading the extent.
+/// The bytes of a large key that its cell keeps, to compare without reading the extent.
 pub(crate) const KEY_PREFIX: usize = 128;
 
-/// The shared prefix is cut to this, so that a long key's head stands in its cell.
+/// The longest shared prefix. The limit keeps the head of a large key within its cell.
 pub(crate) const PREFIX_MAX: usize = KEY_PREFIX - 4;
 
-/// Set in a page number that is none: the low bits are a place in the side table of the node in memory. Never on disk.
+/// A page number with this bit is really an index into the node's side table. It never appears on disk.
 const IN_MEMORY: u64 = 1 << 47;
 
 pub(crate) fn get_u16(bytes: &[u8], at: usize) -> usize {
@@ -127,12 +126,12 @@ pub(crate) fn put_u64(bytes: &mut [u8], at: usize, value: u64) {
     bytes[at..at + 8].copy_from_slice(&value.to_le_bytes());
 }
 
-/// Where slot `i` is.
+/// The offset of slot `i`.
 pub(crate) fn slot_at(i: usize) -> usize {
     HEADER + SLOT_BYTES * i
 }
 
-/// What a subtree holds: for counts and hashes without reading it.
+/// Aggregates over a subtree. They answer counts and hashes without reading it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Sums {
     /// Entries.
@@ -141,13 +140,13 @@ pub(crate) struct Sums {
     pub(crate) bytes: u64,
     /// CRC-32C of key bytes then value bytes of each entry, in order.
     pub(crate) crc: u32,
-    /// Of tree `Index`: the weights of its entries, which add up to the live keys; else 0. (A part of the tree that
-    /// begins within the history of a key may be below zero.)
+    /// In tree `Index`, the total weight of the entries, which counts the live keys; otherwise 0. It can be negative
+    /// for a subtree that begins within the history of a key.
     pub(crate) live: i64,
 }
 
 impl Sums {
-    /// Adds what follows in key order. (What damaged links say may be more than the numbers hold: it wraps.)
+    /// Appends the sums of the following entries. Wraps, since damaged links can overflow.
     pub(crate) fn then(self, next: Sums) -> Sums {
         Sums {
             count: self.count.wrapping_add(next.count),
@@ -163,7 +162,7 @@ impl Sums {
     }
 }
 
-/// A page on disk, as its parent knows it.
+/// A parent's pointer to a page on disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Link {
     pub(crate) page: u64,
@@ -172,15 +171,15 @@ pub(crate) struct Link {
     pub(crate) sums: Sums,
 }
 
-/// Where a child or a long key or value is.
+/// The location of a child, or of a large key or value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place<T> {
     Disk(T),
-    /// In the side table of the node in memory.
+    /// An index into the side table of a dirty node.
     Memory(usize),
 }
 
-/// A value as the cell has it.
+/// The value of a leaf cell.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum CellValue {
     /// At these bytes of the page.
@@ -188,7 +187,7 @@ pub(crate) enum CellValue {
     Long(Place<Long>, u32),
 }
 
-/// What is wrong with a page's bytes: the field, and what it holds.
+/// An invalid field of a page, and its value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Malformed {
     pub(crate) field: &'static str,
@@ -228,7 +227,7 @@ impl<'p> PageView<'p> {
     pub(crate) fn count(self) -> usize {
         get_u16(self.0, COUNT)
     }
-    /// Where the next entry of a run of ascending inserts would stand.
+    /// The cell index that would continue a run of ascending inserts.
     pub(crate) fn run_position(self) -> usize {
         get_u16(self.0, RUN)
     }
@@ -265,7 +264,7 @@ impl<'p> PageView<'p> {
         get_u16(self.0, PREFIX)
     }
 
-    /// The bytes of the key that stand in the cell, and whether the key is long.
+    /// The key bytes stored in the cell, and whether they are only the prefix of a large key.
     #[inline]
     pub(crate) fn key(self, i: usize) -> (&'p [u8], bool) {
         let (range, long) = self.key_range(i);
@@ -278,7 +277,7 @@ impl<'p> PageView<'p> {
         (start..start + get_u16(self.0, at + 1), self.0[at] & FLAG_LONG_KEY != 0)
     }
 
-    /// The reference of a long key.
+    /// The location and length of a large key.
     pub(crate) fn long_key(self, i: usize) -> (Place<Long>, u32) {
         self.long(self.long_key_at(i))
     }
@@ -354,7 +353,7 @@ impl PageMut<'_> {
         PageView(&self.0[..])
     }
 
-    /// An empty page of that level.
+    /// Initializes an empty page.
     pub(crate) fn init(&mut self, tree: u8, level: u8, order: Order) {
         self.0[..HEADER].fill(0);
         self.0[KIND] = if level == 0 { KIND_LEAF } else { KIND_BRANCH };
@@ -364,29 +363,28 @@ impl PageMut<'_> {
         put_u16(self.0, CELLS, PAGE);
     }
 
-    /// All of another page: how much of it is in use would have to come from memory first.
+    /// Copies a whole page. Copying only the used bytes would first have to wait for the header to load.
     pub(crate) fn copy_of(&mut self, page: PageView<'_>) {
         self.0.copy_from_slice(page.0);
     }
 
-    /// Zeros between slots and cells.
+    /// Zeroes the gap between slots and cells.
     pub(crate) fn clear_gap(&mut self) {
         let (slots, cells) = (slot_at(self.view().count()), get_u16(self.0, CELLS));
         self.0[slots..cells].fill(0);
     }
 
-    /// The page gets its place on disk.
+    /// Sets the page number, and the number of the checkpoint that writes the page.
     pub(crate) fn stamp(&mut self, id: u64, generation: u64) {
         put_u64(self.0, ID, id);
         put_u64(self.0, GENERATION, generation);
     }
 
-    /// Notes where the next entry of an ascending run would stand.
     pub(crate) fn set_run_position(&mut self, position: usize) {
         put_u16(self.0, RUN, position);
     }
 
-    /// Opens a slot and a cell of `bytes` bytes; where the cell begins. Its bytes and the slot's head are undefined.
+    /// Inserts a slot and a cell of `bytes` bytes. Returns the cell's offset. The caller fills the cell and the head.
     fn open_cell(&mut self, i: usize, bytes: usize) -> usize {
         assert!(self.view().free_bytes() >= bytes + SLOT_BYTES, "the caller splits full pages");
         if self.view().gap_bytes() < bytes + SLOT_BYTES {
@@ -402,7 +400,7 @@ impl PageMut<'_> {
         at
     }
 
-    /// Inserts an entry of which both parts are short.
+    /// Inserts an entry whose key and value are both inline.
     pub(crate) fn insert_short(&mut self, i: usize, key: &[u8], value: &[u8]) {
         debug_assert!(key.len() <= KEY_INLINE_MAX && value.len() <= VALUE_INLINE_MAX);
         let at = self.open_cell(i, LEAF_CELL_HEAD + key.len() + value.len());
@@ -416,12 +414,12 @@ impl PageMut<'_> {
         self.note_key(i);
     }
 
-    /// Sets the head of a cell that has just got its key. A key that does not share the prefix shortens it.
+    /// Sets the head of a new cell. Shortens the shared prefix if the key does not have it.
     fn note_key(&mut self, i: usize) {
         let page = self.view();
         let (first, stem) = (page.first_keyed(), page.stem(i));
         if i < first {
-            // It has no key, but the one it pushed aside counts from now on.
+            // The first cell of a branch has no key, but the cell that it displaced now needs a head.
             return self.refresh_heads();
         }
         let other = if i == first { first + 1 } else { first };
@@ -445,7 +443,7 @@ impl PageMut<'_> {
         }
     }
 
-    /// Takes the longest prefix that all keys share: when cells have come or gone in numbers.
+    /// Recomputes the shared prefix and all heads, after many cells were added or removed.
     pub(crate) fn refresh_heads(&mut self) {
         let page = self.view();
         let (first, count) = (page.first_keyed(), page.count());
@@ -455,7 +453,7 @@ impl PageMut<'_> {
         }
     }
 
-    /// Inserts an entry; `long_key` and `long_value` are places in the side table, given when the part is long.
+    /// Inserts an entry. `large_key` and `large_value` are indexes into the side table, for parts that are large.
     pub(crate) fn insert_entry(
         &mut self,
         i: usize,
@@ -478,7 +476,6 @@ impl PageMut<'_> {
         self.note_key(i);
     }
 
-    /// Inserts a child in memory at `place` of the side table.
     pub(crate) fn insert_child(&mut self, i: usize, key: &[u8], long_key: Option<usize>, child: Place<Link>) {
         let at = self.open_cell(i, branch_cell_bytes(key.len()) - SLOT_BYTES);
         self.0[at] = 0;
@@ -508,7 +505,7 @@ impl PageMut<'_> {
         );
     }
 
-    /// Moves the reference of a long part.
+    /// Updates the reference to a large key or value.
     pub(crate) fn set_long(&mut self, i: usize, part: Part, place: Place<Long>) {
         let at = match part {
             Part::Key => self.view().long_key_at(i),
@@ -523,7 +520,7 @@ impl PageMut<'_> {
         }
     }
 
-    /// Overwrites a short value with one of the same length.
+    /// Overwrites an inline value with one of the same length.
     pub(crate) fn overwrite(&mut self, range: Range<usize>, value: &[u8]) {
         self.0[range].copy_from_slice(value);
     }
@@ -546,7 +543,7 @@ impl PageMut<'_> {
         }
     }
 
-    /// Takes the key away from a branch's cell: the first cell of a branch has none.
+    /// Removes the key from a branch cell, since the first cell of a branch has none.
     pub(crate) fn blank_key(&mut self, i: usize) {
         let (at, before) = (self.view().cell(i), self.view().cell_bytes(i));
         self.0[at] = 0;

@@ -24,7 +24,7 @@ impl Order {
         }
     }
 
-    /// The part of a key that decides first: all of it, or what is before the revision.
+    /// The *stem* of a key, which is compared first: the whole key, or the part before the revision.
     #[inline]
     pub(crate) fn stem(self, key: &[u8]) -> &[u8] {
         match self {
@@ -48,18 +48,17 @@ impl Order {
         }
     }
 
-    /// Compares a long key, of which only the beginning is at hand. None: the beginning does not decide.
+    /// Compares a large key by the prefix in its cell. None if the prefix does not decide.
     pub(crate) fn compare_prefix(self, prefix: &[u8], b: &[u8]) -> Option<Ordering> {
         let b = self.stem(b);
         if b.len() < prefix.len() {
-            // The long key goes on where `b` ends.
+            // The large key is longer than `b`.
             return Some(prefix[..b.len()].cmp(b).then(Ordering::Greater));
         }
         Some(prefix.cmp(&b[..prefix.len()])).filter(|order| order.is_ne())
     }
 
-    /// A short key that is greater than `left` and not greater than `right`, to stand in a branch. None: `left` is not less
-    /// than `right`.
+    /// Returns a short separator with left < separator <= right. None if `left` is not less than `right`.
     pub(crate) fn separator(self, left: &[u8], right: &[u8]) -> Option<Vec<u8>> {
         if self.compare(left, right).is_ge() {
             return None;
@@ -80,7 +79,7 @@ impl Order {
     }
 }
 
-/// How many bytes two keys begin with alike.
+/// The length of the common prefix.
 pub(crate) fn common(left: &[u8], right: &[u8]) -> usize {
     left.iter().zip(right).take_while(|(a, b)| a == b).count()
 }

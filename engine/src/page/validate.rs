@@ -1,9 +1,10 @@
-//! What a page must be before anybody reads or edits it.
+//! Validates the structure of a page before it is read or edited.
 //!
-//! Promises: in a page that passed, every offset stays inside it, no two cells share a byte, every cell is of a size that
-//! splits cope with, and keys ascend, with their heads right. (Of long keys only what stands in their cells is looked at;
-//! whoever reads a whole one compares it with that.) It looks at one page: that its keys lie where those of the pages above it
-//! say is found out by `search.rs`, which came from there. It changes nothing, and reads no other page.
+//! In a valid page, all offsets are in bounds, cells do not overlap, every cell is small enough for a split, keys
+//! ascend, and key heads are correct.
+//!
+//! Validation reads only this page. `tree/search.rs` checks the rest: that a large key matches the prefix in its
+//! cell, and that the keys are within the bounds set by the page's ancestors.
 
 use crate::page::extent::LONG_BYTES;
 use crate::page::heads::head_of;
@@ -14,18 +15,18 @@ use crate::page::{
 };
 
 const FLAGS_KNOWN: u8 = FLAG_LONG_KEY | FLAG_LONG_VALUE;
-/// No tree is as high: a level has at least twice as many pages as the one above it when it comes to be.
+/// No tree gets this high: a new level needs at least twice as many pages as the one above it.
 const LEVEL_MAX: u8 = 64;
 
 fn bad<T>(field: &'static str, found: usize) -> Result<T, Malformed> {
     Err(Malformed { field, found: found as u64 })
 }
 
-/// The bytes of a page that cells take, a bit each.
+/// One bit for each byte of a page that a cell occupies.
 struct Taken([u64; PAGE / 64]);
 
 impl Taken {
-    /// Whether none of these bytes was taken; they are now.
+    /// Marks a range as occupied. Returns whether all of it was free.
     #[inline]
     fn take(&mut self, from: usize, to: usize) -> bool {
         let (mut at, mut free) = (from, true);
@@ -41,7 +42,7 @@ impl Taken {
     }
 }
 
-/// A key, as its cell has it.
+/// The part of a key that is stored in its cell.
 #[derive(Clone, Copy)]
 struct Keyed<'p> {
     key: &'p [u8],
@@ -51,7 +52,7 @@ struct Keyed<'p> {
 }
 
 impl Keyed<'_> {
-    /// Whether a key is less than the next, as far as the cells tell. Both heads are right.
+    /// Whether this key is less than the next, as far as the cells show. Both heads must be correct.
     #[inline]
     fn is_before(&self, next: &Keyed<'_>, order: Order) -> bool {
         if self.head != next.head {
@@ -66,7 +67,7 @@ impl Keyed<'_> {
 }
 
 impl PageView<'_> {
-    /// Whether the page is sound. Done once, when it is first read from disk.
+    /// Validates the page. Called once, when it is first read from disk.
     pub(crate) fn validate(self) -> Result<(), Malformed> {
         let cells = self.validate_header()?;
         let (prefix, order) = (self.prefix_bytes(), self.order());
@@ -113,7 +114,7 @@ impl PageView<'_> {
         Ok(())
     }
 
-    /// Where the cells begin.
+    /// Returns the offset of the cell area.
     fn validate_header(self) -> Result<usize, Malformed> {
         if self.0.len() != PAGE {
             return bad("length", self.0.len());
@@ -137,7 +138,7 @@ impl PageView<'_> {
         Ok(cells)
     }
 
-    /// Where a cell begins and ends.
+    /// Returns the start and end offsets of the cell.
     #[inline]
     fn validate_cell(self, i: usize, cells: usize) -> Result<(usize, usize), Malformed> {
         let at = self.cell(i);

@@ -1,11 +1,10 @@
-//! Moving and packing nodes: what the writer does where a walk (`repack.rs`) found that pages could stand closer
-//! together.
+//! Relocates and packs the nodes that a shrink scan has selected. Runs on the writer's thread.
 //!
-//! To move a page is to change nothing in it: it comes into memory, and the next checkpoint writes it to the lowest free
-//! place. To pack neighbours is to write their cells, in the same order, into fewer nodes.
+//! Relocating a page just makes it dirty: the next checkpoint writes it to the lowest free page. Packing moves the
+//! cells of neighbouring nodes into fewer nodes, in the same order.
 //!
-//! Promises: the content of the tree stays as it is, and an error leaves it as it is, too. What the walk found is
-//! looked at again first.
+//! The content of the tree never changes, even after an error. The scan's result may be stale, so each candidate is
+//! checked again.
 
 use std::sync::Arc;
 
@@ -19,16 +18,16 @@ use crate::tree::search::{KEY_ORDER, TreeRoot};
 
 /// How the cells of neighbours will be laid out.
 struct Packing {
-    /// Where new nodes begin, but for the first: which of the neighbours, and which of its cells.
+    /// The start of each new node but the first: the index of a neighbour, and of a cell in it.
     starts: Vec<(usize, usize)>,
-    /// The keys that part the new nodes.
+    /// The separators between the new nodes.
     separators: Vec<Vec<u8>>,
-    /// Of branches: the key of each cell, one after the other; of the very first none.
+    /// For branches, the key of each cell in order. The first one is empty.
     keys: Vec<Vec<u8>>,
 }
 
 impl Edit<'_> {
-    /// Packs neighbours, or takes those of them into memory that stand behind the cut. How many pages it took.
+    /// Packs a group of neighbours, and loads those at or after `target_end`. Returns the work done, in pages.
     /// Errors: Io, Corrupt.
     pub(crate) fn rearrange(
         &mut self,
@@ -75,7 +74,7 @@ impl Edit<'_> {
         if extents.is_empty() { Ok(()) } else { self.take_longs(node, |extent| extents.contains(&extent)) }
     }
 
-    /// Takes a child into memory if it stands behind the cut, and what it refers to if that had better be written anew.
+    /// Loads a child if it is at or after `target_end`, or has overflow extents that should be rewritten.
     fn take_behind(&mut self, branch: &mut Node, i: usize, cut: u64) -> Result<(), StoreError> {
         let child = self.tree().child(&NodeRef::Dirty(branch), i)?;
         let refers = !unwanted(child.page(), cut).is_empty();
@@ -91,7 +90,7 @@ impl Edit<'_> {
         Ok(())
     }
 
-    /// Whether neighbours seem to fill fewer pages.
+    /// Estimates whether the neighbours fit into fewer pages.
     fn may_pack(&self, branch: &Node, i: usize, count: usize) -> Result<bool, StoreError> {
         let mut used = 0;
         for i in i..i + count {
@@ -100,7 +99,7 @@ impl Edit<'_> {
         Ok(used.div_ceil(FULL) < count)
     }
 
-    /// Packs children `i` to `i + count`; how many there are now.
+    /// Packs `count` children from `i` on. Returns their new number.
     fn pack(&mut self, branch: &mut Node, i: usize, count: usize) -> Result<usize, StoreError> {
         let Some(packing) = self.packing(branch, i, count)? else { return Ok(count) };
         let is_leaf = branch.page().level() == 1;
@@ -246,7 +245,7 @@ impl Edit<'_> {
     }
 }
 
-/// A child that was taken out of its parent after the batch had made it its own.
+/// Unwraps a child of the current batch that was removed from its parent.
 fn own_child(child: Child) -> Node {
     match child {
         Child::Memory(node) => Arc::into_inner(node).expect("nobody else holds a node of this batch"),

@@ -1,12 +1,11 @@
-//! Finding what could stand closer together: a reader's walk over the branches of a root.
+//! The shrink scan: reads a published root to find pages to relocate or pack.
 //!
-//! The walk looks for nodes that stand behind the place where the file could end, and for neighbours that fill fewer
-//! pages together. It reads branches only, since a branch has its children's places and what they hold; on its second
-//! round it also looks into leaves that may have long keys or values, whose places stand nowhere else. What it finds
-//! is a list of positions for the writer, which looks again before it touches anything: the list may be out of date.
+//! It looks for nodes past the target end of the file, and for neighbours that would fit into fewer pages. The first
+//! round reads only branches, which have their children's page numbers and sizes. The second round also reads leaves
+//! that may own overflow extents, since only a leaf knows where these are.
 //!
-//! Promises: a bounded number of pages is read in one go, and the walk can go on from where it stopped. What the
-//! writer is about to take has been read, so that the writer need not wait for the disk. It never changes anything.
+//! A scan changes nothing, reads a bounded number of pages, and can be resumed. It also reads the pages that it
+//! selects, so that the writer does not wait for the disk.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,27 +19,27 @@ use crate::root::State;
 use crate::tree::search::{Tree, TreeRoot};
 use crate::{StoreError, TREES, TreeId};
 
-/// What cells may take of a page that is filled on purpose: the next insert should not split it at once.
+/// The fill target of a packed page. It leaves room, so that the next insert does not split the page.
 pub(crate) const FULL: usize = (PAGE - HEADER) * 19 / 20;
-/// So many neighbours are looked at, and handed to the writer, together.
+/// The most neighbours in one group.
 const GROUP_MAX: usize = 16;
-/// Neighbours with more pages than this, their long keys and values counted, are not handed over together.
+/// The most pages in one group, including overflow extents.
 const STEP_MAX: usize = 64;
-/// A group is packed when that frees at least one page in so many.
+/// A group is packed if that frees at least one of this many pages.
 const WORTH: usize = 5;
-/// The same for the extents of a page: written anew, they are nearly full.
+/// The sparse extents of a page are rewritten if that frees at least one of this many pages.
 const WORTH_LONGS: usize = 10;
-/// Pages that one walk reads.
+/// The most pages that one scan reads.
 const READS_MAX: usize = 16_384;
 
-/// Where a walk goes on: the tree, and the first key that it has not come to.
+/// The position where the next scan resumes: a tree, and its first key that was not visited.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Position {
     tree: usize,
     key: Vec<u8>,
 }
 
-/// Neighbours under one parent, for the writer to look after.
+/// A group of neighbours under one parent, for the writer to relocate or pack.
 #[derive(Debug, Clone)]
 pub(crate) struct Work {
     pub(crate) tree: TreeId,
@@ -48,33 +47,32 @@ pub(crate) struct Work {
     pub(crate) level: u8,
     /// A key that the first of them covers.
     pub(crate) key: Vec<u8>,
-    /// How many.
     pub(crate) count: usize,
 }
 
-/// A walk over a published root, to be run on a thread that may block.
+/// A scan of a published root, to be run on a thread that may block.
 #[derive(Debug)]
 pub struct ShrinkScan {
     pub(crate) state: Arc<State>,
-    /// Where the file could end.
+    /// The page at which the file could end.
     pub(crate) cut: u64,
-    /// How many pages may have to be written for what is found.
+    /// The most pages that the plan may make dirty.
     pub(crate) pages_max: usize,
-    /// Look into leaves that may have long keys or values.
+    /// Whether to read leaves that may own overflow extents.
     pub(crate) leaves: bool,
     pub(crate) from: Position,
 }
 
-/// What a walk found.
+/// The result of a shrink scan.
 #[derive(Debug)]
 pub struct ShrinkPlan {
     pub(crate) work: VecDeque<Work>,
-    /// None: it came to the end.
+    /// None if the scan has reached the end of the last tree.
     pub(crate) rest: Option<Position>,
 }
 
 impl ShrinkScan {
-    /// Walks until enough is found or read. Blocks. Errors: Io, Corrupt.
+    /// Scans until its budget is used up. Blocks. Errors: Io, Corrupt.
     pub fn run(self) -> Result<ShrinkPlan, StoreError> {
         let mut plan = ShrinkPlan { work: VecDeque::new(), rest: None };
         let mut left = Left { pages: self.pages_max, reads: READS_MAX };
@@ -94,21 +92,21 @@ impl ShrinkScan {
     }
 }
 
-/// How many more pages may have to be written for what is found, and may be read.
+/// The remaining budget of a scan: pages to make dirty, and pages to read.
 #[derive(Debug, Clone, Copy)]
 struct Left {
     pages: usize,
     reads: usize,
 }
 
-/// A node, as its parent sees it.
+/// What the scan knows about one child of a branch.
 #[derive(Debug, Clone, Copy, Default)]
 struct Child {
-    /// Bytes that its cells take. None: not known, or not to be packed since it was changed a moment ago.
+    /// The size of its cells. None if it is unknown, or if the node is dirty and so not worth packing.
     used: Option<usize>,
-    /// It stands behind the cut, or refers to something that had better be written anew.
+    /// Whether it is past the target end, or owns extents that should be rewritten.
     behind: bool,
-    /// Pages of the extents that it refers to and that had better be written anew.
+    /// The number of pages in those extents.
     pages: usize,
 }
 
@@ -117,7 +115,7 @@ struct Walk<'w, 'a> {
     tree: Tree<'a>,
     left: Left,
     work: &'w mut VecDeque<Work>,
-    /// The key from which on nothing was looked at.
+    /// The first key that was not visited, once the budget is used up.
     stopped: Option<Vec<u8>>,
 }
 
@@ -142,13 +140,12 @@ impl<'a> Walk<'_, 'a> {
         self.work.push_back(Work { tree: self.tree.id, level, key, count });
     }
 
-    /// Pages of a page's extents that had better be written anew.
     fn unwanted_pages(&self, page: PageView<'_>) -> usize {
         unwanted(page, self.scan.cut).iter().map(|extent| extent.pages as usize).sum()
     }
 
-    /// A branch whose keys begin at `low`, from the child on that covers `from`. How many bytes its cells will take when
-    /// what was found has been done.
+    /// Scans a branch whose keys begin at `low`, starting at the child that covers `from`. Returns the estimated size
+    /// of its cells after the planned packing.
     fn branch(&mut self, node: &NodeRef<'a>, low: &[u8], from: &[u8]) -> Result<usize, StoreError> {
         let page = node.page();
         self.left.reads = self.left.reads.saturating_sub(1);
@@ -181,11 +178,11 @@ impl<'a> Walk<'_, 'a> {
         }
         let saved = self.list(node, low, first, &children)?;
         let cell = page.used_bytes() / page.count();
-        // What links say that were changed may be more than there is.
+        // Saturates, since damaged links can inflate the estimate.
         Ok(page.used_bytes().saturating_sub(saved * cell))
     }
 
-    /// The writer will need what is to be written anew, and should find it in memory.
+    /// Reads the extents that the writer will rewrite, so that they are in the page cache.
     fn read_ahead(&self, node: &NodeRef<'a>) -> Result<(), StoreError> {
         let extents = unwanted(node.page(), self.scan.cut);
         for (_, _, long) in node.page().longs().filter(|(_, _, long)| extents.contains(&long.extent)) {
@@ -198,7 +195,7 @@ impl<'a> Walk<'_, 'a> {
         Ok(if i == 0 { low.to_vec() } else { self.tree.key(node, i)?.to_vec() })
     }
 
-    /// Where a child stands; None for one that is in memory.
+    /// The link to a child; None if the child is dirty.
     fn link(&self, node: &NodeRef<'a>, i: usize) -> Option<Link> {
         match node.page().child(i) {
             Place::Disk(link) => Some(link),
@@ -208,7 +205,7 @@ impl<'a> Walk<'_, 'a> {
 
     fn leaf(&mut self, node: &NodeRef<'a>, i: usize) -> Result<Child, StoreError> {
         let Some(link) = self.link(node, i) else {
-            // It will be written anew anyway, with what it has in memory.
+            // The next checkpoint writes a dirty leaf and its blobs anyway.
             return Ok(Child::default());
         };
         let mut child = Child { used: None, behind: link.page >= self.scan.cut, pages: 0 };
@@ -219,14 +216,14 @@ impl<'a> Walk<'_, 'a> {
             child.pages = self.unwanted_pages(leaf.page());
             child.behind |= child.pages > 0;
         } else {
-            // Right where nothing is long; where something is, it seems to be more than it is.
+            // Exact for a leaf without large keys or values, and too high otherwise.
             let used = link.sums.bytes + link.sums.count * (SLOT_BYTES + LEAF_CELL_HEAD) as u64;
             child.used = Some(used as usize).filter(|used| *used <= PAGE - HEADER);
         }
         Ok(child)
     }
 
-    /// Lists what is to be done with children of a branch, of which the first is child `first`; how many there will be less.
+    /// Plans the work for the children of a branch from index `first` on. Returns the number of pages saved.
     fn list(
         &mut self,
         node: &NodeRef<'a>,
@@ -262,8 +259,8 @@ impl<'a> Walk<'_, 'a> {
     }
 }
 
-/// The extents of a page that had better be written anew: those behind the cut, and those that are in part dead
-/// if that makes them notably fewer pages.
+/// The extents of a page that should be rewritten: those past the target end, and partly dead ones if that saves
+/// enough pages.
 pub(crate) fn unwanted(page: PageView<'_>, cut: u64) -> Vec<Extent> {
     let mut usages = page.usages();
     let sparse = |usage: &Usage| usage.live * 16 < usage.extent.bytes() * 15;
@@ -277,7 +274,7 @@ pub(crate) fn unwanted(page: PageView<'_>, cut: u64) -> Vec<Extent> {
     usages.into_iter().map(|usage| usage.extent).collect()
 }
 
-/// How many of the nodes, from the first on, had better be packed into fewer, and how many fewer.
+/// Returns how many of the leading nodes are worth packing, and how many pages that saves.
 fn worth_packing(children: &[Child]) -> Option<(usize, usize)> {
     let (mut used, mut best) = (0, None);
     for (i, child) in children.iter().enumerate() {

@@ -1,14 +1,12 @@
-//! The file shrinks by itself: when that is due, and how far it is.
+//! Decides when to shrink the file, and tracks the progress.
 //!
-//! Allocation takes the lowest free place, and a checkpoint cuts the file behind the last page that anybody needs. So
-//! all there is to do is to write anew what stands far behind, and to pack what has become sparse: a *pass* over the
-//! trees. A pass is walks by a reader (`repack.rs`), each followed by small steps of the writer (`rearrange.rs`) and by
-//! a checkpoint that writes what they took. What that gave up is free two checkpoints later; then the pass is over,
-//! and the file is as much shorter as it could be. A pass that gained next to nothing is the last until
-//! there is notably more to gain: a root that a reader holds, or a busy writer, may be what keeps the file long.
+//! A *pass* over the trees is a series of scans (`scan.rs`). After each scan the writer relocates pages in small
+//! steps (`relocate.rs`), and a checkpoint writes them. The old pages are free two checkpoints later, which ends the
+//! pass. After a pass that gains little, the next one waits until there is clearly more to gain: an old reader or a
+//! busy writer may be what keeps the file large.
 //!
-//! Promises: no step is long, and no more is taken into memory than a fraction of what may be dirty, nor much
-//! more than there is room for before the place where the file is to end. It knows no clock: the caller paces steps and checkpoints.
+//! A scan may dirty only a fraction of the memory budget, and little more than fits before the target end of the
+//! file. This module uses no clock: the caller paces steps and checkpoints.
 
 use std::collections::VecDeque;
 
@@ -18,36 +16,35 @@ use crate::shrink::scan::{FULL, Position, ShrinkPlan, ShrinkScan, Work};
 use crate::tree::search::TreeRoot;
 use crate::{Store, StoreError};
 
-/// Pages that the file may be longer than needed whatever its length: 2 MiB.
+/// Any file may be this much larger than necessary: 2 MiB.
 const SLACK_PAGES: u64 = 512;
-/// And one page in so many.
+/// It may also exceed the necessary size by that size divided by this.
 const SLACK_PART: u64 = 6;
-/// Checkpoints until what a checkpoint gave up may be cut off: the next makes sure that it is not needed, and the one after
-/// that may use it.
+/// Checkpoints until relocated pages can be truncated: the first frees them, the second makes them unnecessary for
+/// recovery, and the third reclaims them.
 const SETTLE: u8 = 3;
-/// Where there is no room before the place where the file is to end, a walk may make the file longer by so many pages,
-/// and by one in so many: packing needs room before it gives some.
+/// Without free space before the target end, a scan may grow the file by this many pages, plus its size divided by
+/// [`GROW_DIVISOR`]. Packing needs space before it frees any.
 const GROW_PAGES: u64 = 16;
 const GROW_PART: u64 = 64;
-/// A walk's work is no more than this, 32 MiB: when a checkpoint has written it, the writer has to look at each page.
+/// The most pages that one scan may dirty: 32 MiB. After the checkpoint, the writer has to visit each of them.
 const WORK_PAGES: u64 = 8192;
-/// The part of the memory for dirty pages that a walk's work may fill, and the part above which it waits.
+/// Divisors of the budget for dirty nodes: the share that one scan may fill, and the level at which steps pause.
 const DIRTY_PART: usize = 4;
 const DIRTY_WAIT: usize = 2;
-/// A pass must have made the file shorter, or emptier, by so many pages and by one in so many, for another to follow.
+/// Another pass follows only if the last one gained this many pages, and the file's size divided by [`GAIN_DIVISOR`].
 const GAIN_PAGES: u64 = 64;
 const GAIN_PART: u64 = 32;
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Nothing to do.
     #[default]
     Rest,
-    /// So many checkpoints, then we see.
+    /// Waiting for this many checkpoints.
     Settle(u8),
-    /// A walk should begin.
+    /// A scan is due.
     Ready,
-    /// A walk is under way.
+    /// A scan is running.
     Scanning,
     /// The writer has work.
     Working,
@@ -56,27 +53,27 @@ enum Phase {
 /// One round over all trees.
 #[derive(Debug)]
 struct Pass {
-    /// Where the file is to end.
+    /// The page at which the file should end.
     cut: u64,
-    /// As of when it began.
+    /// The occupancy when the pass began.
     room: Room,
-    /// Where the next walk begins.
+    /// The position of the next scan.
     from: Position,
-    /// The second half: look into leaves.
+    /// Whether this is the second round, which also reads leaves.
     leaves: bool,
-    /// Anything was found.
+    /// Whether any scan has found work.
     found: bool,
-    /// Nothing is left to be looked at.
+    /// Whether both rounds have reached the end.
     complete: bool,
 }
 
-/// What the store knows of its shrinking.
+/// The state machine that schedules shrinking.
 #[derive(Debug, Default)]
 pub(crate) struct Shrink {
     phase: Phase,
-    /// Somebody asked for it: the smallest gain counts.
+    /// Shrinking was requested, so even a small gain counts.
     eager: bool,
-    /// Somebody asked while a pass was under way, which may have passed by what it should look at: another follows.
+    /// A request arrived during a pass, which may have missed its pages. Another pass follows.
     again: bool,
     pass: Option<Pass>,
     work: VecDeque<Work>,
@@ -84,14 +81,14 @@ pub(crate) struct Shrink {
     room: Room,
     /// Pages that the content would need if all pages were well filled.
     ideal: u64,
-    /// The excess when a pass found that it could not help.
+    /// The excess pages after the last pass that could not remove them.
     in_vain: Option<u64>,
 }
 
-/// Pages for the content of the trees that a checkpoint froze, if they are well filled.
+/// Estimates the pages that the frozen trees would need if they were well packed.
 pub(crate) fn ideal_pages(trees: &[TreeRoot]) -> u64 {
     trees.iter().map(noted_sums).fold(0, |pages, sums| {
-        // What a damaged root says may be anything.
+        // The sums of a damaged root can have any value.
         let bytes =
             sums.bytes.saturating_add(sums.count.saturating_mul((SLOT_BYTES + LEAF_CELL_HEAD) as u64));
         let leaves = bytes.div_ceil(FULL as u64);
@@ -99,7 +96,7 @@ pub(crate) fn ideal_pages(trees: &[TreeRoot]) -> u64 {
     })
 }
 
-/// A checkpoint has them noted.
+/// The sums of a frozen tree, which the checkpoint has cached.
 fn noted_sums(root: &TreeRoot) -> Sums {
     match root {
         TreeRoot::Empty => Sums::default(),
@@ -109,19 +106,19 @@ fn noted_sums(root: &TreeRoot) -> Sums {
 }
 
 impl Shrink {
-    /// Pages that are too many and that nobody holds.
+    /// The pages of the file that are neither needed nor held.
     fn excess(&self) -> u64 {
         self.room.high_water.saturating_sub(self.ideal.min(self.room.used) + self.room.held)
     }
 
-    /// Whether the file is notably longer than it need be; what is held counts as needed if `held`.
+    /// Whether the file is clearly larger than necessary. With `held`, held pages count as necessary.
     fn is_long(&self, held: bool) -> bool {
         let held = if held { 2 * self.room.held } else { 0 };
         let needed = self.ideal.min(self.room.used) + held;
         self.room.high_water > needed + needed / SLACK_PART + SLACK_PAGES
     }
 
-    /// A checkpoint is durable.
+    /// Advances the state after a durable checkpoint.
     pub(crate) fn checkpoint(&mut self, room: Room, ideal: u64) {
         (self.room, self.ideal) = (room, ideal);
         if !self.is_long(false) {
@@ -140,7 +137,7 @@ impl Shrink {
         }
     }
 
-    /// What was waited for is written.
+    /// Continues, repeats or ends the pass after the awaited checkpoints.
     fn settled(&mut self) {
         self.phase = Phase::Ready;
         match self.pass.take() {
@@ -189,7 +186,8 @@ impl Shrink {
         }
     }
 
-    /// The list is done. So many checkpoints are under way that do not have all of it.
+    /// Advances the state after a plan is done. `running` counts checkpoints that began too early to include all of
+    /// it.
     fn worked(&mut self, running: u8) {
         let Some(pass) = &self.pass else { return self.rest() };
         self.phase = match (pass.complete, pass.found, self.phase) {

@@ -1,5 +1,6 @@
-//! Walks whole trees and verifies every invariant: the order of keys, bounds, levels, sums, and which pages are
-//! reached. For tests, for the tools, and to rebuild the map of used pages when a part of it is lost.
+//! The integrity check: walks whole trees and verifies key order, bounds, levels, sums and page ownership.
+//!
+//! Tests and tools use it. Opening a store uses it to rebuild a damaged free-space bitmap.
 
 use crate::file::source::{NodeRef, Source};
 use crate::file::space::{RESERVED_PAGES, Space};
@@ -16,7 +17,7 @@ struct Walk<'w, 'a> {
     extents: &'w mut Extents,
 }
 
-/// Walks every tree. Errors: the first invariant that does not hold, as Corrupt; Io.
+/// Checks every tree, and adds its pages to `extents`. Errors: Corrupt for the first violation; Io.
 pub(crate) fn walk(
     source: &Source,
     trees: &[TreeRoot; TREES],
@@ -25,7 +26,7 @@ pub(crate) fn walk(
     TreeId::ALL.into_iter().try_for_each(|id| walk_tree(source, id, &trees[id as usize], extents))
 }
 
-/// The same with one tree.
+/// Checks one tree, and adds its pages to `extents`.
 pub(crate) fn walk_tree(
     source: &Source,
     id: TreeId,
@@ -43,7 +44,7 @@ pub(crate) fn walk_tree(
     Ok(())
 }
 
-/// Verifies that the extents cover each page in use exactly once, those set aside left out.
+/// Verifies that the extents cover every used page exactly once, except for the reserved pages.
 pub(crate) fn check_pages(source: &Source, space: &Space, extents: &[(u64, u32)]) -> Result<(), StoreError> {
     let mut reached = std::collections::HashSet::new();
     for (first, pages) in extents {
@@ -82,7 +83,7 @@ impl<'a> Walk<'_, 'a> {
         Ok(())
     }
 
-    /// A node whose keys must be in [from, to).
+    /// Checks a subtree whose keys must be in [from, to). Returns its sums.
     fn node(
         &mut self,
         node: &NodeRef<'a>,
@@ -124,7 +125,7 @@ impl<'a> Walk<'_, 'a> {
         Ok(sums)
     }
 
-    /// The extents that the node owns; none of its references overlap.
+    /// Collects the overflow extents of a node, and checks that no two references into them overlap.
     fn extents_of(&mut self, node: &NodeRef<'a>) -> Result<(), StoreError> {
         let mut longs: Vec<_> = node.page().longs().map(|(_, _, long)| long).collect();
         longs.sort_unstable_by_key(|long| (long.extent, long.at));

@@ -1,4 +1,4 @@
-//! A position in a tree, moving both ways.
+//! A cursor that iterates over a tree in both directions.
 
 use crate::file::source::NodeRef;
 use crate::page::CellValue;
@@ -12,16 +12,16 @@ enum Position {
     After,
 }
 
-/// A position in a tree: at an entry, or past an end. From past an end it moves back to the entry there.
+/// A position in a tree: at an entry, or past one end. A step back from past an end returns to the entry there.
 ///
-/// The keys ascend, or there is an error. After one it stands where it stood before.
+/// Keys that are out of order cause an error. After an error the position is unchanged.
 #[derive(Debug)]
 pub struct Cursor<'a> {
     tree: Tree<'a>,
-    /// From the root to the leaf; empty for an empty tree. Past an end it stays at the entry there.
+    /// The nodes from the root to the leaf; empty for an empty tree. Past an end it points to the entry at that end.
     path: Vec<(NodeRef<'a>, usize)>,
     position: Position,
-    /// The key of the entry, when it does not stand in the leaf.
+    /// The current key, if it is large and so not complete in the leaf.
     long_key: Option<Value<'a>>,
 }
 
@@ -136,7 +136,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Bytes of the entry's value, which is not read; None past an end.
+    /// The length of the entry's value, without reading it; None past an end.
     pub(crate) fn value_len(&self) -> Option<usize> {
         match self.path.last() {
             Some((leaf, i)) if self.position == Position::At => Some(match leaf.page().value(*i) {
@@ -180,7 +180,7 @@ impl<'a> Cursor<'a> {
         if self.long_key.is_none() && !leaf.page().key(*i).1 {
             return Ok(());
         }
-        // Of long keys the page does not tell whether they ascend.
+        // Page validation cannot check the order of large keys, so it is checked here.
         let long_key = self.long_key.take();
         let leaf = leaf.clone();
         let key = long_key.as_deref().unwrap_or_else(|| leaf.page().key(before).0);
@@ -192,7 +192,7 @@ impl<'a> Cursor<'a> {
         moved
     }
 
-    /// Takes the key of the new place, which must be behind `before` in the direction of the step.
+    /// Loads the key at the new position, and checks that it follows `before` in the direction of the step.
     fn arrive(&mut self, before: &[u8], forward: bool) -> Result<(), StoreError> {
         self.load_key()?;
         let Some((leaf, i)) = self.path.last() else { return Ok(()) };
@@ -204,7 +204,7 @@ impl<'a> Cursor<'a> {
         Err(self.tree.malformed(leaf, KEY_ORDER, *i))
     }
 
-    /// Goes on to the neighbouring leaf.
+    /// Moves to the neighbouring leaf.
     fn step_leaf(&mut self, forward: bool, end: Position) -> Result<(), StoreError> {
         let turn = self.path.iter().rposition(|(node, i)| match forward {
             true => *i + 1 < node.page().count(),
@@ -221,7 +221,7 @@ impl<'a> Cursor<'a> {
         let before = std::mem::replace(&mut self.path[depth].1, i);
         let long_key = self.long_key.take();
         let (leaf, last) = old.last().expect("a branch is not the end of a path");
-        // Whoever looked for a place between the leaves has not loaded it.
+        // A seek that ended between two leaves has not loaded this key.
         let moved = self.tree.key(leaf, *last).and_then(|key| {
             self.push_edge(child, forward)?;
             self.arrive(&key, forward)

@@ -1,11 +1,12 @@
-//! Nodes in memory: pages that no checkpoint has written yet.
+//! Dirty nodes: pages in memory that no checkpoint has written yet.
 //!
-//! A node is a page's bytes with a side table for what is not on disk either: children of a branch, and long keys
-//! and values. Nodes form a persistent tree: whoever changes a node that an older root may hold copies it first.
+//! A node has the bytes of a page, and *side tables* for its children and large keys and values that are also in
+//! memory. Nodes form a persistent tree: the writer copies a node that an older root may hold before changing it.
 //!
-//! Promises: a node that is reachable from a published root never changes, but for the notes where the checkpoint
-//! wrote it and what its sums are. The side tables hold exactly what the cells name. Whatever changes a node or lets
-//! one below it be changed forgets its sums.
+//! Invariants:
+//! - A node that a published root can reach never changes, except for its on-disk location and its cached sums.
+//! - The side tables hold exactly what the cells refer to.
+//! - Mutable access to a node or to one of its children clears its cached sums.
 
 use std::sync::{Arc, OnceLock};
 
@@ -20,13 +21,13 @@ use crate::page::{
 use crate::tree::page_buffer::{Sheet, Spare};
 use crate::tree::written_at::Mark;
 
-/// A long key or value in memory.
+/// A large key or value in memory.
 #[derive(Debug)]
 pub(crate) struct Blob {
     pub(crate) bytes: Arc<[u8]>,
     /// Where the running checkpoint put it.
     pub(crate) written: Mark<Long>,
-    /// CRC-32C of the bytes, once somebody asked.
+    /// CRC-32C of the bytes, computed on first use.
     crc: OnceLock<u32>,
     _taken: Taken,
 }
@@ -39,7 +40,7 @@ impl Blob {
 
     /// CRC-32C of the bytes.
     pub(crate) fn crc(&self) -> u32 {
-        // Not `get_or_init`: nobody waits for another here.
+        // Avoids `get_or_init`, which would make one thread wait for another.
         self.crc.get().copied().unwrap_or_else(|| {
             let crc = crc32c::crc32c(&self.bytes);
             let _ = self.crc.set(crc);
@@ -58,8 +59,8 @@ pub(crate) enum Child {
 const CHUNK: usize = 4;
 type Chunk = [Option<Arc<Node>>; CHUNK];
 
-/// The children of a branch that are in memory. In chunks, so that copying a branch touches few reference counts; small
-/// ones, since those of chunks are in the processor's caches more often than those of children.
+/// The dirty children of a branch. They are shared in chunks, so that copying a branch updates few reference counts.
+/// Chunks are small, because their counts are in the CPU cache more often than those of the children.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Children(Vec<Arc<Chunk>>);
 
@@ -91,7 +92,7 @@ impl Children {
         chunk[place % CHUNK].take().expect("the branch's cell names a child of this table")
     }
 
-    /// Adds the children that nobody else holds.
+    /// Moves the children of all unshared chunks to `into`.
     fn dissolve(self, into: &mut Vec<Arc<Node>>) {
         for chunk in self.0 {
             if let Ok(chunk) = Arc::try_unwrap(chunk) {
@@ -106,7 +107,7 @@ impl Children {
     }
 }
 
-/// A page in memory. The fields that a descent and a copy look at come first, in two lines of the processor's caches.
+/// A page in memory. The fields that a descent and a copy need come first, within two cache lines.
 #[derive(Debug)]
 #[repr(C)]
 pub(crate) struct Node {
@@ -115,22 +116,22 @@ pub(crate) struct Node {
     sheet: Sheet,
     children: Children,
     blobs: Vec<Option<Arc<Blob>>>,
-    /// What it and the nodes below it hold, once somebody asked.
+    /// The sums of its subtree, computed on first use.
     pub(crate) sums: OnceLock<Sums>,
     taken: Taken,
     /// Where the running checkpoint put it.
     pub(crate) written: Mark<Link>,
 }
 
-/// What a node takes in memory: its page, itself, and something for side tables, of which most nodes have none.
+/// The memory of a node: its page, the struct, and an allowance for side tables, which most nodes do not have.
 pub(crate) const NODE_BYTES: usize = PAGE + size_of::<Node>() + 64;
 
-/// What a removed cell referred to, for the caller to let go.
+/// The large keys and values of removed cells, for the caller to free.
 #[derive(Debug, Default)]
 pub(crate) struct Released {
-    /// For each long part on disk its extent, to which other cells may refer as well.
+    /// The extent of each one on disk. Other cells may still refer to it.
     pub(crate) extents: Vec<Extent>,
-    /// Bytes of the long parts in memory.
+    /// The total size of those in memory.
     pub(crate) blob_bytes: usize,
 }
 
@@ -145,7 +146,7 @@ impl Released {
 
 const SPARE: &str = "nobody holds a node that was spare";
 
-/// A node that has just been spare.
+/// Mutable access to a node that was just taken from the pool.
 fn unshared(node: &mut Arc<Node>) -> &mut Node {
     Arc::get_mut(node).expect(SPARE)
 }
@@ -160,7 +161,7 @@ impl Node {
         node
     }
 
-    /// A page from disk, to be changed.
+    /// Copies a clean page into a new node.
     pub(crate) fn from_disk(page: PageView<'_>, batch: u64, memory: &Memory, spare: &mut Spare) -> Arc<Node> {
         let mut copy = spare.node(!page.is_leaf(), memory);
         let node = unshared(&mut copy);
@@ -182,7 +183,7 @@ impl Node {
         }
     }
 
-    /// The same content as a node of another batch.
+    /// Copies the node for another batch.
     pub(crate) fn copy(&self, batch: u64, spare: &mut Spare) -> Arc<Node> {
         let mut copy = spare.node(self.sheet.is_shared(), self.taken.memory());
         let node = unshared(&mut copy);
@@ -194,7 +195,7 @@ impl Node {
         copy
     }
 
-    /// Lets go of a node; if nobody else holds it, it becomes spare.
+    /// Drops a reference. If it was the last one, the node goes to the pool.
     pub(crate) fn recycle(mut self: Arc<Node>, spare: &mut Spare) {
         if let Some(node) = Arc::get_mut(&mut self) {
             node.clear();
@@ -202,7 +203,7 @@ impl Node {
         }
     }
 
-    /// Leaves nothing but the bytes of its page, which mean nothing any more.
+    /// Resets the node for reuse. Its page buffer keeps stale bytes.
     fn clear(&mut self) {
         self.children.0.clear();
         self.blobs.clear();
@@ -210,7 +211,7 @@ impl Node {
         self.written = Mark::default();
     }
 
-    /// Whether its bytes may be shared: those of a branch.
+    /// Whether copies may share its page buffer, which is true of branches.
     pub(crate) fn is_shared(&self) -> bool {
         self.sheet.is_shared()
     }
@@ -232,7 +233,6 @@ impl Node {
         self.blobs[place].as_ref().expect("the cell names a blob of this table")
     }
 
-    /// The blobs that the cells name.
     pub(crate) fn blobs(&self) -> impl Iterator<Item = &Arc<Blob>> {
         self.blobs.iter().flatten()
     }
@@ -289,7 +289,7 @@ impl Node {
         self.page().child(i)
     }
 
-    /// The place of a child, if the node is a branch and the child is in memory.
+    /// The side-table index of child `i`, if the node is a branch and the child is in memory.
     pub(crate) fn child_in_memory(&self, i: usize) -> Option<usize> {
         if self.page().is_leaf() {
             return None;
@@ -300,7 +300,7 @@ impl Node {
         }
     }
 
-    /// The child at a place that a cell names.
+    /// The child at an index of the side table.
     pub(crate) fn child_at(&self, place: usize) -> &Arc<Node> {
         self.children.get(place)
     }
@@ -310,14 +310,13 @@ impl Node {
         self.children.get_mut(place)
     }
 
-    /// Puts a node where the cell had a page on disk.
+    /// Replaces a link to a page with a dirty node. Returns its index in the side table.
     pub(crate) fn adopt(&mut self, i: usize, node: Arc<Node>) -> usize {
         let place = self.children.add(node);
         self.edit().set_child(i, Place::Memory(place));
         place
     }
 
-    /// Removes an entry; what it referred to.
     pub(crate) fn remove_entry(&mut self, i: usize) -> Released {
         let released = self.release_key(i);
         let released = self.release_value(i, released);
@@ -325,7 +324,7 @@ impl Node {
         released
     }
 
-    /// Removes entries, given in ascending order; what they referred to.
+    /// Removes entries, given in ascending order.
     pub(crate) fn remove_entries(&mut self, cells: &[usize]) -> Released {
         let mut released = Released::default();
         for &i in cells {
@@ -338,7 +337,6 @@ impl Node {
         released
     }
 
-    /// Removes a child; it, and what the cell's key referred to.
     pub(crate) fn remove_child(&mut self, i: usize) -> (Child, Released) {
         let released = self.release_key(i);
         let child = match self.child(i) {
@@ -349,7 +347,7 @@ impl Node {
         (child, released)
     }
 
-    /// Takes the key away from the first cell of a branch.
+    /// Removes the key from the first cell of a branch.
     pub(crate) fn blank_first_key(&mut self) -> Released {
         let released = self.release_key(0);
         self.edit().blank_key(0);
@@ -372,14 +370,14 @@ impl Node {
         released
     }
 
-    /// Puts the bytes of a long part into memory in place of where the cell says they are.
+    /// Points a large key or value at a blob in memory.
     pub(crate) fn set_blob(&mut self, i: usize, part: Part, blob: Arc<Blob>) {
         let place = self.add_blob(blob);
         self.edit().set_long(i, part, Place::Memory(place));
     }
 
-    /// Moves the cells from `from` on to the end of another node of the same kind. The caller has seen to it that no
-    /// extent is needed on both sides.
+    /// Moves the cells from `from` on to the end of another node of the same kind. The caller ensures that no extent
+    /// is needed on both sides.
     pub(crate) fn move_tail(&mut self, from: usize, to: &mut Node) {
         let shift = to.page().count();
         let memory: Vec<(usize, Part, usize)> = self.memory_parts().filter(|(i, ..)| *i >= from).collect();
@@ -398,9 +396,9 @@ impl Node {
         to.edit().refresh_heads();
     }
 
-    /// The long parts in memory: cell, part, place in the side table.
+    /// The large keys and values in memory: cell index, part, and index in the side table.
     pub(crate) fn memory_parts(&self) -> impl Iterator<Item = (usize, Part, usize)> {
-        // Most nodes have none; then the cells need not be looked at.
+        // Most nodes have none, which saves scanning the cells.
         let any = self.blobs().next().is_some();
         let parts = any.then(|| self.page().long_parts()).into_iter().flatten();
         parts.filter_map(|(i, part, place)| match place {
@@ -409,7 +407,7 @@ impl Node {
         })
     }
 
-    /// Frees a node without its children, which are added to those still to be freed.
+    /// Frees one node, and adds its children to `rest` instead of freeing them recursively.
     pub(crate) fn free(mut self: Arc<Node>, rest: &mut Vec<Arc<Node>>, spare: &mut Spare) {
         if let Some(node) = Arc::get_mut(&mut self) {
             std::mem::take(&mut node.children).dissolve(rest);
@@ -420,7 +418,7 @@ impl Node {
         }
     }
 
-    /// Replaces the children that the checkpoint has written by where they are.
+    /// Replaces the children that the checkpoint has written with links to their pages.
     pub(crate) fn relink_children(&mut self) {
         for i in 0..self.page().count() {
             if let Some(place) = self.child_in_memory(i)
@@ -435,8 +433,8 @@ impl Node {
         }
     }
 
-    /// Replaces the long parts that the checkpoint has written by where they are, if `claim` grants the node their
-    /// extent (called with the bytes of it that the node refers to). The others stay in memory, not written yet.
+    /// Replaces the blobs that the checkpoint has written with references, if `claim` grants the node their extent.
+    /// `claim` gets the extent and its live bytes. The other blobs stay in memory and count as unwritten.
     pub(crate) fn relink_longs(&mut self, mut claim: impl FnMut(Extent, u64) -> bool) {
         let written: Vec<(usize, Part, usize, Long)> = self
             .memory_parts()

@@ -1,10 +1,9 @@
-//! The bytes of a node in memory: its own, or shared with its copies; and spare nodes.
+//! The page buffer of a dirty node: owned by a leaf, or shared between the copies of a branch.
 //!
-//! A leaf is copied in order to be changed, so it has bytes of its own. A branch is mostly copied because a child in
-//! its side table is another one now: its cells stay, and so the copies share their bytes until a cell changes.
+//! A leaf is copied in order to change it, so it owns its buffer. A branch is usually copied only to replace a child
+//! in its side table. Its copies therefore share one buffer until a cell changes.
 //!
-//! Promises: whoever edits bytes has them alone. Spare nodes are counted as others are, and are no more than
-//! [`SPARE_MAX`]. What stands between slots and cells has no meaning, and may be left from another page.
+//! Buffers are reused, so the gap between slots and cells may hold stale bytes.
 
 use std::sync::Arc;
 
@@ -12,7 +11,7 @@ use crate::file::memory::Memory;
 use crate::page::{PAGE, PageBytes, PageMut, PageView};
 use crate::tree::node::Node;
 
-/// So many nodes are kept. A batch gives back about as many as it takes, and larger batches have other costs.
+/// The capacity of the pool. A batch returns about as many nodes as it takes. In larger batches other costs dominate.
 pub(crate) const SPARE_MAX: usize = 512;
 
 /// A page's bytes.
@@ -39,7 +38,7 @@ impl Sheet {
         })
     }
 
-    /// Zeros.
+    /// Allocates a zeroed buffer.
     pub(crate) fn blank(shared: bool) -> Sheet {
         if shared { Sheet::Shared(Arc::new([0; PAGE])) } else { Sheet::Own(Box::new([0; PAGE])) }
     }
@@ -49,7 +48,7 @@ impl Sheet {
         matches!(self, Sheet::Shared(_))
     }
 
-    /// Takes the content of another of the same kind.
+    /// Copies or shares the content of another buffer of the same kind.
     pub(crate) fn copy_of(&mut self, other: &Sheet) {
         match (self, other) {
             (Sheet::Shared(this), Sheet::Shared(other)) => *this = other.clone(),
@@ -58,23 +57,23 @@ impl Sheet {
     }
 }
 
-/// Nodes that nobody holds any more, to be used again: they are in the processor's caches, and the allocator need not
-/// be asked, which hands out what was freed long ago.
+/// Unused nodes, kept for reuse. They are still in the CPU cache, unlike the memory that the allocator would return.
+/// They count towards the store's memory.
 #[derive(Debug, Default)]
 pub(crate) struct Spare {
     leaves: Vec<Arc<Node>>,
-    /// They keep the bytes that they shared until they are used.
+    /// These keep their shared page buffers until they are reused.
     branches: Vec<Arc<Node>>,
 }
 
 impl Spare {
-    /// A node without content, which nobody else holds; `shared`: for a branch. Its page's bytes mean nothing.
+    /// Returns an unshared node with stale page bytes. `shared` selects a page buffer for a branch.
     pub(crate) fn node(&mut self, shared: bool, memory: &Memory) -> Arc<Node> {
         let list = if shared { &mut self.branches } else { &mut self.leaves };
         list.pop().unwrap_or_else(|| Arc::new(Node::blank(shared, memory)))
     }
 
-    /// Keeps a node without content, which nobody else holds.
+    /// Adds a node, which must be cleared and unshared.
     pub(crate) fn put(&mut self, node: Arc<Node>) {
         if self.leaves.len() + self.branches.len() < SPARE_MAX {
             let list = if node.is_shared() { &mut self.branches } else { &mut self.leaves };
@@ -87,7 +86,6 @@ impl Spare {
         self.leaves.len() < SPARE_MAX / 4
     }
 
-    /// Gives everything back.
     pub(crate) fn clear(&mut self) {
         self.leaves.clear();
         self.branches.clear();

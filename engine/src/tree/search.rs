@@ -1,7 +1,7 @@
-//! Finding a key: the descent through one tree, for readers and for the writer.
+//! Key lookup: the descent through one tree, for readers and for the writer.
 //!
-//! Promises: no allocation and no lock on the way down, except for long keys and cached pages. It never changes a
-//! node.
+//! A descent changes nothing. It neither allocates nor locks, except for large keys and for pages from the cache. The
+//! first read of a page also checks its keys against the separators above it.
 
 use std::cmp::Ordering;
 
@@ -12,9 +12,9 @@ use crate::page::{CellValue, LEAF_CELL_HEAD, Link, PAGE, Place, VALUE_INLINE_MAX
 use crate::tree::node::Node;
 use crate::{StoreError, TreeId, Value};
 
-/// What is wrong where keys do not ascend.
+/// The field in the error for keys that are out of order.
 pub(crate) const KEY_ORDER: &str = "key order";
-/// What is wrong where a page has keys that its parent's say are elsewhere.
+/// The field in the error for keys outside the range that their ancestors give them.
 pub(crate) const KEY_BOUNDS: &str = "bounds of the keys";
 
 /// The root of one tree.
@@ -26,8 +26,7 @@ pub(crate) enum TreeRoot {
     Memory(std::sync::Arc<Node>),
 }
 
-/// The cells of branches that the keys below a node lie between: none is below the first's key, all are below the second's.
-/// None: the tree's own end.
+/// The key range of a subtree, as two separator cells: `from` is inclusive, `to` exclusive. None is unbounded.
 #[derive(Debug, Default)]
 pub(crate) struct Bounds<'a> {
     from: Option<(NodeRef<'a>, usize)>,
@@ -35,12 +34,12 @@ pub(crate) struct Bounds<'a> {
 }
 
 impl<'a> Bounds<'a> {
-    /// Those of what a path from the root leads to.
+    /// The bounds of the node at the end of a path from the root.
     pub(crate) fn of(path: &[(NodeRef<'a>, usize)]) -> Bounds<'a> {
         path.iter().fold(Bounds::default(), |bounds, (branch, i)| bounds.of_child(branch, *i))
     }
 
-    /// Those of a child of the branch that has these.
+    /// Narrows the bounds of a branch to those of child `i`.
     fn of_child(mut self, branch: &NodeRef<'a>, i: usize) -> Bounds<'a> {
         if i > 0 {
             self.from = Some((branch.clone(), i));
@@ -52,7 +51,7 @@ impl<'a> Bounds<'a> {
     }
 }
 
-/// One tree, to be read.
+/// Read access to one tree.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tree<'a> {
     pub(crate) source: &'a Source,
@@ -64,7 +63,7 @@ impl<'a> Tree<'a> {
         Order::of(self.id)
     }
 
-    /// Tells of damage, whatever the reader makes of the error.
+    /// Records corruption in the damage log, even if the caller ignores the error.
     #[inline]
     pub(crate) fn noted<T>(&self, read: Result<T, StoreError>) -> Result<T, StoreError> {
         read.inspect_err(|error| self.source.damages().note(self.id, error))
@@ -79,7 +78,7 @@ impl<'a> Tree<'a> {
         })
     }
 
-    /// A page; `fits` is asked when it is first read.
+    /// Reads a clean page. `fits` checks its key bounds on the first read.
     #[inline]
     fn page(
         &self,
@@ -95,13 +94,13 @@ impl<'a> Tree<'a> {
         self.page(link, None, |_| Ok(true))
     }
 
-    /// A child of a branch. What the branch does not tell of the bounds of its keys is not checked.
+    /// Reads a child of a branch. Checks only the key bounds that the branch itself knows.
     #[inline]
     pub(crate) fn child(&self, node: &NodeRef<'a>, i: usize) -> Result<NodeRef<'a>, StoreError> {
         self.child_within(node, i, || None)
     }
 
-    /// A child of a branch; `bounds` tells the branch's own when the child is first read. None: it cannot.
+    /// Reads a child of a branch. On the first read, `bounds` supplies the bounds of the branch, if they are known.
     #[inline]
     pub(crate) fn child_within(
         &self,
@@ -119,8 +118,8 @@ impl<'a> Tree<'a> {
         }
     }
 
-    /// The keys of a child lie where the cells above it say. False: none lies elsewhere, but not all bounds are known.
-    /// Errors: Corrupt if they do not.
+    /// Checks a child's keys against the separators above it. Returns false if some bounds are unknown. Errors:
+    /// Corrupt if a key is out of bounds.
     #[cold]
     pub(crate) fn fits(
         &self,
@@ -139,7 +138,7 @@ impl<'a> Tree<'a> {
         }
         for (bound, cell, is_below) in [(bounds.from, first, false), (bounds.to, count - 1, true)] {
             let Some((branch, at)) = bound else { continue };
-            // What cannot be read is damage of its own, and no reason to withhold the rest of the page.
+            // An unreadable key is reported separately. It must not make the rest of the page unreadable.
             let compared = self.key(&branch, at).and_then(|key| self.compare(child, cell, &key));
             match compared {
                 Ok(order) if order.is_lt() == is_below => {}
@@ -170,7 +169,7 @@ impl<'a> Tree<'a> {
         }
     }
 
-    /// Cells of a page, or of two, are not what they must be beside each other; `found`: which cell. Tells of it.
+    /// Records and returns the error for cell `found`, which contradicts other cells.
     #[cold]
     pub(crate) fn malformed(&self, node: &NodeRef<'_>, field: &'static str, found: usize) -> StoreError {
         let error = self.source.corrupt(node.page().id(), field, 0, found as u64);
@@ -178,20 +177,20 @@ impl<'a> Tree<'a> {
         error
     }
 
-    /// The key of a cell is less than a key. Errors: Corrupt if it is not; Io.
+    /// Checks that the key of a cell is less than `key`. Errors: Corrupt, Io.
     pub(crate) fn must_precede(&self, node: &NodeRef<'a>, i: usize, key: &[u8]) -> Result<(), StoreError> {
         let less = self.compare(node, i, key)?.is_lt();
         if less { Ok(()) } else { Err(self.malformed(node, KEY_ORDER, i)) }
     }
 
-    /// The key of a cell is greater than a key, or of a leaf equal. Errors: Corrupt if it is not; Io.
+    /// Checks that the key of a cell is greater than `key`. In a leaf it may be equal. Errors: Corrupt, Io.
     pub(crate) fn must_follow(&self, node: &NodeRef<'a>, i: usize, key: &[u8]) -> Result<(), StoreError> {
         let order = self.compare(node, i, key)?;
         let follows = order.is_gt() || order.is_eq() && node.page().is_leaf();
         if follows { Ok(()) } else { Err(self.malformed(node, KEY_ORDER, i)) }
     }
 
-    /// The key stands between the cells of two neighbours. Errors: Corrupt if not; Io.
+    /// Checks that `key` separates two neighbouring nodes. Errors: Corrupt, Io.
     pub(crate) fn must_part(
         &self,
         left: &NodeRef<'a>,
@@ -263,7 +262,7 @@ impl<'a> Tree<'a> {
         found.map(|(leaf, i)| self.value(&leaf, i)).transpose()
     }
 
-    /// Bytes of the value of a key; a long one is not touched.
+    /// The length of a key's value, without reading a large one.
     pub(crate) fn value_len(&self, root: &'a TreeRoot, key: &[u8]) -> Result<Option<usize>, StoreError> {
         let found = self.find(root, key)?;
         Ok(found.map(|(leaf, i)| match leaf.page().value(i) {
@@ -280,7 +279,7 @@ impl<'a> Tree<'a> {
         Ok(found.then_some((leaf, i)))
     }
 
-    /// The leaf and the cell of the last entry before a key, if that entry stands in the leaf that covers the key.
+    /// The leaf and the cell of the last entry before a key, if that entry is in the leaf that covers the key.
     #[inline]
     pub(crate) fn find_before(
         &self,
@@ -306,9 +305,8 @@ impl<'a> Tree<'a> {
         Ok(Some(node))
     }
 
-    /// Has the processor fetch what is probably the cell of a revision, child `i` of the branch being its leaf. Else that
-    /// would wait for the leaf's slots, and those for the branch. Revisions stand dense, as a rule, and pairs have similar
-    /// lengths.
+    /// Prefetches the likely cell of a revision in leaf `i` of the branch. Otherwise loading the cell would wait for
+    /// the leaf's slots. The guess works because revisions are usually dense, and pairs have similar lengths.
     #[inline]
     fn fetch_pair(&self, branch: &NodeRef<'a>, i: usize, key: &[u8]) {
         let main = |key: &[u8]| {
@@ -325,7 +323,7 @@ impl<'a> Tree<'a> {
         self.source.fetch(page, start as usize..end as usize);
     }
 
-    /// The bounds of the node of a level that covers a key. None: the way there could not be read again.
+    /// The bounds of the node at `level` that covers a key. None if the path to it cannot be read.
     #[cold]
     pub(crate) fn bounds(&self, root: &'a TreeRoot, key: &[u8], level: u8) -> Option<Bounds<'a>> {
         let mut node = self.top(root).ok()??;

@@ -1,10 +1,10 @@
-//! What a part of a tree holds, without reading it: entries, bytes, checksum of the content, live keys.
+//! Aggregates over a key range without scanning it: entries, bytes, content checksum and live keys.
 //!
-//! A link has the sums of the page it leads to; a node in memory notes its own when somebody asks. So the sums of any
-//! interval are put together from the links between two descents: pages read grow with the height of the tree.
+//! A link stores the sums of its subtree, and a dirty node caches its own on first use. The sums of a range are
+//! combined from the links between two descents, so the number of page reads grows with the height of the tree.
 //!
-//! Promises: the sums are those of a full scan. Nobody waits for another who counts the same node. It never reads a
-//! page that is wholly inside the interval, and never the bytes of a long key or value.
+//! The result equals that of a full scan. Pages that are entirely inside the range are not read, nor are large keys
+//! and values. Readers that sum the same node never wait for each other.
 
 use std::ops::{Deref, Range};
 
@@ -15,14 +15,14 @@ use crate::tree::node::Node;
 use crate::tree::search::{Tree, TreeRoot};
 use crate::{StoreError, TreeId, View};
 
-/// The first byte of a value of tree `Index`: what its entry adds to the number of live keys, the entries before it of
-/// the same user key given. A put of a key that was live adds none.
+/// The first byte of a value in tree `Index` gives its *weight*: how it changes the number of live keys. A put of a
+/// live key has weight 0.
 pub(crate) const PUT_AGAIN: u8 = 0;
-/// A put of a key that was not live, or of which nothing older is left: one more.
+/// A put of a key that was not live, or whose older entries are compacted: weight 1.
 pub(crate) const PUT_FIRST: u8 = 1;
-/// A tombstone behind a put: one less.
+/// A tombstone after a put: weight -1.
 pub(crate) const TOMBSTONE: u8 = 2;
-/// A tombstone of which nothing older is left: none.
+/// A tombstone whose older entries are compacted: weight 0.
 pub(crate) const TOMBSTONE_FIRST: u8 = 3;
 
 /// What an entry of tree `Index` adds to the number of live keys.
@@ -40,8 +40,8 @@ pub(crate) fn of_node(node: &Node) -> Sums {
     of_node_within(node, &mut usize::MAX.clone()).unwrap_or_default()
 }
 
-/// The same, if it takes no more than `steps` cells to find out; the steps taken are subtracted, and what was found
-/// out on the way stays noted.
+/// Like [`of_node`], but returns None if it needs more than `steps` cells. Subtracts the steps taken. Subtotals stay
+/// cached either way.
 fn of_node_within(node: &Node, steps: &mut usize) -> Option<Sums> {
     if let Some(sums) = node.sums.get() {
         return Some(*sums);
@@ -59,12 +59,12 @@ fn of_node_within(node: &Node, steps: &mut usize) -> Option<Sums> {
             });
         }
     }
-    // Another reader may have been faster, with the same.
+    // Another reader may have cached the same sums first.
     let _ = node.sums.set(sums);
     Some(sums)
 }
 
-/// The sums of some cells of a leaf; `node` has what is not on disk.
+/// The sums of some cells of a leaf. `node` is given if the leaf is dirty.
 fn cells(page: PageView<'_>, node: Option<&Node>, range: Range<usize>) -> Sums {
     let counts = page.tree() == TreeId::Index as u8;
     let mut sums = Sums::default();
@@ -119,15 +119,15 @@ impl From<StoreError> for Halt {
     }
 }
 
-/// A walk over an interval of a tree that hands out the sums of its parts, in key order.
+/// Visits the sums of the subtrees and cells that make up an interval, in key order.
 struct Walk<'w, 'a> {
     tree: Tree<'a>,
-    /// So many cells of nodes may still be looked at.
+    /// The remaining budget, in cells.
     steps: &'w mut usize,
     part: &'w mut dyn FnMut(Sums),
 }
 
-/// Part of a tree: the keys from the first bound on and below the second; and which of them to leave out, ascending.
+/// The keys in [from, to), except for `holes`, which must ascend.
 #[derive(Clone, Copy)]
 struct Part<'p, H> {
     from: Option<&'p [u8]>,
@@ -240,8 +240,8 @@ impl View<'_> {
         }
     }
 
-    /// The sums of the entries with from <= key < to (None: from the beginning, to the end), without those whose keys
-    /// are listed: ascending, and all within the interval.
+    /// The sums of the entries in [from, to), where None is unbounded. Skips the keys in `holes`, which must ascend
+    /// and be within the interval.
     pub(crate) fn sums_without<H: Deref<Target = [u8]>>(
         &self,
         tree: TreeId,
@@ -265,8 +265,8 @@ impl View<'_> {
         self.sums_without::<&[u8]>(tree, from, to, &[])
     }
 
-    /// How many user keys are live whose entries in tree `Index` are those with from <= key < to. None if that takes
-    /// more than `steps` cells to find out; the steps taken are subtracted.
+    /// Counts the live user keys whose index entries are in [from, to). Returns None if that needs more than `steps`
+    /// cells. Subtracts the steps taken.
     pub(crate) fn live(
         &self,
         from: Option<&[u8]>,

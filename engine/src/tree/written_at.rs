@@ -1,11 +1,11 @@
-//! The note on a node or a blob where a checkpoint put it.
+//! The on-disk location that a checkpoint records in a node or blob when it writes it.
 //!
-//! Promises: a mark is made once, by the running checkpoint, and stays unless that checkpoint is abandoned. The
-//! checkpoint's thread and the writer use it, one after the other; readers never look.
+//! A location is set once, and cleared only if that checkpoint is abandoned. The checkpoint's thread and the writer
+//! access it in turn. Readers never do.
 
 use std::sync::{Mutex, MutexGuard};
 
-/// A place in the file, and the number of the checkpoint that wrote there.
+/// A location in the file, with the number of the checkpoint that wrote it.
 #[derive(Debug)]
 pub(crate) struct Mark<T>(Mutex<Option<(u64, T)>>);
 
@@ -33,7 +33,7 @@ impl<T: Copy> Mark<T> {
         assert!(before.is_none(), "what is in memory is written once");
     }
 
-    /// Takes back the mark of a checkpoint that was abandoned.
+    /// Clears the location set by an abandoned checkpoint.
     pub(crate) fn clear(&self, abandoned: u64) {
         let mark = self.cell().take();
         assert!(

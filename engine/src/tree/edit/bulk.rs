@@ -1,11 +1,10 @@
-//! Removing many keys of a tree in one pass.
+//! Bulk removal: deletes a sorted list of keys from a tree in one pass.
 //!
-//! A sorted list of keys goes down the tree as a whole: each leaf is found once, and loses all that it is to lose
-//! at once. A leaf that loses everything is let go as it is, without being copied. Work is counted, so that a
-//! caller who shares the writer's thread can stop in time and go on later.
+//! Each leaf is visited once and loses all its keys together. A leaf that loses every key is freed without being
+//! copied. The work is counted, so that the writer can stop in time and continue later.
 //!
-//! Promises: a key of the list that the tree does not hold is passed over; an error leaves a whole tree that has lost
-//! some of the keys and nothing else. What it lets go is noted as `edit` does it.
+//! Keys that the tree does not have are skipped. An error leaves a valid tree that has lost some of the listed keys
+//! and nothing else.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,9 +18,9 @@ use crate::tree::edit::{Edit, MERGE_BELOW};
 use crate::tree::node::{Child, Node};
 use crate::tree::search::{KEY_ORDER, Tree, TreeRoot};
 
-/// What a leaf counts for beside its keys, in keys: finding it, copying it, and writing it later.
+/// The work units for finding, copying and later writing a leaf. Removing a key is one unit.
 const LEAF_WORK: usize = 16;
-/// So many bytes of long keys and values that are taken into memory count for a key.
+/// Loading this many bytes of large keys and values is one work unit.
 const TAKEN_BYTES: usize = 256;
 
 /// Keys in the order of their tree, in one buffer.
@@ -52,7 +51,7 @@ impl SortedKeys {
         &self.bytes[start..self.ends[i]]
     }
 
-    /// The first of the run that is not below the bound: near its beginning as a rule.
+    /// Finds the first key of the run that is not below `bound`. Gallops, since it is usually near the start.
     fn first_from(&self, run: Range<usize>, order: Order, bound: &[u8]) -> usize {
         let below = |i: usize| order.compare(self.get(i), bound).is_lt();
         let (mut low, mut stride) = (run.start, 1);
@@ -73,14 +72,14 @@ impl SortedKeys {
     }
 }
 
-/// The value that an entry gets once the entry before it, with the same stem, is gone: as long as the one it has. None:
-/// that one stays.
+/// Computes the new value of an entry after its predecessor with the same stem was removed. The length must stay the
+/// same. None keeps the value.
 pub(crate) type Successor = fn(&[u8]) -> Option<Vec<u8>>;
 
-/// A place in a page, and what is to stand there.
+/// A byte range of a page, and its new content.
 type Overwrite = (Range<usize>, Vec<u8>);
 
-/// What becomes of a child.
+/// The effect of a removal on a child.
 #[derive(PartialEq, Eq)]
 enum Outcome {
     Unchanged,
@@ -88,15 +87,15 @@ enum Outcome {
     Dropped,
 }
 
-/// A removal on its way down.
+/// The state of a bulk removal.
 struct Removal<'k> {
     keys: &'k SortedKeys,
     successor: Option<Successor>,
-    /// Left to be spent.
+    /// The remaining work units.
     work: &'k mut usize,
-    /// Room: the cells of a leaf that go.
+    /// A buffer for the indexes of the cells to remove from a leaf.
     cells: Vec<usize>,
-    /// Keys of the list that were the last of their leaf: what follows them stands elsewhere.
+    /// Removed keys that were the last of their leaf. Their successors are in other leaves.
     open: Vec<usize>,
 }
 
@@ -105,7 +104,7 @@ impl<'k> Removal<'k> {
         Removal { keys, successor, work, cells: Vec::new(), open: Vec::new() }
     }
 
-    /// A leaf had its part of the run.
+    /// Charges the work for one leaf and its keys.
     fn spend(&mut self, run: &Range<usize>) {
         *self.work = self.work.saturating_sub(LEAF_WORK + run.len());
     }
@@ -120,7 +119,7 @@ impl<'k> Removal<'k> {
                 break;
             }
             let key = self.keys.get(i);
-            // Often a leaf loses all it has, or many in a row.
+            // Tries the next cell first: a leaf often loses many keys in a row.
             let found = tree.compare(leaf, at, key)?.is_eq();
             let (cell, found) = if found { (at, true) } else { tree.lower_bound(leaf, key)? };
             if found {
@@ -139,7 +138,7 @@ impl<'k> Removal<'k> {
     }
 }
 
-/// Reads whatever removing these keys will need, so that it is verified and in memory by then.
+/// Reads and verifies the pages that removing these keys will need, so that the writer does not wait for the disk.
 pub(crate) fn touch(tree: &Tree<'_>, root: &TreeRoot, keys: &SortedKeys) -> Result<(), StoreError> {
     let mut work = 0;
     let mut removal = Removal::new(keys, None, &mut work);
@@ -157,7 +156,7 @@ fn touch_below(
 ) -> Result<(), StoreError> {
     if node.page().is_leaf() {
         removal.find(tree, node, run)?;
-        // What stays may have to be written anew.
+        // The remaining large values may have to be rewritten.
         let mut left = node.page().longs().filter(|(i, ..)| removal.cells.binary_search(i).is_err());
         return left.try_for_each(|(_, _, long)| tree.source.long(&long).map(drop));
     }
@@ -185,9 +184,9 @@ fn part_of_child<'a>(
 }
 
 impl Edit<'_> {
-    /// Removes those keys of the list that the tree holds, from `from` on, until the list or the work allowed is
-    /// at its end; where it stopped. It looks at one leaf at least. What follows a removed entry and has its stem
-    /// gets the value that `successor` says.
+    /// Removes the listed keys from index `from` on, until the list or `work` is exhausted. Returns the index where
+    /// it stopped. Handles at least one leaf. `successor` updates an entry that follows a removed one with the same
+    /// stem.
     pub(crate) fn remove_sorted(
         &mut self,
         root: &mut TreeRoot,
@@ -217,7 +216,7 @@ impl Edit<'_> {
         Ok(stopped)
     }
 
-    /// Changes the value of what follows a removed key, if it has its stem.
+    /// Updates the entry after a removed key, if it has the same stem.
     fn follow(
         &mut self,
         root: &mut TreeRoot,
@@ -235,7 +234,7 @@ impl Edit<'_> {
         self.insert(root, &key, &value)
     }
 
-    /// Removes a run of keys below a branch; where it stopped.
+    /// Removes a run of keys below a branch. Returns the index where it stopped.
     fn remove_run(
         &mut self,
         node: &mut Arc<Node>,
@@ -274,7 +273,7 @@ impl Edit<'_> {
         Ok(run.start)
     }
 
-    /// One child's part; what became of it, and where it stopped.
+    /// Removes a run of keys below one child. Returns the effect on the child, and the index where it stopped.
     fn remove_below_child(
         &mut self,
         branch: &mut Node,
@@ -334,13 +333,13 @@ impl Edit<'_> {
         let released = leaf.remove_entries(&removal.cells);
         let dirty_bytes = *self.dirty_bytes - released.blob_bytes;
         self.release(leaf, released);
-        // Long keys and values that were left in sparse extents are in memory now.
+        // Charges for the large keys and values that were loaded from extents that became sparse.
         let taken = *self.dirty_bytes - dirty_bytes;
         *removal.work = removal.work.saturating_sub(taken / TAKEN_BYTES);
         Ok(())
     }
 
-    /// New values, and their places, for what follows the removed cells in the leaf and has their stems.
+    /// Computes the updates for the entries of a leaf that follow a removed cell with the same stem.
     fn followers(
         &self,
         leaf: &Node,
@@ -367,7 +366,7 @@ impl Edit<'_> {
         Ok(changed)
     }
 
-    /// Lets a leaf go with all that it holds, as it is.
+    /// Frees a leaf and its overflow extents without copying it.
     fn drop_leaf(&mut self, branch: &mut Node, i: usize) -> Result<(), StoreError> {
         let leaf = self.tree().child(&NodeRef::Dirty(branch), i)?;
         let usages = leaf.page().usages();
@@ -395,8 +394,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Merges a changed child into its left neighbour, if that has been changed, too, or one of them is underfull;
-    /// where it is then. So what is left of many leaves fills few.
+    /// Merges a changed child into its left neighbour, if the neighbour is dirty or the child is underfull. Returns
+    /// the child's new index. This packs the remains of many leaves into few.
     fn merge_leftwards(&mut self, branch: &mut Node, i: usize) -> usize {
         let wanted = i > 0 && (self.is_underfull(branch, i) || branch.child_in_memory(i - 1).is_some());
         if wanted && self.merge_pair(branch, i - 1) { i - 1 } else { i }

@@ -1,7 +1,7 @@
-//! The short ways of a put: one descent, and no cell but the new one is touched.
+//! The fast paths of a put: one descent, and no cell but the new one is touched.
 //!
-//! Promises: each does what an insert does, or does nothing and says so. What makes an insert difficult (a leaf that is
-//! full, a key that is there already, a tree without nodes in memory) is left to `edit`.
+//! Each either has the effect of an insert, or changes nothing and says so. [`Edit::insert`] handles the other cases:
+//! a full leaf, an existing key, or a tree without dirty nodes.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::tree::search::{Tree, TreeRoot};
 use crate::{StoreError, Value};
 
 impl<'s> Edit<'s> {
-    /// Appends an entry, if its key is greater than all others and the last leaf has room. Whether it did.
+    /// Appends an entry, if its key is the greatest and the last leaf has room. Returns whether it did.
     pub(crate) fn append(
         &mut self,
         root: &mut TreeRoot,
@@ -33,9 +33,11 @@ impl<'s> Edit<'s> {
         Ok(true)
     }
 
-    /// Inserts an entry whose value depends on the entry before it: `decide` gets key and value of that one and writes
-    /// the value into `value`. None, if the entry before it stands in another leaf, the key is there already or the leaf
-    /// has no room; `decide` may have been asked then, and nothing has changed.
+    /// Inserts an entry whose value depends on its predecessor. `decide` gets the predecessor's key and value, and
+    /// writes the new value into `value`.
+    ///
+    /// Returns None if the predecessor is in another leaf, the key exists, or the leaf is full. Nothing has changed
+    /// then, though `decide` may have been called.
     pub(crate) fn insert_behind<T>(
         &mut self,
         root: &mut TreeRoot,
@@ -65,7 +67,7 @@ impl<'s> Edit<'s> {
         Ok(Some(decided))
     }
 
-    /// A leaf, to be changed: down from `top` by the children that `choose` names.
+    /// Descends from `top` through the children that `choose` selects, and returns a writable leaf.
     fn own_leaf<'n>(
         &mut self,
         top: &'n mut Arc<Node>,

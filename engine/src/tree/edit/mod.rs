@@ -1,8 +1,10 @@
-//! Changing a tree: insert and remove by copying the path.
+//! Copy-on-write edits of a tree: insert, remove, split and merge.
 //!
-//! Promises: nothing that a published root can reach is changed; every page, extent or node that the tree stops
-//! using is noted in the [`Garbage`]. An error leaves the tree with the content it had. It never allocates a
-//! place on disk: that is the checkpoint's.
+//! Invariants:
+//! - A node that a published root can reach is copied, never changed.
+//! - Every page, extent and node that the tree stops using is recorded in [`Garbage`].
+//! - An error leaves the content of the tree unchanged.
+//! - Edits never allocate pages on disk. Only checkpoints do.
 
 pub(crate) mod bulk;
 mod fast_put;
@@ -20,12 +22,12 @@ use crate::tree::page_buffer::Spare;
 use crate::tree::search::{KEY_ORDER, Tree, TreeRoot};
 use crate::{StoreError, TreeId};
 
-/// Below this use a node is merged with a sibling, if both together leave room.
+/// A node that uses fewer bytes is merged with a sibling, if the result is at most [`MERGED_BYTES_MAX`].
 pub(crate) const MERGE_BELOW: usize = (PAGE - HEADER) / 4;
 const MERGED_MAX: usize = (PAGE - HEADER) * 3 / 4;
 
-/// Pages on disk that trees stopped using: first page and how many. Those of the index apart, since a checkpoint that
-/// leaves the index as it is on disk (`changes.rs`) goes on using them.
+/// Extents that the trees no longer use. Those of the index are listed separately, because a light checkpoint keeps
+/// using them.
 #[derive(Debug, Default)]
 pub(crate) struct Gone {
     pub(crate) index: Vec<(u64, u32)>,
@@ -33,7 +35,7 @@ pub(crate) struct Gone {
 }
 
 impl Gone {
-    /// The list for a tree's.
+    /// The list for a tree.
     pub(crate) fn of(&mut self, tree: u8) -> &mut Vec<(u64, u32)> {
         if tree == TreeId::Index as u8 { &mut self.index } else { &mut self.others }
     }
@@ -44,24 +46,25 @@ impl Gone {
     }
 }
 
-/// What the trees stopped using.
+/// The extents and nodes that the trees no longer use.
 ///
-/// A node that the running checkpoint froze may be written after the writer has replaced it. Then its page is garbage,
-/// and so are the extents written with it, but for those that a copy of the node takes over.
+/// The running checkpoint may write a frozen node after the writer has replaced it. The node's page is then garbage.
+/// So are its overflow extents, unless a copy of the node takes them over.
 #[derive(Debug, Default)]
 pub(crate) struct Garbage {
     pub(crate) extents: Gone,
     pub(crate) nodes: Vec<Arc<Node>>,
-    /// Nodes to be used again. (That of the batch being built is in use.)
+    /// Nodes for reuse. Only the pool of the current batch is used.
     pub(crate) spare: Spare,
 }
 
 impl Garbage {
-    /// A batch is published: of what it replaced, only what the running checkpoint froze can still be written.
+    /// Takes over the garbage of a published batch. Keeps only the replaced nodes that the running checkpoint froze,
+    /// since it may still write them.
     pub(crate) fn publish(&mut self, batch: &mut Garbage, frozen: Option<u64>) {
         let is_frozen = |made_in: u64| frozen.is_some_and(|frozen| made_in <= frozen);
         self.extents.append(&mut batch.extents);
-        // Parents first, as they were replaced: what a parent held is held by nobody when its turn comes.
+        // Parents come first, in the order of replacement. So a child is no longer shared when its turn comes.
         for node in batch.nodes.drain(..) {
             if is_frozen(node.batch) {
                 self.nodes.push(node);
@@ -71,7 +74,8 @@ impl Garbage {
         }
     }
 
-    /// The running checkpoint is durable: what it wrote has pages now. The extents go to the orphans, with their tree.
+    /// After a durable checkpoint, frees the pages that it wrote for replaced nodes. Adds their overflow extents to
+    /// `orphans`, each with its tree.
     pub(crate) fn resolve(&mut self, orphans: &mut HashMap<Extent, u8>) {
         let extents = &mut self.extents;
         self.nodes.retain(|node| match node.written.get() {
@@ -87,7 +91,7 @@ impl Garbage {
     }
 }
 
-/// The writer's hand on one tree.
+/// The writer's context for changing one tree.
 #[derive(Debug)]
 pub(crate) struct Edit<'s> {
     pub(crate) source: &'s Source,
@@ -98,7 +102,7 @@ pub(crate) struct Edit<'s> {
     pub(crate) dirty_bytes: &'s mut usize,
 }
 
-/// A node was split: the new one stands right of it, from this key on.
+/// The result of a split: the new right sibling, and the lower bound of its keys.
 struct Split {
     separator: Vec<u8>,
     right: Arc<Node>,
@@ -109,12 +113,12 @@ impl<'s> Edit<'s> {
         Tree { source: self.source, id: self.id }
     }
 
-    /// Where pages are noted that the tree stops using.
+    /// The list of extents that this tree no longer uses.
     pub(crate) fn gone(&mut self) -> &mut Vec<(u64, u32)> {
         self.garbage.extents.of(self.id as u8)
     }
 
-    /// Lets go of what cells of the node referred to that are gone.
+    /// Frees the large keys and values of cells that were removed from the node.
     pub(crate) fn release(&mut self, node: &mut Node, released: Released) {
         *self.dirty_bytes -= released.blob_bytes;
         self.settle(node, released.extents);
@@ -124,13 +128,13 @@ impl<'s> Edit<'s> {
         own(node, self.batch, self.garbage)
     }
 
-    /// A tree's root from disk, for changing.
+    /// Loads a root page as a dirty node.
     pub(crate) fn take_root(&mut self, link: &Link) -> Result<Arc<Node>, StoreError> {
         let page = self.tree().root_page(link)?;
         Ok(self.take_page(page, link))
     }
 
-    /// A page from disk, for changing.
+    /// Copies a clean page into a dirty node, and frees the page.
     fn take_page(&mut self, page: NodeRef<'_>, link: &Link) -> Arc<Node> {
         let (memory, spare) = (self.source.memory(), &mut self.garbage.spare);
         let node = Node::from_disk(page.page(), self.batch, memory, spare);
@@ -139,7 +143,7 @@ impl<'s> Edit<'s> {
         node
     }
 
-    /// A child for changing: in memory, if need be from disk.
+    /// Returns a child as a node in memory, loading it if necessary.
     pub(crate) fn child_mut<'n>(
         &mut self,
         node: &'n mut Node,
@@ -250,7 +254,7 @@ impl<'s> Edit<'s> {
         };
         let leaf = self.own(node);
         if let Some((at, _)) = &split {
-            // Where a cell will stand when the new one is in, too.
+            // Uses the index that a cell will have after the insert.
             let is_left = |cell| cell + usize::from(!found && cell >= i) < *at;
             self.part_longs(leaf, is_left, found.then_some(i))?;
         }
@@ -272,7 +276,7 @@ impl<'s> Edit<'s> {
         leaf.insert_entry(i, key, value);
     }
 
-    /// Before an entry is added to the leaf.
+    /// Prepares a leaf for a new entry with a large key or value.
     fn before_entry(&mut self, leaf: &mut Node, key: &[u8], value: &[u8]) {
         if key.len() > KEY_INLINE_MAX || value.len() > VALUE_INLINE_MAX {
             self.gather_small(leaf);
@@ -280,8 +284,8 @@ impl<'s> Edit<'s> {
         }
     }
 
-    /// Where a full leaf is split to take a new entry at `i`: how many entries, the new one counted, stay left;
-    /// and the key that parts them.
+    /// Plans the split of a full leaf for a new entry at `i`. Returns the number of entries on the left, counting the
+    /// new one, and the separator.
     fn leaf_split(
         &self,
         node: &Node,
@@ -359,7 +363,7 @@ impl<'s> Edit<'s> {
         Ok(Some(Split { separator, right: Arc::new(right) }))
     }
 
-    /// The keys of a child lie where its parent says: so does one that parts it. Errors: Corrupt if not; Io.
+    /// Checks that a new separator sorts between its neighbours. Errors: Corrupt, Io.
     fn must_fit_between(&self, branch: &Node, i: usize, key: &[u8]) -> Result<(), StoreError> {
         let (tree, node) = (self.tree(), NodeRef::Dirty(branch));
         if i > branch.page().first_keyed() {
@@ -368,7 +372,7 @@ impl<'s> Edit<'s> {
         if i < branch.page().count() { tree.must_follow(&node, i, key) } else { Ok(()) }
     }
 
-    /// Removes a key that the tree holds. (The caller has looked: a key that is not there copies no path.)
+    /// Removes a key. The caller has checked that it exists, so that a missing key copies no path.
     pub(crate) fn remove(&mut self, root: &mut TreeRoot, key: &[u8]) -> Result<(), StoreError> {
         if let TreeRoot::Disk(link) = root {
             *root = TreeRoot::Memory(self.take_root(&link.clone())?);
@@ -379,7 +383,7 @@ impl<'s> Edit<'s> {
         Ok(())
     }
 
-    /// After children of the root are gone.
+    /// Removes root nodes that are empty or have only one child.
     pub(crate) fn lower_root(&mut self, root: &mut TreeRoot) {
         while let TreeRoot::Memory(top) = root {
             let (count, leaf) = (top.page().count(), top.page().is_leaf());
@@ -423,7 +427,7 @@ impl<'s> Edit<'s> {
         Ok(())
     }
 
-    /// Takes a child out of its parent; the first cell left has no key.
+    /// Removes a child from its parent. The first remaining cell loses its key.
     pub(crate) fn drop_child(&mut self, branch: &mut Node, i: usize) -> Child {
         let (child, released) = branch.remove_child(i);
         self.release(branch, released);
@@ -442,10 +446,10 @@ impl<'s> Edit<'s> {
         }
     }
 
-    /// Merges two children, if both together leave room for more. Whether it did.
+    /// Merges two children, if the result leaves room for inserts. Returns whether it did.
     pub(crate) fn merge_pair(&mut self, branch: &mut Node, left: usize) -> bool {
         self.try_merge(branch, left).unwrap_or_else(|error| {
-            // What was to be removed is gone, and the tree is whole; whoever reads the sibling gets the error.
+            // The removal has succeeded and the tree is valid. A reader of the sibling gets the error.
             log::warn!("cannot read a neighbouring page to merge it; it stays sparse: {error}");
             false
         })
@@ -474,7 +478,7 @@ impl<'s> Edit<'s> {
         let target = self.child_mut(branch, left)?;
         let target = self.own(target);
         if level > 0 {
-            // The first cell of the right node has no key; what parted the two is its key now.
+            // The first cell of the right node has no key. It gets the separator.
             let (first, _) = right.remove_child(0);
             self.count_long(&separator, KEY_INLINE_MAX);
             target.insert_child(target.page().count(), &separator, first);
@@ -485,7 +489,7 @@ impl<'s> Edit<'s> {
     }
 }
 
-/// The node for changing: itself if this batch made it, else a copy in its place.
+/// Makes a node writable: replaces it with a copy, unless the current batch created it.
 pub(crate) fn own<'n>(node: &'n mut Arc<Node>, batch: u64, garbage: &mut Garbage) -> &'n mut Node {
     if node.batch != batch {
         let copy = node.copy(batch, &mut garbage.spare);
@@ -494,11 +498,12 @@ pub(crate) fn own<'n>(node: &'n mut Arc<Node>, batch: u64, garbage: &mut Garbage
     Arc::get_mut(node).expect("no root holds a node of the batch that is being built")
 }
 
-/// How many cells stay left when a full page is split to take a cell of `bytes` bytes at `i`; the new one counts.
+/// Chooses where to split a full page for a new cell of `bytes` bytes at `i`. Returns the number of cells on the
+/// left, counting the new one.
 ///
-/// Appending at the last page of a level leaves the left page full. So does going on with an ascending run at the end
-/// of any page; within a page, what is right of the run goes, if that is the smaller half. Else the halves are of
-/// equal size.
+/// An append to the last page of a level leaves the left page full. So does an ascending run of inserts at the end of
+/// any page. A run in the middle of a page splits off the cells to its right, if they are the smaller half. Otherwise
+/// the halves have equal size.
 fn split_point(node: &Node, i: usize, bytes: usize, edge: bool) -> usize {
     let page = node.page();
     let count = page.count();

@@ -1,10 +1,10 @@
-//! Long keys and values of a node that is being changed: what happens to the extents that it owns.
+//! Maintains the overflow extents of a node while it is edited.
 //!
-//! An extent belongs to one node. When it is sparse, or a split would leave cells that need it on both sides, what is
-//! needed of it is read into memory, to be written anew by the next checkpoint, and the extent is given up. So no counts
-//! are kept on disk, and what is dead in extents is never more than what is alive, the last page of each left out.
+//! An extent belongs to one node. If it becomes sparse, or a split would leave references to it on both sides, its
+//! live values are loaded into memory and the extent is freed. The next checkpoint rewrites them. So the file needs
+//! no reference counts, and apart from its last page, an extent never has more dead bytes than live ones.
 //!
-//! Promises: an error leaves the node as it was.
+//! An error leaves the node unchanged.
 
 use std::sync::Arc;
 
@@ -13,15 +13,15 @@ use crate::tree::edit::Edit;
 use crate::tree::node::{Blob, Node};
 use crate::{StoreError, Value};
 
-/// An extent of so few pages is written anew with what is new if more than an eighth of it is empty: a page that takes one
-/// long value from checkpoint to checkpoint would own an extent for each.
+/// An extent of up to this many pages is rewritten together with new values, if more than an eighth of it is empty.
+/// Otherwise a leaf that gets one large value per checkpoint would own an extent for each.
 const SMALL_PAGES: u32 = 4;
-/// So many of them at a time.
+/// The most small extents that one insert loads.
 const GATHERED_MAX: usize = 4;
 
 impl Edit<'_> {
-    /// Takes the long parts of a node of this batch that live in the wanted extents into memory, and gives the extents up.
-    /// Errors: Io, Corrupt.
+    /// Loads the large keys and values in the `wanted` extents into memory, and frees the extents. The node must
+    /// belong to the current batch. Errors: Io, Corrupt.
     pub(crate) fn take_longs(
         &mut self,
         node: &mut Node,
@@ -53,7 +53,7 @@ impl Edit<'_> {
         Ok(())
     }
 
-    /// Gives up those of the extents that no cell of the node refers to any more; the others stay in the list, once.
+    /// Frees the listed extents that the node no longer refers to. The others stay in the list, without duplicates.
     fn give_up(&mut self, node: &Node, extents: &mut Vec<Extent>) {
         if extents.is_empty() {
             return;
@@ -70,7 +70,7 @@ impl Edit<'_> {
         });
     }
 
-    /// After cells of the node that referred to these extents are gone.
+    /// After cells that referred to these extents were removed, frees the extents that are unused or sparse.
     pub(crate) fn settle(&mut self, node: &mut Node, mut extents: Vec<Extent>) {
         self.give_up(node, &mut extents);
         if extents.is_empty() {
@@ -81,8 +81,7 @@ impl Edit<'_> {
         self.try_to_take(node, &usages);
     }
 
-    /// Before a long part is added: takes small extents with empty room into memory, so that the next checkpoint
-    /// writes them together with the new part.
+    /// Loads small, partly empty extents, so that the next checkpoint packs their values together with a new one.
     pub(crate) fn gather_small(&mut self, node: &mut Node) {
         let mut usages = node.page().usages();
         usages.retain(|Usage { extent, live }| extent.pages <= SMALL_PAGES && live * 8 < extent.bytes() * 7);
@@ -90,7 +89,7 @@ impl Edit<'_> {
         self.try_to_take(node, &usages);
     }
 
-    /// What cannot be read stays where it is, and whoever reads it gets the error: nothing depends on the taking.
+    /// Loads extents to save space. An unreadable one stays on disk, and its readers get the error.
     fn try_to_take(&mut self, node: &mut Node, usages: &[Usage]) {
         if usages.is_empty() {
             return;
@@ -101,8 +100,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Before the node is split: an extent that is needed on both sides is left to the side that needs more of it, or to
-    /// none if that side alone would leave it sparse. The cell `gone` does not count. Errors: Io, Corrupt.
+    /// Prepares a split, so that no extent is needed on both sides. The side that uses more of an extent keeps it,
+    /// unless that leaves it sparse. Ignores the cell `replaced`. Errors: Io, Corrupt.
     pub(crate) fn part_longs(
         &mut self,
         node: &mut Node,

@@ -3,16 +3,23 @@
 //! Taking a root is lock-free. A root keeps its dirty nodes alive by reference counts. It pins its pages on disk
 //! through its generation, which keeps checkpoints from reusing them.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
+use crate::error::StoreError;
+use crate::file::meta::COUNTERS;
 use crate::file::source::Source;
 use crate::file::space::InUse;
-use crate::mvcc::{CompactionHash, Newest};
+use crate::mvcc_state::compaction::CompactionHash;
+use crate::mvcc_state::newest::Newest;
+use crate::page::Sums;
+use crate::page::value::Value;
 use crate::tree::cursor::Cursor;
 use crate::tree::search::{Tree, TreeRoot};
-use crate::{COUNTERS, StoreError, TREES, TreeId};
+use crate::tree::sums::Interval;
+use crate::tree_id::{TREES, TreeId};
 
 /// The pages of one checkpoint, pinned by every root published before the next. Such a root refers to no other pages
 /// in the file.
@@ -105,27 +112,49 @@ impl<'a> View<'a> {
         Cursor::last(tree, root)
     }
 
+    /// The sums of the entries in [from, to), where None is unbounded. Skips the keys in `holes`, which must ascend
+    /// and be within the interval.
+    pub(crate) fn sums_without<H: Deref<Target = [u8]>>(
+        &self,
+        tree: TreeId,
+        from: Option<&[u8]>,
+        to: Option<&[u8]>,
+        holes: &[H],
+    ) -> Result<Sums, StoreError> {
+        let mut sums = Sums::default();
+        let part = Interval { from, to, holes };
+        let (tree, root) = self.state.tree(tree);
+        tree.visit_sums(root, part, &mut usize::MAX.clone(), &mut |part| sums = sums.then(part))?;
+        Ok(sums)
+    }
+
+    /// The sums of the entries with from <= key < to.
+    pub(crate) fn sums(
+        &self,
+        tree: TreeId,
+        from: Option<&[u8]>,
+        to: Option<&[u8]>,
+    ) -> Result<Sums, StoreError> {
+        self.sums_without::<&[u8]>(tree, from, to, &[])
+    }
+
+    /// Counts the live user keys whose index entries are in [from, to). Returns None if that needs more than `steps`
+    /// cells. Subtracts the steps taken.
+    pub(crate) fn live(
+        &self,
+        from: Option<&[u8]>,
+        to: Option<&[u8]>,
+        steps: &mut usize,
+    ) -> Result<Option<i64>, StoreError> {
+        let mut live = 0;
+        let part = Interval::<&[u8]> { from, to, holes: &[] };
+        let (tree, root) = self.state.tree(TreeId::Index);
+        let whole = tree.visit_sums(root, part, steps, &mut |part| live += part.live)?;
+        Ok(whole.then_some(live))
+    }
+
     /// One of the root's [`COUNTERS`] counters; 0 until it is set.
     pub fn counter(&self, slot: usize) -> u64 {
         self.state.counters[slot]
-    }
-}
-
-/// Bytes of a key or value: borrowed from a page where possible.
-#[derive(Debug, Clone)]
-pub enum Value<'a> {
-    /// In a page or node that the view keeps.
-    Page(&'a [u8]),
-    /// In a buffer that this value keeps.
-    Shared(Arc<[u8]>, std::ops::Range<usize>),
-}
-
-impl std::ops::Deref for Value<'_> {
-    type Target = [u8];
-    fn deref(&self) -> &[u8] {
-        match self {
-            Value::Page(bytes) => bytes,
-            Value::Shared(bytes, range) => &bytes[range.clone()],
-        }
     }
 }

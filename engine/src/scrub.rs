@@ -10,11 +10,13 @@
 //! Meta pages and bitmaps are skipped. Checkpoints overwrite them during a pass, they have their own checksums, and
 //! opening can recover without the newest ones.
 
-use crate::file::source::NodeRef;
+use crate::error::StoreError;
 use crate::page::extent::Extent;
 use crate::page::{Link, PAGE, Place};
+use crate::root::Root;
+use crate::tree::node::NodeRef;
 use crate::tree::search::{Bounds, Tree, TreeRoot};
-use crate::{Root, StoreError, TREES, TreeId};
+use crate::tree_id::{TREES, TreeId};
 
 /// The cost of visiting a node, in bytes of the budget. It bounds a piece that meets only dirty nodes.
 const NODE_BYTES: u64 = 64;
@@ -93,7 +95,7 @@ impl<'a> Walk<'a> {
                 let (source, tree) = (self.tree.source, self.tree.id as u8);
                 self.count(PAGE as u64);
                 let level = parent.map(|(parent, _)| parent.page().level() - 1);
-                match source.page_on_disk(&link, tree, level) {
+                match source.page_on_disk(&link, tree, level).map(NodeRef::from) {
                     Ok(node) => {
                         if let Some((parent, i)) = parent
                             && let Err(error) =

@@ -9,20 +9,28 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
-use crate::checkpoint::index_delta;
-use crate::checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob, Durable};
+use crate::checkpoint::open::open;
+use crate::checkpoint::relink::Relink;
+use crate::checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob, Durable, index_delta};
+use crate::error::StoreError;
+use crate::file::damage::Damage;
 use crate::file::meta::BOLT_ENTRY_BYTES;
 use crate::file::space::Space;
+use crate::mvcc_state::compaction::{CompactionHash, Removal, with_hash};
+use crate::mvcc_state::newest::Noted;
+use crate::mvcc_state::{COUNTED, Writer};
+use crate::options::Options;
 use crate::page::PAGE;
-use crate::page::extent::Extent;
+use crate::page::value::{KEY_MAX, VALUE_MAX};
 use crate::root::{Generation, Reader, State, View};
+use crate::shrink::scan::{ShrinkPlan, ShrinkScan};
 use crate::shrink::schedule::{Shrink, ideal_pages};
 use crate::tree::check::{check_pages, walk};
 use crate::tree::edit::bulk::{SortedKeys, Successor};
-use crate::tree::edit::{Edit, Garbage, own};
+use crate::tree::edit::{Edit, Garbage};
 use crate::tree::node::Node;
 use crate::tree::search::TreeRoot;
-use crate::{Damage, KEY_MAX, Options, StoreError, TREES, TreeId, VALUE_MAX};
+use crate::tree_id::{TREES, TreeId};
 
 /// The highest valid revision. No store reaches it, and arithmetic on revisions cannot overflow below it.
 const REVISION_MAX: u64 = 1 << 62;
@@ -95,11 +103,11 @@ pub struct Store {
     dirty_bytes: [usize; TREES],
     pub(crate) dirty_bytes_max: usize,
     compress: bool,
-    pub(crate) shrink: Shrink,
-    pub(crate) mvcc: crate::mvcc::Writer,
-    pub(crate) newest: crate::mvcc::Noted,
+    shrink: Shrink,
+    pub(crate) mvcc: Writer,
+    pub(crate) newest: Noted,
     noted: index_delta::Noted,
-    pub(crate) removal: crate::mvcc::Removal,
+    pub(crate) removal: Removal,
 }
 
 impl Store {
@@ -107,8 +115,8 @@ impl Store {
     ///
     /// Errors: Locked, Unsupported, Io; Corrupt if no checkpoint is intact.
     pub fn open(options: Options) -> Result<Store, StoreError> {
-        let opened = crate::checkpoint::open::open(&options)?;
-        for (field, counter) in crate::mvcc::COUNTED.into_iter().zip(opened.meta.counters) {
+        let opened = open(&options)?;
+        for (field, counter) in COUNTED.into_iter().zip(opened.meta.counters) {
             if counter > REVISION_MAX {
                 return Err(opened.source.corrupt(opened.durable.slot, field, REVISION_MAX, counter));
             }
@@ -118,7 +126,7 @@ impl Store {
         opened.source.damages().forget();
         let generation = Arc::new(Generation(opened.space.in_use()));
         let mut state = State {
-            trees: opened.meta.trees(),
+            trees: opened.meta.roots.map(TreeRoot::from),
             counters: opened.meta.counters,
             applied: opened.meta.applied,
             batch: 0,
@@ -192,8 +200,8 @@ impl Store {
     }
 
     /// Keeps the hash of a finished compaction.
-    pub(crate) fn keep_hash(&mut self, hash: crate::mvcc::CompactionHash) {
-        self.state.hashes = crate::mvcc::with_hash(&self.state.hashes, hash);
+    pub(crate) fn keep_hash(&mut self, hash: CompactionHash) {
+        self.state.hashes = with_hash(&self.state.hashes, hash);
         self.changed = true;
     }
 
@@ -402,7 +410,7 @@ impl Store {
     pub fn begin_light_checkpoint(&mut self) -> Option<CheckpointJob> {
         let index_bytes = self.dirty_bytes[TreeId::Index as usize];
         let bounded = index_bytes <= self.dirty_bytes_max / INDEX_PART;
-        let may_stay = self.durable.index.is_some() && bounded && !self.is_shrinking();
+        let may_stay = self.durable.index.is_some() && bounded && !self.shrink.is_active();
         let changes = self.durable.changes.as_ref();
         self.begin(may_stay && self.noted.are_worth_it(changes, index_bytes))
     }
@@ -548,6 +556,61 @@ impl Store {
         self.durable.checkpoint
     }
 
+    /// Requests that the file shrinks as far as possible. [`Store::shrink_rests`] says when that is done.
+    pub fn shrink_now(&mut self) {
+        self.shrink.request();
+    }
+
+    /// Whether shrinking is idle: the file is small enough, or cannot shrink further.
+    pub fn shrink_rests(&self) -> bool {
+        self.shrink.is_idle()
+    }
+
+    /// Whether [`Store::shrink_step`] has something to do.
+    pub fn shrink_has_work(&self) -> bool {
+        self.shrink.has_work(self.dirty_bytes(), self.dirty_bytes_max)
+    }
+
+    /// Whether shrinking is waiting for a checkpoint.
+    pub fn shrink_wants_checkpoint(&self) -> bool {
+        self.shrink.wants_checkpoint(self.dirty_bytes(), self.dirty_bytes_max)
+    }
+
+    /// Creates a shrink scan, if one is due. Its result goes to [`Store::finish_shrink_scan`].
+    pub fn begin_shrink_scan(&mut self) -> Option<ShrinkScan> {
+        self.shrink.begin_scan(self.published(), self.dirty_bytes_max)
+    }
+
+    /// Takes the result of a scan. An error ends the pass: unreadable pages stay, and their readers get the error.
+    pub fn finish_shrink_scan(&mut self, outcome: Result<ShrinkPlan, StoreError>) {
+        match outcome {
+            Ok(plan) => self.shrink.finish_scan(plan),
+            Err(error) => self.shrink.give_up(&error),
+        }
+    }
+
+    /// Makes about `pages` pages dirty, so that the next checkpoint relocates them. Returns whether there is anything
+    /// to publish. Errors: Stopped. A read error only ends the pass.
+    pub fn shrink_step(&mut self, pages: usize) -> Result<bool, StoreError> {
+        self.state.source.check_running()?;
+        let Some(cut) = self.shrink.cut().filter(|_| self.shrink_has_work()) else { return Ok(false) };
+        let mut loaded = 0;
+        while loaded < pages
+            && let Some(work) = self.shrink.next_work()
+        {
+            let (mut edit, root) = self.edit(work.tree);
+            match edit.rearrange(root, &work, cut) {
+                Ok(count) => loaded += count,
+                Err(error) => {
+                    self.shrink.give_up(&error);
+                    return Ok(true);
+                }
+            }
+        }
+        self.shrink.finish_step(self.is_checkpointing());
+        Ok(true)
+    }
+
     /// Returns the damage that readers and the scrub have found since the last call. Cheap if there is none.
     pub fn take_damage(&self) -> Vec<Damage> {
         self.state.source.damages().take()
@@ -639,47 +702,5 @@ impl Store {
             TreeRoot::Disk(link) => Some(link.page),
             _ => None,
         }
-    }
-}
-
-/// Replaces the nodes and blobs that a checkpoint has written with references to the file.
-struct Relink<'r> {
-    batch: u64,
-    garbage: &'r mut Garbage,
-    /// Extents written for nodes that have since been replaced. A copy of such a node may take one over. An extent
-    /// has one owner, so the first copy wins, and the others keep their values in memory.
-    orphans: &'r mut HashMap<Extent, u8>,
-}
-
-impl Relink<'_> {
-    /// Relinks a tree. Returns the size of the nodes that are still dirty.
-    fn root(&mut self, root: &mut TreeRoot) -> usize {
-        let TreeRoot::Memory(node) = root else { return 0 };
-        match node.written.get() {
-            None => self.node(node),
-            Some(link) => {
-                *root = TreeRoot::Disk(link);
-                0
-            }
-        }
-    }
-
-    fn node(&mut self, node: &mut Arc<Node>) -> usize {
-        let mut dirty_bytes = PAGE;
-        if !node.page().is_leaf() || node.blobs().any(|blob| blob.written.is_set()) {
-            let own = own(node, self.batch, self.garbage);
-            for i in 0..own.page().count() {
-                if let Some(place) = own.child_in_memory(i)
-                    && !own.child_at(place).written.is_set()
-                {
-                    dirty_bytes += self.node(own.child_at_mut(place));
-                }
-            }
-            own.relink_children();
-            own.relink_longs(|extent, live| {
-                !extent.is_sparse(live) && self.orphans.remove(&extent).is_some()
-            });
-        }
-        dirty_bytes + node.blobs().map(|blob| blob.bytes.len()).sum::<usize>()
     }
 }

@@ -4,16 +4,26 @@
 //! branch is never empty, keys must ascend, and a tree has at most 16 levels. Memory holds one page per level, or the
 //! elements of a page if they are longer, and one value.
 
-use super::BoltError;
-use super::file::{BoltFile, BucketAt};
+use super::error::BoltError;
+use super::file::BoltFile;
 use super::format::{
     BOLT_KEY_MAX, COUNT_BESIDE, ELEMENT, ELEMENT_BUCKET, HEADER, Header, PAGE_BRANCH, PAGE_LEAF,
 };
-use crate::VALUE_MAX;
+use crate::page::value::VALUE_MAX;
 use crate::page::{get_u32, get_u64};
 
 /// The most levels that a tree may have.
 const HEIGHT_MAX: usize = 16;
+
+/// The location of a bucket's tree.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BucketAt {
+    /// The root has its own page.
+    Page(u64),
+    /// The bucket is one small leaf, stored in the value of the bucket's entry: `len` bytes at `offset` of the file,
+    /// within page `page`.
+    Inline { offset: u64, len: u64, page: u64 },
+}
 
 /// The pages visited so far, one bit for each.
 #[derive(Debug, Default)]

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::StoreError;
+use crate::error::StoreError;
 
 /// An error of reading or writing a bbolt file.
 #[derive(Debug, thiserror::Error)]

@@ -14,11 +14,14 @@ use bytes::{Bytes, BytesMut};
 use sha2::{Digest, Sha256};
 use trilith_disk::{Disk, Open};
 
-use super::BoltError;
 use super::build::{Builder, Built};
+use super::error::BoltError;
 use super::format::{BOLT_KEY_MAX, ELEMENT_BUCKET, HEADER, Header, META, Meta, PAGE_FREELIST};
 use super::{CONSISTENT_INDEX, TERM};
-use crate::{BUCKETS, Root, StoreError, TreeId};
+use crate::error::StoreError;
+use crate::mvcc::BUCKETS;
+use crate::root::Root;
+use crate::tree_id::TreeId;
 
 /// Size of a chunk in bytes, as in etcd.
 pub const CHUNK_BYTES: usize = 32 << 10;

@@ -1,4 +1,4 @@
-//! A bbolt file opened for reading: its meta pages, its buckets, and the hash of a snapshot.
+//! A bbolt file opened for reading: its meta pages, and the hash of a snapshot.
 //!
 //! Nothing is read beyond the pages of the file, and nothing is written. Whatever the file contains, reading it does
 //! not panic or loop. It takes one page of memory per level of a tree, one value, and one bit per page of the file.
@@ -10,18 +10,11 @@ use std::sync::Arc;
 use sha2::{Digest, Sha256};
 use trilith_disk::{Disk, File, Open};
 
-use super::entries::{Entries, Seen};
-use super::format::{
-    BUCKET, COUNT_BESIDE, HEADER, Header, META, Meta, NO_FREELIST, PAGE_FREELIST, PAGE_SIZE_MAX,
-    PAGE_SIZE_MIN, TRAILER,
-};
-use super::{BoltError, CONSISTENT_INDEX, TERM};
-use crate::page::get_u64;
+use super::error::BoltError;
+use super::format::{META, Meta, NO_FREELIST, PAGE_SIZE_MAX, PAGE_SIZE_MIN, TRAILER};
 
-/// The most buckets accepted. etcd's file has ten.
-const BUCKETS_MAX: usize = 64;
 /// Size in bytes of the reads for hashing, and for the freelist.
-const READ_BYTES: usize = 1 << 20;
+pub(super) const READ_BYTES: usize = 1 << 20;
 
 /// The result of checking the SHA-256 at the end of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,32 +27,14 @@ pub enum Trailer {
     Wrong,
 }
 
-/// A bucket of the file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Bucket {
-    /// Its name.
-    pub name: Vec<u8>,
-    pub(super) at: BucketAt,
-}
-
-/// The location of a bucket's tree.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BucketAt {
-    /// The root has its own page.
-    Page(u64),
-    /// The bucket is one small leaf, stored in the value of the bucket's entry: `len` bytes at `offset` of the file,
-    /// within page `page`.
-    Inline { offset: u64, len: u64, page: u64 },
-}
-
 /// An open bbolt file.
 #[derive(Debug)]
 pub struct BoltFile {
     path: PathBuf,
     file: Arc<dyn File>,
     /// The length of the whole file in bytes, including the hash.
-    len: u64,
-    meta: Meta,
+    pub(super) len: u64,
+    pub(super) meta: Meta,
 }
 
 impl BoltFile {
@@ -133,7 +108,7 @@ impl BoltFile {
         BoltError::Damaged { path: self.path.clone(), page, field, problem }
     }
 
-    fn freelist(&self) -> Option<u64> {
+    pub(super) fn freelist(&self) -> Option<u64> {
         Some(self.meta.freelist).filter(|page| *page != NO_FREELIST)
     }
 
@@ -176,131 +151,6 @@ impl BoltFile {
         let mut stored = [0; TRAILER as usize];
         self.read(&mut stored, end)?;
         Ok(if hash.finalize()[..] == stored { Trailer::Right } else { Trailer::Wrong })
-    }
-
-    /// Like [`BoltFile::verify`], but returns an error unless the hash matches. After a mismatch, the error names the
-    /// first page that is visibly damaged, if there is one. Errors: HashMissing, HashMismatch, Io.
-    pub fn require_hash(&self, progress: &mut dyn FnMut(u64)) -> Result<(), BoltError> {
-        match self.verify(progress)? {
-            Trailer::Right => Ok(()),
-            Trailer::Missing => Err(BoltError::HashMissing { path: self.path.clone(), len: self.len }),
-            Trailer::Wrong => {
-                let place = match self.check() {
-                    Ok(()) => "no page is malformed, so keys or values have changed".to_owned(),
-                    Err(broken) => broken.to_string(),
-                };
-                Err(BoltError::HashMismatch { path: self.path.clone(), place })
-            }
-        }
-    }
-
-    /// The buckets, sorted by name. Errors: Io, Damaged.
-    pub fn buckets(&self) -> Result<Vec<Bucket>, BoltError> {
-        self.read_buckets(&mut Seen::new(self))
-    }
-
-    fn read_buckets(&self, seen: &mut Seen) -> Result<Vec<Bucket>, BoltError> {
-        let mut buckets = Vec::new();
-        let mut entries = Entries::new(self, BucketAt::Page(self.meta.root), true, std::mem::take(seen))?;
-        while let Some(entry) = entries.next()? {
-            let page = entry.page;
-            let len = entry.value.len();
-            if len < BUCKET {
-                let problem = format!("{len} bytes, and a bucket's header has {BUCKET}");
-                return Err(self.damaged(page, "bucket header", problem));
-            }
-            let at = match get_u64(entry.value, 0) {
-                0 => BucketAt::Inline {
-                    offset: entry.offset + BUCKET as u64,
-                    len: (len - BUCKET) as u64,
-                    page,
-                },
-                root => BucketAt::Page(root),
-            };
-            if buckets.len() == BUCKETS_MAX {
-                return Err(self.damaged(page, "buckets", format!("more than {BUCKETS_MAX}")));
-            }
-            buckets.push(Bucket { name: entry.key.to_vec(), at });
-        }
-        *seen = entries.into_seen();
-        Ok(buckets)
-    }
-
-    /// Finds a bucket by its name.
-    pub fn bucket(&self, name: &[u8]) -> Result<Option<Bucket>, BoltError> {
-        Ok(self.buckets()?.into_iter().find(|bucket| bucket.name == name))
-    }
-
-    /// Raft index and term of the last applied entry, from bucket `meta`; 0 for a missing one. Errors: Io, Damaged.
-    pub fn applied(&self) -> Result<(u64, u64), BoltError> {
-        let mut applied = (0, 0);
-        let Some(meta) = self.bucket(b"meta")? else { return Ok(applied) };
-        let mut entries = self.entries(&meta)?;
-        while let Some(entry) = entries.next()? {
-            let number = || entry.value.try_into().map(u64::from_be_bytes).unwrap_or_default();
-            match entry.key {
-                CONSISTENT_INDEX => applied.0 = number(),
-                TERM => applied.1 = number(),
-                _ => (),
-            }
-        }
-        Ok(applied)
-    }
-
-    /// The entries of a bucket, in key order. Errors: Io, Damaged.
-    pub fn entries(&self, bucket: &Bucket) -> Result<Entries<'_>, BoltError> {
-        Entries::new(self, bucket.at, false, Seen::new(self))
-    }
-
-    /// Checks the whole structure. No page may be used twice, and if the file has a freelist, every page is either
-    /// used or free. Errors: Damaged for the first violation; Io.
-    pub fn check(&self) -> Result<(), BoltError> {
-        let mut seen = Seen::new(self);
-        for bucket in self.read_buckets(&mut seen)? {
-            let mut entries = Entries::new(self, bucket.at, false, seen)?;
-            while entries.next()?.is_some() {}
-            seen = entries.into_seen();
-        }
-        let Some(freelist) = self.freelist() else { return Ok(()) };
-        self.check_freelist(freelist, &mut seen)?;
-        match (2..self.pages()).find(|page| !seen.contains(*page)) {
-            None => Ok(()),
-            Some(lost) => Err(self.damaged(lost, "page", "neither used nor free".to_owned())),
-        }
-    }
-
-    fn check_freelist(&self, page: u64, seen: &mut Seen) -> Result<(), BoltError> {
-        let mut bytes = [0; HEADER + 8];
-        self.read(&mut bytes, page * self.page_size())?;
-        let header = Header::decode(&bytes);
-        if header.id != page || header.flags != PAGE_FREELIST {
-            let problem = format!("flags {:#x} of page {}, and it is the freelist", header.flags, header.id);
-            return Err(self.damaged(page, "page header", problem));
-        }
-        seen.add(self, page, header.overflow)?;
-        let room = (u64::from(header.overflow) + 1) * self.page_size();
-        let (count, begin) = match header.count {
-            COUNT_BESIDE => (get_u64(&bytes, HEADER), HEADER as u64 + 8),
-            count => (count as u64, HEADER as u64),
-        };
-        if count > (room - begin) / 8 {
-            return Err(self.damaged(page, "count", format!("{count} ids in {room} bytes")));
-        }
-        let mut last = 1;
-        let mut buf = vec![0; READ_BYTES.min(count as usize * 8)];
-        for first in (0..count).step_by(READ_BYTES / 8) {
-            let ids = &mut buf[..((count - first) as usize * 8).min(READ_BYTES)];
-            self.read(ids, page * self.page_size() + begin + first * 8)?;
-            for at in (0..ids.len()).step_by(8) {
-                let id = get_u64(ids, at);
-                if id <= last {
-                    return Err(self.damaged(page, "free page", format!("{id} after {last}")));
-                }
-                seen.add(self, id, 0)?;
-                last = id;
-            }
-        }
-        Ok(())
     }
 }
 

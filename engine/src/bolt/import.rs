@@ -11,11 +11,16 @@ use std::sync::Arc;
 
 use trilith_disk::Disk;
 
+use super::error::BoltError;
+use super::file::BoltFile;
 use super::sort::Sorter;
-use super::{BoltError, BoltFile, CONSISTENT_INDEX, TERM};
-use crate::mvcc::{Indexer, index_record, lift};
+use super::{CONSISTENT_INDEX, TERM};
+use crate::error::StoreError;
+use crate::mvcc::{BUCKETS, Indexer, index_record, lift};
+use crate::options::Options;
 use crate::page::order::Order;
-use crate::{BUCKETS, Options, Store, StoreError, TreeId};
+use crate::store::Store;
+use crate::tree_id::TreeId;
 
 /// The least memory that an import uses, in bytes.
 const MEMORY_MIN: usize = 8 << 20;

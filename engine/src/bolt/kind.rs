@@ -5,7 +5,7 @@ use std::path::Path;
 
 use trilith_disk::{Disk, Open};
 
-use super::BoltFile;
+use super::file::BoltFile;
 use super::format::HEADER;
 use crate::page::PAGE;
 

@@ -7,6 +7,7 @@
 //! the place, and never causes a panic or an endless loop. Entries are copied as they are: this module does not know
 //! what a member or a lease is.
 
+mod buckets;
 mod build;
 mod entries;
 mod error;
@@ -23,10 +24,11 @@ mod import_tests;
 #[cfg(test)]
 mod tests;
 
+pub use buckets::Bucket;
 pub use entries::{Entries, Entry};
 pub use error::BoltError;
 pub use export::{CHUNK_BYTES, Export};
-pub use file::{BoltFile, Bucket, Trailer};
+pub use file::{BoltFile, Trailer};
 pub use import::{Import, Imported, import};
 pub use kind::{Kind, kind_of};
 pub use status::{Summary, summarize};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use trilith_disk::{Disk, File, Open};
 
-use super::BoltError;
+use super::error::BoltError;
 use crate::page::get_u32;
 use crate::page::order::Order;
 

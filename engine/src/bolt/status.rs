@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use trilith_disk::Disk;
 
+use super::error::BoltError;
+use super::file::BoltFile;
 use super::sort::Sorter;
-use super::{BoltError, BoltFile};
 use crate::mvcc::{index_record, indexed};
 use crate::page::order::Order;
 

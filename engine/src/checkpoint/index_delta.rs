@@ -9,6 +9,7 @@
 //! - The delta is small enough not to delay a start, and much smaller than the index pages that it saves.
 //! - The delta holds only inserts and updates. After a removal, the next checkpoint writes the index.
 
+use crate::error::StoreError;
 use crate::file::source::Source;
 use crate::page::order::Order;
 use crate::page::{LEAF_CELL_HEAD, Link, PAGE, SLOT_BYTES};
@@ -16,7 +17,7 @@ use crate::tree::check::{Extents, walk_tree};
 use crate::tree::cursor::Cursor;
 use crate::tree::edit::{Edit, Garbage};
 use crate::tree::search::{Tree, TreeRoot};
-use crate::{StoreError, TreeId};
+use crate::tree_id::TreeId;
 
 /// Replaying this many entries at a start takes about 150 ms.
 const CHANGES_MAX: u64 = 256 << 10;

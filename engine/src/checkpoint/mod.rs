@@ -19,11 +19,13 @@
 pub(crate) mod index_delta;
 pub(crate) mod open;
 mod pack;
+pub(crate) mod relink;
 
 use std::sync::Arc;
 
 use crate::checkpoint::index_delta::{Addition, Entries};
 use crate::checkpoint::pack::Packer;
+use crate::error::StoreError;
 use crate::file::meta::Meta;
 use crate::file::source::Source;
 use crate::file::space::{REGION_PAGES, REGIONS_MAX, Space};
@@ -35,7 +37,7 @@ use crate::tree::edit::bulk::SortedKeys;
 use crate::tree::node::Node;
 use crate::tree::search::TreeRoot;
 use crate::tree::sums;
-use crate::{StoreError, TREES, TreeId};
+use crate::tree_id::{TREES, TreeId};
 
 /// Writes to adjacent pages are combined up to this size.
 pub(crate) const WRITE_BYTES: usize = 1 << 20;

@@ -10,17 +10,19 @@ use std::sync::Arc;
 
 use trilith_disk::{File, Open};
 
-use crate::checkpoint::Durable;
-use crate::checkpoint::index_delta::{Restored, carry_out};
+use super::Durable;
+use super::index_delta::{Restored, carry_out};
+use crate::error::StoreError;
 use crate::file::meta::{Meta, NoMeta};
 use crate::file::source::Source;
 use crate::file::space::{
     BITMAP_BYTES, Bitmap, REGION_PAGES, RESERVED_PAGES, Space, bitmap_page, decode_bitmap,
 };
+use crate::options::Options;
 use crate::page::PAGE;
 use crate::tree::check::{walk, walk_tree};
 use crate::tree::search::{Tree, TreeRoot};
-use crate::{Options, StoreError, TreeId};
+use crate::tree_id::TreeId;
 
 /// The state recovered from a file.
 #[derive(Debug)]
@@ -153,7 +155,7 @@ fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Restored), St
     if meta.places.len() as u64 != regions {
         return Err(source.corrupt(slot, "region count", regions, meta.places.len() as u64));
     }
-    let trees = meta.trees();
+    let trees = meta.roots.map(TreeRoot::from);
     for id in TreeId::ALL {
         Tree { source, id }.top(&trees[id as usize])?;
     }
@@ -173,7 +175,7 @@ fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Restored), St
     if lost {
         let mut extents = Vec::new();
         walk(source, &trees, &mut extents)?;
-        let changes = meta.changes.map_or(TreeRoot::Empty, TreeRoot::Disk);
+        let changes = TreeRoot::from(meta.changes);
         walk_tree(source, TreeId::IndexChanges, &changes, &mut extents)?;
         for (first, pages) in extents {
             space

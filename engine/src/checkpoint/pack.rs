@@ -3,7 +3,7 @@
 //! A node gets as few extents as [`EXTENT_BYTES`] allows, and never shares one with another node. The caller
 //! allocates and writes the extents.
 
-use crate::StoreError;
+use crate::error::StoreError;
 use crate::page::compress::Compressor;
 use crate::page::extent::{Extent, Long, Part};
 use crate::page::{PAGE, PageMut, Place};

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-use crate::{StoreError, TreeId};
+use crate::error::StoreError;
+use crate::tree_id::TreeId;
 
 /// The most damaged pages that are recorded. More would tell an operator nothing new.
 const PAGES_MAX: usize = 1000;

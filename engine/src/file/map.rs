@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use memmap2::{Mmap, MmapOptions};
 use rustix::mm::{MlockFlags, mlock_with};
 
-use crate::file::space::{REGION_PAGES, REGIONS_MAX};
+use super::space::{REGION_PAGES, REGIONS_MAX};
 use crate::page::PAGE;
 
 const CHUNK_REGIONS: u64 = 8;

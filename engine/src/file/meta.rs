@@ -3,11 +3,12 @@
 //! Pages 0 and 1 are meta pages, and checkpoints alternate between them. The valid one with the higher checkpoint
 //! number is the state of the file. Decoding verifies the meta page itself, but not the pages that it refers to.
 
-use crate::file::space::REGIONS_MAX;
+use super::space::REGIONS_MAX;
 use crate::page::{Link, PAGE, PageBytes, Sums, get_u32, get_u64, put_u32, put_u64};
-use crate::tree::search::TreeRoot;
-use crate::{COUNTERS, TREES, TreeId};
+use crate::tree_id::{TREES, TreeId};
 
+/// The number of counters that a root has in addition to its trees (`View::counter`).
+pub const COUNTERS: usize = 16;
 /// The version of the file format.
 pub(crate) const FORMAT: u32 = 2;
 /// The highest valid checkpoint number. No store reaches it, and counting on from it cannot overflow.
@@ -165,10 +166,6 @@ impl Meta {
             *root = decode_root(&page[ROOTS_AT + ROOT_BYTES * i..][..ROOT_BYTES]);
         }
         Ok(meta)
-    }
-
-    pub(crate) fn trees(&self) -> [TreeRoot; TREES] {
-        self.roots.map(|root| root.map_or(TreeRoot::Empty, TreeRoot::Disk))
     }
 }
 

@@ -11,14 +11,16 @@ use std::sync::{Arc, OnceLock};
 
 use trilith_disk::File;
 
-use crate::file::cache::Cache;
-use crate::file::damage::Damages;
-use crate::file::map::{Map, fetch};
-use crate::file::memory::Memory;
+use super::cache::Cache;
+use super::damage::Damages;
+use super::map::{Map, fetch};
+use super::memory::Memory;
+use crate::error::StoreError;
+use crate::options::Options;
 use crate::page::extent::Long;
+use crate::page::value::Value;
 use crate::page::{Link, ORDER, PAGE, PageView};
-use crate::tree::node::Node;
-use crate::{Options, StoreError, TreeId, Value};
+use crate::tree_id::TreeId;
 
 /// The file grows by a sixteenth, but at least by 256 KiB and at most by 64 MiB.
 const GROW_PAGES_MIN: u64 = 64;
@@ -33,33 +35,19 @@ fn growth(pages: u64) -> u64 {
     (pages / 16).clamp(GROW_PAGES_MIN, GROW_PAGES_MAX)
 }
 
-/// A readable page: dirty or clean.
+/// A tree page read from the file.
 #[derive(Debug, Clone)]
-pub(crate) enum NodeRef<'a> {
-    /// In memory, not written yet.
-    Dirty(&'a Node),
-    /// In the memory map.
+pub(crate) enum CleanPage<'a> {
     Mapped(&'a [u8]),
-    /// In the cache, kept by this reference.
     Cached(Arc<[u8]>),
 }
 
-impl<'a> NodeRef<'a> {
+impl CleanPage<'_> {
     #[inline]
-    pub(crate) fn page(&self) -> PageView<'_> {
+    fn page(&self) -> PageView<'_> {
         match self {
-            NodeRef::Dirty(node) => node.page(),
-            NodeRef::Mapped(bytes) => PageView(bytes),
-            NodeRef::Cached(bytes) => PageView(bytes),
-        }
-    }
-
-    /// Bytes of the page.
-    pub(crate) fn slice(&self, range: std::ops::Range<usize>) -> Value<'a> {
-        match self {
-            NodeRef::Dirty(node) => Value::Page(&node.page().0[range]),
-            NodeRef::Mapped(bytes) => Value::Page(&bytes[range]),
-            NodeRef::Cached(bytes) => Value::Shared(bytes.clone(), range),
+            CleanPage::Mapped(bytes) => PageView(bytes),
+            CleanPage::Cached(bytes) => PageView(bytes),
         }
     }
 }
@@ -266,46 +254,46 @@ impl Source {
         link: &Link,
         tree: u8,
         level: Option<u8>,
-        fits: impl FnOnce(&NodeRef<'a>) -> Result<bool, StoreError>,
-    ) -> Result<NodeRef<'a>, StoreError> {
+        fits: impl FnOnce(&CleanPage<'a>) -> Result<bool, StoreError>,
+    ) -> Result<CleanPage<'a>, StoreError> {
         #[cfg(test)]
         self.pages_read.fetch_add(1, Ordering::Relaxed);
-        let node = match &self.pages {
+        let clean = match &self.pages {
             Pages::Map(map) => {
-                let node = NodeRef::Mapped(self.mapped(map, link.page, PAGE)?);
-                if !map.is_verified(link.page) && self.verify_first(link, &node, tree, level, fits)? {
+                let clean = CleanPage::Mapped(self.mapped(map, link.page, PAGE)?);
+                if !map.is_verified(link.page) && self.verify_first(link, &clean, tree, level, fits)? {
                     map.set_verified(link.page);
                 }
-                node
+                clean
             }
             Pages::Cache(cache) => match cache.get(link.page) {
-                Some(bytes) => NodeRef::Cached(bytes),
+                Some(bytes) => CleanPage::Cached(bytes),
                 None => {
                     let bytes = self.read(link.page, PAGE)?;
-                    let node = NodeRef::Cached(bytes.clone());
-                    if self.verify_first(link, &node, tree, level, fits)? {
+                    let clean = CleanPage::Cached(bytes.clone());
+                    if self.verify_first(link, &clean, tree, level, fits)? {
                         cache.put(link.page, bytes);
                     }
-                    node
+                    clean
                 }
             },
         };
-        self.verify_kind(link.page, node.page(), tree, level)?;
-        Ok(node)
+        self.verify_kind(link.page, clean.page(), tree, level)?;
+        Ok(clean)
     }
 
     #[cold]
     fn verify_first<'a>(
         &self,
         link: &Link,
-        node: &NodeRef<'a>,
+        clean: &CleanPage<'a>,
         tree: u8,
         level: Option<u8>,
-        fits: impl FnOnce(&NodeRef<'a>) -> Result<bool, StoreError>,
+        fits: impl FnOnce(&CleanPage<'a>) -> Result<bool, StoreError>,
     ) -> Result<bool, StoreError> {
-        self.verify_page(link, node.page().0)?;
-        self.verify_kind(link.page, node.page(), tree, level)?;
-        fits(node)
+        self.verify_page(link, clean.page().0)?;
+        self.verify_kind(link.page, clean.page(), tree, level)?;
+        fits(clean)
     }
 
     /// Reads and verifies a page from the medium, bypassing all caches.
@@ -314,11 +302,11 @@ impl Source {
         link: &Link,
         tree: u8,
         level: Option<u8>,
-    ) -> Result<NodeRef<'a>, StoreError> {
+    ) -> Result<CleanPage<'a>, StoreError> {
         let bytes = self.read_medium(link.page, PAGE)?;
         self.verify_page(link, &bytes)?;
         self.verify_kind(link.page, PageView(&bytes), tree, level)?;
-        Ok(NodeRef::Cached(bytes))
+        Ok(CleanPage::Cached(bytes))
     }
 
     /// Makes the next reader verify damaged pages again. Copies in the cache stay valid, since they were verified.

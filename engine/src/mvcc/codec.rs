@@ -8,14 +8,25 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::Revision;
+use crate::error::StoreError;
+use crate::mvcc_state::{Chunks, Revision};
+use crate::tree::cursor::Cursor;
 use crate::tree::sums::{PUT_AGAIN, PUT_FIRST, TOMBSTONE, TOMBSTONE_FIRST};
+use crate::tree_id::TreeId;
 
 /// A revision key is main, `_` and sub. That of a tombstone has one more byte, `t`.
 const REVISION_LEN: usize = 8 + 1 + 8;
 const TOMBSTONE_LEN: usize = REVISION_LEN + 1;
 /// The suffix of a key in tree `Index`, after the user key: main (8 bytes) and sub (4 bytes), big endian.
 pub(super) const INDEX_SUFFIX: usize = 8 + 4;
+
+/// Tags of the fields of mvccpb.KeyValue: field number and wire type.
+const KEY: u64 = 0x0a;
+const CREATE_REVISION: u64 = 0x10;
+const MOD_REVISION: u64 = 0x18;
+const VERSION: u64 = 0x20;
+const VALUE: u64 = 0x2a;
+const LEASE: u64 = 0x30;
 
 /// Size of the buffers that stored pairs share, so that a change needs no allocation of its own.
 const CHUNK: usize = 64 * 1024;
@@ -148,6 +159,24 @@ impl Live {
     }
 }
 
+/// Decodes the index value at the cursor; None for a tombstone.
+pub(super) fn index_value(cursor: &Cursor<'_>) -> Result<Option<Live>, StoreError> {
+    let value = cursor.value()?;
+    value
+        .and_then(|value| Live::parse(&value))
+        .ok_or_else(|| inconsistent(TreeId::Index, "malformed value", cursor.key().unwrap_or_default()))
+}
+
+/// Whether the index entry at the cursor is a tombstone.
+pub(super) fn is_tombstone(cursor: &Cursor<'_>) -> Result<bool, StoreError> {
+    Ok(index_value(cursor)?.is_none())
+}
+
+/// The error for an entry that is malformed, or contradicts another tree.
+pub(super) fn inconsistent(tree: TreeId, what: &str, key: &[u8]) -> StoreError {
+    StoreError::Inconsistent(format!("tree {tree:?}: {what} at {}", key.escape_ascii()))
+}
+
 /// Writes the key that attaches a user key to a lease in tree `LeaseKey`.
 pub(super) fn lease_key(buffer: &mut Vec<u8>, lease: i64, key: &[u8]) {
     buffer.clear();
@@ -206,9 +235,37 @@ pub(super) fn key_of_pair(pair: &[u8]) -> Option<std::ops::Range<usize>> {
     (end <= pair.len()).then_some(start..end)
 }
 
-/// Allocates `Bytes` from large shared buffers. A buffer is freed when none of its slices is left.
-#[derive(Debug, Default)]
-pub(super) struct Chunks(BytesMut);
+/// Decodes a stored pair: the user key, the data for the index, and the mod revision.
+pub(super) fn parse_pair(pair: &[u8]) -> Option<(&[u8], Live, i64)> {
+    let mut key: &[u8] = b"";
+    let mut live = Live { create_revision: 0, version: 0, lease: 0 };
+    let (mut modified, mut last, mut rest) = (0, 0, pair);
+    while !rest.is_empty() {
+        let (tag, after) = take_varint(rest)?;
+        let (number, after) = take_varint(after)?;
+        // Every encoder writes the fields in ascending order. This also refuses duplicate fields.
+        if tag <= last {
+            return None;
+        }
+        last = tag;
+        rest = after;
+        match tag {
+            KEY | VALUE => {
+                let (bytes, after) = rest.split_at_checked(usize::try_from(number).ok()?)?;
+                if tag == KEY {
+                    key = bytes;
+                }
+                rest = after;
+            }
+            CREATE_REVISION => live.create_revision = number as i64,
+            MOD_REVISION => modified = number as i64,
+            VERSION => live.version = number as i64,
+            LEASE => live.lease = number as i64,
+            _ => return None,
+        }
+    }
+    Some((key, live, modified))
+}
 
 impl Chunks {
     fn begin(&mut self, len: usize) -> &mut BytesMut {

@@ -19,52 +19,21 @@
 
 use std::sync::Arc;
 
-use super::codec::{self, RevisionKey};
-use super::hash::CompactionHash;
-use super::obsolete::{CompactionJob, Limit, ObsoleteRevisions, Position};
-use super::read::inconsistent;
-use super::{COMPACT_REVISION, Revision};
-use crate::root::State;
-use crate::tree::edit::bulk::{SortedKeys, Successor};
-use crate::{Store, StoreError, TreeId, View};
+use super::codec::{self, RevisionKey, inconsistent};
+use super::obsolete::{CompactionJob, Limit};
+use crate::error::StoreError;
+use crate::mvcc_state::compaction::{ObsoleteRevisions, Position, Walk};
+use crate::mvcc_state::{COMPACT_REVISION, Revision};
+use crate::root::{State, View};
+use crate::store::Store;
+use crate::tree::edit::bulk::Successor;
+use crate::tree_id::TreeId;
 
 /// The lists of a piece may use the budget for dirty nodes divided by this.
 const PIECE_PART: usize = 4;
 
 pub(super) const SCHEDULED: &[u8] = b"scheduledCompactRev";
 pub(super) const FINISHED: &[u8] = b"finishedCompactRev";
-
-/// The state of the removal of obsolete revisions.
-#[derive(Debug, Default)]
-pub(crate) struct Removal {
-    /// The running compaction.
-    walk: Option<Walk>,
-    /// Whether this process knows that no obsolete revision is left: `Key` and `Index` then have the same entries.
-    settled: bool,
-    /// What `compact_step` has found but not removed yet.
-    piece: Option<ObsoleteRevisions>,
-    /// The previous compacted revision and the new one, if the previous compaction had finished when the new one was
-    /// requested. The job that scans for it first computes the hash that [`View::hash_kv`] keeps for a compaction.
-    hash: Option<(i64, i64)>,
-    /// The lists of finished pieces. Freeing them may take milliseconds, so the next job or checkpoint does it on its
-    /// own thread.
-    spent: Vec<SortedKeys>,
-}
-
-impl Removal {
-    pub(crate) fn take_spent(&mut self) -> Vec<SortedKeys> {
-        std::mem::take(&mut self.spent)
-    }
-}
-
-/// A compaction whose obsolete revisions are being removed.
-#[derive(Debug)]
-struct Walk {
-    target: i64,
-    position: Position,
-    /// The hash to keep when it finishes.
-    hash: Option<CompactionHash>,
-}
 
 impl View<'_> {
     /// The revision of the last finished compaction; -1 if there was none.

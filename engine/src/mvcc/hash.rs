@@ -3,14 +3,16 @@
 //! For the same requests they equal etcd's. They read a view and block nobody. The checksum of a whole subtree is
 //! stored in its parent, so the cost does not grow with the store (see `hash_kv`).
 
-use std::sync::Arc;
-
-use super::codec::{self, RevisionKey};
-use super::obsolete::is_tombstone;
-use super::read::{inconsistent, parse_index_key};
-use super::{KeyRange, Revision};
+use super::KeyRange;
+use super::codec::{self, RevisionKey, inconsistent, is_tombstone};
+use super::read::parse_index_key;
+use crate::error::StoreError;
+use crate::mvcc_state::Revision;
+use crate::mvcc_state::compaction::CompactionHash;
 use crate::page::crc;
-use crate::{Cursor, StoreError, TreeId, View};
+use crate::root::View;
+use crate::tree::cursor::Cursor;
+use crate::tree_id::TreeId;
 
 /// etcd's buckets, sorted by name as in its file.
 pub const BUCKETS: [(&str, TreeId); 10] = [
@@ -32,25 +34,6 @@ const LOOK_UP: u64 = 20;
 const MANY: u64 = if cfg!(test) { 5 } else { 1000 };
 /// The most obsolete entries that a scan collects when lookups would need no list at all: some tens of megabytes.
 const LISTED_MAX: usize = if cfg!(test) { 100 } else { 1 << 20 };
-
-/// The number of compactions whose hashes are kept, as in etcd.
-const HASHES_MAX: usize = 10;
-
-/// The hash of the store at a compacted revision, computed before anything was removed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CompactionHash {
-    /// The compacted revision.
-    pub(crate) revision: i64,
-    /// The previous compacted revision; -1 if there was none.
-    pub(crate) before: i64,
-    pub(crate) hash: u32,
-}
-
-/// Adds a hash to the list, newest last, and drops the oldest if there are too many.
-pub(crate) fn with(hashes: &[CompactionHash], new: CompactionHash) -> Arc<[CompactionHash]> {
-    let from = (hashes.len() + 1).saturating_sub(HASHES_MAX);
-    hashes[from..].iter().copied().chain([new]).collect()
-}
 
 /// Keys of bucket `meta` that differ between members of a cluster, and are not hashed.
 const META_SKIPPED: [&[u8]; 3] = [b"consistent_index", b"term", b"storageVersion"];

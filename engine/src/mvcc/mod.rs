@@ -16,45 +16,24 @@
 mod codec;
 mod compact;
 mod hash;
-mod newest;
 mod obsolete;
 mod read;
 mod rebuild;
 mod txn;
 
 pub use hash::BUCKETS;
-pub use obsolete::{CompactionJob, ObsoleteRevisions};
+pub use obsolete::CompactionJob;
 pub use read::{Changes, Keys};
 pub use txn::Txn;
 
-pub(crate) use compact::Removal;
-pub(crate) use hash::{CompactionHash, with as with_hash};
-pub(crate) use newest::{Newest, Noted};
 pub(crate) use rebuild::{Indexer, index_record, indexed, lift};
-pub(crate) use txn::Writer;
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
 
-use crate::Value;
-
-/// Counters of the root: the current revision (0 in a new store, which is at revision 1), and the compacted revision
-/// plus one (0 before the first compaction).
-const CURRENT_REVISION: usize = 0;
-const COMPACT_REVISION: usize = 1;
-/// The names of these counters, in order.
-pub(crate) const COUNTED: [&str; 2] = ["current revision", "compact revision"];
-
-/// A revision: a point in the history of the store. `main` counts transactions. `sub` numbers the changes within one,
-/// from 0.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
-pub struct Revision {
-    /// The transaction.
-    pub main: i64,
-    /// The change within it.
-    pub sub: i64,
-}
+use crate::mvcc_state::Revision;
+use crate::page::value::Value;
 
 /// A range of user keys. `end` is exclusive. Without an `end`, the range is the one key `start`; with an empty `end`,
 /// it is every key from `start` on. (On the wire, an empty range_end means None, and a single zero byte means

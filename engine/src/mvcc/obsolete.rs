@@ -15,13 +15,15 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::Revision;
-use super::codec::{self, Live, RevisionKey};
-use super::hash::CompactionHash;
-use super::read::{inconsistent, parse_index_key};
-use crate::root::State;
+use super::codec::{self, RevisionKey, inconsistent, is_tombstone};
+use super::read::parse_index_key;
+use crate::error::StoreError;
+use crate::mvcc_state::Revision;
+use crate::mvcc_state::compaction::{List, ObsoleteRevisions, Position};
+use crate::root::{State, View};
+use crate::tree::cursor::Cursor;
 use crate::tree::edit::bulk::{self, SortedKeys};
-use crate::{Cursor, StoreError, TreeId, View};
+use crate::tree_id::TreeId;
 
 /// Up to this many revisions since the last compaction, their keys are looked up one by one. A lookup costs as much
 /// as scanning about twenty index entries.
@@ -54,15 +56,6 @@ impl Limit {
     }
 }
 
-/// The position where a piece begins.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Position {
-    /// At the beginning, when `Key` and `Index` agree: everything obsolete up to this revision has been removed.
-    Since(i64),
-    /// At the first entry of tree `Index` that is not less than this key.
-    Index(Vec<u8>),
-}
-
 /// Finds one piece of the obsolete revisions of a compaction.
 pub struct CompactionJob {
     pub(super) state: Arc<State>,
@@ -81,50 +74,6 @@ impl fmt::Debug for CompactionJob {
             .field("target", &self.target)
             .field("position", &self.position)
             .finish_non_exhaustive()
-    }
-}
-
-/// Keys to remove from one tree, and how many are removed.
-#[derive(Debug, Default)]
-pub(super) struct List {
-    pub(super) keys: SortedKeys,
-    pub(super) removed: usize,
-}
-
-/// The obsolete revisions that a job has found, for [`crate::Store::remove_obsolete`].
-#[derive(Debug)]
-pub struct ObsoleteRevisions {
-    pub(super) target: i64,
-    pub(super) from: Position,
-    /// The position where the next piece begins; None after the last piece.
-    pub(super) next: Option<Position>,
-    /// Keys of tree `Key`.
-    pub(super) history: List,
-    /// Keys of tree `Index`.
-    pub(super) index: List,
-    pub(super) hash: Option<CompactionHash>,
-    pub(super) done: bool,
-}
-
-impl ObsoleteRevisions {
-    /// Whether all of them have been removed.
-    pub fn is_done(&self) -> bool {
-        self.done
-    }
-
-    /// The number of revisions found; 0 when all have been removed.
-    pub fn entries(&self) -> usize {
-        self.index.keys.len()
-    }
-
-    /// How many of them have been removed.
-    pub fn removed(&self) -> usize {
-        self.history.removed
-    }
-
-    /// Whether an entry remains to be removed.
-    pub(super) fn is_listed(&self) -> bool {
-        [&self.history, &self.index].iter().any(|list| list.removed < list.keys.len())
     }
 }
 
@@ -309,12 +258,4 @@ impl<'a> Scan<'a> {
         self.judge_newest(key, newest);
         Ok(())
     }
-}
-
-pub(super) fn is_tombstone(cursor: &Cursor<'_>) -> Result<bool, StoreError> {
-    let value = cursor.value()?;
-    let live = value
-        .and_then(|value| Live::parse(&value))
-        .ok_or_else(|| inconsistent(TreeId::Index, "malformed value", cursor.key().unwrap_or_default()))?;
-    Ok(live.is_none())
 }

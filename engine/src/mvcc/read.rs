@@ -9,20 +9,20 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::codec::{self, Chunks, Live, RevisionKey};
-use super::rebuild::parse_pair;
-use super::{COMPACT_REVISION, CURRENT_REVISION, Change, KeyMeta, KeyRange, Revision};
-use crate::{Cursor, StoreError, TreeId, Value, View};
+use super::codec::{self, Live, RevisionKey, inconsistent, index_value, parse_pair};
+use super::{Change, KeyMeta, KeyRange};
+use crate::error::StoreError;
+use crate::mvcc_state::{COMPACT_REVISION, CURRENT_REVISION, Chunks, Revision};
+use crate::page::value::Value;
+use crate::root::View;
+use crate::tree::cursor::Cursor;
+use crate::tree_id::TreeId;
 
 /// A range read steps over this many versions of a key before it seeks to the end of the key.
 const WALK_MAX: usize = 4;
 
 /// The greatest sub revision that an index key can hold.
 const SUB_MAX: i64 = u32::MAX as i64;
-
-pub(super) fn inconsistent(tree: TreeId, what: &str, key: &[u8]) -> StoreError {
-    StoreError::Inconsistent(format!("tree {tree:?}: {what} at {}", key.escape_ascii()))
-}
 
 /// The newest index entry of a user key up to some revision; None in place of a `Live` for a tombstone.
 pub(super) type Newest = (Revision, Option<Live>);
@@ -185,13 +185,6 @@ pub(super) fn newest_of<'v>(
 
 pub(super) fn parse_index_key(entry: &[u8]) -> Result<(&[u8], Revision), StoreError> {
     codec::parse_index_key(entry).ok_or_else(|| inconsistent(TreeId::Index, "malformed key", entry))
-}
-
-fn index_value(cursor: &Cursor<'_>) -> Result<Option<Live>, StoreError> {
-    let value = cursor.value()?;
-    value
-        .and_then(|value| Live::parse(&value))
-        .ok_or_else(|| inconsistent(TreeId::Index, "malformed value", cursor.key().unwrap_or_default()))
 }
 
 /// A live key: its newest revision, its data in the index, and its pair if the lookup has read it.

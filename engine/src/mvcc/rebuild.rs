@@ -3,18 +3,12 @@
 //! The result equals what the original transactions would have written. Entries that another part of the store could
 //! not read are refused.
 
-use super::codec::{self, Live, RevisionKey};
+use super::codec::{self, Live, RevisionKey, parse_pair};
 use super::compact::{FINISHED, SCHEDULED};
-use super::{COMPACT_REVISION, CURRENT_REVISION, Revision};
-use crate::{Store, StoreError, TreeId};
-
-/// Tags of the fields of mvccpb.KeyValue: field number and wire type.
-const KEY: u64 = 0x0a;
-const CREATE_REVISION: u64 = 0x10;
-const MOD_REVISION: u64 = 0x18;
-const VERSION: u64 = 0x20;
-const VALUE: u64 = 0x2a;
-const LEASE: u64 = 0x30;
+use crate::error::StoreError;
+use crate::mvcc_state::{COMPACT_REVISION, CURRENT_REVISION, Revision};
+use crate::store::Store;
+use crate::tree_id::TreeId;
 
 /// The greatest revision and version that an import accepts. They leave room to count on from there.
 const NUMBER_MAX: i64 = i64::MAX / 2;
@@ -53,38 +47,6 @@ pub(crate) fn index_record(
 pub(crate) fn indexed<'r>(record: &'r [u8], facts: &[u8]) -> (&'r [u8], bool) {
     let (key, _) = codec::parse_index_key(record).expect("a record that index_record made");
     (key, Live::parse(facts).expect("facts that index_record made").is_some())
-}
-
-/// Decodes a stored pair: the user key, the data for the index, and the mod revision.
-pub(super) fn parse_pair(pair: &[u8]) -> Option<(&[u8], Live, i64)> {
-    let mut key: &[u8] = b"";
-    let mut live = Live { create_revision: 0, version: 0, lease: 0 };
-    let (mut modified, mut last, mut rest) = (0, 0, pair);
-    while !rest.is_empty() {
-        let (tag, after) = codec::take_varint(rest)?;
-        let (number, after) = codec::take_varint(after)?;
-        // Every encoder writes the fields in ascending order. This also refuses duplicate fields.
-        if tag <= last {
-            return None;
-        }
-        last = tag;
-        rest = after;
-        match tag {
-            KEY | VALUE => {
-                let (bytes, after) = rest.split_at_checked(usize::try_from(number).ok()?)?;
-                if tag == KEY {
-                    key = bytes;
-                }
-                rest = after;
-            }
-            CREATE_REVISION => live.create_revision = number as i64,
-            MOD_REVISION => modified = number as i64,
-            VERSION => live.version = number as i64,
-            LEASE => live.lease = number as i64,
-            _ => return None,
-        }
-    }
-    Some((key, live, modified))
 }
 
 /// Fills tree `Index` from sorted records, and reports the lease attachments.
@@ -144,7 +106,7 @@ impl Store {
             let Some(mark) = self.view().get(TreeId::Meta, name)? else { continue };
             let (revision, _) = RevisionKey::parse(&mark)
                 .filter(|(revision, _)| (0..=NUMBER_MAX).contains(&revision.main))
-                .ok_or_else(|| super::read::inconsistent(TreeId::Meta, "malformed revision", name))?;
+                .ok_or_else(|| codec::inconsistent(TreeId::Meta, "malformed revision", name))?;
             compacted = compacted.max(revision.main);
         }
         self.set_counter(CURRENT_REVISION, newest.max(compacted).max(0) as u64);

@@ -3,19 +3,16 @@
 //! Each change writes its pair, its index entry and its lease attachment together. A put costs the same whether its
 //! key has two versions or a million. A transaction without changes leaves the revision as it is.
 
-use super::codec::{self, Chunks, Live, Pair, RevisionKey};
-use super::read::{inconsistent, newest_of};
-use super::{CURRENT_REVISION, Change, KeyRange, Revision};
+use super::codec::{self, Live, Pair, RevisionKey, inconsistent};
+use super::read::newest_of;
+use super::{Change, KeyRange};
+use crate::error::StoreError;
+use crate::mvcc_state::{CURRENT_REVISION, Revision, Writer};
 use crate::page::VALUE_INLINE_MAX;
-use crate::{Store, StoreError, TreeId, VALUE_MAX, Value, View};
-
-/// Buffers that the writer reuses from one transaction to the next.
-#[derive(Debug, Default)]
-pub(crate) struct Writer {
-    chunks: Chunks,
-    key: Vec<u8>,
-    value: Vec<u8>,
-}
+use crate::page::value::{VALUE_MAX, Value};
+use crate::root::View;
+use crate::store::Store;
+use crate::tree_id::TreeId;
 
 /// A transaction. Dropping it ends it; the revision advances if the transaction has changes.
 #[derive(Debug)]

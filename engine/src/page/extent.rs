@@ -5,9 +5,11 @@
 //!
 //! A reference that passes [`LargeRef::fault`] never points outside its extent.
 
-use crate::VALUE_MAX;
-use crate::page::{CellValue, Malformed, PAGE, PageView, Place, get_u16, get_u32, get_u48, put_u16};
-use crate::page::{KEY_INLINE_MAX, VALUE_INLINE_MAX, put_u32, put_u48};
+use super::value::VALUE_MAX;
+use super::{
+    CellValue, KEY_INLINE_MAX, Malformed, PAGE, PageView, Place, VALUE_INLINE_MAX, get_u16, get_u32, get_u48,
+    put_u16, put_u32, put_u48,
+};
 
 /// Size of an encoded reference. The offsets of its fields follow.
 pub(crate) const LONG_BYTES: usize = 28;

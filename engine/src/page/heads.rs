@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 
-use crate::page::{PageView, SLOT_BYTES, get_u32, slot_at};
+use super::{PageView, SLOT_BYTES, get_u32, slot_at};
 
 /// Probe every eighth head first: eight slots are smaller than a cache line.
 const STRIDE: usize = 8;

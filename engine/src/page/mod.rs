@@ -15,6 +15,7 @@ pub(crate) mod extent;
 mod heads;
 pub(crate) mod order;
 mod validate;
+pub(crate) mod value;
 
 use std::ops::Range;
 

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use crate::TreeId;
+use crate::tree_id::TreeId;
 
 /// Bytes of the revision at the end of a key of the index: main (8) and sub (4).
 pub(crate) const REVISION_BYTES: usize = 12;

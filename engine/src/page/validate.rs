@@ -6,10 +6,10 @@
 //! Validation reads only this page. `tree/search.rs` checks the rest: that a large key matches the prefix in its
 //! cell, and that the keys are within the bounds set by the page's ancestors.
 
-use crate::page::extent::LONG_BYTES;
-use crate::page::heads::head_of;
-use crate::page::order::Order;
-use crate::page::{
+use super::extent::LONG_BYTES;
+use super::heads::head_of;
+use super::order::Order;
+use super::{
     CELLS, CellValue, DEAD, FLAG_LONG_KEY, FLAG_LONG_VALUE, KEY_INLINE_MAX, KEY_PREFIX, KIND, KIND_BRANCH,
     KIND_LEAF, Malformed, ORDER, PAGE, PageView, Place, VALUE_INLINE_MAX, get_u16, slot_at,
 };

@@ -8,12 +8,11 @@
 
 use std::sync::Arc;
 
-use crate::StoreError;
-use crate::file::source::NodeRef;
+use super::scan::{FULL, Work, unwanted};
+use crate::error::StoreError;
 use crate::page::{KEY_INLINE_MAX, PAGE, Place, SLOT_BYTES, branch_cell_bytes};
-use crate::shrink::scan::{FULL, Work, unwanted};
 use crate::tree::edit::Edit;
-use crate::tree::node::{Child, Node};
+use crate::tree::node::{Child, Node, NodeRef};
 use crate::tree::search::{KEY_ORDER, TreeRoot};
 
 /// How the cells of neighbours will be laid out.

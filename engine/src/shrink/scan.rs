@@ -10,14 +10,15 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::file::source::NodeRef;
+use crate::error::StoreError;
 use crate::page::extent::{Extent, Usage};
 use crate::page::{
     HEADER, KEY_INLINE_MAX, LEAF_CELL_HEAD, Link, PAGE, PageView, Place, SLOT_BYTES, VALUE_INLINE_MAX,
 };
 use crate::root::State;
+use crate::tree::node::NodeRef;
 use crate::tree::search::{Tree, TreeRoot};
-use crate::{StoreError, TREES, TreeId};
+use crate::tree_id::{TREES, TreeId};
 
 /// The fill target of a packed page. It leaves room, so that the next insert does not split the page.
 pub(crate) const FULL: usize = (PAGE - HEADER) * 19 / 20;

@@ -9,12 +9,14 @@
 //! file. This module uses no clock: the caller paces steps and checkpoints.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
+use super::scan::{FULL, Position, ShrinkPlan, ShrinkScan, Work};
+use crate::error::StoreError;
 use crate::file::space::Room;
 use crate::page::{LEAF_CELL_HEAD, PAGE, SLOT_BYTES, Sums};
-use crate::shrink::scan::{FULL, Position, ShrinkPlan, ShrinkScan, Work};
+use crate::root::State;
 use crate::tree::search::TreeRoot;
-use crate::{Store, StoreError};
 
 /// Any file may be this much larger than necessary: 2 MiB.
 const SLACK_PAGES: u64 = 512;
@@ -106,6 +108,69 @@ fn noted_sums(root: &TreeRoot) -> Sums {
 }
 
 impl Shrink {
+    /// Requests a pass in which even a small gain counts.
+    pub(crate) fn request(&mut self) {
+        (self.eager, self.in_vain) = (true, None);
+        match self.phase {
+            Phase::Rest => self.phase = Phase::Settle(SETTLE),
+            _ => self.again = true,
+        }
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.phase == Phase::Rest
+    }
+
+    /// Whether a pass is running or requested. Checkpoints must then write every tree.
+    pub(crate) fn is_active(&self) -> bool {
+        self.pass.is_some() || self.eager || self.again
+    }
+
+    /// Whether the writer has pages to relocate, and memory for them.
+    pub(crate) fn has_work(&self, dirty_bytes: usize, dirty_bytes_max: usize) -> bool {
+        self.phase == Phase::Working && dirty_bytes <= dirty_bytes_max / DIRTY_WAIT
+    }
+
+    pub(crate) fn wants_checkpoint(&self, dirty_bytes: usize, dirty_bytes_max: usize) -> bool {
+        match self.phase {
+            Phase::Settle(_) => true,
+            Phase::Working => !self.has_work(dirty_bytes, dirty_bytes_max),
+            Phase::Rest | Phase::Ready | Phase::Scanning => false,
+        }
+    }
+
+    /// Creates the next scan, if one is due.
+    pub(crate) fn begin_scan(&mut self, state: Arc<State>, dirty_bytes_max: usize) -> Option<ShrinkScan> {
+        let pass = self.pass.as_ref().filter(|_| self.phase == Phase::Ready)?;
+        let free = self.room.free.max(GROW_PAGES + self.room.high_water / GROW_PART);
+        let pages_max = free.min((dirty_bytes_max / DIRTY_PART / PAGE) as u64).min(WORK_PAGES) as usize;
+        self.phase = Phase::Scanning;
+        Some(ShrinkScan { state, cut: pass.cut, pages_max, leaves: pass.leaves, from: pass.from.clone() })
+    }
+
+    /// The page at which the running pass wants the file to end.
+    pub(crate) fn cut(&self) -> Option<u64> {
+        self.pass.as_ref().map(|pass| pass.cut)
+    }
+
+    pub(crate) fn next_work(&mut self) -> Option<Work> {
+        self.work.pop_front()
+    }
+
+    /// Advances the state after a step of the writer.
+    pub(crate) fn finish_step(&mut self, is_checkpointing: bool) {
+        if self.work.is_empty() {
+            self.worked(u8::from(is_checkpointing));
+        }
+    }
+
+    /// Ends the pass after a read error.
+    pub(crate) fn give_up(&mut self, error: &StoreError) {
+        log::warn!("cannot move pages to shrink the store's file; trying again later: {error}");
+        self.again = false;
+        self.rest();
+    }
+
     /// The pages of the file that are neither needed nor held.
     fn excess(&self) -> u64 {
         self.room.high_water.saturating_sub(self.ideal.min(self.room.used) + self.room.held)
@@ -170,7 +235,7 @@ impl Shrink {
         self.work.clear();
     }
 
-    fn found(&mut self, plan: ShrinkPlan) {
+    pub(crate) fn finish_scan(&mut self, plan: ShrinkPlan) {
         let Some(pass) = &mut self.pass else { return self.rest() };
         pass.found |= !plan.work.is_empty();
         self.work = plan.work;
@@ -196,104 +261,5 @@ impl Shrink {
             (false, _, Phase::Scanning) => Phase::Ready,
             (false, ..) => Phase::Settle(1 + running),
         };
-    }
-}
-
-impl Store {
-    /// Asks for the file to be made as short as it gets: `shrink_rests` says when that is done.
-    pub fn shrink_now(&mut self) {
-        let shrink = &mut self.shrink;
-        (shrink.eager, shrink.in_vain) = (true, None);
-        match shrink.phase {
-            Phase::Rest => shrink.phase = Phase::Settle(SETTLE),
-            _ => shrink.again = true,
-        }
-    }
-
-    /// Whether the file is as short as it gets, or as short as it need be.
-    pub fn shrink_rests(&self) -> bool {
-        self.shrink.phase == Phase::Rest
-    }
-
-    /// Whether the file is being made shorter, for which every tree has to be written anew.
-    pub(crate) fn is_shrinking(&self) -> bool {
-        self.shrink.pass.is_some() || self.shrink.eager || self.shrink.again
-    }
-
-    /// Whether `shrink_step` has something to do.
-    pub fn shrink_has_work(&self) -> bool {
-        self.shrink.phase == Phase::Working && !self.shrink_waits()
-    }
-
-    /// Whether a checkpoint is what keeps the file from getting shorter.
-    pub fn shrink_wants_checkpoint(&self) -> bool {
-        match self.shrink.phase {
-            Phase::Settle(_) => true,
-            Phase::Working => self.shrink_waits(),
-            Phase::Rest | Phase::Ready | Phase::Scanning => false,
-        }
-    }
-
-    fn shrink_waits(&self) -> bool {
-        self.dirty_bytes() > self.dirty_bytes_max / DIRTY_WAIT
-    }
-
-    /// A walk to be run on a thread that may block, if one is due. Its outcome goes to `finish_shrink_scan`.
-    pub fn begin_shrink_scan(&mut self) -> Option<ShrinkScan> {
-        let state = self.published();
-        let shrink = &mut self.shrink;
-        let pass = shrink.pass.as_mut().filter(|_| shrink.phase == Phase::Ready)?;
-        let room = shrink.room.free.max(GROW_PAGES + shrink.room.high_water / GROW_PART);
-        let pages_max = room.min((self.dirty_bytes_max / DIRTY_PART / PAGE) as u64).min(WORK_PAGES);
-        shrink.phase = Phase::Scanning;
-        Some(ShrinkScan {
-            state,
-            cut: pass.cut,
-            pages_max: pages_max as usize,
-            leaves: pass.leaves,
-            from: pass.from.clone(),
-        })
-    }
-
-    /// Takes note of what a walk found. An error ends the pass: what cannot be read stays where it is, and whoever
-    /// needs it gets the error.
-    pub fn finish_shrink_scan(&mut self, outcome: Result<ShrinkPlan, StoreError>) {
-        match outcome {
-            Ok(plan) => self.shrink.found(plan),
-            Err(error) => self.give_up_shrinking(&error),
-        }
-    }
-
-    fn give_up_shrinking(&mut self, error: &StoreError) {
-        log::warn!("cannot move pages to shrink the store's file; trying again later: {error}");
-        self.shrink.again = false;
-        self.shrink.rest();
-    }
-
-    /// Takes up to so many pages into memory, or a few more, for the next checkpoint to write to better places. Whether
-    /// there is something to be published. Errors: Stopped; what cannot be read ends the pass instead.
-    pub fn shrink_step(&mut self, pages: usize) -> Result<bool, StoreError> {
-        self.state.source.check_running()?;
-        let Some(cut) = self.shrink.pass.as_ref().filter(|_| self.shrink_has_work()).map(|pass| pass.cut)
-        else {
-            return Ok(false);
-        };
-        let mut taken = 0;
-        while taken < pages
-            && let Some(work) = self.shrink.work.pop_front()
-        {
-            let (mut edit, root) = self.edit(work.tree);
-            match edit.rearrange(root, &work, cut) {
-                Ok(count) => taken += count,
-                Err(error) => {
-                    self.give_up_shrinking(&error);
-                    return Ok(true);
-                }
-            }
-        }
-        if self.shrink.work.is_empty() {
-            self.shrink.worked(u8::from(self.is_checkpointing()));
-        }
-        Ok(true)
     }
 }

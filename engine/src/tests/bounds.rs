@@ -8,8 +8,8 @@ use trilith_disk::sim::SimDisk;
 use super::durable::{TempDir, checkpoint};
 use super::fuzz::{Sound, on_disk};
 use super::model::sim_options;
-use crate::file::source::NodeRef;
 use crate::page::{PAGE, PageView};
+use crate::tree::node::NodeRef;
 use crate::tree::search::{KEY_BOUNDS, Tree};
 use crate::{Options, Scrub, Store, StoreError, TreeId};
 

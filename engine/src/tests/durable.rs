@@ -8,7 +8,6 @@ use trilith_disk::sim::{SimDisk, Survivors};
 
 use super::model::*;
 use super::rng::Rng;
-use super::shrink::shrink_a_little;
 use crate::{CheckpointInfo, CheckpointJob, Options, Root, Store, StoreError, TreeId};
 
 /// A directory that is removed with the test.
@@ -48,6 +47,15 @@ pub(crate) fn checkpoint(store: &mut Store) -> CheckpointInfo {
 /// Begins a full or a light checkpoint.
 pub(crate) fn begin_any(rng: &mut Rng, store: &mut Store) -> Option<CheckpointJob> {
     if rng.chance(3) { store.begin_checkpoint() } else { store.begin_light_checkpoint() }
+}
+
+/// Does one step of shrinking, if there is one. Returns whether there was.
+pub(crate) fn shrink_a_little(store: &mut Store, pages: usize) -> bool {
+    if let Some(scan) = store.begin_shrink_scan() {
+        store.finish_shrink_scan(scan.run());
+        return true;
+    }
+    store.shrink_step(pages).unwrap()
 }
 
 /// The state of a checkpoint while the writer continues.

@@ -6,8 +6,8 @@ use super::durable::checkpoint;
 use super::model::*;
 use super::rng::Rng;
 use crate::page::{CELLS, PAGE, get_u16, slot_at};
-use crate::tree::node::NODE_BYTES;
-use crate::tree::page_buffer::SPARE_MAX;
+use crate::tree::node::{NODE_BYTES, SPARE_MAX};
+
 use crate::{Store, TreeId};
 
 /// The unused bytes between slots and cells of every page of a tree that is on disk.

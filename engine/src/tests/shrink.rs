@@ -2,19 +2,10 @@
 
 use trilith_disk::sim::{SimDisk, Survivors};
 
-use super::durable::{TempDir, checkpoint};
+use super::durable::{TempDir, checkpoint, shrink_a_little};
 use super::model::*;
 use super::rng::Rng;
 use crate::{Root, Store, TreeId};
-
-/// Does one step of shrinking, if there is one. Returns whether there was.
-pub(crate) fn shrink_a_little(store: &mut Store, pages: usize) -> bool {
-    if let Some(scan) = store.begin_shrink_scan() {
-        store.finish_shrink_scan(scan.run());
-        return true;
-    }
-    store.shrink_step(pages).unwrap()
-}
 
 /// Shrinks until nothing is left to do. Returns the number of checkpoints that it took.
 fn shrink_fully(store: &mut Store) -> usize {

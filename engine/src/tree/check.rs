@@ -2,12 +2,14 @@
 //!
 //! Tests and tools use it. Opening a store uses it to rebuild a damaged free-space bitmap.
 
-use crate::file::source::{NodeRef, Source};
+use super::node::NodeRef;
+use super::search::{Tree, TreeRoot};
+use super::sums::weight;
+use crate::error::StoreError;
+use crate::file::source::Source;
 use crate::file::space::{RESERVED_PAGES, Space};
 use crate::page::{CellValue, PAGE, Place, Sums, VALUE_INLINE_MAX};
-use crate::tree::search::{Tree, TreeRoot};
-use crate::tree::sums::weight;
-use crate::{StoreError, TREES, TreeId};
+use crate::tree_id::{TREES, TreeId};
 
 /// Extents of the file that a walk reached: first page, pages.
 pub(crate) type Extents = Vec<(u64, u32)>;

@@ -1,9 +1,10 @@
 //! A cursor that iterates over a tree in both directions.
 
-use crate::file::source::NodeRef;
+use super::node::NodeRef;
+use super::search::{Bounds, KEY_ORDER, Tree, TreeRoot};
+use crate::error::StoreError;
 use crate::page::CellValue;
-use crate::tree::search::{Bounds, KEY_ORDER, Tree, TreeRoot};
-use crate::{StoreError, Value};
+use crate::page::value::Value;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Position {

@@ -10,16 +10,18 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::TreeId;
+use super::page_buffer::Sheet;
+use super::written_at::Mark;
 use crate::file::memory::{Memory, Taken};
+use crate::file::source::CleanPage;
 use crate::page::extent::{Extent, Long, Part, count_in};
 use crate::page::order::Order;
+use crate::page::value::Value;
 use crate::page::{
     CellValue, KEY_INLINE_MAX, Link, PAGE, PageBytes, PageMut, PageView, Place, Sums, VALUE_INLINE_MAX,
     branch_cell_bytes,
 };
-use crate::tree::page_buffer::{Sheet, Spare};
-use crate::tree::written_at::Mark;
+use crate::tree_id::TreeId;
 
 /// A large key or value in memory.
 #[derive(Debug)]
@@ -54,6 +56,47 @@ impl Blob {
 pub(crate) enum Child {
     Disk(Link),
     Memory(Arc<Node>),
+}
+
+/// A readable page: dirty or clean.
+#[derive(Debug, Clone)]
+pub(crate) enum NodeRef<'a> {
+    /// In memory, not written yet.
+    Dirty(&'a Node),
+    /// In the memory map.
+    Mapped(&'a [u8]),
+    /// In the cache, kept by this reference.
+    Cached(Arc<[u8]>),
+}
+
+impl<'a> NodeRef<'a> {
+    #[inline]
+    pub(crate) fn page(&self) -> PageView<'_> {
+        match self {
+            NodeRef::Dirty(node) => node.page(),
+            NodeRef::Mapped(bytes) => PageView(bytes),
+            NodeRef::Cached(bytes) => PageView(bytes),
+        }
+    }
+
+    /// Bytes of the page.
+    pub(crate) fn slice(&self, range: std::ops::Range<usize>) -> Value<'a> {
+        match self {
+            NodeRef::Dirty(node) => Value::Page(&node.page().0[range]),
+            NodeRef::Mapped(bytes) => Value::Page(&bytes[range]),
+            NodeRef::Cached(bytes) => Value::Shared(bytes.clone(), range),
+        }
+    }
+}
+
+impl<'a> From<CleanPage<'a>> for NodeRef<'a> {
+    #[inline]
+    fn from(page: CleanPage<'a>) -> NodeRef<'a> {
+        match page {
+            CleanPage::Mapped(bytes) => NodeRef::Mapped(bytes),
+            CleanPage::Cached(bytes) => NodeRef::Cached(bytes),
+        }
+    }
 }
 
 const CHUNK: usize = 4;
@@ -450,5 +493,43 @@ impl Node {
                 false => self.set_blob(i, part, Blob::new(blob.bytes.clone(), self.taken.memory())),
             }
         }
+    }
+}
+
+/// The capacity of the pool. A batch returns about as many nodes as it takes. In larger batches other costs dominate.
+pub(crate) const SPARE_MAX: usize = 512;
+
+/// Unused nodes, kept for reuse. They are still in the CPU cache, unlike the memory that the allocator would return.
+/// They count towards the store's memory.
+#[derive(Debug, Default)]
+pub(crate) struct Spare {
+    leaves: Vec<Arc<Node>>,
+    /// These keep their shared page buffers until they are reused.
+    branches: Vec<Arc<Node>>,
+}
+
+impl Spare {
+    /// Returns an unshared node with stale page bytes. `shared` selects a page buffer for a branch.
+    pub(crate) fn node(&mut self, shared: bool, memory: &Memory) -> Arc<Node> {
+        let list = if shared { &mut self.branches } else { &mut self.leaves };
+        list.pop().unwrap_or_else(|| Arc::new(Node::blank(shared, memory)))
+    }
+
+    /// Adds a node, which must be cleared and unshared.
+    pub(crate) fn put(&mut self, node: Arc<Node>) {
+        if self.leaves.len() + self.branches.len() < SPARE_MAX {
+            let list = if node.is_shared() { &mut self.branches } else { &mut self.leaves };
+            list.push(node);
+        }
+    }
+
+    /// Whether a batch of the usual size may need more.
+    pub(crate) fn is_low(&self) -> bool {
+        self.leaves.len() < SPARE_MAX / 4
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.leaves.clear();
+        self.branches.clear();
     }
 }

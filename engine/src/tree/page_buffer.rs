@@ -7,12 +7,7 @@
 
 use std::sync::Arc;
 
-use crate::file::memory::Memory;
 use crate::page::{PAGE, PageBytes, PageMut, PageView};
-use crate::tree::node::Node;
-
-/// The capacity of the pool. A batch returns about as many nodes as it takes. In larger batches other costs dominate.
-pub(crate) const SPARE_MAX: usize = 512;
 
 /// A page's bytes.
 #[derive(Debug)]
@@ -54,40 +49,5 @@ impl Sheet {
             (Sheet::Shared(this), Sheet::Shared(other)) => *this = other.clone(),
             (this, other) => this.edit().copy_of(PageView(&other.bytes()[..])),
         }
-    }
-}
-
-/// Unused nodes, kept for reuse. They are still in the CPU cache, unlike the memory that the allocator would return.
-/// They count towards the store's memory.
-#[derive(Debug, Default)]
-pub(crate) struct Spare {
-    leaves: Vec<Arc<Node>>,
-    /// These keep their shared page buffers until they are reused.
-    branches: Vec<Arc<Node>>,
-}
-
-impl Spare {
-    /// Returns an unshared node with stale page bytes. `shared` selects a page buffer for a branch.
-    pub(crate) fn node(&mut self, shared: bool, memory: &Memory) -> Arc<Node> {
-        let list = if shared { &mut self.branches } else { &mut self.leaves };
-        list.pop().unwrap_or_else(|| Arc::new(Node::blank(shared, memory)))
-    }
-
-    /// Adds a node, which must be cleared and unshared.
-    pub(crate) fn put(&mut self, node: Arc<Node>) {
-        if self.leaves.len() + self.branches.len() < SPARE_MAX {
-            let list = if node.is_shared() { &mut self.branches } else { &mut self.leaves };
-            list.push(node);
-        }
-    }
-
-    /// Whether a batch of the usual size may need more.
-    pub(crate) fn is_low(&self) -> bool {
-        self.leaves.len() < SPARE_MAX / 4
-    }
-
-    pub(crate) fn clear(&mut self) {
-        self.leaves.clear();
-        self.branches.clear();
     }
 }

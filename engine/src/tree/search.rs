@@ -5,12 +5,14 @@
 
 use std::cmp::Ordering;
 
-use crate::file::source::{NodeRef, Source};
+use super::node::{Node, NodeRef};
+use crate::error::StoreError;
+use crate::file::source::Source;
 use crate::page::extent::Long;
 use crate::page::order::Order;
+use crate::page::value::Value;
 use crate::page::{CellValue, LEAF_CELL_HEAD, Link, PAGE, Place, VALUE_INLINE_MAX};
-use crate::tree::node::Node;
-use crate::{StoreError, TreeId, Value};
+use crate::tree_id::TreeId;
 
 /// The field in the error for keys that are out of order.
 pub(crate) const KEY_ORDER: &str = "key order";
@@ -24,6 +26,12 @@ pub(crate) enum TreeRoot {
     Empty,
     Disk(Link),
     Memory(std::sync::Arc<Node>),
+}
+
+impl From<Option<Link>> for TreeRoot {
+    fn from(link: Option<Link>) -> TreeRoot {
+        link.map_or(TreeRoot::Empty, TreeRoot::Disk)
+    }
 }
 
 /// The key range of a subtree, as two separator cells: `from` is inclusive, `to` exclusive. None is unbounded.
@@ -86,7 +94,8 @@ impl<'a> Tree<'a> {
         level: Option<u8>,
         fits: impl FnOnce(&NodeRef<'a>) -> Result<bool, StoreError>,
     ) -> Result<NodeRef<'a>, StoreError> {
-        self.noted(self.source.page(link, self.id as u8, level, fits))
+        let page = self.source.page(link, self.id as u8, level, |page| fits(&page.clone().into()));
+        self.noted(page.map(NodeRef::from))
     }
 
     /// A root on disk.

@@ -8,12 +8,12 @@
 
 use std::ops::{Deref, Range};
 
-use crate::file::source::NodeRef;
+use super::node::{Node, NodeRef};
+use super::search::{Tree, TreeRoot};
+use crate::error::StoreError;
 use crate::page::extent::Long;
 use crate::page::{CellValue, PageView, Place, Sums, VALUE_INLINE_MAX};
-use crate::tree::node::Node;
-use crate::tree::search::{Tree, TreeRoot};
-use crate::{StoreError, TreeId, View};
+use crate::tree_id::TreeId;
 
 /// The first byte of a value in tree `Index` gives its *weight*: how it changes the number of live keys. A put of a
 /// live key has weight 0.
@@ -124,19 +124,23 @@ struct Walk<'w, 'a> {
     tree: Tree<'a>,
     /// The remaining budget, in cells.
     steps: &'w mut usize,
-    part: &'w mut dyn FnMut(Sums),
+    visit: &'w mut dyn FnMut(Sums),
 }
 
 /// The keys in [from, to), except for `holes`, which must ascend.
 #[derive(Clone, Copy)]
-struct Part<'p, H> {
-    from: Option<&'p [u8]>,
-    to: Option<&'p [u8]>,
-    holes: &'p [H],
+pub(crate) struct Interval<'p, H> {
+    pub(crate) from: Option<&'p [u8]>,
+    pub(crate) to: Option<&'p [u8]>,
+    pub(crate) holes: &'p [H],
 }
 
 impl<'a> Walk<'_, 'a> {
-    fn node<H: Deref<Target = [u8]>>(&mut self, node: &NodeRef<'a>, part: Part<'_, H>) -> Result<(), Halt> {
+    fn node<H: Deref<Target = [u8]>>(
+        &mut self,
+        node: &NodeRef<'a>,
+        part: Interval<'_, H>,
+    ) -> Result<(), Halt> {
         let page = node.page();
         if page.is_leaf() {
             return self.leaf(node, part);
@@ -153,7 +157,7 @@ impl<'a> Walk<'_, 'a> {
             rest = behind;
             let from = part.from.filter(|_| i == first);
             let to = part.to.filter(|_| i == last);
-            self.child(node, i, Part { from, to, holes })?;
+            self.child(node, i, Interval { from, to, holes })?;
         }
         Ok(())
     }
@@ -162,13 +166,13 @@ impl<'a> Walk<'_, 'a> {
         &mut self,
         node: &NodeRef<'a>,
         i: usize,
-        part: Part<'_, H>,
+        part: Interval<'_, H>,
     ) -> Result<(), Halt> {
         if part.from.is_some() || part.to.is_some() || !part.holes.is_empty() {
             return self.node(&self.tree.child(node, i)?, part);
         }
         match (node.page().child(i), node) {
-            (Place::Disk(link), _) => (self.part)(link.sums),
+            (Place::Disk(link), _) => (self.visit)(link.sums),
             (Place::Memory(place), NodeRef::Dirty(node)) => self.whole(node.child_at(place))?,
             (Place::Memory(_), _) => unreachable!("pages on disk name no memory: checked when first read"),
         }
@@ -177,11 +181,15 @@ impl<'a> Walk<'_, 'a> {
 
     fn whole(&mut self, node: &Node) -> Result<(), Halt> {
         let sums = of_node_within(node, self.steps).ok_or(Halt::Steps)?;
-        (self.part)(sums);
+        (self.visit)(sums);
         Ok(())
     }
 
-    fn leaf<H: Deref<Target = [u8]>>(&mut self, node: &NodeRef<'a>, part: Part<'_, H>) -> Result<(), Halt> {
+    fn leaf<H: Deref<Target = [u8]>>(
+        &mut self,
+        node: &NodeRef<'a>,
+        part: Interval<'_, H>,
+    ) -> Result<(), Halt> {
         let page = node.page();
         let bound = |key| self.tree.lower_bound(node, key);
         let mut at = part.from.map_or(Ok(0), |from| bound(from).map(|(i, _)| i))?;
@@ -193,15 +201,19 @@ impl<'a> Walk<'_, 'a> {
         };
         for hole in part.holes {
             if let (i, true) = self.tree.lower_bound(node, hole)? {
-                (self.part)(cells(page, memory, at..i));
+                (self.visit)(cells(page, memory, at..i));
                 at = i + 1;
             }
         }
-        (self.part)(cells(page, memory, at..end));
+        (self.visit)(cells(page, memory, at..end));
         Ok(())
     }
 
-    fn tree<H: Deref<Target = [u8]>>(&mut self, root: &'a TreeRoot, part: Part<'_, H>) -> Result<(), Halt> {
+    fn tree<H: Deref<Target = [u8]>>(
+        &mut self,
+        root: &'a TreeRoot,
+        part: Interval<'_, H>,
+    ) -> Result<(), Halt> {
         let empty = match (part.from, part.to) {
             (Some(from), Some(to)) => self.tree.order().compare(from, to).is_ge(),
             _ => false,
@@ -212,7 +224,7 @@ impl<'a> Walk<'_, 'a> {
         if part.from.is_none() && part.to.is_none() && part.holes.is_empty() {
             match root {
                 TreeRoot::Empty => {}
-                TreeRoot::Disk(link) => (self.part)(link.sums),
+                TreeRoot::Disk(link) => (self.visit)(link.sums),
                 TreeRoot::Memory(node) => self.whole(node)?,
             }
             return Ok(());
@@ -224,58 +236,19 @@ impl<'a> Walk<'_, 'a> {
     }
 }
 
-impl View<'_> {
-    fn walk<H: Deref<Target = [u8]>>(
+impl<'a> Tree<'a> {
+    /// Calls `visit` with sums that together cover the interval. Returns false if `steps` ran out.
+    pub(crate) fn visit_sums<H: Deref<Target = [u8]>>(
         &self,
-        tree: TreeId,
-        part: Part<'_, H>,
+        root: &'a TreeRoot,
+        part: Interval<'_, H>,
         steps: &mut usize,
         visit: &mut dyn FnMut(Sums),
     ) -> Result<bool, StoreError> {
-        let (tree, root) = self.state.tree(tree);
-        match (Walk { tree, steps, part: visit }).tree(root, part) {
+        match (Walk { tree: *self, steps, visit }).tree(root, part) {
             Ok(()) => Ok(true),
             Err(Halt::Steps) => Ok(false),
             Err(Halt::Store(error)) => Err(error),
         }
-    }
-
-    /// The sums of the entries in [from, to), where None is unbounded. Skips the keys in `holes`, which must ascend
-    /// and be within the interval.
-    pub(crate) fn sums_without<H: Deref<Target = [u8]>>(
-        &self,
-        tree: TreeId,
-        from: Option<&[u8]>,
-        to: Option<&[u8]>,
-        holes: &[H],
-    ) -> Result<Sums, StoreError> {
-        let mut sums = Sums::default();
-        let part = Part { from, to, holes };
-        self.walk(tree, part, &mut usize::MAX.clone(), &mut |part| sums = sums.then(part))?;
-        Ok(sums)
-    }
-
-    /// The sums of the entries with from <= key < to.
-    pub(crate) fn sums(
-        &self,
-        tree: TreeId,
-        from: Option<&[u8]>,
-        to: Option<&[u8]>,
-    ) -> Result<Sums, StoreError> {
-        self.sums_without::<&[u8]>(tree, from, to, &[])
-    }
-
-    /// Counts the live user keys whose index entries are in [from, to). Returns None if that needs more than `steps`
-    /// cells. Subtracts the steps taken.
-    pub(crate) fn live(
-        &self,
-        from: Option<&[u8]>,
-        to: Option<&[u8]>,
-        steps: &mut usize,
-    ) -> Result<Option<i64>, StoreError> {
-        let mut live = 0;
-        let part = Part::<&[u8]> { from, to, holes: &[] };
-        let whole = self.walk(TreeId::Index, part, steps, &mut |part| live += part.live)?;
-        Ok(whole.then_some(live))
     }
 }

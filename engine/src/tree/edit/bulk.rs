@@ -9,13 +9,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::StoreError;
-use crate::file::source::NodeRef;
+use super::{Edit, MERGE_BELOW};
+use crate::error::StoreError;
 use crate::page::order::Order;
 use crate::page::{CellValue, PAGE, Place};
 use crate::tree::cursor::Cursor;
-use crate::tree::edit::{Edit, MERGE_BELOW};
-use crate::tree::node::{Child, Node};
+use crate::tree::node::{Child, Node, NodeRef};
 use crate::tree::search::{KEY_ORDER, Tree, TreeRoot};
 
 /// The work units for finding, copying and later writing a leaf. Removing a key is one unit.

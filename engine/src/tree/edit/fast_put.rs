@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use crate::file::source::NodeRef;
+use super::Edit;
+use crate::error::StoreError;
 use crate::page::leaf_cell_bytes;
-use crate::tree::edit::Edit;
-use crate::tree::node::Node;
+use crate::page::value::Value;
+use crate::tree::node::{Node, NodeRef};
 use crate::tree::search::{Tree, TreeRoot};
-use crate::{StoreError, Value};
 
 impl<'s> Edit<'s> {
     /// Appends an entry, if its key is the greatest and the last leaf has room. Returns whether it did.

@@ -13,14 +13,16 @@ mod overflow;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::file::source::{NodeRef, Source};
+use super::node::{Child, Node, NodeRef, Released, Spare};
+use super::search::{KEY_ORDER, Tree, TreeRoot};
+use crate::error::StoreError;
+use crate::file::source::Source;
 use crate::page::extent::Extent;
-use crate::page::{CellValue, HEADER, Link, PAGE, Place, SLOT_BYTES, branch_cell_bytes, leaf_cell_bytes};
-use crate::page::{KEY_INLINE_MAX, VALUE_INLINE_MAX};
-use crate::tree::node::{Child, Node, Released};
-use crate::tree::page_buffer::Spare;
-use crate::tree::search::{KEY_ORDER, Tree, TreeRoot};
-use crate::{StoreError, TreeId};
+use crate::page::{
+    CellValue, HEADER, KEY_INLINE_MAX, Link, PAGE, Place, SLOT_BYTES, VALUE_INLINE_MAX, branch_cell_bytes,
+    leaf_cell_bytes,
+};
+use crate::tree_id::TreeId;
 
 /// A node that uses fewer bytes is merged with a sibling, if the result is at most [`MERGED_BYTES_MAX`].
 pub(crate) const MERGE_BELOW: usize = (PAGE - HEADER) / 4;

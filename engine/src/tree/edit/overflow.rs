@@ -8,10 +8,11 @@
 
 use std::sync::Arc;
 
+use super::Edit;
+use crate::error::StoreError;
 use crate::page::extent::{Extent, Part, Usage, count_in};
-use crate::tree::edit::Edit;
+use crate::page::value::Value;
 use crate::tree::node::{Blob, Node};
-use crate::{StoreError, Value};
 
 /// An extent of up to this many pages is rewritten together with new values, if more than an eighth of it is empty.
 /// Otherwise a leaf that gets one large value per checkpoint would own an extent for each.

@@ -94,7 +94,7 @@ impl Newest {
     /// Looks up the newest revision of a key for a root at revision `now`. The result can belong to another key with
     /// the same hash.
     #[inline]
-    pub(super) fn find(&self, key: &[u8], now: i64) -> Option<Revision> {
+    pub(crate) fn find(&self, key: &[u8], now: i64) -> Option<Revision> {
         let hash = Hash::of(key);
         let bucket = self.bucket(hash);
         let entries = bucket.entries.iter().map(|entry| entry.load(Ordering::Acquire));
@@ -133,7 +133,7 @@ impl Default for Noted {
 
 impl Noted {
     /// Records a change to a key. `leads` says whether readers may find its new pair through the cache.
-    pub(super) fn note(&mut self, key: &[u8], revision: Revision, leads: bool) {
+    pub(crate) fn note(&mut self, key: &[u8], revision: Revision, leads: bool) {
         let hash = Hash::of(key);
         fetch(self.table.bucket(hash));
         self.batch.push((hash, revision, leads && revision.sub < 1 << SUB_BITS));

@@ -1,0 +1,109 @@
+//! The progress of the running compaction, and the hashes of finished ones. `mvcc/compact.rs` has the algorithm.
+
+use std::sync::Arc;
+
+use crate::tree::edit::bulk::SortedKeys;
+
+/// The number of compactions whose hashes are kept, as in etcd.
+const HASHES_MAX: usize = 10;
+
+/// The state of the removal of obsolete revisions.
+#[derive(Debug, Default)]
+pub(crate) struct Removal {
+    /// The running compaction.
+    pub(crate) walk: Option<Walk>,
+    /// Whether this process knows that no obsolete revision is left: `Key` and `Index` then have the same entries.
+    pub(crate) settled: bool,
+    /// What `compact_step` has found but not removed yet.
+    pub(crate) piece: Option<ObsoleteRevisions>,
+    /// The previous compacted revision and the new one, if the previous compaction had finished when the new one was
+    /// requested. The job that scans for it first computes the hash that `View::hash_kv` keeps for a compaction.
+    pub(crate) hash: Option<(i64, i64)>,
+    /// The lists of finished pieces. Freeing them may take milliseconds, so the next job or checkpoint does it on its
+    /// own thread.
+    pub(crate) spent: Vec<SortedKeys>,
+}
+
+impl Removal {
+    pub(crate) fn take_spent(&mut self) -> Vec<SortedKeys> {
+        std::mem::take(&mut self.spent)
+    }
+}
+
+/// A compaction whose obsolete revisions are being removed.
+#[derive(Debug)]
+pub(crate) struct Walk {
+    pub(crate) target: i64,
+    pub(crate) position: Position,
+    /// The hash to keep when it finishes.
+    pub(crate) hash: Option<CompactionHash>,
+}
+
+/// The position where a piece begins.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Position {
+    /// At the beginning, when `Key` and `Index` agree: everything obsolete up to this revision has been removed.
+    Since(i64),
+    /// At the first entry of tree `Index` that is not less than this key.
+    Index(Vec<u8>),
+}
+
+/// Keys to remove from one tree, and how many are removed.
+#[derive(Debug, Default)]
+pub(crate) struct List {
+    pub(crate) keys: SortedKeys,
+    pub(crate) removed: usize,
+}
+
+/// The obsolete revisions that a job has found, for `Store::remove_obsolete`.
+#[derive(Debug)]
+pub struct ObsoleteRevisions {
+    pub(crate) target: i64,
+    pub(crate) from: Position,
+    /// The position where the next piece begins; None after the last piece.
+    pub(crate) next: Option<Position>,
+    /// Keys of tree `Key`.
+    pub(crate) history: List,
+    /// Keys of tree `Index`.
+    pub(crate) index: List,
+    pub(crate) hash: Option<CompactionHash>,
+    pub(crate) done: bool,
+}
+
+impl ObsoleteRevisions {
+    /// Whether all of them have been removed.
+    pub fn is_done(&self) -> bool {
+        self.done
+    }
+
+    /// The number of revisions found; 0 when all have been removed.
+    pub fn entries(&self) -> usize {
+        self.index.keys.len()
+    }
+
+    /// How many of them have been removed.
+    pub fn removed(&self) -> usize {
+        self.history.removed
+    }
+
+    /// Whether an entry remains to be removed.
+    pub(crate) fn is_listed(&self) -> bool {
+        [&self.history, &self.index].iter().any(|list| list.removed < list.keys.len())
+    }
+}
+
+/// The hash of the store at a compacted revision, computed before anything was removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CompactionHash {
+    /// The compacted revision.
+    pub(crate) revision: i64,
+    /// The previous compacted revision; -1 if there was none.
+    pub(crate) before: i64,
+    pub(crate) hash: u32,
+}
+
+/// Adds a hash to the list, newest last, and drops the oldest if there are too many.
+pub(crate) fn with_hash(hashes: &[CompactionHash], new: CompactionHash) -> Arc<[CompactionHash]> {
+    let from = (hashes.len() + 1).saturating_sub(HASHES_MAX);
+    hashes[from..].iter().copied().chain([new]).collect()
+}

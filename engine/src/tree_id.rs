@@ -1,0 +1,78 @@
+//! The fixed set of trees in a store. Their numbers are part of the file format.
+
+/// The number of trees in a root.
+pub(crate) const TREES: usize = 12;
+
+/// The trees of a store. All but `Index`, `LeaseKey` and `IndexDelta` are etcd's buckets, byte for byte.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[repr(u8)]
+pub enum TreeId {
+    /// Revisions: etcd's bucket `key`.
+    Key = 0,
+    /// The revisions of each user key. A key is the user key followed by a revision (8 + 4 bytes, big endian).
+    Index = 1,
+    /// Lease attachments. A key is a lease id (8 bytes, big endian) followed by a user key.
+    LeaseKey = 2,
+    /// etcd's bucket `meta`.
+    Meta = 3,
+    /// etcd's bucket `lease`.
+    Lease = 4,
+    /// etcd's bucket `alarm`.
+    Alarm = 5,
+    /// etcd's bucket `auth`.
+    Auth = 6,
+    /// etcd's bucket `authUsers`.
+    AuthUsers = 7,
+    /// etcd's bucket `authRoles`.
+    AuthRoles = 8,
+    /// etcd's bucket `members`.
+    Members = 9,
+    /// etcd's bucket `members_removed`.
+    MembersRemoved = 10,
+    /// etcd's bucket `cluster`.
+    Cluster = 11,
+    /// The entries that the index on disk lacks. It exists only in the file, never in a root.
+    IndexChanges = 12,
+}
+
+impl TreeId {
+    /// Whether it is one of etcd's buckets.
+    pub(crate) fn is_etcds(self) -> bool {
+        !matches!(self, TreeId::Index | TreeId::LeaseKey | TreeId::IndexChanges)
+    }
+
+    /// Every tree that a root has, in the order of their numbers.
+    pub const ALL: [TreeId; TREES] = [
+        TreeId::Key,
+        TreeId::Index,
+        TreeId::LeaseKey,
+        TreeId::Meta,
+        TreeId::Lease,
+        TreeId::Alarm,
+        TreeId::Auth,
+        TreeId::AuthUsers,
+        TreeId::AuthRoles,
+        TreeId::Members,
+        TreeId::MembersRemoved,
+        TreeId::Cluster,
+    ];
+
+    /// The name for messages. For one of etcd's buckets, it is the bucket's name.
+    pub fn name(self) -> &'static str {
+        match self {
+            TreeId::Key => "key",
+            TreeId::Index => "index",
+            TreeId::LeaseKey => "lease keys",
+            TreeId::Meta => "meta",
+            TreeId::Lease => "lease",
+            TreeId::Alarm => "alarm",
+            TreeId::Auth => "auth",
+            TreeId::AuthUsers => "authUsers",
+            TreeId::AuthRoles => "authRoles",
+            TreeId::Members => "members",
+            TreeId::MembersRemoved => "members_removed",
+            TreeId::Cluster => "cluster",
+            TreeId::IndexChanges => "index changes",
+        }
+    }
+}

@@ -101,11 +101,11 @@ impl<'a> Walk<'a> {
                             && let Err(error) =
                                 self.tree.fits(&node, parent, i, || Some(Bounds::of(&self.path)))
                         {
-                            self.damaged(link.page, 1, &error);
+                            self.damaged(Extent::single(link.page), &error);
                         }
                         self.below(&node, parent, from);
                     }
-                    Err(error) => self.damaged(link.page, 1, &error),
+                    Err(error) => self.damaged(Extent::single(link.page), &error),
                 }
             }
             (Place::Memory(place), Some((NodeRef::Dirty(node), _))) => {
@@ -167,7 +167,7 @@ impl<'a> Walk<'a> {
             Ok(())
         });
         if let Err(error) = checked {
-            self.damaged(extent.page, extent.pages, &error);
+            self.damaged(extent, &error);
         }
     }
 
@@ -176,8 +176,8 @@ impl<'a> Walk<'a> {
         self.cost += bytes;
     }
 
-    fn damaged(&mut self, page: u64, pages: u32, error: &StoreError) {
-        self.tree.source.distrust(page, u64::from(pages));
-        self.tree.source.damages().add(self.tree.id, page, error);
+    fn damaged(&mut self, extent: Extent, error: &StoreError) {
+        self.tree.source.distrust(extent);
+        self.tree.source.damages().add(self.tree.id, extent.page, error);
     }
 }

@@ -4,12 +4,13 @@
 //! next checkpoint. Checkpoints and shrink scans are jobs: the store creates one, the caller runs it on another
 //! thread, and the store takes its result. The store itself starts no threads and uses no clock.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
 use crate::checkpoint::open::open;
+use crate::checkpoint::reclaim::Reclaimer;
 use crate::checkpoint::relink::Relink;
 use crate::checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob, Durable, index_delta};
 use crate::error::StoreError;
@@ -43,28 +44,6 @@ const BOLT_EMPTY_BYTES: u64 = 4 * PAGE as u64;
 /// A light checkpoint requires that dirty index nodes take at most the dirty budget divided by this.
 const INDEX_PART: usize = 2;
 
-/// Pages that a checkpoint gave up.
-#[derive(Debug)]
-struct Held {
-    /// The checkpoint: the one before it is the last that uses them.
-    by: u64,
-    extents: Vec<(u64, u32)>,
-}
-
-/// A generation that roots may hold, and pages that no checkpoint needs any more, but one of its roots may.
-#[derive(Debug)]
-struct Kept {
-    generation: Arc<Generation>,
-    extents: Vec<(u64, u32)>,
-    pages: u64,
-}
-
-impl Kept {
-    fn nothing(generation: &Arc<Generation>) -> Kept {
-        Kept { generation: generation.clone(), extents: Vec::new(), pages: 0 }
-    }
-}
-
 /// The single writer. Everything it does becomes visible to readers with `publish`.
 #[derive(Debug)]
 pub struct Store {
@@ -84,10 +63,7 @@ pub struct Store {
     space: Option<Space>,
     durable: Durable,
     next_checkpoint: u64,
-    /// What the last checkpoints gave up and nobody may use yet, oldest first.
-    held: VecDeque<Held>,
-    /// Oldest first; the last is the newest checkpoint's.
-    generations: Vec<Kept>,
+    reclaimer: Reclaimer,
     /// Nodes that the last checkpoint wrote: freed a few at a time, since there may be very many.
     retired: Vec<Arc<Node>>,
     /// Whether the last checkpoint was abandoned for lack of space.
@@ -141,6 +117,8 @@ impl Store {
         let published = Arc::new(ArcSwap::from_pointee(state.clone()));
         state.batch = 1;
         let (high_water, used_pages) = (opened.space.high_water(), opened.space.used_pages());
+        let mut reclaimer = Reclaimer::default();
+        reclaimer.add(opened.durable.checkpoint, generation, opened.held);
         Ok(Store {
             state,
             published,
@@ -151,9 +129,8 @@ impl Store {
             frozen: None,
             space: Some(opened.space),
             next_checkpoint: opened.next_checkpoint,
-            held: VecDeque::from([Held { by: opened.durable.checkpoint, extents: opened.held }]),
             durable: opened.durable,
-            generations: vec![Kept::nothing(&generation)],
+            reclaimer,
             retired: Vec::new(),
             no_space: false,
             high_water,
@@ -418,7 +395,9 @@ impl Store {
     fn begin(&mut self, light: bool) -> Option<CheckpointJob> {
         self.state.source.check_running().ok().filter(|()| !self.relinked)?;
         let mut space = self.space.take()?;
-        self.release_held(&mut space);
+        for extent in self.reclaimer.take_reusable(self.durable.checkpoint) {
+            space.release(extent);
+        }
         trilith_failpoint::hit("commitBeforePreCommitHook");
         let state = self.published.load_full();
         self.frozen = Some(state.batch);
@@ -449,32 +428,6 @@ impl Store {
         })
     }
 
-    /// Lets go of what checkpoint T gave up, once T + 1 is durable, but for what roots may still see. A root that is
-    /// held for long keeps what it refers to, and nothing of what came and went since.
-    fn release_held(&mut self, space: &mut Space) {
-        let early = trilith_failpoint::bug("bugReusePagesEarly");
-        let mut given_up = Vec::new();
-        self.generations.retain_mut(|kept| {
-            let is_held = Arc::get_mut(&mut kept.generation).is_none();
-            if !is_held {
-                given_up.append(&mut kept.extents);
-            }
-            is_held
-        });
-        while self.held.front().is_some_and(|held| early || held.by < self.durable.checkpoint) {
-            given_up.extend(self.held.pop_front().into_iter().flat_map(|held| held.extents));
-        }
-        for (first, pages) in given_up {
-            match self.generations.iter_mut().find(|kept| !early && kept.generation.0.has(first)) {
-                Some(kept) => {
-                    kept.extents.push((first, pages));
-                    kept.pages += u64::from(pages);
-                }
-                None => space.release(first, pages),
-            }
-        }
-    }
-
     /// Completes a checkpoint: the written nodes become clean. Freed pages can be reused one checkpoint later.
     ///
     /// Errors: one with [`StoreError::is_no_space`] if the checkpoint was abandoned. The nodes then stay dirty until
@@ -499,7 +452,6 @@ impl Store {
             }
         };
         (self.high_water, self.used_pages) = (done.space.high_water(), done.space.used_pages());
-        self.held.push_back(Held { by: self.durable.checkpoint, extents: done.freed.others });
         self.garbage.extents.index.append(&mut done.freed.index);
         self.shrink.checkpoint(done.space.room(), ideal_pages(&done.state.trees));
         let generation = Arc::new(Generation(done.space.in_use()));
@@ -517,9 +469,9 @@ impl Store {
             }
         }
         for (extent, tree) in orphans {
-            self.batch_garbage.extents.of(tree).push((extent.page, extent.pages));
+            self.batch_garbage.extents.of(tree).push(extent);
         }
-        self.generations.push(Kept::nothing(&generation));
+        self.reclaimer.add(self.durable.checkpoint, generation.clone(), done.freed.others);
         self.state.generation = generation;
         self.retire(&done.state);
         drop(done.state);
@@ -649,7 +601,7 @@ impl Store {
 
     /// The size of the pages that only old roots pin.
     pub fn kept_for_readers_bytes(&self) -> u64 {
-        self.generations.iter().map(|kept| kept.pages * PAGE as u64).sum()
+        self.reclaimer.pinned_pages() * PAGE as u64
     }
 
     /// Like [`Store::size_bytes`], but counts only used pages.

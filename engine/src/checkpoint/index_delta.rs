@@ -11,9 +11,10 @@
 
 use crate::error::StoreError;
 use crate::file::source::Source;
+use crate::page::extent::Extent;
 use crate::page::order::Order;
 use crate::page::{LEAF_CELL_HEAD, Link, PAGE, SLOT_BYTES};
-use crate::tree::check::{Extents, walk_tree};
+use crate::tree::check::walk_tree;
 use crate::tree::cursor::Cursor;
 use crate::tree::edit::{Edit, Garbage};
 use crate::tree::search::{Tree, TreeRoot};
@@ -154,7 +155,7 @@ pub(crate) struct Written {
     /// The number of checkpoints that have appended to it.
     runs: u8,
     /// All pages that it occupies.
-    pub(crate) places: Extents,
+    pub(crate) places: Vec<Extent>,
 }
 
 /// A delta with one more segment, not written yet.
@@ -163,9 +164,9 @@ pub(crate) struct Addition {
     pub(crate) root: TreeRoot,
     runs: u8,
     /// Pages of the previous delta that stay in use.
-    places: Extents,
+    places: Vec<Extent>,
     /// Pages of the previous delta that this one replaces.
-    pub(crate) replaced: Extents,
+    pub(crate) replaced: Vec<Extent>,
 }
 
 impl Addition {
@@ -207,7 +208,7 @@ impl Addition {
     }
 
     /// Completes the update after the checkpoint has written it to the extents `new`.
-    pub(crate) fn written(self, root: Option<Link>, new: Extents) -> Option<Written> {
+    pub(crate) fn written(self, root: Option<Link>, new: Vec<Extent>) -> Option<Written> {
         let places = [self.places, new].concat();
         root.map(|root| Written { root, runs: self.runs, places })
     }
@@ -225,7 +226,7 @@ pub(crate) struct Restored {
 
 /// Applies a checkpoint's delta to its index, in memory. Errors: Corrupt, Io.
 pub(crate) fn carry_out(source: &Source, index: TreeRoot, changes: &Link) -> Result<Restored, StoreError> {
-    let mut written = Written { root: *changes, runs: 0, places: Extents::new() };
+    let mut written = Written { root: *changes, runs: 0, places: Vec::new() };
     let root = TreeRoot::Disk(*changes);
     walk_tree(source, TreeId::IndexChanges, &root, &mut written.places)?;
     let mut entries = Entries::default();

@@ -19,6 +19,7 @@
 pub(crate) mod index_delta;
 pub(crate) mod open;
 mod pack;
+pub(crate) mod reclaim;
 pub(crate) mod relink;
 
 use std::sync::Arc;
@@ -125,7 +126,7 @@ struct Written {
     roots: [Option<Link>; TREES],
     changes: Option<index_delta::Written>,
     /// Freed pages of the previous index delta.
-    replaced: Vec<(u64, u32)>,
+    replaced: Vec<Extent>,
 }
 
 impl CheckpointJob {
@@ -185,8 +186,8 @@ impl CheckpointJob {
             None => self.durable.changes.iter().flat_map(|changes| changes.places.iter().copied()).collect(),
         };
         let of_index = if self.light { &[][..] } else { &self.freed.index };
-        for (first, pages) in self.freed.others.iter().chain(of_index).chain(&written.replaced) {
-            let held = self.space.hold(*first, *pages);
+        for extent in self.freed.others.iter().chain(of_index).chain(&written.replaced) {
+            let held = self.space.hold(*extent);
             held.map_err(|page| source.corrupt(page, "bit of a page in use", 1, 0))?;
         }
         let mut out = Output {
@@ -283,7 +284,7 @@ struct Output<'o> {
     /// Bytes written since the last sync.
     unsynced: usize,
     /// The extents allocated since the caller last cleared the list.
-    taken: Vec<(u64, u32)>,
+    taken: Vec<Extent>,
     packer: Packer,
 }
 
@@ -343,7 +344,7 @@ impl Output<'_> {
         let full = || StoreError::Full { path: self.source.path().to_owned(), max };
         let first = self.space.allocate(pages).ok_or_else(full)?;
         self.source.prepare(first, pages)?;
-        self.taken.push((first, pages as u32));
+        self.taken.push(Extent { page: first, pages: pages as u32 });
         Ok(first)
     }
 

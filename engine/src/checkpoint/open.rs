@@ -20,6 +20,7 @@ use crate::file::space::{
 };
 use crate::options::Options;
 use crate::page::PAGE;
+use crate::page::extent::Extent;
 use crate::tree::check::{walk, walk_tree};
 use crate::tree::search::{Tree, TreeRoot};
 use crate::tree_id::TreeId;
@@ -33,7 +34,7 @@ pub(crate) struct Opened {
     pub(crate) durable: Durable,
     pub(crate) space: Space,
     /// Pages that only the previous checkpoint uses.
-    pub(crate) held: Vec<(u64, u32)>,
+    pub(crate) held: Vec<Extent>,
     pub(crate) next_checkpoint: u64,
 }
 
@@ -177,9 +178,9 @@ fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Restored), St
         walk(source, &trees, &mut extents)?;
         let changes = TreeRoot::from(meta.changes);
         walk_tree(source, TreeId::IndexChanges, &changes, &mut extents)?;
-        for (first, pages) in extents {
+        for extent in extents {
             space
-                .mark(first, pages)
+                .mark(extent)
                 .map_err(|page| source.corrupt(page, "region", space.region_count() as u64, page))?;
         }
     }
@@ -200,7 +201,7 @@ fn read_bitmap(source: &Source, region: usize, place: usize, newest: u64) -> Opt
 }
 
 /// Holds the pages of the previous checkpoint. Skips regions whose bitmap an interrupted checkpoint has overwritten.
-fn hold_older(source: &Source, older: &Meta, space: &mut Space) -> Vec<(u64, u32)> {
+fn hold_older(source: &Source, older: &Meta, space: &mut Space) -> Vec<Extent> {
     let mut held = Vec::new();
     for (region, place) in older.places.iter().enumerate() {
         if let Some(bitmap) = read_bitmap(source, region, *place, older.checkpoint) {

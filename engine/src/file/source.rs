@@ -17,7 +17,7 @@ use super::map::{Map, fetch};
 use super::memory::Memory;
 use crate::error::StoreError;
 use crate::options::Options;
-use crate::page::extent::Long;
+use crate::page::extent::{Extent, Long};
 use crate::page::value::Value;
 use crate::page::{Link, ORDER, PAGE, PageView};
 use crate::tree_id::TreeId;
@@ -310,9 +310,9 @@ impl Source {
     }
 
     /// Makes the next reader verify damaged pages again. Copies in the cache stay valid, since they were verified.
-    pub(crate) fn distrust(&self, first: u64, pages: u64) {
+    pub(crate) fn distrust(&self, extent: Extent) {
         if let Pages::Map(map) = &self.pages {
-            (first..first + pages).for_each(|page| map.forget(page));
+            extent.range().for_each(|page| map.forget(page));
         }
     }
 

@@ -14,6 +14,7 @@
 
 use std::sync::Arc;
 
+use crate::page::extent::Extent;
 use crate::page::{PAGE, get_u32, get_u64, put_u32, put_u64};
 
 /// Pages of a region: 128 MiB.
@@ -255,15 +256,17 @@ impl Space {
 
     /// Changes used pages to held, until `release`. Errors: the first page that is not in use, which means that the
     /// bitmap and the trees disagree.
-    pub(crate) fn hold(&mut self, first: u64, pages: u32) -> Result<(), u64> {
-        let at = first / REGION_PAGES;
+    pub(crate) fn hold(&mut self, extent: Extent) -> Result<(), u64> {
+        let at = extent.page / REGION_PAGES;
         let of_region = |page: u64| page / REGION_PAGES == at && page % REGION_PAGES >= RESERVED_PAGES;
-        let end = first.saturating_add(u64::from(pages));
-        if let Some(page) = (first..end).find(|page| !of_region(*page) || !self.is_used(*page)) {
+        if extent.pages == 0 {
+            return Err(extent.page);
+        }
+        if let Some(page) = extent.range().find(|page| !of_region(*page) || !self.is_used(*page)) {
             return Err(page);
         }
         let region = self.touch(at as usize);
-        for page in first..end {
+        for page in extent.range() {
             let (word, mask) = bit(page);
             Arc::make_mut(&mut region.used)[word] &= !mask;
             region.held[word] |= mask;
@@ -272,17 +275,17 @@ impl Space {
     }
 
     /// Changes held pages to free.
-    pub(crate) fn release(&mut self, first: u64, pages: u32) {
-        let at = (first / REGION_PAGES) as usize;
+    pub(crate) fn release(&mut self, extent: Extent) {
+        let at = (extent.page / REGION_PAGES) as usize;
         let region = &mut self.regions[at];
-        for page in first..first + u64::from(pages) {
+        for page in extent.range() {
             let (word, mask) = bit(page);
             assert!(region.held[word] & mask != 0, "page {page} is released but was not held");
             region.held[word] &= !mask;
         }
-        region.free += pages;
+        region.free += extent.pages;
         region.run_max = EXTENT_PAGES_MAX as u32;
-        region.low_word = region.low_word.min(bit(first).0);
+        region.low_word = region.low_word.min(bit(extent.page).0);
         self.low_region = self.low_region.min(at);
     }
 
@@ -413,8 +416,8 @@ impl Space {
     }
 
     /// Marks pages that a tree refers to as used. Errors: the first page outside all regions.
-    pub(crate) fn mark(&mut self, first: u64, pages: u32) -> Result<(), u64> {
-        for page in first..first + u64::from(pages) {
+    pub(crate) fn mark(&mut self, extent: Extent) -> Result<(), u64> {
+        for page in extent.range() {
             let Some(region) = self.regions.get_mut((page / REGION_PAGES) as usize) else { return Err(page) };
             let (word, mask) = bit(page);
             region.free -= u32::from(region.taken(word) & mask == 0);
@@ -425,7 +428,7 @@ impl Space {
 
     /// Holds and returns the pages of a region that only the previous checkpoint uses. Its bitmap `older` was read
     /// from `slot`. Must be called in ascending order of regions.
-    pub(crate) fn hold_older(&mut self, region: usize, older: &Bitmap, place: usize) -> Vec<(u64, u32)> {
+    pub(crate) fn hold_older(&mut self, region: usize, older: &Bitmap, place: usize) -> Vec<Extent> {
         while self.regions.len() <= region {
             // The newest checkpoint omits this region.
             self.regions.push(Region { place, ..Region::new() });
@@ -437,10 +440,8 @@ impl Space {
             r.held[w] |= only;
             r.free -= only.count_ones();
             while only != 0 {
-                held.push((
-                    region as u64 * REGION_PAGES + w as u64 * 64 + u64::from(only.trailing_zeros()),
-                    1,
-                ));
+                let in_region = w as u64 * 64 + u64::from(only.trailing_zeros());
+                held.push(Extent::single(region as u64 * REGION_PAGES + in_region));
                 only &= only - 1;
             }
         }

@@ -5,6 +5,8 @@
 //!
 //! A reference that passes [`LargeRef::fault`] never points outside its extent.
 
+use std::ops::Range;
+
 use super::value::VALUE_MAX;
 use super::{
     CellValue, KEY_INLINE_MAX, Malformed, PAGE, PageView, Place, VALUE_INLINE_MAX, get_u16, get_u32, get_u48,
@@ -32,6 +34,16 @@ pub(crate) struct Extent {
 }
 
 impl Extent {
+    /// The extent of one page.
+    pub(crate) fn single(page: u64) -> Extent {
+        Extent { page, pages: 1 }
+    }
+
+    /// Its page numbers. Saturates, since a damaged file can name any page.
+    pub(crate) fn range(self) -> Range<u64> {
+        self.page..self.page.saturating_add(u64::from(self.pages))
+    }
+
     pub(crate) fn bytes(self) -> u64 {
         u64::from(self.pages) * PAGE as u64
     }

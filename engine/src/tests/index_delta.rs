@@ -6,14 +6,15 @@ use super::durable::{begin_any, checkpoint};
 use super::model::*;
 use super::rng::Rng;
 use crate::page::PAGE;
+use crate::page::extent::Extent;
 use crate::{Store, StoreError, TreeId};
 
 /// Writes a checkpoint, which must be a light one. Returns the extents of the index delta.
-pub(super) fn light_checkpoint(store: &mut Store) -> Vec<(u64, u32)> {
+pub(super) fn light_checkpoint(store: &mut Store) -> Vec<Extent> {
     may_be_light(store).expect("the index was left as it was")
 }
 
-fn may_be_light(store: &mut Store) -> Option<Vec<(u64, u32)>> {
+fn may_be_light(store: &mut Store) -> Option<Vec<Extent>> {
     store.publish();
     let done = store.begin_light_checkpoint().unwrap().run().unwrap();
     let changes = done.durable.as_ref().unwrap().changes.as_ref();
@@ -204,7 +205,7 @@ fn damaged_changes_leave_the_checkpoint_before() {
     let mut shared = 0;
     for place in &places[1] {
         let cut = disk.fork();
-        let at = place.0 * PAGE as u64 + rng.below(PAGE) as u64;
+        let at = place.page * PAGE as u64 + rng.below(PAGE) as u64;
         cut.corrupt(std::path::Path::new("d/db"), at, 1 << rng.below(8)).unwrap();
         if places[0].contains(place) {
             shared += 1;

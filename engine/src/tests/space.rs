@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::rng::Rng;
 use crate::file::space::*;
+use crate::page::extent::Extent;
 
 #[test]
 fn allocation_takes_the_lowest_free_place() {
@@ -13,7 +14,7 @@ fn allocation_takes_the_lowest_free_place() {
     let mut space = Space::empty();
     // All used and held pages, and the extents of each kind.
     let mut taken: BTreeSet<u64> = (0..RESERVED_PAGES).collect();
-    let mut used: Vec<(u64, u32)> = Vec::new();
+    let mut used: Vec<Extent> = Vec::new();
     let mut held = used.clone();
     for step in 0..6000 {
         match rng.below(if step / 1000 % 2 == 0 { 4 } else { 7 }) {
@@ -23,22 +24,22 @@ fn allocation_takes_the_lowest_free_place() {
                 let lowest = (0..).find(|p| (*p..p + pages).all(|p| !taken.contains(&p))).unwrap();
                 assert_eq!(first, lowest);
                 taken.extend(first..first + pages);
-                used.push((first, pages as u32));
+                used.push(Extent { page: first, pages: pages as u32 });
             }
             3 | 4 if !used.is_empty() => {
-                let (first, pages) = used.swap_remove(rng.below(used.len()));
-                space.hold(first, pages).unwrap();
-                held.push((first, pages));
+                let extent = used.swap_remove(rng.below(used.len()));
+                space.hold(extent).unwrap();
+                held.push(extent);
             }
             _ if !held.is_empty() => {
-                let (first, pages) = held.swap_remove(rng.below(held.len()));
-                space.release(first, pages);
-                taken.retain(|p| !(first..first + u64::from(pages)).contains(p));
+                let extent = held.swap_remove(rng.below(held.len()));
+                space.release(extent);
+                taken.retain(|p| !extent.range().contains(p));
             }
             _ => {}
         }
         assert_eq!(space.high_water(), taken.last().unwrap() + 1);
-        let used_pages: u64 = used.iter().map(|(_, pages)| u64::from(*pages)).sum();
+        let used_pages: u64 = used.iter().map(|extent| u64::from(extent.pages)).sum();
         assert_eq!(space.used_pages(), used_pages + RESERVED_PAGES);
     }
 }
@@ -60,30 +61,30 @@ fn regions_that_nobody_needs_go() {
     let large = EXTENT_PAGES_MAX;
     let extents: Vec<u64> = (0..4).map(|_| space.allocate(large).unwrap()).collect();
     space.written();
-    space.hold(extents[2], large as u32).unwrap();
-    space.hold(extents[3], large as u32).unwrap();
+    space.hold(Extent { page: extents[2], pages: large as u32 }).unwrap();
+    space.hold(Extent { page: extents[3], pages: large as u32 }).unwrap();
     space.survey();
     assert_eq!(space.used_end(), 2 * REGION_PAGES);
     assert_eq!(space.high_water(), 4 * REGION_PAGES, "what is held stays");
     assert_eq!(space.next_places().count(), 2, "and is not named");
     assert!(space.touched_bitmaps(1).next().is_none());
     space.written();
-    space.release(extents[3], large as u32);
+    space.release(Extent { page: extents[3], pages: large as u32 });
     space.survey();
     assert_eq!((space.region_count(), space.high_water()), (3, 3 * REGION_PAGES));
     // The region is used again while the previous checkpoint still refers to its bitmap at place 1.
-    space.release(extents[2], large as u32);
+    space.release(Extent { page: extents[2], pages: large as u32 });
     assert_eq!(space.allocate(7), Some(extents[2]));
     let written: Vec<u64> = space.touched_bitmaps(2).map(|(page, _)| page).collect();
     assert_eq!(written, [bitmap_page(2, 0)]);
-    space.hold(extents[2], 7).unwrap();
-    space.release(extents[2], 7);
+    space.hold(Extent { page: extents[2], pages: 7 }).unwrap();
+    space.release(Extent { page: extents[2], pages: 7 });
     space.survey();
     assert_eq!(space.region_count(), 2);
-    space.hold(extents[0], large as u32).unwrap();
-    space.hold(extents[1], large as u32).unwrap();
-    space.release(extents[0], large as u32);
-    space.release(extents[1], large as u32);
+    space.hold(Extent { page: extents[0], pages: large as u32 }).unwrap();
+    space.hold(Extent { page: extents[1], pages: large as u32 }).unwrap();
+    space.release(Extent { page: extents[0], pages: large as u32 });
+    space.release(Extent { page: extents[1], pages: large as u32 });
     space.survey();
     assert_eq!((space.region_count(), space.high_water()), (1, RESERVED_PAGES));
 }
@@ -109,7 +110,7 @@ fn pages_of_the_checkpoint_before_are_held_in_any_region() {
 fn bitmaps_go_round() {
     let mut space = Space::empty();
     let first = space.allocate(100).unwrap();
-    space.hold(first + 10, 5).unwrap();
+    space.hold(Extent { page: first + 10, pages: 5 }).unwrap();
     let written: Vec<_> = space.touched_bitmaps(7).collect();
     let [(page, bytes)] = &written[..] else { panic!("one region") };
     assert_eq!(*page, bitmap_page(0, 1));
@@ -132,10 +133,10 @@ fn bitmaps_go_round() {
 fn what_is_not_in_use_cannot_be_given_up() {
     let mut space = Space::empty();
     space.begin();
-    assert_eq!(space.hold(100, 2), Err(100), "free");
-    assert_eq!(space.hold(3, 1), Err(3), "set aside");
-    assert_eq!(space.hold(1 << 40, 1), Err(1 << 40), "beyond the file");
+    assert_eq!(space.hold(Extent { page: 100, pages: 2 }), Err(100), "free");
+    assert_eq!(space.hold(Extent { page: 3, pages: 1 }), Err(3), "set aside");
+    assert_eq!(space.hold(Extent { page: 1 << 40, pages: 1 }), Err(1 << 40), "beyond the file");
     let first = space.allocate(1).unwrap();
-    assert_eq!(space.hold(first, 1), Ok(()));
-    assert_eq!(space.hold(first, 1), Err(first), "twice");
+    assert_eq!(space.hold(Extent { page: first, pages: 1 }), Ok(()));
+    assert_eq!(space.hold(Extent { page: first, pages: 1 }), Err(first), "twice");
 }

@@ -8,22 +8,20 @@ use super::sums::weight;
 use crate::error::StoreError;
 use crate::file::source::Source;
 use crate::file::space::{RESERVED_PAGES, Space};
+use crate::page::extent::Extent;
 use crate::page::{CellValue, PAGE, Place, Sums, VALUE_INLINE_MAX};
 use crate::tree_id::{TREES, TreeId};
 
-/// Extents of the file that a walk reached: first page, pages.
-pub(crate) type Extents = Vec<(u64, u32)>;
-
 struct Walk<'w, 'a> {
     tree: Tree<'a>,
-    extents: &'w mut Extents,
+    extents: &'w mut Vec<Extent>,
 }
 
 /// Checks every tree, and adds its pages to `extents`. Errors: Corrupt for the first violation; Io.
 pub(crate) fn walk(
     source: &Source,
     trees: &[TreeRoot; TREES],
-    extents: &mut Extents,
+    extents: &mut Vec<Extent>,
 ) -> Result<(), StoreError> {
     TreeId::ALL.into_iter().try_for_each(|id| walk_tree(source, id, &trees[id as usize], extents))
 }
@@ -33,24 +31,24 @@ pub(crate) fn walk_tree(
     source: &Source,
     id: TreeId,
     root: &TreeRoot,
-    extents: &mut Extents,
+    extents: &mut Vec<Extent>,
 ) -> Result<(), StoreError> {
     let tree = Tree { source, id };
     let Some(top) = tree.top(root)? else { return Ok(()) };
     let mut walk = Walk { tree, extents };
     let found = walk.node(&top, None, None)?;
     if let TreeRoot::Disk(link) = root {
-        walk.extents.push((link.page, 1));
+        walk.extents.push(Extent::single(link.page));
         walk.same_sums(link.page, link.sums, found)?;
     }
     Ok(())
 }
 
 /// Verifies that the extents cover every used page exactly once, except for the reserved pages.
-pub(crate) fn check_pages(source: &Source, space: &Space, extents: &[(u64, u32)]) -> Result<(), StoreError> {
+pub(crate) fn check_pages(source: &Source, space: &Space, extents: &[Extent]) -> Result<(), StoreError> {
     let mut reached = std::collections::HashSet::new();
-    for (first, pages) in extents {
-        for page in *first..first + u64::from(*pages) {
+    for extent in extents {
+        for page in extent.range() {
             if !space.is_used(page) {
                 return Err(source.corrupt(page, "bit of a page in use", 1, 0));
             }
@@ -138,7 +136,7 @@ impl<'a> Walk<'_, 'a> {
             }
         }
         longs.dedup_by_key(|long| long.extent);
-        self.extents.extend(longs.iter().map(|long| (long.extent.page, long.extent.pages)));
+        self.extents.extend(longs.iter().map(|long| long.extent));
         Ok(())
     }
 
@@ -176,7 +174,7 @@ impl<'a> Walk<'_, 'a> {
             let high = if i + 1 == page.count() { None } else { Some(self.tree.key(node, i + 1)?) };
             let found = self.node(&child, low.as_deref().or(from), high.as_deref().or(to))?;
             if let Place::Disk(link) = page.child(i) {
-                self.extents.push((link.page, 1));
+                self.extents.push(Extent::single(link.page));
                 self.same_sums(link.page, link.sums, found)?;
             }
             sums = sums.then(found);

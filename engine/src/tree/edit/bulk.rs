@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use super::{Edit, MERGE_BELOW};
 use crate::error::StoreError;
+use crate::page::extent::Extent;
 use crate::page::order::Order;
 use crate::page::{CellValue, PAGE, Place};
 use crate::tree::cursor::Cursor;
@@ -369,12 +370,12 @@ impl Edit<'_> {
     fn drop_leaf(&mut self, branch: &mut Node, i: usize) -> Result<(), StoreError> {
         let leaf = self.tree().child(&NodeRef::Dirty(branch), i)?;
         let usages = leaf.page().usages();
-        self.gone().extend(usages.iter().map(|usage| (usage.extent.page, usage.extent.pages)));
+        self.gone().extend(usages.iter().map(|usage| usage.extent));
         if let NodeRef::Dirty(leaf) = leaf {
             *self.dirty_bytes -= leaf.blobs().map(|blob| blob.bytes.len()).sum::<usize>();
         }
         match self.drop_child(branch, i) {
-            Child::Disk(link) => self.gone().push((link.page, 1)),
+            Child::Disk(link) => self.gone().push(Extent::single(link.page)),
             Child::Memory(leaf) => {
                 *self.dirty_bytes -= PAGE;
                 if leaf.batch != self.batch {

@@ -32,13 +32,13 @@ const MERGED_MAX: usize = (PAGE - HEADER) * 3 / 4;
 /// using them.
 #[derive(Debug, Default)]
 pub(crate) struct Gone {
-    pub(crate) index: Vec<(u64, u32)>,
-    pub(crate) others: Vec<(u64, u32)>,
+    pub(crate) index: Vec<Extent>,
+    pub(crate) others: Vec<Extent>,
 }
 
 impl Gone {
     /// The list for a tree.
-    pub(crate) fn of(&mut self, tree: u8) -> &mut Vec<(u64, u32)> {
+    pub(crate) fn of(&mut self, tree: u8) -> &mut Vec<Extent> {
         if tree == TreeId::Index as u8 { &mut self.index } else { &mut self.others }
     }
 
@@ -84,7 +84,7 @@ impl Garbage {
             None => true,
             Some(link) => {
                 let tree = node.page().tree();
-                extents.of(tree).push((link.page, 1));
+                extents.of(tree).push(Extent::single(link.page));
                 let written = node.blobs().filter_map(|blob| blob.written.get());
                 orphans.extend(written.map(|long| (long.extent, tree)));
                 false
@@ -116,7 +116,7 @@ impl<'s> Edit<'s> {
     }
 
     /// The list of extents that this tree no longer uses.
-    pub(crate) fn gone(&mut self) -> &mut Vec<(u64, u32)> {
+    pub(crate) fn gone(&mut self) -> &mut Vec<Extent> {
         self.garbage.extents.of(self.id as u8)
     }
 
@@ -140,7 +140,7 @@ impl<'s> Edit<'s> {
     fn take_page(&mut self, page: NodeRef<'_>, link: &Link) -> Arc<Node> {
         let (memory, spare) = (self.source.memory(), &mut self.garbage.spare);
         let node = Node::from_disk(page.page(), self.batch, memory, spare);
-        self.gone().push((link.page, 1));
+        self.gone().push(Extent::single(link.page));
         *self.dirty_bytes += PAGE;
         node
     }

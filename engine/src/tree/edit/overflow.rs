@@ -65,7 +65,7 @@ impl Edit<'_> {
         extents.retain(|extent| {
             let needed = usages.iter().any(|usage| usage.extent == *extent);
             if !needed {
-                self.gone().push((extent.page, extent.pages));
+                self.gone().push(*extent);
             }
             needed
         });

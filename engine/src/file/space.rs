@@ -128,6 +128,18 @@ impl Region {
         self.used[word] | self.held[word]
     }
 
+    /// Asserts that the bitmaps and their summaries agree. Reads 8 KiB.
+    fn assert_consistent(&self) {
+        assert_eq!(self.used[0] & SET_ASIDE, SET_ASIDE, "reserved pages are always in use");
+        assert!(
+            (0..WORDS).all(|word| self.used[word] & self.held[word] == 0),
+            "no page is both used and held"
+        );
+        let free: u32 = (0..WORDS).map(|word| self.taken(word).count_zeros()).sum();
+        assert_eq!(self.free, free, "the free count matches the bitmaps");
+        assert!((0..self.low_word).all(|word| self.taken(word) == u64::MAX), "the search skips no free page");
+    }
+
     fn is_free(&self, page: u64) -> bool {
         let (word, mask) = bit(page);
         self.taken(word) & mask == 0
@@ -215,6 +227,7 @@ impl Space {
     }
 
     fn take(&mut self, first: u64, pages: u64) {
+        assert!(first % REGION_PAGES + pages <= REGION_PAGES, "an extent never crosses a region boundary");
         let region = self.touch((first / REGION_PAGES) as usize);
         for page in first..first + pages {
             assert!(region.is_free(page), "page {page} is taken already");
@@ -276,6 +289,7 @@ impl Space {
 
     /// Changes held pages to free.
     pub(crate) fn release(&mut self, extent: Extent) {
+        assert!(self.undo.is_none(), "pages are released only between checkpoints");
         let at = (extent.page / REGION_PAGES) as usize;
         let region = &mut self.regions[at];
         for page in extent.range() {
@@ -372,7 +386,11 @@ impl Space {
 
     /// Drops the regions past the high-water mark.
     fn trim(&mut self) {
-        self.regions.truncate(self.high_water().div_ceil(REGION_PAGES) as usize);
+        let needed = self.high_water().div_ceil(REGION_PAGES) as usize;
+        for region in self.regions.iter().skip(needed) {
+            assert_eq!(u64::from(region.free), EXTENT_PAGES_MAX, "only empty regions are dropped");
+        }
+        self.regions.truncate(needed);
         self.low_region = self.low_region.min(self.regions.len());
     }
 
@@ -385,7 +403,10 @@ impl Space {
     /// Encodes the changed bitmaps, each with the page to write it to.
     pub(crate) fn touched_bitmaps(&self, checkpoint: u64) -> impl Iterator<Item = (u64, Vec<u8>)> {
         let touched = self.regions.iter().enumerate().take(self.named()).filter(|(_, r)| r.touched);
-        touched.map(move |(i, r)| (bitmap_page(i, 1 - r.place), encode_bitmap(checkpoint, i, &r.used)))
+        touched.map(move |(i, r)| {
+            r.assert_consistent();
+            (bitmap_page(i, 1 - r.place), encode_bitmap(checkpoint, i, &r.used))
+        })
     }
 
     /// Switches to the new bitmap slots after the checkpoint is durable.
@@ -501,3 +522,22 @@ pub(crate) const LAYOUT: &[(&str, usize)] = &[
     ("bitmap checksum", CHECK),
     ("bitmap words", BITS),
 ];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "the free count matches the bitmaps")]
+    fn a_bitmap_that_lost_a_page_is_never_written() {
+        let mut space = Space::empty();
+        let (word, mask) = bit(space.allocate(1).unwrap());
+        Arc::make_mut(&mut space.regions[0].used)[word] &= !mask;
+        space.touched_bitmaps(1).for_each(drop);
+    }
+
+    #[test]
+    fn an_empty_extent_outside_the_file_is_an_error() {
+        assert_eq!(Space::empty().hold(Extent { page: 1 << 40, pages: 0 }), Err(1 << 40));
+    }
+}

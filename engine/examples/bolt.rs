@@ -13,6 +13,7 @@ use std::time::Instant;
 use trilith_disk::RealDisk;
 use trilith_engine::bolt::{BoltFile, Export, Import, import};
 use trilith_engine::{KeyRange, Options, Store};
+use trilith_testkit::Rng;
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
@@ -102,13 +103,9 @@ fn export(store: &str, file: &str) -> Outcome {
 
 fn fill(path: &str, keys: u64, bytes: usize) -> Outcome {
     let mut store = open(path)?;
-    let mut state = 7u64;
+    let mut rng = Rng::new(7);
     for i in 0..keys {
-        let mut value = vec![0; bytes];
-        for word in value.chunks_mut(8) {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            word.copy_from_slice(&(state ^ state >> 29).to_le_bytes()[..word.len()]);
-        }
+        let value = rng.bytes(bytes);
         let mut txn = store.txn();
         txn.put(
             format!("/registry/pods/{:012x}", i.wrapping_mul(0x9e37_79b9) & 0xffff_ffff).as_bytes(),

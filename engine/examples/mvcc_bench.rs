@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use trilith_disk::RealDisk;
 use trilith_engine::{KeyRange, Options, Store, StoreError};
+use trilith_testkit::{Rng, TempDir};
 
 /// Changes per publish, as on a loaded server.
 const BATCH: usize = 100;
@@ -18,8 +19,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let keys = arguments.next().map_or(Ok(200_000), |word| word.parse())?;
     let value_bytes = arguments.next().map_or(Ok(256), |word| word.parse())?;
-    let folder = std::env::temp_dir().join(format!("trilith-mvcc-bench-{}", std::process::id()));
-    std::fs::create_dir_all(&folder)?;
+    let folder = TempDir::new("mvcc-bench");
     let path = folder.join("db");
     let store = Store::open(Options {
         path,
@@ -28,16 +28,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         dirty_bytes_max: usize::MAX,
         compress: true,
     })?;
-    let done = Bench { store, keys, value: vec![b'v'; value_bytes], state: 1 }.run();
-    std::fs::remove_dir_all(&folder)?;
-    Ok(done?)
+    Ok(Bench { store, keys, value: vec![b'v'; value_bytes], rng: Rng::new(1) }.run()?)
 }
 
 struct Bench {
     store: Store,
     keys: usize,
     value: Vec<u8>,
-    state: u64,
+    rng: Rng,
 }
 
 fn key(number: usize) -> [u8; 8] {
@@ -63,16 +61,11 @@ impl Bench {
         Ok(())
     }
 
-    fn random(&mut self) -> usize {
-        self.state = self.state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (self.state >> 33) as usize
-    }
-
     fn puts(&mut self, name: &str, choose: impl Fn(usize, usize) -> usize) -> Result<(), StoreError> {
         let start = used();
         for batch in 0..self.keys / BATCH {
             for i in 0..BATCH {
-                let random = self.random();
+                let random = self.rng.next() as usize;
                 let mut txn = self.store.txn();
                 txn.put(&key(choose(batch * BATCH + i, random)), &self.value, 0)?;
                 std::hint::black_box(txn.end());
@@ -88,7 +81,7 @@ impl Bench {
         let start = used();
         let mut bytes = 0;
         for _ in 0..self.keys {
-            let key = key(self.random() % self.keys);
+            let key = key(self.rng.below(self.keys));
             let view = root.view();
             for found in view.keys(KeyRange { start: &key, end: None }, 0)? {
                 bytes += view.kv(found?.modified)?.len();
@@ -104,7 +97,7 @@ impl Bench {
         let start = used();
         let mut count = 0;
         for _ in 0..1000 {
-            let start = key(self.random() % self.keys);
+            let start = key(self.rng.below(self.keys));
             for found in root.view().keys(KeyRange { start: &start, end: Some(b"") }, 0)?.take(limit) {
                 found?;
                 count += 1;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use trilith_disk::RealDisk;
 use trilith_engine::{KeyRange, Options, Root, Store, StoreError, TreeId};
+use trilith_testkit::TempDir;
 
 /// Changes per publish.
 const BATCH: usize = 100;
@@ -17,8 +18,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let keys = arguments.next().map_or(Ok(1_000_000), |word| word.parse())?;
     let value_bytes = arguments.next().map_or(Ok(256), |word| word.parse())?;
-    let folder = std::env::temp_dir().join(format!("trilith-sums-bench-{}", std::process::id()));
-    std::fs::create_dir_all(&folder)?;
+    let folder = TempDir::new("sums-bench");
     let path = folder.join("db");
     let store = Store::open(Options {
         path,
@@ -27,9 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         dirty_bytes_max: usize::MAX,
         compress: true,
     })?;
-    let done = run(store, keys, &vec![b'v'; value_bytes]);
-    std::fs::remove_dir_all(&folder)?;
-    Ok(done?)
+    Ok(run(store, keys, &vec![b'v'; value_bytes])?)
 }
 
 fn run(mut store: Store, keys: usize, value: &[u8]) -> Result<(), StoreError> {

@@ -5,82 +5,66 @@
 
 use std::error::Error;
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use trilith_disk::RealDisk;
 use trilith_engine::{KeyRange, Options, Store};
+use trilith_testkit::{Rng, TempDir};
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// splitmix64.
-struct Rng(u64);
+fn word(rng: &mut Rng) -> &'static str {
+    const WORDS: [&str; 24] = [
+        "frontend",
+        "backend",
+        "payments",
+        "nginx",
+        "worker",
+        "cache",
+        "metrics",
+        "gateway",
+        "default",
+        "prod",
+        "kube-system",
+        "batch",
+        "ingest",
+        "scheduler",
+        "redis",
+        "postgres",
+        "auth",
+        "search",
+        "mail",
+        "orders",
+        "stage",
+        "agent",
+        "proxy",
+        "config",
+    ];
+    rng.pick(&WORDS)
+}
 
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-
-    fn word(&mut self) -> &'static str {
-        const WORDS: [&str; 24] = [
-            "frontend",
-            "backend",
-            "payments",
-            "nginx",
-            "worker",
-            "cache",
-            "metrics",
-            "gateway",
-            "default",
-            "prod",
-            "kube-system",
-            "batch",
-            "ingest",
-            "scheduler",
-            "redis",
-            "postgres",
-            "auth",
-            "search",
-            "mail",
-            "orders",
-            "stage",
-            "agent",
-            "proxy",
-            "config",
-        ];
-        WORDS[self.below(24) as usize]
-    }
-
-    fn hash(&mut self) -> String {
-        format!("{:08x}{:08x}", self.next() as u32, self.next() as u32)
-    }
+fn hex_id(rng: &mut Rng) -> String {
+    format!("{:08x}{:08x}", rng.next() as u32, rng.next() as u32)
 }
 
 /// The fields of one object, paths and values, with a total size of about `bytes`.
 fn fields(rng: &mut Rng, bytes: usize) -> Vec<(String, String)> {
-    let (app, hash) = (rng.word(), rng.hash());
-    let uid = format!("{}-{}-{}", rng.hash(), rng.below(9999), rng.hash());
+    let (app, hash) = (word(rng), hex_id(rng));
+    let uid = format!("{}-{}-{}", hex_id(rng), rng.below(9999), hex_id(rng));
     let mut fields = vec![
         ("kind".into(), "Pod".into()),
         ("apiVersion".into(), "v1".into()),
         ("metadata.name".into(), format!("{app}-{hash}")),
-        ("metadata.namespace".into(), rng.word().into()),
+        ("metadata.namespace".into(), word(rng).into()),
         ("metadata.uid".into(), uid),
         (
             "metadata.creationTimestamp".into(),
             format!("2026-01-{:02}T{:02}:11:52Z", rng.below(28) + 1, rng.below(24)),
         ),
         ("metadata.labels.app".into(), app.into()),
-        ("metadata.labels.pod-template-hash".into(), rng.hash()),
+        ("metadata.labels.pod-template-hash".into(), hex_id(rng)),
     ];
     let mut size = 400;
     for container in 0.. {
@@ -89,10 +73,10 @@ fn fields(rng: &mut Rng, bytes: usize) -> Vec<(String, String)> {
         }
         let name = format!("spec.containers.{container}");
         let before = fields.len();
-        fields.push((format!("{name}.name"), rng.word().into()));
+        fields.push((format!("{name}.name"), word(rng).into()));
         fields.push((
             format!("{name}.image"),
-            format!("registry.example.com/{}/{}@sha256:{}{}", rng.word(), rng.word(), rng.hash(), rng.hash()),
+            format!("registry.example.com/{}/{}@sha256:{}{}", word(rng), word(rng), hex_id(rng), hex_id(rng)),
         ));
         fields.push((format!("{name}.imagePullPolicy"), "IfNotPresent".into()));
         fields.push((format!("{name}.terminationMessagePath"), "/dev/termination-log".into()));
@@ -100,11 +84,11 @@ fn fields(rng: &mut Rng, bytes: usize) -> Vec<(String, String)> {
         fields.push((format!("{name}.resources.requests.cpu"), format!("{}m", 50 * rng.below(40))));
         for n in 0..rng.below(8) {
             let value = if rng.below(3) == 0 {
-                rng.hash()
+                hex_id(rng)
             } else {
-                format!("http://{}.{}.svc.cluster.local:8080", rng.word(), rng.word())
+                format!("http://{}.{}.svc.cluster.local:8080", word(rng), word(rng))
             };
-            fields.push((format!("{name}.env.{n}.{}", rng.word().to_uppercase()), value));
+            fields.push((format!("{name}.env.{n}.{}", word(rng).to_uppercase()), value));
         }
         fields.push((
             format!("{name}.volumeMounts.0.mountPath"),
@@ -112,7 +96,7 @@ fn fields(rng: &mut Rng, bytes: usize) -> Vec<(String, String)> {
         ));
         fields.push((
             format!("status.containerStatuses.{container}.containerID"),
-            format!("containerd://{}{}", rng.hash(), rng.hash()),
+            format!("containerd://{}{}", hex_id(rng), hex_id(rng)),
         ));
         fields.push((
             format!("status.containerStatuses.{container}.startedAt"),
@@ -159,13 +143,9 @@ fn cpu() -> Outcome<Duration> {
     Ok(Duration::from_nanos(nanos))
 }
 
-fn folder() -> PathBuf {
-    std::env::temp_dir().join(format!("trilith-values-bench-{}", std::process::id()))
-}
-
-fn open(compress: bool) -> Outcome<Store> {
+fn open(dir: &Path, compress: bool) -> Outcome<Store> {
     let options = Options {
-        path: folder().join("db"),
+        path: dir.join("db"),
         disk: Arc::new(RealDisk),
         map: true,
         dirty_bytes_max: 64 << 20,
@@ -200,9 +180,8 @@ fn list(store: &Store) -> Outcome<(usize, Duration)> {
 }
 
 fn run(name: &str, objects: &[Vec<u8>], compress: bool) -> Outcome<()> {
-    let _ = std::fs::remove_dir_all(folder());
-    std::fs::create_dir_all(folder())?;
-    let mut store = open(compress)?;
+    let dir = TempDir::new("values-bench");
+    let mut store = open(&dir, compress)?;
     let (mut applying, mut writing) = (Duration::ZERO, Duration::ZERO);
     for (n, object) in objects.iter().enumerate() {
         let began = cpu()?;
@@ -221,7 +200,7 @@ fn run(name: &str, objects: &[Vec<u8>], compress: bool) -> Outcome<()> {
     checkpoint(&mut store, &mut writing)?;
     let size = store.size_in_use_bytes();
     drop(store);
-    let store = open(compress)?;
+    let store = open(&dir, compress)?;
     let mut lists = Vec::new();
     for _ in 0..5 {
         lists.push(list(&store)?);
@@ -230,7 +209,8 @@ fn run(name: &str, objects: &[Vec<u8>], compress: bool) -> Outcome<()> {
     let (bytes, time) = lists[2];
     let mb = bytes as f64 / 1e6;
     println!(
-        "{name:<9} {:<11} {:>7.1} MB of pairs {:>7.1} MB on disk  checkpoint {:>6.2} ms CPU/MB  apply {:>6.2} us/put  list {:>6.2} ms CPU/MB",
+        "{name:<9} {:<11} {:>7.1} MB of pairs {:>7.1} MB on disk  checkpoint {:>6.2} ms CPU/MB  \
+         apply {:>6.2} us/put  list {:>6.2} ms CPU/MB",
         if compress { "compressed" } else { "plain" },
         mb,
         size as f64 / 1e6,
@@ -238,17 +218,16 @@ fn run(name: &str, objects: &[Vec<u8>], compress: bool) -> Outcome<()> {
         applying.as_secs_f64() * 1e6 / objects.len() as f64,
         time.as_secs_f64() * 1e3 / mb,
     );
-    std::fs::remove_dir_all(folder())?;
     Ok(())
 }
 
 fn main() -> Outcome<()> {
     let count = std::env::args().nth(1).map_or(Ok(20_000), |n| n.parse())?;
-    let mut rng = Rng(1);
+    let mut rng = Rng::new(1);
     let sized: Vec<_> = (0..count)
         .map(|_| {
             let bytes = 1024 + rng.below(19 << 10) * rng.below(1024) / 1024;
-            fields(&mut rng, bytes as usize)
+            fields(&mut rng, bytes)
         })
         .collect();
     for (name, encode) in [("json", json as fn(&[(String, String)]) -> Vec<u8>), ("protobuf", protobuf)] {

@@ -4,8 +4,9 @@
 
 mod mvcc_common;
 
-use mvcc_common::{Folder, checkpoint, compact};
+use mvcc_common::{checkpoint, compact, open};
 use trilith_engine::{KeyRange, Store, Txn};
+use trilith_testkit::TempDir;
 
 fn words<const N: usize>(line: &str) -> [&str; N] {
     let words: Vec<&str> = line.split(' ').skip(1).collect();
@@ -62,19 +63,19 @@ fn replay(mut store: Store, mut restart: impl FnMut(Store, usize) -> Store) {
 
 #[test]
 fn hash_kv_is_etcds() {
-    let folder = Folder::new();
-    replay(folder.open(true), |store, _| store);
+    let folder = TempDir::new("mvcc");
+    replay(open(&folder, true), |store, _| store);
 }
 
 #[test]
 fn hash_kv_is_etcds_across_restarts() {
-    let folder = Folder::new();
-    replay(folder.open(true), |mut store, number| {
+    let folder = TempDir::new("mvcc");
+    replay(open(&folder, true), |mut store, number| {
         if number % 40 != 0 {
             return store;
         }
         checkpoint(&mut store);
         drop(store);
-        folder.open(number % 80 == 0)
+        open(&folder, number % 80 == 0)
     });
 }

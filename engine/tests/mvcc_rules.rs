@@ -5,14 +5,15 @@
 
 mod mvcc_common;
 
-use mvcc_common::{ALL, Folder, checkpoint, compact, delete, list, one, put};
+use mvcc_common::{ALL, checkpoint, compact, delete, list, one, open, put};
 use prost::Message;
 use trilith_engine::{BUCKETS, Change, KeyRange, Revision, Store, StoreError, TreeId};
 use trilith_proto::mvccpb::KeyValue;
+use trilith_testkit::TempDir;
 
-fn store() -> (Folder, Store) {
-    let folder = Folder::new();
-    let store = folder.open(true);
+fn store() -> (TempDir, Store) {
+    let folder = TempDir::new("mvcc");
+    let store = open(&folder, true);
     (folder, store)
 }
 
@@ -319,7 +320,7 @@ fn k8_a_compaction_goes_on_after_a_restart() {
     assert!(!store.compact_step(40).unwrap());
     checkpoint(&mut store);
     drop(store);
-    let mut store = folder.open(true);
+    let mut store = open(&folder, true);
     assert_eq!((store.view().revision(), store.view().compact_revision()), (101, 90));
     assert_eq!(refusal(store.view().keys(ALL, 89)), "compacted");
     while !store.compact_step(10).unwrap() {}

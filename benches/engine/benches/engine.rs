@@ -3,13 +3,13 @@
 //!
 //! `TMPDIR=/dev/shm cargo bench --manifest-path benches/engine/Cargo.toml --target-dir target`
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use criterion::{
     BenchmarkGroup, Criterion, Throughput, criterion_group, criterion_main, measurement::WallTime,
 };
-use trilith_engine_bench::{BATCH, Engine, Lmdb, Ours, Outcome, Redb, SYNC_EVERY, VALUE_BYTES, random};
+use trilith_engine_bench::{BATCH, Engine, Lmdb, Ours, Outcome, Redb, SYNC_EVERY, VALUE_BYTES};
+use trilith_testkit::{Rng, TempDir};
 
 const KEYS: usize = 50_000;
 const SCANNED: usize = 10_000;
@@ -17,33 +17,28 @@ const VALUE: [u8; VALUE_BYTES] = [b'v'; VALUE_BYTES];
 
 /// A filled store in a temporary directory, which is removed with it.
 struct Loaded<E> {
-    engine: Option<E>,
-    folder: PathBuf,
-    state: u64,
+    engine: E,
+    /// Declared after the engine, so that it is dropped last.
+    _dir: TempDir,
+    rng: Rng,
     puts: usize,
 }
 
 impl<E: Engine> Loaded<E> {
     /// Creates a store with all keys, and syncs it.
     fn new() -> Outcome<Loaded<E>> {
-        let folder =
-            std::env::temp_dir().join(format!("trilith-criterion-{}-{}", E::NAME, std::process::id()));
-        std::fs::create_dir_all(&folder)?;
+        let folder = TempDir::new(E::NAME);
         let mut engine = E::create(&folder)?;
         let keys: Vec<[u8; 8]> = (0..KEYS as u64).map(u64::to_be_bytes).collect();
         for batch in keys.chunks(BATCH) {
             engine.put(batch, &VALUE)?;
         }
         engine.sync()?;
-        Ok(Loaded { engine: Some(engine), folder, state: 1, puts: 0 })
-    }
-
-    fn engine(&mut self) -> &mut E {
-        self.engine.as_mut().expect("there until the drop")
+        Ok(Loaded { engine, _dir: folder, rng: Rng::new(1), puts: 0 })
     }
 
     fn keys(&mut self) -> Vec<[u8; 8]> {
-        (0..BATCH).map(|_| ((random(&mut self.state) % KEYS) as u64).to_be_bytes()).collect()
+        (0..BATCH).map(|_| (self.rng.below(KEYS) as u64).to_be_bytes()).collect()
     }
 
     /// Times a number of transactions, without the syncs in between.
@@ -52,21 +47,14 @@ impl<E: Engine> Loaded<E> {
         for _ in 0..transactions {
             let keys = self.keys();
             let start = Instant::now();
-            self.engine().put(&keys, &VALUE)?;
+            self.engine.put(&keys, &VALUE)?;
             took += start.elapsed();
             self.puts += BATCH;
             if self.puts.is_multiple_of(SYNC_EVERY) {
-                self.engine().sync()?;
+                self.engine.sync()?;
             }
         }
         Ok(took)
-    }
-}
-
-impl<E> Drop for Loaded<E> {
-    fn drop(&mut self) {
-        self.engine = None;
-        let _ = std::fs::remove_dir_all(&self.folder);
     }
 }
 
@@ -94,9 +82,8 @@ fn get<E: Engine>(group: &mut Group<'_>) {
                 let keys = loaded.keys();
                 let start = Instant::now();
                 let mut bytes = 0;
-                let got = loaded
-                    .engine()
-                    .get(&keys, &mut |pair| bytes += std::hint::black_box(pair.to_vec()).len());
+                let got =
+                    loaded.engine.get(&keys, &mut |pair| bytes += std::hint::black_box(pair.to_vec()).len());
                 let took = took + start.elapsed();
                 got.expect("a store that was just written");
                 assert!(bytes >= BATCH * VALUE_BYTES, "every key is there");
@@ -107,12 +94,11 @@ fn get<E: Engine>(group: &mut Group<'_>) {
 }
 
 fn scan<E: Engine>(group: &mut Group<'_>) {
-    let mut loaded = Loaded::<E>::new().expect("an empty folder");
+    let loaded = Loaded::<E>::new().expect("an empty folder");
     group.bench_function(E::NAME, |bencher| {
         bencher.iter(|| {
             let mut bytes = 0;
-            let scanned =
-                loaded.engine().scan(SCANNED, &mut |pair| bytes += std::hint::black_box(pair).len());
+            let scanned = loaded.engine.scan(SCANNED, &mut |pair| bytes += std::hint::black_box(pair).len());
             scanned.expect("a store that was just written");
             assert!(bytes >= SCANNED * VALUE_BYTES, "every pair is there");
         });

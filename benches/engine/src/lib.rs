@@ -31,12 +31,6 @@ pub const VALUE_BYTES: usize = 256;
 /// Pairs read by a scan.
 pub const SCANNED: usize = 100_000;
 
-/// Returns a pseudo-random number, and advances the state.
-pub fn random(state: &mut u64) -> usize {
-    *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-    (*state >> 33) as usize
-}
-
 /// A storage engine to measure.
 pub trait Engine: Sized {
     /// The name in the results.

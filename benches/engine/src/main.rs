@@ -13,12 +13,10 @@
 //! `/dev/shm` is in memory, so that waiting for a disk is not measured.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use trilith_engine_bench::{
-    BATCH, Engine, Lmdb, Ours, Outcome, Redb, SCANNED, SYNC_EVERY, VALUE_BYTES, random,
-};
+use trilith_engine_bench::{BATCH, Engine, Lmdb, Ours, Outcome, Redb, SCANNED, SYNC_EVERY, VALUE_BYTES};
+use trilith_testkit::{Rng, TempDir};
 
 /// Measured nanoseconds per operation, by order in the report, operation and engine; one figure per round.
 type Figures = BTreeMap<(usize, &'static str, &'static str), Vec<f64>>;
@@ -28,50 +26,45 @@ fn main() -> Outcome<()> {
     let keys = words.next().map_or(Ok(50_000), |word| word.parse())?;
     let rounds = words.next().map_or(Ok(3), |word| word.parse())?;
     let only = words.next();
-    let folder = std::env::temp_dir().join(format!("trilith-engine-bench-{}", std::process::id()));
     let mut figures = Figures::new();
-    let done = all(&folder, keys, rounds, only.as_deref(), &mut figures);
-    std::fs::remove_dir_all(&folder)?;
+    let done = all(keys, rounds, only.as_deref(), &mut figures);
     report(&figures);
     done?;
     Ok(())
 }
 
-fn all(folder: &Path, keys: usize, rounds: usize, only: Option<&str>, figures: &mut Figures) -> Outcome<()> {
+fn all(keys: usize, rounds: usize, only: Option<&str>, figures: &mut Figures) -> Outcome<()> {
     for _ in 0..rounds {
-        round::<Ours>(folder, keys, only, figures)?;
-        round::<Lmdb>(folder, keys, only, figures)?;
-        round::<Redb>(folder, keys, only, figures)?;
+        round::<Ours>(keys, only, figures)?;
+        round::<Lmdb>(keys, only, figures)?;
+        round::<Redb>(keys, only, figures)?;
     }
     Ok(())
 }
 
-fn round<E: Engine>(folder: &Path, keys: usize, only: Option<&str>, figures: &mut Figures) -> Outcome<()> {
+fn round<E: Engine>(keys: usize, only: Option<&str>, figures: &mut Figures) -> Outcome<()> {
     if only.is_some_and(|name| name != E::NAME) {
         return Ok(());
     }
-    let folder: PathBuf = folder.join(E::NAME);
-    std::fs::create_dir_all(&folder)?;
-    let mut work = Work { engine: E::create(&folder)?, keys, state: 1, figures };
+    let folder = TempDir::new(E::NAME);
+    let mut work = Work { engine: E::create(&folder)?, keys, rng: Rng::new(1), figures };
     work.puts(["put, ascending keys", "sync after them, per put"], |i, _| (i as u64).to_be_bytes())?;
     work.puts(["put, random keys", "sync after them, per put "], |_, random| (random as u64).to_be_bytes())?;
     work.gets()?;
     work.scan()?;
-    drop(work);
-    std::fs::remove_dir_all(&folder)?;
     Ok(())
 }
 
 struct Work<'f, E> {
     engine: E,
     keys: usize,
-    state: u64,
+    rng: Rng,
     figures: &'f mut Figures,
 }
 
 impl<E: Engine> Work<'_, E> {
     fn random(&mut self) -> usize {
-        random(&mut self.state) % self.keys
+        self.rng.below(self.keys)
     }
 
     fn note(&mut self, order: usize, what: &'static str, figure: f64) {

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, Open};
+use trilith_testkit::Rng;
 
 use super::tests::{SNAPSHOT, bytes_of, disk_with, facts, rounds, seed, store_on};
 use super::*;
-use crate::tests::rng::Rng;
 use crate::{KeyRange, Options, Store, TreeId, View};
 
 fn import_on(disk: &SimDisk, bump_revision: u64, memory: usize) -> Result<Imported, BoltError> {
@@ -95,18 +95,18 @@ fn history(rng: &mut Rng, store: &mut Store, transactions: usize) {
         let mut txn = store.txn();
         for _ in 0..=rng.below(3) {
             let key = format!("key/{}", rng.below(40));
-            if rng.chance(4) {
+            if rng.one_in(4) {
                 let end = format!("key/{}", rng.below(40));
-                let end = (rng.chance(3) && key < end).then_some(end.as_bytes());
+                let end = (rng.one_in(3) && key < end).then_some(end.as_bytes());
                 txn.delete_range(KeyRange { start: key.as_bytes(), end }).unwrap();
             } else {
-                let longest = if rng.chance(10) { 9000 } else { 60 };
+                let longest = if rng.one_in(10) { 9000 } else { 60 };
                 let value = vec![rng.next() as u8; rng.below(longest)];
                 txn.put(key.as_bytes(), &value, rng.below(4) as i64).unwrap();
             }
         }
         txn.end();
-        if rng.chance(60) {
+        if rng.one_in(60) {
             let (low, high) = (store.view().compact_revision().max(0), store.view().revision());
             let at = low + 1 + rng.below((high - low).max(1) as usize) as i64;
             if store.compact(at).is_ok() {
@@ -124,7 +124,7 @@ fn history(rng: &mut Rng, store: &mut Store, transactions: usize) {
 
 #[test]
 fn an_export_imported_is_the_same_store() {
-    let mut rng = Rng(seed(31));
+    let mut rng = Rng::new(seed(31));
     for _ in 0..rounds(12) {
         let here = SimDisk::new();
         let mut store = store_on(&here);
@@ -182,7 +182,7 @@ fn a_revision_that_is_lifted_compacts_what_was_before() {
 fn an_index_larger_than_the_memory_is_sorted_in_files() {
     let here = SimDisk::new();
     let mut store = store_on(&here);
-    let mut rng = Rng(seed(41));
+    let mut rng = Rng::new(seed(41));
     for _ in 0..300 {
         let mut txn = store.txn();
         for _ in 0..100 {
@@ -238,7 +238,7 @@ fn entries_that_etcd_would_not_write_are_refused_by_name() {
 
 #[test]
 fn damage_and_truncation_leave_no_store() {
-    let mut rng = Rng(seed(43));
+    let mut rng = Rng::new(seed(43));
     for _ in 0..rounds(60) {
         let mut bytes = SNAPSHOT.to_vec();
         match rng.below(3) {

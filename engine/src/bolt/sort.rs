@@ -217,12 +217,12 @@ impl RunReader<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::rng::Rng;
     use trilith_disk::sim::SimDisk;
+    use trilith_testkit::Rng;
 
     #[test]
     fn records_come_back_in_order_with_and_without_files() {
-        let mut rng = Rng(3);
+        let mut rng = Rng::new(3);
         for budget in [1 << 20, 4000, 500] {
             let disk = SimDisk::new();
             disk.create_dir_all("d".as_ref()).unwrap();

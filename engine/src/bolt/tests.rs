@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
+use trilith_testkit::Rng;
 
 use super::format::Meta;
 use super::*;
-use crate::tests::rng::Rng;
 use crate::{BUCKETS, Options, Root, Store, TreeId};
 
 pub(super) const SNAPSHOT: &[u8] = include_bytes!("../../tests/bolt/small.snapshot");
@@ -173,7 +173,7 @@ fn fill(rng: &mut Rng, store: &mut Store, entries: usize) {
         let entries = [0, 1, 3, entries / 20, entries][rng.below(5)];
         for i in 0..entries {
             let mut key = (i as u64 * 3 + rng.next() % 3).to_be_bytes().to_vec();
-            let more = if rng.chance(200) { rng.below(20_000) } else { rng.below(40) };
+            let more = if rng.one_in(200) { rng.below(20_000) } else { rng.below(40) };
             key.resize(8 + more, rng.next() as u8);
             let value = match rng.below(60) {
                 0 => rng.below(100_000),
@@ -182,12 +182,12 @@ fn fill(rng: &mut Rng, store: &mut Store, entries: usize) {
             };
             // Half of the large values can be compressed.
             let byte = rng.next() as u8;
-            let noise = rng.chance(2);
+            let noise = rng.one_in(2);
             let value: Vec<u8> = (0..value).map(|_| if noise { rng.next() as u8 } else { byte }).collect();
             store.insert(tree, &key, &value).unwrap();
         }
     }
-    if rng.chance(2) {
+    if rng.one_in(2) {
         store.insert(TreeId::Meta, CONSISTENT_INDEX, b"an old one").unwrap();
     }
     store.set_applied(rng.next() >> 40, rng.next() % 2);
@@ -196,7 +196,7 @@ fn fill(rng: &mut Rng, store: &mut Store, entries: usize) {
 
 #[test]
 fn an_export_reads_back_at_every_page_size() {
-    let mut rng = Rng(seed(11));
+    let mut rng = Rng::new(seed(11));
     for round in 0..rounds(8) {
         let disk = SimDisk::new();
         let mut store = store_on(&disk);
@@ -257,7 +257,7 @@ fn a_truncated_snapshot_is_refused_wherever_it_is_cut() {
     let exported = {
         let disk = SimDisk::new();
         let mut store = store_on(&disk);
-        fill(&mut Rng(seed(5)), &mut store, 400);
+        fill(&mut Rng::new(seed(5)), &mut store, 400);
         bytes_of(Export::new(store.reader().root()).unwrap())
     };
     for whole in [SNAPSHOT, &exported] {
@@ -287,7 +287,7 @@ fn read_all(bytes: &[u8]) -> Result<(), BoltError> {
 
 #[test]
 fn damage_never_panics_or_loops_and_the_hash_sees_all_of_it() {
-    let mut rng = Rng(seed(23));
+    let mut rng = Rng::new(seed(23));
     let mut seen = 0;
     let disk = SimDisk::new();
     let mut store = store_on(&disk);
@@ -295,12 +295,12 @@ fn damage_never_panics_or_loops_and_the_hash_sees_all_of_it() {
     // Small pages make high trees.
     let ours = bytes_of(Export::with_page_size(store.reader().root(), 512).unwrap());
     for round in 0..rounds(1500) {
-        let (whole, page_size) = if rng.chance(2) { (SNAPSHOT, 4096) } else { (ours.as_slice(), 512) };
+        let (whole, page_size) = if rng.one_in(2) { (SNAPSHOT, 4096) } else { (ours.as_slice(), 512) };
         let mut bytes = whole.to_vec();
         for _ in 0..=rng.below(3) {
             // Mostly changes the structure: the header and the elements of a page.
             let page = rng.below(bytes.len() / page_size);
-            let within = if rng.chance(4) { page_size } else { 120 };
+            let within = if rng.one_in(4) { page_size } else { 120 };
             let at = page * page_size + rng.below(within);
             let word = match rng.below(5) {
                 0 => rng.next().to_le_bytes(),

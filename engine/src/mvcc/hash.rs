@@ -300,11 +300,11 @@ fn append(hash: u32, key: &[u8], cursor: &Cursor<'_>) -> Result<u32, StoreError>
 #[cfg(test)]
 mod tests {
     use trilith_disk::sim::SimDisk;
+    use trilith_testkit::Rng;
 
     use super::*;
     use crate::Store;
     use crate::tests::model_options;
-    use crate::tests::rng::Rng;
 
     /// Compares the three ways to find the compacted entries that count. Returns whether the scan could list them.
     fn assert_alike(store: &Store, revision: i64, compacts: bool) -> bool {
@@ -328,7 +328,7 @@ mod tests {
 
     #[test]
     fn what_counts_is_found_alike_by_a_pass_and_by_look_ups() {
-        let mut rng = Rng(crate::tests::seed(51));
+        let mut rng = Rng::new(crate::tests::seed(51));
         let (mut by_pass, mut too_many) = (0, 0);
         for _ in 0..30 {
             let mut store = Store::open(model_options(&SimDisk::new())).unwrap();
@@ -344,18 +344,18 @@ mod tests {
                 }
                 txn.end();
                 let (compacted, current) = (store.view().compact_revision(), store.view().revision());
-                if rng.chance(25) && compacted < current {
+                if rng.one_in(25) && compacted < current {
                     let span = (current - compacted) as usize;
                     store.compact(compacted + 1 + rng.below(span) as i64).unwrap();
                     // Finishes the compaction or stops part way.
-                    let steps = if rng.chance(2) { usize::MAX } else { rng.below(4) };
+                    let steps = if rng.one_in(2) { usize::MAX } else { rng.below(4) };
                     (0..steps).any(|_| store.compact_step(1 + rng.below(20)).unwrap());
                 }
-                if rng.chance(4) && compacted >= 0 {
+                if rng.one_in(4) && compacted >= 0 {
                     let compacted = store.view().compact_revision();
                     let span = (store.view().revision() - compacted) as usize + 1;
                     let revision = compacted + rng.below(span) as i64;
-                    let is_listed = assert_alike(&store, revision, rng.chance(2));
+                    let is_listed = assert_alike(&store, revision, rng.one_in(2));
                     *if is_listed { &mut by_pass } else { &mut too_many } += 1;
                 }
             }

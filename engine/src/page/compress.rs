@@ -81,13 +81,7 @@ mod tests {
 
     #[test]
     fn what_does_not_pay_is_left_alone() {
-        let mut state = 1u32;
-        let noise: Vec<u8> = std::iter::repeat_with(|| {
-            state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            (state >> 24) as u8
-        })
-        .take(8192)
-        .collect();
+        let noise = trilith_testkit::Rng::new(1).bytes(8192);
         assert_eq!(Compressor::new(true).compress(&noise), None);
         assert_eq!(Compressor::new(true).compress(&[7; BYTES_MIN - 1]), None, "too short");
         assert_eq!(Compressor::new(false).compress(&[7; 8192]), None, "not asked for");

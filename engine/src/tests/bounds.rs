@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 
 use trilith_disk::sim::SimDisk;
+use trilith_testkit::TempDir;
 
-use super::durable::{TempDir, checkpoint};
+use super::durable::{checkpoint, real_options};
 use super::fuzz::{Sound, on_disk};
 use super::model::sim_options;
 use crate::page::{PAGE, PageView};
@@ -128,7 +129,7 @@ fn a_page_with_keys_of_another_is_refused_by_its_first_reader() {
 fn a_mapped_page_with_keys_of_another_is_refused_by_its_first_reader() {
     let dir = TempDir::new("bounds");
     every_leaf(&mut |bytes| {
-        let options = dir.options(true);
+        let options = real_options(&dir, true);
         std::fs::write(&options.path, bytes).unwrap();
         options
     });

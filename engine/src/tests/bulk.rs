@@ -2,10 +2,10 @@
 //! and restarts.
 
 use trilith_disk::sim::SimDisk;
+use trilith_testkit::Rng;
 
 use super::durable::checkpoint;
 use super::model::*;
-use super::rng::Rng;
 use crate::page::VALUE_INLINE_MAX;
 use crate::page::order::Order;
 use crate::tree::edit::bulk::{SortedKeys, touch};
@@ -79,12 +79,12 @@ fn remove_many(rng: &mut Rng, store: &mut Store, model: &mut Model, space: usize
     let successor = (Order::of(tree) == Order::KeyThenRevision).then_some(mark as _);
     let mut at = 0;
     while at < list.len() {
-        let mut work = if rng.chance(2) { rng.below(60) } else { 100_000 };
+        let mut work = if rng.one_in(2) { rng.below(60) } else { 100_000 };
         let stopped = store.remove_sorted(tree, &list, successor, at, &mut work).unwrap();
         assert!(stopped > at, "it gets on");
         assert!(stopped == list.len() || work == 0, "it stops when the work is done");
         at = stopped;
-        if rng.chance(8) {
+        if rng.one_in(8) {
             store.publish();
         }
     }
@@ -93,7 +93,7 @@ fn remove_many(rng: &mut Rng, store: &mut Store, model: &mut Model, space: usize
 
 #[test]
 fn removing_many_equals_removing_one_by_one() {
-    let mut rng = Rng(seed(21));
+    let mut rng = Rng::new(seed(21));
     let mut disk = SimDisk::new();
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let mut model = Model::new();
@@ -109,11 +109,11 @@ fn removing_many_equals_removing_one_by_one() {
             1 => store.publish(),
             _ => {}
         }
-        let before = rng.chance(4).then(|| {
+        let before = rng.one_in(4).then(|| {
             store.publish();
             (store.reader().root(), model.clone())
         });
-        let running = if rng.chance(3) {
+        let running = if rng.one_in(3) {
             store.publish();
             store.begin_checkpoint()
         } else {
@@ -132,7 +132,7 @@ fn removing_many_equals_removing_one_by_one() {
             store.finish_checkpoint(done).unwrap();
             store.check().unwrap_or_else(|error| panic!("round {round}, after the checkpoint: {error}"));
         }
-        if rng.chance(5) {
+        if rng.one_in(5) {
             checkpoint(&mut store);
             drop(store);
             disk = disk.fork();

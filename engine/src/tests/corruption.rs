@@ -5,10 +5,11 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use trilith_disk::sim::SimDisk;
+use trilith_testkit::Rng;
+use trilith_testkit::TempDir;
 
-use super::durable::{TempDir, checkpoint};
+use super::durable::{checkpoint, real_options};
 use super::model::*;
-use super::rng::Rng;
 use crate::{Options, Store, StoreError};
 
 fn names_the_place(error: &StoreError, file: &Path) {
@@ -36,7 +37,7 @@ fn read_all(store: &Store, model: &Model) -> Result<(), StoreError> {
 /// Changes `flips` random bytes of a small store, one at a time, and reads everything after each. `flip` applies a
 /// mask to a byte.
 fn sweep(options: &Options, usual_seed: u64, flips: usize, flip: &dyn Fn(u64, u8)) {
-    let mut rng = Rng(seed(usual_seed));
+    let mut rng = Rng::new(seed(usual_seed));
     let mut store = Store::open(options.clone()).unwrap();
     let (mut model, mut before) = (Model::new(), Model::new());
     for _ in 0..3 {
@@ -78,7 +79,7 @@ fn flipped_bytes_are_noticed() {
 #[test]
 fn flipped_bytes_are_noticed_through_a_map() {
     let dir = TempDir::new("flips");
-    let options = dir.options(true);
+    let options = real_options(&dir, true);
     let flip = |at, mask| {
         let file = std::fs::OpenOptions::new().read(true).write(true).open(&options.path).unwrap();
         let mut byte = [0];
@@ -90,7 +91,7 @@ fn flipped_bytes_are_noticed_through_a_map() {
 
 #[test]
 fn changes_of_a_damaged_store_lose_nothing_else() {
-    let mut rng = Rng(7);
+    let mut rng = Rng::new(7);
     let disk = SimDisk::new();
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let mut model = Model::new();

@@ -2,10 +2,10 @@
 //! one of the checkpoints, never one older than the last acknowledged one, and can be written to.
 
 use trilith_disk::sim::{SimDisk, Survivors};
+use trilith_testkit::Rng;
 
 use super::durable::{begin_any, checkpoint};
 use super::model::*;
-use super::rng::Rng;
 use crate::Store;
 
 /// A checkpoint of the recorded run.
@@ -31,7 +31,7 @@ fn record(disk: &SimDisk, rng: &mut Rng, checkpoints: u64) -> Vec<Point> {
         for _ in 0..rng.below(40) {
             change(rng, &mut store, &mut model, 300, true);
         }
-        if rng.chance(2) {
+        if rng.one_in(2) {
             store.publish();
         }
         let done = job.run().unwrap();
@@ -56,7 +56,7 @@ fn open_cut<'p>(cut: &SimDisk, points: &'p [Point], ops: usize) -> (Store, &'p P
 /// Opens the store after a cut and compares it. Then writes two more checkpoints, and opens it again.
 pub(super) fn verify(cut: &SimDisk, points: &[Point], ops: usize, seed: u64) {
     let (mut store, point) = open_cut(cut, points, ops);
-    let (mut rng, mut model) = (Rng(seed), point.model.clone());
+    let (mut rng, mut model) = (Rng::new(seed), point.model.clone());
     for _ in 0..2 {
         for _ in 0..60 {
             change(&mut rng, &mut store, &mut model, 300, false);
@@ -72,7 +72,7 @@ pub(super) fn verify(cut: &SimDisk, points: &[Point], ops: usize, seed: u64) {
 
 #[test]
 fn every_cut_finds_a_checkpoint() {
-    let mut rng = Rng(seed(5));
+    let mut rng = Rng::new(seed(5));
     let disk = SimDisk::new();
     let points = record(&disk, &mut rng, model_ops(24_000) as u64 / 2000);
     for ops in 0..=disk.op_count() {
@@ -95,7 +95,7 @@ fn every_cut_finds_a_checkpoint() {
 /// The store loses most of its content, so the file is truncated.
 #[test]
 fn every_cut_around_the_cut_of_the_file_finds_a_checkpoint() {
-    let mut rng = Rng(seed(21));
+    let mut rng = Rng::new(seed(21));
     let disk = SimDisk::new();
     let mut store = Store::open(crate::Options { compress: false, ..sim_options(&disk) }).unwrap();
     let mut model = Model::new();
@@ -134,7 +134,7 @@ fn put_large(rng: &mut Rng, store: &mut Store, model: &mut Model, keys: std::ops
 fn remove_many(rng: &mut Rng, store: &mut Store, model: &mut Model) {
     for key in model.keys().cloned().collect::<Vec<_>>() {
         // The first keys stay. Every later checkpoint writes them again.
-        if key.1.0 > 2u64.to_be_bytes().to_vec() || rng.chance(3) {
+        if key.1.0 > 2u64.to_be_bytes().to_vec() || rng.one_in(3) {
             assert!(store.remove(crate::TreeId::Meta, &key.1.0).unwrap());
             model.remove(&key);
         }
@@ -145,7 +145,7 @@ fn remove_many(rng: &mut Rng, store: &mut Store, model: &mut Model) {
 /// written before its pages were synced.
 #[test]
 fn cuts_before_syncs_find_a_checkpoint() {
-    let mut rng = Rng(seed(10));
+    let mut rng = Rng::new(seed(10));
     let disk = SimDisk::new();
     let points = record(&disk, &mut rng, 5);
     let syncs: Vec<usize> = (0..disk.op_count()).filter(|op| disk.is_sync(*op)).collect();
@@ -164,7 +164,7 @@ fn cuts_before_syncs_find_a_checkpoint() {
 fn the_checkpoint_before_is_whole_while_the_next_is_written() {
     for seed in 0..30 {
         println!("seed {seed}");
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let mut disk = SimDisk::new();
         let points = record(&disk, &mut rng, if seed % 2 == 0 { 7 } else { 6 });
         if seed % 2 == 1 {
@@ -195,7 +195,7 @@ fn the_checkpoint_before_is_whole_while_the_next_is_written() {
 fn crashes_in_a_row_find_a_checkpoint() {
     for seed in 0..model_ops(4_000) as u64 / 400 {
         println!("seed {seed}");
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let mut disk = SimDisk::new();
         let mut before = Model::new();
         let mut applied = 0;
@@ -236,7 +236,7 @@ fn a_damaged_checkpoint_leaves_the_one_before() {
     let path = std::path::Path::new("d/db");
     for seed in 0..20 {
         println!("seed {seed}");
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let disk = SimDisk::new();
         let points = record(&disk, &mut rng, 6);
         let newest = Store::open(sim_options(&disk)).unwrap();
@@ -261,7 +261,7 @@ fn a_lost_bitmap_is_rebuilt() {
     let path = std::path::Path::new("d/db");
     for place in [2, 4] {
         let disk = SimDisk::new();
-        let points = record(&disk, &mut Rng(9), 5);
+        let points = record(&disk, &mut Rng::new(9), 5);
         let cut = disk.fork();
         cut.corrupt(path, place * 4096 + 100, 4).unwrap();
         verify(&cut, &points, disk.op_count(), 9);

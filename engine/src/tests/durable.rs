@@ -1,41 +1,19 @@
 //! Checkpoints and reopening against the model, on the simulated disk and on real files.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 
 use trilith_disk::RealDisk;
 use trilith_disk::sim::{SimDisk, Survivors};
+use trilith_testkit::Rng;
+use trilith_testkit::TempDir;
 
 use super::model::*;
-use super::rng::Rng;
 use crate::{CheckpointInfo, CheckpointJob, Options, Root, Store, StoreError, TreeId};
 
-/// A directory that is removed with the test.
-pub(crate) struct TempDir(pub(crate) PathBuf);
-
-impl TempDir {
-    pub(crate) fn new(name: &str) -> TempDir {
-        let path = std::env::temp_dir().join(format!("trilith-engine-{name}-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&path);
-        std::fs::create_dir_all(&path).unwrap();
-        TempDir(path)
-    }
-
-    pub(crate) fn options(&self, map: bool) -> Options {
-        Options {
-            path: self.0.join("db"),
-            disk: Arc::new(RealDisk),
-            map,
-            dirty_bytes_max: 1 << 20,
-            compress: true,
-        }
-    }
-}
-
-impl Drop for TempDir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
+/// Options for a store on the real disk.
+pub(crate) fn real_options(dir: &Path, map: bool) -> Options {
+    Options { path: dir.join("db"), disk: Arc::new(RealDisk), map, dirty_bytes_max: 1 << 20, compress: true }
 }
 
 pub(crate) fn checkpoint(store: &mut Store) -> CheckpointInfo {
@@ -46,7 +24,7 @@ pub(crate) fn checkpoint(store: &mut Store) -> CheckpointInfo {
 
 /// Begins a full or a light checkpoint.
 pub(crate) fn begin_any(rng: &mut Rng, store: &mut Store) -> Option<CheckpointJob> {
-    if rng.chance(3) { store.begin_checkpoint() } else { store.begin_light_checkpoint() }
+    if rng.one_in(3) { store.begin_checkpoint() } else { store.begin_light_checkpoint() }
 }
 
 /// Does one step of shrinking, if there is one. Returns whether there was.
@@ -66,7 +44,7 @@ enum Stage {
 }
 
 fn run_model(options: &Options, usual_seed: u64, ops: usize) {
-    let mut rng = Rng(seed(usual_seed));
+    let mut rng = Rng::new(seed(usual_seed));
     let mut store = Store::open(options.clone()).unwrap();
     let mut model = Model::new();
     // The content of the published root, of the frozen root, and of the newest checkpoint.
@@ -78,12 +56,12 @@ fn run_model(options: &Options, usual_seed: u64, ops: usize) {
         change(&mut rng, &mut store, &mut model, 3000, op / 4000 % 2 == 0);
         store.set_applied(op as u64, 1);
         store.set_counter(3, op as u64 * 2);
-        if rng.chance(20) {
+        if rng.one_in(20) {
             store.publish();
             published = model.clone();
             just_finished = false;
         }
-        if rng.chance(400) {
+        if rng.one_in(400) {
             stage = match stage {
                 Stage::Idle => {
                     if just_finished {
@@ -115,11 +93,11 @@ fn run_model(options: &Options, usual_seed: u64, ops: usize) {
             1..=150 => _ = shrink_a_little(&mut store, 1 + rng.below(8)),
             _ => {}
         }
-        if rng.chance(10) {
+        if rng.one_in(10) {
             let tree = TREES[rng.below(TREES.len())];
             assert_near(store.view(), &model, tree, &random_key(&mut rng, tree, 3000));
         }
-        if rng.chance(1500) {
+        if rng.one_in(1500) {
             assert_equal(store.view(), &model);
             assert_equal(store.reader().root().view(), &published);
             pinned.push((store.reader().root(), published.clone()));
@@ -128,7 +106,7 @@ fn run_model(options: &Options, usual_seed: u64, ops: usize) {
                 assert_equal(root.view(), &model);
             }
         }
-        if rng.chance(4000) {
+        if rng.one_in(4000) {
             pinned.clear();
             (stage, just_finished) = (Stage::Idle, false);
             drop(store);
@@ -154,13 +132,13 @@ fn checkpoints_on_a_simulated_disk_equal_the_model() {
 #[test]
 fn checkpoints_through_a_map_equal_the_model() {
     let dir = TempDir::new("map");
-    run_model(&dir.options(true), 3, model_ops(40_000));
+    run_model(&real_options(&dir, true), 3, model_ops(40_000));
 }
 
 #[test]
 fn checkpoints_through_reads_equal_the_model() {
     let dir = TempDir::new("pread");
-    run_model(&dir.options(false), 4, model_ops(20_000));
+    run_model(&real_options(&dir, false), 4, model_ops(20_000));
 }
 
 #[test]
@@ -185,7 +163,7 @@ fn pages_are_used_again_and_the_file_stays_small() {
 #[test]
 fn a_pinned_root_stays_readable_across_many_checkpoints() {
     let dir = TempDir::new("pinned");
-    let mut store = Store::open(dir.options(true)).unwrap();
+    let mut store = Store::open(real_options(&dir, true)).unwrap();
     let put = |store: &mut Store, round: u64| {
         for n in 0..500u64 {
             let value = vec![round as u8; if n == 77 { 30_000 } else { 90 }];
@@ -255,7 +233,7 @@ fn a_reader_that_stalls_keeps_what_it_reads_and_no_more() {
 #[test]
 fn the_file_is_cut_and_grows_again_but_never_under_a_reader() {
     let dir = TempDir::new("cut");
-    let mut store = Store::open(Options { compress: false, ..dir.options(true) }).unwrap();
+    let mut store = Store::open(Options { compress: false, ..real_options(&dir, true) }).unwrap();
     let fill = |store: &mut Store, byte: u8| {
         for n in 0..300u64 {
             store
@@ -293,20 +271,20 @@ fn the_file_is_cut_and_grows_again_but_never_under_a_reader() {
             store.insert(TreeId::Meta, &[0; 8], &[byte; 60_000]).unwrap();
             checkpoint(&mut store);
         }
-        let length = std::fs::metadata(dir.0.join("db")).unwrap().len();
+        let length = std::fs::metadata(dir.join("db")).unwrap().len();
         assert_eq!(length, store.file_bytes());
         assert!(length < 1 << 20 && full > 2 << 20, "{length} of {full} bytes are left");
         assert_eq!(store.view().get(TreeId::Meta, &[0; 8]).unwrap().unwrap().len(), 60_000);
         store.check().unwrap();
     }
     drop(store);
-    Store::open(dir.options(true)).unwrap().check().unwrap();
+    Store::open(real_options(&dir, true)).unwrap().check().unwrap();
 }
 
 #[test]
 fn readers_on_other_threads_see_whole_batches() {
     let dir = TempDir::new("threads");
-    let mut store = Store::open(dir.options(true)).unwrap();
+    let mut store = Store::open(real_options(&dir, true)).unwrap();
     let reader = store.reader();
     let stop = std::sync::atomic::AtomicBool::new(false);
     let order = std::sync::atomic::Ordering::Relaxed;
@@ -345,11 +323,11 @@ fn readers_on_other_threads_see_whole_batches() {
 #[test]
 fn an_open_file_is_locked() {
     let dir = TempDir::new("lock");
-    let store = Store::open(dir.options(true)).unwrap();
-    let error = Store::open(dir.options(true)).unwrap_err();
+    let store = Store::open(real_options(&dir, true)).unwrap();
+    let error = Store::open(real_options(&dir, true)).unwrap_err();
     assert!(matches!(error, StoreError::Locked { .. }), "{error}");
     drop(store);
-    Store::open(dir.options(true)).unwrap();
+    Store::open(real_options(&dir, true)).unwrap();
 }
 
 #[test]

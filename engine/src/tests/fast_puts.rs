@@ -4,10 +4,10 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use trilith_disk::sim::SimDisk;
+use trilith_testkit::Rng;
 
 use super::durable::checkpoint;
 use super::model::*;
-use super::rng::Rng;
 use crate::page::order::Order;
 use crate::page::*;
 use crate::{Root, Store, StoreError, TreeId};
@@ -26,15 +26,15 @@ fn between(
     old: &mut Vec<(Root, Model)>,
 ) -> Store {
     let mut store = store;
-    if rng.chance(20) {
+    if rng.one_in(20) {
         store.publish();
     }
-    if rng.chance(700) {
+    if rng.one_in(700) {
         store.check().unwrap();
         checkpoint(&mut store);
         old.push((store.reader().root(), model.clone()));
     }
-    if rng.chance(2500) {
+    if rng.one_in(2500) {
         old.drain(..).for_each(|(root, model)| assert_equal(root.view(), &model));
         checkpoint(&mut store);
         drop(store);
@@ -45,7 +45,7 @@ fn between(
 
 fn ascending(n: u64, rng: &mut Rng) -> Vec<u8> {
     let mut key = n.to_be_bytes().to_vec();
-    if rng.chance(60) {
+    if rng.one_in(60) {
         key.resize(900 + rng.below(200), b'l');
     }
     key
@@ -53,12 +53,12 @@ fn ascending(n: u64, rng: &mut Rng) -> Vec<u8> {
 
 #[test]
 fn appended_entries_equal_an_ordered_map() {
-    let (mut rng, disk) = (Rng(seed(41)), SimDisk::new());
+    let (mut rng, disk) = (Rng::new(seed(41)), SimDisk::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let (mut model, mut old) = (Model::new(), Vec::new());
     let (mut next, mut count, mut short) = (0, 0, 0);
     for _ in 0..model_ops(12_000) {
-        let is_last = !rng.chance(12);
+        let is_last = !rng.one_in(12);
         let n = if is_last { next + 1 + rng.next() % 3 } else { rng.next() % (next + 1) };
         let (key, value) = (ascending(n, &mut rng), random_value(&mut rng));
         let before = taken(&store)[0];
@@ -87,7 +87,7 @@ fn following(key: &[u8], value: &[u8]) -> Vec<u8> {
 
 #[test]
 fn entries_inserted_behind_others_equal_an_ordered_map() {
-    let (mut rng, disk) = (Rng(seed(42)), SimDisk::new());
+    let (mut rng, disk) = (Rng::new(seed(42)), SimDisk::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let (mut model, mut old, mut room) = (Model::new(), Vec::new(), Vec::new());
     let (mut short, mut refused) = (0, 0);
@@ -96,7 +96,7 @@ fn entries_inserted_behind_others_equal_an_ordered_map() {
         let at = model_key(TreeId::Index, &key);
         let before = model.range(..at.clone()).next_back();
         let before = before.map(|((_, key), value)| ([&key.0[..], &key.1[..]].concat(), value.clone()));
-        let (count, fails) = (taken(&store)[1], rng.chance(30));
+        let (count, fails) = (taken(&store)[1], rng.one_in(30));
         let mut asked = false;
         let done = store.insert_behind(TreeId::Index, &key, &mut room, |of, value, room| {
             asked = true;
@@ -130,7 +130,7 @@ fn entries_inserted_behind_others_equal_an_ordered_map() {
             }
         }
         assert_near(store.view(), &model, TreeId::Index, &key);
-        if rng.chance(4) {
+        if rng.one_in(4) {
             let key = random_key(&mut rng, TreeId::Index, 4000);
             let was_there = model.remove(&model_key(TreeId::Index, &key)).is_some();
             assert_eq!(store.remove(TreeId::Index, &key).unwrap(), was_there);
@@ -147,7 +147,7 @@ fn entries_inserted_behind_others_equal_an_ordered_map() {
 /// history.
 #[test]
 fn puts_of_transactions_take_the_short_ways() {
-    let mut rng = Rng(seed(43));
+    let mut rng = Rng::new(seed(43));
     let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
     let put = |store: &mut Store, n: usize| {
         let mut txn = store.txn();
@@ -158,7 +158,7 @@ fn puts_of_transactions_take_the_short_ways() {
     let before = taken(&store);
     for _ in 0..5000 {
         put(&mut store, rng.below(3000));
-        if rng.chance(50) {
+        if rng.one_in(50) {
             store.publish();
         }
     }
@@ -174,7 +174,7 @@ fn puts_of_transactions_take_the_short_ways() {
 /// that of comparing each key.
 #[test]
 fn heads_narrow_to_what_comparing_every_key_finds() {
-    let mut rng = Rng(seed(44));
+    let mut rng = Rng::new(seed(44));
     let (mut narrowed, mut probes) = (0, 0);
     for count in (1..40).chain([63, 64, 65, 80]) {
         for (level, order) in [(0, Order::Bytes), (0, Order::KeyThenRevision), (1, Order::Bytes)] {

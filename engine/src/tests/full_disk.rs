@@ -2,11 +2,11 @@
 //! Once there is room, checkpoints succeed again without reopening the store.
 
 use trilith_disk::sim::{SimDisk, Survivors};
+use trilith_testkit::Rng;
 
 use super::crash::{Point, verify};
 use super::durable::checkpoint;
 use super::model::*;
-use super::rng::Rng;
 use crate::{CheckpointDone, CheckpointJob, Options, Root, Store, StoreError, TreeId};
 
 /// Gives the disk a random amount of free space: often none, sometimes enough.
@@ -28,7 +28,7 @@ enum Stage {
 
 #[test]
 fn checkpoints_on_a_disk_that_is_full_at_times_equal_the_model() {
-    let mut rng = Rng(seed(20));
+    let mut rng = Rng::new(seed(20));
     let disk = SimDisk::new();
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let mut model = Model::new();
@@ -37,11 +37,11 @@ fn checkpoints_on_a_disk_that_is_full_at_times_equal_the_model() {
     let (mut abandoned, mut written) = (0, 0);
     for op in 0..model_ops(30_000) {
         change(&mut rng, &mut store, &mut model, 1500, op / 4000 % 2 == 0);
-        if rng.chance(20) {
+        if rng.one_in(20) {
             store.publish();
             published = model.clone();
         }
-        if rng.chance(100) {
+        if rng.one_in(100) {
             stage = match stage {
                 Stage::Idle => match store.begin_checkpoint() {
                     // A checkpoint was finished during this batch.
@@ -75,7 +75,7 @@ fn checkpoints_on_a_disk_that_is_full_at_times_equal_the_model() {
                 }
             };
         }
-        if rng.chance(1000) {
+        if rng.one_in(1000) {
             assert_equal(store.view(), &model);
             assert_equal(store.reader().root().view(), &published);
             pinned.push((store.reader().root(), published.clone()));
@@ -84,7 +84,7 @@ fn checkpoints_on_a_disk_that_is_full_at_times_equal_the_model() {
                 assert_equal(root.view(), &model);
             }
         }
-        if rng.chance(5000) {
+        if rng.one_in(5000) {
             pinned.clear();
             stage = Stage::Idle;
             drop(store);
@@ -133,7 +133,7 @@ fn record(disk: &SimDisk, rng: &mut Rng) -> Vec<Point> {
 #[test]
 fn every_cut_of_a_run_with_a_full_disk_finds_a_checkpoint() {
     let disk = SimDisk::new();
-    let points = record(&disk, &mut Rng(seed(21)));
+    let points = record(&disk, &mut Rng::new(seed(21)));
     for ops in 0..=disk.op_count() {
         for survivors in [Survivors::None, Survivors::All, Survivors::Random(ops as u64)] {
             verify(&disk.crash(ops, survivors), &points, ops, ops as u64);
@@ -143,7 +143,7 @@ fn every_cut_of_a_run_with_a_full_disk_finds_a_checkpoint() {
 
 #[test]
 fn a_store_that_found_no_room_works_again_when_there_is_some() {
-    let mut rng = Rng(seed(22));
+    let mut rng = Rng::new(seed(22));
     let disk = SimDisk::new();
     let mut store = Store::open(plain(&disk)).unwrap();
     let mut model = Model::new();

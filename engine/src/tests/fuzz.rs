@@ -17,7 +17,6 @@ use trilith_testkit::Rng;
 use super::durable::checkpoint;
 use super::index_delta::light_checkpoint;
 use super::model::{Model, change, sim_options};
-use super::rng;
 use crate::bolt::{BoltError, Export};
 use crate::file::meta::Meta;
 use crate::page::extent::LONG_BYTES;
@@ -73,7 +72,7 @@ impl Sound {
     pub(super) fn new(seed: u64) -> Sound {
         let disk = SimDisk::new();
         let mut store = Store::open(sim_options(&disk)).unwrap();
-        let mut rng = rng::Rng(seed);
+        let mut rng = Rng::new(seed);
         let mut model = Model::new();
         for round in 0..3 {
             match seed % 2 {
@@ -225,7 +224,7 @@ impl Sound {
 }
 
 /// Writes transactions with large keys and values, leases, deletes and compactions.
-fn history(rng: &mut rng::Rng, store: &mut Store, round: usize) {
+fn history(rng: &mut Rng, store: &mut Store, round: usize) {
     for n in 0..80 {
         let mut txn = store.txn();
         for _ in 0..=rng.below(3) {
@@ -235,9 +234,9 @@ fn history(rng: &mut rng::Rng, store: &mut Store, round: usize) {
                 1 => key.resize(1200, b'y'),
                 _ => {}
             }
-            let value = vec![rng.next() as u8; if rng.chance(8) { rng.below(6000) } else { rng.below(60) }];
+            let value = vec![rng.next() as u8; if rng.one_in(8) { rng.below(6000) } else { rng.below(60) }];
             txn.put(&key, &value, rng.below(3) as i64).unwrap();
-            if rng.chance(6) {
+            if rng.one_in(6) {
                 txn.delete_range(KeyRange { start: b"key/3", end: Some(b"key/35") }).unwrap();
             }
         }

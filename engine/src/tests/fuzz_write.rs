@@ -9,7 +9,6 @@ use trilith_testkit::Rng;
 use super::fuzz::{MEMORY_BYTES, SECONDS, Sound, allow, may_be, on_disk};
 use super::model::sim_options;
 use super::model::{TREES, random_key, random_value};
-use super::rng;
 use crate::{KeyRange, Revision, Store, StoreError, TreeId, View};
 
 /// The most steps in a round.
@@ -29,7 +28,7 @@ fn user_key(rng: &mut Rng) -> Vec<u8> {
     key
 }
 
-fn insert(store: &mut Store, old: &mut rng::Rng) -> Result<(), StoreError> {
+fn insert(store: &mut Store, old: &mut Rng) -> Result<(), StoreError> {
     let tree = TREES[old.below(TREES.len())];
     let (key, value) = (random_key(old, tree, 260), random_value(old));
     store.insert(tree, &key, &value)?;
@@ -38,7 +37,7 @@ fn insert(store: &mut Store, old: &mut rng::Rng) -> Result<(), StoreError> {
     Ok(())
 }
 
-fn remove(store: &mut Store, old: &mut rng::Rng) -> Result<(), StoreError> {
+fn remove(store: &mut Store, old: &mut Rng) -> Result<(), StoreError> {
     let tree = TREES[old.below(TREES.len())];
     let key = random_key(old, tree, 260);
     store.remove(tree, &key)?;
@@ -53,7 +52,7 @@ fn is_hidden(view: View<'_>, key: &[u8], put: Revision) -> Result<bool, StoreErr
     Ok(behind.key().is_some_and(|entry| entry.len() == key.len() + 12 && entry.starts_with(key)))
 }
 
-fn transaction(store: &mut Store, rng: &mut Rng, old: &mut rng::Rng) -> Result<(), StoreError> {
+fn transaction(store: &mut Store, rng: &mut Rng, old: &mut Rng) -> Result<(), StoreError> {
     let mut txn = store.txn();
     let mut made = 0;
     for _ in 0..=rng.below(3) {
@@ -131,7 +130,7 @@ fn shrink(store: &mut Store, rng: &mut Rng) -> Result<(), StoreError> {
     panic!("shrinking has an end");
 }
 
-fn step(store: &mut Store, rng: &mut Rng, old: &mut rng::Rng) -> Result<(), StoreError> {
+fn step(store: &mut Store, rng: &mut Rng, old: &mut Rng) -> Result<(), StoreError> {
     match rng.below(30) {
         0 => checkpoint(store),
         1 => shrink(store, rng),
@@ -166,7 +165,7 @@ fn whatever_stands_in_a_store_writing_to_it_ends() {
         whole.put_right(&mut bytes);
         let disk = on_disk(&bytes);
         let Some(mut store) = allow(Store::open(sim_options(&disk))) else { return };
-        let mut old = rng::Rng(rng.next());
+        let mut old = Rng::new(rng.next());
         opened += 1;
         // In half of the rounds no read has checked the pages before they are written to.
         let is_sound = rng.one_in(2) && store.check().is_ok();

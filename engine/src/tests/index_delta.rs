@@ -1,10 +1,10 @@
 //! Light checkpoints: they leave the index in the file as it is, and write an index delta instead.
 
 use trilith_disk::sim::SimDisk;
+use trilith_testkit::Rng;
 
 use super::durable::{begin_any, checkpoint};
 use super::model::*;
-use super::rng::Rng;
 use crate::page::PAGE;
 use crate::page::extent::Extent;
 use crate::{Store, StoreError, TreeId};
@@ -153,19 +153,19 @@ fn what_an_abandoned_checkpoint_was_to_add_is_added_by_the_next() {
 #[test]
 fn runs_of_changes_equal_the_model() {
     let seed = seed(31);
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let mut disk = SimDisk::new();
     let (mut store, mut model) = filled(&disk);
     let mut light = 0;
     for round in 2..80 {
         for _ in 0..rng.below(400) {
             let mut key = key(rng.next() % 30_000, round);
-            if rng.chance(50) {
+            if rng.one_in(50) {
                 key.splice(3..3, vec![b'x'; rng.below(3000)]);
             }
             put(&mut store, &mut model, &key, &vec![7; rng.below(9)]);
         }
-        if rng.chance(8) {
+        if rng.one_in(8) {
             let (key, revision) = &model.keys().nth(rng.below(model.len())).unwrap().1;
             let any = [&key[..], revision].concat();
             remove(&mut store, &mut model, &any);
@@ -178,7 +178,7 @@ fn runs_of_changes_equal_the_model() {
         light += usize::from(done.light);
         store.finish_checkpoint(done).unwrap();
         store.check().unwrap();
-        if rng.chance(3) {
+        if rng.one_in(3) {
             disk = disk.fork();
             (store, model) = (reopened(&disk, &frozen), frozen);
         }
@@ -192,7 +192,7 @@ fn runs_of_changes_equal_the_model() {
 fn damaged_changes_leave_the_checkpoint_before() {
     let disk = SimDisk::new();
     let (mut store, mut model) = filled(&disk);
-    let mut rng = Rng(7);
+    let mut rng = Rng::new(7);
     let mut places = Vec::new();
     let mut counts = Vec::new();
     for applied in 1..=2 {

@@ -3,15 +3,11 @@
 use std::collections::BTreeMap;
 
 use trilith_disk::sim::SimDisk;
+use trilith_testkit::Rng;
 
 use super::durable::checkpoint;
 use super::model::{Model, assert_equal, model_key, seed, sim_options};
-use super::rng::Rng;
 use crate::{Options, Store, TreeId};
-
-fn noise(rng: &mut Rng, len: usize) -> Vec<u8> {
-    (0..len).map(|_| rng.next() as u8).collect()
-}
 
 fn put(store: &mut Store, model: &mut Model, key: u64, value: Vec<u8>) {
     store.insert(TreeId::Meta, &key.to_be_bytes(), &value).unwrap();
@@ -41,10 +37,10 @@ fn settled(disk: &SimDisk, mut store: Store, model: &Model) -> Store {
 
 #[test]
 fn values_of_a_kilobyte_share_pages() {
-    let (disk, mut rng, mut model) = (SimDisk::new(), Rng(1), Model::new());
+    let (disk, mut rng, mut model) = (SimDisk::new(), Rng::new(1), Model::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
     for key in 0..2000 {
-        put(&mut store, &mut model, key, noise(&mut rng, 1024));
+        put(&mut store, &mut model, key, rng.bytes(1024));
     }
     let store = settled(&disk, store, &model);
     // Overhead per value: 47 bytes of cell and slot, and the unused end of the last page in each 64 KiB.
@@ -54,10 +50,10 @@ fn values_of_a_kilobyte_share_pages() {
 
 #[test]
 fn slow_appends_leave_no_extent_each() {
-    let (disk, mut rng, mut model) = (SimDisk::new(), Rng(2), Model::new());
+    let (disk, mut rng, mut model) = (SimDisk::new(), Rng::new(2), Model::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
     for key in 0..300 {
-        put(&mut store, &mut model, key, noise(&mut rng, 1100));
+        put(&mut store, &mut model, key, rng.bytes(1100));
         checkpoint(&mut store);
         store.check().unwrap();
     }
@@ -68,16 +64,16 @@ fn slow_appends_leave_no_extent_each() {
 
 #[test]
 fn dead_space_is_bounded() {
-    let (disk, mut rng, mut model) = (SimDisk::new(), Rng(seed(3)), Model::new());
+    let (disk, mut rng, mut model) = (SimDisk::new(), Rng::new(seed(3)), Model::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
     for round in 0..12 {
         for _ in 0..400 {
             let key = rng.below(1500) as u64;
-            if round % 3 == 2 || rng.chance(3) {
+            if round % 3 == 2 || rng.one_in(3) {
                 remove(&mut store, &mut model, key);
             } else {
                 let len = 513 + rng.below(3000);
-                put(&mut store, &mut model, key, noise(&mut rng, len));
+                put(&mut store, &mut model, key, rng.bytes(len));
             }
         }
         checkpoint(&mut store);
@@ -97,10 +93,10 @@ fn dead_space_is_bounded() {
 fn a_leaf_changed_under_a_checkpoint_shares_no_extent() {
     for seed in 0..60 {
         println!("seed {seed}");
-        let (disk, mut rng, mut model) = (SimDisk::new(), Rng(seed), Model::new());
+        let (disk, mut rng, mut model) = (SimDisk::new(), Rng::new(seed), Model::new());
         let mut store = Store::open(sim_options(&disk)).unwrap();
         for key in 0..40 + rng.below(60) as u64 {
-            put(&mut store, &mut model, key * 100, noise(&mut rng, 600));
+            put(&mut store, &mut model, key * 100, rng.bytes(600));
         }
         for _ in 0..4 {
             store.publish();
@@ -108,11 +104,11 @@ fn a_leaf_changed_under_a_checkpoint_shares_no_extent() {
             for _ in 0..rng.below(80) {
                 let key = rng.below(10_000) as u64;
                 match rng.below(3) {
-                    0 => put(&mut store, &mut model, key / 100 * 100, noise(&mut rng, 700)),
+                    0 => put(&mut store, &mut model, key / 100 * 100, rng.bytes(700)),
                     1 => remove(&mut store, &mut model, key / 100 * 100),
-                    _ => put(&mut store, &mut model, key, noise(&mut rng, 150)),
+                    _ => put(&mut store, &mut model, key, rng.bytes(150)),
                 }
-                if rng.chance(20) {
+                if rng.one_in(20) {
                     store.publish();
                 }
             }

@@ -1,17 +1,17 @@
 //! The memory used by the store: it counts all nodes and values, and is released.
 
 use trilith_disk::sim::SimDisk;
+use trilith_testkit::Rng;
 
 use super::durable::checkpoint;
 use super::model::*;
-use super::rng::Rng;
 use crate::{Options, Store, TreeId};
 
 const KIB: usize = 1 << 10;
 
 #[test]
 fn memory_is_given_back_when_nobody_holds_it() {
-    let mut rng = Rng(seed(30));
+    let mut rng = Rng::new(seed(30));
     let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
     let mut model = Model::new();
     for round in 0..40 {
@@ -61,7 +61,7 @@ fn memory_that_an_old_root_holds_is_counted() {
 /// checkpoints are begun when they are due, and the writer waits for them when the store says so.
 #[test]
 fn a_store_ten_times_the_budget_is_served_within_it() {
-    let mut rng = Rng(seed(31));
+    let mut rng = Rng::new(seed(31));
     let budget = 4096 * KIB;
     let disk = SimDisk::new();
     let options = Options { dirty_bytes_max: budget / 4, ..sim_options(&disk) };

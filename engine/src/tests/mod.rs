@@ -17,7 +17,6 @@ mod model;
 mod newest;
 mod node_pool;
 mod page;
-pub(crate) mod rng;
 mod scrub;
 mod shrink;
 mod space;

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use trilith_disk::sim::SimDisk;
+use trilith_testkit::Rng;
 
-use super::rng::Rng;
 use crate::page::order::Order;
 use crate::{Options, Root, Store, TreeId, View};
 
@@ -69,7 +69,7 @@ pub(crate) fn random_value(rng: &mut Rng) -> Vec<u8> {
         _ => rng.below(60),
     };
     // Half of them can be compressed.
-    if rng.chance(2) {
+    if rng.one_in(2) {
         return (0..len).map(|_| rng.next() as u8).collect();
     }
     let byte = rng.next() as u8;
@@ -127,7 +127,7 @@ pub(crate) fn assert_near(view: View<'_>, model: &Model, tree: TreeId, key: &[u8
 pub(crate) fn change(rng: &mut Rng, store: &mut Store, model: &mut Model, space: usize, grow: bool) {
     let tree = TREES[rng.below(TREES.len())];
     let key = random_key(rng, tree, space);
-    if rng.chance(if grow { 6 } else { 2 }) {
+    if rng.one_in(if grow { 6 } else { 2 }) {
         let there = model.remove(&model_key(tree, &key)).is_some();
         assert_eq!(store.remove(tree, &key).unwrap(), there);
     } else {
@@ -160,20 +160,20 @@ pub(crate) fn seed(usual: u64) -> u64 {
 
 #[test]
 fn trees_in_memory_equal_ordered_maps() {
-    let mut rng = Rng(seed(1));
+    let mut rng = Rng::new(seed(1));
     let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
     let mut model = Model::new();
     let mut old: Vec<(Root, Model)> = Vec::new();
     for op in 0..model_ops(60_000) {
         change(&mut rng, &mut store, &mut model, 3000, op / 8000 % 2 == 0);
-        if rng.chance(50) {
+        if rng.one_in(50) {
             store.publish();
         }
-        if rng.chance(10) {
+        if rng.one_in(10) {
             let tree = TREES[rng.below(TREES.len())];
             assert_near(store.view(), &model, tree, &random_key(&mut rng, tree, 3000));
         }
-        if rng.chance(2000) {
+        if rng.one_in(2000) {
             store.check().unwrap();
             store.publish();
             assert_equal(store.view(), &model);

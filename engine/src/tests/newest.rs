@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use trilith_disk::sim::SimDisk;
+use trilith_testkit::Rng;
 
 use super::durable::checkpoint;
 use super::model::*;
-use super::rng::Rng;
 use crate::root::State;
 use crate::{KeyRange, Root, Store};
 
@@ -37,7 +37,7 @@ fn change(rng: &mut Rng, store: &mut Store, keys: u64) {
     let mut txn = store.txn();
     for _ in 0..=rng.next() % 3 {
         let key = key(rng, keys);
-        if rng.chance(6) {
+        if rng.one_in(6) {
             txn.delete_range(KeyRange { start: &key, end: None }).unwrap();
         } else {
             txn.put(&key, &random_value(rng), 0).unwrap();
@@ -48,7 +48,7 @@ fn change(rng: &mut Rng, store: &mut Store, keys: u64) {
 
 #[test]
 fn roots_say_the_same_with_the_table_and_without() {
-    let (mut rng, disk) = (Rng(seed(51)), SimDisk::new());
+    let (mut rng, disk) = (Rng::new(seed(51)), SimDisk::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let (mut roots, mut led, mut live): (Vec<Root>, _, _) = (Vec::new(), 0, 0);
     for i in 0..model_ops(20_000) {
@@ -58,20 +58,20 @@ fn roots_say_the_same_with_the_table_and_without() {
         // The writer's own view does not use the cache, which is older.
         let own = Root(Arc::new(store.state().clone()));
         assert!(!read(&own, &key(&mut rng, keys), 0).1);
-        if rng.chance(8) {
+        if rng.one_in(8) {
             store.publish();
         }
-        if rng.chance(1000) {
+        if rng.one_in(1000) {
             checkpoint(&mut store);
         }
-        if rng.chance(300) {
+        if rng.one_in(300) {
             roots.push(store.reader().root());
         }
         let root = store.reader().root();
         for root in [Some(&root), roots.last(), roots.first()].into_iter().flatten() {
             let key = key(&mut rng, keys);
             let revision =
-                if rng.chance(4) { 1 + (rng.next() % root.view().revision() as u64) as i64 } else { 0 };
+                if rng.one_in(4) { 1 + (rng.next() % root.view().revision() as u64) as i64 } else { 0 };
             let (found, by_table) = read(root, &key, revision);
             assert_eq!(
                 found,
@@ -90,7 +90,7 @@ fn roots_say_the_same_with_the_table_and_without() {
 
 #[test]
 fn readers_beside_the_writer_read_their_roots() {
-    let (mut rng, disk) = (Rng(seed(52)), SimDisk::new());
+    let (mut rng, disk) = (Rng::new(seed(52)), SimDisk::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let (reader, keys) = (store.reader(), 300);
     let done = std::sync::atomic::AtomicBool::new(false);
@@ -98,7 +98,7 @@ fn readers_beside_the_writer_read_their_roots() {
         for n in 0..2 {
             let (reader, done) = (reader.clone(), &done);
             scope.spawn(move || {
-                let (mut rng, mut led) = (Rng(n), 0);
+                let (mut rng, mut led) = (Rng::new(n), 0);
                 while !done.load(std::sync::atomic::Ordering::Relaxed) || led == 0 {
                     let root = reader.root();
                     let plain = by_index(&root);
@@ -113,7 +113,7 @@ fn readers_beside_the_writer_read_their_roots() {
         }
         for _ in 0..model_ops(20_000) {
             change(&mut rng, &mut store, keys);
-            if rng.chance(3) {
+            if rng.one_in(3) {
                 store.publish();
             }
         }

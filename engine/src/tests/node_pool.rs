@@ -1,10 +1,10 @@
 //! Reused buffers of nodes: their number is bounded, and no old content reaches the file.
 
 use trilith_disk::sim::SimDisk;
+use trilith_testkit::Rng;
 
 use super::durable::checkpoint;
 use super::model::*;
-use super::rng::Rng;
 use crate::page::{CELLS, PAGE, get_u16, slot_at};
 use crate::tree::node::{NODE_BYTES, SPARE_MAX};
 
@@ -27,7 +27,7 @@ fn gaps(store: &Store, tree: TreeId) -> Vec<Vec<u8>> {
 
 #[test]
 fn bytes_are_used_again_within_a_bound_and_leave_nothing_in_the_file() {
-    let mut rng = Rng(seed(32));
+    let mut rng = Rng::new(seed(32));
     let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
     for round in 0..4 {
         for _ in 0..60 {

@@ -1,6 +1,7 @@
 //! Edits of a page against a vector, and searches within a page.
 
-use super::rng::Rng;
+use trilith_testkit::Rng;
+
 use crate::page::order::Order;
 use crate::page::*;
 
@@ -40,7 +41,7 @@ fn check_narrow(page: PageView<'_>, order: Order, model: &[(Vec<u8>, Vec<u8>)], 
 fn edits_equal_a_vector() {
     for seed in 0..12 {
         println!("seed {seed}");
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let order = if seed % 2 == 0 { Order::Bytes } else { Order::KeyThenRevision };
         let mut bytes = [0; PAGE];
         let mut page = PageMut(&mut bytes);
@@ -51,7 +52,7 @@ fn edits_equal_a_vector() {
             let found = model.binary_search_by(|(k, _)| order.compare(k, &key));
             let value = vec![step as u8; rng.below(90)];
             match found {
-                Ok(i) if rng.chance(3) || step / 500 % 2 == 1 => {
+                Ok(i) if rng.one_in(3) || step / 500 % 2 == 1 => {
                     page.remove(i);
                     model.remove(i);
                 }
@@ -82,7 +83,7 @@ fn edits_equal_a_vector() {
 /// A page with random damage that passes validation can be read without a panic.
 #[test]
 fn random_bytes_are_refused_or_readable() {
-    let (mut rng, mut passed) = (Rng(3), 0);
+    let (mut rng, mut passed) = (Rng::new(3), 0);
     let mut whole = [0; PAGE];
     let mut page = PageMut(&mut whole);
     page.init(1, 0, Order::Bytes);
@@ -92,7 +93,7 @@ fn random_bytes_are_refused_or_readable() {
     for _ in 0..20_000 {
         let mut bytes = whole;
         for _ in 0..rng.below(4) + 1 {
-            let within = if rng.chance(2) { 300 } else { PAGE };
+            let within = if rng.one_in(2) { 300 } else { PAGE };
             bytes[rng.below(within)] = rng.next() as u8;
         }
         let page = PageView(&bytes);

@@ -4,10 +4,11 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use trilith_disk::sim::SimDisk;
+use trilith_testkit::Rng;
+use trilith_testkit::TempDir;
 
-use super::durable::{TempDir, checkpoint};
+use super::durable::{checkpoint, real_options};
 use super::model::*;
-use super::rng::Rng;
 use crate::page::{PAGE, Place};
 use crate::tree::search::Tree;
 use crate::{Damage, Root, Scrub, Store, StoreError, TreeId};
@@ -53,7 +54,7 @@ fn targets(root: &Root) -> Vec<Target> {
 
 #[test]
 fn flipped_bits_are_found_and_named() {
-    let mut rng = Rng(seed(40));
+    let mut rng = Rng::new(seed(40));
     let disk = SimDisk::new();
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let mut model = Model::new();
@@ -91,7 +92,7 @@ fn flipped_bits_are_found_and_named() {
 /// Pages are freed, overwritten and truncated while the scrub reads from older roots.
 #[test]
 fn a_healthy_store_under_traffic_gives_no_alarm() {
-    let mut rng = Rng(seed(41));
+    let mut rng = Rng::new(seed(41));
     let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
     let mut model = Model::new();
     let mut scrub = Scrub::default();
@@ -102,12 +103,12 @@ fn a_healthy_store_under_traffic_gives_no_alarm() {
             for _ in 0..rng.below(100) {
                 change(&mut rng, &mut store, &mut model, 1500, round / 60 % 2 == 0);
             }
-            if rng.chance(2) {
+            if rng.one_in(2) {
                 checkpoint(&mut store);
             }
         }
         store.publish();
-        let job = if rng.chance(2) { store.begin_checkpoint() } else { None };
+        let job = if rng.one_in(2) { store.begin_checkpoint() } else { None };
         passes += usize::from(scrub.run(&root, rng.below(200_000) as u64).ended_pass);
         pieces += 1;
         if let Some(job) = job {
@@ -144,7 +145,7 @@ fn damage_that_a_reader_meets_is_told_once() {
 #[test]
 fn after_the_scrub_nobody_trusts_a_page_that_went_bad() {
     let dir = TempDir::new("scrub");
-    let mut store = Store::open(dir.options(true)).unwrap();
+    let mut store = Store::open(real_options(&dir, true)).unwrap();
     for n in 0..2000u64 {
         store.insert(TreeId::Meta, &n.to_be_bytes(), &[1; 100]).unwrap();
     }
@@ -152,7 +153,7 @@ fn after_the_scrub_nobody_trusts_a_page_that_went_bad() {
     let root = store.reader().root();
     assert!(root.view().get(TreeId::Meta, &77u64.to_be_bytes()).unwrap().is_some());
     let page = store.root_page(TreeId::Meta).unwrap();
-    let file = std::fs::OpenOptions::new().write(true).open(dir.0.join("db")).unwrap();
+    let file = std::fs::OpenOptions::new().write(true).open(dir.join("db")).unwrap();
     file.write_all_at(&[0xff; 2], page * PAGE as u64 + 4090).unwrap();
     pass(&store, &mut Scrub::default(), 1 << 20);
     let [Damage { tree: TreeId::Meta, page: found, .. }] = store.take_damage()[..] else { panic!() };

@@ -1,10 +1,11 @@
 //! The file shrinks by itself: by how much, during reads and writes, and through power cuts.
 
 use trilith_disk::sim::{SimDisk, Survivors};
+use trilith_testkit::Rng;
+use trilith_testkit::TempDir;
 
-use super::durable::{TempDir, checkpoint, shrink_a_little};
+use super::durable::{checkpoint, real_options, shrink_a_little};
 use super::model::*;
-use super::rng::Rng;
 use crate::{Root, Store, TreeId};
 
 /// Shrinks until nothing is left to do. Returns the number of checkpoints that it took.
@@ -64,7 +65,7 @@ fn logical_bytes(model: &Model) -> u64 {
 }
 
 fn shrinks(options: crate::Options, entries: usize, value: usize) {
-    let mut rng = Rng(seed(31));
+    let mut rng = Rng::new(seed(31));
     let mut store = Store::open(options.clone()).unwrap();
     let mut model = Model::new();
     fill(&mut store, &mut model, &mut rng, entries, value);
@@ -99,13 +100,13 @@ fn shrinks(options: crate::Options, entries: usize, value: usize) {
 #[test]
 fn a_file_of_short_values_shrinks() {
     let dir = TempDir::new("shrink-short");
-    shrinks(crate::Options { dirty_bytes_max: 16 << 20, ..dir.options(true) }, 60_000, 250);
+    shrinks(crate::Options { dirty_bytes_max: 16 << 20, ..real_options(&dir, true) }, 60_000, 250);
 }
 
 #[test]
 fn a_file_of_long_values_shrinks() {
     let dir = TempDir::new("shrink-long");
-    shrinks(crate::Options { dirty_bytes_max: 16 << 20, ..dir.options(true) }, 12_000, 2500);
+    shrinks(crate::Options { dirty_bytes_max: 16 << 20, ..real_options(&dir, true) }, 12_000, 2500);
 }
 
 #[test]
@@ -116,8 +117,8 @@ fn a_file_read_without_a_map_shrinks() {
 #[test]
 fn a_reader_keeps_its_pages_and_the_file_shrinks_when_it_goes() {
     let dir = TempDir::new("shrink-pinned");
-    let mut rng = Rng(seed(32));
-    let mut store = Store::open(dir.options(true)).unwrap();
+    let mut rng = Rng::new(seed(32));
+    let mut store = Store::open(real_options(&dir, true)).unwrap();
     let mut model = Model::new();
     fill(&mut store, &mut model, &mut rng, 20_000, 250);
     let full = store.file_bytes();
@@ -138,7 +139,7 @@ fn a_reader_keeps_its_pages_and_the_file_shrinks_when_it_goes() {
 /// A store of the right size is left alone, even if all of its content changes again and again.
 #[test]
 fn a_busy_file_of_the_right_length_is_left_alone() {
-    let mut rng = Rng(seed(33));
+    let mut rng = Rng::new(seed(33));
     let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
     let mut model = Model::new();
     fill(&mut store, &mut model, &mut rng, 8000, 250);
@@ -160,7 +161,7 @@ fn a_busy_file_of_the_right_length_is_left_alone() {
 /// Cuts the power at every disk operation while the file shrinks.
 #[test]
 fn every_cut_while_the_file_shrinks_finds_a_checkpoint() {
-    let mut rng = Rng(seed(34));
+    let mut rng = Rng::new(seed(34));
     let disk = SimDisk::new();
     let mut store = Store::open(crate::Options { compress: false, ..sim_options(&disk) }).unwrap();
     let mut model = Model::new();

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::rng::Rng;
+use trilith_testkit::Rng;
+
 use crate::file::space::*;
 use crate::page::extent::Extent;
 
@@ -10,7 +11,7 @@ use crate::page::extent::Extent;
 fn allocation_takes_the_lowest_free_place() {
     let seed = 4;
     println!("seed {seed}");
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let mut space = Space::empty();
     // All used and held pages, and the extents of each kind.
     let mut taken: BTreeSet<u64> = (0..RESERVED_PAGES).collect();
@@ -19,7 +20,7 @@ fn allocation_takes_the_lowest_free_place() {
     for step in 0..6000 {
         match rng.below(if step / 1000 % 2 == 0 { 4 } else { 7 }) {
             0..=2 => {
-                let pages = if rng.chance(4) { 1 + rng.below(40) as u64 } else { 1 };
+                let pages = if rng.one_in(4) { 1 + rng.below(40) as u64 } else { 1 };
                 let first = space.allocate(pages).unwrap();
                 let lowest = (0..).find(|p| (*p..p + pages).all(|p| !taken.contains(&p))).unwrap();
                 assert_eq!(first, lowest);

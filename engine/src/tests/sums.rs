@@ -3,9 +3,10 @@
 use std::sync::atomic::Ordering;
 
 use trilith_disk::sim::SimDisk;
+use trilith_testkit::Rng;
 
+use super::durable::checkpoint;
 use super::model::{Model, TREES, change, model_ops, random_key, seed, sim_options};
-use super::rng::Rng;
 use crate::page::Sums;
 use crate::tree::sums::weight;
 use crate::{Store, TreeId, View};
@@ -31,15 +32,9 @@ fn scan(view: View<'_>, tree: TreeId, from: Option<&[u8]>, to: Option<&[u8]>, ho
     sums
 }
 
-fn checkpoint(store: &mut Store) {
-    store.publish();
-    let job = store.begin_checkpoint().unwrap();
-    store.finish_checkpoint(job.run().unwrap()).unwrap();
-}
-
 fn check_interval(rng: &mut Rng, view: View<'_>) {
     let tree = TREES[rng.below(TREES.len())];
-    let bound = |rng: &mut Rng| (!rng.chance(5)).then(|| random_key(rng, tree, 900));
+    let bound = |rng: &mut Rng| (!rng.one_in(5)).then(|| random_key(rng, tree, 900));
     let (from, to) = (bound(rng), bound(rng));
     let (from, to) = (from.as_deref(), to.as_deref());
     assert_eq!(view.sums(tree, from, to).unwrap(), scan(view, tree, from, to, &[]), "{tree:?}");
@@ -50,7 +45,7 @@ fn check_interval(rng: &mut Rng, view: View<'_>) {
         if to.is_some_and(|to| crate::page::order::Order::of(tree).compare(key, to).is_ge()) {
             break;
         }
-        if rng.chance(one_in) {
+        if rng.one_in(one_in) {
             holes.push(key.to_vec());
         }
         cursor.next().unwrap();
@@ -61,7 +56,7 @@ fn check_interval(rng: &mut Rng, view: View<'_>) {
 
 #[test]
 fn sums_equal_a_scan() {
-    let mut rng = Rng(seed(11));
+    let mut rng = Rng::new(seed(11));
     let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
     let mut model = Model::new();
     let mut held = store.reader().root();
@@ -69,7 +64,7 @@ fn sums_equal_a_scan() {
         change(&mut rng, &mut store, &mut model, 900, op / 3000 % 2 == 0);
         match rng.below(400) {
             0..8 => store.publish(),
-            8 => checkpoint(&mut store),
+            8 => _ = checkpoint(&mut store),
             9 => held = store.reader().root(),
             10..16 => check_interval(&mut rng, store.view()),
             16..19 => check_interval(&mut rng, store.reader().root().view()),
@@ -89,7 +84,7 @@ fn sums_equal_a_scan() {
 
 #[test]
 fn sums_survive_checkpoints_and_reopening() {
-    let (mut rng, disk) = (Rng(seed(12)), SimDisk::new());
+    let (mut rng, disk) = (Rng::new(seed(12)), SimDisk::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let mut model = Model::new();
     for _ in 0..3000 {

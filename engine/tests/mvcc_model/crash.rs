@@ -15,9 +15,10 @@ use trilith_disk::Disk;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_engine::bolt::{Export, Import, import};
 use trilith_engine::{KeyRange, ObsoleteRevisions, Options, Revision, Store};
+use trilith_testkit::Rng;
 
 use crate::model::Model;
-use crate::mvcc_common::Random;
+use crate::mvcc_common::{between, seeded_rng};
 use crate::{LEASES, check_all, check_whole_trees};
 
 const STORE: &str = "d/db";
@@ -41,7 +42,7 @@ struct Point {
 /// A run on one simulated disk.
 struct Run<'r> {
     disk: SimDisk,
-    random: &'r mut Random,
+    random: &'r mut Rng,
     store: Option<Store>,
     model: Model,
     published: Rc<Model>,
@@ -60,11 +61,11 @@ fn open(disk: &SimDisk) -> Store {
 }
 
 /// Writes a random transaction to a store and its model.
-fn transaction(random: &mut Random, store: &mut Store, model: &mut Model) {
+fn transaction(random: &mut Rng, store: &mut Store, model: &mut Model) {
     let main = model.revision + 1;
     let before = model.events.len();
     let mut txn = store.txn();
-    for _ in 0..random.between(1, 3) {
+    for _ in 0..between(random, 1, 3) {
         let at = Revision { main, sub: (model.events.len() - before) as i64 };
         let key = format!("key/{}", random.below(40));
         if random.one_in(5) {
@@ -75,7 +76,7 @@ fn transaction(random: &mut Random, store: &mut Store, model: &mut Model) {
             assert_eq!(txn.delete_range(range).unwrap(), deleted);
         } else {
             let size = if random.one_in(20) { 6000 } else { 200 };
-            let (value, lease) = (vec![random.next() as u8; random.below(size)], *random.pick(&LEASES));
+            let (value, lease) = (vec![random.next() as u8; random.below(size)], random.pick(&LEASES));
             model.put(at, key.as_bytes(), &value, lease);
             txn.put(key.as_bytes(), &value, lease).unwrap();
         }
@@ -85,7 +86,7 @@ fn transaction(random: &mut Random, store: &mut Store, model: &mut Model) {
 
 impl<'r> Run<'r> {
     /// Starts a run on a disk with this state.
-    fn on(disk: SimDisk, random: &'r mut Random, model: Rc<Model>, number: u64) -> Run<'r> {
+    fn on(disk: SimDisk, random: &'r mut Rng, model: Rc<Model>, number: u64) -> Run<'r> {
         let store = open(&disk);
         assert_eq!(store.applied().0, number);
         let points = vec![Point { acknowledged_at: 0, number, model: model.clone() }];
@@ -135,7 +136,7 @@ impl<'r> Run<'r> {
     fn compact(&mut self) {
         if self.model.revision > self.model.compacted {
             let low = self.model.compacted.max(self.model.revision - 60) + 1;
-            let revision = self.random.between(low, self.model.revision);
+            let revision = between(self.random, low, self.model.revision);
             self.store().compact(revision).unwrap();
             self.model.compact(revision);
         }
@@ -280,7 +281,7 @@ fn remove_all(store: &mut Store) {
 
 /// Opens the store after a cut, and compares it with its durable state. Then finishes the compaction, and compares
 /// again. Returns the state.
-fn verify<'p>(random: &mut Random, cut: &SimDisk, points: &'p [Point], ops: usize) -> &'p Point {
+fn verify<'p>(random: &mut Rng, cut: &SimDisk, points: &'p [Point], ops: usize) -> &'p Point {
     let mut store = open(cut);
     let found = store.applied().0;
     let acknowledged =
@@ -296,7 +297,7 @@ fn verify<'p>(random: &mut Random, cut: &SimDisk, points: &'p [Point], ops: usiz
 }
 
 /// Continues after a cut, and cuts the power again.
-fn go_on(random: &mut Random, cut: SimDisk, from: &Point) {
+fn go_on(random: &mut Rng, cut: SimDisk, from: &Point) {
     let mut run = Run::on(cut, random, from.model.clone(), from.number);
     run.steps(STEPS_AFTER);
     run.checkpoint();
@@ -308,7 +309,7 @@ fn go_on(random: &mut Random, cut: SimDisk, from: &Point) {
     verify(random, &disk.fork(), &points, disk.op_count());
 }
 
-fn one_run(random: &mut Random, often: bool) {
+fn one_run(random: &mut Rng, often: bool) {
     let disk = SimDisk::new();
     drop(open(&disk));
     let begin = disk.fork();
@@ -339,6 +340,6 @@ fn one_run(random: &mut Random, often: bool) {
 fn every_cut_of_everything_finds_what_was_acknowledged_and_goes_on() {
     let runs: Option<usize> = std::env::var("TRILITH_CRASH_RUNS").ok().and_then(|runs| runs.parse().ok());
     for _ in 0..runs.unwrap_or(1) {
-        one_run(&mut Random::from_environment(), runs.is_some());
+        one_run(&mut seeded_rng(), runs.is_some());
     }
 }

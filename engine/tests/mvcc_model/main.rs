@@ -13,11 +13,12 @@ mod model;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use mvcc_common::{ALL, Folder, Random};
+use mvcc_common::{ALL, between, open, seeded_rng};
 use trilith_engine::{
     Change, CompactionJob, KeyMeta, KeyRange, ObsoleteRevisions, Revision, Root, Store, StoreError, TreeId,
     View,
 };
+use trilith_testkit::{Rng, TempDir};
 
 use model::Model;
 
@@ -25,8 +26,8 @@ const LEASES: [i64; 5] = [0, 0, 7, -1, i64::MAX];
 
 /// A store, and the models of its current, published and durable states.
 struct Run {
-    random: Random,
-    folder: Folder,
+    random: Rng,
+    folder: TempDir,
     store: Option<Store>,
     model: Rc<Model>,
     published: Rc<Model>,
@@ -50,7 +51,7 @@ fn operations() -> usize {
 
 #[test]
 fn the_store_equals_a_list_of_events() {
-    let mut run = Run::new(Random::from_environment());
+    let mut run = Run::new(seeded_rng());
     for op in 0..operations() {
         run.step(op);
     }
@@ -58,9 +59,9 @@ fn the_store_equals_a_list_of_events() {
 }
 
 impl Run {
-    fn new(random: Random) -> Run {
-        let folder = Folder::new();
-        let store = Some(folder.open(true));
+    fn new(random: Rng) -> Run {
+        let folder = TempDir::new("mvcc");
+        let store = Some(open(&folder, true));
         let model = Rc::new(Model::new());
         let (published, durable) = (model.clone(), model.clone());
         let (held, piece) = (Vec::new(), Piece::None);
@@ -95,8 +96,8 @@ impl Run {
         if self.random.one_in(4) {
             return b"hot".to_vec();
         }
-        let bytes = *self.random.pick(&[&b"a\0\xff"[..], b"ab", b"\xff"]);
-        (0..self.random.between(1, 4)).map(|_| *self.random.pick(bytes)).collect()
+        let bytes = self.random.pick(&[&b"a\0\xff"[..], b"ab", b"\xff"]);
+        (0..between(&mut self.random, 1, 4)).map(|_| self.random.pick(bytes)).collect()
     }
 
     /// The bounds of a random range; the end as in `KeyRange`.
@@ -120,7 +121,7 @@ impl Run {
             let model = Rc::make_mut(&mut self.model);
             let at = Revision { main, sub: (model.events.len() - before) as i64 };
             if self.random.below(10) < 7 {
-                let (key, lease) = (self.key(), *self.random.pick(&LEASES));
+                let (key, lease) = (self.key(), self.random.pick(&LEASES));
                 let size = if self.random.one_in(300) { 20_000 } else { 30 };
                 let value = vec![self.random.next() as u8; self.random.below(size)];
                 Rc::make_mut(&mut self.model).put(at, &key, &value, lease);
@@ -151,7 +152,7 @@ impl Run {
         let (root, view, model);
         match self.random.below(3) {
             0 if !self.held.is_empty() => {
-                let (held, of) = self.random.pick(&self.held);
+                let (held, of) = &self.held[self.random.below(self.held.len())];
                 (view, model) = (held.view(), of);
             }
             1 => {
@@ -161,13 +162,13 @@ impl Run {
             _ => (view, model) = (store.view(), &self.model),
         }
         let random = &mut self.random;
-        let revision = random.between(model.compacted.max(1) - 2, model.revision + 2);
+        let revision = between(random, model.compacted.max(1) - 2, model.revision + 2);
         match random.below(20) {
             0..13 => check_range(random, view, model, range, revision),
             13..15 => check_hash(view, model, revision),
             15 => check_leases(view, model),
             _ => {
-                check_changes(view, model, random.between(model.compacted + 1, model.revision + 2), revision)
+                check_changes(view, model, between(random, model.compacted + 1, model.revision + 2), revision)
             }
         }
     }
@@ -189,7 +190,7 @@ impl Run {
     fn compact(&mut self) {
         let (low, high) = (self.model.compacted, self.model.revision);
         let revision = match self.random.below(3) {
-            0 => self.random.between(low - 1, high + 1),
+            0 => between(&mut self.random, low - 1, high + 1),
             1 => high,
             _ => (high - 50).max(low),
         };
@@ -296,7 +297,7 @@ impl Run {
         self.held.clear();
         self.piece = Piece::None;
         self.store = None;
-        self.store = Some(self.folder.open(self.random.one_in(2)));
+        self.store = Some(open(&self.folder, self.random.one_in(2)));
         self.model = self.durable.clone();
         self.published = self.durable.clone();
         self.compacting = true;
@@ -381,10 +382,10 @@ fn entries(view: View<'_>, tree: TreeId) -> Vec<Vec<u8>> {
     keys
 }
 
-fn check_all(random: &mut Random, view: View<'_>, model: &Model) {
+fn check_all(random: &mut Rng, view: View<'_>, model: &Model) {
     assert_eq!(view.revision(), model.revision);
     assert_eq!(view.compact_revision(), model.compacted);
-    for revision in [0, model.compacted, random.between(model.compacted.max(1), model.revision)] {
+    for revision in [0, model.compacted, between(random, model.compacted.max(1), model.revision)] {
         check_range(random, view, model, ALL, revision);
         check_hash(view, model, revision);
     }
@@ -401,7 +402,7 @@ fn allowed(model: &Model, revision: i64) -> Result<i64, &'static str> {
     }
 }
 
-fn check_range(random: &mut Random, view: View<'_>, model: &Model, range: KeyRange<'_>, revision: i64) {
+fn check_range(random: &mut Rng, view: View<'_>, model: &Model, range: KeyRange<'_>, revision: i64) {
     let keys = view.keys(range, revision);
     let revision = match allowed(model, revision) {
         Ok(revision) => revision,

@@ -4,52 +4,21 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 use trilith_disk::RealDisk;
 use trilith_engine::{KeyRange, Options, Store, TreeId};
+use trilith_testkit::{Rng, TempDir};
 
-struct Folder(PathBuf);
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
-fn folder(name: &str) -> Folder {
-    let path = std::env::temp_dir().join(format!("trilith-reader-{name}-{}", std::process::id()));
-    let _ = std::fs::remove_dir_all(&path);
-    std::fs::create_dir_all(&path).unwrap();
-    Folder(path)
-}
-
-/// splitmix64.
-struct Rng(u64);
-
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound as u64) as usize
-    }
-
-    /// Mostly short values; half of the long ones can be compressed.
-    fn bytes(&mut self, long: usize) -> Vec<u8> {
-        let len = if self.below(4) == 0 { self.below(long) } else { self.below(80) };
-        match self.below(2) {
-            0 => (0..len).map(|_| self.next() as u8).collect(),
-            _ => (0..len).map(|i| b"{\"kind\":\"Pod\"},"[i % 15]).collect(),
-        }
+/// Mostly short values; half of the long ones can be compressed.
+fn random_value(rng: &mut Rng, long: usize) -> Vec<u8> {
+    let len = if rng.below(4) == 0 { rng.below(long) } else { rng.below(80) };
+    match rng.below(2) {
+        0 => (0..len).map(|_| rng.next() as u8).collect(),
+        _ => (0..len).map(|i| b"{\"kind\":\"Pod\"},"[i % 15]).collect(),
     }
 }
 
@@ -65,7 +34,7 @@ fn fill(path: &Path, compress: bool) -> Store {
     let (path, disk) = (path.to_owned(), Arc::new(RealDisk));
     let mut store =
         Store::open(Options { path, disk, map: true, dirty_bytes_max: 1 << 30, compress }).unwrap();
-    let mut rng = Rng(if compress { 2 } else { 1 });
+    let mut rng = Rng::new(if compress { 2 } else { 1 });
     for round in 0..6 {
         for _ in 0..250 {
             let n = rng.below(300);
@@ -74,12 +43,12 @@ fn fill(path: &Path, compress: bool) -> Store {
             let mut txn = store.txn();
             match rng.below(5) {
                 0 => drop(txn.delete_range(KeyRange { start: &key, end: None }).unwrap()),
-                _ => txn.put(&key, &rng.bytes(9000), n as i64 % 3).unwrap(),
+                _ => txn.put(&key, &random_value(&mut rng, 9000), n as i64 % 3).unwrap(),
             }
             let (tree, n) = (TreeId::ALL[3 + rng.below(9)], rng.below(40));
             let mut key = n.to_string().into_bytes();
             key.resize(key.len() + [0, 70, 1200][n % 3], b'y');
-            store.insert(tree, &key, &rng.bytes(1500)).unwrap();
+            store.insert(tree, &key, &random_value(&mut rng, 1500)).unwrap();
         }
         if round == 3 {
             let revision = store.view().revision() - 100;
@@ -157,8 +126,8 @@ fn read(path: &Path) -> Output {
 #[ignore = "needs Python"]
 fn another_reader_finds_the_same() {
     for compress in [false, true] {
-        let folder = folder(if compress { "compressed" } else { "plain" });
-        let path = folder.0.join("db");
+        let folder = TempDir::new(if compress { "compressed" } else { "plain" });
+        let path = folder.join("db");
         let store = fill(&path, compress);
         let output = read(&path);
         let text = String::from_utf8(output.stdout).unwrap();
@@ -179,12 +148,12 @@ fn another_reader_finds_the_same() {
 #[test]
 #[ignore = "needs Python"]
 fn another_reader_notices_a_flipped_bit() {
-    let folder = folder("flipped");
-    let path = folder.0.join("db");
+    let folder = TempDir::new("flipped");
+    let path = folder.join("db");
     drop(fill(&path, false));
     let whole = std::fs::read(&path).unwrap();
     // Many pages of the file are free, and a flipped bit there is no damage.
-    let (mut rng, mut noticed) = (Rng(3), 0);
+    let (mut rng, mut noticed) = (Rng::new(3), 0);
     for _ in 0..12 {
         let mut damaged = whole.clone();
         let at = 6 * 4096 + rng.below(damaged.len() - 6 * 4096);

@@ -97,7 +97,7 @@ fn export(store: &str, file: &str) -> Outcome {
         bytes += chunk.len();
     }
     let rate = bytes as f64 / begin.elapsed().as_secs_f64() / 1e6;
-    println!("{bytes} bytes to nowhere at {rate:.0} MB/s, measuring included");
+    println!("{bytes} bytes exported without writing at {rate:.0} MB/s, measuring included");
     Ok(export.save(&RealDisk, Path::new(file), &mut |_| ())?)
 }
 

@@ -19,8 +19,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let keys = arguments.next().map_or(Ok(200_000), |word| word.parse())?;
     let value_bytes = arguments.next().map_or(Ok(256), |word| word.parse())?;
-    let folder = TempDir::new("mvcc-bench");
-    let path = folder.join("db");
+    let dir = TempDir::new("mvcc-bench");
+    let path = dir.join("db");
     let store = Store::open(Options {
         path,
         disk: Arc::new(RealDisk),
@@ -55,14 +55,14 @@ impl Bench {
         self.compact()?;
         self.puts("put, one key", |_, _| 0)?;
         self.compact()?;
-        let start = used();
+        let start = cpu_time();
         let (hash, ..) = self.store.view().hash_kv(0)?;
         report(&format!("hash_kv {hash:08x}, per key"), keys, start);
         Ok(())
     }
 
     fn puts(&mut self, name: &str, choose: impl Fn(usize, usize) -> usize) -> Result<(), StoreError> {
-        let start = used();
+        let start = cpu_time();
         for batch in 0..self.keys / BATCH {
             for i in 0..BATCH {
                 let random = self.rng.next() as usize;
@@ -78,7 +78,7 @@ impl Bench {
 
     fn reads(&mut self, name: &str) -> Result<(), StoreError> {
         let root = self.store.reader().root();
-        let start = used();
+        let start = cpu_time();
         let mut bytes = 0;
         for _ in 0..self.keys {
             let key = key(self.rng.below(self.keys));
@@ -94,7 +94,7 @@ impl Bench {
 
     fn lists(&mut self, limit: usize) -> Result<(), StoreError> {
         let root = self.store.reader().root();
-        let start = used();
+        let start = cpu_time();
         let mut count = 0;
         for _ in 0..1000 {
             let start = key(self.rng.below(self.keys));
@@ -104,14 +104,14 @@ impl Bench {
             }
         }
         report("list, per key", count, start);
-        let start = used();
+        let start = cpu_time();
         let all = root.view().keys(KeyRange { start: b"", end: Some(b"") }, 0)?.remaining()?;
         report("count all, per key", all as usize, start);
         Ok(())
     }
 
     fn checkpoint(&mut self) -> Result<(), StoreError> {
-        let start = used();
+        let start = cpu_time();
         if let Some(job) = self.store.begin_checkpoint() {
             self.store.finish_checkpoint(job.run()?)?;
         }
@@ -128,16 +128,16 @@ impl Bench {
         let (mut entries, mut searching, mut removing, mut longest) =
             (0, Duration::ZERO, Duration::ZERO, Duration::ZERO);
         loop {
-            let start = used();
+            let start = cpu_time();
             let Some(job) = self.store.begin_compaction()? else { break };
             let mut obsolete = job.run()?;
-            searching += used() - start;
+            searching += cpu_time() - start;
             entries += obsolete.entries();
             while !obsolete.is_done() {
-                let start = used();
+                let start = cpu_time();
                 self.store.remove_obsolete(&mut obsolete, SLICE)?;
                 self.store.publish();
-                let took = used() - start;
+                let took = cpu_time() - start;
                 removing += took;
                 longest = longest.max(took);
             }
@@ -159,12 +159,12 @@ impl Bench {
 }
 
 /// CPU time used by this thread.
-fn used() -> Duration {
+fn cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     Duration::from_nanos(text.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or_default())
 }
 
 fn report(name: &str, count: usize, start: Duration) {
-    let each = (used() - start).as_nanos() as f64 / count.max(1) as f64;
+    let each = (cpu_time() - start).as_nanos() as f64 / count.max(1) as f64;
     println!("{name:<40} {each:>8.0} ns each ({count})");
 }

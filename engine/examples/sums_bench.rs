@@ -18,8 +18,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let keys = arguments.next().map_or(Ok(1_000_000), |word| word.parse())?;
     let value_bytes = arguments.next().map_or(Ok(256), |word| word.parse())?;
-    let folder = TempDir::new("sums-bench");
-    let path = folder.join("db");
+    let dir = TempDir::new("sums-bench");
+    let path = dir.join("db");
     let store = Store::open(Options {
         path,
         disk: Arc::new(RealDisk),
@@ -34,13 +34,13 @@ fn run(mut store: Store, keys: usize, value: &[u8]) -> Result<(), StoreError> {
     puts(&mut store, 0..keys, value)?;
     let root = store.reader().root();
     println!("{keys} keys, nothing on disk yet");
-    ask(&root, true)?;
+    measure(&root, true)?;
     println!("after {BATCH} more puts");
     puts(&mut store, 0..BATCH, value)?;
-    ask(&store.reader().root(), false)?;
+    measure(&store.reader().root(), false)?;
     println!("after a checkpoint");
     checkpoint(&mut store)?;
-    ask(&store.reader().root(), false)?;
+    measure(&store.reader().root(), false)?;
     println!("once a compaction has settled");
     store.compact(store.view().revision())?;
     while !store.compact_step(1 << 20)? {
@@ -48,11 +48,11 @@ fn run(mut store: Store, keys: usize, value: &[u8]) -> Result<(), StoreError> {
     }
     store.publish();
     checkpoint(&mut store)?;
-    ask(&store.reader().root(), false)?;
+    measure(&store.reader().root(), false)?;
     for changes in [1000, 10_000, 100_000] {
         println!("after {changes} more puts");
         puts(&mut store, 0..changes.min(keys), value)?;
-        ask(&store.reader().root(), false)?;
+        measure(&store.reader().root(), false)?;
     }
     Ok(())
 }
@@ -77,7 +77,7 @@ fn checkpoint(store: &mut Store) -> Result<(), StoreError> {
     Ok(())
 }
 
-fn ask(root: &Root, scans: bool) -> Result<(), StoreError> {
+fn measure(root: &Root, scans: bool) -> Result<(), StoreError> {
     let view = root.view();
     timed("count", || view.keys(ALL, 0)?.remaining())?;
     timed("count of the upper half", || {
@@ -86,8 +86,8 @@ fn ask(root: &Root, scans: bool) -> Result<(), StoreError> {
     timed("hash_kv", || view.hash_kv(0))?;
     timed("hash", || view.hash())?;
     if scans {
-        timed("count by passing every key", || Ok(view.keys(ALL, 0)?.count()))?;
-        timed("checksum by passing every entry of the history", || {
+        timed("count by scanning every key", || Ok(view.keys(ALL, 0)?.count()))?;
+        timed("checksum by scanning every entry of the history", || {
             let (mut crc, mut cursor) = (0, view.seek(TreeId::Key, b"")?);
             while let Some(key) = cursor.key() {
                 crc = crc32c::crc32c_append(crc, key);
@@ -103,20 +103,20 @@ fn ask(root: &Root, scans: bool) -> Result<(), StoreError> {
 
 /// Times the first call, and the average of some more: the first one may cache sums for the others.
 fn timed<R: std::fmt::Debug>(name: &str, work: impl Fn() -> Result<R, StoreError>) -> Result<(), StoreError> {
-    let start = used();
+    let start = cpu_time();
     let result = work()?;
-    let first = used() - start;
-    let (start, calls) = (used(), if first < Duration::from_millis(1) { 1000 } else { 5 });
+    let first = cpu_time() - start;
+    let (start, calls) = (cpu_time(), if first < Duration::from_millis(1) { 1000 } else { 5 });
     for _ in 0..calls {
         work()?;
     }
-    let again = (used() - start) / calls;
+    let again = (cpu_time() - start) / calls;
     println!("  {name:<50} {first:>12.1?} {again:>12.1?}  {result:?}");
     Ok(())
 }
 
 /// CPU time used by this thread.
-fn used() -> Duration {
+fn cpu_time() -> Duration {
     // The kernel updates the counter when the thread yields.
     std::thread::yield_now();
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();

@@ -17,7 +17,10 @@ pub enum StoreError {
         source: io::Error,
     },
     /// The bytes on disk differ from those written. No data of the page has been used.
-    #[error("{path}: page {page}: {field} is {found}, expected {expected}: the file is corrupt", path = path.display())]
+    #[error(
+        "{path}: page {page}: {field} is {found}, expected {expected}: the file is corrupt",
+        path = path.display()
+    )]
     Corrupt {
         /// The store's file.
         path: PathBuf,
@@ -37,7 +40,10 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// The file was written in a format that this version cannot read.
-    #[error("{path}: {field} is {found}, this version reads {expected} only", path = path.display())]
+    #[error(
+        "{path}: {field} is {found}, but this version supports only {expected}; use the version that wrote the file",
+        path = path.display()
+    )]
     Unsupported {
         /// The store's file.
         path: PathBuf,
@@ -59,7 +65,10 @@ pub enum StoreError {
         max: usize,
     },
     /// The file has reached the maximum size of the format.
-    #[error("{path}: the store has its greatest size, {max} bytes", path = path.display())]
+    #[error(
+        "{path}: the store has reached its maximum size of {max} bytes; delete keys and compact",
+        path = path.display()
+    )]
     Full {
         /// The store's file.
         path: PathBuf,

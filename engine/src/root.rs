@@ -13,7 +13,7 @@ use crate::file::meta::COUNTERS;
 use crate::file::source::Source;
 use crate::file::space::InUse;
 use crate::mvcc_state::compaction::CompactionHash;
-use crate::mvcc_state::newest::Newest;
+use crate::mvcc_state::newest::NewestCache;
 use crate::page::Sums;
 use crate::page::value::Value;
 use crate::tree::cursor::Cursor;
@@ -38,7 +38,7 @@ pub(crate) struct State {
     /// The hashes of the last compactions that finished in this process.
     pub(crate) hashes: Arc<[CompactionHash]>,
     /// The cache of newest revisions. None in the writer's own state, which is ahead of the cache.
-    pub(crate) newest: Option<Arc<Newest>>,
+    pub(crate) newest: Option<Arc<NewestCache>>,
     pub(crate) source: Arc<Source>,
 }
 
@@ -149,8 +149,8 @@ impl<'a> View<'a> {
         let mut live = 0;
         let part = Interval::<&[u8]> { from, to, holes: &[] };
         let (tree, root) = self.state.tree(TreeId::Index);
-        let whole = tree.visit_sums(root, part, steps, &mut |part| live += part.live)?;
-        Ok(whole.then_some(live))
+        let complete = tree.visit_sums(root, part, steps, &mut |part| live += part.live)?;
+        Ok(complete.then_some(live))
     }
 
     /// One of the root's [`COUNTERS`] counters; 0 until it is set.

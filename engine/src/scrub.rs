@@ -12,14 +12,14 @@
 
 use crate::error::StoreError;
 use crate::page::extent::Extent;
-use crate::page::{Link, PAGE, Place};
+use crate::page::{Link, Location, PAGE};
 use crate::root::Root;
 use crate::tree::node::NodeRef;
 use crate::tree::search::{Bounds, Tree, TreeRoot};
 use crate::tree_id::{TREES, TreeId};
 
 /// The cost of visiting a node, in bytes of the budget. It bounds a piece that meets only dirty nodes.
-const NODE_BYTES: u64 = 64;
+const NODE_COST_BYTES: u64 = 64;
 
 /// The position of the scrub. After a pass over all trees it starts again.
 #[derive(Debug, Clone, Default)]
@@ -38,7 +38,7 @@ pub struct ScrubPiece {
     pub ended_pass: bool,
 }
 
-struct Walk<'a> {
+struct Scrubber<'a> {
     tree: Tree<'a>,
     read: u64,
     cost: u64,
@@ -55,17 +55,17 @@ impl Scrub {
     pub fn run(&mut self, root: &Root, bytes: u64) -> ScrubPiece {
         let state = &root.0;
         if self.tree == 0 && self.from.is_empty() {
-            state.source.damages().forget();
+            state.source.damage_log().forget();
         }
         let (mut read, mut cost) = (0, 0);
         while cost < bytes {
             let id = TreeId::ALL[self.tree];
             let tree = Tree { source: &state.source, id };
-            let mut walk =
-                Walk { tree, read: 0, cost: 0, cost_max: bytes - cost, path: Vec::new(), next: None };
-            walk.tree(&state.trees[self.tree], &self.from);
-            (read, cost) = (read + walk.read, cost + walk.cost);
-            if let Some(next) = walk.next {
+            let mut scrubber =
+                Scrubber { tree, read: 0, cost: 0, cost_max: bytes - cost, path: Vec::new(), next: None };
+            scrubber.tree(&state.trees[self.tree], &self.from);
+            (read, cost) = (read + scrubber.read, cost + scrubber.cost);
+            if let Some(next) = scrubber.next {
                 self.from = next;
                 break;
             }
@@ -79,19 +79,19 @@ impl Scrub {
     }
 }
 
-impl<'a> Walk<'a> {
+impl<'a> Scrubber<'a> {
     fn tree(&mut self, root: &'a TreeRoot, from: &[u8]) {
         match root {
             TreeRoot::Empty => {}
             TreeRoot::Memory(node) => self.node(&NodeRef::Dirty(node), from),
-            TreeRoot::Disk(link) => self.place(Place::Disk(*link), None, from),
+            TreeRoot::Disk(link) => self.subtree(Location::Disk(*link), None, from),
         }
     }
 
     /// Scrubs a subtree from the key `from` on. `parent` has the parent node and the subtree's index in it.
-    fn place(&mut self, place: Place<Link>, parent: Option<(&NodeRef<'a>, usize)>, from: &[u8]) {
-        match (place, parent) {
-            (Place::Disk(link), _) => {
+    fn subtree(&mut self, location: Location<Link>, parent: Option<(&NodeRef<'a>, usize)>, from: &[u8]) {
+        match (location, parent) {
+            (Location::Disk(link), _) => {
                 let (source, tree) = (self.tree.source, self.tree.id as u8);
                 self.count(PAGE as u64);
                 let level = parent.map(|(parent, _)| parent.page().level() - 1);
@@ -108,10 +108,10 @@ impl<'a> Walk<'a> {
                     Err(error) => self.damaged(Extent::single(link.page), &error),
                 }
             }
-            (Place::Memory(place), Some((NodeRef::Dirty(node), _))) => {
-                self.below(&NodeRef::Dirty(node.child_at(place)), parent, from);
+            (Location::Memory(location), Some((NodeRef::Dirty(node), _))) => {
+                self.below(&NodeRef::Dirty(node.child_at(location)), parent, from);
             }
-            (Place::Memory(_), _) => unreachable!("pages on disk name no memory: checked when they are read"),
+            (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
         }
     }
 
@@ -122,7 +122,7 @@ impl<'a> Walk<'a> {
     }
 
     fn node(&mut self, node: &NodeRef<'a>, from: &[u8]) {
-        self.cost += NODE_BYTES;
+        self.cost += NODE_COST_BYTES;
         let page = node.page();
         for usage in page.usages() {
             self.extent(node, usage.extent);
@@ -146,7 +146,7 @@ impl<'a> Walk<'a> {
                 self.next = Some(key.to_vec());
                 return;
             }
-            self.place(page.child(i), Some((node, i)), from);
+            self.subtree(page.child(i), Some((node, i)), from);
             if self.next.is_some() {
                 return;
             }
@@ -157,10 +157,10 @@ impl<'a> Walk<'a> {
         self.count(extent.bytes());
         let source = self.tree.source;
         let checked = source.read_medium(extent.page, extent.bytes() as usize).and_then(|bytes| {
-            for (_, _, long) in node.page().longs().filter(|(_, _, long)| long.extent == extent) {
-                let found = crc32c::crc32c(&bytes[long.at as usize..][..long.stored as usize]);
-                if found != long.stored_crc {
-                    let (expected, found) = (u64::from(long.stored_crc), u64::from(found));
+            for (_, _, large) in node.page().large_refs().filter(|(_, _, large)| large.extent == extent) {
+                let found = crc32c::crc32c(&bytes[large.at as usize..][..large.stored as usize]);
+                if found != large.stored_crc {
+                    let (expected, found) = (u64::from(large.stored_crc), u64::from(found));
                     return Err(source.corrupt(extent.page, "extent checksum", expected, found));
                 }
             }
@@ -177,7 +177,7 @@ impl<'a> Walk<'a> {
     }
 
     fn damaged(&mut self, extent: Extent, error: &StoreError) {
-        self.tree.source.distrust(extent);
-        self.tree.source.damages().add(self.tree.id, extent.page, error);
+        self.tree.source.mark_unverified(extent);
+        self.tree.source.damage_log().add(self.tree.id, extent.page, error);
     }
 }

@@ -9,17 +9,18 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
+use crate::checkpoint::index_delta::PendingDelta;
 use crate::checkpoint::open::open;
 use crate::checkpoint::reclaim::Reclaimer;
 use crate::checkpoint::relink::Relink;
-use crate::checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob, Durable, index_delta};
+use crate::checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob, Durable};
 use crate::error::StoreError;
 use crate::file::damage::Damage;
 use crate::file::meta::BOLT_ENTRY_BYTES;
 use crate::file::space::Space;
 use crate::mvcc_state::compaction::{CompactionHash, Removal, with_hash};
-use crate::mvcc_state::newest::Noted;
-use crate::mvcc_state::{COUNTED, Writer};
+use crate::mvcc_state::newest::NewestCacheWriter;
+use crate::mvcc_state::{COUNTER_NAMES, TxnBuffers};
 use crate::options::Options;
 use crate::page::PAGE;
 use crate::page::value::{KEY_MAX, VALUE_MAX};
@@ -36,13 +37,13 @@ use crate::tree_id::{TREES, TreeId};
 /// The highest valid revision. No store reaches it, and arithmetic on revisions cannot overflow below it.
 const REVISION_MAX: u64 = 1 << 62;
 /// How many written nodes each batch frees: about 20 us.
-const FREED_PER_BATCH: usize = 64;
+const NODES_FREED_PER_BATCH: usize = 64;
 
 /// Two meta pages, the list of free pages and the root of a bbolt file.
 const BOLT_EMPTY_BYTES: u64 = 4 * PAGE as u64;
 
 /// A light checkpoint requires that dirty index nodes take at most the dirty budget divided by this.
-const INDEX_PART: usize = 2;
+const INDEX_DIRTY_DIVISOR: usize = 2;
 
 /// The single writer. Everything it does becomes visible to readers with `publish`.
 #[derive(Debug)]
@@ -80,9 +81,9 @@ pub struct Store {
     pub(crate) dirty_bytes_max: usize,
     compress: bool,
     shrink: Shrink,
-    pub(crate) mvcc: Writer,
-    pub(crate) newest: Noted,
-    noted: index_delta::Noted,
+    pub(crate) mvcc: TxnBuffers,
+    pub(crate) newest: NewestCacheWriter,
+    pending_delta: PendingDelta,
     pub(crate) removal: Removal,
 }
 
@@ -92,14 +93,14 @@ impl Store {
     /// Errors: Locked, Unsupported, Io; Corrupt if no checkpoint is intact.
     pub fn open(options: Options) -> Result<Store, StoreError> {
         let opened = open(&options)?;
-        for (field, counter) in COUNTED.into_iter().zip(opened.meta.counters) {
+        for (field, counter) in COUNTER_NAMES.into_iter().zip(opened.meta.counters) {
             if counter > REVISION_MAX {
                 return Err(opened.source.corrupt(opened.durable.slot, field, REVISION_MAX, counter));
             }
         }
         // Damage in a rejected checkpoint does not affect the one that was opened.
-        opened.source.damages().take();
-        opened.source.damages().forget();
+        opened.source.damage_log().take();
+        opened.source.damage_log().forget();
         let generation = Arc::new(Generation(opened.space.in_use()));
         let mut state = State {
             trees: opened.meta.roots.map(TreeRoot::from),
@@ -143,7 +144,7 @@ impl Store {
             shrink: Shrink::default(),
             mvcc: Default::default(),
             newest: Default::default(),
-            noted: Default::default(),
+            pending_delta: Default::default(),
             removal: Default::default(),
         })
     }
@@ -204,15 +205,15 @@ impl Store {
         self.may_insert(key.len(), value.len())?;
         let (mut edit, root) = self.edit(tree);
         edit.insert(root, key, value)?;
-        self.note(tree, key, value);
+        self.record_insert(tree, key, value);
         Ok(())
     }
 
     /// Records an insert in the index delta, or in the size estimate.
-    fn note(&mut self, tree: TreeId, key: &[u8], value: &[u8]) {
+    fn record_insert(&mut self, tree: TreeId, key: &[u8], value: &[u8]) {
         if tree == TreeId::Index {
-            self.noted.note(key, value);
-        } else if tree.is_etcds() {
+            self.pending_delta.record(key, value);
+        } else if tree.is_etcd_bucket() {
             self.inserted_bytes[0] += BOLT_ENTRY_BYTES + (key.len() + value.len()) as u64;
         }
     }
@@ -224,13 +225,13 @@ impl Store {
         if !edit.append(root, key, value)? {
             edit.insert(root, key, value)?;
         }
-        self.note(tree, key, value);
+        self.record_insert(tree, key, value);
         Ok(())
     }
 
     /// Inserts an entry whose value depends on its predecessor: see [`Edit::insert_after`]. Errors: those of `insert`
     /// and of `decide`.
-    pub(crate) fn insert_behind<T>(
+    pub(crate) fn insert_after<T>(
         &mut self,
         tree: TreeId,
         key: &[u8],
@@ -239,9 +240,9 @@ impl Store {
     ) -> Result<Option<T>, StoreError> {
         self.may_insert(key.len(), 0)?;
         let (mut edit, root) = self.edit(tree);
-        let decided = edit.insert_behind(root, key, value, decide)?;
+        let decided = edit.insert_after(root, key, value, decide)?;
         if decided.is_some() {
-            self.note(tree, key, value);
+            self.record_insert(tree, key, value);
         }
         Ok(decided)
     }
@@ -262,15 +263,15 @@ impl Store {
         if self.view().get(tree, key)?.is_none() {
             return Ok(false);
         }
-        self.note_removal(tree);
+        self.record_removal(tree);
         let (mut edit, root) = self.edit(tree);
         edit.remove(root, key)?;
         Ok(true)
     }
 
-    fn note_removal(&mut self, tree: TreeId) {
+    fn record_removal(&mut self, tree: TreeId) {
         if tree == TreeId::Index {
-            self.noted.lose();
+            self.pending_delta.invalidate();
         }
     }
 
@@ -294,7 +295,7 @@ impl Store {
         work: &mut usize,
     ) -> Result<usize, StoreError> {
         self.state.source.check_running()?;
-        self.note_removal(tree);
+        self.record_removal(tree);
         let (mut edit, root) = self.edit(tree);
         edit.remove_sorted(root, keys, successor, from, work)
     }
@@ -322,7 +323,7 @@ impl Store {
             return;
         }
         let newest = Some(self.newest.publish());
-        self.noted.publish();
+        self.pending_delta.publish();
         self.published.store(Arc::new(State { newest, ..self.state.clone() }));
         self.relinked = false;
         self.free_retired();
@@ -334,13 +335,13 @@ impl Store {
 
     /// Frees some nodes that a checkpoint wrote, and at least enough to refill the pool for the next batch.
     fn free_retired(&mut self) {
-        let spare = &mut self.batch_garbage.spare;
+        let pool = &mut self.batch_garbage.pool;
         for freed in 0.. {
-            if freed >= FREED_PER_BATCH && !spare.is_low() {
+            if freed >= NODES_FREED_PER_BATCH && !pool.is_low() {
                 break;
             }
             let Some(node) = self.retired.pop() else { break };
-            node.free(&mut self.retired, spare);
+            node.free(&mut self.retired, pool);
         }
     }
 
@@ -386,10 +387,10 @@ impl Store {
     /// index nodes then stay in memory.
     pub fn begin_light_checkpoint(&mut self) -> Option<CheckpointJob> {
         let index_bytes = self.dirty_bytes[TreeId::Index as usize];
-        let bounded = index_bytes <= self.dirty_bytes_max / INDEX_PART;
+        let bounded = index_bytes <= self.dirty_bytes_max / INDEX_DIRTY_DIVISOR;
         let may_stay = self.durable.index.is_some() && bounded && !self.shrink.is_active();
-        let changes = self.durable.changes.as_ref();
-        self.begin(may_stay && self.noted.are_worth_it(changes, index_bytes))
+        let delta = self.durable.delta.as_ref();
+        self.begin(may_stay && self.pending_delta.pays_off(delta, index_bytes))
     }
 
     fn begin(&mut self, light: bool) -> Option<CheckpointJob> {
@@ -402,16 +403,17 @@ impl Store {
         let state = self.published.load_full();
         self.frozen = Some(state.batch);
         trilith_failpoint::hit("commitAfterPreCommitHook");
-        assert!(self.garbage.nodes.is_empty(), "all was resolved when it finished");
+        assert!(self.garbage.nodes.is_empty(), "the last checkpoint resolved all replaced nodes");
         let freed = std::mem::take(&mut self.garbage.extents);
         let checkpoint = self.next_checkpoint;
         self.next_checkpoint += 1;
         let retired = std::mem::take(&mut self.retired);
-        self.batch_garbage.spare.clear();
+        self.batch_garbage.pool.clear();
         if !self.no_space {
             self.memory_at_begin = self.memory_bytes();
         }
-        let (durable, noted, compress) = (self.durable.clone(), self.noted.freeze(), self.compress);
+        let (durable, pending_delta, compress) =
+            (self.durable.clone(), self.pending_delta.freeze(), self.compress);
         let spent = self.removal.take_spent();
         self.inserted_bytes = [0, self.inserted_bytes.iter().sum()];
         Some(CheckpointJob {
@@ -420,7 +422,7 @@ impl Store {
             durable,
             checkpoint,
             light,
-            noted,
+            pending_delta,
             compress,
             freed,
             retired,
@@ -444,7 +446,7 @@ impl Store {
             Err(error) => {
                 self.space = Some(done.space);
                 self.garbage.extents.append(&mut done.freed);
-                self.noted.put_back(done.noted);
+                self.pending_delta.put_back(done.pending_delta);
                 // No later checkpoint writes nodes that were already replaced.
                 self.retired.append(&mut self.garbage.nodes);
                 self.retire(&done.state);
@@ -453,7 +455,7 @@ impl Store {
         };
         (self.high_water, self.used_pages) = (done.space.high_water(), done.space.used_pages());
         self.garbage.extents.index.append(&mut done.freed.index);
-        self.shrink.checkpoint(done.space.room(), ideal_pages(&done.state.trees));
+        self.shrink.checkpoint(done.space.occupancy(), ideal_pages(&done.state.trees));
         let generation = Arc::new(Generation(done.space.in_use()));
         self.space = Some(done.space);
         let mut orphans = HashMap::new();
@@ -545,13 +547,15 @@ impl Store {
     /// to publish. Errors: Stopped. A read error only ends the pass.
     pub fn shrink_step(&mut self, pages: usize) -> Result<bool, StoreError> {
         self.state.source.check_running()?;
-        let Some(cut) = self.shrink.cut().filter(|_| self.shrink_has_work()) else { return Ok(false) };
+        let Some(target_end) = self.shrink.target_end().filter(|_| self.shrink_has_work()) else {
+            return Ok(false);
+        };
         let mut loaded = 0;
         while loaded < pages
             && let Some(work) = self.shrink.next_work()
         {
             let (mut edit, root) = self.edit(work.tree);
-            match edit.rearrange(root, &work, cut) {
+            match edit.relocate(root, &work, target_end) {
                 Ok(count) => loaded += count,
                 Err(error) => {
                     self.shrink.give_up(&error);
@@ -565,7 +569,7 @@ impl Store {
 
     /// Returns the damage that readers and the scrub have found since the last call. Cheap if there is none.
     pub fn take_damage(&self) -> Vec<Damage> {
-        self.state.source.damages().take()
+        self.state.source.damage_log().take()
     }
 
     /// Walks every tree and verifies every invariant; between checkpoints also that each page in use is reached
@@ -575,7 +579,7 @@ impl Store {
         let mut extents = Vec::new();
         walk(&self.state.source, &self.state.trees, &mut extents)?;
         let Some(space) = &self.space else { return Ok(()) };
-        extents.extend(self.durable.changes.iter().flat_map(|changes| &changes.places));
+        extents.extend(self.durable.delta.iter().flat_map(|delta| &delta.extents));
         for garbage in [&self.garbage, &self.batch_garbage] {
             extents.extend_from_slice(&garbage.extents.index);
             extents.extend_from_slice(&garbage.extents.others);
@@ -623,7 +627,7 @@ impl Store {
     }
 
     /// Whether the newest intact meta page was opened. Valid until the next checkpoint begins.
-    pub(crate) fn took_the_newest(&self) -> bool {
+    pub(crate) fn opened_newest(&self) -> bool {
         self.next_checkpoint == self.durable.checkpoint + 1
     }
 

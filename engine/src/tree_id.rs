@@ -32,13 +32,13 @@ pub enum TreeId {
     /// etcd's bucket `cluster`.
     Cluster = 11,
     /// The entries that the index on disk lacks. It exists only in the file, never in a root.
-    IndexChanges = 12,
+    IndexDelta = 12,
 }
 
 impl TreeId {
     /// Whether it is one of etcd's buckets.
-    pub(crate) fn is_etcds(self) -> bool {
-        !matches!(self, TreeId::Index | TreeId::LeaseKey | TreeId::IndexChanges)
+    pub(crate) fn is_etcd_bucket(self) -> bool {
+        !matches!(self, TreeId::Index | TreeId::LeaseKey | TreeId::IndexDelta)
     }
 
     /// Every tree that a root has, in the order of their numbers.
@@ -72,7 +72,7 @@ impl TreeId {
             TreeId::Members => "members",
             TreeId::MembersRemoved => "members_removed",
             TreeId::Cluster => "cluster",
-            TreeId::IndexChanges => "index changes",
+            TreeId::IndexDelta => "index delta",
         }
     }
 }

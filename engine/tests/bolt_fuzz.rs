@@ -44,7 +44,7 @@ fn read(disk: &SimDisk) -> Result<usize, BoltError> {
 }
 
 #[test]
-fn a_file_that_was_changed_blindly_is_read_or_refused() {
+fn a_randomly_changed_file_is_read_or_refused() {
     let mut refused = 0;
     let rounds = trilith_testkit::run("bolt, blind", SECONDS, MEMORY_BYTES, |rng| {
         let mut bytes = SNAPSHOT.to_vec();
@@ -83,7 +83,7 @@ fn change_structure(bytes: &mut [u8], rng: &mut Rng) {
 }
 
 #[test]
-fn a_changed_file_with_a_right_hash_is_refused_or_becomes_a_store_that_is_whole() {
+fn a_changed_file_with_a_valid_hash_is_refused_or_gives_a_valid_store() {
     let (mut refused, mut made) = (0u64, 0u64);
     trilith_testkit::run("bolt, structure", SECONDS, MEMORY_BYTES, |rng| {
         let mut bytes = SNAPSHOT[..SNAPSHOT.len() - HASH].to_vec();

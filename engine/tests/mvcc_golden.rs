@@ -63,19 +63,19 @@ fn replay(mut store: Store, mut restart: impl FnMut(Store, usize) -> Store) {
 
 #[test]
 fn hash_kv_is_etcds() {
-    let folder = TempDir::new("mvcc");
-    replay(open(&folder, true), |store, _| store);
+    let dir = TempDir::new("mvcc");
+    replay(open(&dir, true), |store, _| store);
 }
 
 #[test]
 fn hash_kv_is_etcds_across_restarts() {
-    let folder = TempDir::new("mvcc");
-    replay(open(&folder, true), |mut store, number| {
+    let dir = TempDir::new("mvcc");
+    replay(open(&dir, true), |mut store, number| {
         if number % 40 != 0 {
             return store;
         }
         checkpoint(&mut store);
         drop(store);
-        open(&folder, number % 80 == 0)
+        open(&dir, number % 80 == 0)
     });
 }

@@ -1,6 +1,6 @@
 //! The rules of etcd's MVCC, one test for each. The codes are those of `reference/behaviours.md` (R range, P put, D
-//! delete, T transaction, C compaction, L lease, W watch, X hashes) and of `reference/backend_layout.md` (K bucket
-//! `key`).
+//! delete, T transaction, C compaction, L lease, W watch, X hashes) and of `reference/backend_layout.md` (disk-K,
+//! bucket `key`).
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod mvcc_common;
@@ -12,9 +12,9 @@ use trilith_proto::mvccpb::KeyValue;
 use trilith_testkit::TempDir;
 
 fn store() -> (TempDir, Store) {
-    let folder = TempDir::new("mvcc");
-    let store = open(&folder, true);
-    (folder, store)
+    let dir = TempDir::new("mvcc");
+    let store = open(&dir, true);
+    (dir, store)
 }
 
 fn range<'k>(start: &'k str, end: &'k str) -> KeyRange<'k> {
@@ -26,16 +26,16 @@ fn listed(store: &Store, range: KeyRange<'_>, revision: i64) -> Vec<String> {
 }
 
 /// Describes each change as `main.sub +key` or `main.sub -key`.
-fn told(changes: impl IntoIterator<Item = Change>) -> Vec<String> {
-    let told = changes.into_iter().map(|change| {
+fn describe(changes: impl IntoIterator<Item = Change>) -> Vec<String> {
+    let describe = changes.into_iter().map(|change| {
         let (at, sign) = (change.revision, if change.deleted { '-' } else { '+' });
         format!("{}.{} {sign}{}", at.main, at.sub, change.key.escape_ascii())
     });
-    told.collect()
+    describe.collect()
 }
 
 fn history(store: &Store, from: i64, to: i64) -> Vec<String> {
-    told(store.view().changes(from, to).unwrap().map(Result::unwrap))
+    describe(store.view().changes(from, to).unwrap().map(Result::unwrap))
 }
 
 fn refusal<T>(result: Result<T, StoreError>) -> &'static str {
@@ -47,8 +47,8 @@ fn refusal<T>(result: Result<T, StoreError>) -> &'static str {
 }
 
 #[test]
-fn k5_the_empty_store_is_at_revision_1() {
-    let (_folder, store) = store();
+fn disk_k5_the_empty_store_is_at_revision_1() {
+    let (_dir, store) = store();
     assert_eq!(store.view().revision(), 1);
     assert_eq!(store.view().compact_revision(), -1);
     assert_eq!(listed(&store, ALL, 0), [""; 0]);
@@ -57,7 +57,7 @@ fn k5_the_empty_store_is_at_revision_1() {
 
 #[test]
 fn r2_intervals() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     for key in ["a", "a\0", "ab", "b", "ba", "c"] {
         put(&mut store, key, "", 0);
     }
@@ -84,7 +84,7 @@ fn r2_intervals() {
 
 #[test]
 fn r3_revisions_of_reads() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     for value in ["1", "2", "3"] {
         put(&mut store, "k", value, 0);
     }
@@ -101,7 +101,7 @@ fn r3_revisions_of_reads() {
 
 #[test]
 fn p5_versions_and_create_revisions() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     put(&mut store, "k", "same", 0);
     put(&mut store, "k", "same", 0);
     assert_eq!(listed(&store, ALL, 0), ["k 3.0 2 2 0"]);
@@ -122,7 +122,7 @@ fn p5_versions_and_create_revisions() {
 
 #[test]
 fn p6_d5_l11_leases_are_attached_and_detached() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     put(&mut store, "b", "", 7);
     put(&mut store, "a", "", 7);
     put(&mut store, "c", "", -1);
@@ -143,7 +143,7 @@ fn p6_d5_l11_leases_are_attached_and_detached() {
 
 #[test]
 fn d2_a_delete_of_nothing_changes_nothing() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     put(&mut store, "k", "", 0);
     assert_eq!(delete(&mut store, one(b"none")), (0, vec![]));
     assert_eq!(delete(&mut store, range("l", "")), (0, vec![]));
@@ -152,13 +152,13 @@ fn d2_a_delete_of_nothing_changes_nothing() {
 
 #[test]
 fn d3_deletes_count_subs_in_key_order() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     for key in ["c", "a", "b", "d"] {
         put(&mut store, key, "", 0);
     }
     let (deleted, changes) = delete(&mut store, range("a", "d"));
     assert_eq!(deleted, 3);
-    assert_eq!(told(changes.clone()), ["6.0 -a", "6.1 -b", "6.2 -c"]);
+    assert_eq!(describe(changes.clone()), ["6.0 -a", "6.1 -b", "6.2 -c"]);
     // The pair of a tombstone has only the key.
     assert_eq!(changes[1].kv, KeyValue { key: "b".into(), ..Default::default() }.encode_to_vec());
     assert_eq!(listed(&store, ALL, 0), ["d 5.0 5 1 0"]);
@@ -167,7 +167,7 @@ fn d3_deletes_count_subs_in_key_order() {
 
 #[test]
 fn t11_t12_a_transaction_reads_its_own_writes_at_one_revision() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     put(&mut store, "a", "", 0);
     put(&mut store, "b", "", 0);
     let mut txn = store.txn();
@@ -181,7 +181,7 @@ fn t11_t12_a_transaction_reads_its_own_writes_at_one_revision() {
     assert_eq!(list(txn.view(), ALL, 0).unwrap(), ["b 4.2 3 2 0", "c 4.0 4 1 0"]);
     // A transaction may put a key and then delete it.
     txn.delete_range(one(b"c")).unwrap();
-    assert_eq!(told(txn.end()), ["4.0 +c", "4.1 -a", "4.2 +b", "4.3 -c"]);
+    assert_eq!(describe(txn.end()), ["4.0 +c", "4.1 -a", "4.2 +b", "4.3 -c"]);
     assert_eq!(listed(&store, ALL, 0), ["b 4.2 3 2 0"]);
     assert_eq!(history(&store, 4, 4), ["4.0 +c", "4.1 -a", "4.2 +b", "4.3 -c"]);
     assert!(store.txn().end().is_empty());
@@ -190,7 +190,7 @@ fn t11_t12_a_transaction_reads_its_own_writes_at_one_revision() {
 
 #[test]
 fn readers_see_what_is_published() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     let reader = store.reader();
     put(&mut store, "k", "1", 0);
     assert_eq!(reader.root().view().revision(), 1);
@@ -207,7 +207,7 @@ fn readers_see_what_is_published() {
 
 #[test]
 fn c1_compaction_errors() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     put(&mut store, "k", "", 0);
     assert_eq!(refusal(store.compact(-1)), "compacted");
     assert_eq!(refusal(store.compact(3)), "future");
@@ -222,8 +222,8 @@ fn c1_compaction_errors() {
 }
 
 #[test]
-fn k9_c4_what_a_compaction_keeps() {
-    let (_folder, mut store) = store();
+fn c4_disk_k9_what_a_compaction_keeps() {
+    let (_dir, mut store) = store();
     put(&mut store, "a", "", 0); // 2
     put(&mut store, "b", "", 0); // 3
     put(&mut store, "a", "", 0); // 4
@@ -250,7 +250,7 @@ fn k9_c4_what_a_compaction_keeps() {
 
 #[test]
 fn c4_a_put_and_a_delete_at_the_compact_revision() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     let mut txn = store.txn();
     txn.put(b"k", b"", 0).unwrap();
     txn.delete_range(one(b"k")).unwrap();
@@ -260,8 +260,8 @@ fn c4_a_put_and_a_delete_at_the_compact_revision() {
 }
 
 #[test]
-fn c5_marks_of_a_compaction() {
-    let (_folder, mut store) = store();
+fn c5_a_compaction_records_its_start_and_its_end() {
+    let (_dir, mut store) = store();
     for _ in 0..10 {
         put(&mut store, "k", "", 0);
     }
@@ -292,7 +292,7 @@ fn c5_marks_of_a_compaction() {
 
 #[test]
 fn c4_a_compaction_taken_over_drops_the_tombstones_of_the_first() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     put(&mut store, "k", "", 0);
     delete(&mut store, one(b"k")); // 3
     put(&mut store, "l", "", 0); // 4
@@ -311,8 +311,8 @@ fn c4_a_compaction_taken_over_drops_the_tombstones_of_the_first() {
 }
 
 #[test]
-fn k8_a_compaction_goes_on_after_a_restart() {
-    let (folder, mut store) = store();
+fn disk_k8_a_compaction_resumes_after_a_restart() {
+    let (dir, mut store) = store();
     for i in 0..100 {
         put(&mut store, &format!("k{}", i % 7), "", 0);
     }
@@ -320,7 +320,7 @@ fn k8_a_compaction_goes_on_after_a_restart() {
     assert!(!store.compact_step(40).unwrap());
     checkpoint(&mut store);
     drop(store);
-    let mut store = open(&folder, true);
+    let mut store = open(&dir, true);
     assert_eq!((store.view().revision(), store.view().compact_revision()), (101, 90));
     assert_eq!(refusal(store.view().keys(ALL, 89)), "compacted");
     while !store.compact_step(10).unwrap() {}
@@ -330,7 +330,7 @@ fn k8_a_compaction_goes_on_after_a_restart() {
 
 #[test]
 fn a_key_with_many_versions_is_found_at_each_revision() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     put(&mut store, "a", "", 0);
     for _ in 0..500 {
         put(&mut store, "k", "", 0);
@@ -346,7 +346,7 @@ fn a_key_with_many_versions_is_found_at_each_revision() {
 
 #[test]
 fn w13_changes_come_in_order_of_revisions() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     let mut made = put(&mut store, "b", "1", 0);
     made.extend(put(&mut store, "a", "2", 3));
     made.extend(delete(&mut store, ALL).1);
@@ -362,7 +362,7 @@ fn w13_changes_come_in_order_of_revisions() {
 
 #[test]
 fn x8_x9_hash_kv_by_hand() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     let crc = |parts: &[&[u8]]| crc32c::crc32c(&parts.concat());
     assert_eq!(store.view().hash_kv(0).unwrap(), (crc(&[b"key"]), -1, 1));
     let put = put(&mut store, "k", "v", 0);
@@ -380,7 +380,7 @@ fn x8_x9_hash_kv_by_hand() {
 
 #[test]
 fn x7_hash_skips_what_differs_between_members() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     let names: Vec<u8> = BUCKETS.iter().flat_map(|(name, _)| name.bytes()).collect();
     assert!(BUCKETS.is_sorted_by_key(|(name, _)| name));
     assert_eq!(store.view().hash().unwrap(), crc32c::crc32c(&names));
@@ -398,7 +398,7 @@ fn x7_hash_skips_what_differs_between_members() {
 
 #[test]
 fn x9_the_hashes_of_the_last_ten_compactions_are_kept() {
-    let (_folder, mut store) = store();
+    let (_dir, mut store) = store();
     let crc = |parts: &[&[u8]]| crc32c::crc32c(&parts.concat());
     let at = |store: &Store, revision| store.view().hash_kv(revision).unwrap();
     // 0 asks for the current revision, even after a compaction to revision 0.

@@ -27,14 +27,14 @@ struct Loaded<E> {
 impl<E: Engine> Loaded<E> {
     /// Creates a store with all keys, and syncs it.
     fn new() -> Outcome<Loaded<E>> {
-        let folder = TempDir::new(E::NAME);
-        let mut engine = E::create(&folder)?;
+        let dir = TempDir::new(E::NAME);
+        let mut engine = E::create(&dir)?;
         let keys: Vec<[u8; 8]> = (0..KEYS as u64).map(u64::to_be_bytes).collect();
         for batch in keys.chunks(BATCH) {
             engine.put(batch, &VALUE)?;
         }
         engine.sync()?;
-        Ok(Loaded { engine, _dir: folder, rng: Rng::new(1), puts: 0 })
+        Ok(Loaded { engine, _dir: dir, rng: Rng::new(1), puts: 0 })
     }
 
     fn keys(&mut self) -> Vec<[u8; 8]> {
@@ -68,14 +68,14 @@ fn each(criterion: &mut Criterion, name: &str, elements: usize, benches: [fn(&mu
 }
 
 fn put<E: Engine>(group: &mut Group<'_>) {
-    let mut loaded = Loaded::<E>::new().expect("an empty folder");
+    let mut loaded = Loaded::<E>::new().expect("an empty directory");
     group.bench_function(E::NAME, |bencher| {
         bencher.iter_custom(|transactions| loaded.puts(transactions).expect("room for the puts"));
     });
 }
 
 fn get<E: Engine>(group: &mut Group<'_>) {
-    let mut loaded = Loaded::<E>::new().expect("an empty folder");
+    let mut loaded = Loaded::<E>::new().expect("an empty directory");
     group.bench_function(E::NAME, |bencher| {
         bencher.iter_custom(|rounds| {
             (0..rounds).fold(Duration::ZERO, |took, _| {
@@ -94,7 +94,7 @@ fn get<E: Engine>(group: &mut Group<'_>) {
 }
 
 fn scan<E: Engine>(group: &mut Group<'_>) {
-    let loaded = Loaded::<E>::new().expect("an empty folder");
+    let loaded = Loaded::<E>::new().expect("an empty directory");
     group.bench_function(E::NAME, |bencher| {
         bencher.iter(|| {
             let mut bytes = 0;

@@ -37,7 +37,7 @@ pub trait Engine: Sized {
     const NAME: &'static str;
 
     /// Creates an empty store in an empty directory.
-    fn create(folder: &Path) -> Outcome<Self>;
+    fn create(dir: &Path) -> Outcome<Self>;
 
     /// Puts the keys in one transaction, all with the same value.
     fn put(&mut self, keys: &[[u8; 8]], value: &[u8]) -> Outcome<()>;

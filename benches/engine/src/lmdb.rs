@@ -19,14 +19,14 @@ impl Engine for Lmdb {
     const NAME: &'static str = "lmdb";
 
     #[allow(unsafe_code)]
-    fn create(folder: &Path) -> Outcome<Lmdb> {
+    fn create(dir: &Path) -> Outcome<Lmdb> {
         // SAFETY: the file is in a new directory of this process, and nothing else opens or changes it.
         let env = unsafe {
             EnvOpenOptions::new()
                 .map_size(16 << 30)
                 .max_dbs(2)
                 .flags(EnvFlags::NO_SYNC | EnvFlags::NO_READ_AHEAD)
-                .open(folder)?
+                .open(dir)?
         };
         let mut txn = env.write_txn()?;
         let pairs = env.create_database(&mut txn, Some("key"))?;

@@ -46,8 +46,8 @@ fn round<E: Engine>(keys: usize, only: Option<&str>, figures: &mut Figures) -> O
     if only.is_some_and(|name| name != E::NAME) {
         return Ok(());
     }
-    let folder = TempDir::new(E::NAME);
-    let mut work = Work { engine: E::create(&folder)?, keys, rng: Rng::new(1), figures };
+    let dir = TempDir::new(E::NAME);
+    let mut work = Work { engine: E::create(&dir)?, keys, rng: Rng::new(1), figures };
     work.puts(["put, ascending keys", "sync after them, per put"], |i, _| (i as u64).to_be_bytes())?;
     work.puts(["put, random keys", "sync after them, per put "], |_, random| (random as u64).to_be_bytes())?;
     work.gets()?;
@@ -67,7 +67,7 @@ impl<E: Engine> Work<'_, E> {
         self.rng.below(self.keys)
     }
 
-    fn note(&mut self, order: usize, what: &'static str, figure: f64) {
+    fn record(&mut self, order: usize, what: &'static str, figure: f64) {
         self.figures.entry((order, what, E::NAME)).or_default().push(figure);
     }
 
@@ -82,19 +82,19 @@ impl<E: Engine> Work<'_, E> {
         while at < self.keys {
             let end = self.keys.min(at + SYNC_EVERY);
             let chosen: Vec<[u8; 8]> = (at..end).map(|i| choose(i, self.random())).collect();
-            let start = used();
+            let start = cpu_time();
             for batch in chosen.chunks(BATCH) {
                 self.engine.put(batch, &value)?;
             }
-            putting += used() - start;
-            let start = used();
+            putting += cpu_time() - start;
+            let start = cpu_time();
             self.engine.sync()?;
-            syncing += used() - start;
+            syncing += cpu_time() - start;
             at = end;
         }
         let order = if put.contains("ascending") { 0 } else { 2 };
-        self.note(order, put, putting.as_nanos() as f64 / self.keys as f64);
-        self.note(order + 1, sync, syncing.as_nanos() as f64 / self.keys as f64);
+        self.record(order, put, putting.as_nanos() as f64 / self.keys as f64);
+        self.record(order + 1, sync, syncing.as_nanos() as f64 / self.keys as f64);
         Ok(())
     }
 
@@ -108,11 +108,11 @@ impl<E: Engine> Work<'_, E> {
             bytes += std::hint::black_box(&copy).len();
         };
         self.engine.get(&chosen, &mut each)?;
-        let start = used();
+        let start = cpu_time();
         self.engine.get(&chosen, &mut each)?;
-        let took = used() - start;
+        let took = cpu_time() - start;
         assert!(bytes >= 2 * chosen.len() * VALUE_BYTES, "every key is there");
-        self.note(4, "get, random keys", took.as_nanos() as f64 / self.keys as f64);
+        self.record(4, "get, random keys", took.as_nanos() as f64 / self.keys as f64);
         Ok(())
     }
 
@@ -121,31 +121,31 @@ impl<E: Engine> Work<'_, E> {
         let mut best = f64::MAX;
         for _ in 0..5 {
             let (mut bytes, mut sum) = (0, 0u64);
-            let start = used();
+            let start = cpu_time();
             self.engine.scan(SCANNED, &mut |pair| {
                 bytes += pair.len();
                 let (words, rest) = pair.as_chunks::<8>();
                 sum = words.iter().fold(sum, |sum, word| sum.wrapping_add(u64::from_le_bytes(*word)));
                 sum = sum.wrapping_add(rest.len() as u64);
             })?;
-            let took = used() - start;
+            let took = cpu_time() - start;
             std::hint::black_box(sum);
             assert!(bytes >= self.keys.min(SCANNED) * VALUE_BYTES, "every pair is there");
             best = best.min(took.as_nanos() as f64 / bytes as f64);
         }
-        self.note(5, "scan, GB/s of pairs", 1.0 / best);
+        self.record(5, "scan, GB/s of pairs", 1.0 / best);
         Ok(())
     }
 }
 
 /// CPU time used by this thread.
-fn used() -> Duration {
+fn cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     Duration::from_nanos(text.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or_default())
 }
 
 fn report(figures: &Figures) {
-    println!("nanoseconds of processor time each, if nothing else is said; median (least to most)");
+    println!("nanoseconds of CPU time per operation unless stated otherwise; median (minimum to maximum)");
     for ((_, what, name), found) in figures {
         let mut sorted = found.clone();
         sorted.sort_by(f64::total_cmp);

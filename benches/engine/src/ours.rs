@@ -13,8 +13,8 @@ pub struct Ours(Store);
 impl Engine for Ours {
     const NAME: &'static str = "trilith";
 
-    fn create(folder: &Path) -> Outcome<Ours> {
-        let (path, disk) = (folder.join("db"), Arc::new(RealDisk));
+    fn create(dir: &Path) -> Outcome<Ours> {
+        let (path, disk) = (dir.join("db"), Arc::new(RealDisk));
         Ok(Ours(Store::open(Options { path, disk, map: true, dirty_bytes_max: usize::MAX, compress: true })?))
     }
 

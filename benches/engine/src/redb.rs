@@ -18,9 +18,9 @@ pub struct Redb {
 impl Engine for Redb {
     const NAME: &'static str = "redb";
 
-    fn create(folder: &Path) -> Outcome<Redb> {
+    fn create(dir: &Path) -> Outcome<Redb> {
         // The cache is large enough for all data, as the page cache is for the other two engines.
-        let base = Database::builder().set_cache_size(4 << 30).create(folder.join("redb"))?;
+        let base = Database::builder().set_cache_size(4 << 30).create(dir.join("redb"))?;
         Ok(Redb { base, main: 1, pair: Vec::new() })
     }
 

@@ -3,7 +3,7 @@
 use super::entries::{BucketAt, Entries, Seen};
 use super::error::BoltError;
 use super::file::{BoltFile, READ_BYTES, Trailer};
-use super::format::{BUCKET, COUNT_BESIDE, HEADER, Header, PAGE_FREELIST};
+use super::format::{BUCKET, COUNT_OVERFLOW, HEADER, Header, PAGE_FREELIST};
 use super::{CONSISTENT_INDEX, TERM};
 use crate::page::get_u64;
 
@@ -31,7 +31,7 @@ impl BoltFile {
             let page = entry.page;
             let len = entry.value.len();
             if len < BUCKET {
-                let problem = format!("{len} bytes, and a bucket's header has {BUCKET}");
+                let problem = format!("{len} bytes, expected at least {BUCKET}");
                 return Err(self.damaged(page, "bucket header", problem));
             }
             let at = match get_u64(entry.value, 0) {
@@ -115,17 +115,17 @@ impl BoltFile {
         self.read(&mut bytes, page * self.page_size())?;
         let header = Header::decode(&bytes);
         if header.id != page || header.flags != PAGE_FREELIST {
-            let problem = format!("flags {:#x} of page {}, and it is the freelist", header.flags, header.id);
+            let problem = format!("flags {:#x} of page {}, expected a freelist", header.flags, header.id);
             return Err(self.damaged(page, "page header", problem));
         }
         seen.add(self, page, header.overflow)?;
-        let room = (u64::from(header.overflow) + 1) * self.page_size();
+        let capacity = (u64::from(header.overflow) + 1) * self.page_size();
         let (count, begin) = match header.count {
-            COUNT_BESIDE => (get_u64(&bytes, HEADER), HEADER as u64 + 8),
+            COUNT_OVERFLOW => (get_u64(&bytes, HEADER), HEADER as u64 + 8),
             count => (count as u64, HEADER as u64),
         };
-        if count > (room - begin) / 8 {
-            return Err(self.damaged(page, "count", format!("{count} ids in {room} bytes")));
+        if count > (capacity - begin) / 8 {
+            return Err(self.damaged(page, "count", format!("{count} ids in {capacity} bytes")));
         }
         let mut last = 1;
         let mut buf = vec![0; READ_BYTES.min(count as usize * 8)];

@@ -106,12 +106,12 @@ impl Builder {
         if self.levels.len() == level {
             self.levels.push(Level::default());
         }
-        let place = &mut self.levels[level];
-        place.pending.push(entry);
-        place.bytes += entry.bytes();
+        let state = &mut self.levels[level];
+        state.pending.push(entry);
+        state.bytes += entry.bytes();
         if !self.measuring {
-            place.data.extend_from_slice(key);
-            place.data.extend_from_slice(value);
+            state.data.extend_from_slice(key);
+            state.data.extend_from_slice(value);
         }
     }
 
@@ -128,21 +128,21 @@ impl Builder {
     /// Completes a page with the first `count` pending elements, and adds it to the level above.
     fn complete(&mut self, level: usize, count: usize) {
         let id = self.next;
-        let place = &mut self.levels[level];
-        let pending: Vec<Pending> = place.pending.drain(..count).collect();
+        let state = &mut self.levels[level];
+        let pending: Vec<Pending> = state.pending.drain(..count).collect();
         let bytes: usize = pending.iter().map(Pending::bytes).sum();
-        place.bytes -= bytes;
-        place.pages += 1;
+        state.bytes -= bytes;
+        state.pages += 1;
         let pages = (HEADER + bytes).div_ceil(self.page_size).max(1);
         let mut first = Vec::new();
         if !self.measuring {
-            let data = &place.data[..bytes - ELEMENT * count];
+            let data = &state.data[..bytes - ELEMENT * count];
             first.extend_from_slice(&data[..pending.first().map_or(0, |first| first.key)]);
             let mut page = Vec::with_capacity(pages * self.page_size);
             page_bytes(&mut page, id, level == 0, &pending, data, (pages - 1) as u32);
             page.resize(pages * self.page_size, 0);
             self.out.extend_from_slice(&page);
-            place.data.drain(..bytes - ELEMENT * count);
+            state.data.drain(..bytes - ELEMENT * count);
         }
         self.next += pages as u64;
         let up = Pending { number: id, key: pending.first().map_or(0, |first| first.key), value: 0 };

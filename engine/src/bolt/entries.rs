@@ -7,7 +7,7 @@
 use super::error::BoltError;
 use super::file::BoltFile;
 use super::format::{
-    BOLT_KEY_MAX, COUNT_BESIDE, ELEMENT, ELEMENT_BUCKET, HEADER, Header, PAGE_BRANCH, PAGE_LEAF,
+    BOLT_KEY_MAX, COUNT_OVERFLOW, ELEMENT, ELEMENT_BUCKET, HEADER, Header, PAGE_BRANCH, PAGE_LEAF,
 };
 use crate::page::value::VALUE_MAX;
 use crate::page::{get_u32, get_u64};
@@ -43,8 +43,8 @@ impl Seen {
     pub(super) fn add(&mut self, file: &BoltFile, page: u64, overflow: u32) -> Result<(), BoltError> {
         let last = page.checked_add(u64::from(overflow)).filter(|last| *last < file.pages());
         let Some(last) = last.filter(|_| page >= 2) else {
-            let problem = format!("{overflow} pages behind it, and the file has {} pages", file.pages());
-            return Err(file.damaged(page, "place in the file", problem));
+            let problem = format!("{overflow} overflow pages, but the file has {} pages", file.pages());
+            return Err(file.damaged(page, "position in the file", problem));
         };
         for page in page..=last {
             if self.contains(page) {
@@ -63,7 +63,7 @@ struct Page {
     id: u64,
     /// Offset in the file, and length in bytes.
     offset: u64,
-    room: usize,
+    capacity: usize,
     leaf: bool,
     count: usize,
     /// The beginning of the page, which has at least all elements.
@@ -94,29 +94,29 @@ impl Page {
         if header.overflow > 0 {
             seen.add(file, id + 1, header.overflow - 1)?;
         }
-        let room = size * (header.overflow as usize + 1);
-        Page::new(file, id, (offset, room), header, bytes)
+        let capacity = size * (header.overflow as usize + 1);
+        Page::new(file, id, (offset, capacity), header, bytes)
     }
 
     fn inline(file: &BoltFile, id: u64, offset: u64, len: u64) -> Result<Page, BoltError> {
-        let room = len as usize;
-        if room < HEADER {
-            return Err(file.damaged(id, "inline bucket", format!("{room} bytes")));
+        let capacity = len as usize;
+        if capacity < HEADER {
+            return Err(file.damaged(id, "inline bucket", format!("{capacity} bytes")));
         }
-        let mut bytes = vec![0; room.min(file.page_size() as usize)];
+        let mut bytes = vec![0; capacity.min(file.page_size() as usize)];
         file.read(&mut bytes, offset)?;
         let header = Header::decode(&bytes);
         if header.flags != PAGE_LEAF || header.overflow != 0 {
             let problem = format!("flags {:#x}, overflow {}", header.flags, header.overflow);
             return Err(file.damaged(id, "inline bucket", problem));
         }
-        Page::new(file, id, (offset, room), header, bytes)
+        Page::new(file, id, (offset, capacity), header, bytes)
     }
 
     fn new(
         file: &BoltFile,
         id: u64,
-        (offset, room): (u64, usize),
+        (offset, capacity): (u64, usize),
         header: Header,
         mut bytes: Vec<u8>,
     ) -> Result<Page, BoltError> {
@@ -125,14 +125,14 @@ impl Page {
             return Err(file.damaged(id, "flags", problem));
         }
         let elements = HEADER + ELEMENT * header.count;
-        if header.count == COUNT_BESIDE || elements > room {
-            return Err(file.damaged(id, "count", format!("{} elements in {room} bytes", header.count)));
+        if header.count == COUNT_OVERFLOW || elements > capacity {
+            return Err(file.damaged(id, "count", format!("{} elements in {capacity} bytes", header.count)));
         }
         if elements > bytes.len() {
             bytes.resize(elements, 0);
             file.read(&mut bytes, offset)?;
         }
-        Ok(Page { id, offset, room, leaf: header.flags == PAGE_LEAF, count: header.count, bytes })
+        Ok(Page { id, offset, capacity, leaf: header.flags == PAGE_LEAF, count: header.count, bytes })
     }
 
     fn element(&self, file: &BoltFile, i: usize) -> Result<Element, BoltError> {
@@ -144,14 +144,17 @@ impl Page {
         };
         let damaged = |field, problem| Err(file.damaged(self.id, field, format!("element {i}: {problem}")));
         if key_len == 0 || key_len > BOLT_KEY_MAX {
-            return damaged("key length", format!("{key_len}, and 1 to {BOLT_KEY_MAX} are possible"));
+            return damaged("key length", format!("{key_len}, expected 1 to {BOLT_KEY_MAX}"));
         }
         if value_len > VALUE_MAX {
-            return damaged("value length", format!("{value_len}, and {VALUE_MAX} is the most"));
+            return damaged("value length", format!("{value_len}, expected at most {VALUE_MAX}"));
         }
         let key = at + pos as usize;
-        if key < HEADER + ELEMENT * self.count || key + key_len + value_len > self.room {
-            return damaged("position", format!("{key_len} + {value_len} bytes at {key} of {}", self.room));
+        if key < HEADER + ELEMENT * self.count || key + key_len + value_len > self.capacity {
+            return damaged(
+                "position",
+                format!("{key_len} + {value_len} bytes at {key} of {}", self.capacity),
+            );
         }
         Ok(Element { flags, child, key, key_len, value_len })
     }
@@ -223,7 +226,7 @@ impl<'f> Entries<'f> {
     }
 
     /// Returns the next entry. Errors: Io, Damaged.
-    #[allow(clippy::should_implement_trait)] // It lends: an iterator cannot.
+    #[allow(clippy::should_implement_trait)] // `Iterator` cannot lend from itself.
     pub fn next(&mut self) -> Result<Option<Entry<'_>>, BoltError> {
         let taken = match self.descend() {
             Ok(()) => self.take(),

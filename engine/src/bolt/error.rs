@@ -1,4 +1,4 @@
-//! Errors of bbolt files. Each one names the place in the file.
+//! Errors of bbolt files. Each one names the position in the file.
 
 use std::io;
 use std::path::PathBuf;

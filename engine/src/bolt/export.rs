@@ -36,12 +36,12 @@ const TXID: u64 = 2;
 
 /// The position in the iteration over the buckets.
 #[derive(Debug, Clone, Default)]
-struct Walk {
+struct Position {
     bucket: usize,
     /// The lower bound for the key of the next entry.
     next: Vec<u8>,
-    /// Number of entries from `beside` that have been added.
-    beside: usize,
+    /// Number of entries from `from_root` that have been added.
+    from_root: usize,
     /// The values of the finished buckets' entries in the root bucket.
     done: Vec<Vec<u8>>,
     /// The page of the root bucket, when all buckets are finished.
@@ -53,7 +53,7 @@ struct Walk {
 pub struct Export {
     root: Root,
     builder: Builder,
-    walk: Walk,
+    position: Position,
     /// The result of the first pass: the root bucket's page, and the number of pages.
     measured: (u64, u64),
     /// None if the caller does not want a hash.
@@ -71,17 +71,17 @@ impl Export {
 
     pub(super) fn with_page_size(root: Root, page_size: usize) -> Result<Export, StoreError> {
         let mut builder = Builder::new(page_size, FIRST, true);
-        let mut walk = Walk::default();
+        let mut position = Position::default();
         let page = loop {
-            if let Some(page) = walk.advance(&root, &mut builder, true)? {
+            if let Some(page) = position.advance(&root, &mut builder, true)? {
                 break page;
             }
         };
         let measured = (page, builder.high_water());
         let mut builder = Builder::new(page_size, FIRST, false);
         builder.out = head(page_size, measured);
-        let (walk, hash) = (Walk::default(), Some(Sha256::new()));
-        Ok(Export { root, builder, walk, measured, hash, sent: 0, ended: false })
+        let (position, hash) = (Position::default(), Some(Sha256::new()));
+        Ok(Export { root, builder, position, measured, hash, sent: 0, ended: false })
     }
 
     /// Leaves out the hash at the end, which makes the export cheaper.
@@ -104,15 +104,15 @@ impl Export {
         if self.ended {
             return Ok(None);
         }
-        while self.builder.out.len() < CHUNK_BYTES && self.walk.root.is_none() {
-            if let Err(error) = self.walk.advance(&self.root, &mut self.builder, false) {
+        while self.builder.out.len() < CHUNK_BYTES && self.position.root.is_none() {
+            if let Err(error) = self.position.advance(&self.root, &mut self.builder, false) {
                 self.ended = true;
                 return Err(error);
             }
         }
         if self.builder.out.is_empty() {
             self.ended = true;
-            let found = (self.walk.root.unwrap_or(0), self.builder.high_water());
+            let found = (self.position.root.unwrap_or(0), self.builder.high_water());
             if found != self.measured || self.sent != self.total_bytes() {
                 let text = format!("export: {:?} measured, {found:?} written", self.measured);
                 return Err(StoreError::Inconsistent(text));
@@ -144,7 +144,7 @@ impl Export {
             move |source| BoltError::Io { path, action, source }
         };
         let file = disk.open(&part, Open::OpenOrCreate).map_err(io("open"))?;
-        file.set_len(0).map_err(io("cut"))?;
+        file.set_len(0).map_err(io("truncate"))?;
         let mut at = 0;
         while let Some(chunk) = self.next_chunk()? {
             file.write_all_at(&chunk, at).map_err(io("write"))?;
@@ -154,7 +154,7 @@ impl Export {
         file.sync_data().map_err(io("sync"))?;
         disk.rename(&part, path).map_err(io("rename"))?;
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        disk.sync_dir(dir).map_err(io("sync the folder"))
+        disk.sync_dir(dir).map_err(io("sync the directory"))
     }
 }
 
@@ -175,14 +175,14 @@ fn head(page_size: usize, (root, high_water): (u64, u64)) -> BytesMut {
 
 /// The entries of bucket `meta` that a store keeps in its root: index and term of the last applied entry. Zeros are
 /// not stored.
-fn beside(root: &Root, tree: TreeId) -> Vec<(&'static [u8], [u8; 8])> {
+fn from_root(root: &Root, tree: TreeId) -> Vec<(&'static [u8], [u8; 8])> {
     let (index, term) = root.applied();
     let all = [(CONSISTENT_INDEX, index), (TERM, term)];
-    let there = all.into_iter().filter(|(_, number)| tree == TreeId::Meta && *number != 0);
-    there.map(|(key, number)| (key, number.to_be_bytes())).collect()
+    let present = all.into_iter().filter(|(_, number)| tree == TreeId::Meta && *number != 0);
+    present.map(|(key, number)| (key, number.to_be_bytes())).collect()
 }
 
-impl Walk {
+impl Position {
     /// Adds entries until a chunk is complete or a bucket ends. After the last bucket, returns the root bucket's
     /// page.
     fn advance(
@@ -200,22 +200,22 @@ impl Walk {
             }
             return Ok(self.root);
         };
-        let beside = beside(root, *tree);
+        let from_root = from_root(root, *tree);
         let view = root.view();
         let mut cursor = view.seek(*tree, &self.next)?;
         while builder.out.len() < CHUNK_BYTES {
             let next = cursor.key();
-            if let Some((key, value)) = beside.get(self.beside)
+            if let Some((key, value)) = from_root.get(self.from_root)
                 && next.is_none_or(|next| next >= *key)
             {
                 builder.add(0, key, value.len(), value);
-                self.beside += 1;
+                self.from_root += 1;
                 continue;
             }
             let Some(key) = next else {
                 self.done.push(builder.finish(true).into_value());
                 self.bucket += 1;
-                self.beside = 0;
+                self.from_root = 0;
                 self.next.clear();
                 return Ok(None);
             };

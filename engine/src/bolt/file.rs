@@ -48,13 +48,13 @@ impl BoltFile {
         let damaged = |field, problem| BoltError::Damaged { path: path.to_owned(), page: 0, field, problem };
         let mut newest: Option<Meta> = None;
         let first = read_meta(file.as_ref(), 0, len).map_err(io("read a meta page"))?;
-        let places =
+        let offsets =
             first.map_or_else(|| (9..=16).map(|shift| 1 << shift).collect(), |meta| vec![meta.page_size]);
         // The second meta page is one page size into the file. If the first one is damaged, every page size is tried.
         let mut found = vec![first];
-        for place in places {
-            let meta = read_meta(file.as_ref(), place, len).map_err(io("read a meta page"))?;
-            found.push(meta.filter(|meta| meta.page_size == place));
+        for offset in offsets {
+            let meta = read_meta(file.as_ref(), offset, len).map_err(io("read a meta page"))?;
+            found.push(meta.filter(|meta| meta.page_size == offset));
         }
         for meta in found.into_iter().flatten() {
             newest = Some(newest.filter(|newest| newest.txid >= meta.txid).unwrap_or(meta));
@@ -62,11 +62,11 @@ impl BoltFile {
         let meta = newest.ok_or_else(|| {
             damaged(
                 "meta",
-                format!("neither meta page is whole in {len} bytes: not a bbolt file, or truncated"),
+                format!("neither meta page is valid in {len} bytes: not a bbolt file, or truncated"),
             )
         })?;
         if !(PAGE_SIZE_MIN..=PAGE_SIZE_MAX).contains(&meta.page_size) || !meta.page_size.is_power_of_two() {
-            return Err(damaged("page size", format!("{} is none", meta.page_size)));
+            return Err(damaged("page size", format!("{} is not supported", meta.page_size)));
         }
         let file = BoltFile { path: path.to_owned(), file, len, meta };
         let pages = file.content_len() / meta.page_size;

@@ -16,7 +16,7 @@ pub(super) const PAGE_FREELIST: usize = 0x10;
 /// Flag of an element whose value is a bucket.
 pub(super) const ELEMENT_BUCKET: u32 = 1;
 /// In the header of a freelist: the real count is stored before the page ids.
-pub(super) const COUNT_BESIDE: usize = 0xffff;
+pub(super) const COUNT_OVERFLOW: usize = 0xffff;
 /// In a meta page: the file has no freelist.
 pub(super) const NO_FREELIST: u64 = u64::MAX;
 
@@ -72,10 +72,10 @@ impl Meta {
     /// Decodes the first [`META`] bytes of a page. None if they are not a valid meta page.
     pub(super) fn decode(page: &[u8]) -> Option<Meta> {
         let bytes = page.get(HEADER..META)?;
-        let whole = get_u32(bytes, 0) == MAGIC
+        let valid = get_u32(bytes, 0) == MAGIC
             && get_u32(bytes, 4) == VERSION
             && get_u64(bytes, 56) == fnv1a(&bytes[..56]);
-        whole.then(|| Meta {
+        valid.then(|| Meta {
             page_size: u64::from(get_u32(bytes, 8)),
             root: get_u64(bytes, 16),
             freelist: get_u64(bytes, 32),
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_meta_page_goes_round_and_every_flipped_bit_is_seen() {
+    fn a_meta_page_round_trips_and_detects_every_flipped_bit() {
         let meta = Meta { page_size: 4096, root: 9, freelist: 2, high_water: 10, txid: 7 };
         let bytes = meta.encode(1);
         assert_eq!(bytes.len(), META);

@@ -16,7 +16,7 @@ use super::file::BoltFile;
 use super::sort::Sorter;
 use super::{CONSISTENT_INDEX, TERM};
 use crate::error::StoreError;
-use crate::mvcc::{BUCKETS, Indexer, index_record, lift};
+use crate::mvcc::{BUCKETS, Indexer, bump_revision, index_record};
 use crate::options::Options;
 use crate::page::order::Order;
 use crate::store::Store;
@@ -38,7 +38,7 @@ pub struct Import {
     /// Accepts a file without a valid SHA-256 at its end, and checks its structure instead.
     pub skip_hash_check: bool,
     /// If not 0, raises the revision by this number and marks everything before it as compacted: etcd's
-    /// `--bump-revision` with `--mark-compacted`.
+    /// `--bump-revision` with `--marker-compacted`.
     pub bump_revision: u64,
     /// Memory for unwritten data and for sorting, in bytes; at least 8 MiB are used.
     pub memory: usize,
@@ -67,7 +67,7 @@ pub fn import(options: &Import, progress: &mut dyn FnMut(u64, u64)) -> Result<Im
     let file = BoltFile::open(options.disk.as_ref(), &options.from)?;
     let io = |action| move |source| BoltError::Io { path: options.to.clone(), action, source };
     if options.disk.exists(&options.to) {
-        return Err(io("make")(std::io::ErrorKind::AlreadyExists.into()));
+        return Err(io("create")(std::io::ErrorKind::AlreadyExists.into()));
     }
     // The file is read twice: to check its hash, and to copy it.
     let total = file.size() * 2;
@@ -79,15 +79,15 @@ pub fn import(options: &Import, progress: &mut dyn FnMut(u64, u64)) -> Result<Im
     name.push(".import");
     let new = PathBuf::from(name);
     remove(options.disk.as_ref(), &new).map_err(io("remove what an earlier import left"))?;
-    let made = make(options, &file, &new, progress);
-    if made.is_err() {
+    let built = build_store(options, &file, &new, progress);
+    if built.is_err() {
         // The first error matters more than a leftover file.
         let _ = remove(options.disk.as_ref(), &new);
     }
-    let imported = made?;
+    let imported = built?;
     options.disk.rename(&new, &options.to).map_err(io("rename"))?;
     let dir = options.to.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    options.disk.sync_dir(dir).map_err(io("sync the folder"))?;
+    options.disk.sync_dir(dir).map_err(io("sync the directory"))?;
     progress(total, total);
     Ok(imported)
 }
@@ -96,7 +96,7 @@ fn remove(disk: &dyn Disk, path: &Path) -> std::io::Result<()> {
     if disk.exists(path) { disk.remove(path) } else { Ok(()) }
 }
 
-fn make(
+fn build_store(
     options: &Import,
     file: &BoltFile,
     new: &Path,
@@ -115,7 +115,7 @@ fn make(
         stem.push(end);
         Sorter::new(options.disk.clone(), PathBuf::from(stem), order, memory / 4)
     };
-    let mut copy = Copy {
+    let mut importer = Importer {
         file,
         store,
         index: sorter(".index", Order::KeyThenRevision),
@@ -128,13 +128,13 @@ fn make(
     let mut left_out = Vec::new();
     for bucket in file.buckets()? {
         match BUCKETS.iter().find(|(name, _)| name.as_bytes() == bucket.name) {
-            Some((name, tree)) => copy.bucket(&bucket, name, *tree)?,
+            Some((name, tree)) => importer.bucket(&bucket, name, *tree)?,
             None => left_out.push(bucket.name.escape_ascii().to_string()),
         }
     }
-    copy.lift(options.bump_revision)?;
-    let (applied, newest, entries) = (copy.applied, copy.newest, copy.entries);
-    let mut store = copy.index_and_attachments(sorter(".attached", Order::Bytes))?;
+    importer.bump_revision(options.bump_revision)?;
+    let (applied, newest, entries) = (importer.applied, importer.newest, importer.entries);
+    let mut store = importer.index_and_attachments(sorter(".attached", Order::Bytes))?;
     store.set_history(newest)?;
     store.set_applied(applied.0, applied.1);
     checkpoint(&mut store)?;
@@ -152,15 +152,15 @@ fn checkpoint(store: &mut Store) -> Result<(), StoreError> {
 /// Inserts an entry, and writes a checkpoint if memory is full.
 fn insert(store: &mut Store, tree: TreeId, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
     store.insert(tree, key, value)?;
-    make_room(store)
+    checkpoint_if_due(store)
 }
 
-fn make_room(store: &mut Store) -> Result<(), StoreError> {
+fn checkpoint_if_due(store: &mut Store) -> Result<(), StoreError> {
     if store.checkpoint_due() { checkpoint(store) } else { Ok(()) }
 }
 
 /// A running import.
-struct Copy<'c> {
+struct Importer<'c> {
     file: &'c BoltFile,
     store: Store,
     index: Sorter,
@@ -173,9 +173,9 @@ struct Copy<'c> {
     progress: &'c mut dyn FnMut(u64, u64),
 }
 
-impl Copy<'_> {
+impl Importer<'_> {
     fn bucket(&mut self, bucket: &super::Bucket, name: &'static str, tree: TreeId) -> Result<(), BoltError> {
-        let (mut record, mut facts) = (Vec::new(), Vec::new());
+        let (mut record, mut index_value) = (Vec::new(), Vec::new());
         let mut entries = self.file.entries(bucket)?;
         while let Some(entry) = entries.next()? {
             let (key, value) = (entry.key, entry.value);
@@ -185,7 +185,7 @@ impl Copy<'_> {
             };
             let number = || match value.try_into() {
                 Ok(bytes) => Ok(u64::from_be_bytes(bytes)),
-                Err(_) => Err(bad("the value is no number of 8 bytes")),
+                Err(_) => Err(bad("the value is not an 8-byte number")),
             };
             match (tree, key) {
                 // A store keeps these in its root.
@@ -194,8 +194,8 @@ impl Copy<'_> {
                 _ => insert(&mut self.store, tree, key, value)?,
             }
             if tree == TreeId::Key {
-                self.newest = index_record(key, value, &mut record, &mut facts).map_err(bad)?;
-                self.index.push(&record, &facts)?;
+                self.newest = index_record(key, value, &mut record, &mut index_value).map_err(bad)?;
+                self.index.push(&record, &index_value)?;
             }
             self.entries += 1;
             self.done += (key.len() + value.len()) as u64;
@@ -208,33 +208,33 @@ impl Copy<'_> {
     }
 
     /// Raises the revision by adding an entry.
-    fn lift(&mut self, by: u64) -> Result<(), BoltError> {
+    fn bump_revision(&mut self, by: u64) -> Result<(), BoltError> {
         if by == 0 {
             return Ok(());
         }
-        let lifted = i64::try_from(by).ok().and_then(|by| self.newest.checked_add(by));
-        let main = lifted.ok_or_else(|| {
-            StoreError::Inconsistent(format!("revision {} cannot be lifted by {by}", self.newest))
+        let bumped = i64::try_from(by).ok().and_then(|by| self.newest.checked_add(by));
+        let main = bumped.ok_or_else(|| {
+            StoreError::Inconsistent(format!("revision {} cannot be bumped by {by}", self.newest))
         })?;
-        let (key, (mark, compacted)) = lift(main);
-        let (mut record, mut facts) = (Vec::new(), Vec::new());
-        index_record(&key, b"", &mut record, &mut facts).map_err(|problem| {
-            StoreError::Inconsistent(format!("revision {} cannot be lifted by {by}: {problem}", self.newest))
+        let (key, (marker, compacted)) = bump_revision(main);
+        let (mut record, mut index_value) = (Vec::new(), Vec::new());
+        index_record(&key, b"", &mut record, &mut index_value).map_err(|problem| {
+            StoreError::Inconsistent(format!("revision {} cannot be bumped by {by}: {problem}", self.newest))
         })?;
         insert(&mut self.store, TreeId::Key, &key, b"")?;
-        insert(&mut self.store, TreeId::Meta, mark, &compacted)?;
-        self.index.push(&record, &facts)?;
+        insert(&mut self.store, TreeId::Meta, marker, &compacted)?;
+        self.index.push(&record, &index_value)?;
         self.newest = main;
         Ok(())
     }
 
     /// Fills the two trees that etcd does not have: `Index` and `LeaseKey`.
     fn index_and_attachments(self, mut attached: Sorter) -> Result<Store, BoltError> {
-        let Copy { mut store, index, .. } = self;
+        let Importer { mut store, index, .. } = self;
         let mut indexer = Indexer::default();
-        index.drain(|record, facts| {
-            indexer.add(&mut store, record, facts, |key| attached.push(key, b""))?;
-            Ok(make_room(&mut store)?)
+        index.drain(|record, index_value| {
+            indexer.add(&mut store, record, index_value, |key| attached.push(key, b""))?;
+            Ok(checkpoint_if_due(&mut store)?)
         })?;
         indexer.end(|key| attached.push(key, b""))?;
         attached.drain(|key, value| Ok(insert(&mut store, TreeId::LeaseKey, key, value)?))?;

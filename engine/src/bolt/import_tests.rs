@@ -55,7 +55,7 @@ fn count(view: View<'_>, prefix: &str) -> usize {
 }
 
 #[test]
-fn what_a_real_etcd_saved_has_its_hashes_and_keys() {
+fn an_imported_etcd_snapshot_keeps_its_hashes_and_keys() {
     let disk = disk_with(SNAPSHOT);
     let imported = import_on(&disk, 0, 0).unwrap();
     assert_eq!(names(&disk), ["db", "snapshot"]);
@@ -155,7 +155,7 @@ fn an_export_imported_is_the_same_store() {
 }
 
 #[test]
-fn a_revision_that_is_lifted_compacts_what_was_before() {
+fn bumping_the_revision_compacts_the_history() {
     let disk = disk_with(SNAPSHOT);
     let before = {
         let disk = disk_with(SNAPSHOT);
@@ -208,14 +208,14 @@ fn an_index_larger_than_the_memory_is_sorted_in_files() {
 #[test]
 fn entries_that_etcd_would_not_write_are_refused_by_name() {
     for (tree, key, value, problem) in [
-        (TreeId::Key, &b"short"[..], &b""[..], "bucket key: entry short: the key is no revision"),
-        (TreeId::Key, b"\0\0\0\0\0\0\0\x02-\0\0\0\0\0\0\0\0", b"", "the key is no revision"),
+        (TreeId::Key, &b"short"[..], &b""[..], "bucket key: entry short: the key is not a revision"),
+        (TreeId::Key, b"\0\0\0\0\0\0\0\x02-\0\0\0\0\0\0\0\0", b"", "the key is not a revision"),
         (TreeId::Key, b"\0\0\0\0\0\0\0\0_\0\0\0\0\0\0\0\0", b"", "the revision is out of range"),
         (TreeId::Key, b"\0\0\0\0\0\0\0\x02_\xff\0\0\0\0\0\0\0", b"", "the revision is out of range"),
-        (TreeId::Key, b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0", b"\x0a\x05abc", "no pair"),
-        (TreeId::Key, b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0", b"\x18\x02\x0a\x01k", "no pair"),
-        (TreeId::Key, b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0", b"\x0a\x01k\x18\x03", "of another revision"),
-        (TreeId::Key, b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0t", b"\x0a", "no pair"),
+        (TreeId::Key, b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0", b"\x0a\x05abc", "not a key-value pair"),
+        (TreeId::Key, b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0", b"\x18\x02\x0a\x01k", "not a key-value pair"),
+        (TreeId::Key, b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0", b"\x0a\x01k\x18\x03", "a different revision"),
+        (TreeId::Key, b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0t", b"\x0a", "not a key-value pair"),
         (TreeId::Key, b"\x7f\0\0\0\0\0\0\0_\0\0\0\0\0\0\0\0", b"", "the revision is out of range"),
         (
             TreeId::Key,
@@ -256,7 +256,7 @@ fn damage_and_truncation_leave_no_store() {
     let disk = disk_with(SNAPSHOT);
     import_on(&disk, 0, 0).unwrap();
     let again = import_on(&disk, 0, 0).unwrap_err().to_string();
-    assert!(again.contains("d/db: make"), "a store that is there is never replaced: {again}");
+    assert!(again.contains("d/db: create"), "a store that is there is never replaced: {again}");
 }
 
 #[test]

@@ -14,9 +14,9 @@ use crate::page::get_u32;
 use crate::page::order::Order;
 
 /// Size in bytes of the two lengths before the key and value of a record.
-const LENGTHS: usize = 8;
+const LENGTHS_BYTES: usize = 8;
 /// Size in bytes of the reads and writes of a run.
-const BLOCK: usize = 256 << 10;
+const BLOCK_BYTES: usize = 256 << 10;
 
 /// A sorted run in a file.
 #[derive(Debug)]
@@ -37,30 +37,30 @@ pub(super) struct Sorter {
     budget: usize,
     data: Vec<u8>,
     /// The offset of each record in `data`.
-    places: Vec<usize>,
+    offsets: Vec<usize>,
     runs: Vec<Run>,
 }
 
 /// Splits the record at the beginning of `bytes` into key and value.
 fn record(bytes: &[u8]) -> (&[u8], &[u8]) {
     let (key, value) = (get_u32(bytes, 0) as usize, get_u32(bytes, 4) as usize);
-    bytes[LENGTHS..LENGTHS + key + value].split_at(key)
+    bytes[LENGTHS_BYTES..LENGTHS_BYTES + key + value].split_at(key)
 }
 
 impl Sorter {
     /// Creates a sorter. `budget` is its memory in bytes, `stem` the prefix of the run files' paths.
     pub(super) fn new(disk: Arc<dyn Disk>, stem: PathBuf, order: Order, budget: usize) -> Sorter {
-        Sorter { disk, stem, order, budget, data: Vec::new(), places: Vec::new(), runs: Vec::new() }
+        Sorter { disk, stem, order, budget, data: Vec::new(), offsets: Vec::new(), runs: Vec::new() }
     }
 
     /// Adds a record. Errors: Io.
     pub(super) fn push(&mut self, key: &[u8], value: &[u8]) -> Result<(), BoltError> {
-        let bytes = LENGTHS + key.len() + value.len();
-        let held = self.data.len() + self.places.len() * size_of::<usize>();
-        if !self.places.is_empty() && held + bytes > self.budget {
+        let bytes = LENGTHS_BYTES + key.len() + value.len();
+        let buffered = self.data.len() + self.offsets.len() * size_of::<usize>();
+        if !self.offsets.is_empty() && buffered + bytes > self.budget {
             self.spill()?;
         }
-        self.places.push(self.data.len());
+        self.offsets.push(self.data.len());
         for len in [key.len(), value.len()] {
             self.data.extend_from_slice(&(len as u32).to_le_bytes());
         }
@@ -71,7 +71,7 @@ impl Sorter {
 
     fn sort(&mut self) {
         let (data, order) = (&self.data, self.order);
-        self.places.sort_unstable_by(|a, b| order.compare(record(&data[*a..]).0, record(&data[*b..]).0));
+        self.offsets.sort_unstable_by(|a, b| order.compare(record(&data[*a..]).0, record(&data[*b..]).0));
     }
 
     /// Writes the records in memory as a run.
@@ -87,12 +87,12 @@ impl Sorter {
         let file = self.disk.open(&path, Open::OpenOrCreate).map_err(io("open"))?;
         // Registered before anything is written, so that the file is removed in any case.
         self.runs.push(Run { path: path.clone(), file: file.clone(), len: 0, crc: 0 });
-        file.set_len(0).map_err(io("cut"))?;
-        let (mut block, mut len, mut crc) = (Vec::with_capacity(BLOCK), 0, 0);
-        for (i, place) in self.places.iter().enumerate() {
-            let (key, value) = record(&self.data[*place..]);
-            block.extend_from_slice(&self.data[*place..*place + LENGTHS + key.len() + value.len()]);
-            if block.len() >= BLOCK || i + 1 == self.places.len() {
+        file.set_len(0).map_err(io("truncate"))?;
+        let (mut block, mut len, mut crc) = (Vec::with_capacity(BLOCK_BYTES), 0, 0);
+        for (i, offset) in self.offsets.iter().enumerate() {
+            let (key, value) = record(&self.data[*offset..]);
+            block.extend_from_slice(&self.data[*offset..*offset + LENGTHS_BYTES + key.len() + value.len()]);
+            if block.len() >= BLOCK_BYTES || i + 1 == self.offsets.len() {
                 file.write_all_at(&block, len).map_err(io("write"))?;
                 crc = crc32c::crc32c_append(crc, &block);
                 len += block.len() as u64;
@@ -103,7 +103,7 @@ impl Sorter {
             (run.len, run.crc) = (len, crc);
         }
         self.data.clear();
-        self.places.clear();
+        self.offsets.clear();
         Ok(())
     }
 
@@ -114,16 +114,16 @@ impl Sorter {
     ) -> Result<(), BoltError> {
         if self.runs.is_empty() {
             self.sort();
-            for place in &self.places {
-                let (key, value) = record(&self.data[*place..]);
+            for offset in &self.offsets {
+                let (key, value) = record(&self.data[*offset..]);
                 each(key, value)?;
             }
             return Ok(());
         }
-        if !self.places.is_empty() {
+        if !self.offsets.is_empty() {
             self.spill()?;
         }
-        (self.data, self.places) = Default::default();
+        (self.data, self.offsets) = Default::default();
         let mut readers = Vec::with_capacity(self.runs.len());
         for run in &self.runs {
             let mut reader = RunReader { run, at: 0, crc: 0, block: Vec::new(), begin: 0, len: 0 };
@@ -184,9 +184,9 @@ impl RunReader<'_> {
             }
             return Ok(false);
         }
-        self.fill(LENGTHS)?;
+        self.fill(LENGTHS_BYTES)?;
         let lengths = &self.block[self.begin..];
-        let len = LENGTHS + get_u32(lengths, 0) as usize + get_u32(lengths, 4) as usize;
+        let len = LENGTHS_BYTES + get_u32(lengths, 0) as usize + get_u32(lengths, 4) as usize;
         self.fill(len)?;
         self.len = len;
         Ok(true)
@@ -194,18 +194,18 @@ impl RunReader<'_> {
 
     /// Makes sure that the block has this many bytes from `begin` on.
     fn fill(&mut self, bytes: usize) -> Result<(), BoltError> {
-        let held = self.block.len() - self.begin;
-        if held >= bytes {
+        let buffered = self.block.len() - self.begin;
+        if buffered >= bytes {
             return Ok(());
         }
         self.block.drain(..self.begin);
         self.begin = 0;
         let left = self.run.len - self.at;
-        let more = (BLOCK.max(bytes - held) as u64).min(left);
-        self.block.resize(held + more as usize, 0);
+        let more = (BLOCK_BYTES.max(bytes - buffered) as u64).min(left);
+        self.block.resize(buffered + more as usize, 0);
         let io = |source| BoltError::Io { path: self.run.path.clone(), action: "read", source };
-        self.run.file.read_exact_at(&mut self.block[held..], self.at).map_err(io)?;
-        self.crc = crc32c::crc32c_append(self.crc, &self.block[held..]);
+        self.run.file.read_exact_at(&mut self.block[buffered..], self.at).map_err(io)?;
+        self.crc = crc32c::crc32c_append(self.crc, &self.block[buffered..]);
         self.at += more;
         if self.block.len() < bytes {
             return Err(io(std::io::ErrorKind::UnexpectedEof.into()));
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_rots_is_noticed() {
+    fn a_corrupt_run_is_detected() {
         let disk = SimDisk::new();
         disk.create_dir_all("d".as_ref()).unwrap();
         let mut sorter = Sorter::new(Arc::new(disk.clone()), "d/x".into(), Order::Bytes, 200);

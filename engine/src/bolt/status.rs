@@ -40,11 +40,11 @@ pub fn summarize(
     let mut sorter = Sorter::new(disk.clone(), scratch, Order::KeyThenRevision, memory);
     let mut summary =
         Summary { hash: 0, revision: 0, live_keys: 0, bytes: file.size(), version: String::new() };
-    let (mut record, mut facts, mut done) = (Vec::new(), Vec::new(), 0);
+    let (mut record, mut index_value, mut done) = (Vec::new(), Vec::new(), 0);
     for bucket in file.buckets()? {
         summary.hash = crc32c::crc32c_append(summary.hash, &bucket.name);
         let mut entries = file.entries(&bucket)?;
-        let mut passed = 0u64;
+        let mut count = 0u64;
         while let Some(entry) = entries.next()? {
             let (key, value) = (entry.key, entry.value);
             summary.hash = crc32c::crc32c_append(crc32c::crc32c_append(summary.hash, key), value);
@@ -56,15 +56,15 @@ pub fn summarize(
                     let key = key.escape_ascii().to_string();
                     BoltError::Entry { path: file.path().to_owned(), bucket: "key", key, problem }
                 };
-                summary.revision = index_record(key, value, &mut record, &mut facts).map_err(bad)?;
+                summary.revision = index_record(key, value, &mut record, &mut index_value).map_err(bad)?;
                 // An entry without a pair belongs to no key. It only raises the revision.
                 if !value.is_empty() {
-                    sorter.push(&record, &facts)?;
+                    sorter.push(&record, &index_value)?;
                 }
             }
-            passed += 1;
+            count += 1;
             done += (key.len() + value.len()) as u64;
-            if passed.is_multiple_of(4096) {
+            if count.is_multiple_of(4096) {
                 progress(done.min(summary.bytes));
             }
         }
@@ -77,8 +77,8 @@ pub fn summarize(
 /// Counts the keys whose last record is a put.
 fn live_keys(sorter: Sorter) -> Result<u64, BoltError> {
     let (mut count, mut last, mut live) = (0, Vec::new(), false);
-    sorter.drain(|record, facts| {
-        let (key, is_live) = indexed(record, facts);
+    sorter.drain(|record, index_value| {
+        let (key, is_live) = indexed(record, index_value);
         if key != last.as_slice() {
             count += u64::from(live);
             last.clear();

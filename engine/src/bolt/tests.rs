@@ -163,7 +163,7 @@ fn the_older_meta_page_stands_in_for_a_damaged_one() {
         // Both meta pages of a snapshot have the same root.
         assert_eq!(self::content(&open(&bytes).unwrap()).unwrap(), content);
         bytes[(1 - page) * 4096 + 40] ^= 1;
-        assert!(open(&bytes).unwrap_err().to_string().contains("neither meta page is whole"));
+        assert!(open(&bytes).unwrap_err().to_string().contains("neither meta page is valid"));
     }
 }
 
@@ -217,7 +217,7 @@ fn an_export_reads_back_at_every_page_size() {
             file.check().unwrap();
             assert!(content(&file).unwrap() == expected, "pages of {page_size} bytes, round {round}");
             let txid = |page: usize| Meta::decode(&bytes[page * page_size..]).unwrap().txid;
-            assert_eq!(txid(0), txid(1) + 1, "X11");
+            assert_eq!(txid(0), txid(1) + 1, "X11: the first meta page is the newer one");
             // The second meta page alone also gives the page size.
             let mut damaged = bytes.clone();
             damaged[20] ^= 1;
@@ -265,7 +265,7 @@ fn a_truncated_snapshot_is_refused_wherever_it_is_cut() {
         let cuts = (0..pages).flat_map(|page| [page * 4096, page * 4096 + 32, page * 4096 + 1000]);
         for len in cuts.chain([whole.len() - 1, whole.len() - 32]).filter(|len| *len < whole.len()) {
             let refused = open(&whole[..len]).and_then(|file| file.require_hash(&mut |_| ()));
-            let error = refused.expect_err("a part is no snapshot").to_string();
+            let error = refused.expect_err("a truncated snapshot is refused").to_string();
             let names_it = ["truncated", "SHA-256"].iter().any(|word| error.contains(word));
             assert!(names_it && error.contains("d/snapshot"), "cut at {len}: {error}");
         }
@@ -355,7 +355,7 @@ fn each_kind_of_damage_is_named_with_its_page_and_field() {
         (first + 8, &4u16.to_le_bytes(), "page 3: flags: 0x4: neither a leaf nor a branch"),
         (first + 10, &60_000u16.to_le_bytes(), "page 3: count: 60000 elements in 4096 bytes"),
         (first + 12, &1u32.to_le_bytes(), "page 4: page: used twice"),
-        (first + 12, &u32::MAX.to_le_bytes(), "page 4: place in the file"),
+        (first + 12, &u32::MAX.to_le_bytes(), "page 4: position in the file"),
         (first + 16, &1u32.to_le_bytes(), "page 3: element flags: element 0: 0x1 is not an entry's"),
         (first + 20, &1u32.to_le_bytes(), "page 3: position: element 0"),
         (first + 20, &5000u32.to_le_bytes(), "page 3: position: element 0"),
@@ -364,7 +364,7 @@ fn each_kind_of_damage_is_named_with_its_page_and_field() {
         (at + 24, &(branch as u64).to_le_bytes(), "page: used twice"),
         (at + 40, &3u64.to_le_bytes(), "page 3: page: used twice"),
         (at + 24, &2u64.to_le_bytes(), "page 2: flags: 0x10"),
-        (at + 24, &0u64.to_le_bytes(), "page 0: place in the file"),
+        (at + 24, &0u64.to_le_bytes(), "page 0: position in the file"),
         (2 * 4096 + 8, &2u16.to_le_bytes(), "page 2: page header: flags 0x2"),
         (2 * 4096 + 10, &1u16.to_le_bytes(), "page 2: free page: 0 after 1"),
     ] {

@@ -21,16 +21,16 @@ use crate::tree::search::{Tree, TreeRoot};
 use crate::tree_id::TreeId;
 
 /// Replaying this many entries at a start takes about 150 ms.
-const CHANGES_MAX: u64 = 256 << 10;
+const DELTA_ENTRIES_MAX: u64 = 256 << 10;
 /// Reading this many bytes at a start takes about 30 ms.
-const BYTES_MAX: u64 = 32 << 20;
+const DELTA_BYTES_MAX: u64 = 32 << 20;
 /// Pending entries are stored in chunks of this size: appending never copies the whole list.
-const PART_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// The most index pages that a delta may touch. A start with a cold page cache reads each of them from disk.
-const PAGES_MAX: u64 = 32 << 10;
+const INDEX_PAGES_MAX: u64 = 32 << 10;
 /// The delta may use one page per `PAGES_SAVED_PER_DELTA_PAGE` index pages that it saves, plus `DELTA_PAGES_FREE`.
-const WORTH: u64 = 4;
-const FEW: u64 = 8;
+const PAGES_SAVED_PER_DELTA_PAGE: u64 = 4;
+const DELTA_PAGES_FREE: u64 = 8;
 
 /// Index entries in insertion order.
 #[derive(Debug, Default)]
@@ -64,8 +64,8 @@ impl Entries {
 }
 
 /// Sorts entries in index order. The sort is stable: among equal keys, the newest entry comes last.
-fn sorted(parts: &[Entries]) -> Vec<(&[u8], &[u8])> {
-    let mut entries: Vec<_> = parts.iter().flat_map(Entries::iter).collect();
+fn sorted(chunks: &[Entries]) -> Vec<(&[u8], &[u8])> {
+    let mut entries: Vec<_> = chunks.iter().flat_map(Entries::iter).collect();
     entries.sort_by(|(a, _), (b, _)| Order::KeyThenRevision.compare(a, b));
     entries
 }
@@ -73,64 +73,66 @@ fn sorted(parts: &[Entries]) -> Vec<(&[u8], &[u8])> {
 /// The index entries written since the last checkpoint froze its root. A field is None if a delta cannot express the
 /// changes: there was a removal, or there are too many.
 #[derive(Debug)]
-pub(crate) struct Noted {
+pub(crate) struct PendingDelta {
     /// The entries of the current batch.
     batch: Option<Entries>,
     published: Option<Vec<Entries>>,
 }
 
-impl Default for Noted {
-    fn default() -> Noted {
-        Noted { batch: Some(Entries::default()), published: Some(Vec::new()) }
+impl Default for PendingDelta {
+    fn default() -> PendingDelta {
+        PendingDelta { batch: Some(Entries::default()), published: Some(Vec::new()) }
     }
 }
 
-impl Noted {
+impl PendingDelta {
     /// Records an insert or an update.
-    pub(crate) fn note(&mut self, key: &[u8], value: &[u8]) {
+    pub(crate) fn record(&mut self, key: &[u8], value: &[u8]) {
         if let Some(batch) = &mut self.batch {
             batch.push(key, value);
-            if batch.bytes.len() as u64 > BYTES_MAX {
-                self.lose();
+            if batch.bytes.len() as u64 > DELTA_BYTES_MAX {
+                self.invalidate();
             }
         }
     }
 
     /// Records a change that a delta cannot express.
-    pub(crate) fn lose(&mut self) {
+    pub(crate) fn invalidate(&mut self) {
         self.batch = None;
     }
 
     pub(crate) fn publish(&mut self) {
-        let parts_max = BYTES_MAX as usize / PART_BYTES;
-        let published = self.published.as_mut().filter(|parts| parts.len() <= parts_max);
-        let (Some(parts), Some(batch)) = (published, &mut self.batch) else {
-            *self = Noted { published: None, ..Noted::default() };
+        let chunks_max = DELTA_BYTES_MAX as usize / CHUNK_BYTES;
+        let published = self.published.as_mut().filter(|chunks| chunks.len() <= chunks_max);
+        let (Some(chunks), Some(batch)) = (published, &mut self.batch) else {
+            *self = PendingDelta { published: None, ..PendingDelta::default() };
             return;
         };
-        match parts.last_mut().filter(|last| last.bytes.len() + batch.bytes.len() <= PART_BYTES) {
+        match chunks.last_mut().filter(|last| last.bytes.len() + batch.bytes.len() <= CHUNK_BYTES) {
             Some(last) => last.append(batch),
-            None => parts.push(std::mem::take(batch)),
+            None => chunks.push(std::mem::take(batch)),
         }
     }
 
     /// Whether appending the published entries to the delta `before` is cheaper than writing the `index_bytes` of
     /// dirty index nodes, and stays within the limits.
-    pub(crate) fn are_worth_it(&self, before: Option<&Written>, index_bytes: usize) -> bool {
+    pub(crate) fn pays_off(&self, before: Option<&StoredDelta>, index_bytes: usize) -> bool {
         let Some(new) = &self.published else { return false };
         let (new_count, new_bytes) = new
             .iter()
-            .fold((0, 0), |(count, bytes), part| (count + part.lens.len(), bytes + part.bytes.len()));
-        let (runs, sums) = before.map_or_else(Default::default, |before| (before.runs, before.root.sums));
+            .fold((0, 0), |(count, bytes), chunk| (count + chunk.lens.len(), bytes + chunk.bytes.len()));
+        let (segments, sums) =
+            before.map_or_else(Default::default, |before| (before.segments, before.root.sums));
         // The sums of a damaged root can have any value.
         let count = sums.count.saturating_add(new_count as u64);
         let bytes = sums.bytes.saturating_add(new_bytes as u64);
         let pages = index_bytes.div_ceil(PAGE) as u64;
-        runs < u8::MAX
-            && count <= CHANGES_MAX
-            && bytes <= BYTES_MAX
-            && pages <= PAGES_MAX
-            && (bytes + count * (SLOT_BYTES + LEAF_CELL_HEAD) as u64) / PAGE as u64 <= pages / WORTH + FEW
+        segments < u8::MAX
+            && count <= DELTA_ENTRIES_MAX
+            && bytes <= DELTA_BYTES_MAX
+            && pages <= INDEX_PAGES_MAX
+            && (bytes + count * (SLOT_BYTES + LEAF_CELL_HEAD) as u64) / PAGE as u64
+                <= pages / PAGES_SAVED_PER_DELTA_PAGE + DELTA_PAGES_FREE
     }
 
     /// Hands the published entries to a checkpoint.
@@ -150,96 +152,96 @@ impl Noted {
 
 /// The delta of a durable checkpoint.
 #[derive(Debug, Clone)]
-pub(crate) struct Written {
+pub(crate) struct StoredDelta {
     pub(crate) root: Link,
     /// The number of checkpoints that have appended to it.
-    runs: u8,
+    segments: u8,
     /// All pages that it occupies.
-    pub(crate) places: Vec<Extent>,
+    pub(crate) extents: Vec<Extent>,
 }
 
 /// A delta with one more segment, not written yet.
 #[derive(Debug, Default)]
-pub(crate) struct Addition {
+pub(crate) struct DeltaUpdate {
     pub(crate) root: TreeRoot,
-    runs: u8,
+    segments: u8,
     /// Pages of the previous delta that stay in use.
-    places: Vec<Extent>,
+    extents: Vec<Extent>,
     /// Pages of the previous delta that this one replaces.
     pub(crate) replaced: Vec<Extent>,
 }
 
-impl Addition {
+impl DeltaUpdate {
     /// Appends a segment. Errors: Io or Corrupt if the previous delta cannot be read.
     pub(crate) fn new(
         source: &Source,
-        before: Option<&Written>,
+        before: Option<&StoredDelta>,
         new: &[Entries],
-    ) -> Result<Addition, StoreError> {
-        let mut addition = Addition::default();
+    ) -> Result<DeltaUpdate, StoreError> {
+        let mut update = DeltaUpdate::default();
         if let Some(before) = before {
-            addition.root = TreeRoot::Disk(before.root);
-            (addition.runs, addition.places) = (before.runs, before.places.clone());
+            update.root = TreeRoot::Disk(before.root);
+            (update.segments, update.extents) = (before.segments, before.extents.clone());
         }
         let new = sorted(new);
         if new.is_empty() {
-            return Ok(addition);
+            return Ok(update);
         }
         let (mut garbage, mut dirty_bytes) = (Garbage::default(), 0);
         let mut edit = Edit {
             source,
-            id: TreeId::IndexChanges,
+            id: TreeId::IndexDelta,
             batch: 0,
             garbage: &mut garbage,
             dirty_bytes: &mut dirty_bytes,
         };
-        let mut in_run = vec![addition.runs];
+        let mut delta_key = vec![update.segments];
         for (key, value) in new {
-            in_run.truncate(1);
-            in_run.extend_from_slice(key);
-            if !edit.append(&mut addition.root, &in_run, value)? {
-                edit.insert(&mut addition.root, &in_run, value)?;
+            delta_key.truncate(1);
+            delta_key.extend_from_slice(key);
+            if !edit.append(&mut update.root, &delta_key, value)? {
+                edit.insert(&mut update.root, &delta_key, value)?;
             }
         }
-        addition.runs += 1;
-        addition.replaced = garbage.extents.others;
-        addition.places.retain(|place| !addition.replaced.contains(place));
-        Ok(addition)
+        update.segments += 1;
+        update.replaced = garbage.extents.others;
+        update.extents.retain(|extent| !update.replaced.contains(extent));
+        Ok(update)
     }
 
     /// Completes the update after the checkpoint has written it to the extents `new`.
-    pub(crate) fn written(self, root: Option<Link>, new: Vec<Extent>) -> Option<Written> {
-        let places = [self.places, new].concat();
-        root.map(|root| Written { root, runs: self.runs, places })
+    pub(crate) fn written(self, root: Option<Link>, new: Vec<Extent>) -> Option<StoredDelta> {
+        let extents = [self.extents, new].concat();
+        root.map(|root| StoredDelta { root, segments: self.segments, extents })
     }
 }
 
 /// The index of a checkpoint, with its delta replayed.
 #[derive(Debug, Default)]
-pub(crate) struct Restored {
+pub(crate) struct RestoredIndex {
     pub(crate) root: TreeRoot,
     /// The index pages that the replay replaced with dirty nodes.
     pub(crate) garbage: Garbage,
     pub(crate) dirty_bytes: usize,
-    pub(crate) changes: Option<Written>,
+    pub(crate) delta: Option<StoredDelta>,
 }
 
 /// Applies a checkpoint's delta to its index, in memory. Errors: Corrupt, Io.
-pub(crate) fn carry_out(source: &Source, index: TreeRoot, changes: &Link) -> Result<Restored, StoreError> {
-    let mut written = Written { root: *changes, runs: 0, places: Vec::new() };
-    let root = TreeRoot::Disk(*changes);
-    walk_tree(source, TreeId::IndexChanges, &root, &mut written.places)?;
+pub(crate) fn replay(source: &Source, index: TreeRoot, delta: &Link) -> Result<RestoredIndex, StoreError> {
+    let mut written = StoredDelta { root: *delta, segments: 0, extents: Vec::new() };
+    let root = TreeRoot::Disk(*delta);
+    walk_tree(source, TreeId::IndexDelta, &root, &mut written.extents)?;
     let mut entries = Entries::default();
-    let mut cursor = Cursor::at_or_after(Tree { source, id: TreeId::IndexChanges }, &root, b"")?;
+    let mut cursor = Cursor::at_or_after(Tree { source, id: TreeId::IndexDelta }, &root, b"")?;
     while let (Some(key), Some(value)) = (cursor.key(), cursor.value()?) {
-        let Some((run, key)) = key.split_first() else {
-            return Err(source.corrupt(changes.page, "bytes of a key of the changes", 1, 0));
+        let Some((segment, key)) = key.split_first() else {
+            return Err(source.corrupt(delta.page, "key length in the index delta", 1, 0));
         };
-        written.runs = run.saturating_add(1);
+        written.segments = segment.saturating_add(1);
         entries.push(key, &value);
         cursor.next()?;
     }
-    let mut restored = Restored { root: index, changes: Some(written), ..Restored::default() };
+    let mut restored = RestoredIndex { root: index, delta: Some(written), ..RestoredIndex::default() };
     let mut edit = Edit {
         source,
         id: TreeId::Index,

@@ -24,16 +24,16 @@ pub(crate) mod relink;
 
 use std::sync::Arc;
 
-use crate::checkpoint::index_delta::{Addition, Entries};
+use crate::checkpoint::index_delta::{DeltaUpdate, Entries, StoredDelta};
 use crate::checkpoint::pack::Packer;
 use crate::error::StoreError;
 use crate::file::meta::Meta;
 use crate::file::source::Source;
 use crate::file::space::{REGION_PAGES, REGIONS_MAX, Space};
 use crate::page::extent::Extent;
-use crate::page::{Link, PAGE, PageMut, Place};
+use crate::page::{Link, Location, PAGE, PageMut};
 use crate::root::State;
-use crate::tree::edit::Gone;
+use crate::tree::edit::FreedExtents;
 use crate::tree::edit::bulk::SortedKeys;
 use crate::tree::node::Node;
 use crate::tree::search::TreeRoot;
@@ -56,7 +56,7 @@ pub(crate) struct Durable {
     /// The root of the index in the file.
     pub(crate) index: Option<Link>,
     /// The entries that the index in the file lacks.
-    pub(crate) changes: Option<index_delta::Written>,
+    pub(crate) delta: Option<StoredDelta>,
     /// See [`Meta::bolt_bytes`].
     pub(crate) bolt_bytes: u64,
 }
@@ -93,11 +93,11 @@ pub struct CheckpointJob {
     /// Whether to append to the index delta instead of writing the index.
     pub(crate) light: bool,
     /// The index entries written since the previous checkpoint. None if a delta cannot express the changes.
-    pub(crate) noted: Option<Vec<Entries>>,
+    pub(crate) pending_delta: Option<Vec<Entries>>,
     /// Whether to compress large values.
     pub(crate) compress: bool,
     /// Pages that only the previous checkpoint uses. A light checkpoint does not free those of the index.
-    pub(crate) freed: Gone,
+    pub(crate) freed: FreedExtents,
     /// Nodes that the previous checkpoint wrote, to be dropped on this thread.
     pub(crate) retired: Vec<Arc<Node>>,
     /// Key lists of finished compactions, also to be dropped on this thread.
@@ -113,18 +113,18 @@ pub struct CheckpointDone {
     /// The new checkpoint, or the reason why it was abandoned.
     pub(crate) durable: Result<Durable, StoreError>,
     /// After a durable checkpoint, `others` has the pages that it freed, and those in `index` are still in use.
-    pub(crate) freed: Gone,
+    pub(crate) freed: FreedExtents,
     /// Whether it left the index in the file unchanged.
     pub(crate) light: bool,
     /// The index entries of an abandoned checkpoint, for the next attempt.
-    pub(crate) noted: Option<Vec<Entries>>,
+    pub(crate) pending_delta: Option<Vec<Entries>>,
 }
 
 /// The result of the first phase: the roots for the meta page.
 #[derive(Default)]
-struct Written {
+struct WrittenRoots {
     roots: [Option<Link>; TREES],
-    changes: Option<index_delta::Written>,
+    delta: Option<StoredDelta>,
     /// Freed pages of the previous index delta.
     replaced: Vec<Extent>,
 }
@@ -155,15 +155,15 @@ impl CheckpointJob {
         if durable.is_ok() && !self.light {
             self.freed.others.append(&mut self.freed.index);
         }
-        let CheckpointJob { state, space, freed, light, noted, .. } = self;
-        let noted = noted.filter(|_| durable.is_err());
-        Ok(CheckpointDone { state, space, durable, freed, light, noted })
+        let CheckpointJob { state, space, freed, light, pending_delta, .. } = self;
+        let pending_delta = pending_delta.filter(|_| durable.is_err());
+        Ok(CheckpointDone { state, space, durable, freed, light, pending_delta })
     }
 
     /// Builds the new index delta of a light checkpoint. Falls back to a full checkpoint if that fails.
-    fn changes(&mut self) -> Option<Addition> {
-        let new = self.noted.as_ref().filter(|_| self.light);
-        let added = new.map(|new| Addition::new(&self.state.source, self.durable.changes.as_ref(), new));
+    fn delta(&mut self) -> Option<DeltaUpdate> {
+        let new = self.pending_delta.as_ref().filter(|_| self.light);
+        let added = new.map(|new| DeltaUpdate::new(&self.state.source, self.durable.delta.as_ref(), new));
         let added = added.transpose().unwrap_or_else(|error| {
             log::warn!("cannot read the index delta; writing the whole index instead: {error}");
             None
@@ -177,27 +177,27 @@ impl CheckpointJob {
     }
 
     /// The first phase: writes dirty nodes and bitmaps.
-    fn write_new(&mut self) -> Result<Written, StoreError> {
+    fn write_new(&mut self) -> Result<WrittenRoots, StoreError> {
         let source = self.state.source.clone();
-        let mut written = Written::default();
-        let mut changes = self.changes();
-        written.replaced = match &mut changes {
-            Some(changes) => std::mem::take(&mut changes.replaced),
-            None => self.durable.changes.iter().flat_map(|changes| changes.places.iter().copied()).collect(),
+        let mut written = WrittenRoots::default();
+        let mut delta = self.delta();
+        written.replaced = match &mut delta {
+            Some(delta) => std::mem::take(&mut delta.replaced),
+            None => self.durable.delta.iter().flat_map(|delta| delta.extents.iter().copied()).collect(),
         };
         let of_index = if self.light { &[][..] } else { &self.freed.index };
         for extent in self.freed.others.iter().chain(of_index).chain(&written.replaced) {
             let held = self.space.hold(*extent);
             held.map_err(|page| source.corrupt(page, "bit of a page in use", 1, 0))?;
         }
-        let mut out = Output {
+        let mut out = PageWriter {
             source: &source,
             space: &mut self.space,
             checkpoint: self.checkpoint,
-            run: Vec::new(),
-            run_page: 0,
+            buffer: Vec::new(),
+            buffer_page: 0,
             unsynced: 0,
-            taken: Vec::new(),
+            allocated: Vec::new(),
             packer: Packer::new(self.compress),
         };
         for (tree, link) in written.roots.iter_mut().enumerate() {
@@ -206,10 +206,10 @@ impl CheckpointJob {
                 false => out.root(&self.state.trees[tree])?,
             };
         }
-        if let Some(changes) = changes {
-            out.taken.clear();
-            let root = out.root(&changes.root)?;
-            written.changes = changes.written(root, std::mem::take(&mut out.taken));
+        if let Some(delta) = delta {
+            out.allocated.clear();
+            let root = out.root(&delta.root)?;
+            written.delta = delta.written(root, std::mem::take(&mut out.allocated));
         }
         out.flush()?;
         for (page, bytes) in self.space.touched_bitmaps(self.checkpoint) {
@@ -223,14 +223,14 @@ impl CheckpointJob {
         self.space.abandon();
         for root in &self.state.trees {
             if let TreeRoot::Memory(node) = root {
-                clear_marks(node, self.checkpoint);
+                clear_locations(node, self.checkpoint);
             }
         }
     }
 
     /// The second phase: switches the file to the new checkpoint by writing its meta page.
-    fn commit(&mut self, written: Written) -> Result<Durable, StoreError> {
-        let Written { roots, changes, mut replaced } = written;
+    fn commit(&mut self, written: WrittenRoots) -> Result<Durable, StoreError> {
+        let WrittenRoots { roots, delta, mut replaced } = written;
         let source = &self.state.source;
         source.sync()?;
         let meta = Meta {
@@ -238,57 +238,57 @@ impl CheckpointJob {
             applied: self.state.applied,
             counters: self.state.counters,
             roots,
-            changes: changes.as_ref().map(|changes| changes.root),
+            delta: delta.as_ref().map(|delta| delta.root),
             high_water: self.space.used_end(),
-            places: self.space.next_places().collect(),
+            bitmap_slots: self.space.next_slots().collect(),
         };
         let slot = 1 - self.durable.slot;
         trilith_failpoint::hit("trilithBeforeMeta");
         source.write(&meta.encode(), slot)?;
         source.sync()?;
         self.freed.others.append(&mut replaced);
-        self.space.written();
+        self.space.commit();
         self.space.survey();
-        source.cut(self.space.high_water())?;
+        source.truncate(self.space.high_water())?;
         Ok(Durable {
             slot,
             checkpoint: self.checkpoint,
             applied: self.state.applied,
             previous_applied_index: self.durable.applied.0,
             index: roots[TreeId::Index as usize],
-            changes,
+            delta,
             bolt_bytes: meta.bolt_bytes(),
         })
     }
 }
 
 /// Clears the locations that an abandoned checkpoint has recorded in a subtree.
-fn clear_marks(node: &Node, abandoned: u64) {
-    node.written.clear(abandoned);
+fn clear_locations(node: &Node, abandoned: u64) {
+    node.written_at.clear(abandoned);
     for blob in node.blobs() {
-        blob.written.clear(abandoned);
+        blob.written_at.clear(abandoned);
     }
-    for place in (0..node.page().count()).filter_map(|i| node.child_in_memory(i)) {
-        clear_marks(node.child_at(place), abandoned);
+    for location in (0..node.page().count()).filter_map(|i| node.child_in_memory(i)) {
+        clear_locations(node.child_at(location), abandoned);
     }
 }
 
 /// Allocates pages, and buffers the writes to them.
-struct Output<'o> {
+struct PageWriter<'o> {
     source: &'o Source,
     space: &'o mut Space,
     checkpoint: u64,
     /// Bytes not written yet, for the pages from `buffer_page` on.
-    run: Vec<u8>,
-    run_page: u64,
+    buffer: Vec<u8>,
+    buffer_page: u64,
     /// Bytes written since the last sync.
     unsynced: usize,
     /// The extents allocated since the caller last cleared the list.
-    taken: Vec<Extent>,
+    allocated: Vec<Extent>,
     packer: Packer,
 }
 
-impl Output<'_> {
+impl PageWriter<'_> {
     /// Writes the dirty nodes of a tree. Returns the link to its root.
     fn root(&mut self, root: &TreeRoot) -> Result<Option<Link>, StoreError> {
         Ok(match root {
@@ -302,16 +302,16 @@ impl Output<'_> {
     fn node(&mut self, node: &Node) -> Result<Link, StoreError> {
         let mut bytes = *node.bytes();
         let mut page = PageMut(&mut bytes);
-        self.longs(node, &mut page)?;
+        self.write_large(node, &mut page)?;
         for i in 0..node.page().count() {
             if node.page().is_leaf() {
                 break;
             }
             let link = match node.child(i) {
-                Place::Disk(link) => link,
-                Place::Memory(place) => self.node(node.child_at(place))?,
+                Location::Disk(link) => link,
+                Location::Memory(location) => self.node(node.child_at(location))?,
             };
-            page.set_child(i, Place::Disk(link));
+            page.set_child(i, Location::Disk(link));
         }
         let sums = sums::of_node(node);
         if !sums.fit() {
@@ -323,12 +323,12 @@ impl Output<'_> {
         page.stamp(id, self.checkpoint);
         let link = Link { page: id, check: crc32c::crc32c(&bytes), sums };
         self.append(id, &bytes)?;
-        node.written.set(self.checkpoint, link);
+        node.written_at.set(self.checkpoint, link);
         Ok(link)
     }
 
     /// Writes the large keys and values of a node.
-    fn longs(&mut self, node: &Node, page: &mut PageMut<'_>) -> Result<(), StoreError> {
+    fn write_large(&mut self, node: &Node, page: &mut PageMut<'_>) -> Result<(), StoreError> {
         let mut packer = std::mem::take(&mut self.packer);
         let packed = packer.pack(self.checkpoint, node, page, |bytes, pages| {
             let first = self.allocate(u64::from(pages))?;
@@ -344,28 +344,28 @@ impl Output<'_> {
         let full = || StoreError::Full { path: self.source.path().to_owned(), max };
         let first = self.space.allocate(pages).ok_or_else(full)?;
         self.source.prepare(first, pages)?;
-        self.taken.push(Extent { page: first, pages: pages as u32 });
+        self.allocated.push(Extent { page: first, pages: pages as u32 });
         Ok(first)
     }
 
     /// Appends whole pages, the last filled with zeros.
     fn append(&mut self, page: u64, bytes: &[u8]) -> Result<(), StoreError> {
-        let follows = page == self.run_page + (self.run.len() / PAGE) as u64;
-        if !follows || self.run.len() + bytes.len() > WRITE_BYTES {
+        let follows = page == self.buffer_page + (self.buffer.len() / PAGE) as u64;
+        if !follows || self.buffer.len() + bytes.len() > WRITE_BYTES {
             self.flush()?;
-            self.run_page = page;
+            self.buffer_page = page;
         }
-        self.run.extend_from_slice(bytes);
-        self.run.resize(self.run.len().next_multiple_of(PAGE), 0);
+        self.buffer.extend_from_slice(bytes);
+        self.buffer.resize(self.buffer.len().next_multiple_of(PAGE), 0);
         Ok(())
     }
 
     fn flush(&mut self) -> Result<(), StoreError> {
-        if !self.run.is_empty() {
-            self.source.write(&self.run, self.run_page)?;
-            self.source.note_written(self.run_page, (self.run.len() / PAGE) as u64);
-            self.unsynced += self.run.len();
-            self.run.clear();
+        if !self.buffer.is_empty() {
+            self.source.write(&self.buffer, self.buffer_page)?;
+            self.source.mark_verified(self.buffer_page, (self.buffer.len() / PAGE) as u64);
+            self.unsynced += self.buffer.len();
+            self.buffer.clear();
         }
         if self.unsynced >= SYNC_BYTES {
             self.unsynced = 0;

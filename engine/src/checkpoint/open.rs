@@ -11,9 +11,9 @@ use std::sync::Arc;
 use trilith_disk::{File, Open};
 
 use super::Durable;
-use super::index_delta::{Restored, carry_out};
+use super::index_delta::{RestoredIndex, replay};
 use crate::error::StoreError;
-use crate::file::meta::{Meta, NoMeta};
+use crate::file::meta::{Meta, MetaError};
 use crate::file::source::Source;
 use crate::file::space::{
     BITMAP_BYTES, Bitmap, REGION_PAGES, RESERVED_PAGES, Space, bitmap_page, decode_bitmap,
@@ -30,7 +30,7 @@ use crate::tree_id::TreeId;
 pub(crate) struct Opened {
     pub(crate) source: Arc<Source>,
     pub(crate) meta: Meta,
-    pub(crate) index: Restored,
+    pub(crate) index: RestoredIndex,
     pub(crate) durable: Durable,
     pub(crate) space: Space,
     /// Pages that only the previous checkpoint uses.
@@ -41,7 +41,7 @@ pub(crate) struct Opened {
 /// Opens the file, creating it if necessary.
 pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
     let file = match options.disk.exists(&options.path) {
-        true => locked(options, &options.path, Open::Existing)?,
+        true => open_locked(options, &options.path, Open::Existing)?,
         false => create(options)?,
     };
     let source = Arc::new(Source::new(options, file)?);
@@ -62,7 +62,7 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
         match load(&source, *slot, meta) {
             Err(error) => {
                 log::warn!(
-                    "checkpoint {} is incomplete or damaged; using the one before it: {error}",
+                    "checkpoint {} is incomplete or damaged; using the previous one: {error}",
                     meta.checkpoint
                 );
                 errors.insert(i, error);
@@ -76,7 +76,7 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
                     applied: meta.applied,
                     previous_applied_index: older.unwrap_or(meta).applied.0,
                     index: meta.roots[TreeId::Index as usize],
-                    changes: index.changes.take(),
+                    delta: index.delta.take(),
                     bolt_bytes: meta.bolt_bytes(),
                 };
                 // After a failed sync, the page cache may show this page although it never reached the disk.
@@ -91,7 +91,7 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
 }
 
 /// Opens a file and takes its lock.
-fn locked(options: &Options, path: &Path, how: Open) -> Result<Arc<dyn File>, StoreError> {
+fn open_locked(options: &Options, path: &Path, how: Open) -> Result<Arc<dyn File>, StoreError> {
     let io = |action| move |source| StoreError::Io { path: path.to_owned(), action, source };
     let file = options.disk.open(path, how).map_err(io("open"))?;
     match file.lock() {
@@ -109,25 +109,25 @@ fn create(options: &Options) -> Result<Arc<dyn File>, StoreError> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".tmp");
     let new: PathBuf = path.with_file_name(name);
-    let file = locked(options, &new, Open::OpenOrCreate)?;
+    let file = open_locked(options, &new, Open::OpenOrCreate)?;
     if disk.exists(path) {
         // Another process has created it in the meantime, and holds its lock.
-        return locked(options, path, Open::Existing);
+        return open_locked(options, path, Open::Existing);
     }
-    file.set_len(0).map_err(io("make"))?;
-    file.allocate(0, RESERVED_PAGES * PAGE as u64).map_err(io("make"))?;
+    file.set_len(0).map_err(io("create"))?;
+    file.allocate(0, RESERVED_PAGES * PAGE as u64).map_err(io("create"))?;
     let space = Space::empty();
     for (page, bytes) in space.touched_bitmaps(0) {
-        file.write_all_at(&bytes, page * PAGE as u64).map_err(io("make"))?;
+        file.write_all_at(&bytes, page * PAGE as u64).map_err(io("create"))?;
     }
     for slot in [0, 1] {
-        let meta = Meta::empty(slot, space.used_end(), space.next_places().collect());
-        file.write_all_at(&meta.encode(), slot * PAGE as u64).map_err(io("make"))?;
+        let meta = Meta::empty(slot, space.used_end(), space.next_slots().collect());
+        file.write_all_at(&meta.encode(), slot * PAGE as u64).map_err(io("create"))?;
     }
-    file.sync_data().map_err(io("make"))?;
-    disk.rename(&new, path).map_err(io("make"))?;
+    file.sync_data().map_err(io("create"))?;
+    disk.rename(&new, path).map_err(io("create"))?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    disk.sync_dir(dir).map_err(io("make"))?;
+    disk.sync_dir(dir).map_err(io("create"))?;
     Ok(file)
 }
 
@@ -135,15 +135,15 @@ fn read_meta(source: &Source, slot: u64) -> Result<Meta, StoreError> {
     let bytes = source.read(slot, PAGE)?;
     let page = bytes[..].try_into().expect("a page was read");
     Meta::decode(page).map_err(|error| match error {
-        NoMeta::Damaged { field, expected, found } => source.corrupt(slot, field, expected, found),
-        NoMeta::Unsupported { field, expected, found } => {
+        MetaError::Damaged { field, expected, found } => source.corrupt(slot, field, expected, found),
+        MetaError::Unsupported { field, expected, found } => {
             StoreError::Unsupported { path: source.path().to_owned(), field, expected, found }
         }
     })
 }
 
 /// Loads a checkpoint: verifies its root pages, reads its bitmaps, and replays its index delta.
-fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Restored), StoreError> {
+fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, RestoredIndex), StoreError> {
     if meta.high_water > source.file_pages() {
         return Err(source.corrupt(
             slot,
@@ -153,22 +153,22 @@ fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Restored), St
         ));
     }
     let regions = meta.high_water.div_ceil(REGION_PAGES);
-    if meta.places.len() as u64 != regions {
-        return Err(source.corrupt(slot, "region count", regions, meta.places.len() as u64));
+    if meta.bitmap_slots.len() as u64 != regions {
+        return Err(source.corrupt(slot, "region count", regions, meta.bitmap_slots.len() as u64));
     }
     let trees = meta.roots.map(TreeRoot::from);
     for id in TreeId::ALL {
         Tree { source, id }.top(&trees[id as usize])?;
     }
     let (mut space, mut lost) = (Space::default(), false);
-    for (region, place) in meta.places.iter().enumerate() {
-        match read_bitmap(source, region, *place, meta.checkpoint) {
-            Some(bitmap) => space.push(&bitmap, *place),
+    for (region, bitmap_slot) in meta.bitmap_slots.iter().enumerate() {
+        match read_bitmap(source, region, *bitmap_slot, meta.checkpoint) {
+            Some(bitmap) => space.push(&bitmap, *bitmap_slot),
             None => {
                 log::warn!(
                     "the free-space bitmap of region {region} is damaged; rebuilding it from the trees"
                 );
-                space.push_lost(*place);
+                space.push_lost(*bitmap_slot);
                 lost = true;
             }
         }
@@ -176,8 +176,8 @@ fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Restored), St
     if lost {
         let mut extents = Vec::new();
         walk(source, &trees, &mut extents)?;
-        let changes = TreeRoot::from(meta.changes);
-        walk_tree(source, TreeId::IndexChanges, &changes, &mut extents)?;
+        let delta = TreeRoot::from(meta.delta);
+        walk_tree(source, TreeId::IndexDelta, &delta, &mut extents)?;
         for extent in extents {
             space
                 .mark(extent)
@@ -188,24 +188,24 @@ fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Restored), St
         return Err(source.corrupt(slot, "high water", space.used_end(), meta.high_water));
     }
     let [_, index, ..] = trees;
-    let index = match &meta.changes {
-        None => Restored { root: index, ..Restored::default() },
-        Some(changes) => carry_out(source, index, changes)?,
+    let index = match &meta.delta {
+        None => RestoredIndex { root: index, ..RestoredIndex::default() },
+        Some(delta) => replay(source, index, delta)?,
     };
     Ok((space, index))
 }
 
-fn read_bitmap(source: &Source, region: usize, place: usize, newest: u64) -> Option<Bitmap> {
-    let bytes = source.read(bitmap_page(region, place), BITMAP_BYTES);
+fn read_bitmap(source: &Source, region: usize, bitmap_slot: usize, newest: u64) -> Option<Bitmap> {
+    let bytes = source.read(bitmap_page(region, bitmap_slot), BITMAP_BYTES);
     bytes.ok().and_then(|bytes| decode_bitmap(&bytes, region, newest))
 }
 
 /// Holds the pages of the previous checkpoint. Skips regions whose bitmap an interrupted checkpoint has overwritten.
 fn hold_older(source: &Source, older: &Meta, space: &mut Space) -> Vec<Extent> {
     let mut held = Vec::new();
-    for (region, place) in older.places.iter().enumerate() {
-        if let Some(bitmap) = read_bitmap(source, region, *place, older.checkpoint) {
-            held.extend(space.hold_older(region, &bitmap, *place));
+    for (region, bitmap_slot) in older.bitmap_slots.iter().enumerate() {
+        if let Some(bitmap) = read_bitmap(source, region, *bitmap_slot, older.checkpoint) {
+            held.extend(space.hold_older(region, &bitmap, *bitmap_slot));
         }
     }
     held

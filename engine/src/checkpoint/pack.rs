@@ -5,29 +5,29 @@
 
 use crate::error::StoreError;
 use crate::page::compress::Compressor;
-use crate::page::extent::{Extent, Long, Part};
-use crate::page::{PAGE, PageMut, Place};
+use crate::page::extent::{CellPart, Extent, LargeRef};
+use crate::page::{Location, PAGE, PageMut};
 use crate::tree::node::{Blob, Node};
 
 /// The maximum size of an extent, unless a single value is larger. It is large enough that the unused end of the last
 /// page does not matter, and small enough to fit into gaps and to be rewritten cheaply.
 const EXTENT_BYTES: usize = 64 << 10;
 /// The alignment of keys and values within an extent.
-const ALIGN: usize = 8;
+const ALIGN_BYTES: usize = 8;
 
 /// The buffers for packing, reused throughout a checkpoint.
 #[derive(Default)]
 pub(crate) struct Packer {
     compressor: Compressor,
-    filling: Filling,
+    open: OpenExtent,
 }
 
 /// An extent that is being filled.
 #[derive(Default)]
-struct Filling {
+struct OpenExtent {
     bytes: Vec<u8>,
     /// For each key or value: cell index, part, index in the side table, and its reference without the extent.
-    parts: Vec<(usize, Part, usize, Long)>,
+    parts: Vec<(usize, CellPart, usize, LargeRef)>,
 }
 
 impl Packer {
@@ -44,40 +44,40 @@ impl Packer {
         page: &mut PageMut<'_>,
         mut put: impl FnMut(&[u8], u32) -> Result<Extent, StoreError>,
     ) -> Result<(), StoreError> {
-        let Packer { compressor, filling } = self;
-        let mut finish = |filling: &mut Filling| {
-            let extent = put(&filling.bytes, filling.bytes.len().div_ceil(PAGE) as u32)?;
-            for (i, part, place, long) in filling.parts.drain(..) {
-                let long = Long { extent, ..long };
-                page.set_long(i, part, Place::Disk(long));
-                node.blob(place).written.set(checkpoint, long);
+        let Packer { compressor, open } = self;
+        let mut finish = |open: &mut OpenExtent| {
+            let extent = put(&open.bytes, open.bytes.len().div_ceil(PAGE) as u32)?;
+            for (i, part, location, large) in open.parts.drain(..) {
+                let large = LargeRef { extent, ..large };
+                page.set_large(i, part, Location::Disk(large));
+                node.blob(location).written_at.set(checkpoint, large);
             }
-            filling.bytes.clear();
+            open.bytes.clear();
             Ok(())
         };
-        for (i, part, place) in node.memory_parts() {
-            let blob = node.blob(place);
-            let compressed = if part == Part::Value { compressor.compress(&blob.bytes) } else { None };
+        for (i, part, location) in node.memory_parts() {
+            let blob = node.blob(location);
+            let compressed = if part == CellPart::Value { compressor.compress(&blob.bytes) } else { None };
             let stored = compressed.unwrap_or(&blob.bytes);
-            if !filling.parts.is_empty() && filling.bytes.len() + stored.len() > EXTENT_BYTES {
-                finish(filling)?;
+            if !open.parts.is_empty() && open.bytes.len() + stored.len() > EXTENT_BYTES {
+                finish(open)?;
             }
-            let long = filling.add(stored, blob);
-            filling.parts.push((i, part, place, long));
+            let large = open.add(stored, blob);
+            open.parts.push((i, part, location, large));
         }
-        if !filling.parts.is_empty() {
-            finish(filling)?;
+        if !open.parts.is_empty() {
+            finish(open)?;
         }
         Ok(())
     }
 }
 
-impl Filling {
+impl OpenExtent {
     /// Appends `stored`, which is the blob's content, compressed or not.
-    fn add(&mut self, stored: &[u8], part: &Blob) -> Long {
+    fn add(&mut self, stored: &[u8], part: &Blob) -> LargeRef {
         let bytes = |len| u32::try_from(len).expect("the store bounds the length of keys and values");
         let (len, crc) = (part.bytes.len(), part.crc());
-        let long = Long {
+        let large = LargeRef {
             extent: Extent { page: 0, pages: 0 },
             at: bytes(self.bytes.len()),
             stored: bytes(stored.len()),
@@ -86,7 +86,7 @@ impl Filling {
             crc,
         };
         self.bytes.extend_from_slice(stored);
-        self.bytes.resize(self.bytes.len().next_multiple_of(ALIGN), 0);
-        long
+        self.bytes.resize(self.bytes.len().next_multiple_of(ALIGN_BYTES), 0);
+        large
     }
 }

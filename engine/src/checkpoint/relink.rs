@@ -25,7 +25,7 @@ impl Relink<'_> {
     /// Relinks a tree. Returns the size of the nodes that are still dirty.
     pub(crate) fn root(&mut self, root: &mut TreeRoot) -> usize {
         let TreeRoot::Memory(node) = root else { return 0 };
-        match node.written.get() {
+        match node.written_at.get() {
             None => self.node(node),
             Some(link) => {
                 *root = TreeRoot::Disk(link);
@@ -36,17 +36,17 @@ impl Relink<'_> {
 
     fn node(&mut self, node: &mut Arc<Node>) -> usize {
         let mut dirty_bytes = PAGE;
-        if !node.page().is_leaf() || node.blobs().any(|blob| blob.written.is_set()) {
+        if !node.page().is_leaf() || node.blobs().any(|blob| blob.written_at.is_set()) {
             let own = own(node, self.batch, self.garbage);
             for i in 0..own.page().count() {
-                if let Some(place) = own.child_in_memory(i)
-                    && !own.child_at(place).written.is_set()
+                if let Some(location) = own.child_in_memory(i)
+                    && !own.child_at(location).written_at.is_set()
                 {
-                    dirty_bytes += self.node(own.child_at_mut(place));
+                    dirty_bytes += self.node(own.child_at_mut(location));
                 }
             }
             own.relink_children();
-            own.relink_longs(|extent, live| {
+            own.relink_large(|extent, live| {
                 !extent.is_sparse(live) && self.orphans.remove(&extent).is_some()
             });
         }

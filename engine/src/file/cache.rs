@@ -66,7 +66,7 @@ impl Cache {
     }
 
     /// Removes a page that is about to be overwritten.
-    pub(crate) fn forget(&self, page: u64) {
+    pub(crate) fn invalidate(&self, page: u64) {
         let mut shard = self.shard(page);
         if let Some(entry) = shard.entries.remove(&page) {
             shard.bytes -= entry.bytes.len();

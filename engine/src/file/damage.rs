@@ -25,26 +25,26 @@ pub struct Damage {
 }
 
 #[derive(Debug, Default)]
-struct Found {
+struct Findings {
     pages: BTreeSet<u64>,
-    fresh: Vec<Damage>,
+    unreported: Vec<Damage>,
 }
 
 /// The damage found in one file.
 #[derive(Debug, Default)]
-pub(crate) struct Damages {
+pub(crate) struct DamageLog {
     any: AtomicBool,
-    found: Mutex<Found>,
+    found: Mutex<Findings>,
 }
 
-impl Damages {
-    fn found(&self) -> MutexGuard<'_, Found> {
+impl DamageLog {
+    fn found(&self) -> MutexGuard<'_, Findings> {
         self.found.lock().expect("no holder of this lock panics")
     }
 
     /// Records an error if it means corruption. Readers have no other way to notify the writer.
     #[cold]
-    pub(crate) fn note(&self, tree: TreeId, error: &StoreError) {
+    pub(crate) fn record(&self, tree: TreeId, error: &StoreError) {
         if let StoreError::Corrupt { page, .. } = error {
             self.add(tree, *page, error);
         }
@@ -54,7 +54,7 @@ impl Damages {
     pub(crate) fn add(&self, tree: TreeId, page: u64, error: &StoreError) {
         let mut found = self.found();
         if found.pages.len() < PAGES_MAX && found.pages.insert(page) {
-            found.fresh.push(Damage { tree, page, what: error.to_string() });
+            found.unreported.push(Damage { tree, page, what: error.to_string() });
             self.any.store(true, Ordering::Release);
         }
     }
@@ -62,7 +62,7 @@ impl Damages {
     /// Returns the findings since the last call.
     pub(crate) fn take(&self) -> Vec<Damage> {
         match self.any.swap(false, Ordering::Acquire) {
-            true => std::mem::take(&mut self.found().fresh),
+            true => std::mem::take(&mut self.found().unreported),
             false => Vec::new(),
         }
     }
@@ -70,7 +70,7 @@ impl Damages {
     /// Forgets the pages that were reported, so that remaining damage is reported again.
     pub(crate) fn forget(&self) {
         let mut found = self.found();
-        let fresh: BTreeSet<u64> = found.fresh.iter().map(|damage| damage.page).collect();
-        found.pages = fresh;
+        let unreported: BTreeSet<u64> = found.unreported.iter().map(|damage| damage.page).collect();
+        found.pages = unreported;
     }
 }

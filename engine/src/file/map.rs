@@ -127,7 +127,7 @@ impl Map {
     }
 
     /// Clears the page's bit, so that the next read verifies it.
-    pub(crate) fn forget(&self, page: u64) {
+    pub(crate) fn invalidate(&self, page: u64) {
         let bit = page % CHUNK_PAGES;
         if let Some(chunk) = self.chunk(page) {
             chunk.verified[bit as usize / 64].fetch_and(!(1 << (bit % 64)), Ordering::Release);
@@ -137,7 +137,7 @@ impl Map {
 
 /// Prefetches a value into the CPU cache.
 #[inline]
-pub(crate) fn fetch<T: ?Sized>(what: &T) {
+pub(crate) fn prefetch<T: ?Sized>(what: &T) {
     #[cfg(target_arch = "x86_64")]
     for line in (0..size_of_val(what)).step_by(64) {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};

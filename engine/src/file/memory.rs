@@ -12,7 +12,7 @@ pub(crate) struct Memory(Arc<AtomicUsize>);
 
 /// Bytes that count towards the total until this value is dropped.
 #[derive(Debug)]
-pub(crate) struct Taken {
+pub(crate) struct Reservation {
     memory: Memory,
     bytes: usize,
 }
@@ -22,19 +22,19 @@ impl Memory {
         self.0.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn take(&self, bytes: usize) -> Taken {
+    pub(crate) fn reserve(&self, bytes: usize) -> Reservation {
         self.0.fetch_add(bytes, Ordering::Relaxed);
-        Taken { memory: self.clone(), bytes }
+        Reservation { memory: self.clone(), bytes }
     }
 }
 
-impl Taken {
+impl Reservation {
     pub(crate) fn memory(&self) -> &Memory {
         &self.memory
     }
 }
 
-impl Drop for Taken {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.memory.0.fetch_sub(self.bytes, Ordering::Relaxed);
     }

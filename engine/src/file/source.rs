@@ -12,14 +12,14 @@ use std::sync::{Arc, OnceLock};
 use trilith_disk::File;
 
 use super::cache::Cache;
-use super::damage::Damages;
-use super::map::{Map, fetch};
+use super::damage::DamageLog;
+use super::map::{Map, prefetch};
 use super::memory::Memory;
 use crate::error::StoreError;
 use crate::options::Options;
-use crate::page::extent::{Extent, Long};
+use crate::page::extent::{Extent, LargeRef};
 use crate::page::value::Value;
-use crate::page::{Link, ORDER, PAGE, PageView};
+use crate::page::{Link, ORDER_AT, PAGE, PageView};
 use crate::tree_id::TreeId;
 
 /// The file grows by a sixteenth, but at least by 256 KiB and at most by 64 MiB.
@@ -28,7 +28,7 @@ const GROW_PAGES_MAX: u64 = 16_384;
 
 /// The file is truncated in steps of 16 MiB. On a file system mounted with `discard`, the next sync of any file waits
 /// for the disk to discard the freed blocks.
-const CUT_PAGES: u64 = 4096;
+const TRUNCATE_STEP_PAGES: u64 = 4096;
 
 /// The growth step for a file of this size, in pages.
 fn growth(pages: u64) -> u64 {
@@ -70,13 +70,13 @@ pub(crate) struct Source {
     /// The first fatal error. The store refuses changes after it.
     stopped: OnceLock<String>,
     memory: Memory,
-    damages: Damages,
+    damage_log: DamageLog,
     /// The number of page reads.
     #[cfg(test)]
     pub(crate) pages_read: AtomicU64,
     /// The number of puts on each fast path: append, and insert after a predecessor.
     #[cfg(test)]
-    pub(crate) short_puts: [AtomicU64; 2],
+    pub(crate) fast_puts: [AtomicU64; 2],
 }
 
 impl Source {
@@ -93,11 +93,11 @@ impl Source {
             pages,
             stopped: OnceLock::new(),
             memory: Memory::default(),
-            damages: Damages::default(),
+            damage_log: DamageLog::default(),
             #[cfg(test)]
             pages_read: AtomicU64::new(0),
             #[cfg(test)]
-            short_puts: Default::default(),
+            fast_puts: Default::default(),
         };
         let bytes = source.file.len().map_err(source.io("read the length"))?;
         source.set_file_pages(bytes / PAGE as u64)?;
@@ -127,8 +127,8 @@ impl Source {
         if let Pages::Cache(cache) = &self.pages { cache.bytes() } else { 0 }
     }
 
-    pub(crate) fn damages(&self) -> &Damages {
-        &self.damages
+    pub(crate) fn damage_log(&self) -> &DamageLog {
+        &self.damage_log
     }
 
     pub(crate) fn file_pages(&self) -> u64 {
@@ -148,8 +148,8 @@ impl Source {
         }
         for page in first..end {
             match &self.pages {
-                Pages::Map(map) => map.forget(page),
-                Pages::Cache(cache) => cache.forget(page),
+                Pages::Map(map) => map.invalidate(page),
+                Pages::Cache(cache) => cache.invalidate(page),
             }
         }
         Ok(())
@@ -171,18 +171,18 @@ impl Source {
     ///
     /// No root and neither checkpoint may refer to a later page: reading it through the map would kill the process. A
     /// failed truncation is harmless and only logged. Errors: Io from a sync.
-    pub(crate) fn cut(&self, pages: u64) -> Result<(), StoreError> {
+    pub(crate) fn truncate(&self, pages: u64) -> Result<(), StoreError> {
         let (mut now, end) = (self.file_pages(), pages.next_multiple_of(GROW_PAGES_MIN));
         if now <= end + growth(end) {
             return Ok(());
         }
         while now > end {
-            let next = end.max(now.saturating_sub(CUT_PAGES));
+            let next = end.max(now.saturating_sub(TRUNCATE_STEP_PAGES));
             // Lowers the bound first, so that following a damaged reference gives an error instead of a fault.
-            let cut = self
+            let truncate = self
                 .set_file_pages(next)
-                .and_then(|()| self.file.set_len(next * PAGE as u64).map_err(self.io("cut")));
-            if let Err(error) = cut {
+                .and_then(|()| self.file.set_len(next * PAGE as u64).map_err(self.io("truncate")));
+            if let Err(error) = truncate {
                 log::warn!("cannot shrink the store's file: {error}");
                 // Maps no new chunk, so it cannot fail.
                 let _ = self.set_file_pages(now);
@@ -207,7 +207,7 @@ impl Source {
     }
 
     /// Marks pages that this process has just written as verified.
-    pub(crate) fn note_written(&self, first: u64, pages: u64) {
+    pub(crate) fn mark_verified(&self, first: u64, pages: u64) {
         if let Pages::Map(map) = &self.pages {
             (first..first + pages).for_each(|page| map.set_verified(page));
         }
@@ -310,68 +310,69 @@ impl Source {
     }
 
     /// Makes the next reader verify damaged pages again. Copies in the cache stay valid, since they were verified.
-    pub(crate) fn distrust(&self, extent: Extent) {
+    pub(crate) fn mark_unverified(&self, extent: Extent) {
         if let Pages::Map(map) = &self.pages {
-            extent.range().for_each(|page| map.forget(page));
+            extent.range().for_each(|page| map.invalidate(page));
         }
     }
 
     /// Prefetches a part of a mapped page into the CPU cache.
     #[inline]
-    pub(crate) fn fetch(&self, page: u64, part: std::ops::Range<usize>) {
+    pub(crate) fn prefetch(&self, page: u64, part: std::ops::Range<usize>) {
         if let Pages::Map(map) = &self.pages
             && let Some(bytes) = map.slice(page, PAGE)
         {
-            fetch(&bytes[part]);
+            prefetch(&bytes[part]);
         }
     }
 
     fn mapped<'a>(&self, map: &'a Map, page: u64, len: usize) -> Result<&'a [u8], StoreError> {
-        map.slice(page, len).ok_or_else(|| self.corrupt(page, "place in the file", self.file_pages(), page))
+        map.slice(page, len)
+            .ok_or_else(|| self.corrupt(page, "position in the file", self.file_pages(), page))
     }
 
     /// Reads a large key or value. It is verified on every read, since the map's bits cover only tree pages. Caching
     /// is left to the operating system.
-    pub(crate) fn long<'a>(&'a self, long: &Long) -> Result<Value<'a>, StoreError> {
-        let bytes = self.stored(long)?;
+    pub(crate) fn large<'a>(&'a self, large: &LargeRef) -> Result<Value<'a>, StoreError> {
+        let bytes = self.stored(large)?;
         let found = crc32c::crc32c(&bytes);
-        if found != long.stored_crc {
-            let expected = u64::from(long.stored_crc);
-            return Err(self.corrupt(long.extent.page, "extent checksum", expected, u64::from(found)));
+        if found != large.stored_crc {
+            let expected = u64::from(large.stored_crc);
+            return Err(self.corrupt(large.extent.page, "extent checksum", expected, u64::from(found)));
         }
-        if long.is_compressed() { self.decompress(long, &bytes) } else { Ok(bytes) }
+        if large.is_compressed() { self.decompress(large, &bytes) } else { Ok(bytes) }
     }
 
-    fn decompress<'a>(&'a self, long: &Long, stored: &[u8]) -> Result<Value<'a>, StoreError> {
+    fn decompress<'a>(&'a self, large: &LargeRef, stored: &[u8]) -> Result<Value<'a>, StoreError> {
         let corrupt = |field, expected, found| {
-            Err(self.corrupt(long.extent.page, field, u64::from(expected), u64::from(found)))
+            Err(self.corrupt(large.extent.page, field, u64::from(expected), u64::from(found)))
         };
-        let Some(value) = crate::page::compress::decompress(stored, long.len as usize) else {
-            return corrupt("compressed value", long.len, 0);
+        let Some(value) = crate::page::compress::decompress(stored, large.len as usize) else {
+            return corrupt("compressed value", large.len, 0);
         };
         match crc32c::crc32c(&value) {
-            found if found != long.crc => corrupt("checksum of a compressed value", long.crc, found),
-            _ => Ok(Value::Shared(value, 0..long.len as usize)),
+            found if found != large.crc => corrupt("checksum of a compressed value", large.crc, found),
+            _ => Ok(Value::Shared(value, 0..large.len as usize)),
         }
     }
 
-    fn stored<'a>(&'a self, long: &Long) -> Result<Value<'a>, StoreError> {
-        let (first, len) = (long.extent.page, long.stored as usize);
-        let end = long.at as usize + len;
+    fn stored<'a>(&'a self, large: &LargeRef) -> Result<Value<'a>, StoreError> {
+        let (first, len) = (large.extent.page, large.stored as usize);
+        let end = large.at as usize + len;
         if let Pages::Map(map) = &self.pages {
-            return Ok(Value::Page(&self.mapped(map, first, end)?[long.at as usize..]));
+            return Ok(Value::Page(&self.mapped(map, first, end)?[large.at as usize..]));
         }
-        self.must_reach(first, end)?;
+        self.check_in_file(first, end)?;
         let mut bytes: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
-        let buffer = Arc::get_mut(&mut bytes).expect("nobody else has it yet");
-        let at = first * PAGE as u64 + u64::from(long.at);
+        let buffer = Arc::get_mut(&mut bytes).expect("a new buffer is not shared");
+        let at = first * PAGE as u64 + u64::from(large.at);
         self.file.read_exact_at(buffer, at).map_err(self.io("read"))?;
         Ok(Value::Shared(bytes, 0..len))
     }
 
     /// Bytes from the beginning of a page on, not verified. Errors: Io; Corrupt when the file is shorter.
     pub(crate) fn read(&self, page: u64, len: usize) -> Result<Arc<[u8]>, StoreError> {
-        self.must_reach(page, len)?;
+        self.check_in_file(page, len)?;
         let mut bytes = vec![0; len];
         self.file.read_exact_at(&mut bytes, page * PAGE as u64).map_err(self.io("read"))?;
         Ok(bytes.into())
@@ -379,15 +380,15 @@ impl Source {
 
     /// Reads whole pages from the medium, bypassing the page cache. Does not verify them.
     pub(crate) fn read_medium(&self, page: u64, len: usize) -> Result<Arc<[u8]>, StoreError> {
-        self.must_reach(page, len)?;
+        self.check_in_file(page, len)?;
         let bytes = self.file.read_medium_at(page * PAGE as u64, len).map_err(self.io("read"))?;
         Ok(bytes[..].into())
     }
 
-    fn must_reach(&self, page: u64, len: usize) -> Result<(), StoreError> {
+    fn check_in_file(&self, page: u64, len: usize) -> Result<(), StoreError> {
         let end = page.saturating_add(len.div_ceil(PAGE) as u64);
         if end > self.file_pages() {
-            return Err(self.corrupt(page, "place in the file", self.file_pages(), end));
+            return Err(self.corrupt(page, "position in the file", self.file_pages(), end));
         }
         Ok(())
     }
@@ -398,13 +399,18 @@ impl Source {
             return Err(self.corrupt(link.page, "checksum", u64::from(link.check), u64::from(found)));
         }
         let page = PageView(bytes);
-        let by_revision = [TreeId::Index as u8, TreeId::IndexChanges as u8].contains(&page.tree());
-        if page.0[ORDER] != u8::from(by_revision) {
-            return Err(self.corrupt(link.page, "order", u64::from(by_revision), u64::from(page.0[ORDER])));
+        let by_revision = [TreeId::Index as u8, TreeId::IndexDelta as u8].contains(&page.tree());
+        if page.0[ORDER_AT] != u8::from(by_revision) {
+            return Err(self.corrupt(
+                link.page,
+                "order",
+                u64::from(by_revision),
+                u64::from(page.0[ORDER_AT]),
+            ));
         }
         page.validate().map_err(|bad| self.corrupt(link.page, bad.field, 0, bad.found))?;
-        if page.names_memory() {
-            return Err(self.corrupt(link.page, "place of a cell", 0, 1));
+        if page.refers_to_memory() {
+            return Err(self.corrupt(link.page, "in-memory flag of a cell", 0, 1));
         }
         if page.id() != link.page {
             return Err(self.corrupt(link.page, "page number", link.page, page.id()));

@@ -29,7 +29,7 @@ pub(crate) const REGIONS_MAX: usize = 16_352;
 pub(crate) const EXTENT_PAGES_MAX: u64 = REGION_PAGES - RESERVED_PAGES;
 
 /// The bits of the reserved pages, in the first word of a bitmap.
-const SET_ASIDE: u64 = (1 << RESERVED_PAGES) - 1;
+const RESERVED_BITS: u64 = (1 << RESERVED_PAGES) - 1;
 const WORDS: usize = REGION_PAGES as usize / 64;
 type Bits = Box<[u64; WORDS]>;
 /// A bitmap that is shared with [`InUse`] snapshots, and copied on write.
@@ -38,11 +38,11 @@ type SharedBits = Arc<[u64; WORDS]>;
 /// Bytes of a bitmap on disk.
 pub(crate) const BITMAP_BYTES: usize = 2 * PAGE;
 const BITMAP_MAGIC: u64 = u64::from_le_bytes(*b"TRILBITS");
-const MAGIC: usize = 0;
-const CHECKPOINT: usize = 8;
-const REGION: usize = 16;
-const CHECK: usize = 20;
-const BITS: usize = 32;
+const MAGIC_AT: usize = 0;
+const CHECKPOINT_AT: usize = 8;
+const REGION_AT: usize = 16;
+const CHECKSUM_AT: usize = 20;
+const BITS_AT: usize = 32;
 
 #[derive(Debug, Clone)]
 struct Region {
@@ -59,7 +59,7 @@ struct Region {
     /// Whether the bitmap differs from the one on disk.
     touched: bool,
     /// The bitmap slot that the durable meta page refers to.
-    place: usize,
+    slot: usize,
     /// Whether [`Undo`] has a copy of the region.
     saved: bool,
 }
@@ -84,13 +84,13 @@ struct Undo {
 
 /// How full the file is, in pages. The counts exclude reserved pages.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Room {
+pub(crate) struct Occupancy {
     /// See [`Space::high_water`].
     pub(crate) high_water: u64,
     pub(crate) used: u64,
     pub(crate) held: u64,
     /// The page at which the file could end: the used pages after it fit into the free pages before it.
-    pub(crate) cut: u64,
+    pub(crate) target_end: u64,
     /// Free pages before `target_end`.
     pub(crate) free: u64,
 }
@@ -103,7 +103,7 @@ pub(crate) struct Space {
     low_region: usize,
     /// None while no checkpoint is being written.
     undo: Option<Undo>,
-    room: Room,
+    occupancy: Occupancy,
 }
 
 fn bit(page: u64) -> (usize, u64) {
@@ -114,14 +114,14 @@ fn bit(page: u64) -> (usize, u64) {
 impl Region {
     fn new() -> Region {
         let mut used = [0; WORDS];
-        used[0] = SET_ASIDE;
+        used[0] = RESERVED_BITS;
         Region::from_bits(Arc::new(used), 0, true)
     }
 
-    fn from_bits(used: SharedBits, place: usize, touched: bool) -> Region {
+    fn from_bits(used: SharedBits, slot: usize, touched: bool) -> Region {
         let free = used.iter().map(|word| word.count_zeros()).sum();
         let run_max = EXTENT_PAGES_MAX as u32;
-        Region { used, held: Box::new([0; WORDS]), free, run_max, low_word: 0, touched, place, saved: false }
+        Region { used, held: Box::new([0; WORDS]), free, run_max, low_word: 0, touched, slot, saved: false }
     }
 
     fn taken(&self, word: usize) -> u64 {
@@ -130,7 +130,7 @@ impl Region {
 
     /// Asserts that the bitmaps and their summaries agree. Reads 8 KiB.
     fn assert_consistent(&self) {
-        assert_eq!(self.used[0] & SET_ASIDE, SET_ASIDE, "reserved pages are always in use");
+        assert_eq!(self.used[0] & RESERVED_BITS, RESERVED_BITS, "reserved pages are always in use");
         assert!(
             (0..WORDS).all(|word| self.used[word] & self.held[word] == 0),
             "no page is both used and held"
@@ -253,7 +253,7 @@ impl Space {
 
     /// Begins a checkpoint. It ends with `commit` or `abandon`.
     pub(crate) fn begin(&mut self) {
-        assert!(self.undo.is_none(), "the checkpoint before was finished or abandoned");
+        assert!(self.undo.is_none(), "the previous checkpoint was finished or abandoned");
         self.undo = Some(Undo { regions: self.regions.len(), before: Vec::new() });
     }
 
@@ -332,7 +332,7 @@ impl Space {
     /// One more than the highest data page that is set in `bits`; at least [`RESERVED_PAGES`].
     fn end(&self, bits: impl Fn(&Region, usize) -> u64) -> u64 {
         for (i, region) in self.regions.iter().enumerate().rev() {
-            let data = |word| bits(region, word) & if word == 0 { !SET_ASIDE } else { u64::MAX };
+            let data = |word| bits(region, word) & if word == 0 { !RESERVED_BITS } else { u64::MAX };
             if let Some(word) = (0..WORDS).rev().find(|word| data(*word) != 0) {
                 let in_word = 64 - u64::from(data(word).leading_zeros());
                 return i as u64 * REGION_PAGES + word as u64 * 64 + in_word;
@@ -342,46 +342,46 @@ impl Space {
     }
 
     /// The number of regions in the meta page: up to the last one with a used page, and at least one.
-    fn named(&self) -> usize {
+    fn listed_regions(&self) -> usize {
         self.used_end().div_ceil(REGION_PAGES) as usize
     }
 
     /// The occupancy as of the last `survey`.
-    pub(crate) fn room(&self) -> Room {
-        self.room
+    pub(crate) fn occupancy(&self) -> Occupancy {
+        self.occupancy
     }
 
     /// Drops the regions past the high-water mark, and measures the occupancy.
     pub(crate) fn survey(&mut self) {
         self.trim();
-        self.room = self.count();
+        self.occupancy = self.count();
     }
 
-    fn count(&self) -> Room {
+    fn count(&self) -> Occupancy {
         let count = |bits: &[u64; WORDS]| bits.iter().map(|word| u64::from(word.count_ones())).sum::<u64>();
-        let mut room = Room { high_water: self.high_water(), ..Room::default() };
+        let mut occupancy = Occupancy { high_water: self.high_water(), ..Occupancy::default() };
         for region in &self.regions {
-            room.used += count(&region.used) - RESERVED_PAGES;
-            room.held += count(&region.held);
-            room.free += u64::from(region.free);
+            occupancy.used += count(&region.used) - RESERVED_PAGES;
+            occupancy.held += count(&region.held);
+            occupancy.free += u64::from(region.free);
         }
-        room.cut = self.regions.len() as u64 * REGION_PAGES;
-        let mut behind = 0;
+        occupancy.target_end = self.regions.len() as u64 * REGION_PAGES;
+        let mut used_after = 0;
         for (i, region) in self.regions.iter().enumerate().rev() {
             for word in (0..WORDS).rev() {
-                let data = if word == 0 { !SET_ASIDE } else { u64::MAX };
-                let used = behind + u64::from((region.used[word] & data).count_ones());
-                let free = room.free - u64::from(region.taken(word).count_zeros());
+                let data = if word == 0 { !RESERVED_BITS } else { u64::MAX };
+                let used = used_after + u64::from((region.used[word] & data).count_ones());
+                let free = occupancy.free - u64::from(region.taken(word).count_zeros());
                 // Leaves an eighth as margin: moving a page also rewrites its ancestors, and extents need contiguous
                 // space.
                 if used + used / 8 > free {
-                    return room;
+                    return occupancy;
                 }
-                behind = used;
-                (room.free, room.cut) = (free, i as u64 * REGION_PAGES + word as u64 * 64);
+                used_after = used;
+                (occupancy.free, occupancy.target_end) = (free, i as u64 * REGION_PAGES + word as u64 * 64);
             }
         }
-        room
+        occupancy
     }
 
     /// Drops the regions past the high-water mark.
@@ -395,17 +395,17 @@ impl Space {
     }
 
     /// The bitmap slot of each region for the new meta page. Changed regions switch slots.
-    pub(crate) fn next_places(&self) -> impl Iterator<Item = usize> {
-        let named = self.regions.iter().take(self.named());
-        named.map(|r| if r.touched { 1 - r.place } else { r.place })
+    pub(crate) fn next_slots(&self) -> impl Iterator<Item = usize> {
+        let listed_regions = self.regions.iter().take(self.listed_regions());
+        listed_regions.map(|r| if r.touched { 1 - r.slot } else { r.slot })
     }
 
     /// Encodes the changed bitmaps, each with the page to write it to.
     pub(crate) fn touched_bitmaps(&self, checkpoint: u64) -> impl Iterator<Item = (u64, Vec<u8>)> {
-        let touched = self.regions.iter().enumerate().take(self.named()).filter(|(_, r)| r.touched);
+        let touched = self.regions.iter().enumerate().take(self.listed_regions()).filter(|(_, r)| r.touched);
         touched.map(move |(i, r)| {
             r.assert_consistent();
-            (bitmap_page(i, 1 - r.place), encode_bitmap(checkpoint, i, &r.used))
+            (bitmap_page(i, 1 - r.slot), encode_bitmap(checkpoint, i, &r.used))
         })
     }
 
@@ -413,26 +413,26 @@ impl Space {
     ///
     /// A region that the meta page omits stays marked as changed. If it is used again, its bitmap goes to the slot
     /// that the previous checkpoint does not refer to.
-    pub(crate) fn written(&mut self) {
+    pub(crate) fn commit(&mut self) {
         for (at, _) in self.undo.take().into_iter().flat_map(|undo| undo.before) {
             self.regions[at].saved = false;
         }
-        let named = self.named();
-        for region in self.regions.iter_mut().take(named).filter(|r| r.touched) {
-            region.place = 1 - region.place;
+        let listed_regions = self.listed_regions();
+        for region in self.regions.iter_mut().take(listed_regions).filter(|r| r.touched) {
+            region.slot = 1 - region.slot;
             region.touched = false;
         }
     }
 
     /// Appends a region whose bitmap was read from `slot`.
-    pub(crate) fn push(&mut self, bitmap: &Bitmap, place: usize) {
-        self.regions.push(Region::from_bits(Arc::new(*bitmap.0), place, false));
+    pub(crate) fn push(&mut self, bitmap: &Bitmap, slot: usize) {
+        self.regions.push(Region::from_bits(Arc::new(*bitmap.0), slot, false));
     }
 
     /// Appends an empty region in place of one with a damaged bitmap. The caller rebuilds it with `mark`.
-    pub(crate) fn push_lost(&mut self, place: usize) {
+    pub(crate) fn push_lost(&mut self, slot: usize) {
         let mut region = Region::new();
-        region.place = place;
+        region.slot = slot;
         self.regions.push(region);
     }
 
@@ -449,10 +449,10 @@ impl Space {
 
     /// Holds and returns the pages of a region that only the previous checkpoint uses. Its bitmap `older` was read
     /// from `slot`. Must be called in ascending order of regions.
-    pub(crate) fn hold_older(&mut self, region: usize, older: &Bitmap, place: usize) -> Vec<Extent> {
+    pub(crate) fn hold_older(&mut self, region: usize, older: &Bitmap, slot: usize) -> Vec<Extent> {
         while self.regions.len() <= region {
             // The newest checkpoint omits this region.
-            self.regions.push(Region { place, ..Region::new() });
+            self.regions.push(Region { slot, ..Region::new() });
         }
         let r = &mut self.regions[region];
         let mut held = Vec::new();
@@ -471,8 +471,8 @@ impl Space {
 }
 
 /// The first page of a bitmap slot.
-pub(crate) fn bitmap_page(region: usize, place: usize) -> u64 {
-    region as u64 * REGION_PAGES + BITMAP_AT[place]
+pub(crate) fn bitmap_page(region: usize, slot: usize) -> u64 {
+    region as u64 * REGION_PAGES + BITMAP_AT[slot]
 }
 
 /// A region's bitmap, as read from disk.
@@ -480,47 +480,47 @@ pub(crate) fn bitmap_page(region: usize, place: usize) -> u64 {
 pub(crate) struct Bitmap(Bits);
 
 fn bitmap_check(bytes: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&bytes[..CHECK]), &bytes[CHECK + 4..])
+    crc32c::crc32c_append(crc32c::crc32c(&bytes[..CHECKSUM_AT]), &bytes[CHECKSUM_AT + 4..])
 }
 
 fn encode_bitmap(checkpoint: u64, region: usize, used: &[u64; WORDS]) -> Vec<u8> {
     let mut bytes = vec![0; BITMAP_BYTES];
-    put_u64(&mut bytes, MAGIC, BITMAP_MAGIC);
-    put_u64(&mut bytes, CHECKPOINT, checkpoint);
-    put_u32(&mut bytes, REGION, region as u32);
+    put_u64(&mut bytes, MAGIC_AT, BITMAP_MAGIC);
+    put_u64(&mut bytes, CHECKPOINT_AT, checkpoint);
+    put_u32(&mut bytes, REGION_AT, region as u32);
     for (i, word) in used.iter().enumerate() {
-        put_u64(&mut bytes, BITS + 8 * i, *word);
+        put_u64(&mut bytes, BITS_AT + 8 * i, *word);
     }
     let check = bitmap_check(&bytes);
-    put_u32(&mut bytes, CHECK, check);
+    put_u32(&mut bytes, CHECKSUM_AT, check);
     bytes
 }
 
 /// Decodes a bitmap. None if it is damaged, or was written after checkpoint `newest`.
 pub(crate) fn decode_bitmap(bytes: &[u8], region: usize, newest: u64) -> Option<Bitmap> {
     let good = bytes.len() == BITMAP_BYTES
-        && get_u64(bytes, MAGIC) == BITMAP_MAGIC
-        && get_u32(bytes, REGION) as usize == region
-        && get_u64(bytes, CHECKPOINT) <= newest
-        && get_u32(bytes, CHECK) == bitmap_check(bytes);
+        && get_u64(bytes, MAGIC_AT) == BITMAP_MAGIC
+        && get_u32(bytes, REGION_AT) as usize == region
+        && get_u64(bytes, CHECKPOINT_AT) <= newest
+        && get_u32(bytes, CHECKSUM_AT) == bitmap_check(bytes);
     if !good {
         return None;
     }
     let mut used = Box::new([0; WORDS]);
     for (i, word) in used.iter_mut().enumerate() {
-        *word = get_u64(bytes, BITS + 8 * i);
+        *word = get_u64(bytes, BITS_AT + 8 * i);
     }
-    (used[0] & SET_ASIDE == SET_ASIDE).then_some(Bitmap(used))
+    (used[0] & RESERVED_BITS == RESERVED_BITS).then_some(Bitmap(used))
 }
 
 /// The fields that `docs/format.md` lists, with their offsets.
 #[cfg(test)]
 pub(crate) const LAYOUT: &[(&str, usize)] = &[
-    ("bitmap magic", MAGIC),
-    ("bitmap checkpoint", CHECKPOINT),
-    ("bitmap region", REGION),
-    ("bitmap checksum", CHECK),
-    ("bitmap words", BITS),
+    ("bitmap magic", MAGIC_AT),
+    ("bitmap checkpoint", CHECKPOINT_AT),
+    ("bitmap region", REGION_AT),
+    ("bitmap checksum", CHECKSUM_AT),
+    ("bitmap words", BITS_AT),
 ];
 
 #[cfg(test)]

@@ -21,15 +21,15 @@ const TOMBSTONE_LEN: usize = REVISION_LEN + 1;
 pub(super) const INDEX_SUFFIX: usize = 8 + 4;
 
 /// Tags of the fields of mvccpb.KeyValue: field number and wire type.
-const KEY: u64 = 0x0a;
-const CREATE_REVISION: u64 = 0x10;
-const MOD_REVISION: u64 = 0x18;
-const VERSION: u64 = 0x20;
-const VALUE: u64 = 0x2a;
-const LEASE: u64 = 0x30;
+const TAG_KEY: u64 = 0x0a;
+const TAG_CREATE_REVISION: u64 = 0x10;
+const TAG_MOD_REVISION: u64 = 0x18;
+const TAG_VERSION: u64 = 0x20;
+const TAG_VALUE: u64 = 0x2a;
+const TAG_LEASE: u64 = 0x30;
 
 /// Size of the buffers that stored pairs share, so that a change needs no allocation of its own.
-const CHUNK: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// The key of a revision in tree `Key`.
 #[derive(Debug, Clone, Copy)]
@@ -50,13 +50,13 @@ impl RevisionKey {
 
     /// Returns the revision, and whether the entry is a tombstone.
     pub(super) fn parse(key: &[u8]) -> Option<(Revision, bool)> {
-        let (revision, mark) = key.split_at_checked(REVISION_LEN)?;
-        if revision[8] != b'_' || !(mark.is_empty() || mark == b"t") {
+        let (revision, suffix) = key.split_at_checked(REVISION_LEN)?;
+        if revision[8] != b'_' || !(suffix.is_empty() || suffix == b"t") {
             return None;
         }
         let main = i64::from_be_bytes(revision[..8].try_into().ok()?);
         let sub = i64::from_be_bytes(revision[9..].try_into().ok()?);
-        Some((Revision { main, sub }, !mark.is_empty()))
+        Some((Revision { main, sub }, !suffix.is_empty()))
     }
 }
 
@@ -250,17 +250,17 @@ pub(super) fn parse_pair(pair: &[u8]) -> Option<(&[u8], Live, i64)> {
         last = tag;
         rest = after;
         match tag {
-            KEY | VALUE => {
+            TAG_KEY | TAG_VALUE => {
                 let (bytes, after) = rest.split_at_checked(usize::try_from(number).ok()?)?;
-                if tag == KEY {
+                if tag == TAG_KEY {
                     key = bytes;
                 }
                 rest = after;
             }
-            CREATE_REVISION => live.create_revision = number as i64,
-            MOD_REVISION => modified = number as i64,
-            VERSION => live.version = number as i64,
-            LEASE => live.lease = number as i64,
+            TAG_CREATE_REVISION => live.create_revision = number as i64,
+            TAG_MOD_REVISION => modified = number as i64,
+            TAG_VERSION => live.version = number as i64,
+            TAG_LEASE => live.lease = number as i64,
             _ => return None,
         }
     }
@@ -271,7 +271,7 @@ impl Chunks {
     fn begin(&mut self, len: usize) -> &mut BytesMut {
         debug_assert!(self.0.is_empty(), "the last piece was taken");
         if self.0.capacity() < len {
-            self.0 = BytesMut::with_capacity(len.max(CHUNK));
+            self.0 = BytesMut::with_capacity(len.max(CHUNK_BYTES));
         }
         &mut self.0
     }
@@ -365,9 +365,9 @@ mod tests {
     fn pairs_equal_a_protobuf_encoder() {
         // A value is a mvccpb.KeyValue; that of a tombstone has only the key.
         let mut chunks = Chunks::default();
-        let long = vec![7u8; 300];
-        for key in [&b"k"[..], b"", &long] {
-            for value in [&b"v"[..], b"", &long] {
+        let large = vec![7u8; 300];
+        for key in [&b"k"[..], b"", &large] {
+            for value in [&b"v"[..], b"", &large] {
                 for (create_revision, modified, version, lease) in
                     [(2, 2, 1, 0), (127, 128, 16384, 1), (1, i64::MAX, 1 << 35, -1), (0, 0, 0, i64::MIN)]
                 {
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn index_entries_go_round() {
+    fn index_entries_round_trip() {
         let mut buffer = Vec::new();
         for live in [
             Live { create_revision: 2, version: 1, lease: 0 },

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use super::codec::{self, RevisionKey, inconsistent};
 use super::obsolete::{CompactionJob, Limit};
 use crate::error::StoreError;
-use crate::mvcc_state::compaction::{ObsoleteRevisions, Position, Walk};
+use crate::mvcc_state::compaction::{ObsoleteRevisions, Position, RunningCompaction};
 use crate::mvcc_state::{COMPACT_REVISION, Revision};
 use crate::root::{State, View};
 use crate::store::Store;
@@ -30,7 +30,7 @@ use crate::tree::edit::bulk::Successor;
 use crate::tree_id::TreeId;
 
 /// The lists of a piece may use the budget for dirty nodes divided by this.
-const PIECE_PART: usize = 4;
+const PIECE_MEMORY_DIVISOR: usize = 4;
 
 pub(super) const SCHEDULED: &[u8] = b"scheduledCompactRev";
 pub(super) const FINISHED: &[u8] = b"finishedCompactRev";
@@ -38,8 +38,8 @@ pub(super) const FINISHED: &[u8] = b"finishedCompactRev";
 impl View<'_> {
     /// The revision of the last finished compaction; -1 if there was none.
     pub fn finished_compaction(&self) -> Result<i64, StoreError> {
-        let Some(mark) = self.get(TreeId::Meta, FINISHED)? else { return Ok(-1) };
-        let (revision, _) = RevisionKey::parse(&mark)
+        let Some(marker) = self.get(TreeId::Meta, FINISHED)? else { return Ok(-1) };
+        let (revision, _) = RevisionKey::parse(&marker)
             .ok_or_else(|| inconsistent(TreeId::Meta, "malformed revision", FINISHED))?;
         Ok(revision.main)
     }
@@ -57,14 +57,14 @@ impl Store {
             return Err(StoreError::Future);
         }
         let finished = self.view().finished_compaction()? >= compacted;
-        if self.removal.walk.is_none() && finished {
+        if self.removal.running.is_none() && finished {
             self.removal.settled = true;
         }
         if finished {
             self.removal.hash = Some((compacted, revision));
         }
-        let mark = RevisionKey::new(Revision { main: revision, sub: 0 }, false);
-        self.insert(TreeId::Meta, SCHEDULED, &mark)?;
+        let marker = RevisionKey::new(Revision { main: revision, sub: 0 }, false);
+        self.insert(TreeId::Meta, SCHEDULED, &marker)?;
         self.set_counter(COMPACT_REVISION, (revision + 1) as u64);
         Ok(())
     }
@@ -76,7 +76,7 @@ impl Store {
         let published = self.reader().root().0;
         // A large piece is cheaper: most leaves of `Key` that it touches lose all their entries, and are freed
         // without being copied.
-        self.compaction_in(published, Limit::within(self.dirty_bytes_max / PIECE_PART))
+        self.compaction_in(published, Limit::within(self.dirty_bytes_max / PIECE_MEMORY_DIVISOR))
     }
 
     fn compaction_in(
@@ -88,16 +88,16 @@ impl Store {
         let removal = &mut self.removal;
         let mut hash = None;
         let target = View { state: &state }.compact_revision();
-        let walk = match &mut removal.walk {
+        let running = match &mut removal.running {
             // A root older than the target lacks the revisions that make others obsolete.
-            Some(walk) if walk.target > target => return Ok(None),
-            Some(walk) => {
+            Some(running) if running.target > target => return Ok(None),
+            Some(running) => {
                 // The piece was started before. Some of its revisions may be gone from `Key` already, so only the
                 // index names the rest.
-                if let Position::Since(_) = walk.position {
-                    walk.position = Position::Index(Vec::new());
+                if let Position::Since(_) = running.position {
+                    running.position = Position::Index(Vec::new());
                 }
-                walk
+                running
             }
             None => {
                 if finished >= target {
@@ -107,16 +107,16 @@ impl Store {
                 let position =
                     if settled { Position::Since(finished.max(0)) } else { Position::Index(Vec::new()) };
                 hash = removal.hash.take();
-                removal.walk.insert(Walk { target, position, hash: None })
+                removal.running.insert(RunningCompaction { target, position, hash: None })
             }
         };
-        let (target, position) = (walk.target, walk.position.clone());
+        let (target, position) = (running.target, running.position.clone());
         Ok(Some(CompactionJob { state, target, position, limit, hash, spent: removal.take_spent() }))
     }
 
     /// Removes the revisions that a job has found, up to `work` units: an entry counts as 1, and a touched leaf as
-    /// 16. Returns the work done; `ObsoleteRevisions::is_done` says whether anything is left. After the last piece of a
-    /// compaction this writes meta/finishedCompactRev. Errors: Io, Corrupt, Stopped.
+    /// 16. Returns the work done; `ObsoleteRevisions::is_done` says whether anything is left. After the last piece of
+    /// a compaction this writes meta/finishedCompactRev. Errors: Io, Corrupt, Stopped.
     pub fn remove_obsolete(
         &mut self,
         obsolete: &mut ObsoleteRevisions,
@@ -132,18 +132,18 @@ impl Store {
                 list.removed = self.remove_sorted(tree, &list.keys, successor, list.removed, &mut left)?;
             }
         }
-        if obsolete.is_listed() {
+        if obsolete.has_remaining() {
             return Ok(work.max(1) - left);
         }
         // A piece of another compaction than the running one was only done twice.
-        if let Some(walk) = &mut self.removal.walk
-            && walk.target == obsolete.target
-            && walk.position == obsolete.from
+        if let Some(running) = &mut self.removal.running
+            && running.target == obsolete.target
+            && running.position == obsolete.from
         {
-            walk.hash = walk.hash.or(obsolete.hash);
+            running.hash = running.hash.or(obsolete.hash);
             match obsolete.next.take() {
-                Some(next) => walk.position = next,
-                None => self.end_walk(obsolete.target)?,
+                Some(next) => running.position = next,
+                None => self.finish_compaction(obsolete.target)?,
             }
         }
         obsolete.done = true;
@@ -152,12 +152,12 @@ impl Store {
         Ok(work.max(1) - left)
     }
 
-    fn end_walk(&mut self, target: i64) -> Result<(), StoreError> {
-        let mark = RevisionKey::new(Revision { main: target, sub: 0 }, false);
+    fn finish_compaction(&mut self, target: i64) -> Result<(), StoreError> {
+        let marker = RevisionKey::new(Revision { main: target, sub: 0 }, false);
         trilith_failpoint::hit("compactBeforeSetFinishedCompact");
-        self.insert(TreeId::Meta, FINISHED, &mark)?;
+        self.insert(TreeId::Meta, FINISHED, &marker)?;
         trilith_failpoint::hit("compactAfterSetFinishedCompact");
-        if let Some(hash) = self.removal.walk.take().and_then(|walk| walk.hash) {
+        if let Some(hash) = self.removal.running.take().and_then(|running| running.hash) {
             self.keep_hash(hash);
         }
         self.removal.settled = true;

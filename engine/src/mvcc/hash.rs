@@ -1,6 +1,6 @@
 //! etcd's two consistency hashes, Hash and HashKV: CRC-32C over the entries that etcd's backend would hold.
 //!
-//! For the same requests they equal etcd's. They read a view and block nobody. The checksum of a whole subtree is
+//! For the same requests they equal etcd's. They read a view and take no locks. The checksum of a whole subtree is
 //! stored in its parent, so the cost does not grow with the store (see `hash_kv`).
 
 use super::KeyRange;
@@ -29,11 +29,11 @@ pub const BUCKETS: [(&str, TreeId); 10] = [
 ];
 
 /// A lookup in the index costs as much as scanning this many of its entries.
-const LOOK_UP: u64 = 20;
+const SCANNED_ENTRIES_PER_LOOKUP: u64 = 20;
 /// Fewer lookups than this are done without first asking for the length of the index, which has a cost, too.
-const MANY: u64 = if cfg!(test) { 5 } else { 1000 };
+const SCAN_LOOKUPS_MIN: u64 = if cfg!(test) { 5 } else { 1000 };
 /// The most obsolete entries that a scan collects when lookups would need no list at all: some tens of megabytes.
-const LISTED_MAX: usize = if cfg!(test) { 100 } else { 1 << 20 };
+const LISTED_ENTRIES_MAX: usize = if cfg!(test) { 100 } else { 1 << 20 };
 
 /// Keys of bucket `meta` that differ between members of a cluster, and are not hashed.
 const META_SKIPPED: [&[u8]; 3] = [b"consistent_index", b"term", b"storageVersion"];
@@ -121,14 +121,15 @@ impl<'a> View<'a> {
         let above = self.sums(TreeId::Key, Some(&middle), Some(&end))?;
         let below = self.sums(TreeId::Key, None, Some(&middle))?;
         let settled = self.finished_compaction()? >= compacted;
-        let few = settled && above.count < below.count;
-        let look_ups = if few { above.count } else { below.count };
-        let passes = look_ups >= MANY && self.sums(TreeId::Index, None, None)?.count / LOOK_UP < look_ups;
-        let superseded = match passes {
+        let fewer_above = settled && above.count < below.count;
+        let lookups = if fewer_above { above.count } else { below.count };
+        let scans = lookups >= SCAN_LOOKUPS_MIN
+            && self.sums(TreeId::Index, None, None)?.count / SCANNED_ENTRIES_PER_LOOKUP < lookups;
+        let superseded = match scans {
             // Lookups would collect as many.
-            true if few => self.superseded_by_pass(compacted, revision, compacts, usize::MAX)?,
-            true => self.superseded_by_pass(compacted, revision, compacts, LISTED_MAX)?,
-            false if few => Some(self.superseded(compacted, revision, compacts)?),
+            true if fewer_above => self.superseded_by_scan(compacted, revision, compacts, usize::MAX)?,
+            true => self.superseded_by_scan(compacted, revision, compacts, LISTED_ENTRIES_MAX)?,
+            false if fewer_above => Some(self.superseded(compacted, revision, compacts)?),
             false => None,
         };
         let hash = match superseded {
@@ -143,19 +144,19 @@ impl<'a> View<'a> {
     }
 
     /// The keys of the entries at or below the compacted revision that do not count, in ascending order. Some of them
-    /// may have been removed already. None if there are more than `most`.
-    fn superseded_by_pass(
+    /// may have been removed already. None if there are more than `len_max`.
+    fn superseded_by_scan(
         &self,
         compacted: i64,
         revision: i64,
         compacts: bool,
-        most: usize,
+        len_max: usize,
     ) -> Result<Option<Vec<RevisionKey>>, StoreError> {
         let kept_at = self.kept_at(compacted, revision, compacts)?;
         let mut superseded = Vec::new();
         let mut supersede = |entry: Option<(Revision, bool)>| {
             superseded.extend(entry.map(|(at, tombstone)| RevisionKey::new(at, tombstone)));
-            superseded.len() <= most
+            superseded.len() <= len_max
         };
         // The newest compacted entry of the current key, until a later one supersedes it.
         let (mut key, mut newest) = (Vec::new(), None);
@@ -307,29 +308,29 @@ mod tests {
     use crate::tests::model_options;
 
     /// Compares the three ways to find the compacted entries that count. Returns whether the scan could list them.
-    fn assert_alike(store: &Store, revision: i64, compacts: bool) -> bool {
+    fn assert_methods_agree(store: &Store, revision: i64, compacts: bool) -> bool {
         let (view, compacted) = (store.view(), store.view().compact_revision());
         let middle = first_of(compacted + 1);
         let without = |superseded: &[RevisionKey]| {
             view.sums_without(TreeId::Key, None, Some(&middle), superseded).unwrap().crc
         };
         let kept = view.kept(0, compacted, revision, compacts).unwrap();
-        let passed = view.superseded_by_pass(compacted, revision, compacts, LISTED_MAX).unwrap();
-        if let Some(passed) = &passed {
-            assert!(passed.windows(2).all(|pair| pair[0][..] < pair[1][..]));
-            assert_eq!(without(passed), kept, "by a pass, of {compacted} at {revision}");
+        let scanned = view.superseded_by_scan(compacted, revision, compacts, LISTED_ENTRIES_MAX).unwrap();
+        if let Some(scanned) = &scanned {
+            assert!(scanned.windows(2).all(|pair| pair[0][..] < pair[1][..]));
+            assert_eq!(without(scanned), kept, "by a scan, of {compacted} at {revision}");
         }
         if view.finished_compaction().unwrap() >= compacted {
             let looked_up = view.superseded(compacted, revision, compacts).unwrap();
-            assert_eq!(without(&looked_up), kept, "by look-ups, of {compacted} at {revision}");
+            assert_eq!(without(&looked_up), kept, "by lookups, of {compacted} at {revision}");
         }
-        passed.is_some()
+        scanned.is_some()
     }
 
     #[test]
-    fn what_counts_is_found_alike_by_a_pass_and_by_look_ups() {
+    fn a_scan_and_lookups_find_the_same_keep_set() {
         let mut rng = Rng::new(crate::tests::seed(51));
-        let (mut by_pass, mut too_many) = (0, 0);
+        let (mut by_scan, mut too_many) = (0, 0);
         for _ in 0..30 {
             let mut store = Store::open(model_options(&SimDisk::new())).unwrap();
             let keys = 1 + rng.below(60);
@@ -355,11 +356,11 @@ mod tests {
                     let compacted = store.view().compact_revision();
                     let span = (store.view().revision() - compacted) as usize + 1;
                     let revision = compacted + rng.below(span) as i64;
-                    let is_listed = assert_alike(&store, revision, rng.one_in(2));
-                    *if is_listed { &mut by_pass } else { &mut too_many } += 1;
+                    let has_remaining = assert_methods_agree(&store, revision, rng.one_in(2));
+                    *if has_remaining { &mut by_scan } else { &mut too_many } += 1;
                 }
             }
         }
-        assert!(by_pass > 500 && too_many > 10, "{by_pass} by a pass, {too_many} were too many");
+        assert!(by_scan > 500 && too_many > 10, "{by_scan} by a scan, {too_many} were too many");
     }
 }

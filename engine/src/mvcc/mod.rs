@@ -26,7 +26,7 @@ pub use obsolete::CompactionJob;
 pub use read::{Changes, Keys};
 pub use txn::Txn;
 
-pub(crate) use rebuild::{Indexer, index_record, indexed, lift};
+pub(crate) use rebuild::{Indexer, bump_revision, index_record, indexed};
 
 use std::borrow::Cow;
 

@@ -19,7 +19,7 @@ use super::codec::{self, RevisionKey, inconsistent, is_tombstone};
 use super::read::parse_index_key;
 use crate::error::StoreError;
 use crate::mvcc_state::Revision;
-use crate::mvcc_state::compaction::{List, ObsoleteRevisions, Position};
+use crate::mvcc_state::compaction::{ObsoleteRevisions, Position, RemovalList};
 use crate::root::{State, View};
 use crate::tree::cursor::Cursor;
 use crate::tree::edit::bulk::{self, SortedKeys};
@@ -27,17 +27,17 @@ use crate::tree_id::TreeId;
 
 /// Up to this many revisions since the last compaction, their keys are looked up one by one. A lookup costs as much
 /// as scanning about twenty index entries.
-const FEW: i64 = 16 << 10;
+const LOOKUP_REVISIONS_MAX: i64 = 16 << 10;
 /// Memory that an obsolete revision takes beside its index key.
-const LISTED_BYTES: usize = 48;
+const BYTES_PER_LISTED_ENTRY: usize = 48;
 /// A piece may scan one index entry per this many bytes of its memory limit. This bounds a search that finds nothing.
-const LOOKED_BYTES: usize = 12;
+const BYTES_PER_SCANNED_ENTRY: usize = 12;
 
 /// The size limits of a piece.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limit {
     /// Index entries to scan; at least two, or a piece might end where it began.
-    looked: usize,
+    scanned: usize,
     /// Bytes of the lists, and of keys to look up. In a larger piece, more of the entries that a leaf of `Key` loses
     /// are removed at once.
     bytes: usize,
@@ -46,13 +46,13 @@ pub(super) struct Limit {
 impl Limit {
     /// The limits for a piece that may use this much memory. Scanning it takes a thread up to a second.
     pub(super) fn within(bytes: usize) -> Limit {
-        Limit { looked: (bytes / LOOKED_BYTES).max(2), bytes }
+        Limit { scanned: (bytes / BYTES_PER_SCANNED_ENTRY).max(2), bytes }
     }
 
     /// The limits for a piece of about this many entries.
     pub(super) fn of(entries: usize) -> Limit {
         let entries = entries.clamp(1, 1 << 20);
-        Limit { looked: 4 * entries, bytes: LISTED_BYTES * entries }
+        Limit { scanned: 4 * entries, bytes: BYTES_PER_LISTED_ENTRY * entries }
     }
 }
 
@@ -86,13 +86,13 @@ impl CompactionJob {
             self.hash.map(|(before, revision)| view.hash_of_compaction(before, revision)).transpose()?;
         let mut scan = Scan::new(view, self.target, self.limit);
         let next = match &self.position {
-            Position::Index(from) => scan.pass_index(from)?,
+            Position::Index(from) => scan.scan_index(from)?,
             Position::Since(finished) => match scan.changed_since(*finished)? {
                 Some(keys) => {
                     keys.iter().try_for_each(|key| scan.look_up(key))?;
                     None
                 }
-                None => scan.pass_index(b"")?,
+                None => scan.scan_index(b"")?,
             },
         };
         let Scan { index, mut history, .. } = scan;
@@ -104,13 +104,13 @@ impl CompactionJob {
         let mut keys = SortedKeys::default();
         history.iter().for_each(|(revision, tombstone)| keys.push(&RevisionKey::new(*revision, *tombstone)));
         let (tree, root) = self.state.tree(TreeId::Key);
-        bulk::touch(&tree, root, &keys)?;
+        bulk::preload(&tree, root, &keys)?;
         Ok(ObsoleteRevisions {
             target: self.target,
             from: self.position,
             next: next.map(Position::Index),
-            history: List { keys, removed: 0 },
-            index: List { keys: index, removed: 0 },
+            history: RemovalList { keys, removed: 0 },
+            index: RemovalList { keys: index, removed: 0 },
             hash,
             done: false,
         })
@@ -124,7 +124,7 @@ struct Scan<'a> {
     view: View<'a>,
     target: i64,
     limit: Limit,
-    looked: usize,
+    scanned: usize,
     /// A buffer for index keys.
     probe: Vec<u8>,
     index: SortedKeys,
@@ -137,7 +137,7 @@ impl<'a> Scan<'a> {
             view,
             target,
             limit,
-            looked: 0,
+            scanned: 0,
             probe: Vec::new(),
             index: SortedKeys::default(),
             history: Vec::new(),
@@ -145,27 +145,27 @@ impl<'a> Scan<'a> {
     }
 
     fn is_full(&self) -> bool {
-        let bytes = self.index.bytes() + self.index.len() * LISTED_BYTES;
-        self.looked >= self.limit.looked || bytes >= self.limit.bytes
+        let bytes = self.index.bytes() + self.index.len() * BYTES_PER_LISTED_ENTRY;
+        self.scanned >= self.limit.scanned || bytes >= self.limit.bytes
     }
 
-    fn doom(&mut self, key: &[u8], entry: Entry) {
+    fn add_obsolete(&mut self, key: &[u8], entry: Entry) {
         codec::index_key(&mut self.probe, key, entry.0);
         self.index.push(&self.probe);
         self.history.push(entry);
     }
 
     /// Decides on the newest entry of a key that the compaction covers: a tombstone below the target is obsolete.
-    fn judge_newest(&mut self, key: &[u8], newest: Option<Entry>) {
+    fn finish_key(&mut self, key: &[u8], newest: Option<Entry>) {
         if let Some(newest @ (revision, true)) = newest
             && revision.main < self.target
         {
-            self.doom(key, newest);
+            self.add_obsolete(key, newest);
         }
     }
 
     /// Scans the index from a key on. Returns the key where the next piece begins.
-    fn pass_index(&mut self, from: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+    fn scan_index(&mut self, from: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let mut cursor = self.view.seek(TreeId::Index, from)?;
         let mut key = Vec::new();
         // The newest entry of the current key that the compaction covers. Whether it stays is known only after the
@@ -174,18 +174,18 @@ impl<'a> Scan<'a> {
         while let Some(entry) = cursor.key() {
             let (user_key, revision) = parse_index_key(entry)?;
             if user_key != key {
-                self.judge_newest(&key, newest.take());
+                self.finish_key(&key, newest.take());
                 if self.is_full() {
                     return Ok(Some(entry.to_vec()));
                 }
                 key.clear();
                 key.extend_from_slice(user_key);
             }
-            self.looked += 1;
+            self.scanned += 1;
             if revision.main > self.target {
-                self.judge_newest(&key, newest.take());
+                self.finish_key(&key, newest.take());
             } else if let Some(superseded) = newest.replace((revision, is_tombstone(&cursor)?)) {
-                self.doom(&key, superseded);
+                self.add_obsolete(&key, superseded);
                 if self.is_full() {
                     codec::index_key(&mut self.probe, &key, revision);
                     return Ok(Some(self.probe.clone()));
@@ -193,13 +193,13 @@ impl<'a> Scan<'a> {
             }
             cursor.next()?;
         }
-        self.judge_newest(&key, newest);
+        self.finish_key(&key, newest);
         Ok(None)
     }
 
     /// The keys changed from a revision up to the target, in order. None if there are too many.
     fn changed_since(&self, finished: i64) -> Result<Option<Vec<Vec<u8>>>, StoreError> {
-        if self.target - finished >= FEW {
+        if self.target - finished >= LOOKUP_REVISIONS_MAX {
             return Ok(None);
         }
         let start = RevisionKey::new(Revision { main: finished, sub: 0 }, false);
@@ -207,7 +207,7 @@ impl<'a> Scan<'a> {
         let (mut count, mut cursor) = (0, self.view.seek(TreeId::Key, &start)?);
         while self.is_covered(&cursor)? {
             count += 1;
-            if count >= FEW {
+            if count >= LOOKUP_REVISIONS_MAX {
                 return Ok(None);
             }
             cursor.next()?;
@@ -251,11 +251,11 @@ impl<'a> Scan<'a> {
                 break;
             }
             if let Some(superseded) = newest.replace((revision, is_tombstone(&cursor)?)) {
-                self.doom(key, superseded);
+                self.add_obsolete(key, superseded);
             }
             cursor.next()?;
         }
-        self.judge_newest(key, newest);
+        self.finish_key(key, newest);
         Ok(())
     }
 }

@@ -19,7 +19,7 @@ use crate::tree::cursor::Cursor;
 use crate::tree_id::TreeId;
 
 /// A range read steps over this many versions of a key before it seeks to the end of the key.
-const WALK_MAX: usize = 4;
+const VERSIONS_BEFORE_SEEK: usize = 4;
 
 /// The greatest sub revision that an index key can hold.
 const SUB_MAX: i64 = u32::MAX as i64;
@@ -276,7 +276,7 @@ impl<'a> Keys<'a> {
                     if self.end.as_ref().is_some_and(|end| self.key.as_ref() >= end.as_slice()) {
                         return Ok(None);
                     }
-                    let (newest, cursor) = self.pass_key(cursor)?;
+                    let (newest, cursor) = self.step_over_key(cursor)?;
                     self.position = Position::At(cursor);
                     if let Some((modified, Some(live))) = newest {
                         return Ok(Some((modified, live, None)));
@@ -287,9 +287,9 @@ impl<'a> Keys<'a> {
     }
 
     /// Moves from the oldest entry of `self.key` to the next key. Returns the newest entry at our revision.
-    fn pass_key(&mut self, mut cursor: Cursor<'a>) -> Result<(Option<Newest>, Cursor<'a>), StoreError> {
+    fn step_over_key(&mut self, mut cursor: Cursor<'a>) -> Result<(Option<Newest>, Cursor<'a>), StoreError> {
         let mut newest = None;
-        for _ in 0..WALK_MAX {
+        for _ in 0..VERSIONS_BEFORE_SEEK {
             let Some(revision) = self.revision_here(&cursor)? else { return Ok((newest, cursor)) };
             if revision.main <= self.revision {
                 newest = Some((revision, index_value(&cursor)?));

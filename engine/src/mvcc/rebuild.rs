@@ -13,40 +13,40 @@ use crate::tree_id::TreeId;
 /// The greatest revision and version that an import accepts. They leave room to count on from there.
 const NUMBER_MAX: i64 = i64::MAX / 2;
 
-/// Writes the index entry for an entry of tree `Key`: its key into `record`, its value into `facts`. Returns the main
-/// revision. Errors say what is wrong with the entry.
+/// Writes the index entry for an entry of tree `Key`: its key into `record`, its value into `index_value`. Returns
+/// the main revision. Errors say what is wrong with the entry.
 pub(crate) fn index_record(
     entry: &[u8],
     pair: &[u8],
     record: &mut Vec<u8>,
-    facts: &mut Vec<u8>,
+    index_value: &mut Vec<u8>,
 ) -> Result<i64, &'static str> {
-    let (revision, tombstone) = RevisionKey::parse(entry).ok_or("the key is no revision")?;
+    let (revision, tombstone) = RevisionKey::parse(entry).ok_or("the key is not a revision")?;
     if !(1..=NUMBER_MAX).contains(&revision.main) || !(0..=i64::from(u32::MAX)).contains(&revision.sub) {
         return Err("the revision is out of range");
     }
-    let (key, live, modified) = parse_pair(pair).ok_or("the value is no pair of a key and a value")?;
+    let (key, live, modified) = parse_pair(pair).ok_or("the value is not a key-value pair")?;
     if tombstone {
-        facts.clear();
-        facts.extend_from_slice(&codec::FIRST_TOMBSTONE_VALUE);
+        index_value.clear();
+        index_value.extend_from_slice(&codec::FIRST_TOMBSTONE_VALUE);
     } else {
         // An entry without a pair belongs to no key. It only raises the revision.
         if !pair.is_empty() && modified != revision.main {
-            return Err("the pair is of another revision");
+            return Err("the pair has a different revision");
         }
         if !(0..=revision.main).contains(&live.create_revision) || !(0..=NUMBER_MAX).contains(&live.version) {
             return Err("the pair's numbers are out of range");
         }
-        live.encode(false, facts);
+        live.encode(false, index_value);
     }
     codec::index_key(record, key, revision);
     Ok(revision.main)
 }
 
 /// The user key of a record made by [`index_record`], and whether it is a put.
-pub(crate) fn indexed<'r>(record: &'r [u8], facts: &[u8]) -> (&'r [u8], bool) {
+pub(crate) fn indexed<'r>(record: &'r [u8], index_value: &[u8]) -> (&'r [u8], bool) {
     let (key, _) = codec::parse_index_key(record).expect("a record that index_record made");
-    (key, Live::parse(facts).expect("facts that index_record made").is_some())
+    (key, Live::parse(index_value).expect("a value that index_record made").is_some())
 }
 
 /// Fills tree `Index` from sorted records, and reports the lease attachments.
@@ -64,18 +64,18 @@ impl Indexer {
         &mut self,
         store: &mut Store,
         record: &[u8],
-        facts: &[u8],
+        index_value: &[u8],
         attached: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let (key, _) = codec::parse_index_key(record).expect("a record that index_record made");
-        let live = Live::parse(facts).expect("facts that index_record made");
+        let live = Live::parse(index_value).expect("a value that index_record made");
         if key != self.key {
             self.end(attached)?;
             self.key.clear();
             self.key.extend_from_slice(key);
         }
         self.value.clear();
-        self.value.extend_from_slice(facts);
+        self.value.extend_from_slice(index_value);
         if self.live.is_some() {
             codec::after_a_put(&mut self.value);
         }
@@ -103,8 +103,8 @@ impl Store {
     pub(crate) fn set_history(&mut self, newest: i64) -> Result<(), StoreError> {
         let mut compacted = -1;
         for name in [SCHEDULED, FINISHED] {
-            let Some(mark) = self.view().get(TreeId::Meta, name)? else { continue };
-            let (revision, _) = RevisionKey::parse(&mark)
+            let Some(marker) = self.view().get(TreeId::Meta, name)? else { continue };
+            let (revision, _) = RevisionKey::parse(&marker)
                 .filter(|(revision, _)| (0..=NUMBER_MAX).contains(&revision.main))
                 .ok_or_else(|| codec::inconsistent(TreeId::Meta, "malformed revision", name))?;
             compacted = compacted.max(revision.main);
@@ -117,7 +117,7 @@ impl Store {
 
 /// The key of an entry that raises the revision to `main`, and the record in tree `Meta` that everything before it is
 /// compacted.
-pub(crate) fn lift(main: i64) -> (Vec<u8>, (&'static [u8], Vec<u8>)) {
+pub(crate) fn bump_revision(main: i64) -> (Vec<u8>, (&'static [u8], Vec<u8>)) {
     let key = RevisionKey::new(Revision { main, sub: 0 }, false).to_vec();
     (key.clone(), (SCHEDULED, key))
 }

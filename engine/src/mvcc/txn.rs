@@ -7,7 +7,7 @@ use super::codec::{self, Live, Pair, RevisionKey, inconsistent};
 use super::read::newest_of;
 use super::{Change, KeyRange};
 use crate::error::StoreError;
-use crate::mvcc_state::{CURRENT_REVISION, Revision, Writer};
+use crate::mvcc_state::{CURRENT_REVISION, Revision, TxnBuffers};
 use crate::page::VALUE_INLINE_MAX;
 use crate::page::value::{VALUE_MAX, Value};
 use crate::root::View;
@@ -45,15 +45,15 @@ impl Txn<'_> {
     /// Writes a new version of a key. Attaches the key to `lease`, or to none if it is 0, and detaches it from its
     /// old lease.
     pub fn put(&mut self, key: &[u8], value: &[u8], lease: i64) -> Result<(), StoreError> {
-        let mut room = std::mem::take(&mut self.store.mvcc);
-        let done = self.put_with(&mut room, key, value, lease);
-        self.store.mvcc = room;
+        let mut buffers = std::mem::take(&mut self.store.mvcc);
+        let done = self.put_with(&mut buffers, key, value, lease);
+        self.store.mvcc = buffers;
         done
     }
 
     fn put_with(
         &mut self,
-        room: &mut Writer,
+        buffers: &mut TxnBuffers,
         key: &[u8],
         value: &[u8],
         lease: i64,
@@ -61,21 +61,21 @@ impl Txn<'_> {
         // A value of up to this length always fits into a pair. A longer one may be refused by the store. That must
         // happen before anything has changed, so its index entry is written last.
         let indexed = match value.len() < VALUE_MAX / 2 {
-            true => self.index_put(room, key, lease)?,
+            true => self.index_put(buffers, key, lease)?,
             false => None,
         };
         let old = match indexed {
             Some(old) => old,
-            None => self.view().newest_at(key, self.main, &mut room.key)?.and_then(|(_, live)| live),
+            None => self.view().newest_at(key, self.main, &mut buffers.key)?.and_then(|(_, live)| live),
         };
         let live = next_version(key, old, self.main, lease)?;
-        let (kv, kept_key) = Pair { key, value, modified: self.main, live }.encode(&mut room.chunks);
+        let (kv, kept_key) = Pair { key, value, modified: self.main, live }.encode(&mut buffers.chunks);
         if indexed.is_none() {
-            live.encode(old.is_some(), &mut room.value);
+            live.encode(old.is_some(), &mut buffers.value);
         }
         let leases = (old.map_or(0, |live| live.lease), lease);
         let change = Change { revision: self.next_revision(), deleted: false, key: kept_key, kv };
-        self.write(room, change, leases, indexed.is_some())
+        self.write(buffers, change, leases, indexed.is_some())
     }
 
     /// Writes the index entry of a put together with the lookup of the key's previous version, if both are in the
@@ -83,14 +83,14 @@ impl Txn<'_> {
     /// live.
     fn index_put(
         &mut self,
-        room: &mut Writer,
+        buffers: &mut TxnBuffers,
         key: &[u8],
         lease: i64,
     ) -> Result<Option<Option<Live>>, StoreError> {
-        codec::index_key(&mut room.key, key, self.next_revision());
-        let (main, Writer { key: entry, value, .. }) = (self.main, room);
-        let written = self.store.insert_behind(TreeId::Index, entry, value, |before, of, value| {
-            let old = newest_of(key, before, || Ok(Value::Page(of)))?.and_then(|(_, live)| live);
+        codec::index_key(&mut buffers.key, key, self.next_revision());
+        let (main, TxnBuffers { key: entry, value, .. }) = (self.main, buffers);
+        let written = self.store.insert_after(TreeId::Index, entry, value, |before, before_value, value| {
+            let old = newest_of(key, before, || Ok(Value::Page(before_value)))?.and_then(|(_, live)| live);
             next_version(key, old, main, lease)?.encode(old.is_some(), value);
             Ok(old)
         });
@@ -107,27 +107,31 @@ impl Txn<'_> {
 
     /// Deletes the live keys of the range, in key order. Returns how many there were.
     pub fn delete_range(&mut self, range: KeyRange<'_>) -> Result<i64, StoreError> {
-        let mut room = std::mem::take(&mut self.store.mvcc);
-        let done = self.delete_range_with(&mut room, range);
-        self.store.mvcc = room;
+        let mut buffers = std::mem::take(&mut self.store.mvcc);
+        let done = self.delete_range_with(&mut buffers, range);
+        self.store.mvcc = buffers;
         done
     }
 
-    fn delete_range_with(&mut self, room: &mut Writer, range: KeyRange<'_>) -> Result<i64, StoreError> {
+    fn delete_range_with(
+        &mut self,
+        buffers: &mut TxnBuffers,
+        range: KeyRange<'_>,
+    ) -> Result<i64, StoreError> {
         // Copies the keys first, since the deletes change the trees that the iterator reads.
-        let mut obsolete = Vec::new();
+        let mut live_keys = Vec::new();
         for key in self.view().keys(range, 0)? {
             let key = key?;
-            obsolete.push((key.key.into_owned(), key.lease));
+            live_keys.push((key.key.into_owned(), key.lease));
         }
-        for (key, lease) in &obsolete {
+        for (key, lease) in &live_keys {
             let revision = self.next_revision();
-            let (kv, kept_key) = codec::encode_tombstone(&mut room.chunks, key);
-            room.value.clear();
-            room.value.extend_from_slice(&codec::TOMBSTONE_VALUE);
-            self.write(room, Change { revision, deleted: true, key: kept_key, kv }, (*lease, 0), false)?;
+            let (kv, kept_key) = codec::encode_tombstone(&mut buffers.chunks, key);
+            buffers.value.clear();
+            buffers.value.extend_from_slice(&codec::TOMBSTONE_VALUE);
+            self.write(buffers, Change { revision, deleted: true, key: kept_key, kv }, (*lease, 0), false)?;
         }
-        Ok(obsolete.len() as i64)
+        Ok(live_keys.len() as i64)
     }
 
     /// Ends the transaction and returns its changes.
@@ -139,11 +143,11 @@ impl Txn<'_> {
         Revision { main: self.main, sub: self.changes.len() as i64 }
     }
 
-    /// Writes a change to `Key`, to `Index` (with the value in `room`) unless it is `indexed` already, and moves the
-    /// key from one lease to another.
+    /// Writes a change to `Key`, to `Index` (with the value in `buffers`) unless it is `indexed` already, and moves
+    /// the key from one lease to another.
     fn write(
         &mut self,
-        room: &mut Writer,
+        buffers: &mut TxnBuffers,
         change: Change,
         leases: (i64, i64),
         indexed: bool,
@@ -152,17 +156,17 @@ impl Txn<'_> {
         let begun = indexed || !self.changes.is_empty();
         let written = self.store.append(TreeId::Key, &key, &change.kv);
         written.inspect_err(|error| self.stop_if(begun, error))?;
-        let written = self.write_rest(room, &change, leases, indexed);
+        let written = self.write_rest(buffers, &change, leases, indexed);
         written.inspect_err(|error| self.stop_if(true, error))?;
         let is_short_put = !change.deleted && change.kv.len() <= VALUE_INLINE_MAX;
-        self.store.newest.note(&change.key, change.revision, is_short_put);
+        self.store.newest.record(&change.key, change.revision, is_short_put);
         self.changes.push(change);
         Ok(())
     }
 
     fn write_rest(
         &mut self,
-        room: &mut Writer,
+        buffers: &mut TxnBuffers,
         change: &Change,
         leases: (i64, i64),
         indexed: bool,
@@ -172,25 +176,31 @@ impl Txn<'_> {
             self.store.set_counter(CURRENT_REVISION, self.main as u64);
         }
         if !indexed {
-            codec::index_key(&mut room.key, &change.key, change.revision);
-            self.store.insert(TreeId::Index, &room.key, &room.value)?;
+            codec::index_key(&mut buffers.key, &change.key, change.revision);
+            self.store.insert(TreeId::Index, &buffers.key, &buffers.value)?;
         }
-        self.move_lease(room, &change.key, leases.0, leases.1)
+        self.move_lease(buffers, &change.key, leases.0, leases.1)
     }
 
-    fn move_lease(&mut self, room: &mut Writer, key: &[u8], from: i64, to: i64) -> Result<(), StoreError> {
+    fn move_lease(
+        &mut self,
+        buffers: &mut TxnBuffers,
+        key: &[u8],
+        from: i64,
+        to: i64,
+    ) -> Result<(), StoreError> {
         if from == to {
             return Ok(());
         }
         if from != 0 {
-            codec::lease_key(&mut room.key, from, key);
-            if !self.store.remove(TreeId::LeaseKey, &room.key)? {
-                return Err(inconsistent(TreeId::LeaseKey, "nothing for a key with a lease", &room.key));
+            codec::lease_key(&mut buffers.key, from, key);
+            if !self.store.remove(TreeId::LeaseKey, &buffers.key)? {
+                return Err(inconsistent(TreeId::LeaseKey, "missing lease attachment", &buffers.key));
             }
         }
         if to != 0 {
-            codec::lease_key(&mut room.key, to, key);
-            self.store.insert(TreeId::LeaseKey, &room.key, b"")?;
+            codec::lease_key(&mut buffers.key, to, key);
+            self.store.insert(TreeId::LeaseKey, &buffers.key, b"")?;
         }
         Ok(())
     }
@@ -200,6 +210,6 @@ impl Txn<'_> {
 fn next_version(key: &[u8], old: Option<Live>, main: i64, lease: i64) -> Result<Live, StoreError> {
     let Some(old) = old else { return Ok(Live { create_revision: main, version: 1, lease }) };
     let version = old.version.checked_add(1);
-    let version = version.ok_or_else(|| inconsistent(TreeId::Index, "no next version", key))?;
+    let version = version.ok_or_else(|| inconsistent(TreeId::Index, "version overflow", key))?;
     Ok(Live { create_revision: old.create_revision, version, lease })
 }

@@ -11,7 +11,7 @@ const HASHES_MAX: usize = 10;
 #[derive(Debug, Default)]
 pub(crate) struct Removal {
     /// The running compaction.
-    pub(crate) walk: Option<Walk>,
+    pub(crate) running: Option<RunningCompaction>,
     /// Whether this process knows that no obsolete revision is left: `Key` and `Index` then have the same entries.
     pub(crate) settled: bool,
     /// What `compact_step` has found but not removed yet.
@@ -32,7 +32,7 @@ impl Removal {
 
 /// A compaction whose obsolete revisions are being removed.
 #[derive(Debug)]
-pub(crate) struct Walk {
+pub(crate) struct RunningCompaction {
     pub(crate) target: i64,
     pub(crate) position: Position,
     /// The hash to keep when it finishes.
@@ -50,7 +50,7 @@ pub(crate) enum Position {
 
 /// Keys to remove from one tree, and how many are removed.
 #[derive(Debug, Default)]
-pub(crate) struct List {
+pub(crate) struct RemovalList {
     pub(crate) keys: SortedKeys,
     pub(crate) removed: usize,
 }
@@ -63,9 +63,9 @@ pub struct ObsoleteRevisions {
     /// The position where the next piece begins; None after the last piece.
     pub(crate) next: Option<Position>,
     /// Keys of tree `Key`.
-    pub(crate) history: List,
+    pub(crate) history: RemovalList,
     /// Keys of tree `Index`.
-    pub(crate) index: List,
+    pub(crate) index: RemovalList,
     pub(crate) hash: Option<CompactionHash>,
     pub(crate) done: bool,
 }
@@ -87,7 +87,7 @@ impl ObsoleteRevisions {
     }
 
     /// Whether an entry remains to be removed.
-    pub(crate) fn is_listed(&self) -> bool {
+    pub(crate) fn has_remaining(&self) -> bool {
         [&self.history, &self.index].iter().any(|list| list.removed < list.keys.len())
     }
 }

@@ -13,7 +13,7 @@ use bytes::BytesMut;
 pub(crate) const CURRENT_REVISION: usize = 0;
 pub(crate) const COMPACT_REVISION: usize = 1;
 /// The names of these counters, in order.
-pub(crate) const COUNTED: [&str; 2] = ["current revision", "compact revision"];
+pub(crate) const COUNTER_NAMES: [&str; 2] = ["current revision", "compact revision"];
 
 /// A revision: a point in the history of the store. `main` counts transactions. `sub` numbers the changes within one,
 /// from 0.
@@ -27,7 +27,7 @@ pub struct Revision {
 
 /// Buffers that the writer reuses from one transaction to the next.
 #[derive(Debug, Default)]
-pub(crate) struct Writer {
+pub(crate) struct TxnBuffers {
     pub(crate) chunks: Chunks,
     pub(crate) key: Vec<u8>,
     pub(crate) value: Vec<u8>,

@@ -7,7 +7,7 @@
 //! A hit is either the newest revision of the key in the reader's root, or a revision of another key with the same
 //! hash. The stored pair contains the key, so the caller compares. A key can be missing: because no transaction since
 //! the start has written it, because other keys evicted it, or because its pair is large (then the lookup in the
-//! index is the smaller part of the read).
+//! index is the smaller shard of the read).
 //!
 //! The cache takes about 16 bytes per key and at most 64 MiB.
 
@@ -15,17 +15,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Revision;
-use crate::file::map::fetch;
+use crate::file::map::prefetch;
 
 /// Entries of a bucket. With the revision of the last change they fill a cache line of 64 bytes.
-const PLACES: usize = 7;
-/// The cache grows one part at a time, so that no batch waits for a copy of the whole.
-const PARTS: usize = 64;
-/// Logarithms of the smallest and greatest number of buckets in a part.
-const PART_BITS_MIN: u32 = 1;
-const PART_BITS_MAX: u32 = 14;
-/// A batch stops growing parts after it has written this many buckets, which takes about 50 us.
-const GROWN_PER_BATCH: usize = 4096;
+const BUCKET_ENTRIES: usize = 7;
+/// The cache grows one shard at a time, so that no batch waits for a copy of the whole.
+const SHARDS: usize = 64;
+/// Logarithms of the smallest and greatest number of buckets in a shard.
+const SHARD_BITS_MIN: u32 = 1;
+const SHARD_BITS_MAX: u32 = 14;
+/// A batch stops growing shards after it has written this many buckets, which takes about 50 us.
+const BUCKETS_GROWN_PER_BATCH: usize = 4096;
 
 /// The bits of an entry: a part of the hash, the lower bits of the main revision, and the sub revision.
 const TAG_BITS: u32 = 24;
@@ -38,14 +38,14 @@ const SUB_BITS: u32 = 8;
 struct Bucket {
     /// Main revision of the last change to any key of the bucket.
     changed: AtomicU64,
-    entries: [AtomicU64; PLACES],
+    entries: [AtomicU64; BUCKET_ENTRIES],
 }
 
-/// The hash of a key: the part that it belongs to, and the tag stored in its entry. The upper bits of the tag select
+/// The hash of a key: the shard that it belongs to, and the tag stored in its entry. The upper bits of the tag select
 /// the bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Hash {
-    part: usize,
+    shard: usize,
     tag: u64,
 }
 
@@ -62,10 +62,10 @@ impl Hash {
         let mut last = [0; 8];
         last[..rest.len()].copy_from_slice(rest);
         let hash = mix(mix(hash, u64::from_le_bytes(last)), key.len() as u64);
-        Hash { part: hash as usize % PARTS, tag: hash >> (u64::BITS - TAG_BITS) }
+        Hash { shard: hash as usize % SHARDS, tag: hash >> (u64::BITS - TAG_BITS) }
     }
 
-    /// The index of its bucket in a part with this many buckets.
+    /// The index of its bucket in a shard with this many buckets.
     fn bucket(self, buckets: usize) -> usize {
         (self.tag >> (TAG_BITS - buckets.trailing_zeros())) as usize
     }
@@ -82,13 +82,13 @@ impl Hash {
 
 /// The cache as readers see it, through their root.
 #[derive(Debug, Clone)]
-pub(crate) struct Newest([Arc<[Bucket]>; PARTS]);
+pub(crate) struct NewestCache([Arc<[Bucket]>; SHARDS]);
 
-impl Newest {
+impl NewestCache {
     #[inline]
     fn bucket(&self, hash: Hash) -> &Bucket {
-        let part = &self.0[hash.part];
-        &part[hash.bucket(part.len())]
+        let shard = &self.0[hash.shard];
+        &shard[hash.bucket(shard.len())]
     }
 
     /// Looks up the newest revision of a key for a root at revision `now`. The result can belong to another key with
@@ -114,54 +114,54 @@ impl Newest {
 
 /// The writer's side of the cache.
 #[derive(Debug)]
-pub(crate) struct Noted {
-    table: Arc<Newest>,
+pub(crate) struct NewestCacheWriter {
+    table: Arc<NewestCache>,
     /// The changes of the batch being built: the key's hash, the revision, and whether readers may find the pair
     /// through the cache.
     batch: Vec<(Hash, Revision, bool)>,
-    /// For each part, the number of keys evicted since it has its size.
-    pushed_out: [usize; PARTS],
+    /// For each shard, the number of keys evicted since it has its size.
+    evicted: [usize; SHARDS],
 }
 
-impl Default for Noted {
-    fn default() -> Noted {
-        let part = || (0..1 << PART_BITS_MIN).map(|_| Bucket::default()).collect();
-        let table = Arc::new(Newest(std::array::from_fn(|_| part())));
-        Noted { table, batch: Vec::new(), pushed_out: [0; PARTS] }
+impl Default for NewestCacheWriter {
+    fn default() -> NewestCacheWriter {
+        let shard = || (0..1 << SHARD_BITS_MIN).map(|_| Bucket::default()).collect();
+        let table = Arc::new(NewestCache(std::array::from_fn(|_| shard())));
+        NewestCacheWriter { table, batch: Vec::new(), evicted: [0; SHARDS] }
     }
 }
 
-impl Noted {
-    /// Records a change to a key. `leads` says whether readers may find its new pair through the cache.
-    pub(crate) fn note(&mut self, key: &[u8], revision: Revision, leads: bool) {
+impl NewestCacheWriter {
+    /// Records a change to a key. `cacheable` says whether readers may find its new pair through the cache.
+    pub(crate) fn record(&mut self, key: &[u8], revision: Revision, cacheable: bool) {
         let hash = Hash::of(key);
-        fetch(self.table.bucket(hash));
-        self.batch.push((hash, revision, leads && revision.sub < 1 << SUB_BITS));
+        prefetch(self.table.bucket(hash));
+        self.batch.push((hash, revision, cacheable && revision.sub < 1 << SUB_BITS));
     }
 
     /// Applies the recorded changes. Returns the cache for the root that is about to be published.
-    pub(crate) fn publish(&mut self) -> Arc<Newest> {
-        for (hash, revision, leads) in self.batch.drain(..) {
+    pub(crate) fn publish(&mut self) -> Arc<NewestCache> {
+        for (hash, revision, cacheable) in self.batch.drain(..) {
             let bucket = self.table.bucket(hash);
-            let entry = if leads { hash.entry(revision) } else { 0 };
-            let pushed_out = bucket.put(hash, revision.main as u64, entry);
-            self.pushed_out[hash.part] += usize::from(pushed_out);
+            let entry = if cacheable { hash.entry(revision) } else { 0 };
+            let evicted = bucket.put(hash, revision.main as u64, entry);
+            self.evicted[hash.shard] += usize::from(evicted);
         }
         self.grow();
         self.table.clone()
     }
 
-    /// Doubles the size of parts that have evicted many keys. Older roots keep the smaller copies.
+    /// Doubles the size of shards that have evicted many keys. Older roots keep the smaller copies.
     fn grow(&mut self) {
         let mut grown = 0;
-        for (i, pushed_out) in self.pushed_out.iter_mut().enumerate() {
+        for (i, evicted) in self.evicted.iter_mut().enumerate() {
             let buckets = self.table.0[i].len();
-            if *pushed_out > buckets / 8 && buckets < 1 << PART_BITS_MAX && grown < GROWN_PER_BATCH {
-                let part =
+            if *evicted > buckets / 8 && buckets < 1 << SHARD_BITS_MAX && grown < BUCKETS_GROWN_PER_BATCH {
+                let shard =
                     self.table.0[i].iter().enumerate().flat_map(|(i, bucket)| bucket.split(i, buckets));
-                let part = part.collect();
-                Arc::make_mut(&mut self.table).0[i] = part;
-                *pushed_out = 0;
+                let shard = shard.collect();
+                Arc::make_mut(&mut self.table).0[i] = shard;
+                *evicted = 0;
                 grown += 2 * buckets;
             }
         }
@@ -174,18 +174,18 @@ impl Bucket {
     fn put(&self, hash: Hash, main: u64, entry: u64) -> bool {
         self.changed.store(main, Ordering::Relaxed);
         let (mut own, mut free) = (None, None);
-        for (i, place) in self.entries.iter().enumerate() {
-            match place.load(Ordering::Relaxed) {
+        for (i, slot) in self.entries.iter().enumerate() {
+            match slot.load(Ordering::Relaxed) {
                 0 => free = Some(i),
-                held if hash.is_of(held) => own = Some(i),
+                stored if hash.is_of(stored) => own = Some(i),
                 _ => {}
             }
         }
-        let place = own.or(free);
+        let slot = own.or(free);
         if entry != 0 || own.is_some() {
-            self.entries[place.unwrap_or(main as usize % PLACES)].store(entry, Ordering::Release);
+            self.entries[slot.unwrap_or(main as usize % BUCKET_ENTRIES)].store(entry, Ordering::Release);
         }
-        entry != 0 && place.is_none()
+        entry != 0 && slot.is_none()
     }
 
     /// The two buckets that replace this one, bucket `i` of `buckets`, when their number doubles.
@@ -194,11 +194,11 @@ impl Bucket {
         for half in &halves {
             half.changed.store(self.changed.load(Ordering::Relaxed), Ordering::Relaxed);
         }
-        for (place, entry) in self.entries.iter().enumerate() {
+        for (slot, entry) in self.entries.iter().enumerate() {
             let entry = entry.load(Ordering::Relaxed);
-            let hash = Hash { part: 0, tag: entry >> (MAIN_BITS + SUB_BITS) };
+            let hash = Hash { shard: 0, tag: entry >> (MAIN_BITS + SUB_BITS) };
             if entry != 0 {
-                halves[hash.bucket(2 * buckets) - 2 * i].entries[place].store(entry, Ordering::Relaxed);
+                halves[hash.bucket(2 * buckets) - 2 * i].entries[slot].store(entry, Ordering::Relaxed);
             }
         }
         halves

@@ -7,38 +7,38 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 /// Compressing shorter values does not pay off: see the figures in `docs/decisions.md`.
-const BYTES_MIN: usize = 1024;
-const LEVEL: i32 = 1;
+const COMPRESS_BYTES_MIN: usize = 1024;
+const ZSTD_LEVEL: i32 = 1;
 
 /// Compresses the values of one checkpoint.
 #[derive(Default)]
 pub(crate) struct Compressor {
-    wanted: bool,
+    enabled: bool,
     /// Created on first use: most checkpoints of a small store have no value that is large enough.
     zstd: Option<zstd::bulk::Compressor<'static>>,
-    room: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Compressor {
     pub(crate) fn new(compress: bool) -> Compressor {
-        Compressor { wanted: compress, ..Compressor::default() }
+        Compressor { enabled: compress, ..Compressor::default() }
     }
 
     /// Returns the compressed value, if that saves at least an eighth.
     pub(crate) fn compress(&mut self, value: &[u8]) -> Option<&[u8]> {
-        if !self.wanted || value.len() < BYTES_MIN {
+        if !self.enabled || value.len() < COMPRESS_BYTES_MIN {
             return None;
         }
         let zstd = match &mut self.zstd {
             Some(zstd) => zstd,
             // The only error is a lack of memory, and then values are stored as they are.
-            None => self.zstd.insert(zstd::bulk::Compressor::new(LEVEL).ok()?),
+            None => self.zstd.insert(zstd::bulk::Compressor::new(ZSTD_LEVEL).ok()?),
         };
-        let enough = value.len() - value.len() / 8;
-        self.room.clear();
-        self.room.reserve(enough);
-        let written = zstd.compress_to_buffer(value, &mut self.room).ok()?;
-        (written <= enough).then_some(&self.room)
+        let len_max = value.len() - value.len() / 8;
+        self.buffer.clear();
+        self.buffer.reserve(len_max);
+        let written = zstd.compress_to_buffer(value, &mut self.buffer).ok()?;
+        (written <= len_max).then_some(&self.buffer)
     }
 }
 
@@ -50,13 +50,13 @@ thread_local! {
 /// Decompresses a value of `len` bytes. None if the input is invalid or has another length.
 pub(crate) fn decompress(stored: &[u8], len: usize) -> Option<Arc<[u8]>> {
     let mut value: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
-    let room = Arc::get_mut(&mut value).expect("nobody else has it yet");
+    let buffer = Arc::get_mut(&mut value).expect("a new buffer is not shared");
     let found = DECOMPRESSOR.with_borrow_mut(|zstd| {
         let zstd = match zstd {
             Some(zstd) => zstd,
             None => zstd.insert(zstd::bulk::Decompressor::new().ok()?),
         };
-        zstd.decompress_to_buffer(stored, room).ok()
+        zstd.decompress_to_buffer(stored, buffer).ok()
     });
     (found == Some(len)).then_some(value)
 }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_pays_is_compressed_and_comes_back() {
+    fn compressible_values_round_trip() {
         let text = "the same again and again, ".repeat(100).into_bytes();
         let mut compressor = Compressor::new(true);
         let stored = compressor.compress(&text).unwrap().to_vec();
@@ -80,10 +80,10 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_pay_is_left_alone() {
+    fn incompressible_and_short_values_stay_plain() {
         let noise = trilith_testkit::Rng::new(1).bytes(8192);
         assert_eq!(Compressor::new(true).compress(&noise), None);
-        assert_eq!(Compressor::new(true).compress(&[7; BYTES_MIN - 1]), None, "too short");
+        assert_eq!(Compressor::new(true).compress(&[7; COMPRESS_BYTES_MIN - 1]), None, "too short");
         assert_eq!(Compressor::new(false).compress(&[7; 8192]), None, "not asked for");
     }
 }

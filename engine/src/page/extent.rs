@@ -9,20 +9,20 @@ use std::ops::Range;
 
 use super::value::VALUE_MAX;
 use super::{
-    CellValue, KEY_INLINE_MAX, Malformed, PAGE, PageView, Place, VALUE_INLINE_MAX, get_u16, get_u32, get_u48,
-    put_u16, put_u32, put_u48,
+    CellValue, KEY_INLINE_MAX, Location, Malformed, PAGE, PageView, VALUE_INLINE_MAX, get_u16, get_u32,
+    get_u48, put_u16, put_u32, put_u48,
 };
 
 /// Size of an encoded reference. The offsets of its fields follow.
-pub(crate) const LONG_BYTES: usize = 28;
+pub(crate) const LARGE_REF_BYTES: usize = 28;
 const PAGE_AT: usize = 0;
-const PAGES: usize = 6;
-const OFFSET: usize = 8;
-const STORED: usize = 12;
+const PAGES_AT: usize = 6;
+const OFFSET_AT: usize = 8;
+const STORED_AT: usize = 12;
 /// A reference to a value in memory has only this field and the index in the side table.
-pub(crate) const LEN: usize = 16;
-const STORED_CRC: usize = 20;
-const CRC: usize = 24;
+pub(crate) const LEN_AT: usize = 16;
+const STORED_CRC_AT: usize = 20;
+const CRC_AT: usize = 24;
 
 /// A run of contiguous pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -56,7 +56,7 @@ impl Extent {
 
 /// A reference to a large key or value in an overflow extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Long {
+pub(crate) struct LargeRef {
     pub(crate) extent: Extent,
     /// The offset in the extent, in bytes.
     pub(crate) at: u32,
@@ -70,26 +70,26 @@ pub(crate) struct Long {
     pub(crate) crc: u32,
 }
 
-impl Long {
-    pub(crate) fn read(bytes: &[u8]) -> Long {
-        Long {
-            extent: Extent { page: get_u48(bytes, PAGE_AT), pages: get_u16(bytes, PAGES) as u32 },
-            at: get_u32(bytes, OFFSET),
-            stored: get_u32(bytes, STORED),
-            stored_crc: get_u32(bytes, STORED_CRC),
-            len: get_u32(bytes, LEN),
-            crc: get_u32(bytes, CRC),
+impl LargeRef {
+    pub(crate) fn read(bytes: &[u8]) -> LargeRef {
+        LargeRef {
+            extent: Extent { page: get_u48(bytes, PAGE_AT), pages: get_u16(bytes, PAGES_AT) as u32 },
+            at: get_u32(bytes, OFFSET_AT),
+            stored: get_u32(bytes, STORED_AT),
+            stored_crc: get_u32(bytes, STORED_CRC_AT),
+            len: get_u32(bytes, LEN_AT),
+            crc: get_u32(bytes, CRC_AT),
         }
     }
 
     pub(crate) fn write(&self, bytes: &mut [u8]) {
         put_u48(bytes, PAGE_AT, self.extent.page);
-        put_u16(bytes, PAGES, self.extent.pages as usize);
-        put_u32(bytes, OFFSET, self.at);
-        put_u32(bytes, STORED, self.stored);
-        put_u32(bytes, LEN, self.len);
-        put_u32(bytes, STORED_CRC, self.stored_crc);
-        put_u32(bytes, CRC, self.crc);
+        put_u16(bytes, PAGES_AT, self.extent.pages as usize);
+        put_u32(bytes, OFFSET_AT, self.at);
+        put_u32(bytes, STORED_AT, self.stored);
+        put_u32(bytes, LEN_AT, self.len);
+        put_u32(bytes, STORED_CRC_AT, self.stored_crc);
+        put_u32(bytes, CRC_AT, self.crc);
     }
 
     pub(crate) fn is_compressed(&self) -> bool {
@@ -97,21 +97,24 @@ impl Long {
     }
 
     /// Returns the first invalid field of the reference, if any.
-    pub(crate) fn fault(&self, part: Part) -> Option<Malformed> {
-        let inline_max = if part == Part::Key { KEY_INLINE_MAX } else { VALUE_INLINE_MAX };
+    pub(crate) fn fault(&self, part: CellPart) -> Option<Malformed> {
+        let inline_max = if part == CellPart::Key { KEY_INLINE_MAX } else { VALUE_INLINE_MAX };
         let end = u64::from(self.at) + u64::from(self.stored);
         let len = self.len as usize;
         if len <= inline_max || len > VALUE_MAX {
-            return Some(Malformed { field: "length of a long part", found: len as u64 });
+            return Some(Malformed { field: "length of a large key or value", found: len as u64 });
         }
-        if self.stored == 0 || self.stored > self.len || (part == Part::Key && self.is_compressed()) {
-            return Some(Malformed { field: "stored bytes of a long part", found: u64::from(self.stored) });
+        if self.stored == 0 || self.stored > self.len || (part == CellPart::Key && self.is_compressed()) {
+            return Some(Malformed {
+                field: "stored bytes of a large key or value",
+                found: u64::from(self.stored),
+            });
         }
         if !self.is_compressed() && self.crc != self.stored_crc {
-            return Some(Malformed { field: "checksum of a long part", found: u64::from(self.crc) });
+            return Some(Malformed { field: "checksum of a large key or value", found: u64::from(self.crc) });
         }
         if end > self.extent.bytes() {
-            return Some(Malformed { field: "end of a long part", found: end });
+            return Some(Malformed { field: "end of a large key or value", found: end });
         }
         None
     }
@@ -119,7 +122,7 @@ impl Long {
 
 /// The key or the value of a cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum CellPart {
     Key,
     Value,
 }
@@ -132,22 +135,22 @@ pub(crate) struct Usage {
 }
 
 /// Adds a reference to the usage of its extent. A page refers to few extents.
-pub(crate) fn count_in(usages: &mut Vec<Usage>, long: &Long) {
-    let live = u64::from(long.stored);
-    match usages.iter_mut().find(|usage| usage.extent == long.extent) {
+pub(crate) fn add_usage(usages: &mut Vec<Usage>, large: &LargeRef) {
+    let live = u64::from(large.stored);
+    match usages.iter_mut().find(|usage| usage.extent == large.extent) {
         Some(usage) => usage.live += live,
-        None => usages.push(Usage { extent: long.extent, live }),
+        None => usages.push(Usage { extent: large.extent, live }),
     }
 }
 
 impl<'p> PageView<'p> {
     /// All large keys and values, in memory or on disk, with the indexes of their cells.
-    pub(crate) fn long_parts(self) -> impl Iterator<Item = (usize, Part, Place<Long>)> + 'p {
+    pub(crate) fn large_parts(self) -> impl Iterator<Item = (usize, CellPart, Location<LargeRef>)> + 'p {
         (0..self.count()).flat_map(move |i| {
-            let key = self.key_range(i).1.then(|| (i, Part::Key, self.long_key(i).0));
-            let value = match self.is_leaf() && self.has_long_value(i) {
+            let key = self.key_range(i).1.then(|| (i, CellPart::Key, self.large_key(i).0));
+            let value = match self.is_leaf() && self.has_large_value(i) {
                 true => match self.value(i) {
-                    CellValue::Long(place, _) => Some((i, Part::Value, place)),
+                    CellValue::Large(location, _) => Some((i, CellPart::Value, location)),
                     CellValue::Inline(_) => None,
                 },
                 false => None,
@@ -157,17 +160,17 @@ impl<'p> PageView<'p> {
     }
 
     /// The large keys and values on disk, with the indexes of their cells.
-    pub(crate) fn longs(self) -> impl Iterator<Item = (usize, Part, Long)> + 'p {
-        self.long_parts().filter_map(|(i, part, place)| match place {
-            Place::Disk(long) => Some((i, part, long)),
-            Place::Memory(_) => None,
+    pub(crate) fn large_refs(self) -> impl Iterator<Item = (usize, CellPart, LargeRef)> + 'p {
+        self.large_parts().filter_map(|(i, part, location)| match location {
+            Location::Disk(large) => Some((i, part, large)),
+            Location::Memory(_) => None,
         })
     }
 
     /// The extents that the page owns, and how much of each it refers to.
     pub(crate) fn usages(self) -> Vec<Usage> {
         let mut usages = Vec::new();
-        self.longs().for_each(|(_, _, long)| count_in(&mut usages, &long));
+        self.large_refs().for_each(|(_, _, large)| add_usage(&mut usages, &large));
         usages
     }
 }
@@ -176,10 +179,10 @@ impl<'p> PageView<'p> {
 #[cfg(test)]
 pub(crate) const LAYOUT: &[(&str, usize)] = &[
     ("first page", PAGE_AT),
-    ("pages of the extent", PAGES),
-    ("offset", OFFSET),
-    ("stored bytes", STORED),
-    ("bytes of the key", LEN),
-    ("checksum of the stored", STORED_CRC),
-    ("checksum of the key", CRC),
+    ("pages of the extent", PAGES_AT),
+    ("offset", OFFSET_AT),
+    ("stored bytes", STORED_AT),
+    ("bytes of the key", LEN_AT),
+    ("checksum of the stored", STORED_CRC_AT),
+    ("checksum of the key", CRC_AT),
 ];

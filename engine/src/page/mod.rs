@@ -19,9 +19,9 @@ pub(crate) mod value;
 
 use std::ops::Range;
 
-use crate::page::extent::{LEN, LONG_BYTES, Long, Part};
+use crate::page::extent::{CellPart, LARGE_REF_BYTES, LEN_AT, LargeRef};
 use crate::page::heads::head_of;
-use crate::page::order::{Order, common};
+use crate::page::order::{Order, common_prefix_len};
 
 /// Bytes of a page.
 pub(crate) const PAGE: usize = 4096;
@@ -29,17 +29,17 @@ pub(crate) type PageBytes = [u8; PAGE];
 
 /// Bytes of the header; the slots begin here.
 pub(crate) const HEADER: usize = 32;
-const ID: usize = 0;
-const GENERATION: usize = 8;
-pub(crate) const KIND: usize = 16;
-const LEVEL: usize = 17;
-const TREE: usize = 18;
-pub(crate) const ORDER: usize = 19;
-const COUNT: usize = 20;
-pub(crate) const CELLS: usize = 22;
-pub(crate) const DEAD: usize = 24;
-const RUN: usize = 26;
-const PREFIX: usize = 28;
+const ID_AT: usize = 0;
+const GENERATION_AT: usize = 8;
+pub(crate) const KIND_AT: usize = 16;
+const LEVEL_AT: usize = 17;
+const TREE_AT: usize = 18;
+pub(crate) const ORDER_AT: usize = 19;
+const COUNT_AT: usize = 20;
+pub(crate) const CELLS_AT: usize = 22;
+pub(crate) const DEAD_AT: usize = 24;
+const RUN_AT: usize = 26;
+const PREFIX_AT: usize = 28;
 
 /// Bytes of a slot: the cell's offset (2) and its head (4).
 pub(crate) const SLOT_BYTES: usize = 6;
@@ -52,16 +52,16 @@ pub(crate) const LEAF_CELL_HEAD: usize = 5;
 /// Bytes before the key in a branch's cell: flags, key length, link.
 pub(crate) const BRANCH_CELL_HEAD: usize = 3 + LINK_BYTES;
 const LINK_BYTES: usize = 32;
-const LINK_CHECK: usize = 6;
-const LINK_COUNT: usize = 10;
-const LINK_SUM: usize = 16;
-const LINK_CRC: usize = 22;
-const LINK_LIVE: usize = 26;
+const LINK_CHECKSUM_AT: usize = 6;
+const LINK_COUNT_AT: usize = 10;
+const LINK_SIZE_AT: usize = 16;
+const LINK_CRC_AT: usize = 22;
+const LINK_LIVE_AT: usize = 26;
 
 /// The key is large: the cell has its first [`KEY_PREFIX`] bytes, and an overflow extent has all of it.
-pub(crate) const FLAG_LONG_KEY: u8 = 1;
+pub(crate) const FLAG_LARGE_KEY: u8 = 1;
 /// The value is large: it is stored in an overflow extent.
-pub(crate) const FLAG_LONG_VALUE: u8 = 2;
+pub(crate) const FLAG_LARGE_VALUE: u8 = 2;
 
 /// Keys up to this length are stored inline, so that a page holds at least two cells.
 pub(crate) const KEY_INLINE_MAX: usize = 960;
@@ -113,7 +113,7 @@ fn get_i48(bytes: &[u8], at: usize) -> i64 {
 }
 
 fn put_i48(bytes: &mut [u8], at: usize, value: i64) {
-    assert!((-(1 << 47)..1 << 47).contains(&value), "as many keys fit 47 bits");
+    assert!((-(1 << 47)..1 << 47).contains(&value), "the number of live keys fits 47 bits");
     put_u48(bytes, at, value as u64 & ((1 << 48) - 1));
 }
 
@@ -174,7 +174,7 @@ pub(crate) struct Link {
 
 /// The location of a child, or of a large key or value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place<T> {
+pub(crate) enum Location<T> {
     Disk(T),
     /// An index into the side table of a dirty node.
     Memory(usize),
@@ -185,7 +185,7 @@ pub(crate) enum Place<T> {
 pub(crate) enum CellValue {
     /// At these bytes of the page.
     Inline(Range<usize>),
-    Long(Place<Long>, u32),
+    Large(Location<LargeRef>, u32),
 }
 
 /// An invalid field of a page, and its value.
@@ -197,14 +197,14 @@ pub(crate) struct Malformed {
 
 /// Bytes of a leaf's cell with its slot.
 pub(crate) fn leaf_cell_bytes(key: usize, value: usize) -> usize {
-    let key = if key > KEY_INLINE_MAX { KEY_PREFIX + LONG_BYTES } else { key };
-    let value = if value > VALUE_INLINE_MAX { LONG_BYTES } else { value };
+    let key = if key > KEY_INLINE_MAX { KEY_PREFIX + LARGE_REF_BYTES } else { key };
+    let value = if value > VALUE_INLINE_MAX { LARGE_REF_BYTES } else { value };
     SLOT_BYTES + LEAF_CELL_HEAD + key + value
 }
 
 /// Bytes of a branch's cell with its slot.
 pub(crate) fn branch_cell_bytes(key: usize) -> usize {
-    SLOT_BYTES + BRANCH_CELL_HEAD + if key > KEY_INLINE_MAX { KEY_PREFIX + LONG_BYTES } else { key }
+    SLOT_BYTES + BRANCH_CELL_HEAD + if key > KEY_INLINE_MAX { KEY_PREFIX + LARGE_REF_BYTES } else { key }
 }
 
 /// A page to read.
@@ -213,24 +213,24 @@ pub(crate) struct PageView<'p>(pub(crate) &'p [u8]);
 
 impl<'p> PageView<'p> {
     pub(crate) fn id(self) -> u64 {
-        get_u64(self.0, ID)
+        get_u64(self.0, ID_AT)
     }
     pub(crate) fn is_leaf(self) -> bool {
-        self.0[KIND] == KIND_LEAF
+        self.0[KIND_AT] == KIND_LEAF
     }
     /// 0 for a leaf.
     pub(crate) fn level(self) -> u8 {
-        self.0[LEVEL]
+        self.0[LEVEL_AT]
     }
     pub(crate) fn tree(self) -> u8 {
-        self.0[TREE]
+        self.0[TREE_AT]
     }
     pub(crate) fn count(self) -> usize {
-        get_u16(self.0, COUNT)
+        get_u16(self.0, COUNT_AT)
     }
     /// The cell index that would continue a run of ascending inserts.
     pub(crate) fn run_position(self) -> usize {
-        get_u16(self.0, RUN)
+        get_u16(self.0, RUN_AT)
     }
     /// Bytes that cells and slots take.
     pub(crate) fn used_bytes(self) -> usize {
@@ -238,10 +238,10 @@ impl<'p> PageView<'p> {
     }
     /// Bytes for more cells and slots, after compacting.
     pub(crate) fn free_bytes(self) -> usize {
-        self.gap_bytes() + get_u16(self.0, DEAD)
+        self.gap_bytes() + get_u16(self.0, DEAD_AT)
     }
     fn gap_bytes(self) -> usize {
-        get_u16(self.0, CELLS) - slot_at(self.count())
+        get_u16(self.0, CELLS_AT) - slot_at(self.count())
     }
     pub(crate) fn cell(self, i: usize) -> usize {
         debug_assert!(i < self.count());
@@ -253,7 +253,7 @@ impl<'p> PageView<'p> {
 
     /// How the page's keys compare.
     pub(crate) fn order(self) -> Order {
-        if self.0[ORDER] == 0 { Order::Bytes } else { Order::KeyThenRevision }
+        if self.0[ORDER_AT] == 0 { Order::Bytes } else { Order::KeyThenRevision }
     }
 
     /// The first cell that has a key: in a branch the second.
@@ -262,73 +262,73 @@ impl<'p> PageView<'p> {
     }
 
     pub(crate) fn prefix_bytes(self) -> usize {
-        get_u16(self.0, PREFIX)
+        get_u16(self.0, PREFIX_AT)
     }
 
     /// The key bytes stored in the cell, and whether they are only the prefix of a large key.
     #[inline]
     pub(crate) fn key(self, i: usize) -> (&'p [u8], bool) {
-        let (range, long) = self.key_range(i);
-        (&self.0[range], long)
+        let (range, large) = self.key_range(i);
+        (&self.0[range], large)
     }
 
     pub(crate) fn key_range(self, i: usize) -> (Range<usize>, bool) {
         let at = self.cell(i);
         let start = at + self.cell_head();
-        (start..start + get_u16(self.0, at + 1), self.0[at] & FLAG_LONG_KEY != 0)
+        (start..start + get_u16(self.0, at + 1), self.0[at] & FLAG_LARGE_KEY != 0)
     }
 
     /// The location and length of a large key.
-    pub(crate) fn long_key(self, i: usize) -> (Place<Long>, u32) {
-        self.long(self.long_key_at(i))
+    pub(crate) fn large_key(self, i: usize) -> (Location<LargeRef>, u32) {
+        self.large(self.large_key_at(i))
     }
 
-    fn long_key_at(self, i: usize) -> usize {
+    fn large_key_at(self, i: usize) -> usize {
         self.key_range(i).0.end
     }
 
-    fn long(self, at: usize) -> (Place<Long>, u32) {
+    fn large(self, at: usize) -> (Location<LargeRef>, u32) {
         let page = get_u48(self.0, at);
         if page & IN_MEMORY != 0 {
-            return (Place::Memory((page & !IN_MEMORY) as usize), get_u32(self.0, at + LEN));
+            return (Location::Memory((page & !IN_MEMORY) as usize), get_u32(self.0, at + LEN_AT));
         }
-        let long = Long::read(&self.0[at..at + LONG_BYTES]);
-        (Place::Disk(long), long.len)
+        let large = LargeRef::read(&self.0[at..at + LARGE_REF_BYTES]);
+        (Location::Disk(large), large.len)
     }
 
     fn value_at(self, i: usize) -> usize {
-        let (range, long) = self.key_range(i);
-        range.end + if long { LONG_BYTES } else { 0 }
+        let (range, large) = self.key_range(i);
+        range.end + if large { LARGE_REF_BYTES } else { 0 }
     }
 
-    pub(crate) fn has_long_value(self, i: usize) -> bool {
-        self.0[self.cell(i)] & FLAG_LONG_VALUE != 0
+    pub(crate) fn has_large_value(self, i: usize) -> bool {
+        self.0[self.cell(i)] & FLAG_LARGE_VALUE != 0
     }
 
     pub(crate) fn value(self, i: usize) -> CellValue {
         let (at, start) = (self.cell(i), self.value_at(i));
-        if self.has_long_value(i) {
-            let (place, len) = self.long(start);
-            return CellValue::Long(place, len);
+        if self.has_large_value(i) {
+            let (location, len) = self.large(start);
+            return CellValue::Large(location, len);
         }
         CellValue::Inline(start..start + get_u16(self.0, at + 3))
     }
 
     /// A branch's child.
-    pub(crate) fn child(self, i: usize) -> Place<Link> {
+    pub(crate) fn child(self, i: usize) -> Location<Link> {
         let at = self.cell(i) + 3;
         let page = get_u48(self.0, at);
         if page & IN_MEMORY != 0 {
-            return Place::Memory((page & !IN_MEMORY) as usize);
+            return Location::Memory((page & !IN_MEMORY) as usize);
         }
-        Place::Disk(Link {
+        Location::Disk(Link {
             page,
-            check: get_u32(self.0, at + LINK_CHECK),
+            check: get_u32(self.0, at + LINK_CHECKSUM_AT),
             sums: Sums {
-                count: get_u48(self.0, at + LINK_COUNT),
-                bytes: get_u48(self.0, at + LINK_SUM),
-                crc: get_u32(self.0, at + LINK_CRC),
-                live: get_i48(self.0, at + LINK_LIVE),
+                count: get_u48(self.0, at + LINK_COUNT_AT),
+                bytes: get_u48(self.0, at + LINK_SIZE_AT),
+                crc: get_u32(self.0, at + LINK_CRC_AT),
+                live: get_i48(self.0, at + LINK_LIVE_AT),
             },
         })
     }
@@ -339,7 +339,7 @@ impl<'p> PageView<'p> {
         let key = self.value_at(i) - at;
         match self.is_leaf() {
             false => key,
-            true if self.0[at] & FLAG_LONG_VALUE != 0 => key + LONG_BYTES,
+            true if self.0[at] & FLAG_LARGE_VALUE != 0 => key + LARGE_REF_BYTES,
             true => key + get_u16(self.0, at + 3),
         }
     }
@@ -357,11 +357,11 @@ impl PageMut<'_> {
     /// Initializes an empty page.
     pub(crate) fn init(&mut self, tree: u8, level: u8, order: Order) {
         self.0[..HEADER].fill(0);
-        self.0[KIND] = if level == 0 { KIND_LEAF } else { KIND_BRANCH };
-        self.0[LEVEL] = level;
-        self.0[TREE] = tree;
-        self.0[ORDER] = u8::from(order == Order::KeyThenRevision);
-        put_u16(self.0, CELLS, PAGE);
+        self.0[KIND_AT] = if level == 0 { KIND_LEAF } else { KIND_BRANCH };
+        self.0[LEVEL_AT] = level;
+        self.0[TREE_AT] = tree;
+        self.0[ORDER_AT] = u8::from(order == Order::KeyThenRevision);
+        put_u16(self.0, CELLS_AT, PAGE);
     }
 
     /// Copies a whole page. Copying only the used bytes would first have to wait for the header to load.
@@ -371,18 +371,18 @@ impl PageMut<'_> {
 
     /// Zeroes the gap between slots and cells.
     pub(crate) fn clear_gap(&mut self) {
-        let (slots, cells) = (slot_at(self.view().count()), get_u16(self.0, CELLS));
+        let (slots, cells) = (slot_at(self.view().count()), get_u16(self.0, CELLS_AT));
         self.0[slots..cells].fill(0);
     }
 
     /// Sets the page number, and the number of the checkpoint that writes the page.
     pub(crate) fn stamp(&mut self, id: u64, generation: u64) {
-        put_u64(self.0, ID, id);
-        put_u64(self.0, GENERATION, generation);
+        put_u64(self.0, ID_AT, id);
+        put_u64(self.0, GENERATION_AT, generation);
     }
 
     pub(crate) fn set_run_position(&mut self, position: usize) {
-        put_u16(self.0, RUN, position);
+        put_u16(self.0, RUN_AT, position);
     }
 
     /// Inserts a slot and a cell of `bytes` bytes. Returns the cell's offset. The caller fills the cell and the head.
@@ -392,17 +392,17 @@ impl PageMut<'_> {
             self.compact();
         }
         let count = self.view().count();
-        let at = get_u16(self.0, CELLS) - bytes;
+        let at = get_u16(self.0, CELLS_AT) - bytes;
         let slot = slot_at(i);
         self.0.copy_within(slot..slot_at(count), slot + SLOT_BYTES);
         put_u16(self.0, slot, at);
-        put_u16(self.0, COUNT, count + 1);
-        put_u16(self.0, CELLS, at);
+        put_u16(self.0, COUNT_AT, count + 1);
+        put_u16(self.0, CELLS_AT, at);
         at
     }
 
     /// Inserts an entry whose key and value are both inline.
-    pub(crate) fn insert_short(&mut self, i: usize, key: &[u8], value: &[u8]) {
+    pub(crate) fn insert_inline(&mut self, i: usize, key: &[u8], value: &[u8]) {
         debug_assert!(key.len() <= KEY_INLINE_MAX && value.len() <= VALUE_INLINE_MAX);
         let at = self.open_cell(i, LEAF_CELL_HEAD + key.len() + value.len());
         self.0[at] = 0;
@@ -412,11 +412,11 @@ impl PageMut<'_> {
         self.0[key_at..key_at + key.len()].copy_from_slice(key);
         let value_at = key_at + key.len();
         self.0[value_at..value_at + value.len()].copy_from_slice(value);
-        self.note_key(i);
+        self.set_head(i);
     }
 
     /// Sets the head of a new cell. Shortens the shared prefix if the key does not have it.
-    fn note_key(&mut self, i: usize) {
+    fn set_head(&mut self, i: usize) {
         let page = self.view();
         let (first, stem) = (page.first_keyed(), page.stem(i));
         if i < first {
@@ -425,7 +425,7 @@ impl PageMut<'_> {
         }
         let other = if i == first { first + 1 } else { first };
         let shared = match other < page.count() {
-            true => common(&page.stem(other)[..page.prefix_bytes()], stem),
+            true => common_prefix_len(&page.stem(other)[..page.prefix_bytes()], stem),
             false => stem.len().min(PREFIX_MAX),
         };
         if shared == page.prefix_bytes() {
@@ -437,7 +437,7 @@ impl PageMut<'_> {
     }
 
     fn set_heads(&mut self, prefix: usize) {
-        put_u16(self.0, PREFIX, prefix);
+        put_u16(self.0, PREFIX_AT, prefix);
         for i in self.view().first_keyed()..self.view().count() {
             let head = head_of(self.view().stem(i), prefix);
             put_u32(self.0, slot_at(i) + 2, head);
@@ -449,7 +449,7 @@ impl PageMut<'_> {
         let page = self.view();
         let (first, count) = (page.first_keyed(), page.count());
         if first < count {
-            let shared = common(page.stem(first), page.stem(count - 1)).min(PREFIX_MAX);
+            let shared = common_prefix_len(page.stem(first), page.stem(count - 1)).min(PREFIX_MAX);
             self.set_heads(shared);
         }
     }
@@ -459,65 +459,71 @@ impl PageMut<'_> {
         &mut self,
         i: usize,
         key: &[u8],
-        long_key: Option<usize>,
+        large_key: Option<usize>,
         value: &[u8],
-        long_value: Option<usize>,
+        large_value: Option<usize>,
     ) {
         let at = self.open_cell(i, leaf_cell_bytes(key.len(), value.len()) - SLOT_BYTES);
         self.0[at] = 0;
-        put_u16(self.0, at + 3, if long_value.is_some() { 0 } else { value.len() });
-        let end = self.put_key(at, LEAF_CELL_HEAD, key, long_key);
-        match long_value {
+        put_u16(self.0, at + 3, if large_value.is_some() { 0 } else { value.len() });
+        let end = self.put_key(at, LEAF_CELL_HEAD, key, large_key);
+        match large_value {
             None => self.0[end..end + value.len()].copy_from_slice(value),
-            Some(place) => {
-                self.0[at] |= FLAG_LONG_VALUE;
-                self.put_long_memory(end, place, value.len());
+            Some(location) => {
+                self.0[at] |= FLAG_LARGE_VALUE;
+                self.put_blob_ref(end, location, value.len());
             }
         }
-        self.note_key(i);
+        self.set_head(i);
     }
 
-    pub(crate) fn insert_child(&mut self, i: usize, key: &[u8], long_key: Option<usize>, child: Place<Link>) {
+    pub(crate) fn insert_child(
+        &mut self,
+        i: usize,
+        key: &[u8],
+        large_key: Option<usize>,
+        child: Location<Link>,
+    ) {
         let at = self.open_cell(i, branch_cell_bytes(key.len()) - SLOT_BYTES);
         self.0[at] = 0;
-        self.put_key(at, BRANCH_CELL_HEAD, key, long_key);
+        self.put_key(at, BRANCH_CELL_HEAD, key, large_key);
         self.set_child(i, child);
-        self.note_key(i);
+        self.set_head(i);
     }
 
-    fn put_key(&mut self, at: usize, head: usize, key: &[u8], long: Option<usize>) -> usize {
-        let inline = if long.is_some() { &key[..KEY_PREFIX] } else { key };
+    fn put_key(&mut self, at: usize, head: usize, key: &[u8], large: Option<usize>) -> usize {
+        let inline = if large.is_some() { &key[..KEY_PREFIX] } else { key };
         put_u16(self.0, at + 1, inline.len());
         let end = at + head + inline.len();
         self.0[at + head..end].copy_from_slice(inline);
-        let Some(place) = long else { return end };
-        self.0[at] |= FLAG_LONG_KEY;
-        self.put_long_memory(end, place, key.len());
-        end + LONG_BYTES
+        let Some(location) = large else { return end };
+        self.0[at] |= FLAG_LARGE_KEY;
+        self.put_blob_ref(end, location, key.len());
+        end + LARGE_REF_BYTES
     }
 
-    fn put_long_memory(&mut self, at: usize, place: usize, len: usize) {
-        self.0[at..at + LONG_BYTES].fill(0);
-        put_u48(self.0, at, IN_MEMORY | place as u64);
+    fn put_blob_ref(&mut self, at: usize, location: usize, len: usize) {
+        self.0[at..at + LARGE_REF_BYTES].fill(0);
+        put_u48(self.0, at, IN_MEMORY | location as u64);
         put_u32(
             self.0,
-            at + LEN,
+            at + LEN_AT,
             u32::try_from(len).expect("the store bounds the length of keys and values"),
         );
     }
 
     /// Updates the reference to a large key or value.
-    pub(crate) fn set_long(&mut self, i: usize, part: Part, place: Place<Long>) {
+    pub(crate) fn set_large(&mut self, i: usize, part: CellPart, location: Location<LargeRef>) {
         let at = match part {
-            Part::Key => self.view().long_key_at(i),
-            Part::Value => self.view().value_at(i),
+            CellPart::Key => self.view().large_key_at(i),
+            CellPart::Value => self.view().value_at(i),
         };
-        match place {
-            Place::Memory(place) => {
-                let (_, len) = self.view().long(at);
-                self.put_long_memory(at, place, len as usize);
+        match location {
+            Location::Memory(location) => {
+                let (_, len) = self.view().large(at);
+                self.put_blob_ref(at, location, len as usize);
             }
-            Place::Disk(long) => long.write(&mut self.0[at..at + LONG_BYTES]),
+            Location::Disk(large) => large.write(&mut self.0[at..at + LARGE_REF_BYTES]),
         }
     }
 
@@ -526,20 +532,20 @@ impl PageMut<'_> {
         self.0[range].copy_from_slice(value);
     }
 
-    pub(crate) fn set_child(&mut self, i: usize, child: Place<Link>) {
+    pub(crate) fn set_child(&mut self, i: usize, child: Location<Link>) {
         let at = self.view().cell(i) + 3;
         match child {
-            Place::Memory(place) => {
+            Location::Memory(location) => {
                 self.0[at..at + LINK_BYTES].fill(0);
-                put_u48(self.0, at, IN_MEMORY | place as u64);
+                put_u48(self.0, at, IN_MEMORY | location as u64);
             }
-            Place::Disk(link) => {
+            Location::Disk(link) => {
                 put_u48(self.0, at, link.page);
-                put_u32(self.0, at + LINK_CHECK, link.check);
-                put_u48(self.0, at + LINK_COUNT, link.sums.count);
-                put_u48(self.0, at + LINK_SUM, link.sums.bytes);
-                put_u32(self.0, at + LINK_CRC, link.sums.crc);
-                put_i48(self.0, at + LINK_LIVE, link.sums.live);
+                put_u32(self.0, at + LINK_CHECKSUM_AT, link.check);
+                put_u48(self.0, at + LINK_COUNT_AT, link.sums.count);
+                put_u48(self.0, at + LINK_SIZE_AT, link.sums.bytes);
+                put_u32(self.0, at + LINK_CRC_AT, link.sums.crc);
+                put_i48(self.0, at + LINK_LIVE_AT, link.sums.live);
             }
         }
     }
@@ -553,8 +559,8 @@ impl PageMut<'_> {
     }
 
     fn add_dead(&mut self, bytes: usize) {
-        let dead = get_u16(self.0, DEAD) + bytes;
-        put_u16(self.0, DEAD, dead);
+        let dead = get_u16(self.0, DEAD_AT) + bytes;
+        put_u16(self.0, DEAD_AT, dead);
     }
 
     /// Removes a cell.
@@ -562,9 +568,9 @@ impl PageMut<'_> {
         let (at, bytes, count) = (self.view().cell(i), self.view().cell_bytes(i), self.view().count());
         let slot = slot_at(i);
         self.0.copy_within(slot + SLOT_BYTES..slot_at(count), slot);
-        put_u16(self.0, COUNT, count - 1);
-        if at == get_u16(self.0, CELLS) {
-            put_u16(self.0, CELLS, at + bytes);
+        put_u16(self.0, COUNT_AT, count - 1);
+        if at == get_u16(self.0, CELLS_AT) {
+            put_u16(self.0, CELLS_AT, at + bytes);
         } else {
             self.add_dead(bytes);
         }
@@ -583,7 +589,7 @@ impl PageMut<'_> {
             self.0.copy_within(slot_at(i)..slot_at(i + 1), slot_at(kept));
             kept += 1;
         }
-        put_u16(self.0, COUNT, kept);
+        put_u16(self.0, COUNT_AT, kept);
         self.add_dead(dead);
     }
 
@@ -591,7 +597,7 @@ impl PageMut<'_> {
     pub(crate) fn truncate(&mut self, from: usize) {
         let dead: usize = (from..self.view().count()).map(|i| self.view().cell_bytes(i)).sum();
         self.add_dead(dead);
-        put_u16(self.0, COUNT, from);
+        put_u16(self.0, COUNT_AT, from);
         self.compact();
     }
 
@@ -613,32 +619,32 @@ impl PageMut<'_> {
             self.0[at..at + bytes].copy_from_slice(&old.0[start..start + bytes]);
             put_u16(self.0, slot_at(i), at);
         }
-        put_u16(self.0, CELLS, at);
-        put_u16(self.0, DEAD, 0);
+        put_u16(self.0, CELLS_AT, at);
+        put_u16(self.0, DEAD_AT, 0);
     }
 }
 
 /// The fields that `docs/format.md` lists, with their offsets.
 #[cfg(test)]
 pub(crate) const LAYOUT: &[(&str, usize)] = &[
-    ("page number", ID),
-    ("generation", GENERATION),
-    ("kind", KIND),
-    ("level", LEVEL),
-    ("tree", TREE),
-    ("order", ORDER),
-    ("cells", COUNT),
-    ("cell area", CELLS),
-    ("dead bytes", DEAD),
-    ("run", RUN),
-    ("shared prefix", PREFIX),
+    ("page number", ID_AT),
+    ("generation", GENERATION_AT),
+    ("kind", KIND_AT),
+    ("level", LEVEL_AT),
+    ("tree", TREE_AT),
+    ("order", ORDER_AT),
+    ("cells", COUNT_AT),
+    ("cell area", CELLS_AT),
+    ("dead bytes", DEAD_AT),
+    ("run", RUN_AT),
+    ("shared prefix", PREFIX_AT),
     ("slots", HEADER),
     ("child", 3),
-    ("checksum of the child", 3 + LINK_CHECK),
-    ("entries below the child", 3 + LINK_COUNT),
-    ("bytes of keys and values below it", 3 + LINK_SUM),
-    ("content checksum of what is below it", 3 + LINK_CRC),
-    ("live weight of what is below it", 3 + LINK_LIVE),
+    ("checksum of the child", 3 + LINK_CHECKSUM_AT),
+    ("entries below the child", 3 + LINK_COUNT_AT),
+    ("bytes of keys and values below it", 3 + LINK_SIZE_AT),
+    ("content checksum of what is below it", 3 + LINK_CRC_AT),
+    ("live weight of what is below it", 3 + LINK_LIVE_AT),
     ("key", LEAF_CELL_HEAD),
     ("key", BRANCH_CELL_HEAD),
 ];

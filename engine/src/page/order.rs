@@ -19,7 +19,7 @@ pub(crate) enum Order {
 impl Order {
     pub(crate) fn of(tree: TreeId) -> Order {
         match tree {
-            TreeId::Index | TreeId::IndexChanges => Order::KeyThenRevision,
+            TreeId::Index | TreeId::IndexDelta => Order::KeyThenRevision,
             _ => Order::Bytes,
         }
     }
@@ -64,14 +64,14 @@ impl Order {
             return None;
         }
         Some(match self {
-            Order::Bytes => right[..=common(left, right)].to_vec(),
+            Order::Bytes => right[..=common_prefix_len(left, right)].to_vec(),
             Order::KeyThenRevision => {
                 let (left_key, right_key) = (Order::split(left).0, Order::split(right).0);
-                let common = common(left_key, right_key);
-                if common == right_key.len() || right.len() < REVISION_BYTES {
+                let common_prefix_len = common_prefix_len(left_key, right_key);
+                if common_prefix_len == right_key.len() || right.len() < REVISION_BYTES {
                     return Some(right.to_vec());
                 }
-                let mut separator = right_key[..=common].to_vec();
+                let mut separator = right_key[..=common_prefix_len].to_vec();
                 separator.extend_from_slice(&[0; REVISION_BYTES]);
                 separator
             }
@@ -80,7 +80,7 @@ impl Order {
 }
 
 /// The length of the common prefix.
-pub(crate) fn common(left: &[u8], right: &[u8]) -> usize {
+pub(crate) fn common_prefix_len(left: &[u8], right: &[u8]) -> usize {
     left.iter().zip(right).take_while(|(a, b)| a == b).count()
 }
 
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn separators_part_their_neighbours() {
+    fn separators_sort_between_their_neighbours() {
         let suffix = |key: &str, n: u8| [key.as_bytes(), &[n; 12]].concat();
         let keys = ["", "a", "ab", "abc", "ac", "b"];
         for (i, left) in keys.iter().enumerate() {
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_before_the_keys_it_begins() {
+    fn a_prefix_sorts_before_longer_keys() {
         let index = Order::KeyThenRevision;
         let (a, ab) = ([&b"a"[..], &[0xff; 12]].concat(), [&b"ab"[..], &[0; 12]].concat());
         assert!(index.compare(&a, &ab).is_lt());

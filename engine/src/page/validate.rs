@@ -6,15 +6,16 @@
 //! Validation reads only this page. `tree/search.rs` checks the rest: that a large key matches the prefix in its
 //! cell, and that the keys are within the bounds set by the page's ancestors.
 
-use super::extent::LONG_BYTES;
+use super::extent::LARGE_REF_BYTES;
 use super::heads::head_of;
 use super::order::Order;
 use super::{
-    CELLS, CellValue, DEAD, FLAG_LONG_KEY, FLAG_LONG_VALUE, KEY_INLINE_MAX, KEY_PREFIX, KIND, KIND_BRANCH,
-    KIND_LEAF, Malformed, ORDER, PAGE, PageView, Place, VALUE_INLINE_MAX, get_u16, slot_at,
+    CELLS_AT, CellValue, DEAD_AT, FLAG_LARGE_KEY, FLAG_LARGE_VALUE, KEY_INLINE_MAX, KEY_PREFIX, KIND_AT,
+    KIND_BRANCH, KIND_LEAF, Location, Malformed, ORDER_AT, PAGE, PageView, VALUE_INLINE_MAX, get_u16,
+    slot_at,
 };
 
-const FLAGS_KNOWN: u8 = FLAG_LONG_KEY | FLAG_LONG_VALUE;
+const FLAGS_KNOWN: u8 = FLAG_LARGE_KEY | FLAG_LARGE_VALUE;
 /// No tree gets this high: a new level needs at least twice as many pages as the one above it.
 const LEVEL_MAX: u8 = 64;
 
@@ -23,12 +24,12 @@ fn bad<T>(field: &'static str, found: usize) -> Result<T, Malformed> {
 }
 
 /// One bit for each byte of a page that a cell occupies.
-struct Taken([u64; PAGE / 64]);
+struct Occupied([u64; PAGE / 64]);
 
-impl Taken {
+impl Occupied {
     /// Marks a range as occupied. Returns whether all of it was free.
     #[inline]
-    fn take(&mut self, from: usize, to: usize) -> bool {
+    fn occupy(&mut self, from: usize, to: usize) -> bool {
         let (mut at, mut free) = (from, true);
         while at < to {
             let (word, first) = (at / 64, at % 64);
@@ -44,21 +45,21 @@ impl Taken {
 
 /// The part of a key that is stored in its cell.
 #[derive(Clone, Copy)]
-struct Keyed<'p> {
+struct CellKey<'p> {
     key: &'p [u8],
-    long: bool,
+    large: bool,
     stem: &'p [u8],
     head: u32,
 }
 
-impl Keyed<'_> {
+impl CellKey<'_> {
     /// Whether this key is less than the next, as far as the cells show. Both heads must be correct.
     #[inline]
-    fn is_before(&self, next: &Keyed<'_>, order: Order) -> bool {
+    fn is_before(&self, next: &CellKey<'_>, order: Order) -> bool {
         if self.head != next.head {
             return self.head < next.head;
         }
-        if self.long || next.long {
+        if self.large || next.large {
             let begin = |stem: &[u8]| stem.len().min(KEY_PREFIX);
             return self.stem[..begin(self.stem)] <= next.stem[..begin(next.stem)];
         }
@@ -71,14 +72,14 @@ impl PageView<'_> {
     pub(crate) fn validate(self) -> Result<(), Malformed> {
         let cells = self.validate_header()?;
         let (prefix, order) = (self.prefix_bytes(), self.order());
-        let mut taken = Taken([0; PAGE / 64]);
-        let (mut live, mut any_long) = (0, false);
-        let mut before: Option<Keyed<'_>> = None;
+        let mut occupied = Occupied([0; PAGE / 64]);
+        let (mut live, mut any_large) = (0, false);
+        let mut before: Option<CellKey<'_>> = None;
         for i in 0..self.count() {
             let (at, end) = self.validate_cell(i, cells)?;
             live += end - at;
-            any_long |= self.0[at] != 0;
-            if !taken.take(at, end) {
+            any_large |= self.0[at] != 0;
+            if !occupied.occupy(at, end) {
                 return bad("slot", at);
             }
             if i < self.first_keyed() {
@@ -87,29 +88,29 @@ impl PageView<'_> {
                 }
                 continue;
             }
-            let (key, long) = self.key(i);
-            let stem = if long { key } else { order.stem(key) };
+            let (key, large) = self.key(i);
+            let stem = if large { key } else { order.stem(key) };
             if stem.len() < prefix {
                 return bad("shared prefix", prefix);
             }
-            let keyed = Keyed { key, long, stem, head: self.head(i) };
-            if keyed.head != head_of(stem, prefix) {
+            let cell_key = CellKey { key, large, stem, head: self.head(i) };
+            if cell_key.head != head_of(stem, prefix) {
                 return bad("heads", i);
             }
-            if let Some(before) = before.replace(keyed) {
+            if let Some(before) = before.replace(cell_key) {
                 if before.stem[..prefix] != stem[..prefix] {
                     return bad("heads", i);
                 }
-                if !before.is_before(&keyed, order) {
+                if !before.is_before(&cell_key, order) {
                     return bad("key order", i);
                 }
             }
         }
-        if any_long {
-            self.longs().try_for_each(|(_, part, long)| long.fault(part).map_or(Ok(()), Err))?;
+        if any_large {
+            self.large_refs().try_for_each(|(_, part, large)| large.fault(part).map_or(Ok(()), Err))?;
         }
-        if live + get_u16(self.0, DEAD) != PAGE - cells {
-            return bad("dead bytes", get_u16(self.0, DEAD));
+        if live + get_u16(self.0, DEAD_AT) != PAGE - cells {
+            return bad("dead bytes", get_u16(self.0, DEAD_AT));
         }
         Ok(())
     }
@@ -119,15 +120,16 @@ impl PageView<'_> {
         if self.0.len() != PAGE {
             return bad("length", self.0.len());
         }
-        let (kind, level, count, cells) = (self.0[KIND], self.level(), self.count(), get_u16(self.0, CELLS));
+        let (kind, level, count, cells) =
+            (self.0[KIND_AT], self.level(), self.count(), get_u16(self.0, CELLS_AT));
         if !(kind == KIND_LEAF && level == 0 || kind == KIND_BRANCH && level > 0) {
             return bad("kind", usize::from(kind));
         }
         if level > LEVEL_MAX {
             return bad("level", usize::from(level));
         }
-        if self.0[ORDER] > 1 {
-            return bad("order", usize::from(self.0[ORDER]));
+        if self.0[ORDER_AT] > 1 {
+            return bad("order", usize::from(self.0[ORDER_AT]));
         }
         if count == 0 || slot_at(count) > PAGE {
             return bad("count", count);
@@ -146,35 +148,35 @@ impl PageView<'_> {
             return bad("slot", at);
         }
         let flags = self.0[at];
-        if flags & !FLAGS_KNOWN != 0 || (!self.is_leaf() && flags & FLAG_LONG_VALUE != 0) {
+        if flags & !FLAGS_KNOWN != 0 || (!self.is_leaf() && flags & FLAG_LARGE_VALUE != 0) {
             return bad("cell flags", usize::from(flags));
         }
         let (key, mut end) = (get_u16(self.0, at + 1), at + self.cell_head());
-        let is_key = if flags & FLAG_LONG_KEY != 0 { key == KEY_PREFIX } else { key <= KEY_INLINE_MAX };
-        end += key + if flags & FLAG_LONG_KEY != 0 { LONG_BYTES } else { 0 };
+        let is_key = if flags & FLAG_LARGE_KEY != 0 { key == KEY_PREFIX } else { key <= KEY_INLINE_MAX };
+        end += key + if flags & FLAG_LARGE_KEY != 0 { LARGE_REF_BYTES } else { 0 };
         if self.is_leaf() {
-            let (value, long) = (get_u16(self.0, at + 3), flags & FLAG_LONG_VALUE != 0);
-            if !long && value > VALUE_INLINE_MAX {
+            let (value, large) = (get_u16(self.0, at + 3), flags & FLAG_LARGE_VALUE != 0);
+            if !large && value > VALUE_INLINE_MAX {
                 return bad("value length", value);
             }
-            end += if long { LONG_BYTES } else { value };
+            end += if large { LARGE_REF_BYTES } else { value };
         }
         if is_key && end <= PAGE { Ok((at, end)) } else { bad("cell length", key) }
     }
 
     /// Whether any cell refers to something that is not on disk. The page must be valid.
-    pub(crate) fn names_memory(self) -> bool {
-        (0..self.count()).any(|i| self.cell_names_memory(i))
+    pub(crate) fn refers_to_memory(self) -> bool {
+        (0..self.count()).any(|i| self.cell_refers_to_memory(i))
     }
 
-    fn cell_names_memory(self, i: usize) -> bool {
+    fn cell_refers_to_memory(self, i: usize) -> bool {
         if self.is_leaf() && self.0[self.cell(i)] == 0 {
             return false;
         }
-        let key = self.key_range(i).1 && matches!(self.long_key(i).0, Place::Memory(_));
+        let key = self.key_range(i).1 && matches!(self.large_key(i).0, Location::Memory(_));
         let rest = match self.is_leaf() {
-            true => matches!(self.value(i), CellValue::Long(Place::Memory(_), _)),
-            false => matches!(self.child(i), Place::Memory(_)),
+            true => matches!(self.value(i), CellValue::Large(Location::Memory(_), _)),
+            false => matches!(self.child(i), Location::Memory(_)),
         };
         key || rest
     }

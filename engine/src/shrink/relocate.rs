@@ -8,9 +8,9 @@
 
 use std::sync::Arc;
 
-use super::scan::{FULL, Work, unwanted};
+use super::scan::{Group, PACKED_BYTES, extents_to_rewrite};
 use crate::error::StoreError;
-use crate::page::{KEY_INLINE_MAX, PAGE, Place, SLOT_BYTES, branch_cell_bytes};
+use crate::page::{KEY_INLINE_MAX, Location, PAGE, SLOT_BYTES, branch_cell_bytes};
 use crate::tree::edit::Edit;
 use crate::tree::node::{Child, Node, NodeRef};
 use crate::tree::search::{KEY_ORDER, TreeRoot};
@@ -28,34 +28,39 @@ struct Packing {
 impl Edit<'_> {
     /// Packs a group of neighbours, and loads those at or after `target_end`. Returns the work done, in pages.
     /// Errors: Io, Corrupt.
-    pub(crate) fn rearrange(
+    pub(crate) fn relocate(
         &mut self,
         root: &mut TreeRoot,
-        work: &Work,
-        cut: u64,
+        work: &Group,
+        target_end: u64,
     ) -> Result<usize, StoreError> {
         if let TreeRoot::Disk(link) = root {
-            *root = TreeRoot::Memory(self.take_root(&link.clone())?);
+            *root = TreeRoot::Memory(self.load_root(&link.clone())?);
         }
         let TreeRoot::Memory(top) = root else { return Ok(1) };
         let before = *self.dirty_bytes;
-        let mut taken = 1;
+        let mut loaded = 1;
         if top.page().level() <= work.level {
             let top = self.own(top);
-            self.take_unwanted(top, cut)?;
+            self.load_extents(top, target_end)?;
         } else {
-            taken = self.rearrange_below(top, work, cut)?;
-            self.lower_root(root);
+            loaded = self.relocate_below(top, work, target_end)?;
+            self.collapse_root(root);
         }
-        Ok(taken.max(self.dirty_bytes.saturating_sub(before) / PAGE))
+        Ok(loaded.max(self.dirty_bytes.saturating_sub(before) / PAGE))
     }
 
-    fn rearrange_below(&mut self, node: &mut Arc<Node>, work: &Work, cut: u64) -> Result<usize, StoreError> {
+    fn relocate_below(
+        &mut self,
+        node: &mut Arc<Node>,
+        work: &Group,
+        target_end: u64,
+    ) -> Result<usize, StoreError> {
         let i = self.tree().covering(&NodeRef::Dirty(node), &work.key)?;
         let branch = self.own(node);
         if branch.page().level() > work.level + 1 {
             let child = self.child_mut(branch, i)?;
-            return self.rearrange_below(child, work, cut);
+            return self.relocate_below(child, work, target_end);
         }
         let count = work.count.min(branch.page().count() - i);
         let mut left = count;
@@ -63,27 +68,27 @@ impl Edit<'_> {
             left = self.pack(branch, i, count)?;
         }
         for i in i..i + left {
-            self.take_behind(branch, i, cut)?;
+            self.load_if_misplaced(branch, i, target_end)?;
         }
         Ok(count)
     }
 
-    fn take_unwanted(&mut self, node: &mut Node, cut: u64) -> Result<(), StoreError> {
-        let extents = unwanted(node.page(), cut);
-        if extents.is_empty() { Ok(()) } else { self.take_longs(node, |extent| extents.contains(&extent)) }
+    fn load_extents(&mut self, node: &mut Node, target_end: u64) -> Result<(), StoreError> {
+        let extents = extents_to_rewrite(node.page(), target_end);
+        if extents.is_empty() { Ok(()) } else { self.load_large(node, |extent| extents.contains(&extent)) }
     }
 
     /// Loads a child if it is at or after `target_end`, or has overflow extents that should be rewritten.
-    fn take_behind(&mut self, branch: &mut Node, i: usize, cut: u64) -> Result<(), StoreError> {
+    fn load_if_misplaced(&mut self, branch: &mut Node, i: usize, target_end: u64) -> Result<(), StoreError> {
         let child = self.tree().child(&NodeRef::Dirty(branch), i)?;
-        let refers = !unwanted(child.page(), cut).is_empty();
-        let stands = matches!(branch.child(i), Place::Disk(link) if link.page >= cut);
+        let has_extents = !extents_to_rewrite(child.page(), target_end).is_empty();
+        let is_past_end = matches!(branch.child(i), Location::Disk(link) if link.page >= target_end);
         drop(child);
-        if stands || refers {
+        if is_past_end || has_extents {
             let child = self.child_mut(branch, i)?;
-            if refers {
+            if has_extents {
                 let child = self.own(child);
-                self.take_unwanted(child, cut)?;
+                self.load_extents(child, target_end)?;
             }
         }
         Ok(())
@@ -95,7 +100,7 @@ impl Edit<'_> {
         for i in i..i + count {
             used += self.tree().child(&NodeRef::Dirty(branch), i)?.page().used_bytes();
         }
-        Ok(used.div_ceil(FULL) < count)
+        Ok(used.div_ceil(PACKED_BYTES) < count)
     }
 
     /// Packs `count` children from `i` on. Returns their new number.
@@ -109,11 +114,11 @@ impl Edit<'_> {
                 // No extent may be needed on both sides of a split.
                 true => {
                     for (_, cell) in packing.starts.iter().filter(|start| start.0 == at && start.1 > 0) {
-                        self.part_longs(child, |i| i < *cell, None)?;
+                        self.separate_extents(child, |i| i < *cell, None)?;
                     }
                 }
                 // Keys of branches are moved one by one.
-                false => self.take_longs(child, |_| true)?,
+                false => self.load_large(child, |_| true)?,
             }
         }
         // Nothing fails from here on.
@@ -122,8 +127,8 @@ impl Edit<'_> {
             neighbours.push(self.drop_child(branch, i + 1));
         }
         let hole = Arc::new(self.bare_node(branch.page().level() - 1));
-        let place = branch.child_in_memory(i).expect("it was taken into memory");
-        neighbours.insert(0, Child::Memory(std::mem::replace(branch.child_at_mut(place), hole)));
+        let location = branch.child_in_memory(i).expect("the child was loaded into memory");
+        neighbours.insert(0, Child::Memory(std::mem::replace(branch.child_at_mut(location), hole)));
         let neighbours = neighbours.into_iter().map(own_child).collect();
         let packed = match is_leaf {
             true => self.pack_leaves(neighbours, &packing.starts),
@@ -133,10 +138,10 @@ impl Edit<'_> {
         *self.dirty_bytes -= (count - left) * PAGE;
         for (at, node) in packed.into_iter().enumerate() {
             match at {
-                0 => *branch.child_at_mut(place) = Arc::new(node),
+                0 => *branch.child_at_mut(location) = Arc::new(node),
                 _ => {
                     let separator = &packing.separators[at - 1];
-                    self.count_long(separator, KEY_INLINE_MAX);
+                    self.count_large(separator, KEY_INLINE_MAX);
                     branch.insert_child(i + at, separator, Child::Memory(Arc::new(node)));
                 }
             }
@@ -149,13 +154,13 @@ impl Edit<'_> {
         let (tree, parent) = (self.tree(), NodeRef::Dirty(branch));
         let is_leaf = branch.page().level() == 1;
         let mut packing = Packing { starts: Vec::new(), separators: Vec::new(), keys: Vec::new() };
-        let (mut filled, mut room) = (0, branch.page().free_bytes());
+        let (mut filled, mut free_bytes) = (0, branch.page().free_bytes());
         let mut before: Option<(NodeRef<'_>, usize)> = None;
         for at in 0..count {
             let node = tree.child(&parent, i + at)?;
             if let Some((before, _)) = &before {
-                room += branch.page().cell_bytes(i + at) + SLOT_BYTES;
-                tree.must_part(before, &node, &tree.key(&parent, i + at)?)?;
+                free_bytes += branch.page().cell_bytes(i + at) + SLOT_BYTES;
+                tree.check_separator(before, &node, &tree.key(&parent, i + at)?)?;
             }
             for cell in 0..node.page().count() {
                 let key = match (is_leaf, cell, at) {
@@ -169,7 +174,7 @@ impl Edit<'_> {
                 };
                 filled += bytes;
                 if let Some((before, last)) = &before
-                    && filled > FULL
+                    && filled > PACKED_BYTES
                 {
                     let separator = match is_leaf {
                         true => tree.order().separator(&tree.key(before, *last)?, &tree.key(&node, cell)?),
@@ -177,10 +182,10 @@ impl Edit<'_> {
                     };
                     let separator = separator.ok_or_else(|| tree.malformed(&node, KEY_ORDER, cell))?;
                     let needed = branch_cell_bytes(separator.len());
-                    if needed > room {
+                    if needed > free_bytes {
                         return Ok(None);
                     }
-                    room -= needed;
+                    free_bytes -= needed;
                     packing.starts.push((at, cell));
                     packing.separators.push(separator);
                     filled = bytes;
@@ -230,12 +235,12 @@ impl Edit<'_> {
                 if starts.next_if(|start| **start == (at, cell)).is_some() {
                     packed.push(std::mem::replace(&mut target, self.bare_node(level)));
                 }
-                let key = keys.next().expect("a key was noted for each cell");
+                let key = keys.next().expect("the packing has a key for each cell");
                 let (i, key) = match target.page().count() {
                     0 => (0, &b""[..]),
                     count => (count, &key[..]),
                 };
-                self.count_long(key, KEY_INLINE_MAX);
+                self.count_large(key, KEY_INLINE_MAX);
                 target.insert_child(i, key, child);
             }
         }
@@ -247,7 +252,7 @@ impl Edit<'_> {
 /// Unwraps a child of the current batch that was removed from its parent.
 fn own_child(child: Child) -> Node {
     match child {
-        Child::Memory(node) => Arc::into_inner(node).expect("nobody else holds a node of this batch"),
-        Child::Disk(_) => unreachable!("it was taken into memory"),
+        Child::Memory(node) => Arc::into_inner(node).expect("a node of the current batch is not shared"),
+        Child::Disk(_) => unreachable!("the child was loaded into memory"),
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use crate::error::StoreError;
 use crate::page::extent::{Extent, Usage};
 use crate::page::{
-    HEADER, KEY_INLINE_MAX, LEAF_CELL_HEAD, Link, PAGE, PageView, Place, SLOT_BYTES, VALUE_INLINE_MAX,
+    HEADER, KEY_INLINE_MAX, LEAF_CELL_HEAD, Link, Location, PAGE, PageView, SLOT_BYTES, VALUE_INLINE_MAX,
 };
 use crate::root::State;
 use crate::tree::node::NodeRef;
@@ -21,28 +21,28 @@ use crate::tree::search::{Tree, TreeRoot};
 use crate::tree_id::{TREES, TreeId};
 
 /// The fill target of a packed page. It leaves room, so that the next insert does not split the page.
-pub(crate) const FULL: usize = (PAGE - HEADER) * 19 / 20;
+pub(crate) const PACKED_BYTES: usize = (PAGE - HEADER) * 19 / 20;
 /// The most neighbours in one group.
-const GROUP_MAX: usize = 16;
+const GROUP_NODES_MAX: usize = 16;
 /// The most pages in one group, including overflow extents.
-const STEP_MAX: usize = 64;
+const GROUP_PAGES_MAX: usize = 64;
 /// A group is packed if that frees at least one of this many pages.
-const WORTH: usize = 5;
+const PACKED_PAGES_PER_FREED: usize = 5;
 /// The sparse extents of a page are rewritten if that frees at least one of this many pages.
-const WORTH_LONGS: usize = 10;
+const EXTENT_PAGES_PER_FREED: usize = 10;
 /// The most pages that one scan reads.
-const READS_MAX: usize = 16_384;
+const PAGE_READS_MAX: usize = 16_384;
 
 /// The position where the next scan resumes: a tree, and its first key that was not visited.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Position {
+pub(crate) struct ScanPosition {
     tree: usize,
     key: Vec<u8>,
 }
 
 /// A group of neighbours under one parent, for the writer to relocate or pack.
 #[derive(Debug, Clone)]
-pub(crate) struct Work {
+pub(crate) struct Group {
     pub(crate) tree: TreeId,
     /// Level of the nodes.
     pub(crate) level: u8,
@@ -56,36 +56,36 @@ pub(crate) struct Work {
 pub struct ShrinkScan {
     pub(crate) state: Arc<State>,
     /// The page at which the file could end.
-    pub(crate) cut: u64,
+    pub(crate) target_end: u64,
     /// The most pages that the plan may make dirty.
     pub(crate) pages_max: usize,
     /// Whether to read leaves that may own overflow extents.
     pub(crate) leaves: bool,
-    pub(crate) from: Position,
+    pub(crate) from: ScanPosition,
 }
 
 /// The result of a shrink scan.
 #[derive(Debug)]
 pub struct ShrinkPlan {
-    pub(crate) work: VecDeque<Work>,
+    pub(crate) work: VecDeque<Group>,
     /// None if the scan has reached the end of the last tree.
-    pub(crate) rest: Option<Position>,
+    pub(crate) rest: Option<ScanPosition>,
 }
 
 impl ShrinkScan {
     /// Scans until its budget is used up. Blocks. Errors: Io, Corrupt.
     pub fn run(self) -> Result<ShrinkPlan, StoreError> {
         let mut plan = ShrinkPlan { work: VecDeque::new(), rest: None };
-        let mut left = Left { pages: self.pages_max, reads: READS_MAX };
+        let mut budget = Budget { pages: self.pages_max, reads: PAGE_READS_MAX };
         for number in self.from.tree..TREES {
             let (tree, root) = self.state.tree(TreeId::ALL[number]);
             let Some(top) = tree.top(root)? else { continue };
             let from = if number == self.from.tree { &self.from.key[..] } else { b"" };
-            let mut walk = Walk { scan: &self, tree, left, work: &mut plan.work, stopped: None };
-            walk.tree(root, &top, from)?;
-            left = walk.left;
-            if let Some(key) = walk.stopped {
-                plan.rest = Some(Position { tree: number, key });
+            let mut scanner = Scanner { scan: &self, tree, budget, work: &mut plan.work, stopped: None };
+            scanner.tree(root, &top, from)?;
+            budget = scanner.budget;
+            if let Some(key) = scanner.stopped {
+                plan.rest = Some(ScanPosition { tree: number, key });
                 break;
             }
         }
@@ -95,37 +95,37 @@ impl ShrinkScan {
 
 /// The remaining budget of a scan: pages to make dirty, and pages to read.
 #[derive(Debug, Clone, Copy)]
-struct Left {
+struct Budget {
     pages: usize,
     reads: usize,
 }
 
 /// What the scan knows about one child of a branch.
 #[derive(Debug, Clone, Copy, Default)]
-struct Child {
+struct Candidate {
     /// The size of its cells. None if it is unknown, or if the node is dirty and so not worth packing.
     used: Option<usize>,
     /// Whether it is past the target end, or owns extents that should be rewritten.
-    behind: bool,
+    must_move: bool,
     /// The number of pages in those extents.
     pages: usize,
 }
 
-struct Walk<'w, 'a> {
+struct Scanner<'w, 'a> {
     scan: &'a ShrinkScan,
     tree: Tree<'a>,
-    left: Left,
-    work: &'w mut VecDeque<Work>,
+    budget: Budget,
+    work: &'w mut VecDeque<Group>,
     /// The first key that was not visited, once the budget is used up.
     stopped: Option<Vec<u8>>,
 }
 
-impl<'a> Walk<'_, 'a> {
+impl<'a> Scanner<'_, 'a> {
     fn tree(&mut self, root: &TreeRoot, top: &NodeRef<'a>, from: &[u8]) -> Result<(), StoreError> {
         let level = top.page().level();
-        let mut pages = self.unwanted_pages(top.page());
+        let mut pages = self.pages_to_rewrite(top.page());
         if let TreeRoot::Disk(link) = root {
-            pages += usize::from(link.page >= self.scan.cut);
+            pages += usize::from(link.page >= self.scan.target_end);
         }
         if level > 0 {
             self.branch(top, b"", from)?;
@@ -137,26 +137,26 @@ impl<'a> Walk<'_, 'a> {
     }
 
     fn add(&mut self, level: u8, key: Vec<u8>, count: usize, pages: usize) {
-        self.left.pages = self.left.pages.saturating_sub(pages);
-        self.work.push_back(Work { tree: self.tree.id, level, key, count });
+        self.budget.pages = self.budget.pages.saturating_sub(pages);
+        self.work.push_back(Group { tree: self.tree.id, level, key, count });
     }
 
-    fn unwanted_pages(&self, page: PageView<'_>) -> usize {
-        unwanted(page, self.scan.cut).iter().map(|extent| extent.pages as usize).sum()
+    fn pages_to_rewrite(&self, page: PageView<'_>) -> usize {
+        extents_to_rewrite(page, self.scan.target_end).iter().map(|extent| extent.pages as usize).sum()
     }
 
     /// Scans a branch whose keys begin at `low`, starting at the child that covers `from`. Returns the estimated size
     /// of its cells after the planned packing.
     fn branch(&mut self, node: &NodeRef<'a>, low: &[u8], from: &[u8]) -> Result<usize, StoreError> {
         let page = node.page();
-        self.left.reads = self.left.reads.saturating_sub(1);
+        self.budget.reads = self.budget.reads.saturating_sub(1);
         let first = if from.is_empty() { 0 } else { self.tree.covering(node, from)? };
         let mut children = Vec::new();
         for i in first..page.count() {
             if self.stopped.is_some() {
                 break;
             }
-            if self.left.pages == 0 || self.left.reads == 0 {
+            if self.budget.pages == 0 || self.budget.reads == 0 {
                 self.stopped = Some(self.low_key(node, i, low)?);
                 break;
             }
@@ -166,18 +166,18 @@ impl<'a> Walk<'_, 'a> {
                 let child = self.tree.child(node, i)?;
                 let key = self.low_key(node, i, low)?;
                 let used = self.branch(&child, &key, if i == first { from } else { b"" })?;
-                let pages = self.unwanted_pages(child.page());
+                let pages = self.pages_to_rewrite(child.page());
                 match self.link(node, i) {
-                    None => Child { used: None, behind: pages > 0, pages },
+                    None => Candidate { used: None, must_move: pages > 0, pages },
                     Some(link) => {
-                        let behind = pages > 0 || link.page >= self.scan.cut;
-                        Child { used: Some(used), behind, pages }
+                        let must_move = pages > 0 || link.page >= self.scan.target_end;
+                        Candidate { used: Some(used), must_move, pages }
                     }
                 }
             };
             children.push(child);
         }
-        let saved = self.list(node, low, first, &children)?;
+        let saved = self.plan_children(node, low, first, &children)?;
         let cell = page.used_bytes() / page.count();
         // Saturates, since damaged links can inflate the estimate.
         Ok(page.used_bytes().saturating_sub(saved * cell))
@@ -185,9 +185,10 @@ impl<'a> Walk<'_, 'a> {
 
     /// Reads the extents that the writer will rewrite, so that they are in the page cache.
     fn read_ahead(&self, node: &NodeRef<'a>) -> Result<(), StoreError> {
-        let extents = unwanted(node.page(), self.scan.cut);
-        for (_, _, long) in node.page().longs().filter(|(_, _, long)| extents.contains(&long.extent)) {
-            self.tree.source.long(&long)?;
+        let extents = extents_to_rewrite(node.page(), self.scan.target_end);
+        for (_, _, large) in node.page().large_refs().filter(|(_, _, large)| extents.contains(&large.extent))
+        {
+            self.tree.source.large(&large)?;
         }
         Ok(())
     }
@@ -199,23 +200,23 @@ impl<'a> Walk<'_, 'a> {
     /// The link to a child; None if the child is dirty.
     fn link(&self, node: &NodeRef<'a>, i: usize) -> Option<Link> {
         match node.page().child(i) {
-            Place::Disk(link) => Some(link),
-            Place::Memory(_) => None,
+            Location::Disk(link) => Some(link),
+            Location::Memory(_) => None,
         }
     }
 
-    fn leaf(&mut self, node: &NodeRef<'a>, i: usize) -> Result<Child, StoreError> {
+    fn leaf(&mut self, node: &NodeRef<'a>, i: usize) -> Result<Candidate, StoreError> {
         let Some(link) = self.link(node, i) else {
             // The next checkpoint writes a dirty leaf and its blobs anyway.
-            return Ok(Child::default());
+            return Ok(Candidate::default());
         };
-        let mut child = Child { used: None, behind: link.page >= self.scan.cut, pages: 0 };
+        let mut child = Candidate { used: None, must_move: link.page >= self.scan.target_end, pages: 0 };
         if link.sums.bytes > KEY_INLINE_MAX.min(VALUE_INLINE_MAX) as u64 && self.scan.leaves {
-            self.left.reads = self.left.reads.saturating_sub(1);
+            self.budget.reads = self.budget.reads.saturating_sub(1);
             let leaf = self.tree.child(node, i)?;
             child.used = Some(leaf.page().used_bytes());
-            child.pages = self.unwanted_pages(leaf.page());
-            child.behind |= child.pages > 0;
+            child.pages = self.pages_to_rewrite(leaf.page());
+            child.must_move |= child.pages > 0;
         } else {
             // Exact for a leaf without large keys or values, and too high otherwise.
             let used = link.sums.bytes + link.sums.count * (SLOT_BYTES + LEAF_CELL_HEAD) as u64;
@@ -225,35 +226,40 @@ impl<'a> Walk<'_, 'a> {
     }
 
     /// Plans the work for the children of a branch from index `first` on. Returns the number of pages saved.
-    fn list(
+    fn plan_children(
         &mut self,
         node: &NodeRef<'a>,
         low: &[u8],
         first: usize,
-        children: &[Child],
+        children: &[Candidate],
     ) -> Result<usize, StoreError> {
         let level = node.page().level() - 1;
         let (mut at, mut saved) = (0, 0);
         while at < children.len() {
-            let rest = &children[at..children.len().min(at + GROUP_MAX)];
-            let (count, less) = worth_packing(rest)
-                .unwrap_or_else(|| (rest.iter().take_while(|child| child.behind).count(), 0));
-            saved += less;
+            let rest = &children[at..children.len().min(at + GROUP_NODES_MAX)];
+            let (count, freed) = worth_packing(rest)
+                .unwrap_or_else(|| (rest.iter().take_while(|child| child.must_move).count(), 0));
+            saved += freed;
             if count == 0 {
                 at += 1;
                 continue;
             }
             let mut pages = 0;
-            let fits = |child: &&Child| {
+            let fits = |child: &&Candidate| {
                 pages += 1 + child.pages;
-                pages <= STEP_MAX || pages == 1 + child.pages
+                pages <= GROUP_PAGES_MAX || pages == 1 + child.pages
             };
             let count = rest[..count].iter().take_while(fits).count();
-            let longs = rest[..count].iter().map(|child| child.pages).sum::<usize>();
+            let extent_pages = rest[..count].iter().map(|child| child.pages).sum::<usize>();
             for i in first + at..first + at + count {
                 self.read_ahead(&self.tree.child(node, i)?)?;
             }
-            self.add(level, self.low_key(node, first + at, low)?, count, longs + count - less.min(count - 1));
+            self.add(
+                level,
+                self.low_key(node, first + at, low)?,
+                count,
+                extent_pages + count - freed.min(count - 1),
+            );
             at += count;
         }
         Ok(saved)
@@ -262,32 +268,32 @@ impl<'a> Walk<'_, 'a> {
 
 /// The extents of a page that should be rewritten: those past the target end, and partly dead ones if that saves
 /// enough pages.
-pub(crate) fn unwanted(page: PageView<'_>, cut: u64) -> Vec<Extent> {
+pub(crate) fn extents_to_rewrite(page: PageView<'_>, target_end: u64) -> Vec<Extent> {
     let mut usages = page.usages();
     let sparse = |usage: &Usage| usage.live * 16 < usage.extent.bytes() * 15;
     let (mut pages, mut live) = (0, 0);
     for usage in usages.iter().filter(|usage| sparse(usage)) {
         (pages, live) = (pages + usage.extent.pages as usize, live + usage.live);
     }
-    let less = pages - (live as usize).div_ceil(PAGE);
-    let worth = less > 0 && less * WORTH_LONGS >= pages;
-    usages.retain(|usage| usage.extent.page >= cut || worth && sparse(usage));
+    let freed = pages - (live as usize).div_ceil(PAGE);
+    let worth = freed > 0 && freed * EXTENT_PAGES_PER_FREED >= pages;
+    usages.retain(|usage| usage.extent.page >= target_end || worth && sparse(usage));
     usages.into_iter().map(|usage| usage.extent).collect()
 }
 
 /// Returns how many of the leading nodes are worth packing, and how many pages that saves.
-fn worth_packing(children: &[Child]) -> Option<(usize, usize)> {
+fn worth_packing(children: &[Candidate]) -> Option<(usize, usize)> {
     let (mut used, mut best) = (0, None);
     for (i, child) in children.iter().enumerate() {
         let Some(bytes) = child.used else { break };
-        if i == 0 && bytes * 10 > FULL * 9 {
+        if i == 0 && bytes * 10 > PACKED_BYTES * 9 {
             break;
         }
-        used += bytes.min(FULL);
+        used += bytes.min(PACKED_BYTES);
         let count = i + 1;
-        let less = count - used.div_ceil(FULL).clamp(1, count);
-        if bytes < FULL && less * WORTH >= count {
-            best = Some((count, less));
+        let freed = count - used.div_ceil(PACKED_BYTES).clamp(1, count);
+        if bytes < PACKED_BYTES && freed * PACKED_PAGES_PER_FREED >= count {
+            best = Some((count, freed));
         }
     }
     best

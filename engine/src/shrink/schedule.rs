@@ -11,9 +11,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::scan::{FULL, Position, ShrinkPlan, ShrinkScan, Work};
+use super::scan::{Group, PACKED_BYTES, ScanPosition, ShrinkPlan, ShrinkScan};
 use crate::error::StoreError;
-use crate::file::space::Room;
+use crate::file::space::Occupancy;
 use crate::page::{LEAF_CELL_HEAD, PAGE, SLOT_BYTES, Sums};
 use crate::root::State;
 use crate::tree::search::TreeRoot;
@@ -21,29 +21,29 @@ use crate::tree::search::TreeRoot;
 /// Any file may be this much larger than necessary: 2 MiB.
 const SLACK_PAGES: u64 = 512;
 /// It may also exceed the necessary size by that size divided by this.
-const SLACK_PART: u64 = 6;
+const SLACK_DIVISOR: u64 = 6;
 /// Checkpoints until relocated pages can be truncated: the first frees them, the second makes them unnecessary for
 /// recovery, and the third reclaims them.
-const SETTLE: u8 = 3;
+const RECLAIM_CHECKPOINTS: u8 = 3;
 /// Without free space before the target end, a scan may grow the file by this many pages, plus its size divided by
 /// [`GROW_DIVISOR`]. Packing needs space before it frees any.
 const GROW_PAGES: u64 = 16;
-const GROW_PART: u64 = 64;
+const GROW_DIVISOR: u64 = 64;
 /// The most pages that one scan may dirty: 32 MiB. After the checkpoint, the writer has to visit each of them.
-const WORK_PAGES: u64 = 8192;
+const SCAN_PAGES_MAX: u64 = 8192;
 /// Divisors of the budget for dirty nodes: the share that one scan may fill, and the level at which steps pause.
-const DIRTY_PART: usize = 4;
-const DIRTY_WAIT: usize = 2;
+const DIRTY_SCAN_DIVISOR: usize = 4;
+const DIRTY_PAUSE_DIVISOR: usize = 2;
 /// Another pass follows only if the last one gained this many pages, and the file's size divided by [`GAIN_DIVISOR`].
 const GAIN_PAGES: u64 = 64;
-const GAIN_PART: u64 = 32;
+const GAIN_DIVISOR: u64 = 32;
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     #[default]
-    Rest,
+    Idle,
     /// Waiting for this many checkpoints.
-    Settle(u8),
+    AwaitCheckpoints(u8),
     /// A scan is due.
     Ready,
     /// A scan is running.
@@ -56,11 +56,11 @@ enum Phase {
 #[derive(Debug)]
 struct Pass {
     /// The page at which the file should end.
-    cut: u64,
+    target_end: u64,
     /// The occupancy when the pass began.
-    room: Room,
+    occupancy: Occupancy,
     /// The position of the next scan.
-    from: Position,
+    from: ScanPosition,
     /// Whether this is the second round, which also reads leaves.
     leaves: bool,
     /// Whether any scan has found work.
@@ -76,30 +76,30 @@ pub(crate) struct Shrink {
     /// Shrinking was requested, so even a small gain counts.
     eager: bool,
     /// A request arrived during a pass, which may have missed its pages. Another pass follows.
-    again: bool,
+    requested_again: bool,
     pass: Option<Pass>,
-    work: VecDeque<Work>,
+    work: VecDeque<Group>,
     /// As of the newest checkpoint.
-    room: Room,
+    occupancy: Occupancy,
     /// Pages that the content would need if all pages were well filled.
     ideal: u64,
     /// The excess pages after the last pass that could not remove them.
-    in_vain: Option<u64>,
+    stuck_excess: Option<u64>,
 }
 
 /// Estimates the pages that the frozen trees would need if they were well packed.
 pub(crate) fn ideal_pages(trees: &[TreeRoot]) -> u64 {
-    trees.iter().map(noted_sums).fold(0, |pages, sums| {
+    trees.iter().map(cached_sums).fold(0, |pages, sums| {
         // The sums of a damaged root can have any value.
         let bytes =
             sums.bytes.saturating_add(sums.count.saturating_mul((SLOT_BYTES + LEAF_CELL_HEAD) as u64));
-        let leaves = bytes.div_ceil(FULL as u64);
+        let leaves = bytes.div_ceil(PACKED_BYTES as u64);
         pages + leaves + leaves / 40
     })
 }
 
 /// The sums of a frozen tree, which the checkpoint has cached.
-fn noted_sums(root: &TreeRoot) -> Sums {
+fn cached_sums(root: &TreeRoot) -> Sums {
     match root {
         TreeRoot::Empty => Sums::default(),
         TreeRoot::Disk(link) => link.sums,
@@ -110,142 +110,157 @@ fn noted_sums(root: &TreeRoot) -> Sums {
 impl Shrink {
     /// Requests a pass in which even a small gain counts.
     pub(crate) fn request(&mut self) {
-        (self.eager, self.in_vain) = (true, None);
+        (self.eager, self.stuck_excess) = (true, None);
         match self.phase {
-            Phase::Rest => self.phase = Phase::Settle(SETTLE),
-            _ => self.again = true,
+            Phase::Idle => self.phase = Phase::AwaitCheckpoints(RECLAIM_CHECKPOINTS),
+            _ => self.requested_again = true,
         }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.phase == Phase::Rest
+        self.phase == Phase::Idle
     }
 
     /// Whether a pass is running or requested. Checkpoints must then write every tree.
     pub(crate) fn is_active(&self) -> bool {
-        self.pass.is_some() || self.eager || self.again
+        self.pass.is_some() || self.eager || self.requested_again
     }
 
     /// Whether the writer has pages to relocate, and memory for them.
     pub(crate) fn has_work(&self, dirty_bytes: usize, dirty_bytes_max: usize) -> bool {
-        self.phase == Phase::Working && dirty_bytes <= dirty_bytes_max / DIRTY_WAIT
+        self.phase == Phase::Working && dirty_bytes <= dirty_bytes_max / DIRTY_PAUSE_DIVISOR
     }
 
     pub(crate) fn wants_checkpoint(&self, dirty_bytes: usize, dirty_bytes_max: usize) -> bool {
         match self.phase {
-            Phase::Settle(_) => true,
+            Phase::AwaitCheckpoints(_) => true,
             Phase::Working => !self.has_work(dirty_bytes, dirty_bytes_max),
-            Phase::Rest | Phase::Ready | Phase::Scanning => false,
+            Phase::Idle | Phase::Ready | Phase::Scanning => false,
         }
     }
 
     /// Creates the next scan, if one is due.
     pub(crate) fn begin_scan(&mut self, state: Arc<State>, dirty_bytes_max: usize) -> Option<ShrinkScan> {
         let pass = self.pass.as_ref().filter(|_| self.phase == Phase::Ready)?;
-        let free = self.room.free.max(GROW_PAGES + self.room.high_water / GROW_PART);
-        let pages_max = free.min((dirty_bytes_max / DIRTY_PART / PAGE) as u64).min(WORK_PAGES) as usize;
+        let free = self.occupancy.free.max(GROW_PAGES + self.occupancy.high_water / GROW_DIVISOR);
+        let pages_max =
+            free.min((dirty_bytes_max / DIRTY_SCAN_DIVISOR / PAGE) as u64).min(SCAN_PAGES_MAX) as usize;
         self.phase = Phase::Scanning;
-        Some(ShrinkScan { state, cut: pass.cut, pages_max, leaves: pass.leaves, from: pass.from.clone() })
+        Some(ShrinkScan {
+            state,
+            target_end: pass.target_end,
+            pages_max,
+            leaves: pass.leaves,
+            from: pass.from.clone(),
+        })
     }
 
     /// The page at which the running pass wants the file to end.
-    pub(crate) fn cut(&self) -> Option<u64> {
-        self.pass.as_ref().map(|pass| pass.cut)
+    pub(crate) fn target_end(&self) -> Option<u64> {
+        self.pass.as_ref().map(|pass| pass.target_end)
     }
 
-    pub(crate) fn next_work(&mut self) -> Option<Work> {
+    pub(crate) fn next_work(&mut self) -> Option<Group> {
         self.work.pop_front()
     }
 
     /// Advances the state after a step of the writer.
     pub(crate) fn finish_step(&mut self, is_checkpointing: bool) {
         if self.work.is_empty() {
-            self.worked(u8::from(is_checkpointing));
+            self.finish_plan(u8::from(is_checkpointing));
         }
     }
 
     /// Ends the pass after a read error.
     pub(crate) fn give_up(&mut self, error: &StoreError) {
         log::warn!("cannot move pages to shrink the store's file; trying again later: {error}");
-        self.again = false;
-        self.rest();
+        self.requested_again = false;
+        self.end_pass();
     }
 
     /// The pages of the file that are neither needed nor held.
     fn excess(&self) -> u64 {
-        self.room.high_water.saturating_sub(self.ideal.min(self.room.used) + self.room.held)
+        self.occupancy.high_water.saturating_sub(self.ideal.min(self.occupancy.used) + self.occupancy.held)
     }
 
     /// Whether the file is clearly larger than necessary. With `held`, held pages count as necessary.
-    fn is_long(&self, held: bool) -> bool {
-        let held = if held { 2 * self.room.held } else { 0 };
-        let needed = self.ideal.min(self.room.used) + held;
-        self.room.high_water > needed + needed / SLACK_PART + SLACK_PAGES
+    fn is_oversized(&self, held: bool) -> bool {
+        let held = if held { 2 * self.occupancy.held } else { 0 };
+        let needed = self.ideal.min(self.occupancy.used) + held;
+        self.occupancy.high_water > needed + needed / SLACK_DIVISOR + SLACK_PAGES
     }
 
     /// Advances the state after a durable checkpoint.
-    pub(crate) fn checkpoint(&mut self, room: Room, ideal: u64) {
-        (self.room, self.ideal) = (room, ideal);
-        if !self.is_long(false) {
-            self.in_vain = None;
+    pub(crate) fn checkpoint(&mut self, occupancy: Occupancy, ideal: u64) {
+        (self.occupancy, self.ideal) = (occupancy, ideal);
+        if !self.is_oversized(false) {
+            self.stuck_excess = None;
         }
         match self.phase {
-            Phase::Rest => {
-                let more = self.in_vain.is_none_or(|excess| self.excess() > excess + room.high_water / 10);
-                if self.is_long(false) && more {
-                    self.phase = Phase::Settle(SETTLE - 1);
+            Phase::Idle => {
+                let more =
+                    self.stuck_excess.is_none_or(|excess| self.excess() > excess + occupancy.high_water / 10);
+                if self.is_oversized(false) && more {
+                    self.phase = Phase::AwaitCheckpoints(RECLAIM_CHECKPOINTS - 1);
                 }
             }
-            Phase::Settle(1) => self.settled(),
-            Phase::Settle(checkpoints) => self.phase = Phase::Settle(checkpoints - 1),
+            Phase::AwaitCheckpoints(1) => self.after_checkpoints(),
+            Phase::AwaitCheckpoints(checkpoints) => self.phase = Phase::AwaitCheckpoints(checkpoints - 1),
             Phase::Ready | Phase::Scanning | Phase::Working => {}
         }
     }
 
     /// Continues, repeats or ends the pass after the awaited checkpoints.
-    fn settled(&mut self) {
+    fn after_checkpoints(&mut self) {
         self.phase = Phase::Ready;
         match self.pass.take() {
             Some(pass) if !pass.complete => self.pass = Some(pass),
             Some(pass) => {
-                let shorter = pass.room.high_water.saturating_sub(self.room.high_water);
-                let emptier = pass.room.used.saturating_sub(self.room.used);
-                let enough = GAIN_PAGES.max(pass.room.high_water / GAIN_PART);
-                if shorter.max(emptier) < enough { self.rest() } else { self.begin_pass() }
+                let shorter = pass.occupancy.high_water.saturating_sub(self.occupancy.high_water);
+                let emptier = pass.occupancy.used.saturating_sub(self.occupancy.used);
+                let enough = GAIN_PAGES.max(pass.occupancy.high_water / GAIN_DIVISOR);
+                if shorter.max(emptier) < enough { self.end_pass() } else { self.begin_pass() }
             }
             None => self.begin_pass(),
         }
     }
 
     fn begin_pass(&mut self) {
-        if !self.eager && !self.is_long(true) {
-            return self.rest();
+        if !self.eager && !self.is_oversized(true) {
+            return self.end_pass();
         }
-        let (room, from) = (self.room, Position::default());
-        self.pass = Some(Pass { cut: room.cut, room, from, leaves: false, found: false, complete: false });
+        let (occupancy, from) = (self.occupancy, ScanPosition::default());
+        self.pass = Some(Pass {
+            target_end: occupancy.target_end,
+            occupancy,
+            from,
+            leaves: false,
+            found: false,
+            complete: false,
+        });
     }
 
-    fn rest(&mut self) {
-        if std::mem::take(&mut self.again) {
-            (self.phase, self.pass) = (Phase::Settle(SETTLE), None);
+    fn end_pass(&mut self) {
+        if std::mem::take(&mut self.requested_again) {
+            (self.phase, self.pass) = (Phase::AwaitCheckpoints(RECLAIM_CHECKPOINTS), None);
             return self.work.clear();
         }
-        self.in_vain = self.is_long(false).then(|| self.excess());
-        (self.phase, self.eager, self.pass) = (Phase::Rest, false, None);
+        self.stuck_excess = self.is_oversized(false).then(|| self.excess());
+        (self.phase, self.eager, self.pass) = (Phase::Idle, false, None);
         self.work.clear();
     }
 
     pub(crate) fn finish_scan(&mut self, plan: ShrinkPlan) {
-        let Some(pass) = &mut self.pass else { return self.rest() };
+        let Some(pass) = &mut self.pass else { return self.end_pass() };
         pass.found |= !plan.work.is_empty();
         self.work = plan.work;
         match plan.rest {
             Some(from) => pass.from = from,
             None if pass.leaves => pass.complete = true,
-            None => (pass.from, pass.leaves) = (Position::default(), true),
+            None => (pass.from, pass.leaves) = (ScanPosition::default(), true),
         }
         if self.work.is_empty() {
-            self.worked(0);
+            self.finish_plan(0);
         } else {
             self.phase = Phase::Working;
         }
@@ -253,13 +268,13 @@ impl Shrink {
 
     /// Advances the state after a plan is done. `running` counts checkpoints that began too early to include all of
     /// it.
-    fn worked(&mut self, running: u8) {
-        let Some(pass) = &self.pass else { return self.rest() };
+    fn finish_plan(&mut self, running: u8) {
+        let Some(pass) = &self.pass else { return self.end_pass() };
         self.phase = match (pass.complete, pass.found, self.phase) {
-            (true, true, _) => Phase::Settle(SETTLE + running),
-            (true, false, _) => return self.rest(),
+            (true, true, _) => Phase::AwaitCheckpoints(RECLAIM_CHECKPOINTS + running),
+            (true, false, _) => return self.end_pass(),
             (false, _, Phase::Scanning) => Phase::Ready,
-            (false, ..) => Phase::Settle(1 + running),
+            (false, ..) => Phase::AwaitCheckpoints(1 + running),
         };
     }
 }

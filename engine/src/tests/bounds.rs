@@ -7,7 +7,7 @@ use trilith_disk::sim::SimDisk;
 use trilith_testkit::TempDir;
 
 use super::durable::{checkpoint, real_options};
-use super::fuzz::{Sound, on_disk};
+use super::fuzz::{ValidFile, on_disk};
 use super::model::sim_options;
 use crate::page::{PAGE, PageView};
 use crate::tree::node::NodeRef;
@@ -16,10 +16,10 @@ use crate::{Options, Scrub, Store, StoreError, TreeId};
 
 const TREE: TreeId = TreeId::Auth;
 /// Length of the common prefix. It makes all key heads equal and branches narrow.
-const SHARED: usize = 700;
+const SHARED_PREFIX_BYTES: usize = 700;
 
 fn key(n: u32) -> Vec<u8> {
-    [&[b'k'; SHARED][..], &n.to_be_bytes()].concat()
+    [&[b'k'; SHARED_PREFIX_BYTES][..], &n.to_be_bytes()].concat()
 }
 
 /// A leaf: its page number and its keys.
@@ -38,7 +38,7 @@ fn leaves<'a>(tree: &Tree<'a>, node: NodeRef<'a>, into: &mut Vec<Leaf>) {
 }
 
 /// Makes a store with a tree of four levels. Returns its file, and its leaves from left to right.
-fn store() -> (Sound, Vec<Leaf>) {
+fn store() -> (ValidFile, Vec<Leaf>) {
     let disk = SimDisk::new();
     let mut store = Store::open(sim_options(&disk)).unwrap();
     for n in 1..=200 {
@@ -50,17 +50,17 @@ fn store() -> (Sound, Vec<Leaf>) {
     assert!(top.page().level() >= 3);
     let mut found = Vec::new();
     leaves(&tree, top, &mut found);
-    (Sound::of(&disk, store), found)
+    (ValidFile::of(&disk, store), found)
 }
 
 /// Replaces a key in a leaf. Returns the file, with valid checksums.
-fn with_key(sound: &Sound, leaf: &Leaf, cell: usize, key: &[u8]) -> Vec<u8> {
-    let mut bytes = sound.bytes.clone();
+fn with_key(valid: &ValidFile, leaf: &Leaf, cell: usize, key: &[u8]) -> Vec<u8> {
+    let mut bytes = valid.bytes.clone();
     let page = &mut bytes[leaf.page * PAGE..][..PAGE];
-    let place = PageView(page).key_range(cell).0;
-    page[place].copy_from_slice(key);
-    assert_eq!(PageView(page).validate(), Ok(()), "the page alone is sound");
-    sound.put_right(&mut bytes);
+    let location = PageView(page).key_range(cell).0;
+    page[location].copy_from_slice(key);
+    assert_eq!(PageView(page).validate(), Ok(()), "the page alone is valid");
+    valid.fix_checksums(&mut bytes);
     bytes
 }
 
@@ -89,7 +89,7 @@ const READS: [(&str, Read); 4] = [
 
 /// Moves a key in each leaf out of the leaf's range, one at a time.
 fn every_leaf(options: &mut dyn FnMut(&[u8]) -> Options) {
-    let (sound, leaves) = store();
+    let (valid, leaves) = store();
     for (n, leaf) in leaves.iter().enumerate() {
         let (last, middle) = (leaf.keys.len() - 1, leaf.keys[leaf.keys.len() / 2].clone());
         let mut changes = BTreeMap::new();
@@ -100,7 +100,7 @@ fn every_leaf(options: &mut dyn FnMut(&[u8]) -> Options) {
             changes.insert(last, key(u32::MAX));
         }
         for (cell, moved) in changes {
-            let options = options(&with_key(&sound, leaf, cell, &moved));
+            let options = options(&with_key(&valid, leaf, cell, &moved));
             for (name, read) in READS {
                 let mut store = Store::open(options.clone()).unwrap();
                 assert!(is_out_of_bounds(read(&mut store, &middle), leaf), "{name}, leaf {n}, cell {cell}");
@@ -121,12 +121,12 @@ fn every_leaf(options: &mut dyn FnMut(&[u8]) -> Options) {
 }
 
 #[test]
-fn a_page_with_keys_of_another_is_refused_by_its_first_reader() {
+fn the_first_read_refuses_keys_out_of_bounds() {
     every_leaf(&mut |bytes| sim_options(&on_disk(bytes)));
 }
 
 #[test]
-fn a_mapped_page_with_keys_of_another_is_refused_by_its_first_reader() {
+fn the_first_mapped_read_refuses_keys_out_of_bounds() {
     let dir = TempDir::new("bounds");
     every_leaf(&mut |bytes| {
         let options = real_options(&dir, true);
@@ -137,8 +137,8 @@ fn a_mapped_page_with_keys_of_another_is_refused_by_its_first_reader() {
 
 /// The scrub finds the page even if it has been read before, and continues.
 #[test]
-fn a_page_with_keys_of_another_is_found_by_the_scrub() {
-    let (sound, leaves) = store();
+fn the_scrub_finds_keys_out_of_bounds() {
+    let (valid, leaves) = store();
     let scrub = |bytes: &[u8]| {
         let store = Store::open(sim_options(&on_disk(bytes))).unwrap();
         let (mut scrub, root) = (Scrub::default(), store.reader().root());
@@ -146,11 +146,11 @@ fn a_page_with_keys_of_another_is_found_by_the_scrub() {
         while !scrub.run(&root, 1 << 15).ended_pass {}
         store.take_damage()
     };
-    assert_eq!(scrub(&sound.bytes), []);
+    assert_eq!(scrub(&valid.bytes), []);
     for (n, leaf) in leaves.iter().enumerate() {
         let last = n + 1 == leaves.len();
         let (cell, moved) = if last { (0, key(1)) } else { (leaf.keys.len() - 1, key(u32::MAX)) };
-        let damage = scrub(&with_key(&sound, leaf, cell, &moved));
+        let damage = scrub(&with_key(&valid, leaf, cell, &moved));
         let [found] = &damage[..] else { panic!("{damage:?}") };
         assert!(found.page == leaf.page as u64 && found.what.contains(KEY_BOUNDS), "{found:?}");
     }
@@ -158,11 +158,11 @@ fn a_page_with_keys_of_another_is_found_by_the_scrub() {
 
 /// The writer checks a page against the range given by its parent, and writes nothing if it is wrong.
 #[test]
-fn a_page_with_keys_of_another_is_refused_by_the_writer() {
-    let (sound, leaves) = store();
+fn the_writer_refuses_keys_out_of_bounds() {
+    let (valid, leaves) = store();
     let mut refused = 0;
     for (n, leaf) in leaves.iter().enumerate().take(leaves.len() - 1) {
-        let bytes = with_key(&sound, leaf, leaf.keys.len() - 1, &key(u32::MAX));
+        let bytes = with_key(&valid, leaf, leaf.keys.len() - 1, &key(u32::MAX));
         let mut store = Store::open(sim_options(&on_disk(&bytes))).unwrap();
         let mut beside = leaf.keys[0].clone();
         beside.push(0);
@@ -176,9 +176,9 @@ fn a_page_with_keys_of_another_is_refused_by_the_writer() {
 /// Reads that know the range of a page and reads that do not return the same. After a scan, every page has been
 /// checked.
 #[test]
-fn pages_that_lie_where_they_should_are_all_known_after_a_scan() {
-    let (sound, leaves) = store();
-    let disk = on_disk(&sound.bytes);
+fn a_scan_verifies_every_page() {
+    let (valid, leaves) = store();
+    let disk = on_disk(&valid.bytes);
     let options = Options { dirty_bytes_max: 64 << 20, ..sim_options(&disk) };
     let store = Store::open(options).unwrap();
     let sums = store.view().sums(TREE, Some(&key(55)), Some(&key(1555))).unwrap();

@@ -8,7 +8,7 @@ use super::durable::checkpoint;
 use super::model::*;
 use crate::page::VALUE_INLINE_MAX;
 use crate::page::order::Order;
-use crate::tree::edit::bulk::{SortedKeys, touch};
+use crate::tree::edit::bulk::{SortedKeys, preload};
 use crate::{Store, TreeId};
 
 /// Changes the first byte of a short value, as a compaction does with the oldest remaining entry of a key.
@@ -74,14 +74,14 @@ fn remove_many(rng: &mut Rng, store: &mut Store, model: &mut Model, space: usize
     chosen.iter().for_each(|(_, key)| list.push(&[&key.0[..], &key.1[..]].concat()));
     let root = store.reader().root();
     let (view, top) = root.0.tree(tree);
-    touch(&view, top, &list).unwrap();
+    preload(&view, top, &list).unwrap();
     drop(root);
     let successor = (Order::of(tree) == Order::KeyThenRevision).then_some(mark as _);
     let mut at = 0;
     while at < list.len() {
         let mut work = if rng.one_in(2) { rng.below(60) } else { 100_000 };
         let stopped = store.remove_sorted(tree, &list, successor, at, &mut work).unwrap();
-        assert!(stopped > at, "it gets on");
+        assert!(stopped > at, "each step makes progress");
         assert!(stopped == list.len() || work == 0, "it stops when the work is done");
         at = stopped;
         if rng.one_in(8) {
@@ -144,7 +144,7 @@ fn removing_many_equals_removing_one_by_one() {
 }
 
 #[test]
-fn what_is_left_of_many_leaves_fills_few() {
+fn bulk_removal_merges_sparse_leaves() {
     let disk = SimDisk::new();
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let key = |n: u64| [&n.to_be_bytes()[..], b"_\0\0\0\0\0\0\0\0"].concat();

@@ -12,7 +12,7 @@ use super::durable::{checkpoint, real_options};
 use super::model::*;
 use crate::{Options, Store, StoreError};
 
-fn names_the_place(error: &StoreError, file: &Path) {
+fn assert_names_location(error: &StoreError, file: &Path) {
     let StoreError::Corrupt { path, field, .. } = error else { panic!("another error: {error}") };
     assert_eq!(path, file);
     assert!(!field.is_empty() && error.to_string().contains("db: page "), "{error}");
@@ -53,19 +53,19 @@ fn sweep(options: &Options, usual_seed: u64, flips: usize, flip: &dyn Fn(u64, u8
     for _ in 0..flips {
         let (at, mask) = (rng.below(bytes) as u64, 1 << rng.below(8));
         flip(at, mask);
-        let store = Store::open(options.clone()).expect("the checkpoint before is whole");
+        let store = Store::open(options.clone()).expect("the previous checkpoint is intact");
         // After damage to the meta page or a root page, the previous checkpoint is opened.
         let fell_back = store.checkpoint_number() != number;
         older += usize::from(fell_back);
         if let Err(error) = read_all(&store, if fell_back { &before } else { &model }) {
-            names_the_place(&error, &options.path);
+            assert_names_location(&error, &options.path);
             noticed += 1;
             in_extents += usize::from(matches!(error, StoreError::Corrupt { field: "extent checksum", .. }));
         }
         flip(at, mask);
     }
     assert!(noticed > flips / 40 && older > flips / 400, "the sweep met pages in use: {noticed}, {older}");
-    assert!(in_extents > flips / 100, "the sweep met long keys and values: {in_extents}");
+    assert!(in_extents > flips / 100, "the sweep hit large keys and values: {in_extents}");
     read_all(&Store::open(options.clone()).unwrap(), &model).unwrap();
 }
 
@@ -116,20 +116,20 @@ fn changes_of_a_damaged_store_lose_nothing_else() {
             match store.insert(tree, &key, &value) {
                 Ok(()) => drop(model.insert(model_key(tree, &key), value)),
                 Err(StoreError::Stopped { .. }) => break,
-                Err(error) => names_the_place(&error, Path::new("d/db")),
+                Err(error) => assert_names_location(&error, Path::new("d/db")),
             }
             let key = random_key(&mut rng, tree, 800);
             match store.remove(tree, &key) {
                 Ok(there) => assert_eq!(model.remove(&model_key(tree, &key)).is_some(), there),
                 Err(StoreError::Stopped { .. }) => break,
-                Err(error) => names_the_place(&error, Path::new("d/db")),
+                Err(error) => assert_names_location(&error, Path::new("d/db")),
             }
         }
         for ((tree, key), value) in &model {
             let tree = TREES.into_iter().find(|t| *t as u8 == *tree).unwrap();
             match store.view().get(tree, &[&key.0[..], &key.1[..]].concat()) {
                 Ok(found) => assert_eq!(found.as_deref(), Some(&value[..])),
-                Err(error) => names_the_place(&error, Path::new("d/db")),
+                Err(error) => assert_names_location(&error, Path::new("d/db")),
             }
         }
     }

@@ -94,7 +94,7 @@ fn every_cut_finds_a_checkpoint() {
 
 /// The store loses most of its content, so the file is truncated.
 #[test]
-fn every_cut_around_the_cut_of_the_file_finds_a_checkpoint() {
+fn every_power_cut_during_truncation_finds_a_checkpoint() {
     let mut rng = Rng::new(seed(21));
     let disk = SimDisk::new();
     let mut store = Store::open(crate::Options { compress: false, ..sim_options(&disk) }).unwrap();
@@ -152,7 +152,7 @@ fn cuts_before_syncs_find_a_checkpoint() {
     for ops in &syncs[syncs.len() - 6..] {
         for _ in 0..model_ops(2500) / 5 {
             let (store, _) = open_cut(&disk.crash(*ops, Survivors::Random(rng.next())), &points, *ops);
-            assert!(store.took_the_newest(), "cut at {ops}: a meta page was there before its pages");
+            assert!(store.opened_newest(), "cut at {ops}: a meta page was there before its pages");
         }
     }
 }
@@ -161,7 +161,7 @@ fn cuts_before_syncs_find_a_checkpoint() {
 /// complete. This also holds if the store was opened again in between and knows only from the bitmaps which pages to
 /// hold.
 #[test]
-fn the_checkpoint_before_is_whole_while_the_next_is_written() {
+fn the_previous_checkpoint_stays_intact_while_the_next_is_written() {
     for seed in 0..30 {
         println!("seed {seed}");
         let mut rng = Rng::new(seed);
@@ -232,7 +232,7 @@ fn crashes_in_a_row_find_a_checkpoint() {
 
 /// After damage to the newest checkpoint, the previous one is opened, and can be written to.
 #[test]
-fn a_damaged_checkpoint_leaves_the_one_before() {
+fn a_damaged_checkpoint_falls_back_to_the_previous_one() {
     let path = std::path::Path::new("d/db");
     for seed in 0..20 {
         println!("seed {seed}");
@@ -259,11 +259,11 @@ fn a_damaged_checkpoint_leaves_the_one_before() {
 #[test]
 fn a_lost_bitmap_is_rebuilt() {
     let path = std::path::Path::new("d/db");
-    for place in [2, 4] {
+    for location in [2, 4] {
         let disk = SimDisk::new();
         let points = record(&disk, &mut Rng::new(9), 5);
         let cut = disk.fork();
-        cut.corrupt(path, place * 4096 + 100, 4).unwrap();
+        cut.corrupt(path, location * 4096 + 100, 4).unwrap();
         verify(&cut, &points, disk.op_count(), 9);
     }
 }

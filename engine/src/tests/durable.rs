@@ -231,7 +231,7 @@ fn a_reader_that_stalls_keeps_what_it_reads_and_no_more() {
 }
 
 #[test]
-fn the_file_is_cut_and_grows_again_but_never_under_a_reader() {
+fn the_file_is_truncated_only_after_its_readers_finish() {
     let dir = TempDir::new("cut");
     let mut store = Store::open(Options { compress: false, ..real_options(&dir, true) }).unwrap();
     let fill = |store: &mut Store, byte: u8| {
@@ -369,12 +369,12 @@ fn a_meta_page_whose_sync_had_failed_is_written_again() {
         let store = Store::open(sim_options(disk)).unwrap();
         store.view().get(TreeId::Meta, b"a").unwrap().unwrap().to_vec()
     };
-    assert_eq!(found(&disk), b"3", "the system still shows it");
-    assert_eq!(found(&disk.crash(disk.op_count(), Survivors::None)), b"3", "and somebody has seen it");
+    assert_eq!(found(&disk), b"3", "the page cache still has it");
+    assert_eq!(found(&disk.crash(disk.op_count(), Survivors::None)), b"3", "opening made it durable");
 }
 
 #[test]
-fn checkpoint_info_tells_both_checkpoints() {
+fn checkpoint_info_describes_both_checkpoints() {
     let disk = SimDisk::new();
     let mut store = Store::open(sim_options(&disk)).unwrap();
     assert_eq!(store.checkpoint_info(), CheckpointInfo::default());

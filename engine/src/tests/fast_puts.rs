@@ -13,8 +13,8 @@ use crate::page::*;
 use crate::{Root, Store, StoreError, TreeId};
 
 /// How many entries were appended, and how many inserted after another one, by the fast path.
-fn taken(store: &Store) -> [u64; 2] {
-    [0, 1].map(|way: usize| store.state().source.short_puts[way].load(Relaxed))
+fn fast_counts(store: &Store) -> [u64; 2] {
+    [0, 1].map(|path: usize| store.state().source.fast_puts[path].load(Relaxed))
 }
 
 /// Sometimes publishes, writes a checkpoint or opens the store again.
@@ -56,18 +56,18 @@ fn appended_entries_equal_an_ordered_map() {
     let (mut rng, disk) = (Rng::new(seed(41)), SimDisk::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let (mut model, mut old) = (Model::new(), Vec::new());
-    let (mut next, mut count, mut short) = (0, 0, 0);
+    let (mut next, mut count, mut fast) = (0, 0, 0);
     for _ in 0..model_ops(12_000) {
         let is_last = !rng.one_in(12);
         let n = if is_last { next + 1 + rng.next() % 3 } else { rng.next() % (next + 1) };
         let (key, value) = (ascending(n, &mut rng), random_value(&mut rng));
-        let before = taken(&store)[0];
+        let before = fast_counts(&store)[0];
         let greatest = model.last_key_value().is_none_or(|(last, _)| *last < model_key(TreeId::Meta, &key));
         store.append(TreeId::Meta, &key, &value).unwrap();
         model.insert(model_key(TreeId::Meta, &key), value);
-        let appended = taken(&store)[0] - before;
+        let appended = fast_counts(&store)[0] - before;
         assert!(appended == 0 || greatest && appended == 1, "only what is greatest is appended");
-        (next, count, short) = (next.max(n), count + u64::from(greatest), short + appended);
+        (next, count, fast) = (next.max(n), count + u64::from(greatest), fast + appended);
         assert_near(store.view(), &model, TreeId::Meta, &key);
         store = between(&mut rng, &disk, store, &model, &mut old);
     }
@@ -75,7 +75,7 @@ fn appended_entries_equal_an_ordered_map() {
     assert_equal(store.view(), &model);
     old.into_iter().for_each(|(root, model)| assert_equal(root.view(), &model));
     // The others began a new leaf, or the last leaf was not in memory.
-    assert!(short * 10 > count * 7, "{short} of {count} were appended");
+    assert!(fast * 10 > count * 7, "{fast} of {count} were appended");
 }
 
 /// A value that depends on the entry before it.
@@ -86,38 +86,38 @@ fn following(key: &[u8], value: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn entries_inserted_behind_others_equal_an_ordered_map() {
+fn entries_inserted_after_others_equal_an_ordered_map() {
     let (mut rng, disk) = (Rng::new(seed(42)), SimDisk::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
-    let (mut model, mut old, mut room) = (Model::new(), Vec::new(), Vec::new());
-    let (mut short, mut refused) = (0, 0);
+    let (mut model, mut old, mut buffer) = (Model::new(), Vec::new(), Vec::new());
+    let (mut fast, mut refused) = (0, 0);
     for op in 0..model_ops(12_000) {
         let key = random_key(&mut rng, TreeId::Index, 4000);
         let at = model_key(TreeId::Index, &key);
         let before = model.range(..at.clone()).next_back();
         let before = before.map(|((_, key), value)| ([&key.0[..], &key.1[..]].concat(), value.clone()));
-        let (count, fails) = (taken(&store)[1], rng.one_in(30));
-        let mut asked = false;
-        let done = store.insert_behind(TreeId::Index, &key, &mut room, |of, value, room| {
-            asked = true;
+        let (count, fails) = (fast_counts(&store)[1], rng.one_in(30));
+        let mut called = false;
+        let done = store.insert_after(TreeId::Index, &key, &mut buffer, |of, value, buffer| {
+            called = true;
             let (key, expected) = before.as_ref().expect("there is an entry before it");
             assert_eq!((of, value), (&key[..], &expected[..]), "the entry before it, operation {op}");
             if fails {
                 return Err(StoreError::Inconsistent("refused".into()));
             }
-            *room = following(of, value);
+            *buffer = following(of, value);
             Ok(op)
         });
-        let was_short = taken(&store)[1] - count;
+        let was_fast = fast_counts(&store)[1] - count;
         match done {
-            Ok(Some(told)) => {
-                assert!(told == op && was_short == 1 && !model.contains_key(&at));
+            Ok(Some(returned)) => {
+                assert!(returned == op && was_fast == 1 && !model.contains_key(&at));
                 let (of, value) = before.unwrap();
                 model.insert(at, following(&of, &value));
-                short += 1;
+                fast += 1;
             }
             Ok(None) => {
-                assert_eq!(was_short, 0);
+                assert_eq!(was_fast, 0);
                 let is_there = store.view().get(TreeId::Index, &key).unwrap().map(|value| value.to_vec());
                 assert_eq!(is_there.as_ref(), model.get(&at), "nothing has changed");
                 let value = random_value(&mut rng);
@@ -125,7 +125,7 @@ fn entries_inserted_behind_others_equal_an_ordered_map() {
                 model.insert(at, value);
             }
             Err(error) => {
-                assert!(fails && asked && was_short == 0, "{error}");
+                assert!(fails && called && was_fast == 0, "{error}");
                 refused += 1;
             }
         }
@@ -140,13 +140,13 @@ fn entries_inserted_behind_others_equal_an_ordered_map() {
     store.check().unwrap();
     assert_equal(store.view(), &model);
     old.into_iter().for_each(|(root, model)| assert_equal(root.view(), &model));
-    assert!(short > model_ops(12_000) / 4 && refused > 20, "{short} were short, {refused} refused");
+    assert!(fast > model_ops(12_000) / 4 && refused > 20, "{fast} took the fast path, {refused} refused");
 }
 
 /// The puts of a transaction use both fast paths: they insert after another entry in the index, and append to the
 /// history.
 #[test]
-fn puts_of_transactions_take_the_short_ways() {
+fn puts_of_transactions_take_the_fast_paths() {
     let mut rng = Rng::new(seed(43));
     let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
     let put = |store: &mut Store, n: usize| {
@@ -155,17 +155,17 @@ fn puts_of_transactions_take_the_short_ways() {
         txn.end();
     };
     (0..3000).for_each(|n| put(&mut store, n));
-    let before = taken(&store);
+    let before = fast_counts(&store);
     for _ in 0..5000 {
         put(&mut store, rng.below(3000));
         if rng.one_in(50) {
             store.publish();
         }
     }
-    let now = taken(&store);
-    for way in [0, 1] {
-        let short = now[way] - before[way];
-        assert!((4500..=5000).contains(&short), "way {way}: {short} of 5000");
+    let now = fast_counts(&store);
+    for path in [0, 1] {
+        let fast = now[path] - before[path];
+        assert!((4500..=5000).contains(&fast), "fast path {path}: {fast} of 5000");
     }
     store.check().unwrap();
 }
@@ -194,12 +194,12 @@ fn heads_narrow_to_what_comparing_every_key_finds() {
             page.init(0, level, order);
             for (i, key) in keys.iter().enumerate() {
                 match level {
-                    0 => page.insert_short(i, key, b""),
+                    0 => page.insert_inline(i, key, b""),
                     _ => page.insert_child(
                         i,
                         if i == 0 { b"" } else { key },
                         None,
-                        Place::Disk(Link::default()),
+                        Location::Disk(Link::default()),
                     ),
                 }
             }

@@ -142,7 +142,7 @@ fn every_cut_of_a_run_with_a_full_disk_finds_a_checkpoint() {
 }
 
 #[test]
-fn a_store_that_found_no_room_works_again_when_there_is_some() {
+fn checkpoints_resume_when_the_disk_has_space() {
     let mut rng = Rng::new(seed(22));
     let disk = SimDisk::new();
     let mut store = Store::open(plain(&disk)).unwrap();
@@ -245,7 +245,7 @@ fn fill(store: &mut Store, value: &[u8]) {
 }
 
 #[test]
-fn a_sync_that_finds_no_room_on_the_way_stops_the_store() {
+fn a_sync_that_fails_on_a_full_disk_stops_the_store() {
     let disk = SimDisk::new();
     let mut store = Store::open(plain(&disk)).unwrap();
     fill(&mut store, &[1; 400]);
@@ -255,11 +255,11 @@ fn a_sync_that_finds_no_room_on_the_way_stops_the_store() {
     let before = disk.op_count();
     disk.fail_syncs(std::io::ErrorKind::StorageFull);
     let error = job.run().unwrap_err();
-    assert!(error.is_no_space(), "it is the sync's: {error}");
+    assert!(error.is_no_space(), "the error comes from the sync: {error}");
     let written = |op| !disk.is_sync(op);
     assert!((before..disk.op_count()).all(written), "nothing follows on the sync that failed");
     disk.heal();
-    assert!(store.begin_checkpoint().is_none(), "what the sync was for may be lost");
+    assert!(store.begin_checkpoint().is_none(), "the unsynced pages may be lost");
     let error = store.insert(TreeId::Key, b"k", b"v").unwrap_err();
     assert!(matches!(error, StoreError::Stopped { .. }), "{error}");
     drop(store);

@@ -19,8 +19,8 @@ use super::index_delta::light_checkpoint;
 use super::model::{Model, change, sim_options};
 use crate::bolt::{BoltError, Export};
 use crate::file::meta::Meta;
-use crate::page::extent::LONG_BYTES;
-use crate::page::{Link, PAGE, PageView, Place};
+use crate::page::extent::LARGE_REF_BYTES;
+use crate::page::{Link, Location, PAGE, PageView};
 use crate::{KeyRange, Scrub, Store, StoreError, TreeId};
 
 pub(super) const MEMORY_BYTES: u64 = 1 << 30;
@@ -50,26 +50,26 @@ struct TreePage {
 }
 
 /// A large key or value, and the location of the reference to it.
-struct LongPart {
+struct LargePart {
     at: usize,
     bytes: usize,
     reference_at: usize,
 }
 
 /// A valid store file, and the locations of its pages and large values.
-pub(super) struct Sound {
+pub(super) struct ValidFile {
     pub(super) bytes: Vec<u8>,
     meta_slot: usize,
     pages: Vec<TreePage>,
-    longs: Vec<LongPart>,
+    large_refs: Vec<LargePart>,
 }
 
 fn put(bytes: &mut [u8], at: usize, number: &[u8]) {
     bytes.iter_mut().skip(at).zip(number).for_each(|(b, n)| *b = *n);
 }
 
-impl Sound {
-    pub(super) fn new(seed: u64) -> Sound {
+impl ValidFile {
+    pub(super) fn new(seed: u64) -> ValidFile {
         let disk = SimDisk::new();
         let mut store = Store::open(sim_options(&disk)).unwrap();
         let mut rng = Rng::new(seed);
@@ -85,31 +85,33 @@ impl Sound {
             (0..10).for_each(|_| change(&mut rng, &mut store, &mut model, 200, true));
             light_checkpoint(&mut store);
         }
-        let sound = Sound::of(&disk, store);
-        assert!(sound.pages.len() > 8 && sound.pages.last().unwrap().level > 0 && !sound.longs.is_empty());
-        sound
+        let valid = ValidFile::of(&disk, store);
+        assert!(
+            valid.pages.len() > 8 && valid.pages.last().unwrap().level > 0 && !valid.large_refs.is_empty()
+        );
+        valid
     }
 
     /// Reads the file of a store whose last checkpoint has everything.
-    pub(super) fn of(disk: &SimDisk, store: Store) -> Sound {
+    pub(super) fn of(disk: &SimDisk, store: Store) -> ValidFile {
         let meta_slot = store.meta_slot() as usize;
         drop(store);
         let file = disk.open(Path::new("d/db"), Open::Existing).unwrap();
         let mut bytes = vec![0; file.len().unwrap() as usize];
         file.read_exact_at(&mut bytes, 0).unwrap();
         let meta = Meta::decode(bytes[meta_slot * PAGE..][..PAGE].try_into().unwrap()).unwrap();
-        let mut sound = Sound { bytes, meta_slot, pages: Vec::new(), longs: Vec::new() };
-        for (tree, root) in meta.roots.iter().chain([&meta.changes]).enumerate() {
+        let mut valid = ValidFile { bytes, meta_slot, pages: Vec::new(), large_refs: Vec::new() };
+        for (tree, root) in meta.roots.iter().chain([&meta.delta]).enumerate() {
             if let Some(link) = root {
-                sound.visit(*link, meta_slot * PAGE + META_ROOTS + META_ROOT_BYTES * tree + 8);
+                valid.visit(*link, meta_slot * PAGE + META_ROOTS + META_ROOT_BYTES * tree + 8);
             }
         }
-        sound.pages.sort_by_key(|page| page.level);
+        valid.pages.sort_by_key(|page| page.level);
         // Correcting a valid file changes nothing.
-        let mut again = sound.bytes.clone();
-        sound.put_right(&mut again);
-        assert!(again == sound.bytes);
-        sound
+        let mut again = valid.bytes.clone();
+        valid.fix_checksums(&mut again);
+        assert!(again == valid.bytes);
+        valid
     }
 
     fn visit(&mut self, link: Link, check_at: usize) {
@@ -119,36 +121,36 @@ impl Sound {
         self.pages.push(TreePage { page: link.page as usize, level: page.level(), check_at });
         let cell =
             |i: usize| usize::from(u16::from_le_bytes(bytes[SLOTS + 6 * i..][..2].try_into().unwrap()));
-        for (i, part, long) in page.longs() {
+        for (i, part, large) in page.large_refs() {
             let key_end = page.key_range(i).0.end;
-            let behind_key = part == crate::page::extent::Part::Value && page.key_range(i).1;
-            self.longs.push(LongPart {
-                at: long.extent.page as usize * PAGE + long.at as usize,
-                bytes: long.stored as usize,
-                reference_at: start + key_end + if behind_key { LONG_BYTES } else { 0 },
+            let after_key = part == crate::page::extent::CellPart::Value && page.key_range(i).1;
+            self.large_refs.push(LargePart {
+                at: large.extent.page as usize * PAGE + large.at as usize,
+                bytes: large.stored as usize,
+                reference_at: start + key_end + if after_key { LARGE_REF_BYTES } else { 0 },
             });
         }
         for i in 0..if page.is_leaf() { 0 } else { page.count() } {
-            let Place::Disk(child) = page.child(i) else { panic!("a page on disk") };
+            let Location::Disk(child) = page.child(i) else { panic!("a page on disk") };
             self.visit(child, start + cell(i) + LINK_CHECK_AT);
         }
     }
 
     /// Recomputes every checksum from the leaves up to the meta page, and those of the bitmaps.
-    pub(super) fn put_right(&self, bytes: &mut [u8]) {
-        for long in &self.longs {
-            let check = crc32c::crc32c(&bytes[long.at..][..long.bytes]).to_le_bytes();
-            put(bytes, long.reference_at + STORED_CRC_AT, &check);
+    pub(super) fn fix_checksums(&self, bytes: &mut [u8]) {
+        for large in &self.large_refs {
+            let check = crc32c::crc32c(&bytes[large.at..][..large.bytes]).to_le_bytes();
+            put(bytes, large.reference_at + STORED_CRC_AT, &check);
         }
         for page in &self.pages {
             let check = crc32c::crc32c(&bytes[page.page * PAGE..][..PAGE]).to_le_bytes();
             put(bytes, page.check_at, &check);
         }
-        for place in BITMAP_PAGES {
-            let bitmap = &bytes[place * PAGE..][..2 * PAGE];
+        for location in BITMAP_PAGES {
+            let bitmap = &bytes[location * PAGE..][..2 * PAGE];
             let before = crc32c::crc32c(&bitmap[..BITMAP_CHECK]);
             let check = crc32c::crc32c_append(before, &bitmap[BITMAP_CHECK + 4..]).to_le_bytes();
-            put(bytes, place * PAGE + BITMAP_CHECK, &check);
+            put(bytes, location * PAGE + BITMAP_CHECK, &check);
         }
         for slot in [0, 1] {
             let check = crc32c::crc32c(&bytes[slot * PAGE..][..META_CHECK]).to_le_bytes();
@@ -165,15 +167,15 @@ impl Sound {
                 put(bytes, at, &rng.number().to_le_bytes());
             }
             2 => {
-                let long = &self.longs[rng.below(self.longs.len())];
-                let within = rng.below(long.bytes);
-                let len = 1 + rng.below(8.min(long.bytes - within));
-                put(bytes, long.at + within, &rng.number().to_le_bytes()[..len]);
+                let large = &self.large_refs[rng.below(self.large_refs.len())];
+                let within = rng.below(large.bytes);
+                let len = 1 + rng.below(8.min(large.bytes - within));
+                put(bytes, large.at + within, &rng.number().to_le_bytes()[..len]);
             }
             3 => {
-                let long = &self.longs[rng.below(self.longs.len())];
+                let large = &self.large_refs[rng.below(self.large_refs.len())];
                 let (at, width) = rng.pick(&[(0, 6), (6, 2), (8, 4), (12, 4), (16, 4), (20, 4), (24, 4)]);
-                put(bytes, long.reference_at + at, &rng.number().to_le_bytes()[..width]);
+                put(bytes, large.reference_at + at, &rng.number().to_le_bytes()[..width]);
             }
             4 => {
                 // Copies one page over another, with the number of the latter.
@@ -249,7 +251,7 @@ fn history(rng: &mut Rng, store: &mut Store, round: usize) {
 }
 
 /// Asserts that damaged bytes on disk can cause this error.
-pub(super) fn may_be(error: &StoreError) {
+pub(super) fn assert_caused_by_damage(error: &StoreError) {
     assert!(
         matches!(
             error,
@@ -264,7 +266,7 @@ pub(super) fn may_be(error: &StoreError) {
 }
 
 pub(super) fn allow<T>(result: Result<T, StoreError>) -> Option<T> {
-    result.map_err(|error| may_be(&error)).ok()
+    result.map_err(|error| assert_caused_by_damage(&error)).ok()
 }
 
 /// Reads all keys of a tree, up to the end or the first error.
@@ -292,16 +294,16 @@ fn scan_back(store: &Store, tree: TreeId) -> Result<Vec<Vec<u8>>, StoreError> {
 
 /// Calls all read functions. A store that passes the check must read the same forwards and backwards.
 fn read(store: &Store, rng: &mut Rng) {
-    let is_sound = allow(store.check()).is_some();
+    let is_valid = allow(store.check()).is_some();
     for tree in TreeId::ALL {
-        let (there, back) = (scan(store, tree), scan_back(store, tree));
-        if is_sound {
+        let (forward, back) = (scan(store, tree), scan_back(store, tree));
+        if is_valid {
             let mut back = back.as_ref().unwrap().clone();
             back.reverse();
-            assert!(*there.as_ref().unwrap() == back, "a sound tree reads alike both ways");
+            assert!(*forward.as_ref().unwrap() == back, "a valid tree reads the same in both directions");
         }
         allow(back);
-        let keys = allow(there).unwrap_or_default();
+        let keys = allow(forward).unwrap_or_default();
         for _ in 0..4 {
             let len = rng.below(40);
             let mut key = keys.get(rng.below(keys.len())).cloned().unwrap_or_else(|| rng.bytes(len));
@@ -364,25 +366,25 @@ pub(super) fn on_disk(bytes: &[u8]) -> SimDisk {
 }
 
 #[test]
-fn whatever_stands_in_a_store_nothing_panics() {
-    let stores: Vec<Sound> = (0..4).map(Sound::new).collect();
-    let (mut opened, mut sound) = (0, 0);
+fn reading_a_damaged_store_never_panics() {
+    let stores: Vec<ValidFile> = (0..4).map(ValidFile::new).collect();
+    let (mut opened, mut valid) = (0, 0);
     let rounds = trilith_testkit::run("store", SECONDS, MEMORY_BYTES, |rng| {
-        let whole = &stores[rng.below(stores.len())];
-        let mut bytes = whole.bytes.clone();
+        let original = &stores[rng.below(stores.len())];
+        let mut bytes = original.bytes.clone();
         for _ in 0..1 + rng.below(3) {
-            whole.change(&mut bytes, rng);
+            original.change(&mut bytes, rng);
         }
-        whole.put_right(&mut bytes);
+        original.fix_checksums(&mut bytes);
         let disk = on_disk(&bytes);
         let Some(store) = allow(Store::open(sim_options(&disk))) else { return };
         opened += 1;
-        sound += u64::from(store.check().is_ok());
+        valid += u64::from(store.check().is_ok());
         read(&store, rng);
         if let Err(BoltError::Store(error)) = export(&store) {
-            may_be(&error);
+            assert_caused_by_damage(&error);
         }
     });
-    println!("{opened} of {rounds} opened, {sound} were sound");
-    assert!(rounds < 20 || opened * 2 > rounds && sound < opened, "{opened} of {rounds}, {sound} sound");
+    println!("{opened} of {rounds} opened, {valid} were valid");
+    assert!(rounds < 20 || opened * 2 > rounds && valid < opened, "{opened} of {rounds}, {valid} valid");
 }

@@ -6,7 +6,7 @@
 
 use trilith_testkit::Rng;
 
-use super::fuzz::{MEMORY_BYTES, SECONDS, Sound, allow, may_be, on_disk};
+use super::fuzz::{MEMORY_BYTES, SECONDS, ValidFile, allow, assert_caused_by_damage, on_disk};
 use super::model::sim_options;
 use super::model::{TREES, random_key, random_value};
 use crate::{KeyRange, Revision, Store, StoreError, TreeId, View};
@@ -14,7 +14,7 @@ use crate::{KeyRange, Revision, Store, StoreError, TreeId, View};
 /// The most steps in a round.
 const STEPS: usize = 120;
 /// The most steps of a compaction or shrinking: more than any of the stores needs.
-const WALK: usize = 2000;
+const JOB_STEPS_MAX: usize = 2000;
 
 /// A key of the original stores, or one near them.
 fn user_key(rng: &mut Rng) -> Vec<u8> {
@@ -28,18 +28,18 @@ fn user_key(rng: &mut Rng) -> Vec<u8> {
     key
 }
 
-fn insert(store: &mut Store, old: &mut Rng) -> Result<(), StoreError> {
-    let tree = TREES[old.below(TREES.len())];
-    let (key, value) = (random_key(old, tree, 260), random_value(old));
+fn insert(store: &mut Store, model_rng: &mut Rng) -> Result<(), StoreError> {
+    let tree = TREES[model_rng.below(TREES.len())];
+    let (key, value) = (random_key(model_rng, tree, 260), random_value(model_rng));
     store.insert(tree, &key, &value)?;
     let found = store.view().get(tree, &key)?;
     assert_eq!(found.as_deref(), Some(&value[..]), "what was written is there");
     Ok(())
 }
 
-fn remove(store: &mut Store, old: &mut Rng) -> Result<(), StoreError> {
-    let tree = TREES[old.below(TREES.len())];
-    let key = random_key(old, tree, 260);
+fn remove(store: &mut Store, model_rng: &mut Rng) -> Result<(), StoreError> {
+    let tree = TREES[model_rng.below(TREES.len())];
+    let key = random_key(model_rng, tree, 260);
     store.remove(tree, &key)?;
     assert!(store.view().get(tree, &key)?.is_none(), "what was removed is gone");
     Ok(())
@@ -48,11 +48,11 @@ fn remove(store: &mut Store, old: &mut Rng) -> Result<(), StoreError> {
 /// Whether the index has an entry of the same key after a put.
 fn is_hidden(view: View<'_>, key: &[u8], put: Revision) -> Result<bool, StoreError> {
     let (main, sub) = (put.main.to_be_bytes(), (put.sub as u32 + 1).to_be_bytes());
-    let behind = view.seek(TreeId::Index, &[key, &main, &sub].concat())?;
-    Ok(behind.key().is_some_and(|entry| entry.len() == key.len() + 12 && entry.starts_with(key)))
+    let after = view.seek(TreeId::Index, &[key, &main, &sub].concat())?;
+    Ok(after.key().is_some_and(|entry| entry.len() == key.len() + 12 && entry.starts_with(key)))
 }
 
-fn transaction(store: &mut Store, rng: &mut Rng, old: &mut Rng) -> Result<(), StoreError> {
+fn transaction(store: &mut Store, rng: &mut Rng, model_rng: &mut Rng) -> Result<(), StoreError> {
     let mut txn = store.txn();
     let mut made = 0;
     for _ in 0..=rng.below(3) {
@@ -62,7 +62,7 @@ fn transaction(store: &mut Store, rng: &mut Rng, old: &mut Rng) -> Result<(), St
             1 if from < to => made += txn.delete_range(KeyRange { start: &from, end: Some(&to) })?,
             _ => {
                 let lease = rng.below(4) as i64;
-                txn.put(&from, &random_value(old), lease)?;
+                txn.put(&from, &random_value(model_rng), lease)?;
                 let put = Revision { main: txn.revision(), sub: made };
                 made += 1;
                 let found = txn.view().keys(KeyRange { start: &from, end: None }, 0)?.next().transpose()?;
@@ -88,20 +88,20 @@ fn compact(store: &mut Store, rng: &mut Rng) -> Result<(), StoreError> {
         store.publish();
         let Some(job) = store.begin_compaction()? else { return Ok(()) };
         let mut obsolete = job.run()?;
-        for _ in 0..WALK {
+        for _ in 0..JOB_STEPS_MAX {
             store.remove_obsolete(&mut obsolete, 1 + rng.below(200))?;
             if obsolete.is_done() {
                 return Ok(());
             }
         }
-        panic!("the removal of a piece has an end");
+        panic!("the removal of a piece does not terminate");
     }
-    for _ in 0..WALK {
+    for _ in 0..JOB_STEPS_MAX {
         if store.compact_step(1 + rng.below(300))? {
             return Ok(());
         }
     }
-    panic!("a compaction has an end");
+    panic!("a compaction does not terminate");
 }
 
 fn checkpoint(store: &mut Store) -> Result<(), StoreError> {
@@ -115,7 +115,7 @@ fn checkpoint(store: &mut Store) -> Result<(), StoreError> {
 /// Shrinks the file as far as possible, or stops part way.
 fn shrink(store: &mut Store, rng: &mut Rng) -> Result<(), StoreError> {
     store.shrink_now();
-    for _ in 0..WALK {
+    for _ in 0..JOB_STEPS_MAX {
         if store.shrink_rests() || rng.one_in(100) {
             return Ok(());
         }
@@ -127,68 +127,68 @@ fn shrink(store: &mut Store, rng: &mut Rng) -> Result<(), StoreError> {
             checkpoint(store)?;
         }
     }
-    panic!("shrinking has an end");
+    panic!("shrinking does not terminate");
 }
 
-fn step(store: &mut Store, rng: &mut Rng, old: &mut Rng) -> Result<(), StoreError> {
+fn step(store: &mut Store, rng: &mut Rng, model_rng: &mut Rng) -> Result<(), StoreError> {
     match rng.below(30) {
         0 => checkpoint(store),
         1 => shrink(store, rng),
         2 | 3 => compact(store, rng),
-        4..=9 => insert(store, old),
-        10..=15 => remove(store, old),
+        4..=9 => insert(store, model_rng),
+        10..=15 => remove(store, model_rng),
         16 => {
             store.publish();
             Ok(())
         }
-        _ => transaction(store, rng, old),
+        _ => transaction(store, rng, model_rng),
     }
 }
 
 /// Asserts that damaged bytes on disk can cause this error, or that it follows from an earlier one.
-fn follows(error: &StoreError) {
+fn assert_damage_or_stopped(error: &StoreError) {
     if !matches!(error, StoreError::Stopped { .. }) {
-        may_be(error);
+        assert_caused_by_damage(error);
     }
 }
 
 #[test]
-fn whatever_stands_in_a_store_writing_to_it_ends() {
-    let stores: Vec<Sound> = (0..4).map(Sound::new).collect();
+fn writing_to_a_damaged_store_terminates() {
+    let stores: Vec<ValidFile> = (0..4).map(ValidFile::new).collect();
     let (mut opened, mut stopped) = (0, 0);
     let rounds = trilith_testkit::run("writes to a store", SECONDS, MEMORY_BYTES, |rng| {
-        let whole = &stores[rng.below(stores.len())];
-        let mut bytes = whole.bytes.clone();
+        let original = &stores[rng.below(stores.len())];
+        let mut bytes = original.bytes.clone();
         for _ in 0..rng.below(4) {
-            whole.change(&mut bytes, rng);
+            original.change(&mut bytes, rng);
         }
-        whole.put_right(&mut bytes);
+        original.fix_checksums(&mut bytes);
         let disk = on_disk(&bytes);
         let Some(mut store) = allow(Store::open(sim_options(&disk))) else { return };
-        let mut old = Rng::new(rng.next());
+        let mut model_rng = Rng::new(rng.next());
         opened += 1;
         // In half of the rounds no read has checked the pages before they are written to.
-        let is_sound = rng.one_in(2) && store.check().is_ok();
+        let is_valid = rng.one_in(2) && store.check().is_ok();
         for _ in 0..STEPS {
-            if let Err(error) = step(&mut store, rng, &mut old) {
-                follows(&error);
+            if let Err(error) = step(&mut store, rng, &mut model_rng) {
+                assert_damage_or_stopped(&error);
                 if matches!(error, StoreError::Stopped { .. }) {
                     stopped += 1;
                     break;
                 }
             }
-            if is_sound && rng.one_in(10) {
+            if is_valid && rng.one_in(10) {
                 // Inconsistent trees can have stopped the store in the middle of a transaction.
                 let runs = store.insert(TreeId::Auth, b"probe", b"").is_ok();
-                assert!(!runs || store.check().is_ok(), "a sound store stays sound: {:?}", store.check());
+                assert!(!runs || store.check().is_ok(), "a valid store stays valid: {:?}", store.check());
             }
         }
-        let _ = store.check().inspect_err(may_be);
+        let _ = store.check().inspect_err(assert_caused_by_damage);
         drop(store);
         if let Some(store) = allow(Store::open(sim_options(&disk))) {
             let checked = store.check();
-            assert!(!is_sound || checked.is_ok(), "its checkpoints are sound: {checked:?}");
-            let _ = checked.inspect_err(may_be);
+            assert!(!is_valid || checked.is_ok(), "its checkpoints are valid: {checked:?}");
+            let _ = checked.inspect_err(assert_caused_by_damage);
         }
     });
     println!("{opened} of {rounds} opened, {stopped} stopped");

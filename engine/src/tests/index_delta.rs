@@ -17,12 +17,12 @@ pub(super) fn light_checkpoint(store: &mut Store) -> Vec<Extent> {
 fn may_be_light(store: &mut Store) -> Option<Vec<Extent>> {
     store.publish();
     let done = store.begin_light_checkpoint().unwrap().run().unwrap();
-    let changes = done.durable.as_ref().unwrap().changes.as_ref();
-    let places = changes.map(|changes| changes.places.clone()).unwrap_or_default();
+    let delta = done.durable.as_ref().unwrap().delta.as_ref();
+    let extents = delta.map(|delta| delta.extents.clone()).unwrap_or_default();
     let light = done.light;
     store.finish_checkpoint(done).unwrap();
     store.check().unwrap();
-    light.then_some(places)
+    light.then_some(extents)
 }
 
 fn key(n: u64, revision: u64) -> Vec<u8> {
@@ -64,10 +64,10 @@ fn puts_all_over_the_index_take_few_pages() {
     let (mut pages, mut before) = (Vec::new(), Vec::new());
     for round in 2..8 {
         (0..500).for_each(|n| put(&mut store, &mut model, &key(n * 37 + round, round), b"1234"));
-        let places = light_checkpoint(&mut store);
-        let new = places.iter().filter(|place| !before.contains(*place)).count();
-        pages.push((places.len(), new));
-        before = places;
+        let extents = light_checkpoint(&mut store);
+        let new = extents.iter().filter(|extent| !before.contains(*extent)).count();
+        pages.push((extents.len(), new));
+        before = extents;
         reopened(&disk.fork(), &model);
     }
     // About 110 entries fit on a page. New are a branch, and the last page of the previous delta, which is written
@@ -82,7 +82,7 @@ fn puts_all_over_the_index_take_few_pages() {
 }
 
 #[test]
-fn an_entry_has_the_value_that_it_got_last() {
+fn the_last_value_of_an_entry_wins() {
     let disk = SimDisk::new();
     let (mut store, mut model) = filled(&disk);
     for value in [&b"a"[..], b"bb", b"ccc"] {
@@ -129,7 +129,7 @@ fn an_index_that_changes_as_a_whole_is_written() {
 }
 
 #[test]
-fn what_an_abandoned_checkpoint_was_to_add_is_added_by_the_next() {
+fn the_next_checkpoint_writes_an_abandoned_delta() {
     let disk = SimDisk::new();
     let (mut store, mut model) = filled(&disk);
     (0..500).for_each(|n| put(&mut store, &mut model, &key(n * 37, 2), b"1234"));
@@ -151,7 +151,7 @@ fn what_an_abandoned_checkpoint_was_to_add_is_added_by_the_next() {
 
 /// Mixes both kinds of checkpoints, removals, large keys, and restarts.
 #[test]
-fn runs_of_changes_equal_the_model() {
+fn delta_segments_equal_the_model() {
     let seed = seed(31);
     let mut rng = Rng::new(seed);
     let mut disk = SimDisk::new();
@@ -189,25 +189,25 @@ fn runs_of_changes_equal_the_model() {
 /// If pages are damaged that only the newest checkpoint has, the previous one is opened, with its delta. Pages that
 /// both checkpoints use are lost to both.
 #[test]
-fn damaged_changes_leave_the_checkpoint_before() {
+fn a_damaged_delta_falls_back_to_the_previous_checkpoint() {
     let disk = SimDisk::new();
     let (mut store, mut model) = filled(&disk);
     let mut rng = Rng::new(7);
-    let mut places = Vec::new();
+    let mut extents = Vec::new();
     let mut counts = Vec::new();
     for applied in 1..=2 {
         (0..400).for_each(|n| put(&mut store, &mut model, &key(n * 47 + applied, applied + 1), b"1234"));
         store.set_applied(applied, 1);
-        places.push(light_checkpoint(&mut store));
+        extents.push(light_checkpoint(&mut store));
         counts.push(model.len());
     }
     assert_eq!(reopened(&disk.fork(), &model).applied().0, 2);
     let mut shared = 0;
-    for place in &places[1] {
+    for extent in &extents[1] {
         let cut = disk.fork();
-        let at = place.page * PAGE as u64 + rng.below(PAGE) as u64;
+        let at = extent.page * PAGE as u64 + rng.below(PAGE) as u64;
         cut.corrupt(std::path::Path::new("d/db"), at, 1 << rng.below(8)).unwrap();
-        if places[0].contains(place) {
+        if extents[0].contains(extent) {
             shared += 1;
             assert!(matches!(Store::open(sim_options(&cut)), Err(StoreError::Corrupt { .. })));
             continue;
@@ -218,5 +218,5 @@ fn damaged_changes_leave_the_checkpoint_before() {
         let sums = store.view().sums(TreeId::Index, None, None).unwrap();
         assert_eq!(sums.count as usize, counts[0]);
     }
-    assert!(shared > 0 && shared < places[1].len());
+    assert!(shared > 0 && shared < extents[1].len());
 }

@@ -49,7 +49,7 @@ fn values_of_a_kilobyte_share_pages() {
 }
 
 #[test]
-fn slow_appends_leave_no_extent_each() {
+fn values_appended_across_checkpoints_share_extents() {
     let (disk, mut rng, mut model) = (SimDisk::new(), Rng::new(2), Model::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
     for key in 0..300 {
@@ -122,7 +122,7 @@ fn a_leaf_changed_under_a_checkpoint_shares_no_extent() {
 
 /// Separators in branches may be large keys, too.
 #[test]
-fn long_separators_are_packed_with_their_branch() {
+fn large_separators_are_packed_with_their_branch() {
     let (disk, mut model) = (SimDisk::new(), Model::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let mut keys = BTreeMap::new();

@@ -10,7 +10,7 @@ use crate::{Options, Store, TreeId};
 const KIB: usize = 1 << 10;
 
 #[test]
-fn memory_is_given_back_when_nobody_holds_it() {
+fn memory_is_released_with_the_last_root() {
     let mut rng = Rng::new(seed(30));
     let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
     let mut model = Model::new();

@@ -235,10 +235,10 @@ fn a_run_in_the_middle_fills_its_pages() {
 }
 
 #[test]
-fn too_long_parts_are_refused() {
+fn oversized_values_are_refused() {
     let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
-    let long = vec![0; crate::VALUE_MAX + 1];
-    let error = store.insert(TreeId::Meta, b"k", &long).unwrap_err();
+    let large = vec![0; crate::VALUE_MAX + 1];
+    let error = store.insert(TreeId::Meta, b"k", &large).unwrap_err();
     assert_eq!(error.to_string(), "a value of 67108865 bytes is longer than the limit of 67108864 bytes");
     assert!(store.view().get(TreeId::Meta, b"k").unwrap().is_none());
 }

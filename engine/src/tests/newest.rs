@@ -47,10 +47,10 @@ fn change(rng: &mut Rng, store: &mut Store, keys: u64) {
 }
 
 #[test]
-fn roots_say_the_same_with_the_table_and_without() {
+fn reads_agree_with_and_without_the_cache() {
     let (mut rng, disk) = (Rng::new(seed(51)), SimDisk::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
-    let (mut roots, mut led, mut live): (Vec<Root>, _, _) = (Vec::new(), 0, 0);
+    let (mut roots, mut hits, mut live): (Vec<Root>, _, _) = (Vec::new(), 0, 0);
     for i in 0..model_ops(20_000) {
         // The number of keys increases, so that the cache grows.
         let keys = 10 + i as u64 / 4;
@@ -72,7 +72,7 @@ fn roots_say_the_same_with_the_table_and_without() {
             let key = key(&mut rng, keys);
             let revision =
                 if rng.one_in(4) { 1 + (rng.next() % root.view().revision() as u64) as i64 } else { 0 };
-            let (found, by_table) = read(root, &key, revision);
+            let (found, by_cache) = read(root, &key, revision);
             assert_eq!(
                 found,
                 read(&by_index(root), &key, revision).0,
@@ -81,15 +81,15 @@ fn roots_say_the_same_with_the_table_and_without() {
             );
             // Counted only for the newest root: many keys of an old one have changed since.
             if revision == 0 && root.view().revision() == store.reader().root().view().revision() {
-                (led, live) = (led + usize::from(by_table), live + usize::from(!found.is_empty()));
+                (hits, live) = (hits + usize::from(by_cache), live + usize::from(!found.is_empty()));
             }
         }
     }
-    assert!(led * 10 > live * 6, "the table led to {led} of {live}");
+    assert!(hits * 10 > live * 6, "the cache had {hits} of {live}");
 }
 
 #[test]
-fn readers_beside_the_writer_read_their_roots() {
+fn concurrent_readers_see_their_own_roots() {
     let (mut rng, disk) = (Rng::new(seed(52)), SimDisk::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let (reader, keys) = (store.reader(), 300);
@@ -98,15 +98,15 @@ fn readers_beside_the_writer_read_their_roots() {
         for n in 0..2 {
             let (reader, done) = (reader.clone(), &done);
             scope.spawn(move || {
-                let (mut rng, mut led) = (Rng::new(n), 0);
-                while !done.load(std::sync::atomic::Ordering::Relaxed) || led == 0 {
+                let (mut rng, mut hits) = (Rng::new(n), 0);
+                while !done.load(std::sync::atomic::Ordering::Relaxed) || hits == 0 {
                     let root = reader.root();
                     let plain = by_index(&root);
                     for _ in 0..20 {
                         let key = key(&mut rng, keys);
-                        let (found, by_table) = read(&root, &key, 0);
+                        let (found, by_cache) = read(&root, &key, 0);
                         assert_eq!(found, read(&plain, &key, 0).0);
-                        led += usize::from(by_table);
+                        hits += usize::from(by_cache);
                     }
                 }
             });

@@ -5,8 +5,8 @@ use trilith_testkit::Rng;
 
 use super::durable::checkpoint;
 use super::model::*;
-use crate::page::{CELLS, PAGE, get_u16, slot_at};
-use crate::tree::node::{NODE_BYTES, SPARE_MAX};
+use crate::page::{CELLS_AT, PAGE, get_u16, slot_at};
+use crate::tree::node::{NODE_BYTES, POOL_NODES_MAX};
 
 use crate::{Store, TreeId};
 
@@ -17,7 +17,7 @@ fn gaps(store: &Store, tree: TreeId) -> Vec<Vec<u8>> {
     let mut gaps = Vec::new();
     while let Some(node) = nodes.pop() {
         let page = node.page();
-        gaps.push(page.0[slot_at(page.count())..get_u16(page.0, CELLS)].to_vec());
+        gaps.push(page.0[slot_at(page.count())..get_u16(page.0, CELLS_AT)].to_vec());
         if !page.is_leaf() {
             nodes.extend((0..page.count()).map(|i| tree.child(&node, i).unwrap()));
         }
@@ -26,7 +26,7 @@ fn gaps(store: &Store, tree: TreeId) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn bytes_are_used_again_within_a_bound_and_leave_nothing_in_the_file() {
+fn the_pool_is_bounded_and_leaks_no_stale_bytes_to_the_file() {
     let mut rng = Rng::new(seed(32));
     let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
     for round in 0..4 {
@@ -37,9 +37,9 @@ fn bytes_are_used_again_within_a_bound_and_leave_nothing_in_the_file() {
             }
             store.publish();
         }
-        // No old root is held, so memory has only the nodes of the tree and the spare buffers.
+        // No old root is held, so memory has only the nodes of the tree and the node pool.
         let nodes = store.dirty_bytes() / PAGE;
-        let (all, bound) = (store.memory_bytes(), (nodes + SPARE_MAX) * NODE_BYTES);
+        let (all, bound) = (store.memory_bytes(), (nodes + POOL_NODES_MAX) * NODE_BYTES);
         assert!(all > nodes * NODE_BYTES && all <= bound, "round {round}: {all} bytes of {bound}");
         checkpoint(&mut store);
         let gaps = gaps(&store, TreeId::Meta);

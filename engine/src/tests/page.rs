@@ -63,7 +63,7 @@ fn edits_equal_a_vector() {
                     model[i].1 = value;
                 }
                 Err(i) if page.view().free_bytes() >= leaf_cell_bytes(key.len(), value.len()) => {
-                    page.insert_short(i, &key, &value);
+                    page.insert_inline(i, &key, &value);
                     model.insert(i, (key, value));
                 }
                 Err(i) => {
@@ -88,7 +88,7 @@ fn random_bytes_are_refused_or_readable() {
     let mut page = PageMut(&mut whole);
     page.init(1, 0, Order::Bytes);
     for i in 0..40 {
-        page.insert_short(i, &[i as u8; 20], &[7; 30]);
+        page.insert_inline(i, &[i as u8; 20], &[7; 30]);
     }
     for _ in 0..20_000 {
         let mut bytes = whole;
@@ -97,14 +97,14 @@ fn random_bytes_are_refused_or_readable() {
             bytes[rng.below(within)] = rng.next() as u8;
         }
         let page = PageView(&bytes);
-        if page.validate().is_err() || page.names_memory() {
+        if page.validate().is_err() || page.refers_to_memory() {
             continue;
         }
         passed += 1;
         for i in 0..page.count() {
-            let (key, long) = page.key(i);
-            if long {
-                page.long_key(i);
+            let (key, large) = page.key(i);
+            if large {
+                page.large_key(i);
             }
             if page.is_leaf() {
                 page.value(i);
@@ -124,7 +124,7 @@ fn a_page_that_cannot_be_edited_safely_is_refused() {
     let mut page = PageMut(&mut whole);
     page.init(0, 0, Order::Bytes);
     for i in 0..40 {
-        page.insert_short(i, format!("key/{i:04}").as_bytes(), &[7; 30]);
+        page.insert_inline(i, format!("key/{i:04}").as_bytes(), &[7; 30]);
     }
     assert_eq!(page.view().validate(), Ok(()));
     let refused = |field: &str, change: &dyn Fn(&mut PageBytes)| {
@@ -147,9 +147,9 @@ fn a_page_that_cannot_be_edited_safely_is_refused() {
     let mut branch = [0; PAGE];
     let mut page = PageMut(&mut branch);
     page.init(0, 1, Order::Bytes);
-    page.insert_child(0, b"", None, Place::Disk(Link::default()));
-    page.insert_child(1, b"m", None, Place::Disk(Link::default()));
+    page.insert_child(0, b"", None, Location::Disk(Link::default()));
+    page.insert_child(1, b"m", None, Location::Disk(Link::default()));
     assert_eq!(page.view().validate(), Ok(()));
-    page.insert_child(0, b"a", None, Place::Disk(Link::default()));
+    page.insert_child(0, b"a", None, Location::Disk(Link::default()));
     assert_eq!(page.view().validate().unwrap_err().field, "first separator");
 }

@@ -9,7 +9,7 @@ use trilith_testkit::TempDir;
 
 use super::durable::{checkpoint, real_options};
 use super::model::*;
-use crate::page::{PAGE, Place};
+use crate::page::{Location, PAGE};
 use crate::tree::search::Tree;
 use crate::{Damage, Root, Scrub, Store, StoreError, TreeId};
 
@@ -37,13 +37,13 @@ fn targets(root: &Root) -> Vec<Target> {
         while let Some(node) = nodes.pop() {
             let start = node.page().id() * PAGE as u64;
             targets.push((id, node.page().id(), start..start + PAGE as u64));
-            for (_, _, long) in node.page().longs() {
-                let at = long.extent.page * PAGE as u64 + u64::from(long.at);
-                targets.push((id, long.extent.page, at..at + u64::from(long.stored)));
+            for (_, _, large) in node.page().large_refs() {
+                let at = large.extent.page * PAGE as u64 + u64::from(large.at);
+                targets.push((id, large.extent.page, at..at + u64::from(large.stored)));
             }
             if !node.page().is_leaf() {
                 nodes.extend((0..node.page().count()).map(|i| {
-                    assert!(matches!(node.page().child(i), Place::Disk(_)));
+                    assert!(matches!(node.page().child(i), Location::Disk(_)));
                     Tree { source: tree.source, id }.child(&node, i).unwrap()
                 }));
             }
@@ -122,7 +122,7 @@ fn a_healthy_store_under_traffic_gives_no_alarm() {
 }
 
 #[test]
-fn damage_that_a_reader_meets_is_told_once() {
+fn damage_found_by_a_reader_is_reported_once() {
     let disk = SimDisk::new();
     let options = crate::Options { dirty_bytes_max: 0, ..sim_options(&disk) };
     let mut store = Store::open(options).unwrap();
@@ -143,7 +143,7 @@ fn damage_that_a_reader_meets_is_told_once() {
 
 /// A page that was verified once is not trusted forever.
 #[test]
-fn after_the_scrub_nobody_trusts_a_page_that_went_bad() {
+fn readers_verify_a_page_again_after_the_scrub_finds_damage() {
     let dir = TempDir::new("scrub");
     let mut store = Store::open(real_options(&dir, true)).unwrap();
     for n in 0..2000u64 {

@@ -16,11 +16,11 @@ fn shrink_fully(store: &mut Store) -> usize {
             checkpoint(store);
             checkpoints += 1;
         } else if !shrink_a_little(store, 16) && !store.shrink_wants_checkpoint() {
-            assert!(store.shrink_rests(), "nothing to do, but not at rest");
+            assert!(store.shrink_rests(), "nothing to do, but not idle");
             return checkpoints;
         }
     }
-    panic!("the shrinking comes to no end");
+    panic!("shrinking does not terminate");
 }
 
 /// Writes entries with values of about the given size.
@@ -104,7 +104,7 @@ fn a_file_of_short_values_shrinks() {
 }
 
 #[test]
-fn a_file_of_long_values_shrinks() {
+fn a_file_of_large_values_shrinks() {
     let dir = TempDir::new("shrink-long");
     shrinks(crate::Options { dirty_bytes_max: 16 << 20, ..real_options(&dir, true) }, 12_000, 2500);
 }

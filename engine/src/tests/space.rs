@@ -8,7 +8,7 @@ use crate::file::space::*;
 use crate::page::extent::Extent;
 
 #[test]
-fn allocation_takes_the_lowest_free_place() {
+fn allocation_takes_the_lowest_free_pages() {
     let seed = 4;
     println!("seed {seed}");
     let mut rng = Rng::new(seed);
@@ -57,23 +57,23 @@ fn extents_stay_within_regions_and_the_file_has_an_end() {
 }
 
 #[test]
-fn regions_that_nobody_needs_go() {
+fn unused_trailing_regions_are_dropped() {
     let mut space = Space::empty();
     let large = EXTENT_PAGES_MAX;
     let extents: Vec<u64> = (0..4).map(|_| space.allocate(large).unwrap()).collect();
-    space.written();
+    space.commit();
     space.hold(Extent { page: extents[2], pages: large as u32 }).unwrap();
     space.hold(Extent { page: extents[3], pages: large as u32 }).unwrap();
     space.survey();
     assert_eq!(space.used_end(), 2 * REGION_PAGES);
     assert_eq!(space.high_water(), 4 * REGION_PAGES, "what is held stays");
-    assert_eq!(space.next_places().count(), 2, "and is not named");
+    assert_eq!(space.next_slots().count(), 2, "the meta page omits held regions");
     assert!(space.touched_bitmaps(1).next().is_none());
-    space.written();
+    space.commit();
     space.release(Extent { page: extents[3], pages: large as u32 });
     space.survey();
     assert_eq!((space.region_count(), space.high_water()), (3, 3 * REGION_PAGES));
-    // The region is used again while the previous checkpoint still refers to its bitmap at place 1.
+    // The region is used again while the previous checkpoint still refers to its bitmap in slot 1.
     space.release(Extent { page: extents[2], pages: large as u32 });
     assert_eq!(space.allocate(7), Some(extents[2]));
     let written: Vec<u64> = space.touched_bitmaps(2).map(|(page, _)| page).collect();
@@ -92,13 +92,13 @@ fn regions_that_nobody_needs_go() {
 
 /// The newest checkpoint has fewer regions than the previous one. The pages of the previous one are still held.
 #[test]
-fn pages_of_the_checkpoint_before_are_held_in_any_region() {
+fn pages_of_the_previous_checkpoint_are_held_in_any_region() {
     let mut before = Space::empty();
     for _ in 0..3 {
         before.allocate(EXTENT_PAGES_MAX).unwrap();
     }
     let mut newest = Space::empty();
-    newest.written();
+    newest.commit();
     for (region, (_, bytes)) in before.touched_bitmaps(1).enumerate() {
         let held = newest.hold_older(region, &decode_bitmap(&bytes, region, 1).unwrap(), 1);
         assert_eq!(held.len() as u64, EXTENT_PAGES_MAX);
@@ -108,7 +108,7 @@ fn pages_of_the_checkpoint_before_are_held_in_any_region() {
 }
 
 #[test]
-fn bitmaps_go_round() {
+fn bitmaps_round_trip() {
     let mut space = Space::empty();
     let first = space.allocate(100).unwrap();
     space.hold(Extent { page: first + 10, pages: 5 }).unwrap();
@@ -122,7 +122,7 @@ fn bitmaps_go_round() {
     read.push(&decode_bitmap(bytes, 0, 7).unwrap(), 1);
     assert_eq!(read.used_pages(), space.used_pages());
     assert_eq!(read.allocate(5), Some(first + 10), "what was held is not in the bitmap");
-    assert_eq!(read.next_places().collect::<Vec<_>>(), [0]);
+    assert_eq!(read.next_slots().collect::<Vec<_>>(), [0]);
     for at in (0..BITMAP_BYTES).step_by(61) {
         let mut bad = bytes.clone();
         bad[at] ^= 16;
@@ -131,11 +131,11 @@ fn bitmaps_go_round() {
 }
 
 #[test]
-fn what_is_not_in_use_cannot_be_given_up() {
+fn freeing_an_unused_page_is_an_error() {
     let mut space = Space::empty();
     space.begin();
     assert_eq!(space.hold(Extent { page: 100, pages: 2 }), Err(100), "free");
-    assert_eq!(space.hold(Extent { page: 3, pages: 1 }), Err(3), "set aside");
+    assert_eq!(space.hold(Extent { page: 3, pages: 1 }), Err(3), "reserved");
     assert_eq!(space.hold(Extent { page: 1 << 40, pages: 1 }), Err(1 << 40), "beyond the file");
     let first = space.allocate(1).unwrap();
     assert_eq!(space.hold(Extent { page: first, pages: 1 }), Ok(()));

@@ -160,7 +160,7 @@ fn counts_and_hashes_read_a_few_pages() {
 }
 
 #[test]
-fn a_bounded_count_gives_up_and_goes_on_later() {
+fn a_bounded_count_stops_and_resumes() {
     let keys = 3000;
     let mut store = filled(keys);
     store.publish();

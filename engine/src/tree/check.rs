@@ -9,10 +9,10 @@ use crate::error::StoreError;
 use crate::file::source::Source;
 use crate::file::space::{RESERVED_PAGES, Space};
 use crate::page::extent::Extent;
-use crate::page::{CellValue, PAGE, Place, Sums, VALUE_INLINE_MAX};
+use crate::page::{CellValue, Location, PAGE, Sums, VALUE_INLINE_MAX};
 use crate::tree_id::{TREES, TreeId};
 
-struct Walk<'w, 'a> {
+struct Checker<'w, 'a> {
     tree: Tree<'a>,
     extents: &'w mut Vec<Extent>,
 }
@@ -35,7 +35,7 @@ pub(crate) fn walk_tree(
 ) -> Result<(), StoreError> {
     let tree = Tree { source, id };
     let Some(top) = tree.top(root)? else { return Ok(()) };
-    let mut walk = Walk { tree, extents };
+    let mut walk = Checker { tree, extents };
     let found = walk.node(&top, None, None)?;
     if let TreeRoot::Disk(link) = root {
         walk.extents.push(Extent::single(link.page));
@@ -64,7 +64,7 @@ pub(crate) fn check_pages(source: &Source, space: &Space, extents: &[Extent]) ->
     Ok(())
 }
 
-impl<'a> Walk<'_, 'a> {
+impl<'a> Checker<'_, 'a> {
     fn bad(&self, node: &NodeRef<'a>, field: &'static str, expected: usize, found: usize) -> StoreError {
         self.tree.source.corrupt(node.page().id(), field, expected as u64, found as u64)
     }
@@ -118,31 +118,36 @@ impl<'a> Walk<'_, 'a> {
         self.extents_of(node)?;
         let sums = if page.is_leaf() { sums } else { self.children(node, from, to)? };
         if let NodeRef::Dirty(node) = node
-            && let Some(noted) = node.sums.get()
+            && let Some(cached) = node.sums.get()
         {
-            self.same_sums(page.id(), *noted, sums)?;
+            self.same_sums(page.id(), *cached, sums)?;
         }
         Ok(sums)
     }
 
     /// Collects the overflow extents of a node, and checks that no two references into them overlap.
     fn extents_of(&mut self, node: &NodeRef<'a>) -> Result<(), StoreError> {
-        let mut longs: Vec<_> = node.page().longs().map(|(_, _, long)| long).collect();
-        longs.sort_unstable_by_key(|long| (long.extent, long.at));
-        for pair in longs.windows(2) {
+        let mut large_refs: Vec<_> = node.page().large_refs().map(|(_, _, large)| large).collect();
+        large_refs.sort_unstable_by_key(|large| (large.extent, large.at));
+        for pair in large_refs.windows(2) {
             let end = pair[0].at + pair[0].stored;
             if pair[0].extent == pair[1].extent && end > pair[1].at {
-                return Err(self.bad(node, "long parts overlap", end as usize, pair[1].at as usize));
+                return Err(self.bad(
+                    node,
+                    "offset of an overlapping large value",
+                    end as usize,
+                    pair[1].at as usize,
+                ));
             }
         }
-        longs.dedup_by_key(|long| long.extent);
-        self.extents.extend(longs.iter().map(|long| long.extent));
+        large_refs.dedup_by_key(|large| large.extent);
+        self.extents.extend(large_refs.iter().map(|large| large.extent));
         Ok(())
     }
 
     fn entry(&mut self, node: &NodeRef<'a>, i: usize, key: &[u8]) -> Result<Sums, StoreError> {
         let value = self.tree.value(node, i)?;
-        if let CellValue::Long(_, len) = node.page().value(i)
+        if let CellValue::Large(_, len) = node.page().value(i)
             && (value.len() != len as usize || value.len() <= VALUE_INLINE_MAX)
         {
             return Err(self.bad(node, "value length", len as usize, value.len()));
@@ -173,7 +178,7 @@ impl<'a> Walk<'_, 'a> {
             let low = if i == 0 { None } else { Some(self.tree.key(node, i)?) };
             let high = if i + 1 == page.count() { None } else { Some(self.tree.key(node, i + 1)?) };
             let found = self.node(&child, low.as_deref().or(from), high.as_deref().or(to))?;
-            if let Place::Disk(link) = page.child(i) {
+            if let Location::Disk(link) = page.child(i) {
                 self.extents.push(Extent::single(link.page));
                 self.same_sums(link.page, link.sums, found)?;
             }

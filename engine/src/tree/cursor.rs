@@ -23,7 +23,7 @@ pub struct Cursor<'a> {
     path: Vec<(NodeRef<'a>, usize)>,
     position: Position,
     /// The current key, if it is large and so not complete in the leaf.
-    long_key: Option<Value<'a>>,
+    large_key: Option<Value<'a>>,
 }
 
 impl<'a> Cursor<'a> {
@@ -63,7 +63,7 @@ impl<'a> Cursor<'a> {
 
     /// At the last entry of the tree.
     pub(crate) fn last(tree: Tree<'a>, root: &'a TreeRoot) -> Result<Cursor<'a>, StoreError> {
-        let mut cursor = Cursor { tree, path: Vec::new(), position: Position::After, long_key: None };
+        let mut cursor = Cursor { tree, path: Vec::new(), position: Position::After, large_key: None };
         if let Some(top) = tree.top(root)? {
             cursor.push_edge(top, false)?;
             cursor.position = Position::At;
@@ -73,7 +73,7 @@ impl<'a> Cursor<'a> {
     }
 
     fn descend(tree: Tree<'a>, root: &'a TreeRoot, key: &[u8]) -> Result<Cursor<'a>, StoreError> {
-        let mut cursor = Cursor { tree, path: Vec::new(), position: Position::After, long_key: None };
+        let mut cursor = Cursor { tree, path: Vec::new(), position: Position::After, large_key: None };
         let Some(mut node) = tree.top(root)? else { return Ok(cursor) };
         cursor.path.reserve_exact(usize::from(node.page().level()) + 1);
         while !node.page().is_leaf() {
@@ -105,7 +105,7 @@ impl<'a> Cursor<'a> {
 
     fn load_key(&mut self) -> Result<(), StoreError> {
         let Some((leaf, i)) = self.path.last() else { return Ok(()) };
-        self.long_key = if leaf.page().key(*i).1 { Some(self.tree.key(leaf, *i)?) } else { None };
+        self.large_key = if leaf.page().key(*i).1 { Some(self.tree.key(leaf, *i)?) } else { None };
         Ok(())
     }
 
@@ -114,7 +114,7 @@ impl<'a> Cursor<'a> {
         if self.position != Position::At {
             return None;
         }
-        match (&self.long_key, self.path.last()) {
+        match (&self.large_key, self.path.last()) {
             (Some(key), _) => Some(key),
             (None, Some((leaf, i))) => Some(leaf.page().key(*i).0),
             (None, None) => None,
@@ -142,14 +142,14 @@ impl<'a> Cursor<'a> {
         match self.path.last() {
             Some((leaf, i)) if self.position == Position::At => Some(match leaf.page().value(*i) {
                 CellValue::Inline(range) => range.len(),
-                CellValue::Long(_, len) => len as usize,
+                CellValue::Large(_, len) => len as usize,
             }),
             _ => None,
         }
     }
 
     /// Moves to the next entry, or past the end.
-    #[allow(clippy::should_implement_trait)] // It moves and may fail, and lends: an iterator cannot.
+    #[allow(clippy::should_implement_trait)] // `Iterator` cannot lend from itself.
     pub fn next(&mut self) -> Result<(), StoreError> {
         self.step(Position::Before, Position::After)
     }
@@ -178,26 +178,26 @@ impl<'a> Cursor<'a> {
         }
         let before = *i;
         *i = if forward { *i + 1 } else { *i - 1 };
-        if self.long_key.is_none() && !leaf.page().key(*i).1 {
+        if self.large_key.is_none() && !leaf.page().key(*i).1 {
             return Ok(());
         }
         // Page validation cannot check the order of large keys, so it is checked here.
-        let long_key = self.long_key.take();
+        let large_key = self.large_key.take();
         let leaf = leaf.clone();
-        let key = long_key.as_deref().unwrap_or_else(|| leaf.page().key(before).0);
-        let moved = self.arrive(key, forward);
+        let key = large_key.as_deref().unwrap_or_else(|| leaf.page().key(before).0);
+        let moved = self.load_and_check_key(key, forward);
         if moved.is_err() {
-            self.long_key = long_key;
-            self.path.last_mut().expect("as before").1 = before;
+            self.large_key = large_key;
+            self.path.last_mut().expect("the path is not empty").1 = before;
         }
         moved
     }
 
     /// Loads the key at the new position, and checks that it follows `before` in the direction of the step.
-    fn arrive(&mut self, before: &[u8], forward: bool) -> Result<(), StoreError> {
+    fn load_and_check_key(&mut self, before: &[u8], forward: bool) -> Result<(), StoreError> {
         self.load_key()?;
         let Some((leaf, i)) = self.path.last() else { return Ok(()) };
-        let key = self.long_key.as_deref().unwrap_or_else(|| leaf.page().key(*i).0);
+        let key = self.large_key.as_deref().unwrap_or_else(|| leaf.page().key(*i).0);
         let order = self.tree.order().compare(before, key);
         if if forward { order.is_lt() } else { order.is_gt() } {
             return Ok(());
@@ -220,15 +220,15 @@ impl<'a> Cursor<'a> {
         let child = self.tree.child_within(node, i, || Some(Bounds::of(&self.path[..depth])))?;
         let old = self.path.split_off(depth + 1);
         let before = std::mem::replace(&mut self.path[depth].1, i);
-        let long_key = self.long_key.take();
+        let large_key = self.large_key.take();
         let (leaf, last) = old.last().expect("a branch is not the end of a path");
         // A seek that ended between two leaves has not loaded this key.
         let moved = self.tree.key(leaf, *last).and_then(|key| {
             self.push_edge(child, forward)?;
-            self.arrive(&key, forward)
+            self.load_and_check_key(&key, forward)
         });
         if moved.is_err() {
-            self.long_key = long_key;
+            self.large_key = large_key;
             self.path.truncate(depth + 1);
             self.path[depth].1 = before;
             self.path.extend(old);

@@ -10,15 +10,15 @@
 
 use std::sync::{Arc, OnceLock};
 
-use super::page_buffer::Sheet;
-use super::written_at::Mark;
-use crate::file::memory::{Memory, Taken};
+use super::page_buffer::PageBuffer;
+use super::written_at::WrittenAt;
+use crate::file::memory::{Memory, Reservation};
 use crate::file::source::CleanPage;
-use crate::page::extent::{Extent, Long, Part, count_in};
+use crate::page::extent::{CellPart, Extent, LargeRef, add_usage};
 use crate::page::order::Order;
 use crate::page::value::Value;
 use crate::page::{
-    CellValue, KEY_INLINE_MAX, Link, PAGE, PageBytes, PageMut, PageView, Place, Sums, VALUE_INLINE_MAX,
+    CellValue, KEY_INLINE_MAX, Link, Location, PAGE, PageBytes, PageMut, PageView, Sums, VALUE_INLINE_MAX,
     branch_cell_bytes,
 };
 use crate::tree_id::TreeId;
@@ -28,16 +28,16 @@ use crate::tree_id::TreeId;
 pub(crate) struct Blob {
     pub(crate) bytes: Arc<[u8]>,
     /// Where the running checkpoint put it.
-    pub(crate) written: Mark<Long>,
+    pub(crate) written_at: WrittenAt<LargeRef>,
     /// CRC-32C of the bytes, computed on first use.
     crc: OnceLock<u32>,
-    _taken: Taken,
+    _reservation: Reservation,
 }
 
 impl Blob {
     pub(crate) fn new(bytes: Arc<[u8]>, memory: &Memory) -> Arc<Blob> {
-        let _taken = memory.take(bytes.len() + size_of::<Blob>());
-        Arc::new(Blob { bytes, written: Mark::default(), crc: OnceLock::new(), _taken })
+        let _reservation = memory.reserve(bytes.len() + size_of::<Blob>());
+        Arc::new(Blob { bytes, written_at: WrittenAt::default(), crc: OnceLock::new(), _reservation })
     }
 
     /// CRC-32C of the bytes.
@@ -99,8 +99,8 @@ impl<'a> From<CleanPage<'a>> for NodeRef<'a> {
     }
 }
 
-const CHUNK: usize = 4;
-type Chunk = [Option<Arc<Node>>; CHUNK];
+const CHILDREN_PER_CHUNK: usize = 4;
+type Chunk = [Option<Arc<Node>>; CHILDREN_PER_CHUNK];
 
 /// The dirty children of a branch. They are shared in chunks, so that copying a branch updates few reference counts.
 /// Chunks are small, because their counts are in the CPU cache more often than those of the children.
@@ -108,35 +108,37 @@ type Chunk = [Option<Arc<Node>>; CHUNK];
 pub(crate) struct Children(Vec<Arc<Chunk>>);
 
 impl Children {
-    fn get(&self, place: usize) -> &Arc<Node> {
-        self.0[place / CHUNK][place % CHUNK].as_ref().expect("the branch's cell names a child of this table")
+    fn get(&self, location: usize) -> &Arc<Node> {
+        self.0[location / CHILDREN_PER_CHUNK][location % CHILDREN_PER_CHUNK]
+            .as_ref()
+            .expect("the branch's cell names a child of this table")
     }
 
-    fn get_mut(&mut self, place: usize) -> &mut Arc<Node> {
-        let chunk = Arc::make_mut(&mut self.0[place / CHUNK]);
-        chunk[place % CHUNK].as_mut().expect("the branch's cell names a child of this table")
+    fn get_mut(&mut self, location: usize) -> &mut Arc<Node> {
+        let chunk = Arc::make_mut(&mut self.0[location / CHILDREN_PER_CHUNK]);
+        chunk[location % CHILDREN_PER_CHUNK].as_mut().expect("the branch's cell names a child of this table")
     }
 
     fn add(&mut self, node: Arc<Node>) -> usize {
         for (c, chunk) in self.0.iter_mut().enumerate() {
             if let Some(free) = chunk.iter().position(Option::is_none) {
                 Arc::make_mut(chunk)[free] = Some(node);
-                return c * CHUNK + free;
+                return c * CHILDREN_PER_CHUNK + free;
             }
         }
         let mut chunk = Chunk::default();
         chunk[0] = Some(node);
         self.0.push(Arc::new(chunk));
-        (self.0.len() - 1) * CHUNK
+        (self.0.len() - 1) * CHILDREN_PER_CHUNK
     }
 
-    fn take(&mut self, place: usize) -> Arc<Node> {
-        let chunk = Arc::make_mut(&mut self.0[place / CHUNK]);
-        chunk[place % CHUNK].take().expect("the branch's cell names a child of this table")
+    fn take(&mut self, location: usize) -> Arc<Node> {
+        let chunk = Arc::make_mut(&mut self.0[location / CHILDREN_PER_CHUNK]);
+        chunk[location % CHILDREN_PER_CHUNK].take().expect("the branch's cell names a child of this table")
     }
 
     /// Moves the children of all unshared chunks to `into`.
-    fn dissolve(self, into: &mut Vec<Arc<Node>>) {
+    fn drain_unshared(self, into: &mut Vec<Arc<Node>>) {
         for chunk in self.0 {
             if let Ok(chunk) = Arc::try_unwrap(chunk) {
                 into.extend(chunk.into_iter().flatten());
@@ -156,14 +158,14 @@ impl Children {
 pub(crate) struct Node {
     /// The batch that made it: the writer may change it in place until that batch is published.
     pub(crate) batch: u64,
-    sheet: Sheet,
+    buffer: PageBuffer,
     children: Children,
     blobs: Vec<Option<Arc<Blob>>>,
     /// The sums of its subtree, computed on first use.
     pub(crate) sums: OnceLock<Sums>,
-    taken: Taken,
+    reservation: Reservation,
     /// Where the running checkpoint put it.
-    pub(crate) written: Mark<Link>,
+    pub(crate) written_at: WrittenAt<Link>,
 }
 
 /// The memory of a node: its page, the struct, and an allowance for side tables, which most nodes do not have.
@@ -179,37 +181,42 @@ pub(crate) struct Released {
 }
 
 impl Released {
-    fn add(&mut self, node: &mut Node, place: Place<Long>) {
-        match place {
-            Place::Disk(long) => self.extents.push(long.extent),
-            Place::Memory(place) => self.blob_bytes += node.take_blob(place).bytes.len(),
+    fn add(&mut self, node: &mut Node, location: Location<LargeRef>) {
+        match location {
+            Location::Disk(large) => self.extents.push(large.extent),
+            Location::Memory(location) => self.blob_bytes += node.take_blob(location).bytes.len(),
         }
     }
 }
 
-const SPARE: &str = "nobody holds a node that was spare";
+const POOLED_IS_UNSHARED: &str = "a pooled node is not shared";
 
 /// Mutable access to a node that was just taken from the pool.
 fn unshared(node: &mut Arc<Node>) -> &mut Node {
-    Arc::get_mut(node).expect(SPARE)
+    Arc::get_mut(node).expect(POOLED_IS_UNSHARED)
 }
 
 impl Node {
     /// An empty node. A tree never keeps one.
-    pub(crate) fn new(tree: TreeId, level: u8, batch: u64, memory: &Memory, spare: &mut Spare) -> Node {
-        let node = spare.node(level > 0, memory);
-        let mut node = Arc::into_inner(node).expect(SPARE);
+    pub(crate) fn new(tree: TreeId, level: u8, batch: u64, memory: &Memory, pool: &mut NodePool) -> Node {
+        let node = pool.node(level > 0, memory);
+        let mut node = Arc::into_inner(node).expect(POOLED_IS_UNSHARED);
         node.batch = batch;
-        node.sheet.edit().init(tree as u8, level, Order::of(tree));
+        node.buffer.edit().init(tree as u8, level, Order::of(tree));
         node
     }
 
     /// Copies a clean page into a new node.
-    pub(crate) fn from_disk(page: PageView<'_>, batch: u64, memory: &Memory, spare: &mut Spare) -> Arc<Node> {
-        let mut copy = spare.node(!page.is_leaf(), memory);
+    pub(crate) fn from_disk(
+        page: PageView<'_>,
+        batch: u64,
+        memory: &Memory,
+        pool: &mut NodePool,
+    ) -> Arc<Node> {
+        let mut copy = pool.node(!page.is_leaf(), memory);
         let node = unshared(&mut copy);
         node.batch = batch;
-        node.sheet.edit().copy_of(page);
+        node.buffer.edit().copy_of(page);
         copy
     }
 
@@ -217,21 +224,21 @@ impl Node {
     pub(crate) fn blank(shared: bool, memory: &Memory) -> Node {
         Node {
             batch: 0,
-            sheet: Sheet::blank(shared),
+            buffer: PageBuffer::blank(shared),
             children: Children::default(),
             blobs: Vec::new(),
             sums: OnceLock::new(),
-            taken: memory.take(NODE_BYTES),
-            written: Mark::default(),
+            reservation: memory.reserve(NODE_BYTES),
+            written_at: WrittenAt::default(),
         }
     }
 
     /// Copies the node for another batch.
-    pub(crate) fn copy(&self, batch: u64, spare: &mut Spare) -> Arc<Node> {
-        let mut copy = spare.node(self.sheet.is_shared(), self.taken.memory());
+    pub(crate) fn copy(&self, batch: u64, pool: &mut NodePool) -> Arc<Node> {
+        let mut copy = pool.node(self.buffer.is_shared(), self.reservation.memory());
         let node = unshared(&mut copy);
         node.batch = batch;
-        node.sheet.copy_of(&self.sheet);
+        node.buffer.copy_of(&self.buffer);
         node.children.0.extend_from_slice(&self.children.0);
         node.blobs.extend_from_slice(&self.blobs);
         node.sums = self.sums.clone();
@@ -239,10 +246,10 @@ impl Node {
     }
 
     /// Drops a reference. If it was the last one, the node goes to the pool.
-    pub(crate) fn recycle(mut self: Arc<Node>, spare: &mut Spare) {
+    pub(crate) fn recycle(mut self: Arc<Node>, pool: &mut NodePool) {
         if let Some(node) = Arc::get_mut(&mut self) {
             node.clear();
-            spare.put(self);
+            pool.put(self);
         }
     }
 
@@ -251,37 +258,37 @@ impl Node {
         self.children.0.clear();
         self.blobs.clear();
         self.sums = OnceLock::new();
-        self.written = Mark::default();
+        self.written_at = WrittenAt::default();
     }
 
     /// Whether copies may share its page buffer, which is true of branches.
     pub(crate) fn is_shared(&self) -> bool {
-        self.sheet.is_shared()
+        self.buffer.is_shared()
     }
 
     pub(crate) fn page(&self) -> PageView<'_> {
-        PageView(&self.sheet.bytes()[..])
+        PageView(&self.buffer.bytes()[..])
     }
 
     pub(crate) fn bytes(&self) -> &PageBytes {
-        self.sheet.bytes()
+        self.buffer.bytes()
     }
 
     pub(crate) fn edit(&mut self) -> PageMut<'_> {
         self.sums.take();
-        self.sheet.edit()
+        self.buffer.edit()
     }
 
-    pub(crate) fn blob(&self, place: usize) -> &Arc<Blob> {
-        self.blobs[place].as_ref().expect("the cell names a blob of this table")
+    pub(crate) fn blob(&self, location: usize) -> &Arc<Blob> {
+        self.blobs[location].as_ref().expect("the cell names a blob of this table")
     }
 
     pub(crate) fn blobs(&self) -> impl Iterator<Item = &Arc<Blob>> {
         self.blobs.iter().flatten()
     }
 
-    fn take_blob(&mut self, place: usize) -> Arc<Blob> {
-        self.blobs[place].take().expect("the cell names a blob of this table")
+    fn take_blob(&mut self, location: usize) -> Arc<Blob> {
+        self.blobs[location].take().expect("the cell names a blob of this table")
     }
 
     fn add_blob(&mut self, blob: Arc<Blob>) -> usize {
@@ -297,8 +304,8 @@ impl Node {
         }
     }
 
-    fn add_long(&mut self, bytes: &[u8], inline_max: usize) -> Option<usize> {
-        (bytes.len() > inline_max).then(|| self.add_blob(Blob::new(bytes.into(), self.taken.memory())))
+    fn add_large(&mut self, bytes: &[u8], inline_max: usize) -> Option<usize> {
+        (bytes.len() > inline_max).then(|| self.add_blob(Blob::new(bytes.into(), self.reservation.memory())))
     }
 
     /// Whether a child with a key of this length fits.
@@ -309,26 +316,26 @@ impl Node {
     /// Inserts an entry that fits.
     pub(crate) fn insert_entry(&mut self, i: usize, key: &[u8], value: &[u8]) {
         if key.len() <= KEY_INLINE_MAX && value.len() <= VALUE_INLINE_MAX {
-            self.edit().insert_short(i, key, value);
+            self.edit().insert_inline(i, key, value);
         } else {
-            let long_key = self.add_long(key, KEY_INLINE_MAX);
-            let long_value = self.add_long(value, VALUE_INLINE_MAX);
-            self.edit().insert_entry(i, key, long_key, value, long_value);
+            let large_key = self.add_large(key, KEY_INLINE_MAX);
+            let large_value = self.add_large(value, VALUE_INLINE_MAX);
+            self.edit().insert_entry(i, key, large_key, value, large_value);
         }
         self.edit().set_run_position(i + 1);
     }
 
     /// Inserts a child that fits.
     pub(crate) fn insert_child(&mut self, i: usize, key: &[u8], child: Child) {
-        let long_key = self.add_long(key, KEY_INLINE_MAX);
+        let large_key = self.add_large(key, KEY_INLINE_MAX);
         let child = match child {
-            Child::Disk(link) => Place::Disk(link),
-            Child::Memory(node) => Place::Memory(self.children.add(node)),
+            Child::Disk(link) => Location::Disk(link),
+            Child::Memory(node) => Location::Memory(self.children.add(node)),
         };
-        self.edit().insert_child(i, key, long_key, child);
+        self.edit().insert_child(i, key, large_key, child);
     }
 
-    pub(crate) fn child(&self, i: usize) -> Place<Link> {
+    pub(crate) fn child(&self, i: usize) -> Location<Link> {
         self.page().child(i)
     }
 
@@ -338,26 +345,26 @@ impl Node {
             return None;
         }
         match self.child(i) {
-            Place::Memory(place) => Some(place),
-            Place::Disk(_) => None,
+            Location::Memory(location) => Some(location),
+            Location::Disk(_) => None,
         }
     }
 
     /// The child at an index of the side table.
-    pub(crate) fn child_at(&self, place: usize) -> &Arc<Node> {
-        self.children.get(place)
+    pub(crate) fn child_at(&self, location: usize) -> &Arc<Node> {
+        self.children.get(location)
     }
 
-    pub(crate) fn child_at_mut(&mut self, place: usize) -> &mut Arc<Node> {
+    pub(crate) fn child_at_mut(&mut self, location: usize) -> &mut Arc<Node> {
         self.sums.take();
-        self.children.get_mut(place)
+        self.children.get_mut(location)
     }
 
     /// Replaces a link to a page with a dirty node. Returns its index in the side table.
     pub(crate) fn adopt(&mut self, i: usize, node: Arc<Node>) -> usize {
-        let place = self.children.add(node);
-        self.edit().set_child(i, Place::Memory(place));
-        place
+        let location = self.children.add(node);
+        self.edit().set_child(i, Location::Memory(location));
+        location
     }
 
     pub(crate) fn remove_entry(&mut self, i: usize) -> Released {
@@ -383,8 +390,8 @@ impl Node {
     pub(crate) fn remove_child(&mut self, i: usize) -> (Child, Released) {
         let released = self.release_key(i);
         let child = match self.child(i) {
-            Place::Disk(link) => Child::Disk(link),
-            Place::Memory(place) => Child::Memory(self.children.take(place)),
+            Location::Disk(link) => Child::Disk(link),
+            Location::Memory(location) => Child::Memory(self.children.take(location)),
         };
         self.edit().remove(i);
         (child, released)
@@ -400,39 +407,40 @@ impl Node {
     fn release_key(&mut self, i: usize) -> Released {
         let mut released = Released::default();
         if self.page().key(i).1 {
-            let (place, _) = self.page().long_key(i);
-            released.add(self, place);
+            let (location, _) = self.page().large_key(i);
+            released.add(self, location);
         }
         released
     }
 
     fn release_value(&mut self, i: usize, mut released: Released) -> Released {
-        if let CellValue::Long(place, _) = self.page().value(i) {
-            released.add(self, place);
+        if let CellValue::Large(location, _) = self.page().value(i) {
+            released.add(self, location);
         }
         released
     }
 
     /// Points a large key or value at a blob in memory.
-    pub(crate) fn set_blob(&mut self, i: usize, part: Part, blob: Arc<Blob>) {
-        let place = self.add_blob(blob);
-        self.edit().set_long(i, part, Place::Memory(place));
+    pub(crate) fn set_blob(&mut self, i: usize, part: CellPart, blob: Arc<Blob>) {
+        let location = self.add_blob(blob);
+        self.edit().set_large(i, part, Location::Memory(location));
     }
 
     /// Moves the cells from `from` on to the end of another node of the same kind. The caller ensures that no extent
     /// is needed on both sides.
     pub(crate) fn move_tail(&mut self, from: usize, to: &mut Node) {
         let shift = to.page().count();
-        let memory: Vec<(usize, Part, usize)> = self.memory_parts().filter(|(i, ..)| *i >= from).collect();
+        let memory: Vec<(usize, CellPart, usize)> =
+            self.memory_parts().filter(|(i, ..)| *i >= from).collect();
         for i in from..self.page().count() {
             to.edit().append_cell(self.page(), i);
-            if let Some(place) = self.child_in_memory(i) {
-                let place = to.children.add(self.children.take(place));
-                to.edit().set_child(shift + i - from, Place::Memory(place));
+            if let Some(location) = self.child_in_memory(i) {
+                let location = to.children.add(self.children.take(location));
+                to.edit().set_child(shift + i - from, Location::Memory(location));
             }
         }
-        for (i, part, place) in memory {
-            to.set_blob(shift + i - from, part, self.take_blob(place));
+        for (i, part, location) in memory {
+            to.set_blob(shift + i - from, part, self.take_blob(location));
         }
         self.edit().truncate(from);
         self.edit().refresh_heads();
@@ -440,23 +448,23 @@ impl Node {
     }
 
     /// The large keys and values in memory: cell index, part, and index in the side table.
-    pub(crate) fn memory_parts(&self) -> impl Iterator<Item = (usize, Part, usize)> {
+    pub(crate) fn memory_parts(&self) -> impl Iterator<Item = (usize, CellPart, usize)> {
         // Most nodes have none, which saves scanning the cells.
         let any = self.blobs().next().is_some();
-        let parts = any.then(|| self.page().long_parts()).into_iter().flatten();
-        parts.filter_map(|(i, part, place)| match place {
-            Place::Memory(place) => Some((i, part, place)),
-            Place::Disk(_) => None,
+        let parts = any.then(|| self.page().large_parts()).into_iter().flatten();
+        parts.filter_map(|(i, part, location)| match location {
+            Location::Memory(location) => Some((i, part, location)),
+            Location::Disk(_) => None,
         })
     }
 
     /// Frees one node, and adds its children to `rest` instead of freeing them recursively.
-    pub(crate) fn free(mut self: Arc<Node>, rest: &mut Vec<Arc<Node>>, spare: &mut Spare) {
+    pub(crate) fn free(mut self: Arc<Node>, rest: &mut Vec<Arc<Node>>, pool: &mut NodePool) {
         if let Some(node) = Arc::get_mut(&mut self) {
-            std::mem::take(&mut node.children).dissolve(rest);
-            if spare.is_low() {
+            std::mem::take(&mut node.children).drain_unshared(rest);
+            if pool.is_low() {
                 node.clear();
-                spare.put(self);
+                pool.put(self);
             }
         }
     }
@@ -464,11 +472,11 @@ impl Node {
     /// Replaces the children that the checkpoint has written with links to their pages.
     pub(crate) fn relink_children(&mut self) {
         for i in 0..self.page().count() {
-            if let Some(place) = self.child_in_memory(i)
-                && let Some(link) = self.child_at(place).written.get()
+            if let Some(location) = self.child_in_memory(i)
+                && let Some(link) = self.child_at(location).written_at.get()
             {
-                self.children.take(place);
-                self.edit().set_child(i, Place::Disk(link));
+                self.children.take(location);
+                self.edit().set_child(i, Location::Disk(link));
             }
         }
         if self.children.is_empty() {
@@ -478,37 +486,39 @@ impl Node {
 
     /// Replaces the blobs that the checkpoint has written with references, if `claim` grants the node their extent.
     /// `claim` gets the extent and its live bytes. The other blobs stay in memory and count as unwritten.
-    pub(crate) fn relink_longs(&mut self, mut claim: impl FnMut(Extent, u64) -> bool) {
-        let written: Vec<(usize, Part, usize, Long)> = self
+    pub(crate) fn relink_large(&mut self, mut claim: impl FnMut(Extent, u64) -> bool) {
+        let written: Vec<(usize, CellPart, usize, LargeRef)> = self
             .memory_parts()
-            .filter_map(|(i, part, place)| Some((i, part, place, self.blob(place).written.get()?)))
+            .filter_map(|(i, part, location)| {
+                Some((i, part, location, self.blob(location).written_at.get()?))
+            })
             .collect();
         let mut usages = Vec::new();
-        written.iter().for_each(|(.., long)| count_in(&mut usages, long));
+        written.iter().for_each(|(.., large)| add_usage(&mut usages, large));
         usages.retain(|usage| claim(usage.extent, usage.live));
-        for (i, part, place, long) in written {
-            let blob = self.take_blob(place);
-            match usages.iter().any(|usage| usage.extent == long.extent) {
-                true => self.edit().set_long(i, part, Place::Disk(long)),
-                false => self.set_blob(i, part, Blob::new(blob.bytes.clone(), self.taken.memory())),
+        for (i, part, location, large) in written {
+            let blob = self.take_blob(location);
+            match usages.iter().any(|usage| usage.extent == large.extent) {
+                true => self.edit().set_large(i, part, Location::Disk(large)),
+                false => self.set_blob(i, part, Blob::new(blob.bytes.clone(), self.reservation.memory())),
             }
         }
     }
 }
 
 /// The capacity of the pool. A batch returns about as many nodes as it takes. In larger batches other costs dominate.
-pub(crate) const SPARE_MAX: usize = 512;
+pub(crate) const POOL_NODES_MAX: usize = 512;
 
 /// Unused nodes, kept for reuse. They are still in the CPU cache, unlike the memory that the allocator would return.
 /// They count towards the store's memory.
 #[derive(Debug, Default)]
-pub(crate) struct Spare {
+pub(crate) struct NodePool {
     leaves: Vec<Arc<Node>>,
     /// These keep their shared page buffers until they are reused.
     branches: Vec<Arc<Node>>,
 }
 
-impl Spare {
+impl NodePool {
     /// Returns an unshared node with stale page bytes. `shared` selects a page buffer for a branch.
     pub(crate) fn node(&mut self, shared: bool, memory: &Memory) -> Arc<Node> {
         let list = if shared { &mut self.branches } else { &mut self.leaves };
@@ -517,7 +527,7 @@ impl Spare {
 
     /// Adds a node, which must be cleared and unshared.
     pub(crate) fn put(&mut self, node: Arc<Node>) {
-        if self.leaves.len() + self.branches.len() < SPARE_MAX {
+        if self.leaves.len() + self.branches.len() < POOL_NODES_MAX {
             let list = if node.is_shared() { &mut self.branches } else { &mut self.leaves };
             list.push(node);
         }
@@ -525,7 +535,7 @@ impl Spare {
 
     /// Whether a batch of the usual size may need more.
     pub(crate) fn is_low(&self) -> bool {
-        self.leaves.len() < SPARE_MAX / 4
+        self.leaves.len() < POOL_NODES_MAX / 4
     }
 
     pub(crate) fn clear(&mut self) {

@@ -11,42 +11,42 @@ use crate::page::{PAGE, PageBytes, PageMut, PageView};
 
 /// A page's bytes.
 #[derive(Debug)]
-pub(crate) enum Sheet {
+pub(crate) enum PageBuffer {
     Own(Box<PageBytes>),
     Shared(Arc<PageBytes>),
 }
 
-impl Sheet {
+impl PageBuffer {
     #[inline]
     pub(crate) fn bytes(&self) -> &PageBytes {
         match self {
-            Sheet::Own(bytes) => bytes,
-            Sheet::Shared(bytes) => bytes,
+            PageBuffer::Own(bytes) => bytes,
+            PageBuffer::Shared(bytes) => bytes,
         }
     }
 
     #[inline]
     pub(crate) fn edit(&mut self) -> PageMut<'_> {
         PageMut(match self {
-            Sheet::Own(bytes) => bytes,
-            Sheet::Shared(bytes) => Arc::make_mut(bytes),
+            PageBuffer::Own(bytes) => bytes,
+            PageBuffer::Shared(bytes) => Arc::make_mut(bytes),
         })
     }
 
     /// Allocates a zeroed buffer.
-    pub(crate) fn blank(shared: bool) -> Sheet {
-        if shared { Sheet::Shared(Arc::new([0; PAGE])) } else { Sheet::Own(Box::new([0; PAGE])) }
+    pub(crate) fn blank(shared: bool) -> PageBuffer {
+        if shared { PageBuffer::Shared(Arc::new([0; PAGE])) } else { PageBuffer::Own(Box::new([0; PAGE])) }
     }
 
     /// Whether it may be shared with copies.
     pub(crate) fn is_shared(&self) -> bool {
-        matches!(self, Sheet::Shared(_))
+        matches!(self, PageBuffer::Shared(_))
     }
 
     /// Copies or shares the content of another buffer of the same kind.
-    pub(crate) fn copy_of(&mut self, other: &Sheet) {
+    pub(crate) fn copy_of(&mut self, other: &PageBuffer) {
         match (self, other) {
-            (Sheet::Shared(this), Sheet::Shared(other)) => *this = other.clone(),
+            (PageBuffer::Shared(this), PageBuffer::Shared(other)) => *this = other.clone(),
             (this, other) => this.edit().copy_of(PageView(&other.bytes()[..])),
         }
     }

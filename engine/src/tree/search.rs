@@ -8,16 +8,16 @@ use std::cmp::Ordering;
 use super::node::{Node, NodeRef};
 use crate::error::StoreError;
 use crate::file::source::Source;
-use crate::page::extent::Long;
+use crate::page::extent::LargeRef;
 use crate::page::order::Order;
 use crate::page::value::Value;
-use crate::page::{CellValue, LEAF_CELL_HEAD, Link, PAGE, Place, VALUE_INLINE_MAX};
+use crate::page::{CellValue, LEAF_CELL_HEAD, Link, Location, PAGE, VALUE_INLINE_MAX};
 use crate::tree_id::TreeId;
 
 /// The field in the error for keys that are out of order.
 pub(crate) const KEY_ORDER: &str = "key order";
 /// The field in the error for keys outside the range that their ancestors give them.
-pub(crate) const KEY_BOUNDS: &str = "bounds of the keys";
+pub(crate) const KEY_BOUNDS: &str = "key bounds";
 
 /// The root of one tree.
 #[derive(Debug, Clone, Default)]
@@ -73,8 +73,8 @@ impl<'a> Tree<'a> {
 
     /// Records corruption in the damage log, even if the caller ignores the error.
     #[inline]
-    pub(crate) fn noted<T>(&self, read: Result<T, StoreError>) -> Result<T, StoreError> {
-        read.inspect_err(|error| self.source.damages().note(self.id, error))
+    pub(crate) fn record_damage<T>(&self, read: Result<T, StoreError>) -> Result<T, StoreError> {
+        read.inspect_err(|error| self.source.damage_log().record(self.id, error))
     }
 
     /// The root's node; None for an empty tree.
@@ -95,7 +95,7 @@ impl<'a> Tree<'a> {
         fits: impl FnOnce(&NodeRef<'a>) -> Result<bool, StoreError>,
     ) -> Result<NodeRef<'a>, StoreError> {
         let page = self.source.page(link, self.id as u8, level, |page| fits(&page.clone().into()));
-        self.noted(page.map(NodeRef::from))
+        self.record_damage(page.map(NodeRef::from))
     }
 
     /// A root on disk.
@@ -118,12 +118,12 @@ impl<'a> Tree<'a> {
         bounds: impl FnOnce() -> Option<Bounds<'a>>,
     ) -> Result<NodeRef<'a>, StoreError> {
         match (node.page().child(i), node) {
-            (Place::Memory(place), NodeRef::Dirty(node)) => Ok(NodeRef::Dirty(node.child_at(place))),
-            (Place::Disk(link), _) => {
+            (Location::Memory(location), NodeRef::Dirty(node)) => Ok(NodeRef::Dirty(node.child_at(location))),
+            (Location::Disk(link), _) => {
                 let fits = |page: &NodeRef<'a>| self.fits(page, node, i, bounds);
                 self.page(&link, Some(node.page().level() - 1), fits)
             }
-            (Place::Memory(_), _) => unreachable!("pages on disk name no memory: checked when first read"),
+            (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
         }
     }
 
@@ -158,11 +158,11 @@ impl<'a> Tree<'a> {
         Ok(known)
     }
 
-    fn long(&self, node: &NodeRef<'a>, place: Place<Long>) -> Result<Value<'a>, StoreError> {
-        match (place, node) {
-            (Place::Memory(place), NodeRef::Dirty(node)) => Ok(Value::Page(&node.blob(place).bytes)),
-            (Place::Disk(long), _) => self.noted(self.source.long(&long)),
-            (Place::Memory(_), _) => unreachable!("pages on disk name no memory: checked when first read"),
+    fn large(&self, node: &NodeRef<'a>, location: Location<LargeRef>) -> Result<Value<'a>, StoreError> {
+        match (location, node) {
+            (Location::Memory(location), NodeRef::Dirty(node)) => Ok(Value::Page(&node.blob(location).bytes)),
+            (Location::Disk(large), _) => self.record_damage(self.source.large(&large)),
+            (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
         }
     }
 
@@ -171,9 +171,9 @@ impl<'a> Tree<'a> {
         match node.page().key_range(i) {
             (range, false) => Ok(node.slice(range)),
             (range, true) => {
-                let key = self.long(node, node.page().long_key(i).0)?;
+                let key = self.large(node, node.page().large_key(i).0)?;
                 let begins = key.starts_with(&node.page().0[range]);
-                if begins { Ok(key) } else { Err(self.malformed(node, "beginning of a long key", i)) }
+                if begins { Ok(key) } else { Err(self.malformed(node, "prefix of a large key", i)) }
             }
         }
     }
@@ -182,25 +182,25 @@ impl<'a> Tree<'a> {
     #[cold]
     pub(crate) fn malformed(&self, node: &NodeRef<'_>, field: &'static str, found: usize) -> StoreError {
         let error = self.source.corrupt(node.page().id(), field, 0, found as u64);
-        self.source.damages().note(self.id, &error);
+        self.source.damage_log().record(self.id, &error);
         error
     }
 
     /// Checks that the key of a cell is less than `key`. Errors: Corrupt, Io.
-    pub(crate) fn must_precede(&self, node: &NodeRef<'a>, i: usize, key: &[u8]) -> Result<(), StoreError> {
+    pub(crate) fn check_precedes(&self, node: &NodeRef<'a>, i: usize, key: &[u8]) -> Result<(), StoreError> {
         let less = self.compare(node, i, key)?.is_lt();
         if less { Ok(()) } else { Err(self.malformed(node, KEY_ORDER, i)) }
     }
 
     /// Checks that the key of a cell is greater than `key`. In a leaf it may be equal. Errors: Corrupt, Io.
-    pub(crate) fn must_follow(&self, node: &NodeRef<'a>, i: usize, key: &[u8]) -> Result<(), StoreError> {
+    pub(crate) fn check_follows(&self, node: &NodeRef<'a>, i: usize, key: &[u8]) -> Result<(), StoreError> {
         let order = self.compare(node, i, key)?;
         let follows = order.is_gt() || order.is_eq() && node.page().is_leaf();
         if follows { Ok(()) } else { Err(self.malformed(node, KEY_ORDER, i)) }
     }
 
     /// Checks that `key` separates two neighbouring nodes. Errors: Corrupt, Io.
-    pub(crate) fn must_part(
+    pub(crate) fn check_separator(
         &self,
         left: &NodeRef<'a>,
         right: &NodeRef<'a>,
@@ -208,24 +208,24 @@ impl<'a> Tree<'a> {
     ) -> Result<(), StoreError> {
         let (last, first) = (left.page().count() - 1, right.page().first_keyed());
         if last >= left.page().first_keyed() {
-            self.must_precede(left, last, key)?;
+            self.check_precedes(left, last, key)?;
         }
-        if first < right.page().count() { self.must_follow(right, first, key) } else { Ok(()) }
+        if first < right.page().count() { self.check_follows(right, first, key) } else { Ok(()) }
     }
 
     /// The value of a leaf's cell.
     pub(crate) fn value(&self, node: &NodeRef<'a>, i: usize) -> Result<Value<'a>, StoreError> {
         match node.page().value(i) {
             CellValue::Inline(range) => Ok(node.slice(range)),
-            CellValue::Long(place, _) => self.long(node, place),
+            CellValue::Large(location, _) => self.large(node, location),
         }
     }
 
     /// How a cell's key compares with `key`.
     #[inline]
     pub(crate) fn compare(&self, node: &NodeRef<'a>, i: usize, key: &[u8]) -> Result<Ordering, StoreError> {
-        let (found, long) = node.page().key(i);
-        if !long {
+        let (found, large) = node.page().key(i);
+        if !large {
             return Ok(self.order().compare(found, key));
         }
         match self.order().compare_prefix(found, key) {
@@ -276,7 +276,7 @@ impl<'a> Tree<'a> {
         let found = self.find(root, key)?;
         Ok(found.map(|(leaf, i)| match leaf.page().value(i) {
             CellValue::Inline(range) => range.len(),
-            CellValue::Long(_, len) => len as usize,
+            CellValue::Large(_, len) => len as usize,
         }))
     }
 
@@ -307,7 +307,7 @@ impl<'a> Tree<'a> {
         while !node.page().is_leaf() {
             let i = self.covering(&node, key)?;
             if self.id == TreeId::Key && node.page().level() == 1 {
-                self.fetch_pair(&node, i, key);
+                self.prefetch_pair(&node, i, key);
             }
             node = self.child_within(&node, i, || self.bounds(root, key, node.page().level()))?;
         }
@@ -317,19 +317,19 @@ impl<'a> Tree<'a> {
     /// Prefetches the likely cell of a revision in leaf `i` of the branch. Otherwise loading the cell would wait for
     /// the leaf's slots. The guess works because revisions are usually dense, and pairs have similar lengths.
     #[inline]
-    fn fetch_pair(&self, branch: &NodeRef<'a>, i: usize, key: &[u8]) {
+    fn prefetch_pair(&self, branch: &NodeRef<'a>, i: usize, key: &[u8]) {
         let main = |key: &[u8]| {
             let mut main = [0; 8];
             let len = key.len().min(8);
             main[..len].copy_from_slice(&key[..len]);
             u64::from_be_bytes(main)
         };
-        let Place::Disk(Link { page, sums, .. }) = branch.page().child(i) else { return };
+        let Location::Disk(Link { page, sums, .. }) = branch.page().child(i) else { return };
         let before = main(key).saturating_sub(main(branch.page().key(i).0));
         let cell = sums.bytes / sums.count.max(1) + LEAF_CELL_HEAD as u64;
         let end = PAGE as u64 - before.saturating_mul(cell).min(PAGE as u64);
         let start = end.saturating_sub(cell.min(VALUE_INLINE_MAX as u64)) & !63;
-        self.source.fetch(page, start as usize..end as usize);
+        self.source.prefetch(page, start as usize..end as usize);
     }
 
     /// The bounds of the node at `level` that covers a key. None if the path to it cannot be read.

@@ -11,8 +11,8 @@ use std::ops::{Deref, Range};
 use super::node::{Node, NodeRef};
 use super::search::{Tree, TreeRoot};
 use crate::error::StoreError;
-use crate::page::extent::Long;
-use crate::page::{CellValue, PageView, Place, Sums, VALUE_INLINE_MAX};
+use crate::page::extent::LargeRef;
+use crate::page::{CellValue, Location, PageView, Sums, VALUE_INLINE_MAX};
 use crate::tree_id::TreeId;
 
 /// The first byte of a value in tree `Index` gives its *weight*: how it changes the number of live keys. A put of a
@@ -54,8 +54,8 @@ fn of_node_within(node: &Node, steps: &mut usize) -> Option<Sums> {
     } else {
         for i in 0..count {
             sums = sums.then(match node.child(i) {
-                Place::Disk(link) => link.sums,
-                Place::Memory(place) => of_node_within(node.child_at(place), steps)?,
+                Location::Disk(link) => link.sums,
+                Location::Memory(location) => of_node_within(node.child_at(location), steps)?,
             });
         }
     }
@@ -69,7 +69,7 @@ fn cells(page: PageView<'_>, node: Option<&Node>, range: Range<usize>) -> Sums {
     let counts = page.tree() == TreeId::Index as u8;
     let mut sums = Sums::default();
     for i in range {
-        let (key, long_key) = page.key(i);
+        let (key, large_key) = page.key(i);
         let value = page.value(i);
         sums.count += 1;
         if let CellValue::Inline(range) = &value
@@ -77,33 +77,33 @@ fn cells(page: PageView<'_>, node: Option<&Node>, range: Range<usize>) -> Sums {
         {
             sums.live += weight(&page.0[range.clone()]);
         }
-        if let (false, CellValue::Inline(range)) = (long_key, &value) {
+        if let (false, CellValue::Inline(range)) = (large_key, &value) {
             let value = &page.0[range.clone()];
             sums.bytes += (key.len() + value.len()) as u64;
             sums.crc = crc32c::crc32c_append(crc32c::crc32c_append(sums.crc, key), value);
             continue;
         }
-        sums = sums.then(if long_key { long(node, page.long_key(i).0) } else { short(key) });
+        sums = sums.then(if large_key { large(node, page.large_key(i).0) } else { inline(key) });
         sums = sums.then(match value {
-            CellValue::Inline(range) => short(&page.0[range]),
-            CellValue::Long(place, _) => long(node, place),
+            CellValue::Inline(range) => inline(&page.0[range]),
+            CellValue::Large(location, _) => large(node, location),
         });
     }
     sums
 }
 
-fn short(bytes: &[u8]) -> Sums {
+fn inline(bytes: &[u8]) -> Sums {
     Sums { bytes: bytes.len() as u64, crc: crc32c::crc32c(bytes), ..Sums::default() }
 }
 
-fn long(node: Option<&Node>, place: Place<Long>) -> Sums {
-    match (place, node) {
-        (Place::Disk(long), _) => Sums { bytes: u64::from(long.len), crc: long.crc, ..Sums::default() },
-        (Place::Memory(place), Some(node)) => {
-            let blob = node.blob(place);
+fn large(node: Option<&Node>, location: Location<LargeRef>) -> Sums {
+    match (location, node) {
+        (Location::Disk(large), _) => Sums { bytes: u64::from(large.len), crc: large.crc, ..Sums::default() },
+        (Location::Memory(location), Some(node)) => {
+            let blob = node.blob(location);
             Sums { bytes: blob.bytes.len() as u64, crc: blob.crc(), ..Sums::default() }
         }
-        (Place::Memory(_), None) => unreachable!("pages on disk name no memory: checked when first read"),
+        (Location::Memory(_), None) => unreachable!("a validated page never refers to memory"),
     }
 }
 
@@ -120,7 +120,7 @@ impl From<StoreError> for Halt {
 }
 
 /// Visits the sums of the subtrees and cells that make up an interval, in key order.
-struct Walk<'w, 'a> {
+struct SumVisitor<'w, 'a> {
     tree: Tree<'a>,
     /// The remaining budget, in cells.
     steps: &'w mut usize,
@@ -135,28 +135,28 @@ pub(crate) struct Interval<'p, H> {
     pub(crate) holes: &'p [H],
 }
 
-impl<'a> Walk<'_, 'a> {
+impl<'a> SumVisitor<'_, 'a> {
     fn node<H: Deref<Target = [u8]>>(
         &mut self,
         node: &NodeRef<'a>,
-        part: Interval<'_, H>,
+        interval: Interval<'_, H>,
     ) -> Result<(), Halt> {
         let page = node.page();
         if page.is_leaf() {
-            return self.leaf(node, part);
+            return self.leaf(node, interval);
         }
-        let first = part.from.map_or(Ok(0), |from| self.tree.covering(node, from))?;
-        let last = part.to.map_or(Ok(page.count() - 1), |to| self.tree.covering(node, to))?;
-        let mut rest = part.holes;
+        let first = interval.from.map_or(Ok(0), |from| self.tree.covering(node, from))?;
+        let last = interval.to.map_or(Ok(page.count() - 1), |to| self.tree.covering(node, to))?;
+        let mut rest = interval.holes;
         for i in first..=last {
             let mut inside = 0;
             while inside < rest.len() && (i == last || self.tree.covering(node, &rest[inside])? <= i) {
                 inside += 1;
             }
-            let (holes, behind) = rest.split_at(inside);
-            rest = behind;
-            let from = part.from.filter(|_| i == first);
-            let to = part.to.filter(|_| i == last);
+            let (holes, after) = rest.split_at(inside);
+            rest = after;
+            let from = interval.from.filter(|_| i == first);
+            let to = interval.to.filter(|_| i == last);
             self.child(node, i, Interval { from, to, holes })?;
         }
         Ok(())
@@ -166,15 +166,15 @@ impl<'a> Walk<'_, 'a> {
         &mut self,
         node: &NodeRef<'a>,
         i: usize,
-        part: Interval<'_, H>,
+        interval: Interval<'_, H>,
     ) -> Result<(), Halt> {
-        if part.from.is_some() || part.to.is_some() || !part.holes.is_empty() {
-            return self.node(&self.tree.child(node, i)?, part);
+        if interval.from.is_some() || interval.to.is_some() || !interval.holes.is_empty() {
+            return self.node(&self.tree.child(node, i)?, interval);
         }
         match (node.page().child(i), node) {
-            (Place::Disk(link), _) => (self.visit)(link.sums),
-            (Place::Memory(place), NodeRef::Dirty(node)) => self.whole(node.child_at(place))?,
-            (Place::Memory(_), _) => unreachable!("pages on disk name no memory: checked when first read"),
+            (Location::Disk(link), _) => (self.visit)(link.sums),
+            (Location::Memory(location), NodeRef::Dirty(node)) => self.whole(node.child_at(location))?,
+            (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
         }
         Ok(())
     }
@@ -188,18 +188,18 @@ impl<'a> Walk<'_, 'a> {
     fn leaf<H: Deref<Target = [u8]>>(
         &mut self,
         node: &NodeRef<'a>,
-        part: Interval<'_, H>,
+        interval: Interval<'_, H>,
     ) -> Result<(), Halt> {
         let page = node.page();
         let bound = |key| self.tree.lower_bound(node, key);
-        let mut at = part.from.map_or(Ok(0), |from| bound(from).map(|(i, _)| i))?;
-        let end = part.to.map_or(Ok(page.count()), |to| bound(to).map(|(i, _)| i))?;
+        let mut at = interval.from.map_or(Ok(0), |from| bound(from).map(|(i, _)| i))?;
+        let end = interval.to.map_or(Ok(page.count()), |to| bound(to).map(|(i, _)| i))?;
         *self.steps = self.steps.checked_sub(end.saturating_sub(at)).ok_or(Halt::Steps)?;
         let memory = match node {
             NodeRef::Dirty(node) => Some(*node),
             _ => None,
         };
-        for hole in part.holes {
+        for hole in interval.holes {
             if let (i, true) = self.tree.lower_bound(node, hole)? {
                 (self.visit)(cells(page, memory, at..i));
                 at = i + 1;
@@ -212,16 +212,16 @@ impl<'a> Walk<'_, 'a> {
     fn tree<H: Deref<Target = [u8]>>(
         &mut self,
         root: &'a TreeRoot,
-        part: Interval<'_, H>,
+        interval: Interval<'_, H>,
     ) -> Result<(), Halt> {
-        let empty = match (part.from, part.to) {
+        let empty = match (interval.from, interval.to) {
             (Some(from), Some(to)) => self.tree.order().compare(from, to).is_ge(),
             _ => false,
         };
         if empty {
             return Ok(());
         }
-        if part.from.is_none() && part.to.is_none() && part.holes.is_empty() {
+        if interval.from.is_none() && interval.to.is_none() && interval.holes.is_empty() {
             match root {
                 TreeRoot::Empty => {}
                 TreeRoot::Disk(link) => (self.visit)(link.sums),
@@ -231,7 +231,7 @@ impl<'a> Walk<'_, 'a> {
         }
         match self.tree.top(root)? {
             None => Ok(()),
-            Some(top) => self.node(&top, part),
+            Some(top) => self.node(&top, interval),
         }
     }
 }
@@ -241,11 +241,11 @@ impl<'a> Tree<'a> {
     pub(crate) fn visit_sums<H: Deref<Target = [u8]>>(
         &self,
         root: &'a TreeRoot,
-        part: Interval<'_, H>,
+        interval: Interval<'_, H>,
         steps: &mut usize,
         visit: &mut dyn FnMut(Sums),
     ) -> Result<bool, StoreError> {
-        match (Walk { tree: *self, steps, visit }).tree(root, part) {
+        match (SumVisitor { tree: *self, steps, visit }).tree(root, interval) {
             Ok(()) => Ok(true),
             Err(Halt::Steps) => Ok(false),
             Err(Halt::Store(error)) => Err(error),

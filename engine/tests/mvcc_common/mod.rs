@@ -9,8 +9,8 @@ use trilith_disk::RealDisk;
 use trilith_engine::{Change, KeyRange, Options, Store, StoreError, View};
 use trilith_testkit::Rng;
 
-pub(crate) fn open(folder: &Path, map: bool) -> Store {
-    let path = folder.join("db");
+pub(crate) fn open(dir: &Path, map: bool) -> Store {
+    let path = dir.join("db");
     Store::open(Options { path, disk: Arc::new(RealDisk), map, dirty_bytes_max: 1 << 30, compress: true })
         .unwrap()
 }

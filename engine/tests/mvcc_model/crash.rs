@@ -29,7 +29,7 @@ const SNAPSHOT: &str = "d/snapshot";
 const STEPS: usize = 90;
 const STEPS_AFTER: usize = 25;
 /// The number of entries that a storm writes and deletes, with values of about 6 KiB.
-const STORM: usize = 160;
+const STORM_ENTRIES: usize = 160;
 
 /// A durable state.
 struct Point {
@@ -42,7 +42,7 @@ struct Point {
 /// A run on one simulated disk.
 struct Run<'r> {
     disk: SimDisk,
-    random: &'r mut Rng,
+    rng: &'r mut Rng,
     store: Option<Store>,
     model: Model,
     published: Rc<Model>,
@@ -61,22 +61,22 @@ fn open(disk: &SimDisk) -> Store {
 }
 
 /// Writes a random transaction to a store and its model.
-fn transaction(random: &mut Rng, store: &mut Store, model: &mut Model) {
+fn transaction(rng: &mut Rng, store: &mut Store, model: &mut Model) {
     let main = model.revision + 1;
     let before = model.events.len();
     let mut txn = store.txn();
-    for _ in 0..between(random, 1, 3) {
+    for _ in 0..between(rng, 1, 3) {
         let at = Revision { main, sub: (model.events.len() - before) as i64 };
-        let key = format!("key/{}", random.below(40));
-        if random.one_in(5) {
-            let end = format!("key/{}", random.below(40));
-            let end = (random.one_in(4) && key < end).then_some(end.as_bytes());
+        let key = format!("key/{}", rng.below(40));
+        if rng.one_in(5) {
+            let end = format!("key/{}", rng.below(40));
+            let end = (rng.one_in(4) && key < end).then_some(end.as_bytes());
             let range = KeyRange { start: key.as_bytes(), end };
             let deleted = model.delete_range(at, range);
             assert_eq!(txn.delete_range(range).unwrap(), deleted);
         } else {
-            let size = if random.one_in(20) { 6000 } else { 200 };
-            let (value, lease) = (vec![random.next() as u8; random.below(size)], random.pick(&LEASES));
+            let size = if rng.one_in(20) { 6000 } else { 200 };
+            let (value, lease) = (vec![rng.next() as u8; rng.below(size)], rng.pick(&LEASES));
             model.put(at, key.as_bytes(), &value, lease);
             txn.put(key.as_bytes(), &value, lease).unwrap();
         }
@@ -86,23 +86,12 @@ fn transaction(random: &mut Rng, store: &mut Store, model: &mut Model) {
 
 impl<'r> Run<'r> {
     /// Starts a run on a disk with this state.
-    fn on(disk: SimDisk, random: &'r mut Rng, model: Rc<Model>, number: u64) -> Run<'r> {
+    fn on(disk: SimDisk, rng: &'r mut Rng, model: Rc<Model>, number: u64) -> Run<'r> {
         let store = open(&disk);
         assert_eq!(store.applied().0, number);
         let points = vec![Point { acknowledged_at: 0, number, model: model.clone() }];
         let (published, model, store) = (model.clone(), Model::clone(&model), Some(store));
-        Run {
-            disk,
-            random,
-            store,
-            model,
-            published,
-            number,
-            obsolete: None,
-            points,
-            installed: 0,
-            shorter: 0,
-        }
+        Run { disk, rng, store, model, published, number, obsolete: None, points, installed: 0, shorter: 0 }
     }
 
     fn store(&mut self) -> &mut Store {
@@ -111,7 +100,7 @@ impl<'r> Run<'r> {
 
     fn transaction(&mut self) {
         let store = self.store.as_mut().expect("the store is open");
-        transaction(self.random, store, &mut self.model);
+        transaction(self.rng, store, &mut self.model);
     }
 
     fn publish(&mut self) {
@@ -120,15 +109,15 @@ impl<'r> Run<'r> {
     }
 
     fn step(&mut self) {
-        match self.random.below(20) {
-            0..8 => (0..self.random.below(12)).for_each(|_| self.transaction()),
+        match self.rng.below(20) {
+            0..8 => (0..self.rng.below(12)).for_each(|_| self.transaction()),
             8 => self.publish(),
             9 | 10 => self.compact(),
             11..15 => self.remove(),
             15 => self.store().shrink_now(),
             16 => self.shrink(),
             17 | 18 => self.checkpoint(),
-            _ if self.random.one_in(4) => self.install(),
+            _ if self.rng.one_in(4) => self.install(),
             _ => self.checkpoint(),
         }
     }
@@ -136,7 +125,7 @@ impl<'r> Run<'r> {
     fn compact(&mut self) {
         if self.model.revision > self.model.compacted {
             let low = self.model.compacted.max(self.model.revision - 60) + 1;
-            let revision = between(self.random, low, self.model.revision);
+            let revision = between(self.rng, low, self.model.revision);
             self.store().compact(revision).unwrap();
             self.model.compact(revision);
         }
@@ -145,7 +134,7 @@ impl<'r> Run<'r> {
     /// Does a part of a compaction: finds obsolete revisions, or removes some.
     fn remove(&mut self) {
         self.publish();
-        let work = self.random.below(80);
+        let work = self.rng.below(80);
         let store = self.store.as_mut().expect("the store is open");
         if self.obsolete.is_none() {
             self.obsolete = store.begin_compaction().unwrap().map(|job| job.run().unwrap());
@@ -157,7 +146,7 @@ impl<'r> Run<'r> {
     }
 
     fn shrink(&mut self) {
-        let pages = 1 + self.random.below(16);
+        let pages = 1 + self.rng.below(16);
         let store = self.store();
         if let Some(scan) = store.begin_shrink_scan() {
             store.finish_shrink_scan(scan.run());
@@ -173,12 +162,12 @@ impl<'r> Run<'r> {
         self.publish();
         let frozen = self.published.clone();
         let long = self.store().file_bytes();
-        let light = self.random.one_in(2);
+        let light = self.rng.one_in(2);
         let store = self.store();
         let job = if light { store.begin_light_checkpoint() } else { store.begin_checkpoint() };
         let job = job.expect("no other checkpoint is running");
-        for _ in 0..self.random.below(4) {
-            match self.random.below(3) {
+        for _ in 0..self.rng.below(4) {
+            match self.rng.below(3) {
                 0 => self.remove(),
                 1 => self.shrink(),
                 _ => self.transaction(),
@@ -200,8 +189,8 @@ impl<'r> Run<'r> {
         self.checkpoint();
         let last = self.points.last().expect("there is a first one");
         let (mut model, mut other) = (Model::clone(&last.model), open(&self.disk.fork()));
-        for _ in 0..self.random.below(60) {
-            transaction(self.random, &mut other, &mut model);
+        for _ in 0..self.rng.below(60) {
+            transaction(self.rng, &mut other, &mut model);
         }
         self.number += 1;
         other.set_applied(self.number, 1);
@@ -235,7 +224,7 @@ impl<'r> Run<'r> {
     /// Writes so much that the file grows, and deletes all of it, so that the file shrinks again.
     fn storm(&mut self) {
         let mut store = self.store.take().expect("the store is open");
-        for n in 0..STORM {
+        for n in 0..STORM_ENTRIES {
             let (key, at) = (format!("storm/{n:03}"), Revision { main: self.model.revision + 1, sub: 0 });
             let value = vec![n as u8; 6000];
             self.model.put(at, key.as_bytes(), &value, 0);
@@ -281,7 +270,7 @@ fn remove_all(store: &mut Store) {
 
 /// Opens the store after a cut, and compares it with its durable state. Then finishes the compaction, and compares
 /// again. Returns the state.
-fn verify<'p>(random: &mut Rng, cut: &SimDisk, points: &'p [Point], ops: usize) -> &'p Point {
+fn verify<'p>(rng: &mut Rng, cut: &SimDisk, points: &'p [Point], ops: usize) -> &'p Point {
     let mut store = open(cut);
     let found = store.applied().0;
     let acknowledged =
@@ -289,7 +278,7 @@ fn verify<'p>(random: &mut Rng, cut: &SimDisk, points: &'p [Point], ops: usize) 
     assert!(Some(found) >= acknowledged, "cut at {ops}: acknowledged {acknowledged:?}, found {found}");
     let point = points.iter().find(|point| point.number == found).expect("a state of the run");
     store.check().unwrap_or_else(|error| panic!("cut at {ops}: {error}"));
-    check_all(random, store.view(), &point.model);
+    check_all(rng, store.view(), &point.model);
     remove_all(&mut store);
     store.check().unwrap_or_else(|error| panic!("cut at {ops}, compacted: {error}"));
     check_whole_trees(store.view(), &point.model);
@@ -297,23 +286,23 @@ fn verify<'p>(random: &mut Rng, cut: &SimDisk, points: &'p [Point], ops: usize) 
 }
 
 /// Continues after a cut, and cuts the power again.
-fn go_on(random: &mut Rng, cut: SimDisk, from: &Point) {
-    let mut run = Run::on(cut, random, from.model.clone(), from.number);
+fn resume(rng: &mut Rng, cut: SimDisk, from: &Point) {
+    let mut run = Run::on(cut, rng, from.model.clone(), from.number);
     run.steps(STEPS_AFTER);
     run.checkpoint();
     let Run { disk, points, store, .. } = run;
     drop(store);
-    let ops = random.below(disk.op_count() + 1);
-    let cut = disk.crash(ops, Survivors::Random(random.next()));
-    verify(random, &cut, &points, ops);
-    verify(random, &disk.fork(), &points, disk.op_count());
+    let ops = rng.below(disk.op_count() + 1);
+    let cut = disk.crash(ops, Survivors::Random(rng.next()));
+    verify(rng, &cut, &points, ops);
+    verify(rng, &disk.fork(), &points, disk.op_count());
 }
 
-fn one_run(random: &mut Rng, often: bool) {
+fn one_run(rng: &mut Rng, exhaustive: bool) {
     let disk = SimDisk::new();
     drop(open(&disk));
     let begin = disk.fork();
-    let mut run = Run::on(begin, random, Rc::new(Model::new()), 0);
+    let mut run = Run::on(begin, rng, Rc::new(Model::new()), 0);
     run.steps(STEPS / 2);
     run.storm();
     run.install();
@@ -323,13 +312,13 @@ fn one_run(random: &mut Rng, often: bool) {
     let Run { disk, points, store, .. } = run;
     drop(store);
     for ops in 0..=disk.op_count() {
-        let torn = [random.next(), random.next()].map(Survivors::Random);
+        let torn = [rng.next(), rng.next()].map(Survivors::Random);
         let all = [Survivors::None, torn[0], Survivors::All, torn[1]];
-        let survivors = if often { &all[..] } else { &all[ops % 4..=ops % 4] };
+        let survivors = if exhaustive { &all[..] } else { &all[ops % 4..=ops % 4] };
         for survivors in survivors {
-            let point = verify(random, &disk.crash(ops, *survivors), &points, ops);
-            if often || random.one_in(4) {
-                go_on(random, disk.crash(ops, *survivors), point);
+            let point = verify(rng, &disk.crash(ops, *survivors), &points, ops);
+            if exhaustive || rng.one_in(4) {
+                resume(rng, disk.crash(ops, *survivors), point);
             }
         }
     }
@@ -337,7 +326,7 @@ fn one_run(random: &mut Rng, often: bool) {
 }
 
 #[test]
-fn every_cut_of_everything_finds_what_was_acknowledged_and_goes_on() {
+fn every_power_cut_keeps_acknowledged_state_and_work_resumes() {
     let runs: Option<usize> = std::env::var("TRILITH_CRASH_RUNS").ok().and_then(|runs| runs.parse().ok());
     for _ in 0..runs.unwrap_or(1) {
         one_run(&mut seeded_rng(), runs.is_some());

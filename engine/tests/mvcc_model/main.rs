@@ -26,8 +26,8 @@ const LEASES: [i64; 5] = [0, 0, 7, -1, i64::MAX];
 
 /// A store, and the models of its current, published and durable states.
 struct Run {
-    random: Rng,
-    folder: TempDir,
+    rng: Rng,
+    dir: TempDir,
     store: Option<Store>,
     model: Rc<Model>,
     published: Rc<Model>,
@@ -59,13 +59,13 @@ fn the_store_equals_a_list_of_events() {
 }
 
 impl Run {
-    fn new(random: Rng) -> Run {
-        let folder = TempDir::new("mvcc");
-        let store = Some(open(&folder, true));
+    fn new(rng: Rng) -> Run {
+        let dir = TempDir::new("mvcc");
+        let store = Some(open(&dir, true));
         let model = Rc::new(Model::new());
         let (published, durable) = (model.clone(), model.clone());
         let (held, piece) = (Vec::new(), Piece::None);
-        Run { random, folder, store, model, published, durable, held, compacting: false, piece }
+        Run { rng, dir, store, model, published, durable, held, compacting: false, piece }
     }
 
     fn store(&mut self) -> &mut Store {
@@ -73,7 +73,7 @@ impl Run {
     }
 
     fn step(&mut self, op: usize) {
-        match self.random.below(1000) {
+        match self.rng.below(1000) {
             0..500 => self.transaction(),
             500..800 => self.read(),
             800..900 => self.compact_step(),
@@ -82,7 +82,7 @@ impl Run {
             904..980 => self.publish(),
             980..995 => self.hold(),
             995 => self.checkpoint(),
-            996 if self.random.one_in(2) => self.restart(),
+            996 if self.rng.one_in(2) => self.restart(),
             _ => self.check_everything(),
         }
         if op.is_multiple_of(100_000) {
@@ -93,17 +93,17 @@ impl Run {
     /// Few keys, which differ in ways that could be sorted wrongly. One of them is written more often than the
     /// others.
     fn key(&mut self) -> Vec<u8> {
-        if self.random.one_in(4) {
+        if self.rng.one_in(4) {
             return b"hot".to_vec();
         }
-        let bytes = self.random.pick(&[&b"a\0\xff"[..], b"ab", b"\xff"]);
-        (0..between(&mut self.random, 1, 4)).map(|_| self.random.pick(bytes)).collect()
+        let bytes = self.rng.pick(&[&b"a\0\xff"[..], b"ab", b"\xff"]);
+        (0..between(&mut self.rng, 1, 4)).map(|_| self.rng.pick(bytes)).collect()
     }
 
     /// The bounds of a random range; the end as in `KeyRange`.
     fn interval(&mut self) -> (Vec<u8>, Option<Vec<u8>>) {
         let start = self.key();
-        match self.random.below(6) {
+        match self.rng.below(6) {
             0..3 => (start, None),
             3 => (start, Some(Vec::new())),
             4 => (Vec::new(), Some(Vec::new())),
@@ -116,27 +116,27 @@ impl Run {
         let before = self.model.events.len();
         let main = self.model.revision + 1;
         let mut txn = store.txn();
-        let changes = if self.random.one_in(8) { self.random.below(12) } else { 1 };
+        let changes = if self.rng.one_in(8) { self.rng.below(12) } else { 1 };
         for _ in 0..changes {
             let model = Rc::make_mut(&mut self.model);
             let at = Revision { main, sub: (model.events.len() - before) as i64 };
-            if self.random.below(10) < 7 {
-                let (key, lease) = (self.key(), self.random.pick(&LEASES));
-                let size = if self.random.one_in(300) { 20_000 } else { 30 };
-                let value = vec![self.random.next() as u8; self.random.below(size)];
+            if self.rng.below(10) < 7 {
+                let (key, lease) = (self.key(), self.rng.pick(&LEASES));
+                let size = if self.rng.one_in(300) { 20_000 } else { 30 };
+                let value = vec![self.rng.next() as u8; self.rng.below(size)];
                 Rc::make_mut(&mut self.model).put(at, &key, &value, lease);
                 txn.put(&key, &value, lease).unwrap();
             } else {
                 let (start, end) = self.interval();
-                let end = end.filter(|end| !end.is_empty() || self.random.one_in(20));
+                let end = end.filter(|end| !end.is_empty() || self.rng.one_in(20));
                 let range = KeyRange { start: &start, end: end.as_deref() };
                 let deleted = Rc::make_mut(&mut self.model).delete_range(at, range);
                 assert_eq!(txn.delete_range(range).unwrap(), deleted);
             }
             assert_eq!(txn.revision(), self.model.revision);
             assert_eq!(txn.view().revision(), self.model.revision);
-            if self.random.one_in(10) {
-                check_range(&mut self.random, txn.view(), &self.model, ALL, 0);
+            if self.rng.one_in(10) {
+                check_range(&mut self.rng, txn.view(), &self.model, ALL, 0);
             }
         }
         let expected: Vec<Change> = self.model.events[before..].iter().map(|event| event.change()).collect();
@@ -150,9 +150,9 @@ impl Run {
         let range = KeyRange { start: &start, end: end.as_deref() };
         let store = self.store.as_ref().expect("the store is open");
         let (root, view, model);
-        match self.random.below(3) {
+        match self.rng.below(3) {
             0 if !self.held.is_empty() => {
-                let (held, of) = &self.held[self.random.below(self.held.len())];
+                let (held, of) = &self.held[self.rng.below(self.held.len())];
                 (view, model) = (held.view(), of);
             }
             1 => {
@@ -161,15 +161,13 @@ impl Run {
             }
             _ => (view, model) = (store.view(), &self.model),
         }
-        let random = &mut self.random;
-        let revision = between(random, model.compacted.max(1) - 2, model.revision + 2);
-        match random.below(20) {
-            0..13 => check_range(random, view, model, range, revision),
+        let rng = &mut self.rng;
+        let revision = between(rng, model.compacted.max(1) - 2, model.revision + 2);
+        match rng.below(20) {
+            0..13 => check_range(rng, view, model, range, revision),
             13..15 => check_hash(view, model, revision),
             15 => check_leases(view, model),
-            _ => {
-                check_changes(view, model, between(random, model.compacted + 1, model.revision + 2), revision)
-            }
+            _ => check_changes(view, model, between(rng, model.compacted + 1, model.revision + 2), revision),
         }
     }
 
@@ -182,15 +180,15 @@ impl Run {
         let root = self.store().reader().root();
         self.held.push((root, self.published.clone()));
         if self.held.len() > 10 {
-            let dropped = self.random.below(self.held.len());
+            let dropped = self.rng.below(self.held.len());
             self.held.swap_remove(dropped);
         }
     }
 
     fn compact(&mut self) {
         let (low, high) = (self.model.compacted, self.model.revision);
-        let revision = match self.random.below(3) {
-            0 => between(&mut self.random, low - 1, high + 1),
+        let revision = match self.rng.below(3) {
+            0 => between(&mut self.rng, low - 1, high + 1),
             1 => high,
             _ => (high - 50).max(low),
         };
@@ -202,8 +200,8 @@ impl Run {
         } else {
             result.unwrap();
             self.compacted(revision);
-            if self.random.one_in(2) {
-                self.hurried_compactions();
+            if self.rng.one_in(2) {
+                self.overlapping_compactions();
             }
         }
     }
@@ -212,39 +210,39 @@ impl Run {
         let ended = self.store().view().finished_compaction().unwrap() >= self.model.compacted;
         let model = Rc::make_mut(&mut self.model);
         if ended {
-            model.note_hash(revision);
+            model.record_hash(revision);
         }
         model.compact(revision);
         self.compacting = true;
     }
 
     /// Requests new compactions while earlier ones still remove revisions.
-    fn hurried_compactions(&mut self) {
+    fn overlapping_compactions(&mut self) {
         while self.compacting {
             self.compact_step();
         }
-        for _ in 0..self.random.below(5) {
+        for _ in 0..self.rng.below(5) {
             self.transaction();
             let revision = self.model.revision;
             if revision > self.model.compacted {
                 self.store().compact(revision).unwrap();
                 self.compacted(revision);
             }
-            for _ in 0..self.random.below(5) {
+            for _ in 0..self.rng.below(5) {
                 self.compact_step();
             }
         }
     }
 
     fn compact_step(&mut self) {
-        match self.random.below(3) {
+        match self.rng.below(3) {
             0 => self.piece_step(),
             1 => {
-                let budget = self.random.below(40);
+                let budget = self.rng.below(40);
                 self.store().compact_step(budget).unwrap();
             }
             _ => {
-                let budget = self.random.below(3);
+                let budget = self.rng.below(3);
                 self.store().compact_step(budget).unwrap();
             }
         }
@@ -263,7 +261,7 @@ impl Run {
             },
             Piece::Job(job) => Piece::ObsoleteRevisions(job.run().unwrap()),
             Piece::ObsoleteRevisions(mut obsolete) => {
-                let work = if self.random.one_in(2) { self.random.below(30) } else { 1000 };
+                let work = if self.rng.one_in(2) { self.rng.below(30) } else { 1000 };
                 self.store().remove_obsolete(&mut obsolete, work).unwrap();
                 if obsolete.is_done() { Piece::None } else { Piece::ObsoleteRevisions(obsolete) }
             }
@@ -271,7 +269,7 @@ impl Run {
     }
 
     fn checkpoint(&mut self) {
-        let begin = match self.random.one_in(3) {
+        let begin = match self.rng.one_in(3) {
             true => Store::begin_checkpoint,
             false => Store::begin_light_checkpoint,
         };
@@ -283,7 +281,7 @@ impl Run {
         let job = job.expect("no other checkpoint is running");
         let frozen = self.published.clone();
         let done = job.run().unwrap();
-        for _ in 0..self.random.below(3) {
+        for _ in 0..self.rng.below(3) {
             self.transaction();
             self.compact_step();
             self.publish();
@@ -297,7 +295,7 @@ impl Run {
         self.held.clear();
         self.piece = Piece::None;
         self.store = None;
-        self.store = Some(open(&self.folder, self.random.one_in(2)));
+        self.store = Some(open(&self.dir, self.rng.one_in(2)));
         self.model = self.durable.clone();
         self.published = self.durable.clone();
         self.compacting = true;
@@ -310,10 +308,10 @@ impl Run {
         // This also checks the sums cached in memory.
         store.check().unwrap();
         check_kinds(store.view());
-        check_all(&mut self.random, store.view(), &self.model);
+        check_all(&mut self.rng, store.view(), &self.model);
         if !self.held.is_empty() {
-            let (root, model) = &self.held[self.random.below(self.held.len())];
-            check_all(&mut self.random, root.view(), model);
+            let (root, model) = &self.held[self.rng.below(self.held.len())];
+            check_all(&mut self.rng, root.view(), model);
         }
         if !self.compacting {
             self.check_whole_trees();
@@ -382,11 +380,11 @@ fn entries(view: View<'_>, tree: TreeId) -> Vec<Vec<u8>> {
     keys
 }
 
-fn check_all(random: &mut Rng, view: View<'_>, model: &Model) {
+fn check_all(rng: &mut Rng, view: View<'_>, model: &Model) {
     assert_eq!(view.revision(), model.revision);
     assert_eq!(view.compact_revision(), model.compacted);
-    for revision in [0, model.compacted, between(random, model.compacted.max(1), model.revision)] {
-        check_range(random, view, model, ALL, revision);
+    for revision in [0, model.compacted, between(rng, model.compacted.max(1), model.revision)] {
+        check_range(rng, view, model, ALL, revision);
         check_hash(view, model, revision);
     }
     check_leases(view, model);
@@ -402,7 +400,7 @@ fn allowed(model: &Model, revision: i64) -> Result<i64, &'static str> {
     }
 }
 
-fn check_range(random: &mut Rng, view: View<'_>, model: &Model, range: KeyRange<'_>, revision: i64) {
+fn check_range(rng: &mut Rng, view: View<'_>, model: &Model, range: KeyRange<'_>, revision: i64) {
     let keys = view.keys(range, revision);
     let revision = match allowed(model, revision) {
         Ok(revision) => revision,
@@ -418,12 +416,12 @@ fn check_range(random: &mut Rng, view: View<'_>, model: &Model, range: KeyRange<
         assert_eq!(key.modified.main, kv.mod_revision);
         assert_eq!((key.create_revision, key.version), (kv.create_revision, kv.version));
         assert_eq!(key.lease, kv.lease);
-        if random.one_in(10) {
+        if rng.one_in(10) {
             let event = model.events.iter().find(|event| event.at == key.modified).expect("the model has it");
             assert_eq!(view.kv(key.modified).unwrap()[..], event.change().kv);
         }
     }
-    let taken = random.below(keys.len() + 2);
+    let taken = rng.below(keys.len() + 2);
     let mut counted = view.keys(range, revision).unwrap();
     counted.by_ref().take(taken).for_each(drop);
     assert_eq!(counted.remaining().unwrap(), keys.len().saturating_sub(taken) as u64);

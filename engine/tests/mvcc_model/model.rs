@@ -129,7 +129,7 @@ impl Model {
 
     /// Keeps the hash for a compaction to `revision`, which must not have begun. A tombstone at `revision` is in the
     /// keep set.
-    pub(crate) fn note_hash(&mut self, revision: i64) {
+    pub(crate) fn record_hash(&mut self, revision: i64) {
         let newest = self.newest(revision).into_values();
         let keep = newest.filter(|event| !event.deleted || event.at.main == revision).collect();
         let hash = self.hash_with(revision, keep);

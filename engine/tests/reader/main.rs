@@ -65,8 +65,8 @@ fn fill(path: &Path, compress: bool) -> Store {
         }
     }
     checkpoint(&mut store, false);
-    // The last checkpoints write an index delta in three runs, with new entries, and one entry that has another value
-    // in the second run.
+    // The last checkpoints write an index delta in three segments, with new entries, and one entry that has another
+    // value in the second segment.
     let last = store.view().last(TreeId::Index).unwrap();
     let (entry, value) = (last.key().unwrap().to_vec(), last.value().unwrap().unwrap().to_vec());
     for (n, value) in [&value[..], b"\0", &value].into_iter().enumerate() {
@@ -126,8 +126,8 @@ fn read(path: &Path) -> Output {
 #[ignore = "needs Python"]
 fn another_reader_finds_the_same() {
     for compress in [false, true] {
-        let folder = TempDir::new(if compress { "compressed" } else { "plain" });
-        let path = folder.join("db");
+        let dir = TempDir::new(if compress { "compressed" } else { "plain" });
+        let path = dir.join("db");
         let store = fill(&path, compress);
         let output = read(&path);
         let text = String::from_utf8(output.stdout).unwrap();
@@ -148,8 +148,8 @@ fn another_reader_finds_the_same() {
 #[test]
 #[ignore = "needs Python"]
 fn another_reader_notices_a_flipped_bit() {
-    let folder = TempDir::new("flipped");
-    let path = folder.join("db");
+    let dir = TempDir::new("flipped");
+    let path = dir.join("db");
     drop(fill(&path, false));
     let whole = std::fs::read(&path).unwrap();
     // Many pages of the file are free, and a flipped bit there is no damage.

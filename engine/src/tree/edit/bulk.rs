@@ -9,11 +9,11 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::{Edit, MERGE_BELOW};
+use super::{Edit, MERGE_BELOW_BYTES};
 use crate::error::StoreError;
 use crate::page::extent::Extent;
 use crate::page::order::Order;
-use crate::page::{CellValue, PAGE, Place};
+use crate::page::{CellValue, Location, PAGE};
 use crate::tree::cursor::Cursor;
 use crate::tree::node::{Child, Node, NodeRef};
 use crate::tree::search::{KEY_ORDER, Tree, TreeRoot};
@@ -21,7 +21,7 @@ use crate::tree::search::{KEY_ORDER, Tree, TreeRoot};
 /// The work units for finding, copying and later writing a leaf. Removing a key is one unit.
 const LEAF_WORK: usize = 16;
 /// Loading this many bytes of large keys and values is one work unit.
-const TAKEN_BYTES: usize = 256;
+const LOADED_BYTES_PER_WORK: usize = 256;
 
 /// Keys in the order of their tree, in one buffer.
 #[derive(Debug, Default)]
@@ -88,7 +88,7 @@ enum Outcome {
 }
 
 /// The state of a bulk removal.
-struct Removal<'k> {
+struct BulkRemoval<'k> {
     keys: &'k SortedKeys,
     successor: Option<Successor>,
     /// The remaining work units.
@@ -96,12 +96,12 @@ struct Removal<'k> {
     /// A buffer for the indexes of the cells to remove from a leaf.
     cells: Vec<usize>,
     /// Removed keys that were the last of their leaf. Their successors are in other leaves.
-    open: Vec<usize>,
+    at_leaf_end: Vec<usize>,
 }
 
-impl<'k> Removal<'k> {
-    fn new(keys: &'k SortedKeys, successor: Option<Successor>, work: &'k mut usize) -> Removal<'k> {
-        Removal { keys, successor, work, cells: Vec::new(), open: Vec::new() }
+impl<'k> BulkRemoval<'k> {
+    fn new(keys: &'k SortedKeys, successor: Option<Successor>, work: &'k mut usize) -> BulkRemoval<'k> {
+        BulkRemoval { keys, successor, work, cells: Vec::new(), at_leaf_end: Vec::new() }
     }
 
     /// Charges the work for one leaf and its keys.
@@ -132,44 +132,44 @@ impl<'k> Removal<'k> {
             at = cell + usize::from(found);
         }
         if self.cells.last().is_some_and(|cell| cell + 1 == leaf.page().count()) {
-            self.open.push(last);
+            self.at_leaf_end.push(last);
         }
         Ok(())
     }
 }
 
 /// Reads and verifies the pages that removing these keys will need, so that the writer does not wait for the disk.
-pub(crate) fn touch(tree: &Tree<'_>, root: &TreeRoot, keys: &SortedKeys) -> Result<(), StoreError> {
+pub(crate) fn preload(tree: &Tree<'_>, root: &TreeRoot, keys: &SortedKeys) -> Result<(), StoreError> {
     let mut work = 0;
-    let mut removal = Removal::new(keys, None, &mut work);
+    let mut removal = BulkRemoval::new(keys, None, &mut work);
     match tree.top(root)? {
-        Some(top) => touch_below(tree, &top, &mut removal, 0..keys.len()),
+        Some(top) => preload_below(tree, &top, &mut removal, 0..keys.len()),
         None => Ok(()),
     }
 }
 
-fn touch_below(
+fn preload_below(
     tree: &Tree<'_>,
     node: &NodeRef<'_>,
-    removal: &mut Removal<'_>,
+    removal: &mut BulkRemoval<'_>,
     mut run: Range<usize>,
 ) -> Result<(), StoreError> {
     if node.page().is_leaf() {
         removal.find(tree, node, run)?;
         // The remaining large values may have to be rewritten.
-        let mut left = node.page().longs().filter(|(i, ..)| removal.cells.binary_search(i).is_err());
-        return left.try_for_each(|(_, _, long)| tree.source.long(&long).map(drop));
+        let mut left = node.page().large_refs().filter(|(i, ..)| removal.cells.binary_search(i).is_err());
+        return left.try_for_each(|(_, _, large)| tree.source.large(&large).map(drop));
     }
     while !run.is_empty() {
-        let (i, end) = part_of_child(tree, node, removal.keys, run.clone())?;
-        touch_below(tree, &tree.child(node, i)?, removal, run.start..end)?;
+        let (i, end) = child_of_run(tree, node, removal.keys, run.clone())?;
+        preload_below(tree, &tree.child(node, i)?, removal, run.start..end)?;
         run.start = end;
     }
     Ok(())
 }
 
 /// The child that covers the first key of the run, and where its part of the run ends.
-fn part_of_child<'a>(
+fn child_of_run<'a>(
     tree: &Tree<'a>,
     branch: &NodeRef<'a>,
     keys: &SortedKeys,
@@ -196,11 +196,11 @@ impl Edit<'_> {
         work: &mut usize,
     ) -> Result<usize, StoreError> {
         if let TreeRoot::Disk(link) = root {
-            *root = TreeRoot::Memory(self.take_root(&link.clone())?);
+            *root = TreeRoot::Memory(self.load_root(&link.clone())?);
         }
         let TreeRoot::Memory(top) = root else { return Ok(keys.len()) };
         let run = from..keys.len();
-        let mut removal = Removal::new(keys, successor, work);
+        let mut removal = BulkRemoval::new(keys, successor, work);
         let stopped = if top.page().is_leaf() {
             removal.find(&self.tree(), &NodeRef::Dirty(top), run.clone())?;
             self.remove_cells(top, &mut removal)?;
@@ -208,16 +208,16 @@ impl Edit<'_> {
         } else {
             self.remove_run(top, &mut removal, run)?
         };
-        let open = removal.open;
-        self.lower_root(root);
+        let at_leaf_end = removal.at_leaf_end;
+        self.collapse_root(root);
         if let Some(successor) = successor {
-            open.into_iter().try_for_each(|i| self.follow(root, keys.get(i), successor))?;
+            at_leaf_end.into_iter().try_for_each(|i| self.update_successor(root, keys.get(i), successor))?;
         }
         Ok(stopped)
     }
 
     /// Updates the entry after a removed key, if it has the same stem.
-    fn follow(
+    fn update_successor(
         &mut self,
         root: &mut TreeRoot,
         removed: &[u8],
@@ -238,7 +238,7 @@ impl Edit<'_> {
     fn remove_run(
         &mut self,
         node: &mut Arc<Node>,
-        removal: &mut Removal<'_>,
+        removal: &mut BulkRemoval<'_>,
         mut run: Range<usize>,
     ) -> Result<usize, StoreError> {
         let branch = self.own(node);
@@ -246,7 +246,7 @@ impl Edit<'_> {
         let mut before: Option<usize> = None;
         loop {
             let (mut i, end) =
-                part_of_child(&self.tree(), &NodeRef::Dirty(branch), removal.keys, run.clone())?;
+                child_of_run(&self.tree(), &NodeRef::Dirty(branch), removal.keys, run.clone())?;
             if let Some(left) = before
                 && left + 1 != i
                 && self.is_underfull(branch, left)
@@ -278,7 +278,7 @@ impl Edit<'_> {
         &mut self,
         branch: &mut Node,
         i: usize,
-        removal: &mut Removal<'_>,
+        removal: &mut BulkRemoval<'_>,
         run: Range<usize>,
     ) -> Result<(Outcome, usize), StoreError> {
         if branch.page().level() == 1 {
@@ -299,7 +299,7 @@ impl Edit<'_> {
         &mut self,
         branch: &mut Node,
         i: usize,
-        removal: &mut Removal<'_>,
+        removal: &mut BulkRemoval<'_>,
         run: Range<usize>,
     ) -> Result<Outcome, StoreError> {
         let tree = self.tree();
@@ -318,29 +318,33 @@ impl Edit<'_> {
     }
 
     /// Removes the cells that were found.
-    fn remove_cells(&mut self, leaf: &mut Arc<Node>, removal: &mut Removal<'_>) -> Result<(), StoreError> {
+    fn remove_cells(
+        &mut self,
+        leaf: &mut Arc<Node>,
+        removal: &mut BulkRemoval<'_>,
+    ) -> Result<(), StoreError> {
         if removal.cells.is_empty() {
             return Ok(());
         }
         let changed = match removal.successor {
-            Some(successor) => self.followers(leaf, &removal.cells, successor)?,
+            Some(successor) => self.successor_updates(leaf, &removal.cells, successor)?,
             None => Vec::new(),
         };
         let leaf = self.own(leaf);
-        for (place, value) in changed {
-            leaf.edit().overwrite(place, &value);
+        for (range, value) in changed {
+            leaf.edit().overwrite(range, &value);
         }
         let released = leaf.remove_entries(&removal.cells);
         let dirty_bytes = *self.dirty_bytes - released.blob_bytes;
         self.release(leaf, released);
         // Charges for the large keys and values that were loaded from extents that became sparse.
-        let taken = *self.dirty_bytes - dirty_bytes;
-        *removal.work = removal.work.saturating_sub(taken / TAKEN_BYTES);
+        let loaded = *self.dirty_bytes - dirty_bytes;
+        *removal.work = removal.work.saturating_sub(loaded / LOADED_BYTES_PER_WORK);
         Ok(())
     }
 
     /// Computes the updates for the entries of a leaf that follow a removed cell with the same stem.
-    fn followers(
+    fn successor_updates(
         &self,
         leaf: &Node,
         cells: &[usize],
@@ -355,12 +359,12 @@ impl Edit<'_> {
             if next == page.count() || cells.get(n + 1) == Some(&next) {
                 continue;
             }
-            if let CellValue::Inline(place) = page.value(next)
-                && let Some(value) = successor(&page.0[place.clone()])
+            if let CellValue::Inline(range) = page.value(next)
+                && let Some(value) = successor(&page.0[range.clone()])
                 && order.stem(&tree.key(&leaf, cell)?) == order.stem(&tree.key(&leaf, next)?)
             {
-                assert_eq!(value.len(), place.len(), "a successor's value keeps its length");
-                changed.push((place, value));
+                assert_eq!(value.len(), range.len(), "a successor's value keeps its length");
+                changed.push((range, value));
             }
         }
         Ok(changed)
@@ -370,12 +374,12 @@ impl Edit<'_> {
     fn drop_leaf(&mut self, branch: &mut Node, i: usize) -> Result<(), StoreError> {
         let leaf = self.tree().child(&NodeRef::Dirty(branch), i)?;
         let usages = leaf.page().usages();
-        self.gone().extend(usages.iter().map(|usage| usage.extent));
+        self.freed().extend(usages.iter().map(|usage| usage.extent));
         if let NodeRef::Dirty(leaf) = leaf {
             *self.dirty_bytes -= leaf.blobs().map(|blob| blob.bytes.len()).sum::<usize>();
         }
         match self.drop_child(branch, i) {
-            Child::Disk(link) => self.gone().push(Extent::single(link.page)),
+            Child::Disk(link) => self.freed().push(Extent::single(link.page)),
             Child::Memory(leaf) => {
                 *self.dirty_bytes -= PAGE;
                 if leaf.batch != self.batch {
@@ -389,8 +393,8 @@ impl Edit<'_> {
     /// Whether a child in memory has become small enough to be merged.
     fn is_underfull(&self, branch: &Node, i: usize) -> bool {
         match branch.child(i) {
-            Place::Memory(place) => branch.child_at(place).page().used_bytes() < MERGE_BELOW,
-            Place::Disk(_) => false,
+            Location::Memory(range) => branch.child_at(range).page().used_bytes() < MERGE_BELOW_BYTES,
+            Location::Disk(_) => false,
         }
     }
 

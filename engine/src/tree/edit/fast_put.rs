@@ -29,7 +29,7 @@ impl<'s> Edit<'s> {
         }
         self.insert_fitting(leaf, end, key, value);
         #[cfg(test)]
-        self.source.short_puts[0].fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        self.source.fast_puts[0].fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         Ok(true)
     }
 
@@ -38,7 +38,7 @@ impl<'s> Edit<'s> {
     ///
     /// Returns None if the predecessor is in another leaf, the key exists, or the leaf is full. Nothing has changed
     /// then, though `decide` may have been called.
-    pub(crate) fn insert_behind<T>(
+    pub(crate) fn insert_after<T>(
         &mut self,
         root: &mut TreeRoot,
         key: &[u8],
@@ -63,7 +63,7 @@ impl<'s> Edit<'s> {
         }
         self.insert_fitting(leaf, i, key, value);
         #[cfg(test)]
-        self.source.short_puts[1].fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        self.source.fast_puts[1].fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         Ok(Some(decided))
     }
 

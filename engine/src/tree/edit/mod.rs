@@ -13,36 +13,36 @@ mod overflow;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::node::{Child, Node, NodeRef, Released, Spare};
+use super::node::{Child, Node, NodePool, NodeRef, Released};
 use super::search::{KEY_ORDER, Tree, TreeRoot};
 use crate::error::StoreError;
 use crate::file::source::Source;
 use crate::page::extent::Extent;
 use crate::page::{
-    CellValue, HEADER, KEY_INLINE_MAX, Link, PAGE, Place, SLOT_BYTES, VALUE_INLINE_MAX, branch_cell_bytes,
+    CellValue, HEADER, KEY_INLINE_MAX, Link, Location, PAGE, SLOT_BYTES, VALUE_INLINE_MAX, branch_cell_bytes,
     leaf_cell_bytes,
 };
 use crate::tree_id::TreeId;
 
 /// A node that uses fewer bytes is merged with a sibling, if the result is at most [`MERGED_BYTES_MAX`].
-pub(crate) const MERGE_BELOW: usize = (PAGE - HEADER) / 4;
-const MERGED_MAX: usize = (PAGE - HEADER) * 3 / 4;
+pub(crate) const MERGE_BELOW_BYTES: usize = (PAGE - HEADER) / 4;
+const MERGED_BYTES_MAX: usize = (PAGE - HEADER) * 3 / 4;
 
 /// Extents that the trees no longer use. Those of the index are listed separately, because a light checkpoint keeps
 /// using them.
 #[derive(Debug, Default)]
-pub(crate) struct Gone {
+pub(crate) struct FreedExtents {
     pub(crate) index: Vec<Extent>,
     pub(crate) others: Vec<Extent>,
 }
 
-impl Gone {
+impl FreedExtents {
     /// The list for a tree.
     pub(crate) fn of(&mut self, tree: u8) -> &mut Vec<Extent> {
         if tree == TreeId::Index as u8 { &mut self.index } else { &mut self.others }
     }
 
-    pub(crate) fn append(&mut self, other: &mut Gone) {
+    pub(crate) fn append(&mut self, other: &mut FreedExtents) {
         self.index.append(&mut other.index);
         self.others.append(&mut other.others);
     }
@@ -54,10 +54,10 @@ impl Gone {
 /// So are its overflow extents, unless a copy of the node takes them over.
 #[derive(Debug, Default)]
 pub(crate) struct Garbage {
-    pub(crate) extents: Gone,
+    pub(crate) extents: FreedExtents,
     pub(crate) nodes: Vec<Arc<Node>>,
     /// Nodes for reuse. Only the pool of the current batch is used.
-    pub(crate) spare: Spare,
+    pub(crate) pool: NodePool,
 }
 
 impl Garbage {
@@ -71,7 +71,7 @@ impl Garbage {
             if is_frozen(node.batch) {
                 self.nodes.push(node);
             } else {
-                node.recycle(&mut batch.spare);
+                node.recycle(&mut batch.pool);
             }
         }
     }
@@ -80,13 +80,13 @@ impl Garbage {
     /// `orphans`, each with its tree.
     pub(crate) fn resolve(&mut self, orphans: &mut HashMap<Extent, u8>) {
         let extents = &mut self.extents;
-        self.nodes.retain(|node| match node.written.get() {
+        self.nodes.retain(|node| match node.written_at.get() {
             None => true,
             Some(link) => {
                 let tree = node.page().tree();
                 extents.of(tree).push(Extent::single(link.page));
-                let written = node.blobs().filter_map(|blob| blob.written.get());
-                orphans.extend(written.map(|long| (long.extent, tree)));
+                let written = node.blobs().filter_map(|blob| blob.written_at.get());
+                orphans.extend(written.map(|large| (large.extent, tree)));
                 false
             }
         });
@@ -116,14 +116,14 @@ impl<'s> Edit<'s> {
     }
 
     /// The list of extents that this tree no longer uses.
-    pub(crate) fn gone(&mut self) -> &mut Vec<Extent> {
+    pub(crate) fn freed(&mut self) -> &mut Vec<Extent> {
         self.garbage.extents.of(self.id as u8)
     }
 
     /// Frees the large keys and values of cells that were removed from the node.
     pub(crate) fn release(&mut self, node: &mut Node, released: Released) {
         *self.dirty_bytes -= released.blob_bytes;
-        self.settle(node, released.extents);
+        self.free_sparse(node, released.extents);
     }
 
     pub(crate) fn own<'n>(&mut self, node: &'n mut Arc<Node>) -> &'n mut Node {
@@ -131,16 +131,16 @@ impl<'s> Edit<'s> {
     }
 
     /// Loads a root page as a dirty node.
-    pub(crate) fn take_root(&mut self, link: &Link) -> Result<Arc<Node>, StoreError> {
+    pub(crate) fn load_root(&mut self, link: &Link) -> Result<Arc<Node>, StoreError> {
         let page = self.tree().root_page(link)?;
-        Ok(self.take_page(page, link))
+        Ok(self.load_page(page, link))
     }
 
     /// Copies a clean page into a dirty node, and frees the page.
-    fn take_page(&mut self, page: NodeRef<'_>, link: &Link) -> Arc<Node> {
-        let (memory, spare) = (self.source.memory(), &mut self.garbage.spare);
-        let node = Node::from_disk(page.page(), self.batch, memory, spare);
-        self.gone().push(Extent::single(link.page));
+    fn load_page(&mut self, page: NodeRef<'_>, link: &Link) -> Arc<Node> {
+        let (memory, pool) = (self.source.memory(), &mut self.garbage.pool);
+        let node = Node::from_disk(page.page(), self.batch, memory, pool);
+        self.freed().push(Extent::single(link.page));
         *self.dirty_bytes += PAGE;
         node
     }
@@ -151,15 +151,15 @@ impl<'s> Edit<'s> {
         node: &'n mut Node,
         i: usize,
     ) -> Result<&'n mut Arc<Node>, StoreError> {
-        let place = match node.child(i) {
-            Place::Memory(place) => place,
-            Place::Disk(link) => {
+        let location = match node.child(i) {
+            Location::Memory(location) => location,
+            Location::Disk(link) => {
                 let page = self.tree().child(&NodeRef::Dirty(node), i)?;
-                let child = self.take_page(page, &link);
+                let child = self.load_page(page, &link);
                 node.adopt(i, child)
             }
         };
-        Ok(node.child_at_mut(place))
+        Ok(node.child_at_mut(location))
     }
 
     fn new_node(&mut self, level: u8) -> Node {
@@ -169,24 +169,24 @@ impl<'s> Edit<'s> {
 
     /// An empty node that is not counted as dirty.
     pub(crate) fn bare_node(&mut self, level: u8) -> Node {
-        Node::new(self.id, level, self.batch, self.source.memory(), &mut self.garbage.spare)
+        Node::new(self.id, level, self.batch, self.source.memory(), &mut self.garbage.pool)
     }
 
-    pub(crate) fn count_long(&mut self, part: &[u8], inline_max: usize) {
+    pub(crate) fn count_large(&mut self, part: &[u8], inline_max: usize) {
         if part.len() > inline_max {
             *self.dirty_bytes += part.len();
         }
     }
 
     fn count_entry(&mut self, key: &[u8], value: &[u8]) {
-        self.count_long(key, KEY_INLINE_MAX);
-        self.count_long(value, VALUE_INLINE_MAX);
+        self.count_large(key, KEY_INLINE_MAX);
+        self.count_large(value, VALUE_INLINE_MAX);
     }
 
     /// Inserts or replaces.
     pub(crate) fn insert(&mut self, root: &mut TreeRoot, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         if let TreeRoot::Disk(link) = root {
-            *root = TreeRoot::Memory(self.take_root(&link.clone())?);
+            *root = TreeRoot::Memory(self.load_root(&link.clone())?);
         }
         let TreeRoot::Memory(top) = root else {
             let mut leaf = self.new_node(0);
@@ -198,7 +198,7 @@ impl<'s> Edit<'s> {
         if let Some(split) = self.insert_below(top, key, value, true)? {
             let mut branch = self.new_node(top.page().level() + 1);
             branch.insert_child(0, b"", Child::Memory(top.clone()));
-            self.count_long(&split.separator, KEY_INLINE_MAX);
+            self.count_large(&split.separator, KEY_INLINE_MAX);
             branch.insert_child(1, &split.separator, Child::Memory(split.right));
             *root = TreeRoot::Memory(Arc::new(branch));
         }
@@ -248,7 +248,7 @@ impl<'s> Edit<'s> {
         let split = match free < leaf_cell_bytes(key.len(), value.len()) {
             false => None,
             true if found => {
-                let mut without = node.copy(self.batch, &mut self.garbage.spare);
+                let mut without = node.copy(self.batch, &mut self.garbage.pool);
                 self.own(&mut without).remove_entry(i);
                 Some(self.leaf_split(&without, i, key, value, edge)?)
             }
@@ -258,7 +258,7 @@ impl<'s> Edit<'s> {
         if let Some((at, _)) = &split {
             // Uses the index that a cell will have after the insert.
             let is_left = |cell| cell + usize::from(!found && cell >= i) < *at;
-            self.part_longs(leaf, is_left, found.then_some(i))?;
+            self.separate_extents(leaf, is_left, found.then_some(i))?;
         }
         if found {
             let released = leaf.remove_entry(i);
@@ -337,16 +337,16 @@ impl<'s> Edit<'s> {
         edge: bool,
     ) -> Result<Option<Split>, StoreError> {
         let Split { separator: key, right: child } = split;
-        self.must_fit_between(branch, i, &key)?;
+        self.check_new_separator(branch, i, &key)?;
         let child = Child::Memory(child);
         if branch.fits_child(key.len()) {
-            self.count_long(&key, KEY_INLINE_MAX);
+            self.count_large(&key, KEY_INLINE_MAX);
             branch.insert_child(i, &key, child);
             branch.edit().set_run_position(i + 1);
             return Ok(None);
         }
         let at = split_point(branch, i, branch_cell_bytes(key.len()), edge);
-        self.part_longs(branch, |cell| cell + usize::from(cell >= i) < at, None)?;
+        self.separate_extents(branch, |cell| cell + usize::from(cell >= i) < at, None)?;
         let mut right = self.new_node(branch.page().level());
         if i == at {
             branch.move_tail(at, &mut right);
@@ -358,7 +358,7 @@ impl<'s> Edit<'s> {
         branch.move_tail(first, &mut right);
         let released = right.blank_first_key();
         self.release(&mut right, released);
-        self.count_long(&key, KEY_INLINE_MAX);
+        self.count_large(&key, KEY_INLINE_MAX);
         let (into, i) = if i < at { (branch, i) } else { (&mut right, i - at) };
         into.insert_child(i, &key, child);
         into.edit().set_run_position(i + 1);
@@ -366,27 +366,27 @@ impl<'s> Edit<'s> {
     }
 
     /// Checks that a new separator sorts between its neighbours. Errors: Corrupt, Io.
-    fn must_fit_between(&self, branch: &Node, i: usize, key: &[u8]) -> Result<(), StoreError> {
+    fn check_new_separator(&self, branch: &Node, i: usize, key: &[u8]) -> Result<(), StoreError> {
         let (tree, node) = (self.tree(), NodeRef::Dirty(branch));
         if i > branch.page().first_keyed() {
-            tree.must_precede(&node, i - 1, key)?;
+            tree.check_precedes(&node, i - 1, key)?;
         }
-        if i < branch.page().count() { tree.must_follow(&node, i, key) } else { Ok(()) }
+        if i < branch.page().count() { tree.check_follows(&node, i, key) } else { Ok(()) }
     }
 
     /// Removes a key. The caller has checked that it exists, so that a missing key copies no path.
     pub(crate) fn remove(&mut self, root: &mut TreeRoot, key: &[u8]) -> Result<(), StoreError> {
         if let TreeRoot::Disk(link) = root {
-            *root = TreeRoot::Memory(self.take_root(&link.clone())?);
+            *root = TreeRoot::Memory(self.load_root(&link.clone())?);
         }
         let TreeRoot::Memory(top) = root else { return Ok(()) };
         self.remove_below(top, key)?;
-        self.lower_root(root);
+        self.collapse_root(root);
         Ok(())
     }
 
     /// Removes root nodes that are empty or have only one child.
-    pub(crate) fn lower_root(&mut self, root: &mut TreeRoot) {
+    pub(crate) fn collapse_root(&mut self, root: &mut TreeRoot) {
         while let TreeRoot::Memory(top) = root {
             let (count, leaf) = (top.page().count(), top.page().is_leaf());
             if count > 1 || (leaf && count == 1) {
@@ -407,7 +407,7 @@ impl<'s> Edit<'s> {
     fn remove_below(&mut self, node: &mut Arc<Node>, key: &[u8]) -> Result<(), StoreError> {
         if node.page().is_leaf() {
             let (i, found) = self.tree().lower_bound(&NodeRef::Dirty(node), key)?;
-            assert!(found, "the caller has seen the key");
+            assert!(found, "the caller has checked that the key exists");
             let leaf = self.own(node);
             let released = leaf.remove_entry(i);
             self.release(leaf, released);
@@ -423,7 +423,7 @@ impl<'s> Edit<'s> {
             self.drop_child(branch, i);
             return Ok(());
         }
-        if used < MERGE_BELOW {
+        if used < MERGE_BELOW_BYTES {
             self.merge(branch, i);
         }
         Ok(())
@@ -465,10 +465,10 @@ impl<'s> Edit<'s> {
         let separator = tree.key(&parent, left + 1)?;
         let level = a.page().level();
         let extra = if level > 0 { branch_cell_bytes(separator.len()) } else { 0 };
-        if a.page().used_bytes() + b.page().used_bytes() + extra > MERGED_MAX {
+        if a.page().used_bytes() + b.page().used_bytes() + extra > MERGED_BYTES_MAX {
             return Ok(false);
         }
-        tree.must_part(&a, &b, &separator)?;
+        tree.check_separator(&a, &b, &separator)?;
         let separator = separator.to_vec();
         drop((a, b));
         self.child_mut(branch, left)?;
@@ -482,7 +482,7 @@ impl<'s> Edit<'s> {
         if level > 0 {
             // The first cell of the right node has no key. It gets the separator.
             let (first, _) = right.remove_child(0);
-            self.count_long(&separator, KEY_INLINE_MAX);
+            self.count_large(&separator, KEY_INLINE_MAX);
             target.insert_child(target.page().count(), &separator, first);
         }
         right.move_tail(0, target);
@@ -494,7 +494,7 @@ impl<'s> Edit<'s> {
 /// Makes a node writable: replaces it with a copy, unless the current batch created it.
 pub(crate) fn own<'n>(node: &'n mut Arc<Node>, batch: u64, garbage: &mut Garbage) -> &'n mut Node {
     if node.batch != batch {
-        let copy = node.copy(batch, &mut garbage.spare);
+        let copy = node.copy(batch, &mut garbage.pool);
         garbage.nodes.push(std::mem::replace(node, copy));
     }
     Arc::get_mut(node).expect("no root holds a node of the batch that is being built")

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Writes small.snapshot and small.txt beside this file: what a real etcd saved, and what it says of it.
+"""Writes small.snapshot and small.txt beside this file: a snapshot of a real etcd, and its answers about it.
 
 Usage: make.py http://127.0.0.1:PORT     (a fresh etcd 3.4; needs etcdctl 3.4)
 
-small.txt: `status HASH REVISION ENTRIES SIZE` as etcdctl's `snapshot status` prints it (of all buckets), then `hashkv REVISION HASH
-COMPACTED` at some revisions (0: the current), then `count PREFIX KEYS`.
+small.txt: `status HASH REVISION ENTRIES SIZE` as etcdctl's `snapshot status` prints it (of all buckets), then
+`hashkv REVISION HASH COMPACTED` at some revisions (0: the current), then `count PREFIX KEYS`.
 """
 
 import base64
@@ -51,7 +51,8 @@ call("kv/put", key=b64("/empty"), value="")
 call("lease/revoke", ID=leases[2])
 call("auth/user/add", name="someone", password="secret")
 call("auth/role/add", name="readers")
-call("auth/role/grant", name="readers", perm={"permType": "READ", "key": b64("/registry/"), "range_end": b64("/registry0")})
+call("auth/role/grant", name="readers",
+     perm={"permType": "READ", "key": b64("/registry/"), "range_end": b64("/registry0")})
 call("auth/user/grant", user="someone", role="readers")
 
 snapshot = os.path.join(HERE, "small.snapshot")
@@ -65,4 +66,5 @@ with open(os.path.join(HERE, "small.txt"), "w") as out:
         print("hashkv", revision, got["hash"], got["compact_revision"], file=out)
     for prefix in ["/registry/", "/registry/pods/", "/txn/", "/"]:
         end = prefix[:-1] + "0"
-        print("count", prefix, call("kv/range", key=b64(prefix), range_end=b64(end), count_only=True)["count"], file=out)
+        count = call("kv/range", key=b64(prefix), range_end=b64(end), count_only=True)["count"]
+        print("count", prefix, count, file=out)

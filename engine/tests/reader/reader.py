@@ -3,10 +3,9 @@
 
     reader.py FILE
 
-Verifies all that the page says of the newest checkpoint: checksums, page headers, cells, order, heads, sums, the owners of
-extents, and that the bitmaps have exactly the pages that are reached. Prints what the trees hold; the first thing that is
-not as it should be ends it with exit code 1. Compressed values are decompressed if the command zstd is there; if it is
-not, their stored bytes are verified, and what the reference says of the value is believed.
+Verifies the newest checkpoint: checksums, page headers, cells, key order, heads, sums, extent ownership, and that the
+bitmaps have exactly the reachable pages. Prints a summary of each tree, or exits with code 1 at the first violation.
+Compressed values are decompressed if the zstd command is installed. Otherwise only their stored bytes are verified.
 """
 
 import hashlib
@@ -17,21 +16,21 @@ import sys
 
 PAGE = 4096
 REGION = 32768
-SET_ASIDE = 6
+RESERVED = 6
 TREES = ["key", "index", "lease keys", "meta", "lease", "alarm", "auth", "authUsers", "authRoles", "members",
-         "members_removed", "cluster", "index changes"]
+         "members_removed", "cluster", "index delta"]
 INDEX = 1
-CHANGES = 12
-BY_REVISION = (INDEX, CHANGES)
+DELTA = 12
+BY_REVISION = (INDEX, DELTA)
 
 
-class Wrong(Exception):
+class FormatError(Exception):
     pass
 
 
 def need(true, *what):
     if not true:
-        raise Wrong(" ".join(str(w) for w in what))
+        raise FormatError(" ".join(str(w) for w in what))
 
 
 def table():
@@ -123,9 +122,9 @@ class Reader:
         self.compressed = []
 
     def pages(self, first, count):
-        need(first >= SET_ASIDE and (first + count) * PAGE <= len(self.file), "pages", first, count, "leave the file")
-        need(first // REGION == (first + count - 1) // REGION, "extent", first, "cuts a region")
-        need(first % REGION >= SET_ASIDE, "page", first, "is set aside")
+        need(first >= RESERVED and (first + count) * PAGE <= len(self.file), "pages", first, count, "leave the file")
+        need(first // REGION == (first + count - 1) // REGION, "extent", first, "crosses a region boundary")
+        need(first % REGION >= RESERVED, "page", first, "is reserved")
         for page in range(first, first + count):
             need(page not in self.reached, "page", page, "is reached twice")
             self.reached.add(page)
@@ -139,7 +138,7 @@ class Reader:
                 need(page[:8] == b"TRILITH\0" and integer(page, 8, 4) == 2, "meta page", slot, "is of another format")
                 need(integer(page, 12, 4) == PAGE and integer(page, 52, 4) == len(TREES), "meta page", slot)
                 whole.append(page)
-        need(whole, "no meta page is whole")
+        need(whole, "no meta page is intact")
         return max(whole, key=lambda page: integer(page, 16, 8))
 
     def read(self):
@@ -166,7 +165,7 @@ class Reader:
         changes = trees.pop()[2]
         print("changes", len(changes))
         if changes:
-            trees[INDEX] = self.changed(trees[INDEX][2], changes)
+            trees[INDEX] = self.replay(trees[INDEX][2], changes)
         for name, sums, entries in trees:
             digest = hashlib.sha256()
             for key, value in entries:
@@ -175,12 +174,12 @@ class Reader:
             print("tree", name.replace(" ", "_"), *sums, digest.hexdigest())
         print("pages", len(self.reached))
 
-    def changed(self, entries, changes):
+    def replay(self, entries, changes):
         index = {key.data: (key, value) for key, value in entries}
-        run = 0
+        segment = 0
         for key, value in changes:
-            need(key.data[0] in (run, run + 1), "run", key.data[0], "follows run", run)
-            run = key.data[0]
+            need(key.data[0] in (segment, segment + 1), "segment", key.data[0], "follows segment", segment)
+            segment = key.data[0]
             index[key.data[1:]] = (short(key.data[1:]), value)
         entries = sorted(index.values(), key=lambda entry: order(INDEX, entry[0].data))
         self.entries = []
@@ -239,9 +238,9 @@ class Reader:
         end = key_at + size
         key = short(page[key_at:end])
         if flags & 1:
-            need(size == 128, "beginning of a long key", size)
-            whole = self.long(page[end:end + 28], 960, extents)
-            need(whole.data is not None and whole.data[:128] == key.data, "long key")
+            need(size == 128, "beginning of a large key", size)
+            whole = self.large(page[end:end + 28], 960, extents)
+            need(whole.data is not None and whole.data[:128] == key.data, "large key")
             key, end = whole, end + 28
         else:
             need(size <= 960, "short key", size)
@@ -251,12 +250,12 @@ class Reader:
             return end, key, (integer(page, at + 3, 6), integer(page, at + 9, 4), sums)
         size = integer(page, at + 3, 2)
         if flags & 2:
-            need(size == 0, "bytes of a long value in the cell", size)
-            return end + 28, key, self.long(page[end:end + 28], 512, extents)
+            need(size == 0, "bytes of a large value in the cell", size)
+            return end + 28, key, self.large(page[end:end + 28], 512, extents)
         need(size <= 512, "short value", size)
         return end + size, key, short(page[end:end + size])
 
-    def long(self, reference, inline, extents):
+    def large(self, reference, inline, extents):
         """`extents`: those of the page so far, by first page: bytes, and what is referred to."""
         first, pages = integer(reference, 0, 6), integer(reference, 6, 2)
         at, stored, size, stored_crc, crc = (integer(reference, n, 4) for n in (8, 12, 16, 20, 24))
@@ -265,7 +264,7 @@ class Reader:
         data, parts = extents[first]
         need(len(data) == pages * PAGE, "two lengths of extent", first)
         need(inline < size <= 64 << 20 and 0 < stored <= size and at % 8 == 0, "reference into extent", first)
-        need(at + stored <= len(data), "end of a long part in extent", first)
+        need(at + stored <= len(data), "end of a large part in extent", first)
         need(all(at + stored <= a or b <= at for a, b in parts), "parts of extent", first, "overlap")
         parts.append((at, at + stored))
         data = data[at:at + stored]
@@ -313,8 +312,8 @@ class Reader:
         regions, high = integer(meta, 48, 4), integer(meta, 40, 8)
         used = set()
         for region in range(regions):
-            place = meta[2048 + region // 8] >> region % 8 & 1
-            first = region * REGION + (4 if place else 2)
+            slot = meta[2048 + region // 8] >> region % 8 & 1
+            first = region * REGION + (4 if slot else 2)
             bitmap = self.file[first * PAGE:(first + 2) * PAGE]
             need(bitmap[:8] == b"TRILBITS" and integer(bitmap, 16, 4) == region, "bitmap of region", region)
             need(integer(bitmap, 8, 8) <= integer(meta, 16, 8), "checkpoint of bitmap", region)
@@ -322,8 +321,8 @@ class Reader:
             for n in range(REGION):
                 if integer(bitmap, 32 + n // 64 * 8, 8) >> n % 64 & 1:
                     used.add(region * REGION + n)
-            need(all(region * REGION + n in used for n in range(SET_ASIDE)), "pages set aside in region", region)
-            used -= {region * REGION + n for n in range(SET_ASIDE)}
+            need(all(region * REGION + n in used for n in range(RESERVED)), "pages reserved in region", region)
+            used -= {region * REGION + n for n in range(RESERVED)}
         need(used == self.reached, "bitmaps and pages reached differ:", sorted(used ^ self.reached)[:10])
         need(max(used, default=0) < high <= len(self.file) // PAGE, "high water", high)
 
@@ -335,5 +334,5 @@ def order(tree, key):
 if __name__ == "__main__":
     try:
         Reader(sys.argv[1]).read()
-    except Wrong as wrong:
-        sys.exit(f"{sys.argv[1]}: {wrong}")
+    except FormatError as error:
+        sys.exit(f"{sys.argv[1]}: {error}")

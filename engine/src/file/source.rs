@@ -363,19 +363,22 @@ impl Source {
             return Ok(Value::Page(&self.mapped(map, first, end)?[large.at as usize..]));
         }
         self.check_in_file(first, end)?;
-        let mut bytes: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
-        let buffer = Arc::get_mut(&mut bytes).expect("a new buffer is not shared");
-        let at = first * PAGE as u64 + u64::from(large.at);
-        self.file.read_exact_at(buffer, at).map_err(self.io("read"))?;
+        let bytes = self.read_at(first * PAGE as u64 + u64::from(large.at), len)?;
         Ok(Value::Shared(bytes, 0..len))
     }
 
     /// Bytes from the beginning of a page on, not verified. Errors: Io; Corrupt when the file is shorter.
     pub(crate) fn read(&self, page: u64, len: usize) -> Result<Arc<[u8]>, StoreError> {
         self.check_in_file(page, len)?;
-        let mut bytes = vec![0; len];
-        self.file.read_exact_at(&mut bytes, page * PAGE as u64).map_err(self.io("read"))?;
-        Ok(bytes.into())
+        self.read_at(page * PAGE as u64, len)
+    }
+
+    /// Reads straight into a shared buffer, which saves an allocation and a copy.
+    fn read_at(&self, offset: u64, len: usize) -> Result<Arc<[u8]>, StoreError> {
+        let mut bytes: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
+        let buffer = Arc::get_mut(&mut bytes).expect("a new buffer is not shared");
+        self.file.read_exact_at(buffer, offset).map_err(self.io("read"))?;
+        Ok(bytes)
     }
 
     /// Reads whole pages from the medium, bypassing the page cache. Does not verify them.

@@ -179,10 +179,10 @@ impl Source {
         while now > end {
             let next = end.max(now.saturating_sub(TRUNCATE_STEP_PAGES));
             // Lowers the bound first, so that following a damaged reference gives an error instead of a fault.
-            let truncate = self
+            let result = self
                 .set_file_pages(next)
                 .and_then(|()| self.file.set_len(next * PAGE as u64).map_err(self.io("truncate")));
-            if let Err(error) = truncate {
+            if let Err(error) = result {
                 log::warn!("cannot shrink the store's file: {error}");
                 // Maps no new chunk, so it cannot fail.
                 let _ = self.set_file_pages(now);

@@ -7,7 +7,7 @@
 //! A hit is either the newest revision of the key in the reader's root, or a revision of another key with the same
 //! hash. The stored pair contains the key, so the caller compares. A key can be missing: because no transaction since
 //! the start has written it, because other keys evicted it, or because its pair is large (then the lookup in the
-//! index is the smaller shard of the read).
+//! index is the smaller part of the read).
 //!
 //! The cache takes about 16 bytes per key and at most 64 MiB.
 
@@ -119,7 +119,7 @@ pub(crate) struct NewestCacheWriter {
     /// The changes of the batch being built: the key's hash, the revision, and whether readers may find the pair
     /// through the cache.
     batch: Vec<(Hash, Revision, bool)>,
-    /// For each shard, the number of keys evicted since it has its size.
+    /// For each shard, the number of keys evicted since it last grew.
     evicted: [usize; SHARDS],
 }
 

@@ -64,8 +64,3 @@ pub(crate) fn seeded_rng() -> Rng {
     println!("seed: TRILITH_MODEL_SEED={seed}");
     Rng::new(seed)
 }
-
-/// A random number from `low` to `high`, inclusive.
-pub(crate) fn between(rng: &mut Rng, low: i64, high: i64) -> i64 {
-    low + rng.below((high - low + 1) as usize) as i64
-}

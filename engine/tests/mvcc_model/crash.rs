@@ -18,7 +18,7 @@ use trilith_engine::{KeyRange, ObsoleteRevisions, Options, Revision, Store};
 use trilith_testkit::Rng;
 
 use crate::model::Model;
-use crate::mvcc_common::{between, seeded_rng};
+use crate::mvcc_common::seeded_rng;
 use crate::{LEASES, check_all, check_whole_trees};
 
 const STORE: &str = "d/db";
@@ -65,7 +65,7 @@ fn transaction(rng: &mut Rng, store: &mut Store, model: &mut Model) {
     let main = model.revision + 1;
     let before = model.events.len();
     let mut txn = store.txn();
-    for _ in 0..between(rng, 1, 3) {
+    for _ in 0..rng.between(1, 3) {
         let at = Revision { main, sub: (model.events.len() - before) as i64 };
         let key = format!("key/{}", rng.below(40));
         if rng.one_in(5) {
@@ -125,7 +125,7 @@ impl<'r> Run<'r> {
     fn compact(&mut self) {
         if self.model.revision > self.model.compacted {
             let low = self.model.compacted.max(self.model.revision - 60) + 1;
-            let revision = between(self.rng, low, self.model.revision);
+            let revision = self.rng.between(low, self.model.revision);
             self.store().compact(revision).unwrap();
             self.model.compact(revision);
         }

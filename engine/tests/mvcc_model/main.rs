@@ -13,7 +13,7 @@ mod model;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use mvcc_common::{ALL, between, open, seeded_rng};
+use mvcc_common::{ALL, open, seeded_rng};
 use trilith_engine::{
     Change, CompactionJob, KeyMeta, KeyRange, ObsoleteRevisions, Revision, Root, Store, StoreError, TreeId,
     View,
@@ -97,7 +97,7 @@ impl Run {
             return b"hot".to_vec();
         }
         let bytes = self.rng.pick(&[&b"a\0\xff"[..], b"ab", b"\xff"]);
-        (0..between(&mut self.rng, 1, 4)).map(|_| self.rng.pick(bytes)).collect()
+        (0..self.rng.between(1, 4)).map(|_| self.rng.pick(bytes)).collect()
     }
 
     /// The bounds of a random range; the end as in `KeyRange`.
@@ -152,7 +152,7 @@ impl Run {
         let (root, view, model);
         match self.rng.below(3) {
             0 if !self.held.is_empty() => {
-                let (held, of) = &self.held[self.rng.below(self.held.len())];
+                let (held, of) = self.rng.pick_ref(&self.held);
                 (view, model) = (held.view(), of);
             }
             1 => {
@@ -162,12 +162,12 @@ impl Run {
             _ => (view, model) = (store.view(), &self.model),
         }
         let rng = &mut self.rng;
-        let revision = between(rng, model.compacted.max(1) - 2, model.revision + 2);
+        let revision = rng.between(model.compacted.max(1) - 2, model.revision + 2);
         match rng.below(20) {
             0..13 => check_range(rng, view, model, range, revision),
             13..15 => check_hash(view, model, revision),
             15 => check_leases(view, model),
-            _ => check_changes(view, model, between(rng, model.compacted + 1, model.revision + 2), revision),
+            _ => check_changes(view, model, rng.between(model.compacted + 1, model.revision + 2), revision),
         }
     }
 
@@ -188,7 +188,7 @@ impl Run {
     fn compact(&mut self) {
         let (low, high) = (self.model.compacted, self.model.revision);
         let revision = match self.rng.below(3) {
-            0 => between(&mut self.rng, low - 1, high + 1),
+            0 => self.rng.between(low - 1, high + 1),
             1 => high,
             _ => (high - 50).max(low),
         };
@@ -310,7 +310,7 @@ impl Run {
         check_kinds(store.view());
         check_all(&mut self.rng, store.view(), &self.model);
         if !self.held.is_empty() {
-            let (root, model) = &self.held[self.rng.below(self.held.len())];
+            let (root, model) = self.rng.pick_ref(&self.held);
             check_all(&mut self.rng, root.view(), model);
         }
         if !self.compacting {
@@ -383,7 +383,7 @@ fn entries(view: View<'_>, tree: TreeId) -> Vec<Vec<u8>> {
 fn check_all(rng: &mut Rng, view: View<'_>, model: &Model) {
     assert_eq!(view.revision(), model.revision);
     assert_eq!(view.compact_revision(), model.compacted);
-    for revision in [0, model.compacted, between(rng, model.compacted.max(1), model.revision)] {
+    for revision in [0, model.compacted, rng.between(model.compacted.max(1), model.revision)] {
         check_range(rng, view, model, ALL, revision);
         check_hash(view, model, revision);
     }

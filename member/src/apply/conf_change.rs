@@ -11,8 +11,8 @@ use serde::Deserialize;
 use trilith_engine::Store;
 use trilith_proto::raftpb::{ConfChange, ConfChangeType};
 
-use super::ApplyError;
 use super::members::{self, Member};
+use super::{ApplyError, Failure};
 use crate::status::{self, Status};
 
 /// The context of a conf change, in etcd's JSON format.
@@ -39,33 +39,37 @@ pub fn conf_change(
     change: &ConfChange,
     max_learners: usize,
 ) -> Result<Result<(), Status>, ApplyError> {
+    let outcome = match change_members(store, change, max_learners) {
+        Ok(()) => Ok(()),
+        Err(Failure::Refused(status)) => Err(status),
+        Err(Failure::Fatal(error)) => return Err(error),
+    };
+    Ok(outcome)
+}
+
+fn change_members(store: &mut Store, change: &ConfChange, max_learners: usize) -> Result<(), Failure> {
     let (kind, id) = (kind(change)?, change.node_id());
     if members::is_removed(store.view(), id)? {
-        return Ok(Err(status::MEMBER_NOT_FOUND));
+        return Err(status::MEMBER_NOT_FOUND.into());
     }
     let present = members::list(store.view())?;
     let known = present.iter().find(|member| member.id == id);
-    let decided = match kind {
+    let member = match kind {
         ConfChangeType::ConfChangeAddNode | ConfChangeType::ConfChangeAddLearnerNode => {
             let subject = subject(change)?;
             if subject.is_promote {
-                promote(known)
+                promote(known)?
             } else {
-                add(&present, subject.member, kind, max_learners)
+                add(&present, subject.member, kind, max_learners)?
             }
         }
-        ConfChangeType::ConfChangeUpdateNode => update(&present, known, subject(change)?.member),
+        ConfChangeType::ConfChangeUpdateNode => update(&present, known, subject(change)?.member)?,
         ConfChangeType::ConfChangeRemoveNode => {
-            return match may_go(&present, known) {
-                Ok(()) => members::remove(store, id).map(Ok).map_err(ApplyError::from),
-                Err(refused) => Ok(Err(refused)),
-            };
+            may_go(&present, known)?;
+            return Ok(members::remove(store, id)?);
         }
     };
-    match decided {
-        Ok(member) => members::put(store, &member).map(Ok).map_err(ApplyError::from),
-        Err(refused) => Ok(Err(refused)),
-    }
+    Ok(members::put(store, &member)?)
 }
 
 fn kind(change: &ConfChange) -> Result<ConfChangeType, ApplyError> {

@@ -61,6 +61,49 @@ pub enum ApplyError {
     Broken(String),
 }
 
+/// Why a command has no response.
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    /// The client gets this error, and the member continues.
+    #[error(transparent)]
+    Refused(#[from] Status),
+    /// The member must stop.
+    #[error(transparent)]
+    Fatal(#[from] ApplyError),
+}
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Failure {
+        Failure::Fatal(error.into())
+    }
+}
+
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Failure {
+        match error {
+            ReadError::Refused(status) => Failure::Refused(status),
+            // The request chose the revision, so the store is not at fault.
+            ReadError::Store(error @ (StoreError::Compacted | StoreError::Future)) => {
+                Failure::Refused(error.into())
+            }
+            ReadError::Store(error) => Failure::Fatal(error.into()),
+            ReadError::OverBudget => {
+                Failure::Fatal(ApplyError::Broken("an unlimited read exceeded its budget".into()))
+            }
+        }
+    }
+}
+
+impl From<TxnError> for Failure {
+    fn from(error: TxnError) -> Failure {
+        match error {
+            TxnError::Refused(status) => Failure::Refused(status),
+            TxnError::Read(error) => error.into(),
+            TxnError::Broken(cause) => Failure::Fatal(ApplyError::Broken(cause.into())),
+        }
+    }
+}
+
 /// What applying an entry needs besides the store.
 #[derive(Debug)]
 pub struct Context<'c> {
@@ -115,96 +158,79 @@ const CHECKPOINTS_STORED: (u32, u32, u32) = (3, 6, 0);
 
 /// Applies one request to the writer's state.
 pub fn apply(store: &mut Store, command: Command, cx: &mut Context<'_>) -> Result<Applied, ApplyError> {
-    if let Some(refused) = cx.alarms.refusal(&command) {
-        return Ok(Applied::Done(Err(refused)));
+    match check_and_execute(store, command, cx) {
+        Ok(applied) => Ok(applied),
+        Err(Failure::Refused(status)) => Ok(Applied::Done(Err(status))),
+        Err(Failure::Fatal(error)) => Err(error),
+    }
+}
+
+fn check_and_execute(store: &mut Store, command: Command, cx: &mut Context<'_>) -> Result<Applied, Failure> {
+    if let Some(status) = cx.alarms.refusal(&command) {
+        return Err(status.into());
     }
     if cx.auth.switch().enabled {
         let guard = cx.auth.guard(store.view(), &cx.identity)?;
-        if let Err(error) = permit::command(store.view(), &guard, &command) {
-            return answer(Err(error.into())).map(Applied::Done);
-        }
+        permit::command(store.view(), &guard, &command)?;
     }
     let had_room = cx.quota.has_room(quota::db_size(store), quota::cost(&command));
     let ops = ops_of(&command);
-    let answer = match command {
+    let reply = match command {
         Command::Put(request) => in_txn(store, cx, |txn, header, buf| txn::put(txn, &request, header, buf))?,
         Command::DeleteRange(request) => {
             in_txn(store, cx, |txn, header, buf| txn::run_delete(txn, &request, header, buf))?
         }
         Command::Txn(request) => apply_txn(store, &request, cx)?,
         Command::Range(request) => apply_range(store, &request, cx)?,
-        Command::Compaction(request) => return compact(store, &request, cx),
+        Command::Compaction(request) => return Ok(apply_compaction(store, &request, cx)?),
         Command::LeaseGrant(request) => grant(store, &request, cx)?,
         Command::LeaseRevoke(request) => revoke(store, request.id, cx)?,
         Command::LeaseCheckpoint(request) => checkpoint_leases(store, &request, cx)?,
         Command::Alarm(request) => alarm(store, &request, cx)?,
-        Command::ClusterVersionSet(request) => set_cluster_version(store, &request)?,
+        Command::ClusterVersionSet(request) => {
+            set_cluster_version(store, &request)?;
+            empty_reply()
+        }
         Command::ClusterMemberAttrSet(request) => {
             set_member_attributes(store, request)?;
-            empty_answer()
+            empty_reply()
         }
         Command::DowngradeInfoSet(request) => {
             downgrade::set(store, &request)?;
-            empty_answer()
+            empty_reply()
         }
         command => auth::manage(store, command, cx)?,
     };
-    if answer.is_ok() {
-        cx.metrics.carried_out(&ops);
-    }
-    Ok(if answer.is_ok() && !had_room { Applied::OverQuota } else { Applied::Done(answer) })
+    cx.metrics.carried_out(&ops);
+    Ok(if had_room { Applied::Done(Ok(reply)) } else { Applied::OverQuota })
 }
 
 /// Lists, activates or deactivates alarms.
-fn alarm(store: &mut Store, request: &pb::AlarmRequest, cx: &mut Context<'_>) -> Result<Answer, ApplyError> {
+fn alarm(store: &mut Store, request: &pb::AlarmRequest, cx: &mut Context<'_>) -> Result<Reply, Failure> {
     let alarms = cx.alarms.apply(store, request)?;
-    Ok(Ok(Reply::of(&pb::AlarmResponse { header: cx.header(store), alarms })))
+    Ok(Reply::of(&pb::AlarmResponse { header: cx.header(store), alarms }))
 }
 
-/// The response to requests that only members make: nobody reads it.
-fn empty_answer() -> Answer {
-    Ok(Reply::of(&pb::EmptyResponse {}))
-}
-
-/// Separates errors that the client gets from those that stop the member.
-fn answer(outcome: Result<Reply, TxnError>) -> Result<Answer, ApplyError> {
-    match outcome {
-        Ok(reply) => Ok(Ok(reply)),
-        Err(TxnError::Refused(status) | TxnError::Read(ReadError::Refused(status))) => Ok(Err(status)),
-        Err(TxnError::Read(ReadError::Store(e @ (StoreError::Compacted | StoreError::Future)))) => {
-            Ok(Err(e.into()))
-        }
-        Err(TxnError::Read(ReadError::Store(e))) => Err(e.into()),
-        Err(TxnError::Read(ReadError::OverBudget)) => {
-            Err(ApplyError::Broken("the writer's reads have no budget, yet it is spent".into()))
-        }
-        Err(TxnError::Broken(what)) => Err(ApplyError::Broken(what.into())),
-    }
+/// The response to requests that only members make. It is never read.
+fn empty_reply() -> Reply {
+    Reply::of(&pb::EmptyResponse {})
 }
 
 fn in_txn(
     store: &mut Store,
     cx: &mut Context<'_>,
     run: impl FnOnce(&mut trilith_engine::Txn<'_>, pb::ResponseHeader, &mut BytesMut) -> Result<(), TxnError>,
-) -> Result<Answer, ApplyError> {
+) -> Result<Reply, Failure> {
     let mut txn = store.txn();
     let outcome = Reply::try_build(SMALL_REPLY_BYTES, |buf| run(&mut txn, cx.header, buf));
     cx.changes.extend(txn.end());
-    answer(outcome)
+    Ok(outcome?)
 }
 
-fn apply_txn(
-    store: &mut Store,
-    request: &pb::TxnRequest,
-    cx: &mut Context<'_>,
-) -> Result<Answer, ApplyError> {
+fn apply_txn(store: &mut Store, request: &pb::TxnRequest, cx: &mut Context<'_>) -> Result<Reply, Failure> {
     let mut how = Execution::new(Budget::UNLIMITED, cx.wanted);
-    let path = match txn::decide(store.view(), request, &mut how.budget)
-        .and_then(|path| txn::check(store.view(), request, &path).map(|()| path))
-    {
-        Ok(path) => path,
-        Err(refused) => return answer(Err(refused)),
-    };
+    let path = txn::decide(store.view(), request, &mut how.budget)?;
+    txn::check(store.view(), request, &path)?;
     let answer = in_txn(store, cx, |txn, header, buf| {
         txn::execute(&mut Target::Write(txn), request, &path, header, &mut how, buf)
     });
@@ -213,19 +239,17 @@ fn apply_txn(
 }
 
 /// Reads a range. Members on which no client waits skip the read.
-fn apply_range(store: &Store, request: &pb::RangeRequest, cx: &Context<'_>) -> Result<Answer, ApplyError> {
+fn apply_range(store: &Store, request: &pb::RangeRequest, cx: &Context<'_>) -> Result<Reply, Failure> {
     if !cx.wanted {
-        return Ok(empty_answer());
+        return Ok(empty_reply());
     }
     let view = store.view();
     let header = pb::ResponseHeader { revision: view.revision(), ..cx.header };
     let mut budget = Budget::UNLIMITED;
-    answer(Reply::try_build(SMALL_REPLY_BYTES, |buf| {
-        range::range(view, request, header, &mut budget, buf).map_err(TxnError::from)
-    }))
+    Ok(Reply::try_build(SMALL_REPLY_BYTES, |buf| range::range(view, request, header, &mut budget, buf))?)
 }
 
-fn compact(
+fn apply_compaction(
     store: &mut Store,
     request: &pb::CompactionRequest,
     cx: &Context<'_>,
@@ -243,18 +267,14 @@ fn lock(lessor: &Mutex<Lessor>) -> std::sync::MutexGuard<'_, Lessor> {
     lessor.lock().expect("no holder of this lock panics")
 }
 
-fn grant(store: &mut Store, request: &pb::LeaseGrantRequest, cx: &Context<'_>) -> Result<Answer, ApplyError> {
-    let granted = lock(cx.lessor).grant(request.id, request.ttl, cx.now);
-    let ttl = match granted {
-        Ok(ttl) => ttl,
-        Err(status) => return Ok(Err(status)),
-    };
+fn grant(store: &mut Store, request: &pb::LeaseGrantRequest, cx: &Context<'_>) -> Result<Reply, Failure> {
+    let ttl = lock(cx.lessor).grant(request.id, request.ttl, cx.now)?;
     put_lease(store, &leasepb::Lease { id: request.id, ttl, remaining_ttl: 0 })?;
     cx.metrics.leases_granted.inc();
     cx.metrics.lease_ttls.observe(ttl as f64);
     let response =
         pb::LeaseGrantResponse { header: cx.header(store), id: request.id, ttl, error: String::new() };
-    Ok(Ok(Reply::of(&response)))
+    Ok(Reply::of(&response))
 }
 
 fn put_lease(store: &mut Store, lease: &leasepb::Lease) -> Result<(), StoreError> {
@@ -263,9 +283,9 @@ fn put_lease(store: &mut Store, lease: &leasepb::Lease) -> Result<(), StoreError
 
 /// Revokes a lease: deletes its keys in byte order within one transaction, then the lease's record. The order matters,
 /// because members compare hashes of their history.
-fn revoke(store: &mut Store, id: i64, cx: &mut Context<'_>) -> Result<Answer, ApplyError> {
+fn revoke(store: &mut Store, id: i64, cx: &mut Context<'_>) -> Result<Reply, Failure> {
     if store.view().get(TreeId::Lease, &id.to_be_bytes())?.is_none() {
-        return Ok(Err(status::LEASE_NOT_FOUND));
+        return Err(status::LEASE_NOT_FOUND.into());
     }
     let keys = store.view().lease_keys(id)?;
     let mut txn = store.txn();
@@ -277,7 +297,7 @@ fn revoke(store: &mut Store, id: i64, cx: &mut Context<'_>) -> Result<Answer, Ap
     cx.metrics.leases_revoked.inc();
     cx.metrics.carried_out(&Ops { deletes: keys.len() as u64, ..Ops::default() });
     lock(cx.lessor).revoke(id);
-    Ok(Ok(Reply::of(&pb::LeaseRevokeResponse { header: cx.header(store) })))
+    Ok(Reply::of(&pb::LeaseRevokeResponse { header: cx.header(store) }))
 }
 
 /// Sets the remaining TTL of leases that still exist. Their records get it too, unless the cluster has members older
@@ -286,7 +306,7 @@ fn checkpoint_leases(
     store: &mut Store,
     request: &pb::LeaseCheckpointRequest,
     cx: &Context<'_>,
-) -> Result<Answer, ApplyError> {
+) -> Result<Reply, Failure> {
     let version = members::cluster_version(store.view())?;
     let version = version.as_deref().and_then(members::parse_version);
     let stored = cx.keeps_checkpoints || version >= Some(CHECKPOINTS_STORED);
@@ -298,7 +318,7 @@ fn checkpoint_leases(
         }
         lock(cx.lessor).checkpoint(checkpoint.id, checkpoint.remaining_ttl, cx.now);
     }
-    Ok(Ok(Reply::of(&pb::LeaseCheckpointResponse { header: cx.header(store) })))
+    Ok(Reply::of(&pb::LeaseCheckpointResponse { header: cx.header(store) }))
 }
 
 fn get_lease(store: &Store, id: i64) -> Result<Option<leasepb::Lease>, ApplyError> {
@@ -327,7 +347,7 @@ pub fn restore_leases(store: &Store, lessor: &mut Lessor) -> Result<(), ApplyErr
 fn set_cluster_version(
     store: &mut Store,
     request: &membershippb::ClusterVersionSetRequest,
-) -> Result<Answer, ApplyError> {
+) -> Result<(), ApplyError> {
     if members::parse_version(&request.ver).is_none() {
         return Err(ApplyError::Broken(format!(
             "cluster version {:?} is not of the form X.Y.Z",
@@ -335,7 +355,7 @@ fn set_cluster_version(
         )));
     }
     members::put_cluster_version(store, &request.ver)?;
-    Ok(empty_answer())
+    Ok(())
 }
 
 /// The operations of a single command. Those of a transaction are counted as they are executed.

@@ -57,6 +57,17 @@ impl From<Status> for TxnError {
     }
 }
 
+/// For read-only transactions, whose errors never stop the member.
+impl From<TxnError> for Status {
+    fn from(error: TxnError) -> Status {
+        match error {
+            TxnError::Refused(status) => status,
+            TxnError::Read(error) => error.into(),
+            TxnError::Broken(cause) => Status::internal(cause),
+        }
+    }
+}
+
 /// What operations are executed on.
 #[derive(Debug)]
 pub enum Target<'t, 's> {

@@ -122,24 +122,18 @@ async fn only_read(handle: &Handle, request: &TxnRequest) -> Result<Reply, Statu
     permit::txn(root.view(), &handle.guard(&root)?, request)?;
     let header = header(handle, &root);
     let metrics = Arc::clone(handle.metrics());
-    let run = move |request: &TxnRequest, budget: Budget| {
+    let run = move |request: &TxnRequest, budget: Budget| -> Result<Reply, TxnError> {
         let mut how = Execution::new(budget, true);
-        match read_txn(&root, request, header, &mut how) {
-            Ok(reply) => {
-                metrics.carried_out(&how.ops);
-                Ok(Ok(reply))
-            }
-            Err(TxnError::Refused(status)) => Ok(Err(status)),
-            Err(TxnError::Broken(what)) => Ok(Err(Status::internal(what))),
-            Err(TxnError::Read(error)) => Err(error),
-        }
+        let reply = read_txn(&root, request, header, &mut how)?;
+        metrics.carried_out(&how.ops);
+        Ok(reply)
     };
     match run(request, Budget::INLINE) {
-        Err(ReadError::OverBudget) => {}
-        done => return done.map_err(Status::from)?,
+        Err(TxnError::Read(ReadError::OverBudget)) => {}
+        done => return Ok(done?),
     }
     let request = request.clone();
-    blocking::read(handle.runtime(), move || run(&request, Budget::UNLIMITED).map_err(Status::from)?).await
+    blocking::read(handle.runtime(), move || Ok(run(&request, Budget::UNLIMITED)?)).await
 }
 
 fn read_txn(
@@ -156,19 +150,33 @@ fn read_txn(
     })
 }
 
+/// A write request after the checks that precede its proposal.
+enum Submission<Proposal, Alarm> {
+    /// The command was handed to the core. The future yields its response.
+    Proposed(Proposal),
+    /// The command exceeds the quota. The future yields the error once the alarm is raised.
+    OverQuota(Alarm),
+    /// The request is invalid or not permitted.
+    Refused(Status),
+}
+
+/// Proposes a command at the call, before the future is first polled. As in etcd, an exceeded quota takes precedence
+/// over an error in `checked`.
 fn propose(
     handle: &Handle,
     checked: Result<(), Status>,
     command: Command,
 ) -> impl Future<Output = Result<Reply, Status>> + Send + use<> {
-    let proposed = match handle.over_quota(quota::cost(&command)) {
-        Some(refused) => Err(refused),
-        None => Ok(checked.map(|()| handle.propose(&command))),
+    let submission = match (handle.over_quota(quota::cost(&command)), checked) {
+        (Some(alarm), _) => Submission::OverQuota(alarm),
+        (None, Err(status)) => Submission::Refused(status),
+        (None, Ok(())) => Submission::Proposed(handle.propose(&command)),
     };
     async move {
-        match proposed {
-            Ok(proposed) => proposed?.await,
-            Err(refused) => Err(refused.await),
+        match submission {
+            Submission::Proposed(response) => response.await,
+            Submission::OverQuota(alarm) => Err(alarm.await),
+            Submission::Refused(status) => Err(status),
         }
     }
 }
@@ -304,7 +312,8 @@ impl RangeStream {
             return Ok(stream_reply(&range::last_chunk(&self.header, &[], false, count)));
         }
         if let Some(order) = range::sorted_order(&self.request) {
-            let (found, more, count) = range::sorted(view, &self.request, order, &mut { Budget::UNLIMITED })?;
+            let mut budget = Budget::UNLIMITED;
+            let (found, more, count) = range::sorted(view, &self.request, order, &mut budget)?;
             return self.sorted_chunk(found.into_iter(), more, count);
         }
         let limit = usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);

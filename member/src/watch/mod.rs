@@ -21,13 +21,12 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
-use trilith_engine::{Change, Reader, StoreError};
+use trilith_engine::{Change, Reader, Root, StoreError};
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 
 use crate::blocking;
 use crate::runtime::Runtime;
-use crate::status::Status;
-use catchup::Done;
+use catchup::{Done, Round};
 use state::{State, Work};
 
 pub use encode::Encoder;
@@ -93,7 +92,14 @@ pub struct Stream {
     owes_progress: bool,
 }
 
-type Reading = Pin<Box<dyn Future<Output = Result<Result<Done, StoreError>, Status>> + Send>>;
+type Reading = Pin<Box<dyn Future<Output = Result<Done, StoreError>> + Send>>;
+
+/// Runs a round of catching up on a thread that may block.
+async fn run_long_round(runtime: &dyn Runtime, round: Round, root: Root) -> Result<Done, StoreError> {
+    blocking::read(runtime, move || Ok(round.run(&root.view())))
+        .await
+        .map_err(|error| StoreError::Inconsistent(error.to_string()))?
+}
 
 impl std::fmt::Debug for Stream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -149,8 +155,7 @@ impl Stream {
                 let done = round.run(&root.view())?;
                 return Poll::Ready(Ok(self.hub.lock().finish_round(self.key, done)));
             }
-            self.reading =
-                Some(Box::pin(blocking::read(self.hub.runtime, move || Ok(round.run(&root.view())))));
+            self.reading = Some(Box::pin(run_long_round(self.hub.runtime, round, root)));
         }
         // Meanwhile, deliver the changes of synced watchers.
         let queued = self.hub.lock().take_queue(self.key, cx.waker());
@@ -161,12 +166,12 @@ impl Stream {
         let Some(reading) = &mut self.reading else { return Poll::Pending };
         let done = std::task::ready!(reading.as_mut().poll(cx));
         self.reading = None;
-        let done = done.map_err(|error| StoreError::Inconsistent(error.to_string()))??;
+        let done = done?;
         Poll::Ready(Ok(self.hub.lock().finish_round(self.key, done)))
     }
 
     /// The current root of the store, for the pairs before a change.
-    pub fn root(&self) -> trilith_engine::Root {
+    pub fn root(&self) -> Root {
         self.hub.reader.root()
     }
 }

@@ -8,9 +8,9 @@ use trilith_proto::authpb::{Permission, Role, User, UserAddOptions};
 use trilith_proto::etcdserverpb as pb;
 
 use super::records::{put_role, put_user, role, user};
-use super::{Auth, ROOT, all, permit};
+use super::{Auth, ROOT, all};
 use crate::apply::command::Command;
-use crate::apply::{Answer, ApplyError, Context, members};
+use crate::apply::{Context, Failure, members};
 use crate::auth::{Provider, passwords, tokens};
 use crate::reply::Reply;
 use crate::status::{self, Status};
@@ -18,16 +18,14 @@ use crate::status::{self, Status};
 /// Maximum length of a name. Longer ones do not fit into etcd's files.
 const NAME_BYTES_MAX: usize = 32 << 10;
 
-type Done = Result<(), permit::Error>;
-
 /// Applies a request of the Auth service.
 pub(in crate::apply) fn manage(
     store: &mut Store,
     command: Command,
     cx: &mut Context<'_>,
-) -> Result<Answer, ApplyError> {
+) -> Result<Reply, Failure> {
     let mut token = String::new();
-    let done = match command {
+    match command {
         Command::AuthEnable(_) => enable(store, cx.auth),
         Command::AuthDisable(_) => disable(store, cx),
         Command::Authenticate(request) => authenticate(store, &request, cx).map(|given| token = given),
@@ -42,14 +40,9 @@ pub(in crate::apply) fn manage(
         Command::AuthRoleRevokePermission(request) => revoke_permission(store, &request, cx.auth),
         // Reads reach the log only from etcd members, which answer them themselves.
         _ => Ok(()),
-    };
-    match done {
-        // All other responses consist of a header only, so this encoding fits them too.
-        Ok(()) => Ok(Ok(Reply::of(&pb::AuthenticateResponse { header: cx.header(store), token }))),
-        Err(permit::Error::Refused(refused)) => Ok(Err(refused)),
-        Err(permit::Error::Store(error)) => Err(error.into()),
-        Err(error @ permit::Error::OverBudget) => Err(ApplyError::Broken(error.to_string())),
-    }
+    }?;
+    // All other responses consist of a header only, so this encoding fits them too.
+    Ok(Reply::of(&pb::AuthenticateResponse { header: cx.header(store), token }))
 }
 
 impl Auth {
@@ -65,15 +58,15 @@ impl Auth {
     }
 }
 
-fn refuse(status: Status) -> Done {
+fn refuse(status: Status) -> Result<(), Failure> {
     Err(status.into())
 }
 
-fn known_user(store: &Store, name: &str) -> Result<User, permit::Error> {
+fn known_user(store: &Store, name: &str) -> Result<User, Failure> {
     Ok(user(store.view(), name)?.ok_or(status::USER_NOT_FOUND)?)
 }
 
-fn known_role(store: &Store, name: &str) -> Result<Role, permit::Error> {
+fn known_role(store: &Store, name: &str) -> Result<Role, Failure> {
     Ok(role(store.view(), name)?.ok_or(status::ROLE_NOT_FOUND)?)
 }
 
@@ -86,7 +79,7 @@ fn check_name(name: &str, empty: Status) -> Result<(), Status> {
 }
 
 /// Enables authentication. The user root must exist and have the role root.
-fn enable(store: &mut Store, auth: &mut Auth) -> Done {
+fn enable(store: &mut Store, auth: &mut Auth) -> Result<(), Failure> {
     if auth.switch.enabled {
         return Ok(());
     }
@@ -99,7 +92,7 @@ fn enable(store: &mut Store, auth: &mut Auth) -> Done {
     Ok(())
 }
 
-fn disable(store: &mut Store, cx: &mut Context<'_>) -> Done {
+fn disable(store: &mut Store, cx: &mut Context<'_>) -> Result<(), Failure> {
     if !cx.auth.switch.enabled {
         return Ok(());
     }
@@ -116,7 +109,7 @@ fn authenticate(
     store: &Store,
     request: &pb::InternalAuthenticateRequest,
     cx: &Context<'_>,
-) -> Result<String, permit::Error> {
+) -> Result<String, Failure> {
     if !cx.auth.switch.enabled {
         return Err(status::AUTH_NOT_ENABLED.into());
     }
@@ -156,7 +149,7 @@ fn password(plain: &str, hashed: &str, cx: &Context<'_>) -> Result<Vec<u8>, Stat
     passwords::stored(plain, hashed, cx.index).ok_or(status::NO_PASSWORD_USER)
 }
 
-fn user_add(store: &mut Store, request: pb::AuthUserAddRequest, cx: &mut Context<'_>) -> Done {
+fn user_add(store: &mut Store, request: pb::AuthUserAddRequest, cx: &mut Context<'_>) -> Result<(), Failure> {
     check_name(&request.name, status::USER_EMPTY)?;
     if user(store.view(), &request.name)?.is_some() {
         return refuse(status::USER_ALREADY_EXIST);
@@ -172,7 +165,7 @@ fn user_add(store: &mut Store, request: pb::AuthUserAddRequest, cx: &mut Context
 }
 
 /// Deletes a user. The user root stays while authentication is enabled.
-fn user_delete(store: &mut Store, name: &str, cx: &mut Context<'_>) -> Done {
+fn user_delete(store: &mut Store, name: &str, cx: &mut Context<'_>) -> Result<(), Failure> {
     if cx.auth.switch.enabled && name == ROOT {
         return refuse(status::INVALID_AUTH_MGMT);
     }
@@ -187,7 +180,7 @@ fn change_password(
     store: &mut Store,
     request: &pb::AuthUserChangePasswordRequest,
     cx: &mut Context<'_>,
-) -> Done {
+) -> Result<(), Failure> {
     let mut user = known_user(store, &request.name)?;
     user.password = match user.options.is_some_and(|options| options.no_password) {
         true => Vec::new().into(),
@@ -199,7 +192,11 @@ fn change_password(
 }
 
 /// Grants a role to a user. As in etcd, the role root need not exist, and granting a role twice changes nothing.
-fn grant_role(store: &mut Store, request: &pb::AuthUserGrantRoleRequest, auth: &mut Auth) -> Done {
+fn grant_role(
+    store: &mut Store,
+    request: &pb::AuthUserGrantRoleRequest,
+    auth: &mut Auth,
+) -> Result<(), Failure> {
     let mut user = known_user(store, &request.user)?;
     if request.role != ROOT {
         known_role(store, &request.role)?;
@@ -211,7 +208,11 @@ fn grant_role(store: &mut Store, request: &pb::AuthUserGrantRoleRequest, auth: &
 }
 
 /// Revokes a role from a user. Root keeps the role root while authentication is enabled.
-fn revoke_role(store: &mut Store, request: &pb::AuthUserRevokeRoleRequest, auth: &mut Auth) -> Done {
+fn revoke_role(
+    store: &mut Store,
+    request: &pb::AuthUserRevokeRoleRequest,
+    auth: &mut Auth,
+) -> Result<(), Failure> {
     if auth.switch.enabled && request.name == ROOT && request.role == ROOT {
         return refuse(status::INVALID_AUTH_MGMT);
     }
@@ -230,7 +231,7 @@ fn take_role(user: &mut User, role: &str) -> bool {
     user.roles.len() < before
 }
 
-fn role_add(store: &mut Store, name: String, auth: &mut Auth) -> Done {
+fn role_add(store: &mut Store, name: String, auth: &mut Auth) -> Result<(), Failure> {
     check_name(&name, status::ROLE_EMPTY)?;
     if role(store.view(), &name)?.is_some() {
         return refuse(status::ROLE_ALREADY_EXIST);
@@ -240,7 +241,7 @@ fn role_add(store: &mut Store, name: String, auth: &mut Auth) -> Done {
 }
 
 /// Deletes a role, and revokes it from all users.
-fn role_delete(store: &mut Store, name: &str, auth: &mut Auth) -> Done {
+fn role_delete(store: &mut Store, name: &str, auth: &mut Auth) -> Result<(), Failure> {
     if auth.switch.enabled && name == ROOT {
         return refuse(status::INVALID_AUTH_MGMT);
     }
@@ -265,7 +266,11 @@ fn is_range(permission: &Permission) -> bool {
 /// Grants a permission to a role. If a permission for the same range exists, its type is replaced. As in etcd, only
 /// the first permission with the same key is compared. If the range belongs to a later one, the role gets a second
 /// permission for it. Members of both kinds must store the same.
-fn grant_permission(store: &mut Store, request: pb::AuthRoleGrantPermissionRequest, auth: &mut Auth) -> Done {
+fn grant_permission(
+    store: &mut Store,
+    request: pb::AuthRoleGrantPermissionRequest,
+    auth: &mut Auth,
+) -> Result<(), Failure> {
     let granted = request.perm.ok_or(status::PERMISSION_NOT_GIVEN)?;
     if !is_range(&granted) {
         return refuse(status::INVALID_AUTH_MGMT);
@@ -291,7 +296,7 @@ fn revoke_permission(
     store: &mut Store,
     request: &pb::AuthRoleRevokePermissionRequest,
     auth: &mut Auth,
-) -> Done {
+) -> Result<(), Failure> {
     let mut role = known_role(store, &request.role)?;
     let before = role.key_permission.len();
     role.key_permission.retain(|other| other.key != request.key || other.range_end != request.range_end);

@@ -237,10 +237,8 @@ impl Lessor {
     /// `extend`. If there are many leases, their expiries are spread out.
     pub fn promote(&mut self, now: Duration, extend: Duration) {
         self.is_primary = true;
-        let early = trilith_failpoint::bug("bugExpireEarly");
-        let left = |lease: &Lease| if early { Duration::ZERO } else { seconds(lease.left()) };
         let mut ends: Vec<_> =
-            self.leases.iter().map(|(id, lease)| (now + extend + left(lease), *id)).collect();
+            self.leases.iter().map(|(id, lease)| (lease.expiry_from(now + extend), *id)).collect();
         ends.sort_unstable();
         if ends.len() >= SPREAD_FROM {
             for i in EXPIRIES_PER_SECOND..ends.len() {
@@ -301,6 +299,12 @@ impl Lessor {
 }
 
 impl Lease {
+    /// When the lease expires if a new leader restarts its remaining TTL at `start`.
+    fn expiry_from(&self, start: Duration) -> Duration {
+        trilith_failpoint::plant!("bugExpireEarly", start);
+        start + seconds(self.left())
+    }
+
     /// The seconds that the lease has left when a new leader takes over.
     fn left(&self) -> i64 {
         if self.remaining_ttl > 0 { self.remaining_ttl } else { self.ttl }

@@ -254,13 +254,24 @@ fn apply_compaction(
     request: &pb::CompactionRequest,
     cx: &Context<'_>,
 ) -> Result<Applied, ApplyError> {
-    let elsewhere = !cx.wanted && trilith_failpoint::bug("bugCompactElsewhere");
-    let answer = match store.compact(request.revision - i64::from(elsewhere)) {
-        Ok(()) => Ok(Reply::of(&pb::CompactionResponse { header: cx.header(store) })),
+    let answer = match compact(store, request.revision, cx) {
+        Ok(reply) => Ok(reply),
         Err(e @ (StoreError::Compacted | StoreError::Future)) => Err(e.into()),
         Err(e) => return Err(e.into()),
     };
     Ok(if request.physical { Applied::AfterCompaction(answer) } else { Applied::Done(answer) })
+}
+
+/// Marks the history before `revision` as compacted. Old revisions are deleted later, in the background.
+fn compact(store: &mut Store, revision: i64, cx: &Context<'_>) -> Result<Reply, StoreError> {
+    trilith_failpoint::plant!(
+        "bugCompactElsewhere",
+        store
+            .compact(revision - i64::from(!cx.wanted))
+            .map(|()| Reply::of(&pb::CompactionResponse { header: cx.header(store) }))
+    );
+    store.compact(revision)?;
+    Ok(Reply::of(&pb::CompactionResponse { header: cx.header(store) }))
 }
 
 fn lock(lessor: &Mutex<Lessor>) -> std::sync::MutexGuard<'_, Lessor> {

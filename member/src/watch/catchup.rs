@@ -97,16 +97,22 @@ impl Round {
         let revision = history.revision();
         let Some(from) = watchers.iter().map(|watcher| watcher.next).min() else { return Ok(done) };
         let (found, read_to) = read(history, &watchers, from, revision)?;
-        for (watcher, mut changes) in watchers.into_iter().zip(found) {
-            if trilith_failpoint::bug("bugDropEvent") {
-                changes.pop();
-            }
+        for (watcher, changes) in watchers.into_iter().zip(found) {
             let next = watcher.next.max(read_to + 1);
-            let found = (!changes.is_empty()).then_some(What::Changes { revision, changes });
-            done.moved.push(watcher.moved(Some(next), found));
+            done.moved.push(watcher.moved(Some(next), payload(revision, changes)));
         }
         Ok(done)
     }
+}
+
+/// The payload that delivers a watcher's changes. None if there are none.
+fn payload(revision: i64, changes: Vec<Change>) -> Option<What> {
+    trilith_failpoint::plant!(
+        "bugDropEvent",
+        (changes.len() > 1)
+            .then(|| What::Changes { revision, changes: changes[..changes.len() - 1].to_vec() })
+    );
+    (!changes.is_empty()).then_some(What::Changes { revision, changes })
 }
 
 /// Returns the changes for each watcher, and the last revision that was read completely.

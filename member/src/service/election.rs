@@ -14,7 +14,7 @@ use trilith_proto::v3electionpb::{
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 
-use super::contest::{self, Claim, as_of_client, txn_if_created_at};
+use super::claim::{self, Claim, as_of_client, txn_if_created_at};
 use super::watch;
 use crate::core::Handle;
 use crate::reply::Reply;
@@ -25,7 +25,7 @@ use crate::watch::{Stream, What};
 pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Reply, Status> {
     let CampaignRequest { name, lease, value } = request;
     let elected = async {
-        let lease = contest::lease_or_new(handle, lease).await?;
+        let lease = claim::lease_or_new(handle, lease).await?;
         let mut claim = Claim::new(handle, &name, lease, value.clone()).await?;
         let leader = LeaderKey { name, key: claim.key.clone(), rev: claim.revision, lease };
         if claim.found.as_ref().is_some_and(|found| found.value != value) {
@@ -41,7 +41,7 @@ pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Reply
 pub async fn proclaim(handle: &Handle, request: ProclaimRequest) -> Result<Reply, Status> {
     let mut leader = request.leader.ok_or(status::MISSING_LEADER_KEY)?;
     let proclaimed = async {
-        leader.lease = contest::lease_or_new(handle, leader.lease).await?;
+        leader.lease = claim::lease_or_new(handle, leader.lease).await?;
         let header = put_value(handle, &leader, request.value).await?;
         Ok(Reply::of(&ProclaimResponse { header }))
     };
@@ -70,7 +70,7 @@ pub async fn resign(handle: &Handle, request: ResignRequest) -> Result<Reply, St
 
 /// Returns the leader's key-value pair.
 pub async fn leader(handle: &Handle, request: LeaderRequest) -> Result<Reply, Status> {
-    let first = contest::first(handle, &request.name).await.map_err(as_of_client)?;
+    let first = claim::first(handle, &request.name).await.map_err(as_of_client)?;
     let kv = first.kvs.into_iter().next().ok_or(status::ELECTION_NO_LEADER)?;
     Ok(Reply::of(&LeaderResponse { header: first.header, kv: Some(kv) }))
 }
@@ -130,12 +130,12 @@ impl Observer {
     /// Returns the leader's pair. Without a leader, waits for the first key under the name.
     async fn leader(&self) -> Result<(ResponseHeader, KeyValue), Status> {
         loop {
-            let first = contest::first(&self.handle, &self.name).await.map_err(as_of_client)?;
+            let first = claim::first(&self.handle, &self.name).await.map_err(as_of_client)?;
             let header = first.header.unwrap_or_default();
             if let Some(kv) = first.kvs.into_iter().next() {
                 return Ok((header, kv));
             }
-            let all = contest::claims(&self.name);
+            let all = claim::claims(&self.name);
             let only_puts = vec![FilterType::Nodelete.into()];
             let mut watcher = self.watch(all.key, all.range_end, header.revision + 1, only_puts)?;
             let mut found = VecDeque::new();

@@ -10,7 +10,7 @@ use trilith_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
 
-use super::intervals;
+use super::duplicate_keys;
 use crate::apply::auth::permit;
 use crate::apply::command::Command;
 use crate::apply::range::{self, Budget, Found, ReadError};
@@ -98,8 +98,8 @@ pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Reply, Status> 
         return Err(refused.await);
     }
     check_txn(&request, handle.max_txn_ops())?;
-    intervals::check(&request.success)?;
-    intervals::check(&request.failure)?;
+    duplicate_keys::check(&request.success)?;
+    duplicate_keys::check(&request.failure)?;
     if !txn::is_read_only(&request) {
         let proposed = handle.propose(&Command::Txn(request));
         return proposed.await;

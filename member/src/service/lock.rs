@@ -3,7 +3,7 @@
 use trilith_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};
 use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-use super::contest::{self, Claim, as_of_client, decode};
+use super::claim::{self, Claim, as_of_client, decode};
 use super::kv;
 use crate::core::Handle;
 use crate::reply::Reply;
@@ -12,7 +12,7 @@ use crate::status::{self, Status};
 /// Acquires a lock. Responds once the caller owns it.
 pub async fn lock(handle: &Handle, request: LockRequest) -> Result<Reply, Status> {
     let locked = async {
-        let lease = contest::lease_or_new(handle, request.lease).await?;
+        let lease = claim::lease_or_new(handle, request.lease).await?;
         let mut claim = Claim::new(handle, &request.name, lease, Default::default()).await?;
         let header = claim.be_first(status::SESSION_EXPIRED).await?;
         Ok(Reply::of(&LockResponse { header, key: claim.key.clone() }))

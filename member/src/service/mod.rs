@@ -6,11 +6,11 @@
 //! a thread that may block.
 
 pub mod auth;
+mod claim;
 pub mod cluster;
-mod contest;
 pub mod downgrade;
+mod duplicate_keys;
 pub mod election;
-mod intervals;
 pub mod kv;
 pub mod lease;
 pub mod lock;

@@ -22,11 +22,11 @@ pub const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// The time between two checkpoints of a lease.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 /// The maximum number of leases in one checkpoint entry.
-const CHECKPOINT_MAX: usize = 1000;
+const CHECKPOINT_LEASES_MAX: usize = 1000;
 /// The maximum number of leases that expire per second after a promotion.
 const EXPIRIES_PER_SECOND: usize = 750;
 /// A promotion spreads the expiries if there are at least this many leases.
-const SPREAD_FROM: usize = 1000;
+const SPREAD_LEASES_MIN: usize = 1000;
 
 #[derive(Debug)]
 struct Lease {
@@ -115,7 +115,7 @@ impl Lessor {
         let expiry = self.is_primary.then(|| now + seconds(ttl));
         self.leases.insert(id, Lease { ttl, remaining_ttl: 0, expiry, queued: expiry, checkpoint_at: None });
         self.expiries.extend(expiry.map(|at| (at, id)));
-        self.plan_checkpoint(id, now + CHECKPOINT_INTERVAL);
+        self.schedule_checkpoint(id, now + CHECKPOINT_INTERVAL);
         Ok(ttl)
     }
 
@@ -143,20 +143,20 @@ impl Lessor {
         // If the lease was renewed since the checkpoint was proposed, a new checkpoint is due at once. Otherwise a new
         // leader would expire the lease before the time that its client was told.
         let outdated = remaining_ttl > 0 && lease.expiry.is_some_and(|at| at > now + seconds(remaining_ttl));
-        self.plan_checkpoint(id, if outdated { now } else { now + CHECKPOINT_INTERVAL });
+        self.schedule_checkpoint(id, if outdated { now } else { now + CHECKPOINT_INTERVAL });
     }
 
     /// Whether a renewal must first go through the log, as a checkpoint that restores the whole TTL. Otherwise a new
     /// leader would expire the lease before the time that its client was told.
     pub fn is_checkpointed(&self, id: i64, now: Duration) -> bool {
-        let lives = |lease: &Lease| lease.expiry.is_some_and(|at| at > now);
-        self.is_primary && self.leases.get(&id).is_some_and(|lease| lease.remaining_ttl > 0 && lives(lease))
+        let is_live = |lease: &Lease| lease.expiry.is_some_and(|at| at > now);
+        self.is_primary && self.leases.get(&id).is_some_and(|lease| lease.remaining_ttl > 0 && is_live(lease))
     }
 
     /// Returns the leases whose checkpoints are due, with their remaining seconds, as many as fit into one entry.
     pub fn due_checkpoints(&mut self, now: Duration) -> Vec<(i64, i64)> {
         let mut due = Vec::new();
-        while due.len() < CHECKPOINT_MAX
+        while due.len() < CHECKPOINT_LEASES_MAX
             && let Some(times) = &mut self.checkpoints
             && times.first().is_some_and(|(at, _)| *at <= now)
             && let Some((_, id)) = times.pop_first()
@@ -169,13 +169,13 @@ impl Lessor {
                 due.push((id, seconds));
             }
             // Schedules the next one, which also covers the loss of this one.
-            self.plan_checkpoint(id, now + CHECKPOINT_INTERVAL);
+            self.schedule_checkpoint(id, now + CHECKPOINT_INTERVAL);
         }
         due
     }
 
     /// Schedules a checkpoint for a lease, if it has enough time left to need one.
-    fn plan_checkpoint(&mut self, id: i64, at: Duration) {
+    fn schedule_checkpoint(&mut self, id: i64, at: Duration) {
         let (Some(times), Some(lease)) = (&mut self.checkpoints, self.leases.get_mut(&id)) else { return };
         if let Some(before) = lease.checkpoint_at.take() {
             times.remove(&(before, id));
@@ -199,18 +199,18 @@ impl Lessor {
         let Some(lease) = self.leases.get_mut(&id) else { return Ok(Renewal::Missing) };
         let old = lease.expiry.expect("a primary lessor gives every lease an expiry");
         if old <= now {
-            let (tell, told) = oneshot::channel();
-            self.waiting.entry(id).or_default().push(tell);
-            return Ok(Renewal::Expired(told));
+            let (sender, revoked) = oneshot::channel();
+            self.waiting.entry(id).or_default().push(sender);
+            return Ok(Renewal::Expired(revoked));
         }
         let at = now + seconds(lease.ttl);
         lease.expiry = Some(at);
         // A checkpoint was applied after the one that restored the whole TTL. A new leader would use it, so a new one
         // is due at once.
         let outdated = lease.remaining_ttl > 0;
-        let (ttl, planned) = (lease.ttl, lease.checkpoint_at.is_some());
-        if outdated || !planned {
-            self.plan_checkpoint(id, if outdated { now } else { now + CHECKPOINT_INTERVAL });
+        let (ttl, scheduled) = (lease.ttl, lease.checkpoint_at.is_some());
+        if outdated || !scheduled {
+            self.schedule_checkpoint(id, if outdated { now } else { now + CHECKPOINT_INTERVAL });
         }
         Ok(Renewal::Renewed(ttl))
     }
@@ -237,22 +237,22 @@ impl Lessor {
     /// `extend`. If there are many leases, their expiries are spread out.
     pub fn promote(&mut self, now: Duration, extend: Duration) {
         self.is_primary = true;
-        let mut ends: Vec<_> =
+        let mut expiries: Vec<_> =
             self.leases.iter().map(|(id, lease)| (lease.expiry_from(now + extend), *id)).collect();
-        ends.sort_unstable();
-        if ends.len() >= SPREAD_FROM {
-            for i in EXPIRIES_PER_SECOND..ends.len() {
-                let earliest = ends[i - EXPIRIES_PER_SECOND].0 + Duration::from_secs(1);
-                ends[i].0 = ends[i].0.max(earliest);
+        expiries.sort_unstable();
+        if expiries.len() >= SPREAD_LEASES_MIN {
+            for i in EXPIRIES_PER_SECOND..expiries.len() {
+                let earliest = expiries[i - EXPIRIES_PER_SECOND].0 + Duration::from_secs(1);
+                expiries[i].0 = expiries[i].0.max(earliest);
             }
         }
-        for (at, id) in &ends {
+        for (at, id) in &expiries {
             if let Some(lease) = self.leases.get_mut(id) {
                 (lease.expiry, lease.queued) = (Some(*at), Some(*at));
             }
-            self.plan_checkpoint(*id, now + CHECKPOINT_INTERVAL);
+            self.schedule_checkpoint(*id, now + CHECKPOINT_INTERVAL);
         }
-        self.expiries = ends.into_iter().collect();
+        self.expiries = expiries.into_iter().collect();
     }
 
     /// Stops expiring leases, because this member is no longer the leader.
@@ -291,9 +291,9 @@ impl Lessor {
     pub fn revoke_failed(&mut self, id: i64) {
         let next_scan = self.scanned + Duration::from_nanos(1);
         if let Some(Lease { expiry: Some(at), queued: queued @ None, .. }) = self.leases.get_mut(&id) {
-            let again = next_scan.max(*at);
-            *queued = Some(again);
-            self.expiries.insert((again, id));
+            let retry_at = next_scan.max(*at);
+            *queued = Some(retry_at);
+            self.expiries.insert((retry_at, id));
         }
     }
 }
@@ -361,7 +361,7 @@ mod tests {
         assert_eq!(due(&mut lessor, 5.0), [1]);
         assert_eq!(due(&mut lessor, 9.0), [0_i64; 0]);
         lessor.revoke_failed(2);
-        assert_eq!(due(&mut lessor, 9.0), [0_i64; 0], "not by the scan that named it");
+        assert_eq!(due(&mut lessor, 9.0), [0_i64; 0], "no retry before the next scan");
         assert_eq!(due(&mut lessor, 9.5), [2]);
         lessor.revoke(2);
         lessor.revoke_failed(2);
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn l4_all_that_end_are_due_but_those_that_were_renewed() {
+    fn l4_all_leases_expire_unless_renewed() {
         let mut lessor = primary();
         for id in 1..=3000 {
             lessor.grant(id, 2, Duration::ZERO).unwrap();
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn l5_a_promotion_starts_leases_anew_and_spreads_them() {
+    fn l5_a_promotion_restarts_leases_and_spreads_their_expiries() {
         let mut lessor = Lessor::new(2);
         lessor.restore(1, 10, 0);
         lessor.restore(2, 10, 4);
@@ -403,11 +403,11 @@ mod tests {
             lessor.restore(id, 2, 0);
         }
         lessor.promote(Duration::ZERO, Duration::ZERO);
-        let ends: Vec<_> = lessor.expiries.iter().map(|(end, _)| *end).collect();
-        for window in ends.windows(EXPIRIES_PER_SECOND + 1) {
+        let expiries: Vec<_> = lessor.expiries.iter().map(|(end, _)| *end).collect();
+        for window in expiries.windows(EXPIRIES_PER_SECOND + 1) {
             assert!(window[EXPIRIES_PER_SECOND] - window[0] >= Duration::from_secs(1));
         }
-        assert_eq!(ends.last(), Some(&at(5.0)));
+        assert_eq!(expiries.last(), Some(&at(5.0)));
     }
 
     #[test]
@@ -417,17 +417,17 @@ mod tests {
         assert!(matches!(lessor.renew(1, at(4.0)), Ok(Renewal::Renewed(5))));
         assert_eq!(lessor.ttl(1, at(4.5)), Some((5, 4)));
         assert!(matches!(lessor.renew(7, at(4.0)), Ok(Renewal::Missing)));
-        let Ok(Renewal::Expired(mut told)) = lessor.renew(1, at(9.0)) else { panic!("it has expired") };
+        let Ok(Renewal::Expired(mut revoked)) = lessor.renew(1, at(9.0)) else { panic!("it has expired") };
         assert_eq!(due(&mut lessor, 9.0), [1]);
-        assert!(told.try_recv().is_err(), "not revoked yet");
+        assert!(revoked.try_recv().is_err(), "not revoked yet");
         lessor.revoke(1);
-        assert_eq!(told.try_recv(), Ok(()));
+        assert_eq!(revoked.try_recv(), Ok(()));
         lessor.demote();
         assert_eq!(lessor.renew(1, at(9.0)).unwrap_err(), status::NOT_PRIMARY);
     }
 
     #[test]
-    fn l10_ids_come_by_remaining_time() {
+    fn l10_ids_are_ordered_by_remaining_time() {
         let mut lessor = primary();
         for (id, ttl) in [(3, 30), (1, 10), (2, 20)] {
             lessor.grant(id, ttl, Duration::ZERO).unwrap();
@@ -442,10 +442,10 @@ mod tests {
     }
 
     #[test]
-    fn l12_checkpoints_name_what_is_left() {
+    fn l12_checkpoints_record_the_remaining_ttl() {
         let mut lessor = Lessor::with_checkpoints(2);
         lessor.grant(9, 3600, at(0.0)).unwrap();
-        assert!(lessor.due_checkpoints(at(1e6)).is_empty(), "who does not lead names none");
+        assert!(lessor.due_checkpoints(at(1e6)).is_empty(), "only the leader checkpoints");
         lessor.revoke(9);
         lessor.promote(Duration::ZERO, Duration::ZERO);
         lessor.grant(1, 900, at(0.0)).unwrap();
@@ -458,18 +458,18 @@ mod tests {
         assert!(!lessor.is_checkpointed(1, at(300.5)));
         lessor.checkpoint(1, 600, at(301.0));
         assert!(lessor.is_checkpointed(1, at(301.0)));
-        assert!(!lessor.is_checkpointed(1, at(900.0)), "what is over is not given its time back");
-        assert_eq!(lessor.ttl(1, at(301.0)), Some((900, 599)), "it ends when it would have ended");
+        assert!(!lessor.is_checkpointed(1, at(900.0)), "an expired lease does not regain its TTL");
+        assert_eq!(lessor.ttl(1, at(301.0)), Some((900, 599)), "the expiry is unchanged");
         assert_eq!(lessor.due_checkpoints(at(601.0)), [(1, 299)]);
         lessor.checkpoint(1, 299, at(601.0));
-        assert!(lessor.due_checkpoints(at(899.0)).is_empty(), "what is left is not long");
+        assert!(lessor.due_checkpoints(at(899.0)).is_empty(), "too little time remains for a checkpoint");
         lessor.demote();
         lessor.promote(at(1000.0), Duration::ZERO);
         assert_eq!(lessor.ttl(1, at(1000.0)), Some((900, 299)));
     }
 
     #[test]
-    fn l12_a_renewal_beats_a_checkpoint_that_is_under_way() {
+    fn l12_a_renewal_supersedes_a_checkpoint_in_flight() {
         let mut lessor = Lessor::with_checkpoints(2);
         lessor.promote(Duration::ZERO, Duration::ZERO);
         lessor.grant(1, 900, at(0.0)).unwrap();

@@ -10,7 +10,7 @@ use crate::status::{Code, Status};
 
 pub(crate) const FRAME_HEADER_BYTES: usize = 5;
 /// Maximum length of a message that may be sent, as in etcd.
-const MESSAGE_MAX: u64 = i32::MAX as u64;
+const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
 
 /// One uncompressed gRPC message frame.
 #[derive(Debug, Clone)]
@@ -28,7 +28,7 @@ impl Reply {
             fill(buf);
             Ok::<(), Status>(())
         });
-        filled.expect("messages of the server's own are short")
+        filled.expect("the caller keeps the message below the maximum length")
     }
 
     /// Builds a message in place. Fails if `fill` does, or if the message exceeds the maximum length.
@@ -100,11 +100,11 @@ pub trait Parts: std::fmt::Debug + Send + 'static {
 /// Checks that a message does not exceed the maximum length. The error is gRPC's.
 pub(crate) fn check_len(message_len: u64) -> Result<u32, Status> {
     match u32::try_from(message_len) {
-        Ok(len) if message_len <= MESSAGE_MAX => Ok(len),
+        Ok(len) if message_len <= MESSAGE_BYTES_MAX => Ok(len),
         _ => Err(Status {
             code: Code::ResourceExhausted,
             message: format!(
-                "grpc: trying to send message larger than max ({message_len} vs. {MESSAGE_MAX})"
+                "grpc: trying to send message larger than max ({message_len} vs. {MESSAGE_BYTES_MAX})"
             )
             .into(),
         }),

@@ -36,9 +36,9 @@ impl Fields {
         if value { self.field(name, value) } else { self }
     }
 
-    /// Adds an enum field. `word` is the name of its value.
-    fn word(self, name: &str, value: i32, word: &str) -> Fields {
-        if value == 0 { self } else { self.field(name, word) }
+    /// Adds an enum field. `variant` is the name of its value.
+    fn variant(self, name: &str, value: i32, variant: &str) -> Fields {
+        if value == 0 { self } else { self.field(name, variant) }
     }
 
     /// The text without the last space.
@@ -78,8 +78,8 @@ pub(crate) fn range(request: &RangeRequest) -> String {
         .bytes("range_end", &request.range_end)
         .int("limit", request.limit)
         .int("revision", request.revision)
-        .word("sort_order", request.sort_order, request.sort_order().as_str_name())
-        .word("sort_target", request.sort_target, request.sort_target().as_str_name())
+        .variant("sort_order", request.sort_order, request.sort_order().as_str_name())
+        .variant("sort_target", request.sort_target, request.sort_target().as_str_name())
         .flag("serializable", request.serializable)
         .flag("keys_only", request.keys_only)
         .flag("count_only", request.count_only)
@@ -118,8 +118,8 @@ pub(crate) fn txn(request: &TxnRequest) -> String {
 
 fn compare(compare: &Compare) -> String {
     let fields = Fields::default()
-        .word("result", compare.result, compare.result().as_str_name())
-        .word("target", compare.target, compare.target().as_str_name())
+        .variant("result", compare.result, compare.result().as_str_name())
+        .variant("target", compare.target, compare.target().as_str_name())
         .bytes("key", &compare.key);
     let fields = match &compare.target_union {
         Some(TargetUnion::Value(value)) => {
@@ -189,7 +189,7 @@ mod tests {
 
     /// The expected texts are those that etcd 3.7.4 logs for the same requests.
     #[test]
-    fn requests_read_as_in_etcds_log() {
+    fn requests_are_formatted_as_in_etcd() {
         let range_of = |key: &'static [u8]| RangeRequest { key: key.into(), ..Default::default() };
         let limited = RangeRequest { range_end: "fop".into(), limit: 5, ..range_of(b"foo") };
         assert_eq!(range(&limited), r#"key:"foo" range_end:"fop" limit:5"#);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_read_as_in_etcds_log() {
+    fn transactions_are_formatted_as_in_etcd() {
         let compare = |result, target, target_union| Compare {
             result,
             target,

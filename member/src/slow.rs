@@ -40,7 +40,7 @@ impl Call {
             false if self.took > self.expected => Level::Warn,
             false => return,
         };
-        let figures = Figures::of(self.method, self.request, answer);
+        let stats = RequestStats::of(self.method, self.request, answer);
         let remote = self.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
         log::log!(
             level,
@@ -48,11 +48,11 @@ impl Call {
             "time spent" = log_value::duration(self.took).as_str(),
             "remote" = remote.as_str(),
             "response type" = self.method,
-            "request count" = figures.request_count,
-            "request size" = figures.request_bytes,
-            "response count" = figures.response_count,
-            "response size" = figures.response_bytes,
-            "request content" = figures.request.as_str();
+            "request count" = stats.request_count,
+            "request size" = stats.request_bytes,
+            "response count" = stats.response_count,
+            "response size" = stats.response_bytes,
+            "request content" = stats.request.as_str();
             "request stats"
         );
     }
@@ -60,7 +60,7 @@ impl Call {
 
 /// What a log line says about a call's request and response. Only the KV service has details.
 #[derive(Debug, PartialEq)]
-struct Figures {
+struct RequestStats {
     request_count: i64,
     request_bytes: i64,
     response_count: i64,
@@ -68,8 +68,8 @@ struct Figures {
     request: String,
 }
 
-impl Figures {
-    fn of(method: &str, request: Bytes, answer: Option<&Body>) -> Figures {
+impl RequestStats {
+    fn of(method: &str, request: Bytes, answer: Option<&Body>) -> RequestStats {
         let response_bytes = answer.map_or(0, |answer| answer.message_len() as i64);
         let request_bytes = request.len() as i64;
         let (request_count, response_count, request) = match method {
@@ -82,26 +82,33 @@ impl Figures {
                 let deleted = answer.map_or(0, |answer| decode_answer::<DeleteRangeResponse>(answer).deleted);
                 (0, deleted, request_text::delete_range(&decode(request)))
             }
-            "/etcdserverpb.KV/Txn" => return Figures::of_txn(&decode(request), answer, response_bytes),
+            "/etcdserverpb.KV/Txn" => return RequestStats::of_txn(&decode(request), answer, response_bytes),
             _ => {
                 let (request_count, request_bytes, response_count, response_bytes) = (-1, -1, -1, -1);
                 let request = String::new();
-                return Figures { request_count, request_bytes, response_count, response_bytes, request };
+                return RequestStats {
+                    request_count,
+                    request_bytes,
+                    response_count,
+                    response_bytes,
+                    request,
+                };
             }
         };
-        Figures { request_count, request_bytes, response_count, response_bytes, request }
+        RequestStats { request_count, request_bytes, response_count, response_bytes, request }
     }
 
     /// Counts only the operations that were carried out.
-    fn of_txn(request: &TxnRequest, answer: Option<&Body>, response_bytes: i64) -> Figures {
-        let done: &[RequestOp] = match answer.map(|answer| decode_answer::<TxnResponse>(answer).succeeded) {
+    fn of_txn(request: &TxnRequest, answer: Option<&Body>, response_bytes: i64) -> RequestStats {
+        let executed: &[RequestOp] = match answer.map(|answer| decode_answer::<TxnResponse>(answer).succeeded)
+        {
             Some(true) => &request.success,
             Some(false) => &request.failure,
             None => &[],
         };
-        Figures {
-            request_count: done.len() as i64,
-            request_bytes: done.iter().map(|op| op.encoded_len() as i64).sum(),
+        RequestStats {
+            request_count: executed.len() as i64,
+            request_bytes: executed.iter().map(|op| op.encoded_len() as i64).sum(),
             response_count: 0,
             response_bytes,
             request: answer.map(|_| request_text::txn(request)).unwrap_or_default(),
@@ -146,7 +153,7 @@ pub(crate) fn range(
         format!("range_response_count:{} size:{}", range_size(answer).pairs, answer.message_len())
     });
     let request = request_text::range(request);
-    applied(metrics, (took, expected), "read-only range ", &request, response);
+    log_slow_apply(metrics, (took, expected), "read-only range ", &request, response);
 }
 
 /// Logs and counts a transaction that only reads and took longer than `--warning-apply-duration`.
@@ -173,7 +180,7 @@ pub(crate) fn read_only_txn(
         format!("responses:<{}> size:{size}", counts.collect::<Vec<_>>().join(" "))
     });
     let request = request_text::txn(request);
-    applied(metrics, (took, expected), "read-only txn ", &request, response);
+    log_slow_apply(metrics, (took, expected), "read-only txn ", &request, response);
 }
 
 /// Logs and counts an entry that took longer to apply than expected.
@@ -185,10 +192,10 @@ pub(crate) fn entry(metrics: &Metrics, took: Duration, expected: Duration, data:
         }
         Applied::OverQuota => Ok(String::new()),
     };
-    applied(metrics, (took, expected), "", &request, response);
+    log_slow_apply(metrics, (took, expected), "", &request, response);
 }
 
-fn applied(
+fn log_slow_apply(
     metrics: &Metrics,
     (took, expected): (Duration, Duration),
     prefix: &str,

@@ -97,10 +97,10 @@ fn total(steps: &[Step]) -> Duration {
 
 /// Writes a trace. `only_long` omits steps that took no significant part of the time.
 fn log(operation: &str, detail: &Detail, steps: &[Step], only_long: bool) {
-    let least = if only_long { THRESHOLD / (steps.len() as u32 + 1) } else { Duration::ZERO };
-    let long = steps.iter().filter(|(_, took)| *took > least);
+    let min_duration = if only_long { THRESHOLD / (steps.len() as u32 + 1) } else { Duration::ZERO };
+    let long = steps.iter().filter(|(_, took)| *took > min_duration);
     let shown: Vec<String> =
-        long.map(|(what, took)| format!("'{what}'  (duration: {})", log_value::duration(*took))).collect();
+        long.map(|(name, took)| format!("'{name}'  (duration: {})", log_value::duration(*took))).collect();
     let took = total(steps);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     log::info!(

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_and_prints() {
+    fn parses_and_formats() {
         let urls = parse_list("http://localhost:2379,http://[::1]:1, https://10.0.0.1:80").unwrap();
         assert_eq!(join(&urls), "http://[::1]:1,http://localhost:2379,https://10.0.0.1:80");
         assert_eq!(urls[0].bind_address().unwrap().to_string(), "[::1]:1");
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses() {
+    fn rejects_invalid_urls() {
         for (text, error) in [
             ("", "no valid URLs given"),
             ("localhost:2379", "URL scheme must be http, https, unix, or unixs: localhost:2379"),

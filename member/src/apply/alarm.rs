@@ -26,7 +26,7 @@ fn member(&(alarm, member_id): &(i32, u64)) -> AlarmMember {
 }
 
 /// The log line for a raised alarm: what it means and what the operator should do.
-fn raised(alarm: i32) -> &'static str {
+fn raised_message(alarm: i32) -> &'static str {
     match AlarmType::try_from(alarm) {
         Ok(AlarmType::Nospace) => {
             "alarm raised: the database has reached its quota, and writes are refused; compact old revisions or raise \
@@ -40,9 +40,9 @@ fn raised(alarm: i32) -> &'static str {
     }
 }
 
-fn log_alarm(&(alarm, member_id): &(i32, u64), what: &str) {
+fn log_alarm(&(alarm, member_id): &(i32, u64), message: &str) {
     let name = AlarmType::try_from(alarm).map_or("unknown", |alarm| alarm.as_str_name());
-    log::warn!(alarm = name, "member-id":% = format!("{member_id:x}"); "{what}");
+    log::warn!(alarm = name, "member-id":% = format!("{member_id:x}"); "{message}");
 }
 
 impl Alarms {
@@ -53,8 +53,9 @@ impl Alarms {
         let mut alarms = Alarms::default();
         let mut cursor = view.seek(TreeId::Alarm, b"")?;
         while let Some(key) = cursor.key() {
-            let found = AlarmMember::decode(key)
-                .map_err(|error| StoreError::Inconsistent(format!("a record of tree alarm: {error}")))?;
+            let found = AlarmMember::decode(key).map_err(|error| {
+                StoreError::Inconsistent(format!("malformed record in tree alarm: {error}"))
+            })?;
             alarms.active.insert((found.alarm, found.member_id));
             cursor.next()?;
         }
@@ -74,7 +75,7 @@ impl Alarms {
 
     /// Logs the active alarms when the member starts.
     pub(crate) fn log(&self) {
-        self.active.iter().for_each(|named| log_alarm(named, raised(named.0)));
+        self.active.iter().for_each(|entry| log_alarm(entry, raised_message(entry.0)));
     }
 
     /// All active alarms, ordered by type, then by member.
@@ -89,24 +90,24 @@ impl Alarms {
         request: &AlarmRequest,
     ) -> Result<Vec<AlarmMember>, StoreError> {
         let none = AlarmType::None as i32;
-        let named = (request.alarm, request.member_id);
-        let key = member(&named).encode_to_vec();
+        let entry = (request.alarm, request.member_id);
+        let key = member(&entry).encode_to_vec();
         match AlarmAction::try_from(request.action) {
             Ok(AlarmAction::Get) => {
                 let wanted = |found: &AlarmMember| request.alarm == none || found.alarm == request.alarm;
                 return Ok(self.list().filter(wanted).collect());
             }
             Ok(AlarmAction::Activate) if request.alarm != none => {
-                if self.active.insert(named) {
+                if self.active.insert(entry) {
                     store.insert(TreeId::Alarm, &key, b"")?;
-                    log_alarm(&named, raised(request.alarm));
+                    log_alarm(&entry, raised_message(request.alarm));
                 }
-                return Ok(vec![member(&named)]);
+                return Ok(vec![member(&entry)]);
             }
-            Ok(AlarmAction::Deactivate) if self.active.remove(&named) => {
+            Ok(AlarmAction::Deactivate) if self.active.remove(&entry) => {
                 store.remove(TreeId::Alarm, &key)?;
-                log_alarm(&named, "alarm disarmed");
-                return Ok(vec![member(&named)]);
+                log_alarm(&entry, "alarm disarmed");
+                return Ok(vec![member(&entry)]);
             }
             // An unknown action makes etcd's handler panic.
             Ok(AlarmAction::Activate | AlarmAction::Deactivate) | Err(_) => {}
@@ -119,7 +120,7 @@ impl Alarms {
         if self.active.is_empty() {
             return None;
         }
-        let changes = matches!(
+        let accesses_data = matches!(
             command,
             Command::Range(_)
                 | Command::Put(_)
@@ -129,7 +130,7 @@ impl Alarms {
                 | Command::LeaseGrant(_)
                 | Command::LeaseRevoke(_)
         );
-        if changes && self.is_active(AlarmType::Corrupt) {
+        if accesses_data && self.is_active(AlarmType::Corrupt) {
             return Some(status::CORRUPT);
         }
         if self.is_active(AlarmType::Nospace) && quota::cost(command) > 0 {

@@ -102,10 +102,10 @@ macro_rules! kinds {
 }
 
 kinds! {
-    Range Put DeleteRange Txn Compaction LeaseGrant LeaseRevoke Alarm LeaseCheckpoint AuthEnable AuthDisable Authenticate
-    AuthStatus AuthUserAdd AuthUserDelete AuthUserGet AuthUserChangePassword AuthUserGrantRole AuthUserRevokeRole AuthUserList
-    AuthRoleList AuthRoleAdd AuthRoleDelete AuthRoleGet AuthRoleGrantPermission AuthRoleRevokePermission ClusterVersionSet
-    ClusterMemberAttrSet DowngradeInfoSet
+    Range Put DeleteRange Txn Compaction LeaseGrant LeaseRevoke Alarm LeaseCheckpoint AuthEnable AuthDisable
+    Authenticate AuthStatus AuthUserAdd AuthUserDelete AuthUserGet AuthUserChangePassword AuthUserGrantRole
+    AuthUserRevokeRole AuthUserList AuthRoleList AuthRoleAdd AuthRoleDelete AuthRoleGet
+    AuthRoleGrantPermission AuthRoleRevokePermission ClusterVersionSet ClusterMemberAttrSet DowngradeInfoSet
 }
 
 /// Whether a field of InternalRaftRequest is a [`Command`].
@@ -131,7 +131,7 @@ pub enum BadRequest {
     #[error("it does not decode: {0}")]
     Malformed(#[from] prost::DecodeError),
     /// No known request is set. Lists the fields that were found.
-    #[error("it holds no request that this version knows, but fields {0:?}")]
+    #[error("it holds no request that this version knows; unknown fields: {0:?}")]
     Unknown(Vec<u32>),
 }
 
@@ -142,7 +142,7 @@ pub fn encode(id: u64, identity: Identity, command: &Command) -> Bytes {
     let mut buf = BytesMut::with_capacity(
         command.encoded_len() + encoded_len_varint(header_len as u64) + header_len + 2,
     );
-    let low = matches!(
+    let precedes_header = matches!(
         command,
         Command::Range(_)
             | Command::Put(_)
@@ -154,13 +154,13 @@ pub fn encode(id: u64, identity: Identity, command: &Command) -> Bytes {
             | Command::Alarm(_)
             | Command::LeaseCheckpoint(_)
     );
-    if low {
+    if precedes_header {
         command.encode(&mut buf);
     }
     encode_key(FIELD_HEADER, WireType::LengthDelimited, &mut buf);
     encode_varint(header_len as u64, &mut buf);
     header.encode_raw(&mut buf);
-    if !low {
+    if !precedes_header {
         command.encode(&mut buf);
     }
     buf.freeze()
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_content_is_named() {
+    fn errors_list_unknown_fields() {
         let unknown = pb::InternalRaftRequest {
             downgrade_version_test: Some(Default::default()),
             ..Default::default()

@@ -53,19 +53,19 @@ fn change_members(store: &mut Store, change: &ConfChange, max_learners: usize) -
         return Err(status::MEMBER_NOT_FOUND.into());
     }
     let present = members::list(store.view())?;
-    let known = present.iter().find(|member| member.id == id);
+    let existing = present.iter().find(|member| member.id == id);
     let member = match kind {
         ConfChangeType::ConfChangeAddNode | ConfChangeType::ConfChangeAddLearnerNode => {
             let subject = subject(change)?;
             if subject.is_promote {
-                promote(known)?
+                promote(existing)?
             } else {
                 add(&present, subject.member, kind, max_learners)?
             }
         }
-        ConfChangeType::ConfChangeUpdateNode => update(&present, known, subject(change)?.member)?,
+        ConfChangeType::ConfChangeUpdateNode => update(&present, existing, subject(change)?.member)?,
         ConfChangeType::ConfChangeRemoveNode => {
-            may_go(&present, known)?;
+            check_removal(&present, existing)?;
             return Ok(members::remove(store, id)?);
         }
     };
@@ -89,8 +89,8 @@ fn subject(change: &ConfChange) -> Result<Subject, ApplyError> {
     Ok(subject)
 }
 
-fn promote(known: Option<&Member>) -> Result<Member, Status> {
-    match known {
+fn promote(existing: Option<&Member>) -> Result<Member, Status> {
+    match existing {
         None => Err(status::MEMBER_NOT_FOUND),
         Some(member) if !member.is_learner => Err(status::MEMBER_NOT_LEARNER),
         Some(member) => Ok(Member { is_learner: false, ..member.clone() }),
@@ -120,20 +120,20 @@ fn add(
 
 /// An update sets the member's peer URLs only. It keeps the published attributes, and also the vote, because raft does
 /// so too and the proposer may not know whether the member has one. The member may keep its own URLs.
-fn update(present: &[Member], known: Option<&Member>, told: Member) -> Result<Member, Status> {
-    let known = known.ok_or(status::MEMBER_NOT_FOUND)?;
-    if uses_url_of(&told, present) {
+fn update(present: &[Member], existing: Option<&Member>, requested: Member) -> Result<Member, Status> {
+    let existing = existing.ok_or(status::MEMBER_NOT_FOUND)?;
+    if uses_url_of(&requested, present) {
         return Err(status::PEER_URL_EXIST);
     }
-    Ok(Member { peer_urls: told.peer_urls, ..known.clone() })
+    Ok(Member { peer_urls: requested.peer_urls, ..existing.clone() })
 }
 
 /// The last voter cannot be removed, because nothing could ever be committed again. etcd's members all panic in this
 /// case.
-fn may_go(present: &[Member], known: Option<&Member>) -> Result<(), Status> {
-    let known = known.ok_or(status::MEMBER_NOT_FOUND)?;
-    let others_vote = present.iter().any(|other| other.id != known.id && !other.is_learner);
-    if others_vote || known.is_learner { Ok(()) } else { Err(status::MEMBER_NOT_ENOUGH_STARTED) }
+fn check_removal(present: &[Member], existing: Option<&Member>) -> Result<(), Status> {
+    let existing = existing.ok_or(status::MEMBER_NOT_FOUND)?;
+    let others_vote = present.iter().any(|other| other.id != existing.id && !other.is_learner);
+    if others_vote || existing.is_learner { Ok(()) } else { Err(status::MEMBER_NOT_ENOUGH_STARTED) }
 }
 
 fn uses_url_of(member: &Member, present: &[Member]) -> bool {
@@ -183,7 +183,7 @@ mod tests {
         conf_change(store, &change(kind, id, context), 1).unwrap()
     }
 
-    fn with(store: &mut Store, kind: ConfChangeType, member: &Member) -> Result<(), Status> {
+    fn apply_member(store: &mut Store, kind: ConfChangeType, member: &Member) -> Result<(), Status> {
         apply(store, kind, member.id, &members::encode(member))
     }
 
@@ -201,9 +201,9 @@ mod tests {
     }
 
     #[test]
-    fn l6_each_kind_of_change_leaves_etcds_bytes() {
+    fn peer_l6_each_change_stores_the_same_bytes_as_etcd() {
         let mut store = store();
-        assert_eq!(with(&mut store, AddLearner, &learner(0xab)), Ok(()));
+        assert_eq!(apply_member(&mut store, AddLearner, &learner(0xab)), Ok(()));
         let get = |store: &Store, tree, key: &str| {
             store
                 .view()
@@ -219,7 +219,7 @@ mod tests {
             r#"{"id":171,"peerURLs":["http://171:2380"]}"#
         );
         let moved = Member { peer_urls: vec!["http://c:1".into(), "http://d:1".into()], ..member(2) };
-        assert_eq!(with(&mut store, Update, &moved), Ok(()));
+        assert_eq!(apply_member(&mut store, Update, &moved), Ok(()));
         assert_eq!(
             get(&store, TreeId::Members, "2").unwrap(),
             r#"{"id":2,"peerURLs":["http://c:1","http://d:1"],"name":"two","clientURLs":["http://2:2379"]}"#
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn l6_a_promotion_says_so_and_a_plain_addition_may_deny_it() {
+    fn peer_l6_is_promote_false_adds_a_member() {
         let mut store = store();
         assert_eq!(
             apply(&mut store, Add, 9, br#"{"id":9,"peerURLs":["http://9:1"],"isPromote":false}"#),
@@ -241,10 +241,10 @@ mod tests {
     }
 
     #[test]
-    fn l7_what_is_rejected_writes_nothing() {
+    fn peer_l7_rejected_changes_write_nothing() {
         let mut store = store();
-        assert_eq!(with(&mut store, AddLearner, &learner(3)), Ok(()));
-        assert_eq!(with(&mut store, Add, &member(4)), Ok(()));
+        assert_eq!(apply_member(&mut store, AddLearner, &learner(3)), Ok(()));
+        assert_eq!(apply_member(&mut store, Add, &member(4)), Ok(()));
         assert_eq!(apply(&mut store, Remove, 4, b""), Ok(()));
         let before = content(&store);
         let other = |id, url: &str| members::encode(&Member { peer_urls: vec![url.into()], ..member(id) });
@@ -267,38 +267,38 @@ mod tests {
             (AddLearner, 5, other(5, "http://1:2380"), status::PEER_URL_EXIST),
         ];
         for (kind, id, context, expected) in cases {
-            let said = String::from_utf8_lossy(&context).into_owned();
-            assert_eq!(apply(&mut store, kind, id, &context), Err(expected), "{kind:?} {id} {said}");
-            assert_eq!(content(&store), before, "{kind:?} {id} {said}");
+            let context_text = String::from_utf8_lossy(&context).into_owned();
+            assert_eq!(apply(&mut store, kind, id, &context), Err(expected), "{kind:?} {id} {context_text}");
+            assert_eq!(content(&store), before, "{kind:?} {id} {context_text}");
         }
     }
 
     #[test]
-    fn l7_the_number_of_learners_is_a_flag() {
+    fn peer_l7_max_learners_is_enforced() {
         let mut store = store();
-        let add = |store: &mut Store, id, most| {
-            conf_change(store, &change(AddLearner, id, &members::encode(&learner(id))), most).unwrap()
+        let add = |store: &mut Store, id, max_learners| {
+            conf_change(store, &change(AddLearner, id, &members::encode(&learner(id))), max_learners).unwrap()
         };
         assert_eq!(add(&mut store, 3, 0), Err(status::TOO_MANY_LEARNERS));
         assert_eq!(add(&mut store, 3, 2), Ok(()));
         assert_eq!(add(&mut store, 4, 2), Ok(()));
         assert_eq!(add(&mut store, 5, 2), Err(status::TOO_MANY_LEARNERS));
-        assert_eq!(with(&mut store, Add, &member(6)), Ok(()), "a voter is not counted");
+        assert_eq!(apply_member(&mut store, Add, &member(6)), Ok(()), "a voter is not counted");
     }
 
     #[test]
-    fn the_last_voter_stays() {
+    fn the_last_voter_cannot_be_removed() {
         let mut store = store();
-        assert_eq!(with(&mut store, AddLearner, &learner(3)), Ok(()));
+        assert_eq!(apply_member(&mut store, AddLearner, &learner(3)), Ok(()));
         assert_eq!(apply(&mut store, Remove, 1, b""), Ok(()));
         let before = content(&store);
         assert_eq!(apply(&mut store, Remove, 2, b""), Err(status::MEMBER_NOT_ENOUGH_STARTED));
         assert_eq!(content(&store), before);
-        assert_eq!(apply(&mut store, Remove, 3, b""), Ok(()), "a learner may always go");
+        assert_eq!(apply(&mut store, Remove, 3, b""), Ok(()), "a learner can always be removed");
     }
 
     #[test]
-    fn what_no_member_proposes_is_an_error_by_name() {
+    fn malformed_changes_are_fatal_errors() {
         let mut store = store();
         let before = content(&store);
         let mut unknown = change(Add, 5, &members::encode(&member(5)));

@@ -30,5 +30,5 @@ pub fn get(view: View<'_>) -> Result<Downgrade, StoreError> {
 pub(super) fn set(store: &mut Store, request: &DowngradeInfoSetRequest) -> Result<(), StoreError> {
     let target_version = if request.enabled { request.ver.clone() } else { String::new() };
     let json = serde_json::to_vec(&Downgrade { target_version, enabled: request.enabled });
-    store.insert(TreeId::Cluster, DOWNGRADE, &json.expect("a text and a truth always encode"))
+    store.insert(TreeId::Cluster, DOWNGRADE, &json.expect("a string and a bool always encode"))
 }

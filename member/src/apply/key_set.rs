@@ -38,15 +38,15 @@ impl<'r> KeySet<'r> {
         {
             (start, end) = (*before, end.max(*until));
         }
-        let swallowed: Vec<_> = self.intervals.range(start..=end).map(|(start, _)| *start).collect();
-        for other in swallowed {
+        let overlapping: Vec<_> = self.intervals.range(start..=end).map(|(start, _)| *start).collect();
+        for other in overlapping {
             end = self.intervals.remove(other).map_or(end, |until| end.max(until));
         }
         self.intervals.insert(start, end);
     }
 
     /// Adds all keys of another set.
-    pub fn absorb(&mut self, other: KeySet<'r>) {
+    pub fn merge(&mut self, other: KeySet<'r>) {
         self.keys.extend(other.keys);
         for (start, end) in other.intervals {
             self.add_interval(start, end);
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn merged_intervals_cover_what_the_single_ones_cover() {
+    fn merging_preserves_the_covered_keys() {
         let intervals: [(&[u8], &[u8]); 8] = [
             (b"d", b"f"),
             (b"a", b"b"),
@@ -89,7 +89,7 @@ mod tests {
         halves[1].add_from(b"z");
         halves[0].add_from(b"zz");
         let [mut set, other] = halves;
-        set.absorb(other);
+        set.merge(other);
         for byte in 0..=255_u8 {
             for key in [vec![byte], vec![byte, 0], vec![byte, b'x']] {
                 let inside =

@@ -10,18 +10,18 @@ use bytes::{Bytes, BytesMut};
 use trilith_engine::{Root, StoreError};
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 
-use super::range::{self, Budget, FIELD_HEADER, Found, ReadError};
+use super::range::{self, Budget, FIELD_HEADER, ReadError, SortedPair};
 use crate::reply::{self, Body, FRAME_HEADER_BYTES, Parts, RangeSize, Reply, put_message};
 use crate::status::Status;
 
 /// A chunk ends with the pair that makes it at least this long.
-const PART_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// Bytes reserved for a response that may hold a pair.
 const REPLY_BYTES: usize = 4 << 10;
 
 /// Answers a range: in one piece if that is small enough, otherwise in chunks. Blocks for as long as reading takes.
 pub fn answer(root: Root, request: RangeRequest, header: ResponseHeader) -> Result<Body, ReadError> {
-    let mut budget = if request.count_only { Budget::UNLIMITED } else { Budget::WHOLE };
+    let mut budget = if request.count_only { Budget::UNLIMITED } else { Budget::UNCHUNKED };
     let whole =
         Reply::try_build(REPLY_BYTES, |buf| range::range(root.view(), &request, header, &mut budget, buf));
     match whole {
@@ -40,7 +40,7 @@ struct Plan {
     more: bool,
     count: usize,
     /// The pairs in the order of the response, if that is not key order.
-    sorted: Option<Vec<Found>>,
+    sorted: Option<Vec<SortedPair>>,
 }
 
 impl Plan {
@@ -49,8 +49,8 @@ impl Plan {
         let (mut pairs, mut pairs_len) = (0, 0);
         if let Some(order) = range::sorted_order(request) {
             let (found, more, count) = range::sorted(view, request, order, &mut budget)?;
-            for one in &found {
-                pairs_len += range::found_len(view, request, one)?;
+            for pair in &found {
+                pairs_len += range::sorted_pair_len(view, request, pair)?;
             }
             return Ok(Plan { pairs: found.len(), pairs_len, more, count, sorted: Some(found) });
         }
@@ -97,8 +97,8 @@ impl List {
         Ok(List { root, request, header, plan, len, sent: 0, position: Position::Begin })
     }
 
-    fn part(&mut self) -> Result<Bytes, ReadError> {
-        let mut buf = BytesMut::with_capacity(PART_BYTES + REPLY_BYTES);
+    fn chunk(&mut self) -> Result<Bytes, ReadError> {
+        let mut buf = BytesMut::with_capacity(CHUNK_BYTES + REPLY_BYTES);
         let (mut done, mut key) = match std::mem::replace(&mut self.position, Position::End) {
             Position::Begin => {
                 reply::put_frame_header(&mut buf, self.len - FRAME_HEADER_BYTES as u64)?;
@@ -106,7 +106,7 @@ impl List {
                 (0, self.request.key.clone())
             }
             Position::Pairs(done, key) => (done, key),
-            Position::End => return Err(changed()),
+            Position::End => return Err(length_mismatch()),
         };
         self.put_pairs(&mut buf, &mut done, &mut key)?;
         if done < self.plan.pairs {
@@ -117,7 +117,7 @@ impl List {
         self.sent += buf.len() as u64;
         let ends = matches!(self.position, Position::End);
         if self.sent > self.len || (ends && self.sent != self.len) {
-            return Err(changed());
+            return Err(length_mismatch());
         }
         Ok(buf.freeze())
     }
@@ -127,10 +127,10 @@ impl List {
         let (view, request, plan) = (self.root.view(), &self.request, &self.plan);
         if let Some(sorted) = &plan.sorted {
             for found in &sorted[*done..] {
-                if buf.len() >= PART_BYTES {
+                if buf.len() >= CHUNK_BYTES {
                     break;
                 }
-                range::put_found(view, request, found, buf)?;
+                range::put_sorted_pair(view, request, found, buf)?;
                 *done += 1;
             }
             return Ok(());
@@ -141,10 +141,10 @@ impl List {
         let mut budget = Budget::UNLIMITED;
         for meta in view.keys(range::bounds_from(request, key), request.revision)? {
             let meta = meta?;
-            if !range::passes(request, &meta) {
+            if !range::passes_filters(request, &meta) {
                 continue;
             }
-            if buf.len() >= PART_BYTES {
+            if buf.len() >= CHUNK_BYTES {
                 *key = Bytes::copy_from_slice(&meta.key);
                 return Ok(());
             }
@@ -154,14 +154,14 @@ impl List {
                 return Ok(());
             }
         }
-        Err(changed())
+        Err(length_mismatch())
     }
 }
 
 /// A root never changes, so both reads should find the same. This is an error and not an assertion, because the bytes
 /// come from a file that may be damaged.
-fn changed() -> ReadError {
-    StoreError::Inconsistent("a range has not the length that was found before".into()).into()
+fn length_mismatch() -> ReadError {
+    StoreError::Inconsistent("two reads of the same range returned different lengths".into()).into()
 }
 
 impl Parts for List {
@@ -177,10 +177,10 @@ impl Parts for List {
         if matches!(self.position, Position::End) {
             return None;
         }
-        let part = self.part().map_err(Status::from);
-        if part.is_err() {
+        let chunk = self.chunk().map_err(Status::from);
+        if chunk.is_err() {
             self.position = Position::End;
         }
-        Some(part)
+        Some(chunk)
     }
 }

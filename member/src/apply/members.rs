@@ -64,7 +64,7 @@ fn go_json<T: Serialize>(value: &T) -> Vec<u8> {
     out.into_bytes()
 }
 
-fn broken(what: &str, error: impl std::fmt::Display) -> StoreError {
+fn inconsistent(what: &str, error: impl std::fmt::Display) -> StoreError {
     StoreError::Inconsistent(format!("{what}: {error}"))
 }
 
@@ -88,7 +88,7 @@ pub fn list(view: View<'_>) -> Result<Vec<Member>, StoreError> {
     let mut cursor = view.seek(TreeId::Members, b"")?;
     while cursor.key().is_some() {
         if let Some(value) = cursor.value()? {
-            members.push(decode(&value).map_err(|e| broken("tree members", e))?);
+            members.push(decode(&value).map_err(|e| inconsistent("tree members", e))?);
         }
         cursor.next()?;
     }
@@ -99,7 +99,7 @@ pub fn list(view: View<'_>) -> Result<Vec<Member>, StoreError> {
 /// The member with this id.
 pub fn get(view: View<'_>, id: u64) -> Result<Option<Member>, StoreError> {
     let Some(value) = view.get(TreeId::Members, tree_key(id).as_bytes())? else { return Ok(None) };
-    decode(&value).map(Some).map_err(|e| broken("tree members", e))
+    decode(&value).map(Some).map_err(|e| inconsistent("tree members", e))
 }
 
 /// Stores a member.
@@ -124,7 +124,7 @@ pub fn removed(view: View<'_>) -> Result<Vec<u64>, StoreError> {
     let mut cursor = view.seek(TreeId::MembersRemoved, b"")?;
     while let Some(key) = cursor.key() {
         let id = std::str::from_utf8(key).ok().and_then(|key| u64::from_str_radix(key, 16).ok());
-        ids.push(id.ok_or_else(|| broken("tree members_removed", "a key is no id"))?);
+        ids.push(id.ok_or_else(|| inconsistent("tree members_removed", "a key is not a member id"))?);
         cursor.next()?;
     }
     Ok(ids)
@@ -133,7 +133,8 @@ pub fn removed(view: View<'_>) -> Result<Vec<u64>, StoreError> {
 /// Raft's conf state as of the applied index. Empty in a new store.
 pub fn conf_state(view: View<'_>) -> Result<raftpb::ConfState, StoreError> {
     let Some(value) = view.get(TreeId::Meta, CONF_STATE)? else { return Ok(raftpb::ConfState::default()) };
-    let json: ConfStateJson = serde_json::from_slice(&value).map_err(|e| broken("meta/confState", e))?;
+    let json: ConfStateJson =
+        serde_json::from_slice(&value).map_err(|e| inconsistent("meta/confState", e))?;
     Ok(raftpb::ConfState {
         voters: json.voters,
         learners: json.learners,
@@ -191,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn member_json_is_etcds() {
+    fn member_json_matches_etcd() {
         let mut member =
             Member { id: u64::MAX, peer_urls: vec!["http://a:2380".into()], ..Default::default() };
         assert_eq!(encode(&member), br#"{"id":18446744073709551615,"peerURLs":["http://a:2380"]}"#);
@@ -201,7 +202,10 @@ mod tests {
         let json = encode(&member);
         assert_eq!(
             String::from_utf8(json.clone()).unwrap(),
-            r#"{"id":18446744073709551615,"peerURLs":["http://a:2380"],"isLearner":true,"name":"a\u003cb\u0026c","clientURLs":["http://a:2379"]}"#
+            concat!(
+                r#"{"id":18446744073709551615,"peerURLs":["http://a:2380"],"isLearner":true,"#,
+                r#""name":"a\u003cb\u0026c","clientURLs":["http://a:2379"]}"#
+            )
         );
         assert_eq!(decode(&json).unwrap(), member);
         assert_eq!(

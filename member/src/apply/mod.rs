@@ -154,7 +154,7 @@ impl Context<'_> {
 }
 
 /// From this cluster version on, every member stores the remaining TTL of leases.
-const CHECKPOINTS_STORED: (u32, u32, u32) = (3, 6, 0);
+const LEASE_CHECKPOINT_VERSION: (u32, u32, u32) = (3, 6, 0);
 
 /// Applies one request to the writer's state.
 pub fn apply(store: &mut Store, command: Command, cx: &mut Context<'_>) -> Result<Applied, ApplyError> {
@@ -201,7 +201,7 @@ fn check_and_execute(store: &mut Store, command: Command, cx: &mut Context<'_>) 
         }
         command => auth::manage(store, command, cx)?,
     };
-    cx.metrics.carried_out(&ops);
+    cx.metrics.count_ops(&ops);
     Ok(if had_room { Applied::Done(Ok(reply)) } else { Applied::OverQuota })
 }
 
@@ -228,13 +228,13 @@ fn in_txn(
 }
 
 fn apply_txn(store: &mut Store, request: &pb::TxnRequest, cx: &mut Context<'_>) -> Result<Reply, Failure> {
-    let mut how = Execution::new(Budget::UNLIMITED, cx.wanted);
-    let path = txn::decide(store.view(), request, &mut how.budget)?;
+    let mut execution = Execution::new(Budget::UNLIMITED, cx.wanted);
+    let path = txn::decide(store.view(), request, &mut execution.budget)?;
     txn::check(store.view(), request, &path)?;
     let answer = in_txn(store, cx, |txn, header, buf| {
-        txn::execute(&mut Target::Write(txn), request, &path, header, &mut how, buf)
+        txn::execute(&mut Target::Write(txn), request, &path, header, &mut execution, buf)
     });
-    cx.metrics.carried_out(&how.ops);
+    cx.metrics.count_ops(&execution.ops);
     answer
 }
 
@@ -306,7 +306,7 @@ fn revoke(store: &mut Store, id: i64, cx: &mut Context<'_>) -> Result<Reply, Fai
     cx.changes.extend(txn.end());
     store.remove(TreeId::Lease, &id.to_be_bytes())?;
     cx.metrics.leases_revoked.inc();
-    cx.metrics.carried_out(&Ops { deletes: keys.len() as u64, ..Ops::default() });
+    cx.metrics.count_ops(&Ops { deletes: keys.len() as u64, ..Ops::default() });
     lock(cx.lessor).revoke(id);
     Ok(Reply::of(&pb::LeaseRevokeResponse { header: cx.header(store) }))
 }
@@ -320,7 +320,7 @@ fn checkpoint_leases(
 ) -> Result<Reply, Failure> {
     let version = members::cluster_version(store.view())?;
     let version = version.as_deref().and_then(members::parse_version);
-    let stored = cx.keeps_checkpoints || version >= Some(CHECKPOINTS_STORED);
+    let stored = cx.keeps_checkpoints || version >= Some(LEASE_CHECKPOINT_VERSION);
     for checkpoint in &request.checkpoints {
         let Some(mut lease) = get_lease(store, checkpoint.id)? else { continue };
         if stored {
@@ -338,7 +338,8 @@ fn get_lease(store: &Store, id: i64) -> Result<Option<leasepb::Lease>, ApplyErro
 }
 
 fn decode_lease(value: &[u8]) -> Result<leasepb::Lease, ApplyError> {
-    leasepb::Lease::decode(value).map_err(|e| ApplyError::Broken(format!("a record of tree lease: {e}")))
+    leasepb::Lease::decode(value)
+        .map_err(|e| ApplyError::Broken(format!("malformed record in tree lease: {e}")))
 }
 
 /// Loads the leases of the store into the lessor, when the member starts.

@@ -9,12 +9,12 @@ use super::command::Command;
 /// The quota if --quota-backend-bytes is 0.
 const DEFAULT_BYTES: i64 = 2 << 30;
 /// etcd's estimate of a pair's size besides its key and value.
-const PAIR_BYTES: u64 = 256;
+const PAIR_OVERHEAD_BYTES: u64 = 256;
 /// The estimated size of a lease, in bytes.
-pub const COST_OF_LEASE: u64 = 64;
+pub const LEASE_BYTES: u64 = 64;
 /// Free space that does not count towards the quota, in bytes. A checkpoint writes to free pages, so even a small
 /// store that was just defragmented has some.
-const CHECKPOINT_BYTES: u64 = 256 << 10;
+const CHECKPOINT_SLACK_BYTES: u64 = 256 << 10;
 
 /// The quota of this member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl Quota {
 pub fn db_size(store: &Store) -> u64 {
     let in_use = file_bytes_in_use(store);
     let file = store.size_bytes().max(in_use);
-    file.min(store.bolt_size_bytes() + (file - in_use).saturating_sub(CHECKPOINT_BYTES))
+    file.min(store.bolt_size_bytes() + (file - in_use).saturating_sub(CHECKPOINT_SLACK_BYTES))
 }
 
 /// The store's size in bytes without free pages.
@@ -65,13 +65,13 @@ pub fn cost(command: &Command) -> u64 {
     match command {
         Command::Put(put) => cost_of_put(put),
         Command::Txn(txn) => cost_of_txn(txn),
-        Command::LeaseGrant(_) => COST_OF_LEASE,
+        Command::LeaseGrant(_) => LEASE_BYTES,
         _ => 0,
     }
 }
 
 fn cost_of_put(put: &PutRequest) -> u64 {
-    PAIR_BYTES + put.key.len() as u64 + put.value.len() as u64
+    PAIR_OVERHEAD_BYTES + put.key.len() as u64 + put.value.len() as u64
 }
 
 /// The cost of a transaction: that of its more expensive branch.
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn x4_room() {
+    fn x4_writes_must_stay_below_the_quota() {
         assert_eq!(Quota::new(0).bytes(), 2_147_483_648);
         assert!(Quota::new(1000).has_room(899, 100));
         assert!(!Quota::new(1000).has_room(900, 100));

@@ -30,11 +30,11 @@ impl Budget {
     /// For threads that drive connections: a few hundred microseconds of work.
     pub const INLINE: Budget = Budget(64 * 1024);
     /// For responses that are built in one piece, in bytes.
-    pub const WHOLE: Budget = Budget(1 << 20);
+    pub const UNCHUNKED: Budget = Budget(1 << 20);
     /// No limit, for threads that may block and for the writer.
     pub const UNLIMITED: Budget = Budget(usize::MAX);
     /// The cost of visiting one key, in bytes.
-    pub(super) const KEY: usize = 64;
+    pub(super) const KEY_COST_BYTES: usize = 64;
 
     pub(super) fn spend(&mut self, bytes: usize) -> Result<(), ReadError> {
         self.0 = self.0.checked_sub(bytes).ok_or(ReadError::OverBudget)?;
@@ -148,8 +148,8 @@ pub fn range(
         (false, count_all(view, key_range(&request.key, &request.range_end), request.revision, budget)?)
     } else if let Some(order) = sorted_order(request) {
         let (found, more, count) = sorted(view, request, order, budget)?;
-        for one in &found {
-            budget.spend(put_found(view, request, one, buf)?)?;
+        for pair in &found {
+            budget.spend(put_sorted_pair(view, request, pair, buf)?)?;
         }
         (more, count)
     } else {
@@ -179,7 +179,7 @@ pub fn has_filters(request: &RangeRequest) -> bool {
 }
 
 /// Whether the request asks for an order other than ascending keys, in which the store returns them anyway.
-pub fn is_real_sort(request: &RangeRequest) -> bool {
+pub fn has_explicit_sort(request: &RangeRequest) -> bool {
     let by_key = request.sort_target == SortTarget::Key as i32;
     match request.sort_order() {
         SortOrder::None => false,
@@ -210,10 +210,10 @@ fn count_all(
 
 /// The number of keys left in an iterator. At the current revision the index knows it; otherwise the keys are counted.
 fn count_rest(keys: Keys<'_>, budget: &mut Budget) -> Result<usize, ReadError> {
-    let allowed = budget.0 / Budget::KEY;
+    let allowed = budget.0 / Budget::KEY_COST_BYTES;
     let mut steps = allowed;
     let count = keys.remaining_within(&mut steps)?.ok_or(ReadError::OverBudget)?;
-    budget.spend((allowed - steps) * Budget::KEY)?;
+    budget.spend((allowed - steps) * Budget::KEY_COST_BYTES)?;
     Ok(count as usize)
 }
 
@@ -230,9 +230,9 @@ pub(super) fn in_key_order<'v>(
     let (mut count, mut passed) = (0, 0);
     while passed < limit {
         let Some(meta) = keys.next().transpose()? else { return Ok((false, count)) };
-        budget.spend(Budget::KEY)?;
+        budget.spend(Budget::KEY_COST_BYTES)?;
         count += 1;
-        if !filtered || passes(request, &meta) {
+        if !filtered || passes_filters(request, &meta) {
             each(&meta, budget)?;
             passed += 1;
         }
@@ -244,16 +244,16 @@ pub(super) fn in_key_order<'v>(
     let mut more = false;
     while !more {
         let Some(meta) = keys.next().transpose()? else { return Ok((false, count)) };
-        budget.spend(Budget::KEY)?;
+        budget.spend(Budget::KEY_COST_BYTES)?;
         count += 1;
-        more = passes(request, &meta);
+        more = passes_filters(request, &meta);
     }
     Ok((true, count + count_rest(keys, budget)?))
 }
 
 /// A pair of a sorted response.
 #[derive(Debug)]
-pub struct Found {
+pub struct SortedPair {
     modified: Revision,
     /// The sort key. For values it holds only their first 16 bytes.
     rank: u128,
@@ -269,17 +269,17 @@ pub fn sorted(
     request: &RangeRequest,
     order: SortOrder,
     budget: &mut Budget,
-) -> Result<(Vec<Found>, bool, usize), ReadError> {
+) -> Result<(Vec<SortedPair>, bool, usize), ReadError> {
     let limit = limit_of(request);
-    let all = is_real_sort(request) || has_filters(request);
+    let all = has_explicit_sort(request) || has_filters(request);
     let fetch = if all { usize::MAX } else { limit.saturating_add(1) };
     let mut count = 0;
     let mut found = Vec::new();
     for meta in view.keys(key_range(&request.key, &request.range_end), request.revision)? {
         let meta = meta?;
-        budget.spend(Budget::KEY)?;
-        if count < fetch && passes(request, &meta) {
-            found.push(Found { modified: meta.modified, rank: rank(view, request, &meta, budget)? });
+        budget.spend(Budget::KEY_COST_BYTES)?;
+        if count < fetch && passes_filters(request, &meta) {
+            found.push(SortedPair { modified: meta.modified, rank: rank(view, request, &meta, budget)? });
         }
         count += 1;
     }
@@ -289,7 +289,7 @@ pub fn sorted(
     Ok((found, more, count))
 }
 
-pub(super) fn passes(request: &RangeRequest, meta: &KeyMeta<'_>) -> bool {
+pub(super) fn passes_filters(request: &RangeRequest, meta: &KeyMeta<'_>) -> bool {
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
     within(meta.modified.main, request.min_mod_revision, request.max_mod_revision)
         && within(meta.create_revision, request.min_create_revision, request.max_create_revision)
@@ -327,7 +327,7 @@ fn sort(
     view: View<'_>,
     request: &RangeRequest,
     order: SortOrder,
-    found: &mut [Found],
+    found: &mut [SortedPair],
 ) -> Result<(), ReadError> {
     let descends = order == SortOrder::Descend;
     let directed = |ordering: Ordering| if descends { ordering.reverse() } else { ordering };
@@ -354,16 +354,16 @@ fn sort(
     Ok(())
 }
 
-fn compare_values(view: View<'_>, a: &Found, b: &Found) -> Result<Ordering, StoreError> {
+fn compare_values(view: View<'_>, a: &SortedPair, b: &SortedPair) -> Result<Ordering, StoreError> {
     let (a, b) = (view.kv(a.modified)?, view.kv(b.modified)?);
     Ok(a[value_field(&a)?.1].cmp(&b[value_field(&b)?.1]))
 }
 
 /// Appends a pair of a sorted response to `kvs`. Returns the number of bytes read from the store.
-pub fn put_found(
+pub fn put_sorted_pair(
     view: View<'_>,
     request: &RangeRequest,
-    found: &Found,
+    found: &SortedPair,
     buf: &mut BytesMut,
 ) -> Result<usize, ReadError> {
     let stored = view.kv(found.modified)?;
@@ -376,8 +376,12 @@ pub fn put_found(
     Ok(stored.len())
 }
 
-/// The number of bytes that `put_found` appends.
-pub(super) fn found_len(view: View<'_>, request: &RangeRequest, found: &Found) -> Result<usize, ReadError> {
+/// The number of bytes that `put_sorted_pair` appends.
+pub(super) fn sorted_pair_len(
+    view: View<'_>,
+    request: &RangeRequest,
+    found: &SortedPair,
+) -> Result<usize, ReadError> {
     let len = if request.keys_only {
         without_value(request, &view.kv(found.modified)?)?.map(<[u8]>::len).iter().sum()
     } else {

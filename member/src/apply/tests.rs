@@ -22,7 +22,7 @@ pub(super) fn store() -> Store {
     Store::open(options).unwrap()
 }
 
-struct Bench {
+struct Fixture {
     store: Store,
     lessor: Mutex<Lessor>,
     changes: Vec<Change>,
@@ -33,10 +33,10 @@ struct Bench {
     logins: Logins,
 }
 
-impl Bench {
-    fn new() -> Bench {
+impl Fixture {
+    fn new() -> Fixture {
         let mut store = store();
-        Bench {
+        Fixture {
             auth: Auth::restore(&mut store).unwrap(),
             logins: Logins::new(Default::default(), &crate::runtime::Inline),
             store,
@@ -90,8 +90,8 @@ fn put(key: &'static str) -> pb::PutRequest {
 }
 
 #[test]
-fn t15_i4_ranges_that_nobody_waits_for_are_not_read() {
-    let mut bench = Bench::new();
+fn t15_i4_ranges_without_a_waiting_client_are_skipped() {
+    let mut fixture = Fixture::new();
     let ops = [
         Op::RequestPut(put("a")),
         Op::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() }),
@@ -99,7 +99,7 @@ fn t15_i4_ranges_that_nobody_waits_for_are_not_read() {
     let success = ops.map(|op| pb::RequestOp { request: Some(op) }).to_vec();
     let request = Command::Txn(pb::TxnRequest { success, ..Default::default() });
     for (wanted, responses) in [(true, 2), (false, 0)] {
-        let reply = bench.apply(request.clone(), wanted).unwrap();
+        let reply = fixture.apply(request.clone(), wanted).unwrap();
         let response = pb::TxnResponse::decode(reply.message()).unwrap();
         assert_eq!(response.responses.len(), responses);
         if let Some(Response::ResponseRange(range)) =
@@ -108,18 +108,18 @@ fn t15_i4_ranges_that_nobody_waits_for_are_not_read() {
             assert_eq!(range.count, 1);
         }
     }
-    assert_eq!((bench.store.view().revision(), bench.changes.len()), (3, 2), "the effects are the same");
+    assert_eq!((fixture.store.view().revision(), fixture.changes.len()), (3, 2), "the effects are the same");
     let range = Command::Range(pb::RangeRequest { key: "a".into(), ..Default::default() });
-    assert!(!bench.apply(range.clone(), true).unwrap().message().is_empty());
-    assert!(bench.apply(range, false).unwrap().message().is_empty());
+    assert!(!fixture.apply(range.clone(), true).unwrap().message().is_empty());
+    assert!(fixture.apply(range, false).unwrap().message().is_empty());
 }
 
 #[test]
-fn lease_records_are_etcds() {
-    let mut bench = Bench::new();
-    bench.apply(Command::LeaseGrant(pb::LeaseGrantRequest { id: 0x1234, ttl: 60 }), true).unwrap();
+fn lease_records_match_etcd() {
+    let mut fixture = Fixture::new();
+    fixture.apply(Command::LeaseGrant(pb::LeaseGrantRequest { id: 0x1234, ttl: 60 }), true).unwrap();
     let record = leasepb::Lease { id: 0x1234, ttl: 60, remaining_ttl: 0 }.encode_to_vec();
-    assert_eq!(tree(bench.store.view(), TreeId::Lease), [(0x1234_i64.to_be_bytes().to_vec(), record)]);
+    assert_eq!(tree(fixture.store.view(), TreeId::Lease), [(0x1234_i64.to_be_bytes().to_vec(), record)]);
     let checkpoints = vec![
         pb::LeaseCheckpoint { id: 0x1234, remaining_ttl: 20 },
         pb::LeaseCheckpoint { id: 5, remaining_ttl: 1 },
@@ -127,59 +127,70 @@ fn lease_records_are_etcds() {
     let checkpoint = Command::LeaseCheckpoint(pb::LeaseCheckpointRequest { checkpoints });
     for (version, left) in [("3.5.0", 60), ("3.6.0", 20)] {
         let request = membershippb::ClusterVersionSetRequest { ver: version.into() };
-        bench.apply(Command::ClusterVersionSet(request), true).unwrap();
-        bench.apply(checkpoint.clone(), true).unwrap();
+        fixture.apply(Command::ClusterVersionSet(request), true).unwrap();
+        fixture.apply(checkpoint.clone(), true).unwrap();
         let mut restored = Lessor::new(2);
-        restore_leases(&bench.store, &mut restored).unwrap();
-        assert_eq!(restored.ttl(0x1234, Duration::ZERO), Some((60, left)), "L12 {version}");
-        assert_eq!(bench.lessor.lock().unwrap().ttl(0x1234, Duration::ZERO), Some((60, 20)), "L12 {version}");
+        restore_leases(&fixture.store, &mut restored).unwrap();
+        assert_eq!(restored.ttl(0x1234, Duration::ZERO), Some((60, left)), "L12: stored TTL in {version}");
+        assert_eq!(
+            fixture.lessor.lock().unwrap().ttl(0x1234, Duration::ZERO),
+            Some((60, 20)),
+            "L12: TTL in memory in {version}"
+        );
     }
-    bench.apply(Command::Put(pb::PutRequest { lease: 0x1234, ..put("a") }), true).unwrap();
-    bench.apply(Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 0x1234 }), true).unwrap();
-    assert_eq!(tree(bench.store.view(), TreeId::Lease), []);
-    assert!(bench.changes[1].deleted && bench.changes[1].key == "a");
+    fixture.apply(Command::Put(pb::PutRequest { lease: 0x1234, ..put("a") }), true).unwrap();
+    fixture.apply(Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 0x1234 }), true).unwrap();
+    assert_eq!(tree(fixture.store.view(), TreeId::Lease), []);
+    assert!(fixture.changes[1].deleted && fixture.changes[1].key == "a");
 }
 
 #[test]
-fn attributes_are_those_of_members_that_are_there() {
-    let mut bench = Bench::new();
+fn attributes_of_unknown_members_are_ignored() {
+    let mut fixture = Fixture::new();
     let member = members::Member { id: 0xab, peer_urls: vec!["http://a:1".into()], ..Default::default() };
-    members::put(&mut bench.store, &member).unwrap();
+    members::put(&mut fixture.store, &member).unwrap();
     let attributes = membershippb::Attributes { name: "n".into(), client_urls: vec!["http://a:2".into()] };
     for id in [0xab, 0x99] {
         let request = membershippb::ClusterMemberAttrSetRequest {
             member_id: id,
             member_attributes: Some(attributes.clone()),
         };
-        bench.apply(Command::ClusterMemberAttrSet(request), false).unwrap();
+        fixture.apply(Command::ClusterMemberAttrSet(request), false).unwrap();
     }
     let json = br#"{"id":171,"peerURLs":["http://a:1"],"name":"n","clientURLs":["http://a:2"]}"#.to_vec();
     assert_eq!(
-        tree(bench.store.view(), TreeId::Members),
+        tree(fixture.store.view(), TreeId::Members),
         [(b"ab".to_vec(), json)],
-        "unknown ids are passed over"
+        "unknown ids are ignored"
     );
 }
 
 #[test]
-fn versions_and_conf_state_are_etcds() {
-    let mut bench = Bench::new();
+fn versions_and_conf_state_match_etcd() {
+    let mut fixture = Fixture::new();
     let version =
         |ver: &str| Command::ClusterVersionSet(membershippb::ClusterVersionSetRequest { ver: ver.into() });
-    bench.apply(version("3.7.0"), false).unwrap();
-    assert_eq!(tree(bench.store.view(), TreeId::Cluster), [(b"clusterVersion".to_vec(), b"3.7.0".to_vec())]);
+    fixture.apply(version("3.7.0"), false).unwrap();
     assert_eq!(
-        bench.store.view().get(TreeId::Meta, b"storageVersion").unwrap().as_deref(),
+        tree(fixture.store.view(), TreeId::Cluster),
+        [(b"clusterVersion".to_vec(), b"3.7.0".to_vec())]
+    );
+    assert_eq!(
+        fixture.store.view().get(TreeId::Meta, b"storageVersion").unwrap().as_deref(),
         Some(&b"3.7.0"[..]),
-        "X17"
+        "X17: the storage version follows the cluster version"
     );
     let state =
         raftpb::ConfState { voters: vec![u64::MAX, 3], auto_leave: Some(false), ..Default::default() };
-    members::put_conf_state(&mut bench.store, &state).unwrap();
+    members::put_conf_state(&mut fixture.store, &state).unwrap();
     let json = br#"{"voters":[18446744073709551615,3],"auto_leave":false}"#;
-    assert_eq!(bench.store.view().get(TreeId::Meta, b"confState").unwrap().as_deref(), Some(&json[..]), "M1");
-    assert_eq!(members::conf_state(bench.store.view()).unwrap(), state);
-    let error = bench.try_apply(version("three"), false).unwrap_err().to_string();
+    assert_eq!(
+        fixture.store.view().get(TreeId::Meta, b"confState").unwrap().as_deref(),
+        Some(&json[..]),
+        "disk-M1: the conf state is stored as JSON"
+    );
+    assert_eq!(members::conf_state(fixture.store.view()).unwrap(), state);
+    let error = fixture.try_apply(version("three"), false).unwrap_err().to_string();
     assert!(error.contains("\"three\""), "{error}");
 }
 
@@ -188,7 +199,7 @@ fn alarm(action: AlarmAction, member_id: u64, alarm: i32) -> Command {
 }
 
 /// Member and type of each alarm in the response.
-fn named(answer: Answer) -> Vec<(u64, i32)> {
+fn alarms_of(answer: Answer) -> Vec<(u64, i32)> {
     let response = pb::AlarmResponse::decode(answer.unwrap().message()).unwrap();
     response.alarms.iter().map(|found| (found.member_id, found.alarm)).collect()
 }
@@ -196,29 +207,29 @@ fn named(answer: Answer) -> Vec<(u64, i32)> {
 #[test]
 fn x1_alarms_are_kept_as_in_etcd() {
     use AlarmAction::{Activate, Deactivate, Get};
-    let mut bench = Bench::new();
-    assert_eq!(named(bench.apply(alarm(Activate, 7, 0), true)), []);
-    assert_eq!(named(bench.apply(alarm(Activate, 7, 1), true)), [(7, 1)]);
-    assert_eq!(named(bench.apply(alarm(Activate, 7, 1), true)), [(7, 1)], "it stands already");
-    assert_eq!(named(bench.apply(alarm(Activate, 300, 2), true)), [(300, 2)]);
-    assert_eq!(named(bench.apply(alarm(Activate, 0, 9), true)), [(0, 9)], "V2: unknown types are kept");
-    assert_eq!(named(bench.apply(alarm(Get, 5, 0), true)), [(7, 1), (300, 2), (0, 9)]);
-    assert_eq!(named(bench.apply(alarm(Get, 5, 2), true)), [(300, 2)]);
+    let mut fixture = Fixture::new();
+    assert_eq!(alarms_of(fixture.apply(alarm(Activate, 7, 0), true)), []);
+    assert_eq!(alarms_of(fixture.apply(alarm(Activate, 7, 1), true)), [(7, 1)]);
+    assert_eq!(alarms_of(fixture.apply(alarm(Activate, 7, 1), true)), [(7, 1)], "already active");
+    assert_eq!(alarms_of(fixture.apply(alarm(Activate, 300, 2), true)), [(300, 2)]);
+    assert_eq!(alarms_of(fixture.apply(alarm(Activate, 0, 9), true)), [(0, 9)], "V2: unknown types are kept");
+    assert_eq!(alarms_of(fixture.apply(alarm(Get, 5, 0), true)), [(7, 1), (300, 2), (0, 9)]);
+    assert_eq!(alarms_of(fixture.apply(alarm(Get, 5, 2), true)), [(300, 2)]);
     let kept = [(vec![8, 7, 16, 1], vec![]), (vec![8, 0xac, 2, 16, 2], vec![]), (vec![16, 9], vec![])];
-    assert_eq!(tree(bench.store.view(), TreeId::Alarm), kept);
-    assert_eq!(named(bench.apply(alarm(Deactivate, 0, 1), true)), [], "0 is no wildcard");
-    assert_eq!(named(bench.apply(alarm(Deactivate, 7, 2), true)), []);
-    assert_eq!(named(bench.apply(alarm(Deactivate, 7, 1), true)), [(7, 1)]);
-    let restored = Alarms::restore(bench.store.view()).unwrap();
+    assert_eq!(tree(fixture.store.view(), TreeId::Alarm), kept);
+    assert_eq!(alarms_of(fixture.apply(alarm(Deactivate, 0, 1), true)), [], "0 is not a wildcard");
+    assert_eq!(alarms_of(fixture.apply(alarm(Deactivate, 7, 2), true)), []);
+    assert_eq!(alarms_of(fixture.apply(alarm(Deactivate, 7, 1), true)), [(7, 1)]);
+    let restored = Alarms::restore(fixture.store.view()).unwrap();
     assert_eq!(
         restored.list().map(|found| alarm::text(&found)).collect::<Vec<_>>(),
         ["memberID:300 alarm:CORRUPT", "alarm:9"]
     );
     let unknown = pb::AlarmRequest { action: 3, member_id: 300, alarm: 2 };
-    assert_eq!(named(bench.apply(Command::Alarm(unknown), true)), []);
-    assert_eq!(named(bench.apply(alarm(Deactivate, 300, 2), true)), [(300, 2)]);
-    assert_eq!(named(bench.apply(alarm(Deactivate, 0, 9), true)), [(0, 9)]);
-    assert_eq!(tree(bench.store.view(), TreeId::Alarm), []);
+    assert_eq!(alarms_of(fixture.apply(Command::Alarm(unknown), true)), []);
+    assert_eq!(alarms_of(fixture.apply(alarm(Deactivate, 300, 2), true)), [(300, 2)]);
+    assert_eq!(alarms_of(fixture.apply(alarm(Deactivate, 0, 9), true)), [(0, 9)]);
+    assert_eq!(tree(fixture.store.view(), TreeId::Alarm), []);
 }
 
 fn commands() -> Vec<(&'static str, Command)> {
@@ -241,17 +252,17 @@ fn commands() -> Vec<(&'static str, Command)> {
 
 /// D6, L14: under NOSPACE, deletes and revocations go on.
 #[test]
-fn x2_x3_alarms_refuse_what_they_refuse_in_etcd() {
+fn x2_x3_alarms_reject_the_same_commands_as_etcd() {
     for (kind, refused, status) in [(1, 3, status::NO_SPACE), (2, 7, status::CORRUPT)] {
-        let mut bench = Bench::new();
-        bench.apply(Command::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 9 }), false).unwrap();
+        let mut fixture = Fixture::new();
+        fixture.apply(Command::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 9 }), false).unwrap();
         // An alarm of any member counts.
-        bench.apply(alarm(AlarmAction::Activate, 77, kind), false).unwrap();
-        let revision = bench.store.view().revision();
+        fixture.apply(alarm(AlarmAction::Activate, 77, kind), false).unwrap();
+        let revision = fixture.store.view().revision();
         let hits: Vec<&str> = commands()
             .into_iter()
             .filter_map(|(name, command)| {
-                (bench.apply(command, true).err() == Some(status.clone())).then_some(name)
+                (fixture.apply(command, true).err() == Some(status.clone())).then_some(name)
             })
             .collect();
         let all = ["put", "txn with a put", "grant", "delete", "txn with a delete", "compaction", "revoke"];
@@ -260,19 +271,19 @@ fn x2_x3_alarms_refuse_what_they_refuse_in_etcd() {
             expected.push("range");
         }
         assert_eq!(hits, expected, "{status}");
-        assert_eq!(bench.store.view().revision(), revision, "nothing has changed");
-        bench.apply(alarm(AlarmAction::Deactivate, 77, kind), false).unwrap();
-        bench.apply(commands().swap_remove(0).1, true).unwrap();
+        assert_eq!(fixture.store.view().revision(), revision, "nothing has changed");
+        fixture.apply(alarm(AlarmAction::Deactivate, 77, kind), false).unwrap();
+        fixture.apply(commands().swap_remove(0).1, true).unwrap();
     }
 }
 
 #[test]
-fn i6_corruption_comes_before_the_lack_of_space() {
-    let mut bench = Bench::new();
+fn i6_corrupt_takes_precedence_over_nospace() {
+    let mut fixture = Fixture::new();
     for kind in [1, 2] {
-        bench.apply(alarm(AlarmAction::Activate, 7, kind), false).unwrap();
+        fixture.apply(alarm(AlarmAction::Activate, 7, kind), false).unwrap();
     }
-    assert_eq!(bench.apply(commands().swap_remove(0).1, true).unwrap_err(), status::CORRUPT);
-    bench.apply(alarm(AlarmAction::Deactivate, 7, 2), false).unwrap();
-    assert_eq!(bench.apply(commands().swap_remove(0).1, true).unwrap_err(), status::NO_SPACE);
+    assert_eq!(fixture.apply(commands().swap_remove(0).1, true).unwrap_err(), status::CORRUPT);
+    fixture.apply(alarm(AlarmAction::Deactivate, 7, 2), false).unwrap();
+    assert_eq!(fixture.apply(commands().swap_remove(0).1, true).unwrap_err(), status::NO_SPACE);
 }

@@ -174,8 +174,8 @@ fn holds(view: View<'_>, compare: &Compare, budget: &mut Budget) -> Result<bool,
     for meta in view.keys(key_range(&compare.key, &compare.range_end), 0)? {
         let meta = meta?;
         any = true;
-        budget.spend(Budget::KEY)?;
-        let facts = [meta.version, meta.create_revision, meta.modified.main, meta.lease];
+        budget.spend(Budget::KEY_COST_BYTES)?;
+        let numbers = [meta.version, meta.create_revision, meta.modified.main, meta.lease];
         let ordering = if by_value {
             let stored = view.kv(meta.modified)?;
             budget.spend(stored.len())?;
@@ -185,7 +185,7 @@ fn holds(view: View<'_>, compare: &Compare, budget: &mut Budget) -> Result<bool,
             };
             range::stored_value(Bytes::copy_from_slice(&stored))?.as_ref().cmp(wanted)
         } else {
-            compare_number(compare, facts)
+            compare_number(compare, numbers)
         };
         if !accepts(compare.result, ordering) {
             return Ok(false);
@@ -197,26 +197,26 @@ fn holds(view: View<'_>, compare: &Compare, budget: &mut Budget) -> Result<bool,
     Ok(!by_value && accepts(compare.result, compare_number(compare, [0; 4])))
 }
 
-/// Compares the target of a comparison with the number given. `facts` are a key's version, create revision, mod
+/// Compares the target of a comparison with the number given. `numbers` are a key's version, create revision, mod
 /// revision and lease. As in etcd, an unknown target compares equal, and a number of the wrong type counts as 0.
-fn compare_number(compare: &Compare, facts: [i64; 4]) -> std::cmp::Ordering {
-    let [version, create, modified, lease] = facts;
+fn compare_number(compare: &Compare, numbers: [i64; 4]) -> std::cmp::Ordering {
+    let [version, create, modified, lease] = numbers;
     let target = CompareTarget::try_from(compare.target);
-    let have = match target {
+    let actual = match target {
         Ok(CompareTarget::Version) => version,
         Ok(CompareTarget::Create) => create,
         Ok(CompareTarget::Mod) => modified,
         Ok(CompareTarget::Lease) => lease,
         Ok(CompareTarget::Value) | Err(_) => return std::cmp::Ordering::Equal,
     };
-    let want = match (target, &compare.target_union) {
+    let expected = match (target, &compare.target_union) {
         (Ok(CompareTarget::Version), Some(TargetUnion::Version(v)))
         | (Ok(CompareTarget::Create), Some(TargetUnion::CreateRevision(v)))
         | (Ok(CompareTarget::Mod), Some(TargetUnion::ModRevision(v)))
         | (Ok(CompareTarget::Lease), Some(TargetUnion::Lease(v))) => *v,
         _ => 0,
     };
-    have.cmp(&want)
+    actual.cmp(&expected)
 }
 
 fn accepts(result: i32, ordering: std::cmp::Ordering) -> bool {
@@ -302,12 +302,12 @@ pub fn execute(
     request: &TxnRequest,
     path: &Path,
     header: ResponseHeader,
-    how: &mut Execution,
+    execution: &mut Execution,
     buf: &mut BytesMut,
 ) -> Result<(), TxnError> {
     let mut responses = BytesMut::new();
-    run_ops(target, request, path, how, &mut responses)?;
-    if let Some(len) = how.too_long {
+    run_ops(target, request, path, execution, &mut responses)?;
+    if let Some(len) = execution.too_long {
         check_len(len)?;
     }
     put_message(buf, FIELD_HEADER, &ResponseHeader { revision: target.revision(), ..header });
@@ -321,7 +321,7 @@ fn run_ops(
     target: &mut Target<'_, '_>,
     request: &TxnRequest,
     path: &Path,
-    how: &mut Execution,
+    execution: &mut Execution,
     responses: &mut BytesMut,
 ) -> Result<(), TxnError> {
     let mut nested = path.nested.iter();
@@ -330,28 +330,28 @@ fn run_ops(
         op_buf.clear();
         let field = match &op.request {
             Some(Op::RequestRange(range)) => {
-                how.ops.ranges += 1;
+                execution.ops.ranges += 1;
                 let header = ResponseHeader { revision: target.revision(), ..Default::default() };
-                if how.wanted {
-                    range::range(target.view(), range, header, &mut how.budget, &mut op_buf)?;
+                if execution.wanted {
+                    range::range(target.view(), range, header, &mut execution.budget, &mut op_buf)?;
                 }
                 OP_RANGE
             }
             Some(Op::RequestPut(put)) => {
                 run_put(target.writer()?, put, ResponseHeader::default(), &mut op_buf)?;
-                how.ops.puts += 1;
-                how.ops.put_bytes += (put.key.len() + put.value.len()) as u64;
+                execution.ops.puts += 1;
+                execution.ops.put_bytes += (put.key.len() + put.value.len()) as u64;
                 OP_PUT
             }
             Some(Op::RequestDeleteRange(delete)) => {
                 run_delete(target.writer()?, delete, ResponseHeader::default(), &mut op_buf)?;
-                how.ops.deletes += 1;
+                execution.ops.deletes += 1;
                 OP_DELETE
             }
             Some(Op::RequestTxn(inner)) => {
                 let inner_path = next(&mut nested)?;
                 let mut inner_responses = BytesMut::new();
-                run_ops(target, inner, inner_path, how, &mut inner_responses)?;
+                run_ops(target, inner, inner_path, execution, &mut inner_responses)?;
                 put_message(&mut op_buf, FIELD_HEADER, &ResponseHeader::default());
                 put_bool(&mut op_buf, TXN_SUCCEEDED, inner_path.succeeded);
                 op_buf.extend_from_slice(&inner_responses);
@@ -359,10 +359,10 @@ fn run_ops(
             }
             None => continue,
         };
-        if how.wanted {
+        if execution.wanted {
             put_op(responses, field, &op_buf);
             if check_len(responses.len() as u64).is_err() {
-                (how.wanted, how.too_long) = (false, Some(responses.len() as u64));
+                (execution.wanted, execution.too_long) = (false, Some(responses.len() as u64));
                 *responses = BytesMut::new();
             }
         }
@@ -395,10 +395,11 @@ fn run_put(
     header: ResponseHeader,
     buf: &mut BytesMut,
 ) -> Result<(), TxnError> {
-    let keeps = request.ignore_value || request.ignore_lease;
-    let previous = if request.prev_kv || keeps { range::current(txn.view(), &request.key)? } else { None };
+    let reuses_previous = request.ignore_value || request.ignore_lease;
+    let previous =
+        if request.prev_kv || reuses_previous { range::current(txn.view(), &request.key)? } else { None };
     match &previous {
-        Some(kept) if keeps => {
+        Some(kept) if reuses_previous => {
             let value = if request.ignore_value {
                 range::stored_value(kept.stored.clone())?
             } else {
@@ -407,7 +408,9 @@ fn run_put(
             let lease = if request.ignore_lease { kept.lease } else { request.lease };
             txn.put(&request.key, &value, lease)?;
         }
-        None if keeps => return Err(TxnError::Broken("a put that keeps value or lease finds no key")),
+        None if reuses_previous => {
+            return Err(TxnError::Broken("the key of a put with ignore_value or ignore_lease is missing"));
+        }
         _ => txn.put(&request.key, &request.value, request.lease)?,
     }
     put_message(buf, FIELD_HEADER, &ResponseHeader { revision: txn.revision(), ..header });

@@ -12,7 +12,7 @@ use crate::auth::Identity;
 
 /// The fields of etcdserverpb.Request that are used here.
 #[derive(Clone, PartialEq, prost::Message)]
-struct OldRequest {
+struct V2Request {
     #[prost(uint64, tag = "1")]
     id: u64,
     #[prost(string, tag = "2")]
@@ -38,18 +38,18 @@ const METHODS: [&str; 7] = ["DELETE", "GET", "HEAD", "POST", "PUT", "QGET", "SYN
 pub(crate) fn encode(id: u64, set: &ClusterMemberAttrSetRequest) -> Bytes {
     let attributes = set.member_attributes.clone().unwrap_or_default();
     let json = AttributesJson { name: attributes.name, client_urls: Some(attributes.client_urls) };
-    let request = OldRequest {
+    let request = V2Request {
         id,
         method: "PUT".to_owned(),
         path: format!("/0/members/{:x}/attributes", set.member_id),
-        value: serde_json::to_string(&json).expect("texts make JSON"),
+        value: serde_json::to_string(&json).expect("strings always encode"),
     };
     prost::Message::encode_to_vec(&request).into()
 }
 
 /// Decodes a v2 request. None if the bytes are not one, or if the attributes of a member are malformed.
 pub(super) fn decode(data: &[u8]) -> Option<Request> {
-    let request = <OldRequest as prost::Message>::decode(data).ok()?;
+    let request = <V2Request as prost::Message>::decode(data).ok()?;
     if !METHODS.contains(&request.method.as_str())
         || !(request.path.is_empty() || request.path.starts_with('/'))
     {
@@ -81,8 +81,8 @@ mod tests {
     use super::*;
 
     /// Encodes a request as etcd does, with fields that are zero or empty.
-    fn old(method: &str, path: &str, value: &str) -> Bytes {
-        let request = OldRequest { id: 7, method: method.into(), path: path.into(), value: value.into() };
+    fn v2_entry(method: &str, path: &str, value: &str) -> Bytes {
+        let request = V2Request { id: 7, method: method.into(), path: path.into(), value: value.into() };
         let mut bytes = request.encode_to_vec();
         for (tag, text) in [(0x1a, path), (0x22, value)] {
             if text.is_empty() {
@@ -94,13 +94,13 @@ mod tests {
     }
 
     #[test]
-    fn what_members_publish_is_understood_bare_and_wrapped() {
-        let attributes = old(
+    fn attributes_and_versions_decode_bare_and_wrapped() {
+        let attributes = v2_entry(
             "PUT",
             "/0/members/8e9e05c52164694d/attributes",
             r#"{"name":"default","clientURLs":["http://localhost:2379"]}"#,
         );
-        let version = old("PUT", "/0/version", "3.4.0");
+        let version = v2_entry("PUT", "/0/version", "3.4.0");
         let wrapped = |bytes: &Bytes| {
             let mut out = vec![0x12, bytes.len() as u8];
             out.extend_from_slice(bytes);
@@ -123,12 +123,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_to_members_of_3_4_is_what_they_say() {
+    fn attributes_are_encoded_as_in_etcd_3_4() {
         let attributes =
             Attributes { name: "m1".into(), client_urls: vec!["http://a:1".into(), "http://b:1".into()] };
         let set = ClusterMemberAttrSetRequest { member_id: 0x1f, member_attributes: Some(attributes) };
         let bytes = encode(7, &set);
-        let request = <OldRequest as Message>::decode(&*bytes).unwrap();
+        let request = <V2Request as Message>::decode(&*bytes).unwrap();
         assert_eq!((request.id, request.method.as_str()), (7, "PUT"));
         assert_eq!(request.path, "/0/members/1f/attributes");
         assert_eq!(request.value, r#"{"name":"m1","clientURLs":["http://a:1","http://b:1"]}"#);
@@ -137,15 +137,17 @@ mod tests {
     }
 
     #[test]
-    fn what_the_second_api_kept_is_passed_over_and_nonsense_is_not() {
-        for bytes in [old("SYNC", "", ""), old("PUT", "/1/key", "value"), old("DELETE", "/1/key", "")] {
+    fn v2_writes_are_ignored_and_malformed_requests_fail() {
+        for bytes in
+            [v2_entry("SYNC", "", ""), v2_entry("PUT", "/1/key", "value"), v2_entry("DELETE", "/1/key", "")]
+        {
             assert_eq!(
                 command::decode(bytes),
                 Ok(Request { id: 7, identity: Identity::default(), command: None })
             );
         }
-        let odd = old("PUT", "/0/members/xyz/attributes", "{}");
-        assert!(matches!(command::decode(odd), Err(BadRequest::Malformed(_))));
-        assert!(command::decode(old("PATCH", "/1/key", "")).is_err());
+        let malformed = v2_entry("PUT", "/0/members/xyz/attributes", "{}");
+        assert!(matches!(command::decode(malformed), Err(BadRequest::Malformed(_))));
+        assert!(command::decode(v2_entry("PATCH", "/1/key", "")).is_err());
     }
 }

@@ -52,7 +52,7 @@ impl Node {
         Node { path, created_index: 1, modified_index: 1, expire_time, value, children: None }
     }
 
-    fn folder(path: &str, children: impl IntoIterator<Item = Node>) -> Node {
+    fn directory(path: &str, children: impl IntoIterator<Item = Node>) -> Node {
         let named = |child: Node| (child.path.rsplit('/').next().unwrap_or_default().to_owned(), child);
         Node {
             children: Some(children.into_iter().map(named).collect()),
@@ -73,7 +73,7 @@ fn member(member: &Member) -> Result<Node, StoreError> {
         Node::leaf(format!("{path}/attributes"), json(&attributes)?),
         Node::leaf(format!("{path}/raftAttributes"), json(&raft)?),
     ];
-    Ok(Node::folder(&path, leaves))
+    Ok(Node::directory(&path, leaves))
 }
 
 /// Encodes the membership as a v2 store in JSON.
@@ -81,11 +81,12 @@ pub fn encode(view: View<'_>) -> Result<Vec<u8>, StoreError> {
     let members = members::list(view)?.iter().map(member).collect::<Result<Vec<_>, _>>()?;
     let removed = members::removed(view)?;
     let removed = removed.iter().map(|id| Node::leaf(format!("/0/removed_members/{id:x}"), String::new()));
-    let mut cluster = vec![Node::folder("/0/members", members), Node::folder("/0/removed_members", removed)];
+    let mut cluster =
+        vec![Node::directory("/0/members", members), Node::directory("/0/removed_members", removed)];
     if let Some(version) = members::cluster_version(view)? {
         cluster.push(Node::leaf("/0/version".to_owned(), version));
     }
-    let root = Node::folder("/", [Node::folder("/0", cluster), Node::folder("/1", [])]);
+    let root = Node::directory("/", [Node::directory("/0", cluster), Node::directory("/1", [])]);
     Ok(json(&Document { root, current_index: 1, current_version: 2 })?.into_bytes())
 }
 
@@ -108,15 +109,15 @@ impl StoredNode {
         self.children.as_ref()?.get(name)
     }
 
-    /// The nodes in a folder of the cluster, with the member id that each is named after.
-    fn of_members(&self, folder: &str) -> Result<Vec<(u64, &StoredNode)>, serde_json::Error> {
-        let folder = self.child("0").and_then(|cluster| cluster.child(folder));
-        let children = folder.and_then(|folder| folder.children.as_ref()).into_iter().flatten();
+    /// The nodes in a directory of the cluster, with the member id that each is named after.
+    fn nodes_by_member(&self, directory: &str) -> Result<Vec<(u64, &StoredNode)>, serde_json::Error> {
+        let directory = self.child("0").and_then(|cluster| cluster.child(directory));
+        let children = directory.and_then(|directory| directory.children.as_ref()).into_iter().flatten();
         let mut found = Vec::new();
         for (name, node) in children {
             let id = u64::from_str_radix(name, 16);
-            let no_id = |_| serde_json::Error::custom(format!("{name:?} is no id of a member"));
-            found.push((id.map_err(no_id)?, node));
+            let invalid_id = |_| serde_json::Error::custom(format!("{name:?} is not a member id"));
+            found.push((id.map_err(invalid_id)?, node));
         }
         Ok(found)
     }
@@ -144,8 +145,8 @@ pub struct Membership {
 /// Decodes a v2 store.
 pub fn decode(document: &[u8]) -> Result<Membership, serde_json::Error> {
     let Stored { root } = serde_json::from_slice(document)?;
-    let members = root.of_members("members")?.into_iter().map(|(id, node)| node.member(id));
-    let removed = root.of_members("removed_members")?.into_iter().map(|(id, _)| id);
+    let members = root.nodes_by_member("members")?.into_iter().map(|(id, node)| node.member(id));
+    let removed = root.nodes_by_member("removed_members")?.into_iter().map(|(id, _)| id);
     Ok(Membership { members: members.collect::<Result<_, _>>()?, removed: removed.collect() })
 }
 
@@ -156,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn n2_n3_the_document() {
+    fn peer_n2_n3_membership_round_trips_in_v2_format() {
         let mut store = crate::apply::tests::store();
         let learner = Member {
             id: 0xab,
@@ -191,21 +192,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_document_is_an_error() {
-        let of = |members: &str| {
+    fn malformed_documents_are_errors() {
+        let decode_members = |members: &str| {
             let members =
                 format!(r#"{{"Root":{{"Children":{{"0":{{"Children":{{"members":{members}}}}}}}}}}}"#);
             decode(members.as_bytes())
         };
-        assert_eq!(of("{}").unwrap(), Membership::default());
+        assert_eq!(decode_members("{}").unwrap(), Membership::default());
         let bare = Member { id: 10, ..Member::default() };
-        assert_eq!(of(r#"{"Children":{"a":{}}}"#).unwrap().members, [bare]);
+        assert_eq!(decode_members(r#"{"Children":{"a":{}}}"#).unwrap().members, [bare]);
         for bad in [
             r#"{"Children":{"x":{}}}"#,
             r#"{"Children":{"a":{"Children":{"attributes":{"Value":"{"}}}}}"#,
             r#"{"Children":{"a":{"Children":{"raftAttributes":{"Value":"{\"peerURLs\":7}"}}}}}"#,
         ] {
-            assert!(of(bad).is_err(), "{bad}");
+            assert!(decode_members(bad).is_err(), "{bad}");
         }
         assert!(decode(b"").is_err());
     }

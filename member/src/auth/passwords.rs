@@ -26,9 +26,9 @@ use crate::runtime::Runtime;
 use crate::status::{Code, Status};
 
 /// How long a verified password stays in the cache.
-const KNOWN_FOR: Duration = Duration::from_secs(300);
+const CACHE_TTL: Duration = Duration::from_secs(300);
 /// The number of users in the cache.
-const KNOWN_MAX: usize = 4096;
+const CACHED_USERS_MAX: usize = 4096;
 
 const TOO_LONG: Status = Status::new(Code::Unknown, "bcrypt: password length exceeds 72 bytes");
 
@@ -36,14 +36,14 @@ const TOO_LONG: Status = Status::new(Code::Unknown, "bcrypt: password length exc
 pub struct Passwords {
     runtime: &'static dyn Runtime,
     cost: u32,
-    turns: Semaphore,
+    slots: Semaphore,
     key: hmac::Key,
-    known: Mutex<HashMap<String, Known>>,
+    cache: Mutex<HashMap<String, CacheEntry>>,
 }
 
-struct Known {
-    code: hmac::Tag,
-    until: Duration,
+struct CacheEntry {
+    tag: hmac::Tag,
+    expiry: Duration,
 }
 
 impl fmt::Debug for Passwords {
@@ -55,7 +55,9 @@ impl fmt::Debug for Passwords {
 /// Cryptographically secure random bytes.
 pub(super) fn random<const N: usize>() -> Result<[u8; N], Status> {
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| Status::internal("the system has no random numbers"))?;
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| Status::internal("the system's random number generator failed"))?;
     Ok(bytes)
 }
 
@@ -67,22 +69,22 @@ impl Passwords {
         Passwords {
             runtime,
             cost: if bcrypt::COSTS.contains(&cost) { cost } else { bcrypt::DEFAULT_COST },
-            turns: Semaphore::new((cores / 2).max(1)),
-            key: key.expect("a process that cannot get random numbers from the system cannot start"),
-            known: Mutex::default(),
+            slots: Semaphore::new((cores / 2).max(1)),
+            key: key.expect("the system's random number generator is available"),
+            cache: Mutex::default(),
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, HashMap<String, Known>> {
-        self.known.lock().expect("no holder of this lock panics")
+    fn cache(&self) -> MutexGuard<'_, HashMap<String, CacheEntry>> {
+        self.cache.lock().expect("no holder of this lock panics")
     }
 
     /// Runs a bcrypt computation on a thread that may block, once a slot is free.
-    async fn in_turn<T: Send + 'static>(
+    async fn run_bcrypt<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let _turn = self.turns.acquire().await.map_err(Status::internal)?;
+        let _slot = self.slots.acquire().await.map_err(Status::internal)?;
         blocking::run(self.runtime, move || Ok(work())).await
     }
 
@@ -92,33 +94,33 @@ impl Passwords {
             return Err(TOO_LONG);
         }
         let (cost, salt) = (self.cost, random()?);
-        self.in_turn(move || STANDARD.encode(bcrypt::hash(password.as_bytes(), cost, salt))).await
+        self.run_bcrypt(move || STANDARD.encode(bcrypt::hash(password.as_bytes(), cost, salt))).await
     }
 
     /// Whether a user's password matches the stored `hash`.
-    pub async fn is_right(
+    pub async fn verify(
         &self,
         user: &str,
         password: &str,
         hash: &[u8],
         now: Duration,
     ) -> Result<bool, Status> {
-        let said = [&hash.len().to_be_bytes(), hash, password.as_bytes()].concat();
-        let known = self.known().get(user).filter(|known| now < known.until).map(|known| known.code);
-        if known.is_some_and(|code| hmac::verify(&self.key, &said, code.as_ref()).is_ok()) {
+        let message = [&hash.len().to_be_bytes(), hash, password.as_bytes()].concat();
+        let cached = self.cache().get(user).filter(|entry| now < entry.expiry).map(|entry| entry.tag);
+        if cached.is_some_and(|tag| hmac::verify(&self.key, &message, tag.as_ref()).is_ok()) {
             return Ok(true);
         }
         let (password, hash) = (password.to_owned(), hash.to_owned());
-        let right = self.in_turn(move || bcrypt::is_of(password.as_bytes(), &hash)).await?;
-        if right {
-            let code = hmac::sign(&self.key, &said);
-            let mut known = self.known();
-            if known.len() >= KNOWN_MAX {
-                known.clear();
+        let matches = self.run_bcrypt(move || bcrypt::verify(password.as_bytes(), &hash)).await?;
+        if matches {
+            let tag = hmac::sign(&self.key, &message);
+            let mut cache = self.cache();
+            if cache.len() >= CACHED_USERS_MAX {
+                cache.clear();
             }
-            known.insert(user.to_owned(), Known { code, until: now + KNOWN_FOR });
+            cache.insert(user.to_owned(), CacheEntry { tag, expiry: now + CACHE_TTL });
         }
-        Ok(right)
+        Ok(matches)
     }
 }
 
@@ -144,33 +146,33 @@ mod tests {
     }
 
     #[test]
-    fn a_right_password_is_known_for_a_while_and_for_one_hash() {
+    fn cached_passwords_expire_and_are_tied_to_one_hash() {
         let passwords = Passwords::new(4, &Inline);
         let hash = |password: &str| {
             let hashed = run(passwords.hash(password.to_owned())).unwrap();
             stored("", &hashed, 0).unwrap()
         };
         let (old, new) = (hash("old"), hash("new"));
-        let right = |password: &str, hash: &[u8], secs| {
-            run(passwords.is_right("u", password, hash, Duration::from_secs(secs))).unwrap()
+        let matches = |password: &str, hash: &[u8], secs| {
+            run(passwords.verify("u", password, hash, Duration::from_secs(secs))).unwrap()
         };
-        assert!(!right("new", &old, 0) && passwords.known().is_empty(), "only what is right is remembered");
-        assert!(right("old", &old, 0));
-        let code = passwords.known()["u"].code;
-        // A changed hash would show up here if bcrypt were asked again.
-        assert!(right("old", &old, 299) && passwords.known()["u"].until == KNOWN_FOR);
-        assert!(!right("old", &new, 1), "the password was changed");
-        assert!(!right("ol", &old, 1) && !right("", &old, 1));
-        assert!(right("old", &old, 300) && passwords.known()["u"].until == 2 * KNOWN_FOR);
-        assert!(right("new", &new, 301) && passwords.known()["u"].code.as_ref() != code.as_ref());
+        assert!(!matches("new", &old, 0) && passwords.cache().is_empty(), "wrong passwords are not cached");
+        assert!(matches("old", &old, 0));
+        let tag = passwords.cache()["u"].tag;
+        // A cache miss would have extended the expiry.
+        assert!(matches("old", &old, 299) && passwords.cache()["u"].expiry == CACHE_TTL);
+        assert!(!matches("old", &new, 1), "the password was changed");
+        assert!(!matches("ol", &old, 1) && !matches("", &old, 1));
+        assert!(matches("old", &old, 300) && passwords.cache()["u"].expiry == 2 * CACHE_TTL);
+        assert!(matches("new", &new, 301) && passwords.cache()["u"].tag.as_ref() != tag.as_ref());
     }
 
     #[test]
-    fn a10_entries_of_old_versions_are_hashed_alike_everywhere() {
+    fn a10_plaintext_entries_are_hashed_deterministically() {
         let first = stored("plain", "", 7).unwrap();
         assert_eq!(stored("plain", "", 7), Some(first.clone()));
         assert_ne!(stored("plain", "", 8), Some(first.clone()));
-        assert!(bcrypt::is_of(b"plain", &first));
+        assert!(bcrypt::verify(b"plain", &first));
         assert_eq!(stored("", "no base64!", 7), None);
         let long = run(Passwords::new(4, &Inline).hash("x".repeat(73)));
         assert_eq!(long, Err(TOO_LONG));

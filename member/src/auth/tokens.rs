@@ -22,57 +22,59 @@ const TOKENS_MAX: usize = 1 << 20;
 /// The valid tokens.
 pub struct Tokens {
     ttl: Duration,
-    held: Mutex<Held>,
+    table: Mutex<Table>,
     /// Members that run an older build.
     older_builds: Mutex<BTreeSet<u64>>,
 }
 
 #[derive(Default)]
-struct Held {
-    of: HashMap<Arc<str>, Token>,
+struct Table {
+    by_token: HashMap<Arc<str>, Token>,
     /// When to check each token for its expiry; one entry per token, in order.
-    looks: VecDeque<(Duration, Arc<str>)>,
+    expiry_checks: VecDeque<(Duration, Arc<str>)>,
 }
 
 struct Token {
     user: Arc<str>,
-    until: Duration,
+    expiry: Duration,
 }
 
 impl fmt::Debug for Tokens {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tokens").field("held", &self.held().of.len()).finish_non_exhaustive()
+        f.debug_struct("Tokens").field("count", &self.table().by_token.len()).finish_non_exhaustive()
     }
 }
 
 /// Generates the random part of a new token.
-pub fn letters() -> Result<String, Status> {
+pub fn random_prefix() -> Result<String, Status> {
     let mut text = String::with_capacity(RANDOM_LETTERS);
     while text.len() < RANDOM_LETTERS {
         // Larger bytes are dropped, because they would make some letters more likely than others.
-        let fair = |byte: &u8| usize::from(*byte) < 256 / LETTERS.len() * LETTERS.len();
+        let unbiased = |byte: &u8| usize::from(*byte) < 256 / LETTERS.len() * LETTERS.len();
         let drawn = random::<{ 2 * RANDOM_LETTERS }>()?;
-        let drawn =
-            drawn.iter().filter(|byte| fair(byte)).map(|byte| LETTERS[usize::from(*byte) % LETTERS.len()]);
+        let drawn = drawn
+            .iter()
+            .filter(|byte| unbiased(byte))
+            .map(|byte| LETTERS[usize::from(*byte) % LETTERS.len()]);
         text.extend(drawn.take(RANDOM_LETTERS - text.len()).map(char::from));
     }
     Ok(text)
 }
 
 /// The token of a login, from its random part and the index of its entry.
-pub fn token(letters: &str, login: u64) -> String {
-    format!("{letters}.{}", login.saturating_sub(1))
+pub fn token(prefix: &str, login: u64) -> String {
+    format!("{prefix}.{}", login.saturating_sub(1))
 }
 
 /// The same token in the format of older builds.
-pub fn token_of_older_builds(letters: &str, login: u64) -> String {
-    format!("{letters}.{login}")
+pub fn token_of_older_builds(prefix: &str, login: u64) -> String {
+    format!("{prefix}.{login}")
 }
 
 /// Converts a token from the format of older builds.
 fn from_older_build(text: &str) -> Option<String> {
-    let (letters, _) = text.split_once('.')?;
-    Some(token(letters, index_of(text)?))
+    let (prefix, _) = text.split_once('.')?;
+    Some(token(prefix, index_of(text)?))
 }
 
 /// The raft index at the end of a token.
@@ -84,7 +86,7 @@ pub fn index_of(token: &str) -> Option<u64> {
 impl Tokens {
     /// Creates an empty table. Tokens expire `ttl` after their last use.
     pub fn new(ttl: Duration) -> Tokens {
-        Tokens { ttl, held: Mutex::default(), older_builds: Mutex::default() }
+        Tokens { ttl, table: Mutex::default(), older_builds: Mutex::default() }
     }
 
     /// Records whether a member runs an older build.
@@ -102,57 +104,57 @@ impl Tokens {
         self.older_builds.lock().expect("no holder of this lock panics")
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock().expect("no holder of this lock panics")
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().expect("no holder of this lock panics")
     }
 
     /// Adds the token of a login.
     pub fn assign(&self, token: &str, user: &str, now: Duration) {
-        let mut held = self.held();
-        held.forget_old(now, self.ttl);
-        if held.of.len() >= TOKENS_MAX {
-            held.forget(user);
+        let mut table = self.table();
+        table.remove_expired(now, self.ttl);
+        if table.by_token.len() >= TOKENS_MAX {
+            table.forget(user);
         }
-        let (token, until): (Arc<str>, _) = (token.into(), now + self.ttl);
-        held.of.insert(Arc::clone(&token), Token { user: user.into(), until });
-        held.looks.push_back((until, token));
+        let (token, expiry): (Arc<str>, _) = (token.into(), now + self.ttl);
+        table.by_token.insert(Arc::clone(&token), Token { user: user.into(), expiry });
+        table.expiry_checks.push_back((expiry, token));
     }
 
     /// The user of a token. Extends the token's lifetime.
     pub fn user(&self, token: &str, now: Duration) -> Option<Arc<str>> {
-        let mut held = self.held();
-        let from_older = if held.of.contains_key(token) { None } else { from_older_build(token) };
-        let known = held.of.get_mut(from_older.as_deref().unwrap_or(token));
-        let known = known.filter(|known| now < known.until)?;
-        known.until = now + self.ttl;
-        Some(Arc::clone(&known.user))
+        let mut table = self.table();
+        let from_older = if table.by_token.contains_key(token) { None } else { from_older_build(token) };
+        let entry = table.by_token.get_mut(from_older.as_deref().unwrap_or(token));
+        let entry = entry.filter(|entry| now < entry.expiry)?;
+        entry.expiry = now + self.ttl;
+        Some(Arc::clone(&entry.user))
     }
 
     /// Invalidates all tokens of a user.
     pub fn forget(&self, user: &str) {
-        self.held().forget(user);
+        self.table().forget(user);
     }
 
     /// Invalidates all tokens.
     pub fn clear(&self) {
-        *self.held() = Held::default();
+        *self.table() = Table::default();
     }
 }
 
-impl Held {
+impl Table {
     fn forget(&mut self, user: &str) {
-        self.of.retain(|_, known| *known.user != *user);
+        self.by_token.retain(|_, entry| *entry.user != *user);
     }
 
     /// Removes expired tokens. Each token is checked once per lifetime, so the cost per login is constant on average.
-    fn forget_old(&mut self, now: Duration, ttl: Duration) {
-        while let Some((look, _)) = self.looks.front()
-            && *look <= now
+    fn remove_expired(&mut self, now: Duration, ttl: Duration) {
+        while let Some((check_at, _)) = self.expiry_checks.front()
+            && *check_at <= now
         {
-            let Some((_, token)) = self.looks.pop_front() else { return };
-            match self.of.get(&token) {
-                Some(known) if now < known.until => self.looks.push_back((now + ttl, token)),
-                _ => drop(self.of.remove(&token)),
+            let Some((_, token)) = self.expiry_checks.pop_front() else { return };
+            match self.by_token.get(&token) {
+                Some(entry) if now < entry.expiry => self.expiry_checks.push_back((now + ttl, token)),
+                _ => drop(self.by_token.remove(&token)),
             }
         }
     }
@@ -167,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a6_a_token_lives_on_while_it_is_used() {
+    fn a6_using_a_token_extends_its_lifetime() {
         let tokens = Tokens::new(at(300));
         tokens.assign("a.1", "u", at(0));
         assert_eq!(tokens.user("a.1", at(299)).as_deref(), Some("u"));
@@ -176,7 +178,7 @@ mod tests {
         assert_eq!(tokens.user("a.3", at(0)), None);
         tokens.assign("b.2", "u", at(1000));
         tokens.assign("c.3", "v", at(1000));
-        assert_eq!(tokens.held().of.len(), 2, "what is over is forgotten");
+        assert_eq!(tokens.table().by_token.len(), 2, "expired tokens are removed");
         tokens.forget("u");
         assert_eq!(
             (tokens.user("b.2", at(1000)), tokens.user("c.3", at(1000)).as_deref()),
@@ -185,12 +187,17 @@ mod tests {
         for n in 0..10_000 {
             tokens.assign(&format!("d.{n}"), "v", at(2000 + n));
         }
-        let held = tokens.held();
-        assert!(held.of.len() < 700 && held.looks.len() < 700, "{} {}", held.of.len(), held.looks.len());
+        let table = tokens.table();
+        assert!(
+            table.by_token.len() < 700 && table.expiry_checks.len() < 700,
+            "{} {}",
+            table.by_token.len(),
+            table.expiry_checks.len()
+        );
     }
 
     #[test]
-    fn a6_tokens_of_older_builds_are_known_too() {
+    fn a6_tokens_of_older_builds_are_accepted() {
         let tokens = Tokens::new(at(300));
         let (ours, theirs) = (token("a", 8), token_of_older_builds("a", 8));
         assert_eq!((&*ours, &*theirs), ("a.7", "a.8"));
@@ -204,10 +211,10 @@ mod tests {
     }
 
     #[test]
-    fn a6_the_random_part_has_sixteen_letters() {
+    fn a6_the_random_part_has_sixteen_random_prefix() {
         let mut seen = [false; 256];
         for _ in 0..200 {
-            let text = letters().unwrap();
+            let text = random_prefix().unwrap();
             assert!(
                 text.len() == RANDOM_LETTERS && text.bytes().all(|byte| LETTERS.contains(&byte)),
                 "{text}"

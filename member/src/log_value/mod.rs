@@ -15,11 +15,11 @@ pub fn separator(spaced: bool) -> &'static str {
 
 /// Appends a value as JSON: a [`List`] as an array, any other value as a string.
 pub fn push_displayed(out: &mut String, value: &dyn fmt::Display, spaced: bool) {
-    NESTED.set(Nested::Wanted { spaced });
+    RAW_JSON.set(RawJson::Requested { spaced });
     let text = value.to_string();
-    match NESTED.replace(Nested::Unwanted) {
-        Nested::Written => *out += &text,
-        Nested::Wanted { .. } | Nested::Unwanted => push_json_string(out, &text),
+    match RAW_JSON.replace(RawJson::Off) {
+        RawJson::Written => *out += &text,
+        RawJson::Requested { .. } | RawJson::Off => push_json_string(out, &text),
     }
 }
 
@@ -45,22 +45,22 @@ pub fn push_json_string(out: &mut String, text: &str) {
 /// How the logger and a [`List`] agree that the value's text is JSON: a value of the `log` crate can only be
 /// displayed.
 #[derive(Debug, Clone, Copy)]
-enum Nested {
-    Unwanted,
-    Wanted { spaced: bool },
+enum RawJson {
+    Off,
+    Requested { spaced: bool },
     Written,
 }
 
 thread_local! {
-    static NESTED: Cell<Nested> = const { Cell::new(Nested::Unwanted) };
+    static RAW_JSON: Cell<RawJson> = const { Cell::new(RawJson::Off) };
 }
 
-/// Several texts as one value of a log line: a JSON array. To be given as `key:% = List(&texts)`.
+/// Logs strings as a JSON array. Usage: `key:% = List(&strings)`.
 pub struct List<'a>(pub &'a [String]);
 
 impl fmt::Display for List<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Nested::Wanted { spaced } = NESTED.get() else { return f.write_str(&self.0.join(",")) };
+        let RawJson::Requested { spaced } = RAW_JSON.get() else { return f.write_str(&self.0.join(",")) };
         let mut text = "[".to_owned();
         for (at, item) in self.0.iter().enumerate() {
             if at > 0 {
@@ -69,7 +69,7 @@ impl fmt::Display for List<'_> {
             push_json_string(&mut text, item);
         }
         text.push(']');
-        NESTED.set(Nested::Written);
+        RAW_JSON.set(RawJson::Written);
         f.write_str(&text)
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::zone;
 
-/// When something began that has lasted `elapsed`, as log lines have it.
+/// The local time `elapsed` ago, formatted for log lines.
 pub fn time_before(elapsed: Duration) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp::local(now.saturating_sub(elapsed)).to_string()
@@ -31,33 +31,33 @@ pub fn duration(time: Duration) -> String {
     }
 }
 
-/// A time as `2006-01-02T15:04:05.000000Z0700` in Go's notation: `Z` for UTC, else the offset as `+0100`.
+/// A time as `2006-01-02T15:04:05.000000Z0700` in Go's notation: `Z` for UTC, otherwise the offset as `+0100`.
 #[derive(Debug, Clone, Copy)]
 pub struct Timestamp {
-    since_1970: Duration,
+    since_epoch: Duration,
     /// Seconds east of Greenwich.
     offset: i64,
 }
 
 impl Timestamp {
     /// In UTC.
-    pub fn utc(since_1970: Duration) -> Timestamp {
-        Timestamp { since_1970, offset: 0 }
+    pub fn utc(since_epoch: Duration) -> Timestamp {
+        Timestamp { since_epoch, offset: 0 }
     }
 
-    /// In the time zone of this machine, as etcd's log lines have it.
-    pub fn local(since_1970: Duration) -> Timestamp {
-        Timestamp { since_1970, offset: zone::offset_at(since_1970.as_secs()) }
+    /// In the time zone of this machine, as in etcd's logs.
+    pub fn local(since_epoch: Duration) -> Timestamp {
+        Timestamp { since_epoch, offset: zone::offset_at(since_epoch.as_secs()) }
     }
 }
 
 impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seconds = self.since_1970.as_secs().saturating_add_signed(self.offset);
-        let micros = self.since_1970.subsec_micros();
+        let seconds = self.since_epoch.as_secs().saturating_add_signed(self.offset);
+        let micros = self.since_epoch.subsec_micros();
         let (year, month, day) = date(seconds / 86_400);
-        let of_day = seconds % 86_400;
-        let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
+        let second_of_day = seconds % 86_400;
+        let (hour, minute, second) = (second_of_day / 3600, second_of_day / 60 % 60, second_of_day % 60);
         write!(f, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}")?;
         let (sign, minutes) = (if self.offset < 0 { '-' } else { '+' }, self.offset.unsigned_abs() / 60);
         match self.offset {
@@ -71,11 +71,11 @@ impl fmt::Display for Timestamp {
 fn date(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let era = days / 146_097;
-    let of_era = days % 146_097;
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let from_march = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * from_march + 2) / 5 + 1;
+    let day_of_era = days % 146_097;
+    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let from_march = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * from_march + 2) / 5 + 1;
     let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
     (era * 400 + year_of_era + u64::from(month <= 2), month, day)
 }
@@ -94,13 +94,13 @@ mod tests {
             (951_782_400_000_000, 3600, "2000-02-29T01:00:00.000000+0100"),
             (951_782_400_000_000, -12_600, "2000-02-28T20:30:00.000000-0330"),
         ] {
-            let time = Timestamp { since_1970: Duration::from_micros(micros), offset };
+            let time = Timestamp { since_epoch: Duration::from_micros(micros), offset };
             assert_eq!(time.to_string(), text);
         }
     }
 
     #[test]
-    fn durations_are_gos() {
+    fn durations_are_formatted_as_in_go() {
         for (nanos, text) in [
             (0, "0s"),
             (999, "999ns"),

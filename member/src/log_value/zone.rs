@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 
 use tz::TimeZone;
 
-/// Where files of time zones are, by name.
-const FOLDERS: [&str; 4] =
+/// The directories that are searched for time zone files.
+const ZONEINFO_DIRS: [&str; 4] =
     ["/usr/share/zoneinfo", "/usr/share/lib/zoneinfo", "/usr/lib/locale/TZ", "/etc/zoneinfo"];
 
 /// UTC until it is read.
@@ -14,9 +14,9 @@ static ZONE: OnceLock<TimeZone> = OnceLock::new();
 
 /// Reads the zone, once, from the variable TZ or the machine's configuration.
 pub fn read() {
-    let named = std::env::var("TZ").ok();
-    // UTC is as good as an unknown zone, and etcd takes it as well.
-    let _ = find(named.as_deref()).map(|zone| ZONE.set(zone));
+    let tz_variable = std::env::var("TZ").ok();
+    // An unknown zone falls back to UTC, as in etcd.
+    let _ = find(tz_variable.as_deref()).map(|zone| ZONE.set(zone));
 }
 
 /// Seconds east of Greenwich at a time in seconds since 1970.
@@ -26,21 +26,23 @@ pub(super) fn offset_at(unix_seconds: u64) -> i64 {
 }
 
 /// The zone that TZ names, or the machine's; None for UTC, and where there is no such zone.
-fn find(named: Option<&str>) -> Option<TimeZone> {
+fn find(tz_variable: Option<&str>) -> Option<TimeZone> {
     let read = |path: &Path| TimeZone::from_tz_data(&std::fs::read(path).ok()?).ok();
-    match named.map(|name| name.strip_prefix(':').unwrap_or(name)) {
+    match tz_variable.map(|name| name.strip_prefix(':').unwrap_or(name)) {
         None => read(Path::new("/etc/localtime")),
         Some("" | "UTC") => None,
-        // An absolute path replaces the folder.
-        Some(name) => FOLDERS.iter().find_map(|folder| read(&Path::new(folder).join(name))),
+        // An absolute path replaces the directory.
+        Some(name) => ZONEINFO_DIRS.iter().find_map(|dir| read(&Path::new(dir).join(name))),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use trilith_testkit::TempDir;
+
     use super::*;
 
-    /// A file of one zone, in version 2 of the format: no transitions, and the rule for all times behind them.
+    /// A file of one zone, in version 2 of the format: no transitions, and the rule for all times after them.
     fn file(rule: &str) -> Vec<u8> {
         let header = [&b"TZif2"[..], &[0; 15], &[0; 16], &[0, 0, 0, 1, 0, 0, 0, 4]].concat();
         let data = [&3600_i32.to_be_bytes()[..], &[0, 0], b"CET\0"].concat();
@@ -50,15 +52,15 @@ mod tests {
     #[test]
     fn a_zone_is_found_by_its_path() {
         assert_eq!((find(Some("")), find(Some("UTC")), find(Some("No/Such"))), (None, None, None));
-        let path = std::env::temp_dir().join(format!("trilith-zone-{}", std::process::id()));
+        let dir = TempDir::new("zone");
+        let path = dir.join("CET");
         std::fs::write(&path, file("CET-1CEST,M3.5.0,M10.5.0/3")).unwrap();
         // The last minute of winter time and the first of summer time in 2031.
         for (at, offset) in [(1_932_598_740, 3600), (1_932_598_800, 7200)] {
-            for named in [path.display().to_string(), format!(":{}", path.display())] {
-                let zone = find(Some(&named)).unwrap();
+            for tz_variable in [path.display().to_string(), format!(":{}", path.display())] {
+                let zone = find(Some(&tz_variable)).unwrap();
                 assert_eq!(zone.find_local_time_type(at).unwrap().ut_offset(), offset);
             }
         }
-        std::fs::remove_file(path).unwrap();
     }
 }

@@ -11,14 +11,14 @@ use prometheus::proto::{Bucket, Histogram, LabelPair, Metric, MetricFamily};
 use super::table::{Row, row};
 
 /// The number of sets of cells. If there are more threads, they share them.
-const PARTS: usize = 4;
+const SHARDS: usize = 4;
 
-static NEXT: AtomicUsize = AtomicUsize::new(0);
-thread_local!(static PART: usize = NEXT.fetch_add(1, Ordering::Relaxed) % PARTS);
+static NEXT_SHARD: AtomicUsize = AtomicUsize::new(0);
+thread_local!(static SHARD: usize = NEXT_SHARD.fetch_add(1, Ordering::Relaxed) % SHARDS);
 
 /// A set of counters, identified by number.
 #[derive(Debug)]
-pub struct Cells([Box<[AtomicU64]>; PARTS]);
+pub struct Cells([Box<[AtomicU64]>; SHARDS]);
 
 impl Cells {
     /// Creates `count` counters.
@@ -27,13 +27,13 @@ impl Cells {
     }
 
     /// Adds to a counter.
-    pub fn add(&self, at: usize, more: u64) {
-        self.0[PART.with(|part| *part)][at].fetch_add(more, Ordering::Relaxed);
+    pub fn add(&self, index: usize, amount: u64) {
+        self.0[SHARD.with(|shard| *shard)][index].fetch_add(amount, Ordering::Relaxed);
     }
 
     /// The value of a counter.
-    pub fn sum(&self, at: usize) -> u64 {
-        self.0.iter().map(|part| part[at].load(Ordering::Relaxed)).sum()
+    pub fn sum(&self, index: usize) -> u64 {
+        self.0.iter().map(|shard| shard[index].load(Ordering::Relaxed)).sum()
     }
 }
 
@@ -94,7 +94,7 @@ impl Times {
     pub fn family(&self, preset: bool) -> MetricFamily {
         let mut metrics = Vec::new();
         for (kind, values) in self.kinds.iter().enumerate() {
-            let cell = |at: usize| self.cells.sum(kind * self.width() + at);
+            let cell = |index: usize| self.cells.sum(kind * self.width() + index);
             let counts: Vec<u64> = (0..=self.bounds.len()).map(cell).collect();
             if preset || counts.iter().any(|count| *count > 0) {
                 let sum = cell(self.width() - 1) as f64 / 1e9;
@@ -109,12 +109,12 @@ impl Times {
 
 /// Builds a histogram. `counts` has one element more than `bounds`, for the values above them.
 pub fn histogram(bounds: &[f64], counts: &[u64], sum: f64) -> Histogram {
-    let mut so_far = 0;
+    let mut cumulative = 0;
     let buckets = bounds.iter().zip(counts).map(|(bound, count)| {
-        so_far += count;
+        cumulative += count;
         let mut bucket = Bucket::default();
         bucket.set_upper_bound(*bound);
-        bucket.set_cumulative_count(so_far);
+        bucket.set_cumulative_count(cumulative);
         bucket
     });
     let mut histogram = Histogram::default();
@@ -157,15 +157,15 @@ mod tests {
         let times =
             Times::new("etcd_server_range_duration_seconds", vec![vec!["true".into()], vec!["false".into()]]);
         std::thread::scope(|scope| {
-            for _ in 0..2 * PARTS {
+            for _ in 0..2 * SHARDS {
                 scope.spawn(|| [100, 101, 60_000_000].map(|us| times.observe(0, Duration::from_micros(us))));
             }
         });
         let family = times.family(false);
         let [seen] = family.get_metric() else { panic!("{family:?}") };
         let histogram = seen.get_histogram();
-        let cumulative = |at: usize| histogram.get_bucket()[at].cumulative_count();
-        let threads = 2 * PARTS as u64;
+        let cumulative = |index: usize| histogram.get_bucket()[index].cumulative_count();
+        let threads = 2 * SHARDS as u64;
         assert_eq!((cumulative(0), cumulative(1), cumulative(19)), (threads, 2 * threads, 2 * threads));
         assert_eq!(histogram.get_sample_count(), 3 * threads);
         assert!((histogram.get_sample_sum() - 60.000_201 * threads as f64).abs() < 1e-6);

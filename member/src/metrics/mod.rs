@@ -17,15 +17,15 @@ use prometheus::proto::MetricFamily;
 use prometheus::{Histogram, HistogramTimer, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 
 use crate::status::{self, Code, Status};
-use table::Maker;
+use table::Factory;
 
 pub use cells::{Stopwatch, Times};
 pub use peers::{OfPeer, Transfer};
 
-/// The label of read-only transactions, which are no commands of the log.
+/// The label of read-only transactions, which are not commands of the log.
 const READ_ONLY_TXN: &str = "ReadonlyTxn";
 /// The API version in the labels of applied entries.
-const VERSION: &str = "v3";
+const API_VERSION: &str = "v3";
 
 /// The metrics that are updated as events happen.
 #[derive(Debug)]
@@ -78,7 +78,7 @@ pub struct Metrics {
     pub unhealthy: IntCounter,
     pub(crate) checks: IntGaugeVec,
     pub(crate) checks_done: IntCounterVec,
-    pages: IntCounterVec,
+    scrapes: IntCounterVec,
     peers: peers::Peers,
 }
 
@@ -114,60 +114,60 @@ impl Metrics {
     /// Creates the metrics. `commands` has the name of each kind of command.
     pub fn new(commands: &[&str]) -> Metrics {
         let registry = Registry::new();
-        let make = Maker(&registry);
+        let factory = Factory(&registry);
         let kinds = || commands.iter().copied();
         let requests = kinds().chain([READ_ONLY_TXN]).map(|kind| vec![kind.to_owned()]);
-        let applies = kinds().map(|kind| vec![VERSION.to_owned(), kind.to_owned()]);
-        let pages = make.counters("promhttp_metric_handler_requests_total");
+        let applies = kinds().map(|kind| vec![API_VERSION.to_owned(), kind.to_owned()]);
+        let scrapes = factory.counters("promhttp_metric_handler_requests_total");
         for code in ["200", "500", "503"] {
-            pages.with_label_values(&[code]);
+            scrapes.with_label_values(&[code]);
         }
         Metrics {
             read_only_txn: commands.len(),
             requests: Times::new("etcd_server_request_duration_seconds", by_success(requests)),
             applies: Times::new("etcd_server_apply_duration_seconds", by_success(applies)),
             ranges: Times::new("etcd_server_range_duration_seconds", by_success([Vec::new()].into_iter())),
-            ranges_done: make.counter("etcd_mvcc_range_total"),
-            puts_done: make.counter("etcd_mvcc_put_total"),
-            deletes_done: make.counter("etcd_mvcc_delete_total"),
-            txns_done: make.counter("etcd_mvcc_txn_total"),
-            put_bytes: make.gauge("etcd_debugging_mvcc_total_put_size_in_bytes"),
-            slow_applies: make.counter("etcd_server_slow_apply_total"),
-            events: make.counter("etcd_debugging_mvcc_events_total"),
+            ranges_done: factory.counter("etcd_mvcc_range_total"),
+            puts_done: factory.counter("etcd_mvcc_put_total"),
+            deletes_done: factory.counter("etcd_mvcc_delete_total"),
+            txns_done: factory.counter("etcd_mvcc_txn_total"),
+            put_bytes: factory.gauge("etcd_debugging_mvcc_total_put_size_in_bytes"),
+            slow_applies: factory.counter("etcd_server_slow_apply_total"),
+            events: factory.counter("etcd_debugging_mvcc_events_total"),
             watch_sends: WatchSends::new(),
-            stream_failures: make.counters("etcd_network_server_stream_failures_total"),
-            leases_granted: make.counter("etcd_debugging_lease_granted_total"),
-            leases_renewed: make.counter("etcd_debugging_lease_renewed_total"),
-            leases_revoked: make.counter("etcd_debugging_lease_revoked_total"),
-            leases_expired: make.counter("etcd_debugging_server_lease_expired_total"),
-            lease_ttls: make.histogram("etcd_debugging_lease_ttl_total"),
-            leader_changes: make.counter("etcd_server_leader_changes_seen_total"),
-            late_heartbeats: make.counter("etcd_server_heartbeat_send_failures_total"),
-            proposals_failed: make.counter("etcd_server_proposals_failed_total"),
-            reads_failed: make.counter("etcd_server_read_indexes_failed_total"),
-            slow_reads: make.counter("etcd_server_slow_read_indexes_total"),
-            promotions: make.counter("etcd_server_learner_promote_successes"),
-            promotions_failed: make.counters("etcd_server_learner_promote_failures"),
-            hashes: make.histogram("etcd_mvcc_hash_duration_seconds"),
-            revision_hashes: make.histogram("etcd_mvcc_hash_rev_duration_seconds"),
-            snapshots: make.histogram("etcd_disk_backend_snapshot_duration_seconds"),
-            defragmentations: make.histogram("etcd_disk_backend_defrag_duration_seconds"),
-            defragmenting: make.gauge("etcd_disk_defrag_inflight"),
-            installing: make.gauge("etcd_server_snapshot_apply_in_progress_total"),
-            store_syncs: make.histogram("etcd_disk_backend_commit_duration_seconds"),
-            received_snapshots: make.histogram("etcd_snap_db_save_total_duration_seconds"),
-            received_snapshot_syncs: make.histogram("etcd_snap_db_fsync_duration_seconds"),
-            compacted: make.counter("etcd_debugging_mvcc_db_compaction_keys_total"),
-            compacted_at: make.gauge("etcd_debugging_mvcc_db_compaction_last"),
-            compaction_pauses: make
+            stream_failures: factory.counters("etcd_network_server_stream_failures_total"),
+            leases_granted: factory.counter("etcd_debugging_lease_granted_total"),
+            leases_renewed: factory.counter("etcd_debugging_lease_renewed_total"),
+            leases_revoked: factory.counter("etcd_debugging_lease_revoked_total"),
+            leases_expired: factory.counter("etcd_debugging_server_lease_expired_total"),
+            lease_ttls: factory.histogram("etcd_debugging_lease_ttl_total"),
+            leader_changes: factory.counter("etcd_server_leader_changes_seen_total"),
+            late_heartbeats: factory.counter("etcd_server_heartbeat_send_failures_total"),
+            proposals_failed: factory.counter("etcd_server_proposals_failed_total"),
+            reads_failed: factory.counter("etcd_server_read_indexes_failed_total"),
+            slow_reads: factory.counter("etcd_server_slow_read_indexes_total"),
+            promotions: factory.counter("etcd_server_learner_promote_successes"),
+            promotions_failed: factory.counters("etcd_server_learner_promote_failures"),
+            hashes: factory.histogram("etcd_mvcc_hash_duration_seconds"),
+            revision_hashes: factory.histogram("etcd_mvcc_hash_rev_duration_seconds"),
+            snapshots: factory.histogram("etcd_disk_backend_snapshot_duration_seconds"),
+            defragmentations: factory.histogram("etcd_disk_backend_defrag_duration_seconds"),
+            defragmenting: factory.gauge("etcd_disk_defrag_inflight"),
+            installing: factory.gauge("etcd_server_snapshot_apply_in_progress_total"),
+            store_syncs: factory.histogram("etcd_disk_backend_commit_duration_seconds"),
+            received_snapshots: factory.histogram("etcd_snap_db_save_total_duration_seconds"),
+            received_snapshot_syncs: factory.histogram("etcd_snap_db_fsync_duration_seconds"),
+            compacted: factory.counter("etcd_debugging_mvcc_db_compaction_keys_total"),
+            compacted_at: factory.gauge("etcd_debugging_mvcc_db_compaction_last"),
+            compaction_pauses: factory
                 .histogram("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds"),
-            compactions: make.histogram("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds"),
-            healthy: make.counter("etcd_server_health_success"),
-            unhealthy: make.counter("etcd_server_health_failures"),
-            checks: make.gauges("etcd_server_healthcheck"),
-            checks_done: make.counters("etcd_server_healthchecks_total"),
-            peers: peers::Peers::new(&make),
-            pages,
+            compactions: factory.histogram("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds"),
+            healthy: factory.counter("etcd_server_health_success"),
+            unhealthy: factory.counter("etcd_server_health_failures"),
+            checks: factory.gauges("etcd_server_healthcheck"),
+            checks_done: factory.counters("etcd_server_healthchecks_total"),
+            peers: peers::Peers::new(&factory),
+            scrapes,
             registry,
         }
     }
@@ -202,7 +202,7 @@ impl Metrics {
 
     /// Counts a successful request for the metrics.
     pub fn scraped(&self) {
-        self.pages.with_label_values(&["200"]).inc();
+        self.scrapes.with_label_values(&["200"]).inc();
     }
 
     /// Counts a message that could not be received on a stream. A client that cancels its stream is not a failure.
@@ -229,10 +229,10 @@ impl Metrics {
         self.observe_request(self.read_only_txn, ok, took);
     }
 
-    /// Counts a range. `took` is the time of reading the store, `whole` that of the request.
-    pub(crate) fn ranged(&self, ok: bool, took: Duration, whole: Duration) {
+    /// Counts a range. `took` is the time of reading the store, `total` that of the request.
+    pub(crate) fn observe_range(&self, ok: bool, took: Duration, total: Duration) {
         const RANGE: usize = 0;
-        self.observe_request(RANGE, ok, whole);
+        self.observe_request(RANGE, ok, total);
         self.ranges_done.inc();
         self.ranges.observe(usize::from(!ok), took);
     }
@@ -243,7 +243,7 @@ impl Metrics {
     }
 
     /// Counts the operations of a request that was executed.
-    pub(crate) fn carried_out(&self, ops: &Ops) {
+    pub(crate) fn count_ops(&self, ops: &Ops) {
         for (counter, count) in
             [(&self.ranges_done, ops.ranges), (&self.puts_done, ops.puts), (&self.deletes_done, ops.deletes)]
         {
@@ -276,28 +276,28 @@ impl Metrics {
     }
 
     /// Counts a health check of `/livez` or `/readyz`.
-    pub fn checked(&self, of: &str, name: &str, ok: bool) {
-        self.checks.with_label_values(&[of, name]).set(i64::from(ok));
+    pub fn checked(&self, endpoint: &str, name: &str, ok: bool) {
+        self.checks.with_label_values(&[endpoint, name]).set(i64::from(ok));
         let status = if ok { "success" } else { "error" };
-        self.checks_done.with_label_values(&[of, name, status]).inc();
+        self.checks_done.with_label_values(&[endpoint, name, status]).inc();
     }
 }
 
 /// Counts a running operation, and measures its duration.
 #[derive(Debug)]
-pub(crate) struct UnderWay {
+pub(crate) struct InFlight {
     gauge: IntGauge,
     _timer: HistogramTimer,
 }
 
-impl UnderWay {
-    pub(crate) fn begin(gauge: &IntGauge, times: &Histogram) -> UnderWay {
+impl InFlight {
+    pub(crate) fn begin(gauge: &IntGauge, times: &Histogram) -> InFlight {
         gauge.inc();
-        UnderWay { gauge: gauge.clone(), _timer: times.start_timer() }
+        InFlight { gauge: gauge.clone(), _timer: times.start_timer() }
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlight {
     fn drop(&mut self) {
         self.gauge.dec();
     }

@@ -2,8 +2,8 @@
 
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
-use super::table::Maker;
-use super::{Metrics, UnderWay};
+use super::table::Factory;
+use super::{InFlight, Metrics};
 
 #[derive(Debug)]
 pub(super) struct Peers {
@@ -21,21 +21,21 @@ pub(super) struct Peers {
 /// Transfers of databases in one direction.
 #[derive(Debug)]
 struct Transfers {
-    under_way: IntGaugeVec,
+    in_flight: IntGaugeVec,
     arrived: IntCounterVec,
     failed: IntCounterVec,
     times: HistogramVec,
 }
 
 impl Transfers {
-    /// `way` is the direction in the metrics' names: `send` or `receive`.
-    fn new(make: &Maker<'_>, way: &str) -> Transfers {
-        let name = |what: &str| format!("etcd_network_snapshot_{way}_{what}");
+    /// `direction` is the direction in the metrics' names: `send` or `receive`.
+    fn new(factory: &Factory<'_>, direction: &str) -> Transfers {
+        let name = |what: &str| format!("etcd_network_snapshot_{direction}_{what}");
         Transfers {
-            under_way: make.gauges(&name("inflights_total")),
-            arrived: make.counters(&name("success")),
-            failed: make.counters(&name("failures")),
-            times: make.histograms(&name("total_duration_seconds")),
+            in_flight: factory.gauges(&name("inflights_total")),
+            arrived: factory.counters(&name("success")),
+            failed: factory.counters(&name("failures")),
+            times: factory.histograms(&name("total_duration_seconds")),
         }
     }
 
@@ -43,8 +43,8 @@ impl Transfers {
     fn begin(&self, id: u64) -> Transfer {
         let id = format!("{id:x}");
         Transfer {
-            _under_way: UnderWay::begin(
-                &self.under_way.with_label_values(&[&id]),
+            _in_flight: InFlight::begin(
+                &self.in_flight.with_label_values(&[&id]),
                 &self.times.with_label_values(&[&id]),
             ),
             outcome: self.failed.with_label_values(&[&id]),
@@ -54,17 +54,17 @@ impl Transfers {
 }
 
 impl Peers {
-    pub(super) fn new(make: &Maker<'_>) -> Peers {
+    pub(super) fn new(factory: &Factory<'_>) -> Peers {
         Peers {
-            active: make.gauges("etcd_network_active_peers"),
-            disconnected: make.counters("etcd_network_disconnected_peers_total"),
-            received_bytes: make.counters("etcd_network_peer_received_bytes_total"),
-            received_failures: make.counters("etcd_network_peer_received_failures_total"),
-            sent_bytes: make.counters("etcd_network_peer_sent_bytes_total"),
-            sent_failures: make.counters("etcd_network_peer_sent_failures_total"),
-            round_trips: make.histograms("etcd_network_peer_round_trip_time_seconds"),
-            sending: Transfers::new(make, "send"),
-            receiving: Transfers::new(make, "receive"),
+            active: factory.gauges("etcd_network_active_peers"),
+            disconnected: factory.counters("etcd_network_disconnected_peers_total"),
+            received_bytes: factory.counters("etcd_network_peer_received_bytes_total"),
+            received_failures: factory.counters("etcd_network_peer_received_failures_total"),
+            sent_bytes: factory.counters("etcd_network_peer_sent_bytes_total"),
+            sent_failures: factory.counters("etcd_network_peer_sent_failures_total"),
+            round_trips: factory.histograms("etcd_network_peer_round_trip_time_seconds"),
+            sending: Transfers::new(factory, "send"),
+            receiving: Transfers::new(factory, "receive"),
         }
     }
 }
@@ -118,7 +118,7 @@ impl Metrics {
 /// A running transfer of a database. It counts as failed unless `arrived` is called.
 #[derive(Debug)]
 pub struct Transfer {
-    _under_way: UnderWay,
+    _in_flight: InFlight,
     /// The counter that is incremented when the transfer ends.
     outcome: IntCounter,
     success: IntCounter,

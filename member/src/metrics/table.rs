@@ -10,11 +10,11 @@ use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 
-const TABLE: &str = include_str!("../../../reference/metrics.tsv");
+const ETCD_METRICS: &str = include_str!("../../../reference/metrics.tsv");
 
 /// Our own metrics, in the same format: name, type, labels, stability, description.
-const OWN: &str = "\
-trilith_certificate_expiry_timestamp_seconds\tgauge\tport\t\tunix time at which the certificate that a port shows ends
+const OWN_METRICS: &str = "\
+trilith_certificate_expiry_timestamp_seconds\tgauge\tport\t\tunix time at which the port's certificate expires
 trilith_disk_full\tgauge\t\t\twrites are refused for lack of disk space: 1/0
 ";
 
@@ -31,7 +31,7 @@ pub struct Row {
 }
 
 static ROWS: LazyLock<Vec<Row>> =
-    LazyLock::new(|| TABLE.lines().skip(1).chain(OWN.lines()).filter_map(parse).collect());
+    LazyLock::new(|| ETCD_METRICS.lines().skip(1).chain(OWN_METRICS.lines()).filter_map(parse).collect());
 
 fn parse(line: &'static str) -> Option<Row> {
     let mut columns = line.split('\t');
@@ -60,17 +60,17 @@ fn buckets_of(text: &str) -> Vec<f64> {
 
 /// The definition of a metric. Panics if there is none with this name.
 pub fn row(name: &str) -> &'static Row {
-    ROWS.iter().find(|row| row.name == name).unwrap_or_else(|| panic!("{name} is in no table of metrics"))
+    ROWS.iter().find(|row| row.name == name).unwrap_or_else(|| panic!("metric {name} is not defined"))
 }
 
 /// Creates metrics from the table and registers them.
-pub(super) struct Maker<'r>(pub(super) &'r Registry);
+pub(super) struct Factory<'r>(pub(super) &'r Registry);
 
-impl Maker<'_> {
-    fn add<C: Collector + Clone + 'static>(&self, made: prometheus::Result<C>) -> C {
-        let made = made.expect("the table's names and labels are valid");
-        self.0.register(Box::new(made.clone())).expect("each is made once");
-        made
+impl Factory<'_> {
+    fn add<C: Collector + Clone + 'static>(&self, metric: prometheus::Result<C>) -> C {
+        let metric = metric.expect("the table's names and labels are valid");
+        self.0.register(Box::new(metric.clone())).expect("each metric is registered once");
+        metric
     }
 
     pub(super) fn counter(&self, name: &str) -> IntCounter {
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_are_those_of_the_table() {
+    fn buckets_match_the_table() {
         let row = row("etcd_disk_wal_fsync_duration_seconds");
         assert_eq!((row.buckets.len(), row.buckets[0], row.buckets[13]), (14, 0.001, 8.192));
         assert_eq!(buckets_of("default .005-10")[..2], [0.005, 0.01]);

@@ -86,7 +86,7 @@ pub async fn authenticate(handle: &Handle, request: pb::AuthenticateRequest) -> 
     loop {
         let revision = check_password(handle, &request).await?;
         let simple_token = match handle.logins().provider {
-            Provider::Simple => tokens::letters()?,
+            Provider::Simple => tokens::random_prefix()?,
             Provider::Jwt(_) => String::new(),
             Provider::Nothing => return Err(status::AUTH_FAILED),
         };
@@ -97,13 +97,18 @@ pub async fn authenticate(handle: &Handle, request: pb::AuthenticateRequest) -> 
         };
         let answer = handle.propose(&Command::Authenticate(login)).await?;
         if Switch::read(handle.root().view())?.revision == revision {
-            return signed(handle, request.name, revision, answer).await;
+            return add_signed_token(handle, request.name, revision, answer).await;
         }
     }
 }
 
 /// Adds a signed token to the response of a login, if the server signs its tokens.
-async fn signed(handle: &Handle, user: String, revision: u64, answer: Reply) -> Result<Reply, Status> {
+async fn add_signed_token(
+    handle: &Handle,
+    user: String,
+    revision: u64,
+    answer: Reply,
+) -> Result<Reply, Status> {
     let Provider::Jwt(jwt) = &handle.logins().provider else { return Ok(answer) };
     let jwt = Arc::clone(jwt);
     let token = blocking::run(handle.runtime(), move || jwt.sign(&user, revision)).await?;
@@ -125,7 +130,7 @@ async fn check_password(handle: &Handle, request: &pb::AuthenticateRequest) -> R
         return Err(status::NO_PASSWORD_USER);
     }
     let passwords = &handle.logins().passwords;
-    if passwords.is_right(&request.name, &request.password, &user.password, handle.now()).await? {
+    if passwords.verify(&request.name, &request.password, &user.password, handle.now()).await? {
         Ok(switch.revision)
     } else {
         log::warn!(user = request.name.as_str(); "refused a login with a wrong password");
@@ -134,7 +139,10 @@ async fn check_password(handle: &Handle, request: &pb::AuthenticateRequest) -> R
 }
 
 /// A root that includes all writes acknowledged before, and the header for the response.
-async fn fresh(handle: &Handle, command: Command) -> Result<(Root, Option<pb::ResponseHeader>), Status> {
+async fn linearizable_root(
+    handle: &Handle,
+    command: Command,
+) -> Result<(Root, Option<pb::ResponseHeader>), Status> {
     handle.read_point_for(&command).await?;
     let root = handle.root();
     let header = handle.header(root.view().revision(), root.applied().1);
@@ -144,14 +152,14 @@ async fn fresh(handle: &Handle, command: Command) -> Result<(Root, Option<pb::Re
 /// Returns whether authentication is enabled. Needs no permission.
 pub async fn status(handle: &Handle, request: pb::AuthStatusRequest) -> Result<Reply, Status> {
     handle.identity()?;
-    let (root, header) = fresh(handle, Command::AuthStatus(request)).await?;
+    let (root, header) = linearizable_root(handle, Command::AuthStatus(request)).await?;
     let Switch { enabled, revision } = Switch::read(root.view())?;
     Ok(Reply::of(&pb::AuthStatusResponse { header, enabled, auth_revision: revision }))
 }
 
 /// Returns the roles of a user. Without root, users can query only themselves.
 pub async fn user_get(handle: &Handle, request: pb::AuthUserGetRequest) -> Result<Reply, Status> {
-    let (root, header) = fresh(handle, Command::AuthUserGet(request.clone())).await?;
+    let (root, header) = linearizable_root(handle, Command::AuthUserGet(request.clone())).await?;
     if let Err(refused) = handle.guard(&root)?.admin()
         && handle.identity()?.user != request.name
     {
@@ -163,14 +171,14 @@ pub async fn user_get(handle: &Handle, request: pb::AuthUserGetRequest) -> Resul
 
 /// Lists all users.
 pub async fn user_list(handle: &Handle, request: pb::AuthUserListRequest) -> Result<Reply, Status> {
-    let (root, header) = fresh(handle, Command::AuthUserList(request)).await?;
+    let (root, header) = linearizable_root(handle, Command::AuthUserList(request)).await?;
     handle.guard(&root)?.admin()?;
     Ok(Reply::of(&pb::AuthUserListResponse { header, users: all(root.view(), TreeId::AuthUsers)? }))
 }
 
 /// Returns the permissions of a role. Without root, users can query only their own roles.
 pub async fn role_get(handle: &Handle, request: pb::AuthRoleGetRequest) -> Result<Reply, Status> {
-    let (root, header) = fresh(handle, Command::AuthRoleGet(request.clone())).await?;
+    let (root, header) = linearizable_root(handle, Command::AuthRoleGet(request.clone())).await?;
     if let Err(refused) = handle.guard(&root)?.admin() {
         let own = user(root.view(), &handle.identity()?.user)?;
         if !own.is_some_and(|own| own.roles.contains(&request.role)) {
@@ -185,7 +193,7 @@ pub async fn role_get(handle: &Handle, request: pb::AuthRoleGetRequest) -> Resul
 
 /// Lists all roles.
 pub async fn role_list(handle: &Handle, request: pb::AuthRoleListRequest) -> Result<Reply, Status> {
-    let (root, header) = fresh(handle, Command::AuthRoleList(request)).await?;
+    let (root, header) = linearizable_root(handle, Command::AuthRoleList(request)).await?;
     handle.guard(&root)?.admin()?;
     Ok(Reply::of(&pb::AuthRoleListResponse { header, roles: all(root.view(), TreeId::AuthRoles)? }))
 }

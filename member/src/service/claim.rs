@@ -32,20 +32,20 @@ use crate::runtime::Runtime;
 use crate::status::{Code, Status};
 
 /// TTL in seconds of a lease that the server grants because the client named none, as in etcd.
-const LEASE_TTL: i64 = 60;
+const LEASE_TTL_SECONDS: i64 = 60;
 
 /// The lease for a claim: the client's, or a new one if `id` is 0.
 pub(super) async fn lease_or_new(handle: &Handle, id: i64) -> Result<i64, Status> {
     if id != 0 {
         return Ok(id);
     }
-    let granted = lease::grant(handle, LeaseGrantRequest { id: 0, ttl: LEASE_TTL }).await?;
+    let granted = lease::grant(handle, LeaseGrantRequest { id: 0, ttl: LEASE_TTL_SECONDS }).await?;
     Ok(decode::<LeaseGrantResponse>(&granted)?.id)
 }
 
 /// Converts an error as etcd does. etcd implements these services on its own client, which loses the code of most
 /// errors.
-pub(super) fn as_of_client(status: Status) -> Status {
+pub(super) fn as_client_error(status: Status) -> Status {
     match status.code {
         Code::Canceled | Code::DeadlineExceeded => status,
         _ => Status { code: Code::Unknown, ..status },
@@ -133,7 +133,7 @@ pub(super) struct Claim {
     /// The existing pair, if the key was there already.
     pub(super) found: Option<KeyValue>,
     /// Older keys may exist. While this is set, dropping the claim deletes the key.
-    waits: bool,
+    is_waiting: bool,
 }
 
 impl Claim {
@@ -146,7 +146,7 @@ impl Claim {
         value: Bytes,
     ) -> Result<Claim, Status> {
         let (handle, name) = (handle.clone(), name.clone());
-        ToTheEnd::new(handle.runtime(), async move {
+        RunToCompletion::new(handle.runtime(), async move {
             let key = Bytes::from([&name[..], b"/", hex(lease).as_bytes()].concat());
             let count = Op::RequestRange(RangeRequest { count_only: true, ..claims(&name) });
             let put = Op::RequestPut(PutRequest { key: key.clone(), value, lease, ..PutRequest::default() });
@@ -159,18 +159,18 @@ impl Claim {
             });
             let count = ranges.next().map_or(0, |all| all.count);
             let found = ranges.next().and_then(|own| own.kvs.into_iter().next());
-            let of_txn = answer.header.as_ref().map_or(0, |header| header.revision);
-            let revision = found.as_ref().map_or(of_txn, |found| found.create_revision);
-            Ok(Claim { handle, name, key, revision, header: answer.header, found, waits: count > 1 })
+            let txn_revision = answer.header.as_ref().map_or(0, |header| header.revision);
+            let revision = found.as_ref().map_or(txn_revision, |found| found.create_revision);
+            Ok(Claim { handle, name, key, revision, header: answer.header, found, is_waiting: count > 1 })
         })
         .await
     }
 
     /// Waits until the claim is first. After a wait the key is read again, and the header of that read returned. Fails
     /// with `gone` if the key no longer exists.
-    pub(super) async fn be_first(&mut self, gone: Status) -> Result<Option<ResponseHeader>, Status> {
+    pub(super) async fn wait_until_first(&mut self, gone: Status) -> Result<Option<ResponseHeader>, Status> {
         let mut waited = false;
-        while self.waits {
+        while self.is_waiting {
             let older = RangeRequest {
                 sort_target: SortTarget::Create.into(),
                 sort_order: SortOrder::Descend.into(),
@@ -184,12 +184,12 @@ impl Claim {
             let older = read(&self.handle, older).await?;
             let at = older.header.map_or(0, |header| header.revision);
             match older.kvs.into_iter().next() {
-                Some(next) => self.deletion(next.key, at).await?,
-                None if !waited => self.waits = false,
+                Some(next) => self.wait_for_deletion(next.key, at).await?,
+                None if !waited => self.is_waiting = false,
                 None => {
                     let own = RangeRequest { key: self.key.clone(), ..RangeRequest::default() };
                     let own = read(&self.handle, own).await?;
-                    self.waits = false;
+                    self.is_waiting = false;
                     return match own.kvs.first() {
                         Some(kv) if kv.create_revision == self.revision => Ok(own.header),
                         _ => Err(gone),
@@ -203,7 +203,7 @@ impl Claim {
 
     /// Waits until a key that exists at `revision` is deleted. If the history since then was compacted, it returns
     /// early rather than never.
-    async fn deletion(&self, key: Bytes, revision: i64) -> Result<(), Status> {
+    async fn wait_for_deletion(&self, key: Bytes, revision: i64) -> Result<(), Status> {
         let request = WatchCreateRequest {
             key,
             start_revision: revision + 1,
@@ -216,52 +216,55 @@ impl Claim {
     }
 
     /// Deletes the key, unless it was deleted and created again by now.
-    fn take_back(&self) {
+    fn withdraw(&self) {
         let delete = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
         let request = if_created_at(&self.key, self.revision, [vec![Op::RequestDeleteRange(delete)], vec![]]);
         // The proposal needs a task that waits for its response, because the core drops proposals without a waiting
         // caller.
-        drop(ToTheEnd::new(self.handle.runtime(), self.handle.propose(&Command::Txn(request))));
+        drop(RunToCompletion::new(self.handle.runtime(), self.handle.propose(&Command::Txn(request))));
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        if self.waits {
-            self.take_back();
+        if self.is_waiting {
+            self.withdraw();
         }
     }
 }
 
 /// A future that completes even if its caller drops it: it then continues as a task. So its result is dropped
 /// properly, which deletes the key of a claim.
-struct ToTheEnd<T: 'static> {
+struct RunToCompletion<T: 'static> {
     runtime: &'static dyn Runtime,
-    rest: Option<Pin<Box<dyn Future<Output = T> + Send>>>,
+    inner: Option<Pin<Box<dyn Future<Output = T> + Send>>>,
 }
 
-impl<T> ToTheEnd<T> {
-    fn new(runtime: &'static dyn Runtime, future: impl Future<Output = T> + Send + 'static) -> ToTheEnd<T> {
-        ToTheEnd { runtime, rest: Some(Box::pin(future)) }
+impl<T> RunToCompletion<T> {
+    fn new(
+        runtime: &'static dyn Runtime,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> RunToCompletion<T> {
+        RunToCompletion { runtime, inner: Some(Box::pin(future)) }
     }
 }
 
-impl<T: 'static> Future for ToTheEnd<T> {
+impl<T: 'static> Future for RunToCompletion<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        let future = self.rest.as_mut().expect("not polled after its end");
+        let future = self.inner.as_mut().expect("a future is not polled after completion");
         let output = std::task::ready!(future.as_mut().poll(cx));
-        self.rest = None;
+        self.inner = None;
         Poll::Ready(output)
     }
 }
 
-impl<T: 'static> Drop for ToTheEnd<T> {
+impl<T: 'static> Drop for RunToCompletion<T> {
     fn drop(&mut self) {
         // If the runtime drops the task, the lease will end the claim.
-        if let Some(rest) = self.rest.take() {
-            self.runtime.spawn(Box::pin(async move { drop(rest.await) }));
+        if let Some(inner) = self.inner.take() {
+            self.runtime.spawn(Box::pin(async move { drop(inner.await) }));
         }
     }
 }

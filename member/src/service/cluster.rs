@@ -41,7 +41,7 @@ pub async fn member_list(handle: &Handle, request: pb::MemberListRequest) -> Res
         handle.read_point().await?;
     }
     handle.only_for_users()?;
-    let members = listed(handle)?;
+    let members = current_members(handle)?;
     Ok(Reply::of(&pb::MemberListResponse { header: header(handle), members }))
 }
 
@@ -63,8 +63,12 @@ pub async fn member_add(
         false => ConfChangeType::ConfChangeAddNode,
     };
     propose(handle, kind, id, members::encode(&member)).await?;
-    let member = Some(on_the_wire(member));
-    Ok(Reply::of(&pb::MemberAddResponse { header: header(handle), member, members: listed(handle)? }))
+    let member = Some(to_proto(member));
+    Ok(Reply::of(&pb::MemberAddResponse {
+        header: header(handle),
+        member,
+        members: current_members(handle)?,
+    }))
 }
 
 /// Removes a member.
@@ -78,7 +82,7 @@ pub async fn member_remove(
         Group::of(handle, peers)?.may_remove(request.id)?;
     }
     propose(handle, ConfChangeType::ConfChangeRemoveNode, request.id, Vec::new()).await?;
-    Ok(Reply::of(&pb::MemberRemoveResponse { header: header(handle), members: listed(handle)? }))
+    Ok(Reply::of(&pb::MemberRemoveResponse { header: header(handle), members: current_members(handle)? }))
 }
 
 /// Changes the peer URLs of a member. A learner stays a learner, and malformed URLs are rejected, because the other
@@ -88,14 +92,14 @@ pub async fn member_update(handle: &Handle, request: pb::MemberUpdateRequest) ->
     handle.only_for_root()?;
     let peer_urls = match parsed_urls(&request.peer_ur_ls) {
         // etcd accepts any URLs, so this is the only error that it returns here.
-        Err(_) if !listed(handle)?.iter().any(|member| member.id == request.id) => {
+        Err(_) if !current_members(handle)?.iter().any(|member| member.id == request.id) => {
             return Err(status::MEMBER_NOT_FOUND);
         }
         checked => checked?,
     };
     let member = Member { id: request.id, peer_urls, ..Member::default() };
     propose(handle, ConfChangeType::ConfChangeUpdateNode, request.id, members::encode(&member)).await?;
-    Ok(Reply::of(&pb::MemberUpdateResponse { header: header(handle), members: listed(handle)? }))
+    Ok(Reply::of(&pb::MemberUpdateResponse { header: header(handle), members: current_members(handle)? }))
 }
 
 /// Promotes a learner. Only the leader can decide that, so other members forward the request to it, and repeat it
@@ -111,7 +115,7 @@ pub async fn member_promote(
         0 if error == status::TIMEOUT => status::NO_LEADER,
         _ => error,
     })?;
-    let members = members.into_iter().map(on_the_wire).collect();
+    let members = members.into_iter().map(to_proto).collect();
     Ok(Reply::of(&pb::MemberPromoteResponse { header: header(handle), members }))
 }
 
@@ -149,7 +153,7 @@ pub async fn promote_here(handle: &Handle, id: u64) -> Result<Vec<Member>, Statu
     let promoted = promote_as_leader(handle, id).await;
     match &promoted {
         Ok(_) => handle.metrics().promotions.inc(),
-        Err(why) => handle.metrics().promotions_failed.with_label_values(&[&*why.message]).inc(),
+        Err(error) => handle.metrics().promotions_failed.with_label_values(&[&*error.message]).inc(),
     }
     promoted
 }
@@ -157,7 +161,7 @@ pub async fn promote_here(handle: &Handle, id: u64) -> Result<Vec<Member>, Statu
 async fn promote_as_leader(handle: &Handle, id: u64) -> Result<Vec<Member>, Status> {
     may_promote(&handle.progress(), handle.facts().member_id, id)?;
     let present = members::list(handle.root().view())?;
-    if handle.strict_reconfig_check() && !has_started_quorum_with(&present) {
+    if handle.strict_reconfig_check() && !has_quorum_after_promotion(&present) {
         return Err(status::MEMBER_NOT_ENOUGH_STARTED);
     }
     propose(handle, ConfChangeType::ConfChangeAddNode, id, promotion(id)).await?;
@@ -174,11 +178,11 @@ fn header(handle: &Handle) -> Option<pb::ResponseHeader> {
     Some(handle.header(0, handle.root().applied().1))
 }
 
-fn listed(handle: &Handle) -> Result<Vec<pb::Member>, Status> {
-    Ok(members::list(handle.root().view())?.into_iter().map(on_the_wire).collect())
+fn current_members(handle: &Handle) -> Result<Vec<pb::Member>, Status> {
+    Ok(members::list(handle.root().view())?.into_iter().map(to_proto).collect())
 }
 
-fn on_the_wire(member: Member) -> pb::Member {
+fn to_proto(member: Member) -> pb::Member {
     pb::Member {
         id: member.id,
         name: member.name,
@@ -224,7 +228,7 @@ fn quorum(voters: usize) -> usize {
 }
 
 /// Whether the cluster has a quorum of started voters once a started learner has become one of them.
-fn has_started_quorum_with(present: &[Member]) -> bool {
+fn has_quorum_after_promotion(present: &[Member]) -> bool {
     let voters = present.iter().filter(|member| !member.is_learner);
     let (mut all, mut started) = (1, 1);
     for voter in voters {
@@ -327,64 +331,75 @@ mod tests {
         }
     }
 
-    const YES: bool = true;
-    const NO: bool = false;
+    const STARTED: bool = true;
+    const UNSTARTED: bool = false;
 
     #[test]
     fn m5_a_voter_needs_a_started_and_connected_quorum_of_the_grown_cluster() {
-        let few = Err(status::MEMBER_NOT_ENOUGH_STARTED);
+        let too_few_started = Err(status::MEMBER_NOT_ENOUGH_STARTED);
         let unhealthy = Err(status::UNHEALTHY);
-        assert_eq!(group(&[(1, YES)], &[]).may_add(false), Ok(()), "one grows to two");
-        assert_eq!(group(&[(1, NO)], &[]).may_add(false), few);
-        assert_eq!(group(&[(1, YES), (2, NO)], &[]).may_add(false), few, "two of three must have started");
-        let two = [(1, YES), (2, YES)];
+        assert_eq!(group(&[(1, STARTED)], &[]).may_add(false), Ok(()), "one grows to two");
+        assert_eq!(group(&[(1, UNSTARTED)], &[]).may_add(false), too_few_started);
+        assert_eq!(
+            group(&[(1, STARTED), (2, UNSTARTED)], &[]).may_add(false),
+            too_few_started,
+            "two of three must have started"
+        );
+        let two = [(1, STARTED), (2, STARTED)];
         assert_eq!(group(&two, &[(2, 5)]).may_add(false), Ok(()));
         assert_eq!(group(&two, &[(2, 4)]).may_add(false), unhealthy, "less than 5 s");
         assert_eq!(group(&two, &[]).may_add(false), unhealthy);
-        let three = [(1, YES), (2, YES), (3, YES)];
+        let three = [(1, STARTED), (2, STARTED), (3, STARTED)];
         assert_eq!(group(&three, &[(2, 9), (3, 9)]).may_add(false), Ok(()));
-        assert_eq!(group(&three, &[(2, 9)]).may_add(false), unhealthy, "two of what would be four");
-        assert_eq!(group(&[(1, YES), (2, YES), (3, NO)], &[(2, 9)]).may_add(false), few);
+        assert_eq!(group(&three, &[(2, 9)]).may_add(false), unhealthy, "two of four are not a quorum");
+        assert_eq!(
+            group(&[(1, STARTED), (2, STARTED), (3, UNSTARTED)], &[(2, 9)]).may_add(false),
+            too_few_started
+        );
     }
 
     #[test]
     fn m5_learners_need_the_connections_only() {
-        assert_eq!(group(&[(1, NO)], &[]).may_add(true), Ok(()));
-        assert_eq!(group(&[(1, NO), (2, NO)], &[(2, 5)]).may_add(true), Ok(()));
-        assert_eq!(group(&[(1, YES), (2, YES)], &[]).may_add(true), Err(status::UNHEALTHY));
+        assert_eq!(group(&[(1, UNSTARTED)], &[]).may_add(true), Ok(()));
+        assert_eq!(group(&[(1, UNSTARTED), (2, UNSTARTED)], &[(2, 5)]).may_add(true), Ok(()));
+        assert_eq!(group(&[(1, STARTED), (2, STARTED)], &[]).may_add(true), Err(status::UNHEALTHY));
     }
 
     #[test]
-    fn m6_what_is_left_must_be_a_quorum() {
-        let few = Err(status::MEMBER_NOT_ENOUGH_STARTED);
+    fn m6_remaining_voters_must_have_a_quorum() {
+        let too_few_started = Err(status::MEMBER_NOT_ENOUGH_STARTED);
         let unhealthy = Err(status::UNHEALTHY);
-        assert_eq!(group(&[(1, YES)], &[]).may_remove(1), few, "the last one");
+        assert_eq!(group(&[(1, STARTED)], &[]).may_remove(1), too_few_started, "the last voter");
         assert_eq!(
-            group(&[(1, YES)], &[]).may_remove(9),
+            group(&[(1, STARTED)], &[]).may_remove(9),
             Ok(()),
             "an unknown one is refused when it is applied"
         );
-        assert_eq!(group(&[(1, YES), (2, NO)], &[]).may_remove(1), few, "the other never started");
-        assert_eq!(group(&[(1, YES), (2, NO)], &[]).may_remove(2), Ok(()));
-        let three = [(1, YES), (2, YES), (3, YES)];
+        assert_eq!(
+            group(&[(1, STARTED), (2, UNSTARTED)], &[]).may_remove(1),
+            too_few_started,
+            "the other never started"
+        );
+        assert_eq!(group(&[(1, STARTED), (2, UNSTARTED)], &[]).may_remove(2), Ok(()));
+        let three = [(1, STARTED), (2, STARTED), (3, STARTED)];
         assert_eq!(group(&three, &[(2, 9), (3, 9)]).may_remove(3), Ok(()));
-        assert_eq!(group(&three, &[(2, 9)]).may_remove(3), Ok(()), "one that is away may go");
+        assert_eq!(group(&three, &[(2, 9)]).may_remove(3), Ok(()), "a disconnected voter can be removed");
         assert_eq!(group(&three, &[(2, 9)]).may_remove(2), unhealthy);
         assert_eq!(group(&three, &[(2, 9)]).may_remove(1), unhealthy);
-        assert_eq!(group(&three, &[(2, 9), (3, 1)]).may_remove(3), unhealthy, "it was away a second ago");
-        assert_eq!(group(&[(1, YES), (2, YES)], &[(2, 9)]).may_remove(2), Ok(()));
+        assert_eq!(group(&three, &[(2, 9), (3, 1)]).may_remove(3), unhealthy, "it reconnected a second ago");
+        assert_eq!(group(&[(1, STARTED), (2, STARTED)], &[(2, 9)]).may_remove(2), Ok(()));
     }
 
     #[test]
-    fn m6_learners_may_go_at_any_time() {
-        let mut group = group(&[(1, YES), (2, NO)], &[]);
+    fn m6_learners_can_always_be_removed() {
+        let mut group = group(&[(1, STARTED), (2, UNSTARTED)], &[]);
         group.members[1].is_learner = true;
         assert_eq!(group.may_remove(2), Ok(()));
         assert_eq!(group.may_remove(1), Err(status::MEMBER_NOT_ENOUGH_STARTED));
     }
 
     #[test]
-    fn m9_a_learner_is_promoted_when_it_has_nine_tenths() {
+    fn m9_promotion_needs_nine_tenths_of_the_log() {
         let progress = [(1, 100), (2, 100), (3, 90), (4, 89)];
         assert_eq!(may_promote(&progress, 1, 3), Ok(()));
         assert_eq!(may_promote(&progress, 1, 4), Err(status::LEARNER_NOT_READY));
@@ -394,11 +409,11 @@ mod tests {
     }
 
     #[test]
-    fn m9_the_promoted_counts_as_started() {
+    fn m9_the_promoted_learner_counts_as_started() {
         let members = |voters: &[(u64, bool)]| group(voters, &[]).members;
-        assert!(has_started_quorum_with(&members(&[(1, YES)])));
-        assert!(has_started_quorum_with(&members(&[(1, YES), (2, NO)])));
-        assert!(!has_started_quorum_with(&members(&[(1, NO), (2, NO)])));
+        assert!(has_quorum_after_promotion(&members(&[(1, STARTED)])));
+        assert!(has_quorum_after_promotion(&members(&[(1, STARTED), (2, UNSTARTED)])));
+        assert!(!has_quorum_after_promotion(&members(&[(1, UNSTARTED), (2, UNSTARTED)])));
     }
 
     #[test]

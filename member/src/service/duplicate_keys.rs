@@ -46,8 +46,8 @@ fn collect(ops: &[RequestOp]) -> Result<(Puts<'_>, KeySet<'_>), Status> {
         }
         puts.extend(then_puts);
         puts.extend(else_puts);
-        deletes.absorb(then_deletes);
-        deletes.absorb(else_deletes);
+        deletes.merge(then_deletes);
+        deletes.merge(else_deletes);
     }
     for op in ops {
         let Some(Op::RequestPut(put)) = &op.request else { continue };

@@ -14,7 +14,7 @@ use trilith_proto::v3electionpb::{
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 
-use super::claim::{self, Claim, as_of_client, txn_if_created_at};
+use super::claim::{self, Claim, as_client_error, txn_if_created_at};
 use super::watch;
 use crate::core::Handle;
 use crate::reply::Reply;
@@ -31,10 +31,10 @@ pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Reply
         if claim.found.as_ref().is_some_and(|found| found.value != value) {
             put_value(handle, &leader, value).await?;
         }
-        claim.be_first(status::ELECTION_NOT_LEADER).await?;
+        claim.wait_until_first(status::ELECTION_NOT_LEADER).await?;
         Ok(Reply::of(&CampaignResponse { header: claim.header, leader: Some(leader) }))
     };
-    elected.await.map_err(as_of_client)
+    elected.await.map_err(as_client_error)
 }
 
 /// Changes the value that the leader has proclaimed.
@@ -45,7 +45,7 @@ pub async fn proclaim(handle: &Handle, request: ProclaimRequest) -> Result<Reply
         let header = put_value(handle, &leader, request.value).await?;
         Ok(Reply::of(&ProclaimResponse { header }))
     };
-    proclaimed.await.map_err(as_of_client)
+    proclaimed.await.map_err(as_client_error)
 }
 
 async fn put_value(
@@ -64,13 +64,14 @@ pub async fn resign(handle: &Handle, request: ResignRequest) -> Result<Reply, St
     let leader = request.leader.ok_or(status::MISSING_LEADER_KEY)?;
     let delete = DeleteRangeRequest { key: leader.key.clone(), ..DeleteRangeRequest::default() };
     let branches = [vec![Op::RequestDeleteRange(delete)], vec![]];
-    let answer = txn_if_created_at(handle, &leader.key, leader.rev, branches).await.map_err(as_of_client)?;
+    let answer =
+        txn_if_created_at(handle, &leader.key, leader.rev, branches).await.map_err(as_client_error)?;
     Ok(Reply::of(&ResignResponse { header: answer.header }))
 }
 
 /// Returns the leader's key-value pair.
 pub async fn leader(handle: &Handle, request: LeaderRequest) -> Result<Reply, Status> {
-    let first = claim::first(handle, &request.name).await.map_err(as_of_client)?;
+    let first = claim::first(handle, &request.name).await.map_err(as_client_error)?;
     let kv = first.kvs.into_iter().next().ok_or(status::ELECTION_NO_LEADER)?;
     Ok(Reply::of(&LeaderResponse { header: first.header, kv: Some(kv) }))
 }
@@ -84,13 +85,13 @@ pub struct Observer {
     /// Watches the leader's key. None if the leader must be looked up first.
     watcher: Option<Stream>,
     /// Events from the watcher that were not returned yet.
-    news: VecDeque<News>,
+    events: VecDeque<LeaderEvent>,
 }
 
 #[derive(Debug)]
-enum News {
+enum LeaderEvent {
     /// A new value of the leader, with the revision for the response's header.
-    Pair(i64, KeyValue),
+    Proclaimed(i64, KeyValue),
     /// The key was deleted, or its history was compacted.
     Lost,
 }
@@ -98,28 +99,30 @@ enum News {
 impl Observer {
     /// Creates an observer. It reads nothing before the first call of `next`.
     pub fn new(handle: &Handle, request: LeaderRequest) -> Observer {
-        Observer { handle: handle.clone(), name: request.name, watcher: None, news: VecDeque::new() }
+        Observer { handle: handle.clone(), name: request.name, watcher: None, events: VecDeque::new() }
     }
 
     /// Waits for the next response. The future can be dropped and the method called again.
     pub async fn next(&mut self) -> Result<Reply, Status> {
         loop {
-            match self.news.pop_front() {
-                Some(News::Pair(revision, kv)) => return Ok(self.tell(self.header(revision), kv)),
-                Some(News::Lost) => (self.watcher, self.news) = (None, VecDeque::new()),
+            match self.events.pop_front() {
+                Some(LeaderEvent::Proclaimed(revision, kv)) => {
+                    return Ok(self.reply(self.header(revision), kv));
+                }
+                Some(LeaderEvent::Lost) => (self.watcher, self.events) = (None, VecDeque::new()),
                 None => {}
             }
             if let Some(watcher) = &mut self.watcher {
-                self.news = news(watcher).await?;
+                self.events = next_events(watcher).await?;
                 continue;
             }
             let (header, kv) = self.leader().await?;
             self.watcher = Some(self.watch(kv.key.clone(), Bytes::new(), header.revision + 1, vec![])?);
-            return Ok(self.tell(header, kv));
+            return Ok(self.reply(header, kv));
         }
     }
 
-    fn tell(&self, header: ResponseHeader, kv: KeyValue) -> Reply {
+    fn reply(&self, header: ResponseHeader, kv: KeyValue) -> Reply {
         Reply::of(&LeaderResponse { header: Some(header), kv: Some(kv) })
     }
 
@@ -130,7 +133,7 @@ impl Observer {
     /// Returns the leader's pair. Without a leader, waits for the first key under the name.
     async fn leader(&self) -> Result<(ResponseHeader, KeyValue), Status> {
         loop {
-            let first = claim::first(&self.handle, &self.name).await.map_err(as_of_client)?;
+            let first = claim::first(&self.handle, &self.name).await.map_err(as_client_error)?;
             let header = first.header.unwrap_or_default();
             if let Some(kv) = first.kvs.into_iter().next() {
                 return Ok((header, kv));
@@ -140,9 +143,9 @@ impl Observer {
             let mut watcher = self.watch(all.key, all.range_end, header.revision + 1, only_puts)?;
             let mut found = VecDeque::new();
             while found.is_empty() {
-                found = news(&mut watcher).await?;
+                found = next_events(&mut watcher).await?;
             }
-            if let Some(News::Pair(_, kv)) = found.pop_front() {
+            if let Some(LeaderEvent::Proclaimed(_, kv)) = found.pop_front() {
                 return Ok((self.header(kv.mod_revision), kv));
             }
         }
@@ -162,19 +165,21 @@ impl Observer {
 }
 
 /// Waits for the next events of a watcher. The result may be empty.
-async fn news(watcher: &mut Stream) -> Result<VecDeque<News>, Status> {
-    let mut news = VecDeque::new();
+async fn next_events(watcher: &mut Stream) -> Result<VecDeque<LeaderEvent>, Status> {
+    let mut events = VecDeque::new();
     for delivery in poll_fn(|cx| watcher.poll_deliveries(cx)).await? {
         let What::Changes { revision, changes } = delivery.what else {
-            news.push_back(News::Lost);
+            events.push_back(LeaderEvent::Lost);
             continue;
         };
         for change in changes {
-            news.push_back(match change.deleted {
-                true => News::Lost,
-                false => News::Pair(revision, KeyValue::decode(change.kv).map_err(Status::internal)?),
+            events.push_back(match change.deleted {
+                true => LeaderEvent::Lost,
+                false => {
+                    LeaderEvent::Proclaimed(revision, KeyValue::decode(change.kv).map_err(Status::internal)?)
+                }
             });
         }
     }
-    Ok(news)
+    Ok(events)
 }

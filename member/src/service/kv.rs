@@ -13,7 +13,7 @@ use trilith_proto::etcdserverpb::{
 use super::duplicate_keys;
 use crate::apply::auth::permit;
 use crate::apply::command::Command;
-use crate::apply::range::{self, Budget, Found, ReadError};
+use crate::apply::range::{self, Budget, ReadError, SortedPair};
 use crate::apply::txn::{self, Execution, Target, TxnError};
 use crate::apply::{list, quota};
 use crate::core::Handle;
@@ -38,15 +38,15 @@ pub async fn range(handle: &Handle, request: RangeRequest) -> Result<Body, Statu
         return Err(status::NOT_SUPPORTED_FOR_LEARNER);
     }
     check_range(&request)?;
-    let mut watch = Stopwatch::start();
+    let mut stopwatch = Stopwatch::start();
     let ready = if request.serializable { Ok(()) } else { handle.read_point().await };
-    let waited = watch.lap();
+    let waited = stopwatch.lap();
     let answer = match ready {
         Ok(()) => read(handle, &request).await,
         Err(error) => Err(error),
     };
-    let took = watch.lap();
-    handle.metrics().ranged(answer.is_ok(), took, waited + took);
+    let took = stopwatch.lap();
+    handle.metrics().observe_range(answer.is_ok(), took, waited + took);
     slow::range(handle.metrics(), waited + took, handle.slow_apply(), &request, &answer);
     trace::range(&[(trace::READ_INDEX, waited), (READ_STORE, took)], &request, &answer);
     answer
@@ -104,28 +104,28 @@ pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Reply, Status> 
         let proposed = handle.propose(&Command::Txn(request));
         return proposed.await;
     }
-    let mut watch = Stopwatch::start();
+    let mut stopwatch = Stopwatch::start();
     if !txn::is_serializable(&request) {
         handle.read_point().await?;
     }
-    let waited = watch.lap();
-    let answer = only_read(handle, &request).await;
-    let took = watch.lap();
+    let waited = stopwatch.lap();
+    let answer = serve_read_only_txn(handle, &request).await;
+    let took = stopwatch.lap();
     handle.metrics().read_txn(answer.is_ok(), took);
     slow::read_only_txn(handle.metrics(), took, handle.slow_apply(), &request, &answer);
     trace::read_only_txn(&[(trace::READ_INDEX, waited), (READ_STORE, took)]);
     answer
 }
 
-async fn only_read(handle: &Handle, request: &TxnRequest) -> Result<Reply, Status> {
+async fn serve_read_only_txn(handle: &Handle, request: &TxnRequest) -> Result<Reply, Status> {
     let root = handle.root();
     permit::txn(root.view(), &handle.guard(&root)?, request)?;
     let header = header(handle, &root);
     let metrics = Arc::clone(handle.metrics());
     let run = move |request: &TxnRequest, budget: Budget| -> Result<Reply, TxnError> {
-        let mut how = Execution::new(budget, true);
-        let reply = read_txn(&root, request, header, &mut how)?;
-        metrics.carried_out(&how.ops);
+        let mut execution = Execution::new(budget, true);
+        let reply = read_txn(&root, request, header, &mut execution)?;
+        metrics.count_ops(&execution.ops);
         Ok(reply)
     };
     match run(request, Budget::INLINE) {
@@ -140,13 +140,13 @@ fn read_txn(
     root: &Root,
     request: &TxnRequest,
     header: ResponseHeader,
-    how: &mut Execution,
+    execution: &mut Execution,
 ) -> Result<Reply, TxnError> {
     let view = root.view();
-    let path = txn::decide(view, request, &mut how.budget)?;
+    let path = txn::decide(view, request, &mut execution.budget)?;
     txn::check(view, request, &path)?;
     Reply::try_build(REPLY_BYTES, |buf| {
-        txn::execute(&mut Target::Read(view), request, &path, header, how, buf)
+        txn::execute(&mut Target::Read(view), request, &path, header, execution, buf)
     })
 }
 
@@ -257,13 +257,13 @@ enum Next {
     /// In key order: the key at which the next chunk begins.
     Key(Bytes),
     /// In another order: the remaining pairs, whether more pairs match than the limit allows, and the number of keys.
-    Sorted(std::vec::IntoIter<Found>, bool, usize),
+    Sorted(std::vec::IntoIter<SortedPair>, bool, usize),
 }
 
 /// Starts a range whose response is streamed in chunks.
 pub async fn range_stream(handle: &Handle, request: RangeRequest) -> Result<RangeStream, Status> {
     check_range(&request)?;
-    if range::is_real_sort(&request) {
+    if range::has_explicit_sort(&request) {
         return Err(status::RANGE_STREAM_SORT);
     }
     if range::has_filters(&request) {
@@ -340,14 +340,14 @@ impl RangeStream {
     /// Encodes the next pairs of a sorted stream. As in etcd's Range, a sort target without an order sorts too.
     fn sorted_chunk(
         &mut self,
-        mut found: std::vec::IntoIter<Found>,
+        mut found: std::vec::IntoIter<SortedPair>,
         more: bool,
         count: usize,
     ) -> Result<Reply, ReadError> {
         let mut kvs = BytesMut::with_capacity(REPLY_BYTES);
         let keys = self.chunk_keys;
-        for one in found.by_ref().take(keys) {
-            range::put_found(self.root.view(), &self.request, &one, &mut kvs)?;
+        for pair in found.by_ref().take(keys) {
+            range::put_sorted_pair(self.root.view(), &self.request, &pair, &mut kvs)?;
             if kvs.len() >= self.chunk_bytes.saturating_mul(2) {
                 break;
             }

@@ -20,7 +20,7 @@ fn header(handle: &Handle) -> Option<ResponseHeader> {
 
 /// Grants a lease. For id 0 the server chooses an id.
 pub async fn grant(handle: &Handle, mut request: LeaseGrantRequest) -> Result<Reply, Status> {
-    if let Some(refused) = handle.over_quota(quota::COST_OF_LEASE) {
+    if let Some(refused) = handle.over_quota(quota::LEASE_BYTES) {
         return Err(refused.await);
     }
     handle.only_for_users()?;

@@ -3,7 +3,7 @@
 use trilith_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};
 use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-use super::claim::{self, Claim, as_of_client, decode};
+use super::claim::{self, Claim, as_client_error, decode};
 use super::kv;
 use crate::core::Handle;
 use crate::reply::Reply;
@@ -14,16 +14,16 @@ pub async fn lock(handle: &Handle, request: LockRequest) -> Result<Reply, Status
     let locked = async {
         let lease = claim::lease_or_new(handle, request.lease).await?;
         let mut claim = Claim::new(handle, &request.name, lease, Default::default()).await?;
-        let header = claim.be_first(status::SESSION_EXPIRED).await?;
+        let header = claim.wait_until_first(status::SESSION_EXPIRED).await?;
         Ok(Reply::of(&LockResponse { header, key: claim.key.clone() }))
     };
-    locked.await.map_err(as_of_client)
+    locked.await.map_err(as_client_error)
 }
 
 /// Releases a lock by deleting its key. As in etcd, any client can do so.
 pub async fn unlock(handle: &Handle, request: UnlockRequest) -> Result<Reply, Status> {
     let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
-    let deleted = kv::delete_range(handle, delete).await.map_err(as_of_client)?;
+    let deleted = kv::delete_range(handle, delete).await.map_err(as_client_error)?;
     let DeleteRangeResponse { header, .. } = decode(&deleted)?;
     Ok(Reply::of(&UnlockResponse { header }))
 }

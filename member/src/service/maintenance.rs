@@ -12,7 +12,7 @@ use crate::apply::command::Command;
 use crate::apply::{downgrade, members};
 use crate::blocking;
 use crate::core::Handle;
-use crate::metrics::UnderWay;
+use crate::metrics::InFlight;
 use crate::reply::Reply;
 use crate::status::{self, Status};
 
@@ -58,7 +58,7 @@ pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Reply, Status> 
 pub async fn defragment(handle: &Handle, _: DefragmentRequest) -> Result<Reply, Status> {
     handle.only_for_root()?;
     let metrics = handle.metrics();
-    let _under_way = UnderWay::begin(&metrics.defragmenting, &metrics.defragmentations);
+    let _in_flight = InFlight::begin(&metrics.defragmenting, &metrics.defragmentations);
     handle.defragment().await?;
     Ok(Reply::of(&DefragmentResponse::default()))
 }

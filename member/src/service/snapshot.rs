@@ -16,22 +16,22 @@ use crate::runtime::Runtime;
 use crate::status::Status;
 
 /// The number of messages in a batch, which are half a MiB together.
-const PART: usize = (512 << 10) / CHUNK_BYTES;
+const BATCH_MESSAGES: usize = (512 << 10) / CHUNK_BYTES;
 
 /// A snapshot that is being sent to a client.
 #[derive(Debug)]
 pub struct Snapshot {
     runtime: &'static dyn Runtime,
     /// The task that reads the next batch. It returns the reader for the batches after that.
-    ahead: oneshot::Receiver<Result<(Rest, Vec<Reply>), Status>>,
+    prefetch: oneshot::Receiver<Result<(BatchReader, Vec<Reply>), Status>>,
     _timer: HistogramTimer,
 }
 
 #[derive(Debug)]
-struct Rest {
+struct BatchReader {
     export: Export,
     /// Bytes of the database still to be sent, without the hash that follows it.
-    left: u64,
+    remaining_bytes: u64,
     version: String,
 }
 
@@ -40,38 +40,38 @@ pub fn begin(handle: &Handle, _: SnapshotRequest) -> Result<Snapshot, Status> {
     handle.only_for_root()?;
     let root = handle.root();
     let runtime = handle.runtime();
-    let ahead = blocking::start(runtime, move || {
+    let prefetch = blocking::start(runtime, move || {
         let version = members::storage_version(root.view())?.unwrap_or_default();
         let export = Export::new(root)?;
-        let left = export.total_bytes();
-        Rest { export, left, version }.read()
+        let remaining_bytes = export.total_bytes();
+        BatchReader { export, remaining_bytes, version }.read()
     });
-    Ok(Snapshot { runtime, ahead, _timer: handle.metrics().snapshots.start_timer() })
+    Ok(Snapshot { runtime, prefetch, _timer: handle.metrics().snapshots.start_timer() })
 }
 
 impl Snapshot {
     /// Returns the next messages. Empty after the last one.
     pub async fn next_part(&mut self) -> Result<Vec<Reply>, Status> {
-        let (rest, part) = (&mut self.ahead).await.map_err(Status::internal)??;
-        self.ahead = blocking::start(self.runtime, move || rest.read());
-        Ok(part)
+        let (reader, batch) = (&mut self.prefetch).await.map_err(Status::internal)??;
+        self.prefetch = blocking::start(self.runtime, move || reader.read());
+        Ok(batch)
     }
 }
 
-impl Rest {
-    fn read(mut self) -> Result<(Rest, Vec<Reply>), Status> {
-        let mut part = Vec::with_capacity(PART);
-        while part.len() < PART {
+impl BatchReader {
+    fn read(mut self) -> Result<(BatchReader, Vec<Reply>), Status> {
+        let mut batch = Vec::with_capacity(BATCH_MESSAGES);
+        while batch.len() < BATCH_MESSAGES {
             let Some(blob) = self.export.next_chunk()? else { break };
-            self.left = self.left.saturating_sub(blob.len() as u64);
+            self.remaining_bytes = self.remaining_bytes.saturating_sub(blob.len() as u64);
             let version = self.version.clone();
-            part.push(Reply::of(&SnapshotResponse {
+            batch.push(Reply::of(&SnapshotResponse {
                 header: None,
-                remaining_bytes: self.left,
+                remaining_bytes: self.remaining_bytes,
                 blob,
                 version,
             }));
         }
-        Ok((self, part))
+        Ok((self, batch))
     }
 }

@@ -58,13 +58,13 @@ pub(super) struct Round {
 
 /// The result of a round.
 #[derive(Debug, Default)]
-pub(super) struct Done {
-    pub(super) moved: Vec<Moved>,
+pub(super) struct RoundResult {
+    pub(super) advances: Vec<Advance>,
 }
 
 /// The result of a round for one watcher.
 #[derive(Debug)]
-pub(super) struct Moved {
+pub(super) struct Advance {
     pub(super) watch_id: i64,
     pub(super) serial: u64,
     /// The next revision that the watcher needs. None if it was compacted, which ends the watcher.
@@ -85,23 +85,23 @@ impl Round {
     }
 
     /// Runs the round, from the oldest revision that a watcher needs.
-    pub(super) fn run(self, history: &impl History) -> Result<Done, StoreError> {
+    pub(super) fn run(self, history: &impl History) -> Result<RoundResult, StoreError> {
         trilith_failpoint::hit("beforeSyncWatchers");
-        let mut done = Done::default();
+        let mut result = RoundResult::default();
         let compact_revision = history.compact_revision();
-        let (gone, watchers): (Vec<_>, Vec<_>) =
+        let (compacted, watchers): (Vec<_>, Vec<_>) =
             self.watchers.into_iter().partition(|watcher| watcher.next < compact_revision);
-        for watcher in gone {
-            done.moved.push(watcher.moved(None, Some(What::Compacted { compact_revision })));
+        for watcher in compacted {
+            result.advances.push(watcher.advance(None, Some(What::Compacted { compact_revision })));
         }
         let revision = history.revision();
-        let Some(from) = watchers.iter().map(|watcher| watcher.next).min() else { return Ok(done) };
+        let Some(from) = watchers.iter().map(|watcher| watcher.next).min() else { return Ok(result) };
         let (found, read_to) = read(history, &watchers, from, revision)?;
         for (watcher, changes) in watchers.into_iter().zip(found) {
             let next = watcher.next.max(read_to + 1);
-            done.moved.push(watcher.moved(Some(next), payload(revision, changes)));
+            result.advances.push(watcher.advance(Some(next), payload(revision, changes)));
         }
-        Ok(done)
+        Ok(result)
     }
 }
 
@@ -154,9 +154,9 @@ fn read(
 }
 
 impl RoundWatcher {
-    fn moved(&self, next: Option<i64>, what: Option<What>) -> Moved {
+    fn advance(&self, next: Option<i64>, what: Option<What>) -> Advance {
         let (watch_id, prev_kv, fragment) = (self.watch_id, self.prev_kv, self.fragment);
         let delivery = what.map(|what| Delivery { watch_id, prev_kv, fragment, what });
-        Moved { watch_id, serial: self.serial, next, delivery }
+        Advance { watch_id, serial: self.serial, next, delivery }
     }
 }

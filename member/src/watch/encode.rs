@@ -76,9 +76,9 @@ impl Encoder {
                 }
                 let head = self.response(id, *revision);
                 return Ok(if delivery.fragment {
-                    self.in_parts(head, &events)
+                    self.fragments(head, &events)
                 } else {
-                    vec![whole(&head, &events)]
+                    vec![encode_response(&head, &events)]
                 });
             }
         };
@@ -95,11 +95,11 @@ impl Encoder {
 
     /// Splits a response into fragments below the limit. A fragment exceeds it only if a single event does. All but
     /// the last are marked as fragments.
-    fn in_parts(&self, mut head: WatchResponse, events: &[Event<'_>]) -> Vec<Reply> {
+    fn fragments(&self, mut head: WatchResponse, events: &[Event<'_>]) -> Vec<Reply> {
         let head_bytes = head.encoded_len();
         let total: usize = head_bytes + events.iter().map(Event::field_len).sum::<usize>();
         if total < self.fragment_bytes || events.len() < 2 {
-            return vec![whole(&head, events)];
+            return vec![encode_response(&head, events)];
         }
         head.fragment = true;
         let head_bytes = head.encoded_len();
@@ -115,14 +115,14 @@ impl Encoder {
             }
             let (part, after) = rest.split_at(count);
             head.fragment = !after.is_empty();
-            parts.push(whole(&head, part));
+            parts.push(encode_response(&head, part));
             rest = after;
         }
         parts
     }
 }
 
-fn whole(head: &WatchResponse, events: &[Event<'_>]) -> Reply {
+fn encode_response(head: &WatchResponse, events: &[Event<'_>]) -> Reply {
     let bytes = head.encoded_len() + events.iter().map(Event::field_len).sum::<usize>();
     Reply::build(bytes, |buf| {
         head.encode_raw(buf);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn encodes_what_prost_would() {
+    fn encoding_matches_prost() {
         let (put, delete) = (change(300, false, 200), change(301, true, 0));
         let prev_kv = KeyValue { key: put.key.clone(), mod_revision: 299, ..KeyValue::default() };
         let events = [
@@ -246,19 +246,19 @@ mod tests {
             ],
             ..head.clone()
         };
-        let reply = whole(&head, &events);
+        let reply = encode_response(&head, &events);
         assert_eq!(decode(&reply), expected);
         assert_eq!(&reply.0[5..], expected.encode_to_vec());
     }
 
     /// W16: a response is split into fragments below the limit.
     #[test]
-    fn parts_stay_below_the_limit_and_make_up_the_whole() {
+    fn fragments_stay_below_the_limit_and_keep_all_events() {
         let changes: Vec<Change> =
             (0..20).map(|n| change(10 + n, false, 100 + (n as usize * 37) % 300)).collect();
         let events: Vec<_> = changes.iter().map(|change| Event { change, prev_kv: None }).collect();
         let encoder = encoder(700);
-        let parts = encoder.in_parts(encoder.response(4, 30), &events);
+        let parts = encoder.fragments(encoder.response(4, 30), &events);
         assert!(parts.len() > 3);
         let decoded: Vec<_> = parts.iter().map(decode).collect();
         for (n, part) in decoded.iter().enumerate() {
@@ -272,9 +272,9 @@ mod tests {
             changes.iter().map(|change| KeyValue::decode(&change.kv[..]).unwrap()).collect();
         assert_eq!(kvs, expected);
         // A single event is never cut, however large.
-        assert_eq!(encoder.in_parts(encoder.response(4, 30), &events[..1]).len(), 1);
+        assert_eq!(encoder.fragments(encoder.response(4, 30), &events[..1]).len(), 1);
         // Below the limit there is one part, unmarked.
-        let whole = encoder.in_parts(encoder.response(4, 30), &events[..2]);
+        let whole = encoder.fragments(encoder.response(4, 30), &events[..2]);
         assert!(whole.len() == 1 && !decode(&whole[0]).fragment);
     }
 }

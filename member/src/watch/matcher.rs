@@ -146,7 +146,7 @@ mod tests {
 
     /// Covers prefixes and intervals that are almost prefixes.
     #[test]
-    fn finds_what_a_list_would_find() {
+    fn agrees_with_a_linear_scan() {
         let bytes = [b'a', b'b', 0xfe, 0xff];
         let mut words: Vec<Vec<u8>> = vec![vec![]];
         for len in 0..3 {

@@ -26,7 +26,7 @@ use trilith_proto::etcdserverpb::WatchCreateRequest;
 
 use crate::blocking;
 use crate::runtime::Runtime;
-use catchup::{Done, Round};
+use catchup::{Round, RoundResult};
 use state::{State, Work};
 
 pub use encode::Encoder;
@@ -68,7 +68,7 @@ impl Hub {
     /// Opens a stream of watchers. Dropping it ends them.
     pub fn open(self: &Arc<Hub>) -> Stream {
         let key = self.lock().open();
-        Stream { hub: self.clone(), key, reading: None, owes_progress: false }
+        Stream { hub: self.clone(), key, long_round: None, owes_progress: false }
     }
 
     /// The numbers of streams, watchers and queued changes.
@@ -87,15 +87,15 @@ pub struct Stream {
     hub: Arc<Hub>,
     key: u64,
     /// A long round of catching up, which runs on a thread that may block, so that it does not delay other streams.
-    reading: Option<Reading>,
+    long_round: Option<LongRound>,
     /// A progress response for the whole stream is queued.
     owes_progress: bool,
 }
 
-type Reading = Pin<Box<dyn Future<Output = Result<Done, StoreError>> + Send>>;
+type LongRound = Pin<Box<dyn Future<Output = Result<RoundResult, StoreError>> + Send>>;
 
 /// Runs a round of catching up on a thread that may block.
-async fn run_long_round(runtime: &dyn Runtime, round: Round, root: Root) -> Result<Done, StoreError> {
+async fn run_long_round(runtime: &dyn Runtime, round: Round, root: Root) -> Result<RoundResult, StoreError> {
     blocking::read(runtime, move || Ok(round.run(&root.view())))
         .await
         .map_err(|error| StoreError::Inconsistent(error.to_string()))?
@@ -140,7 +140,7 @@ impl Stream {
     /// Waits for the next deliveries, in order. The result may be empty after a round of catching up that found
     /// nothing; then the caller polls again. After an error of the store, the stream must end.
     pub fn poll_deliveries(&mut self, cx: &mut Context<'_>) -> Poll<Result<Vec<Delivery>, StoreError>> {
-        if self.reading.is_none() {
+        if self.long_round.is_none() {
             let work = self.hub.lock().take_work(self.key, cx.waker());
             let round = match work {
                 Work::None => return Poll::Pending,
@@ -152,10 +152,10 @@ impl Stream {
             };
             let root = self.hub.reader.root();
             if round.is_short(root.view().revision()) {
-                let done = round.run(&root.view())?;
-                return Poll::Ready(Ok(self.hub.lock().finish_round(self.key, done)));
+                let result = round.run(&root.view())?;
+                return Poll::Ready(Ok(self.hub.lock().finish_round(self.key, result)));
             }
-            self.reading = Some(Box::pin(run_long_round(self.hub.runtime, round, root)));
+            self.long_round = Some(Box::pin(run_long_round(self.hub.runtime, round, root)));
         }
         // Meanwhile, deliver the changes of synced watchers.
         let queued = self.hub.lock().take_queue(self.key, cx.waker());
@@ -163,11 +163,11 @@ impl Stream {
             self.owes_progress = false;
             return Poll::Ready(Ok(queued));
         }
-        let Some(reading) = &mut self.reading else { return Poll::Pending };
-        let done = std::task::ready!(reading.as_mut().poll(cx));
-        self.reading = None;
-        let done = done?;
-        Poll::Ready(Ok(self.hub.lock().finish_round(self.key, done)))
+        let Some(long_round) = &mut self.long_round else { return Poll::Pending };
+        let result = std::task::ready!(long_round.as_mut().poll(cx));
+        self.long_round = None;
+        let result = result?;
+        Poll::Ready(Ok(self.hub.lock().finish_round(self.key, result)))
     }
 
     /// The current root of the store, for the pairs before a change.

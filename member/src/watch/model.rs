@@ -7,22 +7,10 @@ use std::task::Waker;
 use bytes::Bytes;
 use trilith_engine::{Change, Revision, StoreError};
 use trilith_proto::etcdserverpb::WatchCreateRequest;
+use trilith_testkit::{Rng, fresh_seed};
 
 use super::catchup::History;
 use super::state::{Counts, Delivery, State, What, Work};
-
-/// splitmix64: enough for a test, and the same everywhere.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % limit
-    }
-}
 
 /// A store that keeps all changes. `visible` may be ahead of what was published to the hub.
 struct Log {
@@ -64,7 +52,7 @@ struct Client {
 }
 
 struct World {
-    random: Random,
+    rng: Rng,
     log: Log,
     state: State,
     published: i64,
@@ -81,7 +69,7 @@ impl World {
         let streams = (0..3).map(|_| state.open()).collect();
         let log = Log { changes: Vec::new(), visible: 1, compacted: -1 };
         World {
-            random: Random(seed),
+            rng: Rng::new(seed),
             log,
             state,
             published: 1,
@@ -95,17 +83,17 @@ impl World {
     fn write(&mut self) {
         self.log.visible += 1;
         let main = self.log.visible;
-        let subs = if self.random.below(4) == 0 { 1 + self.random.below(6) } else { 1 };
+        let subs = if self.rng.below(4) == 0 { 1 + self.rng.below(6) } else { 1 };
         for sub in 0..subs {
-            let key = Bytes::copy_from_slice(&[b'a' + self.random.below(8) as u8]);
-            let deleted = self.random.below(4) == 0;
-            let kv = Bytes::from(vec![0; self.random.below(self.value_bytes as u64) as usize]);
+            let key = Bytes::copy_from_slice(&[b'a' + self.rng.below(8) as u8]);
+            let deleted = self.rng.below(4) == 0;
+            let kv = Bytes::from(vec![0; self.rng.below(self.value_bytes)]);
             self.log.changes.push(Change { revision: Revision { main, sub: sub as i64 }, deleted, key, kv });
         }
     }
 
     fn publish(&mut self) {
-        let to = self.published + 1 + self.random.below((self.log.visible - self.published) as u64) as i64;
+        let to = self.published + 1 + self.rng.below_u64((self.log.visible - self.published) as u64) as i64;
         let (from, changes) = (self.published, &self.log.changes);
         let batch: Vec<_> =
             changes.iter().filter(|c| c.revision.main > from && c.revision.main <= to).cloned().collect();
@@ -114,19 +102,19 @@ impl World {
     }
 
     fn create(&mut self) {
-        let stream = self.streams[self.random.below(3) as usize];
-        let key = b'a' + self.random.below(8) as u8;
-        let end = match self.random.below(3) {
+        let stream = self.streams[self.rng.below(3)];
+        let key = b'a' + self.rng.below(8) as u8;
+        let end = match self.rng.below(3) {
             0 => None,
             1 => Some(0),
-            _ => Some(key + 1 + self.random.below(5) as u8),
+            _ => Some(key + 1 + self.rng.below(5) as u8),
         };
-        let start = if self.random.below(2) == 0 {
+        let start = if self.rng.below(2) == 0 {
             0
         } else {
-            1 + self.random.below(self.log.visible as u64 + 5) as i64
+            1 + self.rng.below_u64(self.log.visible as u64 + 5) as i64
         };
-        let no_put = self.random.below(5) == 0;
+        let no_put = self.rng.below(5) == 0;
         let request = WatchCreateRequest {
             key: Bytes::copy_from_slice(&[key]),
             range_end: end.map_or(Bytes::new(), |end| Bytes::copy_from_slice(&[end])),
@@ -146,7 +134,7 @@ impl World {
     }
 
     fn cancel(&mut self) {
-        let n = self.random.below(self.clients.len() as u64 + 1) as usize;
+        let n = self.rng.below(self.clients.len() + 1);
         let Some(&(stream, id)) = self.clients.keys().nth(n) else { return };
         assert!(self.state.cancel(stream, id).is_some());
         assert!(self.state.cancel(stream, id).is_none());
@@ -163,11 +151,11 @@ impl World {
             Work::Round(round) => {
                 let done = round.run(&self.log).unwrap();
                 // The writer continues while a round runs.
-                if self.log.visible > self.published && self.random.below(2) == 0 {
+                if self.log.visible > self.published && self.rng.below(2) == 0 {
                     self.publish();
                 }
                 // So does the client: it cancels watchers and creates others with the same ids.
-                if self.random.below(8) == 0 {
+                if self.rng.below(8) == 0 {
                     self.cancel();
                     self.create();
                 }
@@ -185,7 +173,7 @@ impl World {
         match delivery.what {
             What::Changes { revision, changes } => {
                 assert!(changes.last().unwrap().revision.main <= revision);
-                let client = self.clients.get_mut(&key).expect("changes for a watcher that is not there");
+                let client = self.clients.get_mut(&key).expect("changes for an unknown watcher");
                 assert!(
                     changes[0].revision.main > client.progress,
                     "a change at or below announced progress"
@@ -194,11 +182,8 @@ impl World {
             }
             What::Compacted { compact_revision } => {
                 assert_eq!(compact_revision, self.log.compacted);
-                if self.random.below(2) == 0 {
-                    assert!(
-                        self.state.cancel(key.0, key.1).is_some(),
-                        "the client may cancel it all the same"
-                    );
+                if self.rng.below(2) == 0 {
+                    assert!(self.state.cancel(key.0, key.1).is_some(), "the client can still cancel it");
                 }
                 let mut client = self.clients.remove(&key).unwrap();
                 client.ended = true;
@@ -240,25 +225,25 @@ fn assert_same(got: &[Change], expected: &[Change], when: &str) {
 fn run(seed: u64, steps: usize, value_bytes: usize) -> (usize, usize) {
     let mut world = World::new(seed, value_bytes);
     for _ in 0..steps {
-        match world.random.below(100) {
+        match world.rng.below(100) {
             0..40 => world.write(),
             40..60 if world.log.visible > world.published => world.publish(),
             60..64 if world.clients.len() < 12 => world.create(),
             64 => world.cancel(),
             65 => {
-                let stream = world.streams[world.random.below(3) as usize];
+                let stream = world.streams[world.rng.below(3)];
                 world.state.request_progress(stream);
                 world.state.tick_progress(stream);
             }
-            66 if world.random.below(10) == 0 => {
+            66 if world.rng.below(10) == 0 => {
                 let compacted = world.log.compacted.max(0) as u64;
                 let room = world.log.visible as u64 - compacted;
-                world.log.compacted = (compacted + world.random.below(room + 1) / 4) as i64;
+                world.log.compacted = (compacted + world.rng.below_u64(room + 1) / 4) as i64;
             }
             // Stream 0 reads at once, the others more and more slowly.
             n => {
                 for (i, stream) in world.streams.clone().into_iter().enumerate() {
-                    if i == 0 || (n == 70 && i == 1) || (n == 71 && world.random.below(12) == 0) {
+                    if i == 0 || (n == 70 && i == 1) || (n == 71 && world.rng.below(12) == 0) {
                         world.step(stream);
                     }
                 }
@@ -292,7 +277,7 @@ fn run(seed: u64, steps: usize, value_bytes: usize) -> (usize, usize) {
 fn every_watcher_gets_exactly_its_history() {
     let seed = match std::env::var("TRILITH_SEED") {
         Ok(seed) => seed.parse().expect("TRILITH_SEED is a number"),
-        Err(_) => std::time::UNIX_EPOCH.elapsed().map_or(1, |since| since.as_nanos() as u64),
+        Err(_) => fresh_seed(),
     };
     eprintln!("TRILITH_SEED={seed}");
     let (mut changes, mut ended) = (0, 0);

@@ -13,7 +13,7 @@ use trilith_engine::Change;
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 
-use super::catchup::{Done, Round, RoundWatcher};
+use super::catchup::{Round, RoundResult, RoundWatcher};
 use super::matcher::{Interval, Matcher};
 
 /// If the queue of a stream would exceed this size, its watchers become lagging.
@@ -292,9 +292,9 @@ impl State {
             if txn.len() > 1 {
                 hits.sort_unstable();
             }
-            for of_watcher in hits.chunk_by(|a, b| a.0 == b.0) {
-                let changes = of_watcher.iter().map(|&(_, n)| &txn[n]);
-                if let Some(waker) = self.deliver(of_watcher[0].0, revision, changes) {
+            for watcher_hits in hits.chunk_by(|a, b| a.0 == b.0) {
+                let changes = watcher_hits.iter().map(|&(_, n)| &txn[n]);
+                if let Some(waker) = self.deliver(watcher_hits[0].0, revision, changes) {
                     wakers.push(waker);
                 }
             }
@@ -440,29 +440,29 @@ impl State {
 
     /// Applies the result of a round. Watchers that have received everything published become synced. Returns the
     /// changes found, except for watchers that ended during the round.
-    pub(super) fn finish_round(&mut self, key: u64, done: Done) -> Vec<Delivery> {
+    pub(super) fn finish_round(&mut self, key: u64, result: RoundResult) -> Vec<Delivery> {
         let published = self.revision;
         let mut deliveries = Vec::new();
-        for moved in done.moved {
+        for advance in result.advances {
             let stream =
                 self.streams.get_mut(&key).expect("a stream is closed only by the drop of its owner");
-            let watch_id = moved.watch_id;
-            let same = |watcher: &&mut Watcher| watcher.serial == moved.serial;
+            let watch_id = advance.watch_id;
+            let same = |watcher: &&mut Watcher| watcher.serial == advance.serial;
             let Some(watcher) = stream.watchers.get_mut(&watch_id).filter(same) else { continue };
-            let Some(next) = moved.next else {
+            let Some(next) = advance.next else {
                 self.remove_watcher(key, watch_id);
                 self.stream(key).compacted.insert(watch_id);
-                deliveries.extend(moved.delivery);
+                deliveries.extend(advance.delivery);
                 continue;
             };
             debug_assert!(next >= watcher.next);
             watcher.next = next;
-            watcher.quiet &= moved.delivery.is_none();
+            watcher.quiet &= advance.delivery.is_none();
             if next > published {
                 stream.lagging.remove(&watch_id);
                 self.synced.insert((key, watch_id), &watcher.interval);
             }
-            deliveries.extend(moved.delivery);
+            deliveries.extend(advance.delivery);
         }
         deliveries
     }
@@ -521,7 +521,7 @@ fn interval_of(request: &WatchCreateRequest) -> Interval {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watch::catchup::Moved;
+    use crate::watch::catchup::Advance;
     use trilith_engine::Revision;
 
     fn request(key: &'static str, end: &'static [u8]) -> WatchCreateRequest {
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn w1_ids_count_from_zero_and_skip_what_is_taken() {
+    fn w1_ids_count_from_zero_and_skip_used_ids() {
         let mut state = State::new(1);
         let stream = state.open();
         let mut id = |wanted: i64| {
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn w2_w3_ranges_and_starts_that_are_refused() {
+    fn w2_w3_invalid_ranges_and_start_revisions_are_refused() {
         let mut state = State::new(5);
         let stream = state.open();
         for (key, end, start, reason) in [
@@ -642,7 +642,7 @@ mod tests {
         assert_eq!(
             got,
             [(0, "6:0".to_owned()), (1, "6:0".to_owned())],
-            "an event stands for a progress answer"
+            "an event replaces the progress response"
         );
         state.publish(&[change(7, 0, "other", 0)]);
         state.tick_progress(stream);
@@ -674,15 +674,15 @@ mod tests {
     }
 
     #[test]
-    fn w21_a_restored_store_is_caught_up_with() {
+    fn w21_watchers_catch_up_from_a_restored_store() {
         let mut state = State::new(1);
         let stream = state.open();
         state.create(stream, &request("k", b""), 1).unwrap();
         let future = WatchCreateRequest { start_revision: 30, ..request("k", b"") };
         state.create(stream, &future, 1).unwrap();
         state.publish(&[change(2, 0, "k", 0)]);
-        assert!(state.restore(20).is_empty(), "nobody waits");
-        assert_eq!(deliveries(&mut state, stream), [(0, "2:0".to_owned())], "what was queued comes first");
+        assert!(state.restore(20).is_empty(), "no task is waiting");
+        assert_eq!(deliveries(&mut state, stream), [(0, "2:0".to_owned())], "queued changes come first");
         let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
         let round = format!("{round:?}");
         assert!(round.contains("next: 3") && !round.contains("next: 30"), "{round}");
@@ -704,7 +704,7 @@ mod tests {
     }
 
     #[test]
-    fn w8_a_watcher_that_a_compaction_ended_is_there_until_it_is_canceled() {
+    fn w8_a_compacted_watcher_keeps_its_id_until_canceled() {
         let mut state = State::new(9);
         let stream = state.open();
         let create = |state: &mut State, watch_id| {
@@ -718,13 +718,13 @@ mod tests {
         let serial = state.streams[&stream].watchers[&0].serial;
         state.finish_round(
             stream,
-            Done { moved: vec![Moved { watch_id: 0, serial, next: None, delivery: None }] },
+            RoundResult { advances: vec![Advance { watch_id: 0, serial, next: None, delivery: None }] },
         );
         assert_eq!(state.counts().watchers, 0);
         state.create(stream, &request("k", b""), 9).unwrap();
         state.request_progress(stream);
-        assert_eq!(deliveries(&mut state, stream), [], "it never has all events");
-        assert_eq!(create(&mut state, 0), Ok(2), "its id is not given again");
+        assert_eq!(deliveries(&mut state, stream), [], "a compacted watcher is never synced");
+        assert_eq!(create(&mut state, 0), Ok(2), "its id is not reused");
         assert_eq!(state.cancel(stream, 0), Some(9));
         assert_eq!(state.cancel(stream, 0), None);
         assert_eq!(create(&mut state, 5), Ok(5));

@@ -68,17 +68,17 @@ impl FromIterator<Interval> for Intervals {
 
 impl Intervals {
     /// The interval that contains the key.
-    pub(super) fn around(&self, key: &[u8]) -> Option<&Interval> {
-        let behind = self.0.partition_point(|interval| *interval.start <= *key);
-        let last = &self.0[behind.checked_sub(1)?];
+    pub(super) fn containing(&self, key: &[u8]) -> Option<&Interval> {
+        let after = self.0.partition_point(|interval| *interval.start <= *key);
+        let last = &self.0[after.checked_sub(1)?];
         last.ends_after(key).then_some(last)
     }
 
     /// Whether the set contains all keys of a range. For a range that ends before it starts, as in etcd, only its
     /// start counts.
     pub(super) fn cover(&self, range: KeyRange<'_>) -> bool {
-        let Some(around) = self.around(range.start) else { return false };
-        match (range.end, &around.end) {
+        let Some(containing) = self.containing(range.start) else { return false };
+        match (range.end, &containing.end) {
             (None, _) | (_, None) => true,
             (Some([]), Some(_)) => false,
             (Some(end), Some(last)) => end <= &last[..],
@@ -94,7 +94,7 @@ mod tests {
 
     /// All strings of at most `len_max` bytes over an alphabet of three, in order. Zero is part of the alphabet, since
     /// it ends the interval of a single key.
-    fn texts(len_max: u32) -> Vec<Vec<u8>> {
+    fn all_keys(len_max: u32) -> Vec<Vec<u8>> {
         let mut all = vec![Vec::new()];
         let mut longest = all.clone();
         for _ in 0..len_max {
@@ -131,8 +131,8 @@ mod tests {
     /// most one byte more than the edges. So a range that contains no such string outside the set contains no key
     /// outside it.
     #[test]
-    fn a13_it_covers_what_a_plain_list_of_ranges_covers() {
-        let (edges, keys) = (texts(2), texts(3));
+    fn a13_coverage_matches_a_plain_list_of_ranges() {
+        let (edges, keys) = (all_keys(2), all_keys(3));
         let mut covered = 0;
         for seed in 0..20_000 {
             let mut rng = Rng::new(seed);
@@ -142,18 +142,18 @@ mod tests {
             let set: Intervals = granted.iter().filter_map(|range| Interval::of(*range)).collect();
             let in_set = |key: &[u8]| granted.iter().any(|range| holds(*range, key));
             let (start, end) = range(&mut rng, &edges);
-            let asked = KeyRange { start: &start, end: end.as_deref() };
+            let query = KeyRange { start: &start, end: end.as_deref() };
             let expected =
-                in_set(&start) && keys.iter().filter(|key| holds(asked, key)).all(|key| in_set(key));
-            assert_eq!(set.cover(asked), expected, "seed {seed}: {asked:?} in {granted:?}");
+                in_set(&start) && keys.iter().filter(|key| holds(query, key)).all(|key| in_set(key));
+            assert_eq!(set.cover(query), expected, "seed {seed}: {query:?} in {granted:?}");
             covered += u32::from(expected);
             for key in &keys {
-                assert_eq!(set.around(key).is_some(), in_set(key), "seed {seed}: {key:?} in {granted:?}");
+                assert_eq!(set.containing(key).is_some(), in_set(key), "seed {seed}: {key:?} in {granted:?}");
             }
             for pair in set.0.windows(2) {
                 assert!(pair[0].end.as_ref().is_some_and(|end| *end < pair[1].start), "{set:?}");
             }
         }
-        assert!(covered > 1000, "the questions are worth asking: {covered}");
+        assert!(covered > 1000, "too few queries were covered: {covered}");
     }
 }

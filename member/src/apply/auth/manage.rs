@@ -47,7 +47,7 @@ pub(in crate::apply) fn manage(
 
 impl Auth {
     /// Increments the auth revision.
-    fn changed(&mut self, store: &mut Store) -> Result<(), StoreError> {
+    fn bump_revision(&mut self, store: &mut Store) -> Result<(), StoreError> {
         self.switch.revision += 1;
         self.switch.write_revision(store)
     }
@@ -62,11 +62,11 @@ fn refuse(status: Status) -> Result<(), Failure> {
     Err(status.into())
 }
 
-fn known_user(store: &Store, name: &str) -> Result<User, Failure> {
+fn existing_user(store: &Store, name: &str) -> Result<User, Failure> {
     Ok(user(store.view(), name)?.ok_or(status::USER_NOT_FOUND)?)
 }
 
-fn known_role(store: &Store, name: &str) -> Result<Role, Failure> {
+fn existing_role(store: &Store, name: &str) -> Result<Role, Failure> {
     Ok(role(store.view(), name)?.ok_or(status::ROLE_NOT_FOUND)?)
 }
 
@@ -97,7 +97,7 @@ fn disable(store: &mut Store, cx: &mut Context<'_>) -> Result<(), Failure> {
         return Ok(());
     }
     cx.auth.set_enabled(store, false)?;
-    cx.auth.changed(store)?;
+    cx.auth.bump_revision(store)?;
     cx.logins.tokens.clear();
     log::info!("disabled authentication");
     Ok(())
@@ -135,8 +135,8 @@ fn authenticate(
 /// Whether the cluster has a member that rejects tokens in the current format. The result decides on the response
 /// alone, never on what is stored.
 fn has_older_build(store: &Store, cx: &Context<'_>) -> Result<bool, StoreError> {
-    let noted = cx.logins.tokens.older_builds().clone();
-    for id in noted {
+    let older_members = cx.logins.tokens.older_builds().clone();
+    for id in older_members {
         if members::get(store.view(), id)?.is_some() {
             return Ok(true);
         }
@@ -161,7 +161,7 @@ fn user_add(store: &mut Store, request: pb::AuthUserAddRequest, cx: &mut Context
     };
     let name = request.name.into_bytes().into();
     put_user(store, &User { name, password: password.into(), roles: Vec::new(), options: Some(options) })?;
-    Ok(cx.auth.changed(store)?)
+    Ok(cx.auth.bump_revision(store)?)
 }
 
 /// Deletes a user. The user root stays while authentication is enabled.
@@ -173,7 +173,7 @@ fn user_delete(store: &mut Store, name: &str, cx: &mut Context<'_>) -> Result<()
         return refuse(status::USER_NOT_FOUND);
     }
     cx.logins.tokens.forget(name);
-    Ok(cx.auth.changed(store)?)
+    Ok(cx.auth.bump_revision(store)?)
 }
 
 fn change_password(
@@ -181,14 +181,14 @@ fn change_password(
     request: &pb::AuthUserChangePasswordRequest,
     cx: &mut Context<'_>,
 ) -> Result<(), Failure> {
-    let mut user = known_user(store, &request.name)?;
+    let mut user = existing_user(store, &request.name)?;
     user.password = match user.options.is_some_and(|options| options.no_password) {
         true => Vec::new().into(),
         false => password(&request.password, &request.hashed_password, cx)?.into(),
     };
     put_user(store, &user)?;
     cx.logins.tokens.forget(&request.name);
-    Ok(cx.auth.changed(store)?)
+    Ok(cx.auth.bump_revision(store)?)
 }
 
 /// Grants a role to a user. As in etcd, the role root need not exist, and granting a role twice changes nothing.
@@ -197,14 +197,14 @@ fn grant_role(
     request: &pb::AuthUserGrantRoleRequest,
     auth: &mut Auth,
 ) -> Result<(), Failure> {
-    let mut user = known_user(store, &request.user)?;
+    let mut user = existing_user(store, &request.user)?;
     if request.role != ROOT {
-        known_role(store, &request.role)?;
+        existing_role(store, &request.role)?;
     }
-    let Err(place) = user.roles.binary_search(&request.role) else { return Ok(()) };
-    user.roles.insert(place, request.role.clone());
+    let Err(index) = user.roles.binary_search(&request.role) else { return Ok(()) };
+    user.roles.insert(index, request.role.clone());
     put_user(store, &user)?;
-    Ok(auth.changed(store)?)
+    Ok(auth.bump_revision(store)?)
 }
 
 /// Revokes a role from a user. Root keeps the role root while authentication is enabled.
@@ -216,12 +216,12 @@ fn revoke_role(
     if auth.switch.enabled && request.name == ROOT && request.role == ROOT {
         return refuse(status::INVALID_AUTH_MGMT);
     }
-    let mut user = known_user(store, &request.name)?;
+    let mut user = existing_user(store, &request.name)?;
     if !take_role(&mut user, &request.role) {
         return refuse(status::ROLE_NOT_GRANTED);
     }
     put_user(store, &user)?;
-    Ok(auth.changed(store)?)
+    Ok(auth.bump_revision(store)?)
 }
 
 /// Removes a role from a user's record. Returns whether the user had it.
@@ -237,7 +237,7 @@ fn role_add(store: &mut Store, name: String, auth: &mut Auth) -> Result<(), Fail
         return refuse(status::ROLE_ALREADY_EXIST);
     }
     put_role(store, &Role { name: name.into_bytes().into(), key_permission: Vec::new() })?;
-    Ok(auth.changed(store)?)
+    Ok(auth.bump_revision(store)?)
 }
 
 /// Deletes a role, and revokes it from all users.
@@ -249,12 +249,12 @@ fn role_delete(store: &mut Store, name: &str, auth: &mut Auth) -> Result<(), Fai
         return refuse(status::ROLE_NOT_FOUND);
     }
     for user in all(store.view(), TreeId::AuthUsers)? {
-        let mut user = known_user(store, &user)?;
+        let mut user = existing_user(store, &user)?;
         if take_role(&mut user, name) {
             put_user(store, &user)?;
         }
     }
-    Ok(auth.changed(store)?)
+    Ok(auth.bump_revision(store)?)
 }
 
 /// Whether a permission names a valid range of keys.
@@ -275,7 +275,7 @@ fn grant_permission(
     if !is_range(&granted) {
         return refuse(status::INVALID_AUTH_MGMT);
     }
-    let mut role = known_role(store, &request.name)?;
+    let mut role = existing_role(store, &request.name)?;
     let permissions = &mut role.key_permission;
     let first = permissions.partition_point(|other| other.key < granted.key);
     match permissions.get_mut(first) {
@@ -283,12 +283,12 @@ fn grant_permission(
             same.perm_type = granted.perm_type;
         }
         _ => {
-            let behind = permissions.partition_point(|other| other.key <= granted.key);
-            permissions.insert(behind, granted);
+            let after = permissions.partition_point(|other| other.key <= granted.key);
+            permissions.insert(after, granted);
         }
     }
     put_role(store, &role)?;
-    Ok(auth.changed(store)?)
+    Ok(auth.bump_revision(store)?)
 }
 
 /// Revokes the permissions of a role that match the given range exactly.
@@ -297,12 +297,12 @@ fn revoke_permission(
     request: &pb::AuthRoleRevokePermissionRequest,
     auth: &mut Auth,
 ) -> Result<(), Failure> {
-    let mut role = known_role(store, &request.role)?;
+    let mut role = existing_role(store, &request.role)?;
     let before = role.key_permission.len();
     role.key_permission.retain(|other| other.key != request.key || other.range_end != request.range_end);
     if role.key_permission.len() == before {
         return refuse(status::PERMISSION_NOT_GRANTED);
     }
     put_role(store, &role)?;
-    Ok(auth.changed(store)?)
+    Ok(auth.bump_revision(store)?)
 }

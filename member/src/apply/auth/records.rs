@@ -24,7 +24,7 @@ impl Switch {
             None => 0,
             Some(value) => {
                 let value: [u8; 8] =
-                    (*value).try_into().map_err(|_| broken("auth", "its revision has not 8 bytes"))?;
+                    (*value).try_into().map_err(|_| malformed("auth", "the revision is not 8 bytes long"))?;
                 u64::from_be_bytes(value)
             }
         };
@@ -40,20 +40,20 @@ impl Switch {
     }
 }
 
-fn broken(tree: &str, what: impl std::fmt::Display) -> StoreError {
-    StoreError::Inconsistent(format!("a record of tree {tree}: {what}"))
+fn malformed(tree: &str, what: impl std::fmt::Display) -> StoreError {
+    StoreError::Inconsistent(format!("malformed record in tree {tree}: {what}"))
 }
 
 /// The user with this name.
 pub fn user(view: View<'_>, name: &str) -> Result<Option<User>, StoreError> {
     let Some(value) = view.get(TreeId::AuthUsers, name.as_bytes())? else { return Ok(None) };
-    User::decode(&*value).map(Some).map_err(|error| broken("authUsers", error))
+    User::decode(&*value).map(Some).map_err(|error| malformed("authUsers", error))
 }
 
 /// The role with this name.
 pub fn role(view: View<'_>, name: &str) -> Result<Option<Role>, StoreError> {
     let Some(value) = view.get(TreeId::AuthRoles, name.as_bytes())? else { return Ok(None) };
-    Role::decode(&*value).map(Some).map_err(|error| broken("authRoles", error))
+    Role::decode(&*value).map(Some).map_err(|error| malformed("authRoles", error))
 }
 
 /// The names of all users or roles, in byte order. `tree` is `AuthUsers` or `AuthRoles`.

@@ -14,7 +14,7 @@ use crate::auth::Identity;
 use crate::status::{self, Status};
 
 /// The number of users whose permissions are cached. Beyond it the cache starts over.
-const USERS_MAX: usize = 4096;
+const CACHED_USERS_MAX: usize = 4096;
 
 /// The union of the permissions of a user's roles.
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl Rights {
 #[derive(Debug, Default)]
 pub struct RightsCache {
     revision: u64,
-    of: HashMap<String, Option<Arc<Rights>>>,
+    by_user: HashMap<String, Option<Arc<Rights>>>,
 }
 
 impl RightsCache {
@@ -86,15 +86,15 @@ impl RightsCache {
         if name.is_empty() {
             return Ok(None);
         }
-        if self.revision != revision || self.of.len() >= USERS_MAX {
-            self.of.clear();
+        if self.revision != revision || self.by_user.len() >= CACHED_USERS_MAX {
+            self.by_user.clear();
             self.revision = revision;
         }
-        if let Some(known) = self.of.get(name) {
+        if let Some(known) = self.by_user.get(name) {
             return Ok(known.clone());
         }
         let merged = Rights::of(view, name)?.map(Arc::new);
-        self.of.insert(name.to_owned(), merged.clone());
+        self.by_user.insert(name.to_owned(), merged.clone());
         Ok(merged)
     }
 }
@@ -102,7 +102,7 @@ impl RightsCache {
 #[derive(Debug, Clone)]
 enum Scope {
     All,
-    Of(Arc<Rights>),
+    Limited(Arc<Rights>),
 }
 
 /// One caller's permissions at one state of the store.
@@ -130,7 +130,7 @@ impl Guard {
             _ if identity.revision < revision => Err(status::AUTH_OLD_REVISION),
             None => Err(status::PERMISSION_DENIED),
             Some(rights) if rights.root => Ok(Scope::All),
-            Some(rights) => Ok(Scope::Of(rights)),
+            Some(rights) => Ok(Scope::Limited(rights)),
         };
         Guard { keys, admin }
     }
@@ -140,11 +140,11 @@ impl Guard {
         self.admin.clone()
     }
 
-    fn keys(&self, range: KeyRange<'_>, of: impl Fn(&Rights) -> &Intervals) -> Result<(), Status> {
+    fn keys(&self, range: KeyRange<'_>, select: impl Fn(&Rights) -> &Intervals) -> Result<(), Status> {
         match &self.keys {
             Ok(Scope::All) => Ok(()),
-            Ok(Scope::Of(rights)) if of(rights).cover(range) => Ok(()),
-            Ok(Scope::Of(_)) => Err(status::PERMISSION_DENIED),
+            Ok(Scope::Limited(rights)) if select(rights).cover(range) => Ok(()),
+            Ok(Scope::Limited(_)) => Err(status::PERMISSION_DENIED),
             Err(refused) => Err(refused.clone()),
         }
     }
@@ -174,7 +174,7 @@ impl Guard {
         &self,
         view: View<'_>,
         lease: i64,
-        of: impl Fn(&Rights) -> &Intervals,
+        select: impl Fn(&Rights) -> &Intervals,
     ) -> Result<(), permit::Error> {
         if self.admin.is_ok() {
             return Ok(());
@@ -186,11 +186,13 @@ impl Guard {
             let Some(key) = cursor.key().and_then(|key| key.strip_prefix(&lease)) else { return Ok(()) };
             let rights = match &self.keys {
                 Ok(Scope::All) => return Ok(()),
-                Ok(Scope::Of(rights)) => rights,
+                Ok(Scope::Limited(rights)) => rights,
                 Err(refused) => return Err(refused.clone().into()),
             };
-            let Some(around) = of(rights).around(key) else { return Err(status::PERMISSION_DENIED.into()) };
-            let Some(end) = &around.end else { return Ok(()) };
+            let Some(containing) = select(rights).containing(key) else {
+                return Err(status::PERMISSION_DENIED.into());
+            };
+            let Some(end) = &containing.end else { return Ok(()) };
             from.truncate(lease.len());
             from.extend_from_slice(end);
         }

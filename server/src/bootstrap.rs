@@ -33,14 +33,14 @@ type Named = [(String, Vec<Url>)];
 /// # Errors
 /// No member answers, the members are not those of --initial-cluster, or the cluster's version is incompatible.
 pub(crate) async fn join(config: &Config, dialer: &Connector) -> Result<(Join, Vec<Remote>), String> {
-    let others = peer_urls_of_others(&config.initial_cluster, &config.name);
+    let others = peer_urls_of_others(&config.initial_cluster, &config.member.name);
     let (cluster_id, remote) = peer::fetch_members(dialer, &others, FETCH_TIMEOUT).await.map_err(|error| {
         log::warn!(error:% = error; "cannot get the cluster's members from any peer URL");
         "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs"
             .to_owned()
     })?;
     let resolved = resolve(&config.initial_cluster, &remote).await;
-    let member_id = own_id(&config.initial_cluster, &config.name, cluster_id, &remote, &resolved)?;
+    let member_id = own_id(&config.initial_cluster, &config.member.name, cluster_id, &remote, &resolved)?;
     let mut versions = Vec::new();
     for member in remote.iter().filter(|member| member.id != member_id) {
         versions.push(version_of(dialer, member).await);
@@ -49,7 +49,7 @@ pub(crate) async fn join(config: &Config, dialer: &Connector) -> Result<(Join, V
     if !is_compatible(&versions, downgrade) {
         return Err("incompatible with current running cluster".to_owned());
     }
-    check_learners(&remote, config.max_learners)?;
+    check_learners(&remote, config.member.max_learners)?;
     let remotes = remote.into_iter().filter(|member| member.id != member_id);
     let remotes = remotes.map(|member| Remote { id: member.id, urls: member.peer_urls });
     Ok((Join { cluster_id, member_id }, remotes.collect()))
@@ -58,15 +58,15 @@ pub(crate) async fn join(config: &Config, dialer: &Connector) -> Result<(Join, V
 /// Checks that a member of a new cluster has not been part of that cluster before. If the others know it, it has lost
 /// its data, and must not vote again under the same id.
 pub(crate) async fn check_new(config: &Config, dialer: &Connector) -> Result<(), String> {
-    let others = peer_urls_of_others(&config.initial_cluster, &config.name);
+    let others = peer_urls_of_others(&config.initial_cluster, &config.member.name);
     if others.is_empty() {
         return Ok(());
     }
-    let Some((_, own)) = config.initial_cluster.iter().find(|(name, _)| *name == config.name) else {
+    let Some((_, own)) = config.initial_cluster.iter().find(|(name, _)| *name == config.member.name) else {
         return Ok(());
     };
     let urls: Vec<String> = own.iter().map(ToString::to_string).collect();
-    let id = ids::member_id(&urls, &config.initial_cluster_token, None);
+    let id = ids::member_id(&urls, &config.member.initial_cluster_token, None);
     // If no member answers, the cluster is not running, so this member has not been part of it.
     match peer::fetch_members(dialer, &others, LOOK_TIMEOUT).await {
         Ok((_, remote)) => check_not_bootstrapped(id, &remote),

@@ -26,7 +26,7 @@ const PROMOTE_PATIENCE: Duration = Duration::from_secs(5);
 const LEASE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Carries out what came of a step.
-pub(crate) fn carry_out(transport: &Transport, handle: &Handle, outgoing: Outgoing) {
+pub(crate) fn to_peers(transport: &Transport, handle: &Handle, outgoing: Outgoing) {
     if let Some(membership) = outgoing.membership {
         let remotes = membership.members.into_iter().map(remote).collect();
         transport.set_members(remotes, membership.removed);

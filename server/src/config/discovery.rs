@@ -266,7 +266,7 @@ mod tests {
         assert_eq!(times, [3, 5]);
         let pings = [service.keepalive_time, service.keepalive_timeout].map(|time| time.as_secs());
         assert_eq!(pings, [2, 6]);
-        assert_eq!(config.initial_cluster_token, "t");
+        assert_eq!(config.member.initial_cluster_token, "t");
         assert_eq!(config.initial_cluster[0].0, "a");
         assert!(!format!("{config:?}").contains("secret"), "the password is not shown");
     }

@@ -1,7 +1,7 @@
 //! A member's configuration: parses flags and `ETCD_` variables, or a configuration file, by etcd's rules.
 //!
 //! `reference/flags.tsv` lists etcd's flags with their types and defaults. Parsing, help and tests all use that table.
-//! The configuration file is the only file that this module opens.
+//! This module writes nothing, and does not open the certificates, keys and directories that flags name.
 
 mod advertise;
 pub mod discovery;
@@ -9,6 +9,7 @@ mod encoding;
 mod file;
 mod gates;
 pub(crate) mod help;
+mod member;
 mod parse;
 pub(crate) mod suggest;
 pub mod system;
@@ -27,10 +28,9 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use trilith_member::config::Retention;
+use trilith_member::config::Config as MemberConfig;
 use trilith_member::url::{self, Url};
 use trilith_proto::ETCD_VERSION;
-use trilith_wal::IoChoice;
 
 use crate::logging;
 use discovery::Discovery;
@@ -43,15 +43,6 @@ pub use parse::Note;
 const ELECTION_MS_MAX: u64 = 50_000;
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
 const WARNING_UNARY_REQUEST_DURATION_DEFAULT: Duration = Duration::from_millis(300);
-/// The value that --snapshot-count=0 selects.
-const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;
-/// The value that --snapshot-catchup-entries=0 selects.
-const CATCHUP_ENTRIES_DEFAULT: u64 = 5000;
-/// Smallest --trilith-memory-budget, in bytes. Unwritten changes that fill a quarter of the budget start a checkpoint,
-/// and a quarter of this one still holds two requests of the default size limit.
-const MEMORY_BUDGET_MIN: usize = 16 << 20;
-/// The value that --compaction-batch-limit=0 selects in etcd.
-const COMPACTION_BATCH_DEFAULT: usize = 1000;
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Bytes that gRPC may add to a request.
 const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
@@ -92,88 +83,34 @@ pub struct Setting {
     pub quoted: bool,
 }
 
-/// When the store removes old revisions and gives back free space.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Upkeep {
-    /// The member defragments its store at the start if that frees at least this many bytes; 0 disables it.
-    pub defragment_to_free: u64,
-    /// Revisions that a compaction removes in one batch.
-    pub compaction_batch: usize,
-    /// The shortest pause between two batches.
-    pub compaction_pause: Duration,
-}
-
-/// A member's validated configuration.
+/// The validated configuration of the process.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The member's name in the initial cluster.
-    pub name: String,
-    /// Directory of the store and, by default, of the log.
+    /// The member's settings. `run` adds what is known only at startup: the discovered cluster, the ids of a joining
+    /// member, the token keys, the seed and the start time.
+    pub member: MemberConfig,
+    /// The member's data directory, which also holds self-signed certificates.
     pub data_dir: PathBuf,
-    /// Directory of the log, if it is outside the data directory.
-    pub wal_dir: Option<PathBuf>,
     /// URLs to listen on for clients.
     pub listen_client_urls: Vec<Url>,
     /// Plain HTTP, metrics and health checks.
     pub web: web::Web,
     /// URLs to listen on for peers.
     pub listen_peer_urls: Vec<Url>,
-    /// URLs that this member advertises to clients.
-    pub advertise_client_urls: Vec<Url>,
     /// URLs that this member advertises to peers.
     pub advertise_peer_urls: Vec<Url>,
     /// The initial members by name. [`Config::verify_bootstrap`] checks them, on a first start only.
     pub initial_cluster: Vec<(String, Vec<Url>)>,
-    /// Member ids and the cluster id are derived from it. With a discovery service it is the service's token.
-    pub initial_cluster_token: String,
     /// How a first start finds the initial cluster.
     pub discovery: Discovery,
-    /// --initial-cluster-state=existing: join a running cluster.
-    pub initial_cluster_existing: bool,
-    /// Keep this member's data, and make it the only member of the cluster.
-    pub force_new_cluster: bool,
-    /// One tick of raft's clock.
-    pub heartbeat_interval: Duration,
-    /// Time without a heartbeat after which a follower calls an election.
-    pub election_timeout: Duration,
-    /// Whether a candidate asks for votes without raising its term first (raft's pre-vote).
-    pub pre_vote: bool,
-    /// Number of members that may be learners.
-    pub max_learners: usize,
-    /// Whether to refuse membership changes that would put the quorum at risk.
-    pub strict_reconfig_check: bool,
-    /// Entries applied between two truncations of raft's log.
-    pub snapshot_count: u64,
-    /// Entries that a truncation keeps for followers that lag.
-    pub catchup_entries: u64,
-    /// Log segments to keep; 0 keeps all.
-    pub max_wals: usize,
-    /// How the log is written.
-    pub wal_io: IoChoice,
-    /// Whether large values are stored compressed.
-    pub compress_values: bool,
-    /// False with --unsafe-no-fsync: nothing is ever synced.
-    pub fsync: bool,
-    /// Largest proposal, in bytes.
-    pub max_request_bytes: usize,
-    /// Largest number of operations in a transaction.
-    pub max_txn_ops: usize,
-    /// Largest size of the store, in bytes. 0 means etcd's default, and a negative number means no limit.
-    pub quota_backend_bytes: i64,
-    /// How much history auto-compaction keeps.
-    pub retention: Retention,
-    /// Compactions and defragmentation.
-    pub upkeep: Upkeep,
+    /// The member defragments its store at startup if that frees at least this many bytes; 0 disables it.
+    pub defrag_threshold_bytes: u64,
     /// How often the leader compares the members' data.
     pub checks: Checks,
     /// All feature gates: name, stage, and whether it is enabled.
     pub gates: Vec<(&'static str, &'static str, bool)>,
     /// Gate InitialCorruptCheck: a member compares its data with the other members' before it serves clients.
     pub initial_corrupt_check: bool,
-    /// Gate LeaseCheckpoint: the leader replicates the remaining time of leases.
-    pub lease_checkpoints: bool,
-    /// Gate LeaseCheckpointPersist: members also store that time, whatever the cluster version is.
-    pub lease_checkpoint_persist: bool,
     /// Kind of tokens for users that log in, as `auth::open` parses it.
     pub auth_token: String,
     /// Time without use after which a simple token expires.
@@ -186,15 +123,11 @@ pub struct Config {
     pub grpc_keepalive: (Duration, Duration, Duration),
     /// Interval between progress notifications to watchers.
     pub watch_progress_interval: Duration,
-    /// Entries and reads that take longer are logged.
-    pub warning_apply_duration: Duration,
     /// Unary calls that take longer are logged.
     pub warning_unary_request_duration: Duration,
     /// Number of threads that serve connections.
     pub io_threads: usize,
-    /// Memory budget in bytes; None derives it from the machine's memory.
-    pub memory_budget: Option<usize>,
-    /// Options of sockets and memory, and timeouts between members.
+    /// Socket options and timeouts between members.
     pub system: system::System,
     /// Certificates and keys.
     pub tls: tls::Tls,
@@ -238,7 +171,6 @@ impl Config {
 
     fn from_given(mut given: Given, default_host: DefaultHost) -> Result<Config, String> {
         let name = given.text("name").to_owned();
-        let data_dir = given.path("data-dir").map_or_else(|| format!("{name}.etcd").into(), PathBuf::from);
         let listen_peer_urls = listen_urls(&given, "listen-peer-urls")?;
         let listen_client_urls = listen_urls(&given, "listen-client-urls")?;
         let web = web::Web::read(&given)?;
@@ -248,46 +180,33 @@ impl Config {
         let listeners = [&listen_peer_urls[..], &listen_client_urls];
         let [advertise_peer_urls, advertise_client_urls] =
             advertise::read(&mut given, &name, listeners, default_host)?;
-        let (heartbeat_interval, election_timeout) = raft_times(&given)?;
+        let (heartbeat, election) = raft_times(&given)?;
         if given.is_set("listen-client-urls") && !given.is_set("advertise-client-urls") {
             return Err(
                 "--advertise-client-urls is required when --listen-client-urls is set explicitly".to_owned()
             );
         }
         let (discovery, initial_cluster) = discovery::read(&given, &name, &advertise_peer_urls)?;
+        let member = MemberConfig {
+            client_urls: advertise_client_urls.iter().map(Url::to_string).collect(),
+            initial_cluster_token: discovery.token(&given),
+            heartbeat,
+            election,
+            ..member::read(&given)?
+        };
+        let defrag_threshold_mib: u64 = uint(&given, "bootstrap-defrag-threshold-megabytes")?;
         Ok(Config {
-            data_dir,
-            wal_dir: given.path("wal-dir").map(PathBuf::from),
+            data_dir: member.data_dir.clone(),
+            member,
             listen_client_urls,
             listen_peer_urls,
-            advertise_client_urls,
             advertise_peer_urls,
             initial_cluster,
-            initial_cluster_token: discovery.token(&given),
             discovery,
-            initial_cluster_existing: given.text("initial-cluster-state") == "existing",
-            force_new_cluster: flag_is_true(&given, "force-new-cluster"),
-            heartbeat_interval,
-            election_timeout,
-            pre_vote: flag_is_true(&given, "pre-vote"),
-            max_learners: uint(&given, "max-learners")?,
-            strict_reconfig_check: flag_is_true(&given, "strict-reconfig-check"),
-            snapshot_count: uint_or(&given, "snapshot-count", SNAPSHOT_COUNT_DEFAULT)?,
-            catchup_entries: uint_or(&given, "snapshot-catchup-entries", CATCHUP_ENTRIES_DEFAULT)?,
-            max_wals: uint(&given, "max-wals")?,
-            compress_values: flag_is_true(&given, "trilith-compress-values"),
-            wal_io: wal_io(&given),
-            fsync: !flag_is_true(&given, "unsafe-no-fsync"),
-            max_request_bytes: max_request_bytes(&given)?,
-            max_txn_ops: uint(&given, "max-txn-ops")?,
-            quota_backend_bytes: value::int_of(given.text("quota-backend-bytes")).unwrap_or_default(),
-            retention: retention(&given)?,
-            upkeep: upkeep(&given)?,
+            defrag_threshold_bytes: defrag_threshold_mib.saturating_mul(1 << 20),
             checks: checks(&given)?,
             gates: given.gates(),
             initial_corrupt_check: given.gate("InitialCorruptCheck"),
-            lease_checkpoints: given.gate("LeaseCheckpoint"),
-            lease_checkpoint_persist: lease_checkpoint_persist(&given)?,
             auth_token: given.text("auth-token").to_owned(),
             auth_token_ttl: Duration::from_secs(uint(&given, "auth-token-ttl")?),
             bcrypt_cost: uint(&given, "bcrypt-cost")?,
@@ -297,10 +216,8 @@ impl Config {
                 Duration::ZERO => PROGRESS_INTERVAL_DEFAULT,
                 interval => interval.max(PROGRESS_INTERVAL_MIN),
             },
-            warning_apply_duration: duration(&given, "warning-apply-duration"),
             warning_unary_request_duration: warning_unary_request_duration(&given),
             io_threads: io_threads(&given)?,
-            memory_budget: memory_budget(&given)?,
             system: system::System::read(&mut given),
             tls,
             pprof: flag_is_true(&given, "enable-pprof") || given.text("log-level") == "debug",
@@ -309,22 +226,21 @@ impl Config {
             logging: logging_of(&given)?,
             effective: effective(&given),
             notes: given.notes,
-            name,
         })
     }
 
     /// Checks what only a first start needs: the initial cluster lists this member with the URLs that it advertises,
     /// and no URL twice. A member that joins a running cluster may advertise other URLs than the cluster lists.
     pub fn verify_bootstrap(&self) -> Result<(), String> {
-        let own = self.initial_cluster.iter().find(|(name, _)| *name == self.name);
+        let own = self.initial_cluster.iter().find(|(name, _)| *name == self.member.name);
         let Some((_, own)) = own else {
             return Err(format!(
                 "couldn't find local name {:?} in the initial cluster configuration",
-                self.name
+                self.member.name
             ));
         };
         // SRV records were compared by address already, since they may use other names for the same hosts.
-        if !self.initial_cluster_existing && !matches!(self.discovery, Discovery::Srv(_)) {
+        if !self.member.existing && !matches!(self.discovery, Discovery::Srv(_)) {
             self.verify_advertised(own)?;
         }
         let mut seen = HashSet::new();
@@ -350,7 +266,8 @@ impl Config {
         };
         let not_advertised = missing(own, &self.advertise_peer_urls);
         if !not_advertised.is_empty() {
-            let listed: Vec<_> = not_advertised.iter().map(|url| format!("{}={url}", self.name)).collect();
+            let listed: Vec<_> =
+                not_advertised.iter().map(|url| format!("{}={url}", self.member.name)).collect();
             let advertised = url::join(&self.advertise_peer_urls);
             return Err(format!(
                 "--initial-cluster has {} but missing from --initial-advertise-peer-urls={advertised} \
@@ -362,7 +279,7 @@ impl Config {
         let not_listed = missing(&self.advertise_peer_urls, own);
         if !not_listed.is_empty() {
             let own: Vec<_> =
-                self.advertise_peer_urls.iter().map(|url| format!("{}={url}", self.name)).collect();
+                self.advertise_peer_urls.iter().map(|url| format!("{}={url}", self.member.name)).collect();
             return Err(format!(
                 "--initial-advertise-peer-urls has {} but missing from --initial-cluster={}",
                 not_listed.join(","),
@@ -374,12 +291,12 @@ impl Config {
 
     /// Largest gRPC message that the server accepts, in bytes. Larger watch responses are sent in fragments.
     pub fn grpc_message_bytes(&self) -> usize {
-        self.max_request_bytes + GRPC_OVERHEAD_BYTES
+        self.member.max_request_bytes + GRPC_OVERHEAD_BYTES
     }
 
     /// The directory of the log.
-    pub fn wal_folder(&self) -> PathBuf {
-        self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member").join("wal"))
+    pub fn wal_dir(&self) -> PathBuf {
+        self.member.wal_dir.clone().unwrap_or_else(|| self.member.data_dir.join("member").join("wal"))
     }
 }
 
@@ -408,25 +325,9 @@ fn uint<T: TryFrom<u64>>(given: &Given, name: &str) -> Result<T, String> {
     number.ok_or_else(|| format!("--{name}={text} is out of range"))
 }
 
-/// Like [`uint`], but 0 selects the default.
-fn uint_or(given: &Given, name: &str, default: u64) -> Result<u64, String> {
-    uint(given, name).map(|n| if n == 0 { default } else { n })
-}
-
 /// The value of a duration flag. Parsing has validated it, so it has no error.
 fn duration(given: &Given, name: &str) -> Duration {
     value::duration_of(given.text(name)).unwrap_or_default()
-}
-
-fn lease_checkpoint_persist(given: &Given) -> Result<bool, String> {
-    let persist = given.gate("LeaseCheckpointPersist");
-    if persist && !given.gate("LeaseCheckpoint") {
-        return Err(
-            "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint"
-                .to_owned(),
-        );
-    }
-    Ok(persist)
 }
 
 /// How often a leader makes its checks.
@@ -461,74 +362,6 @@ fn io_threads(given: &Given) -> Result<usize, String> {
         0 => (cores / 2).min(4),
         threads => threads,
     })
-}
-
-fn wal_io(given: &Given) -> IoChoice {
-    match given.text("trilith-wal-io") {
-        "uring" => IoChoice::Uring,
-        "sync" => IoChoice::Sync,
-        _ => IoChoice::Auto,
-    }
-}
-
-fn memory_budget(given: &Given) -> Result<Option<usize>, String> {
-    let text = given.text("trilith-memory-budget");
-    match value::size_of(text).and_then(|bytes| usize::try_from(bytes).ok()) {
-        Some(0) => Ok(None),
-        Some(bytes) if bytes >= MEMORY_BUDGET_MIN => Ok(Some(bytes)),
-        _ => Err(format!("--trilith-memory-budget={text} is less than 16MiB, or too large for this machine")),
-    }
-}
-
-fn max_request_bytes(given: &Given) -> Result<usize, String> {
-    let bytes: usize = uint(given, "max-request-bytes")?;
-    // The log and gRPC store lengths in 32 bits.
-    if bytes > 1 << 30 {
-        return Err(format!("--max-request-bytes={bytes} is too large: at most {} are possible", 1 << 30));
-    }
-    Ok(bytes)
-}
-
-/// Parses how much history to keep. A number without a unit means hours, or revisions in mode `revision`. In that mode
-/// a duration means its number of nanoseconds, as in etcd.
-fn retention(given: &Given) -> Result<Retention, String> {
-    const HOUR: u64 = 3600;
-    let (mode, text) = (given.text("auto-compaction-mode"), given.text("auto-compaction-retention"));
-    match mode {
-        "periodic" | "revision" => {}
-        "" => return Err("undefined auto-compaction-mode".to_owned()),
-        _ => return Err(format!("unknown auto-compaction-mode {mode:?}: it must be periodic or revision")),
-    }
-    let wrong = || format!("error parsing CompactionRetention: time: invalid duration {text:?}");
-    let number = text.parse::<u64>().ok();
-    let period = match number {
-        Some(hours) => hours.checked_mul(HOUR).map(Duration::from_secs),
-        None => value::duration_of(text),
-    };
-    let retention = match (mode, number) {
-        ("revision", Some(kept)) => i64::try_from(kept).ok().map(Retention::Revisions),
-        ("revision", None) => period.and_then(|p| i64::try_from(p.as_nanos()).ok()).map(Retention::Revisions),
-        _ => period.map(Retention::Period),
-    };
-    match retention.ok_or_else(wrong)? {
-        Retention::Revisions(0) | Retention::Period(Duration::ZERO) => Ok(Retention::All),
-        retention => Ok(retention),
-    }
-}
-
-fn upkeep(given: &Given) -> Result<Upkeep, String> {
-    let mebibytes: u64 = uint(given, "bootstrap-defrag-threshold-megabytes")?;
-    let pause = duration(given, "compaction-sleep-interval");
-    let limit =
-        value::int_of(given.text("compaction-batch-limit")).and_then(|limit| usize::try_from(limit).ok());
-    let batch = match limit {
-        Some(limit) if limit > 0 => limit,
-        // With --compaction-sleep-interval, compactions pause as often as in etcd.
-        _ if pause > Duration::ZERO => COMPACTION_BATCH_DEFAULT,
-        _ => usize::MAX,
-    };
-    let defragment_to_free = mebibytes.saturating_mul(1 << 20);
-    Ok(Upkeep { defragment_to_free, compaction_batch: batch, compaction_pause: pause })
 }
 
 fn warning_unary_request_duration(given: &Given) -> Duration {

@@ -1,4 +1,4 @@
-//! Flags for socket options, locked memory, and timeouts between members.
+//! Flags for socket options and timeouts between members.
 
 use std::time::Duration;
 
@@ -8,33 +8,24 @@ use super::{duration, flag_is_true};
 /// etcd raises shorter timeouts of peer connections to this one.
 const PEER_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
-/// Options of sockets and memory, and timeouts between members.
+/// Socket options and timeouts between members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct System {
     /// `--socket-reuse-port`: other processes that set the same option may listen on the same ports.
     /// `--socket-reuse-address` has no field: like every listener in Go, ours always set SO_REUSEADDR.
     pub reuse_port: bool,
-    /// `--memory-mlock`: the store's file stays in memory.
-    pub lock_memory: bool,
     /// `--raft-read-timeout`: time without data from a peer after which the connection is closed.
     pub peer_read_timeout: Duration,
     /// `--raft-write-timeout`: time for which a peer may accept no data before the connection is closed.
     pub peer_write_timeout: Duration,
-    /// `--initial-election-tick-advance`: the first election may begin before a full election timeout has passed.
-    pub fast_first_election: bool,
-    /// `--downgrade-check-time`: interval between checks whether a downgrade is complete; zero disables them.
-    pub downgrade_check_interval: Duration,
 }
 
 impl System {
     pub(super) fn read(given: &mut Given) -> System {
         System {
             reuse_port: flag_is_true(given, "socket-reuse-port"),
-            lock_memory: flag_is_true(given, "memory-mlock"),
             peer_read_timeout: peer_timeout(given, "raft-read-timeout"),
             peer_write_timeout: peer_timeout(given, "raft-write-timeout"),
-            fast_first_election: flag_is_true(given, "initial-election-tick-advance"),
-            downgrade_check_interval: duration(given, "downgrade-check-time"),
         }
     }
 }

@@ -3,6 +3,8 @@
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr};
 
+use trilith_member::config::Retention;
+
 use super::table::{Kind, ROWS, Row, Support};
 use super::*;
 
@@ -153,7 +155,7 @@ fn every_feature_gate_can_be_opened_and_closed() {
 fn l12_the_gates_of_lease_checkpoints() {
     let gates = |text: &str| {
         let config = read(&["--feature-gates", text], &[]).unwrap();
-        (config.lease_checkpoints, config.lease_checkpoint_persist)
+        (config.member.lease_checkpoints, config.member.lease_checkpoint_persist)
     };
     assert_eq!(gates(""), (false, false));
     assert_eq!(gates("LeaseCheckpoint=true"), (true, false));
@@ -184,8 +186,8 @@ fn the_checks_between_members() {
 #[test]
 fn limits_of_compactions_are_read_as_etcd_does() {
     let compaction = |args: &[&str]| {
-        let upkeep = read(args, &[]).unwrap().upkeep;
-        (upkeep.compaction_batch, upkeep.compaction_pause.as_millis())
+        let member = read(args, &[]).unwrap().member;
+        (member.compaction_batch, member.compaction_pause.as_millis())
     };
     assert_eq!(compaction(&[]), (usize::MAX, 0));
     assert_eq!(compaction(&["--compaction-batch-limit=50"]), (50, 0));
@@ -238,10 +240,10 @@ fn help_says_what_each_flag_is_for() {
 #[test]
 fn go_syntax() {
     let config = read(&["-name", "a", "--name=b", "--pre-vote=false", "-max-txn-ops", "0x10"], &[]).unwrap();
-    assert_eq!((&*config.name, config.pre_vote, config.max_txn_ops), ("b", false, 16));
-    assert_eq!(config.data_dir, PathBuf::from("b.etcd"));
-    assert!(!read(&["--unsafe-no-fsync"], &[]).unwrap().fsync);
-    assert!(read(&["--unsafe-no-fsync=f"], &[]).unwrap().fsync);
+    assert_eq!((&*config.member.name, config.member.pre_vote, config.member.max_txn_ops), ("b", false, 16));
+    assert_eq!(config.member.data_dir, PathBuf::from("b.etcd"));
+    assert!(!read(&["--unsafe-no-fsync"], &[]).unwrap().member.fsync);
+    assert!(read(&["--unsafe-no-fsync=f"], &[]).unwrap().member.fsync);
     for (args, error) in [
         (&["--name"][..], "flag needs an argument: -name"),
         (&["--nope"], "flag provided but not defined: -nope"),
@@ -280,7 +282,7 @@ fn paths_need_not_be_utf8_but_other_values_must() {
     use std::os::unix::ffi::{OsStrExt, OsStringExt};
     let arg = |text: &[u8]| OsString::from_vec(text.to_vec());
     let config = Config::read([arg(b"--data-dir=/tmp/\xff")], [], HOST).unwrap();
-    assert_eq!(config.data_dir.as_os_str().as_bytes(), b"/tmp/\xff");
+    assert_eq!(config.member.data_dir.as_os_str().as_bytes(), b"/tmp/\xff");
     assert!(matches!(Config::read([arg(b"--name=\xff")], [], HOST), Err(Refusal::Usage(_))));
     assert!(matches!(Config::read([arg(b"--\xff")], [], HOST), Err(Refusal::Usage(_))));
 }
@@ -289,7 +291,7 @@ fn paths_need_not_be_utf8_but_other_values_must() {
 fn variables() {
     let config =
         read(&[], &[("ETCD_NAME", "x"), ("ETCD_DATA_DIR", ""), ("ETCD_NOPE", "1"), ("HOME", "/")]).unwrap();
-    assert_eq!((&*config.name, config.data_dir), ("x", PathBuf::from("x.etcd")));
+    assert_eq!((&*config.member.name, config.member.data_dir), ("x", PathBuf::from("x.etcd")));
     let expected = [
         Note::UsedVariable { name: "ETCD_NAME".to_owned(), value: "x".to_owned() },
         Note::UnknownVariable { name: "ETCD_NOPE".to_owned(), value: "1".to_owned() },
@@ -422,7 +424,7 @@ fn what_is_advertised_by_default() {
         assert_eq!(config.verify_bootstrap(), Ok(()), "{args:?}");
     }
     let config = read(&[client, "--advertise-client-urls=http://localhost:2379"], &[]).unwrap();
-    assert_eq!(url::join(&config.advertise_client_urls), "http://10.9.8.7:4379");
+    assert_eq!(config.member.client_urls.join(","), "http://10.9.8.7:4379");
     let nowhere = Config::read([OsString::from(peer)], [], || Err("no route".to_owned())).unwrap();
     assert_eq!(url::join(&nowhere.advertise_peer_urls), localhost);
     let note = Note::NoDefaultHost { flag: "initial-advertise-peer-urls", error: "no route".to_owned() };
@@ -453,9 +455,9 @@ fn retention_is_read_as_etcd_does() {
     ] {
         let args = [format!("--auto-compaction-mode={mode}"), format!("--auto-compaction-retention={text}")];
         let config = read(&[&args[0], &args[1]], &[]).unwrap();
-        assert_eq!(config.retention, expected, "{mode} {text}");
+        assert_eq!(config.member.retention, expected, "{mode} {text}");
     }
-    assert_eq!(read(&["--auto-compaction-retention=1"], &[]).unwrap().retention, hours(1));
+    assert_eq!(read(&["--auto-compaction-retention=1"], &[]).unwrap().member.retention, hours(1));
     for bad in ["x", "-1", "-1h", "5x", "99999999999999999999"] {
         let error = config_error(&[&format!("--auto-compaction-retention={bad}")]);
         assert_eq!(error, format!("error parsing CompactionRetention: time: invalid duration {bad:?}"));

@@ -143,7 +143,7 @@ fn unknown_keys_are_named_and_change_nothing() {
         "name: a\nlisten-client-url: x\nclient-transport-security:\n  cert_file: /x\n  key-file:\n\
          peer-cert-file: /x\nexperimental-initial-corrupt-check: true\nx: {y: z}\npeer-transport-securty: {}",
     );
-    assert_eq!(config.name, "a");
+    assert_eq!(config.member.name, "a");
     let remark = |line, text: &str| (line, format!("unknown key {text}"));
     let expected = [
         remark(2, "listen-client-url has no effect: did you mean listen-client-urls?"),
@@ -169,7 +169,7 @@ fn defaults_beside_a_file() {
     let urls = |text: &str| {
         let (config, remarks) = config(text);
         assert_eq!(remarks, [], "{text}");
-        [config.listen_client_urls, config.advertise_client_urls].map(|urls| trilith_member::url::join(&urls))
+        [trilith_member::url::join(&config.listen_client_urls), config.member.client_urls.join(",")]
     };
     let (localhost, other) = ("http://localhost:2379", "http://127.0.0.1:1");
     assert_eq!(urls(""), [localhost, localhost]);
@@ -179,8 +179,8 @@ fn defaults_beside_a_file() {
         "name: a\ninitial-cluster: default=http://localhost:2380\ninitial-cluster-state: ''\n\
          self-signed-cert-validity: 0\ndiscovery-srv-name: x\nlog-outputs: []\ncors: ''\nNAME: b\n",
     );
-    assert_eq!((config.tls.validity_years, config.initial_cluster_existing), (1, false));
-    assert_eq!((&*config.name, config.verify_bootstrap()), ("a", Ok(())));
+    assert_eq!((config.tls.validity_years, config.member.existing), (1, false));
+    assert_eq!((&*config.member.name, config.verify_bootstrap()), ("a", Ok(())));
     let outputs = config.effective.iter().find(|setting| setting.name == "log-outputs").unwrap();
     assert_eq!(outputs.text, "default");
 }
@@ -224,12 +224,12 @@ fn flags_and_variables_beside_a_file() {
     // The file has no keys for the timeouts of peer connections, so their flags count.
     let flags = ["--config-file", path, "--name=flag", "--raft-read-timeout=9s"];
     let config = read(&flags, &[("ETCD_NAME", "variable"), ("ETCD_CONFIG_FILE", "/none")]);
-    assert_eq!((&*config.name, effective(&config, "raft-read-timeout")), ("file", "9s".to_owned()));
+    assert_eq!((&*config.member.name, effective(&config, "raft-read-timeout")), ("file", "9s".to_owned()));
     assert_eq!(effective(&config, "config-file"), path);
     assert_eq!(config.notes, [loaded.clone(), Note::Ignored { name: "name" }]);
     let config = read(&["--config-file="], &[("ETCD_CONFIG_FILE", path), ("ETCD_NOPE", "1")]);
-    assert_eq!((&*config.name, config.notes), ("file", vec![loaded]));
-    assert_eq!(read(&[], &[("ETCD_CONFIG_FILE", "")]).name, "default");
+    assert_eq!((&*config.member.name, config.notes), ("file", vec![loaded]));
+    assert_eq!(read(&[], &[("ETCD_CONFIG_FILE", "")]).member.name, "default");
     std::fs::remove_file(path).unwrap();
 }
 
@@ -286,8 +286,8 @@ tls-max-version: 'TLS1.3'
 fn the_settings_of_published_files() {
     let (config, remarks) = config(SAMPLE);
     assert_eq!(config.verify_bootstrap(), Ok(()));
-    assert_eq!(config.retention, trilith_member::config::Retention::Period(Duration::from_secs(3600)));
-    assert_eq!((config.strict_reconfig_check, config.logging.level), (false, log::LevelFilter::Debug));
+    assert_eq!(config.member.retention, trilith_member::config::Retention::Period(Duration::from_secs(3600)));
+    assert_eq!((config.member.strict_reconfig_check, config.logging.level), (false, log::LevelFilter::Debug));
     let lines: Vec<usize> = remarks.iter().map(|(line, _)| *line).collect();
     assert_eq!(lines, [14, 15, 22, 23], "{remarks:?}");
 
@@ -337,7 +337,7 @@ fn json_is_read_as_well() {
     ] {
         let (config, remarks) = config(json);
         assert_eq!(
-            (&*config.name, config.pre_vote, config.tls.peer.auto, remarks),
+            (&*config.member.name, config.member.pre_vote, config.tls.peer.auto, remarks),
             ("a", false, true, vec![])
         );
     }

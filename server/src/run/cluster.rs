@@ -1,0 +1,60 @@
+//! Finds the cluster at a first start: through DNS, a discovery service, or the other members.
+
+use trilith_member::config::Join;
+
+use crate::bootstrap;
+use crate::config::Config;
+use crate::config::discovery::Discovery;
+use crate::discovery::{self, JoinError};
+use crate::peer::Remote;
+use crate::tls::Connector;
+
+/// Looks up the initial cluster in DNS, if --discovery-srv asks for that.
+pub(super) fn discover_by_dns(config: &mut Config) -> Result<(), String> {
+    let srv = match &config.discovery {
+        Discovery::Srv(srv) => srv,
+        Discovery::Service(_) if config.member.existing => {
+            return Err("discovery URL should not be set when joining existing initial cluster".to_owned());
+        }
+        Discovery::Service(_) | Discovery::Off => return Ok(()),
+    };
+    let resolver = trilith_dns::Resolver::system();
+    let found = discovery::cluster_of_srv(&resolver, srv, &config.member.name, &config.advertise_peer_urls);
+    config.initial_cluster = found.map_err(|error| error.to_string())?;
+    Ok(())
+}
+
+/// Finds the initial cluster through the discovery service, if there is one.
+async fn discover_by_service(config: &mut Config) -> Result<(), String> {
+    let Discovery::Service(service) = &config.discovery else { return Ok(()) };
+    let found = discovery::join(service, &config.member.name, &config.advertise_peer_urls).await;
+    if let Err(error) = &found {
+        let (token, refused) = (service.token.as_str(), matches!(error, JoinError::Refused(_)));
+        let error = error.to_string();
+        if !refused {
+            log::warn!("discovery-token" = token, error = error.as_str();
+                "failed to bootstrap; discovery token was already used");
+            log::warn!("do not reuse discovery token; generate a new one to bootstrap a cluster");
+        }
+    }
+    config.initial_cluster = found.map_err(|error| error.to_string())?;
+    config.verify_bootstrap()
+}
+
+/// Checks a first start with the other members. Returns this member's ids and the others if it joins a running
+/// cluster.
+pub(super) async fn contact_peers(
+    config: &mut Config,
+    dialer: &Connector,
+    first_start: bool,
+) -> Result<Option<(Join, Vec<Remote>)>, String> {
+    if !first_start {
+        return Ok(None);
+    }
+    discover_by_service(config).await?;
+    if config.member.existing {
+        bootstrap::join(config, dialer).await.map(Some)
+    } else {
+        bootstrap::check_new(config, dialer).await.map(|()| None)
+    }
+}

@@ -1,0 +1,97 @@
+//! Runs an open member: its core, its periodic checks and its client ports.
+//!
+//! At shutdown the ports stop before the core, so that requests in flight still get their responses.
+
+use std::io;
+
+use rustix::process::Signal;
+use tokio::sync::oneshot;
+use trilith_member::core::{Core, Handle};
+
+use super::signals::log_shutdown;
+use crate::config::Config;
+use crate::driver::{self, Ended};
+use crate::peer::Transport;
+use crate::ports::Ports;
+use crate::rpc::Stop;
+use crate::tls::Connector;
+use crate::{corruption, disk_space, dispatch, systemd};
+
+/// Runs the core until a signal arrives, and the client ports once the member is ready. Then stops them in order.
+pub(super) async fn serve(
+    config: &Config,
+    core: Core,
+    handle: Handle,
+    mut ports: Ports,
+    transport: &Transport,
+    dialer: Connector,
+    mut shutdown: impl Future<Output = Signal> + Unpin,
+) -> Result<Option<Signal>, String> {
+    let contact = transport.clone();
+    handle.set_contact(move |id| contact.active_since(id));
+    let (stop_core, stop_requested) = oneshot::channel::<()>();
+    let send = {
+        let (transport, handle) = (transport.clone(), handle.clone());
+        move |outgoing| dispatch::to_peers(&transport, &handle, outgoing)
+    };
+    let running = driver::run(core, send, async {
+        // A dropped sender also asks the core to stop.
+        let _ = stop_requested.await;
+    });
+    let core_task = tokio::task::spawn_local(running);
+    let mut core_ended = std::pin::pin!(async {
+        let outcome = core_task.await.map_err(|panic| format!("the core panicked: {panic}"))?;
+        outcome.map_err(|fatal| fatal.to_string())
+    });
+    tokio::task::spawn_local(corruption::watch(handle.clone(), dialer, config.checks));
+    let dirs = config.member.wal_dir.iter().chain([&config.member.data_dir]).cloned().collect();
+    tokio::task::spawn_local(disk_space::watch(dirs));
+    if config.defrag_threshold_bytes > 0 {
+        let (handle, bytes) = (handle.clone(), config.defrag_threshold_bytes);
+        tokio::task::spawn_local(async move { handle.defragment_if_it_frees(bytes).await });
+    }
+    let (stop, stopped) = Stop::new();
+    let text = |error: io::Error| error.to_string();
+    let monitoring = ports.serve_monitoring(config, &handle, &stopped).map_err(text)?;
+    let early_signal = tokio::select! {
+        ended = &mut core_ended => return early_exit(ended?),
+        _ready = handle.ready() => None,
+        signal = &mut shutdown => Some(signal),
+    };
+    let [mut clients, http] = ports.serve_clients(config, handle, transport, &stopped).map_err(text)?;
+    let signal = match early_signal {
+        Some(signal) => signal,
+        None => {
+            log::info!("ready to serve client requests");
+            systemd::ready();
+            tokio::select! {
+                ended = &mut core_ended => return early_exit(ended?),
+                outcome = &mut clients => {
+                    return Err(format!("the client port stopped unexpectedly: {outcome:?}"));
+                }
+                signal = &mut shutdown => signal,
+            }
+        }
+    };
+    log_shutdown(signal);
+    stop.send_replace(true);
+    let mut served = Ok(());
+    for port in [Some(clients), Some(http), monitoring].into_iter().flatten() {
+        let ended = port.await.map_err(|panic| format!("a client port panicked: {panic}"))?;
+        served = served.and(ended);
+    }
+    drop(stop_core);
+    match core_ended.await? {
+        Ended::Asked => served.map(|()| Some(signal)).map_err(text),
+        Ended::Removed => Ok(None),
+    }
+}
+
+/// The outcome of a core that ended before the server stopped it.
+fn early_exit(ended: Ended) -> Result<Option<Signal>, String> {
+    match ended {
+        // The core has logged the removal.
+        Ended::Removed => Ok(None),
+        Ended::Asked => Err("the core stopped unexpectedly".to_owned()),
+    }
+}

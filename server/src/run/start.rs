@@ -1,0 +1,144 @@
+//! Starts a member: binds the ports, locks the data directory, finds the cluster, and opens core and transport.
+//!
+//! The ports are bound before the log and the store are created, so that a wrong address leaves no files behind.
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rustix::process::Signal;
+use tokio::runtime;
+use tokio::task::LocalSet;
+use trilith_member::config::{Config as MemberConfig, Join, Peer};
+use trilith_member::core::Core;
+use trilith_member::url::Url;
+use trilith_wal::Wal;
+
+use super::serve::serve;
+use super::signals::{log_shutdown, shutdown_signal};
+use super::{cluster, data_dir};
+use crate::config::Config;
+use crate::config::discovery::Discovery;
+use crate::peer::{self, Transport};
+use crate::ports::Ports;
+use crate::runtime::give_way;
+use crate::tracing::Exporter;
+use crate::{auth, corruption, debug, tls};
+
+/// How long the process waits for its threads at the end.
+const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Starts the member, serves until a signal arrives, and stops in order. Returns the signal, or None if the member has
+/// been removed from its cluster.
+pub(super) fn run_member(mut config: Config) -> Result<Option<Signal>, String> {
+    config.member.auth = auth::open(&config.auth_token, config.auth_token_ttl, config.bcrypt_cost)?;
+    if is_first_start(&config) {
+        cluster::discover_by_dns(&mut config)?;
+        config.verify_bootstrap()?;
+    } else if matches!(config.discovery, Discovery::Service(_)) {
+        let dir = config.wal_dir().display().to_string();
+        log::warn!("wal-dir" = dir.as_str();
+            "discovery token is ignored since cluster already initialized; valid logs are found");
+    }
+    data_dir::create(&config.member.data_dir)?;
+    if let Some(dir) = &config.member.wal_dir {
+        data_dir::create(dir)?;
+    }
+    let runtime = runtime::Builder::new_current_thread()
+        .enable_all()
+        .on_thread_start(give_way)
+        .build()
+        .map_err(|error| format!("failed to start the runtime: {error}"))?;
+    let outcome = LocalSet::new().block_on(&runtime, open_and_serve(config));
+    // The remaining threads only read or look up names. All writes are complete.
+    runtime.shutdown_timeout(THREAD_SHUTDOWN_TIMEOUT);
+    outcome
+}
+
+async fn open_and_serve(mut config: Config) -> Result<Option<Signal>, String> {
+    let mut shutdown = std::pin::pin!(shutdown_signal()?);
+    let tls = tls::Ports::open(&config)?;
+    let ports = Ports::bind(&config, &tls).map_err(|error| error.to_string())?;
+    let reuse_port = config.system.reuse_port;
+    let listener = peer::Listener::bind(&config.listen_peer_urls, tls.peer.as_ref(), reuse_port);
+    let listener = listener.map_err(|error| error.to_string())?;
+    // The ports are bound before the directory is locked. So a second process that was started by mistake fails
+    // because its addresses are in use, instead of waiting for the lock.
+    let _lock = tokio::select! {
+        lock = data_dir::lock(&config.member.data_dir) => lock?,
+        signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
+    };
+    // Another process may have created the log while this one waited for the lock.
+    let first_start = is_first_start(&config);
+    log::info!(
+        name = config.member.name.as_str(),
+        "data-dir" = config.member.data_dir.display().to_string().as_str(),
+        "wal-dir" = config.wal_dir().display().to_string().as_str(),
+        "first-start" = first_start;
+        "opening the data directory"
+    );
+    let joined = tokio::select! {
+        joined = cluster::contact_peers(&mut config, &tls.dialer, first_start) => joined?,
+        signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
+    };
+    let (join, remotes) = joined.unzip();
+    let (core, handle) = Core::open(member_config(&config, join)).map_err(|error| error.to_string())?;
+    let facts = handle.facts();
+    log::info!(
+        "member-id" = format!("{:x}", facts.member_id).as_str(),
+        "cluster-id" = format!("{:x}", facts.cluster_id).as_str(),
+        "applied-index" = facts.applied;
+        "opened the data directory"
+    );
+    if !first_start && config.initial_corrupt_check {
+        tokio::select! {
+            checked = corruption::check_at_start(&handle, &tls.dialer) => checked?,
+            signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
+        }
+    }
+    let options = peer::Options {
+        member_id: facts.member_id,
+        cluster_id: facts.cluster_id,
+        advertise_urls: to_strings(&config.advertise_peer_urls),
+        election: config.member.election,
+        read_timeout: config.system.peer_read_timeout,
+        write_timeout: config.system.peer_write_timeout,
+        snap_dir: config.member.snap_dir(),
+        disk: Arc::clone(&config.member.disk),
+        dialer: tls.dialer.clone(),
+        metrics: Arc::clone(handle.metrics()),
+    };
+    if config.pprof {
+        debug::enable();
+    }
+    let exporter = config.tracing.take().map(Exporter::start);
+    let transport = Transport::start(options, listener, handle.clone());
+    transport.add_remotes(remotes.unwrap_or_default());
+    let outcome = serve(&config, core, handle, ports, &transport, tls.dialer, shutdown).await;
+    transport.stop().await;
+    if let Some(exporter) = exporter {
+        exporter.stop().await;
+    }
+    outcome
+}
+
+fn is_first_start(config: &Config) -> bool {
+    !Wal::exists(config.member.disk.as_ref(), &config.wal_dir())
+}
+
+/// Completes the member's configuration with the values that are known only at startup.
+fn member_config(config: &Config, join: Option<Join>) -> MemberConfig {
+    let members = config.initial_cluster.iter();
+    let peers = members.map(|(name, urls)| Peer { name: name.clone(), peer_urls: to_strings(urls) });
+    MemberConfig {
+        initial_cluster: peers.collect(),
+        join,
+        seed: RandomState::new().hash_one(std::process::id()),
+        unix_ms: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
+        ..config.member.clone()
+    }
+}
+
+fn to_strings(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(ToString::to_string).collect()
+}

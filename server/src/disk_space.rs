@@ -21,8 +21,9 @@ pub(crate) async fn watch(folders: Vec<PathBuf>) {
     loop {
         for (folder, nearly_full) in &mut disks {
             let path = folder.clone();
-            // A disk that hangs blocks only this thread, which may block. On an error, the last state is kept.
-            let Ok(Ok((free, total))) = spawn_blocking(move || space(&path)).await else { continue };
+            // A disk that hangs stalls only a thread of the blocking pool. On an error, the last state is kept.
+            let measured = spawn_blocking(move || space(&path)).await;
+            let Some((free, total)) = measured.ok().and_then(Result::ok) else { continue };
             let now = is_nearly_full(free, total, *nearly_full);
             if std::mem::replace(nearly_full, now) == now {
                 continue;

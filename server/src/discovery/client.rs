@@ -59,6 +59,13 @@ fn deadline_exceeded() -> Status {
     Status::new(Code::DeadlineExceeded, "context deadline exceeded")
 }
 
+async fn with_timeout<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    timeout(limit, call).await.map_err(|_| deadline_exceeded())?
+}
+
 fn unavailable(error: impl std::fmt::Display) -> Status {
     Status { code: Code::Unavailable, message: error.to_string().into() }
 }
@@ -81,7 +88,7 @@ impl<'a> Client<'a> {
             return Ok(());
         }
         let limit = self.service.dial_timeout;
-        timeout(limit, self.connect_any()).await.unwrap_or_else(|_| Err(deadline_exceeded()))
+        with_timeout(limit, self.connect_any()).await
     }
 
     /// Sends a unary request to the endpoints in turn, until one answers.
@@ -91,11 +98,11 @@ impl<'a> Client<'a> {
         request: &impl Message,
     ) -> Result<R, Status> {
         let limit = self.service.request_timeout;
-        let answer = timeout(limit, self.call_any(path, request)).await;
-        if !matches!(answer, Ok(Ok(_))) {
+        let answer = with_timeout(limit, self.call_any(path, request)).await;
+        if answer.is_err() {
             self.connection = None;
         }
-        answer.unwrap_or_else(|_| Err(deadline_exceeded()))
+        answer
     }
 
     async fn call_any<R: Message + Default>(
@@ -125,14 +132,14 @@ impl<'a> Client<'a> {
     /// Opens a stream, and sends its first message.
     pub(super) async fn open(&mut self, path: &str, first: &impl Message) -> Result<Stream, Status> {
         let limit = self.service.request_timeout;
-        let opened = timeout(limit, async {
+        let opened = with_timeout(limit, async {
             self.connect_any().await?;
             match &self.connection {
                 Some(connection) => connection.open(path, first, false).await,
                 None => Err(unavailable("no endpoint")),
             }
         });
-        opened.await.unwrap_or_else(|_| Err(deadline_exceeded()))
+        opened.await
     }
 
     /// Waits for the next message of a stream. Pings the server if the connection is idle.
@@ -144,7 +151,7 @@ impl<'a> Client<'a> {
                 message = stream.next() => return message,
                 () = sleep(interval) => {
                     let pong = timeout(self.service.keepalive_timeout, connection.pings.ping(Ping::opaque()));
-                    if !matches!(pong.await, Ok(Ok(_))) {
+                    if !pong.await.is_ok_and(|pong| pong.is_ok()) {
                         return Err(unavailable("keepalive ping failed to receive ACK within timeout"));
                     }
                 }
@@ -166,15 +173,18 @@ impl<'a> Client<'a> {
         for _ in 0..self.service.endpoints.len() {
             let endpoint = &self.service.endpoints[self.next % self.service.endpoints.len()];
             self.next += 1;
-            match timeout(self.service.dial_timeout, self.connect(endpoint)).await {
-                Ok(Ok(connection)) => {
+            let Ok(connected) = timeout(self.service.dial_timeout, self.connect(endpoint)).await else {
+                last = deadline_exceeded();
+                continue;
+            };
+            match connected {
+                Ok(connection) => {
                     self.connection = Some(connection);
                     return Ok(());
                 }
                 // Wrong credentials are wrong at every endpoint.
-                Ok(Err(error)) if error.code != Code::Unavailable => return Err(error),
-                Ok(Err(error)) => last = error,
-                Err(_) => last = deadline_exceeded(),
+                Err(error) if error.code != Code::Unavailable => return Err(error),
+                Err(error) => last = error,
             }
         }
         Err(last)

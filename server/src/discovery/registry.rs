@@ -174,6 +174,14 @@ struct State {
     revision: i64,
 }
 
+/// Why the token's state could not be read.
+enum ReadError {
+    /// The request for the named item failed, and can be retried.
+    Request(&'static str, Status),
+    /// The service's data rules out joining.
+    Fatal(JoinError),
+}
+
 impl Registry<'_> {
     async fn join(&mut self, own: &str) -> Result<Members, JoinError> {
         self.client.sign_in().await.map_err(JoinError::Refused)?;
@@ -199,9 +207,10 @@ impl Registry<'_> {
             match self.read_state().await {
                 Ok(state) => {
                     self.failures = 0;
-                    return state;
+                    return Ok(state);
                 }
-                Err((what, error)) => {
+                Err(ReadError::Fatal(error)) => return Err(error),
+                Err(ReadError::Request(what, error)) => {
                     let error = error.to_string();
                     log::warn!(error = error.as_str(); "failed to get {what} from discovery service");
                     self.pause("cluster status check").await;
@@ -210,24 +219,25 @@ impl Registry<'_> {
         }
     }
 
-    async fn read_state(&mut self) -> Result<Result<State, JoinError>, (&'static str, Status)> {
+    async fn read_state(&mut self) -> Result<State, ReadError> {
         let of_size = pb::RangeRequest { key: self.keys.size.clone().into(), ..Default::default() };
-        let size = self.range(&of_size).await.map_err(|error| ("cluster size", error))?;
-        let Some(size) = size.kvs.first() else { return Ok(Err(JoinError::SizeNotFound)) };
+        let size = self.range(&of_size).await.map_err(|error| ReadError::Request("cluster size", error))?;
+        let size = size.kvs.first().ok_or(ReadError::Fatal(JoinError::SizeNotFound))?;
         let size = std::str::from_utf8(&size.value).ok().and_then(|text| text.parse::<i64>().ok());
-        let Some(size) = size.filter(|size| *size > 0) else { return Ok(Err(JoinError::BadSize)) };
+        let size = size.filter(|size| *size > 0).ok_or(ReadError::Fatal(JoinError::BadSize))?;
         let size = usize::try_from(size).unwrap_or(usize::MAX);
         let (key, range_end) = self.member_range();
         let of_members = pb::RangeRequest { key, range_end, ..Default::default() };
-        let answer = self.range(&of_members).await.map_err(|error| ("cluster members", error))?;
+        let answer =
+            self.range(&of_members).await.map_err(|error| ReadError::Request("cluster members", error))?;
         let mut found = Found::default();
         answer.kvs.iter().for_each(|kv| found.take(kv));
         let revision = answer.header.map_or(0, |header| header.revision);
         let before = found.0.iter().position(|entry| entry.key == self.own_key).unwrap_or(found.0.len());
         if before >= size {
-            return Ok(Err(JoinError::Full));
+            return Err(ReadError::Fatal(JoinError::Full));
         }
-        Ok(Ok(State { size, found, revision }))
+        Ok(State { size, found, revision })
     }
 
     async fn range(&mut self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Status> {

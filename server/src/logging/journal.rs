@@ -84,6 +84,7 @@ mod tests {
     use std::io::Read;
 
     use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
+    use trilith_testkit::TempDir;
 
     use super::*;
 
@@ -108,8 +109,8 @@ mod tests {
 
     #[test]
     fn lines_come_with_etcds_fields() {
-        let path = std::env::temp_dir().join(format!("trilith-journal-{}", std::process::id()));
-        let _ = std::fs::remove_file(&path);
+        let dir = TempDir::new("journal");
+        let path = dir.join("socket");
         assert_eq!(Journal::open(&path).unwrap_err().kind(), io::ErrorKind::NotFound);
         let socket = UnixDatagram::bind(&path).unwrap();
         let journal = Journal { identifier: "etcd".to_owned(), ..Journal::open(&path).unwrap() };
@@ -125,6 +126,5 @@ mod tests {
             ];
             assert!(receive(&socket) == expected.concat(), "{length}");
         }
-        std::fs::remove_file(path).unwrap();
     }
 }

@@ -293,6 +293,7 @@ mod tests {
     use std::io::Read;
 
     use flate2::read::GzDecoder;
+    use trilith_testkit::TempDir;
 
     use super::*;
 
@@ -303,11 +304,9 @@ mod tests {
         Rotation { max_bytes: 10, max_age: None, max_backups: None, local_time: false, compress: false }
     }
 
-    /// An empty directory, and the path of a log file in it.
-    fn log_file(name: &str) -> (PathBuf, PathBuf) {
-        let folder = std::env::temp_dir().join(format!("trilith-rotation-{name}-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&folder);
-        (folder.clone(), folder.join("etcd.log"))
+    /// A directory in `temp` that does not exist yet, and the path of a log file in it.
+    fn log_file(temp: &Path) -> (PathBuf, PathBuf) {
+        (temp.join("logs"), temp.join("logs/etcd.log"))
     }
 
     /// Names and contents of all files, sorted by name: the oldest comes first, and the log itself last.
@@ -380,7 +379,8 @@ mod tests {
 
     #[test]
     fn a_full_file_is_put_aside_and_a_new_one_begun() {
-        let (folder, path) = log_file("full");
+        let temp = TempDir::new("rotation-full");
+        let (folder, path) = log_file(&temp);
         let mut log = RotatingFile::new(path.clone(), small());
         for line in ["1234\n", "5678\n", "next\n"] {
             log.write(line.as_bytes()).unwrap();
@@ -397,12 +397,12 @@ mod tests {
         log.write(b"x\n").unwrap();
         let texts: Vec<String> = files(&folder).into_iter().map(|(_, text)| text).collect();
         assert_eq!(texts, ["1234\n5678\n", "next\nmore\n", "x\n"]);
-        fs::remove_dir_all(folder).unwrap();
     }
 
     #[test]
     fn a_file_that_was_renamed_is_used_until_it_is_full() {
-        let (folder, path) = log_file("renamed");
+        let temp = TempDir::new("rotation-renamed");
+        let (folder, path) = log_file(&temp);
         let mut log = RotatingFile::new(path.clone(), small());
         log.write(b"1\n").unwrap();
         fs::rename(&path, folder.join("etcd.log.1")).unwrap();
@@ -411,12 +411,12 @@ mod tests {
         let found = files(&folder);
         let expected = [("etcd.log", "12345678\n"), ("etcd.log.1", "1\n2\n")];
         assert_eq!(found, expected.map(|(name, text)| (name.to_owned(), text.to_owned())));
-        fs::remove_dir_all(folder).unwrap();
     }
 
     #[test]
     fn old_files_are_compressed_and_removed() {
-        let (folder, path) = log_file("old");
+        let temp = TempDir::new("rotation-old");
+        let (folder, path) = log_file(&temp);
         fs::create_dir_all(&folder).unwrap();
         let names = [
             "etcd-1999-12-31T23-59-59.999.log",
@@ -445,6 +445,5 @@ mod tests {
         let expected = ["etcd-2000-01-03T00-00-00.000.log.gz", "etcd-backup.log", "etcd.log"];
         assert_eq!(left(&zipped), expected);
         assert_eq!(files(&folder)[0].1, names[3]);
-        fs::remove_dir_all(folder).unwrap();
     }
 }

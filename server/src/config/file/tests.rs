@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use trilith_testkit::{Rng, mutate, run};
+use trilith_testkit::{Rng, TempDir, mutate, run};
 
 use super::*;
 use crate::config::{Config, DefaultHost};
@@ -210,7 +210,8 @@ fn an_error_of_the_whole_configuration_names_its_lines() {
 
 #[test]
 fn flags_and_variables_beside_a_file() {
-    let path = std::env::temp_dir().join(format!("trilith-config-{}.yml", std::process::id()));
+    let dir = TempDir::new("config");
+    let path = dir.join("etcd.yml");
     std::fs::write(&path, "name: file").unwrap();
     let path = path.to_str().unwrap();
     let read = |args: &[&str], env: &[(&str, &str)]| {
@@ -230,7 +231,6 @@ fn flags_and_variables_beside_a_file() {
     let config = read(&["--config-file="], &[("ETCD_CONFIG_FILE", path), ("ETCD_NOPE", "1")]);
     assert_eq!((&*config.member.name, config.notes), ("file", vec![loaded]));
     assert_eq!(read(&[], &[("ETCD_CONFIG_FILE", "")]).member.name, "default");
-    std::fs::remove_file(path).unwrap();
 }
 
 /// The settings of etcd's own sample file, which has keys of earlier versions.

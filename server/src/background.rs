@@ -23,17 +23,17 @@ pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
     spawn_if(true, work)
 }
 
-/// Starts a job like `spawn`. Its thread has the lowest priority only if `gives_way` is set.
+/// Starts a job like `spawn`. Its thread has the lowest priority only if `idle_priority` is set.
 pub(crate) fn spawn_if<T: Send + 'static>(
-    gives_way: bool,
+    idle_priority: bool,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> oneshot::Receiver<T> {
     let (done, outcome) = oneshot::channel();
     let thread = Builder::new().name("background".to_owned()).spawn(move || {
         let idle = || set_thread_priority_and_policy(thread_native_id(), ThreadPriority::Min, IDLE);
         // If this fails, the work still runs, but slows down requests more.
-        if gives_way && let Err(error) = idle() {
-            log::debug!(error:?; "background work has the usual priority");
+        if idle_priority && let Err(error) = idle() {
+            log::debug!(error:?; "cannot lower the priority of a background thread");
         }
         // The receiver is gone if the caller stopped waiting.
         let _ = done.send(work());
@@ -51,8 +51,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_work_that_has_to_gives_way() {
-        let policy = |gives_way| spawn_if(gives_way, || thread_schedule_policy().unwrap());
+    async fn idle_priority_is_used_only_on_request() {
+        let policy = |idle_priority| spawn_if(idle_priority, || thread_schedule_policy().unwrap());
         assert_eq!(policy(true).await.unwrap(), IDLE);
         assert_eq!(policy(false).await.unwrap(), thread_schedule_policy().unwrap());
     }

@@ -2,7 +2,7 @@
 //!
 //! A member that joins a running cluster learns its id from the others ([`join`]). A member of a new cluster makes
 //! sure that it has not been part of that cluster before, and lost its data ([`check_new`]). `reference/rafthttp.md`
-//! has the rules, J1 to J5 and J7. Texts of errors are etcd's.
+//! has the rules, peer-J1 to peer-J5 and peer-J7. The error texts are etcd's.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -21,12 +21,12 @@ use crate::versions::Versions;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for a request to a member of a new cluster. It is short, because most often the others are not running
 /// yet.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The oldest cluster version that a member can join. Older clusters use another protocol.
 const CLUSTER_VERSION_MIN: (u32, u32) = (3, 0);
 
 /// The initial cluster: names with peer URLs.
-type Named = [(String, Vec<Url>)];
+type InitialCluster = [(String, Vec<Url>)];
 
 /// Asks a running cluster for this member's id, the cluster's id and the other members.
 ///
@@ -68,7 +68,7 @@ pub(crate) async fn check_new(config: &Config, dialer: &Connector) -> Result<(),
     let urls: Vec<String> = own.iter().map(ToString::to_string).collect();
     let id = ids::member_id(&urls, &config.member.initial_cluster_token, None);
     // If no member answers, the cluster is not running, so this member has not been part of it.
-    match peer::fetch_members(dialer, &others, LOOK_TIMEOUT).await {
+    match peer::fetch_members(dialer, &others, PROBE_TIMEOUT).await {
         Ok((_, remote)) => check_not_bootstrapped(id, &remote),
         Err(_) => Ok(()),
     }
@@ -82,7 +82,7 @@ fn check_not_bootstrapped(id: u64, remote: &[Member]) -> Result<(), String> {
 }
 
 /// The peer URLs of the other members, sorted, which is the order in which etcd asks them.
-fn peer_urls_of_others(cluster: &Named, name: &str) -> Vec<String> {
+fn peer_urls_of_others(cluster: &InitialCluster, name: &str) -> Vec<String> {
     let others = cluster.iter().filter(|(other, _)| other != name);
     let mut urls: Vec<String> = others.flat_map(|(_, urls)| urls.iter().map(ToString::to_string)).collect();
     urls.sort();
@@ -93,7 +93,7 @@ fn peer_urls_of_others(cluster: &Named, name: &str) -> Vec<String> {
 type Resolved = HashMap<String, String>;
 
 /// Resolves the host names in both lists, so that URLs can be compared by address.
-async fn resolve(cluster: &Named, remote: &[Member]) -> Resolved {
+async fn resolve(cluster: &InitialCluster, remote: &[Member]) -> Resolved {
     let remote = remote.iter().flat_map(|member| &member.peer_urls).filter_map(|url| Url::parse(url).ok());
     let local = cluster.iter().flat_map(|(_, urls)| urls.iter().cloned());
     let mut resolved = Resolved::new();
@@ -117,19 +117,21 @@ async fn resolve(cluster: &Named, remote: &[Member]) -> Resolved {
 /// Finds the id that the cluster has given this member. Both lists must have the same members, which are matched by
 /// their peer URLs: a member that has not started yet has no name in the cluster.
 fn own_id(
-    cluster: &Named,
+    cluster: &InitialCluster,
     name: &str,
     cluster_id: u64,
     remote: &[Member],
     resolved: &Resolved,
 ) -> Result<u64, String> {
-    let failed = |why: String| format!("error validating peerURLs {}: {why}", shown(cluster_id, remote));
+    let failed = |reason: String| {
+        format!("error validating peerURLs {}: {reason}", format_cluster(cluster_id, remote))
+    };
     if remote.len() != cluster.len() {
         return Err(failed("member count is unequal".to_owned()));
     }
     let mut own = None;
     for member in remote {
-        let mut last = String::new();
+        let mut last_error = String::new();
         let mut found = false;
         for (local, urls) in cluster {
             let urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
@@ -141,12 +143,12 @@ fn own_id(
                     }
                     break;
                 }
-                Err(why) => last = why,
+                Err(reason) => last_error = reason,
             }
         }
         if !found {
             return Err(failed(format!(
-                "PeerURLs: no match found for existing member ({:x}, [{}]), last resolver error ({last})",
+                "PeerURLs: no match found for existing member ({:x}, [{}]), last resolver error ({last_error})",
                 member.id,
                 member.peer_urls.join(" "),
             )));
@@ -186,7 +188,7 @@ fn quoted(urls: &[String]) -> String {
 }
 
 /// Formats the cluster like etcd's error.
-fn shown(cluster_id: u64, members: &[Member]) -> String {
+fn format_cluster(cluster_id: u64, members: &[Member]) -> String {
     let member = |member: &Member| {
         format!(
             "&{{ID:{:x} RaftAttributes:{{PeerURLs:[{}] IsLearner:{}}} Attributes:{{Name:{} ClientURLs:[{}]}}}}",
@@ -228,8 +230,8 @@ fn is_compatible(versions: &[Option<Versions>], downgrade: bool) -> bool {
 }
 
 /// Checks that the cluster has no more learners than --max-learners allows.
-fn check_learners(members: &[Member], most: usize) -> Result<(), String> {
-    if members.iter().filter(|member| member.is_learner).count() > most {
+fn check_learners(members: &[Member], max_learners: usize) -> Result<(), String> {
+    if members.iter().filter(|member| member.is_learner).count() > max_learners {
         return Err("membership: too many learner members in cluster".to_owned());
     }
     Ok(())
@@ -261,19 +263,19 @@ mod tests {
     }
 
     #[test]
-    fn j1_the_others_urls_are_sorted() {
+    fn peer_j1_urls_of_other_members_are_sorted() {
         assert_eq!(peer_urls_of_others(&local(), "c"), ["http://a:1", "http://b:1", "http://b:2"]);
     }
 
     #[test]
-    fn j2_ids_are_those_of_the_cluster() {
+    fn peer_j2_the_cluster_assigns_the_member_id() {
         let none = Resolved::new();
         assert_eq!(own_id(&local(), "c", 1, &remote(), &none), Ok(0x1c));
         assert_eq!(own_id(&local(), "b", 1, &remote(), &none), Ok(0x1b), "in any order");
     }
 
     #[test]
-    fn j2_names_are_compared_by_what_they_stand_for() {
+    fn peer_j2_hosts_are_compared_by_resolved_address() {
         let mut other = remote();
         other[2].peer_urls = vec!["http://10.0.0.3:1".into()];
         let names = Resolved::from([("c:1".into(), "10.0.0.3:1".into())]);
@@ -286,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn j2_the_numbers_of_members_are_equal() {
+    fn peer_j2_member_counts_must_match() {
         let error = own_id(&local(), "c", 0xab, &remote()[..2], &Resolved::new()).unwrap_err();
         assert_eq!(
             error,
@@ -298,16 +300,17 @@ mod tests {
     }
 
     #[test]
-    fn j2_a_member_with_other_urls_is_named() {
+    fn peer_j2_mismatched_urls_are_reported() {
         let mut other = remote();
         other[0].peer_urls.push("http://a:2".into());
         let error = own_id(&local(), "c", 1, &other, &Resolved::new()).unwrap_err();
-        let last = "last resolver error (len([\"http://a:1\" \"http://a:2\"]) != len([\"http://c:1\"]))";
-        assert!(error.ends_with(last), "{error}");
+        let last_error =
+            "last resolver error (len([\"http://a:1\" \"http://a:2\"]) != len([\"http://c:1\"]))";
+        assert!(error.ends_with(last_error), "{error}");
     }
 
     #[test]
-    fn j4_versions() {
+    fn peer_j4_the_cluster_version_must_be_compatible() {
         let versions = |clusters: &[&str]| -> Vec<Option<Versions>> {
             let known = |text: &str| Versions {
                 etcdserver: "3.7.4".into(),
@@ -334,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn j5_learners_are_counted() {
+    fn peer_j5_too_many_learners_are_refused() {
         let mut members = remote();
         members[0].is_learner = true;
         assert_eq!(check_learners(&members, 1), Ok(()));
@@ -342,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn j7_who_has_published_itself_was_here_before() {
+    fn peer_j7_a_member_with_client_urls_is_already_bootstrapped() {
         let mut members = remote();
         assert_eq!(check_not_bootstrapped(0x1a, &members), Ok(()));
         members[0].client_urls = vec!["http://a:3".into()];

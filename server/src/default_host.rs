@@ -28,7 +28,7 @@ const HEADER_BYTES: usize = 16;
 const ROUTE_BYTES: usize = 12;
 const ADDRESS_BYTES: usize = 8;
 /// Size of the receive buffer. The kernel sends a table in parts of at most 32 KiB.
-const PART_BYTES: usize = 32 << 10;
+const RECEIVE_BUFFER_BYTES: usize = 32 << 10;
 
 /// `AF_INET` and `AF_INET6`, in the order of preference.
 const FAMILIES: [u8; 2] = [2, 10];
@@ -72,16 +72,16 @@ fn dump(request: u16, kind: u16) -> Result<Vec<Vec<u8>>, String> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None);
     let socket = socket.map_err(failed)?;
     // The request is a header and four bytes for the address family, where 0 means all families.
-    let mut asked = [0; HEADER_BYTES + 4];
-    asked[..4].copy_from_slice(&(HEADER_BYTES as u32 + 4).to_ne_bytes());
-    asked[4..6].copy_from_slice(&request.to_ne_bytes());
-    asked[6..8].copy_from_slice(&DUMP.to_ne_bytes());
-    send(&socket, &asked, SendFlags::empty()).map_err(failed)?;
+    let mut packet = [0; HEADER_BYTES + 4];
+    packet[..4].copy_from_slice(&(HEADER_BYTES as u32 + 4).to_ne_bytes());
+    packet[4..6].copy_from_slice(&request.to_ne_bytes());
+    packet[6..8].copy_from_slice(&DUMP.to_ne_bytes());
+    send(&socket, &packet, SendFlags::empty()).map_err(failed)?;
     let mut entries = Vec::new();
-    let mut part = vec![0; PART_BYTES];
+    let mut buffer = vec![0; RECEIVE_BUFFER_BYTES];
     loop {
-        let (read, _) = recv(&socket, &mut part[..], RecvFlags::empty()).map_err(failed)?;
-        let mut rest = &part[..read];
+        let (read, _) = recv(&socket, &mut buffer[..], RecvFlags::empty()).map_err(failed)?;
+        let mut rest = &buffer[..read];
         while let Some((head, body, after)) = message(rest) {
             match head {
                 DONE | ERROR => return Ok(entries),
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_and_attributes_are_read_as_far_as_they_go() {
+    fn parsing_checks_message_and_attribute_lengths() {
         let mut bytes = 17u32.to_ne_bytes().to_vec();
         bytes.extend(NEW_ROUTE.to_ne_bytes());
         bytes.extend([0; 10]);

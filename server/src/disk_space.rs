@@ -7,20 +7,20 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 
 /// How often free space is checked.
-const INTERVAL: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A disk is nearly full if less than this is free ...
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// ... and also less than one part in this many of its size. So a small volume does not cause a warning while it is
 /// empty.
-const FREE_PART_MIN: u64 = 10;
+const FREE_FRACTION_DIVISOR: u64 = 10;
 
 /// Checks the disks of these directories and never returns. Logs when a disk becomes nearly full, and when it no
 /// longer is.
-pub(crate) async fn watch(folders: Vec<PathBuf>) {
-    let mut disks: Vec<(PathBuf, bool)> = folders.into_iter().map(|folder| (folder, false)).collect();
+pub(crate) async fn monitor(dirs: Vec<PathBuf>) {
+    let mut disks: Vec<(PathBuf, bool)> = dirs.into_iter().map(|dir| (dir, false)).collect();
     loop {
-        for (folder, nearly_full) in &mut disks {
-            let path = folder.clone();
+        for (dir, nearly_full) in &mut disks {
+            let path = dir.clone();
             // A disk that hangs stalls only a thread of the blocking pool. On an error, the last state is kept.
             let measured = spawn_blocking(move || space(&path)).await;
             let Some((free, total)) = measured.ok().and_then(Result::ok) else { continue };
@@ -28,7 +28,7 @@ pub(crate) async fn watch(folders: Vec<PathBuf>) {
             if std::mem::replace(nearly_full, now) == now {
                 continue;
             }
-            let path = folder.display().to_string();
+            let path = dir.display().to_string();
             if now {
                 log::warn!(path = path.as_str(), "free-bytes" = free, "total-bytes" = total;
                     "the disk is nearly full: free some space, or writes will be refused");
@@ -36,19 +36,19 @@ pub(crate) async fn watch(folders: Vec<PathBuf>) {
                 log::info!(path = path.as_str(), "free-bytes" = free; "the disk is no longer nearly full");
             }
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// Free bytes and total size of the disk that has the directory.
-fn space(folder: &Path) -> io::Result<(u64, u64)> {
-    let space = rustix::fs::statvfs(folder)?;
+fn space(dir: &Path) -> io::Result<(u64, u64)> {
+    let space = rustix::fs::statvfs(dir)?;
     Ok((space.f_bavail.saturating_mul(space.f_frsize), space.f_blocks.saturating_mul(space.f_frsize)))
 }
 
 /// Whether a disk is nearly full. If it was `before`, it stays so until a quarter more than the limit is free.
 fn is_nearly_full(free: u64, total: u64, before: bool) -> bool {
-    let limit = FREE_BYTES_MIN.min(total / FREE_PART_MIN);
+    let limit = FREE_BYTES_MIN.min(total / FREE_FRACTION_DIVISOR);
     free < if before { limit + limit / 4 } else { limit }
 }
 

@@ -1,6 +1,6 @@
-//! What the core wants of other members, carried out by the transport.
+//! Dispatches the core's output to the peer transport: raft messages, snapshots, and requests to other members.
 //!
-//! Must never hold up the core: what takes longer than handing something to a queue is a task of its own.
+//! Dispatching never blocks the core. Anything slower than pushing to a queue runs as a separate task.
 
 use std::time::Duration;
 
@@ -14,18 +14,18 @@ use trilith_proto::ETCD_VERSION;
 
 use crate::peer::{PeerError, Remote, Transport};
 
-/// How long a member may take to say which version it has.
-const VERSION_PATIENCE: Duration = Duration::from_secs(1);
-/// How long the leader may take to answer for a lease.
-const LEASE_PATIENCE: Duration = Duration::from_secs(1);
-/// From one question about a promotion to the next.
-const PROMOTE_PAUSE: Duration = Duration::from_millis(50);
-/// How long the leader may take to promote a member.
-const PROMOTE_PATIENCE: Duration = Duration::from_secs(5);
-/// From one question to the next when the leader did not answer.
-const LEASE_PAUSE: Duration = Duration::from_millis(50);
+/// Time limit for fetching a member's version.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time limit for a lease request that is forwarded to the leader.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay before a failed promotion request is retried.
+const PROMOTE_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Time limit for a promotion request that is forwarded to the leader.
+const PROMOTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay before a failed lease request is retried.
+const LEASE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Carries out what came of a step.
+/// Dispatches the output of one step of the core.
 pub(crate) fn to_peers(transport: &Transport, handle: &Handle, outgoing: Outgoing) {
     if let Some(membership) = outgoing.membership {
         let remotes = membership.members.into_iter().map(remote).collect();
@@ -37,51 +37,52 @@ pub(crate) fn to_peers(transport: &Transport, handle: &Handle, outgoing: Outgoin
     for (message, root) in outgoing.snapshots {
         transport.send_snapshot(message, root);
     }
-    for asked in outgoing.leases {
-        spawn_local(ask_leader(transport.clone(), handle.clone(), asked));
+    for request in outgoing.leases {
+        spawn_local(forward_lease_request(transport.clone(), handle.clone(), request));
     }
     if outgoing.asks_versions {
-        spawn_local(ask_versions(transport.clone(), handle.clone()));
+        spawn_local(report_versions(transport.clone(), handle.clone()));
     }
 }
 
-/// A member as the transport needs it.
 fn remote(member: Member) -> Remote {
     Remote { id: member.id, urls: member.peer_urls }
 }
 
-/// L7, L9. Whoever asked asks again when there is no answer.
-async fn ask_leader(transport: Transport, handle: Handle, asked: LeaseAsked) {
+/// Forwards a keep-alive or time-to-live request to the leader. The caller retries if its reply channel is dropped.
+async fn forward_lease_request(transport: Transport, handle: Handle, request: LeaseAsked) {
     let leader = members::get(handle.root().view(), handle.facts().leader);
     let urls = leader.ok().flatten().map(|leader| leader.peer_urls).unwrap_or_default();
-    match asked {
+    match request {
         LeaseAsked::Renew { id, answer } => {
-            let renewed = transport.lease_keep_alive(&urls, id, LEASE_PATIENCE).await;
+            let renewed = transport.lease_keep_alive(&urls, id, LEASE_TIMEOUT).await;
             match renewed {
                 Ok(ttl) => drop(answer.send(Ok(ttl))),
                 Err(PeerError::Refused { code: 404, .. }) => drop(answer.send(Ok(0))),
-                Err(error) => wait(error, answer).await,
+                Err(error) => delay_retry(error, answer).await,
             }
         }
         LeaseAsked::Left { id, keys, answer } => {
-            let left = transport.lease_time_to_live(&urls, id, keys, LEASE_PATIENCE).await;
-            match left {
-                Ok(left) => {
-                    let left = left.lease_time_to_live_response.map(|left| Left { header: None, ..left });
-                    drop(answer.send(Ok(left)));
+            let response = transport.lease_time_to_live(&urls, id, keys, LEASE_TIMEOUT).await;
+            match response {
+                Ok(response) => {
+                    let response = response
+                        .lease_time_to_live_response
+                        .map(|response| Left { header: None, ..response });
+                    drop(answer.send(Ok(response)));
                 }
                 Err(PeerError::Refused { code: 404, .. }) => drop(answer.send(Ok(None))),
-                Err(error) => wait(error, answer).await,
+                Err(error) => delay_retry(error, answer).await,
             }
         }
     }
 }
 
-/// The answer is dropped a little later, so that nobody asks without a pause.
-async fn wait<T>(error: PeerError, unanswered: T) {
-    log::debug!(error:% = error; "the leader does not answer for a lease");
-    sleep_until(Instant::now() + LEASE_PAUSE).await;
-    drop(unanswered);
+/// Drops the reply channel after a delay, so that the caller does not retry in a busy loop.
+async fn delay_retry<T>(error: PeerError, reply: T) {
+    log::debug!(error:% = error; "failed to forward a lease request to the leader");
+    sleep_until(Instant::now() + LEASE_RETRY_DELAY).await;
+    drop(reply);
 }
 
 impl Peers for Transport {
@@ -92,7 +93,7 @@ impl Peers for Transport {
     fn promote(&self, leader_urls: Vec<String>, id: u64, token: Option<String>) -> Promoting {
         let transport = self.clone();
         Box::pin(async move {
-            match transport.promote(&leader_urls, id, token.as_deref(), PROMOTE_PATIENCE).await {
+            match transport.promote(&leader_urls, id, token.as_deref(), PROMOTE_TIMEOUT).await {
                 Ok(members) => Some(Ok(members)),
                 Err(PeerError::Refused { code: 404, .. }) => Some(Err(status::MEMBER_NOT_FOUND)),
                 Err(PeerError::Refused { code: 412, text, .. }) if text.contains("in sync with leader") => {
@@ -101,7 +102,7 @@ impl Peers for Transport {
                 Err(PeerError::Refused { code: 412, .. }) => Some(Err(status::MEMBER_NOT_LEARNER)),
                 Err(error) => {
                     log::warn!(error:% = error; "failed to ask the leader whether it has promoted a member");
-                    sleep_until(Instant::now() + PROMOTE_PAUSE).await;
+                    sleep_until(Instant::now() + PROMOTE_RETRY_DELAY).await;
                     None
                 }
             }
@@ -109,44 +110,44 @@ impl Peers for Transport {
     }
 }
 
-/// O3: the lowest version among the members, this one included.
-async fn ask_versions(transport: Transport, handle: Handle) {
+/// Reports the lowest version of all members to the core, which derives the cluster version from it.
+async fn report_versions(transport: Transport, handle: Handle) {
     let members = members::list(handle.root().view()).unwrap_or_default();
     let own = handle.facts().member_id;
     let mut lowest = Some(ETCD_VERSION.to_owned());
-    let mut all_alike = true;
+    let mut all_same_minor = true;
     for member in members.iter().filter(|member| member.id != own) {
-        let mut said = None;
+        let mut version = None;
         for url in &member.peer_urls {
-            match transport.fetch_version(url, VERSION_PATIENCE).await {
+            match transport.fetch_version(url, VERSION_TIMEOUT).await {
                 Ok(versions) => {
-                    said = Some(versions.etcdserver);
+                    version = Some(versions.etcdserver);
                     break;
                 }
-                Err(error) => log::debug!(error:% = error; "a member does not say its version"),
+                Err(error) => log::debug!(error:% = error; "failed to fetch a member's version"),
             }
         }
-        all_alike &= said.as_deref().is_some_and(is_own_minor);
-        lowest = match (lowest, said) {
-            (Some(lowest), Some(said)) => lower(lowest, said),
+        all_same_minor &= version.as_deref().is_some_and(is_own_minor);
+        lowest = match (lowest, version) {
+            (Some(lowest), Some(version)) => lower(lowest, version),
             _ => None,
         };
     }
-    // The core asks again soon.
+    // If this event is lost, the core asks again soon.
     let _ = handle.peer_event(PeerEvent::Versions { lowest });
-    // X15. Whether there is a downgrade to this version, the core knows.
-    if all_alike {
+    // A downgrade is complete once all members run its target version. The core knows whether one is in progress.
+    if all_same_minor {
         let _ = handle.peer_event(PeerEvent::Downgraded);
     }
 }
 
-/// Whether a server is of this one's minor version.
+/// Whether `version` has the same major and minor version as this server.
 fn is_own_minor(version: &str) -> bool {
     let minor = |text| members::parse_version(text).map(|(major, minor, _)| (major, minor));
     minor(version) == minor(ETCD_VERSION)
 }
 
-/// None when one of them is no version.
+/// The lower of two versions; None if either is malformed.
 fn lower(one: String, other: String) -> Option<String> {
     let (a, b) = (members::parse_version(&one)?, members::parse_version(&other)?);
     Some(if a <= b { one } else { other })

@@ -9,7 +9,7 @@
 pub mod auth;
 mod background;
 mod bootstrap;
-// Fields of its errors say by their names what they are.
+// The fields of its enum variants are self-explanatory.
 #[allow(missing_docs)]
 pub mod config;
 pub mod corruption;

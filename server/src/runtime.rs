@@ -35,6 +35,6 @@ pub fn give_way() {
     // On Linux this affects only the calling thread. If it fails, the work still runs, but slows down other requests
     // more.
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {
-        log::debug!(error:%; "a thread that may block has the usual priority");
+        log::debug!(error:%; "cannot lower the priority of a blocking thread");
     }
 }

@@ -8,7 +8,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// Sends the notification. Does nothing if systemd has not asked for it, and logs an error if it fails.
 pub(crate) fn ready() {
     let Some(name) = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else { return };
-    let tell = || -> io::Result<()> {
+    let notify = || -> io::Result<()> {
         // A leading @ means an abstract socket, whose name begins with a zero byte instead.
         let address = match name.as_encoded_bytes().strip_prefix(b"@") {
             Some(name) => SocketAddr::from_abstract_name(name)?,
@@ -16,7 +16,7 @@ pub(crate) fn ready() {
         };
         UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(drop)
     };
-    if let Err(error) = tell() {
+    if let Err(error) = notify() {
         log::error!(error:%; "failed to notify systemd for readiness");
     }
 }

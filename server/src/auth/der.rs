@@ -19,10 +19,10 @@ impl<'d> Reader<'d> {
         let (&first, mut rest) = rest.split_first()?;
         let mut len = usize::from(first);
         if first & 0x80 != 0 {
-            let (bytes, behind) =
+            let (bytes, after) =
                 rest.split_at_checked(usize::from(first & 0x7f)).filter(|(b, _)| b.len() <= 4)?;
             len = bytes.iter().fold(0, |len, byte| len << 8 | usize::from(*byte));
-            rest = behind;
+            rest = after;
         }
         let (content, rest) = rest.split_at_checked(len)?;
         self.0 = rest;
@@ -43,12 +43,12 @@ fn whole_bytes(bits: &[u8]) -> Option<&[u8]> {
 /// Extracts the public key from a SubjectPublicKeyInfo, from a certificate or, for RSA, from a bare key.
 pub(super) fn public_key(der: &[u8]) -> Option<Vec<u8>> {
     let outer = Reader(der).expect(SEQUENCE)?;
-    let of_info = |info: &[u8]| {
+    let from_info = |info: &[u8]| {
         let mut info = Reader(info);
         info.expect(SEQUENCE)?;
         whole_bytes(info.expect(BIT_STRING)?).map(<[u8]>::to_vec)
     };
-    let of_certificate = || {
+    let from_certificate = || {
         let mut fields = Reader(Reader(outer).expect(SEQUENCE)?);
         let version = Reader(fields.0).expect(FIELD_0).is_some();
         // The fields before the key: version (optional), serial number, signature algorithm, issuer, validity and
@@ -56,10 +56,10 @@ pub(super) fn public_key(der: &[u8]) -> Option<Vec<u8>> {
         for _ in 0..5 + usize::from(version) {
             fields.next()?;
         }
-        of_info(fields.expect(SEQUENCE)?)
+        from_info(fields.expect(SEQUENCE)?)
     };
     let is_bare = Reader(outer).expect(INTEGER).is_some();
-    if is_bare { Some(der.to_vec()) } else { of_info(outer).or_else(of_certificate) }
+    if is_bare { Some(der.to_vec()) } else { from_info(outer).or_else(from_certificate) }
 }
 
 /// The private and the public part of an elliptic-curve key in SEC 1 format.
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_cut_off_is_nothing() {
+    fn truncated_keys_are_refused() {
         let info = [0x30, 10, 0x30, 3, 0x06, 1, 9, 0x03, 3, 0, 7, 8];
         assert_eq!(public_key(&info), Some(vec![7, 8]));
         for end in 0..info.len() {

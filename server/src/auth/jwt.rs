@@ -20,9 +20,9 @@ use trilith_member::status::{self, Status};
 use super::keys::Key;
 
 /// The size of the cache of verified tokens.
-const KNOWN_MAX: usize = 4096;
+const CACHED_TOKENS_MAX: usize = 4096;
 
-const TEXT: GeneralPurpose = GeneralPurpose::new(&URL_SAFE, LENIENT);
+const BASE64: GeneralPurpose = GeneralPurpose::new(&URL_SAFE, LENIENT);
 /// Some implementations set the unused bits of the last character.
 const LENIENT: GeneralPurposeConfig = NO_PAD.with_decode_allow_trailing_bits(true);
 
@@ -31,7 +31,7 @@ pub(super) struct Jwt {
     method: &'static str,
     key: Key,
     ttl: Duration,
-    known: Mutex<HashMap<Box<str>, (Identity, u64)>>,
+    cache: Mutex<HashMap<Box<str>, (Identity, u64)>>,
 }
 
 impl fmt::Debug for Jwt {
@@ -41,7 +41,7 @@ impl fmt::Debug for Jwt {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Head<'h> {
+struct Header<'h> {
     alg: &'h str,
     #[serde(default)]
     typ: &'h str,
@@ -60,7 +60,7 @@ struct Claims {
 
 /// The claims of a new token, in Go's order and with whole numbers.
 #[derive(Serialize)]
-struct Made<'m> {
+struct NewClaims<'m> {
     exp: u64,
     revision: u64,
     username: &'m str,
@@ -74,52 +74,52 @@ fn now() -> u64 {
 impl Jwt {
     /// Creates a signer whose tokens are valid for `ttl`.
     pub(super) fn new(method: &'static str, key: Key, ttl: Duration) -> Arc<Jwt> {
-        Arc::new(Jwt { method, key, ttl, known: Mutex::default() })
+        Arc::new(Jwt { method, key, ttl, cache: Mutex::default() })
     }
 
-    fn known(&self) -> MutexGuard<'_, HashMap<Box<str>, (Identity, u64)>> {
-        self.known.lock().expect("no holder of this lock panics")
+    fn cache(&self) -> MutexGuard<'_, HashMap<Box<str>, (Identity, u64)>> {
+        self.cache.lock().expect("no holder of this lock panics")
     }
 
     fn sign_at(&self, user: &str, revision: u64, now: u64) -> Result<String, Status> {
-        let made = Made { exp: now + self.ttl.as_secs(), revision, username: user };
+        let claims = NewClaims { exp: now + self.ttl.as_secs(), revision, username: user };
         let json =
-            |value: serde_json::Result<Vec<u8>>| TEXT.encode(value.expect("plain structs always encode"));
-        let head = json(serde_json::to_vec(&Head { alg: self.method, typ: "JWT" }));
-        let mut token = format!("{head}.{}", json(serde_json::to_vec(&made)));
+            |value: serde_json::Result<Vec<u8>>| BASE64.encode(value.expect("plain structs always encode"));
+        let header = json(serde_json::to_vec(&Header { alg: self.method, typ: "JWT" }));
+        let mut token = format!("{header}.{}", json(serde_json::to_vec(&claims)));
         let signature = self.key.sign(token.as_bytes())?.ok_or(status::VERIFY_ONLY)?;
         token.push('.');
-        TEXT.encode_string(signature, &mut token);
+        BASE64.encode_string(signature, &mut token);
         Ok(token)
     }
 
     fn identity_at(&self, token: &str, now: u64) -> Option<Identity> {
-        if let Some((identity, until)) = self.known().get(token) {
-            return (now < *until).then(|| identity.clone());
+        if let Some((identity, expiry)) = self.cache().get(token) {
+            return (now < *expiry).then(|| identity.clone());
         }
         let (signed, signature) = token.rsplit_once('.')?;
-        let (head, claims) = signed.split_once('.')?;
-        let head = TEXT.decode(head).ok()?;
-        if serde_json::from_slice::<Head<'_>>(&head).ok()?.alg != self.method {
+        let (header, claims) = signed.split_once('.')?;
+        let header = BASE64.decode(header).ok()?;
+        if serde_json::from_slice::<Header<'_>>(&header).ok()?.alg != self.method {
             return None;
         }
-        if !self.key.verify(signed.as_bytes(), &TEXT.decode(signature).ok()?) {
+        if !self.key.verify(signed.as_bytes(), &BASE64.decode(signature).ok()?) {
             return None;
         }
-        let claims: Claims = serde_json::from_slice(&TEXT.decode(claims).ok()?).ok()?;
+        let claims: Claims = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
         if claims.nbf.is_some_and(|from| (now as f64) < from) {
             return None;
         }
         let identity = Identity { user: claims.username, revision: claims.revision as u64 };
-        let until = claims.exp.map_or(u64::MAX, |exp| exp as u64);
-        if now >= until {
+        let expiry = claims.exp.map_or(u64::MAX, |exp| exp as u64);
+        if now >= expiry {
             return None;
         }
-        let mut known = self.known();
-        if known.len() >= KNOWN_MAX {
-            known.clear();
+        let mut cache = self.cache();
+        if cache.len() >= CACHED_TOKENS_MAX {
+            cache.clear();
         }
-        known.insert(token.into(), (identity.clone(), until));
+        cache.insert(token.into(), (identity.clone(), expiry));
         Some(identity)
     }
 }

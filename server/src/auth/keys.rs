@@ -76,14 +76,14 @@ impl Files {
     }
 
     /// The public key from its file, or else that of the private key. If both exist, they must match.
-    fn public(&self, of_private: Option<Vec<u8>>) -> Result<Vec<u8>, String> {
+    fn public(&self, derived_public: Option<Vec<u8>>) -> Result<Vec<u8>, String> {
         if self.public.is_empty() {
-            return of_private.ok_or_else(|| MISSING.to_owned());
+            return derived_public.ok_or_else(|| MISSING.to_owned());
         }
         let blocks = pem::blocks(&self.public).map_err(|error| format!("auth: the public key: {error}"))?;
         let public = blocks.first().and_then(|block| der::public_key(&block.der));
         let public = public.ok_or("auth: the public key cannot be read")?;
-        match of_private {
+        match derived_public {
             Some(other) if other != public => Err(MISMATCH.to_owned()),
             _ => Ok(public),
         }
@@ -107,26 +107,26 @@ impl Files {
         padding: Padding,
     ) -> Result<Key, String> {
         let refused = |error: &dyn std::fmt::Display| format!("auth: the RSA key is refused: {error}");
-        let (mut private, mut of_private) = (None, None);
+        let (mut private, mut derived_public) = (None, None);
         if let Some(key) = self.private()? {
             let key = rsa::PrivateKey::from_pkcs1_der(&key).map_err(|error| refused(&error))?;
             let public = key.to_public_key().to_pkcs1_der().map_err(|error| refused(&error))?;
-            of_private = Some(public.into_vec());
+            derived_public = Some(public.into_vec());
             private = Some(Box::new(key));
         }
-        let public = self.public(of_private)?;
+        let public = self.public(derived_public)?;
         let public = rsa::PublicKey::from_pkcs1_der(&public).map_err(|error| refused(&error))?;
         let is_short = public.size() < RING_RSA_BYTES_MIN;
         let key = Key::Rsa { padding, private, public };
         if is_short {
             return Ok(key);
         }
-        let of_ring = self.pair(method, |key| {
+        let ring_key = self.pair(method, |key| {
             let pair = RsaKeyPair::from_der(key).map_err(|error| refused(&error))?;
             let public = pair.public().as_ref().to_vec();
             Ok((Private::Rsa(Box::new(pair), encoding), public))
         });
-        Ok(of_ring.unwrap_or(key))
+        Ok(ring_key.unwrap_or(key))
     }
 
     fn ecdsa(
@@ -157,15 +157,15 @@ impl Files {
 
     fn p521(&self) -> Result<Key, String> {
         let refused = |error: p521::ecdsa::Error| format!("auth: the EC key is refused: {error}");
-        let (mut private, mut of_private) = (None, None);
+        let (mut private, mut derived_public) = (None, None);
         if let Some(key) = self.private()? {
             let (secret, public) =
                 der::sec1(&key).ok_or("auth: the EC key is refused: it has no public part")?;
             private = Some(p521::ecdsa::SigningKey::from_slice(secret).map_err(refused)?);
-            of_private = Some(public.to_vec());
+            derived_public = Some(public.to_vec());
         }
         let public =
-            p521::ecdsa::VerifyingKey::from_sec1_bytes(&self.public(of_private)?).map_err(refused)?;
+            p521::ecdsa::VerifyingKey::from_sec1_bytes(&self.public(derived_public)?).map_err(refused)?;
         Ok(Key::P521 { private, public })
     }
 }
@@ -233,7 +233,7 @@ impl Key {
 
     /// Signs a message. None if there is no private key.
     pub(super) fn sign(&self, message: &[u8]) -> Result<Option<Vec<u8>>, Status> {
-        let failed = |_| Status::internal("a token cannot be signed");
+        let failed = |_| Status::internal("failed to sign a token");
         let random = SystemRandom::new();
         Ok(match self {
             Key::Secret(key) => Some(hmac::sign(key, message).as_ref().to_vec()),
@@ -251,7 +251,7 @@ impl Key {
                     Padding::Pss(384) => key.pss_sign::<Sha384>(message),
                     Padding::Pss(_) => key.pss_sign::<Sha512>(message),
                 };
-                Some(signature.map_err(|_| Status::internal("a token cannot be signed"))?)
+                Some(signature.map_err(|_| Status::internal("failed to sign a token"))?)
             }
             Key::Pair { private: Some(Private::Ecdsa(pair)), .. } => {
                 Some(pair.sign(&random, message).map_err(failed)?.as_ref().to_vec())

@@ -9,30 +9,30 @@ use trilith_member::auth::{BCRYPT_COSTS, BCRYPT_DEFAULT_COST, Options, Provider}
 
 use super::jwt::Jwt;
 use super::keys::{Files, Key};
-use crate::config::value::duration_of;
+use crate::config::value::parse_duration;
 
 const INVALID: &str = "auth: invalid auth options";
 /// The default lifetime of a signed token, and of a simple one if --auth-token-ttl is 0.
-const TTL: Duration = Duration::from_secs(300);
+const TTL_DEFAULT: Duration = Duration::from_secs(300);
 
 /// Parses the flags, and reads the files that they name.
 pub fn open(auth_token: &str, token_ttl: Duration, bcrypt_cost: u32) -> Result<Options, String> {
     let mut parts = auth_token.split(',');
     let kind = parts.next().unwrap_or_default();
-    let mut given = Vec::new();
+    let mut options = Vec::new();
     for part in parts {
         let (name, value) = part.split_once('=').filter(|(_, value)| !value.contains('=')).ok_or(INVALID)?;
-        if given.iter().any(|(other, _)| *other == name) {
+        if options.iter().any(|(other, _)| *other == name) {
             return Err(INVALID.to_owned());
         }
-        given.push((name, value));
+        options.push((name, value));
     }
     let provider = match kind {
         "simple" => {
             log::warn!("simple token is not cryptographically signed");
             Provider::Simple
         }
-        "jwt" => Provider::Jwt(open_jwt(&given)?),
+        "jwt" => Provider::Jwt(open_jwt(&options)?),
         "" => Provider::Nothing,
         _ => return Err(INVALID.to_owned()),
     };
@@ -40,31 +40,31 @@ pub fn open(auth_token: &str, token_ttl: Duration, bcrypt_cost: u32) -> Result<O
         log::warn!("given-cost" = bcrypt_cost, "default-cost" = BCRYPT_DEFAULT_COST;
             "use default bcrypt cost instead of the invalid given cost");
     }
-    let token_ttl = if token_ttl.is_zero() { TTL } else { token_ttl };
+    let token_ttl = if token_ttl.is_zero() { TTL_DEFAULT } else { token_ttl };
     Ok(Options { provider, token_ttl, bcrypt_cost })
 }
 
-fn open_jwt(given: &[(&str, &str)]) -> Result<std::sync::Arc<Jwt>, String> {
-    let of = |wanted: &str| {
-        let found = given.iter().find(|(name, _)| *name == wanted);
+fn open_jwt(options: &[(&str, &str)]) -> Result<std::sync::Arc<Jwt>, String> {
+    let option = |wanted: &str| {
+        let found = options.iter().find(|(name, _)| *name == wanted);
         found.map(|(_, value)| *value).filter(|value| !value.is_empty())
     };
-    let file = |name: &str| match of(name) {
+    let file = |name: &str| match option(name) {
         None => Ok(Vec::new()),
         Some(path) => std::fs::read(path).map_err(|error| format!("{INVALID}: {name}: {path}: {error}")),
     };
-    for (name, _) in given {
+    for (name, _) in options {
         if !["sign-method", "pub-key", "priv-key", "ttl"].contains(name) {
             log::warn!(key = *name; "unknown JWT options");
         }
     }
-    let ttl = match of("ttl") {
-        None => TTL,
-        Some(text) => duration_of(text).ok_or_else(|| format!("{INVALID}: ttl: {text}"))?,
+    let ttl = match option("ttl") {
+        None => TTL_DEFAULT,
+        Some(text) => parse_duration(text).ok_or_else(|| format!("{INVALID}: ttl: {text}"))?,
     };
-    let private_path = of("priv-key").unwrap_or_default().into();
+    let private_path = option("priv-key").unwrap_or_default().into();
     let files = Files { private: file("priv-key")?, private_path, public: file("pub-key")? };
-    let method = of("sign-method").unwrap_or_default();
+    let method = option("sign-method").unwrap_or_default();
     let (method, key) =
         Key::open(method, &files).ok_or_else(|| format!("{INVALID}: sign-method: {method:?}"))?;
     Ok(Jwt::new(method, key?, ttl))

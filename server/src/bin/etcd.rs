@@ -21,21 +21,21 @@ use std::time::Duration;
 
 use mimalloc::MiMalloc;
 use rustix::process::{Signal, getpid, kill_process};
-use trilith_server::debug::{self, Calls, Signals};
+use trilith_server::debug::{self, CallStack, Signals};
 use trilith_server::run::End;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
 /// The number of `mi_option_purge_delay`: milliseconds after which an allocating thread returns free memory.
-const PURGE_DELAY: c_int = 15;
+const PURGE_DELAY_OPTION: c_int = 15;
 /// A delay so long that only the separate thread returns memory, in milliseconds.
-const A_DAY: c_long = 86_400_000;
+const PURGE_DELAY_MS: c_long = 86_400_000;
 /// How often that thread returns memory.
-const PAUSE: Duration = Duration::from_secs(1);
+const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Signals that end a process by default, but not a Go program.
-const IGNORED: [Signal; 9] = [
+const IGNORED_SIGNALS: [Signal; 9] = [
     Signal::USR1,
     Signal::USR2,
     Signal::ALARM,
@@ -54,7 +54,7 @@ const NO_REASON: c_int = 0;
 const END_OF_STACK: c_int = 5;
 
 /// An address in the main thread's stack, outside of the frames of all functions that `main` calls.
-static FIRST_STACK: AtomicUsize = AtomicUsize::new(0);
+static MAIN_STACK_END: AtomicUsize = AtomicUsize::new(0);
 
 unsafe extern "C" {
     fn mi_option_set(option: c_int, value: c_long);
@@ -67,35 +67,35 @@ unsafe extern "C" {
 }
 
 fn main() -> ExitCode {
-    let in_this_stack = 0u64;
-    FIRST_STACK.store((&raw const in_this_stack).addr(), Ordering::Relaxed);
-    for number in IGNORED.map(Signal::as_raw).into_iter().chain(IGNORED_REAL_TIME) {
+    let stack_marker = 0u64;
+    MAIN_STACK_END.store((&raw const stack_marker).addr(), Ordering::Relaxed);
+    for number in IGNORED_SIGNALS.map(Signal::as_raw).into_iter().chain(IGNORED_REAL_TIME) {
         // SAFETY: no handler runs, and there are no other threads yet.
         unsafe { libc::signal(number, libc::SIG_IGN) };
     }
     // SAFETY: it may not be called while other threads allocate, and there are none yet.
-    unsafe { mi_option_set(PURGE_DELAY, A_DAY) };
-    let giving_back = std::thread::Builder::new().name("memory".to_owned()).spawn(|| {
+    unsafe { mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MS) };
+    let purger = std::thread::Builder::new().name("memory".to_owned()).spawn(|| {
         trilith_server::runtime::give_way();
         loop {
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(PURGE_INTERVAL);
             // SAFETY: any thread may call it at any time.
             unsafe { mi_collect(true) };
         }
     });
-    if let Err(error) = giving_back {
+    if let Err(error) = purger {
         eprintln!("failed to start a thread: {error}");
         return ExitCode::FAILURE;
     }
     debug::set_signals(Signals { set_timer, interrupt });
     match trilith_server::run::main(std::env::args_os().skip(1), std::env::vars_os()) {
         End::Exit(code) => code,
-        End::Signal(cause) => end_by(cause),
+        End::Signal(cause) => exit_by_signal(cause),
     }
 }
 
 /// Ends the process by a signal. The first process of a container ignores its own signals, so it exits instead.
-fn end_by(cause: Signal) -> ExitCode {
+fn exit_by_signal(cause: Signal) -> ExitCode {
     if !getpid().is_init() {
         // SAFETY: this restores the default action and installs no handler.
         unsafe { libc::signal(cause.as_raw(), libc::SIG_DFL) };
@@ -114,7 +114,7 @@ unsafe impl GlobalAlloc for Allocator {
         // SAFETY: the caller upholds the contract of `GlobalAlloc`, which is also mimalloc's, here and below.
         let memory = unsafe { MiMalloc.alloc(layout) };
         if debug::counts_allocations() {
-            debug::allocated(memory.addr(), layout.size(), walk);
+            debug::allocated(memory.addr(), layout.size(), capture_stack);
         }
         memory
     }
@@ -123,7 +123,7 @@ unsafe impl GlobalAlloc for Allocator {
         // SAFETY: as above.
         let memory = unsafe { MiMalloc.alloc_zeroed(layout) };
         if debug::counts_allocations() {
-            debug::allocated(memory.addr(), layout.size(), walk);
+            debug::allocated(memory.addr(), layout.size(), capture_stack);
         }
         memory
     }
@@ -144,22 +144,22 @@ unsafe impl GlobalAlloc for Allocator {
         // SAFETY: as above.
         let memory = unsafe { MiMalloc.realloc(memory, layout, size) };
         if debug::counts_allocations() {
-            debug::allocated(memory.addr(), size, walk);
+            debug::allocated(memory.addr(), size, capture_stack);
         }
         memory
     }
 }
 
 /// Records the call stack of the current thread.
-fn walk(calls: &mut Calls) {
+fn capture_stack(calls: &mut CallStack) {
     // SAFETY: `calls` outlives the call, only `visit` uses it, and the unwinder calls nothing but `visit`.
     unsafe { _Unwind_Backtrace(visit, ptr::from_mut(calls).cast()) };
 }
 
 extern "C" fn visit(frame: *mut c_void, calls: *mut c_void) -> c_int {
-    // SAFETY: the unwinder passes its own frame, and what `walk` gave it.
-    let (calls, next) = unsafe { (&mut *calls.cast::<Calls>(), _Unwind_GetIP(frame)) };
-    if calls.push(next) { NO_REASON } else { END_OF_STACK }
+    // SAFETY: the unwinder passes its own frame, and what `capture_stack` gave it.
+    let (calls, instruction) = unsafe { (&mut *calls.cast::<CallStack>(), _Unwind_GetIP(frame)) };
+    if calls.push(instruction) { NO_REASON } else { END_OF_STACK }
 }
 
 /// Starts a timer that sends SIGPROF to a running thread each time the process has used this much CPU time. Zero stops
@@ -197,17 +197,17 @@ fn handle_interrupts() -> io::Result<()> {
 
 extern "C" fn on_interrupt(_signal: c_int, _info: *mut libc::siginfo_t, context: *mut c_void) {
     // SAFETY: the kernel passes the thread's context, which lives as long as the handler runs.
-    let (next, registers) = registers(unsafe { &*context.cast() });
+    let (instruction, registers) = registers(unsafe { &*context.cast() });
     // SAFETY: both only return the identity of the current thread.
-    let (thread, about_thread) = unsafe { (libc::gettid(), libc::pthread_self() as usize) };
+    let (thread, descriptor) = unsafe { (libc::gettid(), libc::pthread_self() as usize) };
     // C libraries store a thread's descriptor at the outer end of its stack, except for the main thread.
     let begin = registers[debug::STACK_POINTER] as usize;
-    let end = if about_thread > begin { about_thread } else { FIRST_STACK.load(Ordering::Relaxed) };
+    let end = if descriptor > begin { descriptor } else { MAIN_STACK_END.load(Ordering::Relaxed) };
     let stack = (begin..end).step_by(size_of::<u64>()).map(|address| {
         // SAFETY: a stack is readable from the stack pointer to its end, and its thread is in this handler.
         unsafe { ptr::with_exposed_provenance::<u64>(address).read_volatile() }
     });
-    debug::interrupted(thread as u32, next, registers, stack);
+    debug::interrupted(thread as u32, instruction, registers, stack);
 }
 
 /// The address of the next instruction, and registers by their numbers in DWARF.

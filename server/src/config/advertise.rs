@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use trilith_member::url::{self, Url};
 
 use super::Note;
-use super::parse::Given;
+use super::parse::Flags;
 use super::table::flag;
 
 const PEER_FLAG: &str = "initial-advertise-peer-urls";
@@ -19,14 +19,14 @@ pub type DefaultHost = fn() -> Result<IpAddr, String>;
 /// A member that listens on 0.0.0.0 advertises the machine's address instead of the default `localhost`, as in etcd.
 /// An exception is an --initial-cluster that lists this member at `localhost`: it keeps working as written.
 pub(super) fn read(
-    given: &mut Given,
+    flags: &mut Flags,
     name: &str,
     listeners: [&[Url]; 2],
     default_host: DefaultHost,
 ) -> Result<[Vec<Url>; 2], String> {
-    let mut advertised = [urls(given, PEER_FLAG)?, urls(given, CLIENT_FLAG)?];
+    let mut advertised = [urls(flags, PEER_FLAG)?, urls(flags, CLIENT_FLAG)?];
     let own = format!("{name}={}", default_of(PEER_FLAG));
-    let members = Some(given.text("initial-cluster")).filter(|_| lists_cluster(given)).unwrap_or_default();
+    let members = Some(flags.text("initial-cluster")).filter(|_| lists_cluster(flags)).unwrap_or_default();
     let is_listed = members.split(',').any(|member| member.trim() == own);
     for ((flag, urls), listeners) in [PEER_FLAG, CLIENT_FLAG].into_iter().zip(&mut advertised).zip(listeners)
     {
@@ -39,9 +39,9 @@ pub(super) fn read(
             Ok(host) => {
                 let host = if host.is_ipv6() { format!("[{host}]") } else { host.to_string() };
                 urls[0].address = format!("{host}:{port}");
-                given.notes.push(Note::DefaultHost { flag, host });
+                flags.notes.push(Note::DefaultHost { flag, host });
             }
-            Err(error) => given.notes.push(Note::NoDefaultHost { flag, error }),
+            Err(error) => flags.notes.push(Note::NoDefaultHost { flag, error }),
         }
     }
     Ok(advertised)
@@ -49,16 +49,16 @@ pub(super) fn read(
 
 /// Whether --initial-cluster is set to something other than its default. Sample configurations of packages contain the
 /// default text. etcd then uses a cluster of this member alone, whatever its name is.
-pub(super) fn lists_cluster(given: &Given) -> bool {
-    given.is_set("initial-cluster") && given.text("initial-cluster") != default_of("initial-cluster")
+pub(super) fn lists_cluster(flags: &Flags) -> bool {
+    flags.is_set("initial-cluster") && flags.text("initial-cluster") != default_of("initial-cluster")
 }
 
 fn default_of(name: &str) -> &'static str {
     flag(name).map_or("", |row| row.default)
 }
 
-fn urls(given: &Given, flag: &str) -> Result<Vec<Url>, String> {
-    let urls = url::parse_list(given.text(flag)).map_err(|error| format!("--{flag}: {error}"))?;
+fn urls(flags: &Flags, flag: &str) -> Result<Vec<Url>, String> {
+    let urls = url::parse_list(flags.text(flag)).map_err(|error| format!("--{flag}: {error}"))?;
     match urls.iter().find(|url| url.host_port().is_some_and(|(host, _)| host.is_empty())) {
         Some(bad) => {
             let all = url::join(&urls);

@@ -7,7 +7,7 @@ use trilith_member::url::Url;
 use trilith_tls::Settings;
 
 use super::advertise::lists_cluster;
-use super::{Given, cluster_of, duration, flag_is_true};
+use super::{Flags, duration, flag_is_true, parse_cluster};
 
 /// Members with their peer URLs, by name.
 pub type Members = Vec<(String, Vec<Url>)>;
@@ -77,23 +77,23 @@ pub struct Srv {
 
 impl Discovery {
     /// The token from which member ids and the cluster id are derived.
-    pub(super) fn token(&self, given: &Given) -> String {
+    pub(super) fn token(&self, flags: &Flags) -> String {
         match self {
             Discovery::Service(service) => service.token.clone(),
-            Discovery::Off | Discovery::Srv(_) => given.text("initial-cluster-token").to_owned(),
+            Discovery::Off | Discovery::Srv(_) => flags.text("initial-cluster-token").to_owned(),
         }
     }
 }
 
 /// Parses how the initial cluster is found, and its members as far as the flags list them. `name` and `urls` are those
 /// of this member.
-pub(super) fn read(given: &Given, name: &str, urls: &[Url]) -> Result<(Discovery, Members), String> {
-    let discovery = read_flags(given)?;
-    let is_set = given.is_set("initial-cluster");
-    let replaced = ["discovery-srv", "discovery-srv-name"].iter().any(|name| !given.text(name).is_empty());
+pub(super) fn read(flags: &Flags, name: &str, urls: &[Url]) -> Result<(Discovery, Members), String> {
+    let discovery = read_flags(flags)?;
+    let is_set = flags.is_set("initial-cluster");
+    let replaced = ["discovery-srv", "discovery-srv-name"].iter().any(|name| !flags.text(name).is_empty());
     let cluster = match &discovery {
-        Discovery::Off | Discovery::Srv(_) if lists_cluster(given) => {
-            let cluster = cluster_of(given.text("initial-cluster"));
+        Discovery::Off | Discovery::Srv(_) if lists_cluster(flags) => {
+            let cluster = parse_cluster(flags.text("initial-cluster"));
             cluster.map_err(|error| format!("error setting up initial cluster: {error}"))?
         }
         Discovery::Off | Discovery::Srv(_) if replaced && !is_set => Vec::new(),
@@ -106,17 +106,18 @@ pub(super) fn read(given: &Given, name: &str, urls: &[Url]) -> Result<(Discovery
 }
 
 /// Parses the flags and checks their combination, in etcd's order and with its error texts.
-fn read_flags(given: &Given) -> Result<Discovery, String> {
-    if given.text("discovery-fallback") == "proxy" {
+fn read_flags(flags: &Flags) -> Result<Discovery, String> {
+    if flags.text("discovery-fallback") == "proxy" {
         return Err(
             "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"".to_owned()
         );
     }
-    let (endpoints, domain) = (given.text("discovery-endpoints"), given.text("discovery-srv"));
-    let token = given.text("discovery-token");
-    let listed = given.is_set("initial-cluster") && !given.text("initial-cluster").is_empty();
-    let ways = [!endpoints.is_empty(), !domain.is_empty(), listed].iter().filter(|given| **given).count();
-    if ways > 1 {
+    let (endpoints, domain) = (flags.text("discovery-endpoints"), flags.text("discovery-srv"));
+    let token = flags.text("discovery-token");
+    let listed = flags.is_set("initial-cluster") && !flags.text("initial-cluster").is_empty();
+    let methods =
+        [!endpoints.is_empty(), !domain.is_empty(), listed].iter().filter(|is_set| **is_set).count();
+    if methods > 1 {
         return Err("multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
                     \"discovery-endpoints\" or \"discovery-srv\""
             .to_owned());
@@ -125,7 +126,7 @@ fn read_flags(given: &Given) -> Result<Discovery, String> {
         return Err("both --discovery-token and --discovery-endpoints must be set".to_owned());
     }
     if !domain.is_empty() {
-        let (domain, service_name) = (domain.to_owned(), given.text("discovery-srv-name").to_owned());
+        let (domain, service_name) = (domain.to_owned(), flags.text("discovery-srv-name").to_owned());
         return Ok(Discovery::Srv(Srv { domain, service_name }));
     }
     if endpoints.is_empty() {
@@ -133,31 +134,32 @@ fn read_flags(given: &Given) -> Result<Discovery, String> {
     }
     let endpoints: Vec<String> = endpoints.split(',').map(|endpoint| endpoint.trim().to_owned()).collect();
     endpoints.iter().try_for_each(|endpoint| check_endpoint(endpoint))?;
-    let credentials = ["discovery-user", "discovery-password"].map(|name| given.text(name).to_owned());
+    let credentials = ["discovery-user", "discovery-password"].map(|name| flags.text(name).to_owned());
     let user = match credentials {
         [user, password] if !user.is_empty() && !password.is_empty() => Some((user, password)),
         _ => None,
     };
-    let path = |name: &str| given.path(name).map(PathBuf::from).unwrap_or_default();
+    let path = |name: &str| flags.path(name).map(PathBuf::from).unwrap_or_default();
     let tls = Settings {
         cert_file: path("discovery-cert"),
         key_file: path("discovery-key"),
         trusted_ca_file: path("discovery-cacert"),
-        insecure_skip_verify: flag_is_true(given, "discovery-insecure-skip-tls-verify"),
+        insecure_skip_verify: flag_is_true(flags, "discovery-insecure-skip-tls-verify"),
         alpn: vec![b"h2".to_vec()],
         ..Settings::default()
     };
-    let named = !tls.is_empty() || !tls.trusted_ca_file.as_os_str().is_empty();
-    let secure = named || tls.insecure_skip_verify || !flag_is_true(given, "discovery-insecure-transport");
+    let has_tls_files = !tls.is_empty() || !tls.trusted_ca_file.as_os_str().is_empty();
+    let secure =
+        has_tls_files || tls.insecure_skip_verify || !flag_is_true(flags, "discovery-insecure-transport");
     Ok(Discovery::Service(Box::new(Service {
         token: token.to_owned(),
         endpoints,
         secure,
         tls,
-        dial_timeout: duration(given, "discovery-dial-timeout"),
-        request_timeout: duration(given, "discovery-request-timeout"),
-        keepalive_time: duration(given, "discovery-keepalive-time"),
-        keepalive_timeout: duration(given, "discovery-keepalive-timeout"),
+        dial_timeout: duration(flags, "discovery-dial-timeout"),
+        request_timeout: duration(flags, "discovery-request-timeout"),
+        keepalive_time: duration(flags, "discovery-keepalive-time"),
+        keepalive_timeout: duration(flags, "discovery-keepalive-timeout"),
         user,
         backoff: Duration::from_secs(1),
     })))
@@ -194,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_against_each_other() {
+    fn conflicting_and_invalid_flags_are_refused() {
         let conflict = "multiple discovery or bootstrap flags are set.";
         let half = "both --discovery-token and --discovery-endpoints must be set";
         for (args, error) in [
@@ -225,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_that_do_not_say_follow_the_flags() {
+    fn tls_flags_choose_the_default_scheme() {
         for (flag, url) in [
             ("--discovery-insecure-transport=true", "http://a:1"),
             ("--discovery-insecure-transport=false", "https://a:1"),
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_given_is_what_is_used() {
+    fn discovery_flags_are_parsed() {
         let config = read(&["--name=a"]).unwrap();
         assert_eq!((config.discovery, config.initial_cluster.len()), (Discovery::Off, 1));
         let config = read(&["--discovery-srv=example.com", "--discovery-srv-name=x"]).unwrap();

@@ -11,107 +11,108 @@ use std::time::Duration;
 
 use trilith_member::log_value;
 
-use super::parse::{self, Given, Note, SECRET};
+use super::parse::{self, Flags, Note, SECRET_FLAG};
 use super::table::{Kind, ROWS, Row, Support, flag};
-use super::yaml::{self, Problem, Section, Value};
+use super::yaml::{self, Diagnostic, Section, Value};
 use super::{Refusal, encoding, suggest, value};
 
 /// Common names that certificates of clients may have. It is the only key without a flag that has an effect.
 pub(super) const CLIENT_CNS: &str = "client-transport-security.allowed-cn";
 
 /// Largest configuration file.
-const BYTES_MAX: u64 = 1 << 20;
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads the configuration file. A setting with its default value counts as not given, since etcd treats them alike.
-pub(super) fn read(path: &OsStr) -> Result<Given, Refusal> {
+pub(super) fn read(path: &OsStr) -> Result<Flags, Refusal> {
     let shown = path.to_string_lossy();
     let bytes = load(path).map_err(|error| {
         Refusal::config(format!("failed to read the configuration file {shown}: {error}"))
     })?;
-    let mut given = Given::default();
-    given.notes.push(Note::LoadedFile { path: shown.to_string() });
-    fill(&mut given, &bytes)
-        .map_err(|problem| Refusal::config(format!("{shown}, line {}: {}", problem.line, problem.text)))?;
+    let mut flags = Flags::default();
+    flags.notes.push(Note::LoadedFile { path: shown.to_string() });
+    fill(&mut flags, &bytes).map_err(|diagnostic| {
+        Refusal::config(format!("{shown}, line {}: {}", diagnostic.line, diagnostic.text))
+    })?;
     if let Some(row) = flag("config-file") {
-        given.set(row, path.to_owned());
+        flags.set(row, path.to_owned());
     }
-    Ok(given)
+    Ok(flags)
 }
 
 fn load(path: &OsStr) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > BYTES_MAX {
+    File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(io::Error::other("it is larger than 1 MiB"));
     }
     Ok(bytes)
 }
 
 /// Adds to an error the file's name and the lines that cause it: those without which the configuration is valid.
-pub(super) fn locate(given: &Given, error: &str, is_valid: impl Fn(Given) -> bool) -> String {
-    let causes = given.lines.iter().filter(|(name, _)| {
-        let mut without = given.clone();
+pub(super) fn locate(flags: &Flags, error: &str, is_valid: impl Fn(Flags) -> bool) -> String {
+    let causes = flags.lines.iter().filter(|(name, _)| {
+        let mut without = flags.clone();
         without.unset(name);
         is_valid(without)
     });
     let lines: BTreeSet<usize> = causes.map(|(_, &line)| line).collect();
     let lines: Vec<String> = lines.iter().map(usize::to_string).collect();
-    let place = if lines.is_empty() { String::new() } else { format!(", line {}", lines.join(" or ")) };
-    format!("{}{place}: {error}", given.text("config-file"))
+    let location = if lines.is_empty() { String::new() } else { format!(", line {}", lines.join(" or ")) };
+    format!("{}{location}: {error}", flags.text("config-file"))
 }
 
-fn fill(given: &mut Given, bytes: &[u8]) -> Result<(), Problem> {
-    let (root, remarks) = yaml::read(&encoding::decode(bytes)?)?;
-    given.notes.extend(remarks.into_iter().map(|Problem { line, text }| Note::InFile { line, text }));
+fn fill(flags: &mut Flags, bytes: &[u8]) -> Result<(), Diagnostic> {
+    let (root, warnings) = yaml::read(&encoding::decode(bytes)?)?;
+    flags.notes.extend(warnings.into_iter().map(|Diagnostic { line, text }| Note::InFile { line, text }));
     match root.value {
         Value::Null => {}
-        Value::Section(section) => fill_section(given, &section, "")?,
+        Value::Section(section) => fill_section(flags, &section, "")?,
         other => {
             let text = format!("the file must have lines such as 'name: node1', not {other}");
-            return Err(Problem { line: root.line, text });
+            return Err(Diagnostic { line: root.line, text });
         }
     }
-    given.notes.sort_by_key(|note| if let Note::InFile { line, .. } = note { *line } else { 0 });
+    flags.notes.sort_by_key(|note| if let Note::InFile { line, .. } = note { *line } else { 0 });
     // In a file, these three have other defaults than on the command line.
-    if given.text("self-signed-cert-validity") == "0" {
-        given.unset("self-signed-cert-validity");
+    if flags.text("self-signed-cert-validity") == "0" {
+        flags.unset("self-signed-cert-validity");
     }
-    if !given.is_set("discovery-srv") {
-        given.unset("discovery-srv-name");
+    if !flags.is_set("discovery-srv") {
+        flags.unset("discovery-srv-name");
     }
-    if let Some(row) = flag("advertise-client-urls").filter(|row| !given.is_set(row.name)) {
-        given.set(row, row.default.into());
+    if let Some(row) = flag("advertise-client-urls").filter(|row| !flags.is_set(row.name)) {
+        flags.set(row, row.default.into());
     }
     Ok(())
 }
 
 /// Adds the settings of a section, whose keys begin with `prefix`. Keys are not case-sensitive, as in etcd.
-fn fill_section(given: &mut Given, section: &Section, prefix: &str) -> Result<(), Problem> {
+fn fill_section(flags: &mut Flags, section: &Section, prefix: &str) -> Result<(), Diagnostic> {
     for (name, node) in section {
         let key = format!("{prefix}{}", name.to_ascii_lowercase());
         let inner = format!("{key}.");
-        let problem = |text| Problem { line: node.line, text };
+        let diagnostic = |text| Diagnostic { line: node.line, text };
         // Feature gates share one key, which the row of --feature-gates has as well.
         let mut rows = ROWS.iter().filter(|row| row.kind != Kind::FeatureGate);
         if let Some(row) = rows.find(|row| row.key == key) {
-            let text = text_of(row, &node.value).map_err(problem)?;
+            let text = text_of(row, &node.value).map_err(diagnostic)?;
             // An empty value counts as a value only if the flag may be any text.
             let is_set = !text.is_empty() || row.type_name == "string" && node.value != Value::Null;
             if !is_set || value::same(row.type_name, &text, row.default) {
                 continue;
             }
             if row.kind == Kind::Flag || row.name == CLIENT_CNS {
-                given.set(row, text.into());
-                given.lines.insert(row.name, node.line);
+                flags.set(row, text.into());
+                flags.lines.insert(row.name, node.line);
             } else {
-                given.notes.push(Note::InFile { line: node.line, text: format!("{key} has no effect") });
+                flags.notes.push(Note::InFile { line: node.line, text: format!("{key} has no effect") });
             }
         } else if ROWS.iter().any(|row| row.key.starts_with(&inner)) {
             match &node.value {
                 Value::Null => {}
-                Value::Section(section) => fill_section(given, section, &inner)?,
+                Value::Section(section) => fill_section(flags, section, &inner)?,
                 other => {
-                    return Err(problem(format!(
+                    return Err(diagnostic(format!(
                         "{key} must be a section with keys of its own, not {other}"
                     )));
                 }
@@ -119,7 +120,7 @@ fn fill_section(given: &mut Given, section: &Section, prefix: &str) -> Result<()
         } else {
             let advice = advice(name, prefix).map(|text| format!(": {text}")).unwrap_or_default();
             let text = format!("unknown key {prefix}{name} has no effect{advice}");
-            given.notes.push(Note::InFile { line: node.line, text });
+            flags.notes.push(Note::InFile { line: node.line, text });
         }
     }
     Ok(())
@@ -145,10 +146,10 @@ fn text_of(row: &Row, value: &Value) -> Result<String, String> {
     let text = match (row.type_name, value) {
         (_, Value::Null) => return Ok(String::new()),
         ("bool", Value::Bool(value)) => Some(value.to_string()),
-        ("duration", Value::Whole(nanos)) => {
+        ("duration", Value::Integer(nanos)) => {
             u64::try_from(*nanos).ok().map(|nanos| log_value::duration(Duration::from_nanos(nanos)))
         }
-        ("int" | "int64" | "uint" | "uint32" | "uint64" | "size", Value::Whole(number)) => {
+        ("int" | "int64" | "uint" | "uint32" | "uint64" | "size", Value::Integer(number)) => {
             Some(number.to_string())
         }
         (_, Value::List(items)) if is_list(row) => {
@@ -184,7 +185,7 @@ fn is_list(row: &Row) -> bool {
 fn allowed(row: &Row, value: &Value) -> String {
     let text = match (row.type_name, value) {
         ("bool", _) => "true or false".to_owned(),
-        ("duration", Value::Text(text)) => match value::duration_of(text) {
+        ("duration", Value::Text(text)) => match value::parse_duration(text) {
             Some(time) => format!("a number of nanoseconds, which is {} for {text}", time.as_nanos()),
             None => "a number of nanoseconds, such as 5000000000 for 5s".to_owned(),
         },
@@ -198,7 +199,7 @@ fn allowed(row: &Row, value: &Value) -> String {
         _ => "text: write it in quotes".to_owned(),
     };
     // A secret is never logged.
-    if row.name == SECRET { text } else { format!("{text}, not {value}") }
+    if row.name == SECRET_FLAG { text } else { format!("{text}, not {value}") }
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Parses `--feature-gates`, which enables and disables features.
 
-use super::parse::{Given, Note};
+use super::parse::{Flags, Note};
 use super::suggest::closest;
 use super::table::{Row, gates};
-use super::value::bool_of;
+use super::value::parse_bool;
 
 /// Validates the flag's value. The errors begin like etcd's.
 pub(super) fn check(text: &str) -> Result<(), String> {
@@ -13,12 +13,12 @@ pub(super) fn check(text: &str) -> Result<(), String> {
         if !setting.contains('=') {
             return Err(format!("missing bool value for {name}"));
         }
-        if bool_of(value).is_none() {
+        if parse_bool(value).is_none() {
             return Err(format!("invalid value of {name}={value}, err: it must be true or false"));
         }
         if !gates().any(|gate| gate.name == name) {
-            let meant = closest(name, gates().map(|gate| gate.name));
-            let hint = meant.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
+            let suggestion = closest(name, gates().map(|gate| gate.name));
+            let hint = suggestion.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
             return Err(format!("unrecognized feature gate: {name}{hint}"));
         }
     }
@@ -29,20 +29,20 @@ fn is_alpha(gate: &Row) -> bool {
     gate.name == "AllAlpha" || gate.group == "Feature gate (Alpha)"
 }
 
-impl Given {
+impl Flags {
     /// All feature gates: name, stage, and whether it is enabled.
     pub(super) fn gates(&self) -> Vec<(&'static str, &'static str, bool)> {
         let stage = |gate| if is_alpha(gate) { "ALPHA" } else { "BETA" };
-        gates().map(|gate| (gate.name, stage(gate), self.is_open(gate))).collect()
+        gates().map(|gate| (gate.name, stage(gate), self.is_enabled(gate))).collect()
     }
 
     /// Whether a feature gate is enabled.
     pub(super) fn gate(&self, name: &str) -> bool {
-        gates().find(|gate| gate.name == name).is_some_and(|gate| self.is_open(gate))
+        gates().find(|gate| gate.name == name).is_some_and(|gate| self.is_enabled(gate))
     }
 
     /// The setting of the gate itself takes precedence over that of its whole stage (AllAlpha or AllBeta).
-    fn is_open(&self, gate: &Row) -> bool {
+    fn is_enabled(&self, gate: &Row) -> bool {
         let all = if is_alpha(gate) { "AllAlpha" } else { "AllBeta" };
         let set = self.gate_setting(gate.name).or_else(|| self.gate_setting(all));
         set.unwrap_or(gate.default == "true")
@@ -52,13 +52,13 @@ impl Given {
     fn gate_setting(&self, name: &str) -> Option<bool> {
         let mut settings =
             self.text("feature-gates").rsplit(',').filter_map(|setting| setting.split_once('='));
-        settings.find(|(gate, _)| gate.trim() == name).and_then(|(_, value)| bool_of(value.trim()))
+        settings.find(|(gate, _)| gate.trim() == name).and_then(|(_, value)| parse_bool(value.trim()))
     }
 
     /// Adds a note for each gate that differs from its default and has no effect in Trilith.
     pub(super) fn note_gates(&mut self) {
         let changed = gates().filter(|gate| !gate.no_effect.is_empty());
-        let changed = changed.filter(|gate| self.is_open(gate) != (gate.default == "true"));
+        let changed = changed.filter(|gate| self.is_enabled(gate) != (gate.default == "true"));
         let notes: Vec<Note> =
             changed.map(|gate| Note::NoEffect { name: gate.name, reason: gate.no_effect }).collect();
         self.notes.extend(notes);

@@ -34,7 +34,7 @@ use trilith_proto::ETCD_VERSION;
 
 use crate::logging;
 use discovery::Discovery;
-use parse::Given;
+use parse::Flags;
 use table::{Kind, ROWS, Support};
 
 pub use advertise::DefaultHost;
@@ -153,48 +153,48 @@ impl Config {
         env: impl IntoIterator<Item = (OsString, OsString)>,
         default_host: DefaultHost,
     ) -> Result<Config, Refusal> {
-        let mut given = parse::read(args, env)?;
-        if flag_is_true(&given, "version") {
+        let mut flags = parse::read(args, env)?;
+        if flag_is_true(&flags, "version") {
             return Err(Refusal::Print(version()));
         }
-        given.note_gates();
-        let from_file = given.is_set("config-file").then(|| given.clone());
-        Config::from_given(given, default_host).map_err(|error| {
+        flags.note_gates();
+        let from_file = flags.is_set("config-file").then(|| flags.clone());
+        Config::from_flags(flags, default_host).map_err(|error| {
             Refusal::Config(match from_file {
-                Some(given) => {
-                    file::locate(&given, &error, |given| Config::from_given(given, default_host).is_ok())
+                Some(flags) => {
+                    file::locate(&flags, &error, |flags| Config::from_flags(flags, default_host).is_ok())
                 }
                 None => error,
             })
         })
     }
 
-    fn from_given(mut given: Given, default_host: DefaultHost) -> Result<Config, String> {
-        let name = given.text("name").to_owned();
-        let listen_peer_urls = listen_urls(&given, "listen-peer-urls")?;
-        let listen_client_urls = listen_urls(&given, "listen-client-urls")?;
-        let web = web::Web::read(&given)?;
+    fn from_flags(mut flags: Flags, default_host: DefaultHost) -> Result<Config, String> {
+        let name = flags.text("name").to_owned();
+        let listen_peer_urls = listen_urls(&flags, "listen-peer-urls")?;
+        let listen_client_urls = listen_urls(&flags, "listen-client-urls")?;
+        let web = web::Web::read(&flags)?;
         check_http_urls(&listen_client_urls, &web.client_urls)?;
         let for_clients = listen_client_urls.iter().chain(&web.client_urls).chain(&web.metrics_urls);
-        let tls = tls::Tls::read(&given, for_clients, &listen_peer_urls)?;
+        let tls = tls::Tls::read(&flags, for_clients, &listen_peer_urls)?;
         let listeners = [&listen_peer_urls[..], &listen_client_urls];
         let [advertise_peer_urls, advertise_client_urls] =
-            advertise::read(&mut given, &name, listeners, default_host)?;
-        let (heartbeat, election) = raft_times(&given)?;
-        if given.is_set("listen-client-urls") && !given.is_set("advertise-client-urls") {
+            advertise::read(&mut flags, &name, listeners, default_host)?;
+        let (heartbeat, election) = raft_timing(&flags)?;
+        if flags.is_set("listen-client-urls") && !flags.is_set("advertise-client-urls") {
             return Err(
                 "--advertise-client-urls is required when --listen-client-urls is set explicitly".to_owned()
             );
         }
-        let (discovery, initial_cluster) = discovery::read(&given, &name, &advertise_peer_urls)?;
+        let (discovery, initial_cluster) = discovery::read(&flags, &name, &advertise_peer_urls)?;
         let member = MemberConfig {
             client_urls: advertise_client_urls.iter().map(Url::to_string).collect(),
-            initial_cluster_token: discovery.token(&given),
+            initial_cluster_token: discovery.token(&flags),
             heartbeat,
             election,
-            ..member::read(&given)?
+            ..member::read(&flags)?
         };
-        let defrag_threshold_mib: u64 = uint(&given, "bootstrap-defrag-threshold-megabytes")?;
+        let defrag_threshold_mib: u64 = uint(&flags, "bootstrap-defrag-threshold-megabytes")?;
         Ok(Config {
             data_dir: member.data_dir.clone(),
             member,
@@ -204,28 +204,28 @@ impl Config {
             initial_cluster,
             discovery,
             defrag_threshold_bytes: defrag_threshold_mib.saturating_mul(1 << 20),
-            checks: checks(&given)?,
-            gates: given.gates(),
-            initial_corrupt_check: given.gate("InitialCorruptCheck"),
-            auth_token: given.text("auth-token").to_owned(),
-            auth_token_ttl: Duration::from_secs(uint(&given, "auth-token-ttl")?),
-            bcrypt_cost: uint(&given, "bcrypt-cost")?,
-            max_concurrent_streams: uint(&given, "max-concurrent-streams")?,
-            grpc_keepalive: keepalive(&given),
-            watch_progress_interval: match duration(&given, "watch-progress-notify-interval") {
+            checks: checks(&flags)?,
+            gates: flags.gates(),
+            initial_corrupt_check: flags.gate("InitialCorruptCheck"),
+            auth_token: flags.text("auth-token").to_owned(),
+            auth_token_ttl: Duration::from_secs(uint(&flags, "auth-token-ttl")?),
+            bcrypt_cost: uint(&flags, "bcrypt-cost")?,
+            max_concurrent_streams: uint(&flags, "max-concurrent-streams")?,
+            grpc_keepalive: keepalive(&flags),
+            watch_progress_interval: match duration(&flags, "watch-progress-notify-interval") {
                 Duration::ZERO => PROGRESS_INTERVAL_DEFAULT,
                 interval => interval.max(PROGRESS_INTERVAL_MIN),
             },
-            warning_unary_request_duration: warning_unary_request_duration(&given),
-            io_threads: io_threads(&given)?,
-            system: system::System::read(&mut given),
+            warning_unary_request_duration: warning_unary_request_duration(&flags),
+            io_threads: io_threads(&flags)?,
+            system: system::System::read(&mut flags),
             tls,
-            pprof: flag_is_true(&given, "enable-pprof") || given.text("log-level") == "debug",
-            tracing: tracing::read(&given)?,
+            pprof: flag_is_true(&flags, "enable-pprof") || flags.text("log-level") == "debug",
+            tracing: tracing::read(&flags)?,
             web,
-            logging: logging_of(&given)?,
-            effective: effective(&given),
-            notes: given.notes,
+            logging: logging_options(&flags)?,
+            effective: effective(&flags),
+            notes: flags.notes,
         })
     }
 
@@ -261,8 +261,8 @@ impl Config {
     }
 
     fn verify_advertised(&self, own: &[Url]) -> Result<(), String> {
-        let missing = |from: &[Url], there: &[Url]| -> Vec<String> {
-            from.iter().filter(|url| !there.contains(url)).map(Url::to_string).collect()
+        let missing = |from: &[Url], other: &[Url]| -> Vec<String> {
+            from.iter().filter(|url| !other.contains(url)).map(Url::to_string).collect()
         };
         let not_advertised = missing(own, &self.advertise_peer_urls);
         if !not_advertised.is_empty() {
@@ -315,22 +315,22 @@ pub fn version() -> String {
     )
 }
 
-fn flag_is_true(given: &Given, name: &str) -> bool {
-    value::bool_of(given.text(name)) == Some(true)
+fn flag_is_true(flags: &Flags, name: &str) -> bool {
+    value::parse_bool(flags.text(name)) == Some(true)
 }
 
-fn uint<T: TryFrom<u64>>(given: &Given, name: &str) -> Result<T, String> {
-    let text = given.text(name);
-    let number = value::uint_of(text).and_then(|n| T::try_from(n).ok());
+fn uint<T: TryFrom<u64>>(flags: &Flags, name: &str) -> Result<T, String> {
+    let text = flags.text(name);
+    let number = value::parse_uint(text).and_then(|n| T::try_from(n).ok());
     number.ok_or_else(|| format!("--{name}={text} is out of range"))
 }
 
 /// The value of a duration flag. Parsing has validated it, so it has no error.
-fn duration(given: &Given, name: &str) -> Duration {
-    value::duration_of(given.text(name)).unwrap_or_default()
+fn duration(flags: &Flags, name: &str) -> Duration {
+    value::parse_duration(flags.text(name)).unwrap_or_default()
 }
 
-/// How often a leader makes its checks.
+/// The intervals of the leader's corruption checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Checks {
     /// Interval of the check at the newest revision (--corrupt-check-time); zero disables it.
@@ -339,54 +339,54 @@ pub struct Checks {
     pub compactions: Duration,
 }
 
-fn checks(given: &Given) -> Result<Checks, String> {
+fn checks(flags: &Flags) -> Result<Checks, String> {
     let name = "compact-hash-check-time";
-    let compactions = duration(given, name);
+    let compactions = duration(flags, name);
     if compactions.is_zero() {
-        return Err(format!("--{name} must be >0 (set to {})", given.text(name)));
+        return Err(format!("--{name} must be >0 (set to {})", flags.text(name)));
     }
-    let compactions = if given.gate("CompactHashCheck") { compactions } else { Duration::ZERO };
-    Ok(Checks { periodic: duration(given, "corrupt-check-time"), compactions })
+    let compactions = if flags.gate("CompactHashCheck") { compactions } else { Duration::ZERO };
+    Ok(Checks { periodic: duration(flags, "corrupt-check-time"), compactions })
 }
 
 /// The items of a comma-separated list, without empty ones.
-fn list(given: &Given, name: &str) -> Vec<String> {
-    let texts = given.text(name).split(',').map(str::trim).filter(|text| !text.is_empty());
+fn list(flags: &Flags, name: &str) -> Vec<String> {
+    let texts = flags.text(name).split(',').map(str::trim).filter(|text| !text.is_empty());
     texts.map(str::to_owned).collect()
 }
 
-fn io_threads(given: &Given) -> Result<usize, String> {
+fn io_threads(flags: &Flags) -> Result<usize, String> {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
-    Ok(match uint(given, "trilith-io-threads")? {
+    Ok(match uint(flags, "trilith-io-threads")? {
         0 if cores <= 2 => 1,
         0 => (cores / 2).min(4),
         threads => threads,
     })
 }
 
-fn warning_unary_request_duration(given: &Given) -> Duration {
-    or_default(given, "warning-unary-request-duration", WARNING_UNARY_REQUEST_DURATION_DEFAULT)
+fn warning_unary_request_duration(flags: &Flags) -> Duration {
+    or_default(flags, "warning-unary-request-duration", WARNING_UNARY_REQUEST_DURATION_DEFAULT)
 }
 
 /// The value of a duration flag, or the default if it is zero.
-fn or_default(given: &Given, name: &str, default: Duration) -> Duration {
-    match duration(given, name) {
+fn or_default(flags: &Flags, name: &str, default: Duration) -> Duration {
+    match duration(flags, name) {
         Duration::ZERO => default,
-        given => given,
+        value => value,
     }
 }
 
-fn keepalive(given: &Given) -> (Duration, Duration, Duration) {
+fn keepalive(flags: &Flags) -> (Duration, Duration, Duration) {
     (
-        or_default(given, "grpc-keepalive-interval", Duration::from_secs(7200)),
-        or_default(given, "grpc-keepalive-timeout", Duration::from_secs(20)),
-        or_default(given, "grpc-keepalive-min-time", Duration::from_secs(300)),
+        or_default(flags, "grpc-keepalive-interval", Duration::from_secs(7200)),
+        or_default(flags, "grpc-keepalive-timeout", Duration::from_secs(20)),
+        or_default(flags, "grpc-keepalive-min-time", Duration::from_secs(300)),
     )
 }
 
-fn raft_times(given: &Given) -> Result<(Duration, Duration), String> {
-    let heartbeat: u64 = uint(given, "heartbeat-interval")?;
-    let election: u64 = uint(given, "election-timeout")?;
+fn raft_timing(flags: &Flags) -> Result<(Duration, Duration), String> {
+    let heartbeat: u64 = uint(flags, "heartbeat-interval")?;
+    let election: u64 = uint(flags, "election-timeout")?;
     if heartbeat == 0 {
         return Err(format!("--heartbeat-interval must be >0 (set to {heartbeat}ms)"));
     }
@@ -407,8 +407,8 @@ fn raft_times(given: &Given) -> Result<(Duration, Duration), String> {
 }
 
 /// Parses a flag with URLs to listen on, whose hosts must be IP addresses or localhost.
-fn listen_urls(given: &Given, name: &str) -> Result<Vec<Url>, String> {
-    let urls = url::parse_list(given.text(name)).map_err(|error| format!("--{name}: {error}"))?;
+fn listen_urls(flags: &Flags, name: &str) -> Result<Vec<Url>, String> {
+    let urls = url::parse_list(flags.text(name)).map_err(|error| format!("--{name}: {error}"))?;
     let tcp = urls.iter().filter(|url| url.host_port().is_some());
     tcp.map(Url::bind_address).try_for_each(|address| address.map(drop))?;
     Ok(urls)
@@ -426,7 +426,7 @@ fn check_http_urls(client_urls: &[Url], http_urls: &[Url]) -> Result<(), String>
 }
 
 /// Parses `name=url,name=url`, where a member with several URLs has its name once for each.
-pub(crate) fn cluster_of(text: &str) -> Result<Vec<(String, Vec<Url>)>, String> {
+pub(crate) fn parse_cluster(text: &str) -> Result<Vec<(String, Vec<Url>)>, String> {
     let mut members: Vec<(String, Vec<Url>)> = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (name, url) = part.split_once('=').unwrap_or((part, ""));
@@ -445,38 +445,38 @@ pub(crate) fn cluster_of(text: &str) -> Result<Vec<(String, Vec<Url>)>, String> 
     Ok(members)
 }
 
-fn logging_of(given: &Given) -> Result<logging::Options, String> {
-    if given.text("logger") != "zap" {
-        return Err(format!("unknown logger option {:?}", given.text("logger")));
+fn logging_options(flags: &Flags) -> Result<logging::Options, String> {
+    if flags.text("logger") != "zap" {
+        return Err(format!("unknown logger option {:?}", flags.text("logger")));
     }
-    let level = given.text("log-level");
-    let format = given.text("log-format");
-    let outputs = logging::read_outputs(given.text("log-outputs"))?;
+    let level = flags.text("log-level");
+    let format = flags.text("log-format");
+    let outputs = logging::read_outputs(flags.text("log-outputs"))?;
     Ok(logging::Options {
-        level: logging::level_of(level).ok_or_else(|| format!("unrecognized level: {level:?}"))?,
+        level: logging::parse_level(level).ok_or_else(|| format!("unrecognized level: {level:?}"))?,
         json: match format {
             "json" | "" => true,
             "console" => false,
             _ => return Err(format!("unknown log format: {format}, supported values json, console")),
         },
-        rotation: match flag_is_true(given, "enable-log-rotation") {
-            true => Some(logging::Rotation::read(given.text("log-rotation-config-json"), &outputs)?),
+        rotation: match flag_is_true(flags, "enable-log-rotation") {
+            true => Some(logging::Rotation::read(flags.text("log-rotation-config-json"), &outputs)?),
             false => None,
         },
         outputs,
     })
 }
 
-fn effective(given: &Given) -> Vec<Setting> {
+fn effective(flags: &Flags) -> Vec<Setting> {
     let shown = |support| matches!(support, Support::Works | Support::NoEffect);
-    let hidden = ["version", parse::SECRET];
-    let flags =
+    let hidden = ["version", parse::SECRET_FLAG];
+    let rows =
         ROWS.iter().filter(|row| row.kind == Kind::Flag && shown(row.support) && !hidden.contains(&row.name));
     let quoted = |type_name: &str| !["bool", "int", "int64", "uint", "uint32", "uint64"].contains(&type_name);
     let setting = |row: &table::Row| Setting {
         name: row.name,
-        text: given.text(row.name).to_owned(),
+        text: flags.text(row.name).to_owned(),
         quoted: quoted(row.type_name),
     };
-    flags.map(setting).collect()
+    rows.map(setting).collect()
 }

@@ -8,9 +8,9 @@ use super::table::{Kind, ROWS, Row, Support, flag};
 use super::{Refusal, file, flag_is_true, suggest, value};
 
 /// The flag whose value is never shown, neither in logs nor in errors.
-pub(super) const SECRET: &str = "discovery-password";
+pub(super) const SECRET_FLAG: &str = "discovery-password";
 /// Flags that are not ignored if there is a configuration file, because it has no keys for them.
-const BESIDE_FILE: [&str; 2] = ["raft-read-timeout", "raft-write-timeout"];
+const FLAGS_WITHOUT_FILE_KEY: [&str; 2] = ["raft-read-timeout", "raft-write-timeout"];
 
 /// A remark about the configuration, to be logged as soon as the logger is set up.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,22 +37,22 @@ pub enum Note {
 
 /// The settings from the command line, the environment or a file, by flag name.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Given {
+pub(super) struct Flags {
     values: BTreeMap<&'static str, OsString>,
     /// The settings' line numbers in the configuration file.
     pub(super) lines: BTreeMap<&'static str, usize>,
     pub(super) notes: Vec<Note>,
 }
 
-impl Given {
+impl Flags {
     pub(super) fn is_set(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
 
     /// The text of a flag's value: the given one, or its default.
     pub(super) fn text(&self, name: &str) -> &str {
-        let given = self.values.get(name).and_then(|value| value.to_str());
-        given.or_else(|| flag(name).map(|row| row.default)).unwrap_or("")
+        let value = self.values.get(name).and_then(|value| value.to_str());
+        value.or_else(|| flag(name).map(|row| row.default)).unwrap_or("")
     }
 
     /// The raw value of a flag that is a path.
@@ -66,22 +66,22 @@ impl Given {
 pub(super) fn read(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<Given, Refusal> {
-    let mut given = Given::default();
-    read_args(&mut given, args)?;
-    if flag_is_true(&given, "version") {
-        return Ok(given);
+) -> Result<Flags, Refusal> {
+    let mut flags = Flags::default();
+    read_args(&mut flags, args)?;
+    if flag_is_true(&flags, "version") {
+        return Ok(flags);
     }
     let env: Vec<_> = env.into_iter().collect();
     let variable = env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map(|(_, path)| &**path);
-    let Some(path) = given.path("config-file").or(variable.filter(|path| !path.is_empty())) else {
-        read_env(&mut given, env)?;
-        return Ok(given);
+    let Some(path) = flags.path("config-file").or(variable.filter(|path| !path.is_empty())) else {
+        read_env(&mut flags, env)?;
+        return Ok(flags);
     };
     let mut from_file = file::read(path)?;
-    for (name, value) in given.values {
+    for (name, value) in flags.values {
         match flag(name) {
-            Some(row) if BESIDE_FILE.contains(&name) => from_file.set(row, value),
+            Some(row) if FLAGS_WITHOUT_FILE_KEY.contains(&name) => from_file.set(row, value),
             _ if name == "config-file" => {}
             _ => from_file.notes.push(Note::Ignored { name }),
         }
@@ -89,7 +89,7 @@ pub(super) fn read(
     Ok(from_file)
 }
 
-fn read_args(given: &mut Given, args: impl IntoIterator<Item = OsString>) -> Result<(), Refusal> {
+fn read_args(flags: &mut Flags, args: impl IntoIterator<Item = OsString>) -> Result<(), Refusal> {
     let mut args = args.into_iter();
     while let Some(arg) = args.next() {
         let bytes = arg.as_bytes();
@@ -119,7 +119,7 @@ fn read_args(given: &mut Given, args: impl IntoIterator<Item = OsString>) -> Res
         let row = match flag(&name) {
             Some(row) if row.support != Support::Removed => row,
             _ => {
-                let hint = suggest::after_flag(&name);
+                let hint = suggest::for_flag(&name);
                 return Err(Refusal::usage(format!("flag provided but not defined: -{name}{hint}")));
             }
         };
@@ -132,18 +132,18 @@ fn read_args(given: &mut Given, args: impl IntoIterator<Item = OsString>) -> Res
             let what = if row.type_name == "bool" { "boolean value" } else { "value" };
             Refusal::usage(format!("invalid {what} {:?} for flag -{name}: {error}", value.to_string_lossy()))
         })?;
-        given.set(row, value);
+        flags.set(row, value);
     }
     Ok(())
 }
 
 fn not_a_flag(word: &OsStr) -> Refusal {
     let word = word.to_string_lossy();
-    Refusal::config(format!("{word:?} is not a valid flag{}", suggest::after_word(&word)))
+    Refusal::config(format!("{word:?} is not a valid flag{}", suggest::for_argument(&word)))
 }
 
-fn read_env(given: &mut Given, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<(), Refusal> {
-    let from_args: Vec<&'static str> = given.values.keys().copied().collect();
+fn read_env(flags: &mut Flags, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<(), Refusal> {
+    let from_args: Vec<&'static str> = flags.values.keys().copied().collect();
     for (name, value) in env {
         let Some(name) = name.to_str().filter(|name| name.starts_with("ETCD_")) else { continue };
         // etcd has two variables without flags: for its self-checks, and to allow unsupported platforms.
@@ -166,14 +166,14 @@ fn read_env(given: &mut Given, env: impl IntoIterator<Item = (OsString, OsString
                         value.to_string_lossy()
                     ))
                 })?;
-                let text = if row.name == SECRET { "***".into() } else { value.to_string_lossy() };
-                given.notes.push(Note::UsedVariable { name: name.to_owned(), value: text.into_owned() });
-                given.set(row, value);
+                let text = if row.name == SECRET_FLAG { "***".into() } else { value.to_string_lossy() };
+                flags.notes.push(Note::UsedVariable { name: name.to_owned(), value: text.into_owned() });
+                flags.set(row, value);
             }
             None if known => {}
             None => {
                 let value = value.to_string_lossy().into_owned();
-                given.notes.push(Note::UnknownVariable { name: name.to_owned(), value });
+                flags.notes.push(Note::UnknownVariable { name: name.to_owned(), value });
             }
         }
     }
@@ -190,7 +190,7 @@ pub(super) fn check(row: &Row, value: &OsStr) -> Result<(), String> {
     }
 }
 
-impl Given {
+impl Flags {
     pub(super) fn unset(&mut self, name: &str) {
         self.values.remove(name);
     }

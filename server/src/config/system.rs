@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::parse::{Given, Note};
+use super::parse::{Flags, Note};
 use super::{duration, flag_is_true};
 
 /// etcd raises shorter timeouts of peer connections to this one.
@@ -21,19 +21,19 @@ pub struct System {
 }
 
 impl System {
-    pub(super) fn read(given: &mut Given) -> System {
+    pub(super) fn read(flags: &mut Flags) -> System {
         System {
-            reuse_port: flag_is_true(given, "socket-reuse-port"),
-            peer_read_timeout: peer_timeout(given, "raft-read-timeout"),
-            peer_write_timeout: peer_timeout(given, "raft-write-timeout"),
+            reuse_port: flag_is_true(flags, "socket-reuse-port"),
+            peer_read_timeout: peer_timeout(flags, "raft-read-timeout"),
+            peer_write_timeout: peer_timeout(flags, "raft-write-timeout"),
         }
     }
 }
 
-fn peer_timeout(given: &mut Given, name: &'static str) -> Duration {
-    let timeout = duration(given, name);
+fn peer_timeout(flags: &mut Flags, name: &'static str) -> Duration {
+    let timeout = duration(flags, name);
     if timeout < PEER_TIMEOUT_MIN {
-        given.notes.push(Note::Raised { name, to: "5s" });
+        flags.notes.push(Note::Raised { name, to: "5s" });
     }
     timeout.max(PEER_TIMEOUT_MIN)
 }

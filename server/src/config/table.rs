@@ -9,7 +9,7 @@ const TABLE: &str = include_str!("../../../reference/flags.tsv");
 const HELP: &str = include_str!("help.tsv");
 
 /// Trilith's own flags: name, variable, type and default.
-const OWN: [[&str; 4]; 4] = [
+const TRILITH_FLAGS: [[&str; 4]; 4] = [
     ["trilith-wal-io", "ETCD_TRILITH_WAL_IO", "enum(auto|uring|sync)", "auto"],
     ["trilith-io-threads", "ETCD_TRILITH_IO_THREADS", "uint", "0"],
     ["trilith-memory-budget", "ETCD_TRILITH_MEMORY_BUDGET", "size", "0"],
@@ -74,7 +74,7 @@ pub(super) struct Row {
 /// All rows, etcd's first.
 pub(super) static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| {
     let help: HashMap<&str, [&'static str; 2]> = help_lines().collect();
-    let own = OWN.iter().map(|&[name, env, type_name, default]| Row {
+    let own = TRILITH_FLAGS.iter().map(|&[name, env, type_name, default]| Row {
         name,
         kind: Kind::Flag,
         env,

@@ -41,7 +41,7 @@ fn other_value(row: &Row) -> String {
 }
 
 #[test]
-fn every_row_is_accepted_or_refused_as_it_says() {
+fn every_flag_is_handled_according_to_its_support() {
     let mut seen = [0; 4];
     for row in ROWS.iter().filter(|row| row.kind == Kind::Flag && row.name != "version") {
         let default = format!("--{}={}", row.name, row.default);
@@ -107,10 +107,10 @@ fn every_variable_sets_its_flag_and_shadowing_is_fatal() {
 }
 
 #[test]
-fn every_feature_gate_can_be_opened_and_closed() {
+fn every_feature_gate_can_be_toggled() {
     let gates = |args: &[&str]| {
         let config = read(args, &[]).unwrap();
-        let gates = config.gates.into_iter().map(|(name, _, open)| (name, open));
+        let gates = config.gates.into_iter().map(|(name, _, enabled)| (name, enabled));
         (gates.collect::<std::collections::BTreeMap<_, _>>(), config.notes)
     };
     let (defaults, notes) = gates(&[]);
@@ -129,7 +129,7 @@ fn every_feature_gate_can_be_opened_and_closed() {
         "--feature-gates=AllAlpha=true,LeaseCheckpointPersist=false",
         "--feature-gates=AllBeta=false",
     ]);
-    let open: Vec<_> = set.into_iter().filter_map(|(name, open)| open.then_some(name)).collect();
+    let enabled: Vec<_> = set.into_iter().filter_map(|(name, enabled)| enabled.then_some(name)).collect();
     let expected = [
         "AllAlpha",
         "CompactHashCheck",
@@ -139,7 +139,7 @@ fn every_feature_gate_can_be_opened_and_closed() {
         "SetMemberLocalAddr",
         "StopGRPCServiceOnDefrag",
     ];
-    assert_eq!(open, expected);
+    assert_eq!(enabled, expected);
     for (text, error) in [
         ("Nope=true", "unrecognized feature gate: Nope"),
         ("LeaseCheckpoint", "missing bool value for LeaseCheckpoint"),
@@ -152,7 +152,7 @@ fn every_feature_gate_can_be_opened_and_closed() {
 }
 
 #[test]
-fn l12_the_gates_of_lease_checkpoints() {
+fn l12_feature_gates_enable_lease_checkpoints() {
     let gates = |text: &str| {
         let config = read(&["--feature-gates", text], &[]).unwrap();
         (config.member.lease_checkpoints, config.member.lease_checkpoint_persist)
@@ -165,20 +165,20 @@ fn l12_the_gates_of_lease_checkpoints() {
 }
 
 #[test]
-fn the_checks_between_members() {
+fn corruption_check_flags_are_parsed() {
     let none = Checks { periodic: Duration::ZERO, compactions: Duration::ZERO };
     let checks = |args: &[&str]| {
         let config = read(args, &[]).unwrap();
         (config.checks, config.initial_corrupt_check)
     };
     assert_eq!(checks(&[]), (none, false));
-    assert_eq!(checks(&["--compact-hash-check-time=3s"]), (none, false), "the gate is closed");
-    let open = "--feature-gates= InitialCorruptCheck=true, CompactHashCheck=true";
+    assert_eq!(checks(&["--compact-hash-check-time=3s"]), (none, false), "the gate is disabled");
+    let enabled = "--feature-gates= InitialCorruptCheck=true, CompactHashCheck=true";
     let (minute, second) = (Duration::from_secs(60), Duration::from_secs(1));
     let both = Checks { periodic: second, compactions: minute };
-    assert_eq!(checks(&[open, "--corrupt-check-time=1s"]), (both, true));
-    let closed = "--feature-gates=CompactHashCheck=true,CompactHashCheck=false";
-    assert_eq!(checks(&[closed]), (none, false));
+    assert_eq!(checks(&[enabled, "--corrupt-check-time=1s"]), (both, true));
+    let disabled = "--feature-gates=CompactHashCheck=true,CompactHashCheck=false";
+    assert_eq!(checks(&[disabled]), (none, false));
     let error = config_error(&["--compact-hash-check-time=0s"]);
     assert_eq!(error, "--compact-hash-check-time must be >0 (set to 0s)");
 }
@@ -196,7 +196,7 @@ fn limits_of_compactions_are_read_as_etcd_does() {
 }
 
 #[test]
-fn help_says_what_each_flag_is_for() {
+fn help_describes_every_flag() {
     let Err(Refusal::Print(help)) = read(&["--help"], &[]) else { panic!() };
     for row in ROWS.iter().filter(|row| [Kind::Flag, Kind::FeatureGate].contains(&row.kind)) {
         let listed = !matches!(row.support, Support::Removed | Support::Ignored);
@@ -366,7 +366,7 @@ fn timeouts_of_peer_connections_are_raised_to_five_seconds() {
 }
 
 #[test]
-fn a_first_start_wants_this_member_alone_in_the_cluster() {
+fn a_first_start_verifies_the_initial_cluster() {
     let verify = |args: &[&str]| read(args, &[]).unwrap().verify_bootstrap();
     assert_eq!(verify(&[]), Ok(()));
     let error = "couldn't find local name \"\" in the initial cluster configuration";
@@ -405,7 +405,7 @@ fn a_first_start_wants_this_member_alone_in_the_cluster() {
 /// The expected URLs are those that etcd 3.7.4 lists after a start with the same flags. The exception is a cluster
 /// that lists this member at `localhost`: etcd refuses to start, while Trilith accepts such configurations.
 #[test]
-fn what_is_advertised_by_default() {
+fn default_advertised_urls_match_etcd() {
     let (peer, client) =
         ("--listen-peer-urls=http://0.0.0.0:4380", "--listen-client-urls=http://0.0.0.0:4379");
     let (localhost, host) = ("http://localhost:2380", "http://10.9.8.7:4380");
@@ -425,10 +425,10 @@ fn what_is_advertised_by_default() {
     }
     let config = read(&[client, "--advertise-client-urls=http://localhost:2379"], &[]).unwrap();
     assert_eq!(config.member.client_urls.join(","), "http://10.9.8.7:4379");
-    let nowhere = Config::read([OsString::from(peer)], [], || Err("no route".to_owned())).unwrap();
-    assert_eq!(url::join(&nowhere.advertise_peer_urls), localhost);
+    let no_route = Config::read([OsString::from(peer)], [], || Err("no route".to_owned())).unwrap();
+    assert_eq!(url::join(&no_route.advertise_peer_urls), localhost);
     let note = Note::NoDefaultHost { flag: "initial-advertise-peer-urls", error: "no route".to_owned() };
-    assert_eq!(nowhere.notes, [note]);
+    assert_eq!(no_route.notes, [note]);
 }
 
 #[test]

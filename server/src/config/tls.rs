@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use trilith_member::url::Url;
 use trilith_tls::{Limits, Settings};
 
-use super::parse::Given;
+use super::parse::Flags;
 use super::{file, flag_is_true, list, uint};
 
 /// The TLS configuration of a port.
@@ -32,13 +32,13 @@ pub struct Tls {
 
 impl Tls {
     pub(super) fn read<'u>(
-        given: &Given,
+        flags: &Flags,
         mut listen_client: impl Iterator<Item = &'u Url>,
         listen_peer: &[Url],
     ) -> Result<Tls, String> {
-        let suites = list(given, "cipher-suites");
-        let limits = Limits::parse(given.text("tls-min-version"), given.text("tls-max-version"), &suites)?;
-        let path = |name: &str| given.path(name).map(PathBuf::from).unwrap_or_default();
+        let suites = list(flags, "cipher-suites");
+        let limits = Limits::parse(flags.text("tls-min-version"), flags.text("tls-max-version"), &suites)?;
+        let path = |name: &str| flags.path(name).map(PathBuf::from).unwrap_or_default();
         let client = Settings {
             cert_file: path("cert-file"),
             key_file: path("key-file"),
@@ -46,9 +46,9 @@ impl Tls {
             client_key_file: path("client-key-file"),
             trusted_ca_file: path("trusted-ca-file"),
             crl_file: path("client-crl-file"),
-            client_cert_auth: flag_is_true(given, "client-cert-auth"),
-            allowed_cns: list(given, file::CLIENT_CNS),
-            allowed_hostnames: list(given, "client-cert-allowed-hostname"),
+            client_cert_auth: flag_is_true(flags, "client-cert-auth"),
+            allowed_cns: list(flags, file::CLIENT_CNS),
+            allowed_hostnames: list(flags, "client-cert-allowed-hostname"),
             insecure_skip_verify: false,
             limits: limits.clone(),
             // The port decides what to do with clients that only speak HTTP/1.1.
@@ -61,27 +61,27 @@ impl Tls {
             client_key_file: path("peer-client-key-file"),
             trusted_ca_file: path("peer-trusted-ca-file"),
             crl_file: path("peer-crl-file"),
-            client_cert_auth: flag_is_true(given, "peer-client-cert-auth"),
-            allowed_cns: list(given, "peer-cert-allowed-cn"),
-            allowed_hostnames: list(given, "peer-cert-allowed-hostname"),
+            client_cert_auth: flag_is_true(flags, "peer-client-cert-auth"),
+            allowed_cns: list(flags, "peer-cert-allowed-cn"),
+            allowed_hostnames: list(flags, "peer-cert-allowed-hostname"),
             insecure_skip_verify: false,
             limits,
             alpn: vec![b"http/1.1".to_vec()],
         };
         let tls = Tls {
-            client: Port { settings: client, auto: flag_is_true(given, "auto-tls") },
-            peer: Port { settings: peer, auto: flag_is_true(given, "peer-auto-tls") },
-            skip_peer_origin: flag_is_true(given, "peer-skip-client-san-verification"),
-            validity_years: uint(given, "self-signed-cert-validity")?,
+            client: Port { settings: client, auto: flag_is_true(flags, "auto-tls") },
+            peer: Port { settings: peer, auto: flag_is_true(flags, "peer-auto-tls") },
+            skip_peer_origin: flag_is_true(flags, "peer-skip-client-san-verification"),
+            validity_years: uint(flags, "self-signed-cert-validity")?,
         };
         let secure = listen_client.find(|url| url.is_tls());
-        if let Some(url) = secure.filter(|_| !tls.client.is_there()) {
+        if let Some(url) = secure.filter(|_| !tls.client.has_certificate()) {
             return Err(format!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
             ));
         }
         let secure = listen_peer.iter().find(|url| url.is_tls());
-        if let Some(url) = secure.filter(|_| !tls.peer.is_there()) {
+        if let Some(url) = secure.filter(|_| !tls.peer.has_certificate()) {
             return Err(format!("cannot listen on TLS for {url}: KeyFile and CertFile are not presented"));
         }
         Ok(tls)
@@ -90,7 +90,7 @@ impl Tls {
 
 impl Port {
     /// Whether the port has a certificate to listen with, or generates one.
-    fn is_there(&self) -> bool {
+    fn has_certificate(&self) -> bool {
         self.auto || !self.settings.is_empty()
     }
 }

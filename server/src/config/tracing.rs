@@ -1,6 +1,6 @@
 //! Flags for distributed tracing.
 
-use super::parse::Given;
+use super::parse::Flags;
 use super::{flag_is_true, value};
 
 /// The `--distributed-tracing-sampling-rate` that records all calls.
@@ -20,16 +20,16 @@ pub struct Options {
 }
 
 /// Parses the flags; None if tracing is disabled. Like etcd, it then ignores errors in the other flags.
-pub(super) fn read(given: &Given) -> Result<Option<Options>, String> {
-    if !flag_is_true(given, "enable-distributed-tracing") {
+pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {
+    if !flag_is_true(flags, "enable-distributed-tracing") {
         return Ok(None);
     }
-    let text = |name| given.text(name).to_owned();
-    let rate = value::int_of(given.text("distributed-tracing-sampling-rate")).unwrap_or_default();
+    let text = |name| flags.text(name).to_owned();
+    let rate = value::parse_int(flags.text("distributed-tracing-sampling-rate")).unwrap_or_default();
     // etcd's text, including its spelling mistake.
-    let wrong = |what| Err(format!("distributed tracing configurition is not valid: ({what})"));
+    let invalid = |what| Err(format!("distributed tracing configurition is not valid: ({what})"));
     if rate < 0 {
-        return wrong("tracing sampling rate must be positive".to_owned());
+        return invalid("tracing sampling rate must be positive".to_owned());
     }
     match u32::try_from(rate) {
         Ok(sampling_rate @ ..=RATE_MAX) => Ok(Some(Options {
@@ -38,7 +38,7 @@ pub(super) fn read(given: &Given) -> Result<Option<Options>, String> {
             instance_id: text("distributed-tracing-instance-id"),
             sampling_rate,
         })),
-        _ => wrong(format!("tracing sampling rate must be less than {RATE_MAX}")),
+        _ => invalid(format!("tracing sampling rate must be less than {RATE_MAX}")),
     }
 }
 
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_checked_where_calls_are_traced() {
+    fn the_sampling_rate_is_checked_only_with_tracing_enabled() {
         const ON: &str = "--enable-distributed-tracing";
         let rate = |rate: &str| format!("--distributed-tracing-sampling-rate={rate}");
         assert_eq!(read(&[&rate("-1")]), Ok(None));

@@ -8,19 +8,19 @@ use crate::logging;
 pub(super) fn check(type_name: &str, text: &str) -> Result<(), String> {
     let parse_error = || Err("parse error".to_owned());
     match type_name {
-        "bool" if bool_of(text).is_none() => parse_error(),
-        "uint" | "uint64" if uint_of(text).is_none() => parse_error(),
-        "size" if size_of(text).is_none() => parse_error(),
-        "uint32" => match uint_of(text) {
+        "bool" if parse_bool(text).is_none() => parse_error(),
+        "uint" | "uint64" if parse_uint(text).is_none() => parse_error(),
+        "size" if parse_size(text).is_none() => parse_error(),
+        "uint32" => match parse_uint(text) {
             None => parse_error(),
             Some(n) if n > u64::from(u32::MAX) => Err("value out of range".to_owned()),
             Some(_) => Ok(()),
         },
-        "int" | "int64" if int_of(text).is_none() => parse_error(),
-        "level" if logging::level_of(text).is_none() => Err(format!(
+        "int" | "int64" if parse_int(text).is_none() => parse_error(),
+        "level" if logging::parse_level(text).is_none() => Err(format!(
             "unrecognized level: {text:?}; possible values: debug, info, warn, error, panic, fatal"
         )),
-        "duration" if duration_of(text).is_none() => parse_error(),
+        "duration" if parse_duration(text).is_none() => parse_error(),
         "url-list" if text == "*" => Ok(()),
         "url-list" => trilith_member::url::parse_list(text).map(|_| ()),
         _ if type_name.starts_with("map[string]bool") => super::gates::check(text),
@@ -36,16 +36,16 @@ pub(super) fn check(type_name: &str, text: &str) -> Result<(), String> {
 /// Whether two texts of a type have the same value.
 pub(super) fn same(type_name: &str, a: &str, b: &str) -> bool {
     match type_name {
-        "bool" => bool_of(a) == bool_of(b),
-        "uint" | "uint32" | "uint64" => uint_of(a) == uint_of(b),
-        "int" | "int64" => int_of(a) == int_of(b),
-        "duration" => duration_of(a) == duration_of(b),
-        "size" => size_of(a) == size_of(b),
+        "bool" => parse_bool(a) == parse_bool(b),
+        "uint" | "uint32" | "uint64" => parse_uint(a) == parse_uint(b),
+        "int" | "int64" => parse_int(a) == parse_int(b),
+        "duration" => parse_duration(a) == parse_duration(b),
+        "size" => parse_size(a) == parse_size(b),
         _ => a == b,
     }
 }
 
-pub(crate) fn bool_of(text: &str) -> Option<bool> {
+pub(crate) fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -54,7 +54,7 @@ pub(crate) fn bool_of(text: &str) -> Option<bool> {
 }
 
 /// Parses a decimal number, or one with a 0x, 0o, 0b or 0 prefix. Digits may have single underscores between them.
-pub(super) fn uint_of(text: &str) -> Option<u64> {
+pub(super) fn parse_uint(text: &str) -> Option<u64> {
     let lower = text.to_ascii_lowercase();
     let (digits, radix) = match lower.strip_prefix('0') {
         Some(rest) => match rest.as_bytes().first() {
@@ -73,23 +73,23 @@ pub(super) fn uint_of(text: &str) -> Option<u64> {
 }
 
 /// Parses a number of bytes, or of KiB, MiB or GiB. Only Trilith's own flags have this type.
-pub(super) fn size_of(text: &str) -> Option<u64> {
+pub(super) fn parse_size(text: &str) -> Option<u64> {
     let units = [("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
     let unit = units.into_iter().find_map(|(name, bytes)| Some((text.strip_suffix(name)?, bytes)));
     let (number, bytes) = unit.unwrap_or((text, 1));
-    uint_of(number)?.checked_mul(bytes)
+    parse_uint(number)?.checked_mul(bytes)
 }
 
-pub(super) fn int_of(text: &str) -> Option<i64> {
+pub(super) fn parse_int(text: &str) -> Option<i64> {
     match text.strip_prefix('-') {
-        Some(rest) => 0i64.checked_sub_unsigned(uint_of(rest)?),
-        None => i64::try_from(uint_of(text.strip_prefix('+').unwrap_or(text))?).ok(),
+        Some(rest) => 0i64.checked_sub_unsigned(parse_uint(rest)?),
+        None => i64::try_from(parse_uint(text.strip_prefix('+').unwrap_or(text))?).ok(),
     }
 }
 
 /// Parses a duration in Go's notation, such as `1h15m0.5s`. A negative one is an error, since no flag has a use for
 /// it.
-pub(crate) fn duration_of(text: &str) -> Option<Duration> {
+pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
     let mut rest = text.strip_prefix('+').unwrap_or(text);
     if rest == "0" {
         return Some(Duration::ZERO);
@@ -143,21 +143,21 @@ mod tests {
     #[test]
     fn numbers() {
         for (text, n) in [("0", 0), ("10", 10), ("0x10", 16), ("010", 8), ("0b11", 3), ("1_000", 1000)] {
-            assert_eq!(uint_of(text), Some(n), "{text}");
+            assert_eq!(parse_uint(text), Some(n), "{text}");
         }
         for bad in ["", "-1", "+1", "1.5", "ten", "08", "1__0", "18446744073709551616"] {
-            assert_eq!(uint_of(bad), None, "{bad}");
+            assert_eq!(parse_uint(bad), None, "{bad}");
         }
         for (text, bytes) in
             [("0", 0), ("4096", 4096), ("7KiB", 7168), ("512MiB", 512 << 20), ("3GiB", 3 << 30)]
         {
-            assert_eq!(size_of(text), Some(bytes), "{text}");
+            assert_eq!(parse_size(text), Some(bytes), "{text}");
         }
         for bad in ["MiB", "1.5GiB", "1 MiB", "1MB", "1kib", "-1KiB", "17179869184GiB"] {
-            assert_eq!(size_of(bad), None, "{bad}");
+            assert_eq!(parse_size(bad), None, "{bad}");
         }
-        assert_eq!(int_of("-9223372036854775808"), Some(i64::MIN));
-        assert_eq!(int_of("9223372036854775808"), None);
+        assert_eq!(parse_int("-9223372036854775808"), Some(i64::MIN));
+        assert_eq!(parse_int("9223372036854775808"), None);
     }
 
     #[test]
@@ -172,10 +172,10 @@ mod tests {
             (".5m", 30_000_000_000),
             ("2h45m0.25s", 9_900_250_000_000),
         ] {
-            assert_eq!(duration_of(text), Some(Duration::from_nanos(nanos)), "{text}");
+            assert_eq!(parse_duration(text), Some(Duration::from_nanos(nanos)), "{text}");
         }
         for bad in ["", "5", "s", "5x", "1.2.3s", ".s", "-1s", "1 s", "9999999999h"] {
-            assert_eq!(duration_of(bad), None, "{bad}");
+            assert_eq!(parse_duration(bad), None, "{bad}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use trilith_member::url::{self, Url};
 
-use super::parse::Given;
+use super::parse::Flags;
 use super::{flag_is_true, list, listen_urls};
 
 /// The configuration of plain HTTP.
@@ -21,32 +21,32 @@ pub struct Web {
 }
 
 impl Web {
-    pub(super) fn read(given: &Given) -> Result<Web, String> {
-        let urls = |name: &str| match given.text(name) {
+    pub(super) fn read(flags: &Flags) -> Result<Web, String> {
+        let urls = |name: &str| match flags.text(name) {
             "" => Ok(Vec::new()),
-            _ => listen_urls(given, name),
+            _ => listen_urls(flags, name),
         };
-        let origins = match given.text("cors") {
+        let origins = match flags.text("cors") {
             "" | "*" => Vec::new(),
             text => url::parse_list(text).map_err(|error| format!("--cors: {error}"))?,
         };
         let origins = origins.iter().map(Url::to_string).collect();
         Ok(Web {
-            extensive_metrics: given.text("metrics") == "extensive",
-            gateway: flag_is_true(given, "enable-grpc-gateway"),
+            extensive_metrics: flags.text("metrics") == "extensive",
+            gateway: flag_is_true(flags, "enable-grpc-gateway"),
             client_urls: urls("listen-client-http-urls")?,
             metrics_urls: urls("listen-metrics-urls")?,
-            access: Access { hosts: Names::new(list(given, "host-whitelist")), origins: Names::new(origins) },
+            access: Access { hosts: Names::new(list(flags, "host-whitelist")), origins: Names::new(origins) },
         })
     }
 }
 
-/// Names that are let in.
+/// An allowlist of names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Names(Vec<String>);
 
 impl Names {
-    /// Only these; everybody when there are none, or `*` is among them.
+    /// Allows only these names. An empty list, or one that contains `*`, allows every name.
     pub fn new(names: Vec<String>) -> Names {
         Names(if names.iter().any(|name| name == "*") { Vec::new() } else { names })
     }
@@ -60,11 +60,11 @@ impl Names {
     }
 }
 
-/// Who may ask.
+/// The hosts and origins that HTTP requests may have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Access {
-    /// Names of this member that requests without TLS may come to.
+    /// --host-whitelist: allowed values of the Host header in requests without TLS.
     pub hosts: Names,
-    /// Where the pages come from whose scripts may read answers.
+    /// --cors: origins whose scripts may read responses.
     pub origins: Names,
 }

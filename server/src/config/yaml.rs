@@ -8,7 +8,7 @@ use std::fmt;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
-use super::value::uint_of;
+use super::value::parse_uint;
 
 /// Deepest nesting of lists and sections.
 const DEPTH_MAX: usize = 64;
@@ -16,11 +16,11 @@ const DEPTH_MAX: usize = 64;
 /// larger than the file.
 const SIZE_MAX: usize = 2 << 20;
 
-const TAB: &str = "YAML does not allow tabs in the indentation: use blanks";
+const TAB_ERROR: &str = "YAML does not allow tabs in the indentation: use spaces";
 
 /// An error or a warning about a line. Line numbers start at 1.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Problem {
+pub(super) struct Diagnostic {
     pub line: usize,
     pub text: String,
 }
@@ -40,7 +40,7 @@ pub(super) enum Value {
     Null,
     Bool(bool),
     /// An integer, also if it is written as `1e9`.
-    Whole(i128),
+    Integer(i128),
     /// A number with a fraction, or too large for any field of etcd's.
     Other(String),
     Text(String),
@@ -53,7 +53,7 @@ impl fmt::Display for Value {
         match self {
             Value::Null => f.write_str("an empty value"),
             Value::Bool(value) => write!(f, "the boolean {value}"),
-            Value::Whole(number) => write!(f, "the number {number}"),
+            Value::Integer(number) => write!(f, "the number {number}"),
             Value::Other(number) => write!(f, "the number {number}"),
             Value::Text(text) => write!(f, "{text:?}"),
             Value::List(_) => f.write_str("a list"),
@@ -63,21 +63,25 @@ impl fmt::Display for Value {
 }
 
 /// Parses the first document. Returns its root and warnings.
-pub(super) fn read(text: &str) -> Result<(Node, Vec<Problem>), Problem> {
-    read_first(text).map_err(|problem| {
+pub(super) fn read(text: &str) -> Result<(Node, Vec<Diagnostic>), Diagnostic> {
+    read_first(text).map_err(|diagnostic| {
         // The parser reports the line before the one with the tab.
-        let mut lines = text.lines().enumerate().skip(problem.line.saturating_sub(1));
+        let mut lines = text.lines().enumerate().skip(diagnostic.line.saturating_sub(1));
         let is_indented = |line: &str| line.trim_start_matches(' ').starts_with('\t');
-        match lines.find(|(_, line)| problem.text.contains("tab") && is_indented(line)) {
-            Some((at, _)) => Problem { line: at + 1, text: TAB.to_owned() },
-            None => problem,
+        match lines.find(|(_, line)| diagnostic.text.contains("tab") && is_indented(line)) {
+            Some((at, _)) => Diagnostic { line: at + 1, text: TAB_ERROR.to_owned() },
+            None => diagnostic,
         }
     })
 }
 
-fn read_first(text: &str) -> Result<(Node, Vec<Problem>), Problem> {
-    let mut reader =
-        Reader { parser: Parser::new_from_str(text), anchors: BTreeMap::new(), size: 0, remarks: Vec::new() };
+fn read_first(text: &str) -> Result<(Node, Vec<Diagnostic>), Diagnostic> {
+    let mut reader = Reader {
+        parser: Parser::new_from_str(text),
+        anchors: BTreeMap::new(),
+        size: 0,
+        warnings: Vec::new(),
+    };
     let root = loop {
         match reader.next()? {
             (Event::StreamStart | Event::DocumentStart(_), _) => {}
@@ -87,11 +91,11 @@ fn read_first(text: &str) -> Result<(Node, Vec<Problem>), Problem> {
     };
     let rest = reader.next().and_then(|_| reader.next());
     let line = match rest {
-        Ok((Event::StreamEnd, _)) => return Ok((root, reader.remarks)),
-        Ok((_, line)) | Err(Problem { line, .. }) => line,
+        Ok((Event::StreamEnd, _)) => return Ok((root, reader.warnings)),
+        Ok((_, line)) | Err(Diagnostic { line, .. }) => line,
     };
-    reader.remark(line, "only the first document counts: what begins here has no effect".to_owned());
-    Ok((root, reader.remarks))
+    reader.warn(line, "only the first document counts: what begins here has no effect".to_owned());
+    Ok((root, reader.warnings))
 }
 
 struct Reader<'t> {
@@ -99,29 +103,29 @@ struct Reader<'t> {
     /// Values that aliases may refer to, with their sizes.
     anchors: BTreeMap<usize, (Value, usize)>,
     size: usize,
-    remarks: Vec<Problem>,
+    warnings: Vec<Diagnostic>,
 }
 
 impl<'t> Reader<'t> {
     /// The next event and its line.
-    fn next(&mut self) -> Result<(Event<'t>, usize), Problem> {
+    fn next(&mut self) -> Result<(Event<'t>, usize), Diagnostic> {
         match self.parser.next_event() {
             Some(Ok((event, span))) => Ok((event, span.start.line())),
             Some(Err(error)) => {
                 let text = match error.info() {
-                    "simple key expect ':'" => "the key above needs a ':' and a blank after it",
+                    "simple key expect ':'" => "the key above needs a ':' and a space after it",
                     other => other,
                 };
-                Err(Problem { line: error.marker().line(), text: format!("not valid YAML: {text}") })
+                Err(Diagnostic { line: error.marker().line(), text: format!("not valid YAML: {text}") })
             }
             None => Ok((Event::StreamEnd, 0)),
         }
     }
 
-    fn value(&mut self, event: Event<'t>, line: usize, depth: usize) -> Result<Value, Problem> {
+    fn value(&mut self, event: Event<'t>, line: usize, depth: usize) -> Result<Value, Diagnostic> {
         if depth > DEPTH_MAX {
-            let text = format!("more than {DEPTH_MAX} lists and sections are inside each other");
-            return Err(Problem { line, text });
+            let text = format!("more than {DEPTH_MAX} lists and sections are nested");
+            return Err(Diagnostic { line, text });
         }
         let before = self.size;
         self.grow(1, line)?;
@@ -129,7 +133,7 @@ impl<'t> Reader<'t> {
             Event::Alias(anchor) => return self.repeat(anchor, line),
             Event::Scalar(text, style, anchor, tag) => {
                 self.grow(text.len(), line)?;
-                (anchor, scalar(&text, style, tag.as_deref()).map_err(|text| Problem { line, text })?)
+                (anchor, scalar(&text, style, tag.as_deref()).map_err(|text| Diagnostic { line, text })?)
             }
             Event::SequenceStart(anchor, _) => {
                 let mut list = Vec::new();
@@ -143,7 +147,7 @@ impl<'t> Reader<'t> {
                 }
             }
             Event::MappingStart(anchor, _) => (anchor, Value::Section(self.section(line, depth)?)),
-            other => return Err(Problem { line, text: format!("unexpected {other:?}") }),
+            other => return Err(Diagnostic { line, text: format!("unexpected {other:?}") }),
         };
         if anchor > 0 {
             let size = self.size - before;
@@ -154,24 +158,24 @@ impl<'t> Reader<'t> {
     }
 
     /// Adds to the document's size in memory, and fails if it becomes too large.
-    fn grow(&mut self, size: usize, line: usize) -> Result<(), Problem> {
+    fn grow(&mut self, size: usize, line: usize) -> Result<(), Diagnostic> {
         self.size += size;
         if self.size <= SIZE_MAX {
             return Ok(());
         }
-        Err(Problem { line, text: "the aliases up to here repeat too much text".to_owned() })
+        Err(Diagnostic { line, text: "the aliases up to here repeat too much text".to_owned() })
     }
 
-    fn repeat(&mut self, anchor: usize, line: usize) -> Result<Value, Problem> {
+    fn repeat(&mut self, anchor: usize, line: usize) -> Result<Value, Diagnostic> {
         let Some(&(_, size)) = self.anchors.get(&anchor) else {
-            return Err(Problem { line, text: "the value of an anchor contains itself".to_owned() });
+            return Err(Diagnostic { line, text: "the value of an anchor contains itself".to_owned() });
         };
         self.grow(size, line)?;
         Ok(self.anchors[&anchor].0.clone())
     }
 
     /// Parses the section that begins at line `begin`. The last of equal keys takes precedence.
-    fn section(&mut self, begin: usize, depth: usize) -> Result<Section, Problem> {
+    fn section(&mut self, begin: usize, depth: usize) -> Result<Section, Diagnostic> {
         let mut section = Section::new();
         loop {
             let (key, line, is_plain) = match self.next()? {
@@ -179,24 +183,24 @@ impl<'t> Reader<'t> {
                 (Event::Scalar(text, style, ..), line) => {
                     (text.into_owned(), line, style == ScalarStyle::Plain)
                 }
-                (_, line) => return Err(Problem { line, text: "a key must be text".to_owned() }),
+                (_, line) => return Err(Diagnostic { line, text: "a key must be text".to_owned() }),
             };
             let (event, value_line) = self.next()?;
             let value = self.value(event, value_line, depth + 1)?;
             if is_plain && key == "<<" {
-                merge(&mut section, value).map_err(|text| Problem { line, text })?;
+                merge(&mut section, value).map_err(|text| Diagnostic { line, text })?;
                 continue;
             }
             let text = format!("{key:?} is set again: only the last value counts");
             // Replacing a merged value needs no warning. Merged values come from lines above the section.
             if section.insert(key, Node { line, value }).is_some_and(|replaced| replaced.line >= begin) {
-                self.remark(line, text);
+                self.warn(line, text);
             }
         }
     }
 
-    fn remark(&mut self, line: usize, text: String) {
-        self.remarks.push(Problem { line, text });
+    fn warn(&mut self, line: usize, text: String) {
+        self.warnings.push(Diagnostic { line, text });
     }
 }
 
@@ -206,16 +210,16 @@ fn merge(section: &mut Section, value: Value) -> Result<(), String> {
         Value::Section(other) => section.extend(other),
         Value::List(others) => {
             for other in others.into_iter().rev() {
-                let Value::Section(other) = other.value else { return Err(NO_SECTION.to_owned()) };
+                let Value::Section(other) = other.value else { return Err(MERGE_ERROR.to_owned()) };
                 section.extend(other);
             }
         }
-        _ => return Err(NO_SECTION.to_owned()),
+        _ => return Err(MERGE_ERROR.to_owned()),
     }
     Ok(())
 }
 
-const NO_SECTION: &str = "<< must have the alias of a section as its value, or a list of them";
+const MERGE_ERROR: &str = "<< must have the alias of a section as its value, or a list of them";
 
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, String> {
     let is_resolved = match tag {
@@ -250,12 +254,12 @@ fn number(text: &str) -> Option<Value> {
         Some(digits) => (-1, digits),
         None => (1, plain.strip_prefix('+').unwrap_or(&plain)),
     };
-    if let Some(number) = uint_of(digits) {
-        return Some(Value::Whole(sign * i128::from(number)));
+    if let Some(number) = parse_uint(digits) {
+        return Some(Value::Integer(sign * i128::from(number)));
     }
     let is_decimal = plain.bytes().all(|byte| byte.is_ascii_digit() || b"+-.eE".contains(&byte));
     let number = plain.parse::<f64>().ok().filter(|number| is_decimal && number.is_finite())?;
-    let whole = number.to_string().parse().map(Value::Whole);
+    let whole = number.to_string().parse().map(Value::Integer);
     Some(whole.unwrap_or_else(|_| Value::Other(text.to_owned())))
 }
 
@@ -264,7 +268,7 @@ mod tests {
     use super::*;
 
     fn value(text: &str) -> Value {
-        read(text).unwrap_or_else(|problem| panic!("{text:?}: {problem:?}")).0.value
+        read(text).unwrap_or_else(|diagnostic| panic!("{text:?}: {diagnostic:?}")).0.value
     }
 
     fn text(text: &str) -> Value {
@@ -272,11 +276,11 @@ mod tests {
     }
 
     /// The document's section on one line, and the warnings.
-    fn shown(yaml: &str) -> (String, Vec<Problem>) {
-        let (root, remarks) = read(yaml).unwrap_or_else(|problem| panic!("{yaml:?}: {problem:?}"));
+    fn shown(yaml: &str) -> (String, Vec<Diagnostic>) {
+        let (root, warnings) = read(yaml).unwrap_or_else(|diagnostic| panic!("{yaml:?}: {diagnostic:?}"));
         let Value::Section(section) = root.value else { panic!("{yaml:?}") };
         let values = section.into_iter().map(|(key, node)| format!("{key}: {}", node.value));
-        (values.collect::<Vec<_>>().join(", "), remarks)
+        (values.collect::<Vec<_>>().join(", "), warnings)
     }
 
     /// The expected values are those that go-yaml 2 parses from the same texts.
@@ -290,20 +294,20 @@ mod tests {
             ("Off", Value::Bool(false)),
             ("oN", text("oN")),
             ("'true'", text("true")),
-            ("0", Value::Whole(0)),
-            ("010", Value::Whole(8)),
-            ("08", Value::Whole(8)),
-            ("0x1F", Value::Whole(31)),
-            ("0b11", Value::Whole(3)),
-            ("1_000", Value::Whole(1000)),
-            ("-5", Value::Whole(-5)),
-            ("+5", Value::Whole(5)),
-            ("18446744073709551615", Value::Whole(u64::MAX.into())),
-            ("5e9", Value::Whole(5_000_000_000)),
-            ("1.0", Value::Whole(1)),
+            ("0", Value::Integer(0)),
+            ("010", Value::Integer(8)),
+            ("08", Value::Integer(8)),
+            ("0x1F", Value::Integer(31)),
+            ("0b11", Value::Integer(3)),
+            ("1_000", Value::Integer(1000)),
+            ("-5", Value::Integer(-5)),
+            ("+5", Value::Integer(5)),
+            ("18446744073709551615", Value::Integer(u64::MAX.into())),
+            ("5e9", Value::Integer(5_000_000_000)),
+            ("1.0", Value::Integer(1)),
             ("1.5", Value::Other("1.5".to_owned())),
             ("!!str 5", text("5")),
-            ("!!int '5'", Value::Whole(5)),
+            ("!!int '5'", Value::Integer(5)),
             ("3.5.1", text("3.5.1")),
             ("10.0.0.1", text("10.0.0.1")),
             ("2024-01-01", text("2024-01-01")),
@@ -321,44 +325,44 @@ mod tests {
         let yaml = "a: &a {x: 1, y: 2}\nb:\n  <<: *a\n  y: 3\n";
         let Value::Section(mut section) = value(yaml) else { panic!() };
         let Value::Section(b) = section.remove("b").unwrap().value else { panic!() };
-        assert_eq!((&b["x"].value, &b["y"].value), (&Value::Whole(1), &Value::Whole(3)));
+        assert_eq!((&b["x"].value, &b["y"].value), (&Value::Integer(1), &Value::Integer(3)));
         assert_eq!(read(yaml).unwrap().1, []);
         let merged = "a: the number 1, b: the number 1, c: the number 2, d: the number 3".to_owned();
         assert_eq!(shown("<<: [{a: 1, b: 1}, {b: 2, c: 2}]\nd: 3"), (merged, vec![]));
         assert_eq!(read("a: &a [*a]").unwrap_err().text, "the value of an anchor contains itself");
-        assert_eq!(read("<<: 5").unwrap_err().text, NO_SECTION);
+        assert_eq!(read("<<: 5").unwrap_err().text, MERGE_ERROR);
     }
 
     #[test]
-    fn of_equal_keys_and_of_several_documents_one_counts() {
-        let remark = |text: &str| vec![Problem { line: 3, text: text.to_owned() }];
-        let again = remark("\"a\" is set again: only the last value counts");
+    fn the_last_duplicate_key_and_the_first_document_win() {
+        let warning = |text: &str| vec![Diagnostic { line: 3, text: text.to_owned() }];
+        let again = warning("\"a\" is set again: only the last value counts");
         assert_eq!(shown("a: x\nb: c\na: z\n"), ("a: \"z\", b: \"c\"".to_owned(), again));
-        let second = remark("only the first document counts: what begins here has no effect");
+        let second = warning("only the first document counts: what begins here has no effect");
         assert_eq!(shown("---\na: x\n---\na: y\n"), ("a: \"x\"".to_owned(), second));
         assert_eq!(shown("a: x\n...\n"), ("a: \"x\"".to_owned(), vec![]));
     }
 
     #[test]
     fn mistakes_are_reported_with_their_line() {
-        let no_colon = "not valid YAML: the key above needs a ':' and a blank after it";
+        let no_colon = "not valid YAML: the key above needs a ':' and a space after it";
         for (yaml, line, error) in [
-            ("a: b\n\tc: d", 2, TAB),
-            ("a:\n  b: c\n\n\td: e", 4, TAB),
-            ("a:\n\tb: c", 2, TAB),
+            ("a: b\n\tc: d", 2, TAB_ERROR),
+            ("a:\n  b: c\n\n\td: e", 4, TAB_ERROR),
+            ("a:\n\tb: c", 2, TAB_ERROR),
             ("a: b\nc:d\ne: f", 3, no_colon),
             ("a: b\nc\n", 3, no_colon),
             ("a: b: c", 1, "not valid YAML: mapping values are not allowed in this context"),
         ] {
-            assert_eq!(read(yaml).unwrap_err(), Problem { line, text: error.to_owned() }, "{yaml}");
+            assert_eq!(read(yaml).unwrap_err(), Diagnostic { line, text: error.to_owned() }, "{yaml}");
         }
     }
 
     #[test]
     fn depth_and_size_are_bounded() {
         assert!(read(&"[".repeat(1 << 20)).is_err() && read(&"- ".repeat(1 << 19)).is_err());
-        let problem = read(&"[".repeat(100)).unwrap_err();
-        assert_eq!(problem.text, "more than 64 lists and sections are inside each other");
+        let diagnostic = read(&"[".repeat(100)).unwrap_err();
+        assert_eq!(diagnostic.text, "more than 64 lists and sections are nested");
         let mut laughs = "a0: &a0 [lol, lol, lol, lol, lol, lol, lol, lol, lol, lol]\n".to_owned();
         for level in 1..10 {
             let repeated = vec![format!("*a{}", level - 1); 10].join(", ");

@@ -30,7 +30,7 @@ use crate::config::Checks;
 use crate::peer::{PeerError, fetch_hash_kv};
 use crate::runtime::Tokio;
 use crate::tls::Connector;
-use decide::{Answer, Hashed, Round, Sight};
+use decide::{Answer, KvHash, LocalState, Round};
 
 /// Compares a member that starts with the others, at its newest revision.
 ///
@@ -39,35 +39,37 @@ use decide::{Answer, Hashed, Round, Sight};
 pub async fn check_at_start(handle: &Handle, dialer: &Connector) -> Result<(), String> {
     let own_id = format!("{:x}", handle.facts().member_id);
     log::info!("local-member-id" = own_id.as_str(); "starting initial corruption check");
-    let own = look(handle).await.map_err(|status| format!("{own_id} failed to fetch hash: {status}"))?;
-    let answers = ask_others(handle, dialer, own.hashed.newest).await.map_err(|status| status.to_string())?;
+    let own =
+        local_state(handle).await.map_err(|status| format!("{own_id} failed to fetch hash: {status}"))?;
+    let answers =
+        fetch_peer_hashes(handle, dialer, own.kv_hash.newest).await.map_err(|status| status.to_string())?;
     let others = decide::at_start(&own, &answers);
     for member in &others {
         log::error!("local-member-id" = own_id.as_str(), "remote-peer-id":% = format!("{member:x}"),
-            revision = own.hashed.newest, "local-member-hash" = own.hashed.hash;
+            revision = own.kv_hash.newest, "local-member-hash" = own.kv_hash.hash;
             "found different hash values from remote peer");
     }
     if !others.is_empty() {
         return Err(format!("{own_id} found data inconsistency with peers"));
     }
     log::info!("local-member-id" = own_id.as_str(),
-        compared = answers.iter().filter(|answer| answer.hashed.is_some()).count();
+        compared = answers.iter().filter(|answer| answer.kv_hash.is_some()).count();
         "initial corruption checking passed; no corruption");
     Ok(())
 }
 
 /// Runs the periodic checks while this member is the leader. Never returns.
-pub async fn watch(handle: Handle, dialer: Connector, checks: Checks) {
+pub async fn run_checks(handle: Handle, dialer: Connector, checks: Checks) {
     tokio::join!(
-        watch_all(&handle, &dialer, checks.periodic),
-        watch_compactions(&handle, &dialer, checks.compactions)
+        run_periodic_checks(&handle, &dialer, checks.periodic),
+        run_compaction_checks(&handle, &dialer, checks.compactions)
     );
 }
 
-async fn watch_all(handle: &Handle, dialer: &Connector, every: Duration) {
-    let mut times = Times::every(every);
-    while times.next().await {
-        if !leads(handle) {
+async fn run_periodic_checks(handle: &Handle, dialer: &Connector, every: Duration) {
+    let mut ticker = Ticker::every(every);
+    while ticker.next().await {
+        if !is_leader(handle) {
             continue;
         }
         match check_all(handle, dialer).await {
@@ -81,11 +83,11 @@ async fn watch_all(handle: &Handle, dialer: &Connector, every: Duration) {
     }
 }
 
-async fn watch_compactions(handle: &Handle, dialer: &Connector, every: Duration) {
-    let mut times = Times::every(every);
+async fn run_compaction_checks(handle: &Handle, dialer: &Connector, every: Duration) {
+    let mut ticker = Ticker::every(every);
     let mut checked = 0;
-    while times.next().await {
-        if !leads(handle) {
+    while ticker.next().await {
+        if !is_leader(handle) {
             continue;
         }
         if let Err(status) = check_compactions(handle, dialer, &mut checked).await {
@@ -95,24 +97,24 @@ async fn watch_compactions(handle: &Handle, dialer: &Connector, every: Duration)
 }
 
 /// The ticks of a periodic check; None if it is disabled.
-struct Times(Option<tokio::time::Interval>);
+struct Ticker(Option<tokio::time::Interval>);
 
-impl Times {
-    fn every(time: Duration) -> Times {
-        Times((!time.is_zero()).then(|| {
-            let mut times = interval(time);
-            times.set_missed_tick_behavior(MissedTickBehavior::Delay);
+impl Ticker {
+    fn every(time: Duration) -> Ticker {
+        Ticker((!time.is_zero()).then(|| {
+            let mut ticker = interval(time);
+            ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
             // Without this, the first tick would be now.
-            times.reset();
-            times
+            ticker.reset();
+            ticker
         }))
     }
 
     /// Waits for the next tick. Returns false if the check is disabled.
     async fn next(&mut self) -> bool {
         match &mut self.0 {
-            Some(times) => {
-                times.tick().await;
+            Some(ticker) => {
+                ticker.tick().await;
                 true
             }
             None => false,
@@ -120,7 +122,7 @@ impl Times {
     }
 }
 
-fn leads(handle: &Handle) -> bool {
+fn is_leader(handle: &Handle) -> bool {
     let facts = handle.facts();
     facts.leader == facts.member_id
 }
@@ -128,19 +130,19 @@ fn leads(handle: &Handle) -> bool {
 /// Compares all members at the leader's revision. Returns how many could be compared.
 async fn check_all(handle: &Handle, dialer: &Connector) -> Result<usize, Status> {
     let own = handle.facts().member_id;
-    let before = look(handle).await?;
-    let answers = ask_others(handle, dialer, before.hashed.newest).await?;
+    let before = local_state(handle).await?;
+    let answers = fetch_peer_hashes(handle, dialer, before.kv_hash.newest).await?;
     // After a read point, this member has applied everything that the others can have applied when they answered.
     handle.read_point().await?;
-    let after = look(handle).await?;
-    let findings = decide::at_a_revision(&Round { own, before, after, answers: &answers });
-    for (member, why) in &findings {
-        log::error!(revision = before.hashed.newest, "leader-hash" = before.hashed.hash,
+    let after = local_state(handle).await?;
+    let findings = decide::at_revision(&Round { own, before, after, answers: &answers });
+    for (member, reason) in &findings {
+        log::error!(revision = before.kv_hash.newest, "leader-hash" = before.kv_hash.hash,
             "corrupt-member-id":% = format!("{member:x}");
-            "found hash mismatch: {why}");
-        raise(handle, *member).await?;
+            "found hash mismatch: {reason}");
+        raise_alarm(handle, *member).await?;
     }
-    Ok(answers.iter().filter(|answer| answer.hashed.is_some()).count())
+    Ok(answers.iter().filter(|answer| answer.kv_hash.is_some()).count())
 }
 
 /// Compares the members at the newest compaction whose hash all of them have stored.
@@ -149,17 +151,17 @@ async fn check_compactions(handle: &Handle, dialer: &Connector, checked: &mut i6
     let root = handle.root();
     let newer: Vec<i64> = root.view().hashed_compactions().into_iter().filter(|at| at > checked).collect();
     for revision in newer {
-        let hashed = hash_at(root.clone(), revision).await?;
-        let answers = ask_others(handle, dialer, revision).await?;
+        let kv_hash = hash_at(root.clone(), revision).await?;
+        let answers = fetch_peer_hashes(handle, dialer, revision).await?;
         if answers.is_empty() {
             return Ok(());
         }
-        let outcome = decide::at_a_compaction(own, &hashed, &answers);
+        let outcome = decide::at_compaction(own, &kv_hash, &answers);
         for member in &outcome.corrupt {
-            log::error!(revision, "leader-id":% = format!("{own:x}"), "leader-hash" = hashed.hash,
-                hashes:% = by_hash(own, &hashed, &answers), "corrupt-member-id":% = format!("{member:x}");
+            log::error!(revision, "leader-id":% = format!("{own:x}"), "leader-hash" = kv_hash.hash,
+                hashes:% = by_hash(own, &kv_hash, &answers), "corrupt-member-id":% = format!("{member:x}");
                 "Detected compaction hash mismatch");
-            raise(handle, *member).await?;
+            raise_alarm(handle, *member).await?;
         }
         if outcome.complete {
             if outcome.corrupt.is_empty() {
@@ -173,18 +175,20 @@ async fn check_compactions(handle: &Handle, dialer: &Connector, checked: &mut i6
 }
 
 /// Formats each hash with its members, for the log.
-fn by_hash(own: u64, hashed: &Hashed, answers: &[Answer]) -> String {
-    let mut groups = BTreeMap::from([(hashed.hash, format!("{own:x}"))]);
+fn by_hash(own: u64, kv_hash: &KvHash, answers: &[Answer]) -> String {
+    let mut groups = BTreeMap::from([(kv_hash.hash, format!("{own:x}"))]);
     for answer in answers {
-        let Some(said) = answer.hashed.filter(|said| said.compacted == hashed.compacted) else { continue };
-        let group: &mut String = groups.entry(said.hash).or_default();
+        let Some(remote) = answer.kv_hash.filter(|remote| remote.compacted == kv_hash.compacted) else {
+            continue;
+        };
+        let group: &mut String = groups.entry(remote.hash).or_default();
         *group += &format!("{}{:x}", if group.is_empty() { "" } else { " " }, answer.member);
     }
     groups.iter().map(|(hash, members)| format!("{hash}: {members}")).collect::<Vec<_>>().join(", ")
 }
 
 /// Raises the alarm CORRUPT for a member, unless it is raised already. Member 0 means that the corrupt one is unknown.
-async fn raise(handle: &Handle, member_id: u64) -> Result<(), Status> {
+async fn raise_alarm(handle: &Handle, member_id: u64) -> Result<(), Status> {
     let alarm = AlarmType::Corrupt;
     if Alarms::restore(handle.root().view())?.is_raised_by(member_id, alarm) {
         return Ok(());
@@ -194,54 +198,58 @@ async fn raise(handle: &Handle, member_id: u64) -> Result<(), Status> {
 }
 
 /// Hashes this member's data at its newest revision.
-async fn look(handle: &Handle) -> Result<Sight, Status> {
+async fn local_state(handle: &Handle) -> Result<LocalState, Status> {
     let root = handle.root();
     let compacted = root.view().compact_revision();
     let all = KeyRange { start: b"", end: Some(b"") };
     let empty = root.view().keys(all, 0)?.next().transpose()?.is_none();
     let revision = root.view().revision();
-    Ok(Sight { hashed: hash_at(root, revision).await?, compacted, empty })
+    Ok(LocalState { kv_hash: hash_at(root, revision).await?, compacted, empty })
 }
 
-async fn hash_at(root: Root, revision: i64) -> Result<Hashed, Status> {
+async fn hash_at(root: Root, revision: i64) -> Result<KvHash, Status> {
     blocking::run(&Tokio, move || {
         let newest = root.view().revision();
         let (hash, compacted, _) = root.view().hash_kv(revision)?;
-        Ok(Hashed { hash, compacted, newest })
+        Ok(KvHash { hash, compacted, newest })
     })
     .await
 }
 
 /// Asks all other members concurrently for their hash at a revision.
-async fn ask_others(handle: &Handle, dialer: &Connector, revision: i64) -> Result<Vec<Answer>, Status> {
+async fn fetch_peer_hashes(
+    handle: &Handle,
+    dialer: &Connector,
+    revision: i64,
+) -> Result<Vec<Answer>, Status> {
     let (facts, limit) = (handle.facts(), handle.request_timeout());
-    let mut asked = JoinSet::new();
+    let mut requests = JoinSet::new();
     for member in members::list(handle.root().view())? {
         if member.id == facts.member_id || member.peer_urls.is_empty() {
             continue;
         }
         let (id, urls, dialer) = (member.id, member.peer_urls, dialer.clone());
-        asked.spawn_local(async move {
-            let said = fetch_hash_kv(&dialer, &urls, facts.cluster_id, revision, limit).await;
-            if let Err(error) = &said {
-                tell_why_not(id, revision, error);
+        requests.spawn_local(async move {
+            let remote = fetch_hash_kv(&dialer, &urls, facts.cluster_id, revision, limit).await;
+            if let Err(error) = &remote {
+                log_fetch_error(id, revision, error);
             }
-            let hashed = said.ok().map(|said| Hashed {
-                hash: said.hash,
-                compacted: said.compact_revision,
-                newest: said.header.revision,
+            let kv_hash = remote.ok().map(|remote| KvHash {
+                hash: remote.hash,
+                compacted: remote.compact_revision,
+                newest: remote.header.revision,
             });
-            Answer { member: id, hashed }
+            Answer { member: id, kv_hash }
         });
     }
-    let mut answers = asked.join_all().await;
+    let mut answers = requests.join_all().await;
     answers.sort_unstable_by_key(|answer| answer.member);
     Ok(answers)
 }
 
-fn tell_why_not(id: u64, revision: i64, error: &PeerError) {
+fn log_fetch_error(id: u64, revision: i64, error: &PeerError) {
     let id = format!("{id:x}");
-    let why = match error {
+    let reason = match error {
         PeerError::Refused { text, .. } if text.contains("is a future revision") => {
             "it is behind this member"
         }
@@ -249,5 +257,5 @@ fn tell_why_not(id: u64, revision: i64, error: &PeerError) {
         _ => "the request failed",
     };
     log::warn!("remote-peer-id" = id.as_str(), "requested-revision" = revision, error:% = error;
-        "cannot fetch hash from remote peer: {why}");
+        "cannot fetch hash from remote peer: {reason}");
 }

@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-use super::interrupts::Turn;
+use super::interrupts::Interrupter;
 use super::unwind::Unwinder;
 
 /// CPU time between two samples, as in Go.
 const PERIOD: Duration = Duration::from_millis(10);
 /// How often the copied stacks are collected: before all slots for them are full.
-const TAKE_INTERVAL: Duration = Duration::from_millis(20);
+const COLLECT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The samples of a CPU profile.
-pub(super) struct Seen {
+pub(super) struct CpuSamples {
     /// Number of samples with each call stack, the innermost call first.
     pub(super) stacks: HashMap<Vec<usize>, i64>,
     /// CPU time that a sample stands for, in nanoseconds.
@@ -28,19 +28,19 @@ pub(super) struct Seen {
 ///
 /// # Errors
 /// The text says why the process cannot be sampled.
-pub(super) fn profile(time: Duration, is_wanted: impl Fn() -> bool) -> Result<Seen, String> {
-    let turn = Turn::take().ok_or("cpu profiling already in use")?;
+pub(super) fn profile(time: Duration, is_wanted: impl Fn() -> bool) -> Result<CpuSamples, String> {
+    let interrupter = Interrupter::take().ok_or("cpu profiling already in use")?;
     let mut unwinder = Unwinder::new().map_err(|error| error.to_string())?;
-    turn.set_timer(PERIOD).map_err(|error| error.to_string())?;
+    interrupter.set_timer(PERIOD).map_err(|error| error.to_string())?;
     let (begin, end, mut stacks) = (cpu_nanos(), Instant::now() + time, HashMap::new());
     while let Some(left) = end.checked_duration_since(Instant::now()).filter(|_| is_wanted()) {
-        std::thread::sleep(left.min(TAKE_INTERVAL));
-        for thread in turn.threads() {
+        std::thread::sleep(left.min(COLLECT_INTERVAL));
+        for thread in interrupter.threads() {
             *stacks.entry(unwinder.calls(thread)).or_default() += 1;
         }
     }
     let samples: i64 = stacks.values().sum();
-    Ok(Seen { stacks, period: (cpu_nanos() - begin) / samples.max(1) })
+    Ok(CpuSamples { stacks, period: (cpu_nanos() - begin) / samples.max(1) })
 }
 
 /// CPU time that the process has used.

@@ -18,7 +18,7 @@ const DEPTH_MAX: usize = 128;
 /// Number of counters in [`LIVE`], a power of two.
 const LIVE_SLOTS: usize = 1 << 16;
 
-static ON: AtomicBool = AtomicBool::new(false);
+static ENABLED: AtomicBool = AtomicBool::new(false);
 /// Number of live samples by the hash of their address. A count of zero shows without a lock that freed memory was not
 /// sampled, which is the common case.
 static LIVE: [AtomicU16; LIVE_SLOTS] = [const { AtomicU16::new(0) }; LIVE_SLOTS];
@@ -26,20 +26,20 @@ static TABLE: LazyLock<Mutex<Table>> = LazyLock::new(Mutex::default);
 
 /// A thread's call stack, the innermost call first.
 #[derive(Debug)]
-pub struct Calls {
+pub struct CallStack {
     frames: [usize; DEPTH_MAX],
     len: usize,
 }
 
 /// Fills in the call stack of the current thread.
-pub type Walk = fn(&mut Calls);
+pub type CaptureStack = fn(&mut CallStack);
 
-impl Calls {
+impl CallStack {
     /// Adds the return address of the next frame. Returns false if there is no room for more.
-    pub fn push(&mut self, next: usize) -> bool {
+    pub fn push(&mut self, return_address: usize) -> bool {
         if let Some(frame) = self.frames.get_mut(self.len) {
             // The return address is after the call, which may be another line or even another function.
-            *frame = next.saturating_sub(1);
+            *frame = return_address.saturating_sub(1);
             self.len += 1;
         }
         self.len < DEPTH_MAX
@@ -47,16 +47,17 @@ impl Calls {
 }
 
 thread_local! {
-    static THREAD: Thread = const { Thread { left: Cell::new(0), random: Cell::new(0), inside: Cell::new(false) } };
+    static THREAD: Thread =
+        const { Thread { remaining: Cell::new(0), random: Cell::new(0), in_table: Cell::new(false) } };
 }
 
 /// Sampling state of a thread. It has no destructor, because a thread may allocate until its very end.
 struct Thread {
     /// Bytes until the next sample.
-    left: Cell<usize>,
+    remaining: Cell<usize>,
     random: Cell<u64>,
     /// The thread is using the table. Its allocations in the meantime belong to the table, and are not sampled.
-    inside: Cell<bool>,
+    in_table: Cell<bool>,
 }
 
 #[derive(Default)]
@@ -71,23 +72,23 @@ pub(super) type Sums = [i64; 4];
 
 /// Starts to sample allocations.
 pub(super) fn start() {
-    ON.store(true, Ordering::Relaxed);
+    ENABLED.store(true, Ordering::Relaxed);
 }
 
 /// Whether the allocator must report allocations.
 #[inline]
-pub fn is_on() -> bool {
-    ON.load(Ordering::Relaxed)
+pub fn is_enabled() -> bool {
+    ENABLED.load(Ordering::Relaxed)
 }
 
 /// Reports that memory was allocated at this address. Address 0 means that the allocation failed.
-pub fn allocated(address: usize, bytes: usize, walk: Walk) {
+pub fn allocated(address: usize, bytes: usize, capture: CaptureStack) {
     if address == 0 || !THREAD.with(|thread| thread.is_sample(address, bytes)) {
         return;
     }
     with_table(|table| {
-        let mut calls = Calls { frames: [0; DEPTH_MAX], len: 0 };
-        walk(&mut calls);
+        let mut calls = CallStack { frames: [0; DEPTH_MAX], len: 0 };
+        capture(&mut calls);
         let calls = &calls.frames[..calls.len];
         // The probability of sampling an allocation of this size: a sample stands for 1 / chance allocations.
         let chance = 1.0 - (-(bytes as f64) / SAMPLE_BYTES).exp();
@@ -133,11 +134,11 @@ fn slot(address: usize) -> usize {
 /// Runs `work` with the table. Returns None if the thread is using the table already.
 fn with_table<T>(work: impl FnOnce(&mut Table) -> T) -> Option<T> {
     THREAD.with(|thread| {
-        if thread.inside.replace(true) {
+        if thread.in_table.replace(true) {
             return None;
         }
         let done = work(&mut TABLE.lock().unwrap_or_else(PoisonError::into_inner));
-        thread.inside.set(false);
+        thread.in_table.set(false);
         Some(done)
     })
 }
@@ -146,11 +147,11 @@ impl Thread {
     fn is_sample(&self, seed: usize, bytes: usize) -> bool {
         if self.random.get() == 0 {
             self.random.set(seed as u64);
-            self.left.set(self.distance());
+            self.remaining.set(self.distance());
         }
-        let left = self.left.get().checked_sub(bytes);
-        self.left.set(left.unwrap_or_else(|| self.distance()));
-        left.is_none()
+        let remaining = self.remaining.get().checked_sub(bytes);
+        self.remaining.set(remaining.unwrap_or_else(|| self.distance()));
+        remaining.is_none()
     }
 
     /// Bytes until the next sample. They are random, so that regular patterns of allocations are sampled fairly.
@@ -172,27 +173,27 @@ mod tests {
 
     /// The test binary's allocator does not report allocations, so the table contains only those of this test.
     #[test]
-    fn samples_stand_for_all_allocations() {
+    fn samples_estimate_all_allocations() {
         const SIZES: [usize; 3] = [64, 4096, 3 << 20];
-        const EACH: usize = 256 << 20;
-        let walks: [Walk; 3] = [
+        const BYTES_PER_SIZE: usize = 256 << 20;
+        let captures: [CaptureStack; 3] = [
             |calls| assert!(calls.push(11)),
             |calls| assert!(calls.push(21) && calls.push(22)),
             |calls| while calls.push(31) {},
         ];
         let mut address = 1 << 20;
         let mut live = Vec::new();
-        for (size, walk) in SIZES.into_iter().zip(walks) {
-            for number in 0..EACH / size {
+        for (size, capture) in SIZES.into_iter().zip(captures) {
+            for number in 0..BYTES_PER_SIZE / size {
                 address += size;
-                allocated(address, size, walk);
+                allocated(address, size, capture);
                 if number % 2 == 0 { freed(address) } else { live.push(address) }
             }
         }
         let found: HashMap<_, _> = profile().into_iter().collect();
         for (size, calls) in SIZES.into_iter().zip([vec![10], vec![20, 21], vec![30; DEPTH_MAX]]) {
             let [objects, bytes, live_objects, live_bytes] = found[&calls].map(|sum| sum as f64);
-            let all = EACH as f64;
+            let all = BYTES_PER_SIZE as f64;
             for (estimate, truth) in [
                 (bytes, all),
                 (objects * size as f64, all),

@@ -18,14 +18,14 @@ const STACK_WORDS_MAX: usize = 32_768;
 
 /// States of a slot: free, being written by a signal handler, and ready to be collected.
 const FREE: usize = 0;
-const TAKEN: usize = 1;
-const FULL: usize = 2;
+const WRITING: usize = 1;
+const READY: usize = 2;
 
 /// A copy of a thread.
 struct Slot {
     state: AtomicUsize,
     thread: AtomicU64,
-    next: AtomicU64,
+    instruction: AtomicU64,
     registers: [AtomicU64; REGISTERS],
     words: AtomicUsize,
     stack: [AtomicU64; STACK_WORDS_MAX],
@@ -35,7 +35,7 @@ static SLOTS: [Slot; SLOTS_MAX] = [const {
     Slot {
         state: AtomicUsize::new(FREE),
         thread: AtomicU64::new(0),
-        next: AtomicU64::new(0),
+        instruction: AtomicU64::new(0),
         registers: [const { AtomicU64::new(0) }; REGISTERS],
         words: AtomicUsize::new(0),
         stack: [const { AtomicU64::new(0) }; STACK_WORDS_MAX],
@@ -65,34 +65,39 @@ pub fn set_signals(signals: Signals) {
 
 /// Copies an interrupted thread: its id, the address of its next instruction, its registers by DWARF number, and the
 /// words of its stack from the stack pointer on. The signal handler calls this.
-pub fn interrupted(thread: u32, next: u64, registers: [u64; REGISTERS], stack: impl Iterator<Item = u64>) {
+pub fn interrupted(
+    thread: u32,
+    instruction: u64,
+    registers: [u64; REGISTERS],
+    stack: impl Iterator<Item = u64>,
+) {
     let slot = &SLOTS[SLOTS_USED.fetch_add(1, Ordering::Relaxed) % SLOTS_MAX];
     // If no slot is free, the copy is lost.
-    if slot.state.compare_exchange(FREE, TAKEN, Ordering::Acquire, Ordering::Relaxed).is_err() {
+    if slot.state.compare_exchange(FREE, WRITING, Ordering::Acquire, Ordering::Relaxed).is_err() {
         return;
     }
     slot.thread.store(thread.into(), Ordering::Relaxed);
-    slot.next.store(next, Ordering::Relaxed);
+    slot.instruction.store(instruction, Ordering::Relaxed);
     slot.registers.iter().zip(registers).for_each(|(to, register)| to.store(register, Ordering::Relaxed));
     let copied = slot.stack.iter().zip(stack).map(|(to, word)| to.store(word, Ordering::Relaxed));
     slot.words.store(copied.count(), Ordering::Relaxed);
-    slot.state.store(FULL, Ordering::Release);
+    slot.state.store(READY, Ordering::Release);
 }
 
 /// The exclusive right to interrupt threads, until it is dropped.
-pub(super) struct Turn(&'static Signals);
+pub(super) struct Interrupter(&'static Signals);
 
-impl Turn {
+impl Interrupter {
     /// None while another profile is running.
-    pub(super) fn take() -> Option<Turn> {
+    pub(super) fn take() -> Option<Interrupter> {
         let signals = SIGNALS.get()?;
         if IN_USE.swap(true, Ordering::Acquire) {
             return None;
         }
-        let turn = Turn(signals);
+        let interrupter = Interrupter(signals);
         // Discards samples that arrived after the previous profile had ended.
-        turn.threads().for_each(drop);
-        Some(turn)
+        interrupter.threads().for_each(drop);
+        Some(interrupter)
     }
 
     pub(super) fn set_timer(&self, time: Duration) -> io::Result<()> {
@@ -105,11 +110,11 @@ impl Turn {
 
     /// Collects the copies of threads.
     pub(super) fn threads(&self) -> impl Iterator<Item = Thread> {
-        SLOTS.iter().filter(|slot| slot.state.load(Ordering::Acquire) == FULL).map(|slot| {
+        SLOTS.iter().filter(|slot| slot.state.load(Ordering::Acquire) == READY).map(|slot| {
             let load = |word: &AtomicU64| word.load(Ordering::Relaxed);
             let thread = Thread {
                 id: load(&slot.thread) as u32,
-                next: load(&slot.next),
+                instruction: load(&slot.instruction),
                 registers: std::array::from_fn(|number| load(&slot.registers[number])),
                 stack: slot.stack[..slot.words.load(Ordering::Relaxed)].iter().map(load).collect(),
             };
@@ -119,7 +124,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for Interrupter {
     fn drop(&mut self) {
         // Stopping a timer does not fail.
         let _ = self.set_timer(Duration::ZERO);

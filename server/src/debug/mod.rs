@@ -18,7 +18,7 @@ mod threads;
 mod unwind;
 mod vars;
 
-pub use heap::{Calls, Walk, allocated, freed, is_on as counts_allocations};
+pub use heap::{CallStack, CaptureStack, allocated, freed, is_enabled as counts_allocations};
 pub use interrupts::{Signals, interrupted, set_signals};
 pub(crate) use pages::{enable, page};
 pub use unwind::{REGISTERS, STACK_POINTER};

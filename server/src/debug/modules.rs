@@ -27,15 +27,15 @@ pub(super) fn all() -> io::Result<Vec<Module>> {
     std::fs::read_to_string("/proc/self/maps").map(|maps| parse(&maps))
 }
 
-/// Parses lines of the form `start-end rights offset device inode path`.
+/// Parses lines of the form `start-end permissions offset device inode path`.
 fn parse(maps: &str) -> Vec<Module> {
     let number = |text: &str| u64::from_str_radix(text, 16).ok();
     let module = |line: &str| {
         let mut fields = line.splitn(6, ' ');
-        let (range, rights, offset) = (fields.next()?, fields.next()?, fields.next()?);
+        let (range, permissions, offset) = (fields.next()?, fields.next()?, fields.next()?);
         let (start, end) = range.split_once('-')?;
         let path = fields.nth(2)?.trim_start();
-        let has_code = rights.contains('x') && (path.starts_with('/') || path == VDSO);
+        let has_code = permissions.contains('x') && (path.starts_with('/') || path == VDSO);
         has_code.then_some(Module {
             path: path.to_owned(),
             code: number(start)?..number(end)?,
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_code_of_files_counts() {
+    fn only_executable_files_and_the_vdso_are_listed() {
         let modules = parse(
             "1000-3000 r--p 00000000 08:01 7                          /bin/a b\n\
              3000-9000 r-xp 00002000 08:01 7                          /bin/a b\n\

@@ -25,7 +25,7 @@ const SECONDS_DEFAULT: u64 = 30;
 const SECONDS_MAX: u64 = 300;
 const TOO_LONG: &str = "a profile takes at most 300 seconds";
 /// How often a profile checks whether its client is still connected.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of addresses that a request for symbols may have.
 const SYMBOLS_MAX: usize = 1000;
 
@@ -58,12 +58,12 @@ const HEAP: [Value; 4] = [
     ("inuse_space", "bytes"),
 ];
 
-static ON: AtomicBool = AtomicBool::new(false);
+static ENABLED: AtomicBool = AtomicBool::new(false);
 
 /// Starts to serve profiles, and to sample allocations for them.
 pub(crate) fn enable() {
     heap::start();
-    ON.store(true, Ordering::Relaxed);
+    ENABLED.store(true, Ordering::Relaxed);
     log::info!(path = PREFIX; "pprof is enabled");
 }
 
@@ -72,7 +72,7 @@ type Page = Response<Bytes>;
 type Refusal = (StatusCode, Cow<'static, str>);
 
 /// A request for a profile.
-struct Asked {
+struct ProfileRequest {
     name: String,
     seconds: Option<String>,
     /// 0 for pprof's binary format; other numbers select text.
@@ -81,28 +81,28 @@ struct Asked {
 
 /// Answers a request for a page below [`PREFIX`]. None if there is no such page.
 pub(crate) async fn page(head: &Parts) -> Option<Page> {
-    static TURN: Semaphore = Semaphore::const_new(1);
-    let path = head.uri.path().strip_prefix(PREFIX).filter(|_| ON.load(Ordering::Relaxed))?;
-    let Some(name) = path.strip_prefix('/') else { return path.is_empty().then(to_index) };
+    static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
+    let path = head.uri.path().strip_prefix(PREFIX).filter(|_| ENABLED.load(Ordering::Relaxed))?;
+    let Some(name) = path.strip_prefix('/') else { return path.is_empty().then(redirect_to_index) };
     let (query, addresses) = (Query::of(head), head.uri.query().unwrap_or_default().to_owned());
     let first = |name| query.all(name).next().filter(|value| !value.is_empty()).map(str::to_owned);
     let debug = first("debug").and_then(|debug| debug.parse().ok()).unwrap_or_default();
-    let asked = Asked { name: name.to_owned(), seconds: first("seconds"), debug };
+    let request = ProfileRequest { name: name.to_owned(), seconds: first("seconds"), debug };
     // A CPU profile does not wait for its turn: a second one gets an error at once.
-    let _turn = if name == "profile" { None } else { TURN.acquire().await.ok() };
+    let _permit = if name == "profile" { None } else { ONE_AT_A_TIME.acquire().await.ok() };
     // Closed when the client has disconnected.
-    let (waiting, _waits) = oneshot::channel::<()>();
-    let make = move || match &*asked.name {
+    let (waiting, _connected) = oneshot::channel::<()>();
+    let make = move || match &*request.name {
         "" => with_type("text/html; charset=utf-8", index()),
         "cmdline" => with_type(TEXT, vars::arguments().join("\0")),
         "symbol" => with_type(TEXT, symbols_at(&addresses)),
-        _ => asked.profile(|| !waiting.is_closed()).unwrap_or_else(|(status, text)| failure(status, &text)),
+        _ => request.profile(|| !waiting.is_closed()).unwrap_or_else(|(status, text)| failure(status, &text)),
     };
     let page = tokio::task::spawn_blocking(make).await;
     Some(page.unwrap_or_else(|error| failure(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string())))
 }
 
-impl Asked {
+impl ProfileRequest {
     fn profile(&self, is_wanted: impl Fn() -> bool) -> Result<Page, Refusal> {
         match &*self.name {
             "profile" => self.cpu(is_wanted),
@@ -120,26 +120,26 @@ impl Asked {
         if seconds > SECONDS_MAX {
             return Err((StatusCode::BAD_REQUEST, TOO_LONG.into()));
         }
-        let (began, time) = (unix_nanos(), Duration::from_secs(seconds));
-        let seen = cpu::profile(time, is_wanted).map_err(|error| {
+        let (started, time) = (unix_nanos(), Duration::from_secs(seconds));
+        let sampled = cpu::profile(time, is_wanted).map_err(|error| {
             let text = format!("Could not enable CPU profiling: {error}");
             (StatusCode::INTERNAL_SERVER_ERROR, text.into())
         })?;
-        let cpu::Seen { stacks, period } = seen;
+        let cpu::CpuSamples { stacks, period } = sampled;
         let samples = Samples {
             values: &[("samples", "count"), ("cpu", "nanoseconds")],
-            shown: "cpu",
+            default_value: "cpu",
             period: (("cpu", "nanoseconds"), period),
             stacks: stacks.into_iter().map(|(calls, count)| (calls, vec![count, count * period])).collect(),
-            time: (began, unix_nanos() - began),
+            time: (started, unix_nanos() - started),
         };
         let (modules, functions) = functions_of(samples.stacks.iter().flat_map(|(calls, _)| calls));
         Ok(file(&self.name, samples.encode(&modules, &functions)))
     }
 
-    fn heap(&self, shown: &'static str, is_wanted: impl Fn() -> bool) -> Result<Page, Refusal> {
-        let began = unix_nanos();
-        let before = match self.difference_over()? {
+    fn heap(&self, default_value: &'static str, is_wanted: impl Fn() -> bool) -> Result<Page, Refusal> {
+        let started = unix_nanos();
+        let before = match self.delta_duration()? {
             Some(time) => {
                 let before = heap::profile().into_iter().collect();
                 wait(time, is_wanted);
@@ -154,10 +154,10 @@ impl Asked {
         };
         let samples = Samples {
             values: &HEAP,
-            shown,
+            default_value,
             period: (("space", "bytes"), heap::SAMPLE_BYTES as i64),
             stacks: heap::profile().into_iter().filter_map(since).collect(),
-            time: (began, unix_nanos() - began),
+            time: (started, unix_nanos() - started),
         };
         let (modules, functions) = functions_of(samples.stacks.iter().flat_map(|(calls, _)| calls));
         if self.debug == 0 {
@@ -171,7 +171,7 @@ impl Asked {
     }
 
     /// The time for a profile of differences, which the parameter `seconds` requests.
-    fn difference_over(&self) -> Result<Option<Duration>, Refusal> {
+    fn delta_duration(&self) -> Result<Option<Duration>, Refusal> {
         let Some(seconds) = &self.seconds else { return Ok(None) };
         let refuse = |text: &'static str| Err((StatusCode::BAD_REQUEST, text.into()));
         match seconds.parse::<i64>() {
@@ -195,7 +195,7 @@ impl Asked {
             } else {
                 &[("threadcreate", "count")]
             },
-            shown: "",
+            default_value: "",
             period: (("", ""), 0),
             stacks: threads.iter().map(|thread| (with_name(thread, &mut functions), vec![1])).collect(),
             time: (unix_nanos(), 0),
@@ -206,7 +206,7 @@ impl Asked {
                 let text = samples.text(&functions, |count| count[0].to_string());
                 with_type(TEXT, format!("{} profile: total {}\n{text}", self.name, threads.len()))
             }
-            _ => with_type(TEXT, threads.iter().map(|thread| one_by_one(thread, &functions)).collect()),
+            _ => with_type(TEXT, threads.iter().map(|thread| format_thread(thread, &functions)).collect()),
         })
     }
 }
@@ -214,13 +214,13 @@ impl Asked {
 /// The call stack of a thread, with the thread's name as its outermost function.
 fn with_name(thread: &threads::State, functions: &mut Functions) -> Vec<usize> {
     // Thread ids are small numbers, so they never collide with the address of a function.
-    let place = thread.id as usize;
+    let address = thread.id as usize;
     functions
-        .insert(place, vec![Function { name: format!("thread {}", thread.name), ..Function::default() }]);
-    thread.calls.iter().copied().chain([place]).collect()
+        .insert(address, vec![Function { name: format!("thread {}", thread.name), ..Function::default() }]);
+    thread.calls.iter().copied().chain([address]).collect()
 }
 
-fn one_by_one(thread: &threads::State, functions: &Functions) -> String {
+fn format_thread(thread: &threads::State, functions: &Functions) -> String {
     let mut text = format!("thread {} {:?} [{}]:\n", thread.id, thread.name, thread.state);
     for Function { name, file, line } in thread.calls.iter().filter_map(|call| functions.get(call)).flatten()
     {
@@ -268,7 +268,7 @@ fn index() -> String {
 fn wait(time: Duration, is_wanted: impl Fn() -> bool) {
     let end = Instant::now() + time;
     while let Some(left) = end.checked_duration_since(Instant::now()).filter(|_| is_wanted()) {
-        std::thread::sleep(left.min(LOOK_INTERVAL));
+        std::thread::sleep(left.min(DISCONNECT_POLL_INTERVAL));
     }
 }
 
@@ -301,7 +301,7 @@ fn failure(status: StatusCode, text: &str) -> Page {
     page
 }
 
-fn to_index() -> Page {
+fn redirect_to_index() -> Page {
     let text = format!("<a href=\"{PREFIX}/\">Temporary Redirect</a>.\n\n");
     let mut page = with_type("text/html; charset=utf-8", text);
     *page.status_mut() = StatusCode::TEMPORARY_REDIRECT;

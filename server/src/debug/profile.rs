@@ -23,7 +23,7 @@ pub(super) struct Samples {
     /// What the numbers of each sample measure.
     pub(super) values: &'static [Value],
     /// The name of the value that pprof shows by default.
-    pub(super) shown: &'static str,
+    pub(super) default_value: &'static str,
     /// The sampling interval: what it is measured in, and its length.
     pub(super) period: (Value, i64),
     /// Call stacks as addresses, the innermost call first, each with its numbers.
@@ -35,22 +35,22 @@ pub(super) struct Samples {
 impl Samples {
     /// Encodes the profile in pprof's format: a compressed protobuf message.
     pub(super) fn encode(&self, modules: &[Module], functions: &Functions) -> Vec<u8> {
-        let mut texts = Texts::default();
+        let mut strings = StringTable::default();
         let mut profile = Profile {
-            sample_type: self.values.iter().map(|value| texts.value(*value)).collect(),
-            default_sample_type: texts.at(self.shown),
-            period_type: Some(texts.value(self.period.0)),
+            sample_type: self.values.iter().map(|value| strings.value(*value)).collect(),
+            default_sample_type: strings.intern(self.default_value),
+            period_type: Some(strings.value(self.period.0)),
             period: self.period.1,
             time_nanos: self.time.0,
             duration_nanos: self.time.1,
-            drop_frames: texts.at(ALLOCATOR),
-            mapping: modules.iter().zip(1..).map(|(module, id)| mapping(module, id, &mut texts)).collect(),
+            drop_frames: strings.intern(ALLOCATOR),
+            mapping: modules.iter().zip(1..).map(|(module, id)| mapping(module, id, &mut strings)).collect(),
             ..Profile::default()
         };
-        let (mut places, mut function_ids) = (HashMap::new(), HashMap::new());
+        let (mut location_ids, mut function_ids) = (HashMap::new(), HashMap::new());
         for (calls, values) in &self.stacks {
-            let place = |address: &usize| {
-                *places.entry(*address).or_insert_with(|| {
+            let locate = |address: &usize| {
+                *location_ids.entry(*address).or_insert_with(|| {
                     let id = profile.location.len() as u64 + 1;
                     let module = modules.iter().position(|module| module.code.contains(&(*address as u64)));
                     let line = functions.get(address).into_iter().flatten().map(|at| {
@@ -64,18 +64,18 @@ impl Samples {
                     id
                 })
             };
-            let location_id = calls.iter().map(place).collect();
+            let location_id = calls.iter().map(locate).collect();
             profile.sample.push(Sample { location_id, value: values.clone() });
         }
         profile.function = function_ids
             .into_iter()
             .map(|((name, file), id)| {
-                let name = texts.at(name);
+                let name = strings.intern(name);
                 // With a system name, pprof would treat the name as C++ and remove text in angle brackets.
-                Function { id, name, filename: texts.at(file), ..Function::default() }
+                Function { id, name, filename: strings.intern(file), ..Function::default() }
             })
             .collect();
-        profile.string_table = texts.into_table();
+        profile.string_table = strings.into_table();
         gzip(&profile.encode_to_vec())
     }
 
@@ -100,13 +100,13 @@ impl Samples {
     }
 }
 
-fn mapping(module: &Module, id: u64, texts: &mut Texts) -> Mapping {
+fn mapping(module: &Module, id: u64, strings: &mut StringTable) -> Mapping {
     Mapping {
         id,
         memory_start: module.code.start,
         memory_limit: module.code.end,
         file_offset: module.offset,
-        filename: texts.at(&module.path),
+        filename: strings.intern(&module.path),
         has_functions: true,
         has_filenames: true,
         has_line_numbers: true,
@@ -123,10 +123,10 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 
 /// The string table of a profile: each text with its index.
 #[derive(Default)]
-struct Texts(HashMap<String, i64>);
+struct StringTable(HashMap<String, i64>);
 
-impl Texts {
-    fn at(&mut self, text: &str) -> i64 {
+impl StringTable {
+    fn intern(&mut self, text: &str) -> i64 {
         // Index 0 is reserved for the empty text.
         let next = self.0.len() as i64 + 1;
         match text {
@@ -136,7 +136,7 @@ impl Texts {
     }
 
     fn value(&mut self, (name, unit): Value) -> ValueType {
-        ValueType { r#type: self.at(name), unit: self.at(unit) }
+        ValueType { r#type: self.intern(name), unit: self.intern(unit) }
     }
 
     fn into_table(self) -> Vec<String> {

@@ -72,8 +72,8 @@ fn functions_at(lines: &Context<EndianSlice<'_, NativeEndian>>, address: u64) ->
 /// Derives `engine::mvcc::newest::` from `/path/engine/src/mvcc/newest.rs`. Empty for files that are not Rust.
 fn module_of(file: &str) -> String {
     let module = || {
-        let (folder, module) = file.strip_suffix(".rs")?.rsplit_once("/src/")?;
-        let package = folder.rsplit('/').next()?;
+        let (dir, module) = file.strip_suffix(".rs")?.rsplit_once("/src/")?;
+        let package = dir.rsplit('/').next()?;
         Some(format!("{package}::{}::", module.replace('/', "::")))
     };
     module().unwrap_or_default()
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modules_are_told_by_files() {
+    fn module_paths_are_derived_from_file_paths() {
         assert_eq!(module_of("/a/engine/src/mvcc/newest.rs"), "engine::mvcc::newest::");
         assert_eq!(module_of("/a/src/alloc.c"), "");
     }

@@ -21,7 +21,7 @@ const DEPTH_MAX: usize = 256;
 pub(super) struct Thread {
     pub(super) id: u32,
     /// The address of the next instruction.
-    pub(super) next: u64,
+    pub(super) instruction: u64,
     pub(super) registers: [u64; REGISTERS],
     /// The words of its stack from the stack pointer on.
     pub(super) stack: Vec<u64>,
@@ -64,10 +64,10 @@ impl Unwinder {
 
     /// The thread's call stack, the innermost call first.
     pub(super) fn calls(&mut self, mut thread: Thread) -> Vec<usize> {
-        let (bottom, mut calls) = (thread.registers[STACK_POINTER], vec![thread.next as usize]);
+        let (bottom, mut calls) = (thread.registers[STACK_POINTER], vec![thread.instruction as usize]);
         while calls.len() < DEPTH_MAX && self.return_from(&mut thread, bottom, calls.len() == 1).is_some() {
             // The return address is after the call, which may be another line or even another function.
-            calls.push(thread.next as usize - 1);
+            calls.push(thread.instruction as usize - 1);
         }
         calls
     }
@@ -75,7 +75,7 @@ impl Unwinder {
     /// Restores the thread's registers as they will be after its innermost call has returned. None at the end of the
     /// stack.
     fn return_from(&mut self, thread: &mut Thread, bottom: u64, interrupted: bool) -> Option<()> {
-        let at = thread.next - u64::from(!interrupted);
+        let at = thread.instruction - u64::from(!interrupted);
         let Tables { bases, index, frames, .. } =
             self.tables.iter().find(|tables| tables.module.code.contains(&at))?;
         let (index, frames) = (EhFrameHdr::new(index, NativeEndian), EhFrame::new(frames, NativeEndian));
@@ -102,7 +102,7 @@ impl Unwinder {
         }
         registers[STACK_POINTER] = base;
         thread.registers = registers;
-        thread.next = registers[usize::from(frame.cie().return_address_register().0) % REGISTERS];
-        (thread.next != 0).then_some(())
+        thread.instruction = registers[usize::from(frame.cie().return_address_register().0) % REGISTERS];
+        (thread.instruction != 0).then_some(())
     }
 }

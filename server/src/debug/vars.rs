@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_told_in_bytes() {
+    fn memory_is_reported_in_bytes() {
         let memory = memory("VmData:\t    2048 kB\nVmStk:\t 132 kB\nRssAnon:\t    1024 kB\n");
         assert_eq!((&memory["Sys"], &memory["HeapInuse"]), (&json!(2 << 20), &json!(1 << 20)));
     }

@@ -22,7 +22,7 @@ use crate::tls::{Connector, Handshakes};
 /// Shortest interval between two pings. Servers close the connections of clients that ping more often.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest message that the client accepts.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// The endpoints of a service, and the connection to one of them.
 pub(crate) struct Client<'a> {
@@ -50,7 +50,7 @@ impl Drop for Connection {
 /// A call with a stream of answers.
 pub(super) struct Stream {
     frames: Frames,
-    answers: RecvStream,
+    responses: RecvStream,
     /// The sending side. It stays open, because a server ends the call when the client closes it.
     _requests: SendStream<Bytes>,
 }
@@ -80,9 +80,9 @@ impl<'a> Client<'a> {
     /// are credentials.
     pub(super) async fn sign_in(&mut self) -> Result<(), Status> {
         if self.service.secure {
-            let wrong =
+            let invalid =
                 |error: std::io::Error| Status { code: Code::Unknown, message: error.to_string().into() };
-            self.dialer.check().map_err(wrong)?;
+            self.dialer.check().map_err(invalid)?;
         }
         if self.service.user.is_none() {
             return Ok(());
@@ -98,11 +98,11 @@ impl<'a> Client<'a> {
         request: &impl Message,
     ) -> Result<R, Status> {
         let limit = self.service.request_timeout;
-        let answer = with_timeout(limit, self.call_any(path, request)).await;
-        if answer.is_err() {
+        let response = with_timeout(limit, self.call_any(path, request)).await;
+        if response.is_err() {
             self.connection = None;
         }
-        answer
+        response
     }
 
     async fn call_any<R: Message + Default>(
@@ -203,10 +203,10 @@ impl<'a> Client<'a> {
         let mut connection = Connection { requests, pings, token: None, task };
         if let Some((name, password)) = &self.service.user {
             let request = pb::AuthenticateRequest { name: name.clone(), password: password.clone() };
-            let answer: Result<pb::AuthenticateResponse, Status> =
+            let response: Result<pb::AuthenticateResponse, Status> =
                 connection.call("/etcdserverpb.Auth/Authenticate", &request).await;
-            connection.token = match answer {
-                Ok(answer) => Some(answer.token),
+            connection.token = match response {
+                Ok(response) => Some(response.token),
                 // Without authentication, the server accepts all clients.
                 Err(error) if error == AUTH_NOT_ENABLED => None,
                 Err(error) => return Err(error),
@@ -219,9 +219,9 @@ impl<'a> Client<'a> {
 impl Connection {
     async fn call<R: Message + Default>(&self, path: &str, request: &impl Message) -> Result<R, Status> {
         let mut stream = self.open(path, request, true).await?;
-        let answer = stream.next().await?;
+        let response = stream.next().await?;
         match stream.next::<R>().await {
-            Err(status) if status.code == Code::Ok => Ok(answer),
+            Err(status) if status.code == Code::Ok => Ok(response),
             Err(status) => Err(status),
             Ok(_) => Err(unavailable("more than one answer to a request")),
         }
@@ -236,17 +236,21 @@ impl Connection {
         }
         let head = head.body(()).map_err(unavailable)?;
         let mut requests = self.requests.clone().ready().await.map_err(unavailable)?;
-        let (answer, mut send) = requests.send_request(head, false).map_err(unavailable)?;
+        let (response, mut send) = requests.send_request(head, false).map_err(unavailable)?;
         // h2 buffers what exceeds the flow-control window. These messages are small.
         send.send_data(framed(first), last).map_err(unavailable)?;
-        let answer = answer.await.map_err(unavailable)?;
-        if !answer.status().is_success() {
-            return Err(unavailable(format_args!("unexpected HTTP status code {}", answer.status())));
+        let response = response.await.map_err(unavailable)?;
+        if !response.status().is_success() {
+            return Err(unavailable(format_args!("unexpected HTTP status code {}", response.status())));
         }
-        if answer.headers().contains_key("grpc-status") {
-            return Err(status_of(answer.headers()));
+        if response.headers().contains_key("grpc-status") {
+            return Err(status_of(response.headers()));
         }
-        Ok(Stream { frames: Frames::new(ANSWER_BYTES_MAX), answers: answer.into_body(), _requests: send })
+        Ok(Stream {
+            frames: Frames::new(RESPONSE_BYTES_MAX),
+            responses: response.into_body(),
+            _requests: send,
+        })
     }
 }
 
@@ -257,14 +261,14 @@ impl Stream {
             if let Some(bytes) = self.frames.take()? {
                 return R::decode(bytes).map_err(unavailable);
             }
-            match self.answers.data().await {
+            match self.responses.data().await {
                 Some(chunk) => {
                     let chunk = chunk.map_err(unavailable)?;
-                    self.answers.flow_control().release_capacity(chunk.len()).map_err(unavailable)?;
+                    self.responses.flow_control().release_capacity(chunk.len()).map_err(unavailable)?;
                     self.frames.push(chunk);
                 }
                 None => {
-                    let trailers = self.answers.trailers().await.map_err(unavailable)?;
+                    let trailers = self.responses.trailers().await.map_err(unavailable)?;
                     return Err(status_of(&trailers.unwrap_or_default()));
                 }
             }
@@ -294,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_of_statuses() {
+    fn statuses_are_parsed_from_headers() {
         let mut headers = HeaderMap::new();
         assert_eq!(status_of(&headers).code, Code::Unknown);
         headers.insert("grpc-status", "14".parse().unwrap());

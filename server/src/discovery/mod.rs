@@ -11,10 +11,10 @@ use trilith_member::url::{self, Url};
 
 pub use crate::config::discovery::Members;
 pub use registry::{JoinError, join};
-pub use srv::{SrvError, cluster_of_srv};
+pub use srv::{SrvError, cluster_from_srv};
 
 /// The members as the text of `--initial-cluster`, sorted.
-fn text_of(members: &Members) -> String {
+fn format_cluster(members: &Members) -> String {
     let mut parts: Vec<String> =
         members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}"))).collect();
     parts.sort();

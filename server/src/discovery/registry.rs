@@ -19,9 +19,9 @@ use trilith_proto::mvccpb::{Event, KeyValue};
 use trilith_proto::{etcdserverpb as pb, ids};
 
 use super::client::Client;
-use super::{Members, text_of, texts};
-use crate::config::cluster_of;
+use super::{Members, format_cluster, texts};
 use crate::config::discovery::Service;
+use crate::config::parse_cluster;
 
 const PREFIX: &str = "/_etcd/registry";
 /// How many times the pause between retries doubles.
@@ -62,13 +62,13 @@ struct Keys {
 
 impl Keys {
     fn new(token: &str) -> Keys {
-        let prefix = joined(PREFIX, token);
+        let prefix = join_paths(PREFIX, token);
         Keys { size: format!("{prefix}/_config/size"), members: format!("{prefix}/members") }
     }
 }
 
 /// Joins two paths by the rules of Go's `path.Join`, so that members of etcd use the same keys.
-fn joined(base: &str, below: &str) -> String {
+fn join_paths(base: &str, below: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     for part in base.split('/').chain(below.split('/')) {
         match part {
@@ -89,10 +89,10 @@ struct Entry {
 
 /// The registered members, sorted by the age of their keys.
 #[derive(Default)]
-struct Found(Vec<Entry>);
+struct Registrations(Vec<Entry>);
 
-impl Found {
-    fn take(&mut self, kv: &KeyValue) {
+impl Registrations {
+    fn add(&mut self, kv: &KeyValue) {
         let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).trim().to_owned();
         let (key, value, create_revision) = (text(&kv.key), text(&kv.value), kv.create_revision);
         let refused = if !value.contains('=') {
@@ -104,7 +104,7 @@ impl Found {
         };
         let (member_key, member_info) = (key.as_str(), value.as_str());
         match refused {
-            Some(why) => log::warn!("memberKey" = member_key, "memberInfo" = member_info; "{why}"),
+            Some(reason) => log::warn!("memberKey" = member_key, "memberInfo" = member_info; "{reason}"),
             None => {
                 log::info!("memberKey" = member_key, "memberInfo" = member_info; "found peer from discovery service");
                 self.0.push(Entry { key, value, create_revision });
@@ -117,16 +117,16 @@ impl Found {
     fn members(&self, size: usize) -> Result<Members, JoinError> {
         let mut values: Vec<&str> = self.0.iter().map(|entry| entry.value.as_str()).collect();
         values.truncate(size);
-        let members = cluster_of(&values.join(",")).map_err(|_| JoinError::InvalidUrl)?;
+        let members = parse_cluster(&values.join(",")).map_err(|_| JoinError::InvalidUrl)?;
         let mut urls: Vec<&Url> = members.iter().flat_map(|(_, urls)| urls).collect();
         let count = urls.len();
         urls.sort();
         urls.dedup();
         if urls.len() < count {
-            return Err(JoinError::DuplicateUrl(text_of(&members)));
+            return Err(JoinError::DuplicateUrl(format_cluster(&members)));
         }
         if members.len() < values.len() {
-            return Err(JoinError::DuplicateName(text_of(&members)));
+            return Err(JoinError::DuplicateName(format_cluster(&members)));
         }
         Ok(members)
     }
@@ -141,11 +141,11 @@ pub async fn join(service: &Service, name: &str, urls: &[Url]) -> Result<Members
     let keys = Keys::new(&service.token);
     let own_key = format!("{}/{id:x}", keys.members);
     let mut registry = Registry { client: Client::new(service), service, keys, own_key, failures: 0 };
-    let outcome = registry.join(&text_of(&vec![(name.to_owned(), urls.to_vec())])).await;
+    let outcome = registry.join(&format_cluster(&vec![(name.to_owned(), urls.to_vec())])).await;
     let (token, endpoints) = (service.token.as_str(), service.endpoints.join(","));
     match &outcome {
         Ok(members) => {
-            let cluster = text_of(members);
+            let cluster = format_cluster(members);
             log::info!("discovery-token" = token, "discovery-endpoints" = endpoints.as_str(),
                 cluster = cluster.as_str();
                 "discovery joined cluster successfully");
@@ -170,7 +170,7 @@ struct Registry<'a> {
 /// The data of the token at one revision of the service.
 struct State {
     size: usize,
-    found: Found,
+    found: Registrations,
     revision: i64,
 }
 
@@ -213,26 +213,29 @@ impl Registry<'_> {
                 Err(ReadError::Request(what, error)) => {
                     let error = error.to_string();
                     log::warn!(error = error.as_str(); "failed to get {what} from discovery service");
-                    self.pause("cluster status check").await;
+                    self.back_off("cluster status check").await;
                 }
             }
         }
     }
 
     async fn read_state(&mut self) -> Result<State, ReadError> {
-        let of_size = pb::RangeRequest { key: self.keys.size.clone().into(), ..Default::default() };
-        let size = self.range(&of_size).await.map_err(|error| ReadError::Request("cluster size", error))?;
+        let size_request = pb::RangeRequest { key: self.keys.size.clone().into(), ..Default::default() };
+        let size =
+            self.range(&size_request).await.map_err(|error| ReadError::Request("cluster size", error))?;
         let size = size.kvs.first().ok_or(ReadError::Fatal(JoinError::SizeNotFound))?;
         let size = std::str::from_utf8(&size.value).ok().and_then(|text| text.parse::<i64>().ok());
         let size = size.filter(|size| *size > 0).ok_or(ReadError::Fatal(JoinError::BadSize))?;
         let size = usize::try_from(size).unwrap_or(usize::MAX);
         let (key, range_end) = self.member_range();
-        let of_members = pb::RangeRequest { key, range_end, ..Default::default() };
-        let answer =
-            self.range(&of_members).await.map_err(|error| ReadError::Request("cluster members", error))?;
-        let mut found = Found::default();
-        answer.kvs.iter().for_each(|kv| found.take(kv));
-        let revision = answer.header.map_or(0, |header| header.revision);
+        let members_request = pb::RangeRequest { key, range_end, ..Default::default() };
+        let response = self
+            .range(&members_request)
+            .await
+            .map_err(|error| ReadError::Request("cluster members", error))?;
+        let mut found = Registrations::default();
+        response.kvs.iter().for_each(|kv| found.add(kv));
+        let revision = response.header.map_or(0, |header| header.revision);
         let before = found.0.iter().position(|entry| entry.key == self.own_key).unwrap_or(found.0.len());
         if before >= size {
             return Err(ReadError::Fatal(JoinError::Full));
@@ -262,10 +265,10 @@ impl Registry<'_> {
             ..Default::default()
         };
         loop {
-            let answer: Result<pb::PutResponse, Status> =
+            let response: Result<pb::PutResponse, Status> =
                 self.client.call("/etcdserverpb.KV/Put", &request).await;
             let key = self.own_key.as_str();
-            match answer {
+            match response {
                 Ok(_) => {
                     self.failures = 0;
                     log::info!("memberKey" = key, "memberInfo" = own; "register member itself successfully");
@@ -275,7 +278,7 @@ impl Registry<'_> {
                     let error = error.to_string();
                     log::warn!("memberKey" = key, error = error.as_str();
                         "failed to register members itself to the discovery service");
-                    self.pause("register member itself").await;
+                    self.back_off("register member itself").await;
                 }
             }
         }
@@ -290,7 +293,7 @@ impl Registry<'_> {
             let error = error.to_string();
             log::warn!(error = error.as_str(); "the watch on the discovery service has ended: trying again");
             self.client.disconnect();
-            self.pause("watch of the members").await;
+            self.back_off("watch of the members").await;
         }
     }
 
@@ -306,21 +309,21 @@ impl Registry<'_> {
             pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
         let mut stream = self.client.open("/etcdserverpb.Watch/Watch", &request).await?;
         while state.found.0.len() < state.size {
-            let answer: pb::WatchResponse = self.client.next(&mut stream).await?;
-            if answer.canceled {
-                return Err(Status { message: answer.cancel_reason.into(), ..Status::internal("") });
+            let response: pb::WatchResponse = self.client.next(&mut stream).await?;
+            if response.canceled {
+                return Err(Status { message: response.cancel_reason.into(), ..Status::internal("") });
             }
             self.failures = 0;
-            answer
+            response
                 .events
                 .iter()
                 .filter_map(|event: &Event| event.kv.as_ref())
-                .for_each(|kv| state.found.take(kv));
+                .for_each(|kv| state.found.add(kv));
         }
         Ok(())
     }
 
-    async fn pause(&mut self, reason: &'static str) {
+    async fn back_off(&mut self, reason: &'static str) {
         self.failures = (self.failures + 1).min(DOUBLINGS_MAX);
         let backoff: Duration = self.service.backoff * (1 << self.failures);
         let shown = format!("{backoff:?}");
@@ -334,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_where_go_puts_them() {
+    fn keys_follow_go_path_join() {
         for (token, prefix) in [
             ("t", "/_etcd/registry/t"),
             ("/a//b/", "/_etcd/registry/a/b"),
@@ -347,11 +350,11 @@ mod tests {
         }
     }
 
-    fn found(entries: &[(&str, &str, i64)]) -> Found {
-        let mut found = Found::default();
+    fn found(entries: &[(&str, &str, i64)]) -> Registrations {
+        let mut found = Registrations::default();
         for (key, value, create_revision) in entries {
             let (key, value) = (key.to_string().into(), value.to_string().into());
-            found.take(&KeyValue { key, value, create_revision: *create_revision, ..Default::default() });
+            found.add(&KeyValue { key, value, create_revision: *create_revision, ..Default::default() });
         }
         found
     }
@@ -365,12 +368,12 @@ mod tests {
             ("m/1", "x=http://x:1", 5),
             ("m/4", "b=http://b:1", 7),
         ]);
-        assert_eq!(text_of(&all.members(2).unwrap()), "a=http://a:1,a=http://a:2,b=http://b:1");
-        assert_eq!(text_of(&all.members(1).unwrap()), "a=http://a:1,a=http://a:2");
+        assert_eq!(format_cluster(&all.members(2).unwrap()), "a=http://a:1,a=http://a:2,b=http://b:1");
+        assert_eq!(format_cluster(&all.members(1).unwrap()), "a=http://a:1,a=http://a:2");
     }
 
     #[test]
-    fn clusters_that_cannot_be() {
+    fn invalid_clusters_are_refused() {
         let bad = |value| found(&[("m/1", "a=http://a:1", 1), ("m/2", value, 2)]).members(2).unwrap_err();
         assert_eq!(bad("b=ftp://b:1"), JoinError::InvalidUrl);
         assert_eq!(bad("b="), JoinError::InvalidUrl);

@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use trilith_dns::{LookupError, Resolver};
 use trilith_member::url::{self, Url};
 
-use super::{Members, text_of};
-use crate::config::cluster_of;
+use super::{Members, format_cluster};
 use crate::config::discovery::Srv;
+use crate::config::parse_cluster;
 
 /// Why the records do not yield a cluster. The texts are etcd's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -41,7 +41,7 @@ pub enum SrvError {
 ///
 /// # Errors
 /// There are no records, or they do not match this member.
-pub fn cluster_of_srv(
+pub fn cluster_from_srv(
     resolver: &Resolver,
     srv: &Srv,
     name: &str,
@@ -58,7 +58,7 @@ pub fn cluster_of_srv(
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let suffix = if srv.service_name.is_empty() { "" } else { "-" };
         let service = format!("{service}{suffix}{}", srv.service_name);
-        let outcome = of_service(resolver, srv, name, &own, scheme, &service);
+        let outcome = service_members(resolver, srv, name, &own, scheme, &service);
         let (found, error) = match outcome {
             Ok(found) => (found, None),
             Err(error) => {
@@ -85,13 +85,13 @@ pub fn cluster_of_srv(
     for node in &listed {
         log::info!(node = node.as_str(); "got bootstrap from DNS for etcd-server");
     }
-    let members = cluster_of(&listed.join(",")).map_err(SrvError::Bad)?;
+    let members = parse_cluster(&listed.join(",")).map_err(SrvError::Bad)?;
     check(resolver, &members, name, &own)?;
     Ok(members)
 }
 
 /// Returns `name=url` for each record of one service.
-fn of_service(
+fn service_members(
     resolver: &Resolver,
     srv: &Srv,
     name: &str,
@@ -148,20 +148,20 @@ fn check(
     urls.sort();
     urls.dedup();
     if urls.len() < count {
-        return Err(SrvError::Bad(format!("initial cluster {} has duplicate url", text_of(members))));
+        return Err(SrvError::Bad(format!("initial cluster {} has duplicate url", format_cluster(members))));
     }
-    let mut there = Vec::new();
+    let mut listed = Vec::new();
     for url in mine {
         if let Some((host, port)) = url.host_port() {
-            there.push(address_of(resolver, host, port).map_err(SrvError::Own)?);
+            listed.push(address_of(resolver, host, port).map_err(SrvError::Own)?);
         }
     }
     let missing: Vec<String> =
-        own.iter().filter(|(address, _)| !there.contains(address)).map(|(_, url)| url.to_string()).collect();
+        own.iter().filter(|(address, _)| !listed.contains(address)).map(|(_, url)| url.to_string()).collect();
     if missing.is_empty() {
         return Ok(());
     }
-    Err(SrvError::UrlNotListed { missing: missing.join(","), listed: text_of(members) })
+    Err(SrvError::UrlNotListed { missing: missing.join(","), listed: format_cluster(members) })
 }
 
 /// The first address of a host, to which a connection would go.
@@ -198,8 +198,8 @@ mod tests {
 
     fn discover(resolver: &Resolver, service_name: &str, name: &str, urls: &str) -> Result<String, String> {
         let srv = Srv { domain: DOMAIN.to_owned(), service_name: service_name.to_owned() };
-        let found = cluster_of_srv(resolver, &srv, name, &url::parse_list(urls).unwrap());
-        found.map(|members| text_of(&members)).map_err(|error| error.to_string())
+        let found = cluster_from_srv(resolver, &srv, name, &url::parse_list(urls).unwrap());
+        found.map(|members| format_cluster(&members)).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn services_with_and_without_tls_and_with_a_name_of_their_own() {
+    fn the_service_suffix_applies_with_and_without_tls() {
         let resolver = zone(vec![
             record("etcd-server-ssl-x", 1, "a.example.com"),
             record("etcd-server-x", 2, "b.example.com"),
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn records_that_do_not_fit() {
+    fn mismatched_records_are_refused() {
         let resolver = zone(vec![
             record("etcd-server", 1, "a.example.com"),
             record("etcd-server", 1, "gone.example.com"),

@@ -1,12 +1,12 @@
-//! The command line of `etcd gateway`, read and answered as etcd's is (`reference/proxycmd.tsv`).
+//! Parses the command line of `etcd gateway`. Flags and error texts match etcd's (`reference/proxycmd.tsv`).
 
 use std::ffi::OsString;
 use std::time::Duration;
 
 use crate::config::suggest::closest;
-use crate::config::value::{bool_of, duration_of};
+use crate::config::value::{parse_bool, parse_duration};
 
-/// A command's texts: what it is for, and how it is used.
+/// The help texts of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Command {
     about: &'static str,
@@ -19,7 +19,7 @@ const START: Command = Command { about: ABOUT, usage: START_USAGE };
 
 const ABOUT: &str = "\
 etcd gateway forwards TCP connections to the members of a cluster, in turn, so that clients need only
-one address. It does not look into them: with TLS, clients see the certificates of the members.";
+one address. It does not inspect them: with TLS, clients see the certificates of the members.";
 
 const GROUP_USAGE: &str = "Usage:
   etcd gateway start [flags]
@@ -46,7 +46,7 @@ Flags:
   --discovery-srv-name ''
       Suffix of the name of these records: with 'x' they are those of _etcd-client-x._tcp.
   --trusted-ca-file ''
-      Authorities that sign the certificates of members that DNS names (a PEM file).
+      Authorities that sign the certificates of members found in DNS (a PEM file).
   --insecure-discovery 'false'
       Also forwards to members that DNS lists without TLS, and checks none before the start.
   -h, --help
@@ -64,7 +64,7 @@ const FLAGS: [&str; 7] = [
     "trusted-ca-file",
 ];
 
-/// What the gateway is to do.
+/// The gateway's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Flags {
     pub(super) listen_addr: String,
@@ -72,13 +72,13 @@ pub(super) struct Flags {
     /// The domain whose records name the endpoints; empty for none.
     pub(super) discovery_srv: String,
     pub(super) discovery_srv_name: String,
-    /// Records of the service without TLS count, and nobody is dialed before the start.
+    /// Accept SRV records without TLS, and do not probe the endpoints at startup.
     pub(super) insecure_discovery: bool,
     pub(super) trusted_ca_file: String,
     pub(super) retry_delay: Duration,
 }
 
-/// Why nothing is started.
+/// Why the gateway exits without starting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Refusal {
     /// Help was asked for: text for standard output.
@@ -102,10 +102,10 @@ impl Default for Flags {
 }
 
 impl Flags {
-    /// Reads what follows `etcd gateway`. Flags may stand on both sides of `start`.
+    /// Parses the arguments after `etcd gateway`. Flags may come before or after `start`.
     pub(super) fn read(args: &[OsString]) -> Result<Flags, Refusal> {
         let mut args: Vec<String> = args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
-        let command = match first_word(&args) {
+        let command = match first_positional(&args) {
             Some(at) if args[at] == "start" => {
                 args.remove(at);
                 START
@@ -115,10 +115,10 @@ impl Flags {
         let (mut flags, mut listed, mut help) = (Flags::default(), Vec::new(), false);
         let mut args = args.into_iter();
         while let Some(arg) = args.next() {
-            // Whatever is no flag is passed over.
+            // Positional arguments are ignored.
             let Some(body) = arg.strip_prefix('-').filter(|body| !body.is_empty()) else { continue };
             let Some(body) = body.strip_prefix('-') else {
-                help = command.short(body)?;
+                help = command.parse_short_flags(body)?;
                 continue;
             };
             if body.is_empty() {
@@ -161,18 +161,18 @@ impl Flags {
         };
         match name {
             "listen-addr" => self.listen_addr = value,
-            // Given several times, it is one list.
+            // Repeated uses of this flag append to one list.
             "endpoints" => listed.extend(value.split(',').map(str::to_owned)),
             "discovery-srv" => self.discovery_srv = value,
             "discovery-srv-name" => self.discovery_srv_name = value,
             "trusted-ca-file" => self.trusted_ca_file = value,
             "insecure-discovery" => {
                 let reason = || invalid(format!("strconv.ParseBool: parsing {value:?}: invalid syntax"));
-                self.insecure_discovery = bool_of(&value).ok_or_else(reason)?;
+                self.insecure_discovery = parse_bool(&value).ok_or_else(reason)?;
             }
             "retry-delay" => {
                 let reason = || invalid(format!("time: invalid duration {value:?}"));
-                self.retry_delay = duration_of(&value).ok_or_else(reason)?;
+                self.retry_delay = parse_duration(&value).ok_or_else(reason)?;
             }
             _ => return Err(START.refuse_flag(name)),
         }
@@ -182,7 +182,7 @@ impl Flags {
 
 /// The position of the first argument that is neither a flag nor the value of one. Before the command is known, a flag
 /// without `=` is taken to have a value, unless only one argument is left.
-fn first_word(args: &[String]) -> Option<usize> {
+fn first_positional(args: &[String]) -> Option<usize> {
     let mut at = 0;
     while at < args.len() {
         let arg = args[at].as_str();
@@ -200,8 +200,8 @@ fn first_word(args: &[String]) -> Option<usize> {
 }
 
 impl Command {
-    /// Reads what follows one dash: letters, of which only `h` is a flag. Says whether it asks for help.
-    fn short(self, body: &str) -> Result<bool, Refusal> {
+    /// Parses a group of short flags, of which only `h` exists. Returns whether help was requested.
+    fn parse_short_flags(self, body: &str) -> Result<bool, Refusal> {
         let mut help = false;
         let mut rest = body;
         while let Some(letter) = rest.chars().next() {
@@ -218,7 +218,7 @@ impl Command {
     }
 
     fn asks_for_help(self, value: &str) -> Result<bool, Refusal> {
-        bool_of(value).ok_or_else(|| {
+        parse_bool(value).ok_or_else(|| {
             let reason = format!("strconv.ParseBool: parsing {value:?}: invalid syntax");
             self.refuse(&format!("invalid argument {value:?} for \"-h, --help\" flag: {reason}"))
         })
@@ -255,7 +255,7 @@ mod tests {
         assert_eq!(read(&["start"]), Ok(Flags::default()));
         let flags = read(&[
             "start",
-            "passed over",
+            "ignored",
             "--endpoints=a:1,http://b:2",
             "--endpoints",
             "c",
@@ -281,7 +281,7 @@ mod tests {
 
     /// The texts are those of a real etcd.
     #[test]
-    fn what_cannot_be_read_is_answered_as_etcd_does() {
+    fn usage_errors_match_etcd() {
         for (args, error) in [
             (&["--nope"][..], "unknown flag: --nope"),
             (&["--nope=1"], "unknown flag: --nope"),
@@ -306,7 +306,8 @@ mod tests {
             (&["--=3"], "bad flag syntax: --=3"),
             (
                 &["-h=maybe"],
-                "invalid argument \"maybe\" for \"-h, --help\" flag: strconv.ParseBool: parsing \"maybe\": invalid syntax",
+                "invalid argument \"maybe\" for \"-h, --help\" flag: strconv.ParseBool: parsing \"maybe\": \
+                 invalid syntax",
             ),
         ] {
             assert_eq!(read(args), Err(GROUP.refuse(error)), "{args:?}");
@@ -326,9 +327,9 @@ mod tests {
         }
     }
 
-    /// As etcd's library for command lines takes them.
+    /// etcd's command-line library accepts these forms.
     #[test]
-    fn flags_may_stand_before_the_command() {
+    fn flags_may_precede_the_command() {
         let a = |endpoint: &str| Flags { endpoints: vec![endpoint.to_owned()], ..Flags::default() };
         for (args, flags) in [
             (&["--endpoints=a:1", "start"][..], a("a:1")),

@@ -1,4 +1,4 @@
-//! `etcd gateway`: a TCP proxy in front of a cluster's client ports, for clients that know a single address (R9).
+//! `etcd gateway`: a TCP proxy in front of a cluster's client ports, for clients that know a single address.
 //!
 //! Flags, texts and the choice of endpoints match etcd. All flags are checked before the gateway listens; an error
 //! prints one line and ends with exit status 1.
@@ -21,13 +21,13 @@ use flags::{Flags, Refusal};
 
 const CLIENT_PORT: u16 = 2379;
 
-/// Why it does not start; where it is told is etcd's choice.
+/// A startup error, with the stream that etcd prints it to.
 enum Failure {
     Stdout(String),
     Stderr(String),
 }
 
-/// Runs the gateway; `args` are what follows the command's name. Returns when it cannot start.
+/// Runs the gateway with the arguments after the subcommand. Returns only if the gateway does not start.
 pub(crate) fn main(args: &[OsString]) -> ExitCode {
     let flags = match Flags::read(args) {
         Ok(flags) => flags,
@@ -54,11 +54,12 @@ fn start(flags: &Flags) -> Result<(), Failure> {
     let runtime =
         runtime.map_err(|error| Failure::Stderr(format!("failed to start the runtime: {error}")))?;
     let resolver = Resolver::system();
-    let mut endpoints = runtime.block_on(discovered(flags, &resolver))?;
+    let mut endpoints = runtime.block_on(discover(flags, &resolver))?;
     if endpoints.is_empty() {
-        endpoints = flags.endpoints.iter().map(|endpoint| named(endpoint)).collect::<Result<_, _>>()?;
+        endpoints =
+            flags.endpoints.iter().map(|endpoint| parse_endpoint(endpoint)).collect::<Result<_, _>>()?;
     }
-    check(&flags.listen_addr, &endpoints, &resolver)?;
+    check_listen_address(&flags.listen_addr, &endpoints, &resolver)?;
     if endpoints.is_empty() {
         return Err(Failure::Stdout("no endpoints found".to_owned()));
     }
@@ -78,9 +79,9 @@ async fn listen(address: &str) -> std::io::Result<TcpListener> {
     Ok(listener)
 }
 
-/// The endpoints that DNS names, where it is to be asked. Unless all will do, those of the service with TLS that can
-/// be dialed.
-async fn discovered(flags: &Flags, resolver: &Resolver) -> Result<Vec<Srv>, Failure> {
+/// Looks up the endpoints in DNS if --discovery-srv is set. Without --insecure-discovery, keeps only the TLS
+/// endpoints that accept a connection.
+async fn discover(flags: &Flags, resolver: &Resolver) -> Result<Vec<Srv>, Failure> {
     let domain = flags.discovery_srv.as_str();
     if domain.is_empty() {
         return Ok(Vec::new());
@@ -118,31 +119,32 @@ fn list(endpoints: &[Endpoint]) -> String {
     endpoints.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// An endpoint as it stands on the command line: a URL, or an address with or without a port.
-fn named(endpoint: &str) -> Result<Srv, Failure> {
+/// Parses an endpoint: a URL, or an address with or without a port.
+fn parse_endpoint(endpoint: &str) -> Result<Srv, Failure> {
     let host = match endpoint.split_once("://") {
         Some((_, rest)) => rest.split(['/', '?', '#']).next().unwrap_or_default(),
         None => endpoint,
     };
     let ends_with_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    let whole = if ends_with_port { host.to_owned() } else { format!("{host}:{CLIENT_PORT}") };
-    let (target, port) =
-        split(&whole).ok_or_else(|| Failure::Stdout(format!("error parsing endpoint {whole:?}")))?;
+    let address = if ends_with_port { host.to_owned() } else { format!("{host}:{CLIENT_PORT}") };
+    let (target, port) = split_host_port(&address)
+        .ok_or_else(|| Failure::Stdout(format!("error parsing endpoint {address:?}")))?;
     Ok(Srv { priority: 0, weight: 0, port, target })
 }
 
-/// Host and port, the host of IPv6 without its brackets.
-fn split(address: &str) -> Option<(String, u16)> {
+/// Splits an address into host and port, and removes the brackets of an IPv6 host.
+fn split_host_port(address: &str) -> Option<(String, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     let plain = bare.or(Some(host).filter(|host| !host.contains([':', '[', ']'])));
     Some((plain?.to_owned(), port.parse().ok()?))
 }
 
-/// Whether the gateway may listen there: not where it would proxy to itself.
-fn check(listen_addr: &str, endpoints: &[Srv], resolver: &Resolver) -> Result<(), Failure> {
+/// Refuses a listen address at which the gateway would proxy to itself.
+fn check_listen_address(listen_addr: &str, endpoints: &[Srv], resolver: &Resolver) -> Result<(), Failure> {
     let failed = |what: &str, which: &str| Failure::Stdout(format!("failed to {what}: {which}"));
-    let (host, port) = split(listen_addr).ok_or_else(|| failed("validate listen address", listen_addr))?;
+    let (host, port) =
+        split_host_port(listen_addr).ok_or_else(|| failed("validate listen address", listen_addr))?;
     let own: Vec<IpAddr> = resolver.addresses(&host).map_err(|_| failed("resolve listen host", &host))?;
     for Srv { target, port: other, .. } in endpoints {
         let addresses = resolver.addresses(target).map_err(|_| failed("resolve endpoint host", target))?;
@@ -163,7 +165,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn clients_that_come_all_at_once_need_not_wait() {
+    async fn the_listen_backlog_holds_a_burst_of_clients() {
         let listener = listen("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         // With a full queue the system ignores a client's first packet, and the client repeats it after a second.

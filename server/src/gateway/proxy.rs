@@ -15,19 +15,19 @@ use tokio::task::spawn_local;
 use tokio::time::{interval, timeout};
 use trilith_dns::Srv;
 
-/// An endpoint that says nothing for so long counts as one that cannot be dialed.
-const DIAL_MAX: Duration = Duration::from_secs(5);
-/// Between attempts to dial what failed, where the flag says zero.
-const RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
-/// When the process has no file left for a connection.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Time limit for connecting to an endpoint.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The value that --retry-delay=0 selects.
+const RETRY_DELAY_DEFAULT: Duration = Duration::from_secs(5 * 60);
+/// Delay after a failed accept, for example when the process has run out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// One of the endpoints.
 #[derive(Debug)]
 struct Remote {
     srv: Srv,
     active: Cell<bool>,
-    /// What it is owed, in shares.
+    /// The current weight in smooth weighted round-robin.
     credit: Cell<i64>,
 }
 
@@ -37,12 +37,12 @@ impl Remote {
         if target.contains(':') { format!("[{target}]:{port}") } else { format!("{target}:{port}") }
     }
 
-    fn share(&self) -> i64 {
+    fn scaled_weight(&self) -> i64 {
         (i64::from(self.srv.weight) * 100).max(1)
     }
 
     async fn dial(&self) -> io::Result<TcpStream> {
-        let stream = timeout(DIAL_MAX, TcpStream::connect((self.srv.target.as_str(), self.srv.port)));
+        let stream = timeout(DIAL_TIMEOUT, TcpStream::connect((self.srv.target.as_str(), self.srv.port)));
         let stream = stream.await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         stream.set_nodelay(true)?;
         Ok(stream)
@@ -57,21 +57,21 @@ struct Remotes {
 }
 
 impl Remotes {
-    /// Whose turn it is; None while nobody can be dialed.
+    /// Picks the next endpoint; None if all are inactive.
     fn pick(&self) -> Option<&Remote> {
         let active = || self.all.iter().filter(|remote| remote.active.get());
         let best = active().map(|remote| remote.srv.priority).min()?;
-        let among = || active().filter(|remote| remote.srv.priority == best);
-        for remote in among() {
-            remote.credit.set(remote.credit.get() + remote.share());
+        let candidates = || active().filter(|remote| remote.srv.priority == best);
+        for remote in candidates() {
+            remote.credit.set(remote.credit.get() + remote.scaled_weight());
         }
-        // Of those that are owed as much, the first.
-        let picked = among().rev().max_by_key(|remote| remote.credit.get())?;
-        picked.credit.set(picked.credit.get() - among().map(Remote::share).sum::<i64>());
+        // On a tie, the first endpoint wins.
+        let picked = candidates().rev().max_by_key(|remote| remote.credit.get())?;
+        picked.credit.set(picked.credit.get() - candidates().map(Remote::scaled_weight).sum::<i64>());
         Some(picked)
     }
 
-    /// A connection to the first endpoint, in turn, that can be dialed.
+    /// Connects to the next reachable endpoint, and deactivates those that fail.
     async fn dial(&self) -> Option<TcpStream> {
         while let Some(remote) = self.pick() {
             match remote.dial().await {
@@ -86,8 +86,8 @@ impl Remotes {
         None
     }
 
-    /// Dials what could not be dialed.
-    async fn look_again(&self) {
+    /// Probes the inactive endpoints, and reactivates those that accept a connection.
+    async fn probe_inactive(&self) {
         for remote in self.all.iter().filter(|remote| !remote.active.get()) {
             let address = remote.address();
             match remote.dial().await {
@@ -102,20 +102,20 @@ impl Remotes {
     }
 }
 
-/// Serves the port for good. Runs inside a `LocalSet`.
+/// Accepts connections and never returns. Must run inside a `LocalSet`.
 pub(super) async fn run(listener: TcpListener, endpoints: Vec<Srv>, retry_delay: Duration) {
     let remote = |srv| Remote { srv, active: Cell::new(true), credit: Cell::new(0) };
-    let retry_delay = if retry_delay.is_zero() { RETRY_DELAY } else { retry_delay };
+    let retry_delay = if retry_delay.is_zero() { RETRY_DELAY_DEFAULT } else { retry_delay };
     let remotes = Rc::new(Remotes { all: endpoints.into_iter().map(remote).collect(), retry_delay });
-    let named: Vec<String> = remotes.all.iter().map(Remote::address).collect();
-    log::info!(endpoints = named.join(",").as_str(); "ready to proxy client requests");
+    let addresses: Vec<String> = remotes.all.iter().map(Remote::address).collect();
+    log::info!(endpoints = addresses.join(",").as_str(); "ready to proxy client requests");
     let monitored = remotes.clone();
     spawn_local(async move {
-        let mut due = interval(retry_delay);
-        due.tick().await;
+        let mut ticker = interval(retry_delay);
+        ticker.tick().await;
         loop {
-            due.tick().await;
-            monitored.look_again().await;
+            ticker.tick().await;
+            monitored.probe_inactive().await;
         }
     });
     loop {
@@ -125,17 +125,17 @@ pub(super) async fn run(listener: TcpListener, endpoints: Vec<Srv>, retry_delay:
             }
             Err(error) => {
                 log::warn!(error:%; "failed to accept a client connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-/// Hands a connection on until both ends have said all, or one of them fails.
+/// Forwards a connection until both sides have closed it, or one fails.
 async fn serve(mut client: TcpStream, remotes: Rc<Remotes>) {
     let Some(mut endpoint) = remotes.dial().await else { return };
     // Fails only on a socket that is gone already.
     let _ = client.set_nodelay(true);
-    // Whoever is left sees the end of the connection.
+    // After an error, the other side sees the connection close.
     let _ = copy_bidirectional(&mut client, &mut endpoint).await;
 }

@@ -1,4 +1,4 @@
-//! The text of a log line, as etcd's logger writes it: one JSON object a line, or the same as tab-separated text.
+//! Formats log lines like etcd's logger: one JSON object per line, or tab-separated text.
 //!
 //! Tools parse these lines, so keys, their order, escapes, times and durations are etcd's.
 
@@ -8,7 +8,7 @@ use log::kv::{Key, Value, VisitSource};
 use log::{Level, Record};
 use trilith_member::log_value::{Timestamp, push_displayed, push_json_string, separator};
 
-/// The key that names the part of etcd that a line is from. It stands before the caller.
+/// The key that names the component that logged a line. It precedes the caller.
 const LOGGER_KEY: &str = "logger";
 
 /// The name of a level in a line.
@@ -21,7 +21,7 @@ fn level_name(level: Level) -> &'static str {
     }
 }
 
-/// One line, its end included.
+/// Formats one line, including its line feed.
 pub(super) fn line(json: bool, record: &Record<'_>, time: Timestamp) -> String {
     let level = level_name(record.level());
     let file = caller(record.file().unwrap_or("?"));
@@ -58,7 +58,7 @@ pub(super) fn line(json: bool, record: &Record<'_>, time: Timestamp) -> String {
     line
 }
 
-/// The file and the folder that holds it.
+/// The last two components of a source path.
 pub(super) fn caller(file: &str) -> &str {
     match file.rmatch_indices('/').nth(1) {
         Some((at, _)) => &file[at + 1..],
@@ -101,7 +101,7 @@ impl<'kvs> VisitSource<'kvs> for Fields {
     }
 }
 
-/// JSON has no word for what is not finite: etcd writes it as a string.
+/// Appends a float. JSON cannot represent NaN or infinity, so etcd writes them as strings.
 fn push_float(out: &mut String, number: f64) {
     let _ = match number {
         _ if number.is_nan() => write!(out, r#""NaN""#),
@@ -121,7 +121,7 @@ mod tests {
 
     /// Written by etcd 3.7.4's logger for the same values.
     #[test]
-    fn lines_are_those_of_etcds_logger() {
+    fn lines_match_etcd() {
         let (list, none) = (["a\"".to_owned(), "b".to_owned()], []);
         let (list, none, text) = (List(&list), List(&none), format!("x{}", '\u{7f}'));
         let kvs: [(&str, Value<'_>); 11] = [

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_come_with_etcds_fields() {
+    fn journal_fields_match_etcd() {
         let dir = TempDir::new("journal");
         let path = dir.join("socket");
         assert_eq!(Journal::open(&path).unwrap_err().kind(), io::ErrorKind::NotFound);

@@ -24,7 +24,7 @@ pub use outputs::{Output, read as read_outputs};
 pub use rotation::Rotation;
 
 /// How long the process waits at its end for an output that accepts no lines.
-const FLUSH_MAX: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The logger's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl Default for Options {
 
 /// Parses one of etcd's level names, in upper or lower case. Trilith logs nothing above level error, so `dpanic`,
 /// `panic` and `fatal` mean `error`.
-pub fn level_of(name: &str) -> Option<LevelFilter> {
+pub fn parse_level(name: &str) -> Option<LevelFilter> {
     Some(match &*name.to_ascii_lowercase() {
         "debug" => LevelFilter::Debug,
         "info" | "" => LevelFilter::Info,
@@ -63,10 +63,10 @@ pub fn init(options: &Options) -> Result<(), String> {
     zone::read();
     let sinks = outputs::open(options, Path::new(outputs::JOURNAL_SOCKET))?;
     let queue = Arc::new(Queue::default());
-    let of_thread = Arc::clone(&queue);
+    let writer_queue = Arc::clone(&queue);
     std::thread::Builder::new()
         .name("log".to_owned())
-        .spawn(move || of_thread.write_all(sinks))
+        .spawn(move || writer_queue.write_all(sinks))
         .map_err(|error| format!("cannot start the thread that writes the log: {error}"))?;
     let logger = Logger { json: options.json, queue, sampler: Mutex::default() };
     log::set_boxed_logger(Box::new(logger)).map_err(|error| error.to_string())?;
@@ -92,11 +92,11 @@ impl Log for Logger {
             return;
         }
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let place = (record.file().unwrap_or_default(), record.line().unwrap_or_default());
-        if !self.sampler.lock().unwrap_or_else(PoisonError::into_inner).admits(place, now.as_secs()) {
+        let call_site = (record.file().unwrap_or_default(), record.line().unwrap_or_default());
+        if !self.sampler.lock().unwrap_or_else(PoisonError::into_inner).admits(call_site, now.as_secs()) {
             return;
         }
-        let caller = format::caller(place.0);
+        let caller = format::caller(call_site.0);
         self.queue.push(Line {
             level: record.level(),
             package: caller.split('/').next().unwrap_or_default().to_owned(),
@@ -104,8 +104,8 @@ impl Log for Logger {
         });
     }
 
-    /// Waits until all lines are written, for at most [`FLUSH_MAX`].
+    /// Waits until all lines are written, for at most [`FLUSH_TIMEOUT`].
     fn flush(&self) {
-        self.queue.flush(FLUSH_MAX);
+        self.queue.flush(FLUSH_TIMEOUT);
     }
 }

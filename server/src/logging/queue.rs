@@ -12,7 +12,7 @@ use log::Level;
 use super::outputs::Sink;
 
 /// Largest size of the lines in the queue.
-const BYTES_MAX: usize = 4 << 20;
+const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Size of a line without its text.
 const LINE_BYTES: usize = size_of::<Line>();
 
@@ -52,23 +52,23 @@ impl Queue {
     pub(super) fn push(&self, line: Line) {
         let bytes = line.text.len() + LINE_BYTES;
         let mut state = self.state();
-        if state.bytes + bytes > BYTES_MAX {
+        if state.bytes + bytes > QUEUE_BYTES_MAX {
             state.dropped += 1;
             return;
         }
         state.bytes += bytes;
         state.lines.push(line);
-        let sleeps = state.lines.len() == 1 && !state.writing;
+        let writer_is_idle = state.lines.len() == 1 && !state.writing;
         drop(state);
-        if sleeps {
+        if writer_is_idle {
             self.filled.notify_one();
         }
     }
 
-    /// Waits until all lines are written, for at most `patience`.
-    pub(super) fn flush(&self, patience: Duration) {
+    /// Waits until all lines are written, for at most `timeout`.
+    pub(super) fn flush(&self, timeout: Duration) {
         let busy = |state: &mut State| state.writing || !state.lines.is_empty();
-        let waited = self.drained.wait_timeout_while(self.state(), patience, busy);
+        let waited = self.drained.wait_timeout_while(self.state(), timeout, busy);
         // The caller ends the process either way, so the outcome makes no difference.
         drop(waited);
     }
@@ -120,9 +120,9 @@ mod tests {
     }
 
     #[test]
-    fn what_finds_no_room_is_dropped_and_counted() {
+    fn a_full_queue_drops_and_counts_lines() {
         let queue = Queue::default();
-        let half = BYTES_MAX / 2 - LINE_BYTES;
+        let half = QUEUE_BYTES_MAX / 2 - LINE_BYTES;
         [half, half, 1].into_iter().for_each(|bytes| queue.push(line(bytes)));
         let (lines, dropped) = queue.take();
         assert_eq!((lines.len(), dropped), (2, 1));
@@ -131,17 +131,17 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_an_output_that_stands_still() {
+    fn a_stalled_output_does_not_block_logging() {
         let (reader, writer) = std::io::pipe().unwrap();
         let queue = Arc::new(Queue::default());
-        let of_thread = Arc::clone(&queue);
-        std::thread::spawn(move || of_thread.write_all(vec![Sink::File(OwnedFd::from(writer).into())]));
-        // The line is larger than a pipe, and nobody reads from it: writing it never ends.
+        let writer_queue = Arc::clone(&queue);
+        std::thread::spawn(move || writer_queue.write_all(vec![Sink::File(OwnedFd::from(writer).into())]));
+        // The line is larger than the buffer of the unread pipe, so the write blocks.
         queue.push(line(1 << 20));
         while !queue.state().writing {
             std::thread::yield_now();
         }
-        [BYTES_MAX / 2; 2].into_iter().for_each(|bytes| queue.push(line(bytes)));
+        [QUEUE_BYTES_MAX / 2; 2].into_iter().for_each(|bytes| queue.push(line(bytes)));
         queue.flush(Duration::from_millis(1));
         let state = queue.state();
         assert_eq!((state.writing, state.lines.len(), state.dropped), (true, 1, 1));

@@ -27,9 +27,9 @@ const MEGABYTE: u64 = 1 << 20;
 /// Size of a full log file by default.
 const MEGABYTES_DEFAULT: u64 = 100;
 const DAY: Duration = Duration::from_secs(86_400);
-const COMPRESSED: &str = ".gz";
+const GZIP_SUFFIX: &str = ".gz";
 /// Form of the time in an old file's name; each 0 stands for any digit.
-const TIME_SHAPE: &[u8] = b"0000-00-00T00-00-00.000";
+const TIME_PATTERN: &[u8] = b"0000-00-00T00-00-00.000";
 
 /// When a log file is full, and how long old ones are kept.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,12 +75,12 @@ impl Rotation {
         for (name, value) in fields {
             // As in Go's JSON parser, names are not case-sensitive, and unknown ones are ignored.
             let name = name.to_ascii_lowercase();
-            let place = |names: &[&str]| names.iter().position(|known| *known == name);
+            let position = |names: &[&str]| names.iter().position(|known| *known == name);
             if value.is_null() {
-            } else if let Some(at) = place(&["maxsize", "maxage", "maxbackups"]) {
+            } else if let Some(at) = position(&["maxsize", "maxage", "maxbackups"]) {
                 let number = value.as_i64().ok_or_else(|| mismatch(&value, &field(&name), "int"))?;
                 numbers[at] = u64::try_from(number).unwrap_or(0);
-            } else if let Some(at) = place(&["localtime", "compress"]) {
+            } else if let Some(at) = position(&["localtime", "compress"]) {
                 flags[at] = value.as_bool().ok_or_else(|| mismatch(&value, &field(&name), "bool"))?;
             }
         }
@@ -106,7 +106,7 @@ fn field(name: &str) -> String {
 }
 
 /// Go's error text for a value of the wrong type.
-fn mismatch(value: &Value, place: &str, wanted: &str) -> String {
+fn mismatch(value: &Value, target: &str, wanted: &str) -> String {
     let found = match value {
         Value::Null => "null".to_owned(),
         Value::Bool(_) => "bool".to_owned(),
@@ -116,7 +116,7 @@ fn mismatch(value: &Value, place: &str, wanted: &str) -> String {
         Value::Array(_) => "array".to_owned(),
         Value::Object(_) => "object".to_owned(),
     };
-    format!("invalid log rotation config: json: cannot unmarshal {found} into Go {place} of type {wanted}")
+    format!("invalid log rotation config: json: cannot unmarshal {found} into Go {target} of type {wanted}")
 }
 
 /// A log file that rotates.
@@ -171,9 +171,9 @@ impl RotatingFile {
 
     /// Renames the log file, if it still exists, and starts a new one with the same owner and mode.
     fn rotate(&self) -> io::Result<(File, u64)> {
-        let folder = self.path.parent().unwrap_or(Path::new(""));
-        if !folder.as_os_str().is_empty() {
-            fs::DirBuilder::new().recursive(true).mode(0o744).create(folder)?;
+        let dir = self.path.parent().unwrap_or(Path::new(""));
+        if !dir.as_os_str().is_empty() {
+            fs::DirBuilder::new().recursive(true).mode(0o744).create(dir)?;
         }
         let old = fs::metadata(&self.path).ok();
         if old.is_some() {
@@ -195,7 +195,7 @@ impl RotatingFile {
         let mut time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         loop {
             let stamp = if self.rotation.local_time { Timestamp::local(time) } else { Timestamp::utc(time) };
-            let path = self.path.with_file_name(format!("{stem}{}{extension}", in_name(stamp)));
+            let path = self.path.with_file_name(format!("{stem}{}{extension}", file_timestamp(stamp)));
             if !path.exists() {
                 return path;
             }
@@ -208,10 +208,10 @@ impl RotatingFile {
         if !self.rotation.cleans() {
             return;
         }
-        let (path, rotation, turn) = (self.path.clone(), self.rotation.clone(), Arc::clone(&self.cleaning));
+        let (path, rotation, lock) = (self.path.clone(), self.rotation.clone(), Arc::clone(&self.cleaning));
         // Cleaning runs in the background; its result is not needed.
         drop(background::spawn(move || {
-            let _turn = turn.lock().unwrap_or_else(PoisonError::into_inner);
+            let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             if let Err(error) = clean(&path, &rotation, now) {
                 log::warn!(error:%; "failed to compress or remove old log files");
@@ -230,28 +230,28 @@ fn name_parts(path: &Path) -> (String, String) {
 }
 
 /// Formats a time for a file name: to the millisecond, without colons.
-fn in_name(time: Timestamp) -> String {
-    time.to_string()[..TIME_SHAPE.len()].replace(':', "-")
+fn file_timestamp(time: Timestamp) -> String {
+    time.to_string()[..TIME_PATTERN.len()].replace(':', "-")
 }
 
 /// Removes surplus and expired old files, and compresses the rest. The times in names are taken as UTC, as in
 /// lumberjack.
 fn clean(path: &Path, rotation: &Rotation, now: Duration) -> io::Result<()> {
     let (stem, extension) = name_parts(path);
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     // Old files by time. A file and its compressed form have the same time.
     let mut old: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let plain =
-            name.strip_suffix(COMPRESSED).filter(|plain| plain.ends_with(&extension)).unwrap_or(&name);
+            name.strip_suffix(GZIP_SUFFIX).filter(|plain| plain.ends_with(&extension)).unwrap_or(&name);
         let time = plain.strip_prefix(&stem).and_then(|rest| rest.strip_suffix(&extension));
         if let Some(time) = time.filter(|time| is_time(time)) {
             old.entry(time.to_owned()).or_default().push(entry.path());
         }
     }
-    let oldest = rotation.max_age.map(|age| in_name(Timestamp::utc(now.saturating_sub(age))));
+    let oldest = rotation.max_age.map(|age| file_timestamp(Timestamp::utc(now.saturating_sub(age))));
     for (at, (time, paths)) in old.into_iter().rev().enumerate() {
         let is_surplus = rotation.max_backups.is_some_and(|max| at >= max);
         if is_surplus || oldest.as_ref().is_some_and(|oldest| time < *oldest) {
@@ -265,11 +265,11 @@ fn clean(path: &Path, rotation: &Rotation, now: Duration) -> io::Result<()> {
 
 fn is_time(text: &str) -> bool {
     let fits = |(byte, shape): (u8, &u8)| if *shape == b'0' { byte.is_ascii_digit() } else { byte == *shape };
-    text.len() == TIME_SHAPE.len() && text.bytes().zip(TIME_SHAPE).all(fits)
+    text.len() == TIME_PATTERN.len() && text.bytes().zip(TIME_PATTERN).all(fits)
 }
 
 fn is_compressed(path: &Path) -> bool {
-    path.to_string_lossy().ends_with(COMPRESSED)
+    path.to_string_lossy().ends_with(GZIP_SUFFIX)
 }
 
 /// Replaces a file by a compressed one. An incomplete one from an earlier attempt is overwritten.
@@ -277,7 +277,7 @@ fn compress(path: &Path) -> io::Result<()> {
     let mut plain = File::open(path)?;
     let found = plain.metadata()?;
     let mut target = path.as_os_str().to_owned();
-    target.push(COMPRESSED);
+    target.push(GZIP_SUFFIX);
     let mode = found.permissions().mode();
     let file = OpenOptions::new().create(true).write(true).truncate(true).mode(mode).open(target)?;
     // Only root may change a file's owner.
@@ -310,8 +310,8 @@ mod tests {
     }
 
     /// Names and contents of all files, sorted by name: the oldest comes first, and the log itself last.
-    fn files(folder: &Path) -> Vec<(String, String)> {
-        let mut files: Vec<_> = fs::read_dir(folder)
+    fn files(dir: &Path) -> Vec<(String, String)> {
+        let mut files: Vec<_> = fs::read_dir(dir)
             .unwrap()
             .map(|entry| {
                 let path = entry.unwrap().path();
@@ -378,15 +378,15 @@ mod tests {
     }
 
     #[test]
-    fn a_full_file_is_put_aside_and_a_new_one_begun() {
+    fn a_full_file_is_rotated() {
         let temp = TempDir::new("rotation-full");
-        let (folder, path) = log_file(&temp);
+        let (dir, path) = log_file(&temp);
         let mut log = RotatingFile::new(path.clone(), small());
         for line in ["1234\n", "5678\n", "next\n"] {
             log.write(line.as_bytes()).unwrap();
         }
         assert_eq!(log.write(b"longer than ten\n").unwrap_err().kind(), io::ErrorKind::FileTooLarge);
-        let found = files(&folder);
+        let found = files(&dir);
         let [(old, first), (name, second)] = &found[..] else { panic!("{found:?}") };
         let time = old.strip_prefix("etcd-").and_then(|rest| rest.strip_suffix(".log")).unwrap();
         assert!(is_time(time), "{old}");
@@ -395,20 +395,20 @@ mod tests {
         let mut log = RotatingFile::new(path, small());
         log.write(b"more\n").unwrap();
         log.write(b"x\n").unwrap();
-        let texts: Vec<String> = files(&folder).into_iter().map(|(_, text)| text).collect();
+        let texts: Vec<String> = files(&dir).into_iter().map(|(_, text)| text).collect();
         assert_eq!(texts, ["1234\n5678\n", "next\nmore\n", "x\n"]);
     }
 
     #[test]
     fn a_file_that_was_renamed_is_used_until_it_is_full() {
         let temp = TempDir::new("rotation-renamed");
-        let (folder, path) = log_file(&temp);
+        let (dir, path) = log_file(&temp);
         let mut log = RotatingFile::new(path.clone(), small());
         log.write(b"1\n").unwrap();
-        fs::rename(&path, folder.join("etcd.log.1")).unwrap();
+        fs::rename(&path, dir.join("etcd.log.1")).unwrap();
         log.write(b"2\n").unwrap();
         log.write(b"12345678\n").unwrap();
-        let found = files(&folder);
+        let found = files(&dir);
         let expected = [("etcd.log", "12345678\n"), ("etcd.log.1", "1\n2\n")];
         assert_eq!(found, expected.map(|(name, text)| (name.to_owned(), text.to_owned())));
     }
@@ -416,8 +416,8 @@ mod tests {
     #[test]
     fn old_files_are_compressed_and_removed() {
         let temp = TempDir::new("rotation-old");
-        let (folder, path) = log_file(&temp);
-        fs::create_dir_all(&folder).unwrap();
+        let (dir, path) = log_file(&temp);
+        fs::create_dir_all(&dir).unwrap();
         let names = [
             "etcd-1999-12-31T23-59-59.999.log",
             "etcd-2000-01-01T00-00-00.000.log.gz",
@@ -427,12 +427,12 @@ mod tests {
             "etcd.log",
         ];
         for name in names {
-            fs::write(folder.join(name), name).unwrap();
+            fs::write(dir.join(name), name).unwrap();
         }
         let left = |rotation: &Rotation| {
             // 2000-01-03, noon.
             clean(&path, rotation, Duration::from_secs(946_900_800)).unwrap();
-            let entries = fs::read_dir(&folder).unwrap();
+            let entries = fs::read_dir(&dir).unwrap();
             let mut left: Vec<String> =
                 entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
             left.sort();
@@ -444,6 +444,6 @@ mod tests {
         let zipped = Rotation { compress: true, max_backups: Some(1), ..small() };
         let expected = ["etcd-2000-01-03T00-00-00.000.log.gz", "etcd-backup.log", "etcd.log"];
         assert_eq!(left(&zipped), expected);
-        assert_eq!(files(&folder)[0].1, names[3]);
+        assert_eq!(files(&dir)[0].1, names[3]);
     }
 }

@@ -16,7 +16,7 @@ use crate::tracing::Span;
 
 const METHODS_TABLE: &str = include_str!("../../../reference/rpcs.tsv");
 /// These methods come first in the table, since they are called most often.
-const FREQUENT: [&str; 4] = ["Put", "Range", "Txn", "DeleteRange"];
+const FREQUENT_METHODS: [&str; 4] = ["Put", "Range", "Txn", "DeleteRange"];
 
 const CODES: [&str; 17] = [
     "OK",
@@ -43,7 +43,7 @@ const STARTED: usize = 0;
 const RECEIVED: usize = 1;
 const SENT: usize = 2;
 const HANDLED: usize = 3;
-const WIDTH: usize = HANDLED + CODES.len();
+const CELLS_PER_METHOD: usize = HANDLED + CODES.len();
 
 /// The number of client versions with their own count. Others count as unknown, because clients can send any string.
 const VERSIONS_MAX: usize = 32;
@@ -59,7 +59,9 @@ struct Method {
 
 static METHODS: LazyLock<Vec<Method>> = LazyLock::new(|| {
     let mut methods: Vec<Method> = METHODS_TABLE.lines().skip(1).map(method).collect();
-    methods.sort_by_key(|method| FREQUENT.iter().position(|name| *name == method.name).unwrap_or(usize::MAX));
+    methods.sort_by_key(|method| {
+        FREQUENT_METHODS.iter().position(|name| *name == method.name).unwrap_or(usize::MAX)
+    });
     methods
 });
 
@@ -97,7 +99,7 @@ impl Default for Calls {
 impl Calls {
     /// Creates the counters. With `extensive`, durations are measured too.
     pub(crate) fn new(extensive: bool) -> Calls {
-        let all = METHODS.len() * WIDTH;
+        let all = METHODS.len() * CELLS_PER_METHOD;
         let values = |method: &Method| labels_of(method).map(str::to_owned).to_vec();
         let versions: [OnceLock<Box<str>>; VERSIONS_MAX] = Default::default();
         // The last slot counts unknown versions.
@@ -114,19 +116,19 @@ impl Calls {
     }
 
     fn count_version(&self, headers: &HeaderMap, is_stream: bool) {
-        let said = headers.get("client-api-version").and_then(|version| version.to_str().ok());
-        let said = said.filter(|version| version.len() <= VERSION_BYTES_MAX).unwrap_or(UNKNOWN);
+        let version = headers.get("client-api-version").and_then(|version| version.to_str().ok());
+        let version = version.filter(|version| version.len() <= VERSION_BYTES_MAX).unwrap_or(UNKNOWN);
         let mut known = self.versions.iter();
-        let place = match said {
+        let slot = match version {
             UNKNOWN => None,
-            _ => known.position(|known| &**known.get_or_init(|| said.into()) == said),
+            _ => known.position(|known| &**known.get_or_init(|| version.into()) == version),
         };
-        let place = place.unwrap_or(VERSIONS_MAX - 1);
-        self.cells.add(self.versions_at + 2 * place + usize::from(is_stream), 1);
+        let slot = slot.unwrap_or(VERSIONS_MAX - 1);
+        self.cells.add(self.versions_at + 2 * slot + usize::from(is_stream), 1);
     }
 
     fn sent(&self, method: usize, bytes: usize) {
-        self.cells.add(method * WIDTH + SENT, 1);
+        self.cells.add(method * CELLS_PER_METHOD + SENT, 1);
         self.cells.add(self.sent_bytes, bytes as u64);
     }
 
@@ -136,7 +138,7 @@ impl Calls {
             let metrics = METHODS.iter().enumerate();
             let metrics = metrics.map(|(number, method)| {
                 let labels = labels(row, &labels_of(method));
-                counter(labels, self.cells.sum(number * WIDTH + at))
+                counter(labels, self.cells.sum(number * CELLS_PER_METHOD + at))
             });
             family(row, metrics.collect())
         };
@@ -144,7 +146,7 @@ impl Calls {
         let ends = METHODS.iter().enumerate().flat_map(|(number, method)| {
             CODES.iter().enumerate().map(move |(code, name)| {
                 let [kind, service, method] = labels_of(method);
-                let count = self.cells.sum(number * WIDTH + HANDLED + code);
+                let count = self.cells.sum(number * CELLS_PER_METHOD + HANDLED + code);
                 counter(labels(handled, &[kind, service, method, name]), count)
             })
         });
@@ -152,8 +154,8 @@ impl Calls {
         let requests = row("etcd_server_client_requests_total");
         let versions = self.versions.iter().enumerate().filter_map(|(at, known)| Some((at, known.get()?)));
         let versions = versions.flat_map(|(at, version)| {
-            [("unary", 0), ("stream", 1)].map(|(kind, more)| {
-                let count = self.cells.sum(self.versions_at + 2 * at + more);
+            [("unary", 0), ("stream", 1)].map(|(kind, offset)| {
+                let count = self.cells.sum(self.versions_at + 2 * at + offset);
                 (count > 0).then(|| counter(labels(requests, &[kind, version]), count))
             })
         });
@@ -194,7 +196,7 @@ pub(crate) struct Counting(Option<Call>);
 struct Call {
     calls: Arc<Calls>,
     method: usize,
-    watch: Option<Stopwatch>,
+    stopwatch: Option<Stopwatch>,
     /// The call's span, if the call is traced.
     span: Option<Box<Span>>,
 }
@@ -205,9 +207,9 @@ impl Counting {
         let Some(method) = METHODS.iter().position(|method| method.path == path) else {
             return Counting::default();
         };
-        calls.cells.add(method * WIDTH + STARTED, 1);
-        let watch = calls.extensive.then(Stopwatch::start);
-        Counting(Some(Call { calls: Arc::clone(calls), method, watch, span: None }))
+        calls.cells.add(method * CELLS_PER_METHOD + STARTED, 1);
+        let stopwatch = calls.extensive.then(Stopwatch::start);
+        Counting(Some(Call { calls: Arc::clone(calls), method, stopwatch, span: None }))
     }
 
     /// Starts tracing the call, if it is sampled. `server` is the address that the client called.
@@ -242,7 +244,7 @@ impl Counting {
     /// Counts a received message of this size.
     pub(crate) fn received(&self, bytes: usize) {
         if let Some(call) = &self.0 {
-            call.calls.cells.add(call.method * WIDTH + RECEIVED, 1);
+            call.calls.cells.add(call.method * CELLS_PER_METHOD + RECEIVED, 1);
             call.calls.cells.add(call.calls.received_bytes, bytes as u64);
         }
     }
@@ -261,13 +263,13 @@ impl Counting {
 
     /// Counts the end of the call.
     pub(crate) fn end(&mut self, status: &Status) {
-        let Some(Call { calls, method, watch, span }) = self.0.take() else { return };
-        calls.cells.add(method * WIDTH + HANDLED + status.code as usize, 1);
+        let Some(Call { calls, method, stopwatch, span }) = self.0.take() else { return };
+        calls.cells.add(method * CELLS_PER_METHOD + HANDLED + status.code as usize, 1);
         if let Some(span) = span {
             span.end(status);
         }
-        if let Some(mut watch) = watch {
-            calls.times.observe(method, watch.lap());
+        if let Some(mut stopwatch) = stopwatch {
+            calls.times.observe(method, stopwatch.lap());
         }
     }
 }

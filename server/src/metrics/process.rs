@@ -20,7 +20,7 @@ pub(crate) fn all() -> Vec<(&'static str, f64)> {
     // Without a limit Go shows the largest number there is.
     add("process_virtual_memory_max_bytes", Some(limit(Resource::As).unwrap_or(u64::MAX as f64)));
     let stat = read("/proc/self/stat");
-    let stat = stat.as_deref().map(Stat::of);
+    let stat = stat.as_deref().map(Stat::parse);
     add("process_cpu_seconds_total", stat.as_ref().and_then(Stat::cpu_seconds));
     add("process_start_time_seconds", stat.as_ref().and_then(Stat::start));
     add("process_virtual_memory_bytes", stat.as_ref().and_then(|stat| stat.field(23)));
@@ -40,9 +40,9 @@ fn read(path: &str) -> Option<String> {
 struct Stat<'t>(Vec<&'t str>);
 
 impl Stat<'_> {
-    fn of(text: &str) -> Stat<'_> {
-        let behind = text.rfind(')').map_or("", |end| &text[end + 1..]);
-        Stat(behind.split_whitespace().collect())
+    fn parse(text: &str) -> Stat<'_> {
+        let fields = text.rfind(')').map_or("", |end| &text[end + 1..]);
+        Stat(fields.split_whitespace().collect())
     }
 
     /// A field by its number in proc(5).
@@ -80,8 +80,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_the_system_are_read() {
-        let stat = Stat::of("7 (a b) c) S 1 7 7 0 -1 0 0 0 0 0 250 50 0 0 20 0 1 0 1000 4096 3 0");
+    fn proc_files_are_parsed() {
+        let stat = Stat::parse("7 (a b) c) S 1 7 7 0 -1 0 0 0 0 0 250 50 0 0 20 0 1 0 1000 4096 3 0");
         assert_eq!(
             (stat.cpu_seconds(), stat.field(22), stat.field(23)),
             (Some(3.0), Some(1000.0), Some(4096.0))

@@ -19,7 +19,7 @@ pub(super) fn discover_by_dns(config: &mut Config) -> Result<(), String> {
         Discovery::Service(_) | Discovery::Off => return Ok(()),
     };
     let resolver = trilith_dns::Resolver::system();
-    let found = discovery::cluster_of_srv(&resolver, srv, &config.member.name, &config.advertise_peer_urls);
+    let found = discovery::cluster_from_srv(&resolver, srv, &config.member.name, &config.advertise_peer_urls);
     config.initial_cluster = found.map_err(|error| error.to_string())?;
     Ok(())
 }

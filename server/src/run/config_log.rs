@@ -27,7 +27,7 @@ pub(super) fn log_config(config: &Config) {
             }
             Note::UnknownVariable { name, value } => {
                 let variable = format!("{name}={value}");
-                match suggest::after_variable(name) {
+                match suggest::for_variable(name) {
                     Some(hint) => {
                         log::warn!("environment-variable" = variable.as_str(), hint = hint.as_str();
                         "unrecognized environment variable")

@@ -43,9 +43,9 @@ pub(super) async fn serve(
         let outcome = core_task.await.map_err(|panic| format!("the core panicked: {panic}"))?;
         outcome.map_err(|fatal| fatal.to_string())
     });
-    tokio::task::spawn_local(corruption::watch(handle.clone(), dialer, config.checks));
+    tokio::task::spawn_local(corruption::run_checks(handle.clone(), dialer, config.checks));
     let dirs = config.member.wal_dir.iter().chain([&config.member.data_dir]).cloned().collect();
-    tokio::task::spawn_local(disk_space::watch(dirs));
+    tokio::task::spawn_local(disk_space::monitor(dirs));
     if config.defrag_threshold_bytes > 0 {
         let (handle, bytes) = (handle.clone(), config.defrag_threshold_bytes);
         tokio::task::spawn_local(async move { handle.defragment_if_it_frees(bytes).await });

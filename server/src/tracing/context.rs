@@ -10,8 +10,8 @@ pub(super) const SAMPLED: u8 = 1;
 const KNOWN_FLAGS: u8 = 3;
 /// Largest number of entries in a `tracestate`, and most characters of their keys and values.
 const ENTRIES_MAX: usize = 32;
-const KEY_MAX: usize = 256;
-const VALUE_MAX: usize = 256;
+const KEY_BYTES_MAX: usize = 256;
+const VALUE_BYTES_MAX: usize = 256;
 
 /// The client's span, which is the parent of the call's span.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) struct Parent {
 
 impl Parent {
     /// Parses the headers of a call. None if there is no `traceparent`, or if it is malformed.
-    pub(super) fn of(headers: &HeaderMap) -> Option<Parent> {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Option<Parent> {
         let text = |name| headers.get(name)?.to_str().ok();
         let mut fields = text("traceparent")?.split('-');
         let [version] = bytes(fields.next()?)?;
@@ -73,7 +73,7 @@ fn state(text: &str) -> Option<String> {
 fn is_key(key: &str) -> bool {
     let is_letter = |letter: u8| matches!(letter, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-' | b'*' | b'/');
     let (tenant, system) = key.split_once('@').map_or((None, key), |(tenant, system)| (Some(tenant), system));
-    let system_max = if tenant.is_some() { 14 } else { KEY_MAX };
+    let system_max = if tenant.is_some() { 14 } else { KEY_BYTES_MAX };
     let is_tenant = |tenant: &str| {
         tenant.len() <= 241
             && tenant.starts_with(|first: char| first.is_ascii_alphanumeric())
@@ -87,7 +87,7 @@ fn is_key(key: &str) -> bool {
 
 fn is_value(value: &str) -> bool {
     !value.is_empty()
-        && value.len() <= VALUE_MAX
+        && value.len() <= VALUE_BYTES_MAX
         && value.bytes().all(|c| matches!(c, b' '..=b'~') && c != b'=')
 }
 
@@ -102,7 +102,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert("traceparent", traceparent.parse().unwrap());
         headers.insert("tracestate", tracestate.parse().unwrap());
-        Parent::of(&headers)
+        Parent::from_headers(&headers)
     }
 
     #[test]
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_add_is_passed_on() {
+    fn a_valid_tracestate_is_propagated() {
         let state = |text: &str| parent(&format!("00-{TRACE}-{SPAN}-01"), text).unwrap().state;
         assert_eq!(state("rojo=00f067aa, congo@sys=t61rcWk "), "rojo=00f067aa,congo@sys=t61rcWk");
         let many: Vec<String> = (0..33).map(|number| format!("k{number}=v")).collect();

@@ -24,17 +24,17 @@ const OPERATIONS: &str = "go.etcd.io/etcd";
 
 const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 /// Number of spans that can wait for the collector. Further ones are lost.
-const WAITING_MAX: usize = 2048;
+const QUEUED_SPANS_MAX: usize = 2048;
 /// Largest number of spans in a request.
-const BATCH_MAX: usize = 512;
+const BATCH_SPANS_MAX: usize = 512;
 /// The longest that a span waits for others to fill its batch.
 const BATCH_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for connecting to the collector, and for its answer to a request.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for sending the last spans when the member stops.
-const FAREWELL_MAX: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-type Ended = (Scope, Span);
+type EndedSpan = (Scope, Span);
 
 /// The task that sends spans.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ pub(crate) struct Exporter {
 impl Exporter {
     /// Starts to trace calls. Must be called at most once per process.
     pub(crate) fn start(options: Options) -> Exporter {
-        let (spans, ended) = mpsc::channel(WAITING_MAX);
+        let (spans, ended) = mpsc::channel(QUEUED_SPANS_MAX);
         log::info!(collector = options.address.as_str(); "distributed tracing setup enabled");
         let (sampling_rate, ids) = (options.sampling_rate, RandomState::new());
         // If there is a tracer already, this exporter receives no spans.
@@ -55,20 +55,20 @@ impl Exporter {
         Exporter { stop, task: spawn_local(run(options, ended, stopped)) }
     }
 
-    /// Sends the remaining spans, for at most [`FAREWELL_MAX`].
+    /// Sends the remaining spans, for at most [`SHUTDOWN_TIMEOUT`].
     pub(crate) async fn stop(self) {
         // This fails only if the task has ended by itself, which it never does.
         let _ = self.stop.send(());
-        let _ = timeout(FAREWELL_MAX, self.task).await;
+        let _ = timeout(SHUTDOWN_TIMEOUT, self.task).await;
     }
 }
 
-async fn run(options: Options, mut ended: mpsc::Receiver<Ended>, mut stopped: oneshot::Receiver<()>) {
+async fn run(options: Options, mut ended: mpsc::Receiver<EndedSpan>, mut stopped: oneshot::Receiver<()>) {
     let service = service(&options.address);
-    let (mut client, mut loses) = (Client::new(&service), false);
+    let (mut client, mut is_losing) = (Client::new(&service), false);
     loop {
         let mut batch = Vec::new();
-        let stops = tokio::select! {
+        let is_stopping = tokio::select! {
             () = gather(&mut ended, &mut batch) => false,
             _ = &mut stopped => true,
         };
@@ -79,32 +79,34 @@ async fn run(options: Options, mut ended: mpsc::Receiver<Ended>, mut stopped: on
             return;
         }
         let count = batch.len();
-        let answer: Result<ExportTraceServiceResponse, _> =
+        let response: Result<ExportTraceServiceResponse, _> =
             client.call(EXPORT, &request(&options, batch)).await;
-        let lost = answer.as_ref().map_or(count as i64, |answer| {
-            answer.partial_success.as_ref().map_or(0, |refused| refused.rejected_spans)
+        let lost = response.as_ref().map_or(count as i64, |response| {
+            response.partial_success.as_ref().map_or(0, |refused| refused.rejected_spans)
         });
         // Logs when losses begin and when they end, not each one.
-        if std::mem::replace(&mut loses, lost > 0) != loses {
-            let (collector, error) = (options.address.as_str(), answer.err().map(|status| status.message));
-            match loses {
+        if std::mem::replace(&mut is_losing, lost > 0) != is_losing {
+            let (collector, error) = (options.address.as_str(), response.err().map(|status| status.message));
+            match is_losing {
                 true => {
                     log::warn!(collector, lost, error:?; "the collector did not accept all spans: the rest are lost")
                 }
                 false => log::info!(collector; "the collector accepts all spans again"),
             }
         }
-        if stops {
+        if is_stopping {
             return;
         }
     }
 }
 
 /// Waits for a span, and then until the batch is full or [`BATCH_INTERVAL`] has passed.
-async fn gather(ended: &mut mpsc::Receiver<Ended>, batch: &mut Vec<Ended>) {
+async fn gather(ended: &mut mpsc::Receiver<EndedSpan>, batch: &mut Vec<EndedSpan>) {
     batch.extend(ended.recv().await);
     let fill = async {
-        while batch.len() < BATCH_MAX && ended.recv_many(batch, BATCH_MAX - batch.len()).await > 0 {}
+        while batch.len() < BATCH_SPANS_MAX && ended.recv_many(batch, BATCH_SPANS_MAX - batch.len()).await > 0
+        {
+        }
     };
     // On a timeout, the batch has the spans that arrived so far.
     let _ = timeout(BATCH_INTERVAL, fill).await;
@@ -117,21 +119,21 @@ fn service(address: &str) -> Service {
         endpoints: vec![address.to_owned()],
         secure: false,
         tls: Settings::default(),
-        dial_timeout: ANSWER_MAX,
-        request_timeout: ANSWER_MAX,
-        keepalive_time: ANSWER_MAX,
-        keepalive_timeout: ANSWER_MAX,
+        dial_timeout: EXPORT_TIMEOUT,
+        request_timeout: EXPORT_TIMEOUT,
+        keepalive_time: EXPORT_TIMEOUT,
+        keepalive_timeout: EXPORT_TIMEOUT,
         user: None,
-        backoff: ANSWER_MAX,
+        backoff: EXPORT_TIMEOUT,
     }
 }
 
-fn request(options: &Options, batch: Vec<Ended>) -> ExportTraceServiceRequest {
+fn request(options: &Options, batch: Vec<EndedSpan>) -> ExportTraceServiceRequest {
     let mut attributes = vec![attribute("service.name", &*options.service_name)];
     if !options.instance_id.is_empty() {
         attributes.insert(0, attribute("service.instance.id", &*options.instance_id));
     }
-    let (calls, operations): (Vec<Ended>, Vec<Ended>) =
+    let (calls, operations): (Vec<EndedSpan>, Vec<EndedSpan>) =
         batch.into_iter().partition(|(scope, _)| *scope == Scope::Calls);
     let scopes =
         [(CALLS, calls), (OPERATIONS, operations)].into_iter().filter(|(_, spans)| !spans.is_empty());

@@ -86,7 +86,7 @@ static TRACER: OnceLock<Tracer> = OnceLock::new();
 pub(crate) struct Span {
     tracer: &'static Tracer,
     span: otlp::Span,
-    began: Instant,
+    started: Instant,
 }
 
 /// Whether calls are traced.
@@ -125,7 +125,7 @@ impl Span {
     /// connected to.
     pub(crate) fn begin(method: &str, headers: &HeaderMap, server: Option<SocketAddr>) -> Option<Box<Span>> {
         let tracer = TRACER.get()?;
-        let parent = Parent::of(headers);
+        let parent = Parent::from_headers(headers);
         let trace_id = parent.as_ref().map_or_else(|| tracer.trace_id(), |parent| parent.trace_id);
         if !parent.as_ref().map_or_else(|| tracer.is_sampled(trace_id), Parent::is_sampled) {
             return None;
@@ -150,7 +150,7 @@ impl Span {
             flags: u32::from(flags | context::SAMPLED) | KNOWS_PARENT | HAS_REMOTE_PARENT,
             ..otlp::Span::default()
         };
-        Some(Box::new(Span { tracer, span, began: Instant::now() }))
+        Some(Box::new(Span { tracer, span, started: Instant::now() }))
     }
 
     /// Adds a child span for the operation that a unary call has performed. `took` is the time since the request
@@ -200,7 +200,7 @@ impl Span {
 
     /// The current time, computed from the span's start with a monotonic clock.
     fn end_time(&self) -> u64 {
-        self.span.start_time_unix_nano + self.began.elapsed().as_nanos() as u64
+        self.span.start_time_unix_nano + self.started.elapsed().as_nanos() as u64
     }
 }
 

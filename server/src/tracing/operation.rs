@@ -32,7 +32,7 @@ pub(super) fn describe(method: &str, request: Bytes) -> Option<(&'static str, Ve
             let DeleteRangeRequest { key, range_end, .. } = decode(request);
             ("delete_range", vec![attribute("range_begin", &key), attribute("range_end", &range_end)])
         }
-        "/etcdserverpb.KV/Txn" => ("txn", of_txn(&decode(request))),
+        "/etcdserverpb.KV/Txn" => ("txn", txn_attributes(&decode(request))),
         "/etcdserverpb.KV/Compact" => {
             let CompactionRequest { revision, physical } = decode(request);
             ("compact", vec![attribute("is_physical", physical), attribute("rev", revision)])
@@ -53,7 +53,7 @@ fn decode<M: Message + Default>(request: Bytes) -> M {
     M::decode(request).unwrap_or_default()
 }
 
-fn of_txn(request: &TxnRequest) -> Vec<KeyValue> {
+fn txn_attributes(request: &TxnRequest) -> Vec<KeyValue> {
     let compared = request.compare.iter().map(|compare| &compare.key).find(|key| !key.is_empty());
     let first = |find: fn(&RequestOp) -> Option<&Bytes>| request.success.iter().find_map(find);
     let key = first(|op| {

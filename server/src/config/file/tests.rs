@@ -10,21 +10,21 @@ use crate::config::{Config, DefaultHost};
 const HOST: DefaultHost = || Ok(IpAddr::V4(Ipv4Addr::new(10, 9, 8, 7)));
 
 /// Parses a file. An error is its line number and text.
-fn given(text: &str) -> Result<Given, (usize, String)> {
-    let mut given = Given::default();
-    fill(&mut given, text.as_bytes()).map_err(|problem| (problem.line, problem.text))?;
-    Ok(given)
+fn parse_file(text: &str) -> Result<Flags, (usize, String)> {
+    let mut flags = Flags::default();
+    fill(&mut flags, text.as_bytes()).map_err(|diagnostic| (diagnostic.line, diagnostic.text))?;
+    Ok(flags)
 }
 
 /// The configuration of a valid file, and its warnings with their line numbers.
 fn config(text: &str) -> (Config, Vec<(usize, String)>) {
-    let mut given = given(text).unwrap_or_else(|error| panic!("{text}: {error:?}"));
-    let remarks = given.notes.drain(..).filter_map(|note| match note {
+    let mut flags = parse_file(text).unwrap_or_else(|error| panic!("{text}: {error:?}"));
+    let warnings = flags.notes.drain(..).filter_map(|note| match note {
         Note::InFile { line, text } => Some((line, text)),
         _ => None,
     });
-    let remarks = remarks.collect();
-    (Config::from_given(given, HOST).unwrap_or_else(|error| panic!("{text}: {error}")), remarks)
+    let warnings = warnings.collect();
+    (Config::from_flags(flags, HOST).unwrap_or_else(|error| panic!("{text}: {error}")), warnings)
 }
 
 /// YAML lines that set a key, which may be in sections.
@@ -57,9 +57,9 @@ fn every_key_sets_its_flag() {
         let text = if text.is_empty() { yaml.clone() } else { text };
         // A service name has an effect only together with a domain.
         let domain = if row.name == "discovery-srv-name" { "discovery-srv: example.com\n" } else { "" };
-        let given =
-            given(&format!("{domain}{}", lines(row.key, &yaml))).unwrap_or_else(|error| panic!("{error:?}"));
-        assert_eq!(given.text(row.name), text, "{}", row.key);
+        let flags = parse_file(&format!("{domain}{}", lines(row.key, &yaml)))
+            .unwrap_or_else(|error| panic!("{error:?}"));
+        assert_eq!(flags.text(row.name), text, "{}", row.key);
         count += 1;
     }
     assert_eq!(count, 110);
@@ -133,42 +133,42 @@ fn a_value_of_another_type_is_refused_with_its_line() {
         ),
         ("etcd", 1, "the file must have lines such as 'name: node1', not \"etcd\""),
     ] {
-        assert_eq!(given(text).err(), Some((line, error.to_owned())), "{text}");
+        assert_eq!(parse_file(text).err(), Some((line, error.to_owned())), "{text}");
     }
 }
 
 #[test]
 fn unknown_keys_are_named_and_change_nothing() {
-    let (config, remarks) = config(
+    let (config, warnings) = config(
         "name: a\nlisten-client-url: x\nclient-transport-security:\n  cert_file: /x\n  key-file:\n\
          peer-cert-file: /x\nexperimental-initial-corrupt-check: true\nx: {y: z}\npeer-transport-securty: {}",
     );
     assert_eq!(config.member.name, "a");
-    let remark = |line, text: &str| (line, format!("unknown key {text}"));
+    let warning = |line, text: &str| (line, format!("unknown key {text}"));
     let expected = [
-        remark(2, "listen-client-url has no effect: did you mean listen-client-urls?"),
-        remark(
+        warning(2, "listen-client-url has no effect: did you mean listen-client-urls?"),
+        warning(
             4,
             "client-transport-security.cert_file has no effect: did you mean client-transport-security.cert-file?",
         ),
-        remark(6, "peer-cert-file has no effect: did you mean peer-transport-security.cert-file?"),
-        remark(
+        warning(6, "peer-cert-file has no effect: did you mean peer-transport-security.cert-file?"),
+        warning(
             7,
             "experimental-initial-corrupt-check has no effect: etcd 3.7 has removed it: use \
              feature-gates=InitialCorruptCheck=true.",
         ),
-        remark(8, "x has no effect"),
-        remark(9, "peer-transport-securty has no effect: did you mean peer-transport-security?"),
+        warning(8, "x has no effect"),
+        warning(9, "peer-transport-securty has no effect: did you mean peer-transport-security?"),
     ];
-    assert_eq!(remarks, expected);
+    assert_eq!(warnings, expected);
 }
 
 /// Defaults that differ from those of the command line.
 #[test]
-fn defaults_beside_a_file() {
+fn a_file_has_its_own_defaults() {
     let urls = |text: &str| {
-        let (config, remarks) = config(text);
-        assert_eq!(remarks, [], "{text}");
+        let (config, warnings) = config(text);
+        assert_eq!(warnings, [], "{text}");
         [trilith_member::url::join(&config.listen_client_urls), config.member.client_urls.join(",")]
     };
     let (localhost, other) = ("http://localhost:2379", "http://127.0.0.1:1");
@@ -188,10 +188,10 @@ fn defaults_beside_a_file() {
 #[test]
 fn an_error_of_the_whole_configuration_names_its_lines() {
     let error = |text: &str| {
-        let mut given = given(text).unwrap();
-        given.set(flag("config-file").unwrap(), "/etc/etcd.yml".into());
-        let error = Config::from_given(given.clone(), HOST).map(drop).unwrap_err();
-        locate(&given, &error, |given| Config::from_given(given, HOST).is_ok())
+        let mut flags = parse_file(text).unwrap();
+        flags.set(flag("config-file").unwrap(), "/etc/etcd.yml".into());
+        let error = Config::from_flags(flags.clone(), HOST).map(drop).unwrap_err();
+        locate(&flags, &error, |flags| Config::from_flags(flags, HOST).is_ok())
     };
     assert_eq!(error("name: a\nlogger: x"), "/etc/etcd.yml, line 2: unknown logger option \"x\"");
     assert_eq!(
@@ -209,7 +209,7 @@ fn an_error_of_the_whole_configuration_names_its_lines() {
 }
 
 #[test]
-fn flags_and_variables_beside_a_file() {
+fn a_file_overrides_flags_and_variables() {
     let dir = TempDir::new("config");
     let path = dir.join("etcd.yml");
     std::fs::write(&path, "name: file").unwrap();
@@ -283,13 +283,13 @@ tls-max-version: 'TLS1.3'
 ";
 
 #[test]
-fn the_settings_of_published_files() {
-    let (config, remarks) = config(SAMPLE);
+fn files_of_etcd_and_k3s_are_accepted() {
+    let (config, warnings) = config(SAMPLE);
     assert_eq!(config.verify_bootstrap(), Ok(()));
     assert_eq!(config.member.retention, trilith_member::config::Retention::Period(Duration::from_secs(3600)));
     assert_eq!((config.member.strict_reconfig_check, config.logging.level), (false, log::LevelFilter::Debug));
-    let lines: Vec<usize> = remarks.iter().map(|(line, _)| *line).collect();
-    assert_eq!(lines, [14, 15, 22, 23], "{remarks:?}");
+    let lines: Vec<usize> = warnings.iter().map(|(line, _)| *line).collect();
+    assert_eq!(lines, [14, 15, 22, 23], "{warnings:?}");
 
     // The file that K3s and RKE2 write for the etcd that they start.
     let k3s = "\
@@ -321,8 +321,8 @@ peer-transport-security:
 snapshot-count: 10000
 watch-progress-notify-interval: 5000000000
 ";
-    let (config, remarks) = self::config(k3s);
-    assert_eq!((config.verify_bootstrap(), remarks), (Ok(()), vec![]));
+    let (config, warnings) = self::config(k3s);
+    assert_eq!((config.verify_bootstrap(), warnings), (Ok(()), vec![]));
     assert_eq!(config.watch_progress_interval, Duration::from_secs(5));
     assert_eq!(config.listen_client_urls.len(), 2);
     assert!(config.tls.peer.settings.client_cert_auth);
@@ -335,9 +335,9 @@ fn json_is_read_as_well() {
         "{\n\t\"name\": \"a\",\n\t\"pre-vote\": false,\n\t\"peer-transport-security\": \
          {\n\t\t\"auto-tls\": true\n\t}\n}\n",
     ] {
-        let (config, remarks) = config(json);
+        let (config, warnings) = config(json);
         assert_eq!(
-            (&*config.member.name, config.member.pre_vote, config.tls.peer.auto, remarks),
+            (&*config.member.name, config.member.pre_vote, config.tls.peer.auto, warnings),
             ("a", false, true, vec![])
         );
     }
@@ -345,16 +345,16 @@ fn json_is_read_as_well() {
 
 /// A damaged file is accepted or refused, but never panics. An error has the number of an existing line.
 #[test]
-fn damaged_files() {
+fn damaged_files_never_panic() {
     run("configuration file", 1, 1 << 30, |rng: &mut Rng| {
         let mut bytes = SAMPLE.as_bytes().to_vec();
         mutate(&mut bytes, 16, rng);
-        let mut given = Given::default();
-        match fill(&mut given, &bytes) {
-            Ok(()) => drop(Config::from_given(given, HOST)),
-            Err(problem) => {
+        let mut flags = Flags::default();
+        match fill(&mut flags, &bytes) {
+            Ok(()) => drop(Config::from_flags(flags, HOST)),
+            Err(diagnostic) => {
                 let lines = 2 + bytes.iter().filter(|byte| b"\r\n".contains(byte)).count();
-                assert!((1..=lines).contains(&problem.line), "{problem:?}");
+                assert!((1..=lines).contains(&diagnostic.line), "{diagnostic:?}");
             }
         }
     });

@@ -3,6 +3,8 @@
 #![cfg(feature = "failpoints")]
 #![allow(clippy::unwrap_used)]
 
+#[allow(dead_code, reason = "this binary uses only some of the helpers")]
+#[path = "server/support/mod.rs"]
 mod support;
 
 use std::io::{Read, Write};
@@ -16,8 +18,9 @@ use trilith_proto::etcdserverpb::{
     LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use trilith_testkit::free_address;
 
-use support::{Client, Folder, Member, block_on, spawn_with};
+use crate::support::{Client, Folder, Member, block_on, spawn_with};
 
 const PAUSE: Duration = Duration::from_millis(400);
 
@@ -48,7 +51,7 @@ impl Points {
 }
 
 fn start(folder: &Folder, flags: &[&str], terms: &str) -> (Member, Points) {
-    let address = trilith_testkit::free_address();
+    let address = free_address();
     let http = address.to_string();
     let member = spawn_with(folder, flags, &[("GOFAIL_HTTP", &http), ("GOFAIL_FAILPOINTS", terms)]);
     member.wait_for("ready to serve client requests");
@@ -136,7 +139,7 @@ fn a_put_waits_for_points_that_sleep() {
 fn health_is_told_while_an_apply_holds_the_core() {
     const HELD: Duration = Duration::from_secs(10);
     let folder = Folder::new("failpoints-health");
-    let monitoring = trilith_testkit::free_address();
+    let monitoring = free_address();
     let monitors = format!("--listen-metrics-urls=http://{monitoring}");
     // A request may take 5 seconds and two election timeouts.
     let flags = [&*monitors, "--heartbeat-interval=10", "--election-timeout=50"];
@@ -317,7 +320,7 @@ struct Trio {
 impl Trio {
     fn new(name: &str) -> Trio {
         let folders = [0, 1, 2].map(|n| Folder::new(&format!("failpoints-{name}-{n}")));
-        Trio { peers: folders.each_ref().map(|_| trilith_testkit::free_address()), folders }
+        Trio { peers: folders.each_ref().map(|_| free_address()), folders }
     }
 
     fn launch(&self, n: usize, terms: &str) -> (Member, Points) {
@@ -330,7 +333,7 @@ impl Trio {
             "--snapshot-count=10".to_owned(),
             "--snapshot-catchup-entries=1".to_owned(),
         ];
-        let address = trilith_testkit::free_address();
+        let address = free_address();
         let env = [("GOFAIL_HTTP", &*address.to_string()), ("GOFAIL_FAILPOINTS", terms)];
         let member = spawn_with(&self.folders[n], &flags.each_ref().map(String::as_str), &env);
         (member, Points(address))

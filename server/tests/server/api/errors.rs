@@ -1,22 +1,20 @@
 //! Errors have etcd's codes and texts. One test compares the table of statuses with `reference/errors.tsv`, the other
 //! provokes all errors that a client of a single member can cause.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::collections::HashMap;
 
 use bytes::Bytes;
 use prost::Message;
-use support::{Client, Folder, block_on, frame, start};
 use trilith_member::status;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{PutRequest, RangeRequest};
 use trilith_proto::{etcdserverpb as pb, healthpb, v3electionpb, v3lockpb};
 
+use crate::support::{Client, Folder, block_on, frame, start};
+
 /// The rows of the table, by name.
 fn rows() -> HashMap<&'static str, Vec<&'static str>> {
-    let table = include_str!("../../reference/errors.tsv");
+    let table = include_str!("../../../../reference/errors.tsv");
     let rows = table.lines().skip(1).map(|line| line.split('\t').collect::<Vec<_>>());
     rows.map(|columns| (columns[0], columns)).collect()
 }

@@ -1,8 +1,5 @@
 //! Signed tokens (A7 of `reference/behaviours.md`) with every signing method of etcd. `openssl` creates the keys and
 //! verifies the signatures.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -11,10 +8,11 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use support::Folder;
 use trilith_member::auth::{Identity, Provider, SignedTokens};
 use trilith_member::status;
 use trilith_server::auth;
+
+use crate::support::Folder;
 
 fn openssl(dir: &Path, line: &str) -> Output {
     let output = Command::new("openssl").args(line.split(' ')).current_dir(dir).output().unwrap();

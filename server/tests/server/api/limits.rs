@@ -1,16 +1,14 @@
 //! Limits of requests (section 12 of the reference), and hostile clients: they cost bounded memory, and do not slow
 //! down other clients.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use support::{Client, Folder, Member, block_on, start};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use trilith_proto::etcdserverpb as pb;
+
+use crate::support::{Client, Folder, Member, block_on, raise_open_file_limit, start};
 
 /// The preface and empty settings, as a client opens a connection.
 const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -65,6 +63,7 @@ async fn median_of_puts(client: &Client) -> Duration {
 /// Silent connections, slow ones, and ones that announce large messages but send little cost next to nothing.
 #[test]
 fn slow_clients_cost_nobody_else_anything() {
+    raise_open_file_limit();
     let folder = Folder::new("loris");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
@@ -166,7 +165,7 @@ fn a_connection_outlives_any_number_of_empty_frames() {
         let socket = TcpStream::connect(member.address).await.unwrap();
         let (send, connection) = h2::client::handshake(socket).await.unwrap();
         tokio::task::spawn_local(connection);
-        let put = support::frame(&pb::PutRequest { key: "k".into(), ..Default::default() });
+        let put = crate::support::frame(&pb::PutRequest { key: "k".into(), ..Default::default() });
         for call in 0..300 {
             let head = http::Request::post("http://h/etcdserverpb.KV/Put")
                 .header("content-type", "application/grpc");

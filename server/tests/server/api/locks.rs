@@ -1,13 +1,11 @@
 //! Locks of clients that disconnect from a running server.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::time::Duration;
 
-use support::{Client, Folder, block_on, start};
 use trilith_proto::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse, RangeRequest, RangeResponse};
 use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+
+use crate::support::{Client, Folder, block_on, start};
 
 /// K3: a client that disconnects while it waits leaves no key, at any moment: before the key is in the log,
 /// while it is being written, and while older keys exist.

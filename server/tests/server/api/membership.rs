@@ -1,13 +1,9 @@
 //! The calls about members at a member's client port: paths, codes and texts, as a client has them.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use support::{Client, Folder, block_on};
 use tokio::sync::oneshot;
 use trilith_disk::RealDisk;
 use trilith_member::config::Config;
@@ -19,9 +15,11 @@ use trilith_server::driver;
 use trilith_server::rpc::{Api, Options, Server, Stop};
 use trilith_server::runtime::Tokio;
 
+use crate::support::{Client, Folder, block_on};
+
 /// A member that has no way to others.
 #[derive(Debug)]
-pub struct Alone;
+struct Alone;
 
 impl Peers for Alone {
     fn active_since(&self, _: u64) -> Option<Duration> {

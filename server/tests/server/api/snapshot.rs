@@ -1,20 +1,17 @@
 //! Maintenance.Snapshot with a slow client, which must not delay others.
-#![allow(clippy::unwrap_used)]
-
-#[path = "../../member/tests/shared/import.rs"]
-mod import;
-mod support;
 
 use bytes::Bytes;
-use import::import_of;
 use trilith_proto::etcdserverpb as pb;
+
+use crate::import::import_of;
+use crate::support::{Client, Folder, block_on, start};
 
 #[test]
 fn a_client_that_takes_nothing_holds_up_nobody() {
-    let folder = support::Folder::new("snapshot");
-    let member = support::start(&folder, &[]);
-    let file = support::block_on(async {
-        let client = support::Client::connect(member.address).await;
+    let folder = Folder::new("snapshot");
+    let member = start(&folder, &[]);
+    let file = block_on(async {
+        let client = Client::connect(member.address).await;
         for i in 0..200 {
             // Values that do not compress.
             let value: Vec<u8> =
@@ -25,7 +22,7 @@ fn a_client_that_takes_nothing_holds_up_nobody() {
         let mut stream = client.open(path, &pb::SnapshotRequest {}, true).await;
         let first: pb::SnapshotResponse = stream.next().await.unwrap();
         // From here on the flow-control window is full.
-        let other = support::Client::connect(member.address).await;
+        let other = Client::connect(member.address).await;
         for i in 0..200 {
             other.put(&format!("later{i}"), Bytes::from_static(b"x")).await;
         }

@@ -1,18 +1,15 @@
 //! A member as a process: start, stop, restart, and the Watch call end to end.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use bytes::Bytes;
 use rustix::process::Signal;
-use support::{Client, Folder, Stream, TERMINATED, block_on, spawn, start};
-
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest,
     RangeResponse, RequestOp, TxnRequest, TxnResponse, WatchCancelRequest, WatchCreateRequest,
     WatchProgressRequest, WatchRequest, WatchResponse, request_op,
 };
+
+use crate::support::{Client, Folder, Stream, TERMINATED, block_on, spawn, start};
 
 fn key(key: &str) -> Bytes {
     Bytes::copy_from_slice(key.as_bytes())
@@ -97,27 +94,6 @@ fn starts_stops_and_starts_again() {
         assert_eq!(client.put("a", "2").await, 4);
     });
     member.stop();
-}
-
-#[test]
-fn what_cannot_start_says_why() {
-    let folder = Folder::new("nostart");
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = taken.local_addr().unwrap().port();
-    let url = format!("--listen-client-urls=http://127.0.0.1:{port}");
-    for (flags, error) in [
-        (
-            &["--name=a", "--initial-cluster=b=http://localhost:2380"][..],
-            "couldn't find local name \\\"a\\\"",
-        ),
-        (&["--data-dir=/proc/nope/x"], "cannot use directory /proc/nope/x"),
-        (&[&url], "bind: "),
-    ] {
-        let (code, lines) = spawn(&folder, flags).wait();
-        let errors: Vec<_> = lines.iter().filter(|line| line.starts_with("{\"level\":\"error\"")).collect();
-        assert_eq!((code, errors.len()), (Some(1), 1), "{lines:#?}");
-        assert!(errors[0].contains(error), "{errors:?}");
-    }
 }
 
 /// W4, W6, W8 to W12, W14, W18.
@@ -289,20 +265,5 @@ fn a_large_list_is_not_held_for_a_slow_reader() {
             assert_eq!(list.next::<RangeResponse>().await.unwrap_err(), "0 ");
         }
     });
-    member.stop();
-}
-
-#[test]
-fn systemd_hears_when_clients_are_served() {
-    let folder = Folder::new("notify");
-    std::fs::create_dir_all(&folder.0).unwrap();
-    let path = folder.0.join("notify");
-    let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(support::PATIENCE)).unwrap();
-    let data = Folder::new("notifies");
-    let member = support::spawn_with(&data, &[], &[("NOTIFY_SOCKET", path.to_str().unwrap())]);
-    let mut said = [0; 64];
-    let len = socket.recv(&mut said).unwrap();
-    assert_eq!(&said[..len], b"READY=1");
     member.stop();
 }

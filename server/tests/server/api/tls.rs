@@ -1,17 +1,10 @@
 //! TLS at the client port, from outside, and the acceptor and the connector of peers.
-#![allow(clippy::unwrap_used)]
-
-#[path = "../../tls/tests/authority/mod.rs"]
-mod authority;
-mod support;
 
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use authority::{Authority, Files, Pair, as_usual, expired};
-use support::{Client, Folder, Member, block_on, start};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -24,6 +17,9 @@ use trilith_server::rpc::{Call, Options, Routes, Server, Stop};
 use trilith_server::tls::{Acceptor, Connector, HANDSHAKES_MAX, Handshakes};
 use trilith_testkit::free_address;
 use trilith_tls::{Limits, Settings, Source};
+
+use crate::authority::{Authority, Files, Pair, as_usual, expired};
+use crate::support::{Client, Folder, Member, PATIENCE, block_on, raise_open_file_limit, start};
 
 /// An authority, the files of a server, and those of its clients.
 struct Bed {
@@ -316,6 +312,7 @@ fn a_certificate_of_its_own() {
 
 #[test]
 fn slow_clients_cost_nobody_else_anything() {
+    raise_open_file_limit();
     let bed = Bed::new("slow");
     let (member, address) = bed.start(&[]);
     block_on(async {
@@ -472,8 +469,8 @@ fn the_common_name_stays_with_the_connection() {
                 receive_limit: 10_000,
                 slow_call: std::time::Duration::MAX,
                 max_concurrent_streams: u32::MAX,
-                keepalive_interval: support::PATIENCE,
-                keepalive_timeout: support::PATIENCE,
+                keepalive_interval: PATIENCE,
+                keepalive_timeout: PATIENCE,
                 ping_interval_min: std::time::Duration::from_secs(5),
                 max_connections: 1000,
                 io_threads: 1,

@@ -1,15 +1,13 @@
 //! Watchers across kills and reconnects: each must receive exactly its part of the history. `TRILITH_WATCH_ROUNDS`
 //! sets the length of the run, and `TRILITH_SEED` repeats one.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use bytes::Bytes;
-use support::{Client, Folder, block_on, start};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::mvccpb::event::EventType;
 use trilith_proto::mvccpb::{Event, KeyValue};
+
+use crate::support::{Client, Folder, block_on, start};
 
 const WATCHERS: usize = 24;
 /// The number of writes per round that are awaited, and of those in progress when the member is killed.

@@ -1,10 +1,11 @@
 //! Peer URLs that lead to the wrong member: nobody may take that for its own removal.
 
 use trilith_proto::etcdserverpb as pb;
-use trilith_testkit::free_address;
+use trilith_testkit::{free_address, real_etcd};
 
-use crate::places::{Group, Place, ask, get, listed, member_add, member_list, member_remove, put, until};
-use crate::real;
+use crate::support::cluster::{
+    Group, Place, ask, get, listed, member_add, member_list, member_remove, put, until,
+};
 use crate::support::{Member, block_on};
 
 /// What a member is.
@@ -65,7 +66,7 @@ pub(crate) fn start(test: &str, servers: [Server; 3]) -> Group {
     let place = |(at, server)| {
         let mut place = Place::new(&test, &format!("infra{at}"));
         if let Server::Real = server {
-            place.program = real::binary("etcd").unwrap();
+            place.program = real_etcd("etcd").unwrap();
         }
         place
     };

@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 use trilith_proto::etcdserverpb as pb;
 
-use crate::places::{Group, alarms, alter, ask, put, until};
+use crate::support::cluster::{Group, alarms, alter, ask, put, until};
 use crate::support::{TERMINATED, block_on};
 
 const PERIODIC: &str = "--corrupt-check-time=200ms";

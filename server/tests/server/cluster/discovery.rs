@@ -1,22 +1,20 @@
 //! New members find each other by a discovery service: our own server as the service, its refusals, and members as
 //! processes. A real etcd as the service, too, run by `tests/real`.
 
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use bytes::Bytes;
-use support::{Client, Folder, block_on, spawn, start};
 use trilith_member::url;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use trilith_proto::ids;
 use trilith_server::config::discovery::Service;
 use trilith_server::discovery::{Members, join};
+use trilith_testkit::{free_address, real_etcd};
 use trilith_tls::Settings;
+
+use crate::support::{Client, Folder, block_on, spawn, start};
 
 fn service(address: SocketAddr, token: &str) -> Service {
     Service {
@@ -169,7 +167,7 @@ fn our_server_is_the_service() {
 fn a_member_waits_for_one_that_comes_later_and_asks_the_endpoints_in_turn() {
     let folder = Folder::new("discovery-late");
     let member = start(&folder, &[]);
-    let dead = trilith_testkit::free_address();
+    let dead = free_address();
     // Takes connections, and never says a word.
     let mute = TcpListener::bind("127.0.0.1:0").unwrap();
     block_on(async {
@@ -254,7 +252,7 @@ fn a_process_joins_and_ignores_the_token_later() {
     );
 
     // The member of a cluster of one, whose id has the token in it.
-    let peer = trilith_testkit::free_address();
+    let peer = free_address();
     let peer = format!("http://{peer}");
     let advertise = format!("--initial-advertise-peer-urls={peer}");
     let listen = format!("--listen-peer-urls={peer}");
@@ -283,10 +281,6 @@ fn a_process_joins_and_ignores_the_token_later() {
     member.stop();
 }
 
-#[path = "../../benches/src/real.rs"]
-#[allow(unreachable_pub, reason = "it is public in the crate that it belongs to")]
-mod real;
-
 /// A service that asks for credentials, which ours does not: so only a real etcd can be one.
 mod with_etcd {
     use std::process::{Command, Stdio};
@@ -304,9 +298,9 @@ mod with_etcd {
 
     fn start_etcd(name: &str) -> (Etcd, SocketAddr) {
         let folder = Folder::new(name);
-        let [client, peer] = [(); 2].map(|()| trilith_testkit::free_address());
+        let [client, peer] = [(); 2].map(|()| free_address());
         let urls = [client, peer].map(|address| format!("http://{address}"));
-        let child = Command::new(crate::real::binary("etcd").unwrap())
+        let child = Command::new(real_etcd("etcd").unwrap())
             .arg("--data-dir")
             .arg(&folder.0)
             .args(["--listen-client-urls", &urls[0], "--advertise-client-urls", &urls[0]])
@@ -322,7 +316,7 @@ mod with_etcd {
     }
 
     fn etcdctl(address: SocketAddr, args: &[&str]) {
-        let output = Command::new(crate::real::binary("etcdctl").unwrap())
+        let output = Command::new(real_etcd("etcdctl").unwrap())
             .args(["--endpoints", &address.to_string()])
             .args(args)
             .output()

@@ -4,7 +4,7 @@ use trilith_proto::ids;
 use trilith_testkit::free_address;
 
 use crate::authority::{Authority, Files, as_usual};
-use crate::places::{Place, get, member_list, put};
+use crate::support::cluster::{Place, get, member_list, put};
 use crate::support::{Folder, Member, block_on, start};
 
 const TOKEN: &str = "6c007a14875d53d9bf0ef5a6fc0257c817f0fb83";

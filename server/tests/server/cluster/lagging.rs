@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::places::{Group, get, put, until};
+use crate::support::cluster::{Group, get, put, until};
 use crate::support::{TERMINATED, block_on};
 
 /// Whether a member that missed 300 entries gets a snapshot.

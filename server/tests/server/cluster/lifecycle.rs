@@ -1,28 +1,12 @@
 //! Clusters as processes, from outside: bootstrap, failures, changes of the members.
-#![allow(clippy::unwrap_used)]
-
-mod addresses;
-#[path = "../../../tls/tests/authority/mod.rs"]
-mod authority;
-mod corruption;
-mod discovery;
-mod lagging;
-mod log_lines;
-mod partition;
-mod places;
-#[allow(unreachable_pub, reason = "other crates have it as a module of theirs")]
-#[path = "../../../benches/src/real.rs"]
-mod real;
-mod reconfigure;
-#[path = "../support/mod.rs"]
-mod support;
 
 use std::time::{Duration, Instant};
 
-use places::{Group, Place, TOKEN, ask, get, hash, listed, member_list, put, until};
 use rustix::process::Signal;
-use support::{Client, TERMINATED, block_on, frame};
 use trilith_proto::{etcdserverpb as pb, ids};
+
+use crate::support::cluster::{Group, Place, TOKEN, ask, get, hash, listed, member_list, put, until};
+use crate::support::{Client, TERMINATED, block_on, frame};
 
 #[test]
 fn u12_one_of_three_dies_and_comes_back() {

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::addresses::{Server, start};
+use super::addresses::{Server, start};
 use crate::support::{Member, block_on};
 
 /// A line's level and message, the keys beside those that every line has, and the value of the first one if it is fixed.

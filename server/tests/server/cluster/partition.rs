@@ -14,8 +14,8 @@ use tokio::task::{LocalSet, spawn_local};
 use trilith_proto::{etcdserverpb as pb, ids};
 use trilith_testkit::free_address;
 
-use crate::places::{Group, Place, TOKEN, ask, get, hash, listed, put, until};
 use crate::support::block_on;
+use crate::support::cluster::{Group, Place, TOKEN, ask, get, hash, listed, put, until};
 
 /// Which member is cut off from all others. Clones share it.
 #[derive(Clone)]

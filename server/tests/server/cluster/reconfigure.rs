@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::free_address;
 
-use crate::places::{
+use crate::support::cluster::{
     Group, Place, ask, get, hash, listed, member_add, member_list, member_remove, put, until,
 };
 use crate::support::{Client, TERMINATED, block_on, frame};
@@ -166,7 +166,7 @@ fn r8_strict_reconfiguration_protects_the_quorum() {
 async fn refuses_all_but_three(learner: &Place) {
     let client = Client::connect(learner.client).await;
     let mut refused = 0;
-    for row in include_str!("../../../reference/rpcs.tsv").lines().skip(1) {
+    for row in include_str!("../../../../reference/rpcs.tsv").lines().skip(1) {
         let mut columns = row.split('\t');
         let (service, method) = (columns.next().unwrap(), columns.next().unwrap());
         if !["Range", "Status", "Snapshot"].contains(&method) {

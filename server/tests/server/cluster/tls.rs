@@ -1,26 +1,19 @@
 //! Clusters whose members speak TLS with each other, or meet at unix sockets, as processes.
-#![allow(clippy::unwrap_used)]
-
-#[path = "../../tls/tests/authority/mod.rs"]
-mod authority;
-#[allow(dead_code, reason = "the clusters without TLS use all of it")]
-#[path = "group/places.rs"]
-mod places;
-mod support;
 
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use authority::{Authority, Files, Pair, as_usual};
-use places::{Place, TOKEN, alarms, alter, get, put, until};
-use support::{Client, Folder, Member, block_on, spawn};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use trilith_proto::{etcdserverpb as pb, ids};
 use trilith_tls::{Settings, Source};
+
+use crate::authority::{Authority, Files, Pair, as_usual};
+use crate::support::cluster::{Place, TOKEN, alarms, alter, get, put, until};
+use crate::support::{Client, Folder, Member, block_on, spawn};
 
 /// Three members to be, and how they find each other.
 struct Bed {

@@ -1,7 +1,4 @@
 //! Profiles and variables at a member's client port, as `go tool pprof` and scripts for etcd ask for them.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::collections::HashSet;
 use std::io::Read;
@@ -10,10 +7,11 @@ use std::process::Command;
 
 use flate2::read::GzDecoder;
 use prost::Message;
-use support::{Client, Folder, block_on, start};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use trilith_proto::profiles::Profile;
+
+use crate::support::{Client, Folder, block_on, start};
 
 /// An answer: its status, its head in lower case, its body.
 struct Answer {
@@ -126,7 +124,7 @@ fn pages_beside_the_profiles() {
         let index = page("/").await;
         let links: HashSet<&str> =
             index.text().split("href='").skip(1).map(|rest| rest.split('?').next().unwrap()).collect();
-        for row in include_str!("../../reference/http.tsv").lines() {
+        for row in include_str!("../../../../reference/http.tsv").lines() {
             let Some(name) =
                 row.strip_prefix("client\t/debug/pprof/").map(|rest| rest.split('\t').next().unwrap())
             else {

@@ -1,23 +1,20 @@
 //! Plain HTTP at a member's ports: the rows of `reference/http.tsv`, with the heads that a real etcd answers with, and
 //! clients that mean no good. The rows of the JSON gateway are tested in `http_gateway.rs`. Go's profiles are not served.
-#![allow(clippy::unwrap_used)]
-
-#[path = "../../tls/tests/authority/mod.rs"]
-mod authority;
-mod support;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, Request};
-use support::{Client, Folder, PATIENCE, block_on, spawn, start};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::free_address;
 
-const ROWS: &str = include_str!("../../reference/http.tsv");
+use crate::authority::{Authority, Files, as_usual};
+use crate::support::{Client, Folder, PATIENCE, block_on, raise_open_file_limit, spawn, start};
+
+const ROWS: &str = include_str!("../../../../reference/http.tsv");
 
 /// An answer: its status line, its headers without the date in their order by name, its body.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -312,10 +309,10 @@ async fn post_slowly_over_http2(send: &h2::client::SendRequest<Bytes>) {
 /// O4: over TLS, in HTTP/2 beside calls, and in HTTP/1.1; no host is refused there.
 #[test]
 fn pages_and_calls_share_connections() {
-    let files = authority::Files::new("http-tls");
-    let authority = authority::Authority::new("the authority");
+    let files = Files::new("http-tls");
+    let authority = Authority::new("the authority");
     files.put("ca.pem", authority.pem());
-    files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, authority::as_usual));
+    files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, as_usual));
     let folder = Folder::new("http-tls-data");
     let (address, monitoring) = (free_address(), free_address());
     let file = |name: &str| files.path(name).display().to_string();
@@ -379,6 +376,7 @@ fn pages_and_calls_share_connections() {
 /// costs little, and others are served. A head without an end is cut off.
 #[test]
 fn slow_and_long_requests_cost_little() {
+    raise_open_file_limit();
     let folder = Folder::new("http-slow");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     let address = member.address;

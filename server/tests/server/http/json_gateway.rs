@@ -1,9 +1,4 @@
 //! The JSON gateway of a member, as clients of HTTP use it. Statuses, heads and bodies are those of etcd 3.7.4.
-#![allow(clippy::unwrap_used)]
-
-#[path = "../../tls/tests/authority/mod.rs"]
-mod authority;
-mod support;
 
 use std::net::SocketAddr;
 
@@ -11,10 +6,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Value, json};
-use support::{Client, Folder, block_on, start};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use trilith_testkit::free_address;
+
+use crate::authority::{Authority, Files, as_usual};
+use crate::support::{Client, Folder, block_on, start};
 
 /// A connection of HTTP/1.1 that stays open.
 struct Http<S = TcpStream>(BufReader<S>);
@@ -202,7 +199,7 @@ fn all_methods_are_served() {
     let folder = Folder::new("gateway-rows");
     let member = start(&folder, &[]);
     let rows =
-        include_str!("../../reference/http.tsv").lines().map(|row| row.split('\t').collect::<Vec<_>>());
+        include_str!("../../../../reference/http.tsv").lines().map(|row| row.split('\t').collect::<Vec<_>>());
     let paths: Vec<_> = rows.filter(|row| row[3].starts_with("gateway to ")).map(|row| row[1]).collect();
     assert!(paths.len() > 50, "{paths:?}");
     block_on(async {
@@ -498,12 +495,12 @@ async fn post_over_http2(send: &h2::client::SendRequest<Bytes>, path: &str, body
 /// the call would be made without it.
 #[test]
 fn certificates_do_not_pass_the_gateway() {
-    let files = authority::Files::new("gateway-tls");
-    let authority = authority::Authority::new("the authority");
+    let files = Files::new("gateway-tls");
+    let authority = Authority::new("the authority");
     files.put("ca.pem", authority.pem());
-    files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, authority::as_usual));
-    files.pair("root", &authority.pair("root", &[], 11, authority::as_usual));
-    files.pair("nameless", &authority.pair("", &[], 12, authority::as_usual));
+    files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, as_usual));
+    files.pair("root", &authority.pair("root", &[], 11, as_usual));
+    files.pair("nameless", &authority.pair("", &[], 12, as_usual));
     let folder = Folder::new("gateway-tls-data");
     let address = free_address();
     let file = |name: &str| files.path(name).display().to_string();

@@ -1,22 +1,19 @@
 //! `/metrics` of running members: the rows of `reference/metrics.tsv`, and what moves when something happens.
-#![allow(clippy::unwrap_used)]
-
-#[path = "../../tls/tests/authority/mod.rs"]
-mod authority;
-mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use support::{Client, Folder, block_on, frame, spawn, start};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::free_address;
 
-const ROWS: &str = include_str!("../../reference/metrics.tsv");
+use crate::authority::{Authority, Files};
+use crate::support::{Client, Folder, block_on, frame, spawn, start};
+
+const ROWS: &str = include_str!("../../../../reference/metrics.tsv");
 
 /// Rows of a server that mean nothing here, as `docs/compatibility.md` has them.
 const NOT_SERVED: &[&str] = &[
@@ -478,8 +475,8 @@ fn members_tell_of_each_other() {
 /// The certificate that a port shows, also after another has taken its place.
 #[test]
 fn the_end_of_certificates_is_told() {
-    let files = authority::Files::new("metrics-tls");
-    let authority = authority::Authority::new("the authority");
+    let files = Files::new("metrics-tls");
+    let authority = Authority::new("the authority");
     let pair = |change| authority.pair("server", &["127.0.0.1"], 10, change);
     files.pair("server", &pair(|params| params.not_after = rcgen::date_time_ymd(2040, 1, 1)));
     let folder = Folder::new("metrics-tls-data");

@@ -1,11 +1,7 @@
 //! What the peer port answers: paths, methods, checks and texts, row by row.
-#![allow(clippy::unwrap_used)]
-
-mod peers;
 
 use std::sync::atomic::Ordering;
 
-use peers::{Answer, Node, Proxy, ask, block_on, files, message};
 use prost::Message as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -14,6 +10,8 @@ use trilith_member::core::PeerEvent;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest};
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use trilith_proto::raftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
+
+use crate::support::peers::{Answer, Node, Proxy, ask, block_on, files, message, parse};
 
 const FROM: (&str, &str) = ("X-Server-From", "2");
 const VERSION: (&str, &str) = ("X-Server-Version", "3.7.4");
@@ -147,7 +145,7 @@ async fn stream(node: &Node, kind: &str) -> TcpStream {
     while !head.ends_with(b"\r\n\r\n") {
         head.push(socket.read_u8().await.unwrap());
     }
-    let answer = peers::parse(&head);
+    let answer = parse(&head);
     assert_eq!(answer.code, 200);
     assert_eq!(answer.header("Transfer-Encoding"), Some("chunked"));
     assert_eq!(answer.header("X-Server-Version"), Some("3.7.4"));

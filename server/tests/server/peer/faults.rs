@@ -1,14 +1,10 @@
 //! Transports through a network that delays, cuts and stalls: what arrives is whole, what is urgent arrives soon, and
 //! nothing piles up without bound.
-#![allow(clippy::unwrap_used)]
-
-mod peers;
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use peers::{Bound, CLUSTER, Folder, Mood, Node, Proxy, append, block_on, message, snapshot, store};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use trilith_disk::STEP_MAX;
@@ -18,40 +14,12 @@ use trilith_member::core::PeerEvent;
 use trilith_member::url::Url;
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_server::peer::{Listener, Options, Remote, Transport};
+use trilith_testkit::Rng;
 
-/// Two members, and everything between them goes through proxies: to 1, and to 2.
-async fn pair() -> (Node, Node, Proxy, Proxy) {
-    let (mut a, mut b) = (Node::new(1), Node::new(2));
-    let (to_a, to_b) = (Proxy::new(a.address).await, Proxy::new(b.address).await);
-    a.transport.set_members(vec![to_b.remote(2)], []);
-    b.transport.set_members(vec![to_a.remote(1)], []);
-    a.is_read_by(&mut b).await;
-    b.is_read_by(&mut a).await;
-    (a, b, to_a, to_b)
-}
-
-fn heartbeat(number: u64) -> Message {
-    Message { commit: Some(number), ..message(MessageType::MsgHeartbeat, 1, 2) }
-}
-
-/// Sends heartbeats one by one and waits for each; how long the median one and the slowest took.
-async fn beat(a: &Node, b: &mut Node, count: u64) -> (Duration, Duration) {
-    let mut took = Vec::new();
-    for number in 0..count {
-        let number = (1 << 40) + number;
-        let begin = Instant::now();
-        a.transport.send(vec![heartbeat(number)]);
-        loop {
-            let heard = b.message().await;
-            if heard.r#type() == MessageType::MsgHeartbeat && heard.commit() == number {
-                break;
-            }
-        }
-        took.push(begin.elapsed());
-    }
-    took.sort();
-    (took[took.len() / 2], took[took.len() - 1])
-}
+use crate::support::peers::{
+    Bound, CLUSTER, Folder, Mood, Node, PATIENCE, Proxy, append, beat, block_on, files, heartbeat, message,
+    pair, snapshot, store, url_of,
+};
 
 #[test]
 fn a_connection_that_is_lost_is_back_within_a_second() {
@@ -85,7 +53,7 @@ fn what_arrives_through_cuts_and_delays_is_whole() {
     let seed = std::env::var("TRILITH_FUZZ_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(11);
     println!("TRILITH_FUZZ_SEED={seed}");
     block_on(async move {
-        let mut rng = trilith_testkit::Rng::new(seed);
+        let mut rng = Rng::new(seed);
         let (mut a, mut b, to_a, _to_b) = pair().await;
         let mut sent = 0;
         for round in 0..25 {
@@ -140,47 +108,6 @@ fn whole(heard: &Message, sent: u64) {
     }
 }
 
-fn peak_bytes() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-    line.trim().strip_suffix(" kB").unwrap().trim().parse::<u64>().unwrap() << 10
-}
-
-#[test]
-fn s4_heartbeats_do_not_wait_for_a_stalled_stream_of_appends_and_nothing_piles_up() {
-    block_on(async {
-        let (mut a, mut b, to_a, _to_b) = pair().await;
-        to_a.mood.send_replace(Mood { head: "GET /raft/stream/msgapp", stalls: true, ..Mood::default() });
-        let before = peak_bytes();
-        let mut refused = false;
-        for index in 0..1000 {
-            a.transport.send(vec![append(1, 2, index, 1 << 20)]);
-            if index % 20 == 0 {
-                beat(&a, &mut b, 1).await;
-            }
-            while let Ok(event) = a.heard.try_recv() {
-                refused |= event == PeerEvent::Unreachable(2);
-            }
-        }
-        assert!(refused, "what does not fit is reported");
-        let grown = peak_bytes() - before;
-        // 64 MiB may wait; other tests of this binary run meanwhile.
-        assert!(grown < 600 << 20, "1000 MiB were sent, the process grew by {grown} bytes");
-        let (median, slowest) = beat(&a, &mut b, 100).await;
-        assert!(median < Duration::from_millis(100), "{median:?}, {slowest:?} at most");
-
-        // A write that makes no progress ends the connection, and what is dialed then works.
-        to_a.mood.send_replace(Mood::default());
-        a.is_read_by(&mut b).await;
-        let mut arrived = false;
-        while !arrived {
-            a.transport.send(vec![append(1, 2, 5000, 10)]);
-            let hears = async { while b.message().await != append(1, 2, 5000, 10) {} };
-            arrived = tokio::time::timeout(Duration::from_millis(500), hears).await.is_ok();
-        }
-    });
-}
-
 /// --raft-read-timeout
 #[test]
 fn a_silent_stream_ends_after_the_read_timeout() {
@@ -188,7 +115,7 @@ fn a_silent_stream_ends_after_the_read_timeout() {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let read_timeout = Duration::from_millis(300);
         let a = Bound::new(1).start_with(CLUSTER, |options| Options { read_timeout, ..options });
-        let urls = vec![peers::url_of(silent.local_addr().unwrap())];
+        let urls = vec![url_of(silent.local_addr().unwrap())];
         a.transport.set_members(vec![Remote { id: 2, urls }], []);
         let (mut socket, _) = silent.accept().await.unwrap();
         let mut request = [0; 4096];
@@ -230,7 +157,7 @@ fn heartbeats_do_not_wait_for_a_large_snapshot_or_one_that_stalls() {
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
         let (median, slowest) = beat(&a, &mut b, 200).await;
         assert!(median < Duration::from_millis(100), "stalled: {median:?}, {slowest:?} at most");
-        assert!(peers::files(&b.folder.0).iter().all(|name| name.ends_with(".part")));
+        assert!(files(&b.folder.0).iter().all(|name| name.ends_with(".part")));
 
         to_b.mood.send_replace(Mood::default());
         let mut took = Vec::new();
@@ -268,10 +195,10 @@ fn a_snapshot_that_is_cut_off_leaves_nothing() {
             a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: false }).await;
             // The receiver's thread may still be removing it.
             let begin = Instant::now();
-            while !peers::files(&b.folder.0).is_empty() && begin.elapsed() < peers::PATIENCE {
+            while !files(&b.folder.0).is_empty() && begin.elapsed() < PATIENCE {
                 tokio::task::yield_now().await;
             }
-            assert!(peers::files(&b.folder.0).is_empty(), "cut after {cut}");
+            assert!(files(&b.folder.0).is_empty(), "cut after {cut}");
         }
     });
 }
@@ -298,7 +225,7 @@ fn a_snapshot_goes_on_where_it_broke_off() {
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
         assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
         a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
-        assert_eq!(peers::files(&b.folder.0), ["000000000000001f.snap.db"]);
+        assert_eq!(files(&b.folder.0), ["000000000000001f.snap.db"]);
         assert!(std::fs::read(b.folder.0.join("000000000000001f.snap.db")).unwrap() == expected);
     });
 }
@@ -322,7 +249,7 @@ fn a_snapshot_goes_on_after_a_restart() {
         std::fs::copy(b.folder.0.join(name), folder.0.join(name)).unwrap();
         let begun = std::fs::metadata(folder.0.join(name)).unwrap().ino();
         let listener = Listener::bind(&[Url::parse("http://127.0.0.1:0").unwrap()], None, false).unwrap();
-        let urls = vec![peers::url_of(listener.local_addrs().unwrap()[0])];
+        let urls = vec![url_of(listener.local_addrs().unwrap()[0])];
         let options = Options::new(2, CLUSTER, urls.clone(), folder.0.clone());
         let _next = Transport::start(options, listener, b.core.clone());
         a.transport.set_members(vec![Remote { id: 2, urls }], []);
@@ -380,7 +307,7 @@ fn a_snapshot_waits_while_a_store_is_made_of_another_one() {
         a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: false }).await;
         a.transport.send_snapshot(snapshot(1, 2, 0x20), store.reader().root());
         go_on_without_an_answer(&mut a, &mut b).await;
-        assert_eq!(peers::files(&b.folder.0), ["000000000000001f.snap.db"]);
+        assert_eq!(files(&b.folder.0), ["000000000000001f.snap.db"]);
         drop(making);
         assert_eq!(b.message().await, snapshot(1, 2, 0x20));
         a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;

@@ -1,11 +1,9 @@
 //! A cluster with members of older builds of this server, which report version 3.7.1.
-#![allow(clippy::unwrap_used)]
 
-mod peers;
-
-use peers::{Node, Proxy, block_on, parse};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+
+use crate::support::peers::{Node, Proxy, block_on, parse};
 
 /// Asks member 1 for a stream in the name of member 2, and waits for the answer's head.
 async fn ask_for_stream(node: &Node, headers: &str) -> TcpStream {

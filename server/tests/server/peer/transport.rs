@@ -1,7 +1,4 @@
 //! Transports among themselves: every kind of message, snapshots, members that come, move and go.
-#![allow(clippy::unwrap_used)]
-
-mod peers;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -9,10 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use peers::{
-    Bound, CLUSTER, Folder, Node, PATIENCE, append, block_on, connect, files, message, snapshot, store,
-    url_of,
-};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -28,6 +21,12 @@ use trilith_server::peer::{
     Listener, Options, PeerError, Remote, Transport, fetch_downgrade_enabled, fetch_members, fetch_version,
 };
 use trilith_server::tls::Connector;
+use trilith_testkit::free_address;
+
+use crate::support::peers::{
+    Bound, CLUSTER, Folder, Node, PATIENCE, append, block_on, connect, files, message, snapshot, store,
+    url_of,
+};
 
 /// R2, but for MsgSnap, which has a way of its own.
 const KINDS: [i32; 13] = [2, 3, 4, 5, 6, 8, 9, 13, 14, 15, 16, 17, 18];
@@ -118,7 +117,7 @@ fn members_come_move_and_go() {
         let both = [a.remote(), b.remote()];
         assert_eq!(a.transport.active_since(2), None);
         // The first of its URLs leads nowhere.
-        let dead = trilith_testkit::free_address();
+        let dead = free_address();
         let urls = vec![url_of(dead), url_of(b.address)];
         a.transport.set_members(vec![both[0].clone(), Remote { id: 2, urls }], []);
         b.transport.set_members(both.to_vec(), []);
@@ -211,7 +210,7 @@ fn p4_s3_only_a_member_of_this_cluster_can_tell_of_a_removal() {
 fn what_cannot_be_delivered_is_reported() {
     block_on(async {
         let mut a = Node::new(1);
-        let dead = trilith_testkit::free_address();
+        let dead = free_address();
         a.transport.add_remotes(vec![Remote { id: 2, urls: vec![url_of(dead)] }]);
         a.transport.send(vec![message(MessageType::MsgVote, 1, 2)]);
         a.hears_of(PeerEvent::Unreachable(2)).await;
@@ -343,7 +342,7 @@ fn j1_j4_a_joining_member_asks() {
         let (a, empty) = (Node::new(1), Node::new(2));
         let members = vec![member(1), member(u64::MAX)];
         *a.core.members.lock().unwrap() = members.clone();
-        let dead = trilith_testkit::free_address();
+        let dead = free_address();
         let urls = [url_of(dead), url_of(empty.address), url_of(a.address)];
         assert_eq!(fetch_members(&dialer(), &urls, PATIENCE).await.unwrap(), (CLUSTER, members));
         let error = fetch_members(&dialer(), &urls[..2], PATIENCE).await.unwrap_err();
@@ -366,7 +365,7 @@ fn l7_l8_m9_the_leader_is_asked() {
     block_on(async {
         let (a, b) = (Node::new(1), Node::new(2));
         *b.core.members.lock().unwrap() = vec![member(5)];
-        let dead = trilith_testkit::free_address();
+        let dead = free_address();
         let urls = [url_of(dead), url_of(b.address)];
         let refusal = |error| match error {
             PeerError::Refused { code, text, .. } => (code, text),

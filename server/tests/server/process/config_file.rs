@@ -1,13 +1,11 @@
 //! Members that are started from a configuration file.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::path::PathBuf;
 use std::process::Command;
 
-use support::{Client, Folder, Member, block_on, spawn_command};
 use trilith_testkit::free_address;
+
+use crate::support::{Client, Folder, Member, block_on, spawn_command};
 
 /// The log line that etcd writes as well.
 const LOADED: &str = "loaded server configuration, other configuration command line flags and environment variables \

@@ -1,18 +1,14 @@
 //! The command line as an operator meets it: help, suggestions, and which values of each flag are accepted.
-#![allow(clippy::unwrap_used)]
-
-#[path = "../../benches/src/real.rs"]
-#[allow(unreachable_pub, reason = "it is public in the crate that it belongs to")]
-mod real;
-mod support;
 
 use std::path::Path;
 use std::process::Command;
 
-use support::Folder;
+use trilith_testkit::real_etcd;
+
+use crate::support::{Folder, spawn_with};
 
 const OURS: &str = env!("CARGO_BIN_EXE_etcd");
-const FLAGS: &str = include_str!("../../reference/flags.tsv");
+const FLAGS: &str = include_str!("../../../../reference/flags.tsv");
 
 /// Exit status, standard output and standard error.
 fn run(server: &Path, folder: &Path, args: &[&str]) -> (i32, String, String) {
@@ -73,7 +69,7 @@ fn a_misspelt_name_gets_a_suggestion() {
         assert!((got, &*out) == (code, "") && err.contains(hint), "{args:?}: {got} {out}{err}");
     }
     let folder = Folder::new("variables");
-    let member = support::spawn_with(&folder, &[], &[("ETCD_DATADIR", "x")]);
+    let member = spawn_with(&folder, &[], &[("ETCD_DATADIR", "x")]);
     let lines = member.wait_for("unrecognized environment variable");
     assert!(lines.last().unwrap().contains("did you mean ETCD_DATA_DIR?"), "{lines:?}");
 }
@@ -171,7 +167,7 @@ fn every_flag_accepts_valid_values_and_refuses_others() {
 #[ignore = "needs a real etcd"]
 fn a_real_etcd_accepts_and_refuses_the_same_values() {
     let folder = folder("real-values");
-    let real = real::binary("etcd").unwrap();
+    let real = real_etcd("etcd").unwrap();
     let mut differences = Vec::new();
     for (_, valid, invalid) in cases() {
         for args in [Some(valid), invalid].into_iter().flatten() {

@@ -1,16 +1,14 @@
 //! The process seen from outside: exit codes, texts, log lines.
 
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
 use std::collections::BTreeSet;
 use std::process::{Command, Output};
 
 use rustix::process::Signal;
 use serde_json::json;
-use support::{Client, Folder, block_on, spawn, spawn_command, start};
 use trilith_proto::etcdserverpb as pb;
+use trilith_testkit::free_address;
+
+use crate::support::{Client, Folder, Member, PATIENCE, block_on, spawn, spawn_command, spawn_with, start};
 
 fn etcd(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
@@ -112,7 +110,7 @@ fn a_member_that_waits_for_its_folder_can_be_ended() {
 #[test]
 fn configurations_that_etcd_takes_are_taken() {
     let folder = Folder::new("sample");
-    let own = trilith_testkit::free_address();
+    let own = free_address();
     let twice = format!("--listen-peer-urls=http://{own},http://{own}");
     let sample = "--initial-cluster=default=http://localhost:2380";
     let member = spawn(&folder, &["--name=a", sample, &twice, "--log-level=INFO"]);
@@ -170,7 +168,7 @@ fn range_op(key: &'static str) -> pb::RequestOp {
 
 #[test]
 fn members_share_a_port_if_all_of_them_may() {
-    let address = trilith_testkit::free_address();
+    let address = free_address();
     let ports = ["listen", "advertise"].map(|kind| format!("--{kind}-client-urls=http://{address}"));
     let folders = ["a", "b", "c"].map(|name| Folder::new(&format!("shared-port-{name}")));
     let share = "--socket-reuse-port";
@@ -191,7 +189,7 @@ fn members_share_a_port_if_all_of_them_may() {
             ids.insert(status.header.unwrap().member_id);
         }
     });
-    members.into_iter().for_each(support::Member::stop);
+    members.into_iter().for_each(Member::stop);
 }
 
 /// What a process without privileges may lock in memory is limited.
@@ -199,7 +197,7 @@ fn members_share_a_port_if_all_of_them_may() {
 fn the_store_stays_in_memory_if_the_limit_allows_it() {
     let folder = Folder::new("locked");
     let with_limit = |kib: &str| {
-        let address = trilith_testkit::free_address();
+        let address = free_address();
         let mut command = Command::new("sh");
         let script = r#"ulimit -l "$1"; shift
             unprivileged="setpriv --bounding-set=-ipc_lock --inh-caps=-ipc_lock"
@@ -219,5 +217,41 @@ fn the_store_stays_in_memory_if_the_limit_allows_it() {
     let member = start(&folder, &["--memory-mlock"]);
     let file_bytes = std::fs::metadata(folder.0.join("member/snap/db")).unwrap().len();
     assert!(member.memory("VmLck:") >= file_bytes);
+    member.stop();
+}
+
+#[test]
+fn what_cannot_start_says_why() {
+    let folder = Folder::new("nostart");
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = taken.local_addr().unwrap().port();
+    let url = format!("--listen-client-urls=http://127.0.0.1:{port}");
+    for (flags, error) in [
+        (
+            &["--name=a", "--initial-cluster=b=http://localhost:2380"][..],
+            "couldn't find local name \\\"a\\\"",
+        ),
+        (&["--data-dir=/proc/nope/x"], "cannot use directory /proc/nope/x"),
+        (&[&url], "bind: "),
+    ] {
+        let (code, lines) = spawn(&folder, flags).wait();
+        let errors: Vec<_> = lines.iter().filter(|line| line.starts_with("{\"level\":\"error\"")).collect();
+        assert_eq!((code, errors.len()), (Some(1), 1), "{lines:#?}");
+        assert!(errors[0].contains(error), "{errors:?}");
+    }
+}
+
+#[test]
+fn systemd_hears_when_clients_are_served() {
+    let folder = Folder::new("notify");
+    std::fs::create_dir_all(&folder.0).unwrap();
+    let path = folder.0.join("notify");
+    let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    let data = Folder::new("notifies");
+    let member = spawn_with(&data, &[], &[("NOTIFY_SOCKET", path.to_str().unwrap())]);
+    let mut said = [0; 64];
+    let len = socket.recv(&mut said).unwrap();
+    assert_eq!(&said[..len], b"READY=1");
     member.stop();
 }

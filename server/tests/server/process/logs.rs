@@ -1,20 +1,16 @@
 //! What members log, as their operators see it: the form of the lines, and one line for each event.
-#![allow(clippy::unwrap_used)]
-
-#[path = "group/places.rs"]
-#[allow(dead_code, reason = "this test uses a part")]
-mod places;
-mod support;
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use places::{Group, ask, put, until};
 use rustix::process::Signal;
 use serde_json::Value;
-use support::{Folder, Member, TERMINATED, block_on, spawn, start};
 use trilith_proto::etcdserverpb as pb;
+use trilith_testkit::free_address;
+
+use crate::support::cluster::{Group, alarms, ask, put, until};
+use crate::support::{Folder, Member, TERMINATED, block_on, spawn, start};
 
 fn json(line: &str) -> Value {
     serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"))
@@ -80,7 +76,7 @@ fn a_log_file_that_rotates_is_made_with_its_folder() {
 #[test]
 fn a_log_that_nobody_reads_does_not_hold_up_requests() {
     let folder = Folder::new("log-unread");
-    let address = trilith_testkit::free_address();
+    let address = free_address();
     let url = format!("http://{address}");
     let mut member = Command::new(env!("CARGO_BIN_EXE_etcd"))
         .env_clear()
@@ -114,7 +110,7 @@ fn alarms_are_logged_when_they_are_raised_and_disarmed() {
         assert!(refused.contains("database space exceeded"), "{refused}");
         // Another refusal is no other event.
         put(member.address, "key", &value).await.unwrap_err();
-        places::alarms(member.address).await[0].member_id
+        alarms(member.address).await[0].member_id
     });
     let check = |lines: &[String]| {
         let raised = json(lines.last().unwrap());

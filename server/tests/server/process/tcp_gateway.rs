@@ -1,7 +1,4 @@
 //! `etcd gateway` as a process (R9): who gets a connection, and what it says when it cannot start.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -10,8 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
-use support::{Member, spawn_command};
 use trilith_testkit::free_address;
+
+use crate::support::{Member, spawn_command};
 
 /// Answers what it is sent with its name before it, connection after connection, until it is told to end.
 struct Endpoint {

@@ -1,10 +1,4 @@
 //! Spans of calls, as a collector of OpenTelemetry gets them: from a member, and the same ones from a real etcd.
-#![allow(clippy::unwrap_used)]
-
-#[path = "../../benches/src/real.rs"]
-#[allow(unreachable_pub, reason = "it is public in the crate that it belongs to")]
-mod real;
-mod support;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -16,11 +10,13 @@ use h2::RecvStream;
 use h2::server::SendResponse;
 use http::{HeaderMap, Request, Response};
 use prost::Message;
-use support::{Client, Folder, Member, block_on, frame, spawn_command, start};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::otlp::any_value::Value;
 use trilith_proto::otlp::{ExportTraceServiceRequest, ExportTraceServiceResponse, KeyValue, Span};
+use trilith_testkit::{free_address, real_etcd};
+
+use crate::support::{Client, Folder, Member, block_on, frame, spawn_command, start};
 
 /// The trace of the n-th call; the client's own span in it.
 fn trace(call: u8) -> Vec<u8> {
@@ -253,7 +249,7 @@ fn clients_decide_at_rate_0() {
 #[test]
 fn calls_do_not_wait_for_a_collector() {
     let folder = Folder::new("tracing-away");
-    let flags = flags(trilith_testkit::free_address(), 1_000_000);
+    let flags = flags(free_address(), 1_000_000);
     let member = start(&folder, &flags.each_ref().map(String::as_str));
     block_on(async {
         let client = Client::connect(member.address).await;
@@ -272,9 +268,9 @@ fn calls_do_not_wait_for_a_collector() {
 fn a_real_etcd_sends_the_same_spans() {
     for rate in [0, 1_000_000] {
         let (folder, collector) = (Folder::new("tracing-real"), Collector::start());
-        let [address, peer] = [(); 2].map(|()| trilith_testkit::free_address());
+        let [address, peer] = [(); 2].map(|()| free_address());
         let urls = [address, peer].map(|address| format!("http://{address}"));
-        let mut command = Command::new(real::binary("etcd").unwrap());
+        let mut command = Command::new(real_etcd("etcd").unwrap());
         command
             .arg(format!("--data-dir={}", folder.0.display()))
             .args(["--listen-client-urls", &urls[0], "--advertise-client-urls", &urls[0]])

@@ -1,5 +1,4 @@
 //! Members of one cluster as processes, and calls to them that may fail.
-#![allow(unreachable_pub, reason = "a module of a test binary")]
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,8 @@
 //! A member as a process, and a small client for it.
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses a part")]
+#![allow(unreachable_pub, reason = "a module of test binaries")]
+
+pub mod cluster;
+pub mod peers;
 
 use std::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt;
@@ -13,9 +16,11 @@ use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
 use http::Request;
 use prost::Message;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse};
+use trilith_testkit::free_address;
 
 /// The exit status of a member that SIGTERM ended in order: its last act is to end by that signal.
 pub const TERMINATED: Option<i32> = Some(143);
@@ -52,7 +57,7 @@ pub fn spawn(folder: &Folder, flags: &[&str]) -> Member {
 
 /// The same with variables.
 pub fn spawn_with(folder: &Folder, flags: &[&str], env: &[(&str, &str)]) -> Member {
-    let address = trilith_testkit::free_address();
+    let address = free_address();
     let url = format!("http://{address}");
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
     command
@@ -148,6 +153,13 @@ impl Drop for Member {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// Raises this process's limit on open files. Several tests hold hundreds of sockets each, and together they would
+/// exceed the usual soft limit of 1024.
+pub fn raise_open_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
 }
 
 /// Runs a test's client side.

@@ -1,12 +1,11 @@
 //! Transports on loopback whose cores only note what they hear, and a proxy between them that misbehaves.
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used, reason = "each test binary uses a part")]
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -25,6 +24,7 @@ use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse, Respo
 use trilith_proto::raftpb::{Entry, Message, MessageType, Snapshot, SnapshotMetadata};
 use trilith_server::peer::{Later, Listener, Options, Remote, Sink, Transport};
 use trilith_server::versions::Versions;
+use trilith_testkit::Rng;
 
 pub const CLUSTER: u64 = 0xc1;
 /// How long anything may take.
@@ -496,7 +496,7 @@ pub fn store(values: u32) -> Store {
         compress: false,
     };
     let mut store = Store::open(options).unwrap();
-    let mut rng = trilith_testkit::Rng::new(u64::from(values));
+    let mut rng = Rng::new(u64::from(values));
     for i in 0..values {
         store.insert(TreeId::Cluster, &i.to_be_bytes(), &rng.bytes(VALUE)).unwrap();
     }
@@ -509,4 +509,38 @@ pub fn snapshot(from: u64, to: u64, index: u64) -> Message {
     let metadata = SnapshotMetadata { index: Some(index), term: Some(3), ..SnapshotMetadata::default() };
     let snapshot = Snapshot { data: Some(Bytes::from_static(b"{}")), metadata: Some(metadata) };
     Message { snapshot: Some(snapshot), ..message(MessageType::MsgSnap, from, to) }
+}
+
+/// Two members, and everything between them goes through proxies: to 1, and to 2.
+pub async fn pair() -> (Node, Node, Proxy, Proxy) {
+    let (mut a, mut b) = (Node::new(1), Node::new(2));
+    let (to_a, to_b) = (Proxy::new(a.address).await, Proxy::new(b.address).await);
+    a.transport.set_members(vec![to_b.remote(2)], []);
+    b.transport.set_members(vec![to_a.remote(1)], []);
+    a.is_read_by(&mut b).await;
+    b.is_read_by(&mut a).await;
+    (a, b, to_a, to_b)
+}
+
+pub fn heartbeat(number: u64) -> Message {
+    Message { commit: Some(number), ..message(MessageType::MsgHeartbeat, 1, 2) }
+}
+
+/// Sends heartbeats one by one and waits for each; how long the median one and the slowest took.
+pub async fn beat(a: &Node, b: &mut Node, count: u64) -> (Duration, Duration) {
+    let mut took = Vec::new();
+    for number in 0..count {
+        let number = (1 << 40) + number;
+        let begin = Instant::now();
+        a.transport.send(vec![heartbeat(number)]);
+        loop {
+            let heard = b.message().await;
+            if heard.r#type() == MessageType::MsgHeartbeat && heard.commit() == number {
+                break;
+            }
+        }
+        took.push(begin.elapsed());
+    }
+    took.sort();
+    (took[took.len() / 2], took[took.len() - 1])
 }

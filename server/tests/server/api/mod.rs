@@ -1,0 +1,11 @@
+//! The gRPC client API of a single member.
+
+mod errors;
+mod jwt;
+mod limits;
+mod locks;
+mod membership;
+mod snapshot;
+mod streams;
+mod tls;
+mod watch_history;

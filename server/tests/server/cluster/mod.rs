@@ -1,0 +1,12 @@
+//! Clusters of member processes.
+
+mod addresses;
+mod corruption;
+mod discovery;
+mod discovery_tls;
+mod lagging;
+mod lifecycle;
+mod log_lines;
+mod partition;
+mod reconfigure;
+mod tls;

@@ -1,7 +1,7 @@
 //! The core on real files, driven by tokio: batches from many tasks and threads, an end in order, a second start.
 #![allow(clippy::unwrap_used)]
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 
 use prost::Message;
@@ -14,28 +14,13 @@ use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_server::driver;
 use trilith_server::runtime::Tokio;
+use trilith_testkit::TempDir;
 use trilith_wal::IoChoice;
 
-struct Folder(PathBuf);
-
-impl Folder {
-    fn new(name: &str) -> Folder {
-        let path = std::env::temp_dir().join(format!("trilith-driver-{name}-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&path);
-        Folder(path)
-    }
-
-    fn config(&self, wal_io: IoChoice) -> Config {
-        let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-        let base = Config::new(self.0.clone(), disk, &Tokio);
-        Config { wal_io, wal_segment_bytes: 1 << 20, checkpoint_log_bytes: 64 << 10, unix_ms: 1, ..base }
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
+fn config(dir: &Path, wal_io: IoChoice) -> Config {
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+    let base = Config::new(dir.join("data"), disk, &Tokio);
+    Config { wal_io, wal_segment_bytes: 1 << 20, checkpoint_log_bytes: 64 << 10, unix_ms: 1, ..base }
 }
 
 /// Runs a member on a thread of its own for as long as `work` takes; the work runs on this thread's runtime.
@@ -81,8 +66,8 @@ async fn count(handle: &Handle) -> (i64, i64) {
 }
 
 fn puts_survive(name: &str, io: IoChoice) {
-    let folder = Folder::new(name);
-    with_member(folder.config(io), async |handle: Handle| {
+    let folder = TempDir::new(name);
+    with_member(config(&folder, io), async |handle: Handle| {
         let tasks = tokio::task::LocalSet::new();
         tasks
             .run_until(async {
@@ -99,7 +84,7 @@ fn puts_survive(name: &str, io: IoChoice) {
             .await;
         assert_eq!(count(&handle).await, (500, 501));
     });
-    with_member(folder.config(io), async |handle: Handle| {
+    with_member(config(&folder, io), async |handle: Handle| {
         assert_eq!(count(&handle).await, (500, 501));
         assert_eq!(put(handle.clone(), "k-next".into()).await, 502);
         assert_eq!(count(&handle).await, (501, 502), "a read after the answer sees the put");
@@ -109,11 +94,10 @@ fn puts_survive(name: &str, io: IoChoice) {
 /// On real files, through the map, with readers on the way.
 #[test]
 fn defragment_cuts_the_file_under_readers() {
-    let folder = Folder::new("defragment");
-    let config = folder.config(IoChoice::Sync);
-    let file = folder.0.join("member/snap/db");
+    let folder = TempDir::new("defragment");
+    let file = folder.join("data/member/snap/db");
     let length = || std::fs::metadata(&file).unwrap().len();
-    with_member(config, async |handle: Handle| {
+    with_member(config(&folder, IoChoice::Sync), async |handle: Handle| {
         for n in 0..6000 {
             put(handle.clone(), format!("k{n:05}")).await;
         }
@@ -144,7 +128,7 @@ fn defragment_cuts_the_file_under_readers() {
         assert!(cut < 1_000_000, "{cut} of {full} bytes for 300,000");
         assert_eq!(count(&handle).await.0, 600);
     });
-    with_member(folder.config(IoChoice::Sync), async |handle: Handle| {
+    with_member(config(&folder, IoChoice::Sync), async |handle: Handle| {
         assert_eq!(count(&handle).await.0, 600);
     });
 }

@@ -9,6 +9,7 @@ mod support;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
@@ -18,9 +19,9 @@ use trilith_proto::etcdserverpb::{
     LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use trilith_testkit::free_address;
+use trilith_testkit::{TempDir, free_address};
 
-use crate::support::{Client, Folder, Member, block_on, spawn_with};
+use crate::support::{Client, Member, block_on, new_data_dir, spawn_with};
 
 const PAUSE: Duration = Duration::from_millis(400);
 
@@ -50,7 +51,7 @@ impl Points {
     }
 }
 
-fn start(folder: &Folder, flags: &[&str], terms: &str) -> (Member, Points) {
+fn start(folder: &Path, flags: &[&str], terms: &str) -> (Member, Points) {
     let address = free_address();
     let http = address.to_string();
     let member = spawn_with(folder, flags, &[("GOFAIL_HTTP", &http), ("GOFAIL_FAILPOINTS", terms)]);
@@ -66,7 +67,7 @@ async fn value(client: &Client, key: &str) -> Option<String> {
 
 #[test]
 fn points_are_listed_set_and_off_again() {
-    let folder = Folder::new("failpoints-list");
+    let folder = new_data_dir("failpoints-list");
     let (member, points) = start(&folder, &[], "afterCommit=off;walAfterSync=1*print");
     let (code, list) = points.ask("GET", "/", "");
     assert_eq!(code, 200);
@@ -107,7 +108,7 @@ fn points_are_listed_set_and_off_again() {
 #[test]
 fn a_put_waits_for_points_that_sleep() {
     for io in ["auto", "sync"] {
-        let folder = Folder::new(&format!("failpoints-sleep-{io}"));
+        let folder = new_data_dir(&format!("failpoints-sleep-{io}"));
         let (member, points) = start(&folder, &[&format!("--trilith-wal-io={io}")], "");
         block_on(async {
             let client = Client::connect(member.address).await;
@@ -138,7 +139,7 @@ fn a_put_waits_for_points_that_sleep() {
 #[test]
 fn health_is_told_while_an_apply_holds_the_core() {
     const HELD: Duration = Duration::from_secs(10);
-    let folder = Folder::new("failpoints-health");
+    let folder = new_data_dir("failpoints-health");
     let monitoring = free_address();
     let monitors = format!("--listen-metrics-urls=http://{monitoring}");
     // A request may take 5 seconds and two election timeouts.
@@ -177,7 +178,7 @@ fn health_is_told_while_an_apply_holds_the_core() {
 
 #[test]
 fn a_watch_waits_for_a_point_that_sleeps() {
-    let folder = Folder::new("failpoints-watch");
+    let folder = new_data_dir("failpoints-watch");
     let (member, points) = start(&folder, &[], "");
     block_on(async {
         let client = Client::connect(member.address).await;
@@ -200,7 +201,7 @@ fn a_watch_waits_for_a_point_that_sleeps() {
 /// nothing to save or send that tells of its commit.
 #[test]
 fn every_round_of_the_raft_loop_passes_its_points() {
-    let folder = Folder::new("failpoints-rounds");
+    let folder = new_data_dir("failpoints-rounds");
     let (member, points) = start(&folder, &[], "");
     block_on(async {
         let client = Client::connect(member.address).await;
@@ -218,7 +219,7 @@ fn every_round_of_the_raft_loop_passes_its_points() {
 
 #[test]
 fn a_compaction_passes_its_points() {
-    let folder = Folder::new("failpoints-compaction");
+    let folder = new_data_dir("failpoints-compaction");
     let (member, points) = start(&folder, &[], "");
     block_on(async {
         let client = Client::connect(member.address).await;
@@ -246,7 +247,7 @@ fn a_compaction_passes_its_points() {
 
 #[test]
 fn a_defragmentation_fails_with_the_text_of_a_point() {
-    let folder = Folder::new("failpoints-defragmentation");
+    let folder = new_data_dir("failpoints-defragmentation");
     let (member, points) = start(&folder, &[], "");
     block_on(async {
         const PATH: &str = "/etcdserverpb.Maintenance/Defragment";
@@ -286,7 +287,7 @@ async fn left(client: &Client, id: i64) -> i64 {
 /// The lease is revoked while a call about it waits at a point: only that call waits, and it learns of the revocation.
 #[test]
 fn calls_about_leases_wait_for_their_points_alone() {
-    let folder = Folder::new("failpoints-leases");
+    let folder = new_data_dir("failpoints-leases");
     let (member, points) = start(&folder, &[], "");
     block_on(async {
         let client = Client::connect(member.address).await;
@@ -313,13 +314,13 @@ fn calls_about_leases_wait_for_their_points_alone() {
 
 /// Three members that make a snapshot every few entries.
 struct Trio {
-    folders: [Folder; 3],
+    folders: [TempDir; 3],
     peers: [SocketAddr; 3],
 }
 
 impl Trio {
     fn new(name: &str) -> Trio {
-        let folders = [0, 1, 2].map(|n| Folder::new(&format!("failpoints-{name}-{n}")));
+        let folders = [0, 1, 2].map(|n| new_data_dir(&format!("failpoints-{name}-{n}")));
         Trio { peers: folders.each_ref().map(|_| free_address()), folders }
     }
 
@@ -412,7 +413,7 @@ fn a_process_ends_where_a_point_panics() {
         ("beforeApplyOneEntryNormal", true),
         ("trilithBeforeAnswers", true),
     ] {
-        let folder = Folder::new(&format!("failpoints-panic-{name}"));
+        let folder = new_data_dir(&format!("failpoints-panic-{name}"));
         let (member, points) = start(&folder, &[], "");
         block_on(async {
             let client = Client::connect(member.address).await;
@@ -435,9 +436,9 @@ fn a_process_ends_where_a_point_panics() {
 }
 
 /// The entry up to which the store of a member that does not run has everything.
-fn applied(folder: &Folder) -> u64 {
+fn applied(folder: &Path) -> u64 {
     let options = trilith_engine::Options {
-        path: folder.0.join("member/snap/db"),
+        path: folder.join("member/snap/db"),
         disk: std::sync::Arc::new(trilith_disk::RealDisk),
         map: false,
         dirty_bytes_max: 1 << 20,
@@ -449,7 +450,7 @@ fn applied(folder: &Folder) -> u64 {
 /// The checkpoint at the end of a member, cut off before and after each of its steps, costs nothing.
 #[test]
 fn a_checkpoint_that_ends_halfway_loses_nothing() {
-    let folder = Folder::new("failpoints-checkpoint");
+    let folder = new_data_dir("failpoints-checkpoint");
     let names = [
         ("commitBeforePreCommitHook", false),
         ("commitAfterPreCommitHook", false),

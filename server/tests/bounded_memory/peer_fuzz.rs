@@ -5,7 +5,8 @@ use trilith_proto::raftpb::MessageType;
 use trilith_server::peer::Remote;
 use trilith_testkit::{Rng, mutate, run};
 
-use crate::support::peers::{Node, PATIENCE, append, ask, files, message, raw};
+use crate::support::PATIENCE;
+use crate::support::peers::{Node, append, ask, files, message, raw};
 
 fn request(rng: &mut Rng) -> Vec<u8> {
     let vote = message(MessageType::MsgVote, 2, 1).encode_to_vec();
@@ -71,10 +72,10 @@ fn no_request_stops_the_port() {
         assert_eq!(answer.code, 200);
         node.transport.stop().await;
         // What was cut off goes, as soon as the thread that wrote it notices.
-        let whole = || files(&node.folder.0).iter().all(|name| name.ends_with(".snap.db"));
+        let whole = || files(&node.folder).iter().all(|name| name.ends_with(".snap.db"));
         let begin = std::time::Instant::now();
         while !whole() {
-            assert!(begin.elapsed() < PATIENCE, "{:?}", files(&node.folder.0));
+            assert!(begin.elapsed() < PATIENCE, "{:?}", files(&node.folder));
             tokio::task::yield_now().await;
         }
     });

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use trilith_testkit::{Rng, mutate, run};
 
-use crate::support::{Client, Folder, start};
+use crate::support::{Client, new_data_dir, start};
 
 /// How deep messages stand in each other.
 const DEPTH_MAX: u32 = 5;
@@ -93,7 +93,7 @@ fn no_request_stops_a_member() {
         .map(|columns| (format!("/{}/{}", columns[0], columns[1]), columns[2]))
         .collect();
     assert!(methods.len() > 50 && all.len() > 50);
-    let folder = Folder::new("requests");
+    let folder = new_data_dir("requests");
     let member = start(&folder, &["--unsafe-no-fsync", "--bcrypt-cost=4"]);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let local = tokio::task::LocalSet::new();

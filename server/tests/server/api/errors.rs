@@ -10,7 +10,7 @@ use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{PutRequest, RangeRequest};
 use trilith_proto::{etcdserverpb as pb, healthpb, v3electionpb, v3lockpb};
 
-use crate::support::{Client, Folder, block_on, frame, start};
+use crate::support::{Client, block_on, frame, new_data_dir, start};
 
 /// The rows of the table, by name.
 fn rows() -> HashMap<&'static str, Vec<&'static str>> {
@@ -129,7 +129,7 @@ async fn provoke(client: &Client, provoked: Vec<Provoked>) {
 
 #[test]
 fn errors_on_the_wire() {
-    let folder = Folder::new("errors");
+    let folder = new_data_dir("errors");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
         let client = Client::connect(member.address).await;

@@ -11,8 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use trilith_member::auth::{Identity, Provider, SignedTokens};
 use trilith_member::status;
 use trilith_server::auth;
-
-use crate::support::Folder;
+use trilith_testkit::TempDir;
 
 fn openssl(dir: &Path, line: &str) -> Output {
     let output = Command::new("openssl").args(line.split(' ')).current_dir(dir).output().unwrap();
@@ -62,7 +61,6 @@ const METHODS: [(&str, &str, &str); 12] = [
 ];
 
 fn make_keys(dir: &Path) {
-    std::fs::create_dir_all(dir).unwrap();
     openssl(dir, "genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out rsa");
     openssl(dir, "genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:1024 -out short");
     for name in ["rsa", "short"] {
@@ -81,8 +79,7 @@ fn make_keys(dir: &Path) {
 
 #[test]
 fn a7_every_method_signs_and_checks() {
-    let folder = Folder::new("jwt");
-    let dir = &folder.0;
+    let dir = &TempDir::new("jwt");
     make_keys(dir);
     let root = Identity { user: "root".into(), revision: 7 };
     let mut tokens = Vec::new();
@@ -127,9 +124,7 @@ fn a7_every_method_signs_and_checks() {
 
 #[test]
 fn a7_shared_secrets_and_times() {
-    let folder = Folder::new("jwt-secret");
-    let dir = &folder.0;
-    std::fs::create_dir_all(dir).unwrap();
+    let dir = &TempDir::new("jwt-secret");
     std::fs::write(dir.join("secret"), b"any bytes \xff").unwrap();
     for method in ["HS256", "HS384", "HS512"] {
         let jwt = open(dir, &format!("sign-method={method},priv-key=@secret")).unwrap();
@@ -152,8 +147,7 @@ fn a7_shared_secrets_and_times() {
 
 #[test]
 fn a7_what_cannot_be_used_is_refused_at_the_start() {
-    let folder = Folder::new("jwt-refused");
-    let dir = &folder.0;
+    let dir = &TempDir::new("jwt-refused");
     make_keys(dir);
     openssl(dir, "genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out other");
     openssl(dir, "rsa -in rsa -aes128 -passout pass:secret -out locked");

@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use trilith_proto::etcdserverpb as pb;
 
-use crate::support::{Client, Folder, Member, block_on, raise_open_file_limit, start};
+use crate::support::{Client, Member, block_on, new_data_dir, raise_open_file_limit, start};
 
 /// The preface and empty settings, as a client opens a connection.
 const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -64,7 +64,7 @@ async fn median_of_puts(client: &Client) -> Duration {
 #[test]
 fn slow_clients_cost_nobody_else_anything() {
     raise_open_file_limit();
-    let folder = Folder::new("loris");
+    let folder = new_data_dir("loris");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
         let client = Client::connect(member.address).await;
@@ -102,7 +102,7 @@ type Flood<'f> = (&'static str, &'f dyn Fn(u32) -> Vec<u8>, bool);
 /// Floods of frames that cost their sender little end with their connection.
 #[test]
 fn floods_end_their_own_connection() {
-    let folder = Folder::new("floods");
+    let folder = new_data_dir("floods");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
         let client = Client::connect(member.address).await;
@@ -159,7 +159,7 @@ fn floods_end_their_own_connection() {
 /// Proxies end a call with an empty frame after its message. A connection may see as many of those as calls.
 #[test]
 fn a_connection_outlives_any_number_of_empty_frames() {
-    let folder = Folder::new("empty-frames");
+    let folder = new_data_dir("empty-frames");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
         let socket = TcpStream::connect(member.address).await.unwrap();
@@ -184,7 +184,7 @@ fn a_connection_outlives_any_number_of_empty_frames() {
 /// Z1, Z7: sizes, operations and metadata; streams beyond what a connection may have are refused by HTTP/2 itself.
 #[test]
 fn requests_beyond_the_limits_are_refused() {
-    let folder = Folder::new("limits");
+    let folder = new_data_dir("limits");
     let flags = ["--max-request-bytes=10000", "--max-txn-ops=3", "--max-concurrent-streams=5"];
     let member = start(&folder, &flags);
     block_on(async {

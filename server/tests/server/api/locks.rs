@@ -5,13 +5,13 @@ use std::time::Duration;
 use trilith_proto::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse, RangeRequest, RangeResponse};
 use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-use crate::support::{Client, Folder, block_on, start};
+use crate::support::{Client, block_on, new_data_dir, start};
 
 /// K3: a client that disconnects while it waits leaves no key, at any moment: before the key is in the log,
 /// while it is being written, and while older keys exist.
 #[test]
 fn k3_clients_that_go_away_leave_no_key_behind() {
-    let folder = Folder::new("locks");
+    let folder = new_data_dir("locks");
     let member = start(&folder, &["--trilith-io-threads=2"]);
     block_on(async {
         let client = Client::connect(member.address).await;

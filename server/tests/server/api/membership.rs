@@ -15,7 +15,7 @@ use trilith_server::driver;
 use trilith_server::rpc::{Api, Options, Server, Stop};
 use trilith_server::runtime::Tokio;
 
-use crate::support::{Client, Folder, block_on};
+use crate::support::{Client, block_on, new_data_dir};
 
 /// A member that has no way to others.
 #[derive(Debug)]
@@ -33,9 +33,11 @@ impl Peers for Alone {
 
 /// Runs a lone member and its client port in this process, for as long as a test takes.
 fn with_member<F: Future<Output = ()>>(name: &str, test: impl FnOnce(Client) -> F) {
-    let folder = Folder::new(name);
-    let config =
-        Config { unix_ms: 1_700_000_000_000, ..Config::new(folder.0.clone(), Arc::new(RealDisk), &Tokio) };
+    let folder = new_data_dir(name);
+    let config = Config {
+        unix_ms: 1_700_000_000_000,
+        ..Config::new(folder.to_path_buf(), Arc::new(RealDisk), &Tokio)
+    };
     block_on(async {
         let (core, handle) = Core::open(config).unwrap();
         let (end, ends) = oneshot::channel::<()>();

@@ -2,20 +2,20 @@
 
 use bytes::Bytes;
 use trilith_proto::etcdserverpb as pb;
+use trilith_testkit::Rng;
 
 use crate::import::import_of;
-use crate::support::{Client, Folder, block_on, start};
+use crate::support::{Client, block_on, new_data_dir, start};
 
 #[test]
 fn a_client_that_takes_nothing_holds_up_nobody() {
-    let folder = Folder::new("snapshot");
+    let folder = new_data_dir("snapshot");
     let member = start(&folder, &[]);
     let file = block_on(async {
         let client = Client::connect(member.address).await;
         for i in 0..200 {
             // Values that do not compress.
-            let value: Vec<u8> =
-                (0..20_000u32).map(|n| (n.wrapping_mul(2_654_435_769) >> 7) as u8 ^ i as u8).collect();
+            let value = Rng::new(i).bytes(20_000);
             client.put(&format!("k{i}"), value).await;
         }
         let path = "/etcdserverpb.Maintenance/Snapshot";

@@ -9,7 +9,7 @@ use trilith_proto::etcdserverpb::{
     WatchProgressRequest, WatchRequest, WatchResponse, request_op,
 };
 
-use crate::support::{Client, Folder, Stream, TERMINATED, block_on, spawn, start};
+use crate::support::{Client, Stream, TERMINATED, block_on, new_data_dir, spawn, start};
 
 fn key(key: &str) -> Bytes {
     Bytes::copy_from_slice(key.as_bytes())
@@ -55,12 +55,12 @@ fn events(response: &WatchResponse) -> Vec<(i64, String, i32)> {
 
 #[test]
 fn starts_stops_and_starts_again() {
-    let folder = Folder::new("start");
+    let folder = new_data_dir("start");
     let member = spawn(&folder, &["--name=m1"]);
     let lines = member.wait_for("ready to serve client requests");
     assert!(lines.iter().any(|line| line.contains("\"snapshot-catchup-entries\":5000")));
     assert!(lines.iter().any(|line| line.contains("serving client traffic") && line.contains(&member.address.to_string())));
-    let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&folder.0).unwrap().permissions());
+    let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&folder).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o700);
     // The folder has an owner: a second process waits for its end.
     let second = spawn(&folder, &[]);
@@ -99,7 +99,7 @@ fn starts_stops_and_starts_again() {
 /// W4, W6, W8 to W12, W14, W18.
 #[test]
 fn watch_from_now_and_from_the_past() {
-    let folder = Folder::new("watch");
+    let folder = new_data_dir("watch");
     let member = start(&folder, &[]);
     block_on(async {
         let client = Client::connect(member.address).await;
@@ -162,7 +162,7 @@ fn watch_from_now_and_from_the_past() {
 /// W1 to W3, W5.
 #[test]
 fn watch_below_a_compaction_and_refusals() {
-    let folder = Folder::new("compacted");
+    let folder = new_data_dir("compacted");
     let member = start(&folder, &[]);
     block_on(async {
         let client = Client::connect(member.address).await;
@@ -203,7 +203,7 @@ fn watch_below_a_compaction_and_refusals() {
 
 #[test]
 fn a_reader_that_stops_and_goes_on_misses_nothing() {
-    let folder = Folder::new("slow");
+    let folder = new_data_dir("slow");
     let member = start(&folder, &["--trilith-io-threads=2"]);
     block_on(async {
         let writer = Client::connect(member.address).await;
@@ -236,7 +236,7 @@ fn a_reader_that_stops_and_goes_on_misses_nothing() {
 #[test]
 fn a_large_list_is_not_held_for_a_slow_reader() {
     const LISTS: u64 = 8;
-    let folder = Folder::new("lists");
+    let folder = new_data_dir("lists");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
         let client = Client::connect(member.address).await;

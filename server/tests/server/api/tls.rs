@@ -15,17 +15,17 @@ use trilith_member::url::Url;
 use trilith_proto::mvccpb::KeyValue;
 use trilith_server::rpc::{Call, Options, Routes, Server, Stop};
 use trilith_server::tls::{Acceptor, Connector, HANDSHAKES_MAX, Handshakes};
-use trilith_testkit::free_address;
+use trilith_testkit::{Rng, TempDir, free_address};
 use trilith_tls::{Limits, Settings, Source};
 
 use crate::authority::{Authority, Files, Pair, as_usual, expired};
-use crate::support::{Client, Folder, Member, PATIENCE, block_on, raise_open_file_limit, start};
+use crate::support::{Client, Member, PATIENCE, block_on, new_data_dir, raise_open_file_limit, start};
 
 /// An authority, the files of a server, and those of its clients.
 struct Bed {
     files: Files,
     authority: Authority,
-    data: Folder,
+    data: TempDir,
 }
 
 impl Bed {
@@ -33,7 +33,7 @@ impl Bed {
         let bed = Bed {
             files: Files::new(name),
             authority: Authority::new("the authority"),
-            data: Folder::new(&format!("data-of-tls-{name}")),
+            data: new_data_dir(&format!("data-of-tls-{name}")),
         };
         bed.files.put("ca.pem", bed.authority.pem());
         bed.files.pair("server", &bed.authority.pair("server", &["127.0.0.1"], 10, as_usual));
@@ -157,7 +157,7 @@ fn probes_are_logged_for_debugging_only() {
 #[test]
 fn auto_tls_continues_with_the_files_of_etcd() {
     let bed = Bed::new("etcds-files");
-    let own = bed.data.0.join("fixtures/client");
+    let own = bed.data.join("fixtures/client");
     std::fs::create_dir_all(&own).unwrap();
     for name in ["cert.pem", "key.pem"] {
         let written = concat!(env!("CARGO_MANIFEST_DIR"), "/../tls/tests/keys/auto-tls/");
@@ -285,11 +285,11 @@ fn versions_and_suites() {
 #[test]
 fn a_certificate_of_its_own() {
     use std::os::unix::fs::PermissionsExt;
-    let (data, address) = (Folder::new("data-of-tls-auto"), free_address());
+    let (data, address) = (new_data_dir("data-of-tls-auto"), free_address());
     let urls = [format!("--listen-client-urls=https://{address}"), "--auto-tls".to_owned()];
     let advertise = format!("--advertise-client-urls=https://{address}");
     let flags = [&*urls[0], &*urls[1], &*advertise, "--self-signed-cert-validity=3"];
-    let folder = data.0.join("fixtures/client");
+    let folder = data.join("fixtures/client");
     let cert = || std::fs::read(folder.join("cert.pem")).unwrap();
     let member = start(&data, &flags);
     let key_mode = std::fs::metadata(folder.join("key.pem")).unwrap().permissions().mode();
@@ -379,8 +379,7 @@ fn large_values_go_both_ways() {
     let (member, address) = bed.start(&["--max-request-bytes=4000000"]);
     block_on(async {
         let client = put(address, &bed.stranger()).await.unwrap();
-        let value: Vec<u8> =
-            (0..3_000_000_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+        let value = Rng::new(1).bytes(3_000_000);
         client.put("large", value.clone()).await;
         let request = trilith_proto::etcdserverpb::RangeRequest { key: "large".into(), ..Default::default() };
         let found: trilith_proto::etcdserverpb::RangeResponse =
@@ -392,10 +391,10 @@ fn large_values_go_both_ways() {
 
 /// Ends with 1 and this text.
 fn refused(flags: &[&str], text: &str) {
-    let data = Folder::new(&format!("data-of-tls-flags-{}", flags.len()));
+    let data = new_data_dir("tls-flags");
     let output = Command::new(env!("CARGO_BIN_EXE_etcd"))
         .env_clear()
-        .arg(format!("--data-dir={}", data.0.display()))
+        .arg(format!("--data-dir={}", data.display()))
         .args(["--advertise-client-urls=https://127.0.0.1:1"])
         .args(flags)
         .output()

@@ -6,28 +6,17 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::mvccpb::event::EventType;
 use trilith_proto::mvccpb::{Event, KeyValue};
+use trilith_testkit::{Rng, fresh_seed};
 
-use crate::support::{Client, Folder, block_on, start};
+use crate::support::{Client, block_on, new_data_dir, start};
 
 const WATCHERS: usize = 24;
 /// The number of writes per round that are awaited, and of those in progress when the member is killed.
 const WRITES: u64 = 400;
 const UNDER_WAY: u64 = 50;
 
-/// xorshift.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 11) % end
-    }
-
-    fn key(&mut self) -> Bytes {
-        Bytes::from(format!("k{}", self.below(8)))
-    }
+fn random_key(rng: &mut Rng) -> Bytes {
+    Bytes::from(format!("k{}", rng.below(8)))
 }
 
 #[derive(Default)]
@@ -43,20 +32,20 @@ fn revision(event: &Event) -> i64 {
 }
 
 impl Watcher {
-    fn new(random: &mut Random, from: i64) -> Watcher {
-        let (key, range_end) = match random.below(4) {
-            0 => (random.key(), Bytes::new()),
+    fn new(rng: &mut Rng, from: i64) -> Watcher {
+        let (key, range_end) = match rng.below(4) {
+            0 => (random_key(rng), Bytes::new()),
             1 => (Bytes::from_static(b"k"), Bytes::from_static(b"l")),
-            2 => (random.key(), random.key()),
-            _ => (random.key(), Bytes::from_static(b"\0")),
+            2 => (random_key(rng), random_key(rng)),
+            _ => (random_key(rng), Bytes::from_static(b"\0")),
         };
         let range_end = if !range_end.is_empty() && range_end[..] != [0] && key >= range_end {
             Bytes::new()
         } else {
             range_end
         };
-        let filters = if random.below(4) == 0 { vec![random.below(2) as i32] } else { vec![] };
-        let prev_kv = random.below(2) == 0;
+        let filters = if rng.below(4) == 0 { vec![rng.below(2) as i32] } else { vec![] };
+        let prev_kv = rng.below(2) == 0;
         Watcher {
             request: pb::WatchCreateRequest { key, range_end, filters, prev_kv, ..Default::default() },
             from,
@@ -101,10 +90,10 @@ impl Watcher {
 }
 
 /// Makes random writes. Returns the latest acknowledged revision.
-async fn write(client: &Client, random: &mut Random) -> i64 {
+async fn write(client: &Client, rng: &mut Rng) -> i64 {
     let mut last = 0;
     for n in 0..WRITES {
-        let key = random.key();
+        let key = random_key(rng);
         let put = |key: Bytes| {
             pb::request_op::Request::RequestPut(pb::PutRequest {
                 key,
@@ -113,11 +102,11 @@ async fn write(client: &Client, random: &mut Random) -> i64 {
             })
         };
         let delete = pb::request_op::Request::RequestDeleteRange(pb::DeleteRangeRequest {
-            key: random.key(),
-            range_end: if random.below(3) == 0 { "l".into() } else { Bytes::new() },
+            key: random_key(rng),
+            range_end: if rng.below(3) == 0 { "l".into() } else { Bytes::new() },
             ..Default::default()
         });
-        let ops = match random.below(10) {
+        let ops = match rng.below(10) {
             0 => vec![delete],
             // No deletion of this transaction covers the key.
             1 => vec![delete, put("j".into())],
@@ -149,12 +138,11 @@ fn with_previous(history: &[Event]) -> Vec<(Event, Option<KeyValue>)> {
 fn every_watcher_gets_its_part_of_the_history_through_kills() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let rounds = number("TRILITH_WATCH_ROUNDS").unwrap_or(5);
-    let since = std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64;
-    let seed = number("TRILITH_SEED").unwrap_or(since);
+    let seed = number("TRILITH_SEED").unwrap_or_else(fresh_seed);
     println!("TRILITH_SEED={seed}");
-    let mut random = Random(seed | 1);
-    let folder = Folder::new("history");
-    let mut watchers: Vec<Watcher> = (0..WATCHERS).map(|_| Watcher::new(&mut random, 2)).collect();
+    let mut rng = Rng::new(seed);
+    let folder = new_data_dir("history");
+    let mut watchers: Vec<Watcher> = (0..WATCHERS).map(|_| Watcher::new(&mut rng, 2)).collect();
     let mut acknowledged = 1;
     for _ in 0..rounds {
         let member = start(&folder, &["--trilith-io-threads=2"]);
@@ -165,12 +153,12 @@ fn every_watcher_gets_its_part_of_the_history_through_kills() {
                 following.push(tokio::task::spawn_local(watcher.follow(client, None)));
             }
             let writer = Client::connect(member.address).await;
-            acknowledged = write(&writer, &mut random).await;
+            acknowledged = write(&writer, &mut rng).await;
             for n in 0..UNDER_WAY {
                 let (writer, key) = (writer.clone(), format!("k{}", n % 8));
                 tokio::task::spawn_local(async move { writer.try_put(&key).await });
             }
-            for _ in 0..random.below(30) {
+            for _ in 0..rng.below(30) {
                 tokio::task::yield_now().await;
             }
             drop(member);
@@ -179,7 +167,7 @@ fn every_watcher_gets_its_part_of_the_history_through_kills() {
                 watchers.push(one.await.unwrap());
             }
             // Adds a watcher that starts in the middle of the history.
-            watchers.push(Watcher::new(&mut random, 2 + acknowledged / 2));
+            watchers.push(Watcher::new(&mut rng, 2 + acknowledged / 2));
             watchers
         });
     }
@@ -216,7 +204,7 @@ fn every_watcher_gets_its_part_of_the_history_through_kills() {
 /// after it must not suppress the response.
 #[test]
 fn a_progress_request_is_answered_before_a_watcher_from_the_past() {
-    let folder = Folder::new("progress");
+    let folder = new_data_dir("progress");
     let member = start(&folder, &[]);
     block_on(async {
         let client = Client::connect(member.address).await;

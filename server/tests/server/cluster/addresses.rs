@@ -133,7 +133,7 @@ fn a_member_that_was_added_again_starts_with_its_first_settings(servers: [Server
         let new_id = added.member.unwrap().id;
         assert_ne!(new_id, id);
         for _ in 0..3 {
-            std::fs::remove_dir_all(&group.places[2].folder.0).unwrap();
+            std::fs::remove_dir_all(&group.places[2].folder).unwrap();
             let (code, lines) = group.places[2].spawn(&group.cluster, &[]).wait();
             let said: Vec<_> = lines.iter().filter(|line| line.contains(REMOVED)).collect();
             // A real one has another status when it hears of it before it serves.
@@ -143,7 +143,7 @@ fn a_member_that_was_added_again_starts_with_its_first_settings(servers: [Server
                 until(async || put(group.client(at), "key", "1").await.ok()).await;
             }
         }
-        std::fs::remove_dir_all(&group.places[2].folder.0).unwrap();
+        std::fs::remove_dir_all(&group.places[2].folder).unwrap();
         group.restart(2, &["--initial-cluster-state=existing"]);
         let members = member_list(group.client(2)).await;
         assert!(members.iter().any(|member| member.id == new_id && member.name == "infra2"), "{members:?}");

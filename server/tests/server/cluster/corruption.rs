@@ -61,7 +61,7 @@ fn a_member_that_starts_on_another_content_ends() {
     group.members[2] = Some(member);
 
     stop(&mut group, 2);
-    alter(&group.places[2].folder.0, "k3");
+    alter(&group.places[2].folder, "k3");
     let (code, lines) = group.places[2].spawn(&group.cluster, &[gate]).wait();
     assert_eq!(code, Some(1), "{lines:#?}");
     assert!(lines.last().unwrap().contains("found data inconsistency with peers"), "{lines:#?}");
@@ -91,7 +91,7 @@ fn the_leader_compares_all_from_time_to_time() {
         group.ids().await[altered].unwrap()
     });
     stop(&mut group, altered);
-    alter(&group.places[altered].folder.0, "k3");
+    alter(&group.places[altered].folder, "k3");
     group.restart(altered, &[PERIODIC]);
     block_on(corrupt(&group, id));
     let lines = group.members[leader].as_ref().unwrap().wait_for("found hash mismatch");
@@ -109,7 +109,7 @@ fn a_cluster_that_starts_with_an_altered_member_finds_it() {
     for at in [1, 0, 2] {
         stop(&mut group, at);
     }
-    alter(&group.places[1].folder.0, "k3");
+    alter(&group.places[1].folder, "k3");
     for at in 0..3 {
         group.members[at] = Some(group.places[at].spawn(&group.cluster, &[PERIODIC]));
     }
@@ -133,7 +133,7 @@ fn the_leader_compares_what_compactions_kept() {
         group.ids().await[altered].unwrap()
     });
     stop(&mut group, altered);
-    alter(&group.places[altered].folder.0, "k3");
+    alter(&group.places[altered].folder, "k3");
     group.restart(altered, &COMPACTIONS);
     block_on(async {
         let revision = put(group.client(0), "one", "more").await.unwrap();

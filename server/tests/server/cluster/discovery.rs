@@ -14,7 +14,7 @@ use trilith_server::discovery::{Members, join};
 use trilith_testkit::{free_address, real_etcd};
 use trilith_tls::Settings;
 
-use crate::support::{Client, Folder, block_on, spawn, start};
+use crate::support::{Client, block_on, new_data_dir, spawn, start, start_real_etcd};
 
 fn service(address: SocketAddr, token: &str) -> Service {
     Service {
@@ -157,7 +157,7 @@ async fn refusals(client: &Client, address: SocketAddr) {
 
 #[test]
 fn our_server_is_the_service() {
-    let folder = Folder::new("discovery-service");
+    let folder = new_data_dir("discovery-service");
     let member = start(&folder, &[]);
     block_on(exercise(member.address));
     member.stop();
@@ -165,7 +165,7 @@ fn our_server_is_the_service() {
 
 #[test]
 fn a_member_waits_for_one_that_comes_later_and_asks_the_endpoints_in_turn() {
-    let folder = Folder::new("discovery-late");
+    let folder = new_data_dir("discovery-late");
     let member = start(&folder, &[]);
     let dead = free_address();
     // Takes connections, and never says a word.
@@ -195,7 +195,7 @@ fn a_member_waits_for_one_that_comes_later_and_asks_the_endpoints_in_turn() {
 
 #[test]
 fn a_member_waits_for_a_service_that_is_down_and_outlives_its_restart() {
-    let folder = Folder::new("discovery-down");
+    let folder = new_data_dir("discovery-down");
     let member = start(&folder, &[]);
     let address = member.address;
     block_on(async {
@@ -227,7 +227,7 @@ fn a_member_waits_for_a_service_that_is_down_and_outlives_its_restart() {
 
 #[test]
 fn a_process_joins_and_ignores_the_token_later() {
-    let folder = Folder::new("discovery-registry");
+    let folder = new_data_dir("discovery-registry");
     let registry = start(&folder, &[]);
     let endpoints = format!("--discovery-endpoints=http://{}", registry.address);
     block_on(async {
@@ -236,13 +236,13 @@ fn a_process_joins_and_ignores_the_token_later() {
     });
 
     // A token without a size: one clear line, exit code 1, and no log in the folder.
-    let new = Folder::new("discovery-new");
+    let new = new_data_dir("discovery-new");
     let (code, lines) = spawn(&new, &[&endpoints, "--discovery-token=none"]).wait();
     assert_eq!(code, Some(1), "{lines:#?}");
     let has = |lines: &[String], text: &str| lines.iter().any(|line| line.contains(text));
     assert!(has(&lines, "failed to join discovery cluster (discovery: size key not found)"), "{lines:#?}");
     assert!(has(&lines, "do not reuse discovery token; generate a new one to bootstrap a cluster"));
-    assert!(!new.0.join("member/wal").exists());
+    assert!(!new.join("member/wal").exists());
     let (code, lines) =
         spawn(&new, &[&endpoints, "--discovery-token=none", "--initial-cluster-state=existing"]).wait();
     assert_eq!(code, Some(1), "{lines:#?}");
@@ -283,37 +283,9 @@ fn a_process_joins_and_ignores_the_token_later() {
 
 /// A service that asks for credentials, which ours does not: so only a real etcd can be one.
 mod with_etcd {
-    use std::process::{Command, Stdio};
+    use std::process::Command;
 
     use super::*;
-
-    struct Etcd(std::process::Child, #[allow(dead_code, reason = "goes with the process")] Folder);
-
-    impl Drop for Etcd {
-        fn drop(&mut self) {
-            let _ = self.0.kill();
-            let _ = self.0.wait();
-        }
-    }
-
-    fn start_etcd(name: &str) -> (Etcd, SocketAddr) {
-        let folder = Folder::new(name);
-        let [client, peer] = [(); 2].map(|()| free_address());
-        let urls = [client, peer].map(|address| format!("http://{address}"));
-        let child = Command::new(real_etcd("etcd").unwrap())
-            .arg("--data-dir")
-            .arg(&folder.0)
-            .args(["--listen-client-urls", &urls[0], "--advertise-client-urls", &urls[0]])
-            .args(["--listen-peer-urls", &urls[1], "--initial-advertise-peer-urls", &urls[1]])
-            .args(["--initial-cluster", &format!("default={}", urls[1])])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let etcd = Etcd(child, folder);
-        etcdctl(client, &["endpoint", "health", "--dial-timeout=30s", "--command-timeout=60s"]);
-        (etcd, client)
-    }
 
     fn etcdctl(address: SocketAddr, args: &[&str]) {
         let output = Command::new(real_etcd("etcdctl").unwrap())
@@ -328,14 +300,18 @@ mod with_etcd {
     #[test]
     #[ignore = "needs a real etcd"]
     fn a_real_etcd_is_the_service() {
-        let (_etcd, address) = start_etcd("discovery-real");
+        let folder = new_data_dir("discovery-real");
+        let etcd = start_real_etcd(&folder, &[]);
+        let address = etcd.address;
         block_on(exercise(address));
     }
 
     #[test]
     #[ignore = "needs a real etcd"]
     fn a_real_etcd_asks_for_credentials() {
-        let (_etcd, address) = start_etcd("discovery-auth");
+        let folder = new_data_dir("discovery-auth");
+        let etcd = start_real_etcd(&folder, &[]);
+        let address = etcd.address;
         let with = |user: &str, password: &str| Service {
             user: Some((user.to_owned(), password.to_owned())),
             ..service(address, "t")

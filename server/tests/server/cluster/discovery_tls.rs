@@ -5,7 +5,7 @@ use trilith_testkit::free_address;
 
 use crate::authority::{Authority, Files, as_usual};
 use crate::support::cluster::{Place, get, member_list, put};
-use crate::support::{Folder, Member, block_on, start};
+use crate::support::{Member, block_on, new_data_dir, start};
 
 const TOKEN: &str = "6c007a14875d53d9bf0ef5a6fc0257c817f0fb83";
 
@@ -16,7 +16,7 @@ fn r4_three_members_find_each_other_through_another_cluster() {
     files.pair("service", &authority.pair("service", &["127.0.0.1"], 10, as_usual));
     files.pair("member", &authority.pair("member", &["127.0.0.1"], 11, as_usual));
     let file = |flag: &str, name: &str| format!("--{flag}={}", files.path(name).display());
-    let folder = Folder::new("r4-service");
+    let folder = new_data_dir("r4-service");
     // Over TLS for those who look for others, without for whoever makes the token.
     let (open, secure) = (free_address(), format!("https://{}", free_address()));
     let urls = format!("http://{open},{secure}");

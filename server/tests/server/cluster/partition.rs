@@ -15,7 +15,7 @@ use trilith_proto::{etcdserverpb as pb, ids};
 use trilith_testkit::free_address;
 
 use crate::support::block_on;
-use crate::support::cluster::{Group, Place, TOKEN, ask, get, hash, listed, put, until};
+use crate::support::cluster::{Group, Place, TOKEN, ask, get, hash, put, until};
 
 /// Which member is cut off from all others. Clones share it.
 #[derive(Clone)]
@@ -120,13 +120,8 @@ fn sender_of(head: &[u8]) -> Option<u64> {
 fn m6_only_the_majoritys_side_of_a_partition_writes() {
     let mut places: Vec<Place> = (0..3).map(|at| Place::new("m6cut", &format!("infra{at}"))).collect();
     let network = Network::before(&mut places);
-    let cluster = listed(&places);
     let flags = ["--election-timeout=500", "--heartbeat-interval=50"];
-    let members: Vec<_> = places.iter().map(|place| Some(place.spawn(&cluster, &flags))).collect();
-    let group = Group { places, members, cluster };
-    for member in group.members.iter().flatten() {
-        member.wait_for("ready to serve client requests");
-    }
+    let group = Group::start_at(places, &flags);
     block_on(async {
         let leader = group.leader().await;
         let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);

@@ -13,7 +13,7 @@ use trilith_tls::{Settings, Source};
 
 use crate::authority::{Authority, Files, Pair, as_usual};
 use crate::support::cluster::{Place, TOKEN, alarms, alter, get, put, until};
-use crate::support::{Client, Folder, Member, block_on, spawn};
+use crate::support::{Client, Member, block_on, new_data_dir, spawn};
 
 /// Three members to be, and how they find each other.
 struct Bed {
@@ -159,7 +159,7 @@ fn members_compare_what_they_hold_over_tls() {
     block_on(bed.works());
     let last = members.pop().unwrap();
     last.stop();
-    alter(&bed.places[2].folder.0, "key");
+    alter(&bed.places[2].folder, "key");
 
     // Asked for at the start, the difference ends the member.
     let gate = "--feature-gates=InitialCorruptCheck=true".to_owned();
@@ -268,7 +268,7 @@ fn r2_certificates_that_sign_themselves() {
         for place in &bed.places {
             put_over_tls(place, &anybody).await.unwrap();
             for port in ["client", "peer"] {
-                assert!(place.folder.0.join(format!("fixtures/{port}/cert.pem")).exists());
+                assert!(place.folder.join(format!("fixtures/{port}/cert.pem")).exists());
             }
         }
     });
@@ -306,7 +306,7 @@ fn members_meet_at_unix_sockets() {
 /// A client there has no address that its certificate could name.
 #[test]
 fn clients_show_certificates_at_a_unix_socket() {
-    let (files, data) = (Files3::new("client-unix-cert"), Folder::new("client-unix-cert-data"));
+    let (files, data) = (Files3::new("client-unix-cert"), new_data_dir("client-unix-cert-data"));
     let socket = files.files.path("client.sock");
     let file = |flag: &str, name: &str| format!("--{flag}={}", files.files.path(name).display());
     let flags = [
@@ -339,7 +339,7 @@ async fn put_at(path: &Path, tls: Option<Arc<Source>>) {
 
 #[test]
 fn clients_come_through_unix_sockets() {
-    let (files, data) = (Files::new("client-unix"), Folder::new("client-unix-data"));
+    let (files, data) = (Files::new("client-unix"), new_data_dir("client-unix-data"));
     let (plain, secure) = (files.path("plain.sock"), files.path("secure.sock"));
     // What an earlier process left is no obstacle.
     drop(std::os::unix::net::UnixListener::bind(&plain).unwrap());

@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use trilith_proto::profiles::Profile;
 
-use crate::support::{Client, Folder, block_on, start};
+use crate::support::{Client, block_on, new_data_dir, start};
 
 /// An answer: its status, its head in lower case, its body.
 struct Answer {
@@ -69,7 +69,7 @@ fn names(profile: &Profile) -> Vec<&str> {
 
 #[test]
 fn profiles_name_the_functions_of_the_member() {
-    let folder = Folder::new("debug-profiles");
+    let folder = new_data_dir("debug-profiles");
     let member = start(&folder, &["--enable-pprof"]);
     let address = member.address;
     block_on(async {
@@ -109,7 +109,7 @@ fn profiles_name_the_functions_of_the_member() {
 
 #[test]
 fn pages_beside_the_profiles() {
-    let folder = Folder::new("debug-pages");
+    let folder = new_data_dir("debug-pages");
     let member = start(&folder, &["--log-level=debug"]);
     let address = member.address;
     block_on(async {
@@ -176,7 +176,7 @@ fn pages_beside_the_profiles() {
 
 #[test]
 fn variables_are_always_there_and_profiles_are_not() {
-    let folder = Folder::new("debug-vars");
+    let folder = new_data_dir("debug-vars");
     let member = start(&folder, &[]);
     let address = member.address;
     block_on(async {
@@ -202,7 +202,7 @@ fn variables_are_always_there_and_profiles_are_not() {
 #[test]
 #[ignore = "needs Go"]
 fn go_reads_the_profiles() {
-    let folder = Folder::new("debug-go");
+    let folder = new_data_dir("debug-go");
     let member = start(&folder, &["--enable-pprof"]);
     for (name, function) in
         [("profile?seconds=2", "trilith_server::"), ("heap", "trilith_"), ("goroutine", "thread memory")]

@@ -12,7 +12,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::free_address;
 
 use crate::authority::{Authority, Files, as_usual};
-use crate::support::{Client, Folder, PATIENCE, block_on, raise_open_file_limit, spawn, start};
+use crate::support::{Client, PATIENCE, block_on, new_data_dir, raise_open_file_limit, spawn, start};
 
 const ROWS: &str = include_str!("../../../../reference/http.tsv");
 
@@ -100,7 +100,7 @@ fn of_row(path: &str, at_client_port: bool) -> Option<Answer> {
 /// O4, O7: every row, also in the words for a wrong method, on a port with gRPC and on one for monitoring.
 #[test]
 fn every_row_answers_as_it_says() {
-    let folder = Folder::new("http-rows");
+    let folder = new_data_dir("http-rows");
     let monitoring = free_address();
     let member = start(&folder, &[&format!("--listen-metrics-urls=http://{monitoring}")]);
     let mut seen = 0;
@@ -139,7 +139,7 @@ fn every_row_answers_as_it_says() {
 /// Which checks fail is always told, and all of them when asked for.
 #[test]
 fn alarms_are_told() {
-    let folder = Folder::new("http-alarms");
+    let folder = new_data_dir("http-alarms");
     let member = start(&folder, &[]);
     let address = member.address;
     block_on(async {
@@ -189,7 +189,7 @@ fn alarms_are_told() {
 /// Two of three members are not there: clients are not served, monitoring is told.
 #[test]
 fn a_member_without_a_leader_says_so() {
-    let folder = Folder::new("http-leaderless");
+    let folder = new_data_dir("http-leaderless");
     let (own, monitoring) = (free_address(), free_address());
     let (one, other) = (free_address(), free_address());
     let member = spawn(
@@ -218,7 +218,7 @@ fn a_member_without_a_leader_says_so() {
 /// `--host-whitelist` and `--cors`.
 #[test]
 fn pages_in_browsers_are_kept_out() {
-    let folder = Folder::new("http-access");
+    let folder = new_data_dir("http-access");
     let flags = ["--host-whitelist=localhost,127.0.0.1", "--cors=http://good.example:80,https://b.example:1"];
     let member = start(&folder, &flags);
     let address = member.address;
@@ -255,7 +255,7 @@ fn pages_in_browsers_are_kept_out() {
 /// With ports of its own HTTP is not served beside gRPC, and gRPC not there.
 #[test]
 fn http_may_have_a_port_of_its_own() {
-    let folder = Folder::new("http-apart");
+    let folder = new_data_dir("http-apart");
     let apart = free_address();
     let member = start(&folder, &[&format!("--listen-client-http-urls=http://{apart}")]);
     block_on(async {
@@ -313,7 +313,7 @@ fn pages_and_calls_share_connections() {
     let authority = Authority::new("the authority");
     files.put("ca.pem", authority.pem());
     files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, as_usual));
-    let folder = Folder::new("http-tls-data");
+    let folder = new_data_dir("http-tls-data");
     let (address, monitoring) = (free_address(), free_address());
     let file = |name: &str| files.path(name).display().to_string();
     let member = start(
@@ -377,7 +377,7 @@ fn pages_and_calls_share_connections() {
 #[test]
 fn slow_and_long_requests_cost_little() {
     raise_open_file_limit();
-    let folder = Folder::new("http-slow");
+    let folder = new_data_dir("http-slow");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     let address = member.address;
     block_on(async {
@@ -415,7 +415,7 @@ fn slow_and_long_requests_cost_little() {
 /// A connection that stays open gives way when the member ends.
 #[test]
 fn idle_connections_do_not_hold_up_the_end() {
-    let folder = Folder::new("http-idle");
+    let folder = new_data_dir("http-idle");
     let member = start(&folder, &[]);
     let address = member.address;
     let ended = block_on(async {

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use trilith_testkit::free_address;
 
 use crate::authority::{Authority, Files, as_usual};
-use crate::support::{Client, Folder, block_on, start};
+use crate::support::{Client, block_on, new_data_dir, start};
 
 /// A connection of HTTP/1.1 that stays open.
 struct Http<S = TcpStream>(BufReader<S>);
@@ -97,7 +97,7 @@ fn revision(answer: &Value) -> u64 {
 /// Keys over one connection, with field names in both spellings, at the paths of all versions.
 #[test]
 fn keys_are_read_and_written() {
-    let folder = Folder::new("gateway-keys");
+    let folder = new_data_dir("gateway-keys");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
@@ -141,7 +141,7 @@ fn keys_are_read_and_written() {
 /// What is refused, and how.
 #[test]
 fn errors_are_those_of_etcd() {
-    let folder = Folder::new("gateway-errors");
+    let folder = new_data_dir("gateway-errors");
     let member = start(&folder, &["--unsafe-no-fsync", "--max-request-bytes=1000"]);
     let limit = 1000 + (512 << 10);
     let value = |bytes: usize| json!({ "key": "aw==", "value": base64(vec![0; bytes]) }).to_string();
@@ -196,7 +196,7 @@ fn errors_are_those_of_etcd() {
 /// Every method has its path: one that is not there would not know POST.
 #[test]
 fn all_methods_are_served() {
-    let folder = Folder::new("gateway-rows");
+    let folder = new_data_dir("gateway-rows");
     let member = start(&folder, &[]);
     let rows =
         include_str!("../../../../reference/http.tsv").lines().map(|row| row.split('\t').collect::<Vec<_>>());
@@ -225,7 +225,7 @@ async fn watchers(http: &mut Http, count: u32) {
 /// Results come as they happen, and a client that goes away ends its call.
 #[test]
 fn watches_are_streams_of_lines() {
-    let folder = Folder::new("gateway-watch");
+    let folder = new_data_dir("gateway-watch");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut other = Http::connect(member.address).await;
@@ -252,7 +252,7 @@ fn watches_are_streams_of_lines() {
 /// Requests follow one another in a body that stays open.
 #[test]
 fn leases_are_kept_alive_in_one_request() {
-    let folder = Folder::new("gateway-leases");
+    let folder = new_data_dir("gateway-leases");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
@@ -278,7 +278,7 @@ fn leases_are_kept_alive_in_one_request() {
 /// The snapshot comes whole. An error before the first line sets the status, and is a line itself.
 #[test]
 fn snapshots_are_streams_of_lines() {
-    let folder = Folder::new("gateway-snapshot");
+    let folder = new_data_dir("gateway-snapshot");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
@@ -351,7 +351,7 @@ impl Http {
 /// The token of `Authorization`, with or without its scheme, and that of a WebSocket.
 #[test]
 fn tokens_show_who_calls() {
-    let folder = Folder::new("gateway-auth");
+    let folder = new_data_dir("gateway-auth");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
@@ -397,7 +397,7 @@ fn tokens_show_who_calls() {
 /// Calls of every kind over WebSockets, whose messages may come in parts, with pings between them.
 #[test]
 fn websockets_carry_calls() {
-    let folder = Folder::new("gateway-websocket");
+    let folder = new_data_dir("gateway-websocket");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
@@ -446,7 +446,7 @@ fn websockets_carry_calls() {
 #[test]
 fn the_gateway_is_described_and_may_be_off() {
     let paths = ["/v3/kv/range", "/v3beta/kv/range", "/v3alpha/kv/range", "/openapi.json"];
-    let folder = Folder::new("gateway-on");
+    let folder = new_data_dir("gateway-on");
     let member = start(&folder, &["--cors=http://good.example:80"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
@@ -463,7 +463,7 @@ fn the_gateway_is_described_and_may_be_off() {
         }
     });
     member.stop();
-    let folder = Folder::new("gateway-off");
+    let folder = new_data_dir("gateway-off");
     let member = start(&folder, &["--enable-grpc-gateway=false"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
@@ -501,7 +501,7 @@ fn certificates_do_not_pass_the_gateway() {
     files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, as_usual));
     files.pair("root", &authority.pair("root", &[], 11, as_usual));
     files.pair("nameless", &authority.pair("", &[], 12, as_usual));
-    let folder = Folder::new("gateway-tls-data");
+    let folder = new_data_dir("gateway-tls-data");
     let address = free_address();
     let file = |name: &str| files.path(name).display().to_string();
     let member = start(
@@ -551,7 +551,7 @@ fn certificates_do_not_pass_the_gateway() {
 /// Clients that read nothing of what they asked for cost a part of it.
 #[test]
 fn slow_readers_cost_little() {
-    let folder = Folder::new("gateway-slow");
+    let folder = new_data_dir("gateway-slow");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
@@ -580,7 +580,7 @@ fn slow_readers_cost_little() {
 #[test]
 fn a_request_costs_at_most_three_calls() {
     const PUTS: usize = 4000;
-    let folder = Folder::new("gateway-cost");
+    let folder = new_data_dir("gateway-cost");
     let member = start(&folder, &["--unsafe-no-fsync"]);
     block_on(async {
         let client = Client::connect(member.address).await;

@@ -11,7 +11,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::free_address;
 
 use crate::authority::{Authority, Files};
-use crate::support::{Client, Folder, block_on, frame, spawn, start};
+use crate::support::{Client, block_on, frame, new_data_dir, spawn, start};
 
 const ROWS: &str = include_str!("../../../../reference/metrics.tsv");
 
@@ -282,7 +282,7 @@ const MORE: &[&str] = &[
 
 #[test]
 fn every_row_is_served_and_moves() {
-    let folder = Folder::new("metrics-rows");
+    let folder = new_data_dir("metrics-rows");
     let member = start(&folder, &["--metrics=extensive", "--feature-gates=LeaseCheckpoint=true"]);
     let address = member.address;
     block_on(async {
@@ -392,7 +392,7 @@ async fn calls_without_a_leader_count(client: &Client, address: SocketAddr) {
 /// What is told of other members: also one that gets a snapshot.
 #[test]
 fn members_tell_of_each_other() {
-    let folders = ["one", "two", "three"].map(|name| Folder::new(&format!("metrics-{name}")));
+    let folders = ["one", "two", "three"].map(|name| new_data_dir(&format!("metrics-{name}")));
     let peers = folders.each_ref().map(|_| free_address());
     let cluster =
         ["one", "two", "three"].iter().zip(&peers).map(|(name, peer)| format!("{name}=http://{peer}"));
@@ -479,7 +479,7 @@ fn the_end_of_certificates_is_told() {
     let authority = Authority::new("the authority");
     let pair = |change| authority.pair("server", &["127.0.0.1"], 10, change);
     files.pair("server", &pair(|params| params.not_after = rcgen::date_time_ymd(2040, 1, 1)));
-    let folder = Folder::new("metrics-tls-data");
+    let folder = new_data_dir("metrics-tls-data");
     let (address, monitoring) = (free_address(), free_address());
     let member = start(
         &folder,

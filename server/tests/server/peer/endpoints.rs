@@ -256,10 +256,10 @@ fn n1_n4_snapshots() {
         let database = vec![7; 300_000];
         is(&post(snapshot_body(&good, &database)).await, 204, "", "good");
         assert_eq!(node.message().await, good);
-        assert_eq!(files(&node.folder.0), ["0000000000000abc.snap.db"]);
-        assert_eq!(std::fs::read(node.folder.0.join("0000000000000abc.snap.db")).unwrap(), database);
+        assert_eq!(files(&node.folder), ["0000000000000abc.snap.db"]);
+        assert_eq!(std::fs::read(node.folder.join("0000000000000abc.snap.db")).unwrap(), database);
         // No folder, no file.
-        std::fs::remove_dir_all(&node.folder.0).unwrap();
+        std::fs::remove_dir_all(&node.folder).unwrap();
         let answer = post(snapshot_body(&good, &database)).await;
         assert!(answer.code == 500 && answer.text().starts_with("failed to save KV snapshot ("));
     });

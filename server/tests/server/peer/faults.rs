@@ -14,11 +14,12 @@ use trilith_member::core::PeerEvent;
 use trilith_member::url::Url;
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_server::peer::{Listener, Options, Remote, Transport};
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, TempDir};
 
+use crate::support::PATIENCE;
 use crate::support::peers::{
-    Bound, CLUSTER, Folder, Mood, Node, PATIENCE, Proxy, append, beat, block_on, files, heartbeat, message,
-    pair, snapshot, store, url_of,
+    Bound, CLUSTER, Mood, Node, Proxy, append, beat, block_on, files, heartbeat, message, pair, snapshot,
+    store, url_of,
 };
 
 #[test]
@@ -157,7 +158,7 @@ fn heartbeats_do_not_wait_for_a_large_snapshot_or_one_that_stalls() {
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
         let (median, slowest) = beat(&a, &mut b, 200).await;
         assert!(median < Duration::from_millis(100), "stalled: {median:?}, {slowest:?} at most");
-        assert!(files(&b.folder.0).iter().all(|name| name.ends_with(".part")));
+        assert!(files(&b.folder).iter().all(|name| name.ends_with(".part")));
 
         to_b.mood.send_replace(Mood::default());
         let mut took = Vec::new();
@@ -174,7 +175,7 @@ fn heartbeats_do_not_wait_for_a_large_snapshot_or_one_that_stalls() {
         let median = took[took.len() / 2];
         assert!(median < Duration::from_millis(100), "{median:?} of {}", took.len());
         a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
-        let path = b.folder.0.join("000000000000001f.snap.db");
+        let path = b.folder.join("000000000000001f.snap.db");
         assert!(std::fs::metadata(path).unwrap().len() > 100_000_000);
     });
 }
@@ -195,10 +196,10 @@ fn a_snapshot_that_is_cut_off_leaves_nothing() {
             a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: false }).await;
             // The receiver's thread may still be removing it.
             let begin = Instant::now();
-            while !files(&b.folder.0).is_empty() && begin.elapsed() < PATIENCE {
+            while !files(&b.folder).is_empty() && begin.elapsed() < PATIENCE {
                 tokio::task::yield_now().await;
             }
-            assert!(files(&b.folder.0).is_empty(), "cut after {cut}");
+            assert!(files(&b.folder).is_empty(), "cut after {cut}");
         }
     });
 }
@@ -225,8 +226,8 @@ fn a_snapshot_goes_on_where_it_broke_off() {
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
         assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
         a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
-        assert_eq!(files(&b.folder.0), ["000000000000001f.snap.db"]);
-        assert!(std::fs::read(b.folder.0.join("000000000000001f.snap.db")).unwrap() == expected);
+        assert_eq!(files(&b.folder), ["000000000000001f.snap.db"]);
+        assert!(std::fs::read(b.folder.join("000000000000001f.snap.db")).unwrap() == expected);
     });
 }
 
@@ -241,22 +242,22 @@ fn a_snapshot_goes_on_after_a_restart() {
         to_b.mood.send_replace(Mood { head, delay, ..Mood::default() });
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
         let name = "000000000000001f.snap.db.0000000000000001.part";
-        let came = || std::fs::metadata(b.folder.0.join(name)).map_or(0, |file| file.len());
+        let came = || std::fs::metadata(b.folder.join(name)).map_or(0, |file| file.len());
         while came() < 4 << 20 {
             tokio::task::yield_now().await;
         }
-        let folder = Folder::new();
-        std::fs::copy(b.folder.0.join(name), folder.0.join(name)).unwrap();
-        let begun = std::fs::metadata(folder.0.join(name)).unwrap().ino();
+        let folder = TempDir::new("peer");
+        std::fs::copy(b.folder.join(name), folder.join(name)).unwrap();
+        let begun = std::fs::metadata(folder.join(name)).unwrap().ino();
         let listener = Listener::bind(&[Url::parse("http://127.0.0.1:0").unwrap()], None, false).unwrap();
         let urls = vec![url_of(listener.local_addrs().unwrap()[0])];
-        let options = Options::new(2, CLUSTER, urls.clone(), folder.0.clone());
+        let options = Options::new(2, CLUSTER, urls.clone(), folder.to_path_buf());
         let _next = Transport::start(options, listener, b.core.clone());
         a.transport.set_members(vec![Remote { id: 2, urls }], []);
         to_b.mood.send_replace(Mood { closes: 1, ..Mood::default() });
         assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
         a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
-        let path = folder.0.join("000000000000001f.snap.db");
+        let path = folder.join("000000000000001f.snap.db");
         assert_eq!(std::fs::metadata(&path).unwrap().ino(), begun, "the same file goes on");
         assert!(std::fs::read(path).unwrap() == expected);
     });
@@ -307,7 +308,7 @@ fn a_snapshot_waits_while_a_store_is_made_of_another_one() {
         a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: false }).await;
         a.transport.send_snapshot(snapshot(1, 2, 0x20), store.reader().root());
         go_on_without_an_answer(&mut a, &mut b).await;
-        assert_eq!(files(&b.folder.0), ["000000000000001f.snap.db"]);
+        assert_eq!(files(&b.folder), ["000000000000001f.snap.db"]);
         drop(making);
         assert_eq!(b.message().await, snapshot(1, 2, 0x20));
         a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;

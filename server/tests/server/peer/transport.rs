@@ -21,11 +21,11 @@ use trilith_server::peer::{
     Listener, Options, PeerError, Remote, Transport, fetch_downgrade_enabled, fetch_members, fetch_version,
 };
 use trilith_server::tls::Connector;
-use trilith_testkit::free_address;
+use trilith_testkit::{TempDir, free_address};
 
+use crate::support::PATIENCE;
 use crate::support::peers::{
-    Bound, CLUSTER, Folder, Node, PATIENCE, append, block_on, connect, files, message, snapshot, store,
-    url_of,
+    Bound, CLUSTER, Node, append, block_on, connect, files, message, snapshot, store, url_of,
 };
 
 /// R2, but for MsgSnap, which has a way of its own.
@@ -243,7 +243,7 @@ fn n1_n4_n5_a_snapshot_goes_over_whole() {
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), built.reader().root());
         assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
         a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
-        assert_eq!(files(&b.folder.0), ["000000000000001f.snap.db"]);
+        assert_eq!(files(&b.folder), ["000000000000001f.snap.db"]);
 
         // The file is what a snapshot of that root is, but for the hash at its end.
         let mut export = Export::new(built.reader().root()).unwrap();
@@ -251,7 +251,7 @@ fn n1_n4_n5_a_snapshot_goes_over_whole() {
         while let Some(chunk) = export.next_chunk().unwrap() {
             expected.extend_from_slice(&chunk);
         }
-        let read = std::fs::read(b.folder.0.join("000000000000001f.snap.db")).unwrap();
+        let read = std::fs::read(b.folder.join("000000000000001f.snap.db")).unwrap();
         assert!(read == expected[..expected.len() - 32] && read.len() > 6_000_000);
         let disk = SimDisk::new();
         disk.create_dir_all(Path::new("d")).unwrap();
@@ -272,28 +272,28 @@ fn n1_n4_n5_a_snapshot_goes_over_whole() {
 #[test]
 fn what_a_process_did_not_receive_to_the_end_is_removed_by_the_next() {
     block_on(async {
-        let folder = Folder::new();
+        let folder = TempDir::new("peer");
         for name in ["0000000000000005.snap.db.3.part", "0000000000000005.snap.db", "db", "db.part"] {
-            std::fs::write(folder.0.join(name), b"x").unwrap();
+            std::fs::write(folder.join(name), b"x").unwrap();
         }
         let listener = Listener::bind(&[Url::parse("http://127.0.0.1:0").unwrap()], None, false).unwrap();
         let node = Node::new(9);
-        let options = Options::new(1, CLUSTER, vec![], folder.0.clone());
+        let options = Options::new(1, CLUSTER, vec![], folder.to_path_buf());
         let _transport = Transport::start(options, listener, node.core.clone());
-        assert_eq!(files(&folder.0), ["0000000000000005.snap.db", "db", "db.part"]);
+        assert_eq!(files(&folder), ["0000000000000005.snap.db", "db", "db.part"]);
     });
 }
 
 #[test]
 fn unix_sockets_serve_as_well() {
     block_on(async {
-        let folder = Folder::new();
-        let url = format!("unix://{}/peer.sock", folder.0.display());
+        let folder = TempDir::new("peer");
+        let url = format!("unix://{}/peer.sock", folder.display());
         let mut b = Node::new(2);
         // A socket that an earlier process left is no obstacle.
-        drop(std::os::unix::net::UnixListener::bind(folder.0.join("peer.sock")).unwrap());
+        drop(std::os::unix::net::UnixListener::bind(folder.join("peer.sock")).unwrap());
         let listener = Listener::bind(&[Url::parse(&url).unwrap()], None, false).unwrap();
-        let options = Options::new(3, CLUSTER, vec![url.clone()], folder.0.join("snap"));
+        let options = Options::new(3, CLUSTER, vec![url.clone()], folder.join("snap"));
         let c = Transport::start(options, listener, b.core.clone());
         let mut a = Node::new(1);
         a.transport.set_members(vec![Remote { id: 3, urls: vec![url.clone()] }], []);
@@ -322,8 +322,8 @@ fn addresses_that_are_taken_are_refused_by_name() {
         let error = Listener::bind(&[Url::parse(&url).unwrap()], None, false).unwrap_err().to_string();
         assert!(error.starts_with(&format!("listen tcp {}: bind: ", bound.address)), "{error}");
         // A file of another kind is not removed.
-        let folder = Folder::new();
-        let path = folder.0.join("precious");
+        let folder = TempDir::new("peer");
+        let path = folder.join("precious");
         std::fs::write(&path, "x").unwrap();
         let url = Url::parse(&format!("unix://{}", path.display())).unwrap();
         let error = Listener::bind(&[url], None, false).unwrap_err().to_string();

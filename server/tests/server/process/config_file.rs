@@ -1,20 +1,19 @@
 //! Members that are started from a configuration file.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use trilith_testkit::free_address;
+use trilith_testkit::{TempDir, free_address};
 
-use crate::support::{Client, Folder, Member, block_on, spawn_command};
+use crate::support::{Client, Member, block_on, spawn_command};
 
 /// The log line that etcd writes as well.
 const LOADED: &str = "loaded server configuration, other configuration command line flags and environment variables \
                       will be ignored if provided";
 
 /// Writes a file and starts `etcd` with arguments and variables. `{FILE}` stands for the path of the file.
-fn start(folder: &Folder, text: impl AsRef<[u8]>, args: &[&str], env: &[(&str, &str)]) -> Member {
-    std::fs::create_dir_all(&folder.0).unwrap();
-    let file = folder.0.join("etcd.conf");
+fn start(folder: &Path, text: impl AsRef<[u8]>, args: &[&str], env: &[(&str, &str)]) -> Member {
+    let file = folder.join("etcd.conf");
     std::fs::write(&file, text).unwrap();
     let path = |text: &str| text.replace("{FILE}", file.to_str().unwrap());
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
@@ -23,13 +22,13 @@ fn start(folder: &Folder, text: impl AsRef<[u8]>, args: &[&str], env: &[(&str, &
     spawn_command(command, free_address())
 }
 
-fn data_dir(folder: &Folder) -> PathBuf {
-    folder.0.join("data")
+fn data_dir(folder: &Path) -> PathBuf {
+    folder.join("data")
 }
 
 #[test]
 fn a_member_starts_from_a_file_and_ignores_flags_and_variables() {
-    let folder = Folder::new("config-file");
+    let folder = TempDir::new("config-file");
     let (data, client) = (data_dir(&folder), free_address());
     let yaml = format!(
         "\u{feff}# Written on Windows.\r\nname: windows\r\ndata-dir: {}\r\nlisten-peer-urls: http://127.0.0.1:0\r\n\
@@ -62,7 +61,7 @@ fn a_member_starts_from_a_file_and_ignores_flags_and_variables() {
 
 #[test]
 fn a_file_that_cannot_be_used_ends_the_start_with_the_reason() {
-    let folder = Folder::new("config-file-refused");
+    let folder = TempDir::new("config-file-refused");
     for (text, error) in [
         (
             &b"name: a\nmax-wals: many\n"[..],

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use trilith_testkit::real_etcd;
+use trilith_testkit::{TempDir, real_etcd};
 
-use crate::support::{Folder, spawn_with};
+use crate::support::{new_data_dir, spawn_with};
 
 const OURS: &str = env!("CARGO_BIN_EXE_etcd");
 const FLAGS: &str = include_str!("../../../../reference/flags.tsv");
@@ -68,7 +68,7 @@ fn a_misspelt_name_gets_a_suggestion() {
         let (got, out, err) = etcd(args);
         assert!((got, &*out) == (code, "") && err.contains(hint), "{args:?}: {got} {out}{err}");
     }
-    let folder = Folder::new("variables");
+    let folder = new_data_dir("variables");
     let member = spawn_with(&folder, &[], &[("ETCD_DATADIR", "x")]);
     let lines = member.wait_for("unrecognized environment variable");
     assert!(lines.last().unwrap().contains("did you mean ETCD_DATA_DIR?"), "{lines:?}");
@@ -132,18 +132,17 @@ fn case(name: &'static str, type_name: &str, default: &str) -> Case {
 
 /// The exit status with which a server refuses its configuration; none when it accepts it. Its data directory is a file
 /// and its kind of token does not exist, so that it ends either way, and before it touches the network.
-fn refusal(server: &Path, folder: &Folder, args: &[String]) -> Option<i32> {
+fn refusal(server: &Path, folder: &Path, args: &[String]) -> Option<i32> {
     let mut args: Vec<&str> = args.iter().map(String::as_str).collect();
     args.extend(["--auth-token=nonexistent", "--data-dir=file"]);
-    let (code, out, err) = run(server, &folder.0, &args);
+    let (code, out, err) = run(server, folder, &args);
     assert_ne!(code, 0, "{args:?}: {out}{err}");
     (code != 1 || [out, err].iter().any(|text| text.contains("failed to verify flags"))).then_some(code)
 }
 
-fn folder(name: &str) -> Folder {
-    let folder = Folder::new(name);
-    std::fs::create_dir_all(&folder.0).unwrap();
-    std::fs::write(folder.0.join("file"), "").unwrap();
+fn folder(name: &str) -> TempDir {
+    let folder = TempDir::new(name);
+    std::fs::write(folder.join("file"), "").unwrap();
     folder
 }
 

@@ -6,9 +6,11 @@ use std::process::{Command, Output};
 use rustix::process::Signal;
 use serde_json::json;
 use trilith_proto::etcdserverpb as pb;
-use trilith_testkit::free_address;
+use trilith_testkit::{TempDir, free_address};
 
-use crate::support::{Client, Folder, Member, PATIENCE, block_on, spawn, spawn_command, spawn_with, start};
+use crate::support::{
+    Client, Member, PATIENCE, block_on, new_data_dir, spawn, spawn_command, spawn_with, start,
+};
 
 fn etcd(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
@@ -67,7 +69,7 @@ fn wrong_configurations_exit_with_1_and_one_line() {
 /// Shared rules of logrotate, `docker kill` and profilers send them; a program in Go goes on.
 #[test]
 fn signals_that_a_go_program_survives_do_not_end_a_member() {
-    let folder = Folder::new("signals");
+    let folder = new_data_dir("signals");
     let member = start(&folder, &[]);
     let signals = [
         Signal::USR1,
@@ -98,7 +100,7 @@ fn signals_that_a_go_program_survives_do_not_end_a_member() {
 /// A member that waits for a data directory ends when it is told to.
 #[test]
 fn a_member_that_waits_for_its_folder_can_be_ended() {
-    let folder = Folder::new("waiting");
+    let folder = new_data_dir("waiting");
     let first = start(&folder, &[]);
     let second = spawn(&folder, &[]);
     second.wait_for("the data directory is in use by another process");
@@ -109,7 +111,7 @@ fn a_member_that_waits_for_its_folder_can_be_ended() {
 /// With the sample that packages ship, a list with the same URL twice, and a level in upper case.
 #[test]
 fn configurations_that_etcd_takes_are_taken() {
-    let folder = Folder::new("sample");
+    let folder = new_data_dir("sample");
     let own = free_address();
     let twice = format!("--listen-peer-urls=http://{own},http://{own}");
     let sample = "--initial-cluster=default=http://localhost:2380";
@@ -121,7 +123,7 @@ fn configurations_that_etcd_takes_are_taken() {
 /// Alerts and dashboards are built on these lines of etcd's.
 #[test]
 fn slow_requests_are_logged_with_etcds_texts_and_keys() {
-    let folder = Folder::new("slow");
+    let folder = new_data_dir("slow");
     let limits = ["--warning-apply-duration=1ns", "--warning-unary-request-duration=1ns"];
     let member = start(&folder, &limits);
     let txn = pb::TxnRequest { success: vec![range_op("foo")], ..Default::default() };
@@ -170,7 +172,7 @@ fn range_op(key: &'static str) -> pb::RequestOp {
 fn members_share_a_port_if_all_of_them_may() {
     let address = free_address();
     let ports = ["listen", "advertise"].map(|kind| format!("--{kind}-client-urls=http://{address}"));
-    let folders = ["a", "b", "c"].map(|name| Folder::new(&format!("shared-port-{name}")));
+    let folders = ["a", "b", "c"].map(|name| new_data_dir(&format!("shared-port-{name}")));
     let share = "--socket-reuse-port";
     let members = [0, 1].map(|n| {
         // Another token makes another id.
@@ -195,7 +197,7 @@ fn members_share_a_port_if_all_of_them_may() {
 /// What a process without privileges may lock in memory is limited.
 #[test]
 fn the_store_stays_in_memory_if_the_limit_allows_it() {
-    let folder = Folder::new("locked");
+    let folder = new_data_dir("locked");
     let with_limit = |kib: &str| {
         let address = free_address();
         let mut command = Command::new("sh");
@@ -203,7 +205,7 @@ fn the_store_stays_in_memory_if_the_limit_allows_it() {
             unprivileged="setpriv --bounding-set=-ipc_lock --inh-caps=-ipc_lock"
             if $unprivileged true 2>/dev/null; then exec $unprivileged "$@"; else exec "$@"; fi"#;
         command.args(["-c", script, "sh", kib, env!("CARGO_BIN_EXE_etcd"), "--memory-mlock"]);
-        command.arg(format!("--data-dir={}", folder.0.display()));
+        command.arg(format!("--data-dir={}", folder.display()));
         command.arg("--listen-peer-urls=http://127.0.0.1:0");
         for kind in ["listen", "advertise"] {
             command.arg(format!("--{kind}-client-urls=http://{address}"));
@@ -215,14 +217,14 @@ fn the_store_stays_in_memory_if_the_limit_allows_it() {
     assert_eq!(refused.wait().0, Some(1));
 
     let member = start(&folder, &["--memory-mlock"]);
-    let file_bytes = std::fs::metadata(folder.0.join("member/snap/db")).unwrap().len();
+    let file_bytes = std::fs::metadata(folder.join("member/snap/db")).unwrap().len();
     assert!(member.memory("VmLck:") >= file_bytes);
     member.stop();
 }
 
 #[test]
 fn what_cannot_start_says_why() {
-    let folder = Folder::new("nostart");
+    let folder = new_data_dir("nostart");
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
     let url = format!("--listen-client-urls=http://127.0.0.1:{port}");
@@ -243,12 +245,11 @@ fn what_cannot_start_says_why() {
 
 #[test]
 fn systemd_hears_when_clients_are_served() {
-    let folder = Folder::new("notify");
-    std::fs::create_dir_all(&folder.0).unwrap();
-    let path = folder.0.join("notify");
+    let folder = TempDir::new("notify");
+    let path = folder.join("notify");
     let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    let data = Folder::new("notifies");
+    let data = new_data_dir("notifies");
     let member = spawn_with(&data, &[], &[("NOTIFY_SOCKET", path.to_str().unwrap())]);
     let mut said = [0; 64];
     let len = socket.recv(&mut said).unwrap();

@@ -10,7 +10,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::free_address;
 
 use crate::support::cluster::{Group, alarms, ask, put, until};
-use crate::support::{Folder, Member, TERMINATED, block_on, spawn, start};
+use crate::support::{Member, TERMINATED, block_on, new_data_dir, spawn, start};
 
 fn json(line: &str) -> Value {
     serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"))
@@ -26,7 +26,7 @@ fn last_lines(member: Member) -> Vec<String> {
 
 #[test]
 fn a_normal_start_logs_about_ten_lines_of_json() {
-    let folder = Folder::new("log-start");
+    let folder = new_data_dir("log-start");
     let member = spawn(&folder, &["--name=a"]);
     let lines = member.wait_for("ready to serve client requests");
     assert!((5..=12).contains(&lines.len()), "{lines:#?}");
@@ -45,7 +45,7 @@ fn a_normal_start_logs_about_ten_lines_of_json() {
 
 #[test]
 fn the_console_format_is_text_with_tabs() {
-    let folder = Folder::new("log-console");
+    let folder = new_data_dir("log-console");
     let member = spawn(&folder, &["--log-format=console"]);
     let line = member.wait_for("starting an etcd server").pop().unwrap();
     let parts: Vec<&str> = line.split('\t').collect();
@@ -57,8 +57,8 @@ fn the_console_format_is_text_with_tabs() {
 
 #[test]
 fn a_log_file_that_rotates_is_made_with_its_folder() {
-    let folder = Folder::new("log-file");
-    let path = folder.0.join("logs").join("etcd.log");
+    let folder = new_data_dir("log-file");
+    let path = folder.join("logs").join("etcd.log");
     let outputs = format!("--log-outputs={}", path.display());
     let rotation = r#"--log-rotation-config-json={"maxsize": 1, "maxbackups": 2, "compress": true}"#;
     let member = spawn(&folder, &[&outputs, "--enable-log-rotation", rotation]);
@@ -75,12 +75,12 @@ fn a_log_file_that_rotates_is_made_with_its_folder() {
 /// A terminal that stands still, or a log shipper that hangs, must not take the member with it.
 #[test]
 fn a_log_that_nobody_reads_does_not_hold_up_requests() {
-    let folder = Folder::new("log-unread");
+    let folder = new_data_dir("log-unread");
     let address = free_address();
     let url = format!("http://{address}");
     let mut member = Command::new(env!("CARGO_BIN_EXE_etcd"))
         .env_clear()
-        .arg(format!("--data-dir={}", folder.0.display()))
+        .arg(format!("--data-dir={}", folder.display()))
         .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
         .args(["--listen-peer-urls=http://127.0.0.1:0", "--log-level=debug"])
         .stderr(Stdio::piped())
@@ -101,7 +101,7 @@ fn a_log_that_nobody_reads_does_not_hold_up_requests() {
 
 #[test]
 fn alarms_are_logged_when_they_are_raised_and_disarmed() {
-    let folder = Folder::new("log-alarm");
+    let folder = new_data_dir("log-alarm");
     let quota = "--quota-backend-bytes=1000000";
     let member = start(&folder, &[quota]);
     let value = "v".repeat(100_000);

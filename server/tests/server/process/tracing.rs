@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::process::Command;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 use bytes::Bytes;
@@ -14,9 +13,9 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::otlp::any_value::Value;
 use trilith_proto::otlp::{ExportTraceServiceRequest, ExportTraceServiceResponse, KeyValue, Span};
-use trilith_testkit::{free_address, real_etcd};
+use trilith_testkit::free_address;
 
-use crate::support::{Client, Folder, Member, block_on, frame, spawn_command, start};
+use crate::support::{Client, Member, block_on, frame, new_data_dir, start, start_real_etcd};
 
 /// The trace of the n-th call; the client's own span in it.
 fn trace(call: u8) -> Vec<u8> {
@@ -198,7 +197,7 @@ fn flags(collector: SocketAddr, rate: u32) -> [String; 5] {
 }
 
 fn ours(name: &str, rate: u32) -> BTreeSet<String> {
-    let (folder, collector) = (Folder::new(name), Collector::start());
+    let (folder, collector) = (new_data_dir(name), Collector::start());
     let flags = flags(collector.address, rate);
     let member = start(&folder, &flags.each_ref().map(String::as_str));
     trace_calls(&collector, member)
@@ -248,7 +247,7 @@ fn clients_decide_at_rate_0() {
 /// Its port is not even open.
 #[test]
 fn calls_do_not_wait_for_a_collector() {
-    let folder = Folder::new("tracing-away");
+    let folder = new_data_dir("tracing-away");
     let flags = flags(free_address(), 1_000_000);
     let member = start(&folder, &flags.each_ref().map(String::as_str));
     block_on(async {
@@ -267,18 +266,8 @@ fn calls_do_not_wait_for_a_collector() {
 #[ignore = "needs a real etcd"]
 fn a_real_etcd_sends_the_same_spans() {
     for rate in [0, 1_000_000] {
-        let (folder, collector) = (Folder::new("tracing-real"), Collector::start());
-        let [address, peer] = [(); 2].map(|()| free_address());
-        let urls = [address, peer].map(|address| format!("http://{address}"));
-        let mut command = Command::new(real_etcd("etcd").unwrap());
-        command
-            .arg(format!("--data-dir={}", folder.0.display()))
-            .args(["--listen-client-urls", &urls[0], "--advertise-client-urls", &urls[0]])
-            .args(["--listen-peer-urls", &urls[1], "--initial-advertise-peer-urls", &urls[1]])
-            .args(["--initial-cluster", &format!("default={}", urls[1])])
-            .args(flags(collector.address, rate));
-        let member = spawn_command(command, address);
-        member.wait_for("ready to serve client requests");
+        let (folder, collector) = (new_data_dir("tracing-real"), Collector::start());
+        let member = start_real_etcd(&folder, &flags(collector.address, rate));
         let (theirs, ours) = (trace_calls(&collector, member), ours("tracing-ours", rate));
         let only = |these: &BTreeSet<String>, others| these.difference(others).cloned().collect::<Vec<_>>();
         assert_eq!((only(&theirs, &ours), only(&ours, &theirs)), (vec![], vec![]), "only etcd's, only ours");

@@ -11,16 +11,16 @@ use prost::Message;
 use trilith_disk::RealDisk;
 use trilith_engine::{Options, Store, TreeId};
 use trilith_proto::{etcdserverpb as pb, mvccpb};
-use trilith_testkit::free_address;
+use trilith_testkit::{TempDir, free_address, member_flags};
 
-use crate::support::{Client, Folder, Member, PATIENCE, spawn_command};
+use crate::support::{Client, Member, PATIENCE, new_data_dir, spawn_command};
 
 pub const TOKEN: &str = "group";
 
 /// Where a member lives and listens.
 pub struct Place {
     pub name: String,
-    pub folder: Folder,
+    pub folder: TempDir,
     pub client: SocketAddr,
     pub peer: SocketAddr,
     /// Where the peer port is, when something stands before it at `peer`.
@@ -33,7 +33,7 @@ impl Place {
     pub fn new(test: &str, name: &str) -> Place {
         Place {
             name: name.to_owned(),
-            folder: Folder::new(&format!("{test}-{name}")),
+            folder: new_data_dir(&format!("{test}-{name}")),
             client: free_address(),
             peer: free_address(),
             listens: None,
@@ -54,15 +54,9 @@ impl Place {
     /// The same for a member that finds its cluster by these flags.
     pub fn spawn_with(&self, flags: &[&str]) -> Member {
         let mut command = Command::new(&self.program);
-        let client = format!("http://{}", self.client);
-        let listens = format!("http://{}", self.listens.unwrap_or(self.peer));
-        command
-            .env_clear()
-            .arg(format!("--name={}", self.name))
-            .arg(format!("--data-dir={}", self.folder.0.display()))
-            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &listens, "--initial-advertise-peer-urls", &self.peer_url()])
-            .args(flags);
+        command.env_clear().args(member_flags(&self.name, &self.folder, self.client, self.peer));
+        // The last occurrence of a flag wins.
+        command.args(self.listens.map(|address| format!("--listen-peer-urls=http://{address}"))).args(flags);
         spawn_command(command, self.client)
     }
 }

@@ -5,10 +5,9 @@ pub mod cluster;
 pub mod peers;
 
 use std::net::SocketAddr;
-use std::os::unix::process::ExitStatusExt;
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::ops::Deref;
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -20,50 +19,40 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse};
-use trilith_testkit::free_address;
+use trilith_testkit::{Process, TempDir, free_address, member_flags, real_etcd};
 
 /// The exit status of a member that SIGTERM ended in order: its last act is to end by that signal.
 pub const TERMINATED: Option<i32> = Some(143);
 /// How long anything may take.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A folder that goes with the test.
-pub struct Folder(pub PathBuf);
-
-impl Folder {
-    pub fn new(name: &str) -> Folder {
-        let path = std::env::temp_dir().join(format!("trilith-{name}-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&path);
-        Folder(path)
-    }
+/// A temporary path that does not exist yet, so that the member creates the directory with its own permissions.
+pub fn new_data_dir(name: &str) -> TempDir {
+    let dir = TempDir::new(name);
+    std::fs::remove_dir(&dir).unwrap();
+    dir
 }
 
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
+/// A server process and its client address. Dropping it kills the process.
 pub struct Member {
-    child: Child,
+    process: Process,
     pub address: SocketAddr,
-    lines: Receiver<String>,
 }
 
 /// Starts a process in a folder, without waiting for anything.
-pub fn spawn(folder: &Folder, flags: &[&str]) -> Member {
+pub fn spawn(folder: &Path, flags: &[&str]) -> Member {
     spawn_with(folder, flags, &[])
 }
 
 /// The same with variables.
-pub fn spawn_with(folder: &Folder, flags: &[&str], env: &[(&str, &str)]) -> Member {
+pub fn spawn_with(folder: &Path, flags: &[&str], env: &[(&str, &str)]) -> Member {
     let address = free_address();
     let url = format!("http://{address}");
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
     command
         .env_clear()
         .envs(env.iter().copied())
-        .arg(format!("--data-dir={}", folder.0.display()))
+        .arg(format!("--data-dir={}", folder.display()))
         .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
         .arg("--listen-peer-urls=http://127.0.0.1:0")
         .args(flags);
@@ -71,41 +60,29 @@ pub fn spawn_with(folder: &Folder, flags: &[&str], env: &[(&str, &str)]) -> Memb
 }
 
 /// Starts a process that serves clients there.
-pub fn spawn_command(mut command: Command, address: SocketAddr) -> Member {
-    let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let stderr = child.stderr.take().unwrap();
-    let (sender, lines) = channel();
-    std::thread::spawn(move || {
-        use std::io::BufRead;
-        for line in std::io::BufReader::new(stderr).lines().map_while(Result::ok) {
-            let _ = sender.send(line);
-        }
-    });
-    Member { child, address, lines }
+pub fn spawn_command(command: Command, address: SocketAddr) -> Member {
+    Member { process: Process::spawn(command), address }
+}
+
+/// Starts a real etcd as a single member and waits until it serves.
+pub fn start_real_etcd(dir: &Path, flags: &[String]) -> Member {
+    let (client, peer) = (free_address(), free_address());
+    let mut command = Command::new(real_etcd("etcd").unwrap());
+    command.args(member_flags("default", dir, client, peer));
+    command.arg(format!("--initial-cluster=default=http://{peer}")).args(flags);
+    let member = spawn_command(command, client);
+    member.wait_for("ready to serve client requests");
+    member
 }
 
 /// Starts a member and waits until it serves.
-pub fn start(folder: &Folder, flags: &[&str]) -> Member {
+pub fn start(folder: &Path, flags: &[&str]) -> Member {
     let member = spawn(folder, flags);
     member.wait_for("ready to serve client requests");
     member
 }
 
 impl Member {
-    /// Waits for a log line; the lines up to it.
-    pub fn wait_for(&self, text: &str) -> Vec<String> {
-        let mut seen = Vec::new();
-        loop {
-            let line = self.lines.recv_timeout(PATIENCE);
-            let line = line.unwrap_or_else(|_| panic!("no line with {text:?} after {seen:#?}"));
-            let found = line.contains(text);
-            seen.push(line);
-            if found {
-                return seen;
-            }
-        }
-    }
-
     /// Memory of the process that no file stands behind, in bytes.
     pub fn anonymous_bytes(&self) -> u64 {
         self.memory("RssAnon:")
@@ -113,31 +90,23 @@ impl Member {
 
     /// A line about memory from `/proc/PID/status`, in bytes.
     pub fn memory(&self, name: &str) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.id())).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
         line.trim().strip_suffix(" kB").unwrap().parse::<u64>().unwrap() << 10
     }
 
     /// Processor time that the process has taken, in ticks of the system.
     pub fn cpu_ticks(&self) -> u64 {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap();
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.id())).unwrap();
         // The name of the command may have blanks.
         let fields = stat.rsplit_once(") ").unwrap().1.split(' ');
         fields.skip(11).take(2).map(|ticks| ticks.parse::<u64>().unwrap()).sum()
     }
 
-    /// Sends a signal to the process.
-    pub fn signal(&self, signal: rustix::process::Signal) {
-        let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, signal).unwrap();
-    }
-
     /// Waits for the end: the exit status as shells have it (128 and the signal's number after a signal), and the lines that were
     /// not read yet.
-    pub fn wait(mut self) -> (Option<i32>, Vec<String>) {
-        let status = self.child.wait().unwrap();
-        let code = status.code().or(status.signal().map(|signal| 128 + signal));
-        (code, self.lines.iter().collect())
+    pub fn wait(self) -> (Option<i32>, Vec<String>) {
+        self.process.wait()
     }
 
     /// Ends the member in order.
@@ -148,10 +117,11 @@ impl Member {
     }
 }
 
-impl Drop for Member {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+impl Deref for Member {
+    type Target = Process;
+
+    fn deref(&self) -> &Process {
+        &self.process
     }
 }
 

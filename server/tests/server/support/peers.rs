@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -24,36 +24,15 @@ use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse, Respo
 use trilith_proto::raftpb::{Entry, Message, MessageType, Snapshot, SnapshotMetadata};
 use trilith_server::peer::{Later, Listener, Options, Remote, Sink, Transport};
 use trilith_server::versions::Versions;
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, TempDir};
+
+use super::PATIENCE;
 
 pub const CLUSTER: u64 = 0xc1;
-/// How long anything may take.
-pub const PATIENCE: Duration = Duration::from_secs(60);
 
 pub fn block_on<T>(test: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async { timeout(4 * PATIENCE, test).await.expect("the test ends") })
-}
-
-/// A folder that goes with the test.
-pub struct Folder(pub PathBuf);
-
-impl Folder {
-    pub fn new() -> Folder {
-        static NUMBER: AtomicU64 = AtomicU64::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let name = format!("trilith-peer-{}-{number}", std::process::id());
-        let path = std::env::temp_dir().join(name);
-        let _ = std::fs::remove_dir_all(&path);
-        std::fs::create_dir_all(&path).unwrap();
-        Folder(path)
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
 }
 
 /// A core that notes what it hears.
@@ -169,7 +148,7 @@ pub struct Node {
     pub address: SocketAddr,
     pub core: Core,
     pub heard: mpsc::UnboundedReceiver<PeerEvent>,
-    pub folder: Folder,
+    pub folder: TempDir,
 }
 
 /// A node to be, whose address is known.
@@ -199,7 +178,7 @@ impl Bound {
     }
 
     pub fn start_with(self, cluster: u64, change: impl FnOnce(Options) -> Options) -> Node {
-        let folder = Folder::new();
+        let folder = TempDir::new("peer");
         let (heard, hears) = mpsc::unbounded_channel();
         let core = Core {
             heard,
@@ -209,7 +188,7 @@ impl Bound {
             installing: Arc::default(),
         };
         let urls = vec![url_of(self.address)];
-        let options = change(Options::new(self.id, cluster, urls, folder.0.clone()));
+        let options = change(Options::new(self.id, cluster, urls, folder.to_path_buf()));
         let transport = Transport::start(options, self.listener, core.clone());
         Node { id: self.id, transport, address: self.address, core, heard: hears, folder }
     }

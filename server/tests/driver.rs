@@ -1,4 +1,7 @@
-//! The core on real files, driven by tokio: batches from many tasks and threads, an end in order, a second start.
+//! The core on real files, driven by tokio: concurrent writes, graceful shutdown and restart.
+//!
+//! This is a separate binary because it reopens data directories in process. A child that another test spawns would
+//! share their file locks until it calls `exec`.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -23,14 +26,14 @@ fn config(dir: &Path, wal_io: IoChoice) -> Config {
     Config { wal_io, wal_segment_bytes: 1 << 20, checkpoint_log_bytes: 64 << 10, unix_ms: 1, ..base }
 }
 
-/// Runs a member on a thread of its own for as long as `work` takes; the work runs on this thread's runtime.
+/// Runs a member on its own thread while `work` runs on this one.
 fn with_member<F: Future>(config: Config, work: impl FnOnce(Handle) -> F) -> F::Output {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (give, handle) = std::sync::mpsc::channel();
+    let (sender, handle) = std::sync::mpsc::channel();
     let (stop, stopped) = oneshot::channel::<()>();
     let member = std::thread::spawn(move || {
         let (core, handle) = Core::open(config).unwrap();
-        give.send(handle).unwrap();
+        sender.send(handle).unwrap();
         runtime().block_on(driver::run(core, |_| {}, async {
             let _ = stopped.await;
         }))
@@ -66,8 +69,8 @@ async fn count(handle: &Handle) -> (i64, i64) {
 }
 
 fn puts_survive(name: &str, io: IoChoice) {
-    let folder = TempDir::new(name);
-    with_member(config(&folder, io), async |handle: Handle| {
+    let dir = TempDir::new(name);
+    with_member(config(&dir, io), async |handle: Handle| {
         let tasks = tokio::task::LocalSet::new();
         tasks
             .run_until(async {
@@ -84,20 +87,20 @@ fn puts_survive(name: &str, io: IoChoice) {
             .await;
         assert_eq!(count(&handle).await, (500, 501));
     });
-    with_member(config(&folder, io), async |handle: Handle| {
+    with_member(config(&dir, io), async |handle: Handle| {
         assert_eq!(count(&handle).await, (500, 501));
         assert_eq!(put(handle.clone(), "k-next".into()).await, 502);
         assert_eq!(count(&handle).await, (501, 502), "a read after the answer sees the put");
     });
 }
 
-/// On real files, through the map, with readers on the way.
+/// Defragmentation shrinks the mapped file, but only once no old root pins its pages.
 #[test]
-fn defragment_cuts_the_file_under_readers() {
-    let folder = TempDir::new("defragment");
-    let file = folder.join("data/member/snap/db");
+fn defragment_shrinks_the_file_after_readers_finish() {
+    let dir = TempDir::new("defragment");
+    let file = dir.join("data/member/snap/db");
     let length = || std::fs::metadata(&file).unwrap().len();
-    with_member(config(&folder, IoChoice::Sync), async |handle: Handle| {
+    with_member(config(&dir, IoChoice::Sync), async |handle: Handle| {
         for n in 0..6000 {
             put(handle.clone(), format!("k{n:05}")).await;
         }
@@ -112,7 +115,7 @@ fn defragment_cuts_the_file_under_readers() {
         let defragment = || service::maintenance::defragment(&handle, pb::DefragmentRequest {});
         defragment().await.unwrap();
         let full = length();
-        assert!(full > 3_000_000, "the old root needs it all: {full}");
+        assert!(full > 3_000_000, "the old root pins all pages: {full}");
         let mut cursor = old.view().seek(trilith_engine::TreeId::Key, b"").unwrap();
         let mut entries = 0;
         while cursor.value().unwrap().is_some() {
@@ -124,21 +127,21 @@ fn defragment_cuts_the_file_under_readers() {
         drop(old);
         let (a, b) = tokio::join!(defragment(), defragment());
         a.and(b).unwrap();
-        let cut = length();
-        assert!(cut < 1_000_000, "{cut} of {full} bytes for 300,000");
+        let shrunk = length();
+        assert!(shrunk < 1_000_000, "{shrunk} of {full} bytes for 300,000");
         assert_eq!(count(&handle).await.0, 600);
     });
-    with_member(config(&folder, IoChoice::Sync), async |handle: Handle| {
+    with_member(config(&dir, IoChoice::Sync), async |handle: Handle| {
         assert_eq!(count(&handle).await.0, 600);
     });
 }
 
 #[test]
-fn puts_survive_on_plain_calls() {
+fn puts_survive_a_restart_with_synchronous_io() {
     puts_survive("sync", IoChoice::Sync);
 }
 
 #[test]
-fn puts_survive_on_what_the_kernel_offers() {
+fn puts_survive_a_restart_with_the_default_io() {
     puts_survive("auto", IoChoice::Auto);
 }

@@ -1,12 +1,33 @@
-//! Requests that were changed blindly, at a port that goes on serving.
+//! Fuzzes the peer port with mutated HTTP requests. It must keep serving.
+
+use std::net::SocketAddr;
 
 use prost::Message as _;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 use trilith_proto::raftpb::MessageType;
 use trilith_server::peer::Remote;
 use trilith_testkit::{Rng, mutate, run};
 
-use crate::support::PATIENCE;
-use crate::support::peers::{Node, append, ask, files, message, raw};
+use crate::support::WAIT_TIMEOUT;
+use crate::support::peers::{Node, append, fetch, files, message};
+
+/// Sends raw bytes and returns the response. Reads until the server closes or begins an endless stream.
+async fn send_raw(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
+    let mut socket = TcpStream::connect(address).await.unwrap();
+    // A port that refuses early may close before it has read all.
+    let _ = socket.write_all(bytes).await;
+    let _ = socket.shutdown().await;
+    let mut read = Vec::new();
+    while !read.windows(9).any(|nine| nine == b": chunked") {
+        let more = timeout(WAIT_TIMEOUT, socket.read_buf(&mut read)).await.expect("the port closes");
+        if !more.is_ok_and(|more| more > 0) {
+            break;
+        }
+    }
+    read
+}
 
 fn request(rng: &mut Rng) -> Vec<u8> {
     let vote = message(MessageType::MsgVote, 2, 1).encode_to_vec();
@@ -56,26 +77,26 @@ fn no_request_stops_the_port() {
             mutate(&mut bytes, 32, rng);
         }
         runtime.block_on(async {
-            let answer = raw(node.address, &bytes).await;
+            let response = send_raw(node.address, &bytes).await;
             assert!(
-                answer.is_empty() || answer.starts_with(b"HTTP/1."),
+                response.is_empty() || response.starts_with(b"HTTP/1."),
                 "{:?}",
-                String::from_utf8_lossy(&answer)
+                String::from_utf8_lossy(&response)
             );
-            answered += u64::from(!answer.is_empty());
-            while node.heard.try_recv().is_ok() {}
+            answered += u64::from(!response.is_empty());
+            while node.events.try_recv().is_ok() {}
         });
     });
     assert!(answered > rounds / 4, "{answered} of {rounds} were answered");
     runtime.block_on(async {
-        let answer = ask(node.address, "GET", "/version", &[], b"").await;
-        assert_eq!(answer.code, 200);
+        let response = fetch(node.address, "GET", "/version", &[], b"").await;
+        assert_eq!(response.code, 200);
         node.transport.stop().await;
-        // What was cut off goes, as soon as the thread that wrote it notices.
-        let whole = || files(&node.folder).iter().all(|name| name.ends_with(".snap.db"));
+        // Partial snapshots are removed asynchronously by the thread that wrote them.
+        let whole = || files(&node.dir).iter().all(|name| name.ends_with(".snap.db"));
         let begin = std::time::Instant::now();
         while !whole() {
-            assert!(begin.elapsed() < PATIENCE, "{:?}", files(&node.folder));
+            assert!(begin.elapsed() < WAIT_TIMEOUT, "{:?}", files(&node.dir));
             tokio::task::yield_now().await;
         }
     });

@@ -1,5 +1,7 @@
-//! Requests of every method, made at random from etcd's table of messages and changed blindly, to a member that goes on
-//! serving. The long form: `TRILITH_FUZZ_SECONDS=600 cargo test -p trilith-server --test requests_fuzz`.
+//! Fuzzes every gRPC method with requests generated from etcd's message table and then mutated. The member must keep
+//! serving.
+//!
+//! The long form: `TRILITH_FUZZ_SECONDS=600 cargo test -p trilith-server --test bounded_memory requests_fuzz`.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,10 +12,10 @@ use trilith_testkit::{Rng, mutate, run};
 
 use crate::support::{Client, new_data_dir, start};
 
-/// How deep messages stand in each other.
+/// The maximum nesting of messages.
 const DEPTH_MAX: u32 = 5;
-/// Who waits for others, or for events, is left then.
-const PATIENCE: Duration = Duration::from_millis(20);
+/// Calls that block, such as locks and watches, are abandoned after this time.
+const CALL_TIMEOUT: Duration = Duration::from_millis(20);
 
 struct Field {
     number: u64,
@@ -48,7 +50,7 @@ fn put_bytes(out: &mut Vec<u8>, number: u64, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// A message that decodes: each field there or not, with values of every kind.
+/// Encodes a well-formed message with a random subset of its fields and random values.
 fn message(all: &HashMap<&str, Vec<Field>>, name: &str, depth: u32, rng: &mut Rng) -> Vec<u8> {
     let mut out = Vec::new();
     for field in all.get(name).into_iter().flatten() {
@@ -88,13 +90,13 @@ fn no_request_stops_a_member() {
         .lines()
         .skip(1)
         .map(|row| row.split('\t').collect::<Vec<_>>())
-        // Once it is on, nothing else gets through.
+        // With authentication enabled, all later requests would be refused.
         .filter(|columns| columns[1] != "AuthEnable")
         .map(|columns| (format!("/{}/{}", columns[0], columns[1]), columns[2]))
         .collect();
     assert!(methods.len() > 50 && all.len() > 50);
-    let folder = new_data_dir("requests");
-    let member = start(&folder, &["--unsafe-no-fsync", "--bcrypt-cost=4"]);
+    let dir = new_data_dir("requests");
+    let member = start(&dir, &["--unsafe-no-fsync", "--bcrypt-cost=4"]);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let local = tokio::task::LocalSet::new();
     let client = local.block_on(&runtime, Client::connect(member.address));
@@ -116,7 +118,7 @@ fn no_request_stops_a_member() {
         }
         local.block_on(&runtime, async {
             let call = client.status_of(path, Bytes::from(frames), &[]);
-            answered += u64::from(tokio::time::timeout(PATIENCE, call).await.is_ok());
+            answered += u64::from(tokio::time::timeout(CALL_TIMEOUT, call).await.is_ok());
         });
     });
     assert!(answered > rounds / 2, "{answered} of {rounds} were answered");

@@ -56,7 +56,7 @@ fn put(key: &str) -> PutRequest {
 }
 
 /// Requires that `k` has the revisions 2 to 5, that 4 is compacted, and that lease 5 exists.
-fn of_keys_and_leases() -> Vec<Provoked> {
+fn key_and_lease_errors() -> Vec<Provoked> {
     let puts = |count: usize| pb::TxnRequest {
         success: vec![pb::RequestOp { request: Some(Op::RequestPut(put("k"))) }; count],
         ..pb::TxnRequest::default()
@@ -82,7 +82,7 @@ fn of_keys_and_leases() -> Vec<Provoked> {
     ]
 }
 
-fn of_other_services() -> Vec<Provoked> {
+fn other_service_errors() -> Vec<Provoked> {
     let downgrade = |action, version: &str| pb::DowngradeRequest { action, version: version.into() };
     let leader = v3electionpb::LeaderKey { name: "e".into(), key: "e/5".into(), rev: 9, lease: 5 };
     let proclaim = |leader| v3electionpb::ProclaimRequest { leader, value: Bytes::new() };
@@ -129,8 +129,8 @@ async fn provoke(client: &Client, provoked: Vec<Provoked>) {
 
 #[test]
 fn errors_on_the_wire() {
-    let folder = new_data_dir("errors");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+    let dir = new_data_dir("errors");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let client = Client::connect(member.address).await;
         for _ in 0..4 {
@@ -139,8 +139,8 @@ fn errors_on_the_wire() {
         let compact = pb::CompactionRequest { revision: 4, physical: true };
         let _: pb::CompactionResponse = client.call("/etcdserverpb.KV/Compact", &compact).await;
         let _: pb::LeaseGrantResponse = client.call(GRANT, &pb::LeaseGrantRequest { id: 5, ttl: 3600 }).await;
-        provoke(&client, of_keys_and_leases()).await;
-        provoke(&client, of_other_services()).await;
+        provoke(&client, key_and_lease_errors()).await;
+        provoke(&client, other_service_errors()).await;
         // Errors of requests that a lock makes internally lose their code, as in etcd.
         let lock = frame(&v3lockpb::LockRequest { name: "n".into(), lease: 77 });
         let refused = client.status_of("/v3lockpb.Lock/Lock", lock, &[]).await;

@@ -78,7 +78,7 @@ fn make_keys(dir: &Path) {
 }
 
 #[test]
-fn a7_every_method_signs_and_checks() {
+fn a7_every_method_signs_and_verifies() {
     let dir = &TempDir::new("jwt");
     make_keys(dir);
     let root = Identity { user: "root".into(), revision: 7 };
@@ -123,7 +123,7 @@ fn a7_every_method_signs_and_checks() {
 }
 
 #[test]
-fn a7_shared_secrets_and_times() {
+fn a7_shared_secrets_and_expiry() {
     let dir = &TempDir::new("jwt-secret");
     std::fs::write(dir.join("secret"), b"any bytes \xff").unwrap();
     for method in ["HS256", "HS384", "HS512"] {
@@ -137,7 +137,7 @@ fn a7_shared_secrets_and_times() {
             "{claims}"
         );
         let expired = open(dir, &format!("sign-method={method},priv-key=@secret,ttl=0s")).unwrap();
-        assert_eq!(jwt.identity(&expired.sign("u", 3).unwrap()), None, "over at once");
+        assert_eq!(jwt.identity(&expired.sign("u", 3).unwrap()), None, "expires immediately");
     }
     let jwt = open(dir, "sign-method=HS256,priv-key=@secret").unwrap();
     for nonsense in ["", ".", "..", "a.b.c", "e30.e30.", &format!("{}.{}.", "eyJhbGciOiJub25lIn0", "e30")] {
@@ -146,14 +146,15 @@ fn a7_shared_secrets_and_times() {
 }
 
 #[test]
-fn a7_what_cannot_be_used_is_refused_at_the_start() {
+fn a7_invalid_options_are_refused_at_startup() {
     let dir = &TempDir::new("jwt-refused");
     make_keys(dir);
     openssl(dir, "genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out other");
     openssl(dir, "rsa -in rsa -aes128 -passout pass:secret -out locked");
     let locked = dir.join("locked").display().to_string();
     let locked = format!(
-        "auth: {locked}: the private key is encrypted; decrypt it with: openssl pkey -in {locked} -out {locked}.decrypted"
+        "auth: {locked}: the private key is encrypted; decrypt it with: \
+         openssl pkey -in {locked} -out {locked}.decrypted"
     );
     for (options, why) in [
         ("priv-key=@rsa", "auth: invalid auth options"),

@@ -12,8 +12,8 @@ use crate::support::{Client, Member, block_on, new_data_dir, raise_open_file_lim
 
 /// The preface and empty settings, as a client opens a connection.
 const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-/// Of one flood.
-const FRAMES: u32 = 50_000;
+/// The number of frames in one flood.
+const FLOOD_FRAMES: u32 = 50_000;
 const HEADERS: u8 = 1;
 const RESET: u8 = 3;
 const CONTINUATION: u8 = 9;
@@ -27,7 +27,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// POST http://h/etcdserverpb.KV/Put as gRPC, without a place in the table of headers.
+/// The HPACK block of a gRPC Put. It adds nothing to the dynamic table.
 fn put_headers() -> Vec<u8> {
     let mut block = vec![0x83, 0x86];
     let mut literal = |index: u8, value: &[u8]| {
@@ -36,19 +36,19 @@ fn put_headers() -> Vec<u8> {
     };
     literal(0x04, b"/etcdserverpb.KV/Put");
     literal(0x01, b"h");
-    // content-type has number 31, which does not fit four bits.
+    // The static index of content-type is 31, which does not fit in the four-bit prefix.
     block.extend_from_slice(&[0x0f, 16, 16]);
     block.extend_from_slice(b"application/grpc");
     block
 }
 
-async fn hostile(member: &Member) -> TcpStream {
+async fn raw_connection(member: &Member) -> TcpStream {
     let mut socket = TcpStream::connect(member.address).await.unwrap();
     socket.write_all(OPENING).await.unwrap();
     socket
 }
 
-/// Half of the puts take no longer than this.
+/// The median latency of 200 puts.
 async fn median_of_puts(client: &Client) -> Duration {
     let mut took = Vec::new();
     for n in 0..200 {
@@ -62,22 +62,22 @@ async fn median_of_puts(client: &Client) -> Duration {
 
 /// Silent connections, slow ones, and ones that announce large messages but send little cost next to nothing.
 #[test]
-fn slow_clients_cost_nobody_else_anything() {
+fn slow_clients_do_not_affect_others() {
     raise_open_file_limit();
-    let folder = new_data_dir("loris");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+    let dir = new_data_dir("loris");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let client = Client::connect(member.address).await;
         median_of_puts(&client).await;
         let (before, memory) = (median_of_puts(&client).await, member.anonymous_bytes());
-        let mut held = Vec::new();
+        let mut sockets = Vec::new();
         for n in 0..300 {
             let mut socket = match n % 3 {
                 0 => TcpStream::connect(member.address).await.unwrap(),
-                _ => hostile(&member).await,
+                _ => raw_connection(&member).await,
             };
             if n % 3 == 2 {
-                // Ten calls, each of a message of 2 MB, of which a hundred bytes come.
+                // Ten calls that each announce a 2 MB message but send only 100 bytes.
                 let mut announced = vec![0, 0, 0x1f, 0xff, 0xff];
                 announced.resize(105, 0);
                 for stream in 0..10 {
@@ -86,24 +86,24 @@ fn slow_clients_cost_nobody_else_anything() {
                     socket.write_all(&frame(0, 0, stream, &announced)).await.unwrap();
                 }
             }
-            held.push(socket);
+            sockets.push(socket);
         }
         let during = median_of_puts(&client).await;
         let grown = member.anonymous_bytes().saturating_sub(memory);
-        assert!(grown < 64 << 20, "{grown} bytes for {} clients", held.len());
+        assert!(grown < 64 << 20, "{grown} bytes for {} clients", sockets.len());
         assert!(during < before * 5 + Duration::from_millis(5), "{before:?} before, {during:?} with them");
     });
     member.stop();
 }
 
-/// Its name, the frames of each number, and whether the server ends the connection.
+/// A name, a function that builds the n-th frames, and whether the server must close the connection.
 type Flood<'f> = (&'static str, &'f dyn Fn(u32) -> Vec<u8>, bool);
 
-/// Floods of frames that cost their sender little end with their connection.
+/// A flood of cheap frames costs bounded memory and affects only its own connection.
 #[test]
 fn floods_end_their_own_connection() {
-    let folder = new_data_dir("floods");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+    let dir = new_data_dir("floods");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let client = Client::connect(member.address).await;
         client.put("k", "v").await;
@@ -126,14 +126,14 @@ fn floods_end_their_own_connection() {
             ("settings", &settings, false),
         ];
         for (name, flood, ends) in floods {
-            let mut socket = hostile(&member).await;
-            let (mut answers, mut requests) = socket.split();
+            let mut socket = raw_connection(&member).await;
+            let (mut responses, mut requests) = socket.split();
             let mut over = std::pin::pin!(async {
                 let mut bytes = [0; 16 << 10];
-                while matches!(answers.read(&mut bytes).await, Ok(1..)) {}
+                while matches!(responses.read(&mut bytes).await, Ok(1..)) {}
             });
             let flooding = async {
-                for number in (0..FRAMES).step_by(100) {
+                for number in (0..FLOOD_FRAMES).step_by(100) {
                     let burst: Vec<u8> = (number..number + 100).flat_map(flood).collect();
                     if requests.write_all(&burst).await.is_err() {
                         return;
@@ -159,8 +159,8 @@ fn floods_end_their_own_connection() {
 /// Proxies end a call with an empty frame after its message. A connection may see as many of those as calls.
 #[test]
 fn a_connection_outlives_any_number_of_empty_frames() {
-    let folder = new_data_dir("empty-frames");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+    let dir = new_data_dir("empty-frames");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let socket = TcpStream::connect(member.address).await.unwrap();
         let (send, connection) = h2::client::handshake(socket).await.unwrap();
@@ -181,12 +181,12 @@ fn a_connection_outlives_any_number_of_empty_frames() {
     member.stop();
 }
 
-/// Z1, Z7: sizes, operations and metadata; streams beyond what a connection may have are refused by HTTP/2 itself.
+/// Z1, Z7: request size and operation count are limited, and HTTP/2 refuses streams beyond the configured maximum.
 #[test]
 fn requests_beyond_the_limits_are_refused() {
-    let folder = new_data_dir("limits");
+    let dir = new_data_dir("limits");
     let flags = ["--max-request-bytes=10000", "--max-txn-ops=3", "--max-concurrent-streams=5"];
-    let member = start(&folder, &flags);
+    let member = start(&dir, &flags);
     block_on(async {
         let client = Client::connect(member.address).await;
         let put =
@@ -213,7 +213,7 @@ fn requests_beyond_the_limits_are_refused() {
         let refused = client.try_call::<_, pb::TxnResponse>(path, &txn(4)).await.unwrap_err();
         assert_eq!(refused, "3 etcdserver: too many operations in txn request");
 
-        // Our own client keeps to what the server announces; a sixth call waits for one of the five.
+        // This client respects the announced limit, so a sixth call waits for one of the five.
         let watch = pb::WatchRequest {
             request_union: Some(pb::watch_request::RequestUnion::CreateRequest(pb::WatchCreateRequest {
                 key: "k".into(),
@@ -236,15 +236,15 @@ fn requests_beyond_the_limits_are_refused() {
         }
         watches.pop();
         sixth.await;
-        let mut socket = hostile(&member).await;
+        let mut socket = raw_connection(&member).await;
         let opened: Vec<u8> =
             (0..6).flat_map(|stream| frame(HEADERS, END_HEADERS, stream * 2 + 1, &put_headers())).collect();
         socket.write_all(&opened).await.unwrap();
         // RST_STREAM of the sixth: REFUSED_STREAM.
         let refusal = frame(RESET, 0, 11, &7u32.to_be_bytes());
-        let mut answers = Vec::new();
-        while !answers.windows(refusal.len()).any(|part| part == refusal) {
-            assert!(socket.read_buf(&mut answers).await.unwrap() > 0, "{answers:?}");
+        let mut responses = Vec::new();
+        while !responses.windows(refusal.len()).any(|part| part == refusal) {
+            assert!(socket.read_buf(&mut responses).await.unwrap() > 0, "{responses:?}");
         }
     });
     member.stop();

@@ -10,9 +10,9 @@ use crate::support::{Client, block_on, new_data_dir, start};
 /// K3: a client that disconnects while it waits leaves no key, at any moment: before the key is in the log,
 /// while it is being written, and while older keys exist.
 #[test]
-fn k3_clients_that_go_away_leave_no_key_behind() {
-    let folder = new_data_dir("locks");
-    let member = start(&folder, &["--trilith-io-threads=2"]);
+fn k3_disconnected_waiters_leave_no_key() {
+    let dir = new_data_dir("locks");
+    let member = start(&dir, &["--trilith-io-threads=2"]);
     block_on(async {
         let client = Client::connect(member.address).await;
         for id in 1..=61 {
@@ -25,8 +25,8 @@ fn k3_clients_that_go_away_leave_no_key_behind() {
             let other = Client::connect(member.address).await;
             let request = request(lease);
             let locking = other.try_call::<_, LockResponse>("/v3lockpb.Lock/Lock", &request);
-            let patience = Duration::from_micros(lease as u64 * 50);
-            tokio::time::timeout(patience, locking).await.expect_err("somebody else has the lock");
+            let timeout = Duration::from_micros(lease as u64 * 50);
+            tokio::time::timeout(timeout, locking).await.expect_err("another client holds the lock");
         }
         let all = RangeRequest { key: "n/".into(), range_end: "n0".into(), ..Default::default() };
         loop {

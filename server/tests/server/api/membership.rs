@@ -1,4 +1,4 @@
-//! The calls about members at a member's client port: paths, codes and texts, as a client has them.
+//! Membership calls and auth tokens against one in-process member: results, error codes and texts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +17,11 @@ use trilith_server::runtime::Tokio;
 
 use crate::support::{Client, block_on, new_data_dir};
 
-/// A member that has no way to others.
+/// A peer transport that reaches no other member.
 #[derive(Debug)]
-struct Alone;
+struct NoPeers;
 
-impl Peers for Alone {
+impl Peers for NoPeers {
     fn active_since(&self, _: u64) -> Option<Duration> {
         None
     }
@@ -31,13 +31,11 @@ impl Peers for Alone {
     }
 }
 
-/// Runs a lone member and its client port in this process, for as long as a test takes.
+/// Runs a single member and its client port in this process for the duration of `test`.
 fn with_member<F: Future<Output = ()>>(name: &str, test: impl FnOnce(Client) -> F) {
-    let folder = new_data_dir(name);
-    let config = Config {
-        unix_ms: 1_700_000_000_000,
-        ..Config::new(folder.to_path_buf(), Arc::new(RealDisk), &Tokio)
-    };
+    let dir = new_data_dir(name);
+    let config =
+        Config { unix_ms: 1_700_000_000_000, ..Config::new(dir.to_path_buf(), Arc::new(RealDisk), &Tokio) };
     block_on(async {
         let (core, handle) = Core::open(config).unwrap();
         let (end, ends) = oneshot::channel::<()>();
@@ -48,7 +46,7 @@ fn with_member<F: Future<Output = ()>>(name: &str, test: impl FnOnce(Client) -> 
         let server = Server::bind(vec![(Url::parse("http://127.0.0.1:0").unwrap(), None)], false).unwrap();
         let address = server.local_addrs().unwrap()[0];
         let (stop, stopped) = Stop::new();
-        let api = Api::new(handle, Arc::new(Alone), Arc::default(), 1 << 20, Duration::from_secs(600));
+        let api = Api::new(handle, Arc::new(NoPeers), Arc::default(), 1 << 20, Duration::from_secs(600));
         let options = Options {
             receive_limit: 2 << 20,
             slow_call: Duration::MAX,
@@ -83,11 +81,11 @@ fn to_add(url: &str, is_learner: bool) -> pb::MemberAddRequest {
     pb::MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner }
 }
 
-const LAST: &str = "2 etcdserver: re-configuration failed due to not enough started members";
+const NOT_ENOUGH_MEMBERS: &str = "2 etcdserver: re-configuration failed due to not enough started members";
 
-/// M4 to M9: each refusal, by its code and text.
+/// M4 to M9: each invalid request has etcd's code and text.
 #[test]
-fn what_is_refused() {
+fn invalid_membership_changes_are_refused() {
     with_member("member-calls-refused", async |client| {
         let listed: pb::MemberListResponse =
             client.call(LIST, &pb::MemberListRequest { linearizable: true }).await;
@@ -106,35 +104,35 @@ fn what_is_refused() {
         assert_eq!(refused(&client, PROMOTE, &pb::MemberPromoteRequest { id: 1 }).await, unknown);
         let no_learner = "9 etcdserver: can only promote a learner member";
         assert_eq!(refused(&client, PROMOTE, &pb::MemberPromoteRequest { id: own }).await, no_learner);
-        assert_eq!(refused(&client, REMOVE, &pb::MemberRemoveRequest { id: own }).await, LAST);
-        let nobody = "9 etcdserver: bad leader transferee";
-        assert_eq!(refused(&client, MOVE, &pb::MoveLeaderRequest { target_id: 1 }).await, nobody);
+        assert_eq!(refused(&client, REMOVE, &pb::MemberRemoveRequest { id: own }).await, NOT_ENOUGH_MEMBERS);
+        let bad_transferee = "9 etcdserver: bad leader transferee";
+        assert_eq!(refused(&client, MOVE, &pb::MoveLeaderRequest { target_id: 1 }).await, bad_transferee);
         let moved: pb::MoveLeaderResponse =
             client.call(MOVE, &pb::MoveLeaderRequest { target_id: own }).await;
         assert_eq!(moved.header, None);
         let after: pb::MemberListResponse =
             client.call(LIST, &pb::MemberListRequest { linearizable: false }).await;
-        assert_eq!(after.members, listed.members, "nothing of that did anything");
+        assert_eq!(after.members, listed.members, "the membership is unchanged");
     });
 }
 
-/// A voter alone goes on with a learner that is not there, and is rid of it again.
+/// A single voter keeps serving with a learner that never starts.
 #[test]
-fn a_learner_comes_and_goes() {
+fn a_learner_is_added_updated_and_removed() {
     with_member("member-calls-learner", async |client| {
         let added: pb::MemberAddResponse = client.call(ADD, &to_add("http://b:1", true)).await;
         let id = added.member.unwrap().id;
         let many = "9 etcdserver: too many learner members in cluster";
         assert_eq!(refused(&client, ADD, &to_add("http://c:1", true)).await, many);
-        let behind = "9 etcdserver: can only promote a learner member which is in sync with leader";
-        assert_eq!(refused(&client, PROMOTE, &pb::MemberPromoteRequest { id }).await, behind);
+        let not_in_sync = "9 etcdserver: can only promote a learner member which is in sync with leader";
+        assert_eq!(refused(&client, PROMOTE, &pb::MemberPromoteRequest { id }).await, not_in_sync);
         let update = pb::MemberUpdateRequest { id, peer_ur_ls: vec!["http://d:1".into()] };
         let moved: pb::MemberUpdateResponse = client.call(UPDATE, &update).await;
         let found = moved.members.iter().find(|member| member.id == id).unwrap();
         assert_eq!((&found.peer_ur_ls[..], found.is_learner), (&["http://d:1".to_owned()][..], true));
         assert_eq!(client.put("k", "v").await, 2);
-        let nobody = "9 etcdserver: bad leader transferee";
-        assert_eq!(refused(&client, MOVE, &pb::MoveLeaderRequest { target_id: id }).await, nobody);
+        let bad_transferee = "9 etcdserver: bad leader transferee";
+        assert_eq!(refused(&client, MOVE, &pb::MoveLeaderRequest { target_id: id }).await, bad_transferee);
         let left: pb::MemberRemoveResponse = client.call(REMOVE, &pb::MemberRemoveRequest { id }).await;
         assert_eq!(left.members.len(), 1);
         let gone = "5 etcdserver: member not found";
@@ -143,7 +141,7 @@ fn a_learner_comes_and_goes() {
     });
 }
 
-/// A4, A21: who calls is said by a token, in one of two places, and never by a certificate beside it.
+/// A4, A21: a token in the `token` or `authorization` metadata identifies the caller.
 #[test]
 fn a4_tokens_in_the_metadata() {
     with_member("member-calls-auth", async |client| {
@@ -155,8 +153,8 @@ fn a4_tokens_in_the_metadata() {
         let _: pb::AuthUserGrantRoleResponse = client.call(&auth("UserGrantRole"), &grant).await;
         let _: pb::AuthEnableResponse = client.call(&auth("AuthEnable"), &pb::AuthEnableRequest {}).await;
         let login = pb::AuthenticateRequest { name: root(), password: root() };
-        let answer: pb::AuthenticateResponse = client.call(&auth("Authenticate"), &login).await;
-        let token = answer.token;
+        let response: pb::AuthenticateResponse = client.call(&auth("Authenticate"), &login).await;
+        let token = response.token;
 
         let put = |client: Client| async move {
             let request = pb::PutRequest { key: "k".into(), ..Default::default() };
@@ -172,22 +170,22 @@ fn a4_tokens_in_the_metadata() {
         assert_eq!(put(client.with("authorization", &bearer)).await, Ok(()));
         assert_eq!(put(client.with("token", "x").with("authorization", &token)).await, invalid);
         assert_eq!(put(client.with("token", "x").with("token", &token)).await, invalid, "the first counts");
-        // A token of a login that this member has not seen yet is waited for, in vain.
+        // The member waits for the token's index to be applied, then gives up.
         assert_eq!(put(client.with("token", "abcdefghijklmnop.999999999")).await, invalid);
 
-        // W7: what a watcher is refused with.
+        // W7: an unauthenticated watcher is canceled with the rendered status.
         let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
         let request = Some(pb::watch_request::RequestUnion::CreateRequest(create));
         let watch = pb::WatchRequest { request_union: request };
         let mut stream = client.open("/etcdserverpb.Watch/Watch", &watch, false).await;
-        let answer: pb::WatchResponse = stream.next().await.unwrap();
-        assert_eq!((answer.created, answer.canceled, answer.watch_id), (true, true, -1));
+        let response: pb::WatchResponse = stream.next().await.unwrap();
+        assert_eq!((response.created, response.canceled, response.watch_id), (true, true, -1));
         assert_eq!(
-            answer.cancel_reason,
+            response.cancel_reason,
             "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
         );
         let mut stream = client.with("token", &token).open("/etcdserverpb.Watch/Watch", &watch, false).await;
-        let answer: pb::WatchResponse = stream.next().await.unwrap();
-        assert!(answer.created && !answer.canceled, "{answer:?}");
+        let response: pb::WatchResponse = stream.next().await.unwrap();
+        assert!(response.created && !response.canceled, "{response:?}");
     });
 }

@@ -8,9 +8,9 @@ use crate::import::import_of;
 use crate::support::{Client, block_on, new_data_dir, start};
 
 #[test]
-fn a_client_that_takes_nothing_holds_up_nobody() {
-    let folder = new_data_dir("snapshot");
-    let member = start(&folder, &[]);
+fn a_stalled_snapshot_does_not_block_other_clients() {
+    let dir = new_data_dir("snapshot");
+    let member = start(&dir, &[]);
     let file = block_on(async {
         let client = Client::connect(member.address).await;
         for i in 0..200 {

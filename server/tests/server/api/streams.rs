@@ -1,4 +1,4 @@
-//! A member as a process: start, stop, restart, and the Watch call end to end.
+//! Streamed responses end to end: watches and large ranges, with slow readers and during a shutdown.
 
 use bytes::Bytes;
 use rustix::process::Signal;
@@ -32,7 +32,7 @@ fn prefix(start: &str, end: &str, start_revision: i64) -> WatchCreateRequest {
     }
 }
 
-/// Opens a stream with one watcher and takes its created answer.
+/// Opens a stream with one watcher and reads its `created` response.
 async fn watch(client: &Client, request: WatchCreateRequest) -> (Stream, WatchResponse) {
     let mut stream = client.open("/etcdserverpb.Watch/Watch", &create(request), false).await;
     let created: WatchResponse = stream.next().await.unwrap();
@@ -54,16 +54,17 @@ fn events(response: &WatchResponse) -> Vec<(i64, String, i32)> {
 }
 
 #[test]
-fn starts_stops_and_starts_again() {
-    let folder = new_data_dir("start");
-    let member = spawn(&folder, &["--name=m1"]);
+fn shutdown_ends_watches_and_releases_the_data_directory() {
+    let dir = new_data_dir("start");
+    let member = spawn(&dir, &["--name=m1"]);
     let lines = member.wait_for("ready to serve client requests");
     assert!(lines.iter().any(|line| line.contains("\"snapshot-catchup-entries\":5000")));
-    assert!(lines.iter().any(|line| line.contains("serving client traffic") && line.contains(&member.address.to_string())));
-    let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&folder).unwrap().permissions());
+    let address = member.address.to_string();
+    assert!(lines.iter().any(|line| line.contains("serving client traffic") && line.contains(&address)));
+    let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&dir).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o700);
-    // The folder has an owner: a second process waits for its end.
-    let second = spawn(&folder, &[]);
+    // The data directory is locked, so a second process waits.
+    let second = spawn(&dir, &[]);
     second.wait_for("the data directory is in use by another process");
 
     block_on(async {
@@ -79,13 +80,13 @@ fn starts_stops_and_starts_again() {
         assert!(!line.contains("\"level\":\"error\""), "{line}");
     }
 
-    // The process that waited finds what the first one left.
+    // The second process sees the first one's data.
     second.wait_for("ready to serve client requests");
     block_on(async { assert_eq!(Client::connect(second.address).await.put("b", "1").await, 3) });
     second.stop();
 
-    // A restart finds its own identity: the flags of the first start do not matter any more.
-    let member = start(&folder, &["--name=m1", "--initial-cluster=other=http://localhost:1"]);
+    // A restart reads the member's identity from disk and ignores the bootstrap flags.
+    let member = start(&dir, &["--name=m1", "--initial-cluster=other=http://localhost:1"]);
     block_on(async {
         let client = Client::connect(member.address).await;
         let request = RangeRequest { key: key("a"), ..RangeRequest::default() };
@@ -96,11 +97,11 @@ fn starts_stops_and_starts_again() {
     member.stop();
 }
 
-/// W4, W6, W8 to W12, W14, W18.
+/// W4, W6, W8 to W12, W14, W18: watchers receive past and live events, progress and cancellations.
 #[test]
 fn watch_from_now_and_from_the_past() {
-    let folder = new_data_dir("watch");
-    let member = start(&folder, &[]);
+    let dir = new_data_dir("watch");
+    let member = start(&dir, &[]);
     block_on(async {
         let client = Client::connect(member.address).await;
         for n in 0..5 {
@@ -136,7 +137,7 @@ fn watch_from_now_and_from_the_past() {
         let response: WatchResponse = now.next().await.unwrap();
         assert!(response.events[0].prev_kv.is_none());
 
-        // W18, W8, W9, W10.
+        // A progress request, an empty request, an explicit watch id, cancellations and a half-close.
         now.send(&progress());
         let response: WatchResponse = now.next().await.unwrap();
         assert_eq!((response.watch_id, revision(&response), response.events.len()), (-1, 8, 0));
@@ -159,11 +160,11 @@ fn watch_from_now_and_from_the_past() {
     member.stop();
 }
 
-/// W1 to W3, W5.
+/// W1 to W3, W5: invalid watchers are refused, and one below the compacted revision is canceled.
 #[test]
 fn watch_below_a_compaction_and_refusals() {
-    let folder = new_data_dir("compacted");
-    let member = start(&folder, &[]);
+    let dir = new_data_dir("compacted");
+    let member = start(&dir, &[]);
     block_on(async {
         let client = Client::connect(member.address).await;
         for _ in 0..8 {
@@ -171,7 +172,7 @@ fn watch_below_a_compaction_and_refusals() {
         }
         let compact = CompactionRequest { revision: 5, physical: true };
         let _: CompactionResponse = client.call("/etcdserverpb.KV/Compact", &compact).await;
-        // W5: first the normal answer, then the end.
+        // The normal `created` response precedes the cancellation.
         let (mut stream, created) = watch(&client, prefix("k", "", 4)).await;
         assert!(!created.canceled && created.watch_id == 0 && revision(&created) == 9);
         let end: WatchResponse = stream.next().await.unwrap();
@@ -202,15 +203,15 @@ fn watch_below_a_compaction_and_refusals() {
 }
 
 #[test]
-fn a_reader_that_stops_and_goes_on_misses_nothing() {
-    let folder = new_data_dir("slow");
-    let member = start(&folder, &["--trilith-io-threads=2"]);
+fn a_paused_watcher_misses_no_events() {
+    let dir = new_data_dir("slow");
+    let member = start(&dir, &["--trilith-io-threads=2"]);
     block_on(async {
         let writer = Client::connect(member.address).await;
         let reader = Client::connect(member.address).await;
         let request = WatchCreateRequest { fragment: true, ..prefix("k", "l", 0) };
         let (mut stream, _) = watch(&reader, request).await;
-        // Far more than its queue and its window hold.
+        // Far more than the stream's queue and flow-control window hold.
         let (puts, bytes) = (120, 100_000);
         for n in 0..puts {
             writer.put(&format!("k{}", n % 7), vec![n as u8; bytes]).await;
@@ -232,12 +233,12 @@ fn a_reader_that_stops_and_goes_on_misses_nothing() {
     member.stop();
 }
 
-/// Lists of 40 MB each for clients that do not read: what the server holds for each is a few parts.
+/// The server buffers only a few chunks of each 40 MB range response that a client does not read.
 #[test]
-fn a_large_list_is_not_held_for_a_slow_reader() {
+fn a_large_range_is_not_buffered_for_a_slow_reader() {
     const LISTS: u64 = 8;
-    let folder = new_data_dir("lists");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+    let dir = new_data_dir("lists");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let client = Client::connect(member.address).await;
         for i in 0..400 {
@@ -245,19 +246,19 @@ fn a_large_list_is_not_held_for_a_slow_reader() {
         }
         let all = RangeRequest { key: key("k"), range_end: key("l"), ..RangeRequest::default() };
         let path = "/etcdserverpb.KV/Range";
-        let (few, limit) = (RangeRequest { limit: 20, ..all.clone() }, 20);
-        let warm: RangeResponse = client.call(path, &few).await;
+        let (limited, limit) = (RangeRequest { limit: 20, ..all.clone() }, 20);
+        let warm: RangeResponse = client.call(path, &limited).await;
         assert_eq!((warm.kvs.len(), warm.count), (limit, 400));
         let before = member.anonymous_bytes();
         let mut lists = Vec::new();
         for n in 0..LISTS {
-            // An answer has begun when its head is here; each on a connection, so each with a window of its own.
+            // `open` returns once the response has begun. Each connection has its own flow-control window.
             let reader = Client::connect(member.address).await;
             lists.push(reader.open(path, &all, true).await);
             client.put(&format!("other{n}"), "x").await;
         }
-        let held = member.anonymous_bytes().saturating_sub(before);
-        assert!(held < LISTS * (8 << 20), "{held} bytes held for {LISTS} lists");
+        let buffered = member.anonymous_bytes().saturating_sub(before);
+        assert!(buffered < LISTS * (8 << 20), "{buffered} bytes held for {LISTS} lists");
         for mut list in lists.drain(..2) {
             let response: RangeResponse = list.next().await.unwrap();
             assert_eq!((response.kvs.len(), response.count, response.more), (400, 400, false));

@@ -13,7 +13,7 @@ use crate::support::{Client, block_on, new_data_dir, start};
 const WATCHERS: usize = 24;
 /// The number of writes per round that are awaited, and of those in progress when the member is killed.
 const WRITES: u64 = 400;
-const UNDER_WAY: u64 = 50;
+const WRITES_IN_FLIGHT: u64 = 50;
 
 fn random_key(rng: &mut Rng) -> Bytes {
     Bytes::from(format!("k{}", rng.below(8)))
@@ -24,7 +24,7 @@ struct Watcher {
     request: pb::WatchCreateRequest,
     /// The first revision that the watcher needs.
     from: i64,
-    got: Vec<Event>,
+    received: Vec<Event>,
 }
 
 fn revision(event: &Event) -> i64 {
@@ -49,13 +49,13 @@ impl Watcher {
         Watcher {
             request: pb::WatchCreateRequest { key, range_end, filters, prev_kv, ..Default::default() },
             from,
-            got: vec![],
+            received: vec![],
         }
     }
 
     /// Continues after the last event received, until the stream breaks or all events up to a revision have arrived.
     async fn follow(mut self, client: Client, until: Option<i64>) -> Watcher {
-        let start_revision = self.got.last().map_or(self.from, |last| revision(last) + 1);
+        let start_revision = self.received.last().map_or(self.from, |last| revision(last) + 1);
         let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
             start_revision,
             progress_notify: true,
@@ -65,10 +65,10 @@ impl Watcher {
         let mut stream = client.open("/etcdserverpb.Watch/Watch", &request, false).await;
         while let Ok(response) = stream.next::<pb::WatchResponse>().await {
             assert!(!response.canceled, "{response:?}");
-            let before = self.got.len();
-            self.got.extend(response.events);
+            let before = self.received.len();
+            self.received.extend(response.events);
             let Some(until) = until else { continue };
-            let is_progress = !response.created && self.got.len() == before;
+            let is_progress = !response.created && self.received.len() == before;
             if is_progress && response.header.unwrap().revision >= until {
                 return self;
             }
@@ -114,8 +114,8 @@ async fn write(client: &Client, rng: &mut Rng) -> i64 {
         };
         let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
         let txn = pb::TxnRequest { success, ..Default::default() };
-        let answer: pb::TxnResponse = client.call("/etcdserverpb.KV/Txn", &txn).await;
-        last = answer.header.unwrap().revision;
+        let response: pb::TxnResponse = client.call("/etcdserverpb.KV/Txn", &txn).await;
+        last = response.header.unwrap().revision;
     }
     last
 }
@@ -141,11 +141,11 @@ fn every_watcher_gets_its_part_of_the_history_through_kills() {
     let seed = number("TRILITH_SEED").unwrap_or_else(fresh_seed);
     println!("TRILITH_SEED={seed}");
     let mut rng = Rng::new(seed);
-    let folder = new_data_dir("history");
+    let dir = new_data_dir("history");
     let mut watchers: Vec<Watcher> = (0..WATCHERS).map(|_| Watcher::new(&mut rng, 2)).collect();
     let mut acknowledged = 1;
     for _ in 0..rounds {
-        let member = start(&folder, &["--trilith-io-threads=2"]);
+        let member = start(&dir, &["--trilith-io-threads=2"]);
         watchers = block_on(async {
             let mut following = Vec::new();
             for watcher in watchers.drain(..) {
@@ -154,7 +154,7 @@ fn every_watcher_gets_its_part_of_the_history_through_kills() {
             }
             let writer = Client::connect(member.address).await;
             acknowledged = write(&writer, &mut rng).await;
-            for n in 0..UNDER_WAY {
+            for n in 0..WRITES_IN_FLIGHT {
                 let (writer, key) = (writer.clone(), format!("k{}", n % 8));
                 tokio::task::spawn_local(async move { writer.try_put(&key).await });
             }
@@ -171,14 +171,14 @@ fn every_watcher_gets_its_part_of_the_history_through_kills() {
             watchers
         });
     }
-    let member = start(&folder, &["--watch-progress-notify-interval=100ms"]);
+    let member = start(&dir, &["--watch-progress-notify-interval=100ms"]);
     block_on(async {
         let client = Client::connect(member.address).await;
         let last = client.put("k0", "the end").await;
         assert!(last > acknowledged, "{last}, {acknowledged}");
         let all = pb::WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-        let all = Watcher { request: all, from: 2, got: vec![] };
-        let history = with_previous(&all.follow(client.clone(), Some(last)).await.got);
+        let all = Watcher { request: all, from: 2, received: vec![] };
+        let history = with_previous(&all.follow(client.clone(), Some(last)).await.received);
         let revisions: Vec<i64> = history.iter().map(|(event, _)| revision(event)).collect();
         assert!(revisions.is_sorted() && revisions.last() == Some(&last));
         let mut events = 0;
@@ -189,10 +189,10 @@ fn every_watcher_gets_its_part_of_the_history_through_kills() {
             let expected: Vec<Event> = wanted
                 .map(|(event, before)| Event { prev_kv: before.clone().filter(|_| prev_kv), ..event.clone() })
                 .collect();
-            for (got, expected) in watcher.got.iter().zip(&expected) {
-                assert_eq!(got, expected, "{:?}", watcher.request);
+            for (received, expected) in watcher.received.iter().zip(&expected) {
+                assert_eq!(received, expected, "{:?}", watcher.request);
             }
-            assert_eq!(watcher.got.len(), expected.len(), "{:?}", watcher.request);
+            assert_eq!(watcher.received.len(), expected.len(), "{:?}", watcher.request);
             events += expected.len();
         }
         println!("{events} events to {} watchers, {} in the history", WATCHERS, history.len());
@@ -204,8 +204,8 @@ fn every_watcher_gets_its_part_of_the_history_through_kills() {
 /// after it must not suppress the response.
 #[test]
 fn a_progress_request_is_answered_before_a_watcher_from_the_past() {
-    let folder = new_data_dir("progress");
-    let member = start(&folder, &[]);
+    let dir = new_data_dir("progress");
+    let member = start(&dir, &[]);
     block_on(async {
         let client = Client::connect(member.address).await;
         let revision = client.put("k", "v").await;
@@ -219,12 +219,12 @@ fn a_progress_request_is_answered_before_a_watcher_from_the_past() {
             let mut stream = client.open("/etcdserverpb.Watch/Watch", &watch(0), false).await;
             stream.send(&request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})));
             stream.send(&watch(revision));
-            let mut answers = Vec::new();
+            let mut responses = Vec::new();
             for _ in 0..4 {
-                let answer: pb::WatchResponse = stream.next().await.unwrap();
-                answers.push((answer.watch_id, answer.created, answer.events.len()));
+                let response: pb::WatchResponse = stream.next().await.unwrap();
+                responses.push((response.watch_id, response.created, response.events.len()));
             }
-            assert_eq!(answers, [(0, true, 0), (-1, false, 0), (1, true, 0), (1, false, 1)]);
+            assert_eq!(responses, [(0, true, 0), (-1, false, 0), (1, true, 0), (1, false, 1)]);
         }
     });
     member.stop();

@@ -1,14 +1,14 @@
-//! Peer URLs that lead to the wrong member: nobody may take that for its own removal.
+//! Peer URLs that lead to the wrong member. No member may mistake the resulting rejections for its own removal.
 
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::{free_address, real_etcd};
 
 use crate::support::cluster::{
-    Group, Place, ask, get, listed, member_add, member_list, member_remove, put, until,
+    Cluster, MemberSpec, call, get, initial_cluster_of, member_add, member_list, member_remove, put, until,
 };
 use crate::support::{Member, block_on};
 
-/// What a member is.
+/// The implementation that a member runs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Server {
     Ours,
@@ -18,29 +18,29 @@ pub(crate) enum Server {
 const MISDELIVERED: &str = "rejected Raft message to mismatch member";
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 
-/// Every member serves: none has ended.
-async fn all_serve(group: &Group, key: &str) {
-    for at in 0..group.places.len() {
-        until(async || put(group.client(at), key, "1").await.ok()).await;
+/// Waits until every member accepts a put, which shows that none has exited.
+async fn all_serve(cluster: &Cluster, key: &str) {
+    for at in 0..cluster.specs.len() {
+        until(async || put(cluster.client(at), key, "1").await.ok()).await;
     }
 }
 
-/// Waits until the member has refused others' messages for some time: a second line comes seconds after the first.
+/// Waits until the member has rejected misdelivered messages for a while: the log line repeats every few seconds.
 fn refuses_for_seconds(member: &Member) {
     member.wait_for(MISDELIVERED);
     member.wait_for(MISDELIVERED);
 }
 
-/// Makes that member lead, by way of the first one, which reaches all others.
-async fn lead(group: &Group, at: usize) {
-    let ids = group.ids().await;
+/// Transfers leadership to member `at` via member 0, which can reach all others.
+async fn lead(cluster: &Cluster, at: usize) {
+    let ids = cluster.ids().await;
     for next in [0, at] {
         until(async || {
-            let leader = group.leader().await;
+            let leader = cluster.leader().await;
             if leader != next {
                 let request = pb::MoveLeaderRequest { target_id: ids[next].unwrap() };
                 let path = "/etcdserverpb.Maintenance/MoveLeader";
-                let _: pb::MoveLeaderResponse = ask(group.client(leader), path, &request).await.ok()?;
+                let _: pb::MoveLeaderResponse = call(cluster.client(leader), path, &request).await.ok()?;
             }
             Some(())
         })
@@ -49,155 +49,159 @@ async fn lead(group: &Group, at: usize) {
 }
 
 /// Gives a member another peer URL.
-async fn move_to(group: &Group, id: u64, url: &str) {
+async fn move_to(cluster: &Cluster, id: u64, url: &str) {
     let update = pb::MemberUpdateRequest { id, peer_ur_ls: vec![url.to_owned()] };
     let path = "/etcdserverpb.Cluster/MemberUpdate";
-    until(async || ask::<_, pb::MemberUpdateResponse>(group.client(0), path, &update).await.ok()).await;
+    until(async || call::<_, pb::MemberUpdateResponse>(cluster.client(0), path, &update).await.ok()).await;
 }
 
-/// The same mistake is tested with other servers at the same time.
+/// A directory name that identifies the test and its mix of servers.
 fn name(test: &str, servers: [Server; 3]) -> String {
     format!("{test}-{servers:?}").replace(['[', ']', ' ', ','], "")
 }
 
-/// Three members, each of the server that `servers` says.
-pub(crate) fn start(test: &str, servers: [Server; 3]) -> Group {
+/// Starts three members with the given implementations.
+pub(crate) fn start(test: &str, servers: [Server; 3]) -> Cluster {
     let test = name(test, servers);
-    let place = |(at, server)| {
-        let mut place = Place::new(&test, &format!("infra{at}"));
+    let spec = |(at, server)| {
+        let mut spec = MemberSpec::new(&test, &format!("infra{at}"));
         if let Server::Real = server {
-            place.program = real_etcd("etcd").unwrap();
+            spec.program = real_etcd("etcd").unwrap();
         }
-        place
+        spec
     };
-    // Members are added while others are away, too.
-    Group::start_at(servers.into_iter().enumerate().map(place).collect(), &["--strict-reconfig-check=false"])
+    // Some tests add a member while another one is down.
+    Cluster::start_with(
+        servers.into_iter().enumerate().map(spec).collect(),
+        &["--strict-reconfig-check=false"],
+    )
 }
 
 fn a_member_is_added_with_the_address_of_another_one(servers: [Server; 3]) {
-    let group = start("same-address", servers);
+    let cluster = start("same-address", servers);
     block_on(async {
         // The same URL would be refused; another name for the same address is not.
-        let url = format!("http://localhost:{}", group.places[0].peer.port());
-        let added = until(async || member_add(group.client(0), &url, false).await.ok()).await;
-        refuses_for_seconds(group.members[0].as_ref().unwrap());
-        all_serve(&group, "added").await;
+        let url = format!("http://localhost:{}", cluster.specs[0].peer.port());
+        let added = until(async || member_add(cluster.client(0), &url, false).await.ok()).await;
+        refuses_for_seconds(cluster.members[0].as_ref().unwrap());
+        all_serve(&cluster, "added").await;
         let id = added.member.unwrap().id;
-        until(async || member_remove(group.client(1), id).await.ok()).await;
-        all_serve(&group, "removed").await;
+        until(async || member_remove(cluster.client(1), id).await.ok()).await;
+        all_serve(&cluster, "removed").await;
     });
 }
 
 fn two_members_have_swapped_addresses(servers: [Server; 3]) {
-    let mut group = start("swapped", servers);
+    let mut cluster = start("swapped", servers);
     block_on(async {
-        let ids = group.ids().await;
-        let [second, third] = [1, 2].map(|at| group.places[at].peer_url());
+        let ids = cluster.ids().await;
+        let [second, third] = [1, 2].map(|at| cluster.specs[at].peer_url());
         let unused = format!("http://{}", free_address());
-        lead(&group, 0).await;
+        lead(&cluster, 0).await;
         // No two members can have the same URL at any time.
         for (at, url) in [(1, &unused), (2, &second), (1, &third)] {
-            move_to(&group, ids[at].unwrap(), url).await;
+            move_to(&cluster, ids[at].unwrap(), url).await;
         }
-        // Connections that stand are not affected.
+        // A new URL does not affect established connections.
         for at in [1, 2] {
-            // In order, so that it knows the new addresses from the start.
-            group.members[at].take().unwrap().stop();
-            group.restart(at, &[]);
+            // After a graceful stop, the member knows the new addresses as soon as it restarts.
+            cluster.members[at].take().unwrap().stop();
+            cluster.restart(at, &[]);
         }
         // Each of the two reaches the first member only, and both serve while that one leads.
-        all_serve(&group, "key").await;
+        all_serve(&cluster, "key").await;
         for at in [1, 2] {
             // With the first member it has a majority. What it sends to the third one comes back to itself.
-            lead(&group, at).await;
-            refuses_for_seconds(group.members[at].as_ref().unwrap());
-            until(async || put(group.client(at), "key", "1").await.ok()).await;
+            lead(&cluster, at).await;
+            refuses_for_seconds(cluster.members[at].as_ref().unwrap());
+            until(async || put(cluster.client(at), "key", "1").await.ok()).await;
         }
         for (at, url) in [(1, &unused), (2, &third), (1, &second)] {
-            move_to(&group, ids[at].unwrap(), url).await;
+            move_to(&cluster, ids[at].unwrap(), url).await;
         }
-        all_serve(&group, "key").await;
+        all_serve(&cluster, "key").await;
     });
 }
 
-/// A member was removed and added again, and has a new id. Without its data it takes itself for who it was at first.
+/// A member that was removed and added again has a new id. Without its data, it derives the old id from its flags.
 fn a_member_that_was_added_again_starts_with_its_first_settings(servers: [Server; 3]) {
     let is_real = matches!(servers[2], Server::Real);
-    let mut group = start("added-again", servers);
+    let mut cluster = start("added-again", servers);
     block_on(async {
-        let id = group.ids().await[2].unwrap();
-        group.kill(2);
-        until(async || member_remove(group.client(0), id).await.ok()).await;
-        let url = group.places[2].peer_url();
-        let added = until(async || member_add(group.client(0), &url, false).await.ok()).await;
+        let id = cluster.ids().await[2].unwrap();
+        cluster.kill(2);
+        until(async || member_remove(cluster.client(0), id).await.ok()).await;
+        let url = cluster.specs[2].peer_url();
+        let added = until(async || member_add(cluster.client(0), &url, false).await.ok()).await;
         let new_id = added.member.unwrap().id;
         assert_ne!(new_id, id);
         for _ in 0..3 {
-            std::fs::remove_dir_all(&group.places[2].folder).unwrap();
-            let (code, lines) = group.places[2].spawn(&group.cluster, &[]).wait();
-            let said: Vec<_> = lines.iter().filter(|line| line.contains(REMOVED)).collect();
-            // A real one has another status when it hears of it before it serves.
-            assert!((code, said.len()) == (Some(0), 1) || is_real, "{code:?}, {said:#?}");
-            assert!(!said.is_empty(), "{lines:#?}");
+            std::fs::remove_dir_all(&cluster.specs[2].dir).unwrap();
+            let (code, lines) = cluster.specs[2].spawn(&cluster.initial_cluster, &[]).wait();
+            let removals: Vec<_> = lines.iter().filter(|line| line.contains(REMOVED)).collect();
+            // etcd exits with another status if it learns of its removal before it serves.
+            assert!((code, removals.len()) == (Some(0), 1) || is_real, "{code:?}, {removals:#?}");
+            assert!(!removals.is_empty(), "{lines:#?}");
             for at in [0, 1] {
-                until(async || put(group.client(at), "key", "1").await.ok()).await;
+                until(async || put(cluster.client(at), "key", "1").await.ok()).await;
             }
         }
-        std::fs::remove_dir_all(&group.places[2].folder).unwrap();
-        group.restart(2, &["--initial-cluster-state=existing"]);
-        let members = member_list(group.client(2)).await;
+        std::fs::remove_dir_all(&cluster.specs[2].dir).unwrap();
+        cluster.restart(2, &["--initial-cluster-state=existing"]);
+        let members = member_list(cluster.client(2)).await;
         assert!(members.iter().any(|member| member.id == new_id && member.name == "infra2"), "{members:?}");
-        assert_eq!(get(group.client(2), "key").await.unwrap().as_deref(), Some("1"));
+        assert_eq!(get(cluster.client(2), "key").await.unwrap().as_deref(), Some("1"));
     });
 }
 
-/// A member that was away looks for another one where a third one lives by now.
+/// A member that was down dials a peer's old address, which now belongs to a third member.
 fn an_address_is_used_again_while_a_member_is_away(servers: [Server; 3]) {
-    let mut group = start("used-again", servers);
+    let mut cluster = start("used-again", servers);
     block_on(async {
-        let [moving, away] = [1, 2];
-        let id = group.ids().await[moving].unwrap();
-        group.kill(away);
-        let mut reuses = Place::new(&name("used-again", servers), "infra3");
-        std::mem::swap(&mut group.places[moving].peer, &mut reuses.peer);
-        move_to(&group, id, &group.places[moving].peer_url()).await;
-        group.kill(moving);
-        let cluster = listed(&group.places);
-        group.members[moving] = Some(group.places[moving].spawn(&cluster, &[]));
-        until(async || member_add(group.client(0), &reuses.peer_url(), true).await.ok()).await;
-        let cluster = listed(group.places.iter().chain([&reuses]));
-        let member = reuses.spawn(&cluster, &["--initial-cluster-state=existing"]);
+        let [moving, down] = [1, 2];
+        let id = cluster.ids().await[moving].unwrap();
+        cluster.kill(down);
+        let mut newcomer = MemberSpec::new(&name("used-again", servers), "infra3");
+        std::mem::swap(&mut cluster.specs[moving].peer, &mut newcomer.peer);
+        move_to(&cluster, id, &cluster.specs[moving].peer_url()).await;
+        cluster.kill(moving);
+        let initial_cluster = initial_cluster_of(&cluster.specs);
+        cluster.members[moving] = Some(cluster.specs[moving].spawn(&initial_cluster, &[]));
+        until(async || member_add(cluster.client(0), &newcomer.peer_url(), true).await.ok()).await;
+        let initial_cluster = initial_cluster_of(cluster.specs.iter().chain([&newcomer]));
+        let member = newcomer.spawn(&initial_cluster, &["--initial-cluster-state=existing"]);
         member.wait_for("ready to serve client requests");
-        group.members[away] = Some(group.places[away].spawn(&cluster, &[]));
-        all_serve(&group, "key").await;
+        cluster.members[down] = Some(cluster.specs[down].spawn(&initial_cluster, &[]));
+        all_serve(&cluster, "key").await;
     });
 }
 
-macro_rules! survive {
-    ($($mistake:ident)*) => {
+macro_rules! scenarios {
+    ($($scenario:ident)*) => {
         mod ours {
             $(#[test]
-            fn $mistake() {
-                super::$mistake([super::Server::Ours; 3]);
+            fn $scenario() {
+                super::$scenario([super::Server::Ours; 3]);
             })*
         }
 
-        /// One of the three is a real etcd: the one that gets what is for others, one that sends it, or one that has no data.
+        /// A real etcd takes each role in turn: receiver of misdelivered messages, their sender, and member without
+        /// data.
         mod mixed {
             use super::Server::{Ours, Real};
 
             $(#[test]
             #[ignore = "needs a real etcd"]
-            fn $mistake() {
+            fn $scenario() {
                 for servers in [[Real, Ours, Ours], [Ours, Real, Ours], [Ours, Ours, Real]] {
-                    super::$mistake(servers);
+                    super::$scenario(servers);
                 }
             })*
         }
     };
 }
 
-survive! {
+scenarios! {
     a_member_is_added_with_the_address_of_another_one
     two_members_have_swapped_addresses
     a_member_that_was_added_again_starts_with_its_first_settings

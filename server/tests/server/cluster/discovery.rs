@@ -1,5 +1,4 @@
-//! New members find each other by a discovery service: our own server as the service, its refusals, and members as
-//! processes. A real etcd as the service, too, run by `tests/real`.
+//! Bootstrap through a discovery service. The service is Trilith or, under `tests/real`, a real etcd.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
@@ -40,8 +39,8 @@ async fn join_as(service: &Service, name: &str) -> Result<Members, String> {
     join(service, name, &urls).await.map_err(|error| error.to_string())
 }
 
-/// Names and URLs, by name.
-fn shown(members: &Members) -> BTreeMap<String, String> {
+/// Each member's URLs as a comma-separated list.
+fn urls_by_name(members: &Members) -> BTreeMap<String, String> {
     members.iter().map(|(name, urls)| (name.clone(), url::join(urls))).collect()
 }
 
@@ -60,16 +59,16 @@ async fn registered(client: &Client, token: &str) -> BTreeMap<String, String> {
     let key = format!("/_etcd/registry/{token}/members/");
     let range_end = format!("/_etcd/registry/{token}/members0");
     let request = RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
-    let answer: RangeResponse = client.call("/etcdserverpb.KV/Range", &request).await;
+    let response: RangeResponse = client.call("/etcdserverpb.KV/Range", &request).await;
     let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
-    answer.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value))).collect()
+    response.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value))).collect()
 }
 
-/// Everything that a service has to do, whoever it is.
+/// Runs the discovery protocol against the service at `address`.
 async fn exercise(address: SocketAddr) {
     let client = Client::connect(address).await;
 
-    // One, two and three members at a time, and the keys that they leave.
+    // Clusters of one, two and three members, and the keys that they register.
     for (token, names) in [("one", &["a"][..]), ("two", &["a", "b"]), ("three", &["a", "b", "c"])] {
         set_size(&client, token, &names.len().to_string()).await;
         let service = service(address, token);
@@ -81,21 +80,21 @@ async fn exercise(address: SocketAddr) {
             })
             .collect();
         for join in joins {
-            assert_eq!(shown(&join.await.unwrap().unwrap()), expected(names), "{token}");
+            assert_eq!(urls_by_name(&join.await.unwrap().unwrap()), expected(names), "{token}");
         }
         let keys = names.iter().map(|name| {
             let id = ids::member_id(&[url_of(name)], token, None);
             (format!("/_etcd/registry/{token}/members/{id:x}"), format!("{name}={}", url_of(name)))
         });
         assert_eq!(registered(&client, token).await, keys.collect());
-        // One too many is refused and leaves nothing; one that was there comes back.
+        // A surplus member is refused and leaves no key; a registered one may join again.
         let late = join_as(&service, "late").await.unwrap_err();
         assert_eq!(late, "failed to join discovery cluster (discovery: cluster is full)");
         assert_eq!(registered(&client, token).await.len(), names.len());
-        assert_eq!(shown(&join_as(&service, "a").await.unwrap()), expected(names), "{token}");
+        assert_eq!(urls_by_name(&join_as(&service, "a").await.unwrap()), expected(names), "{token}");
     }
 
-    // Five at once for three places: the three oldest keys win, and all winners agree.
+    // Five members race for three slots: the three oldest keys win, and all winners agree.
     set_size(&client, "race", "3").await;
     let race = service(address, "race");
     let joins: Vec<_> = ["a", "b", "c", "d", "e"]
@@ -108,7 +107,7 @@ async fn exercise(address: SocketAddr) {
     let mut won = BTreeMap::new();
     for join in joins {
         match join.await.unwrap() {
-            (name, Ok(members)) => drop(won.insert(name, shown(&members))),
+            (name, Ok(members)) => drop(won.insert(name, urls_by_name(&members))),
             (_, Err(error)) => {
                 assert_eq!(error, "failed to join discovery cluster (discovery: cluster is full)")
             }
@@ -122,12 +121,16 @@ async fn exercise(address: SocketAddr) {
 }
 
 async fn refusals(client: &Client, address: SocketAddr) {
-    let of = |token: &'static str| async move { join_as(&service(address, token), "me").await.unwrap_err() };
-    assert_eq!(of("unknown").await, "failed to join discovery cluster (discovery: size key not found)");
+    let error_for =
+        |token: &'static str| async move { join_as(&service(address, token), "me").await.unwrap_err() };
+    assert_eq!(
+        error_for("unknown").await,
+        "failed to join discovery cluster (discovery: size key not found)"
+    );
     for size in ["", "many", "0", "-1", "1.5", " 3", "99999999999999999999"] {
         set_size(client, "bad", size).await;
         assert_eq!(
-            of("bad").await,
+            error_for("bad").await,
             "failed to join discovery cluster (discovery: size key is bad)",
             "{size:?}"
         );
@@ -147,34 +150,34 @@ async fn refusals(client: &Client, address: SocketAddr) {
     ] {
         set_size(client, token, "2").await;
         client.put(&format!("/_etcd/registry/{token}/members/1"), value).await;
-        assert_eq!(of(token).await, error);
+        assert_eq!(error_for(token).await, error);
     }
-    // What is no member takes no place.
+    // A malformed registration does not occupy a slot.
     set_size(client, "noise", "1").await;
     client.put("/_etcd/registry/noise/members/1", "nonsense").await;
-    assert_eq!(shown(&join_as(&service(address, "noise"), "me").await.unwrap()), expected(&["me"]));
+    assert_eq!(urls_by_name(&join_as(&service(address, "noise"), "me").await.unwrap()), expected(&["me"]));
 }
 
 #[test]
 fn our_server_is_the_service() {
-    let folder = new_data_dir("discovery-service");
-    let member = start(&folder, &[]);
+    let dir = new_data_dir("discovery-service");
+    let member = start(&dir, &[]);
     block_on(exercise(member.address));
     member.stop();
 }
 
 #[test]
-fn a_member_waits_for_one_that_comes_later_and_asks_the_endpoints_in_turn() {
-    let folder = new_data_dir("discovery-late");
-    let member = start(&folder, &[]);
+fn a_member_tries_each_endpoint_and_waits_for_late_peers() {
+    let dir = new_data_dir("discovery-late");
+    let member = start(&dir, &[]);
     let dead = free_address();
-    // Takes connections, and never says a word.
-    let mute = TcpListener::bind("127.0.0.1:0").unwrap();
+    // Accepts connections but never responds.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     block_on(async {
         let client = Client::connect(member.address).await;
         set_size(&client, "t", "2").await;
         let endpoints =
-            [dead, mute.local_addr().unwrap(), member.address].map(|address| format!("http://{address}"));
+            [dead, silent.local_addr().unwrap(), member.address].map(|address| format!("http://{address}"));
         let service = Service {
             endpoints: endpoints.to_vec(),
             dial_timeout: Duration::from_millis(500),
@@ -187,16 +190,16 @@ fn a_member_waits_for_one_that_comes_later_and_asks_the_endpoints_in_turn() {
             tokio::task::yield_now().await;
         }
         assert!(!first.is_finished(), "a waits for b");
-        assert_eq!(shown(&join_as(&service, "b").await.unwrap()), expected(&["a", "b"]));
-        assert_eq!(shown(&first.await.unwrap().unwrap()), expected(&["a", "b"]));
+        assert_eq!(urls_by_name(&join_as(&service, "b").await.unwrap()), expected(&["a", "b"]));
+        assert_eq!(urls_by_name(&first.await.unwrap().unwrap()), expected(&["a", "b"]));
     });
     member.stop();
 }
 
 #[test]
 fn a_member_waits_for_a_service_that_is_down_and_outlives_its_restart() {
-    let folder = new_data_dir("discovery-down");
-    let member = start(&folder, &[]);
+    let dir = new_data_dir("discovery-down");
+    let member = start(&dir, &[]);
     let address = member.address;
     block_on(async {
         let client = Client::connect(address).await;
@@ -204,38 +207,38 @@ fn a_member_waits_for_a_service_that_is_down_and_outlives_its_restart() {
     });
     member.stop();
     let service = service(address, "t");
-    let again = |url: &str| start(&folder, &["--listen-client-urls", url, "--advertise-client-urls", url]);
+    let restart = |url: &str| start(&dir, &["--listen-client-urls", url, "--advertise-client-urls", url]);
     let url = format!("http://{address}");
     block_on(async {
         let first = service.clone();
         let first = tokio::task::spawn_local(async move { join_as(&first, "a").await });
         tokio::task::yield_now().await;
-        let member = again(&url);
+        let member = restart(&url);
         let client = Client::connect(address).await;
         while registered(&client, "t").await.is_empty() {
             tokio::task::yield_now().await;
         }
-        // The watch breaks, and is taken up where it was.
+        // The watch breaks and must resume.
         member.signal(rustix::process::Signal::KILL);
         member.wait();
-        let member = again(&url);
-        assert_eq!(shown(&join_as(&service, "b").await.unwrap()), expected(&["a", "b"]));
-        assert_eq!(shown(&first.await.unwrap().unwrap()), expected(&["a", "b"]));
+        let member = restart(&url);
+        assert_eq!(urls_by_name(&join_as(&service, "b").await.unwrap()), expected(&["a", "b"]));
+        assert_eq!(urls_by_name(&first.await.unwrap().unwrap()), expected(&["a", "b"]));
         member.stop();
     });
 }
 
 #[test]
 fn a_process_joins_and_ignores_the_token_later() {
-    let folder = new_data_dir("discovery-registry");
-    let registry = start(&folder, &[]);
+    let dir = new_data_dir("discovery-registry");
+    let registry = start(&dir, &[]);
     let endpoints = format!("--discovery-endpoints=http://{}", registry.address);
     block_on(async {
         let client = Client::connect(registry.address).await;
         set_size(&client, "lone", "1").await;
     });
 
-    // A token without a size: one clear line, exit code 1, and no log in the folder.
+    // A token without a size: one clear line, exit code 1, and no WAL in the data directory.
     let new = new_data_dir("discovery-new");
     let (code, lines) = spawn(&new, &[&endpoints, "--discovery-token=none"]).wait();
     assert_eq!(code, Some(1), "{lines:#?}");
@@ -251,7 +254,7 @@ fn a_process_joins_and_ignores_the_token_later() {
         "{lines:#?}"
     );
 
-    // The member of a cluster of one, whose id has the token in it.
+    // A cluster of one. The member's id depends on the token.
     let peer = free_address();
     let peer = format!("http://{peer}");
     let advertise = format!("--initial-advertise-peer-urls={peer}");
@@ -270,7 +273,7 @@ fn a_process_joins_and_ignores_the_token_later() {
     });
     member.stop();
 
-    // Its data are there, and nobody is asked any more.
+    // A member with data does not need the discovery service.
     registry.stop();
     let member = spawn(&new, &flags);
     let lines = member.wait_for("ready to serve client requests");
@@ -281,7 +284,7 @@ fn a_process_joins_and_ignores_the_token_later() {
     member.stop();
 }
 
-/// A service that asks for credentials, which ours does not: so only a real etcd can be one.
+/// A real etcd as the service, with and without authentication.
 mod with_etcd {
     use std::process::Command;
 
@@ -300,8 +303,8 @@ mod with_etcd {
     #[test]
     #[ignore = "needs a real etcd"]
     fn a_real_etcd_is_the_service() {
-        let folder = new_data_dir("discovery-real");
-        let etcd = start_real_etcd(&folder, &[]);
+        let dir = new_data_dir("discovery-real");
+        let etcd = start_real_etcd(&dir, &[]);
         let address = etcd.address;
         block_on(exercise(address));
     }
@@ -309,22 +312,22 @@ mod with_etcd {
     #[test]
     #[ignore = "needs a real etcd"]
     fn a_real_etcd_asks_for_credentials() {
-        let folder = new_data_dir("discovery-auth");
-        let etcd = start_real_etcd(&folder, &[]);
+        let dir = new_data_dir("discovery-auth");
+        let etcd = start_real_etcd(&dir, &[]);
         let address = etcd.address;
         let with = |user: &str, password: &str| Service {
             user: Some((user.to_owned(), password.to_owned())),
             ..service(address, "t")
         };
         etcdctl(address, &["put", "/_etcd/registry/t/_config/size", "1"]);
-        // Credentials that nobody asks for do no harm.
+        // Credentials are harmless while authentication is disabled.
         block_on(async {
-            assert_eq!(shown(&join_as(&with("root", "pw"), "a").await.unwrap()), expected(&["a"]));
+            assert_eq!(urls_by_name(&join_as(&with("root", "pw"), "a").await.unwrap()), expected(&["a"]));
         });
         etcdctl(address, &["user", "add", "root:pw"]);
         etcdctl(address, &["auth", "enable"]);
         block_on(async {
-            assert_eq!(shown(&join_as(&with("root", "pw"), "a").await.unwrap()), expected(&["a"]));
+            assert_eq!(urls_by_name(&join_as(&with("root", "pw"), "a").await.unwrap()), expected(&["a"]));
             assert_eq!(
                 join_as(&with("root", "wrong"), "a").await.unwrap_err(),
                 "failed to join discovery cluster (etcdserver: authentication failed, invalid user ID or password)"

@@ -1,27 +1,27 @@
-//! R4: members find each other through another cluster, which asks for certificates.
+//! Discovery through another cluster that requires client certificates.
 
 use trilith_proto::ids;
 use trilith_testkit::free_address;
 
 use crate::authority::{Authority, Files, as_usual};
-use crate::support::cluster::{Place, get, member_list, put};
+use crate::support::cluster::{MemberSpec, get, member_list, put};
 use crate::support::{Member, block_on, new_data_dir, start};
 
 const TOKEN: &str = "6c007a14875d53d9bf0ef5a6fc0257c817f0fb83";
 
 #[test]
-fn r4_three_members_find_each_other_through_another_cluster() {
+fn three_members_find_each_other_through_another_cluster() {
     let (files, authority) = (Files::new("r4"), Authority::new("the authority"));
     files.put("ca.pem", authority.pem());
     files.pair("service", &authority.pair("service", &["127.0.0.1"], 10, as_usual));
     files.pair("member", &authority.pair("member", &["127.0.0.1"], 11, as_usual));
     let file = |flag: &str, name: &str| format!("--{flag}={}", files.path(name).display());
-    let folder = new_data_dir("r4-service");
-    // Over TLS for those who look for others, without for whoever makes the token.
-    let (open, secure) = (free_address(), format!("https://{}", free_address()));
-    let urls = format!("http://{open},{secure}");
+    let dir = new_data_dir("r4-service");
+    // Joining members use TLS; the test sets up the token in plain text.
+    let (plain, secure) = (free_address(), format!("https://{}", free_address()));
+    let urls = format!("http://{plain},{secure}");
     let service = start(
-        &folder,
+        &dir,
         &[
             &format!("--listen-client-urls={urls}"),
             &format!("--advertise-client-urls={urls}"),
@@ -40,42 +40,42 @@ fn r4_three_members_find_each_other_through_another_cluster() {
             file("discovery-cacert", "ca.pem"),
         ]
     };
-    let spawn = |place: &Place, flags: &[String]| {
-        place.spawn_with(&flags.iter().map(String::as_str).collect::<Vec<_>>())
+    let spawn = |spec: &MemberSpec, flags: &[String]| {
+        spec.spawn_with(&flags.iter().map(String::as_str).collect::<Vec<_>>())
     };
 
-    // Nobody has said how many members the token is for.
-    let places: Vec<_> = (0..3).map(|at| Place::new("r4", &format!("infra{at}"))).collect();
-    let (code, lines) = spawn(&places[0], &flags("unknown")).wait();
+    // This token has no cluster size.
+    let specs: Vec<_> = (0..3).map(|at| MemberSpec::new("r4", &format!("infra{at}"))).collect();
+    let (code, lines) = spawn(&specs[0], &flags("unknown")).wait();
     assert_eq!(code, Some(1), "{lines:#?}");
     let has = |lines: &[String], text: &str| lines.iter().any(|line| line.contains(text));
     assert!(has(&lines, "discovery: size key not found"), "{lines:#?}");
-    // Without an authority the service is not believed.
-    let unsure = &flags(TOKEN)[..2];
-    let wrong = spawn(&places[0], unsure);
+    // Without the CA, the service's certificate is not trusted.
+    let without_ca = &flags(TOKEN)[..2];
+    let wrong = spawn(&specs[0], without_ca);
     wrong.wait_for("certificate signed by unknown authority");
     drop(wrong);
 
     let size = format!("/_etcd/registry/{TOKEN}/_config/size");
-    block_on(async { put(open, &size, "3").await.unwrap() });
-    let mut members: Vec<Member> = places.iter().map(|place| spawn(place, &flags(TOKEN))).collect();
+    block_on(async { put(plain, &size, "3").await.unwrap() });
+    let mut members: Vec<Member> = specs.iter().map(|spec| spawn(spec, &flags(TOKEN))).collect();
     for member in &members {
         member.wait_for("ready to serve client requests");
     }
     block_on(async {
         let mut expected: Vec<_> =
-            places.iter().map(|place| ids::member_id(&[place.peer_url()], TOKEN, None)).collect();
+            specs.iter().map(|spec| ids::member_id(&[spec.peer_url()], TOKEN, None)).collect();
         expected.sort_unstable();
-        let found = member_list(places[0].client).await;
+        let found = member_list(specs[0].client).await;
         assert_eq!(found.iter().map(|member| member.id).collect::<Vec<_>>(), expected);
-        put(places[1].client, "key", "1").await.unwrap();
-        assert_eq!(get(places[2].client, "key").await.unwrap().as_deref(), Some("1"));
+        put(specs[1].client, "key", "1").await.unwrap();
+        assert_eq!(get(specs[2].client, "key").await.unwrap().as_deref(), Some("1"));
     });
 
-    // Who has data needs nobody's help any more.
+    // A member with data does not need the discovery service.
     service.stop();
     drop(members.pop());
-    let again = spawn(&places[2], &flags(TOKEN));
+    let again = spawn(&specs[2], &flags(TOKEN));
     let lines = again.wait_for("ready to serve client requests");
     assert!(has(&lines, "discovery token is ignored since cluster already initialized"), "{lines:#?}");
 }

@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use super::addresses::{Server, start};
 use crate::support::{Member, block_on};
 
-/// A line's level and message, the keys beside those that every line has, and the value of the first one if it is fixed.
+/// A line's level, message and specific keys, and the value of the first key if it is fixed.
 type Line = (&'static str, &'static str, &'static [&'static str], Option<&'static str>);
 
 const LOST: &str = "lost TCP streaming connection with remote peer";
@@ -17,8 +17,8 @@ const PROBE: &[&str] = &["round-tripper-name", "remote-peer-id", "rtt", "error"]
 const APPENDS: Option<&str> = Some("stream MsgApp v2");
 const MESSAGES: Option<&str> = Some("stream Message");
 
-/// When a peer is killed.
-const GONE: &[Line] = &[
+/// Logged when a peer is killed.
+const ON_DISCONNECT: &[Line] = &[
     ("warn", LOST, BROKEN_READER, APPENDS),
     ("warn", LOST, BROKEN_READER, MESSAGES),
     ("warn", LOST, WRITER, APPENDS),
@@ -27,8 +27,8 @@ const GONE: &[Line] = &[
     ("warn", "prober detected unhealthy status", PROBE, Some("ROUND_TRIPPER_RAFT_MESSAGE")),
 ];
 
-/// When it is back.
-const BACK: &[Line] = &[
+/// Logged when the peer has restarted.
+const ON_RECONNECT: &[Line] = &[
     ("info", "peer became active", &["peer-id"], None),
     ("info", ESTABLISHED, READER, APPENDS),
     ("info", ESTABLISHED, READER, MESSAGES),
@@ -36,7 +36,7 @@ const BACK: &[Line] = &[
     ("info", ESTABLISHED, WRITER, MESSAGES),
 ];
 
-fn is(logged: &Map<String, Value>, (level, message, keys, first): Line) -> bool {
+fn matches_line(logged: &Map<String, Value>, (level, message, keys, first): Line) -> bool {
     let mut found: Vec<_> =
         logged.keys().filter(|key| !["level", "ts", "caller", "msg"].contains(&key.as_str())).collect();
     let mut keys = keys.to_vec();
@@ -53,30 +53,30 @@ fn wait_for_all(member: &Member, lines: &[Line], peer: &str) {
         // Each line is about this peer.
         let line = member.wait_for(peer).pop().unwrap();
         let logged: Map<String, Value> = serde_json::from_str(&line).unwrap();
-        missing.retain(|line| !is(&logged, *line));
+        missing.retain(|line| !matches_line(&logged, *line));
     }
 }
 
-fn a_peer_goes_and_comes_back(servers: [Server; 3]) {
-    let mut group = start("log-lines", servers);
-    let peer = format!("{:x}", block_on(group.ids())[2].unwrap());
-    group.kill(2);
-    for member in group.members.iter().flatten() {
-        wait_for_all(member, GONE, &peer);
+fn kill_and_restart_a_peer(servers: [Server; 3]) {
+    let mut cluster = start("log-lines", servers);
+    let peer = format!("{:x}", block_on(cluster.ids())[2].unwrap());
+    cluster.kill(2);
+    for member in cluster.members.iter().flatten() {
+        wait_for_all(member, ON_DISCONNECT, &peer);
     }
-    group.restart(2, &[]);
-    for member in &group.members[..2] {
-        wait_for_all(member.as_ref().unwrap(), BACK, &peer);
+    cluster.restart(2, &[]);
+    for member in &cluster.members[..2] {
+        wait_for_all(member.as_ref().unwrap(), ON_RECONNECT, &peer);
     }
 }
 
 #[test]
-fn lines_about_a_peer_have_etcds_words() {
-    a_peer_goes_and_comes_back([Server::Ours; 3]);
+fn lines_about_a_peer_match_etcd() {
+    kill_and_restart_a_peer([Server::Ours; 3]);
 }
 
 #[test]
 #[ignore = "needs a real etcd"]
 fn a_real_etcd_logs_the_same_lines_about_a_peer() {
-    a_peer_goes_and_comes_back([Server::Real, Server::Ours, Server::Ours]);
+    kill_and_restart_a_peer([Server::Real, Server::Ours, Server::Ours]);
 }

@@ -1,7 +1,7 @@
-//! A network between members that can be cut: before each peer port stands a proxy, on a thread of its own.
+//! Network partitions, simulated by a proxy in front of each peer port.
 //!
-//! A cut is silent, as a lost network is: connections stay, and what is sent waits until the cut is mended. Who a
-//! connection is from stands in the header `X-Server-From` of its first request; one without it is from the client's side.
+//! A partition is silent: connections stay open, and data is held until the partition heals. The proxy identifies the
+//! sender by the `X-Server-From` header of a connection's first request, if there is one.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -15,24 +15,24 @@ use trilith_proto::{etcdserverpb as pb, ids};
 use trilith_testkit::free_address;
 
 use crate::support::block_on;
-use crate::support::cluster::{Group, Place, TOKEN, ask, get, hash, put, until};
+use crate::support::cluster::{Cluster, MemberSpec, TOKEN, call, get, hash, put, until};
 
-/// Which member is cut off from all others. Clones share it.
+/// The id of the isolated member, if any. Clones share it.
 #[derive(Clone)]
 struct Network(Arc<watch::Sender<Option<u64>>>);
 
 impl Network {
-    /// Puts a proxy before the peer port of each of these, which from then on listen elsewhere.
-    fn before(places: &mut [Place]) -> Network {
+    /// Puts a proxy at each member's advertised peer address, and moves the member's listener elsewhere.
+    fn in_front_of(specs: &mut [MemberSpec]) -> Network {
         let network = Network(Arc::new(watch::Sender::new(None)));
         let mut proxies = Vec::new();
-        for place in places {
+        for spec in specs {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             listener.set_nonblocking(true).unwrap();
-            place.peer = listener.local_addr().unwrap();
+            spec.peer = listener.local_addr().unwrap();
             let target = free_address();
-            place.listens = Some(target);
-            proxies.push((listener, target, ids::member_id(&[place.peer_url()], TOKEN, None)));
+            spec.peer_listener = Some(target);
+            proxies.push((listener, target, ids::member_id(&[spec.peer_url()], TOKEN, None)));
         }
         let shared = network.clone();
         std::thread::spawn(move || {
@@ -49,17 +49,17 @@ impl Network {
         network
     }
 
-    fn cut_off(&self, id: u64) {
+    fn isolate(&self, id: u64) {
         self.0.send_replace(Some(id));
     }
 
-    fn mend(&self) {
+    fn heal(&self) {
         self.0.send_replace(None);
     }
 
-    async fn open(&self, from: Option<u64>, to: u64) {
+    async fn wait_until_reachable(&self, from: Option<u64>, to: u64) {
         let is_open = |cut: &Option<u64>| cut.is_none_or(|id| id != to && from != Some(id));
-        // The sender is this one's own.
+        // Cannot fail: `self` keeps the sender alive.
         let _ = self.0.subscribe().wait_for(is_open).await;
     }
 
@@ -67,7 +67,7 @@ impl Network {
         let listener = tokio::net::TcpListener::from_std(listener).unwrap();
         while let Ok((from, _)) = listener.accept().await {
             let network = self.clone();
-            // A connection that breaks has told both its ends.
+            // Both ends notice a broken connection, so the error needs no handling.
             spawn_local(async move { drop(network.connection(from, target, id).await) });
         }
     }
@@ -81,16 +81,16 @@ impl Network {
             }
         }
         let sender = sender_of(&head);
-        self.open(sender, id).await;
+        self.wait_until_reachable(sender, id).await;
         let (to_read, mut to_write) = TcpStream::connect(target).await?.into_split();
         to_write.write_all(&head).await?;
         tokio::select! {
-            ended = self.pass(from_read, to_write, sender, id) => ended,
-            ended = self.pass(to_read, from_write, sender, id) => ended,
+            ended = self.forward(from_read, to_write, sender, id) => ended,
+            ended = self.forward(to_read, from_write, sender, id) => ended,
         }
     }
 
-    async fn pass(
+    async fn forward(
         &self,
         mut from: OwnedReadHalf,
         mut to: OwnedWriteHalf,
@@ -103,7 +103,7 @@ impl Network {
             if len == 0 {
                 return Ok(());
             }
-            self.open(sender, id).await;
+            self.wait_until_reachable(sender, id).await;
             to.write_all(&chunk[..len]).await?;
         }
     }
@@ -118,36 +118,38 @@ fn sender_of(head: &[u8]) -> Option<u64> {
 
 #[test]
 fn m6_only_the_majoritys_side_of_a_partition_writes() {
-    let mut places: Vec<Place> = (0..3).map(|at| Place::new("m6cut", &format!("infra{at}"))).collect();
-    let network = Network::before(&mut places);
+    let mut specs: Vec<MemberSpec> =
+        (0..3).map(|at| MemberSpec::new("m6cut", &format!("infra{at}"))).collect();
+    let network = Network::in_front_of(&mut specs);
     let flags = ["--election-timeout=500", "--heartbeat-interval=50"];
-    let group = Group::start_at(places, &flags);
+    let cluster = Cluster::start_with(specs, &flags);
     block_on(async {
-        let leader = group.leader().await;
+        let leader = cluster.leader().await;
         let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);
-        put(group.client(leader), "key", "1").await.unwrap();
-        let id = group.ids().await[leader].unwrap();
-        network.cut_off(id);
+        put(cluster.client(leader), "key", "1").await.unwrap();
+        let id = cluster.ids().await[leader].unwrap();
+        network.isolate(id);
         let (lost, kept) = tokio::join!(
-            put(group.client(leader), "key", "lost"),
-            until(async || put(group.client(other), "key", "2").await.ok()),
+            put(cluster.client(leader), "key", "lost"),
+            until(async || put(cluster.client(other), "key", "2").await.ok()),
         );
         let lost = lost.unwrap_err();
         assert!(lost.starts_with("14 etcdserver: request timed out"), "{lost}");
-        assert_eq!(get(group.client(third), "key").await.unwrap().as_deref(), Some("2"));
-        let stale = get(group.client(leader), "key").await.unwrap_err();
+        assert_eq!(get(cluster.client(third), "key").await.unwrap().as_deref(), Some("2"));
+        let stale = get(cluster.client(leader), "key").await.unwrap_err();
         assert!(stale.starts_with("14 etcdserver: "), "{stale}");
         let local = pb::RangeRequest { key: "key".into(), serializable: true, ..pb::RangeRequest::default() };
-        let answer: pb::RangeResponse =
-            ask(group.client(leader), "/etcdserverpb.KV/Range", &local).await.unwrap();
-        assert_eq!(answer.kvs[0].value, "1", "what it had, for those who take that");
+        let response: pb::RangeResponse =
+            call(cluster.client(leader), "/etcdserverpb.KV/Range", &local).await.unwrap();
+        assert_eq!(response.kvs[0].value, "1", "a serializable read returns the stale value");
 
-        network.mend();
-        let found = until(async || get(group.client(leader), "key").await.ok()).await;
+        network.heal();
+        let found = until(async || get(cluster.client(leader), "key").await.ok()).await;
         assert_eq!(found.as_deref(), Some("2"));
-        let revision = put(group.client(leader), "key", "3").await.unwrap();
-        assert_eq!(revision, kept + 1, "nothing of the lost one is there");
-        let hashes = [hash(group.client(leader), revision).await, hash(group.client(other), revision).await];
+        let revision = put(cluster.client(leader), "key", "3").await.unwrap();
+        assert_eq!(revision, kept + 1, "the minority's put was not applied");
+        let hashes =
+            [hash(cluster.client(leader), revision).await, hash(cluster.client(other), revision).await];
         assert_eq!(hashes[0], hashes[1]);
     });
 }

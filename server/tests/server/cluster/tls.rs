@@ -1,4 +1,4 @@
-//! Clusters whose members speak TLS with each other, or meet at unix sockets, as processes.
+//! Member processes that use TLS or Unix sockets for their peers and clients.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,23 +12,23 @@ use trilith_proto::{etcdserverpb as pb, ids};
 use trilith_tls::{Settings, Source};
 
 use crate::authority::{Authority, Files, Pair, as_usual};
-use crate::support::cluster::{Place, TOKEN, alarms, alter, get, put, until};
+use crate::support::cluster::{MemberSpec, TOKEN, alarms, alter_value, get, put, until};
 use crate::support::{Client, Member, block_on, new_data_dir, spawn};
 
-/// Three members to be, and how they find each other.
-struct Bed {
-    places: Vec<Place>,
+/// The configuration of three members with custom peer URLs.
+struct Fixture {
+    specs: Vec<MemberSpec>,
     urls: Vec<String>,
-    cluster: String,
+    initial_cluster: String,
 }
 
-impl Bed {
-    fn new(name: &str, url: impl Fn(&Place) -> String) -> Bed {
-        let places: Vec<_> = (0..3).map(|at| Place::new(name, &format!("infra{at}"))).collect();
-        let urls: Vec<_> = places.iter().map(url).collect();
-        let named = places.iter().zip(&urls).map(|(place, url)| format!("{}={url}", place.name));
-        let cluster = named.collect::<Vec<_>>().join(",");
-        Bed { places, urls, cluster }
+impl Fixture {
+    fn new(name: &str, url: impl Fn(&MemberSpec) -> String) -> Fixture {
+        let specs: Vec<_> = (0..3).map(|at| MemberSpec::new(name, &format!("infra{at}"))).collect();
+        let urls: Vec<_> = specs.iter().map(url).collect();
+        let named = specs.iter().zip(&urls).map(|(spec, url)| format!("{}={url}", spec.name));
+        let initial_cluster = named.collect::<Vec<_>>().join(",");
+        Fixture { specs, urls, initial_cluster }
     }
 
     fn spawn(&self, at: usize, flags: &[String]) -> Member {
@@ -36,7 +36,7 @@ impl Bed {
         let mut all: Vec<_> = own.iter().map(|flag| format!("{flag}={}", self.urls[at])).collect();
         all.extend_from_slice(flags);
         let all: Vec<&str> = all.iter().map(String::as_str).collect();
-        self.places[at].spawn(&self.cluster, &all)
+        self.specs[at].spawn(&self.initial_cluster, &all)
     }
 
     fn start(&self, flags: impl Fn(usize) -> Vec<String>) -> Vec<Member> {
@@ -47,28 +47,28 @@ impl Bed {
         members
     }
 
-    /// What one writes all read.
-    async fn works(&self) {
+    /// Asserts that a write through any member is visible on all.
+    async fn assert_replicates(&self) {
         let key = "key";
         for writer in 0..3 {
             let value = writer.to_string();
-            put(self.places[writer].client, key, &value).await.unwrap();
-            for reader in &self.places {
+            put(self.specs[writer].client, key, &value).await.unwrap();
+            for reader in &self.specs {
                 assert_eq!(get(reader.client, key).await.unwrap().as_ref(), Some(&value));
             }
         }
     }
 }
 
-/// The certificates of three members: good, and that of the third also under a wrong name.
-struct Files3 {
+/// A CA, a revocation list, and a certificate for each of three members.
+struct Certificates {
     files: Files,
     authority: Authority,
 }
 
-impl Files3 {
-    fn new(name: &str) -> Files3 {
-        let own = Files3 { files: Files::new(name), authority: Authority::new("the authority") };
+impl Certificates {
+    fn new(name: &str) -> Certificates {
+        let own = Certificates { files: Files::new(name), authority: Authority::new("the authority") };
         own.files.put("ca.pem", own.authority.pem());
         own.files.put("crl.pem", own.authority.revoke(&[]).0);
         for at in 0..3 {
@@ -81,7 +81,7 @@ impl Files3 {
         self.authority.pair(common_name, &["127.0.0.1"], serial, as_usual)
     }
 
-    /// What a member dials with.
+    /// The TLS settings that member `at` dials with.
     fn dialing(&self, at: usize) -> Settings {
         let path = |file: String| self.files.path(&file);
         Settings {
@@ -106,138 +106,138 @@ impl Files3 {
 }
 
 #[test]
-fn members_check_each_other_and_read_their_files_again() {
-    let bed = Bed::new("peer-tls", |place| format!("https://{}", place.peer));
-    let files = Files3::new("peer-tls");
-    let mut members = bed.start(|at| files.flags(at));
-    block_on(bed.works());
+fn members_verify_each_other_and_reload_certificates() {
+    let fixture = Fixture::new("peer-tls", |spec| format!("https://{}", spec.peer));
+    let files = Certificates::new("peer-tls");
+    let mut members = fixture.start(|at| files.flags(at));
+    block_on(fixture.assert_replicates());
 
-    // Under another name one is refused, by those whom it dials and by those who dial it.
+    // A wrong common name is refused in both directions.
     drop(members.pop());
     files.files.pair("infra2", &files.pair("mallory", 20));
-    let mallory = bed.spawn(2, &files.flags(2));
+    let mallory = fixture.spawn(2, &files.flags(2));
     for member in &members {
         let lines = member.wait_for("rejected connection on peer endpoint");
         assert!(lines.last().unwrap().contains("client certificate authentication failed"), "{lines:#?}");
     }
     block_on(async {
-        until(async || put(bed.places[0].client, "without", "1").await.ok()).await;
+        until(async || put(fixture.specs[0].client, "without", "1").await.ok()).await;
     });
-    // With the right one it comes back, without a restart of anybody.
+    // With a valid certificate the member rejoins, without any restart.
     files.files.pair("infra2", &files.pair("peer", 21));
     mallory.wait_for("ready to serve client requests");
-    block_on(bed.works());
+    block_on(fixture.assert_replicates());
 
-    // A revoked one is refused at its next connection.
+    // A revoked certificate is refused at its next connection.
     drop(mallory);
     files.files.put("crl.pem", files.authority.revoke(&[21]).0);
     block_on(async {
-        // Files are looked at once a second.
-        for place in &bed.places[..2] {
-            while members_at(place.peer, &files.dialing(2)).await.is_ok() {}
+        // The files are reloaded at most once a second.
+        for spec in &fixture.specs[..2] {
+            while members_at(spec.peer, &files.dialing(2)).await.is_ok() {}
         }
     });
     for member in &members {
         member.wait_for("transport: certificate revoked");
     }
-    let revoked = bed.spawn(2, &files.flags(2));
+    let revoked = fixture.spawn(2, &files.flags(2));
     for member in &members {
         member.wait_for("transport: certificate revoked");
     }
     files.files.put("crl.pem", files.authority.revoke(&[]).0);
     revoked.wait_for("ready to serve client requests");
-    block_on(bed.works());
+    block_on(fixture.assert_replicates());
 }
 
-/// The hashes go the same ways as all else.
+/// Hash requests use the same TLS settings as other peer traffic.
 #[test]
-fn members_compare_what_they_hold_over_tls() {
-    let bed = Bed::new("corrupt-tls", |place| format!("https://{}", place.peer));
-    let files = Files3::new("corrupt-tls");
+fn corruption_checks_work_over_tls() {
+    let fixture = Fixture::new("corrupt-tls", |spec| format!("https://{}", spec.peer));
+    let files = Certificates::new("corrupt-tls");
     let flags = |at| [files.flags(at), vec!["--corrupt-check-time=200ms".to_owned()]].concat();
-    let mut members = bed.start(flags);
-    block_on(bed.works());
+    let mut members = fixture.start(flags);
+    block_on(fixture.assert_replicates());
     let last = members.pop().unwrap();
     last.stop();
-    alter(&bed.places[2].folder, "key");
+    alter_value(&fixture.specs[2].dir, "key");
 
-    // Asked for at the start, the difference ends the member.
+    // The initial check makes the diverged member exit.
     let gate = "--feature-gates=InitialCorruptCheck=true".to_owned();
-    let (code, lines) = bed.spawn(2, &[flags(2), vec![gate]].concat()).wait();
+    let (code, lines) = fixture.spawn(2, &[flags(2), vec![gate]].concat()).wait();
     assert_eq!(code, Some(1), "{lines:#?}");
     assert!(lines.last().unwrap().contains("found data inconsistency with peers"), "{lines:#?}");
 
-    let _altered = bed.spawn(2, &flags(2));
+    let _altered = fixture.spawn(2, &flags(2));
     block_on(async {
         let raised =
-            until(async || Some(alarms(bed.places[0].client).await).filter(|raised| !raised.is_empty()));
+            until(async || Some(alarms(fixture.specs[0].client).await).filter(|raised| !raised.is_empty()));
         let corrupt = pb::AlarmMember {
-            member_id: ids::member_id(&bed.urls[2..], TOKEN, None),
+            member_id: ids::member_id(&fixture.urls[2..], TOKEN, None),
             alarm: pb::AlarmType::Corrupt as i32,
         };
         assert_eq!(raised.await, [corrupt]);
     });
 }
 
-/// Asks a peer port who the members are.
+/// Fetches `/members` from a peer port.
 async fn members_at(peer: SocketAddr, settings: &Settings) -> std::io::Result<Vec<u8>> {
     let source = Source::open(settings.clone()).unwrap();
     let connector = TlsConnector::from(source.current(Instant::now()).client);
     let name = peer.ip().to_string().try_into().unwrap();
     let mut tls = connector.connect(name, TcpStream::connect(peer).await?).await?;
     tls.write_all(b"GET /members HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await?;
-    let mut answer = Vec::new();
-    tls.read_to_end(&mut answer).await?;
-    Ok(answer)
+    let mut response = Vec::new();
+    tls.read_to_end(&mut response).await?;
+    Ok(response)
 }
 
 #[test]
-fn somebody_without_a_certificate_learns_nothing() {
-    let bed = Bed::new("peer-tls-stranger", |place| format!("https://{}", place.peer));
-    let files = Files3::new("peer-tls-stranger");
+fn the_peer_port_refuses_clients_without_a_certificate() {
+    let fixture = Fixture::new("peer-tls-stranger", |spec| format!("https://{}", spec.peer));
+    let files = Certificates::new("peer-tls-stranger");
     let skip = |at| (at == 1).then(|| "--peer-skip-client-san-verification".to_owned());
-    let members = bed.start(|at| files.flags(at).into_iter().chain(skip(at)).collect());
+    let members = fixture.start(|at| files.flags(at).into_iter().chain(skip(at)).collect());
     let elsewhere = files.authority.pair("peer", &["10.9.9.9"], 30, as_usual);
     let (cert_file, key_file) = files.files.pair("elsewhere", &elsewhere);
     let elsewhere = Settings { cert_file, key_file, ..files.dialing(0) };
-    let stranger = Settings { trusted_ca_file: files.files.path("ca.pem"), ..Settings::default() };
+    let anonymous = Settings { trusted_ca_file: files.files.path("ca.pem"), ..Settings::default() };
     block_on(async {
-        members_at(bed.places[0].peer, &stranger).await.unwrap_err();
-        let answer = members_at(bed.places[0].peer, &files.dialing(0)).await.unwrap();
-        assert!(answer.starts_with(b"HTTP/1.1 200 OK"), "{:?}", String::from_utf8_lossy(&answer));
+        members_at(fixture.specs[0].peer, &anonymous).await.unwrap_err();
+        let response = members_at(fixture.specs[0].peer, &files.dialing(0)).await.unwrap();
+        assert!(response.starts_with(b"HTTP/1.1 200 OK"), "{:?}", String::from_utf8_lossy(&response));
     });
     let lines = members[0].wait_for("rejected connection on peer endpoint");
     assert!(lines.last().unwrap().contains("tls: client didn't provide a certificate"), "{lines:#?}");
-    // Nor does a peer whose certificate names another address, unless that is allowed.
+    // A certificate for another address is refused too, unless SAN verification is off.
     block_on(async {
-        members_at(bed.places[0].peer, &elsewhere).await.unwrap_err();
-        members_at(bed.places[1].peer, &elsewhere).await.unwrap();
+        members_at(fixture.specs[0].peer, &elsewhere).await.unwrap_err();
+        members_at(fixture.specs[1].peer, &elsewhere).await.unwrap();
     });
     members[0].wait_for("x509: certificate is valid for 10.9.9.9, not 127.0.0.1");
 }
 
 /// A put over TLS at a client port.
-async fn put_over_tls(place: &Place, settings: &Settings) -> Result<(), String> {
+async fn put_over_tls(spec: &MemberSpec, settings: &Settings) -> Result<(), String> {
     let source = Source::open(Settings { alpn: vec![b"h2".to_vec()], ..settings.clone() }).unwrap();
     let connector = TlsConnector::from(source.current(Instant::now()).client);
-    let name = place.client.ip().to_string().try_into().unwrap();
-    let socket = TcpStream::connect(place.client).await.unwrap();
+    let name = spec.client.ip().to_string().try_into().unwrap();
+    let socket = TcpStream::connect(spec.client).await.unwrap();
     let tls = connector.connect(name, socket).await.map_err(|error| error.to_string())?;
     let client = Client::over(tls).await.map_err(|error| error.to_string())?;
     client.try_put("key").await.map_err(|error| error.to_string())
 }
 
 /// Flags for a client port with TLS.
-fn secure_clients(place: &Place) -> Vec<String> {
-    let url = format!("https://{}", place.client);
+fn secure_clients(spec: &MemberSpec) -> Vec<String> {
+    let url = format!("https://{}", spec.client);
     vec![format!("--listen-client-urls={url}"), format!("--advertise-client-urls={url}")]
 }
 
 #[test]
-fn r2_clients_and_peers_show_certificates() {
-    let bed = Bed::new("r2-tls", |place| format!("https://{}", place.peer));
-    let files = Files3::new("r2-tls");
-    let _members = bed.start(|at| {
+fn clients_and_peers_use_mutual_tls() {
+    let fixture = Fixture::new("r2-tls", |spec| format!("https://{}", spec.peer));
+    let files = Certificates::new("r2-tls");
+    let _members = fixture.start(|at| {
         let file = |flag: &str, name: &str| format!("--{flag}={}", files.files.path(name).display());
         let own = vec![
             file("cert-file", &format!("infra{at}.crt")),
@@ -245,68 +245,68 @@ fn r2_clients_and_peers_show_certificates() {
             file("trusted-ca-file", "ca.pem"),
             "--client-cert-auth".to_owned(),
         ];
-        [files.flags(at), secure_clients(&bed.places[at]), own].concat()
+        [files.flags(at), secure_clients(&fixture.specs[at]), own].concat()
     });
-    let stranger = Settings { trusted_ca_file: files.files.path("ca.pem"), ..Settings::default() };
+    let anonymous = Settings { trusted_ca_file: files.files.path("ca.pem"), ..Settings::default() };
     block_on(async {
-        for place in &bed.places {
-            put_over_tls(place, &files.dialing(0)).await.unwrap();
-            put_over_tls(place, &stranger).await.unwrap_err();
+        for spec in &fixture.specs {
+            put_over_tls(spec, &files.dialing(0)).await.unwrap();
+            put_over_tls(spec, &anonymous).await.unwrap_err();
         }
     });
 }
 
 #[test]
-fn r2_certificates_that_sign_themselves() {
-    let bed = Bed::new("r2-auto-tls", |place| format!("https://{}", place.peer));
-    let _members = bed.start(|at| {
+fn clients_and_peers_use_self_signed_certificates() {
+    let fixture = Fixture::new("r2-auto-tls", |spec| format!("https://{}", spec.peer));
+    let _members = fixture.start(|at| {
         let own = ["--auto-tls", "--peer-auto-tls"].map(str::to_owned);
-        [secure_clients(&bed.places[at]), own.to_vec()].concat()
+        [secure_clients(&fixture.specs[at]), own.to_vec()].concat()
     });
-    let anybody = Settings { insecure_skip_verify: true, ..Settings::default() };
+    let unverified = Settings { insecure_skip_verify: true, ..Settings::default() };
     block_on(async {
-        for place in &bed.places {
-            put_over_tls(place, &anybody).await.unwrap();
+        for spec in &fixture.specs {
+            put_over_tls(spec, &unverified).await.unwrap();
             for port in ["client", "peer"] {
-                assert!(place.folder.join(format!("fixtures/{port}/cert.pem")).exists());
+                assert!(spec.dir.join(format!("fixtures/{port}/cert.pem")).exists());
             }
         }
     });
 }
 
 #[test]
-fn an_https_port_of_peers_needs_a_certificate() {
-    let bed = Bed::new("peer-tls-none", |place| format!("https://{}", place.peer));
-    let (code, lines) = bed.spawn(0, &[]).wait();
+fn an_https_peer_port_needs_a_certificate() {
+    let fixture = Fixture::new("peer-tls-none", |spec| format!("https://{}", spec.peer));
+    let (code, lines) = fixture.spawn(0, &[]).wait();
     assert_eq!(code, Some(1));
     let expected = "KeyFile and CertFile are not presented";
     assert!(lines.iter().any(|line| line.contains(expected)), "{lines:#?}");
 }
 
 #[test]
-fn members_meet_at_unix_sockets() {
+fn peers_connect_over_unix_sockets() {
     let sockets = Files::new("peer-unix");
     for scheme in ["unix", "unixs"] {
-        let url = |place: &Place| format!("{scheme}://{}", sockets.path(&place.name).display());
-        let bed = Bed::new(&format!("peer-{scheme}"), url);
-        let members = bed.start(|_| match scheme {
+        let url = |spec: &MemberSpec| format!("{scheme}://{}", sockets.path(&spec.name).display());
+        let fixture = Fixture::new(&format!("peer-{scheme}"), url);
+        let members = fixture.start(|_| match scheme {
             "unixs" => vec!["--peer-auto-tls".to_owned()],
             _ => Vec::new(),
         });
-        block_on(bed.works());
-        let path = sockets.path(&bed.places[0].name);
+        block_on(fixture.assert_replicates());
+        let path = sockets.path(&fixture.specs[0].name);
         assert!(path.exists());
         for member in members {
             member.stop();
         }
-        assert!(!path.exists(), "the socket goes with the member");
+        assert!(!path.exists(), "shutdown removes the socket");
     }
 }
 
-/// A client there has no address that its certificate could name.
+/// A client on a Unix socket has no address that its certificate could name.
 #[test]
-fn clients_show_certificates_at_a_unix_socket() {
-    let (files, data) = (Files3::new("client-unix-cert"), new_data_dir("client-unix-cert-data"));
+fn clients_use_mutual_tls_over_a_unix_socket() {
+    let (files, data) = (Certificates::new("client-unix-cert"), new_data_dir("client-unix-cert-data"));
     let socket = files.files.path("client.sock");
     let file = |flag: &str, name: &str| format!("--{flag}={}", files.files.path(name).display());
     let flags = [
@@ -338,10 +338,10 @@ async fn put_at(path: &Path, tls: Option<Arc<Source>>) {
 }
 
 #[test]
-fn clients_come_through_unix_sockets() {
+fn clients_connect_over_unix_sockets() {
     let (files, data) = (Files::new("client-unix"), new_data_dir("client-unix-data"));
     let (plain, secure) = (files.path("plain.sock"), files.path("secure.sock"));
-    // What an earlier process left is no obstacle.
+    // A stale socket file does not prevent the bind.
     drop(std::os::unix::net::UnixListener::bind(&plain).unwrap());
     let urls = format!("unix://{},unixs://{}", plain.display(), secure.display());
     let both = ["--listen-client-urls", "--advertise-client-urls"].map(|flag| format!("{flag}={urls}"));

@@ -1,4 +1,4 @@
-//! Profiles and variables at a member's client port, as `go tool pprof` and scripts for etcd ask for them.
+//! `/debug/pprof` and `/debug/vars` on the client port, as `go tool pprof` and scripts for etcd use them.
 
 use std::collections::HashSet;
 use std::io::Read;
@@ -13,19 +13,19 @@ use trilith_proto::profiles::Profile;
 
 use crate::support::{Client, block_on, new_data_dir, start};
 
-/// An answer: its status, its head in lower case, its body.
-struct Answer {
+/// An HTTP response. The head is in lower case.
+struct HttpResponse {
     status: u16,
     head: String,
     body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpResponse {
     fn text(&self) -> &str {
         std::str::from_utf8(&self.body).unwrap()
     }
 
-    /// The profile in it.
+    /// Decodes the body as a gzipped profile.
     fn profile(&self) -> Profile {
         assert_eq!(self.status, 200, "{}", String::from_utf8_lossy(&self.body));
         assert!(self.head.contains("content-type: application/octet-stream\r\n"), "{}", self.head);
@@ -35,18 +35,18 @@ impl Answer {
     }
 }
 
-async fn get(address: SocketAddr, path: &str) -> Answer {
+async fn get(address: SocketAddr, path: &str) -> HttpResponse {
     let mut socket = TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     socket.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    socket.read_to_end(&mut answer).await.unwrap();
-    let end = answer.windows(4).position(|four| four == b"\r\n\r\n").unwrap() + 4;
-    let head = String::from_utf8(answer[..end].to_vec()).unwrap().to_lowercase();
-    Answer { status: head[9..12].parse().unwrap(), head, body: answer.split_off(end) }
+    let mut response = Vec::new();
+    socket.read_to_end(&mut response).await.unwrap();
+    let end = response.windows(4).position(|four| four == b"\r\n\r\n").unwrap() + 4;
+    let head = String::from_utf8(response[..end].to_vec()).unwrap().to_lowercase();
+    HttpResponse { status: head[9..12].parse().unwrap(), head, body: response.split_off(end) }
 }
 
-/// Names of the functions that a sample is in, the innermost first; inlined ones as well.
+/// The functions on a sample's stack, innermost first, including inlined ones.
 fn functions<'p>(profile: &'p Profile, locations: &'p [u64]) -> impl Iterator<Item = &'p str> {
     let lines = locations.iter().flat_map(|id| &profile.location[*id as usize - 1].line);
     lines.map(|line| {
@@ -69,19 +69,19 @@ fn names(profile: &Profile) -> Vec<&str> {
 
 #[test]
 fn profiles_name_the_functions_of_the_member() {
-    let folder = new_data_dir("debug-profiles");
-    let member = start(&folder, &["--enable-pprof"]);
+    let dir = new_data_dir("debug-profiles");
+    let member = start(&dir, &["--enable-pprof"]);
     let address = member.address;
     block_on(async {
-        // Two ask at the same time, and one of them is refused.
+        // One of two concurrent CPU profiles is refused.
         let watch = || tokio::task::spawn_local(get(address, "/debug/pprof/profile?seconds=3"));
         let (one, other) = (watch(), watch());
         while !one.is_finished() || !other.is_finished() {
             assert_eq!(get(address, "/metrics").await.status, 200);
         }
-        let mut answers = [one.await.unwrap(), other.await.unwrap()];
-        answers.sort_by_key(|answer| answer.status);
-        let [cpu, refused] = &answers;
+        let mut responses = [one.await.unwrap(), other.await.unwrap()];
+        responses.sort_by_key(|response| response.status);
+        let [cpu, refused] = &responses;
         assert_eq!(refused.text(), "Could not enable CPU profiling: cpu profiling already in use\n");
         assert_eq!(refused.status, 500);
         assert!(refused.head.contains("x-go-pprof: 1\r\n"), "{}", refused.head);
@@ -89,11 +89,11 @@ fn profiles_name_the_functions_of_the_member() {
         let cpu = cpu.profile();
         assert_eq!(names(&cpu), ["samples", "cpu"]);
         let all = sum(&cpu, 1, "");
-        let [metrics, threads] = ["trilith_member::web::metrics::page", "__rust_begin_short_backtrace"]
+        let [metrics, threads] = ["trilith_server::web::metrics::page", "__rust_begin_short_backtrace"]
             .map(|name| sum(&cpu, 1, name));
-        assert!(all > 50_000_000, "{all} ns of CPU time in three seconds of making pages");
-        assert!(metrics > all / 4, "{metrics} of {all} ns make pages");
-        assert!(threads > all / 4, "{threads} of {all} ns are known from the begin of a thread on");
+        assert!(all > 50_000_000, "{all} ns of CPU time in three seconds of scraping");
+        assert!(metrics > all / 4, "{metrics} of {all} ns render metrics");
+        assert!(threads > all / 4, "{threads} of {all} ns have complete stacks");
 
         let client = Client::connect(address).await;
         for key in 0..20 {
@@ -108,9 +108,9 @@ fn profiles_name_the_functions_of_the_member() {
 }
 
 #[test]
-fn pages_beside_the_profiles() {
-    let folder = new_data_dir("debug-pages");
-    let member = start(&folder, &["--log-level=debug"]);
+fn index_threads_symbols_and_errors() {
+    let dir = new_data_dir("debug-pages");
+    let member = start(&dir, &["--log-level=debug"]);
     let address = member.address;
     block_on(async {
         let page = async |path: &str| get(address, &format!("/debug/pprof{path}")).await;
@@ -139,7 +139,7 @@ fn pages_beside_the_profiles() {
         let count = sum(&threads, 0, "thread ");
         assert!(count >= 3 && count == sum(&threads, 0, ""), "{count} threads");
         assert_eq!(sum(&threads, 0, "thread memory"), 1);
-        assert_eq!(sum(&threads, 0, "etcd::main::"), 1, "the thread that gives memory back is in its loop");
+        assert_eq!(sum(&threads, 0, "etcd::main::"), 1, "the memory thread is in its loop");
         let text = page("/goroutine?debug=2").await;
         assert!(text.text().contains(" \"memory\" [sleeping]:\n"), "{}", text.text());
         let text = page("/heap?debug=1").await;
@@ -175,9 +175,9 @@ fn pages_beside_the_profiles() {
 }
 
 #[test]
-fn variables_are_always_there_and_profiles_are_not() {
-    let folder = new_data_dir("debug-vars");
-    let member = start(&folder, &[]);
+fn variables_are_served_by_default_and_profiles_are_not() {
+    let dir = new_data_dir("debug-vars");
+    let member = start(&dir, &[]);
     let address = member.address;
     block_on(async {
         for path in ["/debug/pprof", "/debug/pprof/", "/debug/pprof/heap", "/debug/pprof/profile"] {
@@ -198,12 +198,12 @@ fn variables_are_always_there_and_profiles_are_not() {
     member.stop();
 }
 
-/// As a person does it.
+/// Runs `go tool pprof` as an operator would.
 #[test]
 #[ignore = "needs Go"]
 fn go_reads_the_profiles() {
-    let folder = new_data_dir("debug-go");
-    let member = start(&folder, &["--enable-pprof"]);
+    let dir = new_data_dir("debug-go");
+    let member = start(&dir, &["--enable-pprof"]);
     for (name, function) in
         [("profile?seconds=2", "trilith_server::"), ("heap", "trilith_"), ("goroutine", "thread memory")]
     {

@@ -1,5 +1,5 @@
-//! Plain HTTP at a member's ports: the rows of `reference/http.tsv`, with the heads that a real etcd answers with, and
-//! clients that mean no good. The rows of the JSON gateway are tested in `http_gateway.rs`. Go's profiles are not served.
+//! HTTP endpoints: the rows of `reference/http.tsv` with etcd's headers, access control, and abusive clients. The JSON
+//! gateway and the profiles have their own modules.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,20 +12,20 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::free_address;
 
 use crate::authority::{Authority, Files, as_usual};
-use crate::support::{Client, PATIENCE, block_on, new_data_dir, raise_open_file_limit, spawn, start};
+use crate::support::{Client, WAIT_TIMEOUT, block_on, new_data_dir, raise_open_file_limit, spawn, start};
 
 const ROWS: &str = include_str!("../../../../reference/http.tsv");
 
-/// An answer: its status line, its headers without the date in their order by name, its body.
+/// An HTTP response. The headers are sorted, and omit `Date` and `Connection`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Answer {
+struct HttpResponse {
     status: String,
     headers: Vec<String>,
     body: String,
 }
 
-impl Answer {
-    fn parse(bytes: &[u8]) -> Answer {
+impl HttpResponse {
+    fn parse(bytes: &[u8]) -> HttpResponse {
         let text = std::str::from_utf8(bytes).unwrap();
         let (head, body) = text.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no answer: {text:?}"));
         let mut lines = head.lines().map(str::to_owned);
@@ -33,7 +33,7 @@ impl Answer {
         let left_out = |line: &String| line.starts_with("Date: ") || line.starts_with("Connection: ");
         let mut headers: Vec<String> = lines.filter(|line| !left_out(line)).collect();
         headers.sort();
-        Answer { status, headers, body: body.to_owned() }
+        HttpResponse { status, headers, body: body.to_owned() }
     }
 
     fn code(&self) -> &str {
@@ -41,27 +41,27 @@ impl Answer {
     }
 }
 
-/// Sends a request as it is, and reads until the server closes.
+/// Sends a raw request, and reads until the server closes.
 async fn exchange(address: SocketAddr, request: &str) -> Vec<u8> {
     let mut socket = TcpStream::connect(address).await.unwrap();
     socket.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    socket.read_to_end(&mut answer).await.unwrap();
-    answer
+    let mut response = Vec::new();
+    socket.read_to_end(&mut response).await.unwrap();
+    response
 }
 
-async fn ask_with(address: SocketAddr, method: &str, path: &str, headers: &str) -> Answer {
+async fn fetch_with(address: SocketAddr, method: &str, path: &str, headers: &str) -> HttpResponse {
     let host = if headers.contains("Host: ") { String::new() } else { format!("Host: {address}\r\n") };
     let request = format!("{method} {path} HTTP/1.1\r\n{host}{headers}Connection: close\r\n\r\n");
-    Answer::parse(&exchange(address, &request).await)
+    HttpResponse::parse(&exchange(address, &request).await)
 }
 
-async fn ask(address: SocketAddr, method: &str, path: &str) -> Answer {
-    ask_with(address, method, path, "").await
+async fn fetch(address: SocketAddr, method: &str, path: &str) -> HttpResponse {
+    fetch_with(address, method, path, "").await
 }
 
-/// What a page is at a port, as a real etcd sends it.
-fn expected(status: &str, headers: &[&str], body: &str, at_client_port: bool) -> Answer {
+/// The response that etcd sends. Its client port adds CORS headers.
+fn expected(status: &str, headers: &[&str], body: &str, at_client_port: bool) -> HttpResponse {
     let mut headers: Vec<String> = headers.iter().map(|header| (*header).to_owned()).collect();
     headers.push(format!("Content-Length: {}", body.len()));
     if at_client_port {
@@ -70,18 +70,18 @@ fn expected(status: &str, headers: &[&str], body: &str, at_client_port: bool) ->
         headers.push("Access-Control-Allow-Origin: *".to_owned());
     }
     headers.sort();
-    Answer { status: format!("HTTP/1.1 {status}"), headers, body: body.to_owned() }
+    HttpResponse { status: format!("HTTP/1.1 {status}"), headers, body: body.to_owned() }
 }
 
 const TEXT: &str = "Content-Type: text/plain; charset=utf-8";
 const NOSNIFF: &str = "X-Content-Type-Options: nosniff";
 
-fn not_found(at_client_port: bool) -> Answer {
+fn not_found(at_client_port: bool) -> HttpResponse {
     expected("404 Not Found", &[TEXT, NOSNIFF], "404 page not found\n", at_client_port)
 }
 
-/// What a row answers to GET. None: it is of another kind, and tested elsewhere, or not served.
-fn of_row(path: &str, at_client_port: bool) -> Option<Answer> {
+/// The expected response to a GET of `path`, or `None` if another module tests that path.
+fn expected_for_path(path: &str, at_client_port: bool) -> Option<HttpResponse> {
     let (content, body) = match path {
         "/health" => (&[TEXT][..], r#"{"health":"true","reason":""}"#),
         "/version" => (
@@ -97,12 +97,12 @@ fn of_row(path: &str, at_client_port: bool) -> Option<Answer> {
     Some(expected("200 OK", content, body, at_client_port))
 }
 
-/// O4, O7: every row, also in the words for a wrong method, on a port with gRPC and on one for monitoring.
+/// O4, O7: every row responds as in etcd, to wrong methods too, on the client port and on the metrics port.
 #[test]
-fn every_row_answers_as_it_says() {
-    let folder = new_data_dir("http-rows");
+fn every_endpoint_matches_the_reference() {
+    let dir = new_data_dir("http-rows");
     let monitoring = free_address();
-    let member = start(&folder, &[&format!("--listen-metrics-urls=http://{monitoring}")]);
+    let member = start(&dir, &[&format!("--listen-metrics-urls=http://{monitoring}")]);
     let mut seen = 0;
     block_on(async {
         for row in ROWS.lines().skip(1) {
@@ -112,10 +112,10 @@ fn every_row_answers_as_it_says() {
                 "metrics" => (monitoring, false),
                 _ => continue,
             };
-            let Some(wanted) = of_row(columns[1], at_client_port) else { continue };
+            let Some(wanted) = expected_for_path(columns[1], at_client_port) else { continue };
             seen += 1;
             let path = columns[1].replace('*', "anything");
-            assert_eq!(ask(address, "GET", &path).await, wanted, "{row}");
+            assert_eq!(fetch(address, "GET", &path).await, wanted, "{row}");
             if wanted.code() == "200" {
                 let wrong = expected(
                     "405 Method Not Allowed",
@@ -123,32 +123,32 @@ fn every_row_answers_as_it_says() {
                     "Method Not Allowed\n",
                     at_client_port,
                 );
-                assert_eq!(ask(address, "POST", &path).await, wrong, "{row}");
-                let head = ask(address, "HEAD", &path).await;
-                assert_eq!(head, Answer { body: String::new(), ..wrong }, "{row}");
+                assert_eq!(fetch(address, "POST", &path).await, wrong, "{row}");
+                let head = fetch(address, "HEAD", &path).await;
+                assert_eq!(head, HttpResponse { body: String::new(), ..wrong }, "{row}");
             }
         }
-        assert_eq!(ask(monitoring, "GET", "/version").await, not_found(false));
-        let wrong = ask(monitoring, "OPTIONS", "/health").await;
-        assert_eq!(wrong.code(), "405", "nobody's scripts are let in there");
+        assert_eq!(fetch(monitoring, "GET", "/version").await, not_found(false));
+        let wrong = fetch(monitoring, "OPTIONS", "/health").await;
+        assert_eq!(wrong.code(), "405", "the metrics port does not support CORS");
     });
     assert!(seen > 20, "{seen} rows");
     member.stop();
 }
 
-/// Which checks fail is always told, and all of them when asked for.
+/// Failed checks are always listed; `verbose` lists the checks on success too.
 #[test]
-fn alarms_are_told() {
-    let folder = new_data_dir("http-alarms");
-    let member = start(&folder, &[]);
+fn health_endpoints_report_alarms() {
+    let dir = new_data_dir("http-alarms");
+    let member = start(&dir, &[]);
     let address = member.address;
     block_on(async {
         let all = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
-        assert_eq!(ask(address, "GET", "/readyz?verbose").await.body, all);
-        assert_eq!(ask(address, "GET", "/livez?verbose=1").await.body, "[+]serializable_read ok\nok\n");
+        assert_eq!(fetch(address, "GET", "/readyz?verbose").await.body, all);
+        assert_eq!(fetch(address, "GET", "/livez?verbose=1").await.body, "[+]serializable_read ok\nok\n");
         let some = "/readyz?verbose&exclude=non%5Flearner&exclude=linearizable_read&exclude=nothing";
         let two = "[+]data_corruption ok\n[+]serializable_read ok\nok\n";
-        assert_eq!(ask(address, "GET", some).await.body, two);
+        assert_eq!(fetch(address, "GET", some).await.body, two);
 
         let client = Client::connect(address).await;
         let member_id = 0x8e9e_05c5_2164_694d;
@@ -163,18 +163,18 @@ fn alarms_are_told() {
             let _: pb::AlarmResponse = client.call(path, &raise).await;
             let body = format!("{{\"health\":\"false\",\"reason\":\"ALARM {name}\"}}\n");
             let wanted = expected("503 Service Unavailable", &[TEXT, NOSNIFF], &body, true);
-            assert_eq!(ask(address, "GET", "/health").await, wanted);
+            assert_eq!(fetch(address, "GET", "/health").await, wanted);
             let excluded = format!("/health?exclude=X&exclude={name}");
-            assert_eq!(ask(address, "GET", &excluded).await.code(), "200");
-            assert_eq!(ask(address, "GET", "/livez").await.code(), "200");
-            let ready = ask(address, "GET", "/readyz").await;
+            assert_eq!(fetch(address, "GET", &excluded).await.code(), "200");
+            assert_eq!(fetch(address, "GET", "/livez").await.code(), "200");
+            let ready = fetch(address, "GET", "/readyz").await;
             if alarm == pb::AlarmType::Corrupt {
                 let body = "[-]data_corruption failed: alarm activated: CORRUPT\n[+]serializable_read ok\n\
                             [+]linearizable_read ok\n[+]non_learner ok\n\n";
                 let wanted = expected("503 Service Unavailable", &[TEXT, NOSNIFF], body, true);
                 assert_eq!(ready, wanted);
-                assert_eq!(ask(address, "GET", "/readyz?exclude=data_corruption").await.code(), "200");
-                let one = ask(address, "GET", "/readyz/data_corruption?exclude=data_corruption").await;
+                assert_eq!(fetch(address, "GET", "/readyz?exclude=data_corruption").await.code(), "200");
+                let one = fetch(address, "GET", "/readyz/data_corruption?exclude=data_corruption").await;
                 assert_eq!(one.body, "[-]data_corruption failed: alarm activated: CORRUPT\n\n");
             } else {
                 assert_eq!(ready.code(), "200");
@@ -186,14 +186,14 @@ fn alarms_are_told() {
     member.stop();
 }
 
-/// Two of three members are not there: clients are not served, monitoring is told.
+/// With two of three members missing, clients are not served, but the metrics port responds.
 #[test]
-fn a_member_without_a_leader_says_so() {
-    let folder = new_data_dir("http-leaderless");
+fn health_endpoints_report_a_missing_leader() {
+    let dir = new_data_dir("http-leaderless");
     let (own, monitoring) = (free_address(), free_address());
     let (one, other) = (free_address(), free_address());
     let member = spawn(
-        &folder,
+        &dir,
         &[
             &format!("--listen-metrics-urls=http://{monitoring}"),
             &format!("--listen-peer-urls=http://{own}"),
@@ -205,11 +205,11 @@ fn a_member_without_a_leader_says_so() {
     );
     member.wait_for("serving metrics");
     block_on(async {
-        let health = ask(monitoring, "GET", "/health").await;
+        let health = fetch(monitoring, "GET", "/health").await;
         assert_eq!(health.body, "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n");
-        assert_eq!(ask(monitoring, "GET", "/health?serializable=true").await.code(), "200");
-        assert_eq!(ask(monitoring, "GET", "/livez").await.code(), "200");
-        let ready = ask(monitoring, "GET", "/readyz/linearizable_read").await;
+        assert_eq!(fetch(monitoring, "GET", "/health?serializable=true").await.code(), "200");
+        assert_eq!(fetch(monitoring, "GET", "/livez").await.code(), "200");
+        let ready = fetch(monitoring, "GET", "/readyz/linearizable_read").await;
         assert_eq!(ready.body, "[-]linearizable_read failed: etcdserver: request timed out\n\n");
     });
     member.stop();
@@ -217,14 +217,14 @@ fn a_member_without_a_leader_says_so() {
 
 /// `--host-whitelist` and `--cors`.
 #[test]
-fn pages_in_browsers_are_kept_out() {
-    let folder = new_data_dir("http-access");
+fn hosts_and_origins_can_be_restricted() {
+    let dir = new_data_dir("http-access");
     let flags = ["--host-whitelist=localhost,127.0.0.1", "--cors=http://good.example:80,https://b.example:1"];
-    let member = start(&folder, &flags);
+    let member = start(&dir, &flags);
     let address = member.address;
     block_on(async {
         let named =
-            async |host: &str| ask_with(address, "GET", "/version", &format!("Host: {host}\r\n")).await;
+            async |host: &str| fetch_with(address, "GET", "/version", &format!("Host: {host}\r\n")).await;
         for host in ["localhost", "localhost:1", "127.0.0.1:2379"] {
             assert_eq!(named(host).await.code(), "200", "{host}");
         }
@@ -238,37 +238,44 @@ fn pages_in_browsers_are_kept_out() {
             [("http://good.example:80", true), ("http://good.example", false), ("null", false)]
         {
             for method in ["GET", "OPTIONS"] {
-                let answer = ask_with(address, method, "/version", &format!("Origin: {origin}\r\n")).await;
+                let response =
+                    fetch_with(address, method, "/version", &format!("Origin: {origin}\r\n")).await;
                 let header = format!("Access-Control-Allow-Origin: {origin}");
-                assert_eq!(answer.code(), "200");
-                assert_eq!(answer.headers.contains(&header), allowed, "{answer:?}");
-                assert_eq!(answer.body.is_empty(), method == "OPTIONS");
+                assert_eq!(response.code(), "200");
+                assert_eq!(response.headers.contains(&header), allowed, "{response:?}");
+                assert_eq!(response.body.is_empty(), method == "OPTIONS");
             }
         }
         assert!(
-            !ask(address, "GET", "/version").await.headers.iter().any(|header| header.starts_with("Access"))
+            !fetch(address, "GET", "/version")
+                .await
+                .headers
+                .iter()
+                .any(|header| header.starts_with("Access"))
         );
     });
     member.stop();
 }
 
-/// With ports of its own HTTP is not served beside gRPC, and gRPC not there.
+/// With `--listen-client-http-urls`, each port serves only its own protocol.
 #[test]
 fn http_may_have_a_port_of_its_own() {
-    let folder = new_data_dir("http-apart");
-    let apart = free_address();
-    let member = start(&folder, &[&format!("--listen-client-http-urls=http://{apart}")]);
+    let dir = new_data_dir("http-apart");
+    let http_only = free_address();
+    let member = start(&dir, &[&format!("--listen-client-http-urls=http://{http_only}")]);
     block_on(async {
-        assert_eq!(ask(apart, "GET", "/version").await.code(), "200");
+        assert_eq!(fetch(http_only, "GET", "/version").await.code(), "200");
         let mut socket = TcpStream::connect(member.address).await.unwrap();
         socket.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-        let mut answer = Vec::new();
-        // Closed with bytes that were not read, it may be reset.
-        let _ = socket.read_to_end(&mut answer).await;
-        assert_eq!(answer, b"");
+        let mut response = Vec::new();
+        // Closing with unread bytes may reset the connection.
+        let _ = socket.read_to_end(&mut response).await;
+        assert_eq!(response, b"");
         Client::connect(member.address).await.put("k", "v").await;
-        let refused: Result<pb::PutResponse, String> =
-            Client::connect(apart).await.try_call("/etcdserverpb.KV/Put", &pb::PutRequest::default()).await;
+        let refused: Result<pb::PutResponse, String> = Client::connect(http_only)
+            .await
+            .try_call("/etcdserverpb.KV/Put", &pb::PutRequest::default())
+            .await;
         assert_eq!(refused.unwrap_err(), "12 unknown method Put for service etcdserverpb.KV");
     });
     member.stop();
@@ -291,7 +298,7 @@ async fn over_http2(send: &h2::client::SendRequest<Bytes>, method: Method, path:
     (head.status.as_u16(), String::from_utf8(text).unwrap())
 }
 
-/// A request of HTTP/2 that has not ended when its page comes. The page ends after it, and nothing is reset.
+/// Keeps an HTTP/2 request open while its response arrives. The stream must end without a reset.
 async fn post_slowly_over_http2(send: &h2::client::SendRequest<Bytes>) {
     let request = Request::post("https://localhost/health").body(()).unwrap();
     let (response, mut request) = send.clone().ready().await.unwrap().send_request(request, false).unwrap();
@@ -306,18 +313,18 @@ async fn post_slowly_over_http2(send: &h2::client::SendRequest<Bytes>) {
     }
 }
 
-/// O4: over TLS, in HTTP/2 beside calls, and in HTTP/1.1; no host is refused there.
+/// O4: a TLS port serves gRPC, HTTP/2 and HTTP/1.1. The host whitelist does not apply to TLS.
 #[test]
-fn pages_and_calls_share_connections() {
+fn http_and_grpc_share_a_tls_port() {
     let files = Files::new("http-tls");
     let authority = Authority::new("the authority");
     files.put("ca.pem", authority.pem());
     files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, as_usual));
-    let folder = new_data_dir("http-tls-data");
+    let dir = new_data_dir("http-tls-data");
     let (address, monitoring) = (free_address(), free_address());
     let file = |name: &str| files.path(name).display().to_string();
     let member = start(
-        &folder,
+        &dir,
         &[
             &format!("--listen-client-urls=https://{address},http://{address},https://{address}"),
             &format!("--advertise-client-urls=https://{address}"),
@@ -353,38 +360,38 @@ fn pages_and_calls_share_connections() {
                     tokio::task::spawn_local(async move { over_http2(&send, Method::GET, "/livez").await })
                 })
                 .collect();
-            for asked in many {
-                assert_eq!(asked.await.unwrap(), (200, "ok\n".to_owned()));
+            for task in many {
+                assert_eq!(task.await.unwrap(), (200, "ok\n".to_owned()));
             }
             let mut tls = dial(address, b"http/1.1").await;
             tls.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
-            let mut answer = Vec::new();
-            let _ = tls.read_to_end(&mut answer).await;
-            assert_eq!(Answer::parse(&answer).code(), "200");
+            let mut response = Vec::new();
+            let _ = tls.read_to_end(&mut response).await;
+            assert_eq!(HttpResponse::parse(&response).code(), "200");
         }
-        // A connection that makes calls gets pages, too.
+        // The same port serves gRPC, with and without TLS.
         let client = Client::over(dial(address, b"h2").await).await.unwrap();
         client.put("k", "v").await;
         let plain = Client::connect(address).await;
         assert_eq!(plain.put("k", "v").await, 3);
-        assert_eq!(ask(address, "GET", "/health").await.code(), "421", "of the list of hosts");
+        assert_eq!(fetch(address, "GET", "/health").await.code(), "421", "the whitelist applies without TLS");
     });
     member.stop();
 }
 
-/// Connections that begin a head and do not end it, or announce a body that does not come, or read no answer: each
-/// costs little, and others are served. A head without an end is cut off.
+/// Clients that never finish a head, never send the announced body or never read cost little memory, and other clients
+/// are still served. An oversized head is rejected.
 #[test]
 fn slow_and_long_requests_cost_little() {
     raise_open_file_limit();
-    let folder = new_data_dir("http-slow");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+    let dir = new_data_dir("http-slow");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     let address = member.address;
     block_on(async {
         let client = Client::connect(address).await;
         client.put("k", "v").await;
         let before = member.anonymous_bytes();
-        let mut held = Vec::new();
+        let mut sockets = Vec::new();
         for n in 0..300 {
             let mut socket = TcpStream::connect(address).await.unwrap();
             let request = match n % 3 {
@@ -393,30 +400,30 @@ fn slow_and_long_requests_cost_little() {
                 _ => "GET /version HTTP/1.1\r\nHost: x\r\n\r\n".repeat(200),
             };
             socket.write_all(request.as_bytes()).await.unwrap();
-            held.push(socket);
+            sockets.push(socket);
         }
         let endless = format!("GET / HTTP/1.1\r\nX: {}", "y".repeat(1 << 20));
         let mut socket = TcpStream::connect(address).await.unwrap();
-        // It may be cut off before all of that is written.
+        // The server may close before the write completes.
         let _ = socket.write_all(endless.as_bytes()).await;
-        let mut answer = Vec::new();
-        let _ = socket.read_to_end(&mut answer).await;
-        assert!(answer.is_empty() || answer.starts_with(b"HTTP/1.1 431 "), "{answer:?}");
+        let mut response = Vec::new();
+        let _ = socket.read_to_end(&mut response).await;
+        assert!(response.is_empty() || response.starts_with(b"HTTP/1.1 431 "), "{response:?}");
         for _ in 0..100 {
             client.put("k", "v").await;
         }
-        assert_eq!(ask(address, "GET", "/health").await.code(), "200");
+        assert_eq!(fetch(address, "GET", "/health").await.code(), "200");
         let grown = member.anonymous_bytes().saturating_sub(before);
-        assert!(grown < 32 << 20, "{grown} bytes for {} clients", held.len());
+        assert!(grown < 32 << 20, "{grown} bytes for {} clients", sockets.len());
     });
     member.stop();
 }
 
-/// A connection that stays open gives way when the member ends.
+/// The member closes keep-alive connections when it stops.
 #[test]
-fn idle_connections_do_not_hold_up_the_end() {
-    let folder = new_data_dir("http-idle");
-    let member = start(&folder, &[]);
+fn idle_connections_do_not_delay_shutdown() {
+    let dir = new_data_dir("http-idle");
+    let member = start(&dir, &[]);
     let address = member.address;
     let ended = block_on(async {
         let mut socket = TcpStream::connect(address).await.unwrap();
@@ -427,5 +434,5 @@ fn idle_connections_do_not_hold_up_the_end() {
         assert_eq!(socket.read(&mut [0; 1000]).await.unwrap(), 0);
         begin.elapsed()
     });
-    assert!(ended < PATIENCE.min(Duration::from_secs(20)), "{ended:?}");
+    assert!(ended < WAIT_TIMEOUT.min(Duration::from_secs(20)), "{ended:?}");
 }

@@ -1,4 +1,4 @@
-//! The JSON gateway of a member, as clients of HTTP use it. Statuses, heads and bodies are those of etcd 3.7.4.
+//! The JSON gateway over HTTP/1.1, HTTP/2 and WebSockets. Statuses, headers and bodies match etcd 3.7.4.
 
 use std::net::SocketAddr;
 
@@ -13,10 +13,10 @@ use trilith_testkit::free_address;
 use crate::authority::{Authority, Files, as_usual};
 use crate::support::{Client, block_on, new_data_dir, start};
 
-/// A connection of HTTP/1.1 that stays open.
+/// A persistent HTTP/1.1 connection.
 struct Http<S = TcpStream>(BufReader<S>);
 
-/// The head of an answer.
+/// The status and headers of a response.
 #[derive(Debug)]
 struct Head {
     code: u16,
@@ -55,8 +55,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http<S> {
         Head { code, headers: headers.map(|(name, value)| (name.to_owned(), value.to_owned())).collect() }
     }
 
-    /// A request with its answer, which has a length.
-    async fn ask(&mut self, method: &str, path: &str, headers: &str, body: &str) -> (Head, String) {
+    /// Sends a request and reads the response, which must have a `Content-Length`.
+    async fn request(&mut self, method: &str, path: &str, headers: &str, body: &str) -> (Head, String) {
         let length = body.len();
         self.write(format!(
             "{method} {path} HTTP/1.1\r\nHost: x\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
@@ -70,12 +70,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http<S> {
     }
 
     async fn post(&mut self, path: &str, body: Value) -> Value {
-        let (head, answer) = self.ask("POST", path, "", &body.to_string()).await;
-        assert_eq!(head.code, 200, "{path}: {answer}");
-        serde_json::from_str(&answer).unwrap()
+        let (head, response) = self.request("POST", path, "", &body.to_string()).await;
+        assert_eq!(head.code, 200, "{path}: {response}");
+        serde_json::from_str(&response).unwrap()
     }
 
-    /// The next line of a stream, each of which comes as a chunk; None at the end.
+    /// The next line of a streamed response, or `None` at its end. Each line is one chunk.
     async fn line(&mut self) -> Option<Value> {
         let mut size = String::new();
         self.0.read_line(&mut size).await.unwrap();
@@ -90,29 +90,29 @@ fn base64(text: impl AsRef<[u8]>) -> String {
     STANDARD.encode(text)
 }
 
-fn revision(answer: &Value) -> u64 {
-    answer["header"]["revision"].as_str().unwrap().parse().unwrap()
+fn revision(response: &Value) -> u64 {
+    response["header"]["revision"].as_str().unwrap().parse().unwrap()
 }
 
-/// Keys over one connection, with field names in both spellings, at the paths of all versions.
+/// Covers both spellings of field names and all version prefixes, over one connection.
 #[test]
 fn keys_are_read_and_written() {
-    let folder = new_data_dir("gateway-keys");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+    let dir = new_data_dir("gateway-keys");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
         for (number, version) in ["v3", "v3beta", "v3alpha"].into_iter().enumerate() {
             let key = base64(version);
             let put = json!({ "key": key, "value": base64("1"), "lease": "0" });
-            let answer = http.post(&format!("/{version}/kv/put"), put).await;
-            assert_eq!(revision(&answer), number as u64 * 3 + 2);
+            let response = http.post(&format!("/{version}/kv/put"), put).await;
+            assert_eq!(revision(&response), number as u64 * 3 + 2);
             let put = json!({ "key": key, "value": base64("2"), "prevKv": true });
-            let answer = http.post(&format!("/{version}/kv/put"), put).await;
-            assert_eq!(answer["prev_kv"]["value"], base64("1"));
+            let response = http.post(&format!("/{version}/kv/put"), put).await;
+            assert_eq!(response["prev_kv"]["value"], base64("1"));
             let delete = json!({ "key": key, "prev_kv": true });
-            let answer = http.post(&format!("/{version}/kv/deleterange"), delete).await;
+            let response = http.post(&format!("/{version}/kv/deleterange"), delete).await;
             assert_eq!(
-                (&answer["deleted"], &answer["prev_kvs"][0]["value"]),
+                (&response["deleted"], &response["prev_kvs"][0]["value"]),
                 (&json!("1"), &json!(base64("2")))
             );
         }
@@ -122,27 +122,26 @@ fn keys_are_read_and_written() {
             "success": [{ "requestPut": { "key": base64("k"), "value": base64("v") } }],
             "failure": [{ "request_range": { "key": base64("k") } }],
         });
-        let answer = http.post("/v3/kv/txn", txn.clone()).await;
-        assert_eq!((&answer["succeeded"], revision(&answer)), (&json!(true), 11));
-        let answer = http.post("/v3/kv/txn", txn).await;
-        assert_eq!(answer["succeeded"], Value::Null);
-        assert_eq!(answer["responses"][0]["response_range"]["kvs"][0]["value"], base64("v"));
+        let response = http.post("/v3/kv/txn", txn.clone()).await;
+        assert_eq!((&response["succeeded"], revision(&response)), (&json!(true), 11));
+        let response = http.post("/v3/kv/txn", txn).await;
+        assert_eq!(response["succeeded"], Value::Null);
+        assert_eq!(response["responses"][0]["response_range"]["kvs"][0]["value"], base64("v"));
         for name in ["rangeEnd", "range_end"] {
-            let answer = http.post("/v3/kv/range", json!({ "key": "AA==", name: "AA==" })).await;
+            let response = http.post("/v3/kv/range", json!({ "key": "AA==", name: "AA==" })).await;
             let found = json!([{
                 "key": base64("k"), "value": base64("v"), "create_revision": "11", "mod_revision": "11", "version": "1"
             }]);
-            assert_eq!((&answer["kvs"], &answer["count"]), (&found, &json!("1")));
+            assert_eq!((&response["kvs"], &response["count"]), (&found, &json!("1")));
         }
     });
     member.stop();
 }
 
-/// What is refused, and how.
 #[test]
 fn errors_are_those_of_etcd() {
-    let folder = new_data_dir("gateway-errors");
-    let member = start(&folder, &["--unsafe-no-fsync", "--max-request-bytes=1000"]);
+    let dir = new_data_dir("gateway-errors");
+    let member = start(&dir, &["--unsafe-no-fsync", "--max-request-bytes=1000"]);
     let limit = 1000 + (512 << 10);
     let value = |bytes: usize| json!({ "key": "aw==", "value": base64(vec![0; bytes]) }).to_string();
     let too_large = format!("grpc: received message larger than max ({} vs. {limit})", limit + 7);
@@ -169,14 +168,14 @@ fn errors_are_those_of_etcd() {
             ("POST", "/v3/lease/revoke", r#"{"ID":7}"#, 404, 5, "etcdserver: requested lease not found"),
             ("POST", "/v3/auth/enable", "{}", 400, 9, "etcdserver: root user does not exist"),
         ] {
-            let (head, answer) = http.ask(method, path, "", body).await;
-            let what = format!("{method} {path}: {head:?} {answer}");
+            let (head, response) = http.request(method, path, "", body).await;
+            let what = format!("{method} {path}: {head:?} {response}");
             assert_eq!((head.code, head.get("Content-Type")), (code, Some("application/json")), "{what}");
-            let answer: Value = serde_json::from_str(&answer).unwrap();
-            assert_eq!(answer, json!({ "code": status, "message": message }), "{what}");
+            let response: Value = serde_json::from_str(&response).unwrap();
+            assert_eq!(response, json!({ "code": status, "message": message }), "{what}");
         }
-        let (head, answer) = http.ask("POST", "/v3/kv/range", "Grpc-Timeout: x\r\n", "{}").await;
-        assert_eq!((head.code, &*answer), (400, r#"{"code":3,"message":"invalid grpc-timeout: x"}"#));
+        let (head, response) = http.request("POST", "/v3/kv/range", "Grpc-Timeout: x\r\n", "{}").await;
+        assert_eq!((head.code, &*response), (400, r#"{"code":3,"message":"invalid grpc-timeout: x"}"#));
         for (path, location) in [
             ("//v3/kv/range", "/v3/kv/range"),
             ("/v3?a=b", "/v3/?a=b"),
@@ -184,7 +183,7 @@ fn errors_are_those_of_etcd() {
             ("/.//\\x.example/..", "/"),
             ("/./\\x.example", "/%5Cx.example"),
         ] {
-            let (head, _) = http.ask("POST", path, "", "{}").await;
+            let (head, _) = http.request("POST", path, "", "{}").await;
             assert_eq!((head.code, head.get("Location")), (307, Some(location)), "{path}");
         }
         // The connection still serves after all of that.
@@ -193,11 +192,11 @@ fn errors_are_those_of_etcd() {
     member.stop();
 }
 
-/// Every method has its path: one that is not there would not know POST.
+/// A known path responds to GET with 501; an unknown one would respond with 404.
 #[test]
 fn all_methods_are_served() {
-    let folder = new_data_dir("gateway-rows");
-    let member = start(&folder, &[]);
+    let dir = new_data_dir("gateway-rows");
+    let member = start(&dir, &[]);
     let rows =
         include_str!("../../../../reference/http.tsv").lines().map(|row| row.split('\t').collect::<Vec<_>>());
     let paths: Vec<_> = rows.filter(|row| row[3].starts_with("gateway to ")).map(|row| row[1]).collect();
@@ -205,9 +204,9 @@ fn all_methods_are_served() {
     block_on(async {
         let mut http = Http::connect(member.address).await;
         for path in paths {
-            let (head, answer) = http.ask("GET", path, "", "").await;
+            let (head, response) = http.request("GET", path, "", "").await;
             assert_eq!(
-                (head.code, &*answer),
+                (head.code, &*response),
                 (501, r#"{"code":12,"message":"Method Not Allowed"}"#),
                 "{path}"
             );
@@ -216,17 +215,17 @@ fn all_methods_are_served() {
     member.stop();
 }
 
-/// Waits until the member counts so many watchers.
-async fn watchers(http: &mut Http, count: u32) {
+/// Waits until the member reports `count` watchers.
+async fn wait_for_watchers(http: &mut Http, count: u32) {
     let line = format!("\netcd_debugging_mvcc_watcher_total {count}\n");
-    while !http.ask("GET", "/metrics", "", "").await.1.contains(&line) {}
+    while !http.request("GET", "/metrics", "", "").await.1.contains(&line) {}
 }
 
-/// Results come as they happen, and a client that goes away ends its call.
+/// Events are streamed as they happen, and a disconnect cancels the watch.
 #[test]
 fn watches_are_streams_of_lines() {
-    let folder = new_data_dir("gateway-watch");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+    let dir = new_data_dir("gateway-watch");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut other = Http::connect(member.address).await;
         let mut watch = Http::connect(member.address).await;
@@ -242,9 +241,9 @@ fn watches_are_streams_of_lines() {
             let event = watch.line().await.unwrap();
             assert_eq!(event["result"]["events"][0]["kv"]["value"], base64(value));
         }
-        watchers(&mut other, 1).await;
+        wait_for_watchers(&mut other, 1).await;
         drop(watch);
-        watchers(&mut other, 0).await;
+        wait_for_watchers(&mut other, 0).await;
     });
     member.stop();
 }
@@ -252,15 +251,15 @@ fn watches_are_streams_of_lines() {
 /// Requests follow one another in a body that stays open.
 #[test]
 fn leases_are_kept_alive_in_one_request() {
-    let folder = new_data_dir("gateway-leases");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+    let dir = new_data_dir("gateway-leases");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
         http.post("/v3/lease/grant", json!({ "ID": "7", "TTL": 100 })).await;
         http.write("POST /v3/lease/keepalive HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
             .await;
         for number in 0..3 {
-            // The second object comes in two parts.
+            // Each object is split across two chunks.
             http.write("5\r\n{\"ID\"\r\n4\r\n:7}\n\r\n").await;
             if number == 0 {
                 assert_eq!(http.head().await.code, 200);
@@ -275,11 +274,11 @@ fn leases_are_kept_alive_in_one_request() {
     member.stop();
 }
 
-/// The snapshot comes whole. An error before the first line sets the status, and is a line itself.
+/// The snapshot arrives complete. An error before a stream's first line sets the status, and is a line itself.
 #[test]
 fn snapshots_are_streams_of_lines() {
-    let folder = new_data_dir("gateway-snapshot");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+    let dir = new_data_dir("gateway-snapshot");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
         http.post("/v3/kv/put", json!({ "key": "aw==", "value": base64(vec![1; 1 << 20]) })).await;
@@ -294,27 +293,28 @@ fn snapshots_are_streams_of_lines() {
             announced.get_or_insert(blob.len() + remaining);
         }
         assert!(bytes > 1 << 20);
-        // The checksum follows what was announced.
+        // The announced size excludes the trailing checksum.
         assert_eq!(Some(bytes), announced.map(|announced: usize| announced + 32));
         http.post("/v3/kv/compaction", json!({ "revision": "2" })).await;
-        let (head, answer) = http.ask("POST", "/v3/election/observe", "Grpc-Timeout: 50m\r\n", "{}").await;
+        let (head, response) =
+            http.request("POST", "/v3/election/observe", "Grpc-Timeout: 50m\r\n", "{}").await;
         let error = "{\"error\":{\"code\":4,\"message\":\"context deadline exceeded\"}}\n";
-        assert_eq!((head.code, &*answer), (504, error));
+        assert_eq!((head.code, &*response), (504, error));
     });
     member.stop();
 }
 
-/// Turns authentication on; a token of root's.
+/// Enables authentication and returns a token for root.
 async fn enable_auth(http: &mut Http) -> String {
     http.post("/v3/auth/user/add", json!({ "name": "root", "password": "p" })).await;
     http.post("/v3/auth/role/add", json!({ "name": "root" })).await;
     http.post("/v3/auth/user/grant", json!({ "user": "root", "role": "root" })).await;
     http.post("/v3/auth/enable", json!({})).await;
-    let answer = http.post("/v3/auth/authenticate", json!({ "name": "root", "password": "p" })).await;
-    answer["token"].as_str().unwrap().to_owned()
+    let response = http.post("/v3/auth/authenticate", json!({ "name": "root", "password": "p" })).await;
+    response["token"].as_str().unwrap().to_owned()
 }
 
-/// A text message of a client's, or another frame.
+/// A masked WebSocket frame with the opcode `kind`.
 fn client_frame(kind: u8, payload: &[u8]) -> Vec<u8> {
     let mut frame = vec![0x80 | kind, 0x80 | payload.len() as u8, 9, 8, 7, 6];
     frame.extend(payload.iter().zip([9, 8, 7, 6].iter().cycle()).map(|(byte, mask)| byte ^ mask));
@@ -322,7 +322,7 @@ fn client_frame(kind: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 impl Http {
-    /// Asks for a WebSocket.
+    /// Requests an upgrade to a WebSocket.
     async fn upgrade(&mut self, path: &str, headers: &str) -> Head {
         self.write(format!(
             "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: keep-alive, Upgrade\r\nUpgrade: websocket\r\n\
@@ -348,11 +348,11 @@ impl Http {
     }
 }
 
-/// The token of `Authorization`, with or without its scheme, and that of a WebSocket.
+/// A token is accepted in `Authorization`, with or without a scheme, and in a WebSocket's protocol or cookie.
 #[test]
-fn tokens_show_who_calls() {
-    let folder = new_data_dir("gateway-auth");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+fn tokens_identify_the_caller() {
+    let dir = new_data_dir("gateway-auth");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
         let token = enable_auth(&mut http).await;
@@ -364,19 +364,20 @@ fn tokens_show_who_calls() {
             (format!("Authorization: Bearer {token}\r\n"), 200, ""),
             (format!("Grpc-Metadata-Token: {token}\r\n"), 200, ""),
         ] {
-            let (head, answer) = http.ask("POST", "/v3/kv/put", &headers, &put).await;
-            assert_eq!(head.code, code, "{headers} {answer}");
+            let (head, response) = http.request("POST", "/v3/kv/put", &headers, &put).await;
+            assert_eq!(head.code, code, "{headers} {response}");
             assert_eq!(
-                serde_json::from_str::<Value>(&answer).unwrap()["message"].as_str().unwrap_or(""),
+                serde_json::from_str::<Value>(&response).unwrap()["message"].as_str().unwrap_or(""),
                 message
             );
             assert_eq!(head.get("Www-Authenticate"), (code == 401).then_some(message));
         }
         // A stream's error is a line, and has no such header.
-        let (head, answer) = http.ask("POST", "/v3/maintenance/snapshot", "Authorization: x\r\n", "{}").await;
-        assert_eq!((head.code, head.get("Www-Authenticate")), (401, None), "{answer}");
+        let (head, response) =
+            http.request("POST", "/v3/maintenance/snapshot", "Authorization: x\r\n", "{}").await;
+        assert_eq!((head.code, head.get("Www-Authenticate")), (401, None), "{response}");
         let error = "{\"error\":{\"code\":16,\"message\":\"etcdserver: invalid auth token\"}}\n";
-        assert_eq!(answer, error);
+        assert_eq!(response, error);
         let create = json!({ "create_request": { "key": base64("k"), "start_revision": 1 } }).to_string();
         for (headers, seen) in [
             (format!("Sec-WebSocket-Protocol: Bearer, {token}\r\n"), true),
@@ -394,11 +395,11 @@ fn tokens_show_who_calls() {
     member.stop();
 }
 
-/// Calls of every kind over WebSockets, whose messages may come in parts, with pings between them.
+/// Unary and streaming calls over WebSockets, including a fragmented message with a ping between its frames.
 #[test]
 fn websockets_carry_calls() {
-    let folder = new_data_dir("gateway-websocket");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+    let dir = new_data_dir("gateway-websocket");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
         http.post("/v3/kv/put", json!({ "key": base64("k"), "value": base64([b'x'; 300]) })).await;
@@ -421,7 +422,7 @@ fn websockets_carry_calls() {
         assert_eq!(event["result"]["events"][0]["kv"]["value"], base64([b'x'; 300]));
         socket.write(client_frame(1, br#"{"cancel_request":{"watch_id":"0"}}"#)).await;
         assert_eq!(socket.message().await["result"]["canceled"], true);
-        watchers(&mut http, 0).await;
+        wait_for_watchers(&mut http, 0).await;
         socket.write(client_frame(8, &[3, 0xe8])).await;
         assert_eq!(socket.frame().await, (8, vec![3, 0xe8]));
         assert_eq!(socket.0.read(&mut [0]).await.unwrap(), 0);
@@ -437,38 +438,38 @@ fn websockets_carry_calls() {
             assert_eq!(socket.frame().await, (8, vec![3, 0xe8]), "the call is over");
         }
         let without_key = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n";
-        assert_eq!(http.ask("GET", "/v3/watch", without_key, "").await.0.code, 400);
+        assert_eq!(http.request("GET", "/v3/watch", without_key, "").await.0.code, 400);
     });
     member.stop();
 }
 
-/// The description of all paths, the headers for scripts of browsers, and a member without a gateway.
+/// The OpenAPI description, CORS headers, and `--enable-grpc-gateway=false`.
 #[test]
 fn the_gateway_is_described_and_may_be_off() {
     let paths = ["/v3/kv/range", "/v3beta/kv/range", "/v3alpha/kv/range", "/openapi.json"];
-    let folder = new_data_dir("gateway-on");
-    let member = start(&folder, &["--cors=http://good.example:80"]);
+    let dir = new_data_dir("gateway-on");
+    let member = start(&dir, &["--cors=http://good.example:80"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
-        let (head, description) = http.ask("GET", "/openapi.json", "", "").await;
+        let (head, description) = http.request("GET", "/openapi.json", "", "").await;
         assert_eq!(head.get("Content-Type"), Some("application/json"));
         let description: Value = serde_json::from_str(&description).unwrap();
         assert!(description["paths"]["/v3/kv/range"]["post"].is_object(), "{description}");
         for (origin, allowed) in [("http://good.example:80", true), ("http://evil.example:80", false)] {
             for method in ["OPTIONS", "POST"] {
-                let (head, _) = http.ask(method, paths[0], &format!("Origin: {origin}\r\n"), "{}").await;
+                let (head, _) = http.request(method, paths[0], &format!("Origin: {origin}\r\n"), "{}").await;
                 let header = head.get("Access-Control-Allow-Origin");
                 assert_eq!(header, allowed.then_some(origin), "{method}: {head:?}");
             }
         }
     });
     member.stop();
-    let folder = new_data_dir("gateway-off");
-    let member = start(&folder, &["--enable-grpc-gateway=false"]);
+    let dir = new_data_dir("gateway-off");
+    let member = start(&dir, &["--enable-grpc-gateway=false"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
         for path in paths {
-            let (head, body) = http.ask("POST", path, "", "{}").await;
+            let (head, body) = http.request("POST", path, "", "{}").await;
             assert_eq!((head.code, &*body), (404, "404 page not found\n"), "{path}");
         }
     });
@@ -491,8 +492,8 @@ async fn post_over_http2(send: &h2::client::SendRequest<Bytes>, path: &str, body
     )
 }
 
-/// Over HTTP/2, with TLS and without. A client whose certificate names it is refused once names matter: as with etcd,
-/// the call would be made without it.
+/// Over HTTP/2, with and without TLS. With authentication enabled, a certificate with a common name is refused, as in
+/// etcd: the gateway would make the call without that identity.
 #[test]
 fn certificates_do_not_pass_the_gateway() {
     let files = Files::new("gateway-tls");
@@ -501,11 +502,11 @@ fn certificates_do_not_pass_the_gateway() {
     files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, as_usual));
     files.pair("root", &authority.pair("root", &[], 11, as_usual));
     files.pair("nameless", &authority.pair("", &[], 12, as_usual));
-    let folder = new_data_dir("gateway-tls-data");
+    let dir = new_data_dir("gateway-tls-data");
     let address = free_address();
     let file = |name: &str| files.path(name).display().to_string();
     let member = start(
-        &folder,
+        &dir,
         &[
             &format!("--listen-client-urls=https://{address},http://{address}"),
             &format!("--advertise-client-urls=https://{address}"),
@@ -542,17 +543,17 @@ fn certificates_do_not_pass_the_gateway() {
         enable_auth(&mut Http::connect(address).await).await;
         let text = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
         assert_eq!(post_over_http2(&named, list.0, list.1).await, (400, json!(text)));
-        let (code, answer) = post_over_http2(&nameless, list.0, list.1).await;
-        assert_eq!((code, &answer["message"]), (400, &json!("etcdserver: user name is empty")));
+        let (code, response) = post_over_http2(&nameless, list.0, list.1).await;
+        assert_eq!((code, &response["message"]), (400, &json!("etcdserver: user name is empty")));
     });
     member.stop();
 }
 
-/// Clients that read nothing of what they asked for cost a part of it.
+/// The server buffers only a small part of a response that the client does not read.
 #[test]
 fn slow_readers_cost_little() {
-    let folder = new_data_dir("gateway-slow");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+    let dir = new_data_dir("gateway-slow");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
         for number in 0..40 {
@@ -560,28 +561,28 @@ fn slow_readers_cost_little() {
                 .await;
         }
         let before = member.anonymous_bytes();
-        let mut held = Vec::new();
+        let mut clients = Vec::new();
         for _ in 0..20 {
             let mut slow = Http::connect(member.address).await;
             slow.write("POST /v3/maintenance/snapshot HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}")
                 .await;
             assert_eq!(slow.head().await.code, 200);
-            held.push(slow);
+            clients.push(slow);
         }
         http.post("/v3/maintenance/status", json!({})).await;
         let grown = member.anonymous_bytes().saturating_sub(before);
-        // Held whole, each snapshot would take 53 MiB. One over gRPC holds 4 MiB.
-        assert!(grown < 200 << 20, "{grown} bytes for {} clients", held.len());
+        // A fully buffered snapshot would take 53 MiB. Over gRPC, each one buffers 4 MiB.
+        assert!(grown < 200 << 20, "{grown} bytes for {} clients", clients.len());
     });
     member.stop();
 }
 
 /// A put through the gateway takes at most three times the processor time of the same put over gRPC.
 #[test]
-fn a_request_costs_at_most_three_calls() {
+fn a_gateway_put_costs_at_most_three_grpc_puts() {
     const PUTS: usize = 4000;
-    let folder = new_data_dir("gateway-cost");
-    let member = start(&folder, &["--unsafe-no-fsync"]);
+    let dir = new_data_dir("gateway-cost");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let client = Client::connect(member.address).await;
         let mut http = Http::connect(member.address).await;

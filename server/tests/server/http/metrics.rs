@@ -1,4 +1,4 @@
-//! `/metrics` of running members: the rows of `reference/metrics.tsv`, and what moves when something happens.
+//! `/metrics` of running members: the rows of `reference/metrics.tsv` are served, and their values track activity.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use crate::support::{Client, block_on, frame, new_data_dir, spawn, start};
 
 const ROWS: &str = include_str!("../../../../reference/metrics.tsv");
 
-/// Rows of a server that mean nothing here, as `docs/compatibility.md` has them.
+/// etcd metrics that have no meaning in Trilith. `docs/compatibility.md` lists them.
 const NOT_SERVED: &[&str] = &[
     "etcd_debugging_disk_backend_commit_rebalance_duration_seconds",
     "etcd_debugging_disk_backend_commit_spill_duration_seconds",
@@ -37,55 +37,55 @@ const NOT_SERVED: &[&str] = &[
     "go_*",
 ];
 
-/// Rows that only a member among others has.
-fn needs_others(name: &str) -> bool {
+/// Whether a metric exists only on a member with peers.
+fn needs_peers(name: &str) -> bool {
     let between =
         ["etcd_network_peer_", "etcd_network_snapshot_"].iter().any(|begin| name.starts_with(begin));
     between || ["etcd_network_active_peers", "etcd_network_disconnected_peers_total"].contains(&name)
 }
 
-/// A page, read as Prometheus does.
+/// A parsed scrape.
 #[derive(Debug, Default)]
-struct Page {
+struct Scrape {
     types: BTreeMap<String, String>,
-    /// Name and labels as they stand, and the value.
+    /// Values, keyed by the name and labels exactly as served.
     samples: BTreeMap<String, f64>,
 }
 
-impl Page {
-    async fn of(address: SocketAddr) -> Page {
+impl Scrape {
+    async fn fetch(address: SocketAddr) -> Scrape {
         let mut socket = TcpStream::connect(address).await.unwrap();
         let request = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
         socket.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).await.unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
         assert!(
             head.contains("Content-Type: text/plain; version=0.0.4; charset=utf-8; escaping=underscores\r\n"),
             "{head}"
         );
-        let mut page = Page::default();
+        let mut scrape = Scrape::default();
         for line in body.lines() {
-            if let Some(of) = line.strip_prefix("# TYPE ") {
-                let (name, kind) = of.split_once(' ').unwrap();
-                assert_eq!(page.types.insert(name.to_owned(), kind.to_owned()), None, "{name} twice");
+            if let Some(family) = line.strip_prefix("# TYPE ") {
+                let (name, kind) = family.split_once(' ').unwrap();
+                assert_eq!(scrape.types.insert(name.to_owned(), kind.to_owned()), None, "{name} twice");
             } else if !line.starts_with('#') {
                 let (sample, value) = line.rsplit_once(' ').unwrap();
                 let value = value.parse().unwrap_or_else(|_| panic!("{line}"));
-                assert_eq!(page.samples.insert(sample.to_owned(), value), None, "{sample} twice");
+                assert_eq!(scrape.samples.insert(sample.to_owned(), value), None, "{sample} twice");
             }
         }
-        page
+        scrape
     }
 
-    /// 0 for one that is not there.
+    /// The value of a sample, or 0 if it is missing.
     fn value(&self, sample: &str) -> f64 {
         self.samples.get(sample).copied().unwrap_or_default()
     }
 
-    /// Each sample of a family: what stands behind its name, and its labels without values.
-    fn of_family(&self, name: &str) -> Vec<(String, BTreeMap<String, String>)> {
+    /// The name suffix and labels of each sample in a family.
+    fn family(&self, name: &str) -> Vec<(String, BTreeMap<String, String>)> {
         let parts = self.samples.keys().filter_map(|sample| {
             let rest = sample.strip_prefix(name)?;
             let (suffix, labels) = rest.split_once('{').unwrap_or((rest, "}"));
@@ -101,18 +101,18 @@ impl Page {
     }
 }
 
-/// From one look at a page to the next: nobody says when it changes, and members need the processors.
+/// Sleeps between scrapes. Metrics can only be polled, and a busy loop would starve the members.
 async fn pause() {
     tokio::time::sleep(Duration::from_millis(50)).await;
 }
 
-/// Type, labels and buckets of a row, as they are served.
-fn check(page: &Page, row: &[&str]) {
+/// Asserts that the served type, labels and buckets match a row of the reference.
+fn check(scrape: &Scrape, row: &[&str]) {
     let (name, kind) = (row[0], row[1]);
-    assert_eq!(page.types.get(name).map(String::as_str), Some(kind), "{name}");
+    assert_eq!(scrape.types.get(name).map(String::as_str), Some(kind), "{name}");
     let wanted: BTreeSet<&str> = row[2].split(',').filter(|label| !label.is_empty()).collect();
     let mut bounds: BTreeMap<String, Vec<f64>> = BTreeMap::new();
-    let samples = page.of_family(name);
+    let samples = scrape.family(name);
     assert!(!samples.is_empty(), "{name}");
     for (suffix, mut labels) in samples {
         if suffix == "_bucket" {
@@ -153,7 +153,7 @@ async fn refused_put(client: &Client) {
     assert_eq!(refused.unwrap_err(), "3 etcdserver: key is not provided");
 }
 
-/// Something of everything that a member alone can do.
+/// Makes one request of each kind that a single member counts.
 async fn use_everything(client: &Client) {
     use pb::request_op::Request as Op;
     for value in ["1", "22", "333"] {
@@ -197,8 +197,8 @@ async fn use_everything(client: &Client) {
     refused.await.unwrap_err();
 }
 
-/// What `use_everything` adds, watched by one watcher.
-const ADDED: &[(&str, f64)] = &[
+/// The increments caused by `use_everything` and one watcher.
+const INCREMENTS: &[(&str, f64)] = &[
     ("etcd_mvcc_put_total", 4.0),
     ("etcd_mvcc_range_total", 2.0),
     ("etcd_mvcc_delete_total", 1.0),
@@ -226,7 +226,7 @@ const ADDED: &[(&str, f64)] = &[
     ("etcd_server_request_duration_seconds_count{success=\"true\",type=\"Put\"}", 3.0),
     ("etcd_server_request_duration_seconds_count{success=\"true\",type=\"Range\"}", 1.0),
     ("etcd_server_request_duration_seconds_count{success=\"true\",type=\"AuthStatus\"}", 1.0),
-    // One of them finds no lease, after raft has taken it.
+    // The second revocation is committed too; it fails only when applied.
     ("etcd_server_request_duration_seconds_count{success=\"true\",type=\"LeaseRevoke\"}", 2.0),
     ("etcd_server_apply_duration_seconds_count{op=\"LeaseRevoke\",success=\"false\",version=\"v3\"}", 1.0),
     ("etcd_server_range_duration_seconds_count{success=\"true\"}", 1.0),
@@ -236,11 +236,13 @@ const ADDED: &[(&str, f64)] = &[
         4.0,
     ),
     (
-        "grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}",
+        "grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Put\",\
+         grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}",
         3.0,
     ),
     (
-        "grpc_server_handled_total{grpc_code=\"InvalidArgument\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}",
+        "grpc_server_handled_total{grpc_code=\"InvalidArgument\",grpc_method=\"Put\",\
+         grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}",
         1.0,
     ),
     (
@@ -256,13 +258,14 @@ const ADDED: &[(&str, f64)] = &[
         4.0,
     ),
     (
-        "grpc_server_msg_sent_total{grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}",
+        "grpc_server_msg_sent_total{grpc_method=\"Watch\",\
+         grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}",
         4.0,
     ),
 ];
 
-/// What a member alone has to say, more than nothing after that.
-const MORE: &[&str] = &[
+/// Samples that must be positive after `use_everything`.
+const POSITIVE: &[&str] = &[
     "etcd_disk_wal_fsync_duration_seconds_count",
     "etcd_disk_wal_write_bytes_total",
     "etcd_disk_backend_commit_duration_seconds_count",
@@ -281,9 +284,9 @@ const MORE: &[&str] = &[
 ];
 
 #[test]
-fn every_row_is_served_and_moves() {
-    let folder = new_data_dir("metrics-rows");
-    let member = start(&folder, &["--metrics=extensive", "--feature-gates=LeaseCheckpoint=true"]);
+fn every_metric_is_served_and_tracks_activity() {
+    let dir = new_data_dir("metrics-rows");
+    let member = start(&dir, &["--metrics=extensive", "--feature-gates=LeaseCheckpoint=true"]);
     let address = member.address;
     block_on(async {
         let client = Client::connect(address).await.with("client-api-version", "3.7");
@@ -293,9 +296,9 @@ fn every_row_is_served_and_moves() {
                 ..Default::default()
             })),
         };
-        let before = Page::of(address).await;
+        let before = Scrape::fetch(address).await;
         let mut watching = client.open("/etcdserverpb.Watch/Watch", &watch, false).await;
-        // It is told that it was made, and then of three puts.
+        // The watcher receives `created`, then three puts.
         watching.next::<pb::WatchResponse>().await.unwrap();
         use_everything(&client).await;
         for _ in 0..3 {
@@ -307,21 +310,21 @@ fn every_row_is_served_and_moves() {
             socket.write_all(request.as_bytes()).await.unwrap();
             socket.read_to_end(&mut Vec::new()).await.unwrap();
         }
-        // The core tells of its log, and of the end of a compaction, a moment later.
+        // The core reports WAL syncs and finished compactions with a delay.
         let fsyncs = "etcd_disk_wal_fsync_duration_seconds_count";
-        let page = loop {
-            let page = Page::of(address).await;
+        let scrape = loop {
+            let scrape = Scrape::fetch(address).await;
             let compacted = "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds_count";
-            if page.value(fsyncs) > before.value(fsyncs) && page.value(compacted) > 0.0 {
-                break page;
+            if scrape.value(fsyncs) > before.value(fsyncs) && scrape.value(compacted) > 0.0 {
+                break scrape;
             }
             pause().await;
         };
-        for (sample, added) in ADDED {
-            assert_eq!(page.value(sample) - before.value(sample), *added, "{sample}");
+        for (sample, added) in INCREMENTS {
+            assert_eq!(scrape.value(sample) - before.value(sample), *added, "{sample}");
         }
-        for sample in MORE {
-            assert!(page.value(sample) > 0.0, "{sample}");
+        for sample in POSITIVE {
+            assert!(scrape.value(sample) > 0.0, "{sample}");
         }
         for (sample, value) in [
             ("etcd_server_has_leader", 1.0),
@@ -336,17 +339,17 @@ fn every_row_is_served_and_moves() {
                 "etcd_server_healthchecks_total{name=\"linearizable_read\",status=\"success\",type=\"readyz\"}",
                 1.0,
             ),
-            // NOSPACE stands.
+            // The NOSPACE alarm is active.
             ("etcd_server_health_failures", 1.0),
             ("trilith_disk_full", 0.0),
         ] {
-            assert_eq!(page.samples.get(sample), Some(&value), "{sample}");
+            assert_eq!(scrape.samples.get(sample), Some(&value), "{sample}");
         }
         for row in rows() {
-            if NOT_SERVED.contains(&row[0]) || needs_others(row[0]) {
-                assert!(!page.types.contains_key(row[0]), "{}", row[0]);
+            if NOT_SERVED.contains(&row[0]) || needs_peers(row[0]) {
+                assert!(!scrape.types.contains_key(row[0]), "{}", row[0]);
             } else if row[0] != "etcd_network_server_stream_failures_total" {
-                check(&page, &row);
+                check(&scrape, &row);
             }
         }
         drop(watching);
@@ -355,23 +358,23 @@ fn every_row_is_served_and_moves() {
     member.stop();
 }
 
-/// A client that has ended its watch is no failure; one that sends what is no request is.
+/// A canceled watch does not count as a stream failure; a malformed request does.
 async fn only_broken_requests_fail_streams(client: &Client, address: SocketAddr, watch: &pb::WatchRequest) {
     let failed = "etcd_network_server_stream_failures_total";
     let ended = "grpc_server_handled_total{grpc_code=\"Canceled\",grpc_method=\"Watch\",\
                  grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}";
-    while Page::of(address).await.value(ended) == 0.0 {
+    while Scrape::fetch(address).await.value(ended) == 0.0 {
         pause().await;
     }
-    assert!(!Page::of(address).await.types.contains_key(failed));
+    assert!(!Scrape::fetch(address).await.types.contains_key(failed));
     let mut watching = client.open("/etcdserverpb.Watch/Watch", watch, false).await;
     watching.next::<pb::WatchResponse>().await.unwrap();
     watching.send.send_data(Bytes::from_static(&[0, 0, 0, 0, 1, 0xff]), false).unwrap();
     let refused = watching.next::<pb::WatchResponse>().await.unwrap_err();
     assert!(refused.starts_with("13 grpc: error unmarshalling request"), "{refused}");
-    let page = Page::of(address).await;
-    assert_eq!(page.value(&format!("{failed}{{API=\"watch\",Type=\"receive\"}}")), 1.0);
-    check(&page, &rows().find(|row| row[0] == failed).unwrap());
+    let scrape = Scrape::fetch(address).await;
+    assert_eq!(scrape.value(&format!("{failed}{{API=\"watch\",Type=\"receive\"}}")), 1.0);
+    check(&scrape, &rows().find(|row| row[0] == failed).unwrap());
 }
 
 /// Calls that are refused for lack of a leader are counted as failures.
@@ -385,15 +388,14 @@ async fn calls_without_a_leader_count(client: &Client, address: SocketAddr) {
             "grpc_server_handled_total{{grpc_code=\"Unavailable\",grpc_method=\"{method}\",\
              grpc_service=\"etcdserverpb.{service}\",grpc_type=\"{kind}\"}}"
         );
-        assert_eq!(Page::of(address).await.value(&sample), 1.0, "{path}");
+        assert_eq!(Scrape::fetch(address).await.value(&sample), 1.0, "{path}");
     }
 }
 
-/// What is told of other members: also one that gets a snapshot.
 #[test]
-fn members_tell_of_each_other() {
-    let folders = ["one", "two", "three"].map(|name| new_data_dir(&format!("metrics-{name}")));
-    let peers = folders.each_ref().map(|_| free_address());
+fn peer_and_snapshot_metrics_are_served() {
+    let dirs = ["one", "two", "three"].map(|name| new_data_dir(&format!("metrics-{name}")));
+    let peers = dirs.each_ref().map(|_| free_address());
     let cluster =
         ["one", "two", "three"].iter().zip(&peers).map(|(name, peer)| format!("{name}=http://{peer}"));
     let cluster = format!("--initial-cluster={}", cluster.collect::<Vec<_>>().join(","));
@@ -407,7 +409,7 @@ fn members_tell_of_each_other() {
             "--snapshot-count=10".to_owned(),
             "--snapshot-catchup-entries=1".to_owned(),
         ];
-        spawn(&folders[n], &flags.each_ref().map(String::as_str))
+        spawn(&dirs[n], &flags.each_ref().map(String::as_str))
     };
     let mut members = [0, 1, 2].map(|n| Some(launch(n)));
     for member in members.iter().flatten() {
@@ -415,74 +417,74 @@ fn members_tell_of_each_other() {
     }
     block_on(async {
         let addresses = members.each_ref().map(|member| member.as_ref().unwrap().address);
-        let mut leads = usize::MAX;
-        while leads == usize::MAX {
+        let mut leader = usize::MAX;
+        while leader == usize::MAX {
             for (n, address) in addresses.iter().enumerate() {
-                if Page::of(*address).await.value("etcd_server_is_leader") == 1.0 {
-                    leads = n;
+                if Scrape::fetch(*address).await.value("etcd_server_is_leader") == 1.0 {
+                    leader = n;
                 }
             }
         }
-        let behind = (leads + 1) % 3;
-        let left = members[behind].take().unwrap();
+        let lagging = (leader + 1) % 3;
+        let left = members[lagging].take().unwrap();
         tokio::task::spawn_blocking(move || left.stop()).await.unwrap();
-        let client = Client::connect(addresses[leads]).await;
+        let client = Client::connect(addresses[leader]).await;
         for n in 0..100 {
             client.put("key", n.to_string()).await;
         }
-        members[behind] = Some(launch(behind));
-        let sum = |page: &Page, name: &str| {
-            let of = page.samples.iter().filter(|(sample, _)| sample.split('{').next() == Some(name));
-            of.map(|(_, value)| value).sum::<f64>()
+        members[lagging] = Some(launch(lagging));
+        let sum = |scrape: &Scrape, name: &str| {
+            let family = scrape.samples.iter().filter(|(sample, _)| sample.split('{').next() == Some(name));
+            family.map(|(_, value)| value).sum::<f64>()
         };
         // Probes come every few seconds.
-        let page = loop {
-            let page = Page::of(addresses[leads]).await;
-            let round_trips = sum(&page, "etcd_network_peer_round_trip_time_seconds_count");
-            if sum(&page, "etcd_network_snapshot_send_success") > 0.0
-                && sum(&page, "etcd_network_active_peers") == 2.0
+        let scrape = loop {
+            let scrape = Scrape::fetch(addresses[leader]).await;
+            let round_trips = sum(&scrape, "etcd_network_peer_round_trip_time_seconds_count");
+            if sum(&scrape, "etcd_network_snapshot_send_success") > 0.0
+                && sum(&scrape, "etcd_network_active_peers") == 2.0
                 && round_trips >= 2.0
             {
-                break page;
+                break scrape;
             }
             pause().await;
         };
-        assert_eq!(sum(&page, "etcd_network_known_peers"), 3.0);
-        assert!(sum(&page, "etcd_network_disconnected_peers_total") >= 1.0);
-        assert!(sum(&page, "etcd_network_peer_sent_bytes_total") > 0.0);
-        assert!(sum(&page, "etcd_network_peer_received_bytes_total") > 0.0);
-        let receiver = Page::of(members[behind].as_ref().unwrap().address).await;
+        assert_eq!(sum(&scrape, "etcd_network_known_peers"), 3.0);
+        assert!(sum(&scrape, "etcd_network_disconnected_peers_total") >= 1.0);
+        assert!(sum(&scrape, "etcd_network_peer_sent_bytes_total") > 0.0);
+        assert!(sum(&scrape, "etcd_network_peer_received_bytes_total") > 0.0);
+        let receiver = Scrape::fetch(members[lagging].as_ref().unwrap().address).await;
         assert!(sum(&receiver, "etcd_network_snapshot_receive_success") >= 1.0);
         assert!(receiver.value("etcd_snap_db_save_total_duration_seconds_count") >= 1.0);
-        for row in rows().filter(|row| needs_others(row[0])) {
-            check(if row[0].contains("snapshot_receive") { &receiver } else { &page }, &row);
+        for row in rows().filter(|row| needs_peers(row[0])) {
+            check(if row[0].contains("snapshot_receive") { &receiver } else { &scrape }, &row);
         }
         let published =
             "etcd_server_request_duration_seconds_count{success=\"true\",type=\"ClusterMemberAttrSet\"}";
-        assert_eq!(page.value(published), 1.0);
-        // It publishes itself again if the snapshot covers the first time.
+        assert_eq!(scrape.value(published), 1.0);
+        // The member publishes its attributes again if the snapshot covers the first attempt.
         assert!([1.0, 2.0].contains(&receiver.value(published)));
-        for n in (0..3).filter(|n| *n != leads) {
+        for n in (0..3).filter(|n| *n != leader) {
             members[n] = None;
         }
-        while Page::of(addresses[leads]).await.value("etcd_server_has_leader") == 1.0 {
+        while Scrape::fetch(addresses[leader]).await.value("etcd_server_has_leader") == 1.0 {
             pause().await;
         }
-        calls_without_a_leader_count(&client, addresses[leads]).await;
+        calls_without_a_leader_count(&client, addresses[leader]).await;
     });
 }
 
-/// The certificate that a port shows, also after another has taken its place.
+/// The metric follows a certificate rotation.
 #[test]
-fn the_end_of_certificates_is_told() {
+fn certificate_expiry_is_reported() {
     let files = Files::new("metrics-tls");
     let authority = Authority::new("the authority");
     let pair = |change| authority.pair("server", &["127.0.0.1"], 10, change);
     files.pair("server", &pair(|params| params.not_after = rcgen::date_time_ymd(2040, 1, 1)));
-    let folder = new_data_dir("metrics-tls-data");
+    let dir = new_data_dir("metrics-tls-data");
     let (address, monitoring) = (free_address(), free_address());
     let member = start(
-        &folder,
+        &dir,
         &[
             &format!("--listen-client-urls=https://{address}"),
             &format!("--advertise-client-urls=https://{address}"),
@@ -491,11 +493,11 @@ fn the_end_of_certificates_is_told() {
             &format!("--key-file={}", files.path("server.key").display()),
         ],
     );
-    let ends = "trilith_certificate_expiry_timestamp_seconds{port=\"client\"}";
+    let expiry = "trilith_certificate_expiry_timestamp_seconds{port=\"client\"}";
     block_on(async {
-        assert_eq!(Page::of(monitoring).await.value(ends), 2_208_988_800.0);
+        assert_eq!(Scrape::fetch(monitoring).await.value(expiry), 2_208_988_800.0);
         files.pair("server", &pair(|params| params.not_after = rcgen::date_time_ymd(2050, 1, 1)));
-        while Page::of(monitoring).await.value(ends) != 2_524_608_000.0 {
+        while Scrape::fetch(monitoring).await.value(expiry) != 2_524_608_000.0 {
             pause().await;
         }
     });

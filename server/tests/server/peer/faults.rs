@@ -1,5 +1,5 @@
-//! Transports through a network that delays, cuts and stalls: what arrives is whole, what is urgent arrives soon, and
-//! nothing piles up without bound.
+//! The peer transport under delays, disconnects and stalls: messages arrive intact, heartbeats stay fast, and snapshot
+//! transfers resume.
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
@@ -16,54 +16,54 @@ use trilith_proto::raftpb::{Message, MessageType};
 use trilith_server::peer::{Listener, Options, Remote, Transport};
 use trilith_testkit::{Rng, TempDir};
 
-use crate::support::PATIENCE;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::peers::{
-    Bound, CLUSTER, Mood, Node, Proxy, append, beat, block_on, files, heartbeat, message, pair, snapshot,
-    store, url_of,
+    BoundNode, CLUSTER, Faults, Node, Proxy, append, block_on, files, heartbeat, heartbeat_latency, message,
+    proxied_pair, snapshot, store, url_of,
 };
 
 #[test]
-fn a_connection_that_is_lost_is_back_within_a_second() {
+fn a_lost_connection_is_restored_within_a_second() {
     block_on(async {
-        let (mut a, mut b, to_a, to_b) = pair().await;
+        let (mut a, mut b, to_a, to_b) = proxied_pair().await;
         let mut best = Duration::MAX;
         for round in 1..=5 {
             for proxy in [&to_a, &to_b] {
-                proxy.mood.send_modify(|mood| mood.closes = round);
+                proxy.faults.send_modify(|faults| faults.generation = round);
             }
             let begin = Instant::now();
-            // What is sent before the loss is noticed is lost.
+            // Messages sent before the disconnect is noticed are lost.
             let mut arrived = false;
             while !arrived {
                 a.transport.send(vec![append(1, 2, round, 1000)]);
-                let hears = async { while b.message().await != append(1, 2, round, 1000) {} };
-                arrived = tokio::time::timeout(Duration::from_millis(50), hears).await.is_ok();
+                let receive = async { while b.message().await != append(1, 2, round, 1000) {} };
+                arrived = tokio::time::timeout(Duration::from_millis(50), receive).await.is_ok();
             }
-            a.is_read_by(&mut b).await;
-            b.is_read_by(&mut a).await;
+            a.wait_until_read_by(&mut b).await;
+            b.wait_until_read_by(&mut a).await;
             best = best.min(begin.elapsed());
         }
         assert!(best < Duration::from_secs(1), "the fastest of five took {best:?}");
-        // T4: no more than ten dials a second for each of the two streams, and the posts in between.
+        // peer-T4: at most ten dials a second for each of the two streams, plus the posts in between.
         assert!(to_b.connections.load(Ordering::Relaxed) < 200);
     });
 }
 
 #[test]
-fn what_arrives_through_cuts_and_delays_is_whole() {
+fn messages_arrive_intact_despite_disconnects_and_delays() {
     let seed = std::env::var("TRILITH_FUZZ_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(11);
     println!("TRILITH_FUZZ_SEED={seed}");
     block_on(async move {
         let mut rng = Rng::new(seed);
-        let (mut a, mut b, to_a, _to_b) = pair().await;
+        let (mut a, mut b, to_a, _to_b) = proxied_pair().await;
         let mut sent = 0;
         for round in 0..25 {
-            to_a.mood.send_replace(Mood {
+            to_a.faults.send_replace(Faults {
                 delay: Duration::from_millis(rng.below(4) as u64),
                 cut_after: rng.one_in(2).then(|| 1 + rng.below(40_000)),
                 piece: rng.one_in(2).then(|| 1 + rng.below(300)),
-                closes: round,
-                ..Mood::default()
+                generation: round,
+                ..Faults::default()
             });
             // Streams to 2 are dialed by 2, through the proxy to 1.
             for _ in 0..20 {
@@ -72,40 +72,40 @@ fn what_arrives_through_cuts_and_delays_is_whole() {
             }
             tokio::time::timeout(Duration::from_millis(30), async {
                 loop {
-                    whole(&b.message().await, sent);
+                    assert_intact(&b.message().await, sent);
                 }
             })
             .await
             .unwrap_err();
         }
-        to_a.mood.send_replace(Mood { closes: 1000, ..Mood::default() });
-        // What is sent before the last loss is noticed is lost. A whole row that comes in order ends the test.
+        to_a.faults.send_replace(Faults { generation: 1000, ..Faults::default() });
+        // Messages sent before the last disconnect is noticed are lost. Retry until a whole batch arrives in order.
         let mut arrived = false;
         while !arrived {
-            a.is_read_by(&mut b).await;
+            a.wait_until_read_by(&mut b).await;
             let mut next = sent;
             sent += 100;
             a.transport.send((next..sent).map(|number| append(1, 2, number, 100)).collect());
-            let hears = async {
+            let receive = async {
                 while next < sent {
-                    let heard = b.message().await;
-                    whole(&heard, sent);
-                    next += u64::from(heard == append(1, 2, next, 100));
+                    let received = b.message().await;
+                    assert_intact(&received, sent);
+                    next += u64::from(received == append(1, 2, next, 100));
                 }
             };
-            arrived = tokio::time::timeout(Duration::from_millis(500), hears).await.is_ok();
+            arrived = tokio::time::timeout(Duration::from_millis(500), receive).await.is_ok();
         }
     });
 }
 
-/// One of those that were sent, as it was sent.
-fn whole(heard: &Message, sent: u64) {
-    if heard.r#type() == MessageType::MsgApp {
-        assert!(heard.index() < sent);
-        let bytes = heard.entries[0].data().len();
-        assert_eq!(*heard, append(1, 2, heard.index(), bytes));
+/// Asserts that a received message equals one that was sent.
+fn assert_intact(received: &Message, sent: u64) {
+    if received.r#type() == MessageType::MsgApp {
+        assert!(received.index() < sent);
+        let bytes = received.entries[0].data().len();
+        assert_eq!(*received, append(1, 2, received.index(), bytes));
     } else {
-        assert_eq!(*heard, heartbeat(heard.commit()));
+        assert_eq!(*received, heartbeat(received.commit()));
     }
 }
 
@@ -115,7 +115,7 @@ fn a_silent_stream_ends_after_the_read_timeout() {
     block_on(async {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let read_timeout = Duration::from_millis(300);
-        let a = Bound::new(1).start_with(CLUSTER, |options| Options { read_timeout, ..options });
+        let a = BoundNode::new(1).start_with(CLUSTER, |options| Options { read_timeout, ..options });
         let urls = vec![url_of(silent.local_addr().unwrap())];
         a.transport.set_members(vec![Remote { id: 2, urls }], []);
         let (mut socket, _) = silent.accept().await.unwrap();
@@ -130,15 +130,19 @@ fn a_silent_stream_ends_after_the_read_timeout() {
 
 /// --raft-write-timeout
 #[test]
-fn a_stream_that_nobody_reads_ends_after_the_write_timeout() {
+fn an_unread_stream_ends_after_the_write_timeout() {
     block_on(async {
         let write_timeout = Duration::from_millis(300);
-        let mut a = Bound::new(1).start_with(CLUSTER, |options| Options { write_timeout, ..options });
+        let mut a = BoundNode::new(1).start_with(CLUSTER, |options| Options { write_timeout, ..options });
         let (mut b, to_a) = (Node::new(2), Proxy::new(a.address).await);
         a.transport.set_members(vec![b.remote()], []);
         b.transport.set_members(vec![to_a.remote(1)], []);
-        a.is_read_by(&mut b).await;
-        to_a.mood.send_replace(Mood { head: "GET /raft/stream/msgapp", stalls: true, ..Mood::default() });
+        a.wait_until_read_by(&mut b).await;
+        to_a.faults.send_replace(Faults {
+            head: "GET /raft/stream/msgapp",
+            stalls: true,
+            ..Faults::default()
+        });
         let begin = Instant::now();
         while a.transport.is_read_by(2) {
             a.transport.send(vec![append(1, 2, 1, 1 << 20)]);
@@ -153,20 +157,20 @@ fn heartbeats_do_not_wait_for_a_large_snapshot_or_one_that_stalls() {
     block_on(async {
         let store = store(5000);
 
-        let (mut a, mut b, _to_a, to_b) = pair().await;
-        to_b.mood.send_replace(Mood { head: "POST /raft/snapshot", stalls: true, ..Mood::default() });
+        let (mut a, mut b, _to_a, to_b) = proxied_pair().await;
+        to_b.faults.send_replace(Faults { head: "POST /raft/snapshot", stalls: true, ..Faults::default() });
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
-        let (median, slowest) = beat(&a, &mut b, 200).await;
+        let (median, slowest) = heartbeat_latency(&a, &mut b, 200).await;
         assert!(median < Duration::from_millis(100), "stalled: {median:?}, {slowest:?} at most");
-        assert!(files(&b.folder).iter().all(|name| name.ends_with(".part")));
+        assert!(files(&b.dir).iter().all(|name| name.ends_with(".part")));
 
-        to_b.mood.send_replace(Mood::default());
+        to_b.faults.send_replace(Faults::default());
         let mut took = Vec::new();
         loop {
             let begin = Instant::now();
             a.transport.send(vec![heartbeat(7)]);
-            let heard = b.message().await;
-            if heard == snapshot(1, 2, 0x1f) {
+            let received = b.message().await;
+            if received == snapshot(1, 2, 0x1f) {
                 break;
             }
             took.push(begin.elapsed());
@@ -174,37 +178,37 @@ fn heartbeats_do_not_wait_for_a_large_snapshot_or_one_that_stalls() {
         took.sort();
         let median = took[took.len() / 2];
         assert!(median < Duration::from_millis(100), "{median:?} of {}", took.len());
-        a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
-        let path = b.folder.join("000000000000001f.snap.db");
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
+        let path = b.dir.join("000000000000001f.snap.db");
         assert!(std::fs::metadata(path).unwrap().len() > 100_000_000);
     });
 }
 
 #[test]
-fn a_snapshot_that_is_cut_off_leaves_nothing() {
+fn a_snapshot_interrupted_early_leaves_no_file() {
     block_on(async {
         let store = store(100);
-        let (mut a, b, _to_a, to_b) = pair().await;
-        // Less than what is kept to go on with.
+        let (mut a, b, _to_a, to_b) = proxied_pair().await;
+        // All of these are too short to be kept for resuming.
         for cut in [30, 200, 500, 5_000, STEP_MAX as usize / 2] {
-            to_b.mood.send_replace(Mood {
+            to_b.faults.send_replace(Faults {
                 head: "POST /raft/snapshot",
                 cut_after: Some(cut),
-                ..Mood::default()
+                ..Faults::default()
             });
             a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
-            a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: false }).await;
+            a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: false }).await;
             // The receiver's thread may still be removing it.
             let begin = Instant::now();
-            while !files(&b.folder).is_empty() && begin.elapsed() < PATIENCE {
+            while !files(&b.dir).is_empty() && begin.elapsed() < WAIT_TIMEOUT {
                 tokio::task::yield_now().await;
             }
-            assert!(files(&b.folder).is_empty(), "cut after {cut}");
+            assert!(files(&b.dir).is_empty(), "cut after {cut}");
         }
     });
 }
 
-/// What a snapshot of a store's root is on its way.
+/// The bytes that a snapshot transfer sends for this store.
 fn database(store: &Store) -> Vec<u8> {
     let mut export = Export::new(store.reader().root()).unwrap().without_hash();
     let mut bytes = Vec::new();
@@ -215,102 +219,102 @@ fn database(store: &Store) -> Vec<u8> {
 }
 
 #[test]
-fn a_snapshot_goes_on_where_it_broke_off() {
+fn an_interrupted_snapshot_resumes() {
     block_on(async {
         let store = store(1000);
         let expected = database(&store);
-        let (mut a, mut b, _to_a, to_b) = pair().await;
-        let most = expected.len() / 4;
-        let (head, cut_after) = ("POST /raft/snapshot", Some(most));
-        to_b.mood.send_replace(Mood { head, cut_after, ..Mood::default() });
+        let (mut a, mut b, _to_a, to_b) = proxied_pair().await;
+        let limit = expected.len() / 4;
+        let (head, cut_after) = ("POST /raft/snapshot", Some(limit));
+        to_b.faults.send_replace(Faults { head, cut_after, ..Faults::default() });
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
         assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
-        a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
-        assert_eq!(files(&b.folder), ["000000000000001f.snap.db"]);
-        assert!(std::fs::read(b.folder.join("000000000000001f.snap.db")).unwrap() == expected);
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
+        assert_eq!(files(&b.dir), ["000000000000001f.snap.db"]);
+        assert!(std::fs::read(b.dir.join("000000000000001f.snap.db")).unwrap() == expected);
     });
 }
 
-/// The receiver dies on the way; another process finds what it has left.
+/// The receiver dies during the transfer, and its successor finds the partial file.
 #[test]
-fn a_snapshot_goes_on_after_a_restart() {
+fn a_snapshot_resumes_after_a_restart() {
     block_on(async {
         let store = store(1000);
         let expected = database(&store);
-        let (mut a, mut b, _to_a, to_b) = pair().await;
+        let (mut a, mut b, _to_a, to_b) = proxied_pair().await;
         let (head, delay) = ("POST /raft/snapshot", Duration::from_millis(10));
-        to_b.mood.send_replace(Mood { head, delay, ..Mood::default() });
+        to_b.faults.send_replace(Faults { head, delay, ..Faults::default() });
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
         let name = "000000000000001f.snap.db.0000000000000001.part";
-        let came = || std::fs::metadata(b.folder.join(name)).map_or(0, |file| file.len());
-        while came() < 4 << 20 {
+        let received_bytes = || std::fs::metadata(b.dir.join(name)).map_or(0, |file| file.len());
+        while received_bytes() < 4 << 20 {
             tokio::task::yield_now().await;
         }
-        let folder = TempDir::new("peer");
-        std::fs::copy(b.folder.join(name), folder.join(name)).unwrap();
-        let begun = std::fs::metadata(folder.join(name)).unwrap().ino();
+        let dir = TempDir::new("peer");
+        std::fs::copy(b.dir.join(name), dir.join(name)).unwrap();
+        let inode = std::fs::metadata(dir.join(name)).unwrap().ino();
         let listener = Listener::bind(&[Url::parse("http://127.0.0.1:0").unwrap()], None, false).unwrap();
         let urls = vec![url_of(listener.local_addrs().unwrap()[0])];
-        let options = Options::new(2, CLUSTER, urls.clone(), folder.to_path_buf());
+        let options = Options::new(2, CLUSTER, urls.clone(), dir.to_path_buf());
         let _next = Transport::start(options, listener, b.core.clone());
         a.transport.set_members(vec![Remote { id: 2, urls }], []);
-        to_b.mood.send_replace(Mood { closes: 1, ..Mood::default() });
+        to_b.faults.send_replace(Faults { generation: 1, ..Faults::default() });
         assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
-        a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
-        let path = folder.join("000000000000001f.snap.db");
-        assert_eq!(std::fs::metadata(&path).unwrap().ino(), begun, "the same file goes on");
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
+        let path = dir.join("000000000000001f.snap.db");
+        assert_eq!(std::fs::metadata(&path).unwrap().ino(), inode, "the partial file is reused");
         assert!(std::fs::read(path).unwrap() == expected);
     });
 }
 
-/// Messages between the two go on for a while. Nothing becomes known of a snapshot that `a` has sent.
-async fn go_on_without_an_answer(a: &mut Node, b: &mut Node) {
-    let answer = message(MessageType::MsgHeartbeatResp, 2, 1);
+/// Exchanges heartbeats for a while, and asserts that the snapshot sent by `a` gets no response meanwhile.
+async fn assert_snapshot_pending(a: &mut Node, b: &mut Node) {
+    let response = message(MessageType::MsgHeartbeatResp, 2, 1);
     for _ in 0..100 {
         a.transport.send(vec![heartbeat(7)]);
         assert_eq!(b.message().await, heartbeat(7));
-        b.transport.send(vec![answer.clone()]);
+        b.transport.send(vec![response.clone()]);
         loop {
-            match a.hears().await {
-                PeerEvent::Message(message) if message == answer => break,
+            match a.next_event().await {
+                PeerEvent::Message(message) if message == response => break,
                 other => assert!(!matches!(other, PeerEvent::SnapshotSent { .. }), "{other:?}"),
             }
         }
     }
 }
 
-/// The sender keeps the log after a snapshot only until a little while after the answer.
+/// The response must not come earlier: soon after it, the sender discards the log that follows the snapshot.
 #[test]
-fn n4_a_snapshot_is_answered_when_a_store_is_made_of_it() {
+fn peer_n4_a_snapshot_is_acknowledged_after_its_store_is_built() {
     block_on(async {
         let store = store(10);
-        let (mut a, mut b, _to_a, _to_b) = pair().await;
-        let making = b.core.installing.clone().lock_owned().await;
+        let (mut a, mut b, _to_a, _to_b) = proxied_pair().await;
+        let installing = b.core.installing.clone().lock_owned().await;
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
         assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
-        go_on_without_an_answer(&mut a, &mut b).await;
-        drop(making);
-        a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
+        assert_snapshot_pending(&mut a, &mut b).await;
+        drop(installing);
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
     });
 }
 
-/// A sender that has lost its connection meanwhile sends another snapshot. It waits, and is not sent in vain.
+/// A sender that lost its connection sends a second snapshot. That one waits instead of being discarded.
 #[test]
-fn a_snapshot_waits_while_a_store_is_made_of_another_one() {
+fn a_snapshot_waits_while_another_one_is_installed() {
     block_on(async {
         let store = store(10);
-        let (mut a, mut b, _to_a, to_b) = pair().await;
-        let making = b.core.installing.clone().lock_owned().await;
+        let (mut a, mut b, _to_a, to_b) = proxied_pair().await;
+        let installing = b.core.installing.clone().lock_owned().await;
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
         assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
         let head = "POST /raft/snapshot";
-        to_b.mood.send_replace(Mood { head, closes: 1, ..Mood::default() });
-        a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: false }).await;
+        to_b.faults.send_replace(Faults { head, generation: 1, ..Faults::default() });
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: false }).await;
         a.transport.send_snapshot(snapshot(1, 2, 0x20), store.reader().root());
-        go_on_without_an_answer(&mut a, &mut b).await;
-        assert_eq!(files(&b.folder), ["000000000000001f.snap.db"]);
-        drop(making);
+        assert_snapshot_pending(&mut a, &mut b).await;
+        assert_eq!(files(&b.dir), ["000000000000001f.snap.db"]);
+        drop(installing);
         assert_eq!(b.message().await, snapshot(1, 2, 0x20));
-        a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
     });
 }

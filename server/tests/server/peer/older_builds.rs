@@ -5,8 +5,8 @@ use tokio::net::TcpStream;
 
 use crate::support::peers::{Node, Proxy, block_on, parse};
 
-/// Asks member 1 for a stream in the name of member 2, and waits for the answer's head.
-async fn ask_for_stream(node: &Node, headers: &str) -> TcpStream {
+/// Requests a stream from member 1 as member 2, and waits for the response head.
+async fn open_stream(node: &Node, headers: &str) -> TcpStream {
     let mut socket = TcpStream::connect(node.address).await.unwrap();
     let request = format!(
         "GET /raft/stream/message/2 HTTP/1.1\r\nHost: x\r\nX-Server-From: 2\r\nX-Min-Cluster-Version: 3.0.0\r\n\
@@ -22,7 +22,7 @@ async fn ask_for_stream(node: &Node, headers: &str) -> TcpStream {
 }
 
 #[test]
-fn a6_an_older_build_is_told_from_an_etcd_of_its_version() {
+fn a6_an_older_build_is_distinguished_from_etcd_of_the_same_version() {
     block_on(async {
         let node = Node::new(1);
         let nowhere = Proxy::new(node.address).await;
@@ -33,7 +33,7 @@ fn a6_an_older_build_is_told_from_an_etcd_of_its_version() {
             ("X-Server-Version: 3.7.1\r\n", true),
             ("X-Server-Version: 3.7.4\r\n", false),
         ] {
-            let _stream = ask_for_stream(&node, headers).await;
+            let _stream = open_stream(&node, headers).await;
             assert_eq!(node.core.older_builds.lock().unwrap().contains(&2), older, "{headers}");
         }
     });

@@ -1,4 +1,4 @@
-//! Transports among themselves: every kind of message, snapshots, members that come, move and go.
+//! Peer transports on a healthy network: message delivery, snapshots, membership changes and forwarded calls.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,15 +23,15 @@ use trilith_server::peer::{
 use trilith_server::tls::Connector;
 use trilith_testkit::{TempDir, free_address};
 
-use crate::support::PATIENCE;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::peers::{
-    Bound, CLUSTER, Node, append, block_on, connect, files, message, snapshot, store, url_of,
+    BoundNode, CLUSTER, Node, append, block_on, connect, files, message, snapshot, store, url_of,
 };
 
-/// R2, but for MsgSnap, which has a way of its own.
+/// The message types used between members (fact peer-R2), except MsgSnap, which has its own endpoint.
 const KINDS: [i32; 13] = [2, 3, 4, 5, 6, 8, 9, 13, 14, 15, 16, 17, 18];
 
-fn of_kind(kind: i32, from: u64, to: u64) -> Message {
+fn message_of_kind(kind: i32, from: u64, to: u64) -> Message {
     let mut full = append(from, to, 40, 100);
     full.r#type = Some(kind);
     full.context = Some(Bytes::from_static(b"context"));
@@ -41,24 +41,24 @@ fn of_kind(kind: i32, from: u64, to: u64) -> Message {
 }
 
 #[test]
-fn all_kinds_of_messages_reach_everybody() {
+fn every_message_type_reaches_every_peer() {
     block_on(async {
         let mut nodes: Vec<Node> = (1..=3).map(Node::new).collect();
         connect(&mut nodes).await;
         for from in &nodes {
             let all = nodes.iter().filter(|to| to.id != from.id);
-            let sent = all.flat_map(|to| KINDS.map(|kind| of_kind(kind, from.id, to.id)));
+            let sent = all.flat_map(|to| KINDS.map(|kind| message_of_kind(kind, from.id, to.id)));
             from.transport.send(sent.collect());
         }
         for node in &mut nodes {
-            let mut heard = Vec::new();
-            while heard.len() < 2 * KINDS.len() {
-                heard.push(node.message().await);
+            let mut received = Vec::new();
+            while received.len() < 2 * KINDS.len() {
+                received.push(node.message().await);
             }
             for from in (1..=3).filter(|from| *from != node.id) {
-                let mut mine: Vec<_> = heard.iter().filter(|m| m.from() == from).cloned().collect();
+                let mut mine: Vec<_> = received.iter().filter(|m| m.from() == from).cloned().collect();
                 mine.sort_by_key(|message| message.r#type);
-                assert_eq!(mine, KINDS.map(|kind| of_kind(kind, from, node.id)));
+                assert_eq!(mine, KINDS.map(|kind| message_of_kind(kind, from, node.id)));
             }
         }
         for node in &nodes {
@@ -79,12 +79,12 @@ fn each_stream_keeps_its_order() {
         }
         let (mut appends, mut heartbeats) = (0, 0);
         while appends < 3000 || heartbeats < 3000 {
-            let heard = b.message().await;
-            if heard.r#type() == MessageType::MsgApp {
-                assert_eq!(heard, append(1, 2, appends, 300));
+            let received = b.message().await;
+            if received.r#type() == MessageType::MsgApp {
+                assert_eq!(received, append(1, 2, appends, 300));
                 appends += 1;
             } else {
-                assert_eq!(heard.commit(), heartbeats);
+                assert_eq!(received.commit(), heartbeats);
                 heartbeats += 1;
             }
         }
@@ -92,18 +92,18 @@ fn each_stream_keeps_its_order() {
 }
 
 #[test]
-fn h3_j6_without_streams_messages_are_posted() {
+fn peer_h3_j6_without_streams_messages_are_posted() {
     block_on(async {
         let (a, mut b) = (Node::new(1), Node::new(2));
         a.transport.add_remotes(vec![b.remote()]);
-        a.transport.send(KINDS.map(|kind| of_kind(kind, 1, 2)).to_vec());
-        let mut heard = Vec::new();
-        while heard.len() < KINDS.len() {
-            heard.push(b.message().await);
+        a.transport.send(KINDS.map(|kind| message_of_kind(kind, 1, 2)).to_vec());
+        let mut received = Vec::new();
+        while received.len() < KINDS.len() {
+            received.push(b.message().await);
         }
-        heard.sort_by_key(|message| message.r#type);
-        assert_eq!(heard, KINDS.map(|kind| of_kind(kind, 1, 2)));
-        // The receiver knows nobody, but was told by the request where its sender is.
+        received.sort_by_key(|message| message.r#type);
+        assert_eq!(received, KINDS.map(|kind| message_of_kind(kind, 1, 2)));
+        // The receiver knows no members, but learned the sender's URL from the request.
         let mut a = a;
         b.transport.send(vec![message(MessageType::MsgAppResp, 2, 1)]);
         assert_eq!(a.message().await, message(MessageType::MsgAppResp, 2, 1));
@@ -111,47 +111,47 @@ fn h3_j6_without_streams_messages_are_posted() {
 }
 
 #[test]
-fn members_come_move_and_go() {
+fn peers_are_added_updated_and_removed() {
     block_on(async {
         let (mut a, mut b) = (Node::new(1), Node::new(2));
         let both = [a.remote(), b.remote()];
         assert_eq!(a.transport.active_since(2), None);
-        // The first of its URLs leads nowhere.
+        // The peer's first URL is unreachable.
         let dead = free_address();
         let urls = vec![url_of(dead), url_of(b.address)];
         a.transport.set_members(vec![both[0].clone(), Remote { id: 2, urls }], []);
         b.transport.set_members(both.to_vec(), []);
-        a.is_read_by(&mut b).await;
-        b.is_read_by(&mut a).await;
+        a.wait_until_read_by(&mut b).await;
+        b.wait_until_read_by(&mut a).await;
         while a.transport.active_since(2).is_none() {
             tokio::task::yield_now().await;
         }
 
-        // It moves: a new process on another port.
+        // The peer restarts on another port.
         b.transport.stop().await;
-        a.hears_of(PeerEvent::Unreachable(2)).await;
+        a.wait_for_event(PeerEvent::Unreachable(2)).await;
         drop(b);
         let mut b = Node::new(2);
         b.transport.set_members(both.to_vec(), []);
         a.transport.set_members(vec![both[0].clone(), b.remote()], []);
-        a.is_read_by(&mut b).await;
-        b.is_read_by(&mut a).await;
+        a.wait_until_read_by(&mut b).await;
+        b.wait_until_read_by(&mut a).await;
         a.transport.send(vec![append(1, 2, 1, 10)]);
         assert_eq!(b.message().await, append(1, 2, 1, 10));
 
-        // It is removed: its streams end, and it hears why.
+        // The peer is removed: its streams end, and it learns the reason.
         a.transport.set_members(vec![a.remote()], [2]);
-        b.hears_of(PeerEvent::ToldRemoved).await;
+        b.wait_for_event(PeerEvent::ToldRemoved).await;
         assert!(a.transport.active_since(2).is_none() && !a.transport.is_read_by(2));
         a.transport.send(vec![append(1, 2, 2, 10)]);
     });
 }
 
-/// Something that answers every request with this head; the paths that it is asked for.
-async fn answers(head: &'static str) -> (SocketAddr, mpsc::UnboundedReceiver<String>) {
+/// Starts a server that responds to every request with `head`. Returns its address and the requested paths.
+async fn canned_server(head: &'static str) -> (SocketAddr, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (asked, paths) = mpsc::unbounded_channel();
+    let (requested, paths) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         loop {
             let (socket, _) = listener.accept().await.unwrap();
@@ -163,78 +163,78 @@ async fn answers(head: &'static str) -> (SocketAddr, mpsc::UnboundedReceiver<Str
             let mut lengths = lines.filter(|(name, _)| name.eq_ignore_ascii_case("content-length"));
             let length = lengths.next().map_or(0, |(_, length)| length.parse().unwrap());
             let _ = socket.read_exact(&mut vec![0; length]).await;
-            let answer = format!("HTTP/1.1 {head}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-            let _ = socket.write_all(answer.as_bytes()).await;
-            let _ = asked.send(path);
+            let response = format!("HTTP/1.1 {head}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+            let _ = socket.write_all(response.as_bytes()).await;
+            let _ = requested.send(path);
         }
     });
     (address, paths)
 }
 
-/// A message to the wrong member, or to whatever has got its address since, must never look like a removal. Earlier builds of
-/// this server answer 403 to a post for another member.
+/// A message that reaches the wrong member, or another program at its address, must never look like a removal. Earlier
+/// builds of this server respond with 403 to a post for another member.
 #[test]
-fn p4_s3_only_a_member_of_this_cluster_can_tell_of_a_removal() {
+fn peer_p4_s3_only_a_member_of_this_cluster_can_report_a_removal() {
     block_on(async {
-        for (head, is_told) in [
+        for (head, is_removed) in [
             ("403 Forbidden\r\nX-Etcd-Cluster-Id: c1", false),
             ("410 Gone", false),
             ("410 Gone\r\nX-Etcd-Cluster-Id: c2", false),
             ("410 Gone\r\nX-Etcd-Cluster-Id: c1", true),
         ] {
-            let (address, mut paths) = answers(head).await;
+            let (address, mut paths) = canned_server(head).await;
             let mut node = Node::new(1);
             node.transport.set_members(vec![Remote { id: 2, urls: vec![url_of(address)] }], []);
-            // Each way again: what came of the first answer was told by then.
+            // Waits for two requests on each path: by then the first response has been handled.
             let mut left = ["/raft", "/raft/stream/msgapp/1", "/raft/stream/message/1"].map(|path| (path, 2));
             while left.iter().any(|(_, left)| *left > 0) {
                 if left[0].1 > 0 {
                     node.transport.send(vec![message(MessageType::MsgVote, 1, 2)]);
                 }
-                let path = timeout(PATIENCE, paths.recv()).await.unwrap().unwrap();
-                if let Some((_, left)) = left.iter_mut().find(|(way, _)| *way == path) {
+                let path = timeout(WAIT_TIMEOUT, paths.recv()).await.unwrap().unwrap();
+                if let Some((_, left)) = left.iter_mut().find(|(expected, _)| *expected == path) {
                     *left = i32::max(*left - 1, 0);
                 }
             }
-            let mut heard = Vec::new();
-            while let Ok(event) = node.heard.try_recv() {
-                heard.push(event);
+            let mut received = Vec::new();
+            while let Ok(event) = node.events.try_recv() {
+                received.push(event);
             }
-            assert_eq!(heard.contains(&PeerEvent::ToldRemoved), is_told, "{head}: {heard:?}");
-            assert!(heard.contains(&PeerEvent::Unreachable(2)), "{head}: {heard:?}");
+            assert_eq!(received.contains(&PeerEvent::ToldRemoved), is_removed, "{head}: {received:?}");
+            assert!(received.contains(&PeerEvent::Unreachable(2)), "{head}: {received:?}");
         }
     });
 }
 
 #[test]
-fn what_cannot_be_delivered_is_reported() {
+fn undeliverable_messages_are_reported() {
     block_on(async {
         let mut a = Node::new(1);
         let dead = free_address();
         a.transport.add_remotes(vec![Remote { id: 2, urls: vec![url_of(dead)] }]);
         a.transport.send(vec![message(MessageType::MsgVote, 1, 2)]);
-        a.hears_of(PeerEvent::Unreachable(2)).await;
-        // No member at all, and URLs that make no sense.
+        a.wait_for_event(PeerEvent::Unreachable(2)).await;
+        // Missing or unusable URLs, then an unknown member.
         for urls in [vec![], vec!["nonsense".to_owned()], vec!["https://127.0.0.1:1".to_owned()]] {
             a.transport.set_members(vec![Remote { id: 3, urls }], []);
             a.transport.send(vec![message(MessageType::MsgVote, 1, 3)]);
-            a.hears_of(PeerEvent::Unreachable(3)).await;
+            a.wait_for_event(PeerEvent::Unreachable(3)).await;
         }
         a.transport.send(vec![message(MessageType::MsgVote, 1, 99)]);
-        // A snapshot without a store, one for nobody, one to nowhere.
+        // A snapshot without a store, one for an unknown member, and one for an unreachable member.
         a.transport.send(vec![message(MessageType::MsgSnap, 1, 3)]);
-        a.hears_of(PeerEvent::SnapshotSent { to: 3, delivered: false }).await;
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 3, delivered: false }).await;
         let root = store(1).reader().root();
         for to in [99, 2] {
             a.transport.add_remotes(vec![Remote { id: 2, urls: vec![url_of(dead)] }]);
             a.transport.send_snapshot(snapshot(1, to, 5), root.clone());
-            a.hears_of(PeerEvent::SnapshotSent { to, delivered: false }).await;
+            a.wait_for_event(PeerEvent::SnapshotSent { to, delivered: false }).await;
         }
     });
 }
 
 #[test]
-fn n1_n4_n5_a_snapshot_goes_over_whole() {
+fn peer_n1_n4_n5_a_snapshot_arrives_intact() {
     block_on(async {
         let mut nodes = [Node::new(1), Node::new(2)];
         connect(&mut nodes).await;
@@ -242,16 +242,16 @@ fn n1_n4_n5_a_snapshot_goes_over_whole() {
         let built = store(300);
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), built.reader().root());
         assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
-        a.hears_of(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
-        assert_eq!(files(&b.folder), ["000000000000001f.snap.db"]);
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
+        assert_eq!(files(&b.dir), ["000000000000001f.snap.db"]);
 
-        // The file is what a snapshot of that root is, but for the hash at its end.
+        // The file equals an export of the root without the trailing hash.
         let mut export = Export::new(built.reader().root()).unwrap();
         let mut expected = Vec::new();
         while let Some(chunk) = export.next_chunk().unwrap() {
             expected.extend_from_slice(&chunk);
         }
-        let read = std::fs::read(b.folder.join("000000000000001f.snap.db")).unwrap();
+        let read = std::fs::read(b.dir.join("000000000000001f.snap.db")).unwrap();
         assert!(read == expected[..expected.len() - 32] && read.len() > 6_000_000);
         let disk = SimDisk::new();
         disk.create_dir_all(Path::new("d")).unwrap();
@@ -270,60 +270,60 @@ fn n1_n4_n5_a_snapshot_goes_over_whole() {
 }
 
 #[test]
-fn what_a_process_did_not_receive_to_the_end_is_removed_by_the_next() {
+fn stale_partial_snapshots_are_removed_at_startup() {
     block_on(async {
-        let folder = TempDir::new("peer");
+        let dir = TempDir::new("peer");
         for name in ["0000000000000005.snap.db.3.part", "0000000000000005.snap.db", "db", "db.part"] {
-            std::fs::write(folder.join(name), b"x").unwrap();
+            std::fs::write(dir.join(name), b"x").unwrap();
         }
         let listener = Listener::bind(&[Url::parse("http://127.0.0.1:0").unwrap()], None, false).unwrap();
         let node = Node::new(9);
-        let options = Options::new(1, CLUSTER, vec![], folder.to_path_buf());
+        let options = Options::new(1, CLUSTER, vec![], dir.to_path_buf());
         let _transport = Transport::start(options, listener, node.core.clone());
-        assert_eq!(files(&folder), ["0000000000000005.snap.db", "db", "db.part"]);
+        assert_eq!(files(&dir), ["0000000000000005.snap.db", "db", "db.part"]);
     });
 }
 
 #[test]
-fn unix_sockets_serve_as_well() {
+fn the_transport_works_over_unix_sockets() {
     block_on(async {
-        let folder = TempDir::new("peer");
-        let url = format!("unix://{}/peer.sock", folder.display());
+        let dir = TempDir::new("peer");
+        let url = format!("unix://{}/peer.sock", dir.display());
         let mut b = Node::new(2);
-        // A socket that an earlier process left is no obstacle.
-        drop(std::os::unix::net::UnixListener::bind(folder.join("peer.sock")).unwrap());
+        // A stale socket file does not prevent the bind.
+        drop(std::os::unix::net::UnixListener::bind(dir.join("peer.sock")).unwrap());
         let listener = Listener::bind(&[Url::parse(&url).unwrap()], None, false).unwrap();
-        let options = Options::new(3, CLUSTER, vec![url.clone()], folder.join("snap"));
+        let options = Options::new(3, CLUSTER, vec![url.clone()], dir.join("snap"));
         let c = Transport::start(options, listener, b.core.clone());
         let mut a = Node::new(1);
         a.transport.set_members(vec![Remote { id: 3, urls: vec![url.clone()] }], []);
         a.transport.send(vec![message(MessageType::MsgVote, 1, 3)]);
         assert_eq!(b.message().await, message(MessageType::MsgVote, 1, 3));
-        // It answers where the request said that the sender is.
+        // The reply goes to the URL that the request advertised.
         c.send(vec![message(MessageType::MsgVoteResp, 3, 1)]);
         assert_eq!(a.message().await, message(MessageType::MsgVoteResp, 3, 1));
-        assert_eq!(fetch_version(&dialer(), &url, PATIENCE).await.unwrap().etcdserver, "3.7.4");
+        assert_eq!(fetch_version(&dialer(), &url, WAIT_TIMEOUT).await.unwrap().etcdserver, "3.7.4");
     });
 }
 
-/// Knows no certificates.
+/// A connector without certificates.
 fn dialer() -> Connector {
     Connector::default()
 }
 
 #[test]
-fn addresses_that_are_taken_are_refused_by_name() {
+fn bind_errors_name_the_address() {
     block_on(async {
         let error = Listener::bind(&[Url::parse("https://127.0.0.1:0").unwrap()], None, false).unwrap_err();
         let text = "cannot listen on TLS for https://127.0.0.1:0: KeyFile and CertFile are not presented";
         assert_eq!(error.to_string(), text);
-        let bound = Bound::new(1);
+        let bound = BoundNode::new(1);
         let url = url_of(bound.address);
         let error = Listener::bind(&[Url::parse(&url).unwrap()], None, false).unwrap_err().to_string();
         assert!(error.starts_with(&format!("listen tcp {}: bind: ", bound.address)), "{error}");
-        // A file of another kind is not removed.
-        let folder = TempDir::new("peer");
-        let path = folder.join("precious");
+        // A file that is not a socket is never removed.
+        let dir = TempDir::new("peer");
+        let path = dir.join("precious");
         std::fs::write(&path, "x").unwrap();
         let url = Url::parse(&format!("unix://{}", path.display())).unwrap();
         let error = Listener::bind(&[url], None, false).unwrap_err().to_string();
@@ -337,22 +337,25 @@ fn member(id: u64) -> Member {
 }
 
 #[test]
-fn j1_j4_a_joining_member_asks() {
+fn peer_j1_j4_a_joining_member_queries_its_peers() {
     block_on(async {
         let (a, empty) = (Node::new(1), Node::new(2));
         let members = vec![member(1), member(u64::MAX)];
         *a.core.members.lock().unwrap() = members.clone();
         let dead = free_address();
         let urls = [url_of(dead), url_of(empty.address), url_of(a.address)];
-        assert_eq!(fetch_members(&dialer(), &urls, PATIENCE).await.unwrap(), (CLUSTER, members));
-        let error = fetch_members(&dialer(), &urls[..2], PATIENCE).await.unwrap_err();
+        assert_eq!(fetch_members(&dialer(), &urls, WAIT_TIMEOUT).await.unwrap(), (CLUSTER, members));
+        let error = fetch_members(&dialer(), &urls[..2], WAIT_TIMEOUT).await.unwrap_err();
         assert!(matches!(error, PeerError::Answer { .. }), "{error}");
-        assert!(matches!(fetch_members(&dialer(), &[], PATIENCE).await, Err(PeerError::NoUrls)));
-        let versions = fetch_version(&dialer(), &urls[2], PATIENCE).await.unwrap();
+        assert!(matches!(fetch_members(&dialer(), &[], WAIT_TIMEOUT).await, Err(PeerError::NoUrls)));
+        let versions = fetch_version(&dialer(), &urls[2], WAIT_TIMEOUT).await.unwrap();
         assert_eq!((&*versions.etcdcluster, &*versions.storage), ("3.7.0", "3.7.0"));
-        assert!(matches!(fetch_version(&dialer(), &urls[0], PATIENCE).await, Err(PeerError::Connect { .. })));
-        assert!(fetch_downgrade_enabled(&dialer(), &urls, PATIENCE).await.unwrap());
-        // Somebody who accepts and says nothing costs the time that was given, and no more.
+        assert!(matches!(
+            fetch_version(&dialer(), &urls[0], WAIT_TIMEOUT).await,
+            Err(PeerError::Connect { .. })
+        ));
+        assert!(fetch_downgrade_enabled(&dialer(), &urls, WAIT_TIMEOUT).await.unwrap());
+        // A peer that accepts but never responds causes a timeout.
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = url_of(silent.local_addr().unwrap());
         let error = fetch_version(&dialer(), &url, Duration::from_millis(50)).await.unwrap_err();
@@ -361,7 +364,7 @@ fn j1_j4_a_joining_member_asks() {
 }
 
 #[test]
-fn l7_l8_m9_the_leader_is_asked() {
+fn l7_l8_m9_calls_are_forwarded_to_the_leader() {
     block_on(async {
         let (a, b) = (Node::new(1), Node::new(2));
         *b.core.members.lock().unwrap() = vec![member(5)];
@@ -372,19 +375,19 @@ fn l7_l8_m9_the_leader_is_asked() {
             other => panic!("{other}"),
         };
         let t = &a.transport;
-        assert_eq!(t.lease_keep_alive(&urls, 7, PATIENCE).await.unwrap(), 60);
-        let error = t.lease_keep_alive(&urls, 8, PATIENCE).await.unwrap_err();
+        assert_eq!(t.lease_keep_alive(&urls, 7, WAIT_TIMEOUT).await.unwrap(), 60);
+        let error = t.lease_keep_alive(&urls, 8, WAIT_TIMEOUT).await.unwrap_err();
         assert_eq!(refusal(error), (404, "lease not found".to_owned()));
-        let error = t.lease_keep_alive(&urls, 9, PATIENCE).await.unwrap_err();
+        let error = t.lease_keep_alive(&urls, 9, WAIT_TIMEOUT).await.unwrap_err();
         assert_eq!(refusal(error), (400, "not a primary lessor".to_owned()));
         let error = t.lease_keep_alive(&urls[..1], 7, Duration::from_millis(200)).await.unwrap_err();
         assert!(matches!(error, PeerError::Timeout { .. } | PeerError::Connect { .. } | PeerError::NoUrls));
-        let found = t.lease_time_to_live(&urls, 7, true, PATIENCE).await.unwrap();
+        let found = t.lease_time_to_live(&urls, 7, true, WAIT_TIMEOUT).await.unwrap();
         let found = found.lease_time_to_live_response.unwrap();
         assert_eq!((found.id, found.ttl, found.granted_ttl, found.keys.len()), (7, 33, 60, 1));
-        assert_eq!(refusal(t.lease_time_to_live(&urls, 8, true, PATIENCE).await.unwrap_err()).0, 404);
-        assert_eq!(t.promote(&urls, 5, Some("secret"), PATIENCE).await.unwrap(), [member(5)]);
-        let error = t.promote(&urls, 5, None, PATIENCE).await.unwrap_err();
+        assert_eq!(refusal(t.lease_time_to_live(&urls, 8, true, WAIT_TIMEOUT).await.unwrap_err()).0, 404);
+        assert_eq!(t.promote(&urls, 5, Some("secret"), WAIT_TIMEOUT).await.unwrap(), [member(5)]);
+        let error = t.promote(&urls, 5, None, WAIT_TIMEOUT).await.unwrap_err();
         assert_eq!(refusal(error), (404, "membership: ID not found".to_owned()));
     });
 }

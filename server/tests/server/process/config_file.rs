@@ -12,8 +12,8 @@ const LOADED: &str = "loaded server configuration, other configuration command l
                       will be ignored if provided";
 
 /// Writes a file and starts `etcd` with arguments and variables. `{FILE}` stands for the path of the file.
-fn start(folder: &Path, text: impl AsRef<[u8]>, args: &[&str], env: &[(&str, &str)]) -> Member {
-    let file = folder.join("etcd.conf");
+fn start(dir: &Path, text: impl AsRef<[u8]>, args: &[&str], env: &[(&str, &str)]) -> Member {
+    let file = dir.join("etcd.conf");
     std::fs::write(&file, text).unwrap();
     let path = |text: &str| text.replace("{FILE}", file.to_str().unwrap());
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
@@ -22,21 +22,21 @@ fn start(folder: &Path, text: impl AsRef<[u8]>, args: &[&str], env: &[(&str, &st
     spawn_command(command, free_address())
 }
 
-fn data_dir(folder: &Path) -> PathBuf {
-    folder.join("data")
+fn data_dir(dir: &Path) -> PathBuf {
+    dir.join("data")
 }
 
 #[test]
 fn a_member_starts_from_a_file_and_ignores_flags_and_variables() {
-    let folder = TempDir::new("config-file");
-    let (data, client) = (data_dir(&folder), free_address());
+    let dir = TempDir::new("config-file");
+    let (data, client) = (data_dir(&dir), free_address());
     let yaml = format!(
         "\u{feff}# Written on Windows.\r\nname: windows\r\ndata-dir: {}\r\nlisten-peer-urls: http://127.0.0.1:0\r\n\
          listen-client-urls: http://{client}\r\nlisten-cleint-urls: http://127.0.0.1:1\r\n",
         data.display(),
     );
     let flags = ["--config-file={FILE}", "--name=flag", "--data-dir=/dev/null"];
-    let member = start(&folder, yaml, &flags, &[("ETCD_NAME", "variable"), ("ETCD_NOPE", "1")]);
+    let member = start(&dir, yaml, &flags, &[("ETCD_NAME", "variable"), ("ETCD_NOPE", "1")]);
     let lines = member.wait_for("ready to serve client requests");
     let count = |text: &str| lines.iter().filter(|line| line.contains(text)).count();
     assert_eq!(count(LOADED), 1, "{lines:#?}");
@@ -47,12 +47,12 @@ fn a_member_starts_from_a_file_and_ignores_flags_and_variables() {
     block_on(async { assert_eq!(Client::connect(client).await.put("k", "v").await, 2) });
     member.stop();
 
-    // The same as JSON, by the variable.
+    // The same configuration as JSON, selected by the environment variable.
     let json = format!(
         "{{\"name\": \"windows\", \"data-dir\": {data:?}, \"listen-peer-urls\": \"http://127.0.0.1:0\",
         \"listen-client-urls\": \"http://{client}\"}}"
     );
-    let member = start(&folder, json, &[], &[("ETCD_CONFIG_FILE", "{FILE}"), ("ETCD_DATA_DIR", "/dev/null")]);
+    let member = start(&dir, json, &[], &[("ETCD_CONFIG_FILE", "{FILE}"), ("ETCD_DATA_DIR", "/dev/null")]);
     member.wait_for(LOADED);
     member.wait_for("ready to serve client requests");
     block_on(async { assert_eq!(Client::connect(client).await.put("k", "v").await, 3) });
@@ -60,8 +60,8 @@ fn a_member_starts_from_a_file_and_ignores_flags_and_variables() {
 }
 
 #[test]
-fn a_file_that_cannot_be_used_ends_the_start_with_the_reason() {
-    let folder = TempDir::new("config-file-refused");
+fn an_invalid_file_fails_startup_with_the_reason() {
+    let dir = TempDir::new("config-file-refused");
     for (text, error) in [
         (
             &b"name: a\nmax-wals: many\n"[..],
@@ -73,10 +73,10 @@ fn a_file_that_cannot_be_used_ends_the_start_with_the_reason() {
         (b"name: a\nlog-level: loud\n", "line 2: log-level: unrecognized level:"),
         (&[b'#'; (1 << 20) + 1], "it is larger than 1 MiB"),
     ] {
-        let (code, lines) = start(&folder, text, &["--config-file", "{FILE}"], &[]).wait();
+        let (code, lines) = start(&dir, text, &["--config-file", "{FILE}"], &[]).wait();
         assert_eq!((code, lines.len()), (Some(1), 1), "{lines:#?}");
         assert!(lines[0].contains("failed to verify flags") && lines[0].contains(error), "{lines:#?}");
     }
-    let (code, lines) = start(&folder, "", &["--config-file={FILE}.none"], &[]).wait();
+    let (code, lines) = start(&dir, "", &["--config-file={FILE}.none"], &[]).wait();
     assert!(code == Some(1) && lines[0].contains("etcd.conf.none: No such file or directory"), "{lines:#?}");
 }

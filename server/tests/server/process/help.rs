@@ -1,4 +1,4 @@
-//! The command line as an operator meets it: help, suggestions, and which values of each flag are accepted.
+//! The command line: help, suggestions, and the values that each flag accepts.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,8 +11,8 @@ const OURS: &str = env!("CARGO_BIN_EXE_etcd");
 const FLAGS: &str = include_str!("../../../../reference/flags.tsv");
 
 /// Exit status, standard output and standard error.
-fn run(server: &Path, folder: &Path, args: &[&str]) -> (i32, String, String) {
-    let output = Command::new(server).env_clear().current_dir(folder).args(args).output().unwrap();
+fn run(server: &Path, dir: &Path, args: &[&str]) -> (i32, String, String) {
+    let output = Command::new(server).env_clear().current_dir(dir).args(args).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
@@ -45,7 +45,7 @@ fn help_is_printed_when_it_is_asked_for() {
 }
 
 #[test]
-fn who_reads_only_the_first_lines_of_the_help_gets_no_error() {
+fn help_to_a_closed_pipe_is_not_an_error() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let output = Command::new(OURS).arg("--help").stdout(writer).output().unwrap();
@@ -68,16 +68,16 @@ fn a_misspelt_name_gets_a_suggestion() {
         let (got, out, err) = etcd(args);
         assert!((got, &*out) == (code, "") && err.contains(hint), "{args:?}: {got} {out}{err}");
     }
-    let folder = new_data_dir("variables");
-    let member = spawn_with(&folder, &[], &[("ETCD_DATADIR", "x")]);
+    let dir = new_data_dir("variables");
+    let member = spawn_with(&dir, &[], &[("ETCD_DATADIR", "x")]);
     let lines = member.wait_for("unrecognized environment variable");
     assert!(lines.last().unwrap().contains("did you mean ETCD_DATA_DIR?"), "{lines:?}");
 }
 
-/// A flag, its arguments with a valid value that is not the default, and with an invalid one if there are any.
+/// A flag, arguments with a valid non-default value, and arguments with an invalid value if one exists.
 type Case = (&'static str, Vec<String>, Option<Vec<String>>);
 
-/// Every flag that etcd 3.7.4 knows and that can be set beside others.
+/// Every flag of etcd 3.7.4 that can be combined with others.
 fn cases() -> Vec<Case> {
     let rows = FLAGS.lines().skip(1).map(|line| line.split('\t').collect::<Vec<_>>());
     let flags = rows.filter(|row| row[1] == "flag" && !row[9].starts_with("removed"));
@@ -94,7 +94,7 @@ fn case(name: &'static str, type_name: &str, default: &str) -> Case {
         ("cipher-suites", _) => ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", ""),
         ("compact-hash-check-time", _) => ("7m", "0s"),
         ("discovery-endpoints", _) => ("127.0.0.1:7777", " "),
-        // What is valid besides the default was removed with etcd's v2 API.
+        // All other values were removed with etcd's v2 API.
         ("discovery-fallback", _) => ("exit", "proxy"),
         ("election-timeout", _) => ("7000", "499"),
         ("feature-gates", _) => ("CompactHashCheck=true", "Nope=true"),
@@ -130,25 +130,25 @@ fn case(name: &'static str, type_name: &str, default: &str) -> Case {
     (name, args(valid), (!invalid.is_empty()).then(|| args(invalid)))
 }
 
-/// The exit status with which a server refuses its configuration; none when it accepts it. Its data directory is a file
-/// and its kind of token does not exist, so that it ends either way, and before it touches the network.
-fn refusal(server: &Path, folder: &Path, args: &[String]) -> Option<i32> {
+/// The exit status if the server rejects its flags, or `None` if it accepts them. The data directory and token type
+/// are unusable, so the server exits either way, before it touches the network.
+fn refusal(server: &Path, dir: &Path, args: &[String]) -> Option<i32> {
     let mut args: Vec<&str> = args.iter().map(String::as_str).collect();
     args.extend(["--auth-token=nonexistent", "--data-dir=file"]);
-    let (code, out, err) = run(server, folder, &args);
+    let (code, out, err) = run(server, dir, &args);
     assert_ne!(code, 0, "{args:?}: {out}{err}");
     (code != 1 || [out, err].iter().any(|text| text.contains("failed to verify flags"))).then_some(code)
 }
 
-fn folder(name: &str) -> TempDir {
-    let folder = TempDir::new(name);
-    std::fs::write(folder.join("file"), "").unwrap();
-    folder
+fn working_dir(name: &str) -> TempDir {
+    let dir = TempDir::new(name);
+    std::fs::write(dir.join("file"), "").unwrap();
+    dir
 }
 
 #[test]
 fn every_flag_accepts_valid_values_and_refuses_others() {
-    let folder = folder("values");
+    let dir = working_dir("values");
     let own = [
         ("trilith-wal-io", "enum(auto|uring|sync)", "auto"),
         ("trilith-io-threads", "uint", "0"),
@@ -156,8 +156,8 @@ fn every_flag_accepts_valid_values_and_refuses_others() {
     ];
     let own = own.map(|(name, type_name, default)| case(name, type_name, default));
     for (name, valid, invalid) in cases().into_iter().chain(own) {
-        assert_eq!(refusal(Path::new(OURS), &folder, &valid), None, "--{name}: {valid:?}");
-        let refused = invalid.as_ref().map(|args| refusal(Path::new(OURS), &folder, args));
+        assert_eq!(refusal(Path::new(OURS), &dir, &valid), None, "--{name}: {valid:?}");
+        let refused = invalid.as_ref().map(|args| refusal(Path::new(OURS), &dir, args));
         assert!(!matches!(refused, Some(None)), "--{name}: {invalid:?}");
     }
 }
@@ -165,12 +165,12 @@ fn every_flag_accepts_valid_values_and_refuses_others() {
 #[test]
 #[ignore = "needs a real etcd"]
 fn a_real_etcd_accepts_and_refuses_the_same_values() {
-    let folder = folder("real-values");
+    let dir = working_dir("real-values");
     let real = real_etcd("etcd").unwrap();
     let mut differences = Vec::new();
     for (_, valid, invalid) in cases() {
         for args in [Some(valid), invalid].into_iter().flatten() {
-            let statuses = [Path::new(OURS), &real].map(|server| refusal(server, &folder, &args));
+            let statuses = [Path::new(OURS), &real].map(|server| refusal(server, &dir, &args));
             if statuses[0] != statuses[1] {
                 differences.push(format!("{args:?}: {statuses:?}"));
             }

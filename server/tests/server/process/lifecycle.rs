@@ -1,4 +1,4 @@
-//! The process seen from outside: exit codes, texts, log lines.
+//! Startup and shutdown of the process: exit codes, signals, socket and memory options, and slow-request warnings.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Output};
@@ -9,12 +9,12 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::{TempDir, free_address};
 
 use crate::support::{
-    Client, Member, PATIENCE, block_on, new_data_dir, spawn, spawn_command, spawn_with, start,
+    Client, Member, WAIT_TIMEOUT, block_on, new_data_dir, spawn, spawn_command, spawn_with, start,
 };
 
 fn etcd(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
-    // Nothing of the environment may be needed.
+    // The server must not depend on any environment variable.
     command.env_clear().args(args);
     command
 }
@@ -37,7 +37,7 @@ fn version_and_help() {
 }
 
 #[test]
-fn command_lines_that_cannot_be_read_exit_with_2() {
+fn unparsable_command_lines_exit_with_2() {
     for args in [&["--nope"][..], &["--enable-v2"], &["--experimental-corrupt-check-time=1h"], &["--name"]] {
         let (code, out, err) = run(args);
         assert_eq!((code, &*out), (2, ""), "{args:?}");
@@ -66,11 +66,11 @@ fn wrong_configurations_exit_with_1_and_one_line() {
     assert!(String::from_utf8(output.stderr).unwrap().contains("\\\"ETCD_NAME\\\" is shadowed"));
 }
 
-/// Shared rules of logrotate, `docker kill` and profilers send them; a program in Go goes on.
+/// Shared logrotate rules, `docker kill` and profilers send these signals, and etcd survives them.
 #[test]
 fn signals_that_a_go_program_survives_do_not_end_a_member() {
-    let folder = new_data_dir("signals");
-    let member = start(&folder, &[]);
+    let dir = new_data_dir("signals");
+    let member = start(&dir, &[]);
     let signals = [
         Signal::USR1,
         Signal::USR2,
@@ -97,25 +97,24 @@ fn signals_that_a_go_program_survives_do_not_end_a_member() {
     );
 }
 
-/// A member that waits for a data directory ends when it is told to.
 #[test]
-fn a_member_that_waits_for_its_folder_can_be_ended() {
-    let folder = new_data_dir("waiting");
-    let first = start(&folder, &[]);
-    let second = spawn(&folder, &[]);
+fn a_member_can_be_stopped_while_it_waits_for_its_data_directory() {
+    let dir = new_data_dir("waiting");
+    let first = start(&dir, &[]);
+    let second = spawn(&dir, &[]);
     second.wait_for("the data directory is in use by another process");
     second.stop();
     first.stop();
 }
 
-/// With the sample that packages ship, a list with the same URL twice, and a level in upper case.
+/// Covers the sample `--initial-cluster` that packages ship, a duplicate URL, and an upper-case log level.
 #[test]
-fn configurations_that_etcd_takes_are_taken() {
-    let folder = new_data_dir("sample");
+fn unusual_configurations_that_etcd_accepts_are_accepted() {
+    let dir = new_data_dir("sample");
     let own = free_address();
     let twice = format!("--listen-peer-urls=http://{own},http://{own}");
     let sample = "--initial-cluster=default=http://localhost:2380";
-    let member = spawn(&folder, &["--name=a", sample, &twice, "--log-level=INFO"]);
+    let member = spawn(&dir, &["--name=a", sample, &twice, "--log-level=INFO"]);
     member.wait_for("ready to serve client requests");
     member.stop();
 }
@@ -123,9 +122,9 @@ fn configurations_that_etcd_takes_are_taken() {
 /// Alerts and dashboards are built on these lines of etcd's.
 #[test]
 fn slow_requests_are_logged_with_etcds_texts_and_keys() {
-    let folder = new_data_dir("slow");
+    let dir = new_data_dir("slow");
     let limits = ["--warning-apply-duration=1ns", "--warning-unary-request-duration=1ns"];
-    let member = start(&folder, &limits);
+    let member = start(&dir, &limits);
     let txn = pb::TxnRequest { success: vec![range_op("foo")], ..Default::default() };
     block_on(async {
         let client = Client::connect(member.address).await;
@@ -169,17 +168,17 @@ fn range_op(key: &'static str) -> pb::RequestOp {
 }
 
 #[test]
-fn members_share_a_port_if_all_of_them_may() {
+fn members_share_a_port_only_with_reuse_port() {
     let address = free_address();
     let ports = ["listen", "advertise"].map(|kind| format!("--{kind}-client-urls=http://{address}"));
-    let folders = ["a", "b", "c"].map(|name| new_data_dir(&format!("shared-port-{name}")));
+    let dirs = ["a", "b", "c"].map(|name| new_data_dir(&format!("shared-port-{name}")));
     let share = "--socket-reuse-port";
     let members = [0, 1].map(|n| {
-        // Another token makes another id.
+        // Different tokens give different member ids.
         let token = format!("--initial-cluster-token={n}");
-        start(&folders[n], &[&ports[0], &ports[1], share, &token])
+        start(&dirs[n], &[&ports[0], &ports[1], share, &token])
     });
-    let refused = spawn(&folders[2], &[&ports[0], &ports[1], "--socket-reuse-address"]);
+    let refused = spawn(&dirs[2], &[&ports[0], &ports[1], "--socket-reuse-address"]);
     refused.wait_for(&format!("listen tcp {address}: bind: Address already in use"));
     assert_eq!(refused.wait().0, Some(1));
     block_on(async {
@@ -194,10 +193,10 @@ fn members_share_a_port_if_all_of_them_may() {
     members.into_iter().for_each(Member::stop);
 }
 
-/// What a process without privileges may lock in memory is limited.
+/// RLIMIT_MEMLOCK applies only to a process without CAP_IPC_LOCK.
 #[test]
-fn the_store_stays_in_memory_if_the_limit_allows_it() {
-    let folder = new_data_dir("locked");
+fn the_store_is_locked_in_memory_if_the_limit_allows_it() {
+    let dir = new_data_dir("locked");
     let with_limit = |kib: &str| {
         let address = free_address();
         let mut command = Command::new("sh");
@@ -205,7 +204,7 @@ fn the_store_stays_in_memory_if_the_limit_allows_it() {
             unprivileged="setpriv --bounding-set=-ipc_lock --inh-caps=-ipc_lock"
             if $unprivileged true 2>/dev/null; then exec $unprivileged "$@"; else exec "$@"; fi"#;
         command.args(["-c", script, "sh", kib, env!("CARGO_BIN_EXE_etcd"), "--memory-mlock"]);
-        command.arg(format!("--data-dir={}", folder.display()));
+        command.arg(format!("--data-dir={}", dir.display()));
         command.arg("--listen-peer-urls=http://127.0.0.1:0");
         for kind in ["listen", "advertise"] {
             command.arg(format!("--{kind}-client-urls=http://{address}"));
@@ -216,15 +215,15 @@ fn the_store_stays_in_memory_if_the_limit_allows_it() {
     refused.wait_for("mlock error: Cannot allocate memory");
     assert_eq!(refused.wait().0, Some(1));
 
-    let member = start(&folder, &["--memory-mlock"]);
-    let file_bytes = std::fs::metadata(folder.join("member/snap/db")).unwrap().len();
+    let member = start(&dir, &["--memory-mlock"]);
+    let file_bytes = std::fs::metadata(dir.join("member/snap/db")).unwrap().len();
     assert!(member.memory("VmLck:") >= file_bytes);
     member.stop();
 }
 
 #[test]
-fn what_cannot_start_says_why() {
-    let folder = new_data_dir("nostart");
+fn startup_errors_name_the_cause() {
+    let dir = new_data_dir("nostart");
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
     let url = format!("--listen-client-urls=http://127.0.0.1:{port}");
@@ -236,7 +235,7 @@ fn what_cannot_start_says_why() {
         (&["--data-dir=/proc/nope/x"], "cannot use directory /proc/nope/x"),
         (&[&url], "bind: "),
     ] {
-        let (code, lines) = spawn(&folder, flags).wait();
+        let (code, lines) = spawn(&dir, flags).wait();
         let errors: Vec<_> = lines.iter().filter(|line| line.starts_with("{\"level\":\"error\"")).collect();
         assert_eq!((code, errors.len()), (Some(1), 1), "{lines:#?}");
         assert!(errors[0].contains(error), "{errors:?}");
@@ -244,15 +243,15 @@ fn what_cannot_start_says_why() {
 }
 
 #[test]
-fn systemd_hears_when_clients_are_served() {
-    let folder = TempDir::new("notify");
-    let path = folder.join("notify");
+fn systemd_is_notified_of_readiness() {
+    let dir = TempDir::new("notify");
+    let path = dir.join("notify");
     let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let data = new_data_dir("notifies");
     let member = spawn_with(&data, &[], &[("NOTIFY_SOCKET", path.to_str().unwrap())]);
-    let mut said = [0; 64];
-    let len = socket.recv(&mut said).unwrap();
-    assert_eq!(&said[..len], b"READY=1");
+    let mut message = [0; 64];
+    let len = socket.recv(&mut message).unwrap();
+    assert_eq!(&message[..len], b"READY=1");
     member.stop();
 }

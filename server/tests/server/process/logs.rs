@@ -1,4 +1,4 @@
-//! What members log, as their operators see it: the form of the lines, and one line for each event.
+//! The server's log: formats, outputs, and one line for each operational event.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,14 +9,14 @@ use serde_json::Value;
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::free_address;
 
-use crate::support::cluster::{Group, alarms, ask, put, until};
+use crate::support::cluster::{Cluster, alarms, call, put, until};
 use crate::support::{Member, TERMINATED, block_on, new_data_dir, spawn, start};
 
 fn json(line: &str) -> Value {
     serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"))
 }
 
-/// Ends a member: the lines that were not read yet.
+/// Stops a member and returns its unread log lines.
 fn last_lines(member: Member) -> Vec<String> {
     member.signal(Signal::TERM);
     let (code, lines) = member.wait();
@@ -26,8 +26,8 @@ fn last_lines(member: Member) -> Vec<String> {
 
 #[test]
 fn a_normal_start_logs_about_ten_lines_of_json() {
-    let folder = new_data_dir("log-start");
-    let member = spawn(&folder, &["--name=a"]);
+    let dir = new_data_dir("log-start");
+    let member = spawn(&dir, &["--name=a"]);
     let lines = member.wait_for("ready to serve client requests");
     assert!((5..=12).contains(&lines.len()), "{lines:#?}");
     for line in &lines {
@@ -45,8 +45,8 @@ fn a_normal_start_logs_about_ten_lines_of_json() {
 
 #[test]
 fn the_console_format_is_text_with_tabs() {
-    let folder = new_data_dir("log-console");
-    let member = spawn(&folder, &["--log-format=console"]);
+    let dir = new_data_dir("log-console");
+    let member = spawn(&dir, &["--log-format=console"]);
     let line = member.wait_for("starting an etcd server").pop().unwrap();
     let parts: Vec<&str> = line.split('\t').collect();
     let [time, level, caller, message, fields] = parts[..] else { panic!("{line}") };
@@ -56,31 +56,31 @@ fn the_console_format_is_text_with_tabs() {
 }
 
 #[test]
-fn a_log_file_that_rotates_is_made_with_its_folder() {
-    let folder = new_data_dir("log-file");
-    let path = folder.join("logs").join("etcd.log");
+fn a_rotating_log_file_is_created_with_its_directory() {
+    let dir = new_data_dir("log-file");
+    let path = dir.join("logs").join("etcd.log");
     let outputs = format!("--log-outputs={}", path.display());
     let rotation = r#"--log-rotation-config-json={"maxsize": 1, "maxbackups": 2, "compress": true}"#;
-    let member = spawn(&folder, &[&outputs, "--enable-log-rotation", rotation]);
+    let member = spawn(&dir, &[&outputs, "--enable-log-rotation", rotation]);
     let is_ready = |text: String| text.contains("ready to serve client requests");
     block_on(until(async || std::fs::read_to_string(&path).is_ok_and(is_ready).then_some(())));
     assert_eq!(last_lines(member), [""; 0], "nothing on standard error");
     let text = std::fs::read_to_string(&path).unwrap();
     assert!(text.ends_with("\"msg\":\"closed etcd server\"}\n"), "{text}");
-    let (code, lines) = spawn(&folder, &["--enable-log-rotation", "--log-outputs=stderr"]).wait();
+    let (code, lines) = spawn(&dir, &["--enable-log-rotation", "--log-outputs=stderr"]).wait();
     assert_eq!(code, Some(1));
     assert!(lines[0].contains("--log-outputs requires a single file path"), "{lines:#?}");
 }
 
-/// A terminal that stands still, or a log shipper that hangs, must not take the member with it.
+/// A paused terminal or a hung log shipper must not block the member.
 #[test]
-fn a_log_that_nobody_reads_does_not_hold_up_requests() {
-    let folder = new_data_dir("log-unread");
+fn an_unread_log_does_not_block_requests() {
+    let dir = new_data_dir("log-unread");
     let address = free_address();
     let url = format!("http://{address}");
     let mut member = Command::new(env!("CARGO_BIN_EXE_etcd"))
         .env_clear()
-        .arg(format!("--data-dir={}", folder.display()))
+        .arg(format!("--data-dir={}", dir.display()))
         .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
         .args(["--listen-peer-urls=http://127.0.0.1:0", "--log-level=debug"])
         .stderr(Stdio::piped())
@@ -88,27 +88,27 @@ fn a_log_that_nobody_reads_does_not_hold_up_requests() {
         .unwrap();
     block_on(async {
         until(async || put(address, "key", "value").await.ok()).await;
-        // Each of them is logged with its key: together they are far more than a pipe holds.
+        // Each put is logged with its key. Together they far exceed the pipe's capacity.
         let key = "k".repeat(20_000);
         for _ in 0..50 {
             put(address, &key, "value").await.unwrap();
         }
     });
     rustix::process::kill_process(rustix::process::Pid::from_child(&member), Signal::TERM).unwrap();
-    // It ends although the rest of its log finds no reader.
+    // The member exits although it cannot flush its log.
     member.wait().unwrap();
 }
 
 #[test]
 fn alarms_are_logged_when_they_are_raised_and_disarmed() {
-    let folder = new_data_dir("log-alarm");
+    let dir = new_data_dir("log-alarm");
     let quota = "--quota-backend-bytes=1000000";
-    let member = start(&folder, &[quota]);
+    let member = start(&dir, &[quota]);
     let value = "v".repeat(100_000);
     let id = block_on(async {
         let refused = until(async || put(member.address, "key", &value).await.err()).await;
         assert!(refused.contains("database space exceeded"), "{refused}");
-        // Another refusal is no other event.
+        // A second refusal must not log the alarm again.
         put(member.address, "key", &value).await.unwrap_err();
         alarms(member.address).await[0].member_id
     });
@@ -117,15 +117,15 @@ fn alarms_are_logged_when_they_are_raised_and_disarmed() {
         assert_eq!((&raised["alarm"], &raised["member-id"]), (&"NOSPACE".into(), &format!("{id:x}").into()));
     };
     check(&member.wait_for("alarm raised"));
-    assert!(!last_lines(member).iter().any(|line| line.contains("alarm raised")), "said once");
-    // Whoever starts the member again hears of it as well.
-    let member = spawn(&folder, &[quota]);
+    assert!(!last_lines(member).iter().any(|line| line.contains("alarm raised")), "logged once");
+    // A restart logs the active alarm again.
+    let member = spawn(&dir, &[quota]);
     check(&member.wait_for("alarm raised"));
     member.wait_for("ready to serve client requests");
     let action = pb::alarm_request::AlarmAction::Deactivate as i32;
     let request = pb::AlarmRequest { action, member_id: id, alarm: pb::AlarmType::Nospace as i32 };
     let path = "/etcdserverpb.Maintenance/Alarm";
-    let _: pb::AlarmResponse = block_on(ask(member.address, path, &request)).unwrap();
+    let _: pb::AlarmResponse = block_on(call(member.address, path, &request)).unwrap();
     let between = member.wait_for("alarm disarmed");
     assert!(!between.iter().any(|line| line.contains("alarm raised")), "{between:#?}");
     member.stop();
@@ -133,13 +133,13 @@ fn alarms_are_logged_when_they_are_raised_and_disarmed() {
 
 #[test]
 fn slow_requests_followers_and_leaders_get_a_line_each() {
-    let mut group = Group::start("log-events", 3, &["--election-timeout=3000"]);
-    let (leader, ids) = block_on(async { (group.leader().await, group.ids().await) });
+    let mut cluster = Cluster::start("log-events", 3, &["--election-timeout=3000"]);
+    let (leader, ids) = block_on(async { (cluster.leader().await, cluster.ids().await) });
     let others = [(leader + 1) % 3, (leader + 2) % 3];
-    let signal = |at: usize, signal| group.members[at].as_ref().unwrap().signal(signal);
-    let (said, client) = (group.members[leader].as_ref().unwrap(), group.client(leader));
+    let signal = |at: usize, signal| cluster.members[at].as_ref().unwrap().signal(signal);
+    let (leader_process, client) = (cluster.members[leader].as_ref().unwrap(), cluster.client(leader));
 
-    // Without a majority a request waits, and its trace says so.
+    // Without a majority the request waits, and its trace shows where.
     others.iter().for_each(|at| signal(*at, Signal::STOP));
     block_on(async {
         let request = tokio::task::spawn_local(async move { put(client, "slow", "value").await });
@@ -148,15 +148,15 @@ fn slow_requests_followers_and_leaders_get_a_line_each() {
         others.iter().for_each(|at| signal(*at, Signal::CONT));
         request.await.unwrap().unwrap();
     });
-    let line = json(said.wait_for("\"operation\":\"put\"").last().unwrap());
+    let line = json(leader_process.wait_for("\"operation\":\"put\"").last().unwrap());
     let steps = line["steps"].as_array().unwrap();
     assert_eq!((&line["msg"], &line["step_count"]), (&"trace".into(), &steps.len().into()));
     assert!(steps[0].as_str().unwrap().starts_with("'agreement among raft nodes'  (duration: "), "{steps:?}");
     assert!(line["detail"].as_str().unwrap().starts_with("{key:slow; req_size:"), "{line}");
 
-    // One follower stands still while the others go on.
-    let behind = others[0];
-    signal(behind, Signal::STOP);
+    // One follower is paused while the others continue.
+    let lagging = others[0];
+    signal(lagging, Signal::STOP);
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -168,18 +168,18 @@ fn slow_requests_followers_and_leaders_get_a_line_each() {
                 }
             });
         });
-        let fell = said.wait_for("has fallen more than 3 seconds behind");
+        let lines = leader_process.wait_for("has fallen more than 3 seconds behind");
         done.store(true, Ordering::Relaxed);
-        assert_eq!(json(fell.last().unwrap())["peer-id"], format!("{:x}", ids[behind].unwrap()));
+        assert_eq!(json(lines.last().unwrap())["peer-id"], format!("{:x}", ids[lagging].unwrap()));
     });
-    signal(behind, Signal::CONT);
-    let until_then = said.wait_for("follower has caught up");
-    assert!(!until_then.iter().any(|line| line.contains("has fallen")), "said once: {until_then:#?}");
+    signal(lagging, Signal::CONT);
+    let until_then = leader_process.wait_for("follower has caught up");
+    assert!(!until_then.iter().any(|line| line.contains("has fallen")), "logged once: {until_then:#?}");
 
-    group.kill(leader);
+    cluster.kill(leader);
     let old = format!("{:x}", ids[leader].unwrap());
     for at in others {
-        let member = group.members[at].as_ref().unwrap();
+        let member = cluster.members[at].as_ref().unwrap();
         member.wait_for(&format!("lost leader {old}"));
         member.wait_for("elected leader");
     }

@@ -1,4 +1,4 @@
-//! `etcd gateway` as a process (R9): who gets a connection, and what it says when it cannot start.
+//! `etcd gateway` as a process: load balancing, failover and startup errors.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -11,7 +11,7 @@ use trilith_testkit::free_address;
 
 use crate::support::{Member, spawn_command};
 
-/// Answers what it is sent with its name before it, connection after connection, until it is told to end.
+/// A TCP server that echoes each request, prefixed with its name, until it receives [`END`].
 struct Endpoint {
     address: SocketAddr,
     served: Arc<AtomicUsize>,
@@ -27,15 +27,15 @@ fn endpoint(name: &'static str, address: SocketAddr) -> Endpoint {
     let thread = std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
-            let mut said = Vec::new();
-            stream.read_to_end(&mut said).unwrap();
-            if said == END {
+            let mut request = Vec::new();
+            stream.read_to_end(&mut request).unwrap();
+            if request == END {
                 return;
             }
-            // The gateway also dials only to see whether somebody is there.
-            if !said.is_empty() {
+            // The gateway's liveness probes send nothing.
+            if !request.is_empty() {
                 counted.fetch_add(1, Ordering::Relaxed);
-                stream.write_all(&[name.as_bytes(), &said].concat()).unwrap();
+                stream.write_all(&[name.as_bytes(), &request].concat()).unwrap();
             }
         }
     });
@@ -49,27 +49,27 @@ impl Endpoint {
     }
 }
 
-/// Says something through the gateway; the answer, empty when nobody could be reached.
-fn ask(gateway: &Member, said: &[u8]) -> String {
+/// Sends bytes through the gateway. The response is empty if no endpoint is reachable.
+fn exchange(gateway: &Member, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(gateway.address).unwrap();
-    let mut answer = String::new();
+    let mut response = String::new();
     // A gateway without endpoints closes at once.
-    if stream.write_all(said).and_then(|()| stream.shutdown(Shutdown::Write)).is_ok() {
-        let _ = stream.read_to_string(&mut answer);
+    if stream.write_all(request).and_then(|()| stream.shutdown(Shutdown::Write)).is_ok() {
+        let _ = stream.read_to_string(&mut response);
     }
-    answer
+    response
 }
 
 fn gateway(flags: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
-    // Flags may stand on both sides of the command; the first one has its value in the same argument.
+    // Flags may precede or follow the subcommand. The first flag must have the form `--name=value`.
     let (before, after) = flags.split_at(1);
     command.env_clear().arg("gateway").args(before).arg("start").args(after);
     command
 }
 
 #[test]
-fn r9_connections_go_to_who_can_be_reached() {
+fn connections_go_to_reachable_endpoints() {
     let (a, b) = (endpoint("a", free_address()), endpoint("b", free_address()));
     let (listen, at_b) = (free_address(), b.address);
     let listed = format!("http://{},{}", a.address, b.address);
@@ -79,30 +79,30 @@ fn r9_connections_go_to_who_can_be_reached() {
     gateway.wait_for("ready to proxy client requests");
     let long = vec![b'x'; 1 << 20];
     for _ in 0..3 {
-        let mut answers = [ask(&gateway, b"1"), ask(&gateway, &long)];
-        answers.sort_by_key(String::len);
-        let names: String = answers.iter().map(|answer| &answer[..1]).collect();
+        let mut responses = [exchange(&gateway, b"1"), exchange(&gateway, &long)];
+        responses.sort_by_key(String::len);
+        let names: String = responses.iter().map(|response| &response[..1]).collect();
         assert!(names == "ab" || names == "ba", "in turn: {names}");
-        assert_eq!((answers[0].len(), answers[1].len()), (2, 1 + long.len()));
+        assert_eq!((responses[0].len(), responses[1].len()), (2, 1 + long.len()));
     }
     b.end();
     for _ in 0..4 {
-        assert_eq!(ask(&gateway, b"2"), "a2", "it moves on");
+        assert_eq!(exchange(&gateway, b"2"), "a2", "the gateway fails over");
     }
     let b = endpoint("b", at_b);
     gateway.wait_for("activated\"");
     for _ in 0..4 {
-        ask(&gateway, b"3");
+        exchange(&gateway, b"3");
     }
     assert_eq!(b.served.load(Ordering::Relaxed), 2, "it gets its share again");
     a.end();
     b.end();
-    assert_eq!(ask(&gateway, b"4"), "", "nobody is there");
+    assert_eq!(exchange(&gateway, b"4"), "", "no endpoint is reachable");
 }
 
-/// The texts, and where they go, are those of a real etcd.
+/// The texts and their output streams match etcd's.
 #[test]
-fn what_cannot_start_says_why() {
+fn startup_errors_name_the_cause() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let in_use = format!("listen tcp {address}: bind: Address already in use (os error 98)\n");

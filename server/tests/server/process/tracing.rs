@@ -1,4 +1,4 @@
-//! Spans of calls, as a collector of OpenTelemetry gets them: from a member, and the same ones from a real etcd.
+//! Distributed tracing: the spans that an OpenTelemetry collector receives, compared with those of a real etcd.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,24 +17,26 @@ use trilith_testkit::free_address;
 
 use crate::support::{Client, Member, block_on, frame, new_data_dir, start, start_real_etcd};
 
-/// The trace of the n-th call; the client's own span in it.
+/// The trace id of the n-th call.
 fn trace(call: u8) -> Vec<u8> {
     vec![call; 16]
 }
+
+/// The id of the client's span in every trace.
 const CLIENT_SPAN: [u8; 8] = [0xab; 8];
 
-/// A span, and what its request says of all spans beside it.
+/// A received span with its resource attributes and scope.
 #[derive(Debug, Clone)]
-struct Got {
+struct ReceivedSpan {
     resource: Vec<String>,
     scope: String,
     span: Span,
 }
 
-/// A collector on a thread of its own, for as long as the test runs.
+/// An OTLP collector on its own thread.
 struct Collector {
     address: SocketAddr,
-    spans: Receiver<Got>,
+    spans: Receiver<ReceivedSpan>,
 }
 
 impl Collector {
@@ -56,20 +58,24 @@ impl Collector {
         Collector { address, spans }
     }
 
-    /// All that came, once the member has ended.
-    fn spans(&self) -> Vec<Got> {
+    /// All spans received so far. Complete once the member has exited.
+    fn spans(&self) -> Vec<ReceivedSpan> {
         self.spans.try_iter().collect()
     }
 }
 
-async fn serve(socket: tokio::net::TcpStream, spans: Sender<Got>) {
+async fn serve(socket: tokio::net::TcpStream, spans: Sender<ReceivedSpan>) {
     let mut connection = h2::server::handshake(socket).await.unwrap();
     while let Some(Ok((request, respond))) = connection.accept().await {
-        tokio::task::spawn_local(take(request, respond, spans.clone()));
+        tokio::task::spawn_local(handle_export(request, respond, spans.clone()));
     }
 }
 
-async fn take(request: Request<RecvStream>, mut respond: SendResponse<Bytes>, spans: Sender<Got>) {
+async fn handle_export(
+    request: Request<RecvStream>,
+    mut respond: SendResponse<Bytes>,
+    spans: Sender<ReceivedSpan>,
+) {
     let path = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
     assert_eq!(
         (request.uri().path(), &request.headers()["content-type"]),
@@ -82,23 +88,24 @@ async fn take(request: Request<RecvStream>, mut respond: SendResponse<Bytes>, sp
         bytes.extend_from_slice(&part);
     }
     for of_resource in ExportTraceServiceRequest::decode(&bytes[5..]).unwrap().resource_spans {
-        let resource: Vec<String> = of_resource.resource.unwrap().attributes.iter().map(shown).collect();
+        let resource: Vec<String> =
+            of_resource.resource.unwrap().attributes.iter().map(render_attribute).collect();
         for of_scope in of_resource.scope_spans {
             let scope = of_scope.scope.unwrap().name;
             for span in of_scope.spans {
-                spans.send(Got { resource: resource.clone(), scope: scope.clone(), span }).unwrap();
+                spans.send(ReceivedSpan { resource: resource.clone(), scope: scope.clone(), span }).unwrap();
             }
         }
     }
     let head = Response::builder().header("content-type", "application/grpc").body(()).unwrap();
-    let mut answer = respond.send_response(head, false).unwrap();
-    answer.send_data(frame(&ExportTraceServiceResponse::default()), false).unwrap();
-    answer
+    let mut response = respond.send_response(head, false).unwrap();
+    response.send_data(frame(&ExportTraceServiceResponse::default()), false).unwrap();
+    response
         .send_trailers(HeaderMap::from_iter([("grpc-status".parse().unwrap(), "0".parse().unwrap())]))
         .unwrap();
 }
 
-fn shown(attribute: &KeyValue) -> String {
+fn render_attribute(attribute: &KeyValue) -> String {
     let value = match attribute.value.as_ref().and_then(|value| value.value.as_ref()).unwrap() {
         Value::StringValue(text) => format!("{text:?}"),
         Value::BoolValue(is) => is.to_string(),
@@ -107,26 +114,26 @@ fn shown(attribute: &KeyValue) -> String {
     format!("{}={value}", attribute.key)
 }
 
-/// What of a span is the same at each run. The parent is told by its name.
-fn describe(got: &Got, all: &[Got], server: SocketAddr) -> String {
-    let Span { name, kind, flags, status, trace_id, trace_state, parent_span_id, .. } = &got.span;
+/// Renders the deterministic parts of a span. The parent is identified by name.
+fn describe(received: &ReceivedSpan, all: &[ReceivedSpan], server: SocketAddr) -> String {
+    let Span { name, kind, flags, status, trace_id, trace_state, parent_span_id, .. } = &received.span;
     let parent = all.iter().find(|other| other.span.span_id == *parent_span_id);
     let parent = match parent {
         Some(parent) => parent.span.name.as_str(),
         None if *parent_span_id == CLIENT_SPAN[..] => "client",
         None => "none",
     };
-    let attributes: Vec<String> = got.span.attributes.iter().map(shown).collect();
+    let attributes: Vec<String> = received.span.attributes.iter().map(render_attribute).collect();
     let attributes = attributes.join(" ").replace(&server.port().to_string(), "PORT");
     let trace = if parent == "none" { 0 } else { trace_id[0] };
     let status = status.clone().unwrap_or_default();
     format!(
         "{trace} {} {name} in {parent} kind={kind} flags={flags:#x} state={trace_state:?} {attributes} \
          status={} {:?} {}",
-        got.scope,
+        received.scope,
         status.code,
         status.message,
-        got.resource.join(" ")
+        received.resource.join(" ")
     )
 }
 
@@ -146,10 +153,10 @@ async fn calls(address: SocketAddr) {
     };
     let put = pb::PutRequest { key: key("k"), value: key("v"), ..Default::default() };
     let range = pb::RangeRequest { key: key("k"), range_end: key("l"), limit: 3, ..Default::default() };
-    let of = |request| pb::RequestOp { request: Some(request) };
+    let op = |request| pb::RequestOp { request: Some(request) };
     let txn = pb::TxnRequest {
         compare: vec![pb::Compare { key: key("k"), ..Default::default() }],
-        success: vec![of(Op::RequestPut(put.clone())), of(Op::RequestRange(range.clone()))],
+        success: vec![op(Op::RequestPut(put.clone())), op(Op::RequestRange(range.clone()))],
         failure: vec![],
     };
     let _: pb::PutResponse = next("01").call("/etcdserverpb.KV/Put", &put).await;
@@ -165,25 +172,27 @@ async fn calls(address: SocketAddr) {
     let _: pb::CompactionResponse = next("01").call("/etcdserverpb.KV/Compact", &compact).await;
     let _: pb::StatusResponse =
         next("01").call("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await;
-    // Refused before anything is done, and not known at all.
+    // An invalid request and an unknown method.
     let no_key =
         next("01").try_call::<_, pb::PutResponse>("/etcdserverpb.KV/Put", &pb::PutRequest::default()).await;
     assert_eq!(no_key.unwrap_err(), "3 etcdserver: key is not provided");
     next("01").try_call::<_, pb::PutResponse>("/etcdserverpb.KV/Pat", &put).await.unwrap_err();
-    // Not recorded by its client, and without a trace.
+    // A call that the client did not sample, and one without a trace.
     let _: pb::PutResponse = next("00").call("/etcdserverpb.KV/Put", &put).await;
     let _: pb::MemberListResponse =
         client.call("/etcdserverpb.Cluster/MemberList", &pb::MemberListRequest::default()).await;
 }
 
-/// What the collector gets of the calls, in the order of the text.
+/// Makes the calls, stops the member and returns the rendered spans.
 fn trace_calls(collector: &Collector, member: Member) -> BTreeSet<String> {
     let address = member.address;
     block_on(calls(address));
     member.stop();
     let spans = collector.spans();
-    assert!(spans.iter().all(|got| got.span.end_time_unix_nano >= got.span.start_time_unix_nano));
-    spans.iter().map(|got| describe(got, &spans, address)).collect()
+    assert!(
+        spans.iter().all(|received| received.span.end_time_unix_nano >= received.span.start_time_unix_nano)
+    );
+    spans.iter().map(|received| describe(received, &spans, address)).collect()
 }
 
 fn flags(collector: SocketAddr, rate: u32) -> [String; 5] {
@@ -197,9 +206,9 @@ fn flags(collector: SocketAddr, rate: u32) -> [String; 5] {
 }
 
 fn ours(name: &str, rate: u32) -> BTreeSet<String> {
-    let (folder, collector) = (new_data_dir(name), Collector::start());
+    let (dir, collector) = (new_data_dir(name), Collector::start());
     let flags = flags(collector.address, rate);
-    let member = start(&folder, &flags.each_ref().map(String::as_str));
+    let member = start(&dir, &flags.each_ref().map(String::as_str));
     trace_calls(&collector, member)
 }
 
@@ -222,18 +231,20 @@ fn each_recorded_call_is_a_span() {
             "1 {call} etcdserverpb.KV/Put in client kind=2 flags=0x301 {state} {put} status=0 \"\" {resource}"
         ),
         format!(
-            "1 go.etcd.io/etcd put in etcdserverpb.KV/Put kind=1 flags=0x101 {state} key=\"k\" status=0 \"\" {resource}"
+            "1 go.etcd.io/etcd put in etcdserverpb.KV/Put kind=1 flags=0x101 {state} key=\"k\" \
+             status=0 \"\" {resource}"
         ),
         format!(
             "9 {call} etcdserverpb.KV/Put in client kind=2 flags=0x301 {state} {refused} status=0 \"\" {resource}"
         ),
         format!(
-            "0 {call} etcdserverpb.Cluster/MemberList in none kind=2 flags=0x301 state=\"\" {list} status=0 \"\" {resource}"
+            "0 {call} etcdserverpb.Cluster/MemberList in none kind=2 flags=0x301 state=\"\" {list} \
+             status=0 \"\" {resource}"
         ),
     ] {
         assert!(spans.contains(&wanted), "{wanted}\nis not among\n{spans:#?}");
     }
-    // Ten calls that are recorded, and seven things that they do.
+    // Ten sampled calls and seven child spans.
     assert_eq!(spans.len(), 17, "{spans:#?}");
 }
 
@@ -244,15 +255,15 @@ fn clients_decide_at_rate_0() {
     assert!(!spans.iter().any(|span| span.contains("MemberList")), "{spans:#?}");
 }
 
-/// Its port is not even open.
+/// The collector's port is closed.
 #[test]
 fn calls_do_not_wait_for_a_collector() {
-    let folder = new_data_dir("tracing-away");
+    let dir = new_data_dir("tracing-away");
     let flags = flags(free_address(), 1_000_000);
-    let member = start(&folder, &flags.each_ref().map(String::as_str));
+    let member = start(&dir, &flags.each_ref().map(String::as_str));
     block_on(async {
         let client = Client::connect(member.address).await;
-        // More than wait for the collector.
+        // More spans than the export queue holds.
         for _ in 0..3000 {
             client.put("k", "v").await;
         }
@@ -261,13 +272,13 @@ fn calls_do_not_wait_for_a_collector() {
     member.stop();
 }
 
-/// But for the events within its spans, whose times are not known here.
+/// Span events are not compared: Trilith does not know their times.
 #[test]
 #[ignore = "needs a real etcd"]
 fn a_real_etcd_sends_the_same_spans() {
     for rate in [0, 1_000_000] {
-        let (folder, collector) = (new_data_dir("tracing-real"), Collector::start());
-        let member = start_real_etcd(&folder, &flags(collector.address, rate));
+        let (dir, collector) = (new_data_dir("tracing-real"), Collector::start());
+        let member = start_real_etcd(&dir, &flags(collector.address, rate));
         let (theirs, ours) = (trace_calls(&collector, member), ours("tracing-ours", rate));
         let only = |these: &BTreeSet<String>, others| these.difference(others).cloned().collect::<Vec<_>>();
         assert_eq!((only(&theirs, &ours), only(&ours, &theirs)), (vec![], vec![]), "only etcd's, only ours");

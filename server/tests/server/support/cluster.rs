@@ -1,4 +1,4 @@
-//! Members of one cluster as processes, and calls to them that may fail.
+//! A cluster of member processes, and one-shot gRPC calls to them.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -13,30 +13,30 @@ use trilith_engine::{Options, Store, TreeId};
 use trilith_proto::{etcdserverpb as pb, mvccpb};
 use trilith_testkit::{TempDir, free_address, member_flags};
 
-use crate::support::{Client, Member, PATIENCE, new_data_dir, spawn_command};
+use crate::support::{Client, Member, WAIT_TIMEOUT, new_data_dir, spawn_command};
 
 pub const TOKEN: &str = "group";
 
-/// Where a member lives and listens.
-pub struct Place {
+/// A member's name, data directory and addresses, which outlive its processes.
+pub struct MemberSpec {
     pub name: String,
-    pub folder: TempDir,
+    pub dir: TempDir,
     pub client: SocketAddr,
     pub peer: SocketAddr,
-    /// Where the peer port is, when something stands before it at `peer`.
-    pub listens: Option<SocketAddr>,
-    /// The server that runs there.
+    /// The real peer listener, if a proxy occupies `peer`.
+    pub peer_listener: Option<SocketAddr>,
+    /// The server binary.
     pub program: PathBuf,
 }
 
-impl Place {
-    pub fn new(test: &str, name: &str) -> Place {
-        Place {
+impl MemberSpec {
+    pub fn new(test: &str, name: &str) -> MemberSpec {
+        MemberSpec {
             name: name.to_owned(),
-            folder: new_data_dir(&format!("{test}-{name}")),
+            dir: new_data_dir(&format!("{test}-{name}")),
             client: free_address(),
             peer: free_address(),
-            listens: None,
+            peer_listener: None,
             program: env!("CARGO_BIN_EXE_etcd").into(),
         }
     }
@@ -45,50 +45,55 @@ impl Place {
         format!("http://{}", self.peer)
     }
 
-    /// Starts the process there; `cluster` is the value of --initial-cluster.
-    pub fn spawn(&self, cluster: &str, flags: &[&str]) -> Member {
-        let listed = ["--initial-cluster", cluster, "--initial-cluster-token", TOKEN];
-        self.spawn_with(&[&listed, flags].concat())
+    /// Starts the member with a static `--initial-cluster`.
+    pub fn spawn(&self, initial_cluster: &str, flags: &[&str]) -> Member {
+        let bootstrap = ["--initial-cluster", initial_cluster, "--initial-cluster-token", TOKEN];
+        self.spawn_with(&[&bootstrap, flags].concat())
     }
 
-    /// The same for a member that finds its cluster by these flags.
+    /// Starts the member with only these bootstrap flags.
     pub fn spawn_with(&self, flags: &[&str]) -> Member {
         let mut command = Command::new(&self.program);
-        command.env_clear().args(member_flags(&self.name, &self.folder, self.client, self.peer));
+        command.env_clear().args(member_flags(&self.name, &self.dir, self.client, self.peer));
         // The last occurrence of a flag wins.
-        command.args(self.listens.map(|address| format!("--listen-peer-urls=http://{address}"))).args(flags);
+        command
+            .args(self.peer_listener.map(|address| format!("--listen-peer-urls=http://{address}")))
+            .args(flags);
         spawn_command(command, self.client)
     }
 }
 
-/// The value of --initial-cluster for these.
-pub fn listed<'a>(places: impl IntoIterator<Item = &'a Place>) -> String {
-    let parts = places.into_iter().map(|place| format!("{}={}", place.name, place.peer_url()));
+/// The value of `--initial-cluster` for these members.
+pub fn initial_cluster_of<'a>(specs: impl IntoIterator<Item = &'a MemberSpec>) -> String {
+    let parts = specs.into_iter().map(|spec| format!("{}={}", spec.name, spec.peer_url()));
     parts.collect::<Vec<_>>().join(",")
 }
 
-/// Members that began together.
-pub struct Group {
-    pub places: Vec<Place>,
+/// Members that were bootstrapped together. A member that is down is `None`.
+pub struct Cluster {
+    pub specs: Vec<MemberSpec>,
     pub members: Vec<Option<Member>>,
-    pub cluster: String,
+    pub initial_cluster: String,
 }
 
-impl Group {
+impl Cluster {
     /// Starts `count` members and waits until all serve.
-    pub fn start(test: &str, count: usize, flags: &[&str]) -> Group {
-        Group::start_at((0..count).map(|at| Place::new(test, &format!("infra{at}"))).collect(), flags)
+    pub fn start(test: &str, count: usize, flags: &[&str]) -> Cluster {
+        Cluster::start_with(
+            (0..count).map(|at| MemberSpec::new(test, &format!("infra{at}"))).collect(),
+            flags,
+        )
     }
 
-    /// Starts a member at each place and waits until all serve.
-    pub fn start_at(places: Vec<Place>, flags: &[&str]) -> Group {
-        let cluster = listed(&places);
-        let members: Vec<_> = places.iter().map(|place| Some(place.spawn(&cluster, flags))).collect();
-        let group = Group { places, members, cluster };
-        for member in group.members.iter().flatten() {
+    /// Starts the given members and waits until all serve.
+    pub fn start_with(specs: Vec<MemberSpec>, flags: &[&str]) -> Cluster {
+        let initial_cluster = initial_cluster_of(&specs);
+        let members: Vec<_> = specs.iter().map(|spec| Some(spec.spawn(&initial_cluster, flags))).collect();
+        let cluster = Cluster { specs, members, initial_cluster };
+        for member in cluster.members.iter().flatten() {
             member.wait_for("ready to serve client requests");
         }
-        group
+        cluster
     }
 
     pub fn kill(&mut self, at: usize) {
@@ -96,20 +101,20 @@ impl Group {
     }
 
     pub fn restart(&mut self, at: usize, flags: &[&str]) {
-        let member = self.places[at].spawn(&self.cluster, flags);
+        let member = self.specs[at].spawn(&self.initial_cluster, flags);
         member.wait_for("ready to serve client requests");
         self.members[at] = Some(member);
     }
 
     pub fn client(&self, at: usize) -> SocketAddr {
-        self.places[at].client
+        self.specs[at].client
     }
 
     pub async fn status(&self, at: usize) -> pb::StatusResponse {
-        ask(self.client(at), "/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await.unwrap()
+        call(self.client(at), "/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await.unwrap()
     }
 
-    /// The number of the leader, as a running member sees it.
+    /// The index of the leader, as the first running member sees it.
     pub async fn leader(&self) -> usize {
         let ids = self.ids().await;
         let running = self.members.iter().position(Option::is_some).unwrap();
@@ -133,26 +138,26 @@ impl Group {
     }
 }
 
-/// How long one question may take. A real etcd never answers a change of the members that it forwarded to a leader
-/// which was killed at that moment.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit on one attempt of [`until`]. etcd never answers a membership change that it forwarded to a leader which
+/// was killed at that moment.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Asks again and again, until there is an answer.
-pub async fn until<T>(question: impl AsyncFn() -> Option<T>) -> T {
+/// Retries until an attempt returns a value.
+pub async fn until<T>(attempt: impl AsyncFn() -> Option<T>) -> T {
     let mut ticks = tokio::time::interval(Duration::from_millis(20));
-    let asking = async {
+    let retrying = async {
         loop {
-            if let Ok(Some(answer)) = tokio::time::timeout(QUESTION_TIMEOUT, question()).await {
-                return answer;
+            if let Ok(Some(response)) = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt()).await {
+                return response;
             }
             ticks.tick().await;
         }
     };
-    tokio::time::timeout(PATIENCE, asking).await.expect("an answer in time")
+    tokio::time::timeout(WAIT_TIMEOUT, retrying).await.expect("an attempt succeeds in time")
 }
 
-/// One call on a connection of its own; the error is code and text, or what broke.
-pub async fn ask<M: Message, R: Message + Default>(
+/// Makes one call on a new connection. See [`Client::try_call`].
+pub async fn call<M: Message, R: Message + Default>(
     address: SocketAddr,
     path: &str,
     request: &M,
@@ -167,22 +172,22 @@ pub async fn put(address: SocketAddr, key: &str, value: &str) -> Result<i64, Str
         value: Bytes::copy_from_slice(value.as_bytes()),
         ..pb::PutRequest::default()
     };
-    let answer: pb::PutResponse = ask(address, "/etcdserverpb.KV/Put", &request).await?;
-    Ok(answer.header.unwrap().revision)
+    let response: pb::PutResponse = call(address, "/etcdserverpb.KV/Put", &request).await?;
+    Ok(response.header.unwrap().revision)
 }
 
 pub async fn get(address: SocketAddr, key: &str) -> Result<Option<String>, String> {
     let request =
         pb::RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..pb::RangeRequest::default() };
-    let answer: pb::RangeResponse = ask(address, "/etcdserverpb.KV/Range", &request).await?;
-    Ok(answer.kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).unwrap()))
+    let response: pb::RangeResponse = call(address, "/etcdserverpb.KV/Range", &request).await?;
+    Ok(response.kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).unwrap()))
 }
 
 pub async fn member_list(address: SocketAddr) -> Vec<pb::Member> {
     let request = pb::MemberListRequest { linearizable: true };
-    let answer: pb::MemberListResponse =
-        ask(address, "/etcdserverpb.Cluster/MemberList", &request).await.unwrap();
-    answer.members
+    let response: pb::MemberListResponse =
+        call(address, "/etcdserverpb.Cluster/MemberList", &request).await.unwrap();
+    response.members
 }
 
 pub async fn member_add(
@@ -191,30 +196,31 @@ pub async fn member_add(
     is_learner: bool,
 ) -> Result<pb::MemberAddResponse, String> {
     let request = pb::MemberAddRequest { peer_ur_ls: vec![peer_url.to_owned()], is_learner };
-    ask(address, "/etcdserverpb.Cluster/MemberAdd", &request).await
+    call(address, "/etcdserverpb.Cluster/MemberAdd", &request).await
 }
 
 pub async fn member_remove(address: SocketAddr, id: u64) -> Result<pb::MemberRemoveResponse, String> {
-    ask(address, "/etcdserverpb.Cluster/MemberRemove", &pb::MemberRemoveRequest { id }).await
+    call(address, "/etcdserverpb.Cluster/MemberRemove", &pb::MemberRemoveRequest { id }).await
 }
 
 pub async fn hash(address: SocketAddr, revision: i64) -> u32 {
     let request = pb::HashKvRequest { revision };
-    let answer: pb::HashKvResponse =
-        ask(address, "/etcdserverpb.Maintenance/HashKV", &request).await.unwrap();
-    answer.hash
+    let response: pb::HashKvResponse =
+        call(address, "/etcdserverpb.Maintenance/HashKV", &request).await.unwrap();
+    response.hash
 }
 
 /// The alarms that are raised.
 pub async fn alarms(address: SocketAddr) -> Vec<pb::AlarmMember> {
     let request = pb::AlarmRequest::default();
-    let answer: pb::AlarmResponse = ask(address, "/etcdserverpb.Maintenance/Alarm", &request).await.unwrap();
-    answer.alarms
+    let response: pb::AlarmResponse =
+        call(address, "/etcdserverpb.Maintenance/Alarm", &request).await.unwrap();
+    response.alarms
 }
 
-/// Gives a key another value behind the member's back; all checksums of the store are right afterwards.
-pub fn alter(folder: &Path, key: &str) {
-    let path = folder.join("member").join("snap").join("db");
+/// Changes a key's value in the store of a stopped member. All checksums of the store stay valid.
+pub fn alter_value(dir: &Path, key: &str) {
+    let path = dir.join("member").join("snap").join("db");
     let options =
         Options { path, disk: Arc::new(RealDisk), map: true, dirty_bytes_max: 1 << 20, compress: true };
     let mut store = Store::open(options).unwrap();

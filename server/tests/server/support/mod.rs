@@ -1,4 +1,4 @@
-//! A member as a process, and a small client for it.
+//! Test support: a member as a child process, and a small gRPC client for it.
 #![allow(unreachable_pub, reason = "a module of test binaries")]
 
 pub mod cluster;
@@ -21,10 +21,10 @@ use tokio::net::TcpStream;
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse};
 use trilith_testkit::{Process, TempDir, free_address, member_flags, real_etcd};
 
-/// The exit status of a member that SIGTERM ended in order: its last act is to end by that signal.
+/// The exit status after a graceful shutdown on SIGTERM: the member raises the signal again when it is done.
 pub const TERMINATED: Option<i32> = Some(143);
-/// How long anything may take.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// The limit on any wait. Generous, because the machine may be busy.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A temporary path that does not exist yet, so that the member creates the directory with its own permissions.
 pub fn new_data_dir(name: &str) -> TempDir {
@@ -39,27 +39,27 @@ pub struct Member {
     pub address: SocketAddr,
 }
 
-/// Starts a process in a folder, without waiting for anything.
-pub fn spawn(folder: &Path, flags: &[&str]) -> Member {
-    spawn_with(folder, flags, &[])
+/// Starts a member on a data directory, without waiting until it is ready.
+pub fn spawn(dir: &Path, flags: &[&str]) -> Member {
+    spawn_with(dir, flags, &[])
 }
 
-/// The same with variables.
-pub fn spawn_with(folder: &Path, flags: &[&str], env: &[(&str, &str)]) -> Member {
+/// Like [`spawn`], with environment variables.
+pub fn spawn_with(dir: &Path, flags: &[&str], env: &[(&str, &str)]) -> Member {
     let address = free_address();
     let url = format!("http://{address}");
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
     command
         .env_clear()
         .envs(env.iter().copied())
-        .arg(format!("--data-dir={}", folder.display()))
+        .arg(format!("--data-dir={}", dir.display()))
         .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
         .arg("--listen-peer-urls=http://127.0.0.1:0")
         .args(flags);
     spawn_command(command, address)
 }
 
-/// Starts a process that serves clients there.
+/// Runs a command that serves clients at `address`.
 pub fn spawn_command(command: Command, address: SocketAddr) -> Member {
     Member { process: Process::spawn(command), address }
 }
@@ -76,14 +76,14 @@ pub fn start_real_etcd(dir: &Path, flags: &[String]) -> Member {
 }
 
 /// Starts a member and waits until it serves.
-pub fn start(folder: &Path, flags: &[&str]) -> Member {
-    let member = spawn(folder, flags);
+pub fn start(dir: &Path, flags: &[&str]) -> Member {
+    let member = spawn(dir, flags);
     member.wait_for("ready to serve client requests");
     member
 }
 
 impl Member {
-    /// Memory of the process that no file stands behind, in bytes.
+    /// The process's resident anonymous memory, in bytes.
     pub fn anonymous_bytes(&self) -> u64 {
         self.memory("RssAnon:")
     }
@@ -95,21 +95,20 @@ impl Member {
         line.trim().strip_suffix(" kB").unwrap().parse::<u64>().unwrap() << 10
     }
 
-    /// Processor time that the process has taken, in ticks of the system.
+    /// The CPU time that the process has used, in clock ticks.
     pub fn cpu_ticks(&self) -> u64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.id())).unwrap();
-        // The name of the command may have blanks.
+        // The command name may contain spaces.
         let fields = stat.rsplit_once(") ").unwrap().1.split(' ');
         fields.skip(11).take(2).map(|ticks| ticks.parse::<u64>().unwrap()).sum()
     }
 
-    /// Waits for the end: the exit status as shells have it (128 and the signal's number after a signal), and the lines that were
-    /// not read yet.
+    /// Waits for the process to exit. See [`Process::wait`].
     pub fn wait(self) -> (Option<i32>, Vec<String>) {
         self.process.wait()
     }
 
-    /// Ends the member in order.
+    /// Shuts the member down gracefully.
     pub fn stop(self) {
         self.signal(rustix::process::Signal::TERM);
         let (code, lines) = self.wait();
@@ -136,10 +135,10 @@ pub fn raise_open_file_limit() {
 pub fn block_on<T>(test: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     tokio::task::LocalSet::new()
-        .block_on(&runtime, async { tokio::time::timeout(PATIENCE, test).await.unwrap() })
+        .block_on(&runtime, async { tokio::time::timeout(WAIT_TIMEOUT, test).await.unwrap() })
 }
 
-/// A connection, and what each call says of itself.
+/// A gRPC connection, and the metadata that each call sends.
 #[derive(Clone)]
 pub struct Client(SendRequest<Bytes>, Vec<(&'static str, String)>);
 
@@ -155,7 +154,7 @@ impl Client {
         Client::over(TcpStream::connect(address).await.unwrap()).await.unwrap()
     }
 
-    /// Over a connection that stands.
+    /// Uses an established connection.
     pub async fn over(io: impl AsyncRead + AsyncWrite + Unpin + 'static) -> Result<Client, h2::Error> {
         let (send, connection) = h2::client::handshake(io).await?;
         tokio::task::spawn_local(async move {
@@ -164,7 +163,7 @@ impl Client {
         Ok(Client(send, Vec::new()))
     }
 
-    /// The same with one more line of metadata.
+    /// A client on the same connection with one more metadata entry.
     pub fn with(&self, name: &'static str, value: &str) -> Client {
         let mut metadata = self.1.clone();
         metadata.push((name, value.to_owned()));
@@ -177,7 +176,7 @@ impl Client {
         head.body(()).unwrap()
     }
 
-    /// Whether the connection still takes a put.
+    /// A put that returns connection errors instead of panicking.
     pub async fn try_put(&self, key: &str) -> Result<(), h2::Error> {
         let request = PutRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..PutRequest::default() };
         let mut ready = self.0.clone().ready().await?;
@@ -197,7 +196,7 @@ impl Client {
         Ok(Client(send, Vec::new()))
     }
 
-    /// A call that may fail: code and text, or what broke.
+    /// A unary call. The error is the gRPC code and message, or the transport error.
     pub async fn try_call<M: Message, R: Message + Default>(
         &self,
         path: &str,
@@ -215,7 +214,7 @@ impl Client {
         Stream { send, receive: response.into_body(), buffer: BytesMut::new() }.next().await
     }
 
-    /// Code and text of a call that is over: `0 ` when it went well. `request` is a message in its frame.
+    /// Runs a call to its end and returns the gRPC code and message: `0 ` on success. `request` is already framed.
     pub async fn status_of(&self, path: &str, request: Bytes, headers: &[(&str, &[u8])]) -> String {
         let mut post = Request::post(format!("http://h{path}")).header("content-type", "application/grpc");
         for (name, value) in headers {
@@ -257,7 +256,7 @@ impl Client {
         reply
     }
 
-    /// Puts; the revision.
+    /// Puts a key and returns the new revision.
     pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> i64 {
         let request = PutRequest {
             key: Bytes::copy_from_slice(key.as_bytes()),
@@ -274,7 +273,7 @@ impl Stream {
         self.send.send_data(frame(message), false).unwrap();
     }
 
-    /// The next message, or status and text at the end.
+    /// The next message, or the gRPC code and message at the end of the stream.
     pub async fn next<R: Message + Default>(&mut self) -> Result<R, String> {
         loop {
             if self.buffer.len() >= 5 {
@@ -301,7 +300,7 @@ impl Stream {
     }
 }
 
-/// A message as it is sent.
+/// Encodes a message with gRPC's length prefix.
 pub fn frame<M: Message>(message: &M) -> Bytes {
     let mut bytes = vec![0; 5];
     message.encode(&mut bytes).unwrap();

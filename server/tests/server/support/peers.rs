@@ -1,4 +1,4 @@
-//! Transports on loopback whose cores only note what they hear, and a proxy between them that misbehaves.
+//! In-process peer transports with a fake core, a fault-injecting proxy, and a raw HTTP client for the peer port.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -26,32 +26,32 @@ use trilith_server::peer::{Later, Listener, Options, Remote, Sink, Transport};
 use trilith_server::versions::Versions;
 use trilith_testkit::{Rng, TempDir};
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 
 pub const CLUSTER: u64 = 0xc1;
 
 pub fn block_on<T>(test: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { timeout(4 * PATIENCE, test).await.expect("the test ends") })
+    runtime.block_on(async { timeout(4 * WAIT_TIMEOUT, test).await.expect("the test ends") })
 }
 
-/// A core that notes what it hears.
+/// A fake core that records events and returns canned responses.
 #[derive(Clone)]
-pub struct Core {
-    heard: mpsc::UnboundedSender<PeerEvent>,
+pub struct FakeCore {
+    events: mpsc::UnboundedSender<PeerEvent>,
     pub full: Arc<AtomicBool>,
     pub members: Arc<Mutex<Vec<Member>>>,
     pub older_builds: Arc<Mutex<BTreeSet<u64>>>,
-    /// No store is made of a snapshot while a test holds it.
+    /// A test holds this lock to pause the installation of snapshots.
     pub installing: Arc<AsyncMutex<()>>,
 }
 
-impl Sink for Core {
+impl Sink for FakeCore {
     fn event(&self, event: PeerEvent) -> Result<(), Overflow> {
         if self.full.load(Ordering::Relaxed) {
             return Err(Overflow);
         }
-        let _ = self.heard.send(event);
+        let _ = self.events.send(event);
         Ok(())
     }
 
@@ -85,7 +85,7 @@ impl Sink for Core {
         Ok(Versions { etcdserver: "3.7.4".into(), etcdcluster: "3.7.0".into(), storage: "3.7.0".into() })
     }
 
-    /// Lease 7 is there, 8 is not, 9 asks for the leader, 10 never answers.
+    /// Lease 7 exists, 8 does not, 9 fails as on a follower, and 10 hangs.
     fn renew(&self, lease: i64) -> Later<Result<i64, Status>> {
         Box::pin(async move {
             match lease {
@@ -141,18 +141,18 @@ impl Sink for Core {
     }
 }
 
-/// A member of the tests.
+/// A running transport with its fake core.
 pub struct Node {
     pub id: u64,
     pub transport: Transport,
     pub address: SocketAddr,
-    pub core: Core,
-    pub heard: mpsc::UnboundedReceiver<PeerEvent>,
-    pub folder: TempDir,
+    pub core: FakeCore,
+    pub events: mpsc::UnboundedReceiver<PeerEvent>,
+    pub dir: TempDir,
 }
 
-/// A node to be, whose address is known.
-pub struct Bound {
+/// A node whose port is bound but whose transport has not started.
+pub struct BoundNode {
     id: u64,
     listener: Listener,
     pub address: SocketAddr,
@@ -162,11 +162,11 @@ pub fn url_of(address: SocketAddr) -> String {
     format!("http://{address}")
 }
 
-impl Bound {
-    pub fn new(id: u64) -> Bound {
+impl BoundNode {
+    pub fn new(id: u64) -> BoundNode {
         let listener = Listener::bind(&[Url::parse("http://127.0.0.1:0").unwrap()], None, false).unwrap();
         let address = listener.local_addrs().unwrap()[0];
-        Bound { id, listener, address }
+        BoundNode { id, listener, address }
     }
 
     pub fn start(self) -> Node {
@@ -178,40 +178,40 @@ impl Bound {
     }
 
     pub fn start_with(self, cluster: u64, change: impl FnOnce(Options) -> Options) -> Node {
-        let folder = TempDir::new("peer");
-        let (heard, hears) = mpsc::unbounded_channel();
-        let core = Core {
-            heard,
+        let dir = TempDir::new("peer");
+        let (sender, events) = mpsc::unbounded_channel();
+        let core = FakeCore {
+            events: sender,
             full: Arc::default(),
             members: Arc::default(),
             older_builds: Arc::default(),
             installing: Arc::default(),
         };
         let urls = vec![url_of(self.address)];
-        let options = change(Options::new(self.id, cluster, urls, folder.to_path_buf()));
+        let options = change(Options::new(self.id, cluster, urls, dir.to_path_buf()));
         let transport = Transport::start(options, self.listener, core.clone());
-        Node { id: self.id, transport, address: self.address, core, heard: hears, folder }
+        Node { id: self.id, transport, address: self.address, core, events, dir }
     }
 }
 
 impl Node {
     pub fn new(id: u64) -> Node {
-        Bound::new(id).start()
+        BoundNode::new(id).start()
     }
 
     pub fn remote(&self) -> Remote {
         Remote { id: self.id, urls: vec![url_of(self.address)] }
     }
 
-    /// The next thing that the core hears.
-    pub async fn hears(&mut self) -> PeerEvent {
-        timeout(PATIENCE, self.heard.recv()).await.expect("something is heard in time").unwrap()
+    /// Waits for the next event that reaches the core.
+    pub async fn next_event(&mut self) -> PeerEvent {
+        timeout(WAIT_TIMEOUT, self.events.recv()).await.expect("an event arrives in time").unwrap()
     }
 
-    /// The next message; what else is heard until then is passed over.
+    /// Waits for the next raft message, skipping probes and other events.
     pub async fn message(&mut self) -> Message {
         loop {
-            if let PeerEvent::Message(message) = self.hears().await
+            if let PeerEvent::Message(message) = self.next_event().await
                 && message.context() != PROBE
             {
                 return message;
@@ -220,27 +220,27 @@ impl Node {
     }
 
     /// Waits for an event.
-    pub async fn hears_of(&mut self, event: PeerEvent) {
-        while self.hears().await != event {}
+    pub async fn wait_for_event(&mut self, event: PeerEvent) {
+        while self.next_event().await != event {}
     }
 
-    /// Waits until a peer reads both streams from this member: what is sent from now on goes there.
-    pub async fn is_read_by(&mut self, other: &mut Node) {
+    /// Waits until `other` reads both streams of this node, so that later messages use the streams.
+    pub async fn wait_until_read_by(&mut self, other: &mut Node) {
         let probe = Message {
             context: Some(Bytes::from_static(PROBE)),
             ..message(MessageType::MsgHeartbeat, self.id, other.id)
         };
         while !self.transport.is_read_by(other.id) {
             self.transport.send(vec![probe.clone()]);
-            // It may get lost while nobody is connected.
-            let _ = timeout(Duration::from_millis(50), other.heard.recv()).await;
+            // The probe may be lost while no stream is connected.
+            let _ = timeout(Duration::from_millis(50), other.events.recv()).await;
         }
     }
 }
 
 const PROBE: &[u8] = b"probe";
 
-/// Makes these members of one cluster, and waits until every one has streams to every other.
+/// Makes the nodes members of one cluster, and waits until all streams between them are up.
 pub async fn connect(nodes: &mut [Node]) {
     let all: Vec<Remote> = nodes.iter().map(Node::remote).collect();
     for node in nodes.iter() {
@@ -250,7 +250,7 @@ pub async fn connect(nodes: &mut [Node]) {
         for j in 0..nodes.len() {
             if i != j {
                 let [a, b] = nodes.get_disjoint_mut([i, j]).unwrap();
-                a.is_read_by(b).await;
+                a.wait_until_read_by(b).await;
             }
         }
     }
@@ -260,7 +260,7 @@ pub fn message(kind: MessageType, from: u64, to: u64) -> Message {
     Message { r#type: Some(kind.into()), from: Some(from), to: Some(to), term: Some(1), ..Message::default() }
 }
 
-/// An append with one entry of so many bytes.
+/// A MsgApp with one entry whose data is `bytes` long.
 pub fn append(from: u64, to: u64, index: u64, bytes: usize) -> Message {
     let entry = Entry {
         term: Some(1),
@@ -277,27 +277,27 @@ pub fn append(from: u64, to: u64, index: u64, bytes: usize) -> Message {
     }
 }
 
-/// What a proxy does with the connections whose request begins with a text.
+/// The faults that a proxy injects.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Mood {
-    /// `GET /raft/stream/msgapp`, say; empty for all.
+pub struct Faults {
+    /// Only connections whose first request has this prefix are affected. Empty for all.
     pub head: &'static str,
-    /// Passes nothing on, and reads nothing.
+    /// Stops reading and forwarding.
     pub stalls: bool,
-    /// Waits before each piece.
+    /// The delay after each read.
     pub delay: Duration,
-    /// Passes on so many bytes of each direction of a connection and closes it.
+    /// Closes a connection after this many bytes in either direction.
     pub cut_after: Option<usize>,
-    /// Passes on pieces of so many bytes.
+    /// Splits writes into pieces of this many bytes.
     pub piece: Option<usize>,
-    /// Closes what is open; a new number closes anew.
-    pub closes: u64,
+    /// Each change of this number closes the open connections.
+    pub generation: u64,
 }
 
-/// Stands between a dialer and a port.
+/// A TCP proxy in front of a peer port.
 pub struct Proxy {
     pub address: SocketAddr,
-    pub mood: watch::Sender<Mood>,
+    pub faults: watch::Sender<Faults>,
     pub connections: Arc<AtomicU64>,
 }
 
@@ -305,17 +305,17 @@ impl Proxy {
     pub async fn new(to: SocketAddr) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (mood, moods) = watch::channel(Mood::default());
+        let (faults, updates) = watch::channel(Faults::default());
         let connections = Arc::new(AtomicU64::new(0));
         let count = connections.clone();
         tokio::spawn(async move {
             loop {
                 let (socket, _) = listener.accept().await.unwrap();
                 count.fetch_add(1, Ordering::Relaxed);
-                tokio::spawn(pass(socket, to, moods.clone()));
+                tokio::spawn(relay(socket, to, updates.clone()));
             }
         });
-        Proxy { address, mood, connections }
+        Proxy { address, faults, connections }
     }
 
     pub fn remote(&self, id: u64) -> Remote {
@@ -323,7 +323,7 @@ impl Proxy {
     }
 }
 
-async fn pass(client: TcpStream, to: SocketAddr, moods: watch::Receiver<Mood>) {
+async fn relay(client: TcpStream, to: SocketAddr, updates: watch::Receiver<Faults>) {
     let Ok(server) = TcpStream::connect(to).await else { return };
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
     let (mut client_in, client_out) = client.into_split();
@@ -333,14 +333,14 @@ async fn pass(client: TcpStream, to: SocketAddr, moods: watch::Receiver<Mood>) {
         return;
     }
     let head = String::from_utf8_lossy(&head).into_owned();
-    let open = moods.borrow().closes;
-    let up = pump(client_in, server_out, head.clone(), moods.clone());
-    let down = pump(server_in, client_out, head.clone(), moods.clone());
-    let mut closing = moods;
+    let open = updates.borrow().generation;
+    let up = pump(client_in, server_out, head.clone(), updates.clone());
+    let down = pump(server_in, client_out, head.clone(), updates.clone());
+    let mut closing = updates;
     tokio::select! {
         () = up => {}
         () = down => {}
-        _ = closing.wait_for(|mood| mood.closes != open && head.starts_with(mood.head)) => {}
+        _ = closing.wait_for(|faults| faults.generation != open && head.starts_with(faults.head)) => {}
     }
 }
 
@@ -348,33 +348,33 @@ async fn pump(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
     head: String,
-    mut moods: watch::Receiver<Mood>,
+    mut updates: watch::Receiver<Faults>,
 ) {
     let mut buffer = vec![0; 64 << 10];
     let mut passed = 0;
     loop {
-        if moods.wait_for(|mood| !(mood.stalls && head.starts_with(mood.head))).await.is_err() {
+        if updates.wait_for(|faults| !(faults.stalls && head.starts_with(faults.head))).await.is_err() {
             return;
         }
         let Some(mut len) = from.read(&mut buffer).await.ok().filter(|len| *len > 0) else { return };
-        // What was read while the mood changed waits as well.
-        let stalls = |mood: &Mood| mood.stalls && head.starts_with(mood.head);
-        if moods.wait_for(|mood| !stalls(mood)).await.is_err() {
+        // A stall may have begun during the read.
+        let stalls = |faults: &Faults| faults.stalls && head.starts_with(faults.head);
+        if updates.wait_for(|faults| !stalls(faults)).await.is_err() {
             return;
         }
-        let mood = moods.borrow().clone();
-        let concerned = head.starts_with(mood.head);
-        if concerned && !mood.delay.is_zero() {
-            tokio::time::sleep(mood.delay).await;
+        let faults = updates.borrow().clone();
+        let affected = head.starts_with(faults.head);
+        if affected && !faults.delay.is_zero() {
+            tokio::time::sleep(faults.delay).await;
         }
         let mut cut = false;
-        if let Some(most) = mood.cut_after.filter(|_| concerned)
-            && passed + len >= most
+        if let Some(limit) = faults.cut_after.filter(|_| affected)
+            && passed + len >= limit
         {
-            len = most.saturating_sub(passed);
+            len = limit.saturating_sub(passed);
             cut = true;
         }
-        let piece = mood.piece.filter(|_| concerned).unwrap_or(len).max(1);
+        let piece = faults.piece.filter(|_| affected).unwrap_or(len).max(1);
         for piece in buffer[..len].chunks(piece) {
             if to.write_all(piece).await.is_err() {
                 return;
@@ -387,30 +387,14 @@ async fn pump(
     }
 }
 
-/// Sends bytes to a port and reads until it closes, or begins a stream, which has no end; what came.
-pub async fn raw(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
-    let mut socket = TcpStream::connect(address).await.unwrap();
-    // A port that refuses early may close before it has read all.
-    let _ = socket.write_all(bytes).await;
-    let _ = socket.shutdown().await;
-    let mut read = Vec::new();
-    while !read.windows(9).any(|nine| nine == b": chunked") {
-        let more = timeout(PATIENCE, socket.read_buf(&mut read)).await.expect("the port closes");
-        if !more.is_ok_and(|more| more > 0) {
-            break;
-        }
-    }
-    read
-}
-
-/// An answer that is complete.
-pub struct Answer {
+/// A complete HTTP response.
+pub struct HttpResponse {
     pub code: u16,
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpResponse {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_str())
     }
@@ -420,14 +404,14 @@ impl Answer {
     }
 }
 
-/// Asks a port on a connection of its own.
-pub async fn ask(
+/// Sends one HTTP request on a new connection.
+pub async fn fetch(
     address: SocketAddr,
     method: &str,
     path: &str,
     headers: &[(&str, &str)],
     body: &[u8],
-) -> Answer {
+) -> HttpResponse {
     let mut request = format!("{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n");
     request.push_str(&format!("Content-Length: {}\r\n", body.len()));
     for (name, value) in headers {
@@ -439,31 +423,31 @@ pub async fn ask(
     let mut socket = TcpStream::connect(address).await.unwrap();
     let _ = socket.write_all(&bytes).await;
     let mut read = Vec::new();
-    let _ = timeout(PATIENCE, socket.read_to_end(&mut read)).await.expect("an answer comes");
+    let _ = timeout(WAIT_TIMEOUT, socket.read_to_end(&mut read)).await.expect("the response arrives in time");
     parse(&read)
 }
 
-pub fn parse(read: &[u8]) -> Answer {
+pub fn parse(read: &[u8]) -> HttpResponse {
     let at = read.windows(4).position(|four| four == b"\r\n\r\n").expect("a head");
     let head = String::from_utf8_lossy(&read[..at]).into_owned();
     let mut lines = head.split("\r\n");
     let code = lines.next().unwrap().split(' ').nth(1).unwrap().parse().unwrap();
     let pair = |line: &str| line.split_once(": ").map(|(name, value)| (name.to_owned(), value.to_owned()));
-    Answer { code, headers: lines.filter_map(pair).collect(), body: read[at + 4..].to_vec() }
+    HttpResponse { code, headers: lines.filter_map(pair).collect(), body: read[at + 4..].to_vec() }
 }
 
-/// The files of a folder, by name.
-pub fn files(folder: &Path) -> Vec<String> {
+/// The sorted file names of a directory.
+pub fn files(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> =
-        std::fs::read_dir(folder).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
+        std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
     names
 }
 
 /// The length of each value of [`store`].
-const VALUE: usize = 20_000;
+const VALUE_BYTES: usize = 20_000;
 
-/// A store of so many values of 20 KB that do not compress, on a disk of its own, as of entry 0x1f of term 3.
+/// A store on a simulated disk with incompressible values, applied up to index 0x1f of term 3.
 pub fn store(values: u32) -> Store {
     let disk = SimDisk::new();
     disk.create_dir_all(Path::new("d")).unwrap();
@@ -477,7 +461,7 @@ pub fn store(values: u32) -> Store {
     let mut store = Store::open(options).unwrap();
     let mut rng = Rng::new(u64::from(values));
     for i in 0..values {
-        store.insert(TreeId::Cluster, &i.to_be_bytes(), &rng.bytes(VALUE)).unwrap();
+        store.insert(TreeId::Cluster, &i.to_be_bytes(), &rng.bytes(VALUE_BYTES)).unwrap();
     }
     store.set_applied(0x1f, 3);
     store.publish();
@@ -490,14 +474,14 @@ pub fn snapshot(from: u64, to: u64, index: u64) -> Message {
     Message { snapshot: Some(snapshot), ..message(MessageType::MsgSnap, from, to) }
 }
 
-/// Two members, and everything between them goes through proxies: to 1, and to 2.
-pub async fn pair() -> (Node, Node, Proxy, Proxy) {
+/// Connects nodes 1 and 2 through proxies. Returns both nodes, then the proxy in front of each.
+pub async fn proxied_pair() -> (Node, Node, Proxy, Proxy) {
     let (mut a, mut b) = (Node::new(1), Node::new(2));
     let (to_a, to_b) = (Proxy::new(a.address).await, Proxy::new(b.address).await);
     a.transport.set_members(vec![to_b.remote(2)], []);
     b.transport.set_members(vec![to_a.remote(1)], []);
-    a.is_read_by(&mut b).await;
-    b.is_read_by(&mut a).await;
+    a.wait_until_read_by(&mut b).await;
+    b.wait_until_read_by(&mut a).await;
     (a, b, to_a, to_b)
 }
 
@@ -505,16 +489,16 @@ pub fn heartbeat(number: u64) -> Message {
     Message { commit: Some(number), ..message(MessageType::MsgHeartbeat, 1, 2) }
 }
 
-/// Sends heartbeats one by one and waits for each; how long the median one and the slowest took.
-pub async fn beat(a: &Node, b: &mut Node, count: u64) -> (Duration, Duration) {
+/// Sends heartbeats one at a time. Returns their median and maximum latency.
+pub async fn heartbeat_latency(a: &Node, b: &mut Node, count: u64) -> (Duration, Duration) {
     let mut took = Vec::new();
     for number in 0..count {
         let number = (1 << 40) + number;
         let begin = Instant::now();
         a.transport.send(vec![heartbeat(number)]);
         loop {
-            let heard = b.message().await;
-            if heard.r#type() == MessageType::MsgHeartbeat && heard.commit() == number {
+            let received = b.message().await;
+            if received.r#type() == MessageType::MsgHeartbeat && received.commit() == number {
                 break;
             }
         }

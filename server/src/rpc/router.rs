@@ -16,6 +16,24 @@ use super::watch::Watches;
 use super::{Call, PlainHttp, Replies, Requests, Routes, health};
 use crate::metrics::Calls;
 
+/// Starts the handler for a method of one service.
+///
+/// Each handler is spawned as its own future type, so a put does not allocate the state of a larger, rarer call.
+type RouteFn = fn(&Api, Handle, &str, Call);
+
+/// The path prefix of each service. Searched in order, so KV comes first.
+const SERVICES: [(&str, RouteFn); 9] = [
+    ("/etcdserverpb.KV/", route_kv),
+    ("/etcdserverpb.Watch/", route_watch),
+    ("/etcdserverpb.Lease/", route_lease),
+    ("/etcdserverpb.Cluster/", route_cluster),
+    ("/etcdserverpb.Maintenance/", route_maintenance),
+    ("/etcdserverpb.Auth/", route_auth),
+    ("/v3lockpb.Lock/", route_lock),
+    ("/v3electionpb.Election/", route_election),
+    ("/grpc.health.v1.Health/", route_health),
+];
+
 /// All services of a member's client port. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Api {
@@ -45,6 +63,17 @@ impl Api {
     pub fn with_pages(self, pages: Arc<dyn PlainHttp>) -> Api {
         Api { pages: Some(pages), ..self }
     }
+
+    fn dispatch(&self, core: Handle, path: &str, mut call: Call) {
+        call.count(&self.calls, path);
+        if let Err(status) = admit(&core, path, &call) {
+            return call.refuse(status);
+        }
+        match SERVICES.iter().find(|(prefix, _)| path.starts_with(prefix)) {
+            Some((_, route)) => route(self, core, path, call),
+            None => call.refuse(no_such_method(path)),
+        }
+    }
 }
 
 impl Routes for Api {
@@ -68,181 +97,202 @@ impl Routes for Api {
     }
 }
 
-impl Api {
-    /// Each handler is a task of its own size: a put does not pay for what a rare call needs.
-    fn dispatch(&self, core: Handle, path: &str, mut call: Call) {
-        call.count(&self.calls, path);
-        if let Err(status) = admit(&core, path, &call) {
-            return call.refuse(status);
+fn route_kv(_: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/etcdserverpb.KV/Put" => call.unary(move |request| kv::put(&core, request)),
+        "/etcdserverpb.KV/Range" => {
+            call.unary_in_parts(async move |request| kv::range(&core, request).await);
         }
-        match path {
-            "/etcdserverpb.KV/Put" => call.unary(move |request| kv::put(&core, request)),
-            "/etcdserverpb.KV/Range" => {
-                call.unary_in_parts(async move |request| kv::range(&core, request).await);
-            }
-            "/etcdserverpb.KV/Txn" => call.unary(async move |request| kv::txn(&core, request).await),
-            "/etcdserverpb.KV/DeleteRange" => call.unary(move |request| kv::delete_range(&core, request)),
-            "/etcdserverpb.KV/Compact" => call.unary(move |request| kv::compact(&core, request)),
-            "/etcdserverpb.KV/RangeStream" => {
-                call.server_streaming(async move |request, replies: &mut Replies| {
-                    range_stream(&core, request, replies).await
-                })
-            }
-            "/etcdserverpb.Watch/Watch" => {
-                let watches = self.watches.clone();
-                let insists = insists_on_leader(call.headers());
-                call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
-                    while_led(&core, insists, watches.serve(&core, requests, replies)).await
-                });
-            }
-            "/etcdserverpb.Lease/LeaseGrant" => {
-                call.unary(async move |request| lease::grant(&core, request).await)
-            }
-            "/etcdserverpb.Lease/LeaseRevoke" => {
-                call.unary(async move |request| lease::revoke(&core, request).await)
-            }
-            "/etcdserverpb.Lease/LeaseKeepAlive" => {
-                let insists = insists_on_leader(call.headers());
-                call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
-                    while_led(&core, insists, keep_alive(&core, requests, replies)).await
-                });
-            }
-            "/etcdserverpb.Lease/LeaseTimeToLive" => {
-                call.unary(async move |request| lease::time_to_live(&core, request).await);
-            }
-            "/etcdserverpb.Lease/LeaseLeases" => {
-                call.unary(async move |request| lease::leases(&core, request).await)
-            }
-            other => self.dispatch_rest(core, other, call),
+        "/etcdserverpb.KV/Txn" => call.unary(async move |request| kv::txn(&core, request).await),
+        "/etcdserverpb.KV/DeleteRange" => call.unary(move |request| kv::delete_range(&core, request)),
+        "/etcdserverpb.KV/Compact" => call.unary(move |request| kv::compact(&core, request)),
+        "/etcdserverpb.KV/RangeStream" => {
+            call.server_streaming(async move |request, replies: &mut Replies| {
+                range_stream(&core, request, replies).await
+            })
         }
+        _ => call.refuse(no_such_method(path)),
     }
+}
 
-    /// What is called rarely.
-    fn dispatch_rest(&self, core: Handle, path: &str, call: Call) {
-        match path {
-            "/etcdserverpb.Cluster/MemberList" => {
-                call.unary(async move |request| cluster::member_list(&core, request).await);
-            }
-            "/etcdserverpb.Cluster/MemberAdd" => {
-                let peers = self.peers.clone();
-                call.unary(async move |request| cluster::member_add(&core, &*peers, request).await);
-            }
-            "/etcdserverpb.Cluster/MemberRemove" => {
-                let peers = self.peers.clone();
-                call.unary(async move |request| cluster::member_remove(&core, &*peers, request).await);
-            }
-            "/etcdserverpb.Cluster/MemberUpdate" => {
-                call.unary(async move |request| cluster::member_update(&core, request).await);
-            }
-            "/etcdserverpb.Cluster/MemberPromote" => {
-                let peers = self.peers.clone();
-                call.unary(async move |request| cluster::member_promote(&core, &*peers, request).await);
-            }
-            "/etcdserverpb.Maintenance/MoveLeader" => {
-                call.unary(async move |request| maintenance::move_leader(&core, request).await);
-            }
-            "/etcdserverpb.Maintenance/Alarm" => {
-                call.unary(async move |request| maintenance::alarm(&core, request).await);
-            }
-            "/etcdserverpb.Maintenance/Status" => {
-                call.unary(async move |request| maintenance::status(&core, request).await);
-            }
-            "/etcdserverpb.Maintenance/Hash" => {
-                call.unary(async move |request| maintenance::hash(&core, request).await);
-            }
-            "/etcdserverpb.Maintenance/Defragment" => {
-                call.unary(async move |request| maintenance::defragment(&core, request).await);
-            }
-            "/etcdserverpb.Maintenance/Downgrade" => {
-                call.unary(async move |request| downgrade::downgrade(&core, request).await);
-            }
-            "/etcdserverpb.Maintenance/HashKV" => {
-                call.unary(async move |request| maintenance::hash_kv(&core, request).await);
-            }
-            "/etcdserverpb.Maintenance/Snapshot" => {
-                call.server_streaming(async move |request, replies: &mut Replies| {
-                    send_snapshot(&core, request, replies).await
-                })
-            }
-            other => self.dispatch_contest(core, other, call),
+fn route_watch(api: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/etcdserverpb.Watch/Watch" => {
+            let watches = api.watches.clone();
+            let insists = insists_on_leader(call.headers());
+            call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
+                while_led(&core, insists, watches.serve(&core, requests, replies)).await
+            });
         }
+        _ => call.refuse(no_such_method(path)),
     }
+}
 
-    /// Locks, elections, and health.
-    fn dispatch_contest(&self, core: Handle, path: &str, call: Call) {
-        match path {
-            "/v3lockpb.Lock/Lock" => call.unary(async move |request| lock::lock(&core, request).await),
-            "/v3lockpb.Lock/Unlock" => call.unary(async move |request| lock::unlock(&core, request).await),
-            "/v3electionpb.Election/Campaign" => {
-                call.unary(async move |request| election::campaign(&core, request).await);
-            }
-            "/v3electionpb.Election/Proclaim" => {
-                call.unary(async move |request| election::proclaim(&core, request).await);
-            }
-            "/v3electionpb.Election/Leader" => {
-                call.unary(async move |request| election::leader(&core, request).await);
-            }
-            "/v3electionpb.Election/Resign" => {
-                call.unary(async move |request| election::resign(&core, request).await);
-            }
-            "/v3electionpb.Election/Observe" => {
-                let insists = insists_on_leader(call.headers());
-                call.server_streaming(async move |request, replies: &mut Replies| {
-                    while_led(&core, insists, observe(&core, request, replies)).await
-                })
-            }
-            "/grpc.health.v1.Health/Check" => call.unary(async |request| health::check(&request)),
-            "/grpc.health.v1.Health/List" => call.unary(async |_: HealthListRequest| Ok(health::list())),
-            "/grpc.health.v1.Health/Watch" => call.server_streaming(health::watch),
-            other => self.dispatch_auth(core, other, call),
+fn route_lease(_: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/etcdserverpb.Lease/LeaseGrant" => {
+            call.unary(async move |request| lease::grant(&core, request).await)
         }
+        "/etcdserverpb.Lease/LeaseRevoke" => {
+            call.unary(async move |request| lease::revoke(&core, request).await)
+        }
+        "/etcdserverpb.Lease/LeaseKeepAlive" => {
+            let insists = insists_on_leader(call.headers());
+            call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
+                while_led(&core, insists, keep_alive(&core, requests, replies)).await
+            });
+        }
+        "/etcdserverpb.Lease/LeaseTimeToLive" => {
+            call.unary(async move |request| lease::time_to_live(&core, request).await);
+        }
+        "/etcdserverpb.Lease/LeaseLeases" => {
+            call.unary(async move |request| lease::leases(&core, request).await)
+        }
+        _ => call.refuse(no_such_method(path)),
     }
+}
 
-    fn dispatch_auth(&self, core: Handle, path: &str, call: Call) {
-        match path {
-            "/etcdserverpb.Auth/AuthEnable" => call.unary(move |request| auth::enable(&core, request)),
-            "/etcdserverpb.Auth/AuthDisable" => call.unary(move |request| auth::disable(&core, request)),
-            "/etcdserverpb.Auth/AuthStatus" => {
-                call.unary(async move |request| auth::status(&core, request).await);
-            }
-            "/etcdserverpb.Auth/Authenticate" => {
-                call.unary(async move |request| auth::authenticate(&core, request).await);
-            }
-            "/etcdserverpb.Auth/UserAdd" => {
-                call.unary(async move |request| auth::user_add(&core, request).await);
-            }
-            "/etcdserverpb.Auth/UserGet" => {
-                call.unary(async move |request| auth::user_get(&core, request).await);
-            }
-            "/etcdserverpb.Auth/UserList" => {
-                call.unary(async move |request| auth::user_list(&core, request).await);
-            }
-            "/etcdserverpb.Auth/UserDelete" => call.unary(move |request| auth::user_delete(&core, request)),
-            "/etcdserverpb.Auth/UserChangePassword" => {
-                call.unary(async move |request| auth::user_change_password(&core, request).await);
-            }
-            "/etcdserverpb.Auth/UserGrantRole" => {
-                call.unary(move |request| auth::user_grant_role(&core, request));
-            }
-            "/etcdserverpb.Auth/UserRevokeRole" => {
-                call.unary(move |request| auth::user_revoke_role(&core, request));
-            }
-            "/etcdserverpb.Auth/RoleAdd" => call.unary(move |request| auth::role_add(&core, request)),
-            "/etcdserverpb.Auth/RoleGet" => {
-                call.unary(async move |request| auth::role_get(&core, request).await);
-            }
-            "/etcdserverpb.Auth/RoleList" => {
-                call.unary(async move |request| auth::role_list(&core, request).await);
-            }
-            "/etcdserverpb.Auth/RoleDelete" => call.unary(move |request| auth::role_delete(&core, request)),
-            "/etcdserverpb.Auth/RoleGrantPermission" => {
-                call.unary(move |request| auth::role_grant_permission(&core, request));
-            }
-            "/etcdserverpb.Auth/RoleRevokePermission" => {
-                call.unary(move |request| auth::role_revoke_permission(&core, request));
-            }
-            other => call.refuse(no_such_method(other)),
+fn route_cluster(api: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/etcdserverpb.Cluster/MemberList" => {
+            call.unary(async move |request| cluster::member_list(&core, request).await);
         }
+        "/etcdserverpb.Cluster/MemberAdd" => {
+            let peers = api.peers.clone();
+            call.unary(async move |request| cluster::member_add(&core, &*peers, request).await);
+        }
+        "/etcdserverpb.Cluster/MemberRemove" => {
+            let peers = api.peers.clone();
+            call.unary(async move |request| cluster::member_remove(&core, &*peers, request).await);
+        }
+        "/etcdserverpb.Cluster/MemberUpdate" => {
+            call.unary(async move |request| cluster::member_update(&core, request).await);
+        }
+        "/etcdserverpb.Cluster/MemberPromote" => {
+            let peers = api.peers.clone();
+            call.unary(async move |request| cluster::member_promote(&core, &*peers, request).await);
+        }
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+fn route_maintenance(_: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/etcdserverpb.Maintenance/MoveLeader" => {
+            call.unary(async move |request| maintenance::move_leader(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/Alarm" => {
+            call.unary(async move |request| maintenance::alarm(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/Status" => {
+            call.unary(async move |request| maintenance::status(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/Hash" => {
+            call.unary(async move |request| maintenance::hash(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/Defragment" => {
+            call.unary(async move |request| maintenance::defragment(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/Downgrade" => {
+            call.unary(async move |request| downgrade::downgrade(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/HashKV" => {
+            call.unary(async move |request| maintenance::hash_kv(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/Snapshot" => {
+            call.server_streaming(async move |request, replies: &mut Replies| {
+                send_snapshot(&core, request, replies).await
+            })
+        }
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+fn route_auth(_: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/etcdserverpb.Auth/AuthEnable" => call.unary(move |request| auth::enable(&core, request)),
+        "/etcdserverpb.Auth/AuthDisable" => call.unary(move |request| auth::disable(&core, request)),
+        "/etcdserverpb.Auth/AuthStatus" => {
+            call.unary(async move |request| auth::status(&core, request).await);
+        }
+        "/etcdserverpb.Auth/Authenticate" => {
+            call.unary(async move |request| auth::authenticate(&core, request).await);
+        }
+        "/etcdserverpb.Auth/UserAdd" => {
+            call.unary(async move |request| auth::user_add(&core, request).await);
+        }
+        "/etcdserverpb.Auth/UserGet" => {
+            call.unary(async move |request| auth::user_get(&core, request).await);
+        }
+        "/etcdserverpb.Auth/UserList" => {
+            call.unary(async move |request| auth::user_list(&core, request).await);
+        }
+        "/etcdserverpb.Auth/UserDelete" => call.unary(move |request| auth::user_delete(&core, request)),
+        "/etcdserverpb.Auth/UserChangePassword" => {
+            call.unary(async move |request| auth::user_change_password(&core, request).await);
+        }
+        "/etcdserverpb.Auth/UserGrantRole" => {
+            call.unary(move |request| auth::user_grant_role(&core, request));
+        }
+        "/etcdserverpb.Auth/UserRevokeRole" => {
+            call.unary(move |request| auth::user_revoke_role(&core, request));
+        }
+        "/etcdserverpb.Auth/RoleAdd" => call.unary(move |request| auth::role_add(&core, request)),
+        "/etcdserverpb.Auth/RoleGet" => {
+            call.unary(async move |request| auth::role_get(&core, request).await);
+        }
+        "/etcdserverpb.Auth/RoleList" => {
+            call.unary(async move |request| auth::role_list(&core, request).await);
+        }
+        "/etcdserverpb.Auth/RoleDelete" => call.unary(move |request| auth::role_delete(&core, request)),
+        "/etcdserverpb.Auth/RoleGrantPermission" => {
+            call.unary(move |request| auth::role_grant_permission(&core, request));
+        }
+        "/etcdserverpb.Auth/RoleRevokePermission" => {
+            call.unary(move |request| auth::role_revoke_permission(&core, request));
+        }
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+fn route_lock(_: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/v3lockpb.Lock/Lock" => call.unary(async move |request| lock::lock(&core, request).await),
+        "/v3lockpb.Lock/Unlock" => call.unary(async move |request| lock::unlock(&core, request).await),
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+fn route_election(_: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/v3electionpb.Election/Campaign" => {
+            call.unary(async move |request| election::campaign(&core, request).await);
+        }
+        "/v3electionpb.Election/Proclaim" => {
+            call.unary(async move |request| election::proclaim(&core, request).await);
+        }
+        "/v3electionpb.Election/Leader" => {
+            call.unary(async move |request| election::leader(&core, request).await);
+        }
+        "/v3electionpb.Election/Resign" => {
+            call.unary(async move |request| election::resign(&core, request).await);
+        }
+        "/v3electionpb.Election/Observe" => {
+            let insists = insists_on_leader(call.headers());
+            call.server_streaming(async move |request, replies: &mut Replies| {
+                while_led(&core, insists, observe(&core, request, replies)).await
+            })
+        }
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+fn route_health(_: &Api, _: Handle, path: &str, call: Call) {
+    match path {
+        "/grpc.health.v1.Health/Check" => call.unary(async |request| health::check(&request)),
+        "/grpc.health.v1.Health/List" => call.unary(async |_: HealthListRequest| Ok(health::list())),
+        "/grpc.health.v1.Health/Watch" => call.server_streaming(health::watch),
+        _ => call.refuse(no_such_method(path)),
     }
 }
 
@@ -342,24 +392,13 @@ async fn keep_alive(core: &Handle, requests: &mut Requests, replies: &mut Replie
 
 /// gRPC's own text for a path that is not served: unknown method where the service is known, else unknown service.
 pub(crate) fn no_such_method(path: &str) -> Status {
+    let is_known = |service| SERVICES.iter().any(|(prefix, _)| prefix.trim_matches('/') == service);
     let message = match path.strip_prefix('/').unwrap_or(path).rsplit_once('/') {
         None => format!("malformed method name: {path:?}"),
-        Some((service, method)) if SERVICES.contains(&service) => {
+        Some((service, method)) if is_known(service) => {
             format!("unknown method {method} for service {service}")
         }
         Some((service, _)) => format!("unknown service {service}"),
     };
     Status { code: Code::Unimplemented, message: message.into() }
 }
-
-const SERVICES: [&str; 9] = [
-    "etcdserverpb.Auth",
-    "etcdserverpb.Cluster",
-    "etcdserverpb.KV",
-    "etcdserverpb.Lease",
-    "etcdserverpb.Maintenance",
-    "etcdserverpb.Watch",
-    "grpc.health.v1.Health",
-    "v3electionpb.Election",
-    "v3lockpb.Lock",
-];

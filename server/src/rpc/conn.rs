@@ -11,9 +11,9 @@ use h2::{Ping, PingPong};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, Sleep, timeout};
 
-use super::authority::AnyAuthority;
 use super::call::Connection;
-use super::pings::Policed;
+use super::frame_filter::FrameFilter;
+use super::pings::PingPolicy;
 use super::server::{Options, Stop};
 use super::{Call, NoCall, Routes};
 use crate::tls::Stream;
@@ -42,7 +42,7 @@ pub(super) async fn serve<R: Routes>(mut stream: Stream, routes: R, options: Opt
         ..Connection::local(&options, stop)
     };
     let shared = Rc::new(shared);
-    let stream = Policed::new(AnyAuthority::new(stream), options.ping_interval_min, Rc::clone(&shared));
+    let stream = FrameFilter::new(stream, PingPolicy::new(options.ping_interval_min, Rc::clone(&shared)));
     drive(stream, routes, beside, &options, shared).await;
 }
 

@@ -13,6 +13,7 @@ mod accept;
 mod authority;
 mod call;
 mod conn;
+mod frame_filter;
 mod health;
 mod pings;
 mod router;

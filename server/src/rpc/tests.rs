@@ -32,7 +32,7 @@ use crate::web::Pages;
 
 const LIMIT: usize = 100_000;
 
-const OPTIONS: Options = Options {
+pub(super) const OPTIONS: Options = Options {
     receive_limit: LIMIT,
     slow_call: Duration::MAX,
     max_concurrent_streams: u32::MAX,

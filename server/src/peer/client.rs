@@ -83,17 +83,14 @@ impl Body for Payload {
     }
 }
 
-/// The next bytes of a body; None at its end.
-pub(super) async fn next_data(body: &mut Incoming) -> Option<Result<Bytes, hyper::Error>> {
-    loop {
-        let frame = std::future::poll_fn(|context| pin!(&mut *body).poll_frame(context)).await?;
-        match frame.map(Frame::into_data) {
-            Ok(Ok(data)) => return Some(Ok(data)),
-            // Trailers.
-            Ok(Err(_)) => {}
-            Err(error) => return Some(Err(error)),
+/// Returns the next chunk of a body, skipping trailers, or `None` at its end.
+pub(super) async fn next_data(body: &mut Incoming) -> Result<Option<Bytes>, hyper::Error> {
+    while let Some(frame) = std::future::poll_fn(|context| pin!(&mut *body).poll_frame(context)).await {
+        if let Ok(data) = frame?.into_data() {
+            return Ok(Some(data));
         }
     }
+    Ok(None)
 }
 
 /// A connection to a member; it is closed when this is dropped.
@@ -167,8 +164,8 @@ pub(super) async fn read_answer(
     let (head, mut body) = answer.into_parts();
     let max = if head.status.is_success() { max } else { REFUSAL_MAX };
     let mut read = BytesMut::new();
-    while let Some(data) = next_data(&mut body).await {
-        let data = data.map_err(|error| PeerError::Http { url: url.to_owned(), error })?;
+    let http = |error| PeerError::Http { url: url.to_owned(), error };
+    while let Some(data) = next_data(&mut body).await.map_err(http)? {
         if read.len() + data.len() > max {
             return Err(PeerError::Answer { url: url.to_owned(), what: format!("more than {max} bytes") });
         }

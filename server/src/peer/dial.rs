@@ -128,12 +128,11 @@ async fn refused(url: &str, answer: Response<Incoming>) -> Result<Response<Incom
 async fn read(link: &Link, peer: &Peer, kind: Kind, url: &str, mut body: Incoming) -> Result<(), PeerError> {
     let mut decoder = Decoder::new(kind, link.options.member_id, peer.id);
     loop {
-        let data = match timeout(link.options.read_timeout, next_data(&mut body)).await {
-            Ok(Some(Ok(data))) => data,
-            Ok(Some(Err(error))) => return Err(PeerError::Http { url: url.to_owned(), error }),
-            Ok(None) => return Ok(()),
-            Err(_) => return Err(PeerError::Timeout { url: url.to_owned() }),
-        };
+        let next = timeout(link.options.read_timeout, next_data(&mut body))
+            .await
+            .map_err(|_| PeerError::Timeout { url: url.to_owned() })?
+            .map_err(|error| PeerError::Http { url: url.to_owned(), error })?;
+        let Some(data) = next else { return Ok(()) };
         // A post that failed late may have said otherwise.
         peer.activate();
         peer.figures.received_bytes.inc_by(data.len() as u64);

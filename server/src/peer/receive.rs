@@ -135,12 +135,10 @@ pub(super) async fn held(link: &Link, index: u64, from: u64) -> Result<Held, Ref
     let disk = link.disk();
     let read = background::spawn(move || {
         let part = kept.as_mut().filter(|part| (part.index, part.from) == (index, from));
-        part.map(|part| part.held(disk.as_ref()))
+        part?.held(disk.as_ref()).ok()
     });
-    match read.await {
-        Ok(Some(Ok(held))) => Ok(held),
-        _ => Err(Refusal::new(StatusCode::NOT_FOUND, "nothing is held of this snapshot")),
-    }
+    let missing = || Refusal::new(StatusCode::NOT_FOUND, "nothing is held of this snapshot");
+    read.await.ok().flatten().ok_or_else(missing)
 }
 
 /// N4: takes the body of a request; the core has made a store of it when it answers Ok. The sender keeps the log that follows
@@ -221,7 +219,7 @@ async fn read_message(link: &Link, body: &mut Incoming) -> Result<(Message, Byte
 
 async fn next_piece(link: &Link, body: &mut Incoming) -> io::Result<Option<Bytes>> {
     match timeout(link.options.read_timeout, next_data(body)).await {
-        Ok(data) => data.transpose().map_err(io::Error::other),
+        Ok(data) => data.map_err(io::Error::other),
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
     }
 }

@@ -141,19 +141,18 @@ async fn read_body(link: &Link, mut body: Incoming, max: u64) -> Result<Bytes, U
     let mut read = BytesMut::new();
     let mut room: Option<SemaphorePermit<'_>> = None;
     loop {
-        match timeout(link.options.read_timeout, next_data(&mut body)).await {
-            Ok(Some(Ok(data))) if (read.len() + data.len()) as u64 <= max => {
-                let more = link.room.try_acquire_many(data.len() as u32).map_err(|_| Unread::TooLong)?;
-                match &mut room {
-                    Some(room) => room.merge(more),
-                    None => room = Some(more),
-                }
-                read.extend_from_slice(&data);
-            }
-            Ok(Some(Ok(_))) => return Err(Unread::TooLong),
-            Ok(None) => return Ok(read.freeze()),
-            Ok(Some(Err(_))) | Err(_) => return Err(Unread::Broken),
+        let next =
+            timeout(link.options.read_timeout, next_data(&mut body)).await.map_err(|_| Unread::Broken)?;
+        let Some(data) = next.map_err(|_| Unread::Broken)? else { return Ok(read.freeze()) };
+        if (read.len() + data.len()) as u64 > max {
+            return Err(Unread::TooLong);
         }
+        let more = link.room.try_acquire_many(data.len() as u32).map_err(|_| Unread::TooLong)?;
+        match &mut room {
+            Some(room) => room.merge(more),
+            None => room = Some(more),
+        }
+        read.extend_from_slice(&data);
     }
 }
 

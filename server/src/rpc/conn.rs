@@ -66,11 +66,10 @@ async fn drive<R: Routes>(
     options: &Options,
     shared: Rc<Connection>,
 ) {
-    let open = builder(options).handshake(io);
-    let mut connection = match timeout(HANDSHAKE_TIMEOUT, open).await {
-        Ok(Ok(connection)) => connection,
-        Err(_) => return,
-        Ok(Err(error)) => {
+    let Ok(handshake) = timeout(HANDSHAKE_TIMEOUT, builder(options).handshake(io)).await else { return };
+    let mut connection = match handshake {
+        Ok(connection) => connection,
+        Err(error) => {
             return log::debug!(error:% = error; "client connection failed before its first call");
         }
     };

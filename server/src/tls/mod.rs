@@ -130,18 +130,12 @@ impl Acceptor {
         let handshake = self.0.handshakes.spawn(async move {
             let mut server_name = String::new();
             let answer = own.answer(socket.adopt()?, from, &mut server_name);
-            match tokio::time::timeout(HANDSHAKE_TIMEOUT, answer).await {
-                Ok(Ok(parked)) => Ok(parked),
-                Ok(Err(refusal)) => {
-                    own.log(from, &server_name, &refusal);
-                    Err(refusal.error)
-                }
-                Err(_) => {
-                    let late = Refusal::from(io::Error::from(io::ErrorKind::TimedOut));
-                    own.log(from, &server_name, &late);
-                    Err(late.error)
-                }
-            }
+            let timed_out = |_| Err(Refusal::from(io::Error::from(io::ErrorKind::TimedOut)));
+            let outcome = tokio::time::timeout(HANDSHAKE_TIMEOUT, answer).await.unwrap_or_else(timed_out);
+            outcome.map_err(|refusal| {
+                own.log(from, &server_name, &refusal);
+                refusal.error
+            })
         });
         let handshake = match handshake {
             Ok(handshake) => handshake,
@@ -328,11 +322,11 @@ impl Connector {
         let handshake = self.dialing.handshakes.spawn(async move {
             let connector = TlsConnector::from(own.config()?);
             let shaking = connector.connect(name, Below::Live(socket.adopt()?));
-            match tokio::time::timeout(HANDSHAKE_TIMEOUT, shaking).await {
-                Ok(Ok(tls)) => Stream::tls(tls.into(), None).park(),
-                Ok(Err(error)) => Err(io::Error::new(error.kind(), words(&error))),
-                Err(_) => Err(io::ErrorKind::TimedOut.into()),
-            }
+            let tls = tokio::time::timeout(HANDSHAKE_TIMEOUT, shaking)
+                .await
+                .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+                .map_err(|error| io::Error::new(error.kind(), words(&error)))?;
+            Stream::tls(tls.into(), None).park()
         })?;
         let _guard = EndsWithMe(handshake.abort_handle());
         handshake.await.map_err(io::Error::other)??.adopt()

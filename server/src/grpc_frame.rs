@@ -1,17 +1,16 @@
 //! The gRPC message frame: a flag byte, a length (4 bytes, big endian), the message.
 //!
-//! [`Frames`] cuts frames out of the chunks that h2 delivers. A frame that lies whole in one chunk is shared, not
-//! copied; only a frame that spans chunks is gathered. What it holds grows with what has come, and never beyond the
-//! limit.
+//! [`Frames`] extracts messages from the chunks that h2 delivers. Only a frame that spans chunks is copied. The buffer
+//! grows with the received bytes, up to the message size limit.
 
 use bytes::{Buf, Bytes, BytesMut};
 use trilith_member::status::{Code, Status};
 
 pub(crate) const HEADER_BYTES: usize = 5;
-/// Room that is made for a message on the word of its header alone, in bytes.
+/// Limits the memory reserved for a message whose length is announced but not yet received.
 const ROOM_AHEAD_MAX: usize = 8 << 10;
 
-/// Cuts message frames out of chunks.
+/// Reassembles messages from chunks.
 #[derive(Debug)]
 pub(crate) struct Frames {
     chunk: Bytes,
@@ -25,7 +24,7 @@ impl Frames {
         Frames { chunk: Bytes::new(), partial: BytesMut::new(), limit }
     }
 
-    /// Takes the next chunk. `take` must have answered `None` before.
+    /// Adds a chunk. Call this only after `take` has returned `None`.
     pub(crate) fn push(&mut self, chunk: Bytes) {
         debug_assert!(self.chunk.is_empty());
         self.chunk = chunk;
@@ -75,7 +74,7 @@ impl Frames {
         let len = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
         match header[0] {
             0 => {}
-            // A known encoding is refused before any frame is read, so the flag comes without one.
+            // Requests with a `grpc-encoding` are refused earlier, so this one has none.
             1 => {
                 return Err(Status::new(
                     Code::Internal,

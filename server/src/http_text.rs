@@ -1,4 +1,4 @@
-//! Text responses and query strings as Go's HTTP server has them, for all ports.
+//! Text responses and query string parsing that match Go's HTTP server. Used by all ports.
 
 use http::header::{self, HeaderValue};
 use http::request::Parts;
@@ -8,14 +8,14 @@ use crate::percent;
 
 pub(crate) const PLAIN: &str = "text/plain; charset=utf-8";
 
-/// 200 with a body of this type.
+/// A 200 response with this content type.
 pub(crate) fn with_type(content: &'static str, body: String) -> Response<String> {
     let mut response = Response::new(body);
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content));
     response
 }
 
-/// An error as Go's HTTP server has it: a line of text.
+/// An error response like Go's `http.Error`: one line of text.
 pub(crate) fn error(code: StatusCode, text: &str) -> Response<String> {
     let mut response = with_type(PLAIN, format!("{text}\n"));
     *response.status_mut() = code;
@@ -23,7 +23,7 @@ pub(crate) fn error(code: StatusCode, text: &str) -> Response<String> {
     response
 }
 
-/// What stands behind the question mark.
+/// The decoded parameters of a query string.
 pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {
@@ -34,7 +34,7 @@ impl Query {
         Query(pairs.map(|(name, value)| (decode(name), decode(value))).collect())
     }
 
-    /// All values of a name.
+    /// All values of a parameter.
     pub(crate) fn all<'q>(&'q self, name: &'q str) -> impl Iterator<Item = &'q str> {
         self.0.iter().filter(move |(other, _)| other == name).map(|(_, value)| value.as_str())
     }

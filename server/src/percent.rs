@@ -1,6 +1,6 @@
-//! Percent encoding, as the messages of gRPC's statuses and the queries of URLs have it.
+//! Percent encoding for gRPC status messages and URLs.
 
-/// Leaves printable ASCII but `%` as it is.
+/// Escapes `%` and all bytes outside printable ASCII.
 pub(crate) fn encode(text: &str) -> String {
     const HEX: &[u8; 16] = b"0123456789ABCDEF";
     let mut out = String::with_capacity(text.len());
@@ -16,7 +16,7 @@ pub(crate) fn encode(text: &str) -> String {
     out
 }
 
-/// What is no code stays as it is.
+/// Decodes escapes, leaving invalid ones unchanged.
 pub(crate) fn decode(text: &[u8]) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text;

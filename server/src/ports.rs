@@ -1,8 +1,8 @@
-//! Ports for clients: gRPC with plain HTTP beside it, separate ports for HTTP if configured, and monitoring.
+//! Binds and serves the client ports: gRPC with plain HTTP, optional HTTP-only ports, and monitoring.
 //!
-//! All ports are bound before the log and the store are opened. Monitoring is served from then on, so that it can
-//! report a member without a leader; clients are served when the member is ready. Each kind of port has a thread that
-//! accepts: requests of HTTP/1.1, and all of monitoring, wait neither for the core nor for the other kinds.
+//! All ports are bound before the log and the store are opened. Monitoring starts early, so that it can report a
+//! member without a leader. Clients are served once the member is ready. Each kind of port has its own accept thread,
+//! so HTTP/1.1 and monitoring wait neither for the core nor for other ports.
 
 use std::io;
 use std::sync::Arc;
@@ -19,14 +19,13 @@ use crate::rpc::{Api, Options, Server, Stop};
 use crate::tls;
 use crate::web::Pages;
 
-/// Files that the process needs for itself, connections to monitoring among them.
+/// File descriptors kept from clients, including those for monitoring connections.
 const OWN_FILES: u64 = 150;
-/// Connections at a time where monitoring looks.
 const MONITORS_MAX: usize = 50;
-/// The part of all connections that ports of HTTP alone have.
+/// HTTP-only ports get the connection limit divided by this.
 const HTTP_PART: usize = 8;
 
-/// Bound, and not yet served.
+/// The listeners, bound but not yet served.
 #[derive(Debug)]
 pub(crate) struct Ports {
     /// --listen-client-urls
@@ -38,14 +37,14 @@ pub(crate) struct Ports {
     metrics: Arc<ServerMetrics>,
 }
 
-/// Ports that are served, until the stop.
+/// The task that serves a group of ports until shutdown.
 pub(crate) type Serving = JoinHandle<io::Result<()>>;
 
 impl Ports {
-    /// Binds all URLs; those of TLS shake hands with the clients' acceptor.
+    /// Binds all URLs. TLS URLs use the client certificate settings.
     ///
     /// # Errors
-    /// The text names the address.
+    /// The error includes the address.
     pub(crate) fn bind(config: &Config, tls: &tls::Ports) -> io::Result<Ports> {
         let acceptor = tls.client.as_ref();
         let bind = |urls: &[Url]| {
@@ -64,7 +63,7 @@ impl Ports {
         })
     }
 
-    /// Begins to serve monitoring; once.
+    /// Starts serving the monitoring ports. Later calls return `None`.
     pub(crate) fn serve_monitoring(
         &mut self,
         config: &Config,
@@ -80,7 +79,7 @@ impl Ports {
         Ok(Some(spawn_local(server.run(pages, options, stop.clone()))))
     }
 
-    /// Begins to serve clients; the ports of HTTP alone end at once when there are none.
+    /// Starts serving clients. The second task ends at once if there are no HTTP-only ports.
     pub(crate) fn serve_clients(
         self,
         config: &Config,
@@ -127,8 +126,7 @@ fn options(config: &Config, max_connections: usize) -> Options {
     }
 }
 
-/// The process's limit of open files, less those that it needs itself. Like Go, this first raises the limit to the
-/// most that the system allows.
+/// Returns the open file limit minus [`RESERVED_FILES`]. Like Go, first raises the soft limit to the hard limit.
 fn max_connections() -> usize {
     let mut limit = rustix::process::getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };

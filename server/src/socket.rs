@@ -1,8 +1,8 @@
-//! Sockets that members listen on and dial: TCP, and those that have a place among the files.
+//! TCP and unix sockets behind one listener type and one connection type.
 //!
-//! Promises: what an earlier process left at a unix socket's path is replaced and anything else there is not touched;
-//! the file goes with its listener. How long a read may take depends on what is read, so whoever reads says so. A
-//! connection moves between runtimes as long as no task waits on it.
+//! Binding replaces a stale unix socket file, but no other kind of file. Dropping the listener removes the file. A
+//! connection can have a write timeout; read timeouts depend on the protocol and are up to the caller. A connection
+//! can move between runtimes while no task waits on it.
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream as StdTcpStream};
@@ -20,12 +20,11 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::time::{Instant, Sleep, sleep_until};
 use trilith_member::url::Url;
 
-/// Connections that the system holds until they are accepted. Whoever comes when there are that many waits a second
-/// for its next attempt, and all clients of a member may reconnect at once. The system's own limit (somaxconn) is the
-/// same.
+/// Equals Linux's default `somaxconn`. All clients may reconnect at once, and a client that finds the backlog full
+/// retries only after a second.
 const LISTEN_QUEUE: u16 = 4096;
-/// How long a dialed connection is silent before the system asks whether the other end is still there, and from then
-/// on between two questions: an answer may take minutes to make, and a machine that lost its power ends no connection.
+/// TCP keepalive idle time and probe interval for outgoing connections. A response may take minutes, and a host that
+/// loses power does not close its connections.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 /// A bound socket, on one runtime.
@@ -44,17 +43,16 @@ struct Unlinks(PathBuf);
 
 impl Drop for Unlinks {
     fn drop(&mut self) {
-        // Somebody may have removed it already.
+        // The file may already be gone.
         let _ = std::fs::remove_file(&self.0);
     }
 }
 
 impl Listener {
-    /// Binds the address of a URL, whatever is spoken there. With `reuse_port`, other listeners that have the option
-    /// may have the same port, and the system deals connections out among them. Runs inside a runtime.
+    /// Binds the address of a URL. `reuse_port` sets `SO_REUSEPORT`. Runs inside a runtime.
     ///
     /// # Errors
-    /// The text names the address.
+    /// The error includes the address.
     pub fn bind(url: &Url, reuse_port: bool) -> io::Result<Listener> {
         let named = |kind: &str, address: &str, error: io::Error| {
             io::Error::new(error.kind(), format!("listen {kind} {address}: bind: {error}"))
@@ -70,7 +68,7 @@ impl Listener {
         }
     }
 
-    /// Moves it to the runtime that runs this, from the one that bound it.
+    /// Moves the listener to the current runtime.
     pub fn move_here(self) -> io::Result<Listener> {
         Ok(Listener(match self.0 {
             Bound::Tcp(listener) => Bound::Tcp(TcpListener::from_std(listener.into_std()?)?),
@@ -80,7 +78,7 @@ impl Listener {
         }))
     }
 
-    /// Waits for somebody who dials in.
+    /// Waits for the next connection.
     pub async fn accept(&self) -> io::Result<Socket> {
         match &self.0 {
             Bound::Tcp(listener) => listener.accept().await.map(|(socket, _)| {
@@ -92,7 +90,7 @@ impl Listener {
         }
     }
 
-    /// With the port that the system chose for port 0; none for a unix socket.
+    /// The bound address, with port 0 resolved; `None` for a unix socket.
     pub fn local_addr(&self) -> io::Result<Option<SocketAddr>> {
         match &self.0 {
             Bound::Tcp(listener) => listener.local_addr().map(Some),
@@ -131,7 +129,7 @@ fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     socket.listen(LISTEN_QUEUE.into())
 }
 
-/// Connects from an address of this machine to the first address of the host that answers.
+/// Connects from a local address, trying each address of the host in order.
 async fn connect_from(from: IpAddr, (host, port): (&str, u16)) -> io::Result<TcpStream> {
     let mut failure = io::Error::new(
         io::ErrorKind::AddrNotAvailable,
@@ -158,12 +156,12 @@ fn keep_alive(socket: &TcpStream) -> io::Result<()> {
     Ok(rustix::net::sockopt::set_socket_keepalive(socket, true)?)
 }
 
-/// Gives a listener that was bound otherwise, with a short queue, the same queue as all others.
+/// Applies [`LISTEN_BACKLOG`] to a listener that was bound with a shorter backlog.
 pub(crate) fn lengthen_queue(listener: impl AsFd) -> io::Result<()> {
     Ok(rustix::net::listen(listener, LISTEN_QUEUE.into())?)
 }
 
-/// A listener for both families maps the addresses of IPv4 to IPv6.
+/// Converts the IPv4-mapped addresses of a dual-stack listener back to IPv4.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
@@ -177,12 +175,12 @@ fn bind_unix(path: &Path) -> io::Result<Bound> {
     Ok(Bound::Unix { listener, _file: Unlinks(path.to_owned()) })
 }
 
-/// A connection. Its writes fail when the other end takes nothing for too long, if a limit was set.
+/// A connection with an optional write timeout.
 #[derive(Debug)]
 pub struct Socket {
     kind: Kind,
     stall_max: Option<Duration>,
-    /// Since when a write waits.
+    /// The timer of the write that is currently blocked.
     stalled: Option<Pin<Box<Sleep>>>,
 }
 
@@ -192,7 +190,7 @@ enum Kind {
     Unix(UnixStream),
 }
 
-/// A connection between two runtimes.
+/// A connection that is detached from its runtime, so that it can move to another.
 #[derive(Debug)]
 pub struct Parked {
     kind: ParkedKind,
@@ -222,8 +220,7 @@ impl Socket {
         Socket { kind, stall_max, stalled: None }
     }
 
-    /// Dials the address of a URL, whatever is spoken there. With `from`, TCP connections have that address of this
-    /// machine.
+    /// Connects to the address of a URL, without TLS. `from` is the source address for TCP.
     pub async fn connect(url: &Url, from: Option<IpAddr>) -> io::Result<Socket> {
         match url.host_port() {
             None => UnixStream::connect(&url.address).await.map(Socket::from),
@@ -239,13 +236,13 @@ impl Socket {
         }
     }
 
-    /// From now on writes fail when nothing goes on for so long.
+    /// Makes writes fail when they make no progress for `limit`.
     #[must_use]
     pub fn with_stall_limit(self, limit: Duration) -> Socket {
         Socket { stall_max: Some(limit), ..self }
     }
 
-    /// Who dialed in, if that has an address.
+    /// The remote address; `None` for a unix socket.
     pub fn peer_addr(&self) -> io::Result<Option<SocketAddr>> {
         match &self.kind {
             Kind::Tcp(socket) => socket.peer_addr().map(canonical).map(Some),
@@ -253,7 +250,7 @@ impl Socket {
         }
     }
 
-    /// The address that was dialed, if there is one.
+    /// The local address; `None` for a unix socket.
     pub fn local_addr(&self) -> io::Result<Option<SocketAddr>> {
         match &self.kind {
             Kind::Tcp(socket) => socket.local_addr().map(canonical).map(Some),
@@ -261,7 +258,7 @@ impl Socket {
         }
     }
 
-    /// Takes the connection off its runtime.
+    /// Detaches the connection from its runtime.
     pub fn park(self) -> io::Result<Parked> {
         let kind = match self.kind {
             Kind::Tcp(socket) => ParkedKind::Tcp(socket.into_std()?),
@@ -270,7 +267,7 @@ impl Socket {
         Ok(Parked { kind, stall_max: self.stall_max })
     }
 
-    /// Waits for the first bytes and looks at some of them; they are read again later. None at the end of the stream.
+    /// Waits for input and copies it without consuming it. Returns 0 at the end of the stream.
     pub async fn peek(&self, first: &mut [u8]) -> io::Result<usize> {
         match &self.kind {
             Kind::Tcp(socket) => socket.peek(first).await,
@@ -284,7 +281,7 @@ impl Socket {
         }
     }
 
-    /// Passes on what a write came to, and turns waiting for too long into an error.
+    /// Turns a write that has been pending for too long into an error.
     fn limit<T>(&mut self, outcome: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         let Some(stall_max) = self.stall_max else { return outcome };
         if outcome.is_ready() {
@@ -301,7 +298,7 @@ impl Socket {
 }
 
 impl Parked {
-    /// Puts the connection on the runtime that runs this.
+    /// Attaches the connection to the current runtime.
     pub fn adopt(self) -> io::Result<Socket> {
         let kind = match self.kind {
             ParkedKind::Tcp(socket) => Kind::Tcp(TcpStream::from_std(socket)?),

@@ -6,15 +6,15 @@ use trilith_member::core::Handle;
 use trilith_member::status::Status;
 use trilith_proto::ETCD_VERSION;
 
-/// What a member says of its versions at /version.
+/// The body of a `/version` response.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Versions {
-    /// Of the binary, `X.Y.Z`.
+    /// The server version, `X.Y.Z`.
     pub etcdserver: String,
-    /// Of the cluster, `X.Y.0`, or `not_decided`.
+    /// The cluster version, `X.Y.0` or `not_decided`.
     pub etcdcluster: String,
-    /// Of the store's content, `X.Y.0`, or `unknown`; empty from members before 3.6.
+    /// The storage version, `X.Y.0` or `unknown`. Empty before etcd 3.6.
     pub storage: String,
 }
 

@@ -12,12 +12,12 @@ use super::schema::{self, Field, Kind, Message, Schema};
 /// How deep messages may nest. The server's gRPC side refuses deeper ones, too.
 pub(super) const MAX_DEPTH: usize = 100;
 
-/// Translates a JSON object to a message of a type of the schema.
+/// Encodes a JSON object as the message type `index` of the schema.
 pub(super) fn message(index: usize, json: &[u8]) -> Result<Vec<u8>, Invalid> {
     let mut decoder = Decoder {
         schema: schema::get(),
         lexer: Lexer::new(json),
-        // base64 shrinks and names go: the message is shorter than its text.
+        // The wire format is shorter than the JSON: it has no field names and no base64.
         wire: Vec::with_capacity(json.len()),
         depth: 0,
     };
@@ -30,7 +30,7 @@ struct Decoder<'j> {
     schema: &'static Schema,
     lexer: Lexer<'j>,
     wire: Vec<u8>,
-    /// Messages around the position.
+    /// Number of enclosing messages.
     depth: usize,
 }
 
@@ -78,7 +78,6 @@ impl Decoder<'_> {
         if !field.repeated {
             return self.value(field);
         }
-        // Numbers of a list share one key.
         let is_packed = !matches!(field.kind, Kind::String | Kind::Bytes | Kind::Message(_));
         let begin = self.wire.len();
         let mut more = self.lexer.open(b'[')?;
@@ -112,7 +111,7 @@ impl Decoder<'_> {
                 return Ok(());
             }
         }
-        // An empty text is the default, which has no place in a message, but in a list.
+        // An empty string is the default value and is omitted, except in a list or a oneof.
         let is_default = begin == self.wire.len() && !field.repeated && field.oneof.is_none();
         if !is_default || matches!(field.kind, Kind::Message(_)) {
             self.enclose(field, begin);
@@ -130,7 +129,7 @@ impl Decoder<'_> {
         base64(&text, &mut self.wire).map_err(|_| self.invalid(field))
     }
 
-    /// Reads a number, a flag or an enum; None for the name of an unknown value, which etcd ignores.
+    /// Reads an integer, bool or enum. Returns `None` for an unknown enum name, which etcd ignores.
     fn number(&mut self, field: &Field) -> Result<Option<u64>, Invalid> {
         let token = self.lexer.token()?;
         if let (Kind::Enum(index), Token::String(name)) = (field.kind, &token) {
@@ -175,13 +174,13 @@ fn insert(set: &mut u64, number: usize) -> bool {
     *set != before
 }
 
-/// On the wire, signed numbers have 64 bits.
+/// Sign-extends to 64 bits, as the wire format requires.
 fn signed(number: impl Into<i64>) -> u64 {
     number.into() as u64
 }
 
-/// Appends the bytes that base64 stands for, in either alphabet. As in Go, line breaks do not count, except that the
-/// length with them tells whether there must be padding.
+/// Decodes standard or URL-safe base64 into `bytes`. As in Go, line breaks are skipped, but count towards the length
+/// that decides whether padding is required.
 fn base64(text: &str, bytes: &mut Vec<u8>) -> Result<(), base64::DecodeError> {
     const fn config(padding: DecodePaddingMode) -> GeneralPurposeConfig {
         GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true).with_decode_padding_mode(padding)

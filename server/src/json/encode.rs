@@ -17,7 +17,7 @@ impl From<DecodeError> for Invalid {
     }
 }
 
-/// Appends a message of a type of the schema. Its fields must be in the order of their numbers.
+/// Appends a message of schema type `index` as JSON. Its fields must be ordered by number.
 pub(super) fn message(index: usize, wire: &[u8], json: &mut Vec<u8>) -> Result<(), Invalid> {
     Encoder { schema: schema::get(), json }.message(index, wire)
 }
@@ -31,7 +31,7 @@ struct Encoder<'o> {
 #[derive(Clone, Copy)]
 enum Value<'w> {
     Number(u64),
-    /// A text, a message, or numbers in a row.
+    /// A string, bytes, a message or packed numbers.
     Bytes(&'w [u8]),
 }
 
@@ -39,7 +39,7 @@ impl Encoder<'_> {
     fn message(&mut self, index: usize, mut wire: &[u8]) -> Result<(), Invalid> {
         let fields = &self.schema.messages[index].fields;
         self.json.push(b'{');
-        // The field that was written last, whose list may go on.
+        // The previous field. If it is repeated, its array is still open.
         let mut last: Option<&Field> = None;
         while !wire.is_empty() {
             let (number, wire_type) = decode_key(&mut wire)?;
@@ -149,7 +149,7 @@ impl Encoder<'_> {
     }
 }
 
-/// Reads the value behind a key; None for one of a type that etcd's fields never have.
+/// Reads the value after a key. Skips wire types that etcd does not use, and returns `None` for them.
 fn read_value<'w>(
     number: u32,
     wire_type: WireType,

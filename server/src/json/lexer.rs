@@ -1,14 +1,14 @@
 //! Reads the tokens of a JSON value, with the errors of protobuf-go's protojson.
 //!
-//! [`super::Values`] has checked the value, so most mistakes in its grammar cannot occur here. They get an error too,
-//! but not always protobuf-go's.
+//! [`super::Values`] has already validated the syntax. Invalid syntax is still an error here, but its text may differ
+//! from protobuf-go's.
 
 use std::borrow::Cow;
 
 use super::Invalid;
 use super::quote::quote;
 
-/// A token. Of a number, [`Lexer::text`] is the text.
+/// A JSON token. [`Lexer::text`] returns the digits of a `Number`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Token<'j> {
     Null,
@@ -19,13 +19,13 @@ pub(super) enum Token<'j> {
     Punctuation(u8),
 }
 
-/// Reads tokens one after the other.
+/// A cursor over JSON text.
 #[derive(Debug)]
 pub(super) struct Lexer<'j> {
     json: &'j [u8],
     /// The last token.
     token: std::ops::Range<usize>,
-    /// Where the next one is looked for.
+    /// Offset of the first unread byte.
     next: usize,
 }
 
@@ -39,7 +39,6 @@ impl<'j> Lexer<'j> {
         String::from_utf8_lossy(&self.json[self.token.clone()])
     }
 
-    /// Reads a token.
     pub(super) fn token(&mut self) -> Result<Token<'j>, Invalid> {
         self.skip_space();
         let rest = &self.json[self.next..];
@@ -65,7 +64,7 @@ impl<'j> Lexer<'j> {
         if self.token()? != Token::Punctuation(open) {
             return Err(self.unexpected());
         }
-        // In ASCII, a closing bracket stands two behind the one that opens.
+        // In ASCII, `]` is `[` + 2 and `}` is `{` + 2.
         let is_empty = self.peek() == Some(open + 2);
         self.next += usize::from(is_empty);
         Ok(!is_empty)
@@ -138,7 +137,7 @@ impl<'j> Lexer<'j> {
         Invalid(format!("proto: syntax error (line {line}:{column}): {text}"))
     }
 
-    /// Line and column of an offset, from 1 on.
+    /// The 1-based line and column of an offset.
     fn position(&self, at: usize) -> (usize, usize) {
         let before = &self.json[..at];
         let line = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |newline| newline + 1);
@@ -206,13 +205,13 @@ impl<'j> Lexer<'j> {
         Ok(unescaped)
     }
 
-    /// The character whose hexadecimal digits begin at `at`, and the length of what stands for it.
+    /// Decodes a `\u` escape whose digits begin at `at`. Returns the character and the bytes consumed.
     fn unicode(&self, at: usize) -> Result<(char, usize), Invalid> {
         let unit = hex(&self.json[at..]).ok_or_else(|| self.invalid_escape(at - 2, 6))?;
         if let Some(c) = char::from_u32(unit.into()) {
             return Ok((c, 4));
         }
-        // The first half of a character, which must be followed by the second.
+        // A high surrogate must be followed by a low one.
         let second = &self.json[at + 4..];
         if second.len() < 6 {
             return Err(unexpected_end());
@@ -234,7 +233,7 @@ fn unexpected_end() -> Invalid {
     Invalid("proto: unexpected EOF".into())
 }
 
-/// The number that four hexadecimal digits stand for.
+/// Parses four hexadecimal digits.
 fn hex(digits: &[u8]) -> Option<u16> {
     digits
         .get(..4)?
@@ -246,7 +245,7 @@ fn starts_with_word(text: &[u8], word: &[u8]) -> bool {
     text.starts_with(word) && !text.get(word.len()).is_some_and(|byte| belongs_to_word(*byte))
 }
 
-/// Whether a byte that follows a word or a number makes it another, invalid one.
+/// Whether this byte would continue a literal or a number instead of ending it.
 fn belongs_to_word(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'+' | b'.' | b'_')
 }
@@ -270,8 +269,7 @@ fn number_len(text: &[u8]) -> Option<usize> {
     Some(len).filter(|len| !text.get(*len).is_some_and(|byte| belongs_to_word(*byte)))
 }
 
-/// The integer that the text of a number stands for, such as 100 for `1e2`; None if it is none, or too large for every
-/// type.
+/// Parses a JSON number as an integer, such as 100 for `1e2`. Returns `None` for a fraction or on overflow.
 pub(super) fn integer(number: &str) -> Option<i128> {
     let (is_negative, number) = number.strip_prefix('-').map_or((false, number), |number| (true, number));
     let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
@@ -297,8 +295,8 @@ fn decimal(mut digits: impl Iterator<Item = u8>) -> Option<u64> {
     digits.try_fold(0_u64, |number, digit| number.checked_mul(10)?.checked_add(u64::from(digit - b'0')))
 }
 
-/// The same for a number in a string. The protobuf-go of etcd 3.7.4 ignores what follows the number, unless the string
-/// ends with space.
+/// Parses a quoted number. The protobuf-go of etcd 3.7.4 ignores text after the number, unless the string ends with
+/// whitespace.
 pub(super) fn integer_in_string(text: &str) -> Option<i128> {
     let len = number_len(text.as_bytes()).filter(|_| text.trim().len() == text.len())?;
     integer(&text[..len])

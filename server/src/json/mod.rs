@@ -1,14 +1,12 @@
 //! Translates between JSON and etcd's protobuf messages, as etcd's JSON gateway does. Knows nothing of HTTP.
 //!
-//! The compiled descriptors say which paths lead to which methods and what the messages look like ([`schema`]), so a
-//! new field or method needs no code here. Requests go from JSON text to the wire format and responses back, without a
-//! message in between.
+//! Routes and message types come from the compiled descriptors ([`schema`]), so a new field or method needs no code
+//! here. JSON is transcoded directly to and from the wire format, without building a message.
 //!
-//! A request passes two readers, since a client of etcd sees the errors of both: [`values`] finds where a JSON value
-//! ends, as Go's encoding/json does, and [`decode`] reads the value, as protobuf-go's protojson does.
+//! A request is parsed twice, because etcd's clients see the errors of two parsers. [`values`] finds the end of a JSON
+//! value like Go's encoding/json, and [`decode`] reads the value like protobuf-go's protojson.
 //!
-//! Promises: no input panics, messages nest at most [`decode::MAX_DEPTH`] deep, and the memory needed is in proportion
-//! to the input's length.
+//! No input causes a panic. Messages nest at most [`decode::MAX_DEPTH`] deep, and memory use is linear in the input.
 
 mod decode;
 mod descriptor;
@@ -27,18 +25,17 @@ pub(crate) use openapi::openapi;
 pub(crate) use schema::Method;
 pub(crate) use values::Values;
 
-/// What is wrong with a message, in etcd's words.
+/// A transcoding error. For a request, the text matches etcd's.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Invalid(String);
 
-/// The method behind a path such as `/v3/kv/range`; None for others.
+/// Looks up the method for a path such as `/v3/kv/range`.
 pub(crate) fn method(http_path: &str) -> Option<&'static Method> {
     schema::get().methods.get(http_path)
 }
 
-/// The next JSON value of a buffer that holds one after the other, such as the body of a request. For a body that
-/// arrives in many pieces, [`Values`] looks at each byte only once.
+/// Removes the first JSON value from a buffer. For incremental input use [`Values`], which scans each byte only once.
 pub(crate) fn next_value(buffer: &mut BytesMut, ended: bool) -> Result<Option<Bytes>, Invalid> {
     Values::default().next(buffer, ended)
 }

@@ -1,8 +1,8 @@
-//! Go's quotation of text in error messages.
+//! Quotes text in error messages as Go does.
 
 use std::fmt::Write;
 
-/// As Go's `%q` writes it, without the quotation marks.
+/// Formats like Go's `%q`, without the surrounding quotes.
 pub(super) fn quote(text: &[u8]) -> String {
     let mut quoted = String::new();
     for chunk in text.utf8_chunks() {

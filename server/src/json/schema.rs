@@ -1,4 +1,4 @@
-//! The methods that HTTP reaches and the types of their messages, from the compiled descriptors.
+//! The gateway's methods and message types, built from the compiled protobuf descriptors.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
@@ -16,10 +16,10 @@ pub(super) struct Schema {
     pub(super) methods: BTreeMap<String, Method>,
 }
 
-/// A method that HTTP reaches.
+/// A gRPC method with an HTTP binding.
 #[derive(Debug, Clone)]
 pub(crate) struct Method {
-    /// Where gRPC reaches it, such as `/etcdserverpb.KV/Range`.
+    /// The gRPC path, such as `/etcdserverpb.KV/Range`.
     pub(crate) path: String,
     /// The client sends any number of messages.
     pub(crate) client_streams: bool,
@@ -29,7 +29,7 @@ pub(crate) struct Method {
     pub(super) input: usize,
     /// The response's type.
     pub(super) output: usize,
-    /// Position of the HTTP path among those of the method, from 1 on.
+    /// The 1-based number of this HTTP binding among the method's bindings.
     pub(super) binding: usize,
 }
 
@@ -80,7 +80,7 @@ pub(super) struct Enum {
 }
 
 impl Kind {
-    /// protobuf's name for it.
+    /// The protobuf type name.
     pub(super) fn name(self) -> &'static str {
         match self {
             Kind::Bool => "bool",
@@ -103,7 +103,7 @@ impl Message {
     }
 }
 
-/// The schema, which the first call builds.
+/// Returns the schema, building it on first use.
 pub(super) fn get() -> &'static Schema {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
         let set =
@@ -116,7 +116,7 @@ pub(super) fn get() -> &'static Schema {
 struct Builder<'d> {
     /// All types by their full name, which begins with a dot.
     types: HashMap<String, Type<'d>>,
-    /// The types that the schema has already.
+    /// The types already added to the schema.
     known: HashMap<String, Kind>,
     schema: Schema,
 }
@@ -168,7 +168,7 @@ impl<'d> Builder<'d> {
         }
     }
 
-    /// Takes a type into the schema, with all that its fields need.
+    /// Adds a type to the schema, and recursively the types of its fields.
     fn type_of(&mut self, name: &str) -> Kind {
         if let Some(kind) = self.known.get(name) {
             return *kind;
@@ -184,7 +184,7 @@ impl<'d> Builder<'d> {
             }
             Type::Message(found) => {
                 let index = self.schema.messages.len();
-                // Known before its fields are: a transaction may hold transactions.
+                // Register the type before its fields: transactions are recursive.
                 self.known.insert(name.to_owned(), Kind::Message(index));
                 self.schema.messages.push(Message::default());
                 let mut fields: Vec<Field> = found.field.iter().map(|field| self.field(field)).collect();
@@ -219,8 +219,8 @@ impl<'d> Builder<'d> {
         }
     }
 
-    /// The name that etcd's published description gives a type: the last parts of its full name that no other type
-    /// ends with, and one part more.
+    /// Returns a type's name in etcd's OpenAPI description: the shortest unique suffix of its full name, plus one more
+    /// component.
     fn definition(&self, name: &str) -> String {
         let parts: Vec<&str> = name[1..].split('.').collect();
         let begin = (0..parts.len()).rev().find(|begin| {

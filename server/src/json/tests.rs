@@ -1,4 +1,4 @@
-//! The transcoder against etcd 3.7.4, whose answers these are.
+//! Tests the transcoder. The expected outputs and errors are those of etcd 3.7.4.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use super::*;
 
 const HTTP_TABLE: &str = include_str!("../../../reference/http.tsv");
 
-/// What the gateway makes of a body: its first value, as a message.
+/// Transcodes the first value of a body, as the gateway does.
 fn request(path: &str, body: &[u8]) -> Result<Bytes, String> {
     let mut buffer = BytesMut::from(body);
     let read = next_value(&mut buffer, true)
@@ -32,7 +32,7 @@ fn response(path: &str, message: &impl prost::Message) -> String {
     String::from_utf8(json).unwrap()
 }
 
-/// The paths of the gateway that etcd has, each with its method and whether it is a further one.
+/// etcd's gateway routes: the path, the method, and whether it is an additional binding.
 fn routes() -> impl Iterator<Item = (&'static str, &'static str, bool)> {
     HTTP_TABLE.lines().filter_map(|line| {
         let columns: Vec<&str> = line.split('\t').collect();
@@ -137,7 +137,7 @@ fn lists_of_numbers_are_packed() {
     assert_eq!(request("/v3/watch", json), Ok(watch.encode_to_vec().into()));
 }
 
-/// Errors of the first reader, which any text gets.
+/// These errors come from Go's encoding/json.
 #[test]
 fn text_that_is_no_json_gets_the_errors_of_etcd() {
     for (body, error) in [
@@ -168,7 +168,7 @@ fn text_that_is_no_json_gets_the_errors_of_etcd() {
     }
 }
 
-/// Errors of the second reader.
+/// These errors come from protojson.
 #[test]
 fn json_that_is_no_request_gets_the_errors_of_etcd() {
     for (path, body, error) in [
@@ -316,7 +316,7 @@ fn values_are_taken_one_after_the_other_however_they_arrive() {
     assert_eq!(next_value(&mut BytesMut::from("12"), true), Ok(Some("12".into())));
 }
 
-/// A message of a type, as protobuf-go encodes it.
+/// A random message of schema type `index`, encoded as protobuf-go would.
 fn random(index: usize, depth: usize, rng: &mut Rng) -> Vec<u8> {
     let message = &schema::get().messages[index];
     let mut chosen: Vec<Option<usize>> = vec![None; message.oneofs.len()];
@@ -411,7 +411,7 @@ fn damaged_input_gives_an_error_or_a_message() {
         let mut json = Vec::new();
         encode::message(method.input, &random(method.input, 4, rng), &mut json).expect("a message in order");
         mutate(&mut json, 8, rng);
-        // Text that no reader has seen before, as well as what the first reader lets through.
+        // Decode the raw text first, then the values that pass the syntax check.
         let _ = method.request(&json);
         let mut buffer = BytesMut::from(&json[..]);
         let mut values = Values::default();
@@ -421,7 +421,7 @@ fn damaged_input_gives_an_error_or_a_message() {
                     || std::str::from_utf8(&value).is_err()
             );
             if let Ok(wire) = method.request(&value) {
-                // A message of any type reads every field that it does not know.
+                // An empty message type accepts any valid encoding as unknown fields.
                 assert!(WatchProgressRequest::decode(wire).is_ok());
             }
         }
@@ -447,7 +447,7 @@ fn the_description_is_valid_and_complete() {
         assert!(operation["responses"]["200"]["schema"].is_object());
         assert_eq!(operation["parameters"][0]["in"], "body");
     }
-    // These names have parts of their own; the others begin with the package.
+    // All other names begin with their package.
     let nested: Vec<&str> =
         definitions.keys().map(String::as_str).filter(|name| !name.contains("pb")).collect();
     assert_eq!(

@@ -8,17 +8,17 @@ use super::quote::quote;
 /// How many objects and arrays a value may nest, as in Go.
 const MAX_DEPTH: usize = 10_000;
 
-/// Splits a buffer that grows into the JSON values in it. Each byte is looked at once.
+/// Splits a growing buffer into JSON values, scanning each byte once.
 #[derive(Debug, Default)]
 pub(crate) struct Values {
     state: State,
-    /// The objects and arrays around the position, outermost first.
+    /// The enclosing objects and arrays, outermost first.
     around: Vec<Around>,
-    /// Bytes of the buffer that were looked at.
+    /// Length of the buffer's scanned prefix.
     scanned: usize,
 }
 
-/// What may follow at the position.
+/// What the scanner expects next.
 #[derive(Debug, Default, Clone, Copy)]
 enum State {
     #[default]
@@ -31,7 +31,7 @@ enum State {
     AfterValue,
     InString,
     Escape,
-    /// After `\u` and this number of its four digits.
+    /// Inside a `\u` escape, with this many digits left.
     Hex(u8),
     /// After `-`.
     Integer,
@@ -45,7 +45,7 @@ enum State {
     Exponent,
     ExponentInteger,
     ExponentDigits,
-    /// The rest of a word, such as `rue`, and the whole of it.
+    /// The rest of a literal, such as `rue`, and the whole literal.
     Word(&'static str, &'static str),
 }
 
@@ -58,7 +58,7 @@ enum Around {
     Array,
 }
 
-/// What a byte did to the value.
+/// The effect of one byte on the top-level value.
 enum Step {
     Within,
     /// The value ended before the byte.
@@ -68,8 +68,8 @@ enum Step {
 }
 
 impl Values {
-    /// Takes the next value out of the buffer, without space around it. None if the buffer holds no whole value yet, and
-    /// after the last value of an input that has ended. After an error there is no next value.
+    /// Removes the next value from the buffer, without surrounding whitespace. Returns `None` if no complete value is
+    /// left. Must not be called after an error.
     pub(crate) fn next(&mut self, buffer: &mut BytesMut, ended: bool) -> Result<Option<Bytes>, Invalid> {
         while let Some(byte) = buffer.get(self.scanned) {
             if matches!(self.state, State::InString) && is_plain(*byte) {
@@ -214,7 +214,7 @@ impl Values {
     }
 }
 
-/// A byte of a string that changes nothing.
+/// Whether a byte inside a string leaves the state unchanged.
 fn is_plain(byte: u8) -> bool {
     byte >= b' ' && byte != b'"' && byte != b'\\'
 }
@@ -223,7 +223,7 @@ fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
 }
 
-/// Go quotes the byte as the character of that number.
+/// Like Go, the error shows the byte as the code point with the same value.
 fn invalid(byte: u8, context: &str) -> Invalid {
     let character = match byte {
         b'\'' => "\\'".to_owned(),

@@ -1,6 +1,6 @@
-//! Requests to other members over HTTP/1.1: a connection, and calls that have an answer of bounded size.
+//! The HTTP/1.1 client for requests to peers, with bounded response sizes and a small connection pool.
 //!
-//! Nothing here retries or follows redirects.
+//! It follows no redirects, and retries a request only when a pooled connection fails.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -23,22 +23,20 @@ use trilith_member::url::Url;
 use super::PeerError;
 use crate::tls::Connector;
 
-/// T3: how long a peer may take nothing, or say nothing where it should, unless flags give it longer.
+/// etcd's default read and write timeout between peers.
 pub(super) const STALL: Duration = Duration::from_secs(5);
-/// Where no election timeout is known yet.
+/// Used where the election timeout is not known.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
-/// Of text in an answer that refuses.
 const REFUSAL_MAX: usize = 4 << 10;
 
-/// Calls at a time, to one leader mostly.
 const CALLS_MAX: usize = 32;
 
 /// The body of a request.
 #[derive(Debug)]
 pub(super) enum Payload {
-    /// In one piece.
+    /// A single buffer.
     Whole(Option<Bytes>),
-    /// In pieces, `left` bytes in all.
+    /// A stream of chunks with `left` bytes remaining.
     Parts { parts: mpsc::Receiver<io::Result<Bytes>>, left: u64 },
 }
 
@@ -109,7 +107,7 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    /// Connects within a time. Writes fail when nothing goes on for `stall`.
+    /// Connects within `limit`. Writes fail when they make no progress for `stall`.
     pub(super) async fn open(
         dialer: &Connector,
         url: &str,
@@ -122,7 +120,7 @@ impl Connection {
         let http = |error| PeerError::Http { url: url.to_owned(), error };
         let (sender, driving) = http1::handshake(TokioIo::new(stream)).await.map_err(http)?;
         let driver = tokio::spawn(async move {
-            // Whoever waits for an answer hears of it.
+            // The pending request reports the error.
             let _ = driving.await;
         });
         let host = parsed.host_port().and_then(|_| HeaderValue::from_str(&parsed.address).ok());
@@ -130,7 +128,7 @@ impl Connection {
         Ok(Connection { url: url.to_owned(), host, sender, driver })
     }
 
-    /// Sends a request; the answer's head. The method and path stand in `request`.
+    /// Sends a request and waits for the response headers.
     pub(super) async fn send(
         &mut self,
         request: Builder,
@@ -144,18 +142,17 @@ impl Connection {
         self.sender.send_request(request).await.map_err(http)
     }
 
-    /// Whether it is still good for a request, as far as is known here.
+    /// Whether no close has been observed yet.
     pub(super) fn is_open(&self) -> bool {
         !self.sender.is_closed()
     }
 
-    /// The URL that it leads to.
     pub(super) fn url(&self) -> &str {
         &self.url
     }
 }
 
-/// Reads an answer to its end; an error when it refuses, or is longer than `max` bytes.
+/// Reads a whole response. Fails on an error status or a body of more than `max` bytes.
 pub(super) async fn read_answer(
     url: &str,
     answer: Response<Incoming>,
@@ -178,7 +175,7 @@ pub(super) async fn read_answer(
     Ok((head, read.freeze()))
 }
 
-/// One call on a connection of its own.
+/// Sends one request on a new connection.
 pub(super) async fn call(
     dialer: &Connector,
     url: &str,
@@ -198,7 +195,7 @@ pub(super) async fn call(
     }
 }
 
-/// Calls that come often: so many at a time, on connections that are kept for the next ones.
+/// Reuses connections for frequent requests, mostly to the leader, and limits their concurrency.
 #[derive(Debug)]
 pub(super) struct Calls {
     turns: Semaphore,
@@ -210,7 +207,7 @@ impl Calls {
         Calls { turns: Semaphore::new(CALLS_MAX), idle: Mutex::default() }
     }
 
-    /// One call. A kept connection may have been closed meanwhile: then a new one gets its chance.
+    /// Sends one request. If the peer has closed the pooled connections, retries on a new one.
     pub(super) async fn call(
         &self,
         dialer: &Connector,
@@ -237,7 +234,7 @@ impl Calls {
         }
     }
 
-    /// Keeps the connection when its answer was read to the end.
+    /// Returns the connection to the pool if the response was read completely.
     async fn exchange(
         &self,
         mut connection: Connection,

@@ -1,20 +1,20 @@
-//! The bytes of the two kinds of streams between members, as pure functions.
+//! Encodes and decodes the two rafthttp stream formats, without I/O.
 //!
-//! A message stream is a row of frames: 8 bytes of length, big endian, and a raft message. A msgapp stream carries
-//! appends and nothing else, in etcd's second version: where an append only continues the last one, its entries are
-//! enough. Both ends keep the term and the index that the next one would continue.
+//! In a message stream, each frame is an 8-byte big-endian length and a raft message. A msgapp stream carries only
+//! appends, in etcd's v2 format. Both ends track the term and index of the last append, so an append that continues it
+//! needs only its entries and the commit index.
 //!
-//! Promises of the decoder: no input makes it panic; what it holds is bounded by what came in, and by the limit of a
-//! message; a stream that breaks the format ends with an error, and what came before is not taken back.
+//! No input makes the decoder panic. Its memory is bounded by the received bytes and by the message size limit. A
+//! malformed frame ends the stream with an error; earlier frames stay valid.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use trilith_proto::raftpb::{Entry, Message, MessageType};
 
-/// etcd's limit of a message, in bytes (E1).
+/// etcd's message size limit.
 pub const MESSAGE_MAX: u64 = 512 << 20;
-/// What an entry costs beside its bytes: many empty ones are many all the same.
+/// Charged per entry, so that the limit also bounds the number of empty entries.
 const ENTRY_COST: u64 = 96;
 
 const LINK_HEARTBEAT: u8 = 0;
@@ -26,12 +26,12 @@ const MSG_APP: u8 = 2;
 pub enum Kind {
     /// Appends.
     MsgApp,
-    /// Everything, and appends only while there is no other stream for them.
+    /// All other messages, and appends while there is no msgapp stream.
     Message,
 }
 
 impl Kind {
-    /// Both, in the order of their numbers.
+    /// Both kinds, in discriminant order.
     pub const ALL: [Kind; 2] = [Kind::MsgApp, Kind::Message];
 
     /// Its name in paths.
@@ -51,16 +51,16 @@ impl Kind {
     }
 }
 
-/// Why a stream cannot be read on.
+/// Why a stream cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// A length beyond the limit.
     #[error("a message of {0} bytes is longer than {MESSAGE_MAX}")]
     TooLong(u64),
-    /// A msgapp frame that begins with another byte.
+    /// An unknown msgapp frame type.
     #[error("a frame of kind {0} in a stream of appends")]
     Kind(u8),
-    /// The protobuf is broken.
+    /// Invalid protobuf.
     #[error("broken message: {0}")]
     Message(#[from] prost::DecodeError),
 }
@@ -69,12 +69,12 @@ pub enum CodecError {
 #[derive(Debug)]
 pub struct Encoder {
     kind: Kind,
-    /// What the last append leads up to (E2).
+    /// The term and last index of the previous append.
     at: (u64, u64),
 }
 
 impl Encoder {
-    /// The beginning of a stream.
+    /// Creates the encoder for a new stream.
     pub fn new(kind: Kind) -> Encoder {
         Encoder { kind, at: (0, 0) }
     }
@@ -87,7 +87,7 @@ impl Encoder {
         }
     }
 
-    /// S5: appends what keeps an idle stream alive.
+    /// Appends a link heartbeat, which keeps an idle stream alive.
     pub fn heartbeat(&self, out: &mut BytesMut) {
         match self.kind {
             Kind::MsgApp => out.put_u8(LINK_HEARTBEAT),
@@ -98,7 +98,7 @@ impl Encoder {
         }
     }
 
-    /// E3.
+    /// Uses the short form if the append continues the previous one in the same term.
     fn encode_append(&mut self, message: &Message, out: &mut BytesMut) {
         let (term, index) = (message.term(), message.index());
         if (message.log_term(), index) == self.at && message.log_term() == term {
@@ -129,28 +129,28 @@ fn put_message(message: &Message, out: &mut BytesMut) {
     put(message, out);
 }
 
-/// E2: term and index after a complete append.
+/// The term and index that the next append must match to use the short form.
 fn continued(message: &Message) -> (u64, u64) {
     (message.term(), message.entries.last().map_or(message.index(), Entry::index))
 }
 
-/// What a frame says.
+/// A decoded frame.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are messages")]
 pub enum Frame {
-    /// The other end is there.
+    /// A link heartbeat.
     Heartbeat,
-    /// For raft.
+    /// A raft message.
     Message(Message),
 }
 
-/// Where the decoder of appends stands within a frame.
+/// The field of a msgapp frame that the decoder expects next.
 #[derive(Debug, Default)]
 enum Part {
     #[default]
     Kind,
     Count,
-    /// So many are to come; those that came, and what they cost.
+    /// The number of entries left, the entries so far, and their charged size in bytes.
     Entries(u64, Vec<Entry>, u64),
     Commit(Vec<Entry>),
     Whole,
@@ -163,13 +163,13 @@ pub struct Decoder {
     buffer: BytesMut,
     part: Part,
     at: (u64, u64),
-    /// The dialer and the dialed, which an append that continues does not name.
+    /// The receiver and the sender, which the short form omits.
     to: u64,
     from: u64,
 }
 
 impl Decoder {
-    /// The beginning of a stream that member `to` reads from member `from`.
+    /// Creates the decoder for a stream that member `to` reads from member `from`.
     pub fn new(kind: Kind, to: u64, from: u64) -> Decoder {
         Decoder { kind, buffer: BytesMut::new(), part: Part::Kind, at: (0, 0), to, from }
     }
@@ -179,7 +179,7 @@ impl Decoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next frame; None when more bytes are needed. After an error the stream is of no use.
+    /// Returns the next frame, or `None` if more input is needed. An error is fatal for the stream.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, CodecError> {
         match self.kind {
             Kind::Message => {
@@ -232,7 +232,7 @@ impl Decoder {
         }
     }
 
-    /// E4.
+    /// Rebuilds a full MsgApp from the short form.
     fn continuing(&mut self, entries: Vec<Entry>, commit: u64) -> Message {
         let (term, index) = self.at;
         self.at.1 = index.wrapping_add(entries.len() as u64);
@@ -258,7 +258,7 @@ impl Decoder {
         (self.buffer.len() >= 8).then(|| self.buffer.get_u64())
     }
 
-    /// Bytes with their length before them, once all are there. `held` counts towards the limit.
+    /// Takes a length-prefixed field once it is complete. `used_bytes` counts towards the size limit.
     fn framed(&mut self, held: u64) -> Result<Option<Bytes>, CodecError> {
         let Some(head) = self.buffer.first_chunk::<8>() else { return Ok(None) };
         let len = u64::from_be_bytes(*head);
@@ -273,7 +273,8 @@ impl Decoder {
     }
 }
 
-/// Reads a message whose parts, once they are read, take no more than the limit of a message: two bytes make an entry.
+/// Decodes a message if its size in memory is within the limit. The encoded size is not enough to check: an empty
+/// entry takes only two bytes.
 pub fn decode_message(bytes: Bytes) -> Result<Message, CodecError> {
     const ENTRIES: u32 = 7;
     const RESPONSES: u32 = 14;
@@ -294,7 +295,7 @@ pub fn decode_message(bytes: Bytes) -> Result<Message, CodecError> {
     Ok(Message::decode(bytes)?)
 }
 
-/// S5: a heartbeat of raft's own has a sender and a receiver.
+/// Raft's own heartbeats have a sender and a receiver; link heartbeats have neither.
 fn is_link_heartbeat(message: &Message) -> bool {
     message.r#type() == MessageType::MsgHeartbeat && message.from() == 0 && message.to() == 0
 }

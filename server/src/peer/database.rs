@@ -1,8 +1,7 @@
-//! The database of a root as a stream that can begin again at a place where it was before.
+//! Streams a root as an etcd database file, and rewinds to resume an interrupted snapshot transfer.
 //!
-//! Its receiver tells how much it has, and the CRC-32C of that; a stream that is not the same up to there is none to go on
-//! with. Copies of the export are kept for where the stream was a little while ago, so that going back costs little; further
-//! back it is read again from the beginning.
+//! The receiver reports how many bytes it has and their CRC-32C. The transfer resumes only if they match this stream.
+//! Recent cursors are saved to make a short rewind cheap; a longer one reads again from the start.
 
 use std::collections::VecDeque;
 
@@ -10,25 +9,25 @@ use bytes::{Bytes, BytesMut};
 use trilith_engine::bolt::Export;
 use trilith_engine::{Root, StoreError};
 
-/// Bytes that are read at once: the connection's task writes them in one go, and others wait for it.
+/// Kept small: the connection's task writes a chunk without yielding.
 const PART: usize = 128 << 10;
-/// From one copy to the next, in bytes.
+/// Distance between saved cursors.
 const STEP: u64 = 4 << 20;
-/// More than connections hold on the way, and receivers before it is durable.
+/// Covers more than the bytes in flight plus those that the receiver has not synced.
 const COPIES: usize = 8;
 
-/// A place in the stream.
+/// A position in the stream.
 #[derive(Debug, Clone)]
 struct Place {
     export: Export,
-    /// Of a part that has been read from the export and lies behind this place.
+    /// The unread rest of the export's last chunk.
     rest: Bytes,
-    /// Bytes before it, and their CRC-32C.
+    /// The offset, and the CRC-32C of all bytes before it.
     at: u64,
     crc: u32,
 }
 
-/// See the module. Dropping it lets go of the root.
+/// A rewindable export. It pins its root until it is dropped.
 #[derive(Debug)]
 pub(super) struct Database {
     now: Place,
@@ -38,7 +37,7 @@ pub(super) struct Database {
 }
 
 impl Place {
-    /// The next bytes, `most` at most; None at the end.
+    /// Reads up to `max_bytes`. Returns `None` at the end.
     fn read(&mut self, most: u64) -> Result<Option<Bytes>, StoreError> {
         if self.rest.is_empty() {
             match self.export.next_chunk()? {
@@ -54,18 +53,18 @@ impl Place {
 }
 
 impl Database {
-    /// Reads all of the root's trees, to know how long it will be. Errors: those of `Export`.
+    /// Scans all trees of the root to compute the length.
     pub(super) fn new(root: Root) -> Result<Database, StoreError> {
         let begin = Place { export: Export::new(root)?.without_hash(), rest: Bytes::new(), at: 0, crc: 0 };
         Ok(Database { now: begin.clone(), begin, copies: VecDeque::new() })
     }
 
-    /// Bytes of all of it.
+    /// The total length in bytes.
     pub(super) fn len(&self) -> u64 {
         self.now.export.total_bytes()
     }
 
-    /// The next part; None at the end. Errors: those of `Export`.
+    /// Returns the next chunk, or `None` at the end.
     pub(super) fn next(&mut self) -> Result<Option<Bytes>, StoreError> {
         if self.now.at >= self.copies.back().map_or(0, |copy| copy.at) + STEP {
             self.copies.push_back(self.now.clone());
@@ -83,7 +82,7 @@ impl Database {
         Ok(Some(part.freeze()).filter(|part| !part.is_empty()))
     }
 
-    /// Goes to where so many bytes are before it. Whether they have that CRC-32C. Errors: those of `Export`.
+    /// Moves to offset `at`. Returns whether the bytes before it have this CRC-32C.
     pub(super) fn go_to(&mut self, at: u64, crc: u32) -> Result<bool, StoreError> {
         self.copies.retain(|copy| copy.at <= at);
         self.now = self.copies.back().unwrap_or(&self.begin).clone();

@@ -15,16 +15,16 @@ use super::link::{Link, Peer, RAFT_TO, SERVER_VERSION_HEADER};
 use super::route::version_of;
 use super::{CLUSTER_ID, PeerError};
 
-/// T4: from one dial to the next.
+/// Minimum time between two dials, as in etcd.
 const PACE: Duration = Duration::from_millis(100);
-/// H4: the oldest version that has both streams.
+/// The oldest etcd version that supports both streams.
 const STREAMS_SINCE: (u32, u32) = (2, 1);
-/// S3: to a dialer that the member does not know, as one that joined late and has not caught up yet.
+/// The peer does not know this member, for example because it has not caught up yet.
 const UNKNOWN: u16 = 404;
-/// S3: to a dialer that is of another cluster, looks for another member, or has another version.
+/// The cluster id, the target member id or the version does not match.
 const PRECONDITION_FAILED: u16 = 412;
 
-/// Keeps a stream from the peer, for as long as it is not dropped.
+/// Reads one kind of stream from the peer, reconnecting until the task is dropped.
 pub(super) async fn keep(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
     let (own, id) = (format!("{:x}", link.options.member_id), format!("{:x}", peer.id));
     let mut told = String::new();
@@ -46,7 +46,7 @@ pub(super) async fn keep(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
                     error = error.as_str();
                     "lost TCP streaming connection with remote peer"
                 );
-                // A peer that ends a stream in order may have a reason; whether it is still there, the next dial tells.
+                // A clean close does not mean that the peer is down. The next dial finds out.
                 if let Err(error) = ended {
                     peer.deactivate("read", kind.title(), &error);
                 }
@@ -54,7 +54,7 @@ pub(super) async fn keep(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
             Err(error) => {
                 peer.failed(&url);
                 let code = complain(&id, &error, &mut told);
-                // Posts get through to a member that does not know this one yet.
+                // A peer that does not know this member yet still accepts pipeline messages.
                 if code != Some(UNKNOWN) {
                     peer.deactivate("dial", kind.title(), &error);
                 }
@@ -64,8 +64,8 @@ pub(super) async fn keep(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
     }
 }
 
-/// Logs why the peer refuses this member, unless that was logged last. Only refusals that last until an operator changes
-/// something are worth a line. Returns the peer's HTTP status, if it has answered.
+/// Logs a refusal that may need an operator, unless it repeats the last one. Returns the HTTP status, if the peer
+/// responded.
 fn complain(id: &str, error: &PeerError, told: &mut String) -> Option<u16> {
     let PeerError::Refused { code, text, .. } = error else { return None };
     let shown = error.to_string();
@@ -86,7 +86,7 @@ fn complain(id: &str, error: &PeerError, told: &mut String) -> Option<u16> {
     Some(*code)
 }
 
-/// S1: asks for a stream.
+/// Connects and requests a stream.
 async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connection, Incoming), PeerError> {
     let mut connection =
         Connection::open(&link.options.dialer, url, link.connect_max(), link.options.write_timeout).await?;
@@ -109,8 +109,8 @@ async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connec
     Ok((connection, answer.into_body()))
 }
 
-/// Whether a member of this cluster reports that this member was removed from it. Anything may live at an address that was
-/// given up; only members name the cluster.
+/// Whether the response says that this member was removed. The cluster id must match, because an unrelated server may
+/// have taken over the peer's address.
 fn says_removed(link: &Link, answer: &Response<Incoming>) -> bool {
     let cluster = format!("{:x}", link.options.cluster_id);
     let named = answer.headers().get(CLUSTER_ID);
@@ -119,7 +119,7 @@ fn says_removed(link: &Link, answer: &Response<Incoming>) -> bool {
 
 async fn refused(url: &str, answer: Response<Incoming>) -> Result<Response<Incoming>, PeerError> {
     let code = answer.status();
-    // Any answer but a success is an error already.
+    // Fails for every error status.
     read_answer(url, answer, 0).await?;
     Err(PeerError::Answer { url: url.to_owned(), what: code.to_string() })
 }
@@ -133,7 +133,7 @@ async fn read(link: &Link, peer: &Peer, kind: Kind, url: &str, mut body: Incomin
             .map_err(|_| PeerError::Timeout { url: url.to_owned() })?
             .map_err(|error| PeerError::Http { url: url.to_owned(), error })?;
         let Some(data) = next else { return Ok(()) };
-        // A post that failed late may have said otherwise.
+        // A late pipeline failure may have marked the peer inactive.
         peer.activate();
         peer.figures.received_bytes.inc_by(data.len() as u64);
         decoder.push(&data);
@@ -146,7 +146,7 @@ async fn read(link: &Link, peer: &Peer, kind: Kind, url: &str, mut body: Incomin
     }
 }
 
-/// H4. A version that cannot be read has none.
+/// An unparsable version (`None`) counts as too old.
 fn has_streams(theirs: Option<(u32, u32)>) -> bool {
     theirs.is_some_and(|theirs| theirs >= STREAMS_SINCE)
 }

@@ -1,5 +1,5 @@
-//! What a member asks of others outside of raft: who belongs to the cluster, which versions run, leases of the leader,
-//! a promotion.
+//! Requests to peers outside raft: member lists, versions, hashes, and lease and promotion calls forwarded to the
+//! leader.
 
 use std::time::Duration;
 
@@ -19,37 +19,36 @@ use super::{CLUSTER_ID, PeerError};
 use crate::tls::Connector;
 use crate::versions::Versions;
 
-/// Of an answer with members or a version.
 const SMALL: usize = 4 << 20;
-/// Of an answer with the keys of a lease.
+/// Limits a response that lists the keys of a lease.
 const KEYS: usize = 1 << 30;
 /// Between two rounds over the leader's URLs.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What a member says of its keys and values at /members/hashkv. Zeros may be left out.
+/// The body of a `/members/hashkv` response. Zero fields may be omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct HashKv {
-    /// Where the member stands.
+    /// The response header.
     pub header: HashHeader,
-    /// Over what it holds at the revision that was asked for.
+    /// The hash of the key-value store at the requested revision.
     pub hash: u32,
     /// The compaction that the hash takes into account.
     pub compact_revision: i64,
 }
 
-/// Of [`HashKv`].
+/// The header of a [`HashKv`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct HashHeader {
-    /// The member's newest one.
+    /// The member's current revision.
     pub revision: i64,
 }
 
-/// X8, X9: a hash of what a member holds at a revision, from the first of its URLs that tells. Each URL gets the whole time.
+/// Fetches a member's hash at a revision from the first URL that responds. `limit` applies per URL.
 ///
 /// # Errors
-/// That of the last URL; one that refuses is final.
+/// The first refusal, or else the error of the last URL.
 pub async fn fetch_hash_kv(
     dialer: &Connector,
     urls: &[String],
@@ -72,10 +71,10 @@ pub async fn fetch_hash_kv(
     Err(last)
 }
 
-/// J1: the cluster's id and its members, from the first of the URLs that knows both. Each URL gets the whole time.
+/// Fetches the cluster id and the members from the first URL that has both. `limit` applies per URL.
 ///
 /// # Errors
-/// That of the last URL.
+/// The error of the last URL.
 pub async fn fetch_members(
     dialer: &Connector,
     urls: &[String],
@@ -102,19 +101,19 @@ async fn members_at(dialer: &Connector, url: &str, limit: Duration) -> Result<(u
     }
 }
 
-/// J4: what runs at a URL.
+/// Fetches the versions of the member at a URL.
 ///
 /// # Errors
-/// When it cannot be asked, or answers something else.
+/// The request fails or the response is invalid.
 pub async fn fetch_version(dialer: &Connector, url: &str, limit: Duration) -> Result<Versions, PeerError> {
     let (_, body) = call(dialer, url, get("/version"), Bytes::new(), limit, SMALL).await?;
     json(url, &body)
 }
 
-/// J4: whether a downgrade is under way, from the first URL that knows. Each URL gets the whole time.
+/// Asks whether a downgrade is in progress, trying the URLs in order. `limit` applies per URL.
 ///
 /// # Errors
-/// That of the last URL.
+/// The error of the last URL.
 pub async fn fetch_downgrade_enabled(
     dialer: &Connector,
     urls: &[String],
@@ -134,7 +133,7 @@ pub async fn fetch_downgrade_enabled(
     Err(last)
 }
 
-/// L7: has the leader renew a lease; its TTL in seconds.
+/// Renews a lease on the leader. Returns its TTL in seconds.
 pub(super) async fn lease_keep_alive(
     link: &Link,
     urls: &[String],
@@ -149,7 +148,7 @@ pub(super) async fn lease_keep_alive(
     if answer.id == id { Ok(answer.ttl) } else { Err(unreadable(&url, "another lease")) }
 }
 
-/// L8: asks the leader how long a lease has left.
+/// Asks the leader for the remaining TTL of a lease.
 pub(super) async fn lease_time_to_live(
     link: &Link,
     urls: &[String],
@@ -165,7 +164,7 @@ pub(super) async fn lease_time_to_live(
     LeaseInternalResponse::decode(answer).map_err(|error| unreadable(&url, &error.to_string()))
 }
 
-/// M9: has the leader promote a learner; the members afterwards.
+/// Promotes a learner on the leader. Returns the new member list.
 pub(super) async fn promote(
     link: &Link,
     urls: &[String],
@@ -182,8 +181,8 @@ pub(super) async fn promote(
     json(&url, &answer)
 }
 
-/// Posts to the first URL that can be reached, round after round while there is time, of which each gets its share. An answer
-/// is an answer, also one that refuses. The URL that answered, and what.
+/// Cycles through the URLs until one responds or `limit` expires. Each URL gets an equal share of the time. A refusal
+/// is final. Returns the URL and the response body.
 async fn ask(
     link: &Link,
     urls: &[String],

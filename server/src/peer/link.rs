@@ -1,4 +1,4 @@
-//! What all tasks of a transport share, the headers that requests between members carry, and one peer's state.
+//! State shared by the transport's tasks: [`Link`] for the whole transport, and a [`Peer`] for each other member.
 
 use std::collections::HashSet;
 use std::sync::atomic::AtomicBool;
@@ -28,42 +28,42 @@ pub(super) const PEER_URLS: &str = "x-peerurls";
 /// The oldest cluster that this member understands.
 pub(super) const MIN_CLUSTER_VERSION: &str = "3.0.0";
 
-/// Messages that may wait for a stream, in each of its lanes.
+/// Capacity of each lane of a stream's queue.
 pub(super) const STREAM_QUEUE: usize = 4096;
-/// Messages that may wait to be posted.
+/// Capacity of each lane of the pipeline's queue.
 const PIPELINE_QUEUE: usize = 64;
-/// N5.
+/// etcd's limit on concurrent outgoing snapshots.
 const SENDING_MAX: usize = 16;
-/// Two of the largest messages.
+/// Room for two messages of the maximum size.
 const ROOM: usize = 1 << 30;
-/// Each holds a thread that may block.
+/// Each incoming snapshot occupies a blocking thread.
 const RECEIVING_MAX: usize = 4;
-/// From one log line about a message for another member to the next: they may come with every heartbeat.
+/// Rate limit for logging rejected messages, which may arrive with every heartbeat.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What every task needs.
+/// Options, request headers and limits for the whole transport.
 pub(super) struct Link {
     pub(super) options: Options,
     pub(super) sink: Arc<dyn Sink>,
     headers: HeaderMap,
     removed: Mutex<HashSet<u64>>,
-    /// When the next message that is refused gets a log line.
+    /// Rejected messages are not logged before this time.
     quiet_until: Mutex<Option<Instant>>,
-    /// How many snapshots are on their way to others.
+    /// Limits outgoing snapshots.
     pub(super) sending: Arc<Semaphore>,
-    /// How many snapshots come in.
+    /// Limits incoming snapshots.
     pub(super) receiving: Semaphore,
-    /// Held while a store is made of a snapshot.
+    /// Held while the core builds a store from a snapshot.
     pub(super) installing: Arc<AsyncMutex<()>>,
-    /// What came of a snapshot that broke off.
+    /// The received prefix of an interrupted snapshot.
     pub(super) kept: Kept,
-    /// What the leader is asked for.
+    /// Connections for forwarded requests and probes.
     pub(super) calls: Calls,
-    /// Bytes of requests that may be held before they are read.
+    /// Limits the total bytes of request bodies being received.
     pub(super) room: Semaphore,
 }
 
-/// P3: why a message is not for this member's raft.
+/// Why a message is rejected before it reaches raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Misdelivered {
     #[error("cannot process message from removed member")]
@@ -73,7 +73,7 @@ pub(super) enum Misdelivered {
 }
 
 impl Link {
-    /// Advertised URLs that fit no header are left out: the receiver then hears of this member from the cluster.
+    /// Advertised URLs that are not a valid header value are omitted. Peers then learn them from the membership.
     pub(super) fn new(options: Options, sink: Arc<dyn Sink>, kept: Option<Part>) -> Link {
         let mut headers = HeaderMap::new();
         for (name, value) in [
@@ -104,13 +104,13 @@ impl Link {
         }
     }
 
-    /// The disk for databases: slow while clients are served, so that they do not wait for it.
+    /// The disk for snapshot files. It is throttled while clients are served, to keep their syncs fast.
     pub(super) fn disk(&self) -> Arc<dyn Disk> {
         let disk = self.options.disk.clone();
         if self.sink.serves() { Arc::new(Layered(disk, Throttled)) } else { disk }
     }
 
-    /// These were removed from the cluster.
+    /// Replaces the set of removed members.
     pub(super) fn set_removed(&self, removed: HashSet<u64>) {
         *locked(&self.removed) = removed;
     }
@@ -119,7 +119,7 @@ impl Link {
         locked(&self.removed).contains(&id)
     }
 
-    /// P3. A message that is refused gets a log line, but not each of many.
+    /// Rejects a message from a removed member or for another member. Logging is rate limited.
     pub(super) fn check(&self, message: &Message) -> Result<(), Misdelivered> {
         let (from, to, own) = (message.from(), message.to(), self.options.member_id);
         let error = if self.is_removed(from) {
@@ -150,7 +150,7 @@ impl Link {
         Err(error)
     }
 
-    /// Takes a message from a stream. One that is not for this member, or a snapshot without its database, is dropped.
+    /// Passes a stream's message to the core. Drops rejected messages, and snapshots, which lack their database here.
     pub(super) fn take(&self, message: Message) {
         if self.check(&message).is_err() {
             return;
@@ -164,7 +164,7 @@ impl Link {
         self.tell(PeerEvent::Message(message));
     }
 
-    /// A request of raft's.
+    /// Starts a request with the rafthttp headers.
     pub(super) fn request(&self, method: http::Method, path: &str) -> http::request::Builder {
         let mut builder = Request::builder().method(method).uri(path);
         if let Some(headers) = builder.headers_mut() {
@@ -173,12 +173,12 @@ impl Link {
         builder
     }
 
-    /// T4.
+    /// etcd's dial timeout.
     pub(super) fn connect_max(&self) -> Duration {
         Duration::from_secs(1) + self.options.election
     }
 
-    /// Tells the core. What it has no room for is forgotten, as raft sends again.
+    /// Sends an event to the core, or drops it if the inbox is full. Raft retransmits.
     pub(super) fn tell(&self, event: PeerEvent) {
         if self.sink.event(event).is_err() {
             log::debug!("the core takes no more of what peers say: it is dropped");
@@ -190,23 +190,23 @@ impl Link {
     }
 }
 
-/// Which URL of a member is tried.
+/// A peer's URLs and the one in use.
 #[derive(Debug)]
 struct Urls {
     all: Vec<String>,
     picked: usize,
 }
 
-/// Another member: where it is, whether it is there, and what waits for it.
+/// Another member: its URLs, its liveness and its send queues.
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) id: u64,
     urls: Mutex<Urls>,
     active_since: Mutex<Option<Instant>>,
-    /// For each kind of stream what the peer reads from, if it does.
+    /// The queue of each stream that the peer has open, indexed by [`Kind`].
     streams: Mutex<[Option<Arc<Queue>>; 2]>,
     pub(super) pipeline: Queue,
-    /// The last snapshot for it did not arrive.
+    /// Whether the last snapshot transfer to this peer failed.
     pub(super) snapshot_failed: AtomicBool,
     pub(super) figures: OfPeer,
 }
@@ -228,13 +228,13 @@ impl Peer {
         }
     }
 
-    /// The URL to try; empty when the member has none, and no URL for a connection.
+    /// The URL to dial. Empty if the member has none, which makes the dial fail.
     pub(super) fn url(&self) -> String {
         let urls = locked(&self.urls);
         urls.all.get(urls.picked).cloned().unwrap_or_default()
     }
 
-    /// That URL does not work: the next one is tried.
+    /// Switches to the next URL if `url` is still the current one.
     pub(super) fn failed(&self, url: &str) {
         let mut urls = locked(&self.urls);
         if urls.all.get(urls.picked).is_some_and(|picked| picked == url) {
@@ -242,7 +242,6 @@ impl Peer {
         }
     }
 
-    /// The member moved.
     pub(super) fn set_urls(&self, all: Vec<String>) {
         let mut urls = locked(&self.urls);
         if urls.all != all {
@@ -254,7 +253,7 @@ impl Peer {
         *locked(&self.active_since)
     }
 
-    /// Something came through.
+    /// Marks the peer active after successful I/O.
     pub(super) fn activate(&self) {
         let mut since = locked(&self.active_since);
         if since.is_none() {
@@ -264,7 +263,7 @@ impl Peer {
         }
     }
 
-    /// Something did not: `action` failed on `source`, in etcd's words.
+    /// Marks the peer inactive. `action` and `source` fill in etcd's log message.
     pub(super) fn deactivate(&self, action: &str, source: &str, error: &dyn std::fmt::Display) {
         let id = format!("{:x}", self.id);
         let text = format!("failed to {action} {id} on {source} ({error})");
@@ -278,13 +277,13 @@ impl Peer {
         }
     }
 
-    /// S2: from now on the peer reads from this queue; whoever did so before is done. Whether something was lost by that.
+    /// Installs the queue of a new stream and closes the previous one. Returns whether that dropped any messages.
     pub(super) fn attach(&self, kind: Kind, queue: Arc<Queue>) -> bool {
         let former = locked(&self.streams)[kind as usize].replace(queue);
         former.is_some_and(|former| former.close())
     }
 
-    /// Nobody reads from the queue any more.
+    /// Removes the queue of a closed stream, unless a newer one has replaced it.
     pub(super) fn detach(&self, kind: Kind, queue: &Arc<Queue>) {
         let mut streams = locked(&self.streams);
         let slot = &mut streams[kind as usize];
@@ -293,12 +292,12 @@ impl Peer {
         }
     }
 
-    /// Whether the peer reads from both.
+    /// Whether the peer has both streams open.
     pub(super) fn has_streams(&self) -> bool {
         locked(&self.streams).iter().all(Option::is_some)
     }
 
-    /// Ends all ways to the peer.
+    /// Closes all send queues.
     pub(super) fn close(&self) {
         for queue in locked(&self.streams).iter_mut().filter_map(Option::take) {
             queue.close();
@@ -306,7 +305,8 @@ impl Peer {
         self.pipeline.close();
     }
 
-    /// S4: puts a message where it goes soonest. False when there is no room.
+    /// Queues a message on the first open route: the msgapp stream (appends only), the message stream, or the
+    /// pipeline. Returns false if that queue is full.
     pub(super) fn send(&self, message: Message) -> bool {
         let appends = message.r#type() == MessageType::MsgApp;
         let mut message = Box::new(message);

@@ -1,4 +1,4 @@
-//! The core as the peer port needs it.
+//! Implements [`Sink`] for the local member, which connects the peer port to the core.
 
 use trilith_member::apply::downgrade;
 use trilith_member::apply::members::{self, Member};
@@ -42,7 +42,7 @@ impl Sink for Handle {
 
     fn renew(&self, lease: i64) -> Later<Result<i64, Status>> {
         let handle = self.clone();
-        // Not the call that asks the leader in turn: two members that take each other for it would ask for ever.
+        // Never forward again: two members that each consider the other the leader would loop.
         Box::pin(async move { handle.keep_alive_here(lease).await })
     }
 

@@ -1,4 +1,4 @@
-//! The peer port and the ways to other members: etcd's rafthttp, so that our members and etcd's can stand in one cluster.
+//! The peer transport. It implements etcd's rafthttp protocol, so Trilith and etcd members can form one cluster.
 //!
 //! ```text
 //!               a member dials and reads              the dialed member writes
@@ -7,12 +7,12 @@
 //! Poster  ----- POST /raft, /raft/snapshot ------->   Port
 //! ```
 //!
-//! [`Transport`] is the whole of it: it serves the port, keeps two streams from each member, and finds the way
-//! for each message. Every task of it may run beside the core: none of them waits for a disk or does long work there.
+//! [`Transport`] is the entry point: it serves the peer port, reads two streams from each member, and routes outgoing
+//! messages. Its tasks may share the core's thread, because they do disk I/O and long work elsewhere.
 //!
-//! Promises: nothing here blocks its caller; all queues are bounded, and what does not fit is dropped and reported, since
-//! raft sends again; heartbeats and votes wait behind no entries and no snapshot; a peer that stalls, or lies,
-//! costs its own connection only. What a message means is the core's business ([`Sink`]).
+//! Sending never blocks. Queues are bounded: a message that does not fit is dropped and reported, and raft
+//! retransmits. Heartbeats and votes never queue behind entries or snapshots. A stalled or misbehaving peer affects
+//! only its own connection. The core interprets the messages ([`Sink`]).
 
 mod client;
 pub mod codec;
@@ -58,7 +58,7 @@ pub use transport::Transport;
 /// Header with a cluster's id.
 const CLUSTER_ID: &str = "x-etcd-cluster-id";
 
-/// A member as the transport needs it.
+/// The id and addresses of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remote {
     /// Its id.
@@ -67,33 +67,33 @@ pub struct Remote {
     pub urls: Vec<String>,
 }
 
-/// What a transport is made from.
+/// The transport's configuration.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// Id of this member.
     pub member_id: u64,
     /// Id of the cluster.
     pub cluster_id: u64,
-    /// --initial-advertise-peer-urls: told to members that may not know this one yet.
+    /// --initial-advertise-peer-urls: sent with each request, for peers that do not know this member yet.
     pub advertise_urls: Vec<String>,
-    /// --election-timeout: a connection may take a second longer.
+    /// --election-timeout. The dial timeout is one second longer.
     pub election: Duration,
-    /// --raft-read-timeout: how long a member may be silent where it should say something.
+    /// --raft-read-timeout: how long a read may wait for data.
     pub read_timeout: Duration,
-    /// --raft-write-timeout: how long a member may take nothing.
+    /// --raft-write-timeout: how long a write may make no progress.
     pub write_timeout: Duration,
     /// Where snapshots from the leader are stored, as `INDEX16HEX.snap.db`.
     pub snap_dir: PathBuf,
-    /// The disk that holds it.
+    /// The disk that holds `snap_dir`.
     pub disk: Arc<dyn Disk>,
-    /// Dials the others.
+    /// Opens connections to peers.
     pub dialer: Connector,
-    /// What the member counts.
+    /// The member's metrics.
     pub metrics: Arc<Metrics>,
 }
 
 impl Options {
-    /// With etcd's timeouts, a folder on a real disk, and no certificate of its own.
+    /// Defaults: etcd's timeouts, the real disk and no client certificate.
     pub fn new(member_id: u64, cluster_id: u64, advertise_urls: Vec<String>, snap_dir: PathBuf) -> Options {
         Options {
             member_id,
@@ -110,80 +110,80 @@ impl Options {
     }
 }
 
-/// An answer that comes later.
+/// A boxed future.
 pub type Later<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// What the peer port needs of its member. [`trilith_member::core::Handle`] is one; tests have their own.
+/// The transport's interface to the local member. Implemented by [`trilith_member::core::Handle`] and by tests.
 pub trait Sink: Send + Sync + 'static {
-    /// Takes what a peer said, or what became of what was said to it.
+    /// Delivers a peer's message, or the outcome of a send.
     ///
     /// # Errors
-    /// `Overflow` when too much waits already: it is forgotten.
+    /// `Overflow` if the inbox is full. The event is dropped.
     fn event(&self, event: PeerEvent) -> Result<(), Overflow>;
-    /// Whether clients are served: what takes long has to spare them.
+    /// Whether clients are being served. If so, snapshot I/O is throttled.
     fn serves(&self) -> bool;
-    /// Takes a MsgSnap whose database is stored; the answer comes when a store is made of it, or none is needed.
+    /// Installs a snapshot whose database is on disk. Completes when the new store is built or is not needed.
     fn install_snapshot(&self, message: Message) -> Later<Result<(), Status>>;
-    /// A member asks for a stream, and runs an older build of this server or not.
+    /// Records whether a member that opens a stream runs an older Trilith build.
     fn older_build(&self, member: u64, older: bool);
     /// All members.
     fn members(&self) -> Result<Vec<Member>, Status>;
     /// The versions of this member and its cluster.
     fn versions(&self) -> Result<Versions, Status>;
-    /// Renews a lease here; its TTL in seconds, 0 when there is none.
+    /// Renews a lease locally. Returns its TTL in seconds, or 0 if it does not exist.
     fn renew(&self, lease: i64) -> Later<Result<i64, Status>>;
-    /// What is left of a lease, with its keys if asked for; None when there is none.
+    /// Returns a lease's remaining TTL and optionally its keys, or `None` if it does not exist.
     fn lease(&self, id: i64, keys: bool) -> Later<Result<Option<LeaseTimeToLiveResponse>, Status>>;
-    /// X8, X9.
+    /// Hashes the key-value store at a revision, for a peer's corruption check.
     fn hash_kv(&self, revision: i64) -> Later<Result<HashKvResponse, Status>>;
-    /// Promotes a learner, as the leader; the members afterwards. `token` is the caller's.
+    /// Promotes a learner, as the leader, with the caller's `token`. Returns the new member list.
     fn promote(&self, id: u64, token: Option<String>) -> Later<Result<Vec<Member>, Status>>;
-    /// Whether a downgrade is under way, linearizably.
+    /// Whether a downgrade is in progress. The read is linearizable.
     fn downgrade_enabled(&self) -> Later<Result<bool, Status>>;
 }
 
-/// Why a peer could not be asked.
+/// Why a request to a peer failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
-    /// Nobody to ask.
+    /// The list of URLs is empty.
     #[error("no peer URL is known")]
     NoUrls,
-    /// The URL makes no sense.
+    /// The URL is invalid.
     #[error("{0}")]
     Url(String),
-    /// Nobody there.
+    /// Connecting failed.
     #[error("{url}: {error}")]
     Connect {
         /// The peer URL.
         url: String,
-        /// The operating system's answer.
+        /// The cause.
         error: io::Error,
     },
-    /// The connection broke, or what came back is no HTTP.
+    /// The connection broke, or the response is not valid HTTP.
     #[error("{url}: {error}")]
     Http {
         /// The peer URL.
         url: String,
-        /// What happened.
+        /// The cause.
         error: hyper::Error,
     },
-    /// No answer in time.
+    /// The request timed out.
     #[error("{url}: no answer in time")]
     Timeout {
         /// The peer URL.
         url: String,
     },
-    /// The peer refused.
+    /// The peer responded with an error status.
     #[error("{url}: {code} {text}")]
     Refused {
         /// The peer URL.
         url: String,
         /// HTTP status.
         code: u16,
-        /// What it said.
+        /// The response body.
         text: String,
     },
-    /// The answer cannot be read.
+    /// The response is invalid.
     #[error("{url}: unexpected answer: {what}")]
     Answer {
         /// The peer URL.

@@ -1,4 +1,4 @@
-//! POST /raft: messages to a member that reads no stream from this one.
+//! The pipeline: sends raft messages with `POST /raft` while the peer has no stream open.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use super::client::{Connection, Payload, read_answer};
 use super::link::{Link, Peer};
 use super::queue::Take;
 
-/// P5: parallel posts to a member. The last one takes no entries, so that what is urgent finds it free.
+/// Four senders per peer, as in etcd. The last is reserved for urgent messages.
 pub(super) const POSTERS: [Take; 4] = [Take::Any, Take::Any, Take::Any, Take::Urgent];
-/// The slowest that a post may be, in bytes a second.
+/// Extends the timeout for large messages.
 const PACE: usize = 1 << 20;
 
-/// Posts what waits, one after the other on a connection that is kept, until the peer's queue is closed.
+/// Posts queued messages one at a time on a persistent connection, until the queue is closed.
 pub(super) async fn post(link: Arc<Link>, peer: Arc<Peer>, take: Take) {
     let mut kept = None;
     while let Some(message) = peer.pipeline.pop(take).await {
@@ -44,7 +44,7 @@ pub(super) async fn post(link: Arc<Link>, peer: Arc<Peer>, take: Take) {
     }
 }
 
-/// A kept connection may have been closed meanwhile: then a new one gets its chance.
+/// Posts one message. If the peer has closed the idle connection, retries on a new one.
 async fn deliver(
     link: &Link,
     url: &str,

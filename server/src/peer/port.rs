@@ -18,22 +18,22 @@ use super::{Options, route};
 use crate::socket::{self, Socket};
 use crate::tls::{Acceptor, Stream};
 
-/// What is buffered of a connection, in bytes: also the most that a request's head may have.
+/// Buffer size per connection, which also limits the request headers.
 const BUFFER: usize = 64 << 10;
-/// After a failure to accept, such as having no descriptors left.
+/// Delay after a failed accept, for example when file descriptors run out.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The peer port, bound before the core opens, so that a wrong address is told at once.
+/// The peer port. It is bound before the core opens, so that a bad address fails fast.
 #[derive(Debug)]
 pub struct Listener {
     bound: Vec<(socket::Listener, Option<Acceptor>)>,
 }
 
 impl Listener {
-    /// Binds all URLs; those of TLS shake hands with the acceptor. `reuse_port`: see `socket`. Runs inside a runtime.
+    /// Binds all URLs. TLS URLs use `acceptor`, and `reuse_port` sets `SO_REUSEPORT`. Runs inside a runtime.
     ///
     /// # Errors
-    /// The text names the address.
+    /// The error includes the address.
     pub fn bind(urls: &[Url], acceptor: Option<&Acceptor>, reuse_port: bool) -> io::Result<Listener> {
         let bound = urls.iter().map(|url| {
             let acceptor = match (url.is_tls(), acceptor) {
@@ -56,7 +56,7 @@ impl Listener {
     }
 }
 
-/// Serves until it is dropped, and all connections with it.
+/// Serves the port. Dropping the future closes all connections.
 pub(super) async fn serve(listener: Listener, shared: Arc<Shared>) {
     let mut ports = JoinSet::new();
     for (bound, acceptor) in listener.bound {

@@ -1,4 +1,4 @@
-//! How long the way to another member and back takes: asked every few seconds, only to be shown (O1).
+//! Measures the round-trip time to a peer every few seconds, for metrics and logs only.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +10,10 @@ use tokio::time::{Instant, sleep_until};
 use super::client::STALL;
 use super::link::{Link, Peer};
 
-/// From one probe to the next.
 const INTERVAL: Duration = Duration::from_secs(4);
 const ANSWER_MAX: usize = 1 << 10;
 
-/// Probes for as long as it is not dropped. One that fails is logged as etcd logs it, and changes nothing.
+/// Probes until the task is dropped. A failure is logged as in etcd and has no other effect.
 pub(super) async fn keep(link: Arc<Link>, peer: Arc<Peer>) {
     let mut round_trip = Duration::ZERO;
     loop {

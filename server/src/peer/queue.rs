@@ -1,7 +1,7 @@
-//! What waits to be sent to a member over one way: bounded, and with what is short and urgent before what is long.
+//! A bounded send queue for one stream or pipeline, with two priority lanes.
 //!
-//! Whatever carries entries goes into the second lane, all else into the first, so that a heartbeat or a vote waits
-//! for no entries. Each lane keeps its order. What does not fit is given back: raft sends again.
+//! Appends, proposals and snapshots use the bulk lane. All other messages use the urgent lane, so heartbeats and votes
+//! never wait for entries. Each lane is FIFO. A message that does not fit is refused, and raft retransmits.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
@@ -9,26 +9,25 @@ use std::task::{Context, Poll, Waker};
 
 use trilith_proto::raftpb::{Message, MessageType};
 
-/// Bytes that may wait in the second lane; one message may be longer.
+/// Capacity of the bulk lane. An empty lane accepts one message of any size.
 const BYTES_MAX: usize = 64 << 20;
-/// What a message or an entry takes beside its bytes.
+/// Charged per message and per entry, in addition to the payload.
 const COST: usize = 128;
 
-/// Which lanes somebody takes from.
+/// The lanes that a consumer reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Take {
-    /// The urgent one first.
+    /// Both lanes, urgent first.
     Any,
-    /// Only the urgent one.
+    /// Only the urgent lane.
     Urgent,
 }
 
-/// Why a message was not taken.
+/// Why a message was not queued.
 #[derive(Debug, PartialEq)]
 pub(super) enum Refused {
-    /// Too much waits already.
     Full,
-    /// Nobody sends from here any more: the message for another way.
+    /// Returns the message, so that the caller can try another queue.
     Closed(Box<Message>),
 }
 
@@ -41,7 +40,7 @@ struct Lanes {
     waiting: Vec<Waker>,
 }
 
-/// See the module.
+/// A two-lane queue with any number of producers and consumers.
 #[derive(Debug)]
 pub(super) struct Queue {
     lanes: Mutex<Lanes>,
@@ -49,7 +48,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// Each lane holds so many messages at most.
+    /// `messages_max` applies to each lane.
     pub(super) fn new(messages_max: usize) -> Queue {
         Queue { lanes: Mutex::default(), messages_max }
     }
@@ -103,17 +102,16 @@ impl Queue {
         Poll::Pending
     }
 
-    /// The same, waiting.
+    /// Waits for the next message. Returns `None` once the queue is closed.
     pub(super) async fn pop(&self, take: Take) -> Option<Message> {
         std::future::poll_fn(|context| self.poll_pop(take, context)).await
     }
 
-    /// Whether this side has ended it.
     pub(super) fn is_closed(&self) -> bool {
         self.lanes().closed
     }
 
-    /// Ends the queue. Whether something was left in it.
+    /// Closes the queue. Returns whether that dropped any messages.
     pub(super) fn close(&self) -> bool {
         let mut lanes = self.lanes();
         lanes.closed = true;

@@ -1,7 +1,8 @@
-//! A snapshot that comes in: its message, and its database as a file beside the store.
+//! Receives a snapshot: decodes its raft message, saves its database file, and has the core install it.
 //!
-//! The file has its name only once all of it is durable. When it breaks off, what came is kept for a while if its sender says
-//! that it can go on there, also over a restart; one such part at most. Any other is removed, at the latest by the next start.
+//! The file gets its final name only when it is complete and durable. If a transfer is interrupted and the sender can
+//! resume, the partial file is kept for a while, even across a restart. At most one is kept. Others are removed, at
+//! the latest on the next start.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,31 +28,31 @@ use super::reply::Refusal;
 use super::snapshot::{Held, metadata_index};
 use crate::background;
 
-/// N1: of the message, in bytes.
+/// etcd's size limit for the raft message before the database.
 const MESSAGE_MAX: u64 = 64 << 20;
-/// Pieces that may wait for the disk.
+/// Chunks that may wait for the disk.
 const AHEAD: usize = 8;
 const PART: &str = ".part";
-/// What came of a snapshot that broke off is kept for so long; its sender asks for less.
+/// How long a partial file is kept. The sender gives up sooner.
 const KEEP: Duration = Duration::from_secs(120);
-/// Less than that is not worth it, nor is the last of it sure to be durable.
+/// A smaller partial file is not worth resuming, and may not have been synced.
 const KEEP_MIN: u64 = STEP_MAX;
 
 static NEXT: AtomicU64 = AtomicU64::new(0);
 
-/// The beginning of a database, in a file of its own.
+/// An incomplete database file.
 #[derive(Debug)]
 pub(super) struct Part {
     index: u64,
     from: u64,
     path: PathBuf,
     bytes: u64,
-    /// None: an earlier process received it, and nobody has asked since.
+    /// `None` until it is computed, for a file from an earlier process.
     crc: Option<u32>,
     since: Instant,
 }
 
-/// What broke off and its sender may go on with: one at most. Locked while it grows.
+/// The one partial file that can be resumed. Locked during the transfer.
 pub(super) type Kept = Arc<Mutex<Option<Part>>>;
 
 impl Part {
@@ -61,7 +62,7 @@ impl Part {
         Part { index, from, path: path.into(), bytes: 0, crc: Some(0), since: Instant::now() }
     }
 
-    /// What an earlier process left, if it can be gone on with. Bytes that a power cut has lost are noticed by their sum.
+    /// Recovers a resumable file from an earlier process. The checksum later reveals bytes lost in a power failure.
     fn found(disk: &dyn Disk, path: &Path) -> Option<Part> {
         let name = path.file_name()?.to_str()?.strip_suffix(PART)?;
         let (index, from) = name.split_once(STORED)?;
@@ -73,7 +74,7 @@ impl Part {
         Some(part).filter(|part| part.bytes >= KEEP_MIN)
     }
 
-    /// Reads what there is, unless its sum is known.
+    /// Returns the length and checksum, reading the file if the checksum is unknown.
     fn held(&mut self, disk: &dyn Disk) -> io::Result<Held> {
         let (mut crc, mut at) = (0, 0);
         if self.crc.is_none() {
@@ -90,8 +91,7 @@ impl Part {
     }
 }
 
-/// Makes the folder, and removes from it what an earlier process did not receive to the end, but for what its sender may go
-/// on with.
+/// Creates the directory and removes partial files, except for the newest resumable one, which it returns.
 pub(super) fn clean(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Part>> {
     disk.create_dir_all(dir)?;
     let mut kept: Option<Part> = None;
@@ -100,7 +100,7 @@ pub(super) fn clean(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Part>> {
         if !name.ends_with(PART) || !name.contains(STORED) {
             continue;
         }
-        // They come in the order of their indexes: the last is the newest.
+        // The listing is ordered by index, so the last file is the newest.
         let older = match Part::found(disk, &path) {
             Some(part) => kept.replace(part).map(|older| older.path),
             None => Some(path),
@@ -110,7 +110,7 @@ pub(super) fn clean(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Part>> {
     Ok(kept)
 }
 
-/// Forgets what nobody has come back for. Never ends.
+/// Periodically removes a partial file that was not resumed in time. Never returns.
 pub(super) async fn forget_in_time(link: Arc<Link>) {
     loop {
         sleep_until(Instant::now() + KEEP / 4).await;
@@ -129,7 +129,7 @@ fn busy() -> Refusal {
     Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "a snapshot is being received")
 }
 
-/// What is here of a snapshot from that member.
+/// Returns where member `from` can resume the snapshot at `index`.
 pub(super) async fn held(link: &Link, index: u64, from: u64) -> Result<Held, Refusal> {
     let mut kept = link.kept.clone().try_lock_owned().map_err(|_| busy())?;
     let disk = link.disk();
@@ -141,9 +141,9 @@ pub(super) async fn held(link: &Link, index: u64, from: u64) -> Result<Held, Ref
     read.await.ok().flatten().ok_or_else(missing)
 }
 
-/// N4: takes the body of a request; the core has made a store of it when it answers Ok. The sender keeps the log that follows
-/// the snapshot until then, and an etcd for only 30 seconds longer. `offset`: from there on the database is in the body, of a
-/// sender that can begin there.
+/// Receives a snapshot, and returns only after the core has built a store from it. The sender keeps the log after the
+/// snapshot until then; etcd discards it 30 seconds later. `offset` is set by a sender that can resume: the body
+/// continues the database from there.
 pub(super) async fn receive(
     link: &Arc<Link>,
     mut body: Incoming,
@@ -163,7 +163,7 @@ pub(super) async fn receive(
     link.check(&message).map_err(|error| not_processed(&error))?;
     let index = metadata_index(&message);
     let from = format!("{:x}", message.from());
-    // The core takes one at a time. A sender whose connection broke meanwhile comes back, and would send it all in vain.
+    // Wait for a running install. A sender that lost its connection during one would resend everything needlessly.
     drop(link.installing.lock().await);
     log::info!("remote-peer-id" = from.as_str(), "snapshot-index" = index; "receiving database snapshot");
     let path = stored_snapshot(&link.options.snap_dir, index);
@@ -182,7 +182,7 @@ pub(super) async fn receive(
     transfer.arrived();
     let installing = link.installing.clone().lock_owned().await;
     let installed = link.sink.install_snapshot(message);
-    // Ends with the core's work, and not with the sender's connection.
+    // A separate task holds the lock until the core is done, even if the sender disconnects.
     let installed = tokio::spawn(async move {
         let _installing = installing;
         installed.await
@@ -195,7 +195,7 @@ fn not_processed(error: &dyn std::error::Error) -> Refusal {
     Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, text)
 }
 
-/// The message at the beginning of the body, and what came with it of the rest.
+/// Reads the raft message at the start of the body. Also returns the bytes read beyond it.
 async fn read_message(link: &Link, body: &mut Incoming) -> Result<(Message, Bytes), String> {
     let mut read = BytesMut::new();
     loop {
@@ -224,7 +224,7 @@ async fn next_piece(link: &Link, body: &mut Incoming) -> io::Result<Option<Bytes
     }
 }
 
-/// What is written next; None after the last byte.
+/// The next bytes to write. `None` marks the end of a complete database.
 type Piece = Option<Bytes>;
 
 async fn save(
@@ -240,7 +240,7 @@ async fn save(
         background::spawn_if(link.sink.serves(), move || receiving.write(disk.as_ref(), &path, pieces));
     let mut broken = None;
     let mut next = Some(first);
-    // A writer that takes no more has an error to tell. One that is not told of the end knows that it was cut off.
+    // A failed send means that the writer has failed. Closing the channel without `None` signals an interruption.
     while to_write.send(next.clone()).await.is_ok() && next.is_some() {
         match next_piece(link, &mut body).await {
             Ok(piece) => next = piece,
@@ -255,10 +255,10 @@ async fn save(
     broken.map_or(written, Err)
 }
 
-/// A database on its way into its file.
+/// Writes one incoming database to its file.
 struct Receiving {
     part: Part,
-    /// Where it is kept if it breaks off; None: it is not.
+    /// Receives the partial file after an interruption. `None` if the transfer cannot be resumed.
     kept: Option<OwnedMutexGuard<Option<Part>>>,
     syncs: Histogram,
 }
@@ -288,7 +288,7 @@ impl Receiving {
         }
     }
 
-    /// Writes the file under a name of its own, and gives it its own name in the end; its bytes.
+    /// Writes the partial file and renames it to `path`. Returns its length.
     fn write(mut self, disk: &dyn Disk, path: &Path, pieces: mpsc::Receiver<Piece>) -> io::Result<u64> {
         let filled = self.fill(disk, path, pieces);
         match (&mut self.kept, &filled) {
@@ -297,17 +297,17 @@ impl Receiving {
                 self.part.since = Instant::now();
                 **kept = Some(self.part);
             }
-            // The next start removes what stays.
+            // If this fails, the next start cleans up.
             _ => drop(disk.remove(&self.part.path)),
         }
         filled.and(Err(io::ErrorKind::UnexpectedEof.into()))
     }
 
-    /// Whether all of it came.
+    /// Returns whether the database is complete.
     fn fill(&mut self, disk: &dyn Disk, path: &Path, mut pieces: mpsc::Receiver<Piece>) -> io::Result<bool> {
         let part = &mut self.part;
         let file = if part.bytes == 0 {
-            // Nobody comes back for the one before.
+            // A new transfer supersedes the interrupted one.
             if let Some(older) = self.kept.as_mut().and_then(|kept| kept.take()) {
                 disk.remove(&older.path)?;
             }

@@ -1,4 +1,4 @@
-//! Answers of the peer port, in the shape of Go's HTTP server: an error is a line of text.
+//! Builds the peer port's responses. As in Go's HTTP server, an error is one line of text.
 
 use bytes::Bytes;
 use http::header::{self, HeaderName};
@@ -12,7 +12,7 @@ use crate::http_text;
 pub(super) struct Refusal {
     pub(super) code: StatusCode,
     pub(super) text: String,
-    /// The only method that would do.
+    /// The value of the `Allow` header.
     pub(super) allow: Option<&'static str>,
     json: bool,
 }
@@ -26,7 +26,7 @@ impl Refusal {
         Refusal { allow, ..Refusal::new(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed") }
     }
 
-    /// An error as etcd's own HTTP errors are: an object with a message.
+    /// An error in etcd's JSON format: an object with a `message`.
     pub(super) fn json(code: StatusCode, text: &str) -> Refusal {
         Refusal { json: true, ..Refusal::new(code, text) }
     }
@@ -46,21 +46,20 @@ impl Refusal {
     }
 }
 
-/// 200 with a body of this type.
+/// A 200 response with this content type.
 pub(super) fn with_type(content: &'static str, body: impl Into<Bytes>) -> Response<Reply> {
     let mut response = Response::new(Reply::Whole(body.into()));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content));
     response
 }
 
-/// 204.
 pub(super) fn no_content() -> Response<Reply> {
     let mut response = Response::new(Reply::Whole(Bytes::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
     response
 }
 
-/// Adds a header whose value is known to fit one.
+/// Adds a header, unless the value is invalid.
 pub(super) fn add(response: &mut Response<Reply>, name: &'static str, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
         response.headers_mut().insert(HeaderName::from_static(name), value);

@@ -1,4 +1,4 @@
-//! What the peer port answers, path by path, with etcd's checks in etcd's order.
+//! The peer port's request handlers. They perform etcd's checks in etcd's order.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -32,9 +32,9 @@ use super::transport::Shared;
 use super::{CLUSTER_ID, Remote, receive};
 use crate::runtime::Tokio;
 
-/// O2.
+/// etcd's size limit for lease requests. Also used for hash requests.
 const LEASE_BODY_MAX: u64 = 64 << 10;
-/// L7: how long a lease's request waits for this member to catch up.
+/// How long a forwarded lease request waits for this member to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
 const PROTOBUF: &str = "application/protobuf";
@@ -44,7 +44,7 @@ const NO_LEASE: &str = "lease not found";
 
 type Outcome = Result<Response<Reply>, Refusal>;
 
-/// Answers a request.
+/// Routes a request and adds the cluster headers to the response.
 pub(super) async fn answer(shared: Arc<Shared>, request: Request<Incoming>) -> Response<Reply> {
     let path = request.uri().path().to_owned();
     let outcome = match &*path {
@@ -84,12 +84,12 @@ fn only(request: &Request<Incoming>, method: Method) -> Result<(), Refusal> {
     if *request.method() == method { Ok(()) } else { Err(Refusal::method(Some(allow))) }
 }
 
-/// Major and minor.
+/// Returns the major and minor version.
 pub(super) fn parse_version(text: &str) -> Option<(u32, u32)> {
     members::parse_version(text).map(|(major, minor, _)| (major, minor))
 }
 
-/// H1: a member that says nothing is an old one.
+/// Reads a version header. As in etcd, a missing header means 2.0.
 pub(super) fn version_of(headers: &HeaderMap, name: &str) -> Option<(u32, u32)> {
     match headers.get(name) {
         None => Some((2, 0)),
@@ -97,7 +97,7 @@ pub(super) fn version_of(headers: &HeaderMap, name: &str) -> Option<(u32, u32)> 
     }
 }
 
-/// H2: whether the sender can be a member of this cluster.
+/// Checks that the sender has a compatible version and this cluster's id.
 fn check_cluster(shared: &Shared, headers: &HeaderMap) -> Result<(), Refusal> {
     let precondition = |text| Err(Refusal::new(StatusCode::PRECONDITION_FAILED, text));
     let theirs = version_of(headers, SERVER_VERSION_HEADER);
@@ -113,14 +113,14 @@ fn check_cluster(shared: &Shared, headers: &HeaderMap) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether the sender is a build of this server that knows simple tokens by the index of the login's own entry: those report
-/// version 3.7.1, and unlike an etcd of that version name no user agent.
+/// Whether the sender is an older Trilith build, which identifies simple tokens by the index of the login entry
+/// itself. Those builds report version 3.7.1 and, unlike etcd, send no user agent.
 fn is_older_build(headers: &HeaderMap) -> bool {
     let version = headers.get(SERVER_VERSION_HEADER);
     version.is_some_and(|version| version == "3.7.1") && !headers.contains_key(header::USER_AGENT)
 }
 
-/// H3: a sender that is not known here yet has told where it can be answered.
+/// Registers the sender's URLs, so that raft can respond to a member that it does not know yet.
 fn add_sender(shared: &Shared, headers: &HeaderMap) {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let id = text(SERVER_FROM).and_then(|id| u64::from_str_radix(id, 16).ok());
@@ -136,7 +136,7 @@ enum Unread {
     Broken,
 }
 
-/// Each piece has to come in time, all of them are at most `max` bytes, and those of all requests what the port has room for.
+/// Reads a body of at most `max` bytes, within the port's memory budget. The read timeout applies to each chunk.
 async fn read_body(link: &Link, mut body: Incoming, max: u64) -> Result<Bytes, Unread> {
     let mut read = BytesMut::new();
     let mut room: Option<SemaphorePermit<'_>> = None;
@@ -156,7 +156,7 @@ async fn read_body(link: &Link, mut body: Incoming, max: u64) -> Result<Bytes, U
     }
 }
 
-/// P1 to P4. Must never answer 403: some senders take that for their removal.
+/// Receives one pipeline message. Must never respond with 403: some senders would conclude that they were removed.
 async fn raft(shared: &Arc<Shared>, request: Request<Incoming>) -> Outcome {
     only(&request, Method::POST)?;
     check_cluster(shared, request.headers())?;
@@ -171,7 +171,7 @@ async fn raft(shared: &Arc<Shared>, request: Request<Incoming>) -> Outcome {
     }
     let taken = match message.r#type() {
         _ if shared.link.check(&message).is_err() => false,
-        // Without its database it is of no use.
+        // A snapshot is useless without its database.
         MessageType::MsgSnap => false,
         _ => shared.link.sink.event(PeerEvent::Message(message)).is_ok(),
     };
@@ -184,7 +184,7 @@ async fn raft(shared: &Arc<Shared>, request: Request<Incoming>) -> Outcome {
     Ok(response)
 }
 
-/// N4. A GET from a member of ours asks what is held of a snapshot that broke off.
+/// POST receives a snapshot. GET, a Trilith extension, returns the resume point of an interrupted one.
 async fn snapshot(shared: &Arc<Shared>, request: Request<Incoming>) -> Outcome {
     let text = |name| request.headers().get(name).and_then(|value| value.to_str().ok());
     let asked = request.uri().query().and_then(|query| query.strip_prefix("index="));
@@ -205,7 +205,7 @@ async fn snapshot(shared: &Arc<Shared>, request: Request<Incoming>) -> Outcome {
     Ok(no_content())
 }
 
-/// S2, S3. The answer goes on for as long as both ends like.
+/// Opens a stream to the requesting peer. The response body continues until either side closes it.
 fn stream(shared: &Arc<Shared>, request: &Request<Incoming>, rest: &str) -> Outcome {
     only(request, Method::GET)?;
     check_cluster(shared, request.headers())?;
@@ -265,7 +265,7 @@ fn member_list(shared: &Shared, request: &Request<Incoming>) -> Outcome {
     Ok(with_type(JSON, list(&members)))
 }
 
-/// M9.
+/// Promotes a learner on behalf of a follower.
 async fn promote(shared: &Shared, request: &Request<Incoming>, text: &str) -> Outcome {
     only(request, Method::POST)?;
     let missing = |text| Refusal::new(StatusCode::NOT_FOUND, text);
@@ -303,7 +303,7 @@ struct HashHeader {
     revision: i64,
 }
 
-/// Zeros are left out, as Go does it.
+/// Zero fields are omitted, as in Go.
 #[derive(Debug, Serialize)]
 struct HashAnswer {
     header: HashHeader,
@@ -336,7 +336,7 @@ async fn hash_kv(shared: &Shared, request: Request<Incoming>) -> Outcome {
     let request: HashRequest =
         serde_json::from_slice(&body).map_err(|_| bad("error unmarshalling request"))?;
     let found = shared.link.sink.hash_kv(request.revision).await.map_err(|error| {
-        // Between members the texts are those of the store, without the server's name before them.
+        // Between peers, etcd sends the store's errors without this prefix.
         bad(error.message.strip_prefix("etcdserver: ").unwrap_or(&error.message))
     })?;
     let answer = HashAnswer {

@@ -1,13 +1,12 @@
-//! POST /raft/snapshot: the store to a member that is too far behind for entries.
+//! Sends a snapshot (`POST /raft/snapshot`) to a member that is too far behind to catch up from the log.
 //!
-//! The file is made of a published root part by part, a little ahead of what the connection has taken, on a thread that gives
-//! way to all others. A receiver that stalls holds that thread, a root and a few parts, and nobody up. On a machine that is
-//! always busy such a thread may stand still for longer than the five seconds that a receiver waits for the next bytes (T3):
-//! after a failure the thread has the usual priority, until a snapshot has arrived.
+//! An idle-priority thread exports a published root, slightly ahead of the connection. A stalled receiver pins only
+//! that thread, the root and a few chunks. On a busy machine the thread can starve for longer than the receiver's read
+//! timeout of five seconds. So after a failure it runs at normal priority until a transfer succeeds.
 //!
-//! When the connection breaks, a receiver of ours has kept what came. It is asked how much that is (GET on the same path), and
-//! gets the rest; raft hears of nothing meanwhile. The root is held for as long as bytes come through, and [`RESUME_MAX`]
-//! longer. etcd refuses the question: then raft is told, and begins anew with a newer state.
+//! If the connection breaks, the sender asks for the resume point (GET on the same path) and sends the rest, without
+//! involving raft. The root stays pinned while the transfer makes progress, plus [`RESUME_TIMEOUT`]. etcd refuses the
+//! GET; raft then sees a failure and starts again with a newer snapshot.
 
 use std::io;
 use std::sync::Arc;
@@ -30,36 +29,37 @@ use super::database::Database;
 use super::link::{Link, Peer};
 use crate::background;
 
-/// Ours on a POST: how many bytes of the database the receiver has. Its sender can go on, so what came is worth keeping.
+/// A Trilith extension: the database offset at which the body continues. It also tells the receiver that the sender
+/// can resume.
 pub(super) const OFFSET: &str = "x-trilith-snapshot-offset";
-/// How long the receiver may take nothing: it may be waiting for its disk.
+/// Generous, because the receiver may be waiting for its disk.
 const STALL: Duration = Duration::from_secs(30);
-/// How long it may take to make a store of what it has. The log is kept meanwhile, and must not fill the disk for a receiver
-/// that hangs; the connection to one that is gone breaks earlier.
+/// How long the receiver may take to build its store. The log is retained meanwhile, so a hung receiver must not fill
+/// the disk. TCP keepalive detects a dead one sooner.
 const ANSWER_MAX: Duration = Duration::from_secs(1800);
-/// How long a receiver is asked what it has before its transfer is given up.
+/// How long to keep asking for the resume point.
 const RESUME_MAX: Duration = Duration::from_secs(60);
-/// How long it may take to answer that: after a restart it reads what it has.
+/// Time limit for one such request. After a restart the receiver must checksum its partial file.
 const HELD_MAX: Duration = Duration::from_secs(20);
-/// Until the core is told again what it had no room for, and a receiver asked again.
+/// Delay before repeating a report to the core or a request for the resume point.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What a receiver holds of a database.
+/// The prefix of a database that the receiver already has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Held {
-    /// So many bytes from its beginning.
+    /// Length of the prefix.
     pub(super) bytes: u64,
-    /// Their CRC-32C.
+    /// CRC-32C of the prefix.
     pub(super) crc: u32,
 }
 
-/// Sends a snapshot and tells the core what became of it: raft waits for that.
+/// Sends a snapshot and reports the outcome, which raft waits for.
 pub(super) async fn send(link: Arc<Link>, peer: Arc<Peer>, message: Message, root: Root) {
     let (id, index) = (format!("{:x}", peer.id), metadata_index(&message));
     log::info!("remote-peer-id" = id.as_str(), "snapshot-index" = index; "sending database snapshot");
     let transfer = link.options.metrics.sends_snapshot(peer.id);
     let outcome = deliver(&link, &peer, &message, root.clone()).await;
-    // It may be the last to hold much memory.
+    // Dropping the last reference may free a lot of memory, which is slow.
     drop(background::spawn(move || drop(root)));
     let delivered = match outcome {
         Ok(bytes) => {
@@ -81,14 +81,14 @@ pub(super) async fn send(link: Arc<Link>, peer: Arc<Peer>, message: Message, roo
     report(&link, peer.id, delivered).await;
 }
 
-/// Tells the core until it has room for it.
+/// Reports the outcome to the core, retrying while its inbox is full.
 pub(super) async fn report(link: &Link, to: u64, delivered: bool) {
     while link.sink.event(PeerEvent::SnapshotSent { to, delivered }).is_err() {
         sleep_until(Instant::now() + PAUSE).await;
     }
 }
 
-/// The index that a MsgSnap stands for; 0 when it has none.
+/// The snapshot index of a MsgSnap, or 0 if it has none.
 pub(super) fn metadata_index(message: &Message) -> u64 {
     let metadata = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
     metadata.map_or(0, |metadata| metadata.index())
@@ -107,7 +107,7 @@ enum Failure {
 }
 
 impl Failure {
-    /// Whether a receiver that had so many bytes may have kept them.
+    /// Whether the receiver may have a partial file after an attempt that began at `offset`.
     fn is_break(&self, offset: u64) -> bool {
         match self {
             Failure::Peer(PeerError::Http { .. }) => true,
@@ -117,7 +117,7 @@ impl Failure {
     }
 }
 
-/// N1. The bytes of the database.
+/// Transfers the snapshot, resuming after interruptions. Returns the length of the database.
 async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Result<u64, Failure> {
     let mut database = background::spawn(move || Database::new(root)).await??;
     let (bytes, mut offset) = (database.len(), 0);
@@ -157,7 +157,7 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
     }
 }
 
-/// Sends the database from where it is, `offset`. What becomes of that, and the database, unless its thread was lost.
+/// Makes one attempt, starting at `offset`. Also returns the database, unless the export thread died.
 async fn post(
     link: &Link,
     url: &str,
@@ -189,7 +189,7 @@ async fn post(
         tokio::select! {
             outcome = &mut exchange => (outcome.map(|_| ()).map_err(Failure::from), None),
             fed = &mut feeding => {
-                // Why it ended, the body has said.
+                // An export error surfaces through the request body.
                 let late = sleep_until(Instant::now() + ANSWER_MAX);
                 let outcome = tokio::select! {
                     outcome = &mut exchange => outcome.map(|_| ()).map_err(Failure::from),
@@ -199,7 +199,7 @@ async fn post(
             }
         }
     };
-    // Nobody takes parts any more, and the thread ends.
+    // Closes the channel, which ends the export thread.
     drop(connection);
     match outcome {
         (outcome, Some(fed)) => (outcome, fed),
@@ -207,12 +207,11 @@ async fn post(
     }
 }
 
-/// Reads ahead of the body until its end, or until nobody takes more.
+/// Feeds the request body until the database ends or the body is dropped.
 fn feed(mut database: Database, head: Bytes, to_send: &mpsc::Sender<io::Result<Bytes>>) -> Database {
     let mut next = Ok(Some(head));
     while let Some(part) = next.map_err(io::Error::other).transpose() {
         let failed = part.is_err();
-        // Whoever has gone needs no more.
         if to_send.blocking_send(part).is_err() || failed {
             break;
         }
@@ -221,7 +220,7 @@ fn feed(mut database: Database, head: Bytes, to_send: &mpsc::Sender<io::Result<B
     database
 }
 
-/// Asks the receiver of a snapshot what it holds of it, until it answers. None: nothing, or it is etcd's.
+/// Asks for the resume point, retrying until the deadline. Returns `None` if the receiver has none or is etcd.
 async fn ask_held(link: &Link, peer: &Peer, index: u64, until: Instant) -> Option<Held> {
     let path = format!("/raft/snapshot?index={index:x}");
     while Instant::now() < until {
@@ -229,7 +228,7 @@ async fn ask_held(link: &Link, peer: &Peer, index: u64, until: Instant) -> Optio
         let request = link.request(Method::GET, &path);
         match call(&link.options.dialer, &url, request, Bytes::new(), HELD_MAX, 1 << 10).await {
             Ok((_, answer)) => return serde_json::from_slice(&answer).ok(),
-            // It has not noticed yet that the connection broke.
+            // The receiver has not noticed the broken connection yet.
             Err(PeerError::Refused { code: 503, .. }) => {}
             Err(PeerError::Refused { .. }) => return None,
             Err(_) => peer.failed(&url),

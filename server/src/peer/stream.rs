@@ -1,7 +1,7 @@
-//! The writing side of a stream: the endless body of an answer, fed from a queue.
+//! The writing side of a stream: an endless response body fed from a queue.
 //!
-//! It is asked for bytes only when the connection can take them, so what is held for a peer that does not read is
-//! the queue and one piece. When it is dropped the peer reads no more: what was on its way is lost, and raft hears it.
+//! hyper polls the body only when the connection is writable, so a stalled peer costs one queue and one batch.
+//! Dropping the body loses the queued messages, and reports the peer to raft as unreachable.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -17,20 +17,18 @@ use super::codec::{Encoder, Kind};
 use super::link::{Link, Peer, STREAM_QUEUE};
 use super::queue::{Queue, Take};
 
-/// T3.
+/// A third of the default read timeout, as in etcd.
 const HEARTBEAT: Duration = Duration::from_nanos(5_000_000_000 / 3);
-/// Messages are gathered up to so many bytes.
+/// Messages are batched until they reach this size.
 const PIECE: usize = 64 << 10;
 
-/// An answer's body.
+/// A response body of the peer port.
 pub(super) enum Reply {
-    /// All of it.
     Whole(Bytes),
-    /// A stream of messages.
     Stream(Box<StreamBody>),
 }
 
-/// See the module.
+/// Encodes queued messages, and link heartbeats while the queue is idle.
 pub(super) struct StreamBody {
     link: Arc<Link>,
     peer: Arc<Peer>,
@@ -42,7 +40,7 @@ pub(super) struct StreamBody {
 }
 
 impl StreamBody {
-    /// Takes the place of the stream of this kind that the peer read from before.
+    /// Replaces the peer's previous stream of this kind.
     pub(super) fn attach(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) -> StreamBody {
         let queue = Arc::new(Queue::new(STREAM_QUEUE));
         if peer.attach(kind, queue.clone()) {
@@ -71,7 +69,7 @@ impl StreamBody {
                 return Poll::Pending;
             }
             self.encoder.heartbeat(&mut self.piece);
-            // The next tick wakes this task only after it has been waited for.
+            // Poll again to register the waker for the next tick.
             let _ = self.heartbeat.poll_tick(context);
         }
         self.peer.figures.sent_bytes.inc_by(self.piece.len() as u64);

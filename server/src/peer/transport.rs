@@ -1,4 +1,4 @@
-//! The transport: who the other members are, and the tasks that keep in touch with them.
+//! The transport's public interface. Tracks the set of peers and owns the tasks that serve each one.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -20,7 +20,7 @@ use super::{
 };
 use crate::versions::Versions;
 
-/// H3: how many senders that are no members are answered.
+/// Limits the unknown senders that are registered as remotes.
 const SENDERS_MAX: usize = 64;
 
 /// A peer and its tasks, which end when this is dropped.
@@ -37,16 +37,16 @@ impl Drop for Running {
 
 #[derive(Default)]
 struct Members {
-    /// With streams.
+    /// Known members, with streams and a pipeline.
     peers: HashMap<u64, Running>,
-    /// Without.
+    /// Not known as members yet; pipeline only.
     remotes: HashMap<u64, Running>,
     snapshots: JoinSet<()>,
     port: Option<AbortHandle>,
     stopped: bool,
 }
 
-/// What the port and the callers share.
+/// State shared by the request handlers and the [`Transport`] handles.
 pub(super) struct Shared {
     pub(super) link: Arc<Link>,
     runtime: Handle,
@@ -94,7 +94,7 @@ impl Shared {
         }
     }
 
-    /// H3: somebody who is no member here, or not yet, has told where it can be answered.
+    /// Registers an unknown sender as a remote, so that raft can respond to it.
     pub(super) fn add_sender(&self, remote: Remote) {
         let mut members = self.members();
         let readable = remote.urls.iter().all(|url| Url::parse(url).is_ok());
@@ -104,7 +104,7 @@ impl Shared {
     }
 }
 
-/// The way to all other members, and theirs to this one. Cheap to clone; every call returns at once, from any thread.
+/// A handle to the peer transport. It is cheap to clone, usable from any thread, and never blocks.
 #[derive(Clone)]
 pub struct Transport(Arc<Shared>);
 
@@ -118,9 +118,8 @@ impl fmt::Debug for Transport {
 }
 
 impl Transport {
-    /// Serves the port, too, until [`Transport::stop`]. Runs inside a runtime, whose tasks its own become.
-    /// What earlier processes did not receive to the end is removed from the folder of snapshots, unless its sender may go on
-    /// with it.
+    /// Starts the transport on the current runtime, and serves the port until [`Transport::stop`]. Removes partial
+    /// snapshot files that cannot be resumed.
     pub fn start(options: Options, listener: Listener, sink: impl Sink) -> Transport {
         let kept = receive::clean(options.disk.as_ref(), &options.snap_dir).unwrap_or_else(|error| {
             log::warn!(error:% = error; "failed to remove old files from the snapshot directory");
@@ -135,8 +134,8 @@ impl Transport {
         transport
     }
 
-    /// From now on exactly these are members, without this one, which is left out if it is among them. Those who were
-    /// removed are refused. Whoever stays keeps its streams; one whose URLs are others is dialed there from now on.
+    /// Replaces the set of peers, ignoring this member's own entry. Remaining peers keep their streams; new URLs apply
+    /// from the next dial. Requests from `removed` members are refused.
     pub fn set_members(&self, members: Vec<Remote>, removed: impl IntoIterator<Item = u64>) {
         let shared = &self.0;
         shared.link.set_removed(removed.into_iter().collect());
@@ -158,7 +157,7 @@ impl Transport {
         }
     }
 
-    /// J6, H3: those who are not members yet as far as this one knows, but can be written to.
+    /// Adds members that are not in the local membership yet, so that a joining member can send to them.
     pub fn add_remotes(&self, remotes: Vec<Remote>) {
         let mut members = self.0.members();
         for remote in remotes {
@@ -166,8 +165,8 @@ impl Transport {
         }
     }
 
-    /// Sends messages, each to the member in its `to`. What cannot be taken is dropped, and its receiver reported as
-    /// unreachable. A MsgSnap goes through [`Transport::send_snapshot`]; here it is reported as not delivered.
+    /// Sends each message to the member in its `to`. If a queue is full, the message is dropped and the peer is
+    /// reported unreachable. A MsgSnap is reported as undelivered: use [`Transport::send_snapshot`].
     pub fn send(&self, messages: Vec<Message>) {
         let mut full = HashSet::new();
         for message in messages {
@@ -189,7 +188,7 @@ impl Transport {
         }
     }
 
-    /// Sends a MsgSnap with the database of the root, and tells the core what came of it (`PeerEvent::SnapshotSent`).
+    /// Sends a MsgSnap with the root's database. The core gets the outcome as `PeerEvent::SnapshotSent`.
     pub fn send_snapshot(&self, message: Message, root: Root) {
         let to = message.to();
         let (peer, permit) = (self.0.anybody(to), self.0.link.sending.clone().try_acquire_owned());
@@ -207,7 +206,7 @@ impl Transport {
         self.keep(async move { snapshot::report(&link, to, false).await });
     }
 
-    /// Runs something until its end or the transport's.
+    /// Spawns a task that is aborted when the transport stops.
     fn keep(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut members = self.0.members();
         if !members.stopped {
@@ -216,17 +215,17 @@ impl Transport {
         }
     }
 
-    /// How long something has come through to a member without a failure; None when the last thing did not.
+    /// How long a peer has been active without a failure; `None` if it is inactive.
     pub fn active_since(&self, id: u64) -> Option<Duration> {
         Some(self.0.peer(id)?.active_since()?.elapsed())
     }
 
-    /// Whether a member reads both of its streams from this one: what is sent to it is not posted.
+    /// Whether a peer has both streams open, so that its messages bypass the pipeline.
     pub fn is_read_by(&self, id: u64) -> bool {
         self.0.peer(id).is_some_and(|peer| peer.has_streams())
     }
 
-    /// Ends everything: no message comes in or goes out afterwards.
+    /// Stops all tasks. No message is sent or received afterwards.
     pub async fn stop(&self) {
         let ended = {
             let mut members = self.0.members();
@@ -249,12 +248,12 @@ impl Transport {
         }
     }
 
-    /// J4: what runs at a URL.
+    /// Fetches the versions of the member at a URL.
     pub async fn fetch_version(&self, url: &str, limit: Duration) -> Result<Versions, PeerError> {
         fetch::fetch_version(&self.0.link.options.dialer, url, limit).await
     }
 
-    /// L7: has the leader renew a lease; its TTL in seconds. `Refused` with 404: there is no such lease.
+    /// Renews a lease on the leader and returns its TTL in seconds. An unknown lease is `Refused` with 404.
     pub async fn lease_keep_alive(
         &self,
         leader_urls: &[String],
@@ -264,7 +263,7 @@ impl Transport {
         fetch::lease_keep_alive(&self.0.link, leader_urls, id, timeout).await
     }
 
-    /// L8: asks the leader how long a lease has left. `Refused` with 404: there is no such lease.
+    /// Asks the leader for the remaining TTL of a lease. An unknown lease is `Refused` with 404.
     pub async fn lease_time_to_live(
         &self,
         leader_urls: &[String],
@@ -275,7 +274,7 @@ impl Transport {
         fetch::lease_time_to_live(&self.0.link, leader_urls, id, keys, timeout).await
     }
 
-    /// M9: has the leader promote a learner; the members afterwards. `token` is that of the caller.
+    /// Promotes a learner on the leader, with the caller's `token`. Returns the new member list.
     pub async fn promote(
         &self,
         leader_urls: &[String],

@@ -3,7 +3,7 @@
 //! Probes and Prometheus speak HTTP/1.1. So health and metrics answer at once while a long apply blocks the core's
 //! thread, which also serves a share of the gRPC calls.
 //!
-//! Promises: nothing here waits for the core, and no connection for another one's handshake or first bytes.
+//! This thread never waits for the core. A slow handshake or a silent client delays no other connection.
 
 use std::cell::Cell;
 use std::io;
@@ -19,32 +19,32 @@ use super::{Options, Routes, Stop, conn};
 use crate::socket::Socket;
 use crate::tls::{Acceptor, Parked, Stream};
 
-/// How long a client may take until its first bytes show what it speaks.
+/// Time limit for the first bytes, which identify the protocol.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(120);
-/// The type of the TLS record that a client begins with. No request of HTTP begins with this byte.
+/// The first byte of a TLS handshake. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
-/// After a failure to accept, such as having no descriptors left.
+/// Delay after a failed accept, for example when file descriptors run out.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A connection's place among those that may be open; it is free again when this is dropped.
+/// Counts against the connection limit until it is dropped.
 type Place = OwnedSemaphorePermit;
 
-/// Where a runtime gets its share of the connections of HTTP/2.
+/// Hands HTTP/2 connections to one runtime.
 pub(super) type Share = mpsc::UnboundedSender<(Parked, Place)>;
-/// The other end.
+/// The receiving end of a [`Worker`].
 pub(super) type Incoming = mpsc::UnboundedReceiver<(Parked, Place)>;
 
-/// What all connections need. Each task holds a reference.
+/// State shared by all connection tasks.
 struct Front<R> {
     routes: R,
     options: Options,
     stop: Stop,
     places: Arc<Semaphore>,
-    /// Without any, this thread serves HTTP/2 too.
+    /// If empty, this thread also serves HTTP/2.
     shares: Vec<Share>,
-    /// The share that gets the next connection.
+    /// Round-robin position in `workers`.
     turn: Cell<usize>,
-    /// Goes with the last task.
+    /// Dropped with the last task, which `run` waits for.
     _alive: mpsc::Sender<()>,
 }
 
@@ -71,7 +71,7 @@ pub(super) async fn run<R: Routes>(
     Ok(())
 }
 
-/// Waits for a free place, if there is none.
+/// Waits until the connection limit allows another client.
 async fn place(places: &Arc<Semaphore>) -> Option<Place> {
     if places.available_permits() == 0 {
         log::warn!(
@@ -115,8 +115,7 @@ async fn accept<R: Routes>(port: Port, front: Rc<Front<R>>) {
     }
 }
 
-/// Shakes hands, if the port has TLS, and finds out whether the client speaks HTTP/2. None when the connection or the
-/// handshake fails.
+/// Performs the TLS handshake, if any, and detects HTTP/2. Returns `None` if the connection or the handshake fails.
 async fn identify(socket: Socket, acceptor: Option<&Acceptor>, plain: bool) -> Option<(Stream, bool)> {
     let mut stream = match acceptor {
         Some(acceptor) => secure(socket, acceptor, plain).await?,
@@ -129,8 +128,8 @@ async fn identify(socket: Socket, acceptor: Option<&Acceptor>, plain: bool) -> O
     (!first.is_empty()).then_some((stream, speaks_http2))
 }
 
-/// Shakes hands with a client. With `plain`, a client whose first byte begins no handshake is served without TLS. None
-/// when the connection or the handshake fails.
+/// Performs the TLS handshake. With `plain`, a client that does not start one is served without TLS. Returns `None` on
+/// failure.
 async fn secure(socket: Socket, acceptor: &Acceptor, plain: bool) -> Option<Stream> {
     let mut first = [0];
     if plain && timeout(FIRST_BYTES_TIMEOUT, socket.peek(&mut first)).await.ok()?.ok()? == 0 {
@@ -140,7 +139,7 @@ async fn secure(socket: Socket, acceptor: &Acceptor, plain: bool) -> Option<Stre
 }
 
 impl<R: Routes> Front<R> {
-    /// Serves the connection here to its end, or hands it over.
+    /// Serves the connection on this thread, or hands it to a worker.
     async fn serve(&self, stream: Stream, speaks_http2: bool, place: Place) {
         let (routes, stop) = (self.routes.clone(), self.stop.clone());
         if !speaks_http2 {
@@ -152,7 +151,7 @@ impl<R: Routes> Front<R> {
         } else {
             let turn = self.turn.get();
             self.turn.set((turn + 1) % self.shares.len());
-            // Both fail only when the socket or the share has just ended, and the connection with it.
+            // Both fail only if the socket or the worker is gone. The connection is then dropped.
             if let Ok(parked) = stream.park() {
                 let _ = self.shares[turn].send((parked, place));
             }

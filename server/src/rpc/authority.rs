@@ -20,8 +20,8 @@ pub(super) const HUFFMAN: u8 = 0x80;
 /// that later requests refer to.
 pub(super) const REPLACEMENT: [u8; 2] = [1, b'-'];
 
-/// HPACK's Huffman code (RFC 7541, appendix B) as far as the characters of an authority need it: at each length in
-/// bits, the characters in the order of their codes.
+/// The part of HPACK's Huffman code (RFC 7541, appendix B) that an authority can use. Entry N lists the characters
+/// with N-bit codes, in code order.
 const HUFFMAN_CODE: [&[u8]; 16] = [
     b"",
     b"",
@@ -44,7 +44,7 @@ const HUFFMAN_CODE: [&[u8]; 16] = [
 /// Returns the range of an invalid authority, including its length prefix. The header block is `frame[at..]`.
 pub(super) fn find_invalid(frame: &[u8], mut at: usize) -> Option<Range<usize>> {
     while at < frame.len() {
-        // The first bits say what kind of field it is; the others begin the index of its name.
+        // The high bits select the representation; the low bits begin the index.
         let (index_bits, has_value) = match frame[at] {
             0x80.. => (7, false),
             0x40.. => (6, true),
@@ -75,10 +75,10 @@ fn is_accepted(value: &[u8], huffman: bool) -> bool {
     if huffman { decode(value).is_some_and(|text| is_valid(&text)) } else { is_valid(value) }
 }
 
-/// Decodes a string in Huffman code; None when it has a character that no authority has.
+/// Decodes a Huffman-coded string. Returns `None` for a character outside [`HUFFMAN_CODE`].
 fn decode(value: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(value.len() * 8 / 5);
-    // The bits since the last character, and the first code of as many bits.
+    // `code` holds the `bits` read since the last character. `first` is the lowest code of that length.
     let (mut bits, mut code, mut first) = (0, 0, 0);
     for bit in value.iter().flat_map(|byte| (0..8).rev().map(move |shift| usize::from(byte >> shift & 1))) {
         (bits, code, first) = (bits + 1, code << 1 | bit, first << 1);
@@ -91,11 +91,11 @@ fn decode(value: &[u8]) -> Option<Vec<u8>> {
             None => first += characters.len(),
         }
     }
-    // The last byte is filled up with ones, which are no character's code.
+    // The remaining bits are padding.
     Some(text)
 }
 
-/// An HPACK string, and whether it is in Huffman code.
+/// Reads an HPACK string and its Huffman flag.
 fn string<'a>(bytes: &'a [u8], at: &mut usize) -> Option<(&'a [u8], bool)> {
     let huffman = bytes.get(*at)? & HUFFMAN != 0;
     let text_bytes = number(bytes, at, 7)?;
@@ -104,7 +104,7 @@ fn string<'a>(bytes: &'a [u8], at: &mut usize) -> Option<(&'a [u8], bool)> {
     Some((text, huffman))
 }
 
-/// An HPACK number whose first byte has `prefix` bits of it.
+/// Reads an HPACK integer with a prefix of `prefix` bits.
 fn number(bytes: &[u8], at: &mut usize, prefix: u32) -> Option<usize> {
     let mask = (1usize << prefix) - 1;
     let mut value = usize::from(*bytes.get(*at)?) & mask;

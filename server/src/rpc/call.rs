@@ -34,18 +34,18 @@ use crate::metrics::{Calls, Counting, Sending};
 use crate::runtime::Tokio;
 use crate::tracing;
 
-/// The client is gone: nobody reads further replies.
+/// The client has canceled the call or disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gone;
 
-/// What the calls of a connection share. Each open call holds a reference.
+/// State shared by the calls of a connection. Each open call holds a reference.
 #[derive(Debug)]
 pub(super) struct Connection {
-    /// The common name of the client's certificate, if it had to have one.
+    /// The common name of the client's certificate, with `--client-cert-auth`.
     pub(super) common_name: Option<Arc<str>>,
-    /// The client's address; none of a unix socket.
+    /// The client's address; `None` on a unix socket.
     pub(super) remote: Option<SocketAddr>,
-    /// The address that the client called, where calls are traced.
+    /// The server's address. Set only when tracing is enabled.
     pub(super) called: Option<SocketAddr>,
     /// Largest request message, in bytes.
     pub(super) receive_limit: usize,
@@ -55,7 +55,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Of a client within this process, which has neither an address nor a certificate.
+    /// An in-process connection, which has no address and no certificate.
     pub(super) fn local(options: &Options, stop: Stop) -> Connection {
         let Options { receive_limit, slow_call, .. } = *options;
         Connection { common_name: None, remote: None, called: None, receive_limit, slow_call, stop }
@@ -81,7 +81,7 @@ pub struct Requests {
 }
 
 impl Requests {
-    /// The next message's bytes; `None` after the client's half-close. May be dropped and called again.
+    /// Returns the next encoded message, or `None` after the client's half-close. Cancel safe.
     pub async fn next_bytes(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some(frame) = self.frames.take()? {
@@ -90,7 +90,7 @@ impl Requests {
             }
             match self.body.data().await {
                 Some(Ok(chunk)) => {
-                    // Fails only on a stream that is over, which the next read reports.
+                    // Fails only on a closed stream, which the next read reports.
                     let _ = self.body.flow_control().release_capacity(chunk.len());
                     self.frames.push(chunk);
                 }
@@ -103,7 +103,7 @@ impl Requests {
         }
     }
 
-    /// The next message; `None` after the client's half-close. May be dropped and called again.
+    /// Returns the next message, or `None` after the client's half-close. Cancel safe.
     pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         match self.next_bytes().await? {
             Some(bytes) => decode(bytes).map(Some),
@@ -111,13 +111,13 @@ impl Requests {
         }
     }
 
-    /// The bytes of the only message.
+    /// Reads the request of a call without client streaming.
     async fn only(&mut self) -> Result<Bytes, Status> {
         let missing = || Status::new(Code::Internal, "no request message before the end of the stream");
         self.next_bytes().await?.ok_or_else(missing)
     }
 
-    /// Logs a unary call that took long.
+    /// Records a unary call in its trace span, and logs it if it was slow.
     fn log(&self, request: Bytes, took: Duration, answer: Option<&Body>) {
         let Connection { remote, slow_call, .. } = *self.connection;
         if let Some(method) = self.counting.method() {
@@ -136,12 +136,12 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     })
 }
 
-/// The answer's side of a stream: before its head, then after.
+/// The response side of a stream. `stream` is set once the headers are sent.
 #[derive(Debug)]
 struct Outgoing {
     respond: SendResponse<Bytes>,
     stream: Option<SendStream<Bytes>>,
-    /// What is left of the message that is being sent.
+    /// The unsent part of the current message.
     rest: Bytes,
 }
 
@@ -175,7 +175,7 @@ impl Outgoing {
         sent.unwrap_or_else(|gone| Poll::Ready(Err(gone)))
     }
 
-    /// Ends the answer. An error means that the client is gone, and then nobody is left to be told.
+    /// Sends the status. Errors are ignored: they mean that the client is gone.
     fn finish(&mut self, outcome: Result<(), Status>) {
         let _ = match (self.stream.as_mut(), outcome) {
             (None, Err(status)) => {
@@ -213,7 +213,7 @@ pub(crate) fn poll_send(
 pub struct Replies(Rc<RefCell<Outgoing>>, Sending);
 
 impl Replies {
-    /// Sends the head of the answer now rather than with the first reply.
+    /// Sends the response headers without waiting for the first reply.
     pub fn open(&mut self) -> Result<(), Gone> {
         self.0.borrow_mut().stream().map(|_| ())
     }
@@ -231,7 +231,7 @@ async fn send(outgoing: &RefCell<Outgoing>, bytes: Bytes) -> Result<(), Gone> {
     poll_fn(|cx| outgoing.borrow_mut().poll_send(cx)).await
 }
 
-/// Ends the answer after the message that is being sent, unless the client is gone.
+/// Completes the current message and sends the status, unless the client is gone.
 async fn finish(outgoing: &RefCell<Outgoing>, outcome: Result<(), Status>) {
     let sent = poll_fn(|cx| {
         let mut outgoing = outgoing.borrow_mut();
@@ -245,10 +245,10 @@ async fn finish(outgoing: &RefCell<Outgoing>, outcome: Result<(), Status>) {
     }
 }
 
-/// Answers a unary call in parts: the next one is made while one is sent.
+/// Sends a large unary reply in parts, encoding the next part while one is sent.
 ///
-/// The deadline matters until the first part is there. As with gRPC's own servers, a client whose deadline passes
-/// later cancels the call, and the call counts as done.
+/// The deadline applies until the first part is ready. As in gRPC's own servers, a client whose deadline passes later
+/// cancels the call, and the call counts as successful.
 async fn send_parts(
     respond: SendResponse<Bytes>,
     parts: Box<dyn Parts>,
@@ -298,7 +298,6 @@ async fn next_part(mut parts: Box<dyn Parts>) -> Result<(Option<Bytes>, Box<dyn 
     .await
 }
 
-/// When a call must have ended.
 type Deadline = Option<Pin<Box<Sleep>>>;
 
 fn deadline(timeout: Option<Duration>) -> Deadline {
@@ -307,7 +306,7 @@ fn deadline(timeout: Option<Duration>) -> Deadline {
 
 /// Drives `answer` until it is done (`Some`), the deadline passes (`Some` error) or the client is gone (`None`).
 ///
-/// The answer comes pinned, since a future that is moved into another is stored twice.
+/// The caller pins `answer`, because a future that is moved into another one is stored twice.
 async fn guard<T>(
     mut answer: Pin<&mut impl Future<Output = Result<T, Status>>>,
     deadline: &mut Deadline,
@@ -328,7 +327,7 @@ async fn guard<T>(
     .await
 }
 
-/// A request that is no call, and why.
+/// An HTTP/2 request that is not a valid gRPC call.
 pub struct NoCall {
     pub(crate) head: request::Parts,
     pub(crate) body: RecvStream,
@@ -337,21 +336,21 @@ pub struct NoCall {
 }
 
 impl NoCall {
-    /// Whether it does not even say that it is gRPC.
+    /// Whether the content type is not gRPC's.
     pub(super) fn is_foreign(&self) -> bool {
         !wire::is_grpc(&self.head.headers)
     }
 
-    /// Answers in gRPC's words.
+    /// Responds with gRPC's error for this request.
     pub(super) fn refuse(mut self) {
         let head = wire::trailers_only(self.refusal.http, &self.refusal.status);
-        // A client that is gone needs no answer.
+        // Fails only if the client is gone.
         let _ = self.respond.send_response(head, true);
     }
 }
 
 impl Call {
-    /// Takes a request over, with its path.
+    /// Validates a request. Returns its path and the call.
     pub(super) fn accept(
         request: http::Request<RecvStream>,
         respond: SendResponse<Bytes>,
@@ -372,7 +371,7 @@ impl Call {
         Ok((path, Call { headers: head.headers, requests, respond, timeout }))
     }
 
-    /// From now on it is counted.
+    /// Starts metrics and tracing for the call.
     pub(super) fn count(&mut self, calls: &Arc<Calls>, path: &str) {
         self.requests.counting = Counting::begin(calls, path);
         if tracing::is_on() {
@@ -380,7 +379,7 @@ impl Call {
         }
     }
 
-    /// Counts the version that the client names.
+    /// Records the client's API version in the metrics.
     pub(super) fn count_version(&self) {
         self.requests.counting.count_version(&self.headers);
     }
@@ -390,8 +389,8 @@ impl Call {
         &self.headers
     }
 
-    /// What the client shows of itself: a token (A4), or the common name of its certificate, with
-    /// `--client-cert-auth`. That of a gateway is not its client's (A21).
+    /// Returns the client's credentials: its token, and its certificate's common name with `--client-cert-auth`. The
+    /// common name is ignored for calls through a gRPC gateway, where it identifies the gateway.
     pub fn caller(&self) -> Caller {
         let headers = &self.headers;
         let token = headers.get("token").or_else(|| headers.get("authorization"));
@@ -401,7 +400,7 @@ impl Call {
         Caller::new(token.as_deref(), common_name)
     }
 
-    /// Refuses the call. The only request of a call that is counted is read first, since it is counted as well.
+    /// Refuses the call. A unary request is read first, so that the metrics count it.
     pub fn refuse(mut self, status: Status) {
         if self.requests.counting.is_unary() {
             return self.unary(async move |()| Err(status));
@@ -419,7 +418,7 @@ impl Call {
         self.answer(handler);
     }
 
-    /// The same, where the reply may come in parts.
+    /// Like [`Call::unary`], for a reply that may be sent in parts.
     pub fn unary_in_parts<M, F>(self, handler: impl FnOnce(M) -> F + 'static)
     where
         M: Message + Default,
@@ -454,7 +453,7 @@ impl Call {
             }
             let Some(outcome) = outcome else { return };
             let mut counting = std::mem::take(&mut requests.counting);
-            // Errors mean that the client is gone, and then nobody is left to be told.
+            // Fails only if the client is gone.
             let _ = match outcome {
                 Ok(Body::Parts(parts)) => {
                     return Box::pin(send_parts(respond, parts, deadline, counting)).await;
@@ -486,7 +485,7 @@ impl Call {
         });
     }
 
-    /// Starts a task for a call with any number of both. When the server stops, it ends with etcd's error for that.
+    /// Starts a task for a bidirectional stream. At shutdown it ends with etcd's "server stopped" error.
     pub fn streaming(
         self,
         handler: impl AsyncFnOnce(&mut Requests, &mut Replies) -> Result<(), Status> + 'static,

@@ -1,4 +1,4 @@
-//! One connection of HTTP/2: starts a task for each call.
+//! Drives one HTTP/2 connection: dispatches its requests, sends keepalive pings and shuts down gracefully.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -19,17 +19,17 @@ use super::{Call, NoCall, Routes};
 use crate::tls::Stream;
 use crate::tracing;
 
-/// How long a client may take for its part of HTTP/2's handshake.
+/// Time limit for the HTTP/2 handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Receive windows, in bytes: enough that a client with big requests in flight is not held up by round trips.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
-/// What h2 holds per stream of what a handler sent and the socket did not take yet.
+/// Limits the unsent output that h2 buffers per stream.
 const SEND_BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// Calls that were canceled before they were looked at. Clients whose deadlines pass while this thread is busy cancel
-/// many at once, and are no attackers.
+/// Limits the streams that are reset before they are accepted. It is high because ordinary clients cancel many calls
+/// at once when deadlines pass while this thread is busy.
 const RESETS_BEFORE_ACCEPT_MAX: usize = 4096;
 
 /// Serves a client's connection until it ends, or, after `stop`, until its calls have ended.
@@ -46,8 +46,8 @@ pub(super) async fn serve<R: Routes>(mut stream: Stream, routes: R, options: Opt
     drive(stream, routes, beside, &options, shared).await;
 }
 
-/// Serves calls that come from within this process, over one end of a pipe such as `tokio::io::duplex`. `remote` is the
-/// client that they are made for, if any. Ends like a client's connection. Runs inside a `LocalSet`.
+/// Serves in-process calls over a pipe such as `tokio::io::duplex`. `remote` is the client on whose behalf they are
+/// made. Runs inside a `LocalSet`.
 pub async fn serve_local<R: Routes>(
     io: impl AsyncRead + AsyncWrite + Unpin,
     routes: R,
@@ -114,14 +114,14 @@ fn builder(options: &Options) -> Builder {
         .max_header_list_size(HEADER_LIST_BYTES_MAX)
         .max_send_buffer_size(SEND_BUFFER_BYTES_MAX)
         .max_pending_accept_reset_streams(RESETS_BEFORE_ACCEPT_MAX);
-    // The largest number stands for no limit, and is then not announced.
+    // `u32::MAX` means no limit, which is not announced.
     if options.max_concurrent_streams != u32::MAX {
         builder.max_concurrent_streams(options.max_concurrent_streams);
     }
     builder
 }
 
-/// Pings the client after each interval, and notices when no answer comes in time.
+/// Pings the client periodically to detect a dead connection.
 struct Keepalive {
     ping: PingPong,
     timer: Pin<Box<Sleep>>,
@@ -141,7 +141,7 @@ impl Keepalive {
         }
     }
 
-    /// Ends when a ping was not answered in time. May be dropped and called again.
+    /// Completes when a ping times out. Cancel safe.
     async fn lost(&mut self) {
         loop {
             if self.waiting {
@@ -149,7 +149,7 @@ impl Keepalive {
                     biased;
                     pong = poll_fn(|cx| self.ping.poll_pong(cx)) => match pong {
                         Ok(_) => self.waiting = false,
-                        // The connection is over, which its own loop sees.
+                        // The connection has closed; `drive` handles that.
                         Err(_) => std::future::pending().await,
                     },
                     () = &mut self.timer => return,

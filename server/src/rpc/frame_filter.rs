@@ -128,7 +128,7 @@ impl<S: AsyncRead + Unpin> FrameFilter<S> {
     fn poll_scanned(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         while self.ready_bytes == 0 {
             if self.buffered.is_empty() {
-                // As a rule all of it passes, and is not copied.
+                // Fast path: scan in the caller's buffer.
                 let before = buffer.filled().len();
                 ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
                 let read = &buffer.filled()[before..];
@@ -148,7 +148,7 @@ impl<S: AsyncRead + Unpin> FrameFilter<S> {
             let mut read = ReadBuf::new(&mut bytes);
             ready!(Pin::new(&mut self.socket).poll_read(context, &mut read))?;
             if read.filled().is_empty() {
-                // The client is gone in the middle of a frame: h2 is to see that.
+                // The stream ends inside a frame. Let h2 report that.
                 self.ready_bytes = self.buffered.len();
                 break;
             }
@@ -254,7 +254,7 @@ mod tests {
         frame
     }
 
-    /// POST http /a, an authority that enters the table of headers, and one header more.
+    /// The header block of `POST /a`, with an indexed authority and one more header.
     fn block(authority: &[u8], huffman: u8) -> Vec<u8> {
         let mut block = vec![0x83, 0x86, 0x04, 2, b'/', b'a', 0x41, huffman | authority.len() as u8];
         block.extend_from_slice(authority);
@@ -273,7 +273,7 @@ mod tests {
         bytes
     }
 
-    /// The authorities that h2 finds when that many bytes come at a time.
+    /// Returns the authorities that h2 sees when the input arrives in chunks.
     async fn found(bytes: Vec<u8>, chunk_bytes: usize) -> Vec<String> {
         let (mut ours, theirs) = tokio::io::duplex(1 << 16);
         let sending = async move {
@@ -300,7 +300,7 @@ mod tests {
 
     #[tokio::test]
     async fn any_request_may_have_any_authority_wherever_the_bytes_are_cut() {
-        // The second request refers to the headers that the first one brought.
+        // Refers to the dynamic table entries of the previous request.
         let again = vec![0x83, 0x86, 0x04, 2, b'/', b'a', 0xbf, 0xbe];
         let mut with_named_authority = vec![0x83, 0x86, 0x04, 2, b'/', b'a', 0x40, 10];
         with_named_authority.extend_from_slice(b":authority\x0f%2Ftmp%2Fx.sock\x40\x01x\x01y");

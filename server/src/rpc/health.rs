@@ -1,4 +1,4 @@
-//! grpc.health.v1.Health: the one service name is "", as in etcd, and it is serving while the member runs.
+//! The grpc.health.v1.Health service. As in etcd, the only service name is "". It is SERVING while the member runs.
 
 use std::collections::HashMap;
 
@@ -25,7 +25,7 @@ pub(super) fn list() -> Reply {
     Reply::of(&HealthListResponse { statuses })
 }
 
-/// Tells the present status, then stays open: it does not change while the member runs.
+/// Sends the status once and keeps the stream open: the status never changes.
 pub(super) async fn watch(request: HealthCheckRequest, replies: &mut Replies) -> Result<(), Status> {
     let known = request.service.is_empty();
     let status = if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };

@@ -1,13 +1,12 @@
-//! gRPC straight on h2, and plain HTTP beside it.
+//! The gRPC server, built directly on h2. It shares its ports with plain HTTP.
 //!
-//! One mechanism carries every kind of call: [`Call`] reads gRPC frames from an h2 stream and writes frames and
-//! trailers back. [`accept`] takes connections in on a thread of its own, [`server`] deals those of HTTP/2 out over
-//! current-thread runtimes, [`conn`] drives one of them, and a [`Routes`] maps paths to handlers. What is no call, and
-//! all of HTTP/1.1, goes to the port's [`PlainHttp`], if it has one.
+//! [`accept`] accepts connections on a dedicated thread, [`server`] runs the single-threaded runtimes that serve
+//! HTTP/2, and [`conn`] drives one connection. [`Routes`] maps a path to a handler, which reads and writes messages
+//! through a [`Call`]. All other requests go to the port's [`PlainHttp`], if it has one.
 //!
-//! Promises: a reply of a streaming call waits for the client's flow-control window, so a slow reader bounds what
-//! is held for it; a client that cancels, or whose deadline passes, drops its handler; a broken or hostile
-//! connection ends alone. Nothing here knows a message's meaning.
+//! Streaming replies respect the client's flow-control window, so a slow reader uses bounded memory. Cancellation or
+//! an expired deadline drops the handler. A broken or hostile connection affects no other. The transport does not
+//! interpret messages.
 
 mod accept;
 mod authority;
@@ -36,22 +35,22 @@ pub use router::Api;
 pub(crate) use router::no_such_method;
 pub use server::{Options, Server, Stop};
 
-/// What a server serves: all calls of all connections. Clones are handed to each thread and connection.
+/// Maps calls to handlers. Each thread and connection gets a clone.
 pub trait Routes: Clone + Send + 'static {
     /// Starts the handler of a call, or refuses it. `path` is `/package.Service/Method`. Runs inside a `LocalSet`.
     fn route(&self, path: &str, call: Call);
 
-    /// What answers requests that are no calls; None where nothing but gRPC is spoken.
+    /// The handler for plain HTTP; `None` on a gRPC-only port.
     fn pages(&self) -> Option<&dyn PlainHttp> {
         None
     }
 }
 
-/// Serves the requests that are no gRPC calls. Runs inside a `LocalSet`.
+/// Serves requests that are not gRPC calls. Runs inside a `LocalSet`.
 pub trait PlainHttp: Debug + Send + Sync {
-    /// Serves a connection of HTTP/1.1 to its end.
+    /// Serves an HTTP/1.1 connection until it closes.
     fn serve_http1(&self, stream: Stream, options: Options, stop: Stop) -> Pin<Box<dyn Future<Output = ()>>>;
 
-    /// Returns the handler of such requests for one connection of HTTP/2.
+    /// Returns the handler for the plain HTTP requests of one HTTP/2 connection.
     fn beside_calls(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(NoCall)>;
 }

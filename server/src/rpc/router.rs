@@ -1,4 +1,4 @@
-//! Which path is served by which handler.
+//! Routes gRPC calls to their handlers, with one function per service, after the checks that apply to every call.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,8 +45,8 @@ pub struct Api {
 }
 
 impl Api {
-    /// Serves the core; `peers` is the way to the other members. Watch responses of at least `fragment_bytes` are cut
-    /// for clients that take parts; `progress_interval` is the time between progress answers to watchers.
+    /// Creates the services. Watch responses of at least `fragment_bytes` are fragmented if the client allows it.
+    /// `progress_interval` is the time between progress notifications.
     pub fn new(
         core: Handle,
         peers: Arc<dyn Peers>,
@@ -58,7 +58,7 @@ impl Api {
         Api { core, peers, calls, watches: Arc::new(watches), pages: None }
     }
 
-    /// The same with plain HTTP beside it.
+    /// Also serves plain HTTP on the same port.
     #[must_use]
     pub fn with_pages(self, pages: Arc<dyn PlainHttp>) -> Api {
         Api { pages: Some(pages), ..self }
@@ -78,7 +78,7 @@ impl Api {
 
 impl Routes for Api {
     fn route(&self, path: &str, call: Call) {
-        // Calls on keys are over before it matters who makes them, unless it does already.
+        // KV calls are short-lived, so they need credentials only if authentication is already enabled.
         let anonymous = path.starts_with("/etcdserverpb.KV/") && !self.core.auth_is_on();
         let core = if anonymous { self.core.clone() } else { self.core.called_by(call.caller()) };
         if !core.is_behind_caller() {
@@ -86,7 +86,7 @@ impl Routes for Api {
         }
         let (api, path) = (self.clone(), path.to_owned());
         tokio::task::spawn_local(async move {
-            // Without a leader the login stays unknown, and that is the answer.
+            // Catch up with the login that issued the token. If that fails, the token is rejected as unknown.
             let _ = core.read_point().await;
             api.dispatch(core, &path, call);
         });
@@ -296,7 +296,7 @@ fn route_health(_: &Api, _: Handle, path: &str, call: Call) {
     }
 }
 
-/// R14: a member without a vote tells of itself, and reads from its own state; Range looks at its request for that.
+/// A learner serves only its status and local reads. The Range handler checks that the read is serializable.
 fn is_served_by_learners(path: &str) -> bool {
     matches!(
         path,
@@ -304,7 +304,8 @@ fn is_served_by_learners(path: &str) -> bool {
     )
 }
 
-/// R14, G5 and Z7: a client may insist on a known leader, and its version must be text.
+/// Refuses a call that a learner does not serve, has an API version that is not UTF-8, or requires a leader while
+/// there is none.
 fn admit(core: &Handle, path: &str, call: &Call) -> Result<(), Status> {
     let headers = call.headers();
     if core.is_learner() && !is_served_by_learners(path) {
@@ -326,7 +327,7 @@ fn insists_on_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
-/// G5: a stream that insists on a leader ends when there has been none for a while.
+/// Runs a stream. If the client requires a leader, the stream ends once the member has had none for a while.
 async fn while_led(
     core: &Handle,
     insists: bool,
@@ -341,7 +342,7 @@ async fn while_led(
     }
 }
 
-/// The next chunk is read while one is sent.
+/// Streams a range, reading the next chunk while one is sent.
 async fn range_stream(core: &Handle, request: RangeRequest, replies: &mut Replies) -> Result<(), Status> {
     let (mut chunk, mut rest) = kv::range_stream(core, request).await?.next_chunk().await?;
     while let Some(reply) = chunk {
@@ -354,15 +355,15 @@ async fn range_stream(core: &Handle, request: RangeRequest, replies: &mut Replie
     Ok(())
 }
 
-/// Who leads, for as long as the client listens.
+/// Streams the leaders of an election until the client disconnects.
 async fn observe(core: &Handle, request: LeaderRequest, replies: &mut Replies) -> Result<(), Status> {
     let mut observer = election::Observer::new(core, request);
-    // Only a client that is gone makes sending fail, and then no outcome reaches it.
+    // Sending fails only if the client is gone, so the status does not matter.
     while replies.send(observer.next().await?).await.is_ok() {}
     Ok(())
 }
 
-/// The next part is read elsewhere while the client takes this one.
+/// Streams a snapshot. Another thread reads the next part while one is sent.
 async fn send_snapshot(core: &Handle, request: SnapshotRequest, replies: &mut Replies) -> Result<(), Status> {
     let mut snapshot = snapshot::begin(core, request)?;
     loop {
@@ -378,7 +379,7 @@ async fn send_snapshot(core: &Handle, request: SnapshotRequest, replies: &mut Re
     }
 }
 
-/// Renewals one after the other, as they come in; ends with the client's half-close.
+/// Renews leases in request order until the client half-closes.
 async fn keep_alive(core: &Handle, requests: &mut Requests, replies: &mut Replies) -> Result<(), Status> {
     let failed = |status: &Status| core.metrics().receive_failed("lease-keepalive", status);
     while let Some(request) = requests.next().await.inspect_err(failed)? {
@@ -390,7 +391,7 @@ async fn keep_alive(core: &Handle, requests: &mut Requests, replies: &mut Replie
     Ok(())
 }
 
-/// gRPC's own text for a path that is not served: unknown method where the service is known, else unknown service.
+/// Returns gRPC's standard error for an unknown method or service.
 pub(crate) fn no_such_method(path: &str) -> Status {
     let is_known = |service| SERVICES.iter().any(|(prefix, _)| prefix.trim_matches('/') == service);
     let message = match path.strip_prefix('/').unwrap_or(path).rsplit_once('/') {

@@ -1,8 +1,8 @@
 //! Binds ports, and runs the threads that serve them.
 //!
-//! One thread accepts, and serves HTTP/1.1 (`accept.rs`). Connections of HTTP/2, and so all gRPC calls, are dealt out
-//! in turn: the first share is served by the runtime that calls [`Server::run`], each further one by a thread with a
-//! runtime of its own. A connection stays where it was dealt to.
+//! One thread accepts connections and serves HTTP/1.1 (`accept.rs`). It assigns HTTP/2 connections to workers
+//! round-robin. The first worker is the runtime that calls [`Server::run`]; each other has its own thread. A
+//! connection stays with its worker.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,7 +20,7 @@ use crate::runtime::give_way;
 use crate::socket::Listener;
 use crate::tls::Acceptor;
 
-/// How long calls in flight have to end once the server stops.
+/// How long calls in flight may continue after shutdown begins.
 pub(super) const GRACE: Duration = Duration::from_millis(900);
 
 /// Limits of each connection.
@@ -36,32 +36,32 @@ pub struct Options {
     pub keepalive_interval: Duration,
     /// Time that a client has to answer a ping.
     pub keepalive_timeout: Duration,
-    /// The least time between a client's pings.
+    /// Minimum time between a client's pings.
     pub ping_interval_min: Duration,
-    /// Connections at a time; further ones wait to be accepted.
+    /// Maximum open connections. Further clients wait in the listen backlog.
     pub max_connections: usize,
     /// Runtimes that serve HTTP/2, the calling one included. With 0 the thread that accepts serves everything.
     pub io_threads: usize,
 }
 
-/// Tells tasks, on any thread, that the server stops.
+/// The shutdown signal for tasks on any thread.
 #[derive(Debug, Clone)]
 pub struct Stop(watch::Receiver<bool>);
 
 impl Stop {
-    /// The sender stops everything by sending true, or by going away.
+    /// Sending `true` or dropping the sender triggers the signal.
     pub fn new() -> (watch::Sender<bool>, Stop) {
         let (sender, receiver) = watch::channel(false);
         (sender, Stop(receiver))
     }
 
-    /// Waits for the stop.
+    /// Waits for the signal.
     pub async fn wait(&mut self) {
-        // An error means that the sender is gone: that is a stop too.
+        // A dropped sender also means shutdown.
         let _ = self.0.wait_for(|&stopped| stopped).await;
     }
 
-    /// Waits for the stop, on a receiver of its own.
+    /// Like [`Stop::wait`], without borrowing `self`.
     pub(crate) fn clone_wait(&self) -> impl Future<Output = ()> + use<> {
         let mut own = self.clone();
         async move { own.wait().await }
@@ -78,9 +78,9 @@ pub struct Server {
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) listener: Listener,
-    /// The first URL that named it.
+    /// The first URL with this address.
     pub(super) url: Url,
-    /// Shakes hands with clients that speak TLS.
+    /// Set if TLS clients are served.
     pub(super) acceptor: Option<Acceptor>,
     /// Whether clients without TLS are served.
     pub(super) plain: bool,
@@ -116,7 +116,7 @@ impl Server {
         Ok(Server { ports })
     }
 
-    /// The bound TCP addresses: with the port that the system chose for port 0.
+    /// The bound TCP addresses, with port 0 resolved.
     pub fn local_addrs(&self) -> io::Result<Vec<SocketAddr>> {
         self.ports.iter().filter_map(|port| port.listener.local_addr().transpose()).collect()
     }
@@ -165,14 +165,14 @@ impl Server {
     }
 }
 
-/// Serves a share of the connections of HTTP/2 on this runtime.
+/// Runs one worker: serves the HTTP/2 connections assigned to it.
 async fn serve<R: Routes>(
     mut incoming: Incoming,
     routes: R,
     options: Options,
     mut stop: Stop,
 ) -> io::Result<()> {
-    // Each connection's task holds a sender, so that the end of all is noticed.
+    // Each connection task holds a sender, so the channel closes with the last one.
     let (alive, mut ended) = mpsc::channel::<()>(1);
     loop {
         let next = tokio::select! {
@@ -196,7 +196,7 @@ async fn serve<R: Routes>(
     Ok(())
 }
 
-/// Starts a thread that runs `work` on a runtime of its own, and tells how it ended.
+/// Runs `work` on a new thread and runtime. The receiver gets its result.
 fn start_thread<F: Future<Output = io::Result<()>>>(
     name: String,
     work: impl FnOnce() -> F + Send + 'static,
@@ -205,7 +205,7 @@ fn start_thread<F: Future<Output = io::Result<()>>>(
         let runtime =
             runtime::Builder::new_current_thread().enable_all().on_thread_start(give_way).build()?;
         let outcome = LocalSet::new().block_on(&runtime, work());
-        // Long reads whose callers are gone may go on; nothing waits for them.
+        // Do not wait for blocking reads whose callers are gone.
         runtime.shutdown_background();
         outcome
     };

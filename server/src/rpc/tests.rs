@@ -1,4 +1,4 @@
-//! The transport against a client of its own: frames, statuses, limits, deadlines, slow readers, hostile bytes.
+//! Tests the gRPC transport with a raw h2 client: frames, statuses, limits, deadlines, slow readers, malformed input.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -43,7 +43,7 @@ pub(super) const OPTIONS: Options = Options {
     io_threads: 1,
 };
 
-/// A small service for tests; counts what its handlers began or sent, and their ends.
+/// A test service that counts sent replies and dropped handlers.
 #[derive(Debug, Clone, Default)]
 struct TestRoutes {
     sent: Arc<AtomicUsize>,
@@ -59,7 +59,7 @@ impl Drop for Guard {
     }
 }
 
-/// A reply in parts of 5,000 bytes; one that fails breaks off after three.
+/// A reply in parts of 5,000 bytes. With `fails`, the fourth part is an error.
 struct TestParts {
     frame_len: usize,
     rest: Bytes,
@@ -142,7 +142,7 @@ impl Routes for TestRoutes {
     }
 }
 
-/// What a client saw of a call.
+/// The result of a call as the client sees it.
 #[derive(Debug, PartialEq, Eq)]
 struct Seen {
     http: u16,
@@ -213,7 +213,7 @@ async fn finish(response: ResponseFuture) -> Seen {
     let mut replies = Vec::new();
     while !bytes.is_empty() {
         let len = u32::from_be_bytes(bytes[1..5].try_into().unwrap()) as usize;
-        // One that broke off shows what there is of it.
+        // The last message may be truncated.
         replies.push(bytes.split_to((5 + len).min(bytes.len())).freeze());
     }
     Seen {
@@ -265,7 +265,7 @@ fn refused(code: Code, message: &str) -> Seen {
     Seen { http: 200, code: code as u16, message: message.to_owned(), replies: vec![] }
 }
 
-/// Waits for a condition that other tasks bring about.
+/// Yields to other tasks until the condition holds.
 async fn until(condition: impl Fn() -> bool) {
     while !condition() {
         tokio::task::yield_now().await;
@@ -289,7 +289,7 @@ fn unary_calls_on_one_and_on_several_threads() {
     }
 }
 
-/// The thread that serves calls is the core's: here it is blocked, and the core never runs.
+/// Blocking reads stall the thread that serves calls, and the core never runs.
 #[test]
 fn health_and_metrics_wait_neither_for_calls_nor_for_the_core() {
     let config = Config { map: false, ..Config::new("data".into(), Arc::new(SimDisk::new()), &Tokio) };
@@ -350,14 +350,14 @@ fn a_reply_in_parts_that_breaks_off_is_an_error() {
 fn parts_are_made_as_the_client_takes_them() {
     with_server(1, async |address, routes, _| {
         let mut client = Client::connect(address).await;
-        // The second time, another call ends as well.
+        // In the second round, `pass_deadline` drops one more handler.
         for (end, dropped) in [("canceled", 1), ("late", 3)] {
             routes.sent.store(0, Ordering::SeqCst);
             let headers: &[(&str, &str)] = if end == "late" { &[DEADLINE] } else { &[] };
             let (response, mut stream) = client.start("/t.T/Parts", headers).await;
             let large = message(95_000);
             send_all(&mut stream, large.clone()).await.unwrap();
-            // The window is 65,535 bytes: that, one part on its way and one ahead.
+            // The server may fill the window of 65,535 bytes, send one more part and prepare another.
             until(|| routes.sent.load(Ordering::SeqCst) >= 15).await;
             for _ in 0..1000 {
                 tokio::task::yield_now().await;
@@ -376,10 +376,9 @@ fn parts_are_made_as_the_client_takes_them() {
     });
 }
 
-/// The deadline of calls that it is to pass for.
 const DEADLINE: (&str, &str) = ("grpc-timeout", "300m");
 
-/// Waits until the deadline of the calls before has passed: that of a call that began later has.
+/// Waits until the deadlines of all earlier calls have passed, by letting a new call time out.
 async fn pass_deadline(client: &mut Client) {
     let late = client.call("/t.T/Hang", &[DEADLINE], message(0)).await;
     assert_eq!(late, refused(Code::DeadlineExceeded, "context deadline exceeded"));
@@ -400,7 +399,7 @@ fn a_stream_whose_deadline_passes_ends_after_a_whole_message() {
     });
 }
 
-/// Z1.
+/// Z1: an oversized message gets gRPC's own error, as do other invalid calls.
 #[test]
 fn what_is_no_proper_call_gets_grpcs_own_answers() {
     with_server(1, async |address, _, _| {
@@ -431,12 +430,12 @@ fn what_is_no_proper_call_gets_grpcs_own_answers() {
         assert!(seen.message.starts_with("grpc: error unmarshalling request: "), "{}", seen.message);
         let seen = client.call("/t.T/Echo", &[], Bytes::from_static(&[0, 0, 0])).await;
         assert_eq!(seen, refused(Code::Internal, "unexpected EOF"));
-        // After all of that the connection is as good as new.
+        // The connection still works.
         assert_eq!(client.call("/t.T/Echo", &[], message(3)).await.replies, [message(3)]);
     });
 }
 
-/// Z9.
+/// Z9: an expired deadline is reported with gRPC's own status.
 #[test]
 fn deadline_and_cancel_drop_the_handler() {
     with_server(1, async |address, routes, _| {
@@ -485,14 +484,14 @@ fn a_slow_reader_holds_up_its_own_stream_and_no_memory() {
         let (response, mut stream) = client.start("/t.T/Flood", &[]).await;
         send_all(&mut stream, message(0)).await.unwrap();
         let mut body: RecvStream = response.await.unwrap().into_body();
-        // Nothing is read: what the handler got rid of is the client's window of 64 KiB, and no more.
+        // The client does not read, so the handler can send only one window of 64 KiB.
         let mut other = Client::connect(address).await;
         for _ in 0..50 {
             assert_eq!(other.call("/t.T/Echo", &[], message(5)).await.replies, [message(5)]);
         }
         let sent = routes.sent.load(Ordering::SeqCst);
         assert!((1..=7).contains(&sent), "{sent} replies sent to a client that does not read");
-        // It goes on as the client reads, and ends with the client.
+        // The handler resumes when the client reads, and is dropped when it disconnects.
         let mut read = 0;
         while read < 1_000_000 {
             let chunk = body.data().await.unwrap().unwrap();
@@ -526,7 +525,7 @@ fn hostile_bytes_end_their_own_connection_only() {
             bytes.extend_from_slice(&[0, 0, 0, 4, 0, 0, 0, 0, 0]);
             bytes.extend_from_slice(frame);
             socket.write_all(&bytes).await.unwrap();
-            // The server says why, or only closes.
+            // The server may send GOAWAY before it closes.
             let mut answer = Vec::new();
             let _ = socket.read_to_end(&mut answer).await;
             assert_eq!(good.call("/t.T/Echo", &[], message(1)).await.replies, [message(1)]);
@@ -542,14 +541,14 @@ fn hostile_bytes_end_their_own_connection_only() {
     });
 }
 
-/// O4.
+/// O4: the listener detects HTTP/1.1, which a gRPC-only port does not serve.
 #[test]
 fn a_port_without_pages_says_nothing_to_http1() {
     with_server(1, async |address, _, _| {
         let mut socket = TcpStream::connect(address).await.unwrap();
         socket.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
         let mut answer = Vec::new();
-        // Closed with bytes that were not read, it may be reset.
+        // The server closes with unread input, which may reset the connection.
         let _ = socket.read_to_end(&mut answer).await;
         assert_eq!(answer, b"");
     });
@@ -598,7 +597,7 @@ fn a_client_that_does_not_answer_pings_is_let_go() {
 /// The preface and empty settings, as a client opens a connection.
 const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// Z6.
+/// Z6: frequent pings get a GOAWAY with `too_many_pings`.
 #[test]
 fn clients_that_ping_too_often_are_let_go() {
     with_server(1, async |address, _, _| {
@@ -610,7 +609,7 @@ fn clients_that_ping_too_often_are_let_go() {
         let why = b"\0\0\0\x0btoo_many_pings";
         assert!(answer.ends_with(why), "{answer:?}");
 
-        // Whoever hears something in between may measure the way with pings.
+        // A client that receives data between its pings is not limited.
         let socket = TcpStream::connect(address).await.unwrap();
         let (send, mut connection) = h2::client::handshake(socket).await.unwrap();
         let mut pings = connection.ping_pong().unwrap();

@@ -1,4 +1,4 @@
-//! The Watch call: requests into a hub stream, deliveries out of it.
+//! The Watch call: passes requests to a stream of the watch hub, and sends its events to the client.
 
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
@@ -19,13 +19,13 @@ use trilith_proto::etcdserverpb::{ResponseHeader, WatchRequest};
 use super::{Replies, Requests};
 use crate::runtime::Tokio;
 
-/// What watch streams need to know.
+/// State shared by all watch streams.
 #[derive(Debug, Clone)]
 pub(super) struct Watches {
     pub(super) hub: Arc<Hub>,
-    /// Responses of at least this many bytes go out in parts where the client takes parts.
+    /// Responses of at least this size are fragmented if the client allows it.
     pub(super) fragment_bytes: usize,
-    /// Time between progress answers; up to a tenth is added at random for each stream.
+    /// Time between progress notifications. Each stream adds up to 10% jitter.
     pub(super) progress_interval: Duration,
 }
 
@@ -41,7 +41,7 @@ impl Watches {
         Encoder { header, fragment_bytes: self.fragment_bytes }
     }
 
-    /// Serves one stream until the client is gone. Its half-close ends nothing.
+    /// Serves one stream until the client is gone. Events continue after a half-close.
     pub(super) async fn serve(
         &self,
         core: &Handle,
@@ -54,7 +54,7 @@ impl Watches {
         let mut progress = interval_at(Instant::now() + interval, interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut reading = true;
-        // Only a client that is gone makes sending fail, and then no outcome reaches it.
+        // Sending fails only if the client is gone, so the status does not matter.
         if replies.open().is_err() {
             return Ok(());
         }
@@ -88,7 +88,7 @@ impl Watches {
                         }
                         core.metrics().delivered(delivery.events(), watch.lap());
                     }
-                    // Rounds of catching up follow one another: let others have the thread between them.
+                    // A watcher that is catching up is always ready, and would starve other tasks.
                     tokio::task::yield_now().await;
                 }
                 _ = progress.tick() => stream.tick_progress(),
@@ -123,7 +123,7 @@ impl Watches {
     }
 }
 
-/// The store could not be read: the stream ends, with its error.
+/// Logs a failed store read and returns the status that ends the stream.
 fn broken(error: StoreError) -> Status {
     log::error!(error:% = error; "failed to read the history for a watch stream");
     Status { code: Code::Unknown, message: error.to_string().into() }

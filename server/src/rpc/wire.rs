@@ -1,4 +1,4 @@
-//! What gRPC puts into HTTP/2 headers and trailers: status, message, timeout, content type.
+//! gRPC's HTTP/2 headers and trailers: status, message, timeout and content type.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const GRPC_CONTENT: HeaderValue = HeaderValue::from_static("application/grpc");
 
-/// Why a request is no gRPC call: the HTTP status beside the gRPC one.
+/// The HTTP and gRPC statuses for a request that is not a valid call.
 pub(super) struct Refusal {
     pub(super) http: StatusCode,
     pub(super) status: Status,
 }
 
-/// Checks method, content type and encoding; the deadline that the client asked for.
+/// Checks the method, content type and encoding. Returns the client's timeout.
 pub(super) fn check_request(parts: &request::Parts) -> Result<Option<Duration>, Refusal> {
     let internal =
         |http, code, message: String| Err(Refusal { http, status: Status { code, message: message.into() } });
@@ -52,7 +52,7 @@ pub(super) fn check_request(parts: &request::Parts) -> Result<Option<Duration>, 
     }
 }
 
-/// Whether a request says that it is gRPC.
+/// Whether a request has gRPC's content type.
 pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
     headers.get(CONTENT_TYPE).is_some_and(|value| is_grpc_content(value.as_bytes()))
 }
@@ -65,7 +65,7 @@ fn is_grpc_content(value: &[u8]) -> bool {
         && matches!(value.get(base.len()), None | Some(b'+' | b';'))
 }
 
-/// Up to eight digits and a unit.
+/// Parses `grpc-timeout`: up to eight digits and a unit.
 fn parse_timeout(value: &[u8]) -> Option<Duration> {
     let (unit, digits) = value.split_last()?;
     if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
@@ -83,14 +83,14 @@ fn parse_timeout(value: &[u8]) -> Option<Duration> {
     })
 }
 
-/// The head of an answer that has messages.
+/// The headers of a response with messages.
 pub(super) fn head() -> Response<()> {
     let mut response = Response::new(());
     response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT);
     response
 }
 
-/// The head of an answer without messages: status and headers in one frame.
+/// A Trailers-Only response: headers and status in one frame.
 pub(super) fn trailers_only(http: StatusCode, status: &Status) -> Response<()> {
     let mut response = head();
     *response.status_mut() = http;
@@ -98,14 +98,14 @@ pub(super) fn trailers_only(http: StatusCode, status: &Status) -> Response<()> {
     response
 }
 
-/// The trailers of a call that went well.
+/// The trailers of a successful call.
 pub(super) fn ok_trailers() -> HeaderMap {
     let mut trailers = HeaderMap::new();
     trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));
     trailers
 }
 
-/// The trailers of a call that failed after its head was sent.
+/// The trailers of a call that failed after its headers were sent.
 pub(super) fn trailers(status: &Status) -> HeaderMap {
     let mut trailers = HeaderMap::new();
     put_status(&mut trailers, status);

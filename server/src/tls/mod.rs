@@ -1,11 +1,10 @@
-//! TLS for both ports and for dialing peers: handshakes, and the streams that come of them.
+//! TLS handshakes for incoming client and peer connections, and for dialing peers.
 //!
-//! Promises: handshakes run on a thread of their own, so that their cryptography and the files that they look at keep
-//! nobody else waiting; each has [`HANDSHAKE_TIMEOUT`], and of those that dial in at most [`HANDSHAKES_MAX`] are under
-//! way at a port: one more ends the one that has been waiting longest. What is refused is logged and closed. A stream
-//! moves to the runtime that serves it when it is ready.
+//! Handshakes run on a dedicated thread, so cryptography and certificate reloads delay no requests. The finished
+//! stream moves to the runtime that serves it. Each handshake is limited to [`HANDSHAKE_TIMEOUT`]. Beyond
+//! [`HANDSHAKES_MAX`] pending handshakes on a port, the oldest is aborted. Rejected connections are logged and closed.
 //!
-//! What certificates must be is `trilith_tls`'s affair.
+//! `trilith_tls` loads and verifies the certificates.
 
 mod origin;
 mod ports;
@@ -38,17 +37,17 @@ pub use stream::{Parked, Stream};
 
 /// How long a handshake may take.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Handshakes of those that dial in, at a port at a time.
+/// Maximum pending incoming handshakes per port.
 pub const HANDSHAKES_MAX: usize = 512;
 
-/// The thread where handshakes run. Clones share it; it begins with the first of them, and ends with the last clone.
+/// The handshake thread. It starts with the first handshake and ends when the last clone is dropped.
 #[derive(Debug, Clone, Default)]
 pub struct Handshakes(Arc<Mutex<Option<Thread>>>);
 
 #[derive(Debug)]
 struct Thread {
     runtime: runtime::Handle,
-    /// Going away, it ends the thread.
+    /// Dropping this ends the thread.
     _alive: oneshot::Sender<()>,
 }
 
@@ -58,7 +57,7 @@ impl Thread {
         let handle = runtime.handle().clone();
         let (alive, ended) = oneshot::channel::<()>();
         std::thread::Builder::new().name("tls".to_owned()).spawn(move || {
-            // An error is the end that is waited for.
+            // Returns when the sender is dropped.
             let _ = runtime.block_on(ended);
         })?;
         Ok(Thread { runtime: handle, _alive: alive })
@@ -79,7 +78,7 @@ impl Handshakes {
     }
 }
 
-/// What a listener does with those that dial in.
+/// Performs the server side of handshakes for a port.
 #[derive(Debug, Clone)]
 pub struct Acceptor(Arc<Listening>);
 
@@ -87,21 +86,22 @@ pub struct Acceptor(Arc<Listening>);
 struct Listening {
     source: Arc<Source>,
     handshakes: Handshakes,
-    /// Whether a certificate must name the address that its owner dials from.
+    /// Whether the certificate must match the connection's source address.
     check_origin: bool,
-    /// What is logged of one that is refused.
+    /// The log message for a rejected connection.
     refused: &'static str,
-    /// Those under way, the oldest first.
+    /// Handshakes in progress, oldest first.
     under_way: Mutex<VecDeque<AbortHandle>>,
 }
 
 impl Acceptor {
-    /// For the port of clients.
+    /// Creates the acceptor for the client port.
     pub fn for_clients(source: Arc<Source>, handshakes: Handshakes) -> Acceptor {
         Acceptor::new(source, handshakes, false, "rejected connection on client endpoint")
     }
 
-    /// For the port of peers. With `check_origin` a peer's certificate must name the address that it dials from.
+    /// Creates the acceptor for the peer port. With `check_origin`, a peer's certificate must match its source
+    /// address.
     pub fn for_peers(source: Arc<Source>, handshakes: Handshakes, check_origin: bool) -> Acceptor {
         Acceptor::new(source, handshakes, check_origin, "rejected connection on peer endpoint")
     }
@@ -116,12 +116,12 @@ impl Acceptor {
         Acceptor(Arc::new(Listening { source, handshakes, check_origin, refused, under_way }))
     }
 
-    /// Where its certificate comes from.
+    /// The source of the server certificate.
     pub fn source(&self) -> Arc<Source> {
         Arc::clone(&self.0.source)
     }
 
-    /// Shakes hands; none when it came to nothing, which has been logged then.
+    /// Performs a handshake. If it fails, logs the reason and returns `None`.
     pub async fn accept(&self, socket: impl Into<Socket>) -> Option<Stream> {
         let socket = socket.into();
         let from = Origin(socket.peer_addr().ok()?);
@@ -156,7 +156,7 @@ impl Acceptor {
     }
 }
 
-/// The address of one that dialed in; at a unix socket there is none.
+/// The source address of a connection; `None` on a unix socket.
 #[derive(Debug, Clone, Copy)]
 struct Origin(Option<SocketAddr>);
 
@@ -169,10 +169,10 @@ impl fmt::Display for Origin {
     }
 }
 
-/// Why one that dialed in is sent away.
+/// Why an incoming connection is rejected.
 struct Refusal {
     error: io::Error,
-    /// The certificate that it showed, if it came so far.
+    /// The client's certificate, if the handshake got that far.
     shown: Option<Facts>,
 }
 
@@ -183,7 +183,7 @@ impl From<io::Error> for Refusal {
 }
 
 impl Listening {
-    /// Takes a handshake in, and ends the oldest when they are too many.
+    /// Registers a handshake, and aborts the oldest one if that exceeds the limit.
     fn make_room(&self, handshake: AbortHandle) {
         let mut under_way = self.under_way.lock().unwrap_or_else(PoisonError::into_inner);
         under_way.retain(|other| !other.is_finished());
@@ -209,7 +209,7 @@ impl Listening {
         let tls = hello.into_stream(config).await?;
         let shown = tls.get_ref().1.peer_certificates().and_then(<[_]>::first).map(Facts::of);
         let shown = shown.transpose().map_err(|error| io::Error::other(format!("{error:?}")))?;
-        // At a unix socket nobody has an address to compare.
+        // A unix socket has no source address to check.
         if let (true, Some(facts), Some(from)) = (self.check_origin, &shown, from.0)
             && let Err(error) = origin::check(facts, from.ip()).await
         {
@@ -220,8 +220,8 @@ impl Listening {
         Ok(Stream::tls(tls.into(), common_name.map(Arc::from)).park()?)
     }
 
-    /// Logs why a connection was refused. Load balancers and TCP probes connect and say nothing: as in etcd, only the debug
-    /// level shows them.
+    /// Logs a rejected connection. Load balancers and TCP probes close without sending data; as in etcd, they are
+    /// logged at debug level.
     fn log(&self, from: Origin, server_name: &str, refusal: &Refusal) {
         let level = match refusal.error.kind() {
             io::ErrorKind::UnexpectedEof => log::Level::Debug,
@@ -250,7 +250,7 @@ impl Listening {
 #[derive(Debug, Clone, Default)]
 pub struct Connector {
     dialing: Arc<Dialing>,
-    /// The address of this machine that connections have; none for the one that the system chooses.
+    /// The source address; `None` lets the system choose.
     from: Option<IpAddr>,
 }
 
@@ -276,30 +276,31 @@ impl Dialing {
 }
 
 impl Connector {
-    /// With what the settings name, which is read when it is needed for the first time.
+    /// Creates a connector. The certificate files are read on first use.
     pub fn new(settings: Settings, handshakes: Handshakes) -> Connector {
         let dialing = Arc::new(Dialing { settings, source: OnceLock::new(), handshakes });
         Connector { dialing, from: None }
     }
 
-    /// Dials from this address of the machine, if there is one.
+    /// Sets the source address.
     #[must_use]
     pub fn from_address(self, from: Option<IpAddr>) -> Connector {
         Connector { from, ..self }
     }
 
-    /// Reads the files now.
+    /// Loads the certificate files now.
     ///
     /// # Errors
-    /// One of them cannot be used.
+    /// A file is unreadable or invalid.
     pub fn check(&self) -> io::Result<()> {
         self.dialing.config().map(drop)
     }
 
-    /// Dials a URL within a time; a handshake has its own. Writes fail when nothing goes on for `stall_max`.
+    /// Connects within `limit`; the handshake has its own timeout. Writes fail when they make no progress for
+    /// `write_timeout`.
     ///
     /// # Errors
-    /// Nobody is there, or no handshake came about.
+    /// The connection or the handshake fails.
     pub async fn dial(&self, url: &Url, limit: Duration, stall_max: Duration) -> io::Result<Stream> {
         let socket = match tokio::time::timeout(limit, Socket::connect(url, self.from)).await {
             Ok(socket) => socket?.with_stall_limit(stall_max),
@@ -308,11 +309,11 @@ impl Connector {
         if url.is_tls() { self.connect(url.host(), socket).await } else { Ok(socket.into()) }
     }
 
-    /// Shakes hands with the server at the other end, which must have a certificate for `host`: a name, or an address
-    /// with or without brackets.
+    /// Performs the client side of a handshake; dropping the future aborts it. The server's certificate must match
+    /// `host`, a name or an IP address with optional brackets.
     ///
     /// # Errors
-    /// In the words of Go's library. Who drops the future ends the handshake.
+    /// The texts match those of Go's TLS library.
     pub async fn connect(&self, host: &str, socket: impl Into<Socket>) -> io::Result<Stream> {
         let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
         let name = ServerName::try_from(bare.to_owned())
@@ -333,7 +334,6 @@ impl Connector {
     }
 }
 
-/// Ends a task that nobody waits for any more.
 struct EndsWithMe(AbortHandle);
 
 impl Drop for EndsWithMe {

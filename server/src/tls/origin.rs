@@ -1,13 +1,13 @@
-//! Whether a peer's certificate names the address that the peer dials from.
+//! Checks that a peer's certificate matches the source address of its connection.
 //!
-//! A certificate without addresses and host names fits every address. Host names are resolved, on threads that may block.
+//! A certificate without IP addresses and DNS names matches every address. DNS lookups run on blocking threads.
 
 use std::net::IpAddr;
 
 use trilith_dns::Resolver;
 use trilith_tls::Facts;
 
-/// Checks a certificate for an address; the text says why it does not fit.
+/// Checks a certificate against an address. The error explains the mismatch.
 pub(super) async fn check(facts: &Facts, from: IpAddr) -> Result<(), String> {
     let (addresses, names) = (&facts.ip_addresses, &facts.dns_names);
     if addresses.is_empty() && names.is_empty() {
@@ -30,8 +30,8 @@ pub(super) async fn check(facts: &Facts, from: IpAddr) -> Result<(), String> {
     }
 }
 
-/// Whether the address has one of the names, or one of the names that are no patterns has the address. An address may have
-/// several names: that of a pod has one for each service of Kubernetes.
+/// Whether a non-wildcard name resolves to the address, or a reverse lookup matches one of the names. All reverse
+/// names count: a Kubernetes pod has one per service.
 fn is_one_of(from: IpAddr, names: &[String], resolver: &Resolver) -> bool {
     let has_address = |name: &String| {
         resolver.addresses(name).is_ok_and(|found| found.iter().any(|ip| ip.to_canonical() == from))

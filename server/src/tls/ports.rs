@@ -1,4 +1,4 @@
-//! What the flags make of TLS at both ports, and for dialing peers.
+//! Builds the TLS acceptors of the client and peer ports, and the peer dialer, from the configuration.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -11,12 +11,12 @@ use super::{Acceptor, Connector, Handshakes, self_signed};
 use crate::config::Config;
 use crate::config::tls::Port;
 
-/// TLS of a member.
+/// A member's TLS endpoints.
 #[derive(Debug)]
 pub struct Ports {
-    /// For those who dial in at the client port; none when none of its URLs has TLS.
+    /// The client port's acceptor; `None` if no client URL uses TLS.
     pub client: Option<Acceptor>,
-    /// The same for peers.
+    /// The peer port's acceptor; `None` if no peer URL uses TLS.
     pub peer: Option<Acceptor>,
     /// For dialing peers.
     pub dialer: Connector,
@@ -57,14 +57,14 @@ impl Ports {
         Ok(Ports { client, peer, dialer })
     }
 
-    /// What the ports of clients and of peers show, where they have TLS.
+    /// The certificate source of each port that uses TLS.
     pub fn certificates(&self) -> Vec<(&'static str, Arc<Source>)> {
         let ports = [("client", &self.client), ("peer", &self.peer)];
         ports.into_iter().filter_map(|(name, port)| Some((name, port.as_ref()?.source()))).collect()
     }
 }
 
-/// Gate SetMemberLocalAddr: the first address that this member advertises to others and that is one of a network.
+/// For the SetMemberLocalAddr feature gate: the first advertised IP address that is neither loopback nor unspecified.
 fn local_address(urls: &[Url]) -> Option<IpAddr> {
     let mut addresses = urls.iter().filter_map(|url| url.host().parse::<IpAddr>().ok());
     let found = addresses.find(|address| !address.is_loopback() && !address.is_unspecified());
@@ -80,7 +80,7 @@ fn local_address(urls: &[Url]) -> Option<IpAddr> {
     found
 }
 
-/// The settings of a port, with a certificate that signs itself if one was asked for; says what has no effect.
+/// Returns a port's settings, with a self-signed certificate under auto TLS. Warns about flags that have no effect.
 fn with_own_certificate(
     name: &str,
     port: &Port,

@@ -1,4 +1,4 @@
-//! The certificate of `--auto-tls` and `--peer-auto-tls`: made at the first start, used again at each later one.
+//! The self-signed certificate for `--auto-tls` and `--peer-auto-tls`, generated on the first start and then reused.
 
 use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -13,16 +13,15 @@ use trilith_disk::{Disk, RealDisk};
 use trilith_member::url::Url;
 use trilith_tls::Settings;
 
-/// A certificate's last year has four digits.
+/// Keeps the expiry year within four digits.
 const YEARS_MAX: u32 = 5000;
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// The settings of a port with the certificate and the key in `folder`, and nothing else that was said of certificates,
-/// as in etcd. Makes `cert.pem` and `key.pem` when one of the two is not there, for the hosts that the port listens on
-/// and so many years. Who dials with such a certificate cannot check those of others.
+/// Returns settings that use `cert.pem` and `key.pem` in `dir`. If either is missing, generates both for the hosts in
+/// `listen`. As in etcd, all other certificate settings are discarded, and the dialer does not verify servers.
 ///
 /// # Errors
-/// With the file that cannot be written, or the number of years that is none.
+/// A file cannot be written, or `years` is out of range.
 pub fn self_signed(
     settings: Settings,
     folder: &Path,
@@ -64,7 +63,7 @@ fn write(
     let failed =
         |path: &Path, error: &dyn std::fmt::Display| format!("cannot make {}: {error}", path.display());
     RealDisk.create_dir_all(folder).map_err(|error| failed(folder, &error))?;
-    // Each is whole where it stands, whatever happens: a later start takes what it finds.
+    // Write each file atomically, because a later start trusts any file that exists.
     for (path, text, mode) in [(key, key_pem, 0o600), (cert, cert_pem, 0o644)] {
         let new = path.with_extension("new");
         let made = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&new);
@@ -82,7 +81,7 @@ fn write(
     Ok(())
 }
 
-/// Certificate and key as PEM.
+/// Generates a certificate and its key, both as PEM.
 fn make(hosts: &[&str], years: u32) -> Result<(String, String), String> {
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
     let key = KeyPair::generate().map_err(|error| error.to_string())?;

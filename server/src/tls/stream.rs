@@ -1,4 +1,4 @@
-//! A connection that is served, with or without TLS, and on its way from one runtime to another.
+//! An established connection, with or without TLS, that can move between runtimes.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -11,12 +11,12 @@ use tokio_rustls::TlsStream;
 
 use crate::socket::{self, Socket};
 
-/// A socket below TLS. It lives on one runtime, and parks while it moves to another.
+/// The socket under a TLS session. It can change runtimes without ending the session.
 #[derive(Debug)]
 pub(super) enum Below {
     Live(Socket),
     Parked(socket::Parked),
-    /// Only while it moves, and after a move that failed.
+    /// During a move, or after a failed one.
     Lost,
 }
 
@@ -75,7 +75,7 @@ impl AsyncWrite for Below {
     }
 }
 
-/// A connection whose handshake, if it has one, is over.
+/// A connection that has completed its TLS handshake, if it needs one.
 #[derive(Debug)]
 pub struct Stream {
     io: Io,
@@ -104,12 +104,12 @@ impl Stream {
         matches!(self.io, Io::Tls(_))
     }
 
-    /// The client's address; none of a unix socket.
+    /// The remote address; `None` on a unix socket.
     pub fn peer_addr(&mut self) -> Option<SocketAddr> {
         self.socket()?.peer_addr().ok()?
     }
 
-    /// The address that the client called; none of a unix socket.
+    /// The local address; `None` on a unix socket.
     pub fn local_addr(&mut self) -> Option<SocketAddr> {
         self.socket()?.local_addr().ok()?
     }
@@ -121,13 +121,13 @@ impl Stream {
         }
     }
 
-    /// The common name of the certificate with which a client came, if it had to have one (`--client-cert-auth`, for
-    /// which a file of authorities alone does not stand).
+    /// The common name of the client's certificate. Requires `--client-cert-auth`; a trusted CA file alone is not
+    /// enough.
     pub fn common_name(&self) -> Option<&Arc<str>> {
         self.common_name.as_ref()
     }
 
-    /// Waits for the first bytes and looks at some of them; they are read again later. None at the end of the stream.
+    /// Waits for input and copies it without consuming it. The result is empty at the end of the stream.
     pub async fn peek<'a>(&mut self, first: &'a mut [u8]) -> io::Result<&'a [u8]> {
         let n = match &mut self.io {
             Io::Plain(socket) => socket.peek(first).await?,
@@ -141,7 +141,7 @@ impl Stream {
         Ok(&first[..n])
     }
 
-    /// Takes the connection off its runtime. It must not have been waited on by a task that still does.
+    /// Detaches the connection from its runtime. No task may be waiting on it.
     pub fn park(mut self) -> io::Result<Parked> {
         match self.io {
             Io::Plain(socket) => Ok(Parked(ParkedIo::Plain(socket.park()?))),
@@ -153,7 +153,7 @@ impl Stream {
     }
 }
 
-/// A connection between two runtimes.
+/// A connection that is detached from its runtime, so that it can move to another.
 #[derive(Debug)]
 pub struct Parked(ParkedIo);
 
@@ -164,7 +164,7 @@ enum ParkedIo {
 }
 
 impl Parked {
-    /// Puts the connection on the runtime that runs this.
+    /// Attaches the connection to the current runtime.
     pub fn adopt(self) -> io::Result<Stream> {
         match self.0 {
             ParkedIo::Plain(socket) => socket.adopt().map(Stream::from),

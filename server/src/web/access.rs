@@ -12,7 +12,7 @@ use http::{Response, StatusCode};
 use crate::config::web::Access;
 use crate::http_text::error;
 
-/// What a request gets that comes to a name that is not this member's.
+/// Returns an error response if a request without TLS names a host that is not allowed.
 pub(super) fn refuse_host(access: &Access, head: &Parts, secure: bool) -> Option<Response<String>> {
     let named = head.uri.authority().map(|authority| authority.as_str());
     let named = named.or_else(|| head.headers.get(header::HOST)?.to_str().ok());
@@ -30,7 +30,7 @@ pub(super) fn refuse_host(access: &Access, head: &Parts, secure: bool) -> Option
     Some(error(StatusCode::MISDIRECTED_REQUEST, &text))
 }
 
-/// Says to browsers who may read the answer.
+/// Adds the CORS headers if the request's origin is allowed.
 pub(super) fn allow_origin<B>(access: &Access, head: &Parts, response: &mut Response<B>) {
     let everybody = HeaderValue::from_static("*");
     let asking = head.headers.get(header::ORIGIN);
@@ -48,7 +48,7 @@ pub(super) fn allow_origin<B>(access: &Access, head: &Parts, response: &mut Resp
     );
 }
 
-/// Without its port and brackets; as it is where that makes no sense.
+/// Strips the port and brackets. Input that is not `host:port` is returned unchanged.
 fn host_of(named: &str) -> &str {
     let Some((host, _port)) = named.rsplit_once(':') else { return named };
     match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {

@@ -1,4 +1,4 @@
-//! The bodies of requests and answers, whichever version of HTTP carries them.
+//! Request and response bodies, independent of the HTTP version.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -13,10 +13,10 @@ use tokio::sync::mpsc;
 use super::gateway::Lines;
 use crate::rpc::Gone;
 
-/// The body of a request, in the parts that arrive.
+/// A request body, read in chunks.
 #[derive(Debug, Default)]
 pub(crate) enum Upload {
-    /// None, or read already.
+    /// Absent or already consumed.
     #[default]
     Empty,
     Http1(Incoming),
@@ -26,7 +26,7 @@ pub(crate) enum Upload {
 }
 
 impl Upload {
-    /// The next part; None at the end. Fails when the client goes away before that.
+    /// Returns the next chunk, or `None` at the end. Fails if the client disconnects first.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Gone> {
         match self {
             Upload::Empty => Ok(None),
@@ -43,7 +43,7 @@ impl Upload {
             },
             Upload::Http2(body) => match body.data().await {
                 Some(Ok(part)) => {
-                    // Fails only on a stream that is over, which the next read reports.
+                    // Fails only on a closed stream, which the next read reports.
                     let _ = body.flow_control().release_capacity(part.len());
                     Ok(Some(part))
                 }
@@ -54,7 +54,7 @@ impl Upload {
         }
     }
 
-    /// Whether it is known that nothing follows.
+    /// Whether the body is known to be exhausted.
     pub(crate) fn has_ended(&self) -> bool {
         match self {
             Upload::Empty => true,
@@ -65,7 +65,7 @@ impl Upload {
     }
 }
 
-/// The body of an answer.
+/// A response body.
 #[derive(Debug)]
 pub(crate) enum Download {
     Whole(Bytes),

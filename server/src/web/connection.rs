@@ -1,8 +1,8 @@
-//! Requests that are no gRPC calls: HTTP/1.1 on a connection of its own, and others beside calls on one of HTTP/2.
+//! Serves plain HTTP: HTTP/1.1 connections, and non-gRPC requests on HTTP/2 connections.
 //!
-//! Promises: a client costs the head of a request and one answer at a time, of a connection of HTTP/2 [`PAGES_MAX`]
-//! pages and the calls of the JSON gateway; a body that an answer does not need is thrown away. One that says nothing
-//! for [`IDLE_MAX`] is let go.
+//! Memory per connection is bounded. HTTP/1.1 holds one request's headers and one response. HTTP/2 holds [`PAGES_MAX`]
+//! pages, plus JSON gateway calls. Unused request bodies are discarded. An idle HTTP/1.1 connection is closed after
+//! [`IDLE_TIMEOUT`].
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -27,17 +27,17 @@ use super::{Client, Download, Pages, Upload};
 use crate::rpc::{Call, Gone, NoCall, Options, PlainHttp, Routes, Stop, no_such_method, poll_send};
 use crate::tls::Stream;
 
-/// From the beginning of a connection, or an answer, to the end of the next request's head.
+/// Time limit for the next request's headers, from the connect or the last response.
 const IDLE_MAX: Duration = Duration::from_secs(120);
-/// What is buffered of a connection, in bytes: also the most that a request's head may have.
+/// Buffer size per connection, which also limits the request headers.
 const BUFFER_MAX: usize = 64 << 10;
-/// What a request of HTTP/2 may have behind its head before it is reset, in bytes and time.
+/// Limits for draining an unused HTTP/2 request body. Beyond them the stream is reset.
 const BODY_BYTES_MAX: usize = 256 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pages that are made or sent at a time on a connection of HTTP/2; the others wait.
+/// Concurrent page requests per HTTP/2 connection. Further ones wait.
 const PAGES_MAX: usize = 4;
 
-/// A port of HTTP alone: who calls there in gRPC is in the wrong place.
+/// An HTTP-only port refuses all gRPC calls.
 impl Routes for Pages {
     fn route(&self, path: &str, call: Call) {
         call.refuse(no_such_method(path));
@@ -59,7 +59,7 @@ impl PlainHttp for Pages {
     }
 }
 
-/// Serves a connection of HTTP/1.1 until it ends, or, after `stop`, until its request has its answer.
+/// Serves an HTTP/1.1 connection until it closes. After `stop`, only the current request is completed.
 async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, stop: Stop) {
     let client = Client::new(pages, &mut stream, options, stop.clone());
     let client = &client;
@@ -88,7 +88,7 @@ async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, stop: S
     client.serve_websocket().await;
 }
 
-/// Pages and the JSON gateway beside calls, on one connection of HTTP/2.
+/// Serves pages and the JSON gateway on one HTTP/2 connection.
 #[derive(Debug)]
 struct Beside {
     client: Rc<Client>,
@@ -109,7 +109,7 @@ impl Beside {
             let only_head = head.method == Method::HEAD;
             let mut body = Upload::Http2(body);
             let answer = async {
-                // A streaming call may last, and must not keep pages waiting.
+                // Gateway calls need no permit: a long-lived stream must not block pages.
                 let turn = if client.is_page(&head) { turns.acquire().await.ok() } else { None };
                 (client.answer(head, &mut body).await, turn)
             };
@@ -117,14 +117,14 @@ impl Beside {
                 answer = answer => answer,
                 _ = poll_fn(|cx| respond.poll_reset(cx)) => return,
             };
-            // A client that is gone needs no answer.
+            // Fails only if the client is gone.
             let _ = send(respond, answer, body, only_head).await;
         });
     }
 }
 
-/// Sends an answer as the client's window allows. It ends after the request: h2 resets a stream whose answer ends
-/// first, and curl takes that for a failure.
+/// Sends a response under flow control, and drains the request before ending it. Otherwise h2 would reset the stream,
+/// which curl reports as a failure.
 async fn send(
     mut respond: SendResponse<Bytes>,
     answer: Response<Download>,
@@ -147,12 +147,12 @@ async fn send(
     while let Some(mut part) = poll_fn(|cx| poll_part(&mut stream, &mut body, cx)).await? {
         poll_fn(|cx| poll_send(&mut stream, &mut part, cx)).await?;
     }
-    // One that is too long or too slow is reset after all.
+    // If the body is too long or too slow, h2 resets the stream anyway.
     let _ = timeout(BODY_TIMEOUT, skip(request)).await;
     stream.send_data(Bytes::new(), true).map_err(|_| Gone)
 }
 
-/// The next part of an answer, unless the client goes away before it is there.
+/// Polls for the next response chunk. Fails if the client resets the stream first.
 fn poll_part(
     stream: &mut SendStream<Bytes>,
     body: &mut Download,
@@ -164,7 +164,7 @@ fn poll_part(
     stream.poll_reset(cx).map(|_| Err(Gone))
 }
 
-/// Reads what a request has behind its head, as far as it may have that.
+/// Discards a request body, up to [`BODY_BYTES_MAX`].
 async fn skip(mut request: Upload) {
     let mut skipped = 0;
     while skipped <= BODY_BYTES_MAX

@@ -1,7 +1,7 @@
-//! Whether the member is well: `/health` for all of it, `/livez` and `/readyz` check by check.
+//! Health endpoints: `/health` gives one overall result, `/livez` and `/readyz` run named checks.
 //!
-//! A check reads as clients do, but as nobody: permissions do not matter. Serializable reads need nothing of the core
-//! and answer at once, however busy it is. Linearizable ones wait for it, but no longer than a request may take.
+//! Checks read like clients, but bypass authorization. Serializable reads do not involve the core, so they return at
+//! once even when it is busy. Linearizable reads wait for it, up to the request timeout.
 
 use std::fmt::Write as _;
 
@@ -31,7 +31,7 @@ pub(super) async fn health(core: &Handle, query: &Query) -> Response<String> {
     error(StatusCode::SERVICE_UNAVAILABLE, &json)
 }
 
-/// Alarms, then the leader, then a read; the error is the reason.
+/// Checks the alarms, the leader and a read, in that order. The error is the reported reason.
 async fn whole(core: &Handle, excluded: &[&str], serializable: bool) -> Result<(), String> {
     let broken = |status: Status| format!("RANGE ERROR:{}", status.message);
     for alarm in alarms(core).map_err(broken)? {
@@ -47,7 +47,7 @@ async fn whole(core: &Handle, excluded: &[&str], serializable: bool) -> Result<(
     if serializable { read(core) } else { read_confirmed(core, late).await }.map_err(broken)
 }
 
-/// Those that are raised, by any member; None for one that this version does not know.
+/// The active alarms of all members. `None` stands for an unknown alarm type.
 fn alarms(core: &Handle) -> Result<Vec<Option<AlarmType>>, Status> {
     let alarms = Alarms::restore(core.root().view())?;
     Ok(alarms.list().map(|raised| AlarmType::try_from(raised.alarm).ok()).collect())
@@ -59,13 +59,13 @@ fn read(core: &Handle) -> Result<(), Status> {
     Ok(())
 }
 
-/// Reads what is there after the core has answered. `late` is the error when that takes too long.
+/// Performs a linearizable read through the core. Fails with `timeout_error` if that takes too long.
 async fn read_confirmed(core: &Handle, late: Status) -> Result<(), Status> {
     timeout(core.request_timeout(), core.read_point_of_core()).await.unwrap_or(Err(late))?;
     read(core)
 }
 
-/// One thing that must be right.
+/// One named health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Check {
     DataCorruption,
@@ -74,9 +74,9 @@ enum Check {
     NonLearner,
 }
 
-/// What keeps a member from being killed.
+/// Liveness: a failure means that the member should be restarted.
 const LIVEZ: &[Check] = &[Check::SerializableRead];
-/// What lets clients come to it.
+/// Readiness: a failure means that the member should get no traffic.
 const READYZ: &[Check] =
     &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
@@ -90,7 +90,6 @@ impl Check {
         }
     }
 
-    /// The error is what is wrong.
     async fn run(self, core: &Handle) -> Result<(), String> {
         let text = |status: Status| status.message.into_owned();
         match self {
@@ -106,16 +105,16 @@ impl Check {
     }
 }
 
-/// The checks behind a path.
+/// The checks that a path selects.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Checks {
     kind: &'static str,
     all: &'static [Check],
-    /// Some may be left out.
+    /// Whether the `exclude` parameter applies.
     optional: bool,
 }
 
-/// `/livez`, `/readyz`, or one check of theirs.
+/// Resolves `/livez`, `/readyz`, or the path of a single check below them.
 pub(super) fn checks_of(path: &str) -> Option<Checks> {
     let (kind, one) = match path.strip_prefix('/')?.split_once('/') {
         Some((kind, one)) => (kind, Some(one)),
@@ -132,7 +131,7 @@ pub(super) fn checks_of(path: &str) -> Option<Checks> {
 }
 
 impl Checks {
-    /// GET. One that fails is always told, the others when `verbose` is asked for.
+    /// Runs the checks. The response lists their results if one fails or `verbose` is set.
     pub(super) async fn run(self, core: &Handle, query: &Query) -> Response<String> {
         let excluded: Vec<&str> = query.all("exclude").filter(|_| self.optional).collect();
         let (mut lines, mut healthy) = (String::new(), true);

@@ -1,8 +1,8 @@
-//! What a member answers to plain HTTP: the JSON gateway, and pages for health, version and metrics, as etcd has them.
+//! Plain HTTP endpoints, matching etcd's: the JSON gateway, and pages for health, version and metrics.
 //!
-//! [`Client`] is independent of the transport: `connection` reads requests and writes answers. A page depends on the
-//! head of the request alone and is held whole until it is sent, so it must be short. Pages need no authentication:
-//! every client that reaches the port may read them. The gateway's calls are checked as all others.
+//! [`Client`] routes requests independently of the HTTP version, and `connection` does the I/O. A page ignores the
+//! request body and is buffered in full, so it must be short. Pages need no authentication. Gateway calls are
+//! authorized like any gRPC call.
 
 mod access;
 mod body;
@@ -40,14 +40,14 @@ pub struct Pages(Arc<Shown>);
 struct Shown {
     core: Handle,
     metrics: Arc<ServerMetrics>,
-    /// Who may ask; None at a port for monitoring, which has fewer pages and shows them to everybody.
+    /// Host and origin restrictions. `None` on a monitoring port, which has fewer pages and no restrictions.
     access: Option<Access>,
     /// The services behind the JSON gateway; None without `--enable-grpc-gateway`.
     gateway: Option<Api>,
 }
 
 impl Pages {
-    /// For a port of clients. With an API there is a JSON gateway to it.
+    /// The pages of a client port. `gateway` enables the JSON gateway.
     pub fn for_clients(
         core: Handle,
         metrics: Arc<ServerMetrics>,
@@ -57,7 +57,7 @@ impl Pages {
         Pages(Arc::new(Shown { core, metrics, access: Some(access), gateway }))
     }
 
-    /// For a port where monitoring looks.
+    /// The pages of a monitoring port.
     pub fn for_monitoring(core: Handle, metrics: Arc<ServerMetrics>) -> Pages {
         Pages(Arc::new(Shown { core, metrics, access: None, gateway: None }))
     }
@@ -98,12 +98,12 @@ impl Pages {
 #[derive(Debug)]
 pub(crate) struct Client {
     pages: Pages,
-    /// It came over TLS.
+    /// Whether the connection uses TLS.
     secure: bool,
-    /// Its certificate has a common name, which would count if it called in gRPC.
+    /// Whether the certificate has a common name that would authenticate a gRPC call.
     is_named: bool,
     gateway: Option<Gateway>,
-    /// What the connection is from its last answer on.
+    /// Set once a WebSocket upgrade is accepted.
     websocket: RefCell<Option<WebSocket>>,
 }
 
@@ -119,7 +119,7 @@ impl Client {
         }
     }
 
-    /// Answers a request. What is left of its body then is of no interest.
+    /// Handles a request. The caller may discard the unread rest of the body.
     pub(crate) async fn answer(&self, mut head: Parts, body: &mut Upload) -> Response<Download> {
         let shown = &self.pages.0;
         let Some(access) = &shown.access else { return self.pages.page(&head).await.map(Download::from) };
@@ -152,12 +152,12 @@ impl Client {
         response
     }
 
-    /// Whether an answer is a page, which is made at once and held whole.
+    /// Whether a request is for a page rather than for the gateway.
     pub(crate) fn is_page(&self, head: &Parts) -> bool {
         self.gateway.is_none() || gateway::path_of(head).is_none()
     }
 
-    /// Serves the WebSocket that the connection has become, if it has.
+    /// Serves the WebSocket, if the connection was upgraded.
     pub(crate) async fn serve_websocket(&self) {
         let websocket = self.websocket.take();
         if let Some((websocket, gateway)) = websocket.zip(self.gateway.as_ref()) {
@@ -166,7 +166,7 @@ impl Client {
     }
 }
 
-/// Whether a path has empty parts or dots, as when a client appends `/v3/...` to a URL that ends with a slash.
+/// Whether a path has empty or dot segments, as when a client appends `/v3/...` to a URL that ends with a slash.
 fn is_unclean(path: &str) -> bool {
     path.contains("//")
         || path.contains("/./")
@@ -175,7 +175,7 @@ fn is_unclean(path: &str) -> bool {
         || path.ends_with("/..")
 }
 
-/// Sends a client to the path without them, as Go's router does. It also completes the gateway's root.
+/// Redirects to the cleaned path, and from `/v3` to `/v3/`, as Go's router does.
 fn redirect(head: &Parts) -> Response<Download> {
     let path = head.uri.path();
     let mut parts: Vec<&str> = Vec::new();
@@ -188,7 +188,7 @@ fn redirect(head: &Parts) -> Response<Download> {
     }
     let end = if (path.ends_with('/') || path == "/v3") && !parts.is_empty() { "/" } else { "" };
     let query = head.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-    // Browsers take a backslash for a slash, and would find the name of another host behind two of them.
+    // Browsers treat a backslash as a slash, so `/\host` would be an open redirect.
     let location = format!("/{}{end}{query}", parts.join("/")).replace('\\', "%5C");
     let mut response = Response::new(Download::from(String::new()));
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
@@ -198,7 +198,7 @@ fn redirect(head: &Parts) -> Response<Download> {
     response
 }
 
-/// Made in turn, on a thread that may block: whoever asks all the time keeps only others waiting who do.
+/// Renders one page at a time on a blocking thread, so frequent scrapes delay only other scrapes.
 async fn metrics_page(shown: Arc<Shown>) -> Response<String> {
     static TURN: Semaphore = Semaphore::const_new(1);
     let _turn = TURN.acquire().await;

@@ -1,4 +1,4 @@
-//! Both encodings: byte by byte, against themselves in pieces of any size, and against noise.
+//! Tests both stream formats: exact bytes, round trips at any chunk size, and corrupted input.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
@@ -31,7 +31,7 @@ fn encoded(kind: Kind, messages: &[Message]) -> Vec<u8> {
     out.to_vec()
 }
 
-/// All frames of a stream that came in these pieces, or what was wrong with it.
+/// Decodes all frames. An error includes the frames before it.
 fn decoded<'p>(
     kind: Kind,
     pieces: impl IntoIterator<Item = &'p [u8]>,
@@ -77,7 +77,7 @@ fn s5_link_heartbeats() {
     };
     let bytes = encoded(Kind::Message, &[zeros]);
     assert_eq!(decoded(Kind::Message, [&bytes[..]]).unwrap(), [Frame::Heartbeat]);
-    // One of raft's has a sender.
+    // A raft heartbeat has a sender.
     let real = Message { r#type: Some(8), to: Some(2), from: Some(1), ..Message::default() };
     let bytes = encoded(Kind::Message, std::slice::from_ref(&real));
     assert_eq!(decoded(Kind::Message, [&bytes[..]]).unwrap(), [Frame::Message(real)]);
@@ -126,7 +126,7 @@ fn e3_whatever_does_not_continue_is_whole() {
         assert_eq!(bytes[begin], 2, "{other:?}");
         assert_eq!(decoded(Kind::MsgApp, [&bytes[..]]).unwrap(), [first.clone(), other].map(Frame::Message));
     }
-    // Without entries the index that the message names is the one that the next continues.
+    // After an empty append, the next one continues at the message's own index.
     let empty = append(7, 7, 20, vec![], 9);
     let begin = encoded(Kind::MsgApp, std::slice::from_ref(&empty)).len();
     let bytes = encoded(Kind::MsgApp, &[empty, append(7, 7, 20, vec![entry(7, 21, b"")], 9)]);
@@ -145,7 +145,7 @@ fn what_breaks_the_format() {
     assert_eq!(decoded(Kind::MsgApp, [&whole[..]]), Err((vec![], CodecError::TooLong(MESSAGE_MAX + 1))));
     let broken = [0, 0, 0, 0, 0, 0, 0, 1, 0xff];
     assert!(matches!(decoded(Kind::Message, [&broken[..]]), Err((_, CodecError::Message(_)))));
-    // So many entries that they are too much without any bytes.
+    // Enough empty entries exceed the limit too.
     let mut many = vec![1];
     many.extend(u64::MAX.to_be_bytes());
     many.extend(vec![0; 8 * 100]);

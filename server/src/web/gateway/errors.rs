@@ -8,12 +8,12 @@ use trilith_member::status::{Code, Status};
 use super::JSON;
 use crate::web::body::Download;
 
-/// nginx's number for a request whose client went away, which has no name in HTTP.
+/// nginx's nonstandard status for a request that the client abandoned.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
 
 /// No method has this path.
 pub(super) const NOT_FOUND: Status = Status::new(Code::NotFound, "Not Found");
-/// The path is there, and takes POST alone.
+/// The path exists but accepts only POST.
 pub(super) const METHOD_NOT_ALLOWED: Status = Status::new(Code::Unimplemented, "Method Not Allowed");
 
 /// The answer to a request that failed before any result.
@@ -27,7 +27,7 @@ pub(super) fn answer(status: &Status) -> Response<Download> {
     response
 }
 
-/// An answer with the error's status.
+/// A response with the HTTP status that corresponds to the error.
 pub(super) fn with_body(status: &Status, body: Bytes) -> Response<Download> {
     let mut response = Response::new(Download::Whole(body));
     *response.status_mut() = http_status(status.code);

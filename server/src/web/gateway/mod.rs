@@ -1,10 +1,10 @@
 //! The JSON gateway: requests at `/v3/` become calls of the member's own gRPC services, as with etcd's grpc-gateway.
 //!
-//! `crate::json` knows the methods and translates messages; `transport` makes the calls, `streams` serves those with
-//! more than one message, `websocket` carries any of them over a WebSocket, and `errors` tells what went wrong.
+//! `crate::json` transcodes messages, `transport` makes the calls, `streams` handles streaming calls, `websocket`
+//! carries calls over a WebSocket, and `errors` formats failures.
 //!
-//! Promises: what a request may hold is bounded by the member's limit for messages; a client that goes away ends its
-//! call; nothing is decided here about who may do what.
+//! The member's message size limit bounds the memory per request. A disconnect cancels the call. Authorization is left
+//! to the gRPC services.
 
 mod errors;
 mod streams;
@@ -30,19 +30,19 @@ pub(crate) use streams::Lines;
 pub(super) use websocket::{WebSocket, accept, is_asked_for as is_websocket};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
-/// Every header of gRPC's answers comes through with a prefix, and this is the only one.
+/// grpc-gateway forwards gRPC response headers with a prefix. This is the only such header.
 const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 
-/// The prefix of all methods, and those of earlier versions that mean the same.
+/// The path prefix of all methods, and its legacy aliases.
 const PREFIX: &str = "/v3/";
 const OLD_PREFIXES: [&str; 2] = ["/v3beta/", "/v3alpha/"];
 
-/// JSON for a message: bytes take a third more in base64, and names and numbers come on top.
+/// How much larger JSON may be than its message: base64 adds a third, and field names and digits add more.
 const JSON_PER_MESSAGE: usize = 2;
-/// How long a client may go on sending a body that is refused, until it reads the answer.
+/// How long an oversized body is drained before the error is sent.
 const REFUSED_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The gateway's path for a request's, with the prefix of today; None for other pages.
+/// Returns the decoded path with the current prefix, or `None` if it is not a gateway path.
 pub(super) fn path_of(head: &Parts) -> Option<String> {
     let path = percent::decode(head.uri.path().as_bytes());
     if path.starts_with(PREFIX) {
@@ -55,7 +55,7 @@ pub(super) fn path_of(head: &Parts) -> Option<String> {
 #[derive(Debug)]
 pub(super) struct Gateway {
     channel: transport::Channel,
-    /// Largest JSON value that is taken, in bytes.
+    /// Size limit for one JSON value.
     json_bytes_max: usize,
 }
 
@@ -87,7 +87,7 @@ impl Gateway {
         let request = method.request(&json).map_err(invalid)?;
         drop(json);
         let (mut requests, mut replies) = self.channel.open(call).await?;
-        // Fails only when the call is over, which its replies tell.
+        // Fails only if the call has ended, which `replies` reports.
         let _ = requests.send_data(transport::frame(&request), true);
         if method.server_streams {
             return Ok(Lines::new(method, None, replies).answer().await);
@@ -99,8 +99,8 @@ impl Gateway {
         Ok(success(Download::Whole(json.into())))
     }
 
-    /// The JSON value that a body begins with. As in etcd, none stands for a request without fields, and what follows
-    /// is thrown away.
+    /// Reads the first JSON value of a body. As in etcd, an empty body is an empty request, and trailing data is
+    /// ignored.
     async fn read(&self, body: &mut Upload) -> Result<Bytes, Status> {
         let mut json = BytesMut::new();
         while let Some(part) = body.next().await.map_err(|_| broken_off())? {
@@ -134,7 +134,7 @@ fn broken_off() -> Status {
     Status::new(Code::InvalidArgument, "unexpected EOF")
 }
 
-/// The head of what a call answered.
+/// Adds the headers of a successful call.
 fn success(body: Download) -> Response<Download> {
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, JSON);

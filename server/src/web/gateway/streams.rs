@@ -1,7 +1,7 @@
-//! Streaming calls: JSON values in a request's body become messages, and each reply becomes a line of the answer.
+//! Streaming calls: each JSON value of the request body becomes a message, and each reply becomes a response line.
 //!
-//! Both directions advance only while the client takes the answer. So a slow reader bounds what is held for it, and
-//! the call is canceled when the answer is dropped.
+//! Both directions advance only while the client reads the response, so a slow reader uses bounded memory. Dropping
+//! the response cancels the call.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -19,13 +19,13 @@ use crate::json::{Method, Values};
 use crate::rpc::poll_send;
 use crate::web::body::{Download, Upload};
 
-/// The lines of an answer.
+/// A response body with one JSON line per reply.
 pub(crate) struct Lines {
     method: &'static Method,
-    /// Passes the client's requests on; None when no more follow.
+    /// Forwards the client's requests; `None` after the last one.
     requests: Option<Pin<Box<dyn Future<Output = ()>>>>,
     replies: Replies,
-    /// Read already, to know the answer's status.
+    /// The first line, read ahead to determine the HTTP status.
     first: Option<Bytes>,
     ended: bool,
 }
@@ -45,7 +45,8 @@ impl Lines {
         Lines { method, requests, replies, first: None, ended: false }
     }
 
-    /// The answer. As with etcd its head waits for the first line: an error that comes first sets the status.
+    /// Builds the response. As in etcd, the headers wait for the first line, so an immediate error sets the HTTP
+    /// status.
     pub(super) async fn answer(mut self) -> Response<Download> {
         match poll_fn(|cx| self.poll_result(cx)).await {
             Ok(Some(line)) => {
@@ -93,8 +94,8 @@ fn error_line(status: &Status) -> Bytes {
     format!("{{\"error\":{}}}\n", errors::json(status)).into()
 }
 
-/// Sends the JSON values of a body as messages, then half-closes the call. As in etcd, a value that makes no message
-/// ends the requests as the end of the body does.
+/// Sends the JSON values of a body as messages, then half-closes the call. As in etcd, an invalid value is treated as
+/// the end of the body.
 pub(super) async fn send_requests(
     method: &'static Method,
     mut body: Upload,

@@ -1,7 +1,7 @@
 //! Calls to the member's own gRPC services, over HTTP/2 through a pipe in memory.
 //!
-//! The gateway's calls take the same way as those of network clients. So authentication, deadlines, cancellation,
-//! metrics and the log of slow calls hold for them without a second mechanism.
+//! Gateway calls follow the same path as network calls. So authentication, deadlines, cancellation, metrics and
+//! slow-call logging need no second implementation.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -21,16 +21,16 @@ use crate::grpc_frame::Frames;
 use crate::percent;
 use crate::rpc::{self, Api, Options, Stop};
 
-/// What the pipe holds in each direction, in bytes.
+/// Capacity of the pipe in each direction.
 const PIPE_BYTES: usize = 64 << 10;
-/// What is held of a call's replies until they are taken, in bytes.
+/// Limits the unread replies of one call.
 const STREAM_WINDOW: u32 = 256 << 10;
 /// Unlimited, since the streams' own windows bound memory: one slow reader must not block the other calls.
 const CONNECTION_WINDOW: u32 = i32::MAX as u32;
 
 /// The prefix of headers that become metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
-/// Names that metadata cannot have, since they mean something to gRPC or HTTP/2 themselves.
+/// Header names that gRPC or HTTP/2 reserve. They are not forwarded as metadata.
 const RESERVED: [&str; 15] = [
     "connection",
     "content-length",
@@ -61,10 +61,10 @@ pub(super) struct Channel {
 }
 
 impl Channel {
-    /// Starts a call: where its requests go, and where its replies come from. Dropping both cancels it.
+    /// Starts a call and returns its two halves. Dropping both cancels it.
     pub(super) async fn open(&self, head: Request<()>) -> Result<(SendStream<Bytes>, Replies), Status> {
         let pipe = self.pipe.borrow().clone();
-        // A pipe ends when its numbers for streams are used up.
+        // Reconnect when the pipe has run out of stream ids.
         let ready = match pipe {
             Some(pipe) => pipe.ready().await.ok(),
             None => None,
@@ -85,7 +85,7 @@ impl Channel {
         let mut builder = client::Builder::new();
         builder.initial_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
         let (pipe, connection) = builder.handshake(ours).await.map_err(broken)?;
-        // It ends with the last handle. Its calls report its errors.
+        // The task ends when the last handle is dropped. Errors surface in the calls.
         tokio::task::spawn_local(async { drop(connection.await) });
         *self.pipe.borrow_mut() = Some(pipe.clone());
         Ok(pipe)
@@ -113,12 +113,12 @@ enum State {
 }
 
 impl Replies {
-    /// The next message; None when the call has ended well.
+    /// Returns the next message, or `None` once the call has succeeded.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// The same for a caller that polls.
+    /// The polling form of [`Replies::next`].
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
             match &mut self.state {
@@ -138,7 +138,7 @@ impl Replies {
                     match ready!(body.poll_data(cx)) {
                         Some(part) => {
                             let part = part.map_err(broken)?;
-                            // Fails only on a stream that is over, which the next read reports.
+                            // Fails only on a closed stream, which the next read reports.
                             let _ = body.flow_control().release_capacity(part.len());
                             self.frames.push(part);
                         }
@@ -156,7 +156,7 @@ impl Replies {
     }
 }
 
-/// How a call ended, if these headers say so.
+/// Parses the gRPC status, if the headers contain one.
 fn outcome(headers: &HeaderMap) -> Option<Result<(), Status>> {
     let code = headers.get("grpc-status")?.to_str().ok().and_then(|code| code.parse().ok());
     let code = code.and_then(Code::from_number).unwrap_or(Code::Unknown);
@@ -167,12 +167,12 @@ fn outcome(headers: &HeaderMap) -> Option<Result<(), Status>> {
     Some(Err(Status { code, message: message.unwrap_or_default().into() }))
 }
 
-/// A message in its frame.
+/// Wraps a message in a gRPC frame.
 pub(super) fn frame(message: &[u8]) -> Bytes {
     Reply::build(message.len(), |frame| frame.put_slice(message)).0
 }
 
-/// The head of a call, with those headers of the client's that grpc-gateway passes on and a member reads.
+/// Builds the gRPC request headers from those HTTP headers that grpc-gateway forwards and the member uses.
 pub(super) fn head(path: &'static str, headers: &HeaderMap) -> Result<Request<()>, Status> {
     let mut call = Request::new(());
     *call.method_mut() = Method::POST;
@@ -197,7 +197,7 @@ pub(super) fn head(path: &'static str, headers: &HeaderMap) -> Result<Request<()
         };
         match nanoseconds {
             ..0 => return Err(status::DEADLINE_EXCEEDED),
-            // Go's gateway takes this for no deadline.
+            // grpc-gateway treats zero as no deadline.
             0 => {}
             1.. => drop(metadata.insert("grpc-timeout", timeout_of(nanoseconds))),
         }
@@ -215,7 +215,7 @@ const UNITS: [(char, i128); 6] = [
     ('H', 3_600_000_000_000),
 ];
 
-/// Reads a Grpc-Timeout as grpc-gateway does: any number of digits, with a sign if need be.
+/// Parses Grpc-Timeout as grpc-gateway does: an optional sign, any number of digits and a unit.
 fn nanoseconds(text: &str) -> Option<i128> {
     let (at, last) = text.char_indices().next_back()?;
     let (_, unit) = UNITS.iter().find(|(name, _)| *name == last)?;
@@ -223,7 +223,7 @@ fn nanoseconds(text: &str) -> Option<i128> {
     Some(i128::from(count) * unit)
 }
 
-/// Writes a timeout as gRPC has it: at most eight digits, rounded up.
+/// Formats a gRPC timeout: at most eight digits, rounded up.
 fn timeout_of(nanoseconds: i128) -> HeaderValue {
     const COUNT_MAX: i128 = 99_999_999;
     let counts = UNITS.iter().map(|(name, unit)| (name, (nanoseconds + unit - 1) / unit));

@@ -1,4 +1,4 @@
-//! Calls over a WebSocket (RFC 6455), as etcd has them for clients that cannot stream a request's body.
+//! Gateway calls over a WebSocket (RFC 6455), which etcd offers for clients that cannot stream a request body.
 //!
 //! Each message of the client is a JSON request, and each line of the answer a text message. Browsers cannot set
 //! headers here, so the token comes as a subprotocol: `Sec-WebSocket-Protocol: Bearer, TOKEN`.
@@ -24,31 +24,31 @@ use super::Gateway;
 use crate::http_text::error;
 use crate::web::body::{Download, Upload};
 
-/// What a server appends to the client's key, to show that it speaks the protocol.
+/// The GUID from which `Sec-WebSocket-Accept` is computed.
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// How long a client has to close its side after ours.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// What a control frame may hold, in bytes.
+/// Maximum payload of a control frame.
 const CONTROL_BYTES_MAX: u64 = 125;
 
-/// Kinds of frames.
+/// Opcodes.
 const CONTINUATION: u8 = 0;
 const TEXT: u8 = 1;
 const BINARY: u8 = 2;
 const CLOSE: u8 = 8;
 const PING: u8 = 9;
 const PONG: u8 = 10;
-/// In a frame's first byte: the message ends with it.
+/// The FIN bit in a frame's first byte.
 const FINAL: u8 = 0x80;
-/// In a frame's second byte: a mask follows, as in all frames of clients.
+/// The MASK bit in a frame's second byte. Clients must set it.
 const MASKED: u8 = 0x80;
 
-/// Why a side closes.
+/// Close codes.
 const NORMAL: u16 = 1000;
 const PROTOCOL_ERROR: u16 = 1002;
 const TOO_BIG: u16 = 1009;
 
-/// An accepted connection, until its answer of HTTP is sent.
+/// An accepted upgrade, which takes effect once the HTTP response is sent.
 #[derive(Debug)]
 pub(crate) struct WebSocket {
     upgrade: OnUpgrade,
@@ -68,7 +68,7 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
     lists.flat_map(|list| list.split(',')).any(|one| one.trim().eq_ignore_ascii_case(token))
 }
 
-/// Answers the request for a WebSocket; without one when the request is not as it must be.
+/// Responds to an upgrade request. Returns no WebSocket if the request is invalid.
 pub(crate) fn accept(path: String, head: &mut Parts) -> (Response<Download>, Option<WebSocket>) {
     let refuse = |code, text| (error(code, text).map(Download::from), None);
     if head.method != Method::GET {
@@ -106,7 +106,7 @@ fn text<'h>(headers: &'h HeaderMap, name: &HeaderName) -> &'h str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-/// The token of a cookie, else that of the subprotocols.
+/// Reads the auth token from the cookie, or failing that from the subprotocols.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let mut cookies = text(headers, &header::COOKIE).split(';');
     let cookie = cookies.find_map(|cookie| cookie.trim().strip_prefix("token="));
@@ -147,12 +147,12 @@ impl WebSocket {
             () = &mut reading => return,
             () = answering => {}
         }
-        // Closed with bytes that were not read, the connection would be reset, and the client might lose the answer.
+        // Closing with unread input would reset the connection, and the client could lose the response.
         let _ = timeout(CLOSE_TIMEOUT, reading).await;
     }
 }
 
-/// Tells the client why the connection ends. It may be gone already.
+/// Sends a close frame, ignoring errors: the client may be gone.
 async fn close(writer: &Mutex<impl AsyncWrite + Unpin>, reason: u16) {
     let _ = write_frame(writer, CLOSE, &reason.to_be_bytes()).await;
 }
@@ -181,8 +181,8 @@ async fn write_frame(
     writer.flush().await
 }
 
-/// The next message of the client's. Answers pings on the way. The error is the reason to close with; None when the
-/// connection is gone.
+/// Reads the next message, responding to pings meanwhile. The error is the close code to send, or `None` if the
+/// connection is lost.
 async fn read_message(
     reader: &mut (impl AsyncRead + Unpin),
     writer: &Mutex<impl AsyncWrite + Unpin>,
@@ -235,7 +235,7 @@ async fn read_frame(
     }
     let mask = reader.read_u32().await.map_err(gone)?.to_be_bytes();
     let mut payload = Vec::new();
-    // Room is made as the bytes arrive, not on the word of the frame's head.
+    // Grow the buffer as bytes arrive: the announced length is not trusted.
     let read = reader.take(length).read_to_end(&mut payload).await.map_err(gone)?;
     if (read as u64) < length {
         return Err(None);

@@ -16,7 +16,7 @@
 
 mod client;
 pub mod codec;
-mod database;
+mod export;
 mod dial;
 mod fetch;
 mod link;

@@ -25,7 +25,7 @@ use trilith_proto::raftpb::Message;
 
 use super::PeerError;
 use super::client::{Connection, Payload, call, read_answer};
-use super::database::Database;
+use super::export::Database;
 use super::link::{Link, Peer};
 use crate::background;
 

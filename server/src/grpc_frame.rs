@@ -8,7 +8,7 @@ use trilith_member::status::{Code, Status};
 
 pub(crate) const HEADER_BYTES: usize = 5;
 /// Limits the memory reserved for a message whose length is announced but not yet received.
-const ROOM_AHEAD_MAX: usize = 8 << 10;
+const PREALLOCATE_BYTES_MAX: usize = 8 << 10;
 
 /// Reassembles messages from chunks.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl Frames {
                     frame.advance(HEADER_BYTES);
                     return Ok(Some(frame));
                 }
-                self.partial.reserve((HEADER_BYTES + len).min(ROOM_AHEAD_MAX));
+                self.partial.reserve((HEADER_BYTES + len).min(PREALLOCATE_BYTES_MAX));
             }
             self.fill_to(usize::MAX);
             return Ok(None);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_out_whole_however_they_are_cut() {
+    fn frames_are_reassembled_at_any_chunk_size() {
         let bodies: [&[u8]; 5] = [b"a", b"", b"hello world", &[7; 300], b"z"];
         let wire: Vec<u8> = bodies.iter().flat_map(|body| frame(body)).collect();
         for step in 1..wire.len() + 1 {

@@ -20,10 +20,10 @@ use crate::tls;
 use crate::web::Pages;
 
 /// File descriptors kept from clients, including those for monitoring connections.
-const OWN_FILES: u64 = 150;
-const MONITORS_MAX: usize = 50;
+const RESERVED_FILES: u64 = 150;
+const MONITORING_CONNECTIONS_MAX: usize = 50;
 /// HTTP-only ports get the connection limit divided by this.
-const HTTP_PART: usize = 8;
+const HTTP_SHARE_DIVISOR: usize = 8;
 
 /// The listeners, bound but not yet served.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl Ports {
         for (address, _) in server.addresses()? {
             log::info!(address = address.as_str(); "serving metrics");
         }
-        let options = Options { io_threads: 0, ..options(config, MONITORS_MAX) };
+        let options = Options { io_threads: 0, ..options(config, MONITORING_CONNECTIONS_MAX) };
         let pages = Pages::for_monitoring(core.clone(), Arc::clone(&self.metrics));
         Ok(Some(spawn_local(server.run(pages, options, stop.clone()))))
     }
@@ -87,15 +87,15 @@ impl Ports {
         peers: &Transport,
         stop: &Stop,
     ) -> io::Result<[Serving; 2]> {
-        let apart = !config.web.client_urls.is_empty();
-        let beside = if apart { "grpc" } else { "grpc+http" };
-        for (server, traffic) in [(&self.clients, beside), (&self.http, "http")] {
+        let separate_http = !config.web.client_urls.is_empty();
+        let client_traffic = if separate_http { "grpc" } else { "grpc+http" };
+        for (server, traffic) in [(&self.clients, client_traffic), (&self.http, "http")] {
             for (address, secure) in server.addresses()? {
-                let how = match secure {
+                let message = match secure {
                     true => "serving client traffic securely",
                     false => "serving client traffic insecurely; this is strongly discouraged!",
                 };
-                log::info!(traffic, address = address.as_str(); "{how}");
+                log::info!(traffic, address = address.as_str(); "{message}");
             }
         }
         let interval = config.watch_progress_interval;
@@ -103,9 +103,9 @@ impl Ports {
         let api = Api::new(core.clone(), peers, calls, config.grpc_message_bytes(), interval);
         let gateway = config.web.gateway.then(|| api.clone());
         let pages = Pages::for_clients(core, self.metrics, config.web.access.clone(), gateway);
-        let api = if apart { api } else { api.with_pages(Arc::new(pages.clone())) };
+        let api = if separate_http { api } else { api.with_pages(Arc::new(pages.clone())) };
         let all = max_connections();
-        let for_http = if apart { (all / HTTP_PART).max(1) } else { 0 };
+        let for_http = if separate_http { (all / HTTP_SHARE_DIVISOR).max(1) } else { 0 };
         let clients = self.clients.run(api, options(config, all - for_http), stop.clone());
         let options = Options { io_threads: 0, ..options(config, for_http) };
         Ok([spawn_local(clients), spawn_local(self.http.run(pages, options, stop.clone()))])
@@ -133,5 +133,5 @@ fn max_connections() -> usize {
     if rustix::process::setrlimit(Resource::Nofile, raised).is_ok() {
         limit = raised;
     }
-    limit.current.map_or(usize::MAX, |files| files.saturating_sub(OWN_FILES).max(1) as usize)
+    limit.current.map_or(usize::MAX, |files| files.saturating_sub(RESERVED_FILES).max(1) as usize)
 }

@@ -22,10 +22,10 @@ use trilith_member::url::Url;
 
 /// Equals Linux's default `somaxconn`. All clients may reconnect at once, and a client that finds the backlog full
 /// retries only after a second.
-const LISTEN_QUEUE: u16 = 4096;
+const LISTEN_BACKLOG: u16 = 4096;
 /// TCP keepalive idle time and probe interval for outgoing connections. A response may take minutes, and a host that
 /// loses power does not close its connections.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A bound socket, on one runtime.
 #[derive(Debug)]
@@ -34,14 +34,14 @@ pub struct Listener(Bound);
 #[derive(Debug)]
 enum Bound {
     Tcp(TcpListener),
-    Unix { listener: UnixListener, _file: Unlinks },
+    Unix { listener: UnixListener, _file: UnlinkOnDrop },
 }
 
 /// Removes a socket's file.
 #[derive(Debug)]
-struct Unlinks(PathBuf);
+struct UnlinkOnDrop(PathBuf);
 
-impl Drop for Unlinks {
+impl Drop for UnlinkOnDrop {
     fn drop(&mut self) {
         // The file may already be gone.
         let _ = std::fs::remove_file(&self.0);
@@ -69,7 +69,7 @@ impl Listener {
     }
 
     /// Moves the listener to the current runtime.
-    pub fn move_here(self) -> io::Result<Listener> {
+    pub fn move_to_current_runtime(self) -> io::Result<Listener> {
         Ok(Listener(match self.0 {
             Bound::Tcp(listener) => Bound::Tcp(TcpListener::from_std(listener.into_std()?)?),
             Bound::Unix { listener, _file } => {
@@ -126,7 +126,7 @@ fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(reuse_port)?;
     socket.bind(address)?;
-    socket.listen(LISTEN_QUEUE.into())
+    socket.listen(LISTEN_BACKLOG.into())
 }
 
 /// Connects from a local address, trying each address of the host in order.
@@ -151,14 +151,14 @@ async fn connect_from(from: IpAddr, (host, port): (&str, u16)) -> io::Result<Tcp
 }
 
 fn keep_alive(socket: &TcpStream) -> io::Result<()> {
-    rustix::net::sockopt::set_tcp_keepidle(socket, KEEP_ALIVE)?;
-    rustix::net::sockopt::set_tcp_keepintvl(socket, KEEP_ALIVE)?;
+    rustix::net::sockopt::set_tcp_keepidle(socket, KEEPALIVE_INTERVAL)?;
+    rustix::net::sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;
     Ok(rustix::net::sockopt::set_socket_keepalive(socket, true)?)
 }
 
 /// Applies [`LISTEN_BACKLOG`] to a listener that was bound with a shorter backlog.
 pub(crate) fn lengthen_queue(listener: impl AsFd) -> io::Result<()> {
-    Ok(rustix::net::listen(listener, LISTEN_QUEUE.into())?)
+    Ok(rustix::net::listen(listener, LISTEN_BACKLOG.into())?)
 }
 
 /// Converts the IPv4-mapped addresses of a dual-stack listener back to IPv4.
@@ -172,14 +172,14 @@ fn bind_unix(path: &Path) -> io::Result<Bound> {
     }
     let listener = UnixListener::bind(path)?;
     lengthen_queue(&listener)?;
-    Ok(Bound::Unix { listener, _file: Unlinks(path.to_owned()) })
+    Ok(Bound::Unix { listener, _file: UnlinkOnDrop(path.to_owned()) })
 }
 
 /// A connection with an optional write timeout.
 #[derive(Debug)]
 pub struct Socket {
     kind: Kind,
-    stall_max: Option<Duration>,
+    write_timeout: Option<Duration>,
     /// The timer of the write that is currently blocked.
     stalled: Option<Pin<Box<Sleep>>>,
 }
@@ -194,7 +194,7 @@ enum Kind {
 #[derive(Debug)]
 pub struct Parked {
     kind: ParkedKind,
-    stall_max: Option<Duration>,
+    write_timeout: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -216,8 +216,8 @@ impl From<UnixStream> for Socket {
 }
 
 impl Socket {
-    fn new(kind: Kind, stall_max: Option<Duration>) -> Socket {
-        Socket { kind, stall_max, stalled: None }
+    fn new(kind: Kind, write_timeout: Option<Duration>) -> Socket {
+        Socket { kind, write_timeout, stalled: None }
     }
 
     /// Connects to the address of a URL, without TLS. `from` is the source address for TCP.
@@ -239,7 +239,7 @@ impl Socket {
     /// Makes writes fail when they make no progress for `limit`.
     #[must_use]
     pub fn with_stall_limit(self, limit: Duration) -> Socket {
-        Socket { stall_max: Some(limit), ..self }
+        Socket { write_timeout: Some(limit), ..self }
     }
 
     /// The remote address; `None` for a unix socket.
@@ -264,7 +264,7 @@ impl Socket {
             Kind::Tcp(socket) => ParkedKind::Tcp(socket.into_std()?),
             Kind::Unix(socket) => ParkedKind::Unix(socket.into_std()?),
         };
-        Ok(Parked { kind, stall_max: self.stall_max })
+        Ok(Parked { kind, write_timeout: self.write_timeout })
     }
 
     /// Waits for input and copies it without consuming it. Returns 0 at the end of the stream.
@@ -272,23 +272,23 @@ impl Socket {
         match &self.kind {
             Kind::Tcp(socket) => socket.peek(first).await,
             Kind::Unix(socket) => {
-                let look = || {
+                let peek = || {
                     let seen = rustix::net::recv(socket, &mut *first, RecvFlags::PEEK | RecvFlags::DONTWAIT);
                     seen.map(|(n, _)| n).map_err(io::Error::from)
                 };
-                socket.async_io(Interest::READABLE, look).await
+                socket.async_io(Interest::READABLE, peek).await
             }
         }
     }
 
     /// Turns a write that has been pending for too long into an error.
     fn limit<T>(&mut self, outcome: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
-        let Some(stall_max) = self.stall_max else { return outcome };
+        let Some(write_timeout) = self.write_timeout else { return outcome };
         if outcome.is_ready() {
             self.stalled = None;
             return outcome;
         }
-        let until = Instant::now() + stall_max;
+        let until = Instant::now() + write_timeout;
         let stalled = self.stalled.get_or_insert_with(|| Box::pin(sleep_until(until)));
         match stalled.as_mut().poll(cx) {
             Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
@@ -304,7 +304,7 @@ impl Parked {
             ParkedKind::Tcp(socket) => Kind::Tcp(TcpStream::from_std(socket)?),
             ParkedKind::Unix(socket) => Kind::Unix(UnixStream::from_std(socket)?),
         };
-        Ok(Socket::new(kind, self.stall_max))
+        Ok(Socket::new(kind, self.write_timeout))
     }
 }
 
@@ -319,12 +319,12 @@ impl AsyncRead for Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let own = self.get_mut();
-        let outcome = match &mut own.kind {
+        let this = self.get_mut();
+        let outcome = match &mut this.kind {
             Kind::Tcp(socket) => Pin::new(socket).poll_write(cx, buf),
             Kind::Unix(socket) => Pin::new(socket).poll_write(cx, buf),
         };
-        own.limit(outcome, cx)
+        this.limit(outcome, cx)
     }
 
     fn poll_write_vectored(
@@ -332,12 +332,12 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let own = self.get_mut();
-        let outcome = match &mut own.kind {
+        let this = self.get_mut();
+        let outcome = match &mut this.kind {
             Kind::Tcp(socket) => Pin::new(socket).poll_write_vectored(cx, bufs),
             Kind::Unix(socket) => Pin::new(socket).poll_write_vectored(cx, bufs),
         };
-        own.limit(outcome, cx)
+        this.limit(outcome, cx)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -364,20 +364,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_has_the_address_that_it_was_to_come_from() {
+    async fn connect_uses_the_source_address() {
         let url = |text: &str| trilith_member::url::Url::parse(text).unwrap();
         let listener = Listener::bind(&url("http://127.0.0.1:0"), false).unwrap();
-        let there = url(&format!("http://{}", listener.local_addr().unwrap().unwrap()));
+        let target = url(&format!("http://{}", listener.local_addr().unwrap().unwrap()));
         let from: IpAddr = "127.7.7.7".parse().unwrap();
-        let _dialed = Socket::connect(&there, Some(from)).await.unwrap();
+        let _dialed = Socket::connect(&target, Some(from)).await.unwrap();
         let accepted = listener.accept().await.unwrap();
         assert_eq!(accepted.peer_addr().unwrap().unwrap().ip(), from);
-        let error = Socket::connect(&there, Some(Ipv6Addr::LOCALHOST.into())).await.unwrap_err();
+        let error = Socket::connect(&target, Some(Ipv6Addr::LOCALHOST.into())).await.unwrap_err();
         assert_eq!(error.to_string(), "127.0.0.1 has no address that can be reached from ::1");
     }
 
     #[tokio::test]
-    async fn clients_that_come_all_at_once_need_not_wait() {
+    async fn backlog_absorbs_a_burst_of_connections() {
         let url = |text: &str| trilith_member::url::Url::parse(text).unwrap();
         let listener = Listener::bind(&url("http://127.0.0.1:0"), false).unwrap();
         let address = listener.local_addr().unwrap().unwrap();
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn listeners_share_a_port_if_all_of_them_may() {
+    async fn sharing_a_port_needs_reuse_port_on_both_listeners() {
         let bind = |port: u16, reuse_port| {
             Listener::bind(&Url::parse(&format!("http://127.0.0.1:{port}")).unwrap(), reuse_port)
         };

@@ -45,7 +45,7 @@ impl Encoder<'_> {
             let (number, wire_type) = decode_key(&mut wire)?;
             let Some(value) = read_value(number, wire_type, &mut wire)? else { continue };
             let Some(field) = fields.iter().find(|field| field.number == number) else { continue };
-            if is_left_out(field, value) {
+            if is_omitted(field, value) {
                 continue;
             }
             match last {
@@ -115,7 +115,7 @@ impl Encoder<'_> {
             }
             _ => write!(self.json, "\"{number}\""),
         };
-        written.expect("a Vec takes all that is written");
+        written.expect("writing to a Vec cannot fail");
     }
 
     fn base64(&mut self, bytes: &[u8]) {
@@ -174,7 +174,7 @@ fn read_value<'w>(
 }
 
 /// Whether a value is its field's default, which JSON leaves out.
-fn is_left_out(field: &Field, value: Value<'_>) -> bool {
+fn is_omitted(field: &Field, value: Value<'_>) -> bool {
     let is_default = match value {
         Value::Number(number) => number == 0,
         Value::Bytes(bytes) => bytes.is_empty() && !matches!(field.kind, Kind::Message(_)),

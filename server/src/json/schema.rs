@@ -164,7 +164,7 @@ impl<'d> Builder<'d> {
     fn message(&mut self, name: &str) -> usize {
         match self.type_of(name) {
             Kind::Message(index) => index,
-            _ => unreachable!("{name} is a message: protobuf has methods of nothing else"),
+            _ => unreachable!("{name} is the input or output of a method, so it is a message"),
         }
     }
 

@@ -139,7 +139,7 @@ fn lists_of_numbers_are_packed() {
 
 /// These errors come from Go's encoding/json.
 #[test]
-fn text_that_is_no_json_gets_the_errors_of_etcd() {
+fn syntax_errors_match_etcd() {
     for (body, error) in [
         ("x", "invalid character 'x' looking for beginning of value"),
         ("'a'", r"invalid character '\'' looking for beginning of value"),
@@ -170,7 +170,7 @@ fn text_that_is_no_json_gets_the_errors_of_etcd() {
 
 /// These errors come from protojson.
 #[test]
-fn json_that_is_no_request_gets_the_errors_of_etcd() {
+fn schema_errors_match_etcd() {
     for (path, body, error) in [
         ("/v3/kv/put", "5", "syntax error (line 1:1): unexpected token 5"),
         ("/v3/kv/put", "null", "syntax error (line 1:1): unexpected token null"),
@@ -295,7 +295,7 @@ fn a_damaged_response_is_refused() {
 }
 
 #[test]
-fn values_are_taken_one_after_the_other_however_they_arrive() {
+fn values_are_split_at_any_chunk_size() {
     let body = br#" {"a":"}\"","b":[1,{}]} 12 "x" null{}[] "#;
     for size in 1..body.len() {
         let (mut values, mut buffer, mut found) = (Values::default(), BytesMut::new(), Vec::new());
@@ -439,10 +439,10 @@ fn the_description_is_valid_and_complete() {
 
     let paths = description["paths"].as_object().unwrap();
     assert_eq!(paths.len(), routes().count());
-    for (path, name, is_further) in routes() {
+    for (path, name, is_additional) in routes() {
         let operation = &paths[path]["post"];
         let (_, name) = name.split_once('.').unwrap();
-        let id = name.replace('.', "_") + if is_further { "2" } else { "" };
+        let id = name.replace('.', "_") + if is_additional { "2" } else { "" };
         assert_eq!(operation["operationId"], id, "{path}");
         assert!(operation["responses"]["200"]["schema"].is_object());
         assert_eq!(operation["parameters"][0]["in"], "body");

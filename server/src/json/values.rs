@@ -13,7 +13,7 @@ const MAX_DEPTH: usize = 10_000;
 pub(crate) struct Values {
     state: State,
     /// The enclosing objects and arrays, outermost first.
-    around: Vec<Around>,
+    scopes: Vec<Scope>,
     /// Length of the buffer's scanned prefix.
     scanned: usize,
 }
@@ -50,7 +50,7 @@ enum State {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Around {
+enum Scope {
     /// An object, before the colon.
     Key,
     /// An object, after the colon.
@@ -163,11 +163,11 @@ impl Values {
     fn begin_value(&mut self, byte: u8) -> Result<Step, Invalid> {
         self.state = match byte {
             b'{' => {
-                self.around.push(Around::Key);
+                self.scopes.push(Scope::Key);
                 State::KeyOrEnd
             }
             b'[' => {
-                self.around.push(Around::Array);
+                self.scopes.push(Scope::Array);
                 State::ValueOrEnd
             }
             b'"' => State::InString,
@@ -179,38 +179,38 @@ impl Values {
             b'n' => State::Word("ull", "null"),
             _ => return Err(invalid(byte, "looking for beginning of value")),
         };
-        if self.around.len() > MAX_DEPTH {
+        if self.scopes.len() > MAX_DEPTH {
             return Err(invalid(byte, "exceeded max depth"));
         }
         Ok(Step::Within)
     }
 
     fn after_value(&mut self, byte: u8) -> Result<Step, Invalid> {
-        let Some(around) = self.around.last_mut() else { return Ok(Step::Before) };
-        self.state = match (*around, byte) {
+        let Some(scope) = self.scopes.last_mut() else { return Ok(Step::Before) };
+        self.state = match (*scope, byte) {
             (_, b' ' | b'\t' | b'\r' | b'\n') => State::AfterValue,
-            (Around::Key, b':') => {
-                *around = Around::Member;
+            (Scope::Key, b':') => {
+                *scope = Scope::Member;
                 State::Value
             }
-            (Around::Key, _) => return Err(invalid(byte, "after object key")),
-            (Around::Member, b',') => {
-                *around = Around::Key;
+            (Scope::Key, _) => return Err(invalid(byte, "after object key")),
+            (Scope::Member, b',') => {
+                *scope = Scope::Key;
                 State::Key
             }
-            (Around::Array, b',') => State::Value,
-            (Around::Member, b'}') | (Around::Array, b']') => return Ok(self.close()),
-            (Around::Member, _) => return Err(invalid(byte, "after object key:value pair")),
-            (Around::Array, _) => return Err(invalid(byte, "after array element")),
+            (Scope::Array, b',') => State::Value,
+            (Scope::Member, b'}') | (Scope::Array, b']') => return Ok(self.close()),
+            (Scope::Member, _) => return Err(invalid(byte, "after object key:value pair")),
+            (Scope::Array, _) => return Err(invalid(byte, "after array element")),
         };
         Ok(Step::Within)
     }
 
     /// Leaves an object or an array.
     fn close(&mut self) -> Step {
-        self.around.pop();
+        self.scopes.pop();
         self.state = State::AfterValue;
-        if self.around.is_empty() { Step::Last } else { Step::Within }
+        if self.scopes.is_empty() { Step::Last } else { Step::Within }
     }
 }
 

@@ -24,12 +24,12 @@ use super::PeerError;
 use crate::tls::Connector;
 
 /// etcd's default read and write timeout between peers.
-pub(super) const STALL: Duration = Duration::from_secs(5);
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Used where the election timeout is not known.
-const CONNECT_MAX: Duration = Duration::from_secs(2);
-const REFUSAL_MAX: usize = 4 << 10;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const ERROR_BODY_BYTES_MAX: usize = 4 << 10;
 
-const CALLS_MAX: usize = 32;
+const CONCURRENT_CALLS_MAX: usize = 32;
 
 /// The body of a request.
 #[derive(Debug)]
@@ -153,13 +153,13 @@ impl Connection {
 }
 
 /// Reads a whole response. Fails on an error status or a body of more than `max` bytes.
-pub(super) async fn read_answer(
+pub(super) async fn read_response(
     url: &str,
-    answer: Response<Incoming>,
+    response: Response<Incoming>,
     max: usize,
 ) -> Result<(Parts, Bytes), PeerError> {
-    let (head, mut body) = answer.into_parts();
-    let max = if head.status.is_success() { max } else { REFUSAL_MAX };
+    let (head, mut body) = response.into_parts();
+    let max = if head.status.is_success() { max } else { ERROR_BODY_BYTES_MAX };
     let mut read = BytesMut::new();
     let http = |error| PeerError::Http { url: url.to_owned(), error };
     while let Some(data) = next_data(&mut body).await.map_err(http)? {
@@ -182,12 +182,12 @@ pub(super) async fn call(
     request: Builder,
     body: Bytes,
     limit: Duration,
-    answer_max: usize,
+    response_bytes_max: usize,
 ) -> Result<(Parts, Bytes), PeerError> {
     let exchange = async {
-        let mut connection = Connection::open(dialer, url, limit.min(CONNECT_MAX), STALL).await?;
-        let answer = connection.send(request, Payload::of(body)).await?;
-        read_answer(url, answer, answer_max).await
+        let mut connection = Connection::open(dialer, url, limit.min(CONNECT_TIMEOUT), IO_TIMEOUT).await?;
+        let response = connection.send(request, Payload::of(body)).await?;
+        read_response(url, response, response_bytes_max).await
     };
     match timeout(limit, exchange).await {
         Ok(outcome) => outcome,
@@ -197,14 +197,14 @@ pub(super) async fn call(
 
 /// Reuses connections for frequent requests, mostly to the leader, and limits their concurrency.
 #[derive(Debug)]
-pub(super) struct Calls {
-    turns: Semaphore,
+pub(super) struct Pool {
+    permits: Semaphore,
     idle: Mutex<Vec<Connection>>,
 }
 
-impl Calls {
-    pub(super) fn new() -> Calls {
-        Calls { turns: Semaphore::new(CALLS_MAX), idle: Mutex::default() }
+impl Pool {
+    pub(super) fn new() -> Pool {
+        Pool { permits: Semaphore::new(CONCURRENT_CALLS_MAX), idle: Mutex::default() }
     }
 
     /// Sends one request. If the peer has closed the pooled connections, retries on a new one.
@@ -215,18 +215,18 @@ impl Calls {
         request: impl Fn() -> Builder,
         body: Bytes,
         limit: Duration,
-        answer_max: usize,
+        response_bytes_max: usize,
     ) -> Result<(Parts, Bytes), PeerError> {
         let exchange = async {
-            let _turn = self.turns.acquire().await.expect("never closed");
-            while let Some(connection) = self.kept(url) {
-                match self.exchange(connection, request(), body.clone(), answer_max).await {
+            let _permit = self.permits.acquire().await.expect("never closed");
+            while let Some(connection) = self.take_idle(url) {
+                match self.exchange(connection, request(), body.clone(), response_bytes_max).await {
                     Err(PeerError::Http { .. }) => {}
                     outcome => return outcome,
                 }
             }
-            let connection = Connection::open(dialer, url, limit.min(CONNECT_MAX), STALL).await?;
-            self.exchange(connection, request(), body, answer_max).await
+            let connection = Connection::open(dialer, url, limit.min(CONNECT_TIMEOUT), IO_TIMEOUT).await?;
+            self.exchange(connection, request(), body, response_bytes_max).await
         };
         match timeout(limit, exchange).await {
             Ok(outcome) => outcome,
@@ -240,17 +240,17 @@ impl Calls {
         mut connection: Connection,
         request: Builder,
         body: Bytes,
-        answer_max: usize,
+        response_bytes_max: usize,
     ) -> Result<(Parts, Bytes), PeerError> {
-        let answer = connection.send(request, Payload::of(body)).await?;
-        let outcome = read_answer(connection.url(), answer, answer_max).await;
+        let response = connection.send(request, Payload::of(body)).await?;
+        let outcome = read_response(connection.url(), response, response_bytes_max).await;
         if matches!(outcome, Ok(_) | Err(PeerError::Refused { .. })) {
             self.idle().push(connection);
         }
         outcome
     }
 
-    fn kept(&self, url: &str) -> Option<Connection> {
+    fn take_idle(&self, url: &str) -> Option<Connection> {
         let mut idle = self.idle();
         idle.retain(Connection::is_open);
         let at = idle.iter().position(|connection| connection.url() == url)?;

@@ -13,9 +13,9 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 use trilith_proto::raftpb::{Entry, Message, MessageType};
 
 /// etcd's message size limit.
-pub const MESSAGE_MAX: u64 = 512 << 20;
+pub const MESSAGE_BYTES_MAX: u64 = 512 << 20;
 /// Charged per entry, so that the limit also bounds the number of empty entries.
-const ENTRY_COST: u64 = 96;
+const ENTRY_OVERHEAD_BYTES: u64 = 96;
 
 const LINK_HEARTBEAT: u8 = 0;
 const APP_ENTRIES: u8 = 1;
@@ -55,13 +55,13 @@ impl Kind {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// A length beyond the limit.
-    #[error("a message of {0} bytes is longer than {MESSAGE_MAX}")]
+    #[error("a message of {0} bytes is longer than {MESSAGE_BYTES_MAX}")]
     TooLong(u64),
     /// An unknown msgapp frame type.
-    #[error("a frame of kind {0} in a stream of appends")]
+    #[error("unknown frame type {0} in a msgapp stream")]
     Kind(u8),
     /// Invalid protobuf.
-    #[error("broken message: {0}")]
+    #[error("invalid message: {0}")]
     Message(#[from] prost::DecodeError),
 }
 
@@ -70,13 +70,13 @@ pub enum CodecError {
 pub struct Encoder {
     kind: Kind,
     /// The term and last index of the previous append.
-    at: (u64, u64),
+    position: (u64, u64),
 }
 
 impl Encoder {
     /// Creates the encoder for a new stream.
     pub fn new(kind: Kind) -> Encoder {
-        Encoder { kind, at: (0, 0) }
+        Encoder { kind, position: (0, 0) }
     }
 
     /// Appends the frame of a message. On a msgapp stream it is a MsgApp.
@@ -101,7 +101,7 @@ impl Encoder {
     /// Uses the short form if the append continues the previous one in the same term.
     fn encode_append(&mut self, message: &Message, out: &mut BytesMut) {
         let (term, index) = (message.term(), message.index());
-        if (message.log_term(), index) == self.at && message.log_term() == term {
+        if (message.log_term(), index) == self.position && message.log_term() == term {
             out.put_u8(APP_ENTRIES);
             out.put_u64(message.entries.len() as u64);
             for entry in &message.entries {
@@ -109,11 +109,11 @@ impl Encoder {
                 put(entry, out);
             }
             out.put_u64(message.commit());
-            self.at.1 = index.wrapping_add(message.entries.len() as u64);
+            self.position.1 = index.wrapping_add(message.entries.len() as u64);
         } else {
             out.put_u8(MSG_APP);
             put_message(message, out);
-            self.at = continued(message);
+            self.position = position_after(message);
         }
     }
 }
@@ -130,7 +130,7 @@ fn put_message(message: &Message, out: &mut BytesMut) {
 }
 
 /// The term and index that the next append must match to use the short form.
-fn continued(message: &Message) -> (u64, u64) {
+fn position_after(message: &Message) -> (u64, u64) {
     (message.term(), message.entries.last().map_or(message.index(), Entry::index))
 }
 
@@ -146,14 +146,14 @@ pub enum Frame {
 
 /// The field of a msgapp frame that the decoder expects next.
 #[derive(Debug, Default)]
-enum Part {
+enum State {
     #[default]
     Kind,
     Count,
     /// The number of entries left, the entries so far, and their charged size in bytes.
     Entries(u64, Vec<Entry>, u64),
     Commit(Vec<Entry>),
-    Whole,
+    FullMessage,
 }
 
 /// Reads the frames of one stream from pieces of any size.
@@ -161,8 +161,8 @@ enum Part {
 pub struct Decoder {
     kind: Kind,
     buffer: BytesMut,
-    part: Part,
-    at: (u64, u64),
+    state: State,
+    position: (u64, u64),
     /// The receiver and the sender, which the short form omits.
     to: u64,
     from: u64,
@@ -171,7 +171,7 @@ pub struct Decoder {
 impl Decoder {
     /// Creates the decoder for a stream that member `to` reads from member `from`.
     pub fn new(kind: Kind, to: u64, from: u64) -> Decoder {
-        Decoder { kind, buffer: BytesMut::new(), part: Part::Kind, at: (0, 0), to, from }
+        Decoder { kind, buffer: BytesMut::new(), state: State::Kind, position: (0, 0), to, from }
     }
 
     /// Takes the next bytes of the stream.
@@ -193,39 +193,39 @@ impl Decoder {
 
     fn next_append(&mut self) -> Result<Option<Frame>, CodecError> {
         loop {
-            match std::mem::take(&mut self.part) {
-                Part::Kind => {
+            match std::mem::take(&mut self.state) {
+                State::Kind => {
                     if !self.buffer.has_remaining() {
                         return Ok(None);
                     }
                     match self.buffer.get_u8() {
                         LINK_HEARTBEAT => return Ok(Some(Frame::Heartbeat)),
-                        APP_ENTRIES => self.part = Part::Count,
-                        MSG_APP => self.part = Part::Whole,
+                        APP_ENTRIES => self.state = State::Count,
+                        MSG_APP => self.state = State::FullMessage,
                         other => return Err(CodecError::Kind(other)),
                     }
                 }
-                Part::Count => {
-                    let Some(count) = self.number() else { return self.wait(Part::Count) };
-                    self.part = Part::Entries(count, Vec::new(), 0);
+                State::Count => {
+                    let Some(count) = self.number() else { return self.wait(State::Count) };
+                    self.state = State::Entries(count, Vec::new(), 0);
                 }
-                Part::Entries(0, entries, _) => self.part = Part::Commit(entries),
-                Part::Entries(left, mut entries, cost) => {
+                State::Entries(0, entries, _) => self.state = State::Commit(entries),
+                State::Entries(left, mut entries, cost) => {
                     let Some(bytes) = self.framed(cost)? else {
-                        return self.wait(Part::Entries(left, entries, cost));
+                        return self.wait(State::Entries(left, entries, cost));
                     };
-                    let cost = cost + ENTRY_COST + bytes.len() as u64;
+                    let cost = cost + ENTRY_OVERHEAD_BYTES + bytes.len() as u64;
                     entries.push(Entry::decode(bytes)?);
-                    self.part = Part::Entries(left - 1, entries, cost);
+                    self.state = State::Entries(left - 1, entries, cost);
                 }
-                Part::Commit(entries) => {
-                    let Some(commit) = self.number() else { return self.wait(Part::Commit(entries)) };
-                    return Ok(Some(Frame::Message(self.continuing(entries, commit))));
+                State::Commit(entries) => {
+                    let Some(commit) = self.number() else { return self.wait(State::Commit(entries)) };
+                    return Ok(Some(Frame::Message(self.expand_short_append(entries, commit))));
                 }
-                Part::Whole => {
-                    let Some(bytes) = self.framed(0)? else { return self.wait(Part::Whole) };
+                State::FullMessage => {
+                    let Some(bytes) = self.framed(0)? else { return self.wait(State::FullMessage) };
                     let message = decode_message(bytes)?;
-                    self.at = continued(&message);
+                    self.position = position_after(&message);
                     return Ok(Some(Frame::Message(message)));
                 }
             }
@@ -233,9 +233,9 @@ impl Decoder {
     }
 
     /// Rebuilds a full MsgApp from the short form.
-    fn continuing(&mut self, entries: Vec<Entry>, commit: u64) -> Message {
-        let (term, index) = self.at;
-        self.at.1 = index.wrapping_add(entries.len() as u64);
+    fn expand_short_append(&mut self, entries: Vec<Entry>, commit: u64) -> Message {
+        let (term, index) = self.position;
+        self.position.1 = index.wrapping_add(entries.len() as u64);
         Message {
             r#type: Some(MessageType::MsgApp.into()),
             to: Some(self.to),
@@ -249,8 +249,8 @@ impl Decoder {
         }
     }
 
-    fn wait(&mut self, part: Part) -> Result<Option<Frame>, CodecError> {
-        self.part = part;
+    fn wait(&mut self, state: State) -> Result<Option<Frame>, CodecError> {
+        self.state = state;
         Ok(None)
     }
 
@@ -259,11 +259,11 @@ impl Decoder {
     }
 
     /// Takes a length-prefixed field once it is complete. `used_bytes` counts towards the size limit.
-    fn framed(&mut self, held: u64) -> Result<Option<Bytes>, CodecError> {
+    fn framed(&mut self, used_bytes: u64) -> Result<Option<Bytes>, CodecError> {
         let Some(head) = self.buffer.first_chunk::<8>() else { return Ok(None) };
         let len = u64::from_be_bytes(*head);
-        if len > MESSAGE_MAX || len + held > MESSAGE_MAX {
-            return Err(CodecError::TooLong(len.saturating_add(held)));
+        if len > MESSAGE_BYTES_MAX || len + used_bytes > MESSAGE_BYTES_MAX {
+            return Err(CodecError::TooLong(len.saturating_add(used_bytes)));
         }
         if ((self.buffer.len() - 8) as u64) < len {
             return Ok(None);
@@ -284,12 +284,12 @@ pub fn decode_message(bytes: Bytes) -> Result<Message, CodecError> {
         let (tag, wire) = decode_key(&mut rest)?;
         skip_field(wire, tag, &mut rest, DecodeContext::default())?;
         cost += match tag {
-            ENTRIES => ENTRY_COST,
+            ENTRIES => ENTRY_OVERHEAD_BYTES,
             RESPONSES => size_of::<Message>() as u64,
             _ => 0,
         };
     }
-    if cost > MESSAGE_MAX {
+    if cost > MESSAGE_BYTES_MAX {
         return Err(CodecError::TooLong(cost));
     }
     Ok(Message::decode(bytes)?)

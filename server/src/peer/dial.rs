@@ -9,40 +9,42 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, sleep_until, timeout};
 use trilith_member::core::PeerEvent;
 
-use super::client::{Connection, Payload, next_data, read_answer};
+use super::client::{Connection, Payload, next_data, read_response};
 use super::codec::{CodecError, Decoder, Frame, Kind};
 use super::link::{Link, Peer, RAFT_TO, SERVER_VERSION_HEADER};
 use super::route::version_of;
 use super::{CLUSTER_ID, PeerError};
 
 /// Minimum time between two dials, as in etcd.
-const PACE: Duration = Duration::from_millis(100);
+const DIAL_INTERVAL: Duration = Duration::from_millis(100);
 /// The oldest etcd version that supports both streams.
 const STREAMS_SINCE: (u32, u32) = (2, 1);
 /// The peer does not know this member, for example because it has not caught up yet.
-const UNKNOWN: u16 = 404;
+const UNKNOWN_MEMBER: u16 = 404;
 /// The cluster id, the target member id or the version does not match.
 const PRECONDITION_FAILED: u16 = 412;
 
 /// Reads one kind of stream from the peer, reconnecting until the task is dropped.
-pub(super) async fn keep(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
-    let (own, id) = (format!("{:x}", link.options.member_id), format!("{:x}", peer.id));
-    let mut told = String::new();
+pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
+    let (local_id, id) = (format!("{:x}", link.options.member_id), format!("{:x}", peer.id));
+    let mut last_logged = String::new();
     loop {
-        let again = Instant::now() + PACE;
+        let next_dial = Instant::now() + DIAL_INTERVAL;
         let url = peer.url();
         match dial(&link, &peer, kind, &url).await {
             Ok((connection, body)) => {
                 peer.activate();
                 log::info!(
-                    "stream-reader-type" = kind.title(), "local-member-id" = own.as_str(), "remote-peer-id" = id.as_str();
+                    "stream-reader-type" = kind.title(), "local-member-id" = local_id.as_str(),
+                    "remote-peer-id" = id.as_str();
                     "established TCP streaming connection with remote peer"
                 );
                 let ended = read(&link, &peer, kind, connection.url(), body).await;
-                peer.figures.received_failures.inc();
+                peer.metrics.received_failures.inc();
                 let error = ended.as_ref().map_or_else(ToString::to_string, |()| "EOF".to_owned());
                 log::warn!(
-                    "stream-reader-type" = kind.title(), "local-member-id" = own.as_str(), "remote-peer-id" = id.as_str(),
+                    "stream-reader-type" = kind.title(), "local-member-id" = local_id.as_str(),
+                    "remote-peer-id" = id.as_str(),
                     error = error.as_str();
                     "lost TCP streaming connection with remote peer"
                 );
@@ -53,35 +55,35 @@ pub(super) async fn keep(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
             }
             Err(error) => {
                 peer.failed(&url);
-                let code = complain(&id, &error, &mut told);
+                let code = log_refusal(&id, &error, &mut last_logged);
                 // A peer that does not know this member yet still accepts pipeline messages.
-                if code != Some(UNKNOWN) {
+                if code != Some(UNKNOWN_MEMBER) {
                     peer.deactivate("dial", kind.title(), &error);
                 }
             }
         }
-        sleep_until(again).await;
+        sleep_until(next_dial).await;
     }
 }
 
 /// Logs a refusal that may need an operator, unless it repeats the last one. Returns the HTTP status, if the peer
 /// responded.
-fn complain(id: &str, error: &PeerError, told: &mut String) -> Option<u16> {
+fn log_refusal(id: &str, error: &PeerError, last_logged: &mut String) -> Option<u16> {
     let PeerError::Refused { code, text, .. } = error else { return None };
-    let shown = error.to_string();
-    if matches!(*code, PRECONDITION_FAILED | UNKNOWN) && shown != *told {
+    let description = error.to_string();
+    if matches!(*code, PRECONDITION_FAILED | UNKNOWN_MEMBER) && description != *last_logged {
         let what = match text.as_str() {
             "cluster ID mismatch" => "request sent was ignored by remote peer due to cluster ID mismatch",
             "incompatible version" => {
                 "request sent was ignored by remote peer due to server version incompatibility"
             }
             "to field mismatch" => {
-                "the peer URL of a member leads to another one: check the URLs with 'etcdctl member list'"
+                "a member's peer URL points to a different member; check the URLs with 'etcdctl member list'"
             }
             _ => "request sent was ignored by remote peer",
         };
-        log::warn!("remote-peer-id" = id, error = shown.as_str(); "{what}");
-        *told = shown;
+        log::warn!("remote-peer-id" = id, error = description.as_str(); "{what}");
+        *last_logged = description;
     }
     Some(*code)
 }
@@ -89,38 +91,38 @@ fn complain(id: &str, error: &PeerError, told: &mut String) -> Option<u16> {
 /// Connects and requests a stream.
 async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connection, Incoming), PeerError> {
     let mut connection =
-        Connection::open(&link.options.dialer, url, link.connect_max(), link.options.write_timeout).await?;
+        Connection::open(&link.options.dialer, url, link.dial_timeout(), link.options.write_timeout).await?;
     let path = format!("/raft/stream/{}/{:x}", kind.name(), link.options.member_id);
     let request = link.request(Method::GET, &path).header(RAFT_TO, format!("{:x}", peer.id));
-    let asking = async {
-        let answer = connection.send(request, Payload::of(Bytes::new())).await?;
-        if says_removed(link, &answer) {
-            link.tell(PeerEvent::ToldRemoved);
+    let exchange = async {
+        let response = connection.send(request, Payload::of(Bytes::new())).await?;
+        if reports_removal(link, &response) {
+            link.notify(PeerEvent::ToldRemoved);
         }
-        if answer.status().is_success() { Ok(answer) } else { refused(url, answer).await }
+        if response.status().is_success() { Ok(response) } else { refused(url, response).await }
     };
-    let late = || PeerError::Timeout { url: url.to_owned() };
-    let answer = timeout(link.options.read_timeout, asking).await.map_err(|_| late())??;
-    let theirs = version_of(answer.headers(), SERVER_VERSION_HEADER);
+    let timed_out = || PeerError::Timeout { url: url.to_owned() };
+    let response = timeout(link.options.read_timeout, exchange).await.map_err(|_| timed_out())??;
+    let theirs = version_of(response.headers(), SERVER_VERSION_HEADER);
     if !has_streams(theirs) {
-        let what = format!("a version without this stream: {theirs:?}");
+        let what = format!("version {theirs:?} does not support streams");
         return Err(PeerError::Answer { url: url.to_owned(), what });
     }
-    Ok((connection, answer.into_body()))
+    Ok((connection, response.into_body()))
 }
 
 /// Whether the response says that this member was removed. The cluster id must match, because an unrelated server may
 /// have taken over the peer's address.
-fn says_removed(link: &Link, answer: &Response<Incoming>) -> bool {
+fn reports_removal(link: &Link, response: &Response<Incoming>) -> bool {
     let cluster = format!("{:x}", link.options.cluster_id);
-    let named = answer.headers().get(CLUSTER_ID);
-    answer.status() == StatusCode::GONE && named.is_some_and(|id| id.as_bytes() == cluster.as_bytes())
+    let named = response.headers().get(CLUSTER_ID);
+    response.status() == StatusCode::GONE && named.is_some_and(|id| id.as_bytes() == cluster.as_bytes())
 }
 
-async fn refused(url: &str, answer: Response<Incoming>) -> Result<Response<Incoming>, PeerError> {
-    let code = answer.status();
+async fn refused(url: &str, response: Response<Incoming>) -> Result<Response<Incoming>, PeerError> {
+    let code = response.status();
     // Fails for every error status.
-    read_answer(url, answer, 0).await?;
+    read_response(url, response, 0).await?;
     Err(PeerError::Answer { url: url.to_owned(), what: code.to_string() })
 }
 
@@ -135,12 +137,12 @@ async fn read(link: &Link, peer: &Peer, kind: Kind, url: &str, mut body: Incomin
         let Some(data) = next else { return Ok(()) };
         // A late pipeline failure may have marked the peer inactive.
         peer.activate();
-        peer.figures.received_bytes.inc_by(data.len() as u64);
+        peer.metrics.received_bytes.inc_by(data.len() as u64);
         decoder.push(&data);
         let broken = |error: CodecError| PeerError::Answer { url: url.to_owned(), what: error.to_string() };
         while let Some(frame) = decoder.next_frame().map_err(broken)? {
             if let Frame::Message(message) = frame {
-                link.take(message);
+                link.deliver(message);
             }
         }
     }
@@ -156,7 +158,7 @@ mod tests {
     use super::has_streams;
 
     #[test]
-    fn h4_versions_with_streams() {
+    fn peer_h4_versions_with_streams() {
         for version in [(2, 1), (3, 4), (3, 7), (3, 8), (4, 0)] {
             assert!(has_streams(Some(version)), "{version:?}");
         }

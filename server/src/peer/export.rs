@@ -10,15 +10,15 @@ use trilith_engine::bolt::Export;
 use trilith_engine::{Root, StoreError};
 
 /// Kept small: the connection's task writes a chunk without yielding.
-const PART: usize = 128 << 10;
+const CHUNK_BYTES: usize = 128 << 10;
 /// Distance between saved cursors.
-const STEP: u64 = 4 << 20;
+const SAVE_INTERVAL_BYTES: u64 = 4 << 20;
 /// Covers more than the bytes in flight plus those that the receiver has not synced.
-const COPIES: usize = 8;
+const SAVED_CURSORS_MAX: usize = 8;
 
 /// A position in the stream.
 #[derive(Debug, Clone)]
-struct Place {
+struct Cursor {
     export: Export,
     /// The unread rest of the export's last chunk.
     rest: Bytes,
@@ -29,69 +29,69 @@ struct Place {
 
 /// A rewindable export. It pins its root until it is dropped.
 #[derive(Debug)]
-pub(super) struct Database {
-    now: Place,
-    begin: Place,
+pub(super) struct ResumableExport {
+    current: Cursor,
+    start: Cursor,
     /// Oldest first.
-    copies: VecDeque<Place>,
+    saved: VecDeque<Cursor>,
 }
 
-impl Place {
+impl Cursor {
     /// Reads up to `max_bytes`. Returns `None` at the end.
-    fn read(&mut self, most: u64) -> Result<Option<Bytes>, StoreError> {
+    fn read(&mut self, max_bytes: u64) -> Result<Option<Bytes>, StoreError> {
         if self.rest.is_empty() {
             match self.export.next_chunk()? {
                 Some(chunk) => self.rest = chunk,
                 None => return Ok(None),
             }
         }
-        let bytes = self.rest.split_to(self.rest.len().min(usize::try_from(most).unwrap_or(usize::MAX)));
+        let bytes = self.rest.split_to(self.rest.len().min(usize::try_from(max_bytes).unwrap_or(usize::MAX)));
         self.at += bytes.len() as u64;
         self.crc = crc32c::crc32c_append(self.crc, &bytes);
         Ok(Some(bytes))
     }
 }
 
-impl Database {
+impl ResumableExport {
     /// Scans all trees of the root to compute the length.
-    pub(super) fn new(root: Root) -> Result<Database, StoreError> {
-        let begin = Place { export: Export::new(root)?.without_hash(), rest: Bytes::new(), at: 0, crc: 0 };
-        Ok(Database { now: begin.clone(), begin, copies: VecDeque::new() })
+    pub(super) fn new(root: Root) -> Result<ResumableExport, StoreError> {
+        let start = Cursor { export: Export::new(root)?.without_hash(), rest: Bytes::new(), at: 0, crc: 0 };
+        Ok(ResumableExport { current: start.clone(), start, saved: VecDeque::new() })
     }
 
     /// The total length in bytes.
     pub(super) fn len(&self) -> u64 {
-        self.now.export.total_bytes()
+        self.current.export.total_bytes()
     }
 
     /// Returns the next chunk, or `None` at the end.
     pub(super) fn next(&mut self) -> Result<Option<Bytes>, StoreError> {
-        if self.now.at >= self.copies.back().map_or(0, |copy| copy.at) + STEP {
-            self.copies.push_back(self.now.clone());
-            if self.copies.len() > COPIES {
-                self.copies.pop_front();
+        if self.current.at >= self.saved.back().map_or(0, |cursor| cursor.at) + SAVE_INTERVAL_BYTES {
+            self.saved.push_back(self.current.clone());
+            if self.saved.len() > SAVED_CURSORS_MAX {
+                self.saved.pop_front();
             }
         }
-        let mut part = BytesMut::with_capacity(PART);
-        while part.len() < PART {
-            match self.now.read((PART - part.len()) as u64)? {
-                Some(bytes) => part.extend_from_slice(&bytes),
+        let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+        while chunk.len() < CHUNK_BYTES {
+            match self.current.read((CHUNK_BYTES - chunk.len()) as u64)? {
+                Some(bytes) => chunk.extend_from_slice(&bytes),
                 None => break,
             }
         }
-        Ok(Some(part.freeze()).filter(|part| !part.is_empty()))
+        Ok(Some(chunk.freeze()).filter(|chunk| !chunk.is_empty()))
     }
 
     /// Moves to offset `at`. Returns whether the bytes before it have this CRC-32C.
-    pub(super) fn go_to(&mut self, at: u64, crc: u32) -> Result<bool, StoreError> {
-        self.copies.retain(|copy| copy.at <= at);
-        self.now = self.copies.back().unwrap_or(&self.begin).clone();
-        while self.now.at < at {
-            if self.now.read(at - self.now.at)?.is_none() {
+    pub(super) fn seek(&mut self, at: u64, crc: u32) -> Result<bool, StoreError> {
+        self.saved.retain(|cursor| cursor.at <= at);
+        self.current = self.saved.back().unwrap_or(&self.start).clone();
+        while self.current.at < at {
+            if self.current.read(at - self.current.at)?.is_none() {
                 return Ok(false);
             }
         }
-        Ok(self.now.crc == crc)
+        Ok(self.current.crc == crc)
     }
 }
 
@@ -106,7 +106,7 @@ mod tests {
 
     use super::*;
 
-    fn database() -> Database {
+    fn database() -> ResumableExport {
         let disk = SimDisk::new();
         disk.create_dir_all(Path::new("d")).unwrap();
         let disk: Arc<dyn Disk> = Arc::new(disk);
@@ -119,31 +119,40 @@ mod tests {
             store.insert(TreeId::Key, &number.to_be_bytes(), &value).unwrap();
         }
         store.publish();
-        Database::new(store.reader().root()).unwrap()
+        ResumableExport::new(store.reader().root()).unwrap()
     }
 
-    fn rest(database: &mut Database) -> Vec<u8> {
+    fn rest(database: &mut ResumableExport) -> Vec<u8> {
         let mut bytes = Vec::new();
-        while let Some(part) = database.next().unwrap() {
-            assert!(part.len() <= PART);
-            bytes.extend_from_slice(&part);
+        while let Some(chunk) = database.next().unwrap() {
+            assert!(chunk.len() <= CHUNK_BYTES);
+            bytes.extend_from_slice(&chunk);
         }
         bytes
     }
 
     #[test]
-    fn from_wherever_it_begins_again_the_rest_is_the_same() {
+    fn resumes_with_identical_bytes_at_any_offset() {
         let mut database = database();
         let all = rest(&mut database);
         assert_eq!(all.len() as u64, database.len());
-        assert_eq!(database.copies.len(), COPIES);
-        for back in [0, 1, 77, STEP, 5 * STEP + 3, 12 * STEP, all.len() as u64 - 1, all.len() as u64] {
+        assert_eq!(database.saved.len(), SAVED_CURSORS_MAX);
+        for back in [
+            0,
+            1,
+            77,
+            SAVE_INTERVAL_BYTES,
+            5 * SAVE_INTERVAL_BYTES + 3,
+            12 * SAVE_INTERVAL_BYTES,
+            all.len() as u64 - 1,
+            all.len() as u64,
+        ] {
             let at = all.len() - back as usize;
             let crc = crc32c::crc32c(&all[..at]);
-            assert!(database.go_to(at as u64, crc).unwrap());
+            assert!(database.seek(at as u64, crc).unwrap());
             assert!(rest(&mut database) == all[at..], "from {at}");
         }
-        assert!(!database.go_to(5000, 1).unwrap(), "somebody else's bytes");
-        assert!(!database.go_to(all.len() as u64 + 1, 0).unwrap(), "more than there are");
+        assert!(!database.seek(5000, 1).unwrap(), "wrong checksum");
+        assert!(!database.seek(all.len() as u64 + 1, 0).unwrap(), "offset beyond the end");
     }
 }

@@ -19,11 +19,11 @@ use super::{CLUSTER_ID, PeerError};
 use crate::tls::Connector;
 use crate::versions::Versions;
 
-const SMALL: usize = 4 << 20;
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// Limits a response that lists the keys of a lease.
-const KEYS: usize = 1 << 30;
+const LEASE_KEYS_BYTES_MAX: usize = 1 << 30;
 /// Between two rounds over the leader's URLs.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The body of a `/members/hashkv` response. Zero fields may be omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -62,8 +62,8 @@ pub async fn fetch_hash_kv(
             .header(header::CONTENT_TYPE, "application/json")
             .header(CLUSTER_ID, format!("{cluster_id:x}"));
         let body = format!("{{\"revision\":{revision}}}");
-        match call(dialer, url, request, body.into(), limit, SMALL).await {
-            Ok((_, answer)) => return json(url, &answer),
+        match call(dialer, url, request, body.into(), limit, RESPONSE_BYTES_MAX).await {
+            Ok((_, response)) => return json(url, &response),
             Err(error @ PeerError::Refused { .. }) => return Err(error),
             Err(error) => last = error,
         }
@@ -91,13 +91,13 @@ pub async fn fetch_members(
 }
 
 async fn members_at(dialer: &Connector, url: &str, limit: Duration) -> Result<(u64, Vec<Member>), PeerError> {
-    let (head, body) = call(dialer, url, get("/members"), Bytes::new(), limit, SMALL).await?;
+    let (head, body) = call(dialer, url, get("/members"), Bytes::new(), limit, RESPONSE_BYTES_MAX).await?;
     let members: Vec<Member> = json(url, &body)?;
     let id = head.headers.get(CLUSTER_ID).and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
     match id {
         Some(id) if !members.is_empty() => Ok((id, members)),
-        Some(_) => Err(unreadable(url, "no members")),
-        None => Err(unreadable(url, "no cluster id")),
+        Some(_) => Err(invalid_response(url, "no members")),
+        None => Err(invalid_response(url, "no cluster id")),
     }
 }
 
@@ -106,7 +106,7 @@ async fn members_at(dialer: &Connector, url: &str, limit: Duration) -> Result<(u
 /// # Errors
 /// The request fails or the response is invalid.
 pub async fn fetch_version(dialer: &Connector, url: &str, limit: Duration) -> Result<Versions, PeerError> {
-    let (_, body) = call(dialer, url, get("/version"), Bytes::new(), limit, SMALL).await?;
+    let (_, body) = call(dialer, url, get("/version"), Bytes::new(), limit, RESPONSE_BYTES_MAX).await?;
     json(url, &body)
 }
 
@@ -121,11 +121,13 @@ pub async fn fetch_downgrade_enabled(
 ) -> Result<bool, PeerError> {
     let mut last = PeerError::NoUrls;
     for url in urls {
-        last = match call(dialer, url, get("/downgrade/enabled"), Bytes::new(), limit, SMALL).await {
+        last = match call(dialer, url, get("/downgrade/enabled"), Bytes::new(), limit, RESPONSE_BYTES_MAX)
+            .await
+        {
             Ok((_, body)) => match body.trim_ascii() {
                 b"true" => return Ok(true),
                 b"false" => return Ok(false),
-                _ => unreadable(url, "neither true nor false"),
+                _ => invalid_response(url, "neither true nor false"),
             },
             Err(error) => error,
         };
@@ -141,11 +143,12 @@ pub(super) async fn lease_keep_alive(
     limit: Duration,
 ) -> Result<i64, PeerError> {
     let body: Bytes = LeaseKeepAliveRequest { id }.encode_to_vec().into();
-    let (url, answer) =
-        ask(link, urls, || post("/leases", "application/protobuf"), body, limit, SMALL).await?;
-    let answer =
-        LeaseKeepAliveResponse::decode(answer).map_err(|error| unreadable(&url, &error.to_string()))?;
-    if answer.id == id { Ok(answer.ttl) } else { Err(unreadable(&url, "another lease")) }
+    let (url, response) =
+        forward(link, urls, || post("/leases", "application/protobuf"), body, limit, RESPONSE_BYTES_MAX)
+            .await?;
+    let response = LeaseKeepAliveResponse::decode(response)
+        .map_err(|error| invalid_response(&url, &error.to_string()))?;
+    if response.id == id { Ok(response.ttl) } else { Err(invalid_response(&url, "lease id mismatch")) }
 }
 
 /// Asks the leader for the remaining TTL of a lease.
@@ -159,9 +162,16 @@ pub(super) async fn lease_time_to_live(
     let request = LeaseTimeToLiveRequest { id, keys };
     let request = LeaseInternalRequest { lease_time_to_live_request: Some(request) };
     let body = request.encode_to_vec().into();
-    let (url, answer) =
-        ask(link, urls, || post("/leases/internal", "application/protobuf"), body, limit, KEYS).await?;
-    LeaseInternalResponse::decode(answer).map_err(|error| unreadable(&url, &error.to_string()))
+    let (url, response) = forward(
+        link,
+        urls,
+        || post("/leases/internal", "application/protobuf"),
+        body,
+        limit,
+        LEASE_KEYS_BYTES_MAX,
+    )
+    .await?;
+    LeaseInternalResponse::decode(response).map_err(|error| invalid_response(&url, &error.to_string()))
 }
 
 /// Promotes a learner on the leader. Returns the new member list.
@@ -177,19 +187,19 @@ pub(super) async fn promote(
         Some(token) => post(&path, "application/json").header(header::AUTHORIZATION, token),
         None => post(&path, "application/json"),
     };
-    let (url, answer) = ask(link, urls, head, Bytes::new(), limit, SMALL).await?;
-    json(&url, &answer)
+    let (url, response) = forward(link, urls, head, Bytes::new(), limit, RESPONSE_BYTES_MAX).await?;
+    json(&url, &response)
 }
 
 /// Cycles through the URLs until one responds or `limit` expires. Each URL gets an equal share of the time. A refusal
 /// is final. Returns the URL and the response body.
-async fn ask(
+async fn forward(
     link: &Link,
     urls: &[String],
     head: impl Fn() -> Builder,
     body: Bytes,
     limit: Duration,
-    answer_max: usize,
+    response_bytes_max: usize,
 ) -> Result<(String, Bytes), PeerError> {
     if urls.is_empty() {
         return Err(PeerError::NoUrls);
@@ -199,13 +209,13 @@ async fn ask(
     let rounds = async {
         loop {
             for url in urls {
-                match link.calls.call(dialer, url, &head, body.clone(), share, answer_max).await {
-                    Ok((_, answer)) => return Ok((url.clone(), answer)),
+                match link.pool.call(dialer, url, &head, body.clone(), share, response_bytes_max).await {
+                    Ok((_, response)) => return Ok((url.clone(), response)),
                     Err(error @ PeerError::Refused { .. }) => return Err(error),
                     Err(error) => last = error,
                 }
             }
-            sleep_until(Instant::now() + PAUSE).await;
+            sleep_until(Instant::now() + RETRY_DELAY).await;
         }
     };
     timeout(limit, rounds).await.unwrap_or(Err(last))
@@ -220,9 +230,9 @@ fn get(path: &str) -> Builder {
 }
 
 fn json<T: for<'a> Deserialize<'a>>(url: &str, body: &[u8]) -> Result<T, PeerError> {
-    serde_json::from_slice(body).map_err(|error| unreadable(url, &error.to_string()))
+    serde_json::from_slice(body).map_err(|error| invalid_response(url, &error.to_string()))
 }
 
-fn unreadable(url: &str, what: &str) -> PeerError {
+fn invalid_response(url: &str, what: &str) -> PeerError {
     PeerError::Answer { url: url.to_owned(), what: what.to_owned() }
 }

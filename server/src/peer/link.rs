@@ -14,10 +14,10 @@ use trilith_member::metrics::OfPeer;
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::{Message, MessageType};
 
-use super::client::Calls;
+use super::client::Pool;
 use super::codec::Kind;
 use super::queue::{Queue, Refused};
-use super::receive::{Kept, Part};
+use super::receive::{PartialFile, ResumeSlot};
 use super::{CLUSTER_ID, Options, Sink};
 
 pub(super) const SERVER_FROM: &str = "x-server-from";
@@ -29,17 +29,17 @@ pub(super) const PEER_URLS: &str = "x-peerurls";
 pub(super) const MIN_CLUSTER_VERSION: &str = "3.0.0";
 
 /// Capacity of each lane of a stream's queue.
-pub(super) const STREAM_QUEUE: usize = 4096;
+pub(super) const STREAM_QUEUE_MESSAGES: usize = 4096;
 /// Capacity of each lane of the pipeline's queue.
-const PIPELINE_QUEUE: usize = 64;
+const PIPELINE_QUEUE_MESSAGES: usize = 64;
 /// etcd's limit on concurrent outgoing snapshots.
-const SENDING_MAX: usize = 16;
+const OUTGOING_SNAPSHOTS_MAX: usize = 16;
 /// Room for two messages of the maximum size.
-const ROOM: usize = 1 << 30;
+const BODY_BUDGET_BYTES: usize = 1 << 30;
 /// Each incoming snapshot occupies a blocking thread.
-const RECEIVING_MAX: usize = 4;
+const INCOMING_SNAPSHOTS_MAX: usize = 4;
 /// Rate limit for logging rejected messages, which may arrive with every heartbeat.
-const COMPLAINT_INTERVAL: Duration = Duration::from_secs(5);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Options, request headers and limits for the whole transport.
 pub(super) struct Link {
@@ -56,16 +56,16 @@ pub(super) struct Link {
     /// Held while the core builds a store from a snapshot.
     pub(super) installing: Arc<AsyncMutex<()>>,
     /// The received prefix of an interrupted snapshot.
-    pub(super) kept: Kept,
+    pub(super) resumable: ResumeSlot,
     /// Connections for forwarded requests and probes.
-    pub(super) calls: Calls,
+    pub(super) pool: Pool,
     /// Limits the total bytes of request bodies being received.
-    pub(super) room: Semaphore,
+    pub(super) body_budget: Semaphore,
 }
 
 /// Why a message is rejected before it reaches raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Misdelivered {
+pub(super) enum Rejected {
     #[error("cannot process message from removed member")]
     Removed,
     #[error("cannot process message to mismatch member")]
@@ -74,7 +74,7 @@ pub(super) enum Misdelivered {
 
 impl Link {
     /// Advertised URLs that are not a valid header value are omitted. Peers then learn them from the membership.
-    pub(super) fn new(options: Options, sink: Arc<dyn Sink>, kept: Option<Part>) -> Link {
+    pub(super) fn new(options: Options, sink: Arc<dyn Sink>, resumable: Option<PartialFile>) -> Link {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             (SERVER_FROM, format!("{:x}", options.member_id)),
@@ -87,8 +87,9 @@ impl Link {
                 headers.insert(name, value);
             }
         }
-        let (sending, receiving) = (Arc::new(Semaphore::new(SENDING_MAX)), Semaphore::new(RECEIVING_MAX));
-        let room = Semaphore::new(ROOM);
+        let (sending, receiving) =
+            (Arc::new(Semaphore::new(OUTGOING_SNAPSHOTS_MAX)), Semaphore::new(INCOMING_SNAPSHOTS_MAX));
+        let body_budget = Semaphore::new(BODY_BUDGET_BYTES);
         Link {
             options,
             sink,
@@ -97,10 +98,10 @@ impl Link {
             quiet_until: Mutex::default(),
             sending,
             receiving,
-            room,
+            body_budget,
             installing: Arc::default(),
-            kept: Arc::new(AsyncMutex::new(kept)),
-            calls: Calls::new(),
+            resumable: Arc::new(AsyncMutex::new(resumable)),
+            pool: Pool::new(),
         }
     }
 
@@ -120,27 +121,27 @@ impl Link {
     }
 
     /// Rejects a message from a removed member or for another member. Logging is rate limited.
-    pub(super) fn check(&self, message: &Message) -> Result<(), Misdelivered> {
-        let (from, to, own) = (message.from(), message.to(), self.options.member_id);
+    pub(super) fn check(&self, message: &Message) -> Result<(), Rejected> {
+        let (from, to, local_id) = (message.from(), message.to(), self.options.member_id);
         let error = if self.is_removed(from) {
-            Misdelivered::Removed
-        } else if to != own {
-            Misdelivered::Mismatch
+            Rejected::Removed
+        } else if to != local_id {
+            Rejected::Mismatch
         } else {
             return Ok(());
         };
         let now = Instant::now();
         let mut quiet_until = locked(&self.quiet_until);
         if quiet_until.is_none_or(|until| now >= until) {
-            *quiet_until = Some(now + COMPLAINT_INTERVAL);
-            let own = format!("{own:x}");
+            *quiet_until = Some(now + REJECTION_LOG_INTERVAL);
+            let local_id = format!("{local_id:x}");
             match error {
-                Misdelivered::Removed => log::warn!(
-                    "local-member-id" = own.as_str(), "removed-member-id" = format!("{from:x}").as_str();
+                Rejected::Removed => log::warn!(
+                    "local-member-id" = local_id.as_str(), "removed-member-id" = format!("{from:x}").as_str();
                     "rejected Raft message from removed member"
                 ),
-                Misdelivered::Mismatch => log::warn!(
-                    "local-member-id" = own.as_str(), "mismatch-member-id" = format!("{to:x}").as_str(),
+                Rejected::Mismatch => log::warn!(
+                    "local-member-id" = local_id.as_str(), "mismatch-member-id" = format!("{to:x}").as_str(),
                     "remote-peer-id" = format!("{from:x}").as_str();
                     "rejected Raft message to mismatch member: its peer URL leads to this member; \
                      check the URLs with 'etcdctl member list'"
@@ -151,17 +152,17 @@ impl Link {
     }
 
     /// Passes a stream's message to the core. Drops rejected messages, and snapshots, which lack their database here.
-    pub(super) fn take(&self, message: Message) {
+    pub(super) fn deliver(&self, message: Message) {
         if self.check(&message).is_err() {
             return;
         }
         if message.r#type() == MessageType::MsgSnap {
             let from = format!("{:x}", message.from());
             log::warn!("remote-peer-id" = from.as_str();
-                "dropped a snapshot message from a peer: it came without its database");
+                "dropped a snapshot message from a peer: it has no database attached");
             return;
         }
-        self.tell(PeerEvent::Message(message));
+        self.notify(PeerEvent::Message(message));
     }
 
     /// Starts a request with the rafthttp headers.
@@ -174,19 +175,19 @@ impl Link {
     }
 
     /// etcd's dial timeout.
-    pub(super) fn connect_max(&self) -> Duration {
+    pub(super) fn dial_timeout(&self) -> Duration {
         Duration::from_secs(1) + self.options.election
     }
 
     /// Sends an event to the core, or drops it if the inbox is full. Raft retransmits.
-    pub(super) fn tell(&self, event: PeerEvent) {
+    pub(super) fn notify(&self, event: PeerEvent) {
         if self.sink.event(event).is_err() {
-            log::debug!("the core takes no more of what peers say: it is dropped");
+            log::debug!("dropped a peer event: the core's inbox is full");
         }
     }
 
     pub(super) fn unreachable(&self, id: u64) {
-        self.tell(PeerEvent::Unreachable(id));
+        self.notify(PeerEvent::Unreachable(id));
     }
 }
 
@@ -208,7 +209,7 @@ pub(super) struct Peer {
     pub(super) pipeline: Queue,
     /// Whether the last snapshot transfer to this peer failed.
     pub(super) snapshot_failed: AtomicBool,
-    pub(super) figures: OfPeer,
+    pub(super) metrics: OfPeer,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -216,15 +217,15 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Peer {
-    pub(super) fn new(id: u64, urls: Vec<String>, figures: OfPeer) -> Peer {
+    pub(super) fn new(id: u64, urls: Vec<String>, metrics: OfPeer) -> Peer {
         Peer {
             id,
             urls: Mutex::new(Urls { all: urls, picked: 0 }),
             active_since: Mutex::default(),
             streams: Mutex::default(),
-            pipeline: Queue::new(PIPELINE_QUEUE),
+            pipeline: Queue::new(PIPELINE_QUEUE_MESSAGES),
             snapshot_failed: AtomicBool::new(false),
-            figures,
+            metrics,
         }
     }
 
@@ -258,7 +259,7 @@ impl Peer {
         let mut since = locked(&self.active_since);
         if since.is_none() {
             *since = Some(Instant::now());
-            self.figures.active.set(1);
+            self.metrics.active.set(1);
             log::info!("peer-id" = format!("{:x}", self.id).as_str(); "peer became active");
         }
     }
@@ -268,8 +269,8 @@ impl Peer {
         let id = format!("{:x}", self.id);
         let text = format!("failed to {action} {id} on {source} ({error})");
         if locked(&self.active_since).take().is_some() {
-            self.figures.active.set(0);
-            self.figures.disconnected.inc();
+            self.metrics.active.set(0);
+            self.metrics.disconnected.inc();
             log::warn!("peer-id" = id.as_str(), error = text.as_str();
                 "peer became inactive (message send to peer failed)");
         } else {

@@ -16,8 +16,8 @@
 
 mod client;
 pub mod codec;
-mod export;
 mod dial;
+mod export;
 mod fetch;
 mod link;
 mod local;
@@ -100,8 +100,8 @@ impl Options {
             cluster_id,
             advertise_urls,
             election: Duration::from_millis(1000),
-            read_timeout: client::STALL,
-            write_timeout: client::STALL,
+            read_timeout: client::IO_TIMEOUT,
+            write_timeout: client::IO_TIMEOUT,
             snap_dir,
             disk: Arc::new(RealDisk),
             dialer: Connector::default(),
@@ -168,7 +168,7 @@ pub enum PeerError {
         error: hyper::Error,
     },
     /// The request timed out.
-    #[error("{url}: no answer in time")]
+    #[error("{url}: request timed out")]
     Timeout {
         /// The peer URL.
         url: String,
@@ -184,7 +184,7 @@ pub enum PeerError {
         text: String,
     },
     /// The response is invalid.
-    #[error("{url}: unexpected answer: {what}")]
+    #[error("{url}: unexpected response: {what}")]
     Answer {
         /// The peer URL.
         url: String,

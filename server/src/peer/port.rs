@@ -19,9 +19,9 @@ use crate::socket::{self, Socket};
 use crate::tls::{Acceptor, Stream};
 
 /// Buffer size per connection, which also limits the request headers.
-const BUFFER: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 /// Delay after a failed accept, for example when file descriptors run out.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The peer port. It is bound before the core opens, so that a bad address fails fast.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ async fn serve_one(bound: socket::Listener, acceptor: Option<Acceptor>, shared: 
             }
             Err(error) => {
                 log::warn!(error:% = error; "failed to accept a peer's connection");
-                sleep_until(Instant::now() + PAUSE).await;
+                sleep_until(Instant::now() + ACCEPT_BACKOFF).await;
             }
         }
         while connections.try_join_next().is_some() {}
@@ -98,10 +98,10 @@ async fn connection(socket: Socket, acceptor: Option<Acceptor>, shared: Arc<Shar
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(read_timeout)
-        .max_buf_size(BUFFER)
+        .max_buf_size(BUFFER_BYTES)
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = serving.await {
-        log::debug!(error:% = error; "a peer's connection ends");
+        log::debug!(error:% = error; "peer connection ended with an error");
     }
 }

@@ -7,25 +7,27 @@ use bytes::Bytes;
 use http::Request;
 use tokio::time::{Instant, sleep_until};
 
-use super::client::STALL;
+use super::client::IO_TIMEOUT;
 use super::link::{Link, Peer};
 
-const INTERVAL: Duration = Duration::from_secs(4);
-const ANSWER_MAX: usize = 1 << 10;
+const PROBE_INTERVAL: Duration = Duration::from_secs(4);
+const RESPONSE_BYTES_MAX: usize = 1 << 10;
 
 /// Probes until the task is dropped. A failure is logged as in etcd and has no other effect.
-pub(super) async fn keep(link: Arc<Link>, peer: Arc<Peer>) {
+pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>) {
     let mut round_trip = Duration::ZERO;
     loop {
-        sleep_until(Instant::now() + INTERVAL).await;
-        let (url, asked) = (peer.url(), Instant::now());
+        sleep_until(Instant::now() + PROBE_INTERVAL).await;
+        let (url, started) = (peer.url(), Instant::now());
         let request = || Request::get("/raft/probing");
-        let probed =
-            link.calls.call(&link.options.dialer, &url, request, Bytes::new(), STALL, ANSWER_MAX).await;
+        let probed = link
+            .pool
+            .call(&link.options.dialer, &url, request, Bytes::new(), IO_TIMEOUT, RESPONSE_BYTES_MAX)
+            .await;
         match probed {
             Ok(_) => {
-                round_trip = asked.elapsed();
-                peer.figures.round_trips.observe(round_trip.as_secs_f64());
+                round_trip = started.elapsed();
+                peer.metrics.round_trips.observe(round_trip.as_secs_f64());
             }
             Err(error) => {
                 let (id, error) = (format!("{:x}", peer.id), error.to_string());

@@ -10,13 +10,13 @@ use std::task::{Context, Poll, Waker};
 use trilith_proto::raftpb::{Message, MessageType};
 
 /// Capacity of the bulk lane. An empty lane accepts one message of any size.
-const BYTES_MAX: usize = 64 << 20;
+const BULK_BYTES_MAX: usize = 64 << 20;
 /// Charged per message and per entry, in addition to the payload.
-const COST: usize = 128;
+const OVERHEAD_BYTES: usize = 128;
 
 /// The lanes that a consumer reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Take {
+pub(super) enum LaneFilter {
     /// Both lanes, urgent first.
     Any,
     /// Only the urgent lane.
@@ -69,7 +69,7 @@ impl Queue {
             lanes.urgent.push_back(message);
         } else {
             let bytes = cost(&message);
-            let full = !lanes.bulk.is_empty() && lanes.bulk_bytes + bytes > BYTES_MAX;
+            let full = !lanes.bulk.is_empty() && lanes.bulk_bytes + bytes > BULK_BYTES_MAX;
             if full || lanes.bulk.len() >= self.messages_max {
                 return Err(Refused::Full);
             }
@@ -83,13 +83,13 @@ impl Queue {
     }
 
     /// The next message; None once the queue is closed.
-    pub(super) fn poll_pop(&self, take: Take, context: &mut Context<'_>) -> Poll<Option<Message>> {
+    pub(super) fn poll_pop(&self, take: LaneFilter, context: &mut Context<'_>) -> Poll<Option<Message>> {
         let mut lanes = self.lanes();
         if lanes.closed {
             return Poll::Ready(None);
         }
         let mut next = lanes.urgent.pop_front();
-        if next.is_none() && take == Take::Any {
+        if next.is_none() && take == LaneFilter::Any {
             next = lanes.bulk.pop_front();
             lanes.bulk_bytes -= next.as_ref().map_or(0, cost);
         }
@@ -103,7 +103,7 @@ impl Queue {
     }
 
     /// Waits for the next message. Returns `None` once the queue is closed.
-    pub(super) async fn pop(&self, take: Take) -> Option<Message> {
+    pub(super) async fn pop(&self, take: LaneFilter) -> Option<Message> {
         std::future::poll_fn(|context| self.poll_pop(take, context)).await
     }
 
@@ -129,8 +129,8 @@ fn is_urgent(message: &Message) -> bool {
 }
 
 fn cost(message: &Message) -> usize {
-    let entries = message.entries.iter().map(|entry| COST + entry.data().len());
-    COST + message.context().len() + entries.sum::<usize>()
+    let entries = message.entries.iter().map(|entry| OVERHEAD_BYTES + entry.data().len());
+    OVERHEAD_BYTES + message.context().len() + entries.sum::<usize>()
 }
 
 #[cfg(test)]
@@ -139,7 +139,7 @@ mod tests {
 
     use trilith_proto::raftpb::{Entry, Message, MessageType};
 
-    use super::{BYTES_MAX, Queue, Refused, Take};
+    use super::{BULK_BYTES_MAX, LaneFilter, Queue, Refused};
 
     fn message(kind: MessageType, index: u64, bytes: usize) -> Message {
         let entry = Entry { data: Some(vec![0; bytes].into()), ..Entry::default() };
@@ -147,7 +147,7 @@ mod tests {
         Message { r#type: Some(kind.into()), index: Some(index), entries, ..Message::default() }
     }
 
-    fn pop(queue: &Queue, take: Take) -> Option<u64> {
+    fn pop(queue: &Queue, take: LaneFilter) -> Option<u64> {
         match queue.poll_pop(take, &mut Context::from_waker(Waker::noop())) {
             Poll::Ready(message) => Some(message?.index()),
             Poll::Pending => None,
@@ -155,36 +155,36 @@ mod tests {
     }
 
     #[test]
-    fn urgent_ones_overtake_and_each_lane_keeps_its_order() {
+    fn urgent_messages_go_first_and_lanes_are_fifo() {
         use MessageType::{MsgApp, MsgHeartbeat, MsgProp, MsgVoteResp};
         let queue = Queue::new(10);
         for (kind, index) in [(MsgApp, 1), (MsgHeartbeat, 2), (MsgProp, 3), (MsgVoteResp, 4)] {
             queue.push(message(kind, index, 0)).unwrap();
         }
-        assert_eq!(pop(&queue, Take::Urgent), Some(2));
-        assert_eq!([(); 4].map(|()| pop(&queue, Take::Any)), [Some(4), Some(1), Some(3), None]);
+        assert_eq!(pop(&queue, LaneFilter::Urgent), Some(2));
+        assert_eq!([(); 4].map(|()| pop(&queue, LaneFilter::Any)), [Some(4), Some(1), Some(3), None]);
     }
 
     #[test]
-    fn it_is_bounded_by_number_and_by_bytes() {
+    fn queue_is_bounded_by_count_and_bytes() {
         let queue = Queue::new(3);
         for index in 0..3 {
             queue.push(message(MessageType::MsgApp, index, 0)).unwrap();
         }
         assert_eq!(queue.push(message(MessageType::MsgApp, 3, 0)), Err(Refused::Full));
         queue.push(message(MessageType::MsgHeartbeat, 9, 0)).unwrap();
-        assert_eq!([pop(&queue, Take::Any), pop(&queue, Take::Any)], [Some(9), Some(0)]);
-        assert_eq!(queue.push(message(MessageType::MsgApp, 4, BYTES_MAX)), Err(Refused::Full));
-        while pop(&queue, Take::Any).is_some() {}
-        queue.push(message(MessageType::MsgApp, 5, 2 * BYTES_MAX)).unwrap();
+        assert_eq!([pop(&queue, LaneFilter::Any), pop(&queue, LaneFilter::Any)], [Some(9), Some(0)]);
+        assert_eq!(queue.push(message(MessageType::MsgApp, 4, BULK_BYTES_MAX)), Err(Refused::Full));
+        while pop(&queue, LaneFilter::Any).is_some() {}
+        queue.push(message(MessageType::MsgApp, 5, 2 * BULK_BYTES_MAX)).unwrap();
         assert_eq!(queue.push(message(MessageType::MsgApp, 6, 0)), Err(Refused::Full));
-        assert_eq!(pop(&queue, Take::Urgent), None);
-        assert_eq!(pop(&queue, Take::Any), Some(5));
+        assert_eq!(pop(&queue, LaneFilter::Urgent), None);
+        assert_eq!(pop(&queue, LaneFilter::Any), Some(5));
         queue.push(message(MessageType::MsgApp, 7, 1)).unwrap();
     }
 
     #[test]
-    fn a_closed_one_gives_back_and_tells_what_was_lost() {
+    fn closed_queue_returns_messages_and_reports_losses() {
         let queue = Queue::new(3);
         assert!(!queue.close());
         let heartbeat = message(MessageType::MsgHeartbeat, 1, 0);
@@ -193,6 +193,6 @@ mod tests {
         queue.push(heartbeat).unwrap();
         assert!(queue.close());
         let context = &mut Context::from_waker(Waker::noop());
-        assert_eq!(queue.poll_pop(Take::Any, context), Poll::Ready(None));
+        assert_eq!(queue.poll_pop(LaneFilter::Any, context), Poll::Ready(None));
     }
 }

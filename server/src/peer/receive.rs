@@ -25,24 +25,24 @@ use super::client::next_data;
 use super::codec::decode_message;
 use super::link::Link;
 use super::reply::Refusal;
-use super::snapshot::{Held, metadata_index};
+use super::snapshot::{ResumePoint, metadata_index};
 use crate::background;
 
 /// etcd's size limit for the raft message before the database.
-const MESSAGE_MAX: u64 = 64 << 20;
+const MESSAGE_BYTES_MAX: u64 = 64 << 20;
 /// Chunks that may wait for the disk.
-const AHEAD: usize = 8;
-const PART: &str = ".part";
+const WRITE_QUEUE_CHUNKS: usize = 8;
+const PARTIAL_SUFFIX: &str = ".part";
 /// How long a partial file is kept. The sender gives up sooner.
-const KEEP: Duration = Duration::from_secs(120);
+const PARTIAL_RETENTION: Duration = Duration::from_secs(120);
 /// A smaller partial file is not worth resuming, and may not have been synced.
-const KEEP_MIN: u64 = STEP_MAX;
+const RESUMABLE_BYTES_MIN: u64 = STEP_MAX;
 
-static NEXT: AtomicU64 = AtomicU64::new(0);
+static NEXT_FILE_NUMBER: AtomicU64 = AtomicU64::new(0);
 
 /// An incomplete database file.
 #[derive(Debug)]
-pub(super) struct Part {
+pub(super) struct PartialFile {
     index: u64,
     from: u64,
     path: PathBuf,
@@ -53,29 +53,30 @@ pub(super) struct Part {
 }
 
 /// The one partial file that can be resumed. Locked during the transfer.
-pub(super) type Kept = Arc<Mutex<Option<Part>>>;
+pub(super) type ResumeSlot = Arc<Mutex<Option<PartialFile>>>;
 
-impl Part {
-    fn new(dir: &Path, index: u64, from: u64, end: &str) -> Part {
+impl PartialFile {
+    fn new(dir: &Path, index: u64, from: u64, end: &str) -> PartialFile {
         let mut path = stored_snapshot(dir, index).into_os_string();
-        path.push(format!(".{end}{PART}"));
-        Part { index, from, path: path.into(), bytes: 0, crc: Some(0), since: Instant::now() }
+        path.push(format!(".{end}{PARTIAL_SUFFIX}"));
+        PartialFile { index, from, path: path.into(), bytes: 0, crc: Some(0), since: Instant::now() }
     }
 
     /// Recovers a resumable file from an earlier process. The checksum later reveals bytes lost in a power failure.
-    fn found(disk: &dyn Disk, path: &Path) -> Option<Part> {
-        let name = path.file_name()?.to_str()?.strip_suffix(PART)?;
+    fn recover(disk: &dyn Disk, path: &Path) -> Option<PartialFile> {
+        let name = path.file_name()?.to_str()?.strip_suffix(PARTIAL_SUFFIX)?;
         let (index, from) = name.split_once(STORED)?;
         let number = |text| u64::from_str_radix(text, 16).ok();
         let (index, from) =
             (number(index)?, number(from.strip_prefix('.').filter(|from| from.len() == 16)?)?);
         let bytes = disk.open(path, Open::Existing).ok()?.len().ok()?.saturating_sub(STEP_MAX);
-        let part = Part { index, from, path: path.to_owned(), bytes, crc: None, since: Instant::now() };
-        Some(part).filter(|part| part.bytes >= KEEP_MIN)
+        let partial =
+            PartialFile { index, from, path: path.to_owned(), bytes, crc: None, since: Instant::now() };
+        Some(partial).filter(|partial| partial.bytes >= RESUMABLE_BYTES_MIN)
     }
 
     /// Returns the length and checksum, reading the file if the checksum is unknown.
-    fn held(&mut self, disk: &dyn Disk) -> io::Result<Held> {
+    fn resume_point(&mut self, disk: &dyn Disk) -> io::Result<ResumePoint> {
         let (mut crc, mut at) = (0, 0);
         if self.crc.is_none() {
             let file = disk.open(&self.path, Open::Existing)?;
@@ -87,37 +88,38 @@ impl Part {
                 at += len as u64;
             }
         }
-        Ok(Held { bytes: self.bytes, crc: *self.crc.get_or_insert(crc) })
+        Ok(ResumePoint { bytes: self.bytes, crc: *self.crc.get_or_insert(crc) })
     }
 }
 
 /// Creates the directory and removes partial files, except for the newest resumable one, which it returns.
-pub(super) fn clean(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Part>> {
+pub(super) fn clean(disk: &dyn Disk, dir: &Path) -> io::Result<Option<PartialFile>> {
     disk.create_dir_all(dir)?;
-    let mut kept: Option<Part> = None;
+    let mut resumable: Option<PartialFile> = None;
     for path in disk.list(dir)? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if !name.ends_with(PART) || !name.contains(STORED) {
+        if !name.ends_with(PARTIAL_SUFFIX) || !name.contains(STORED) {
             continue;
         }
         // The listing is ordered by index, so the last file is the newest.
-        let older = match Part::found(disk, &path) {
-            Some(part) => kept.replace(part).map(|older| older.path),
+        let older = match PartialFile::recover(disk, &path) {
+            Some(partial) => resumable.replace(partial).map(|older| older.path),
             None => Some(path),
         };
         older.map_or(Ok(()), |path| disk.remove(&path))?;
     }
-    Ok(kept)
+    Ok(resumable)
 }
 
 /// Periodically removes a partial file that was not resumed in time. Never returns.
-pub(super) async fn forget_in_time(link: Arc<Link>) {
+pub(super) async fn expire_partial_file(link: Arc<Link>) {
     loop {
-        sleep_until(Instant::now() + KEEP / 4).await;
-        let Ok(mut kept) = link.kept.clone().try_lock_owned() else { continue };
-        if kept.as_ref().is_some_and(|part| part.since.elapsed() >= KEEP) {
+        sleep_until(Instant::now() + PARTIAL_RETENTION / 4).await;
+        let Ok(mut resumable) = link.resumable.clone().try_lock_owned() else { continue };
+        if resumable.as_ref().is_some_and(|partial| partial.since.elapsed() >= PARTIAL_RETENTION) {
             let disk = link.disk();
-            let removed = spawn_blocking(move || kept.take().map_or(Ok(()), |part| disk.remove(&part.path)));
+            let removed =
+                spawn_blocking(move || resumable.take().map_or(Ok(()), |partial| disk.remove(&partial.path)));
             if let Ok(Err(error)) = removed.await {
                 log::warn!(error:% = error; "failed to remove an incomplete snapshot");
             }
@@ -130,14 +132,14 @@ fn busy() -> Refusal {
 }
 
 /// Returns where member `from` can resume the snapshot at `index`.
-pub(super) async fn held(link: &Link, index: u64, from: u64) -> Result<Held, Refusal> {
-    let mut kept = link.kept.clone().try_lock_owned().map_err(|_| busy())?;
+pub(super) async fn resume_point(link: &Link, index: u64, from: u64) -> Result<ResumePoint, Refusal> {
+    let mut resumable = link.resumable.clone().try_lock_owned().map_err(|_| busy())?;
     let disk = link.disk();
     let read = background::spawn(move || {
-        let part = kept.as_mut().filter(|part| (part.index, part.from) == (index, from));
-        part?.held(disk.as_ref()).ok()
+        let partial = resumable.as_mut().filter(|partial| (partial.index, partial.from) == (index, from));
+        partial?.resume_point(disk.as_ref()).ok()
     });
-    let missing = || Refusal::new(StatusCode::NOT_FOUND, "nothing is held of this snapshot");
+    let missing = || Refusal::new(StatusCode::NOT_FOUND, "no partial file exists for this snapshot");
     read.await.ok().flatten().ok_or_else(missing)
 }
 
@@ -151,7 +153,7 @@ pub(super) async fn receive(
 ) -> Result<(), Refusal> {
     let permit = link.receiving.try_acquire();
     let _permit = permit.map_err(|_| {
-        let text = "failed to save KV snapshot (too many snapshots come in)";
+        let text = "failed to save KV snapshot (too many incoming snapshots)";
         Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, text)
     })?;
     let (message, rest) = read_message(link, &mut body).await.map_err(|why| {
@@ -170,7 +172,7 @@ pub(super) async fn receive(
     let metrics = &link.options.metrics;
     let transfer = metrics.receives_snapshot(message.from());
     let timer = metrics.received_snapshots.start_timer();
-    let receiving = Receiving::begin(link, index, message.from(), offset)?;
+    let receiving = FileWriter::begin(link, index, message.from(), offset)?;
     let bytes = save(link, receiving, path, rest, body).await.map_err(|error| {
         let text = format!("failed to save KV snapshot ({error})");
         log::warn!("remote-peer-id" = from.as_str(), "snapshot-index" = index; "{text}");
@@ -201,8 +203,8 @@ async fn read_message(link: &Link, body: &mut Incoming) -> Result<(Message, Byte
     loop {
         if let Some(head) = read.first_chunk::<8>() {
             let len = u64::from_be_bytes(*head);
-            if len > MESSAGE_MAX {
-                return Err(format!("a message of {len} bytes is longer than {MESSAGE_MAX}"));
+            if len > MESSAGE_BYTES_MAX {
+                return Err(format!("a message of {len} bytes is longer than {MESSAGE_BYTES_MAX}"));
             }
             if read.len() as u64 - 8 >= len {
                 read.advance(8);
@@ -210,14 +212,14 @@ async fn read_message(link: &Link, body: &mut Incoming) -> Result<(Message, Byte
                 return Ok((message.map_err(|error| error.to_string())?, read.freeze()));
             }
         }
-        match next_piece(link, body).await.map_err(|error| error.to_string())? {
+        match next_chunk(link, body).await.map_err(|error| error.to_string())? {
             Some(data) => read.extend_from_slice(&data),
             None => return Err("unexpected EOF".to_owned()),
         }
     }
 }
 
-async fn next_piece(link: &Link, body: &mut Incoming) -> io::Result<Option<Bytes>> {
+async fn next_chunk(link: &Link, body: &mut Incoming) -> io::Result<Option<Bytes>> {
     match timeout(link.options.read_timeout, next_data(body)).await {
         Ok(data) => data.map_err(io::Error::other),
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
@@ -225,102 +227,102 @@ async fn next_piece(link: &Link, body: &mut Incoming) -> io::Result<Option<Bytes
 }
 
 /// The next bytes to write. `None` marks the end of a complete database.
-type Piece = Option<Bytes>;
+type Chunk = Option<Bytes>;
 
 async fn save(
     link: &Link,
-    receiving: Receiving,
+    receiving: FileWriter,
     path: PathBuf,
     first: Bytes,
     mut body: Incoming,
 ) -> io::Result<u64> {
-    let (to_write, pieces) = mpsc::channel::<Piece>(AHEAD);
+    let (to_write, chunks) = mpsc::channel::<Chunk>(WRITE_QUEUE_CHUNKS);
     let disk = link.disk();
     let writing =
-        background::spawn_if(link.sink.serves(), move || receiving.write(disk.as_ref(), &path, pieces));
-    let mut broken = None;
+        background::spawn_if(link.sink.serves(), move || receiving.write(disk.as_ref(), &path, chunks));
+    let mut read_error = None;
     let mut next = Some(first);
     // A failed send means that the writer has failed. Closing the channel without `None` signals an interruption.
     while to_write.send(next.clone()).await.is_ok() && next.is_some() {
-        match next_piece(link, &mut body).await {
-            Ok(piece) => next = piece,
+        match next_chunk(link, &mut body).await {
+            Ok(chunk) => next = chunk,
             Err(error) => {
-                broken = Some(error);
+                read_error = Some(error);
                 break;
             }
         }
     }
     drop(to_write);
     let written = writing.await.map_err(io::Error::other)?;
-    broken.map_or(written, Err)
+    read_error.map_or(written, Err)
 }
 
 /// Writes one incoming database to its file.
-struct Receiving {
-    part: Part,
+struct FileWriter {
+    partial: PartialFile,
     /// Receives the partial file after an interruption. `None` if the transfer cannot be resumed.
-    kept: Option<OwnedMutexGuard<Option<Part>>>,
+    resumable: Option<OwnedMutexGuard<Option<PartialFile>>>,
     syncs: Histogram,
 }
 
-impl Receiving {
-    fn begin(link: &Link, index: u64, from: u64, offset: Option<u64>) -> Result<Receiving, Refusal> {
+impl FileWriter {
+    fn begin(link: &Link, index: u64, from: u64, offset: Option<u64>) -> Result<FileWriter, Refusal> {
         let syncs = link.options.metrics.received_snapshot_syncs.clone();
-        let mut kept = offset.and_then(|_| link.kept.clone().try_lock_owned().ok());
+        let mut resumable = offset.and_then(|_| link.resumable.clone().try_lock_owned().ok());
         let offset = offset.unwrap_or(0);
         if offset == 0 {
-            let end = match &kept {
+            let end = match &resumable {
                 Some(_) => format!("{from:016x}"),
-                None => NEXT.fetch_add(1, Ordering::Relaxed).to_string(),
+                None => NEXT_FILE_NUMBER.fetch_add(1, Ordering::Relaxed).to_string(),
             };
-            let part = Part::new(&link.options.snap_dir, index, from, &end);
-            return Ok(Receiving { part, kept, syncs });
+            let partial = PartialFile::new(&link.options.snap_dir, index, from, &end);
+            return Ok(FileWriter { partial, resumable, syncs });
         }
-        let slot = kept.as_mut().ok_or_else(busy)?;
+        let slot = resumable.as_mut().ok_or_else(busy)?;
         match slot.take() {
-            Some(part) if (part.index, part.from, part.bytes) == (index, from, offset) => {
-                Ok(Receiving { part, kept, syncs })
+            Some(partial) if (partial.index, partial.from, partial.bytes) == (index, from, offset) => {
+                Ok(FileWriter { partial, resumable, syncs })
             }
             other => {
                 **slot = other;
-                Err(Refusal::new(StatusCode::CONFLICT, "no such part of the snapshot is held"))
+                Err(Refusal::new(StatusCode::CONFLICT, "cannot resume the snapshot at this offset"))
             }
         }
     }
 
     /// Writes the partial file and renames it to `path`. Returns its length.
-    fn write(mut self, disk: &dyn Disk, path: &Path, pieces: mpsc::Receiver<Piece>) -> io::Result<u64> {
-        let filled = self.fill(disk, path, pieces);
-        match (&mut self.kept, &filled) {
-            (_, Ok(true)) => return Ok(self.part.bytes),
-            (Some(kept), Ok(false)) if self.part.bytes >= KEEP_MIN => {
-                self.part.since = Instant::now();
-                **kept = Some(self.part);
+    fn write(mut self, disk: &dyn Disk, path: &Path, chunks: mpsc::Receiver<Chunk>) -> io::Result<u64> {
+        let filled = self.fill(disk, path, chunks);
+        match (&mut self.resumable, &filled) {
+            (_, Ok(true)) => return Ok(self.partial.bytes),
+            (Some(resumable), Ok(false)) if self.partial.bytes >= RESUMABLE_BYTES_MIN => {
+                self.partial.since = Instant::now();
+                **resumable = Some(self.partial);
             }
             // If this fails, the next start cleans up.
-            _ => drop(disk.remove(&self.part.path)),
+            _ => drop(disk.remove(&self.partial.path)),
         }
         filled.and(Err(io::ErrorKind::UnexpectedEof.into()))
     }
 
     /// Returns whether the database is complete.
-    fn fill(&mut self, disk: &dyn Disk, path: &Path, mut pieces: mpsc::Receiver<Piece>) -> io::Result<bool> {
-        let part = &mut self.part;
-        let file = if part.bytes == 0 {
+    fn fill(&mut self, disk: &dyn Disk, path: &Path, mut chunks: mpsc::Receiver<Chunk>) -> io::Result<bool> {
+        let partial = &mut self.partial;
+        let file = if partial.bytes == 0 {
             // A new transfer supersedes the interrupted one.
-            if let Some(older) = self.kept.as_mut().and_then(|kept| kept.take()) {
+            if let Some(older) = self.resumable.as_mut().and_then(|resumable| resumable.take()) {
                 disk.remove(&older.path)?;
             }
-            disk.open(&part.path, Open::CreateNew)?
+            disk.open(&partial.path, Open::CreateNew)?
         } else {
-            let file = disk.open(&part.path, Open::Existing)?;
-            file.set_len(part.bytes)?;
+            let file = disk.open(&partial.path, Open::Existing)?;
+            file.set_len(partial.bytes)?;
             file
         };
-        while let Some(piece) = pieces.blocking_recv() {
-            let Some(bytes) = piece else {
+        while let Some(chunk) = chunks.blocking_recv() {
+            let Some(bytes) = chunk else {
                 self.syncs.observe_closure_duration(|| file.sync_data())?;
-                disk.rename(&part.path, path)?;
+                disk.rename(&partial.path, path)?;
                 trilith_failpoint::hit("snapDBRenameBeforeDirSync");
                 if let Some(text) = trilith_failpoint::hit("snapDBDirSyncError") {
                     return Err(io::Error::other(text));
@@ -328,9 +330,9 @@ impl Receiving {
                 disk.sync_dir(path.parent().unwrap_or(Path::new(".")))?;
                 return Ok(true);
             };
-            file.write_all_at(&bytes, part.bytes)?;
-            part.bytes += bytes.len() as u64;
-            part.crc = part.crc.map(|crc| crc32c::crc32c_append(crc, &bytes));
+            file.write_all_at(&bytes, partial.bytes)?;
+            partial.bytes += bytes.len() as u64;
+            partial.crc = partial.crc.map(|crc| crc32c::crc32c_append(crc, &bytes));
         }
         Ok(false)
     }

@@ -20,26 +20,26 @@ use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use trilith_proto::raftpb::MessageType;
 
 use super::client::next_data;
-use super::codec::{Kind, MESSAGE_MAX, decode_message};
+use super::codec::{Kind, MESSAGE_BYTES_MAX, decode_message};
 use super::link::{
     Link, MIN_CLUSTER_VERSION, MIN_CLUSTER_VERSION_HEADER, PEER_URLS, RAFT_TO, SERVER_FROM,
     SERVER_VERSION_HEADER,
 };
 use super::reply::{Refusal, add, no_content, with_type};
-use super::snapshot::OFFSET;
+use super::snapshot::OFFSET_HEADER;
 use super::stream::{Reply, StreamBody};
 use super::transport::Shared;
 use super::{CLUSTER_ID, Remote, receive};
 use crate::runtime::Tokio;
 
 /// etcd's size limit for lease requests. Also used for hash requests.
-const LEASE_BODY_MAX: u64 = 64 << 10;
+const SMALL_BODY_BYTES_MAX: u64 = 64 << 10;
 /// How long a forwarded lease request waits for this member to catch up.
-const CATCH_UP_MAX: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 const PROTOBUF: &str = "application/protobuf";
 const JSON: &str = "application/json";
-const LATE: &str = "waiting for node to catch up its applied index has timed out";
+const CATCH_UP_TIMED_OUT: &str = "waiting for node to catch up its applied index has timed out";
 const NO_LEASE: &str = "lease not found";
 
 type Outcome = Result<Response<Reply>, Refusal>;
@@ -79,7 +79,7 @@ pub(super) async fn answer(shared: Arc<Shared>, request: Request<Incoming>) -> R
     response
 }
 
-fn only(request: &Request<Incoming>, method: Method) -> Result<(), Refusal> {
+fn require_method(request: &Request<Incoming>, method: Method) -> Result<(), Refusal> {
     let allow = if method == Method::GET { "GET" } else { "POST" };
     if *request.method() == method { Ok(()) } else { Err(Refusal::method(Some(allow))) }
 }
@@ -101,13 +101,13 @@ pub(super) fn version_of(headers: &HeaderMap, name: &str) -> Option<(u32, u32)> 
 fn check_cluster(shared: &Shared, headers: &HeaderMap) -> Result<(), Refusal> {
     let precondition = |text| Err(Refusal::new(StatusCode::PRECONDITION_FAILED, text));
     let theirs = version_of(headers, SERVER_VERSION_HEADER);
-    let least = version_of(headers, MIN_CLUSTER_VERSION_HEADER);
+    let minimum = version_of(headers, MIN_CLUSTER_VERSION_HEADER);
     let new_enough = theirs.is_some() && theirs >= parse_version(MIN_CLUSTER_VERSION);
-    if !new_enough || least.is_none() || least > parse_version(ETCD_VERSION) {
+    if !new_enough || minimum.is_none() || minimum > parse_version(ETCD_VERSION) {
         return precondition("incompatible version");
     }
-    let own = format!("{:x}", shared.link.options.cluster_id);
-    if headers.get(CLUSTER_ID).is_none_or(|id| id.as_bytes() != own.as_bytes()) {
+    let local_id = format!("{:x}", shared.link.options.cluster_id);
+    if headers.get(CLUSTER_ID).is_none_or(|id| id.as_bytes() != local_id.as_bytes()) {
         return precondition("cluster ID mismatch");
     }
     Ok(())
@@ -131,26 +131,26 @@ fn add_sender(shared: &Shared, headers: &HeaderMap) {
 }
 
 /// Why a body could not be read.
-enum Unread {
+enum BodyError {
     TooLong,
     Broken,
 }
 
 /// Reads a body of at most `max` bytes, within the port's memory budget. The read timeout applies to each chunk.
-async fn read_body(link: &Link, mut body: Incoming, max: u64) -> Result<Bytes, Unread> {
+async fn read_body(link: &Link, mut body: Incoming, max: u64) -> Result<Bytes, BodyError> {
     let mut read = BytesMut::new();
-    let mut room: Option<SemaphorePermit<'_>> = None;
+    let mut body_budget: Option<SemaphorePermit<'_>> = None;
     loop {
         let next =
-            timeout(link.options.read_timeout, next_data(&mut body)).await.map_err(|_| Unread::Broken)?;
-        let Some(data) = next.map_err(|_| Unread::Broken)? else { return Ok(read.freeze()) };
+            timeout(link.options.read_timeout, next_data(&mut body)).await.map_err(|_| BodyError::Broken)?;
+        let Some(data) = next.map_err(|_| BodyError::Broken)? else { return Ok(read.freeze()) };
         if (read.len() + data.len()) as u64 > max {
-            return Err(Unread::TooLong);
+            return Err(BodyError::TooLong);
         }
-        let more = link.room.try_acquire_many(data.len() as u32).map_err(|_| Unread::TooLong)?;
-        match &mut room {
-            Some(room) => room.merge(more),
-            None => room = Some(more),
+        let more = link.body_budget.try_acquire_many(data.len() as u32).map_err(|_| BodyError::TooLong)?;
+        match &mut body_budget {
+            Some(body_budget) => body_budget.merge(more),
+            None => body_budget = Some(more),
         }
         read.extend_from_slice(&data);
     }
@@ -158,16 +158,16 @@ async fn read_body(link: &Link, mut body: Incoming, max: u64) -> Result<Bytes, U
 
 /// Receives one pipeline message. Must never respond with 403: some senders would conclude that they were removed.
 async fn raft(shared: &Arc<Shared>, request: Request<Incoming>) -> Outcome {
-    only(&request, Method::POST)?;
+    require_method(&request, Method::POST)?;
     check_cluster(shared, request.headers())?;
     add_sender(shared, request.headers());
     let bad = |text| Refusal::new(StatusCode::BAD_REQUEST, text);
-    let body = read_body(&shared.link, request.into_body(), MESSAGE_MAX).await;
+    let body = read_body(&shared.link, request.into_body(), MESSAGE_BYTES_MAX).await;
     let body = body.map_err(|_| bad("error reading raft message"))?;
     let bytes = body.len() as u64;
     let message = decode_message(body).map_err(|_| bad("error unmarshalling raft message"))?;
     if let Some(peer) = shared.peer(message.from()) {
-        peer.figures.received_bytes.inc_by(bytes);
+        peer.metrics.received_bytes.inc_by(bytes);
     }
     let taken = match message.r#type() {
         _ if shared.link.check(&message).is_err() => false,
@@ -187,27 +187,31 @@ async fn raft(shared: &Arc<Shared>, request: Request<Incoming>) -> Outcome {
 /// POST receives a snapshot. GET, a Trilith extension, returns the resume point of an interrupted one.
 async fn snapshot(shared: &Arc<Shared>, request: Request<Incoming>) -> Outcome {
     let text = |name| request.headers().get(name).and_then(|value| value.to_str().ok());
-    let asked = request.uri().query().and_then(|query| query.strip_prefix("index="));
-    if let (&Method::GET, Some(index)) = (request.method(), asked) {
+    let requested = request.uri().query().and_then(|query| query.strip_prefix("index="));
+    if let (&Method::GET, Some(index)) = (request.method(), requested) {
         check_cluster(shared, request.headers())?;
         let number = |text: Option<&str>| {
             let number = text.and_then(|text| u64::from_str_radix(text, 16).ok());
-            number.ok_or_else(|| Refusal::new(StatusCode::BAD_REQUEST, "no snapshot of any member"))
+            number.ok_or_else(|| Refusal::new(StatusCode::BAD_REQUEST, "invalid snapshot index or sender id"))
         };
-        let held = receive::held(&shared.link, number(Some(index))?, number(text(SERVER_FROM))?).await?;
-        return Ok(with_type(JSON, serde_json::to_vec(&held).expect("a struct of numbers always encodes")));
+        let resume_point =
+            receive::resume_point(&shared.link, number(Some(index))?, number(text(SERVER_FROM))?).await?;
+        return Ok(with_type(
+            JSON,
+            serde_json::to_vec(&resume_point).expect("a struct of numbers always encodes"),
+        ));
     }
-    only(&request, Method::POST)?;
+    require_method(&request, Method::POST)?;
     check_cluster(shared, request.headers())?;
     add_sender(shared, request.headers());
-    let offset = text(OFFSET).and_then(|offset| offset.parse().ok());
+    let offset = text(OFFSET_HEADER).and_then(|offset| offset.parse().ok());
     receive::receive(&shared.link, request.into_body(), offset).await?;
     Ok(no_content())
 }
 
 /// Opens a stream to the requesting peer. The response body continues until either side closes it.
 fn stream(shared: &Arc<Shared>, request: &Request<Incoming>, rest: &str) -> Outcome {
-    only(request, Method::GET)?;
+    require_method(request, Method::GET)?;
     check_cluster(shared, request.headers())?;
     let missing = |text| Refusal::new(StatusCode::NOT_FOUND, text);
     let named = |name: &str| Kind::ALL.into_iter().find(|kind| kind.name() == name);
@@ -221,8 +225,8 @@ fn stream(shared: &Arc<Shared>, request: &Request<Incoming>, rest: &str) -> Outc
         add_sender(shared, request.headers());
         return Err(missing("error sender not found"));
     };
-    let own = format!("{:x}", shared.link.options.member_id);
-    if request.headers().get(RAFT_TO).is_none_or(|to| to.as_bytes() != own.as_bytes()) {
+    let local_id = format!("{:x}", shared.link.options.member_id);
+    if request.headers().get(RAFT_TO).is_none_or(|to| to.as_bytes() != local_id.as_bytes()) {
         return Err(Refusal::new(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
     }
     shared.link.sink.older_build(id, is_older_build(request.headers()));
@@ -241,9 +245,9 @@ fn internal(status: Status) -> Refusal {
 }
 
 fn versions(shared: &Shared, request: &Request<Incoming>) -> Outcome {
-    only(request, Method::GET)?;
+    require_method(request, Method::GET)?;
     let versions = shared.link.sink.versions().map_err(internal)?;
-    let json = serde_json::to_vec(&versions).expect("a struct of texts always encodes");
+    let json = serde_json::to_vec(&versions).expect("a struct of strings always encodes");
     Ok(with_type(JSON, json))
 }
 
@@ -260,14 +264,14 @@ fn list(members: &[Member]) -> Vec<u8> {
 }
 
 fn member_list(shared: &Shared, request: &Request<Incoming>) -> Outcome {
-    only(request, Method::GET)?;
+    require_method(request, Method::GET)?;
     let members = shared.link.sink.members().map_err(internal)?;
     Ok(with_type(JSON, list(&members)))
 }
 
 /// Promotes a learner on behalf of a follower.
 async fn promote(shared: &Shared, request: &Request<Incoming>, text: &str) -> Outcome {
-    only(request, Method::POST)?;
+    require_method(request, Method::POST)?;
     let missing = |text| Refusal::new(StatusCode::NOT_FOUND, text);
     let id = text.parse().map_err(|_| missing(format!("member {text} not found in cluster")))?;
     let token = request.headers().get(header::AUTHORIZATION);
@@ -305,7 +309,7 @@ struct HashHeader {
 
 /// Zero fields are omitted, as in Go.
 #[derive(Debug, Serialize)]
-struct HashAnswer {
+struct HashResponse {
     header: HashHeader,
     #[serde(skip_serializing_if = "is_zero_u32")]
     hash: u32,
@@ -324,14 +328,14 @@ fn is_zero_u32(number: &u32) -> bool {
 }
 
 async fn hash_kv(shared: &Shared, request: Request<Incoming>) -> Outcome {
-    only(&request, Method::GET)?;
-    let own = format!("{:x}", shared.link.options.cluster_id);
-    let asked = request.headers().get(CLUSTER_ID);
-    if asked.is_some_and(|id| !id.is_empty() && id.as_bytes() != own.as_bytes()) {
+    require_method(&request, Method::GET)?;
+    let local_id = format!("{:x}", shared.link.options.cluster_id);
+    let requested = request.headers().get(CLUSTER_ID);
+    if requested.is_some_and(|id| !id.is_empty() && id.as_bytes() != local_id.as_bytes()) {
         return Err(Refusal::new(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch"));
     }
     let bad = |text: &str| Refusal::new(StatusCode::BAD_REQUEST, text);
-    let body = read_body(&shared.link, request.into_body(), LEASE_BODY_MAX).await;
+    let body = read_body(&shared.link, request.into_body(), SMALL_BODY_BYTES_MAX).await;
     let body = body.map_err(|_| bad("error reading body"))?;
     let request: HashRequest =
         serde_json::from_slice(&body).map_err(|_| bad("error unmarshalling request"))?;
@@ -339,7 +343,7 @@ async fn hash_kv(shared: &Shared, request: Request<Incoming>) -> Outcome {
         // Between peers, etcd sends the store's errors without this prefix.
         bad(error.message.strip_prefix("etcdserver: ").unwrap_or(&error.message))
     })?;
-    let answer = HashAnswer {
+    let answer = HashResponse {
         header: HashHeader { revision: found.header.as_ref().map_or(0, |header| header.revision) },
         hash: found.hash,
         compact_revision: found.compact_revision,
@@ -352,24 +356,24 @@ async fn lease_body(shared: &Shared, request: Request<Incoming>) -> Result<Bytes
     if request.method() != Method::POST {
         return Err(Refusal::method(None));
     }
-    read_body(&shared.link, request.into_body(), LEASE_BODY_MAX).await.map_err(|unread| match unread {
-        Unread::TooLong => Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "request body too large"),
-        Unread::Broken => Refusal::new(StatusCode::BAD_REQUEST, "error reading body"),
+    read_body(&shared.link, request.into_body(), SMALL_BODY_BYTES_MAX).await.map_err(|error| match error {
+        BodyError::TooLong => Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "request body too large"),
+        BodyError::Broken => Refusal::new(StatusCode::BAD_REQUEST, "error reading body"),
     })
 }
 
-fn not_understood() -> Refusal {
+fn unmarshal_error() -> Refusal {
     Refusal::new(StatusCode::BAD_REQUEST, "error unmarshalling request")
 }
 
 async fn caught_up<T>(answer: impl Future<Output = T>) -> Result<T, Refusal> {
-    let late = |_| Refusal::new(StatusCode::REQUEST_TIMEOUT, LATE);
-    timeout(CATCH_UP_MAX, answer).await.map_err(late)
+    let timed_out = |_| Refusal::new(StatusCode::REQUEST_TIMEOUT, CATCH_UP_TIMED_OUT);
+    timeout(CATCH_UP_TIMEOUT, answer).await.map_err(timed_out)
 }
 
 async fn renew(shared: &Shared, request: Request<Incoming>) -> Outcome {
     let body = lease_body(shared, request).await?;
-    let LeaseKeepAliveRequest { id } = LeaseKeepAliveRequest::decode(body).map_err(|_| not_understood())?;
+    let LeaseKeepAliveRequest { id } = LeaseKeepAliveRequest::decode(body).map_err(|_| unmarshal_error())?;
     blocking::failpoint(&Tokio, "beforeServeHTTPLeaseRenew").await;
     match caught_up(shared.link.sink.renew(id)).await? {
         Ok(0) => Err(Refusal::new(StatusCode::NOT_FOUND, NO_LEASE)),
@@ -383,8 +387,8 @@ async fn renew(shared: &Shared, request: Request<Incoming>) -> Outcome {
 
 async fn lease(shared: &Shared, request: Request<Incoming>) -> Outcome {
     let body = lease_body(shared, request).await?;
-    let request = LeaseInternalRequest::decode(body).map_err(|_| not_understood())?;
-    let request = request.lease_time_to_live_request.ok_or_else(not_understood)?;
+    let request = LeaseInternalRequest::decode(body).map_err(|_| unmarshal_error())?;
+    let request = request.lease_time_to_live_request.ok_or_else(unmarshal_error)?;
     blocking::failpoint(&Tokio, "beforeLookupWhenForwardLeaseTimeToLive").await;
     match caught_up(shared.link.sink.lease(request.id, request.keys)).await? {
         Ok(None) => Err(Refusal::new(StatusCode::NOT_FOUND, NO_LEASE)),
@@ -397,7 +401,7 @@ async fn lease(shared: &Shared, request: Request<Incoming>) -> Outcome {
 }
 
 async fn downgrade_enabled(shared: &Shared, request: &Request<Incoming>) -> Outcome {
-    only(request, Method::GET)?;
+    require_method(request, Method::GET)?;
     let enabled = shared.link.sink.downgrade_enabled().await.map_err(|error| {
         let text = format!("failed linearized read: {}", error.message);
         Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, text)
@@ -412,7 +416,7 @@ mod tests {
     use super::{parse_version, version_of};
 
     #[test]
-    fn h1_versions() {
+    fn peer_h1_versions() {
         assert_eq!(parse_version("3.7.4"), Some((3, 7)));
         assert_eq!(parse_version("3.6.0-rc.2+git"), Some((3, 6)));
         for broken in ["", "3", "3.7", "3.7.x", "3.7.4.2", "a.b.c", "-1.2.3", "3..1"] {

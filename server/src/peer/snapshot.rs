@@ -24,29 +24,29 @@ use trilith_member::core::PeerEvent;
 use trilith_proto::raftpb::Message;
 
 use super::PeerError;
-use super::client::{Connection, Payload, call, read_answer};
-use super::export::Database;
+use super::client::{Connection, Payload, call, read_response};
+use super::export::ResumableExport;
 use super::link::{Link, Peer};
 use crate::background;
 
 /// A Trilith extension: the database offset at which the body continues. It also tells the receiver that the sender
 /// can resume.
-pub(super) const OFFSET: &str = "x-trilith-snapshot-offset";
+pub(super) const OFFSET_HEADER: &str = "x-trilith-snapshot-offset";
 /// Generous, because the receiver may be waiting for its disk.
-const STALL: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the receiver may take to build its store. The log is retained meanwhile, so a hung receiver must not fill
 /// the disk. TCP keepalive detects a dead one sooner.
-const ANSWER_MAX: Duration = Duration::from_secs(1800);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(1800);
 /// How long to keep asking for the resume point.
-const RESUME_MAX: Duration = Duration::from_secs(60);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for one such request. After a restart the receiver must checksum its partial file.
-const HELD_MAX: Duration = Duration::from_secs(20);
+const RESUME_POINT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay before repeating a report to the core or a request for the resume point.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The prefix of a database that the receiver already has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Held {
+pub(super) struct ResumePoint {
     /// Length of the prefix.
     pub(super) bytes: u64,
     /// CRC-32C of the prefix.
@@ -84,7 +84,7 @@ pub(super) async fn send(link: Arc<Link>, peer: Arc<Peer>, message: Message, roo
 /// Reports the outcome to the core, retrying while its inbox is full.
 pub(super) async fn report(link: &Link, to: u64, delivered: bool) {
     while link.sink.event(PeerEvent::SnapshotSent { to, delivered }).is_err() {
-        sleep_until(Instant::now() + PAUSE).await;
+        sleep_until(Instant::now() + RETRY_DELAY).await;
     }
 }
 
@@ -102,13 +102,13 @@ enum Failure {
     Store(#[from] StoreError),
     #[error("reading the store: {0}")]
     Thread(#[from] oneshot::error::RecvError),
-    #[error("no answer within {} s after the last byte", ANSWER_MAX.as_secs())]
-    NoAnswer,
+    #[error("no response within {} s after the last byte", INSTALL_TIMEOUT.as_secs())]
+    InstallTimeout,
 }
 
 impl Failure {
     /// Whether the receiver may have a partial file after an attempt that began at `offset`.
-    fn is_break(&self, offset: u64) -> bool {
+    fn is_resumable(&self, offset: u64) -> bool {
         match self {
             Failure::Peer(PeerError::Http { .. }) => true,
             Failure::Peer(PeerError::Connect { .. }) => offset > 0,
@@ -119,13 +119,13 @@ impl Failure {
 
 /// Transfers the snapshot, resuming after interruptions. Returns the length of the database.
 async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Result<u64, Failure> {
-    let mut database = background::spawn(move || Database::new(root)).await??;
+    let mut database = background::spawn(move || ResumableExport::new(root)).await??;
     let (bytes, mut offset) = (database.len(), 0);
-    let mut until = Instant::now() + RESUME_MAX;
+    let mut deadline = Instant::now() + RESUME_TIMEOUT;
     loop {
         let url = peer.url();
-        let gives_way = !peer.snapshot_failed.load(Ordering::Relaxed);
-        let (outcome, back) = post(link, &url, message, (database, offset), gives_way).await;
+        let idle_priority = !peer.snapshot_failed.load(Ordering::Relaxed);
+        let (outcome, returned) = post(link, &url, message, (database, offset), idle_priority).await;
         let error = match outcome {
             Ok(()) => return Ok(bytes),
             Err(error) => error,
@@ -134,13 +134,14 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
         if matches!(error, Failure::Peer(_)) {
             peer.failed(&url);
         }
-        let Some(rest) = back.filter(|_| error.is_break(offset)) else { return Err(error) };
-        let Some(held) = ask_held(link, peer, metadata_index(message), until).await else {
+        let Some(rest) = returned.filter(|_| error.is_resumable(offset)) else { return Err(error) };
+        let Some(resume_point) = fetch_resume_point(link, peer, metadata_index(message), deadline).await
+        else {
             return Err(error);
         };
         let (rest, same) = background::spawn(move || {
             let mut rest = rest;
-            let same = rest.go_to(held.bytes, held.crc);
+            let same = rest.seek(resume_point.bytes, resume_point.crc);
             (rest, same)
         })
         .await?;
@@ -148,12 +149,12 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
             return Err(error);
         }
         let (id, text) = (format!("{:x}", peer.id), error.to_string());
-        log::info!("remote-peer-id" = id.as_str(), bytes = held.bytes, error = text.as_str();
+        log::info!("remote-peer-id" = id.as_str(), bytes = resume_point.bytes, error = text.as_str();
             "resuming an interrupted database snapshot");
-        if held.bytes > offset {
-            until = Instant::now() + RESUME_MAX;
+        if resume_point.bytes > offset {
+            deadline = Instant::now() + RESUME_TIMEOUT;
         }
-        (database, offset) = (rest, held.bytes);
+        (database, offset) = (rest, resume_point.bytes);
     }
 }
 
@@ -162,38 +163,38 @@ async fn post(
     link: &Link,
     url: &str,
     message: &Message,
-    (database, offset): (Database, u64),
-    gives_way: bool,
-) -> (Result<(), Failure>, Option<Database>) {
+    (database, offset): (ResumableExport, u64),
+    idle_priority: bool,
+) -> (Result<(), Failure>, Option<ResumableExport>) {
     let mut head = BytesMut::with_capacity(8 + message.encoded_len());
     head.put_u64(message.encoded_len() as u64);
     head.extend_from_slice(&message.encode_to_vec());
     let left = head.len() as u64 + database.len() - offset;
-    let opened = Connection::open(&link.options.dialer, url, link.connect_max(), STALL).await;
+    let opened = Connection::open(&link.options.dialer, url, link.dial_timeout(), WRITE_TIMEOUT).await;
     let mut connection = match opened {
         Ok(connection) => connection,
         Err(error) => return (Err(error.into()), Some(database)),
     };
     let (to_send, parts) = mpsc::channel(1);
-    let mut feeding = background::spawn_if(gives_way, move || feed(database, head.freeze(), &to_send));
+    let mut feeding = background::spawn_if(idle_priority, move || feed(database, head.freeze(), &to_send));
     let request = link
         .request(Method::POST, "/raft/snapshot")
         .header(header::CONTENT_TYPE, "application/octet-stream")
-        .header(OFFSET, offset);
+        .header(OFFSET_HEADER, offset);
     let outcome = {
         let exchange = async {
-            let answer = connection.send(request, Payload::Parts { parts, left }).await?;
-            read_answer(url, answer, 0).await
+            let response = connection.send(request, Payload::Parts { parts, left }).await?;
+            read_response(url, response, 0).await
         };
         let mut exchange = std::pin::pin!(exchange);
         tokio::select! {
             outcome = &mut exchange => (outcome.map(|_| ()).map_err(Failure::from), None),
             fed = &mut feeding => {
                 // An export error surfaces through the request body.
-                let late = sleep_until(Instant::now() + ANSWER_MAX);
+                let timer = sleep_until(Instant::now() + INSTALL_TIMEOUT);
                 let outcome = tokio::select! {
                     outcome = &mut exchange => outcome.map(|_| ()).map_err(Failure::from),
-                    () = late => Err(Failure::NoAnswer),
+                    () = timer => Err(Failure::InstallTimeout),
                 };
                 (outcome, Some(fed.ok()))
             }
@@ -208,7 +209,11 @@ async fn post(
 }
 
 /// Feeds the request body until the database ends or the body is dropped.
-fn feed(mut database: Database, head: Bytes, to_send: &mpsc::Sender<io::Result<Bytes>>) -> Database {
+fn feed(
+    mut database: ResumableExport,
+    head: Bytes,
+    to_send: &mpsc::Sender<io::Result<Bytes>>,
+) -> ResumableExport {
     let mut next = Ok(Some(head));
     while let Some(part) = next.map_err(io::Error::other).transpose() {
         let failed = part.is_err();
@@ -221,19 +226,19 @@ fn feed(mut database: Database, head: Bytes, to_send: &mpsc::Sender<io::Result<B
 }
 
 /// Asks for the resume point, retrying until the deadline. Returns `None` if the receiver has none or is etcd.
-async fn ask_held(link: &Link, peer: &Peer, index: u64, until: Instant) -> Option<Held> {
+async fn fetch_resume_point(link: &Link, peer: &Peer, index: u64, deadline: Instant) -> Option<ResumePoint> {
     let path = format!("/raft/snapshot?index={index:x}");
-    while Instant::now() < until {
+    while Instant::now() < deadline {
         let url = peer.url();
         let request = link.request(Method::GET, &path);
-        match call(&link.options.dialer, &url, request, Bytes::new(), HELD_MAX, 1 << 10).await {
-            Ok((_, answer)) => return serde_json::from_slice(&answer).ok(),
+        match call(&link.options.dialer, &url, request, Bytes::new(), RESUME_POINT_TIMEOUT, 1 << 10).await {
+            Ok((_, response)) => return serde_json::from_slice(&response).ok(),
             // The receiver has not noticed the broken connection yet.
             Err(PeerError::Refused { code: 503, .. }) => {}
             Err(PeerError::Refused { .. }) => return None,
             Err(_) => peer.failed(&url),
         }
-        sleep_until(Instant::now() + PAUSE).await;
+        sleep_until(Instant::now() + RETRY_DELAY).await;
     }
     None
 }

@@ -14,13 +14,13 @@ use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::codec::{Encoder, Kind};
-use super::link::{Link, Peer, STREAM_QUEUE};
-use super::queue::{Queue, Take};
+use super::link::{Link, Peer, STREAM_QUEUE_MESSAGES};
+use super::queue::{LaneFilter, Queue};
 
 /// A third of the default read timeout, as in etcd.
-const HEARTBEAT: Duration = Duration::from_nanos(5_000_000_000 / 3);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_nanos(5_000_000_000 / 3);
 /// Messages are batched until they reach this size.
-const PIECE: usize = 64 << 10;
+const BATCH_BYTES: usize = 64 << 10;
 
 /// A response body of the peer port.
 pub(super) enum Reply {
@@ -36,58 +36,60 @@ pub(super) struct StreamBody {
     queue: Arc<Queue>,
     encoder: Encoder,
     heartbeat: Interval,
-    piece: BytesMut,
+    batch: BytesMut,
 }
 
 impl StreamBody {
     /// Replaces the peer's previous stream of this kind.
     pub(super) fn attach(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) -> StreamBody {
-        let queue = Arc::new(Queue::new(STREAM_QUEUE));
+        let queue = Arc::new(Queue::new(STREAM_QUEUE_MESSAGES));
         if peer.attach(kind, queue.clone()) {
             link.unreachable(peer.id);
         }
-        let (own, id) = (format!("{:x}", link.options.member_id), format!("{:x}", peer.id));
+        let (local_id, id) = (format!("{:x}", link.options.member_id), format!("{:x}", peer.id));
         log::info!(
-            "stream-writer-type" = kind.title(), "local-member-id" = own.as_str(), "remote-peer-id" = id.as_str();
+            "stream-writer-type" = kind.title(), "local-member-id" = local_id.as_str(),
+            "remote-peer-id" = id.as_str();
             "established TCP streaming connection with remote peer"
         );
-        let mut heartbeat = interval(HEARTBEAT);
+        let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        StreamBody { link, peer, kind, queue, encoder: Encoder::new(kind), heartbeat, piece: BytesMut::new() }
+        StreamBody { link, peer, kind, queue, encoder: Encoder::new(kind), heartbeat, batch: BytesMut::new() }
     }
 
-    fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        while self.piece.len() < PIECE {
-            match self.queue.poll_pop(Take::Any, context) {
-                Poll::Ready(Some(message)) => self.encoder.encode(&message, &mut self.piece),
+    fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        while self.batch.len() < BATCH_BYTES {
+            match self.queue.poll_pop(LaneFilter::Any, context) {
+                Poll::Ready(Some(message)) => self.encoder.encode(&message, &mut self.batch),
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Pending => break,
             }
         }
-        if self.piece.is_empty() {
+        if self.batch.is_empty() {
             if self.heartbeat.poll_tick(context).is_pending() {
                 return Poll::Pending;
             }
-            self.encoder.heartbeat(&mut self.piece);
+            self.encoder.heartbeat(&mut self.batch);
             // Poll again to register the waker for the next tick.
             let _ = self.heartbeat.poll_tick(context);
         }
-        self.peer.figures.sent_bytes.inc_by(self.piece.len() as u64);
-        Poll::Ready(Some(self.piece.split().freeze()))
+        self.peer.metrics.sent_bytes.inc_by(self.batch.len() as u64);
+        Poll::Ready(Some(self.batch.split().freeze()))
     }
 }
 
 impl Drop for StreamBody {
     fn drop(&mut self) {
-        self.peer.figures.sent_failures.inc();
+        self.peer.metrics.sent_failures.inc();
         // This member closes a stream when the peer has a newer one, is removed, or this member ends.
         let how = if self.queue.is_closed() { "closed" } else { "lost" };
         self.peer.detach(self.kind, &self.queue);
         self.queue.close();
         self.link.unreachable(self.peer.id);
-        let (own, id) = (format!("{:x}", self.link.options.member_id), format!("{:x}", self.peer.id));
+        let (local_id, id) = (format!("{:x}", self.link.options.member_id), format!("{:x}", self.peer.id));
         log::warn!(
-            "stream-writer-type" = self.kind.title(), "local-member-id" = own.as_str(), "remote-peer-id" = id.as_str();
+            "stream-writer-type" = self.kind.title(), "local-member-id" = local_id.as_str(),
+            "remote-peer-id" = id.as_str();
             "{how} TCP streaming connection with remote peer"
         );
     }
@@ -101,11 +103,11 @@ impl Body for Reply {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let piece = match &mut *self {
+        let batch = match &mut *self {
             Reply::Whole(bytes) => Poll::Ready(Some(std::mem::take(bytes)).filter(|bytes| !bytes.is_empty())),
-            Reply::Stream(stream) => stream.poll_piece(context),
+            Reply::Stream(stream) => stream.poll_batch(context),
         };
-        piece.map(|piece| piece.map(|bytes| Ok(Frame::data(bytes))))
+        batch.map(|batch| batch.map(|bytes| Ok(Frame::data(bytes))))
     }
 
     fn is_end_stream(&self) -> bool {

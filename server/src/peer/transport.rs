@@ -60,17 +60,17 @@ impl Shared {
 
     fn run(&self, remote: Remote, with_streams: bool) -> Running {
         let options = &self.link.options;
-        let figures = options.metrics.of_peer(options.member_id, remote.id);
-        let peer = Arc::new(Peer::new(remote.id, remote.urls, figures));
+        let metrics = options.metrics.of_peer(options.member_id, remote.id);
+        let peer = Arc::new(Peer::new(remote.id, remote.urls, metrics));
         let mut tasks = JoinSet::new();
-        for take in pipeline::POSTERS {
+        for take in pipeline::SENDERS {
             tasks.spawn_on(pipeline::post(self.link.clone(), peer.clone(), take), &self.runtime);
         }
         for kind in Kind::ALL.into_iter().filter(|_| with_streams) {
-            tasks.spawn_on(dial::keep(self.link.clone(), peer.clone(), kind), &self.runtime);
+            tasks.spawn_on(dial::run(self.link.clone(), peer.clone(), kind), &self.runtime);
         }
         if with_streams {
-            tasks.spawn_on(probe::keep(self.link.clone(), peer.clone()), &self.runtime);
+            tasks.spawn_on(probe::run(self.link.clone(), peer.clone()), &self.runtime);
         }
         Running { peer, _tasks: tasks }
     }
@@ -80,7 +80,7 @@ impl Shared {
         self.members().peers.get(&id).map(|running| running.peer.clone())
     }
 
-    fn anybody(&self, id: u64) -> Option<Arc<Peer>> {
+    fn peer_or_remote(&self, id: u64) -> Option<Arc<Peer>> {
         let members = self.members();
         let running = members.peers.get(&id).or_else(|| members.remotes.get(&id));
         running.map(|running| running.peer.clone())
@@ -97,8 +97,8 @@ impl Shared {
     /// Registers an unknown sender as a remote, so that raft can respond to it.
     pub(super) fn add_sender(&self, remote: Remote) {
         let mut members = self.members();
-        let readable = remote.urls.iter().all(|url| Url::parse(url).is_ok());
-        if readable && !self.link.is_removed(remote.id) && members.remotes.len() < SENDERS_MAX {
+        let valid = remote.urls.iter().all(|url| Url::parse(url).is_ok());
+        if valid && !self.link.is_removed(remote.id) && members.remotes.len() < SENDERS_MAX {
             self.add_remote(&mut members, remote);
         }
     }
@@ -121,16 +121,16 @@ impl Transport {
     /// Starts the transport on the current runtime, and serves the port until [`Transport::stop`]. Removes partial
     /// snapshot files that cannot be resumed.
     pub fn start(options: Options, listener: Listener, sink: impl Sink) -> Transport {
-        let kept = receive::clean(options.disk.as_ref(), &options.snap_dir).unwrap_or_else(|error| {
+        let resumable = receive::clean(options.disk.as_ref(), &options.snap_dir).unwrap_or_else(|error| {
             log::warn!(error:% = error; "failed to remove old files from the snapshot directory");
             None
         });
-        let link = Arc::new(Link::new(options, Arc::new(sink), kept));
+        let link = Arc::new(Link::new(options, Arc::new(sink), resumable));
         let shared = Arc::new(Shared { link, runtime: Handle::current(), members: Mutex::default() });
         let port = tokio::spawn(port::serve(listener, shared.clone()));
         shared.members().port = Some(port.abort_handle());
         let transport = Transport(shared);
-        transport.keep(receive::forget_in_time(transport.0.link.clone()));
+        transport.spawn(receive::expire_partial_file(transport.0.link.clone()));
         transport
     }
 
@@ -175,8 +175,8 @@ impl Transport {
                 self.undelivered(to);
                 continue;
             }
-            let Some(peer) = self.0.anybody(to) else {
-                log::debug!(to = format!("{to:x}").as_str(); "a message for nobody known is dropped");
+            let Some(peer) = self.0.peer_or_remote(to) else {
+                log::debug!(to = format!("{to:x}").as_str(); "dropped a message for an unknown member");
                 continue;
             };
             if !peer.send(message) {
@@ -191,23 +191,23 @@ impl Transport {
     /// Sends a MsgSnap with the root's database. The core gets the outcome as `PeerEvent::SnapshotSent`.
     pub fn send_snapshot(&self, message: Message, root: Root) {
         let to = message.to();
-        let (peer, permit) = (self.0.anybody(to), self.0.link.sending.clone().try_acquire_owned());
+        let (peer, permit) = (self.0.peer_or_remote(to), self.0.link.sending.clone().try_acquire_owned());
         let (Some(peer), Ok(permit)) = (peer, permit) else { return self.undelivered(to) };
         let link = self.0.link.clone();
         let sending = async move {
             snapshot::send(link, peer, message, root).await;
             drop(permit);
         };
-        self.keep(sending);
+        self.spawn(sending);
     }
 
     fn undelivered(&self, to: u64) {
         let link = self.0.link.clone();
-        self.keep(async move { snapshot::report(&link, to, false).await });
+        self.spawn(async move { snapshot::report(&link, to, false).await });
     }
 
     /// Spawns a task that is aborted when the transport stops.
-    fn keep(&self, task: impl Future<Output = ()> + Send + 'static) {
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut members = self.0.members();
         if !members.stopped {
             while members.snapshots.try_join_next().is_some() {}

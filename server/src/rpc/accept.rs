@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
-use super::server::{GRACE, Port};
+use super::server::{Port, SHUTDOWN_GRACE};
 use super::{Options, Routes, Stop, conn};
 use crate::socket::Socket;
 use crate::tls::{Acceptor, Parked, Stream};
@@ -24,26 +24,26 @@ const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(120);
 /// The first byte of a TLS handshake. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// Delay after a failed accept, for example when file descriptors run out.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Counts against the connection limit until it is dropped.
-type Place = OwnedSemaphorePermit;
+type ConnectionPermit = OwnedSemaphorePermit;
 
 /// Hands HTTP/2 connections to one runtime.
-pub(super) type Share = mpsc::UnboundedSender<(Parked, Place)>;
+pub(super) type Worker = mpsc::UnboundedSender<(Parked, ConnectionPermit)>;
 /// The receiving end of a [`Worker`].
-pub(super) type Incoming = mpsc::UnboundedReceiver<(Parked, Place)>;
+pub(super) type Incoming = mpsc::UnboundedReceiver<(Parked, ConnectionPermit)>;
 
 /// State shared by all connection tasks.
-struct Front<R> {
+struct Dispatcher<R> {
     routes: R,
     options: Options,
     stop: Stop,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// If empty, this thread also serves HTTP/2.
-    shares: Vec<Share>,
+    workers: Vec<Worker>,
     /// Round-robin position in `workers`.
-    turn: Cell<usize>,
+    next_worker: Cell<usize>,
     /// Dropped with the last task, which `run` waits for.
     _alive: mpsc::Sender<()>,
 }
@@ -51,72 +51,74 @@ struct Front<R> {
 /// Accepts until `stop`, then waits for the connections that are served here, at most for the grace period.
 pub(super) async fn run<R: Routes>(
     ports: Vec<Port>,
-    shares: Vec<Share>,
+    workers: Vec<Worker>,
     routes: R,
     options: Options,
     stop: Stop,
 ) -> io::Result<()> {
     let (alive, mut ended) = mpsc::channel(1);
-    let places = Arc::new(Semaphore::new(options.max_connections.min(Semaphore::MAX_PERMITS)));
-    let stopped = stop.clone_wait();
-    let front = Front { routes, options, stop, places, shares, turn: Cell::new(0), _alive: alive };
-    let front = Rc::new(front);
+    let permits = Arc::new(Semaphore::new(options.max_connections.min(Semaphore::MAX_PERMITS)));
+    let stopped = stop.wait_owned();
+    let dispatcher =
+        Dispatcher { routes, options, stop, permits, workers, next_worker: Cell::new(0), _alive: alive };
+    let dispatcher = Rc::new(dispatcher);
     for port in ports {
-        let port = Port { listener: port.listener.move_here()?, ..port };
-        tokio::task::spawn_local(accept(port, Rc::clone(&front)));
+        let port = Port { listener: port.listener.move_to_current_runtime()?, ..port };
+        tokio::task::spawn_local(accept(port, Rc::clone(&dispatcher)));
     }
     stopped.await;
-    drop(front);
-    let _ = timeout(GRACE, ended.recv()).await;
+    drop(dispatcher);
+    let _ = timeout(SHUTDOWN_GRACE, ended.recv()).await;
     Ok(())
 }
 
 /// Waits until the connection limit allows another client.
-async fn place(places: &Arc<Semaphore>) -> Option<Place> {
-    if places.available_permits() == 0 {
+async fn acquire_permit(permits: &Arc<Semaphore>) -> Option<ConnectionPermit> {
+    if permits.available_permits() == 0 {
         log::warn!(
             "too many open files: new clients wait until a connection closes; raise the limit (ulimit -n)"
         );
     }
-    places.clone().acquire_owned().await.ok()
+    permits.clone().acquire_owned().await.ok()
 }
 
 /// Accepts until the stop. Running out of descriptors is waited out, not fatal.
-async fn accept<R: Routes>(port: Port, front: Rc<Front<R>>) {
-    let mut stopped = std::pin::pin!(front.stop.clone_wait());
+async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
+    let mut stopped = std::pin::pin!(dispatcher.stop.wait_owned());
     loop {
         let next = async {
-            let place = place(&front.places).await;
-            (port.listener.accept().await, place)
+            let permit = acquire_permit(&dispatcher.permits).await;
+            (port.listener.accept().await, permit)
         };
-        let (accepted, place) = tokio::select! {
+        let (accepted, permit) = tokio::select! {
             accepted = next => accepted,
             () = &mut stopped => return,
         };
-        let Some(place) = place else { return };
+        let Some(permit) = permit else { return };
         match accepted {
             Ok(socket) => {
-                let (front, acceptor, plain) = (Rc::clone(&front), port.acceptor.clone(), port.plain);
+                let (dispatcher, acceptor, plain) =
+                    (Rc::clone(&dispatcher), port.acceptor.clone(), port.plain);
                 tokio::task::spawn_local(async move {
-                    let identified = tokio::select! {
-                        identified = identify(socket, acceptor.as_ref(), plain) => identified,
-                        () = front.stop.clone_wait() => None,
+                    let detected = tokio::select! {
+                        detected = detect_protocol(socket, acceptor.as_ref(), plain) => detected,
+                        () = dispatcher.stop.wait_owned() => None,
                     };
-                    if let Some((stream, speaks_http2)) = identified {
-                        front.serve(stream, speaks_http2, place).await;
+                    if let Some((stream, speaks_http2)) = detected {
+                        dispatcher.serve(stream, speaks_http2, permit).await;
                     }
                 });
             }
             Err(error) => {
                 log::warn!(error:% = error; "failed to accept a client connection");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
 /// Performs the TLS handshake, if any, and detects HTTP/2. Returns `None` if the connection or the handshake fails.
-async fn identify(socket: Socket, acceptor: Option<&Acceptor>, plain: bool) -> Option<(Stream, bool)> {
+async fn detect_protocol(socket: Socket, acceptor: Option<&Acceptor>, plain: bool) -> Option<(Stream, bool)> {
     let mut stream = match acceptor {
         Some(acceptor) => secure(socket, acceptor, plain).await?,
         None => socket.into(),
@@ -138,22 +140,22 @@ async fn secure(socket: Socket, acceptor: &Acceptor, plain: bool) -> Option<Stre
     if plain && first != [TLS_HANDSHAKE] { Some(socket.into()) } else { acceptor.accept(socket).await }
 }
 
-impl<R: Routes> Front<R> {
+impl<R: Routes> Dispatcher<R> {
     /// Serves the connection on this thread, or hands it to a worker.
-    async fn serve(&self, stream: Stream, speaks_http2: bool, place: Place) {
+    async fn serve(&self, stream: Stream, speaks_http2: bool, permit: ConnectionPermit) {
         let (routes, stop) = (self.routes.clone(), self.stop.clone());
         if !speaks_http2 {
             if let Some(pages) = routes.pages() {
                 pages.serve_http1(stream, self.options, stop).await;
             }
-        } else if self.shares.is_empty() {
+        } else if self.workers.is_empty() {
             conn::serve(stream, routes, self.options, stop).await;
         } else {
-            let turn = self.turn.get();
-            self.turn.set((turn + 1) % self.shares.len());
+            let next_worker = self.next_worker.get();
+            self.next_worker.set((next_worker + 1) % self.workers.len());
             // Both fail only if the socket or the worker is gone. The connection is then dropped.
             if let Ok(parked) = stream.park() {
-                let _ = self.shares[turn].send((parked, place));
+                let _ = self.workers[next_worker].send((parked, permit));
             }
         }
     }

@@ -36,7 +36,7 @@ use crate::tracing;
 
 /// The client has canceled the call or disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Gone;
+pub struct ClientGone;
 
 /// State shared by the calls of a connection. Each open call holds a reference.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ pub(super) struct Connection {
     /// The client's address; `None` on a unix socket.
     pub(super) remote: Option<SocketAddr>,
     /// The server's address. Set only when tracing is enabled.
-    pub(super) called: Option<SocketAddr>,
+    pub(super) local_addr: Option<SocketAddr>,
     /// Largest request message, in bytes.
     pub(super) receive_limit: usize,
     /// A unary call that takes longer is logged.
@@ -58,7 +58,7 @@ impl Connection {
     /// An in-process connection, which has no address and no certificate.
     pub(super) fn local(options: &Options, stop: Stop) -> Connection {
         let Options { receive_limit, slow_call, .. } = *options;
-        Connection { common_name: None, remote: None, called: None, receive_limit, slow_call, stop }
+        Connection { common_name: None, remote: None, local_addr: None, receive_limit, slow_call, stop }
     }
 }
 
@@ -112,7 +112,7 @@ impl Requests {
     }
 
     /// Reads the request of a call without client streaming.
-    async fn only(&mut self) -> Result<Bytes, Status> {
+    async fn single(&mut self) -> Result<Bytes, Status> {
         let missing = || Status::new(Code::Internal, "no request message before the end of the stream");
         self.next_bytes().await?.ok_or_else(missing)
     }
@@ -150,11 +150,11 @@ impl Outgoing {
         Outgoing { respond, stream: None, rest: Bytes::new() }
     }
 
-    fn stream(&mut self) -> Result<&mut SendStream<Bytes>, Gone> {
+    fn stream(&mut self) -> Result<&mut SendStream<Bytes>, ClientGone> {
         if self.stream.is_none() {
-            self.stream = Some(self.respond.send_response(wire::head(), false).map_err(|_| Gone)?);
+            self.stream = Some(self.respond.send_response(wire::head(), false).map_err(|_| ClientGone)?);
         }
-        self.stream.as_mut().ok_or(Gone)
+        self.stream.as_mut().ok_or(ClientGone)
     }
 
     fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -165,7 +165,7 @@ impl Outgoing {
     }
 
     /// Hands over the rest of the message as the client's window allows.
-    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Gone>> {
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ClientGone>> {
         if self.rest.is_empty() {
             return Poll::Ready(Ok(()));
         }
@@ -196,14 +196,14 @@ pub(crate) fn poll_send(
     stream: &mut SendStream<Bytes>,
     rest: &mut Bytes,
     cx: &mut Context<'_>,
-) -> Poll<Result<(), Gone>> {
+) -> Poll<Result<(), ClientGone>> {
     while rest.has_remaining() {
         stream.reserve_capacity(rest.len());
         let granted = match ready!(stream.poll_capacity(cx)) {
             Some(Ok(granted)) => granted.min(rest.len()),
-            Some(Err(_)) | None => return Poll::Ready(Err(Gone)),
+            Some(Err(_)) | None => return Poll::Ready(Err(ClientGone)),
         };
-        stream.send_data(rest.split_to(granted), false).map_err(|_| Gone)?;
+        stream.send_data(rest.split_to(granted), false).map_err(|_| ClientGone)?;
     }
     Poll::Ready(Ok(()))
 }
@@ -214,19 +214,19 @@ pub struct Replies(Rc<RefCell<Outgoing>>, Sending);
 
 impl Replies {
     /// Sends the response headers without waiting for the first reply.
-    pub fn open(&mut self) -> Result<(), Gone> {
+    pub fn open(&mut self) -> Result<(), ClientGone> {
         self.0.borrow_mut().stream().map(|_| ())
     }
 
     /// Hands a reply to h2 as the client's window allows; waits until all of it is handed over.
-    pub async fn send(&mut self, reply: Reply) -> Result<(), Gone> {
+    pub async fn send(&mut self, reply: Reply) -> Result<(), ClientGone> {
         self.1.sent(reply.0.len() - HEADER_BYTES);
         send(&self.0, reply.0).await
     }
 }
 
 /// Hands bytes to h2 as the client's window allows; waits until all are handed over.
-async fn send(outgoing: &RefCell<Outgoing>, bytes: Bytes) -> Result<(), Gone> {
+async fn send(outgoing: &RefCell<Outgoing>, bytes: Bytes) -> Result<(), ClientGone> {
     outgoing.borrow_mut().rest = bytes;
     poll_fn(|cx| outgoing.borrow_mut().poll_send(cx)).await
 }
@@ -236,7 +236,7 @@ async fn finish(outgoing: &RefCell<Outgoing>, outcome: Result<(), Status>) {
     let sent = poll_fn(|cx| {
         let mut outgoing = outgoing.borrow_mut();
         match outgoing.poll_gone(cx) {
-            Poll::Ready(()) => Poll::Ready(Err(Gone)),
+            Poll::Ready(()) => Poll::Ready(Err(ClientGone)),
             Poll::Pending => outgoing.poll_send(cx),
         }
     });
@@ -258,7 +258,7 @@ async fn send_parts(
     let outgoing = RefCell::new(Outgoing::new(respond));
     let poll_gone = |cx: &mut Context<'_>| outgoing.borrow_mut().poll_gone(cx);
     let message_bytes = parts.message_len();
-    let (mut part, mut rest) = match guard(pin!(next_part(parts)), &mut deadline, poll_gone).await {
+    let (mut part, mut rest) = match run_cancelable(pin!(next_part(parts)), &mut deadline, poll_gone).await {
         Some(Ok(first)) => first,
         Some(Err(status)) => {
             counting.end(&status);
@@ -278,7 +278,7 @@ async fn send_parts(
             }
             Ok(())
         });
-        guard(sending, &mut None, poll_gone).await
+        run_cancelable(sending, &mut None, poll_gone).await
     };
     counting.end(outcome.as_ref().map_or(&status::OK, status_of));
     if let Some(outcome) = outcome {
@@ -307,7 +307,7 @@ fn deadline(timeout: Option<Duration>) -> Deadline {
 /// Drives `answer` until it is done (`Some`), the deadline passes (`Some` error) or the client is gone (`None`).
 ///
 /// The caller pins `answer`, because a future that is moved into another one is stored twice.
-async fn guard<T>(
+async fn run_cancelable<T>(
     mut answer: Pin<&mut impl Future<Output = Result<T, Status>>>,
     deadline: &mut Deadline,
     mut poll_gone: impl FnMut(&mut Context<'_>) -> Poll<()>,
@@ -328,16 +328,16 @@ async fn guard<T>(
 }
 
 /// An HTTP/2 request that is not a valid gRPC call.
-pub struct NoCall {
+pub struct PlainRequest {
     pub(crate) head: request::Parts,
     pub(crate) body: RecvStream,
     pub(crate) respond: SendResponse<Bytes>,
     refusal: Refusal,
 }
 
-impl NoCall {
+impl PlainRequest {
     /// Whether the content type is not gRPC's.
-    pub(super) fn is_foreign(&self) -> bool {
+    pub(super) fn is_plain_http(&self) -> bool {
         !wire::is_grpc(&self.head.headers)
     }
 
@@ -355,11 +355,11 @@ impl Call {
         request: http::Request<RecvStream>,
         respond: SendResponse<Bytes>,
         connection: &Rc<Connection>,
-    ) -> Result<(PathAndQuery, Call), Box<NoCall>> {
+    ) -> Result<(PathAndQuery, Call), Box<PlainRequest>> {
         let (head, body) = request.into_parts();
         let timeout = match wire::check_request(&head) {
             Ok(timeout) => timeout,
-            Err(refusal) => return Err(Box::new(NoCall { head, body, respond, refusal })),
+            Err(refusal) => return Err(Box::new(PlainRequest { head, body, respond, refusal })),
         };
         let path = head.uri.into_parts().path_and_query.unwrap_or(PathAndQuery::from_static("/"));
         let requests = Requests {
@@ -375,7 +375,7 @@ impl Call {
     pub(super) fn count(&mut self, calls: &Arc<Calls>, path: &str) {
         self.requests.counting = Counting::begin(calls, path);
         if tracing::is_on() {
-            self.requests.counting.trace(&self.headers, self.requests.connection.called);
+            self.requests.counting.trace(&self.headers, self.requests.connection.local_addr);
         }
     }
 
@@ -436,20 +436,20 @@ impl Call {
         let Call { mut requests, mut respond, timeout, .. } = self;
         tokio::task::spawn_local(async move {
             let mut deadline = deadline(timeout);
-            let mut asked = None;
+            let mut started = None;
             let outcome = {
                 let answer = pin!(async {
-                    let request = requests.only().await?;
+                    let request = requests.single().await?;
                     let message = decode(request.clone())?;
-                    asked = Some((request, Stopwatch::start()));
+                    started = Some((request, Stopwatch::start()));
                     handler(message).await
                 });
-                guard(answer, &mut deadline, |cx| respond.poll_reset(cx).map(|_| ())).await
+                run_cancelable(answer, &mut deadline, |cx| respond.poll_reset(cx).map(|_| ())).await
             };
             let outcome: Option<Result<Body, Status>> = outcome.map(|outcome| outcome.map(Into::into));
-            if let Some((request, mut watch)) = asked {
+            if let Some((request, mut stopwatch)) = started {
                 let answer = outcome.as_ref().and_then(|outcome| outcome.as_ref().ok());
-                requests.log(request, watch.lap(), answer);
+                requests.log(request, stopwatch.lap(), answer);
             }
             let Some(outcome) = outcome else { return };
             let mut counting = std::mem::take(&mut requests.counting);
@@ -480,7 +480,7 @@ impl Call {
         handler: impl AsyncFnOnce(M, &mut Replies) -> Result<(), Status> + 'static,
     ) {
         self.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
-            let request = decode(requests.only().await?)?;
+            let request = decode(requests.single().await?)?;
             handler(request, replies).await
         });
     }
@@ -495,7 +495,7 @@ impl Call {
             let outgoing = Rc::new(RefCell::new(Outgoing::new(respond)));
             let mut replies = Replies(outgoing.clone(), requests.counting.sending());
             let outcome = {
-                let mut stopped = pin!(requests.connection.stop.clone_wait());
+                let mut stopped = pin!(requests.connection.stop.wait_owned());
                 let mut answer = pin!(handler(&mut requests, &mut replies));
                 let answer_or_stop = pin!(poll_fn(|cx| {
                     if let Poll::Ready(outcome) = answer.as_mut().poll(cx) {
@@ -504,7 +504,7 @@ impl Call {
                     stopped.as_mut().poll(cx).map(|()| Err(status::STOPPED))
                 }));
                 let mut deadline = deadline(timeout);
-                guard(answer_or_stop, &mut deadline, |cx| outgoing.borrow_mut().poll_gone(cx)).await
+                run_cancelable(answer_or_stop, &mut deadline, |cx| outgoing.borrow_mut().poll_gone(cx)).await
             };
             if let Some(outcome) = outcome {
                 requests.counting.end(status_of(&outcome));

@@ -15,15 +15,15 @@ use super::call::Connection;
 use super::frame_filter::FrameFilter;
 use super::pings::PingPolicy;
 use super::server::{Options, Stop};
-use super::{Call, NoCall, Routes};
+use super::{Call, PlainRequest, Routes};
 use crate::tls::Stream;
 use crate::tracing;
 
 /// Time limit for the HTTP/2 handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Receive windows, in bytes: enough that a client with big requests in flight is not held up by round trips.
-const STREAM_WINDOW: u32 = 1 << 20;
-const CONNECTION_WINDOW: u32 = 16 << 20;
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
 /// Limits the unsent output that h2 buffers per stream.
 const SEND_BUFFER_BYTES_MAX: usize = 256 << 10;
@@ -34,16 +34,16 @@ const RESETS_BEFORE_ACCEPT_MAX: usize = 4096;
 
 /// Serves a client's connection until it ends, or, after `stop`, until its calls have ended.
 pub(super) async fn serve<R: Routes>(mut stream: Stream, routes: R, options: Options, stop: Stop) {
-    let beside = routes.pages().map(|pages| pages.beside_calls(&mut stream, options, stop.clone()));
+    let plain_handler = routes.pages().map(|pages| pages.http2_handler(&mut stream, options, stop.clone()));
     let shared = Connection {
         common_name: stream.common_name().cloned(),
         remote: stream.peer_addr(),
-        called: tracing::is_on().then(|| stream.local_addr()).flatten(),
+        local_addr: tracing::is_on().then(|| stream.local_addr()).flatten(),
         ..Connection::local(&options, stop)
     };
     let shared = Rc::new(shared);
     let stream = FrameFilter::new(stream, PingPolicy::new(options.ping_interval_min, Rc::clone(&shared)));
-    drive(stream, routes, beside, &options, shared).await;
+    drive(stream, routes, plain_handler, &options, shared).await;
 }
 
 /// Serves in-process calls over a pipe such as `tokio::io::duplex`. `remote` is the client on whose behalf they are
@@ -62,7 +62,7 @@ pub async fn serve_local<R: Routes>(
 async fn drive<R: Routes>(
     io: impl AsyncRead + AsyncWrite + Unpin,
     routes: R,
-    beside: Option<Box<dyn Fn(NoCall)>>,
+    plain_handler: Option<Box<dyn Fn(PlainRequest)>>,
     options: &Options,
     shared: Rc<Connection>,
 ) {
@@ -77,7 +77,7 @@ async fn drive<R: Routes>(
         unreachable!("the handle of a new connection is taken once");
     };
     let mut keepalive = Keepalive::new(ping, options);
-    let mut stopped = std::pin::pin!(shared.stop.clone_wait());
+    let mut stopped = std::pin::pin!(shared.stop.wait_owned());
     let mut stopping = false;
     loop {
         let next = tokio::select! {
@@ -95,8 +95,8 @@ async fn drive<R: Routes>(
         match next {
             Some(Ok((request, respond))) => match Call::accept(request, respond, &shared) {
                 Ok((path, call)) => routes.route(path.path(), call),
-                Err(other) => match beside.as_ref().filter(|_| other.is_foreign()) {
-                    Some(beside) => beside(*other),
+                Err(other) => match plain_handler.as_ref().filter(|_| other.is_plain_http()) {
+                    Some(plain_handler) => plain_handler(*other),
                     None => other.refuse(),
                 },
             },
@@ -109,8 +109,8 @@ async fn drive<R: Routes>(
 fn builder(options: &Options) -> Builder {
     let mut builder = Builder::new();
     builder
-        .initial_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        .initial_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(HEADER_LIST_BYTES_MAX)
         .max_send_buffer_size(SEND_BUFFER_BYTES_MAX)
         .max_pending_accept_reset_streams(RESETS_BEFORE_ACCEPT_MAX);

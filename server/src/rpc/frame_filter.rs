@@ -274,7 +274,7 @@ mod tests {
     }
 
     /// Returns the authorities that h2 sees when the input arrives in chunks.
-    async fn found(bytes: Vec<u8>, chunk_bytes: usize) -> Vec<String> {
+    async fn authorities(bytes: Vec<u8>, chunk_bytes: usize) -> Vec<String> {
         let (mut ours, theirs) = tokio::io::duplex(1 << 16);
         let sending = async move {
             for part in bytes.chunks(chunk_bytes) {
@@ -287,19 +287,19 @@ mod tests {
         };
         let serving = async {
             let mut connection = h2::server::handshake(filter(theirs)).await.unwrap();
-            let mut found = Vec::new();
+            let mut authorities = Vec::new();
             while let Some(Ok((request, mut respond))) = connection.accept().await {
                 assert_eq!(request.headers()["x"], "y");
-                found.push(request.uri().authority().unwrap().to_string());
+                authorities.push(request.uri().authority().unwrap().to_string());
                 respond.send_response(http::Response::new(()), true).unwrap();
             }
-            found
+            authorities
         };
         tokio::join!(sending, serving).1
     }
 
     #[tokio::test]
-    async fn any_request_may_have_any_authority_wherever_the_bytes_are_cut() {
+    async fn invalid_authorities_are_replaced_at_any_read_size() {
         // Refers to the dynamic table entries of the previous request.
         let again = vec![0x83, 0x86, 0x04, 2, b'/', b'a', 0xbf, 0xbe];
         let mut with_named_authority = vec![0x83, 0x86, 0x04, 2, b'/', b'a', 0x40, 10];
@@ -318,14 +318,14 @@ mod tests {
             with_named_authority,
         ];
         for chunk_bytes in [1, 2, 7, 40, 1000] {
-            let found = found(client(&requests), chunk_bytes).await;
+            let authorities = authorities(client(&requests), chunk_bytes).await;
             let expected = ["-", "-", "localhost:2379", "localhost:2379", "-", "-", "-", "-", "x", "-", "-"];
-            assert_eq!(found, expected, "{chunk_bytes} at a time");
+            assert_eq!(authorities, expected, "{chunk_bytes} at a time");
         }
     }
 
     #[tokio::test]
-    async fn authorities_and_what_is_no_block_of_headers_pass_unchanged() {
+    async fn valid_authorities_and_unparsable_blocks_pass_unchanged() {
         let mut payloads = vec![block(b"localhost:2379", 0), block(b"[::1]:2379", 0)];
         payloads.extend(
             [&[0x41][..], &[0x41, 0xff, 0xff, 0xff, 0xff, 0xff], &[0x00, 0x7f], &[0x41, 5, b'h']]

@@ -29,7 +29,7 @@ use std::pin::Pin;
 use crate::tls::Stream;
 
 pub(crate) use call::poll_send;
-pub use call::{Call, Gone, NoCall, Replies, Requests};
+pub use call::{Call, ClientGone, PlainRequest, Replies, Requests};
 pub use conn::serve_local;
 pub use router::Api;
 pub(crate) use router::no_such_method;
@@ -52,5 +52,5 @@ pub trait PlainHttp: Debug + Send + Sync {
     fn serve_http1(&self, stream: Stream, options: Options, stop: Stop) -> Pin<Box<dyn Future<Output = ()>>>;
 
     /// Returns the handler for the plain HTTP requests of one HTTP/2 connection.
-    fn beside_calls(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(NoCall)>;
+    fn http2_handler(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(PlainRequest)>;
 }

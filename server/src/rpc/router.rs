@@ -119,9 +119,9 @@ fn route_watch(api: &Api, core: Handle, path: &str, call: Call) {
     match path {
         "/etcdserverpb.Watch/Watch" => {
             let watches = api.watches.clone();
-            let insists = insists_on_leader(call.headers());
+            let leader_required = requires_leader(call.headers());
             call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
-                while_led(&core, insists, watches.serve(&core, requests, replies)).await
+                until_leader_lost(&core, leader_required, watches.serve(&core, requests, replies)).await
             });
         }
         _ => call.refuse(no_such_method(path)),
@@ -137,9 +137,9 @@ fn route_lease(_: &Api, core: Handle, path: &str, call: Call) {
             call.unary(async move |request| lease::revoke(&core, request).await)
         }
         "/etcdserverpb.Lease/LeaseKeepAlive" => {
-            let insists = insists_on_leader(call.headers());
+            let leader_required = requires_leader(call.headers());
             call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
-                while_led(&core, insists, keep_alive(&core, requests, replies)).await
+                until_leader_lost(&core, leader_required, keep_alive(&core, requests, replies)).await
             });
         }
         "/etcdserverpb.Lease/LeaseTimeToLive" => {
@@ -278,9 +278,9 @@ fn route_election(_: &Api, core: Handle, path: &str, call: Call) {
             call.unary(async move |request| election::resign(&core, request).await);
         }
         "/v3electionpb.Election/Observe" => {
-            let insists = insists_on_leader(call.headers());
+            let leader_required = requires_leader(call.headers());
             call.server_streaming(async move |request, replies: &mut Replies| {
-                while_led(&core, insists, observe(&core, request, replies)).await
+                until_leader_lost(&core, leader_required, observe(&core, request, replies)).await
             })
         }
         _ => call.refuse(no_such_method(path)),
@@ -317,23 +317,23 @@ fn admit(core: &Handle, path: &str, call: &Call) -> Result<(), Status> {
         return Err(status::INVALID_CLIENT_API_VERSION);
     }
     call.count_version();
-    if insists_on_leader(headers) && core.facts().leader == 0 {
+    if requires_leader(headers) && core.facts().leader == 0 {
         return Err(status::NO_LEADER);
     }
     Ok(())
 }
 
-fn insists_on_leader(headers: &HeaderMap) -> bool {
+fn requires_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
 /// Runs a stream. If the client requires a leader, the stream ends once the member has had none for a while.
-async fn while_led(
+async fn until_leader_lost(
     core: &Handle,
-    insists: bool,
+    leader_required: bool,
     serve: impl Future<Output = Result<(), Status>>,
 ) -> Result<(), Status> {
-    if !insists {
+    if !leader_required {
         return serve.await;
     }
     tokio::select! {

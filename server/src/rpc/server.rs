@@ -21,7 +21,7 @@ use crate::socket::Listener;
 use crate::tls::Acceptor;
 
 /// How long calls in flight may continue after shutdown begins.
-pub(super) const GRACE: Duration = Duration::from_millis(900);
+pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_millis(900);
 
 /// Limits of each connection.
 #[derive(Debug, Clone, Copy)]
@@ -62,7 +62,7 @@ impl Stop {
     }
 
     /// Like [`Stop::wait`], without borrowing `self`.
-    pub(crate) fn clone_wait(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn wait_owned(&self) -> impl Future<Output = ()> + use<> {
         let mut own = self.clone();
         async move { own.wait().await }
     }
@@ -140,18 +140,18 @@ impl Server {
         if self.ports.is_empty() {
             return Ok(());
         }
-        let (shares, mut incoming): (Vec<_>, VecDeque<_>) =
+        let (workers, mut incoming): (Vec<_>, VecDeque<_>) =
             (0..options.io_threads).map(|_| mpsc::unbounded_channel()).unzip();
         let own = incoming.pop_front();
         let mut threads = Vec::new();
         for (number, incoming) in (1..).zip(incoming) {
             let (routes, stop) = (routes.clone(), stop.clone());
-            let share = move || serve(incoming, routes, options, stop);
-            threads.push(start_thread(format!("rpc-{number}"), share)?);
+            let worker = move || serve(incoming, routes, options, stop);
+            threads.push(start_thread(format!("rpc-{number}"), worker)?);
         }
         let accept = {
             let (routes, stop) = (routes.clone(), stop.clone());
-            move || accept::run(self.ports, shares, routes, options, stop)
+            move || accept::run(self.ports, workers, routes, options, stop)
         };
         threads.push(start_thread("http".to_owned(), accept)?);
         if let Some(incoming) = own {
@@ -179,20 +179,20 @@ async fn serve<R: Routes>(
             next = incoming.recv() => next,
             () = stop.wait() => None,
         };
-        let Some((parked, place)) = next else { break };
+        let Some((parked, permit)) = next else { break };
         match parked.adopt() {
             Ok(stream) => {
                 let (alive, routes, stop) = (alive.clone(), routes.clone(), stop.clone());
                 tokio::task::spawn_local(async move {
                     conn::serve(stream, routes, options, stop).await;
-                    drop((alive, place));
+                    drop((alive, permit));
                 });
             }
             Err(error) => log::warn!(error:% = error; "failed to take over a client connection"),
         }
     }
     drop(alive);
-    let _ = tokio::time::timeout(GRACE, ended.recv()).await;
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, ended.recv()).await;
     Ok(())
 }
 

@@ -144,7 +144,7 @@ impl Routes for TestRoutes {
 
 /// The result of a call as the client sees it.
 #[derive(Debug, PartialEq, Eq)]
-struct Seen {
+struct Outcome {
     http: u16,
     code: u16,
     message: String,
@@ -178,7 +178,7 @@ impl Client {
         ready.send_request(request.body(()).unwrap(), false).unwrap()
     }
 
-    async fn call(&mut self, path: &str, headers: &[(&str, &str)], body: Bytes) -> Seen {
+    async fn call(&mut self, path: &str, headers: &[(&str, &str)], body: Bytes) -> Outcome {
         let (response, mut stream) = self.start(path, headers).await;
         // The server may have answered and closed the stream before it saw the body.
         let _ = send_all(&mut stream, body).await;
@@ -197,7 +197,7 @@ async fn send_all(stream: &mut SendStream<Bytes>, mut body: Bytes) -> Result<(),
     stream.send_data(Bytes::new(), true)
 }
 
-async fn finish(response: ResponseFuture) -> Seen {
+async fn finish(response: ResponseFuture) -> Outcome {
     let (head, mut body) = response.await.unwrap().into_parts();
     let mut bytes = BytesMut::new();
     while let Some(chunk) = body.data().await {
@@ -216,7 +216,7 @@ async fn finish(response: ResponseFuture) -> Seen {
         // The last message may be truncated.
         replies.push(bytes.split_to((5 + len).min(bytes.len())).freeze());
     }
-    Seen {
+    Outcome {
         http: head.status.as_u16(),
         code: text(&trailers, "grpc-status").parse().unwrap(),
         message: text(&trailers, "grpc-message"),
@@ -261,8 +261,8 @@ fn message(value: usize) -> Bytes {
     Reply::of(&pair(value)).0
 }
 
-fn refused(code: Code, message: &str) -> Seen {
-    Seen { http: 200, code: code as u16, message: message.to_owned(), replies: vec![] }
+fn refused(code: Code, message: &str) -> Outcome {
+    Outcome { http: 200, code: code as u16, message: message.to_owned(), replies: vec![] }
 }
 
 /// Yields to other tasks until the condition holds.
@@ -279,11 +279,11 @@ fn unary_calls_on_one_and_on_several_threads() {
             for _ in 0..io_threads {
                 let mut client = Client::connect(address).await;
                 for size in [0, 1, 20_000, 99_000] {
-                    let seen = client.call("/t.T/Echo", &[], message(size)).await;
-                    assert_eq!(seen, Seen { replies: vec![message(size)], ..refused(Code::Ok, "") });
+                    let outcome = client.call("/t.T/Echo", &[], message(size)).await;
+                    assert_eq!(outcome, Outcome { replies: vec![message(size)], ..refused(Code::Ok, "") });
                 }
-                let seen = client.call("/t.T/Fail", &[], message(0)).await;
-                assert_eq!(seen, refused(Code::NotFound, "100%25 gone: %C3%A9"));
+                let outcome = client.call("/t.T/Fail", &[], message(0)).await;
+                assert_eq!(outcome, refused(Code::NotFound, "100%25 gone: %C3%A9"));
             }
         });
     }
@@ -316,8 +316,8 @@ fn calls_from_within_the_process_need_no_socket() {
         let (_stop, stopped) = Stop::new();
         let serving = tokio::task::spawn_local(serve_local(far, routes, None, OPTIONS, stopped));
         let mut client = Client::over(near).await;
-        let seen = client.call("/t.T/Echo", &[], message(90_000)).await;
-        assert_eq!(seen.replies, [message(90_000)]);
+        let outcome = client.call("/t.T/Echo", &[], message(90_000)).await;
+        assert_eq!(outcome.replies, [message(90_000)]);
         drop(client);
         serving.await.unwrap();
     });
@@ -327,27 +327,27 @@ fn calls_from_within_the_process_need_no_socket() {
 fn a_reply_in_parts_is_one_message() {
     with_server(1, async |address, routes, _| {
         let mut client = Client::connect(address).await;
-        let seen = client.call("/t.T/Parts", &[], message(99_000)).await;
-        assert_eq!(seen, Seen { replies: vec![message(99_000)], ..refused(Code::Ok, "") });
+        let outcome = client.call("/t.T/Parts", &[], message(99_000)).await;
+        assert_eq!(outcome, Outcome { replies: vec![message(99_000)], ..refused(Code::Ok, "") });
         assert_eq!(routes.sent.load(Ordering::SeqCst), 20);
     });
 }
 
 #[test]
-fn a_reply_in_parts_that_breaks_off_is_an_error() {
+fn a_failed_part_ends_the_reply_with_an_error() {
     with_server(1, async |address, _, _| {
         let mut client = Client::connect(address).await;
         let fails = Reply::of(&KeyValue { lease: 1, ..pair(99_000) }).0;
-        let seen = client.call("/t.T/Parts", &[], fails.clone()).await;
+        let outcome = client.call("/t.T/Parts", &[], fails.clone()).await;
         assert_eq!(
-            seen,
-            Seen { replies: vec![fails.slice(..15_000)], ..refused(Code::DataLoss, "page 7 is damaged") }
+            outcome,
+            Outcome { replies: vec![fails.slice(..15_000)], ..refused(Code::DataLoss, "page 7 is damaged") }
         );
     });
 }
 
 #[test]
-fn parts_are_made_as_the_client_takes_them() {
+fn parts_follow_flow_control() {
     with_server(1, async |address, routes, _| {
         let mut client = Client::connect(address).await;
         // In the second round, `pass_deadline` drops one more handler.
@@ -368,8 +368,8 @@ fn parts_are_made_as_the_client_takes_them() {
             } else {
                 // A message that has begun is sent to its end. A client whose deadline has passed cancels.
                 pass_deadline(&mut client).await;
-                let seen = finish(response).await;
-                assert_eq!(seen, Seen { replies: vec![large], ..refused(Code::Ok, "") });
+                let outcome = finish(response).await;
+                assert_eq!(outcome, Outcome { replies: vec![large], ..refused(Code::Ok, "") });
             }
             until(|| routes.dropped.load(Ordering::SeqCst) == dropped).await;
         }
@@ -393,15 +393,15 @@ fn a_stream_whose_deadline_passes_ends_after_a_whole_message() {
         // The window is 65,535 bytes: the seventh reply is on its way.
         until(|| routes.sent.load(Ordering::SeqCst) == 6).await;
         pass_deadline(&mut client).await;
-        let seen = finish(response).await;
+        let outcome = finish(response).await;
         let late = refused(Code::DeadlineExceeded, "context deadline exceeded");
-        assert_eq!(seen, Seen { replies: vec![message(10_000); 7], ..late });
+        assert_eq!(outcome, Outcome { replies: vec![message(10_000); 7], ..late });
     });
 }
 
 /// Z1: an oversized message gets gRPC's own error, as do other invalid calls.
 #[test]
-fn what_is_no_proper_call_gets_grpcs_own_answers() {
+fn invalid_calls_get_standard_grpc_errors() {
     with_server(1, async |address, _, _| {
         let mut client = Client::connect(address).await;
         for (path, text) in [
@@ -411,25 +411,28 @@ fn what_is_no_proper_call_gets_grpcs_own_answers() {
         ] {
             assert_eq!(client.call(path, &[], message(0)).await, refused(Code::Unimplemented, text));
         }
-        let seen = client.call("/t.T/Echo", &[("content-type", "text/html")], message(0)).await;
+        let outcome = client.call("/t.T/Echo", &[("content-type", "text/html")], message(0)).await;
         let text = "invalid gRPC request content-type \"text/html\"";
-        assert_eq!(seen, Seen { http: 415, ..refused(Code::InvalidArgument, text) });
-        let seen = client.call("/t.T/Echo", &[("grpc-encoding", "gzip")], message(0)).await;
+        assert_eq!(outcome, Outcome { http: 415, ..refused(Code::InvalidArgument, text) });
+        let outcome = client.call("/t.T/Echo", &[("grpc-encoding", "gzip")], message(0)).await;
         assert_eq!(
-            seen,
+            outcome,
             refused(Code::Unimplemented, "grpc: Decompressor is not installed for grpc-encoding \"gzip\"")
         );
-        let seen = client.call("/t.T/Echo", &[("grpc-timeout", "soon")], message(0)).await;
-        assert_eq!(seen, Seen { http: 400, ..refused(Code::Internal, "malformed grpc-timeout: \"soon\"") });
-        let seen = client.call("/t.T/Echo", &[], message(LIMIT)).await;
+        let outcome = client.call("/t.T/Echo", &[("grpc-timeout", "soon")], message(0)).await;
+        assert_eq!(
+            outcome,
+            Outcome { http: 400, ..refused(Code::Internal, "malformed grpc-timeout: \"soon\"") }
+        );
+        let outcome = client.call("/t.T/Echo", &[], message(LIMIT)).await;
         let len = message(LIMIT).len() - 5;
         let text = format!("grpc: received message larger than max ({len} vs. {LIMIT})");
-        assert_eq!(seen, refused(Code::ResourceExhausted, &text));
-        let seen = client.call("/t.T/Echo", &[], Bytes::from_static(&[0, 0, 0, 0, 2, 0xff, 0xff])).await;
-        assert_eq!(seen.code, Code::Internal as u16);
-        assert!(seen.message.starts_with("grpc: error unmarshalling request: "), "{}", seen.message);
-        let seen = client.call("/t.T/Echo", &[], Bytes::from_static(&[0, 0, 0])).await;
-        assert_eq!(seen, refused(Code::Internal, "unexpected EOF"));
+        assert_eq!(outcome, refused(Code::ResourceExhausted, &text));
+        let outcome = client.call("/t.T/Echo", &[], Bytes::from_static(&[0, 0, 0, 0, 2, 0xff, 0xff])).await;
+        assert_eq!(outcome.code, Code::Internal as u16);
+        assert!(outcome.message.starts_with("grpc: error unmarshalling request: "), "{}", outcome.message);
+        let outcome = client.call("/t.T/Echo", &[], Bytes::from_static(&[0, 0, 0])).await;
+        assert_eq!(outcome, refused(Code::Internal, "unexpected EOF"));
         // The connection still works.
         assert_eq!(client.call("/t.T/Echo", &[], message(3)).await.replies, [message(3)]);
     });
@@ -440,8 +443,8 @@ fn what_is_no_proper_call_gets_grpcs_own_answers() {
 fn deadline_and_cancel_drop_the_handler() {
     with_server(1, async |address, routes, _| {
         let mut client = Client::connect(address).await;
-        let seen = client.call("/t.T/Hang", &[("grpc-timeout", "20m")], message(0)).await;
-        assert_eq!(seen, refused(Code::DeadlineExceeded, "context deadline exceeded"));
+        let outcome = client.call("/t.T/Hang", &[("grpc-timeout", "20m")], message(0)).await;
+        assert_eq!(outcome, refused(Code::DeadlineExceeded, "context deadline exceeded"));
         assert_eq!(routes.dropped.load(Ordering::SeqCst), 1);
 
         let (response, mut stream) = client.start("/t.T/Hang", &[]).await;
@@ -460,7 +463,7 @@ fn deadline_and_cancel_drop_the_handler() {
 }
 
 #[test]
-fn both_sides_of_a_stream_talk_until_the_half_close() {
+fn bidirectional_stream_runs_until_half_close() {
     with_server(1, async |address, _, _| {
         let mut client = Client::connect(address).await;
         let (response, mut stream) = client.start("/t.T/Chat", &[]).await;
@@ -471,14 +474,14 @@ fn both_sides_of_a_stream_talk_until_the_half_close() {
             }
         }
         stream.send_data(Bytes::new(), true).unwrap();
-        let seen = finish(response).await;
+        let outcome = finish(response).await;
         let replies = vec![message(1), message(2), message(30_000)];
-        assert_eq!(seen, Seen { replies, ..refused(Code::Aborted, "bye") });
+        assert_eq!(outcome, Outcome { replies, ..refused(Code::Aborted, "bye") });
     });
 }
 
 #[test]
-fn a_slow_reader_holds_up_its_own_stream_and_no_memory() {
+fn slow_reader_blocks_only_its_stream_with_bounded_memory() {
     with_server(1, async |address, routes, _| {
         let mut client = Client::connect(address).await;
         let (response, mut stream) = client.start("/t.T/Flood", &[]).await;
@@ -543,7 +546,7 @@ fn hostile_bytes_end_their_own_connection_only() {
 
 /// O4: the listener detects HTTP/1.1, which a gRPC-only port does not serve.
 #[test]
-fn a_port_without_pages_says_nothing_to_http1() {
+fn grpc_only_port_closes_http1_connections() {
     with_server(1, async |address, _, _| {
         let mut socket = TcpStream::connect(address).await.unwrap();
         socket.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
@@ -578,7 +581,7 @@ fn a_stop_finishes_calls_and_ends_streams() {
 }
 
 #[test]
-fn a_client_that_does_not_answer_pings_is_let_go() {
+fn keepalive_timeout_closes_the_connection() {
     let (keepalive_interval, keepalive_timeout) = (Duration::from_millis(20), Duration::from_millis(200));
     let options = Options { keepalive_interval, keepalive_timeout, ..OPTIONS };
     with_options(options, async |address, _, _| {
@@ -599,7 +602,7 @@ const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// Z6: frequent pings get a GOAWAY with `too_many_pings`.
 #[test]
-fn clients_that_ping_too_often_are_let_go() {
+fn too_many_pings_close_the_connection() {
     with_server(1, async |address, _, _| {
         let mut eager = TcpStream::connect(address).await.unwrap();
         eager.write_all(OPENING).await.unwrap();
@@ -623,7 +626,7 @@ fn clients_that_ping_too_often_are_let_go() {
 }
 
 #[test]
-fn clients_beyond_the_limit_wait_for_a_place() {
+fn clients_beyond_the_connection_limit_wait() {
     with_options(Options { max_connections: 2, io_threads: 2, ..OPTIONS }, async |address, _, _| {
         let (mut first, mut second) = (Client::connect(address).await, Client::connect(address).await);
         assert_eq!(second.call("/t.T/Echo", &[], message(1)).await.replies, [message(1)]);
@@ -632,8 +635,8 @@ fn clients_beyond_the_limit_wait_for_a_place() {
         for _ in 0..100 {
             tokio::select! {
                 biased;
-                seen = &mut waiting => panic!("served beyond the limit: {seen:?}"),
-                seen = first.call("/t.T/Echo", &[], message(2)) => assert_eq!(seen.replies, [message(2)]),
+                outcome = &mut waiting => panic!("served beyond the limit: {outcome:?}"),
+                outcome = first.call("/t.T/Echo", &[], message(2)) => assert_eq!(outcome.replies, [message(2)]),
             }
         }
         drop(first);

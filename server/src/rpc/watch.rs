@@ -66,27 +66,27 @@ impl Watches {
                         reading = false;
                         continue;
                     };
-                    let mut watch = Stopwatch::start();
+                    let mut stopwatch = Stopwatch::start();
                     if let Some(reply) = self.answer(core, &mut stream, request)
                         && replies.send(reply).await.is_err()
                     {
                         return Ok(());
                     }
-                    core.metrics().controlled(watch.lap());
+                    core.metrics().controlled(stopwatch.lap());
                 }
                 deliveries = poll_fn(|cx| stream.poll_deliveries(cx)) => {
-                    let deliveries = deliveries.map_err(broken)?;
+                    let deliveries = deliveries.map_err(read_failed)?;
                     let encoder = self.encoder(core);
                     let root = stream.root();
                     for delivery in &deliveries {
-                        let mut watch = Stopwatch::start();
-                        for reply in encoder.delivery(delivery, &root).map_err(broken)? {
+                        let mut stopwatch = Stopwatch::start();
+                        for reply in encoder.delivery(delivery, &root).map_err(read_failed)? {
                             blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
                             if replies.send(reply).await.is_err() {
                                 return Ok(());
                             }
                         }
-                        core.metrics().delivered(delivery.events(), watch.lap());
+                        core.metrics().delivered(delivery.events(), stopwatch.lap());
                     }
                     // A watcher that is catching up is always ready, and would starve other tasks.
                     tokio::task::yield_now().await;
@@ -124,7 +124,7 @@ impl Watches {
 }
 
 /// Logs a failed store read and returns the status that ends the stream.
-fn broken(error: StoreError) -> Status {
+fn read_failed(error: StoreError) -> Status {
     log::error!(error:% = error; "failed to read the history for a watch stream");
     Status { code: Code::Unknown, message: error.to_string().into() }
 }

@@ -20,17 +20,17 @@ pub(super) struct Refusal {
 
 /// Checks the method, content type and encoding. Returns the client's timeout.
 pub(super) fn check_request(parts: &request::Parts) -> Result<Option<Duration>, Refusal> {
-    let internal =
+    let refuse =
         |http, code, message: String| Err(Refusal { http, status: Status { code, message: message.into() } });
     if parts.method != Method::POST {
         let text =
             format!("Received a HEADERS frame with :method {:?} which should be POST", parts.method.as_str());
-        return internal(StatusCode::METHOD_NOT_ALLOWED, Code::Internal, text);
+        return refuse(StatusCode::METHOD_NOT_ALLOWED, Code::Internal, text);
     }
     if !is_grpc(&parts.headers) {
         let content = parts.headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
         let text = format!("invalid gRPC request content-type {:?}", String::from_utf8_lossy(content));
-        return internal(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text);
+        return refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text);
     }
     if let Some(encoding) = parts.headers.get("grpc-encoding")
         && encoding != "identity"
@@ -38,7 +38,7 @@ pub(super) fn check_request(parts: &request::Parts) -> Result<Option<Duration>, 
     {
         let name = String::from_utf8_lossy(encoding.as_bytes());
         let text = format!("grpc: Decompressor is not installed for grpc-encoding {name:?}");
-        return internal(StatusCode::OK, Code::Unimplemented, text);
+        return refuse(StatusCode::OK, Code::Unimplemented, text);
     }
     match parts.headers.get("grpc-timeout") {
         None => Ok(None),
@@ -46,7 +46,7 @@ pub(super) fn check_request(parts: &request::Parts) -> Result<Option<Duration>, 
             Some(timeout) => Ok(Some(timeout)),
             None => {
                 let text = format!("malformed grpc-timeout: {:?}", String::from_utf8_lossy(value.as_bytes()));
-                internal(StatusCode::BAD_REQUEST, Code::Internal, text)
+                refuse(StatusCode::BAD_REQUEST, Code::Internal, text)
             }
         },
     }

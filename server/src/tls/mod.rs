@@ -29,7 +29,7 @@ use trilith_member::url::Url;
 use trilith_tls::{Configs, Facts, Settings, Source, words};
 
 use crate::socket::Socket;
-use stream::Below;
+use stream::MovableSocket;
 
 pub use ports::Ports;
 pub use self_signed::self_signed;
@@ -80,18 +80,18 @@ impl Handshakes {
 
 /// Performs the server side of handshakes for a port.
 #[derive(Debug, Clone)]
-pub struct Acceptor(Arc<Listening>);
+pub struct Acceptor(Arc<AcceptorState>);
 
 #[derive(Debug)]
-struct Listening {
+struct AcceptorState {
     source: Arc<Source>,
     handshakes: Handshakes,
     /// Whether the certificate must match the connection's source address.
     check_origin: bool,
     /// The log message for a rejected connection.
-    refused: &'static str,
+    rejection_message: &'static str,
     /// Handshakes in progress, oldest first.
-    under_way: Mutex<VecDeque<AbortHandle>>,
+    pending: Mutex<VecDeque<AbortHandle>>,
 }
 
 impl Acceptor {
@@ -110,10 +110,10 @@ impl Acceptor {
         source: Arc<Source>,
         handshakes: Handshakes,
         check_origin: bool,
-        refused: &'static str,
+        rejection_message: &'static str,
     ) -> Acceptor {
-        let under_way = Mutex::default();
-        Acceptor(Arc::new(Listening { source, handshakes, check_origin, refused, under_way }))
+        let pending = Mutex::default();
+        Acceptor(Arc::new(AcceptorState { source, handshakes, check_origin, rejection_message, pending }))
     }
 
     /// The source of the server certificate.
@@ -126,14 +126,14 @@ impl Acceptor {
         let socket = socket.into();
         let from = Origin(socket.peer_addr().ok()?);
         let socket = socket.park().ok()?;
-        let own = self.0.clone();
+        let shared = self.0.clone();
         let handshake = self.0.handshakes.spawn(async move {
             let mut server_name = String::new();
-            let answer = own.answer(socket.adopt()?, from, &mut server_name);
+            let handshake = shared.handshake(socket.adopt()?, from, &mut server_name);
             let timed_out = |_| Err(Refusal::from(io::Error::from(io::ErrorKind::TimedOut)));
-            let outcome = tokio::time::timeout(HANDSHAKE_TIMEOUT, answer).await.unwrap_or_else(timed_out);
+            let outcome = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or_else(timed_out);
             outcome.map_err(|refusal| {
-                own.log(from, &server_name, &refusal);
+                shared.log(from, &server_name, &refusal);
                 refusal.error
             })
         });
@@ -144,11 +144,11 @@ impl Acceptor {
                 return None;
             }
         };
-        self.0.make_room(handshake.abort_handle());
+        self.0.register(handshake.abort_handle());
         match handshake.await {
             Ok(done) => done.and_then(Parked::adopt).ok(),
             Err(_) => {
-                let ended = io::Error::other("too many handshakes are under way, and this was the oldest");
+                let ended = io::Error::other("too many handshakes are under way; aborted the oldest");
                 self.0.log(from, "", &Refusal::from(ended));
                 None
             }
@@ -173,50 +173,50 @@ impl fmt::Display for Origin {
 struct Refusal {
     error: io::Error,
     /// The client's certificate, if the handshake got that far.
-    shown: Option<Facts>,
+    certificate: Option<Facts>,
 }
 
 impl From<io::Error> for Refusal {
     fn from(error: io::Error) -> Refusal {
-        Refusal { error, shown: None }
+        Refusal { error, certificate: None }
     }
 }
 
-impl Listening {
+impl AcceptorState {
     /// Registers a handshake, and aborts the oldest one if that exceeds the limit.
-    fn make_room(&self, handshake: AbortHandle) {
-        let mut under_way = self.under_way.lock().unwrap_or_else(PoisonError::into_inner);
-        under_way.retain(|other| !other.is_finished());
-        under_way.push_back(handshake);
-        if under_way.len() > HANDSHAKES_MAX
-            && let Some(oldest) = under_way.pop_front()
+    fn register(&self, handshake: AbortHandle) {
+        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        pending.retain(|other| !other.is_finished());
+        pending.push_back(handshake);
+        if pending.len() > HANDSHAKES_MAX
+            && let Some(oldest) = pending.pop_front()
         {
             oldest.abort();
         }
     }
 
-    async fn answer(
+    async fn handshake(
         &self,
         socket: Socket,
         from: Origin,
         server_name: &mut String,
     ) -> Result<Parked, Refusal> {
-        let hello = LazyConfigAcceptor::new(Hello::default(), Below::Live(socket)).await?;
+        let hello = LazyConfigAcceptor::new(Hello::default(), MovableSocket::Live(socket)).await?;
         hello.client_hello().server_name().unwrap_or_default().clone_into(server_name);
         let Configs { server: Some(config), .. } = self.source.current(Instant::now()) else {
             unreachable!("a listener is opened with a certificate");
         };
         let tls = hello.into_stream(config).await?;
-        let shown = tls.get_ref().1.peer_certificates().and_then(<[_]>::first).map(Facts::of);
-        let shown = shown.transpose().map_err(|error| io::Error::other(format!("{error:?}")))?;
+        let certificate = tls.get_ref().1.peer_certificates().and_then(<[_]>::first).map(Facts::of);
+        let certificate = certificate.transpose().map_err(|error| io::Error::other(format!("{error:?}")))?;
         // A unix socket has no source address to check.
-        if let (true, Some(facts), Some(from)) = (self.check_origin, &shown, from.0)
+        if let (true, Some(facts), Some(from)) = (self.check_origin, &certificate, from.0)
             && let Err(error) = origin::check(facts, from.ip()).await
         {
-            return Err(Refusal { error: io::Error::other(error), shown });
+            return Err(Refusal { error: io::Error::other(error), certificate });
         }
-        let shown = shown.filter(|_| self.source.settings().client_cert_auth);
-        let common_name = shown.map(|facts| facts.common_name).filter(|name| !name.is_empty());
+        let certificate = certificate.filter(|_| self.source.settings().client_cert_auth);
+        let common_name = certificate.map(|facts| facts.common_name).filter(|name| !name.is_empty());
         Ok(Stream::tls(tls.into(), common_name.map(Arc::from)).park()?)
     }
 
@@ -228,19 +228,19 @@ impl Listening {
             _ => log::Level::Warn,
         };
         let (from, error) = (from.to_string(), words(&refusal.error));
-        match &refusal.shown {
+        match &refusal.certificate {
             Some(facts) => {
                 let addresses: Vec<_> = facts.ip_addresses.iter().map(ToString::to_string).collect();
                 log::log!(
                     level, "remote-addr" = from.as_str(), "server-name" = server_name,
                     "ip-addresses":% = List(&addresses), "dns-names":% = List(&facts.dns_names),
                     error = error.as_str();
-                    "{}", self.refused
+                    "{}", self.rejection_message
                 );
             }
             None => log::log!(
                 level, "remote-addr" = from.as_str(), "server-name" = server_name, error = error.as_str();
-                "{}", self.refused
+                "{}", self.rejection_message
             ),
         }
     }
@@ -249,20 +249,20 @@ impl Listening {
 /// Dials peers, over TLS where a URL says so. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Connector {
-    dialing: Arc<Dialing>,
+    state: Arc<ConnectorState>,
     /// The source address; `None` lets the system choose.
     from: Option<IpAddr>,
 }
 
 #[derive(Debug, Default)]
-struct Dialing {
+struct ConnectorState {
     settings: Settings,
     /// Opened before the first handshake.
     source: OnceLock<Source>,
     handshakes: Handshakes,
 }
 
-impl Dialing {
+impl ConnectorState {
     fn config(&self) -> io::Result<Arc<ClientConfig>> {
         let source = match self.source.get() {
             Some(source) => source,
@@ -278,8 +278,8 @@ impl Dialing {
 impl Connector {
     /// Creates a connector. The certificate files are read on first use.
     pub fn new(settings: Settings, handshakes: Handshakes) -> Connector {
-        let dialing = Arc::new(Dialing { settings, source: OnceLock::new(), handshakes });
-        Connector { dialing, from: None }
+        let state = Arc::new(ConnectorState { settings, source: OnceLock::new(), handshakes });
+        Connector { state, from: None }
     }
 
     /// Sets the source address.
@@ -293,7 +293,7 @@ impl Connector {
     /// # Errors
     /// A file is unreadable or invalid.
     pub fn check(&self) -> io::Result<()> {
-        self.dialing.config().map(drop)
+        self.state.config().map(drop)
     }
 
     /// Connects within `limit`; the handshake has its own timeout. Writes fail when they make no progress for
@@ -301,9 +301,9 @@ impl Connector {
     ///
     /// # Errors
     /// The connection or the handshake fails.
-    pub async fn dial(&self, url: &Url, limit: Duration, stall_max: Duration) -> io::Result<Stream> {
+    pub async fn dial(&self, url: &Url, limit: Duration, write_timeout: Duration) -> io::Result<Stream> {
         let socket = match tokio::time::timeout(limit, Socket::connect(url, self.from)).await {
-            Ok(socket) => socket?.with_stall_limit(stall_max),
+            Ok(socket) => socket?.with_stall_limit(write_timeout),
             Err(_) => return Err(io::ErrorKind::TimedOut.into()),
         };
         if url.is_tls() { self.connect(url.host(), socket).await } else { Ok(socket.into()) }
@@ -319,24 +319,24 @@ impl Connector {
         let name = ServerName::try_from(bare.to_owned())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let socket = socket.into().park()?;
-        let own = self.dialing.clone();
-        let handshake = self.dialing.handshakes.spawn(async move {
-            let connector = TlsConnector::from(own.config()?);
-            let shaking = connector.connect(name, Below::Live(socket.adopt()?));
-            let tls = tokio::time::timeout(HANDSHAKE_TIMEOUT, shaking)
+        let shared = self.state.clone();
+        let handshake = self.state.handshakes.spawn(async move {
+            let connector = TlsConnector::from(shared.config()?);
+            let connecting = connector.connect(name, MovableSocket::Live(socket.adopt()?));
+            let tls = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting)
                 .await
                 .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
                 .map_err(|error| io::Error::new(error.kind(), words(&error)))?;
             Stream::tls(tls.into(), None).park()
         })?;
-        let _guard = EndsWithMe(handshake.abort_handle());
+        let _guard = AbortOnDrop(handshake.abort_handle());
         handshake.await.map_err(io::Error::other)??.adopt()
     }
 }
 
-struct EndsWithMe(AbortHandle);
+struct AbortOnDrop(AbortHandle);
 
-impl Drop for EndsWithMe {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }

@@ -38,17 +38,17 @@ impl Ports {
 
         let mut urls = [&*config.listen_client_urls, &*config.web.client_urls].concat();
         let client =
-            with_own_certificate("client", &config.tls.client, &urls, &fixtures.join("client"), years)?;
+            effective_settings("client", &config.tls.client, &urls, &fixtures.join("client"), years)?;
         urls.extend_from_slice(&config.web.metrics_urls);
         let client = source(&client, &urls)?.map(|source| Acceptor::for_clients(source, handshakes.clone()));
 
         let urls = &config.listen_peer_urls;
-        let settings = with_own_certificate("peer", &config.tls.peer, urls, &fixtures.join("peer"), years)?;
+        let settings = effective_settings("peer", &config.tls.peer, urls, &fixtures.join("peer"), years)?;
         let check_origin = !config.tls.skip_peer_origin;
         let acceptor = |source| Acceptor::for_peers(source, handshakes.clone(), check_origin);
         let peer = source(&settings, urls)?.map(acceptor);
-        let is_chosen = config.gates.iter().any(|(gate, _, open)| *gate == "SetMemberLocalAddr" && *open);
-        let from = if is_chosen { local_address(&config.advertise_peer_urls) } else { None };
+        let is_enabled = config.gates.iter().any(|(gate, _, open)| *gate == "SetMemberLocalAddr" && *open);
+        let from = if is_enabled { local_address(&config.advertise_peer_urls) } else { None };
         let dialer = Connector::new(settings, handshakes).from_address(from);
         let others = config.initial_cluster.iter().flat_map(|(_, urls)| urls);
         if others.chain(urls).any(Url::is_tls) {
@@ -81,21 +81,23 @@ fn local_address(urls: &[Url]) -> Option<IpAddr> {
 }
 
 /// Returns a port's settings, with a self-signed certificate under auto TLS. Warns about flags that have no effect.
-fn with_own_certificate(
+fn effective_settings(
     name: &str,
     port: &Port,
     urls: &[Url],
-    folder: &Path,
+    dir: &Path,
     years: u32,
 ) -> Result<Settings, String> {
     let settings = port.settings.clone();
     for url in urls.iter().filter(|url| !url.is_tls()) {
         let url = url.to_string();
         if !settings.is_empty() {
-            log::warn!(port = name, url = url.as_str(); "scheme is http or unix while key and cert files are present; ignoring key and cert files");
+            log::warn!(port = name, url = url.as_str();
+                "scheme is http or unix while key and cert files are present; ignoring key and cert files");
         }
         if settings.client_cert_auth {
-            log::warn!(port = name, url = url.as_str(); "scheme is http or unix while client cert auth is enabled; ignoring client cert auth for this URL");
+            log::warn!(port = name, url = url.as_str();
+                "scheme is http or unix while client cert auth is enabled; ignoring client cert auth for this URL");
         }
     }
     if !port.auto {
@@ -105,5 +107,5 @@ fn with_own_certificate(
         log::warn!("ignoring {name} auto TLS since certs given");
         return Ok(settings);
     }
-    self_signed(settings, folder, urls, years)
+    self_signed(settings, dir, urls, years)
 }

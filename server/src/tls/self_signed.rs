@@ -22,26 +22,21 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 ///
 /// # Errors
 /// A file cannot be written, or `years` is out of range.
-pub fn self_signed(
-    settings: Settings,
-    folder: &Path,
-    listen: &[Url],
-    years: u32,
-) -> Result<Settings, String> {
+pub fn self_signed(settings: Settings, dir: &Path, listen: &[Url], years: u32) -> Result<Settings, String> {
     if years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
     }
-    let (cert, key) = (folder.join("cert.pem"), folder.join("key.pem"));
+    let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
     if !cert.exists() || !key.exists() {
         let hosts: Vec<&str> = listen.iter().filter_map(Url::host_port).map(|(host, _)| host).collect();
         write(
-            folder,
+            dir,
             &cert,
             &key,
-            make(&hosts, years).map_err(|error| format!("cannot make a certificate: {error}"))?,
+            generate(&hosts, years).map_err(|error| format!("cannot generate a certificate: {error}"))?,
         )?;
-        let (folder, hosts) = (folder.display().to_string(), hosts.join(","));
-        log::info!(folder = folder.as_str(), hosts = hosts.as_str(), years; "made a self-signed certificate");
+        let (dir, hosts) = (dir.display().to_string(), hosts.join(","));
+        log::info!(folder = dir.as_str(), hosts = hosts.as_str(), years; "generated a self-signed certificate");
     }
     let (limits, alpn) = (settings.limits, settings.alpn);
     Ok(Settings {
@@ -54,35 +49,30 @@ pub fn self_signed(
     })
 }
 
-fn write(
-    folder: &Path,
-    cert: &Path,
-    key: &Path,
-    (cert_pem, key_pem): (String, String),
-) -> Result<(), String> {
+fn write(dir: &Path, cert: &Path, key: &Path, (cert_pem, key_pem): (String, String)) -> Result<(), String> {
     let failed =
-        |path: &Path, error: &dyn std::fmt::Display| format!("cannot make {}: {error}", path.display());
-    RealDisk.create_dir_all(folder).map_err(|error| failed(folder, &error))?;
+        |path: &Path, error: &dyn std::fmt::Display| format!("cannot create {}: {error}", path.display());
+    RealDisk.create_dir_all(dir).map_err(|error| failed(dir, &error))?;
     // Write each file atomically, because a later start trusts any file that exists.
     for (path, text, mode) in [(key, key_pem, 0o600), (cert, cert_pem, 0o644)] {
         let new = path.with_extension("new");
-        let made = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&new);
-        made.and_then(|mut file| {
-            file.set_permissions(std::fs::Permissions::from_mode(mode))?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            std::fs::rename(&new, path)
-        })
-        .map_err(|error| failed(path, &error))?;
+        let opened =
+            std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&new);
+        opened
+            .and_then(|mut file| {
+                file.set_permissions(std::fs::Permissions::from_mode(mode))?;
+                file.write_all(text.as_bytes())?;
+                file.sync_all()?;
+                std::fs::rename(&new, path)
+            })
+            .map_err(|error| failed(path, &error))?;
     }
-    std::fs::File::open(folder)
-        .and_then(|folder| folder.sync_all())
-        .map_err(|error| failed(folder, &error))?;
+    std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| failed(dir, &error))?;
     Ok(())
 }
 
 /// Generates a certificate and its key, both as PEM.
-fn make(hosts: &[&str], years: u32) -> Result<(String, String), String> {
+fn generate(hosts: &[&str], years: u32) -> Result<(String, String), String> {
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
     let key = KeyPair::generate().map_err(|error| error.to_string())?;
     let mut params = CertificateParams::new(hosts).map_err(|error| error.to_string())?;
@@ -93,7 +83,9 @@ fn make(hosts: &[&str], years: u32) -> Result<(String, String), String> {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let now = SystemTime::now();
     let end = now.checked_add(YEAR.saturating_mul(years));
-    let last = end.filter(|_| years <= YEARS_MAX).ok_or(format!("{years} years are too many"))?;
+    let last = end
+        .filter(|_| years <= YEARS_MAX)
+        .ok_or(format!("a validity of {years} years exceeds {YEARS_MAX}"))?;
     params.not_before = now.into();
     params.not_after = last.into();
     let cert = params.self_signed(&key).map_err(|error| error.to_string())?;

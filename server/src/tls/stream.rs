@@ -13,43 +13,43 @@ use crate::socket::{self, Socket};
 
 /// The socket under a TLS session. It can change runtimes without ending the session.
 #[derive(Debug)]
-pub(super) enum Below {
+pub(super) enum MovableSocket {
     Live(Socket),
     Parked(socket::Parked),
     /// During a move, or after a failed one.
     Lost,
 }
 
-impl Below {
+impl MovableSocket {
     fn live(&mut self) -> io::Result<&mut Socket> {
         match self {
-            Below::Live(socket) => Ok(socket),
+            MovableSocket::Live(socket) => Ok(socket),
             _ => Err(io::ErrorKind::NotConnected.into()),
         }
     }
 
     fn park(&mut self) -> io::Result<()> {
-        if let Below::Live(socket) = std::mem::replace(self, Below::Lost) {
-            *self = Below::Parked(socket.park()?);
+        if let MovableSocket::Live(socket) = std::mem::replace(self, MovableSocket::Lost) {
+            *self = MovableSocket::Parked(socket.park()?);
         }
         Ok(())
     }
 
     fn adopt(&mut self) -> io::Result<()> {
-        if let Below::Parked(socket) = std::mem::replace(self, Below::Lost) {
-            *self = Below::Live(socket.adopt()?);
+        if let MovableSocket::Parked(socket) = std::mem::replace(self, MovableSocket::Lost) {
+            *self = MovableSocket::Live(socket.adopt()?);
         }
         Ok(())
     }
 }
 
-impl AsyncRead for Below {
+impl AsyncRead for MovableSocket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(self.get_mut().live()?).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Below {
+impl AsyncWrite for MovableSocket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(self.get_mut().live()?).poll_write(cx, buf)
     }
@@ -85,7 +85,7 @@ pub struct Stream {
 #[derive(Debug)]
 enum Io {
     Plain(Socket),
-    Tls(Box<TlsStream<Below>>),
+    Tls(Box<TlsStream<MovableSocket>>),
 }
 
 impl From<Socket> for Stream {
@@ -95,7 +95,7 @@ impl From<Socket> for Stream {
 }
 
 impl Stream {
-    pub(super) fn tls(stream: TlsStream<Below>, common_name: Option<Arc<str>>) -> Stream {
+    pub(super) fn tls(stream: TlsStream<MovableSocket>, common_name: Option<Arc<str>>) -> Stream {
         Stream { io: Io::Tls(Box::new(stream)), common_name }
     }
 
@@ -132,9 +132,9 @@ impl Stream {
         let n = match &mut self.io {
             Io::Plain(socket) => socket.peek(first).await?,
             Io::Tls(tls) => {
-                let there = tls.fill_buf().await?;
-                let n = there.len().min(first.len());
-                first[..n].copy_from_slice(&there[..n]);
+                let buffered = tls.fill_buf().await?;
+                let n = buffered.len().min(first.len());
+                first[..n].copy_from_slice(&buffered[..n]);
                 n
             }
         };

@@ -22,20 +22,20 @@ pub(super) fn refuse_host(access: &Access, head: &Parts, secure: bool) -> Option
     }
     log::warn!(host; "rejecting HTTP request to prevent DNS rebinding attacks");
     let text = format!(
-        "This member does not know itself by the name {host:?}.\n\n\
-             Without TLS it answers HTTP only under the names that --host-whitelist has, so that no web page reaches it by a \
-             name of the page's own (DNS rebinding). Either add this name there:\n\n    etcd --host-whitelist {host:?}\n\n\
-             or use https."
+        "The host name {host:?} is not allowed.\n\n\
+         To prevent DNS rebinding, HTTP without TLS is served only for the names in --host-whitelist. \
+         Either add this name:\n\n    etcd --host-whitelist {host:?}\n\n\
+         or use https."
     );
     Some(error(StatusCode::MISDIRECTED_REQUEST, &text))
 }
 
 /// Adds the CORS headers if the request's origin is allowed.
 pub(super) fn allow_origin<B>(access: &Access, head: &Parts, response: &mut Response<B>) {
-    let everybody = HeaderValue::from_static("*");
-    let asking = head.headers.get(header::ORIGIN);
-    let origin = match asking {
-        _ if access.origins.has_all() => &everybody,
+    let any_origin = HeaderValue::from_static("*");
+    let requested = head.headers.get(header::ORIGIN);
+    let origin = match requested {
+        _ if access.origins.has_all() => &any_origin,
         Some(origin) if origin.to_str().is_ok_and(|origin| access.origins.has(origin)) => origin,
         _ => return,
     };

@@ -11,11 +11,11 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::mpsc;
 
 use super::gateway::Lines;
-use crate::rpc::Gone;
+use crate::rpc::ClientGone;
 
 /// A request body, read in chunks.
 #[derive(Debug, Default)]
-pub(crate) enum Upload {
+pub(crate) enum RequestBody {
     /// Absent or already consumed.
     #[default]
     Empty,
@@ -25,61 +25,61 @@ pub(crate) enum Upload {
     Messages(mpsc::Receiver<Bytes>),
 }
 
-impl Upload {
+impl RequestBody {
     /// Returns the next chunk, or `None` at the end. Fails if the client disconnects first.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Gone> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, ClientGone> {
         match self {
-            Upload::Empty => Ok(None),
-            Upload::Http1(body) => loop {
+            RequestBody::Empty => Ok(None),
+            RequestBody::Http1(body) => loop {
                 match poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await {
                     Some(Ok(frame)) => {
                         if let Ok(part) = frame.into_data() {
                             return Ok(Some(part));
                         }
                     }
-                    Some(Err(_)) => return Err(Gone),
+                    Some(Err(_)) => return Err(ClientGone),
                     None => return Ok(None),
                 }
             },
-            Upload::Http2(body) => match body.data().await {
+            RequestBody::Http2(body) => match body.data().await {
                 Some(Ok(part)) => {
                     // Fails only on a closed stream, which the next read reports.
                     let _ = body.flow_control().release_capacity(part.len());
                     Ok(Some(part))
                 }
-                Some(Err(_)) => Err(Gone),
+                Some(Err(_)) => Err(ClientGone),
                 None => Ok(None),
             },
-            Upload::Messages(messages) => Ok(messages.recv().await),
+            RequestBody::Messages(messages) => Ok(messages.recv().await),
         }
     }
 
     /// Whether the body is known to be exhausted.
     pub(crate) fn has_ended(&self) -> bool {
         match self {
-            Upload::Empty => true,
-            Upload::Http1(body) => body.is_end_stream(),
-            Upload::Http2(body) => body.is_end_stream(),
-            Upload::Messages(_) => false,
+            RequestBody::Empty => true,
+            RequestBody::Http1(body) => body.is_end_stream(),
+            RequestBody::Http2(body) => body.is_end_stream(),
+            RequestBody::Messages(_) => false,
         }
     }
 }
 
 /// A response body.
 #[derive(Debug)]
-pub(crate) enum Download {
+pub(crate) enum ResponseBody {
     Whole(Bytes),
     /// The results of a streaming call.
     Lines(Box<Lines>),
 }
 
-impl From<String> for Download {
-    fn from(text: String) -> Download {
-        Download::Whole(text.into())
+impl From<String> for ResponseBody {
+    fn from(text: String) -> ResponseBody {
+        ResponseBody::Whole(text.into())
     }
 }
 
-impl Body for Download {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -88,22 +88,22 @@ impl Body for Download {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let part = match self.get_mut() {
-            Download::Whole(bytes) => {
+            ResponseBody::Whole(bytes) => {
                 Poll::Ready(Some(std::mem::take(bytes)).filter(|rest| !rest.is_empty()))
             }
-            Download::Lines(lines) => lines.poll_line(cx),
+            ResponseBody::Lines(lines) => lines.poll_line(cx),
         };
         part.map(|part| part.map(|part| Ok(Frame::data(part))))
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self, Download::Whole(rest) if rest.is_empty())
+        matches!(self, ResponseBody::Whole(rest) if rest.is_empty())
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Download::Whole(rest) => SizeHint::with_exact(rest.len() as u64),
-            Download::Lines(_) => SizeHint::default(),
+            ResponseBody::Whole(rest) => SizeHint::with_exact(rest.len() as u64),
+            ResponseBody::Lines(_) => SizeHint::default(),
         }
     }
 }

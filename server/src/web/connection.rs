@@ -23,14 +23,16 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::{Client, Download, Pages, Upload};
-use crate::rpc::{Call, Gone, NoCall, Options, PlainHttp, Routes, Stop, no_such_method, poll_send};
+use super::{Client, Pages, RequestBody, ResponseBody};
+use crate::rpc::{
+    Call, ClientGone, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method, poll_send,
+};
 use crate::tls::Stream;
 
 /// Time limit for the next request's headers, from the connect or the last response.
-const IDLE_MAX: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Buffer size per connection, which also limits the request headers.
-const BUFFER_MAX: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 /// Limits for draining an unused HTTP/2 request body. Beyond them the stream is reset.
 const BODY_BYTES_MAX: usize = 256 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,9 +55,9 @@ impl PlainHttp for Pages {
         Box::pin(serve_http1(stream, self.clone(), options, stop))
     }
 
-    fn beside_calls(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(NoCall)> {
-        let beside = Beside::new(self.clone(), stream, options, stop);
-        Box::new(move |request| beside.answer(request))
+    fn http2_handler(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(PlainRequest)> {
+        let plain_handler = Http2Handler::new(self.clone(), stream, options, stop);
+        Box::new(move |request| plain_handler.answer(request))
     }
 }
 
@@ -65,55 +67,55 @@ async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, stop: S
     let client = &client;
     let service = service_fn(move |request: Request<Incoming>| async move {
         let (head, body) = request.into_parts();
-        Ok::<_, Infallible>(client.answer(head, &mut Upload::Http1(body)).await)
+        Ok::<_, Infallible>(client.answer(head, &mut RequestBody::Http1(body)).await)
     });
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(IDLE_MAX)
-        .max_buf_size(BUFFER_MAX)
+        .header_read_timeout(IDLE_TIMEOUT)
+        .max_buf_size(BUFFER_BYTES)
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
     let mut serving = pin!(serving);
     let ended = tokio::select! {
         ended = &mut serving => ended,
-        () = stop.clone_wait() => {
+        () = stop.wait_owned() => {
             serving.as_mut().graceful_shutdown();
             serving.await
         }
     };
     if let Err(error) = ended {
-        log::debug!(error:% = error; "a connection of HTTP/1.1 ends");
+        log::debug!(error:% = error; "HTTP/1.1 connection ended with an error");
     }
     client.serve_websocket().await;
 }
 
 /// Serves pages and the JSON gateway on one HTTP/2 connection.
 #[derive(Debug)]
-struct Beside {
+struct Http2Handler {
     client: Rc<Client>,
-    turns: Rc<Semaphore>,
+    permits: Rc<Semaphore>,
 }
 
-impl Beside {
-    fn new(pages: Pages, stream: &mut Stream, options: Options, stop: Stop) -> Beside {
+impl Http2Handler {
+    fn new(pages: Pages, stream: &mut Stream, options: Options, stop: Stop) -> Http2Handler {
         let client = Rc::new(Client::new(pages, stream, options, stop));
-        Beside { client, turns: Rc::new(Semaphore::new(PAGES_MAX)) }
+        Http2Handler { client, permits: Rc::new(Semaphore::new(PAGES_MAX)) }
     }
 
     /// Starts a task for a request.
-    fn answer(&self, request: NoCall) {
-        let NoCall { head, body, mut respond, .. } = request;
-        let (client, turns) = (self.client.clone(), self.turns.clone());
+    fn answer(&self, request: PlainRequest) {
+        let PlainRequest { head, body, mut respond, .. } = request;
+        let (client, permits) = (self.client.clone(), self.permits.clone());
         tokio::task::spawn_local(async move {
             let only_head = head.method == Method::HEAD;
-            let mut body = Upload::Http2(body);
+            let mut body = RequestBody::Http2(body);
             let answer = async {
                 // Gateway calls need no permit: a long-lived stream must not block pages.
-                let turn = if client.is_page(&head) { turns.acquire().await.ok() } else { None };
-                (client.answer(head, &mut body).await, turn)
+                let permit = if client.is_page(&head) { permits.acquire().await.ok() } else { None };
+                (client.answer(head, &mut body).await, permit)
             };
-            let (answer, _turn) = tokio::select! {
+            let (answer, _permit) = tokio::select! {
                 answer = answer => answer,
                 _ = poll_fn(|cx| respond.poll_reset(cx)) => return,
             };
@@ -127,20 +129,20 @@ impl Beside {
 /// which curl reports as a failure.
 async fn send(
     mut respond: SendResponse<Bytes>,
-    answer: Response<Download>,
-    request: Upload,
+    answer: Response<ResponseBody>,
+    request: RequestBody,
     only_head: bool,
-) -> Result<(), Gone> {
+) -> Result<(), ClientGone> {
     let (mut head, mut body) = answer.into_parts();
     if let Some(length) = body.size_hint().exact() {
         head.headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
     }
     if only_head {
-        body = Download::Whole(Bytes::new());
+        body = ResponseBody::Whole(Bytes::new());
     }
     let ends = body.is_end_stream() && request.has_ended();
     let sent = respond.send_response(Response::from_parts(head, ()), ends);
-    let mut stream = sent.map_err(|_| Gone)?;
+    let mut stream = sent.map_err(|_| ClientGone)?;
     if ends {
         return Ok(());
     }
@@ -148,24 +150,24 @@ async fn send(
         poll_fn(|cx| poll_send(&mut stream, &mut part, cx)).await?;
     }
     // If the body is too long or too slow, h2 resets the stream anyway.
-    let _ = timeout(BODY_TIMEOUT, skip(request)).await;
-    stream.send_data(Bytes::new(), true).map_err(|_| Gone)
+    let _ = timeout(BODY_TIMEOUT, drain(request)).await;
+    stream.send_data(Bytes::new(), true).map_err(|_| ClientGone)
 }
 
 /// Polls for the next response chunk. Fails if the client resets the stream first.
 fn poll_part(
     stream: &mut SendStream<Bytes>,
-    body: &mut Download,
+    body: &mut ResponseBody,
     cx: &mut Context<'_>,
-) -> Poll<Result<Option<Bytes>, Gone>> {
+) -> Poll<Result<Option<Bytes>, ClientGone>> {
     if let Poll::Ready(part) = Pin::new(body).poll_frame(cx) {
         return Poll::Ready(Ok(part.and_then(|Ok(part)| part.into_data().ok())));
     }
-    stream.poll_reset(cx).map(|_| Err(Gone))
+    stream.poll_reset(cx).map(|_| Err(ClientGone))
 }
 
 /// Discards a request body, up to [`BODY_BYTES_MAX`].
-async fn skip(mut request: Upload) {
+async fn drain(mut request: RequestBody) {
     let mut skipped = 0;
     while skipped <= BODY_BYTES_MAX
         && let Ok(Some(part)) = request.next().await

@@ -19,7 +19,7 @@ use crate::http_text::{PLAIN, Query, error, with_type};
 pub(super) async fn health(core: &Handle, query: &Query) -> Response<String> {
     let serializable = query.all("serializable").next() == Some("true");
     let excluded: Vec<&str> = query.all("exclude").collect();
-    let outcome = whole(core, &excluded, serializable).await;
+    let outcome = check_overall(core, &excluded, serializable).await;
     let metrics = core.metrics();
     if outcome.is_ok() { &metrics.healthy } else { &metrics.unhealthy }.inc();
     let (healthy, reason) = (outcome.is_ok(), outcome.err().unwrap_or_default());
@@ -32,9 +32,9 @@ pub(super) async fn health(core: &Handle, query: &Query) -> Response<String> {
 }
 
 /// Checks the alarms, the leader and a read, in that order. The error is the reported reason.
-async fn whole(core: &Handle, excluded: &[&str], serializable: bool) -> Result<(), String> {
-    let broken = |status: Status| format!("RANGE ERROR:{}", status.message);
-    for alarm in alarms(core).map_err(broken)? {
+async fn check_overall(core: &Handle, excluded: &[&str], serializable: bool) -> Result<(), String> {
+    let range_error = |status: Status| format!("RANGE ERROR:{}", status.message);
+    for alarm in alarms(core).map_err(range_error)? {
         let name = alarm.map_or("UNKNOWN", |alarm| alarm.as_str_name());
         if !excluded.contains(&name) {
             return Err(format!("ALARM {name}"));
@@ -43,8 +43,8 @@ async fn whole(core: &Handle, excluded: &[&str], serializable: bool) -> Result<(
     if !serializable && core.facts().leader == 0 {
         return Err("RAFT NO LEADER".to_owned());
     }
-    let late = status::DEADLINE_EXCEEDED;
-    if serializable { read(core) } else { read_confirmed(core, late).await }.map_err(broken)
+    let timeout_error = status::DEADLINE_EXCEEDED;
+    if serializable { read(core) } else { read_linearizable(core, timeout_error).await }.map_err(range_error)
 }
 
 /// The active alarms of all members. `None` stands for an unknown alarm type.
@@ -60,8 +60,8 @@ fn read(core: &Handle) -> Result<(), Status> {
 }
 
 /// Performs a linearizable read through the core. Fails with `timeout_error` if that takes too long.
-async fn read_confirmed(core: &Handle, late: Status) -> Result<(), Status> {
-    timeout(core.request_timeout(), core.read_point_of_core()).await.unwrap_or(Err(late))?;
+async fn read_linearizable(core: &Handle, timeout_error: Status) -> Result<(), Status> {
+    timeout(core.request_timeout(), core.read_point_of_core()).await.unwrap_or(Err(timeout_error))?;
     read(core)
 }
 
@@ -98,7 +98,7 @@ impl Check {
                 false => Ok(()),
             },
             Check::SerializableRead => read(core).map_err(text),
-            Check::LinearizableRead => read_confirmed(core, status::TIMEOUT).await.map_err(text),
+            Check::LinearizableRead => read_linearizable(core, status::TIMEOUT).await.map_err(text),
             Check::NonLearner if core.is_learner() => Err("not supported for learner".to_owned()),
             Check::NonLearner => Ok(()),
         }

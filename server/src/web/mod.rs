@@ -29,15 +29,15 @@ use crate::runtime::Tokio;
 use crate::tls::Stream;
 use crate::versions::Versions;
 use crate::{debug, json};
-use body::{Download, Upload};
+use body::{RequestBody, ResponseBody};
 use gateway::{Gateway, WebSocket};
 
 /// The pages of a port. Clones share them.
 #[derive(Debug, Clone)]
-pub struct Pages(Arc<Shown>);
+pub struct Pages(Arc<Shared>);
 
 #[derive(Debug)]
-struct Shown {
+struct Shared {
     core: Handle,
     metrics: Arc<ServerMetrics>,
     /// Host and origin restrictions. `None` on a monitoring port, which has fewer pages and no restrictions.
@@ -54,12 +54,12 @@ impl Pages {
         access: Access,
         gateway: Option<Api>,
     ) -> Pages {
-        Pages(Arc::new(Shown { core, metrics, access: Some(access), gateway }))
+        Pages(Arc::new(Shared { core, metrics, access: Some(access), gateway }))
     }
 
     /// The pages of a monitoring port.
     pub fn for_monitoring(core: Handle, metrics: Arc<ServerMetrics>) -> Pages {
-        Pages(Arc::new(Shown { core, metrics, access: None, gateway: None }))
+        Pages(Arc::new(Shared { core, metrics, access: None, gateway: None }))
     }
 
     /// Answers a request for a page.
@@ -70,13 +70,13 @@ impl Pages {
             return metrics_page(Arc::clone(&self.0)).await;
         }
         let checks = health::checks_of(path);
-        let is_there = match path {
+        let exists = match path {
             "/health" => true,
             "/version" | "/debug/vars" => at_client_port,
             "/openapi.json" => self.0.gateway.is_some(),
             _ => checks.is_some(),
         };
-        if !is_there {
+        if !exists {
             return error(StatusCode::NOT_FOUND, "404 page not found");
         }
         if head.method != Method::GET {
@@ -101,7 +101,7 @@ pub(crate) struct Client {
     /// Whether the connection uses TLS.
     secure: bool,
     /// Whether the certificate has a common name that would authenticate a gRPC call.
-    is_named: bool,
+    has_common_name: bool,
     gateway: Option<Gateway>,
     /// Set once a WebSocket upgrade is accepted.
     websocket: RefCell<Option<WebSocket>>,
@@ -112,7 +112,7 @@ impl Client {
         let gateway = pages.0.gateway.clone();
         Client {
             secure: stream.is_tls(),
-            is_named: stream.common_name().is_some_and(|name| !name.is_empty()),
+            has_common_name: stream.common_name().is_some_and(|name| !name.is_empty()),
             gateway: gateway.map(|api| Gateway::new(api, stream.peer_addr(), options, stop)),
             websocket: RefCell::default(),
             pages,
@@ -120,20 +120,22 @@ impl Client {
     }
 
     /// Handles a request. The caller may discard the unread rest of the body.
-    pub(crate) async fn answer(&self, mut head: Parts, body: &mut Upload) -> Response<Download> {
-        let shown = &self.pages.0;
-        let Some(access) = &shown.access else { return self.pages.page(&head).await.map(Download::from) };
+    pub(crate) async fn answer(&self, mut head: Parts, body: &mut RequestBody) -> Response<ResponseBody> {
+        let shared = &self.pages.0;
+        let Some(access) = &shared.access else {
+            return self.pages.page(&head).await.map(ResponseBody::from);
+        };
         if let Some(refusal) = access::refuse_host(access, &head, self.secure) {
-            return refusal.map(Download::from);
+            return refusal.map(ResponseBody::from);
         }
         let call = self.gateway.as_ref().zip(gateway::path_of(&head));
-        if call.is_some() && self.is_named && shown.core.auth_is_on() {
+        if call.is_some() && self.has_common_name && shared.core.auth_is_on() {
             let text = "CommonName of client sending a request against gateway will be ignored \
                         and not used as expected";
-            return error(StatusCode::BAD_REQUEST, text).map(Download::from);
+            return error(StatusCode::BAD_REQUEST, text).map(ResponseBody::from);
         }
         let mut response = match call {
-            _ if head.method == Method::OPTIONS => Response::new(Download::from(String::new())),
+            _ if head.method == Method::OPTIONS => Response::new(ResponseBody::from(String::new())),
             _ if is_unclean(head.uri.path()) || self.gateway.is_some() && head.uri.path() == "/v3" => {
                 redirect(&head)
             }
@@ -144,8 +146,8 @@ impl Client {
             }
             Some((gateway, path)) => gateway.answer(&path, &head, body).await,
             None => match debug::page(&head).await {
-                Some(profile) => profile.map(Download::Whole),
-                None => self.pages.page(&head).await.map(Download::from),
+                Some(profile) => profile.map(ResponseBody::Whole),
+                None => self.pages.page(&head).await.map(ResponseBody::from),
             },
         };
         access::allow_origin(access, &head, &mut response);
@@ -176,7 +178,7 @@ fn is_unclean(path: &str) -> bool {
 }
 
 /// Redirects to the cleaned path, and from `/v3` to `/v3/`, as Go's router does.
-fn redirect(head: &Parts) -> Response<Download> {
+fn redirect(head: &Parts) -> Response<ResponseBody> {
     let path = head.uri.path();
     let mut parts: Vec<&str> = Vec::new();
     for part in path.split('/') {
@@ -190,7 +192,7 @@ fn redirect(head: &Parts) -> Response<Download> {
     let query = head.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     // Browsers treat a backslash as a slash, so `/\host` would be an open redirect.
     let location = format!("/{}{end}{query}", parts.join("/")).replace('\\', "%5C");
-    let mut response = Response::new(Download::from(String::new()));
+    let mut response = Response::new(ResponseBody::from(String::new()));
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
     if let Ok(location) = HeaderValue::try_from(location) {
         response.headers_mut().insert(header::LOCATION, location);
@@ -199,10 +201,10 @@ fn redirect(head: &Parts) -> Response<Download> {
 }
 
 /// Renders one page at a time on a blocking thread, so frequent scrapes delay only other scrapes.
-async fn metrics_page(shown: Arc<Shown>) -> Response<String> {
-    static TURN: Semaphore = Semaphore::const_new(1);
-    let _turn = TURN.acquire().await;
-    match blocking::run(&Tokio, move || metrics::page(&shown.core, &shown.metrics)).await {
+async fn metrics_page(shared: Arc<Shared>) -> Response<String> {
+    static RENDERING: Semaphore = Semaphore::const_new(1);
+    let _permit = RENDERING.acquire().await;
+    match blocking::run(&Tokio, move || metrics::page(&shared.core, &shared.metrics)).await {
         Ok(text) => with_type("text/plain; version=0.0.4; charset=utf-8; escaping=underscores", text),
         Err(status) => error(StatusCode::INTERNAL_SERVER_ERROR, &status.message),
     }
@@ -211,7 +213,7 @@ async fn metrics_page(shown: Arc<Shown>) -> Response<String> {
 fn version(core: &Handle) -> Response<String> {
     match Versions::of(core) {
         Ok(versions) => {
-            let json = serde_json::to_string(&versions).expect("a struct of texts always encodes");
+            let json = serde_json::to_string(&versions).expect("a struct of strings always encodes");
             with_type("application/json", json)
         }
         Err(status) => error(StatusCode::INTERNAL_SERVER_ERROR, &status.message),

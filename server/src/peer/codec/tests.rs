@@ -5,7 +5,9 @@ use prost::Message as _;
 use trilith_proto::raftpb::{Entry, Message, MessageType};
 use trilith_testkit::{Rng, mutate, run};
 
-use super::{CodecError, Decoder, ENTRY_COST, Encoder, Frame, Kind, MESSAGE_MAX, decode_message};
+use super::{
+    CodecError, Decoder, ENTRY_OVERHEAD_BYTES, Encoder, Frame, Kind, MESSAGE_BYTES_MAX, decode_message,
+};
 
 fn entry(term: u64, index: u64, data: &'static [u8]) -> Entry {
     Entry { term: Some(term), index: Some(index), data: Some(Bytes::from_static(data)), r#type: None }
@@ -52,7 +54,7 @@ fn decoded<'p>(
 }
 
 #[test]
-fn e1_message_frames() {
+fn peer_e1_message_frames() {
     let vote = Message { r#type: Some(5), to: Some(2), from: Some(1), ..Message::default() };
     let bytes = encoded(Kind::Message, std::slice::from_ref(&vote));
     assert_eq!(bytes, [0, 0, 0, 0, 0, 0, 0, 6, 0x08, 5, 0x10, 2, 0x18, 1]);
@@ -60,7 +62,7 @@ fn e1_message_frames() {
 }
 
 #[test]
-fn s5_link_heartbeats() {
+fn peer_s5_link_heartbeats() {
     let mut out = BytesMut::new();
     Encoder::new(Kind::Message).heartbeat(&mut out);
     assert_eq!(out[..], [0, 0, 0, 0, 0, 0, 0, 2, 8, 8]);
@@ -89,7 +91,7 @@ fn s5_link_heartbeats() {
 }
 
 #[test]
-fn e2_e3_e4_appends_that_continue_are_short() {
+fn peer_e2_e3_e4_consecutive_appends_use_the_short_form() {
     let first = append(5, 4, 9, vec![entry(5, 10, b"a")], 9);
     let second = append(5, 5, 10, vec![entry(5, 11, b"b"), entry(5, 12, b"")], 10);
     let empty = append(5, 5, 12, vec![], 12);
@@ -112,7 +114,7 @@ fn e2_e3_e4_appends_that_continue_are_short() {
 }
 
 #[test]
-fn e3_whatever_does_not_continue_is_whole() {
+fn peer_e3_other_appends_use_the_full_form() {
     let first = append(5, 5, 9, vec![entry(5, 10, b"a")], 9);
     for other in [
         // A gap, a step back, another term of the log, another term of the leader.
@@ -134,15 +136,21 @@ fn e3_whatever_does_not_continue_is_whole() {
 }
 
 #[test]
-fn what_breaks_the_format() {
-    let too_long = (MESSAGE_MAX + 1).to_be_bytes();
-    assert_eq!(decoded(Kind::Message, [&too_long[..]]), Err((vec![], CodecError::TooLong(MESSAGE_MAX + 1))));
-    assert_eq!(decoded(Kind::Message, [&MESSAGE_MAX.to_be_bytes()[..]]), Ok(vec![]));
+fn malformed_frames_are_errors() {
+    let too_long = (MESSAGE_BYTES_MAX + 1).to_be_bytes();
+    assert_eq!(
+        decoded(Kind::Message, [&too_long[..]]),
+        Err((vec![], CodecError::TooLong(MESSAGE_BYTES_MAX + 1)))
+    );
+    assert_eq!(decoded(Kind::Message, [&MESSAGE_BYTES_MAX.to_be_bytes()[..]]), Ok(vec![]));
     assert_eq!(decoded(Kind::Message, [&[0xff; 8][..]]), Err((vec![], CodecError::TooLong(u64::MAX))));
     assert_eq!(decoded(Kind::MsgApp, [&[0, 3][..]]), Err((vec![Frame::Heartbeat], CodecError::Kind(3))));
     let mut whole = vec![2];
     whole.extend(too_long);
-    assert_eq!(decoded(Kind::MsgApp, [&whole[..]]), Err((vec![], CodecError::TooLong(MESSAGE_MAX + 1))));
+    assert_eq!(
+        decoded(Kind::MsgApp, [&whole[..]]),
+        Err((vec![], CodecError::TooLong(MESSAGE_BYTES_MAX + 1)))
+    );
     let broken = [0, 0, 0, 0, 0, 0, 0, 1, 0xff];
     assert!(matches!(decoded(Kind::Message, [&broken[..]]), Err((_, CodecError::Message(_)))));
     // Enough empty entries exceed the limit too.
@@ -212,7 +220,7 @@ fn streams_survive_in_pieces_of_any_size() {
 }
 
 #[test]
-fn noise_is_an_error_or_messages_and_costs_no_more_than_it_is_long() {
+fn corrupt_streams_decode_consistently_in_bounded_memory() {
     run("noise in streams", 2, 1 << 30, |rng| {
         let (kind, messages) = random_stream(rng);
         let mut bytes = encoded(kind, &messages);
@@ -225,12 +233,12 @@ fn noise_is_an_error_or_messages_and_costs_no_more_than_it_is_long() {
 }
 
 #[test]
-fn two_bytes_for_an_entry_do_not_make_more_than_a_message_may_be() {
+fn decoded_size_counts_towards_the_limit() {
     let entries = |count: usize| Bytes::from([0x3a, 0].repeat(count));
     assert_eq!(decode_message(entries(1000)).unwrap().entries.len(), 1000);
-    let most = (MESSAGE_MAX / (2 + ENTRY_COST)) as usize;
+    let most = (MESSAGE_BYTES_MAX / (2 + ENTRY_OVERHEAD_BYTES)) as usize;
     assert!(matches!(decode_message(entries(most + 1)), Err(CodecError::TooLong(_))));
-    let messages = Bytes::from([0x72, 0].repeat((MESSAGE_MAX / size_of::<Message>() as u64) as usize));
+    let messages = Bytes::from([0x72, 0].repeat((MESSAGE_BYTES_MAX / size_of::<Message>() as u64) as usize));
     assert!(matches!(decode_message(messages), Err(CodecError::TooLong(_))));
     assert!(matches!(decode_message(Bytes::from_static(&[0x3a, 9])), Err(CodecError::Message(_))));
 }

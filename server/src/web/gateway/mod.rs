@@ -22,12 +22,12 @@ use http::{Method, Response};
 use tokio::time::timeout;
 use trilith_member::status::{Code, Status};
 
-use super::body::{Download, Upload};
+use super::body::{RequestBody, ResponseBody};
 use crate::rpc::{Api, Options, Stop};
 use crate::{json, percent};
 
 pub(crate) use streams::Lines;
-pub(super) use websocket::{WebSocket, accept, is_asked_for as is_websocket};
+pub(super) use websocket::{WebSocket, accept, is_requested as is_websocket};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// grpc-gateway forwards gRPC response headers with a prefix. This is the only such header.
@@ -38,7 +38,7 @@ const PREFIX: &str = "/v3/";
 const OLD_PREFIXES: [&str; 2] = ["/v3beta/", "/v3alpha/"];
 
 /// How much larger JSON may be than its message: base64 adds a third, and field names and digits add more.
-const JSON_PER_MESSAGE: usize = 2;
+const JSON_SIZE_FACTOR: usize = 2;
 /// How long an oversized body is drained before the error is sent.
 const REFUSED_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -61,17 +61,27 @@ pub(super) struct Gateway {
 
 impl Gateway {
     pub(super) fn new(api: Api, remote: Option<SocketAddr>, options: Options, stop: Stop) -> Gateway {
-        let json_bytes_max = options.receive_limit.saturating_mul(JSON_PER_MESSAGE);
+        let json_bytes_max = options.receive_limit.saturating_mul(JSON_SIZE_FACTOR);
         let channel = transport::Channel { api, remote, options, stop, pipe: RefCell::default() };
         Gateway { channel, json_bytes_max }
     }
 
     /// Answers a request for this path.
-    pub(super) async fn answer(&self, path: &str, head: &Parts, body: &mut Upload) -> Response<Download> {
+    pub(super) async fn answer(
+        &self,
+        path: &str,
+        head: &Parts,
+        body: &mut RequestBody,
+    ) -> Response<ResponseBody> {
         self.call(path, head, body).await.unwrap_or_else(|status| errors::answer(&status))
     }
 
-    async fn call(&self, path: &str, head: &Parts, body: &mut Upload) -> Result<Response<Download>, Status> {
+    async fn call(
+        &self,
+        path: &str,
+        head: &Parts,
+        body: &mut RequestBody,
+    ) -> Result<Response<ResponseBody>, Status> {
         let method = json::method(path).ok_or(errors::NOT_FOUND)?;
         if head.method != Method::POST {
             return Err(errors::METHOD_NOT_ALLOWED);
@@ -96,14 +106,14 @@ impl Gateway {
         replies.next().await?;
         let mut json = Vec::with_capacity(2 * reply.len());
         method.response(&reply, &mut json).map_err(Status::internal)?;
-        Ok(success(Download::Whole(json.into())))
+        Ok(success(ResponseBody::Whole(json.into())))
     }
 
     /// Reads the first JSON value of a body. As in etcd, an empty body is an empty request, and trailing data is
     /// ignored.
-    async fn read(&self, body: &mut Upload) -> Result<Bytes, Status> {
+    async fn read(&self, body: &mut RequestBody) -> Result<Bytes, Status> {
         let mut json = BytesMut::new();
-        while let Some(part) = body.next().await.map_err(|_| broken_off())? {
+        while let Some(part) = body.next().await.map_err(|_| truncated_body())? {
             json.extend_from_slice(&part);
             if json.len() > self.json_bytes_max {
                 // A client that is still sending would not see an answer.
@@ -115,9 +125,9 @@ impl Gateway {
                         .into(),
                 });
             }
-            if matches!(body, Upload::Messages(_)) {
+            if matches!(body, RequestBody::Messages(_)) {
                 // The call takes no further messages: stop reading the body.
-                *body = Upload::Empty;
+                *body = RequestBody::Empty;
                 break;
             }
         }
@@ -130,12 +140,12 @@ fn invalid(error: json::Invalid) -> Status {
 }
 
 /// Reaches the client only if the connection still works and just the body was malformed.
-fn broken_off() -> Status {
+fn truncated_body() -> Status {
     Status::new(Code::InvalidArgument, "unexpected EOF")
 }
 
 /// Adds the headers of a successful call.
-fn success(body: Download) -> Response<Download> {
+fn success(body: ResponseBody) -> Response<ResponseBody> {
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, JSON);
     response.headers_mut().insert(GRPC_CONTENT_TYPE, HeaderValue::from_static("application/grpc"));

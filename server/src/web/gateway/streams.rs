@@ -17,7 +17,7 @@ use super::transport::{Replies, frame};
 use super::{errors, success};
 use crate::json::{Method, Values};
 use crate::rpc::poll_send;
-use crate::web::body::{Download, Upload};
+use crate::web::body::{RequestBody, ResponseBody};
 
 /// A response body with one JSON line per reply.
 pub(crate) struct Lines {
@@ -47,13 +47,13 @@ impl Lines {
 
     /// Builds the response. As in etcd, the headers wait for the first line, so an immediate error sets the HTTP
     /// status.
-    pub(super) async fn answer(mut self) -> Response<Download> {
+    pub(super) async fn answer(mut self) -> Response<ResponseBody> {
         match poll_fn(|cx| self.poll_result(cx)).await {
             Ok(Some(line)) => {
                 self.first = Some(line);
-                success(Download::Lines(Box::new(self)))
+                success(ResponseBody::Lines(Box::new(self)))
             }
-            Ok(None) => Response::new(Download::Whole(Bytes::new())),
+            Ok(None) => Response::new(ResponseBody::Whole(Bytes::new())),
             Err(status) => errors::with_body(&status, error_line(&status)),
         }
     }
@@ -98,7 +98,7 @@ fn error_line(status: &Status) -> Bytes {
 /// the end of the body.
 pub(super) async fn send_requests(
     method: &'static Method,
-    mut body: Upload,
+    mut body: RequestBody,
     mut requests: SendStream<Bytes>,
     json_bytes_max: usize,
 ) {

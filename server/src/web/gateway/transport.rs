@@ -24,9 +24,9 @@ use crate::rpc::{self, Api, Options, Stop};
 /// Capacity of the pipe in each direction.
 const PIPE_BYTES: usize = 64 << 10;
 /// Limits the unread replies of one call.
-const STREAM_WINDOW: u32 = 256 << 10;
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// Unlimited, since the streams' own windows bound memory: one slow reader must not block the other calls.
-const CONNECTION_WINDOW: u32 = i32::MAX as u32;
+const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 
 /// The prefix of headers that become metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
@@ -83,7 +83,9 @@ impl Channel {
             rpc::serve_local(theirs, self.api.clone(), self.remote, self.options, self.stop.clone());
         tokio::task::spawn_local(serving);
         let mut builder = client::Builder::new();
-        builder.initial_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
+        builder
+            .initial_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         let (pipe, connection) = builder.handshake(ours).await.map_err(broken)?;
         // The task ends when the last handle is dropped. Errors surface in the calls.
         tokio::task::spawn_local(async { drop(connection.await) });
@@ -94,7 +96,7 @@ impl Channel {
 
 /// The pipe breaks only when the member stops serving.
 fn broken(error: h2::Error) -> Status {
-    log::debug!(error:% = error; "a call of the HTTP gateway broke off");
+    log::debug!(error:% = error; "JSON gateway call was interrupted");
     status::STOPPED
 }
 
@@ -229,7 +231,7 @@ fn timeout_of(nanoseconds: i128) -> HeaderValue {
     let counts = UNITS.iter().map(|(name, unit)| (name, (nanoseconds + unit - 1) / unit));
     let fitting = counts.clone().find(|(_, count)| *count <= COUNT_MAX);
     let (name, count) = fitting.unwrap_or((&'H', COUNT_MAX));
-    HeaderValue::try_from(format!("{count}{name}")).expect("digits and a letter are a header's value")
+    HeaderValue::try_from(format!("{count}{name}")).expect("digits and a letter are a valid header value")
 }
 
 #[cfg(test)]

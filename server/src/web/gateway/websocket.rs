@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use super::Gateway;
 use crate::http_text::error;
-use crate::web::body::{Download, Upload};
+use crate::web::body::{RequestBody, ResponseBody};
 
 /// The GUID from which `Sec-WebSocket-Accept` is computed.
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -58,7 +58,7 @@ pub(crate) struct WebSocket {
 }
 
 /// Whether a request asks for a WebSocket.
-pub(crate) fn is_asked_for(head: &Parts) -> bool {
+pub(crate) fn is_requested(head: &Parts) -> bool {
     has_token(&head.headers, &header::CONNECTION, "upgrade")
         && has_token(&head.headers, &header::UPGRADE, "websocket")
 }
@@ -69,8 +69,8 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
 }
 
 /// Responds to an upgrade request. Returns no WebSocket if the request is invalid.
-pub(crate) fn accept(path: String, head: &mut Parts) -> (Response<Download>, Option<WebSocket>) {
-    let refuse = |code, text| (error(code, text).map(Download::from), None);
+pub(crate) fn accept(path: String, head: &mut Parts) -> (Response<ResponseBody>, Option<WebSocket>) {
+    let refuse = |code, text| (error(code, text).map(ResponseBody::from), None);
     if head.method != Method::GET {
         return refuse(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     }
@@ -85,7 +85,7 @@ pub(crate) fn accept(path: String, head: &mut Parts) -> (Response<Download>, Opt
     let accepted = [key, KEY_SUFFIX.as_bytes()].concat();
     let accepted = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, &accepted);
     let accepted = HeaderValue::try_from(STANDARD.encode(accepted)).expect("base64 is a header's value");
-    let mut response = Response::new(Download::Whole(Bytes::new()));
+    let mut response = Response::new(ResponseBody::Whole(Bytes::new()));
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -133,7 +133,7 @@ impl WebSocket {
             }
         });
         let answering = async {
-            let mut body = Upload::Messages(messages);
+            let mut body = RequestBody::Messages(messages);
             let mut answer = gateway.answer(&self.path, &self.head, &mut body).await.into_body();
             while let Some(Ok(part)) = poll_fn(|cx| Pin::new(&mut answer).poll_frame(cx)).await {
                 let line = part.into_data().unwrap_or_default();

@@ -24,6 +24,7 @@ pub mod service;
 pub mod slow;
 mod start;
 pub mod status;
+mod storage;
 mod trace;
 pub mod upkeep;
 pub mod url;

@@ -4,7 +4,7 @@
 //! time, network and disks, all derived from a seed, so a seed replays its run exactly.
 //!
 //! [`World`] has the members, the network and the event queue. Either a test drives it step by step ([`World::new`]
-//! and `hand.rs`), or it plays a random [`script`] of client requests, faults and operator actions. In both cases
+//! and `manual.rs`), or it plays a random [`script`] of client requests, faults and operator actions. In both cases
 //! [`judge`] checks every step of every member, and every answer.
 //!
 //! ```text
@@ -15,26 +15,26 @@
 //! `docs/simulation.md` lists what is simulated and what is not.
 #![forbid(unsafe_code)]
 
+pub mod checker;
 mod clock;
-mod hand;
-pub mod judge;
-mod mail;
+mod manual;
 mod member;
+mod minimize;
 mod net;
 mod play;
 mod random;
 mod run;
 pub mod script;
-mod shrink;
 mod trace;
+mod transport;
 mod world;
 
 pub use clock::Clock;
 pub use member::{Member, Process, Trouble, peer_urls, small, varied};
+pub use minimize::shrink;
 pub use net::{Net, Transfer, Weather};
 pub use play::Counts;
 pub use random::Random;
 pub use run::{Case, Report, run, try_run};
-pub use shrink::shrink;
 pub use trace::Trace;
 pub use world::{End, Moment, World};

@@ -15,12 +15,12 @@ use trilith_member::error::Fatal;
 use trilith_member::reply::Reply;
 use trilith_member::status::Status;
 
-use crate::judge::Judge;
-use crate::mail::{Installation, LATENCY, Letter};
+use crate::checker::Judge;
 use crate::member::{Job, Member, Process, poll, small};
 use crate::net::Net;
 use crate::random::Random;
 use crate::trace::Trace;
+use crate::transport::{Installation, LATENCY, Letter};
 
 /// The longest duration of a background job.
 pub(crate) const SLOWEST_JOB: Duration = Duration::from_secs(2);

@@ -10,8 +10,8 @@ use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmRequest, AlarmType};
 
 use super::machine::{Announcement, Core};
+use super::proposals::{Purpose, Waiter};
 use super::shared::Handle;
-use super::waiters::{Purpose, Waiter};
 use crate::apply::Answer;
 use crate::apply::command::Command;
 use crate::apply::quota;

@@ -7,8 +7,8 @@ use tokio::sync::oneshot;
 use trilith_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseTimeToLiveResponse};
 
 use super::Core;
+use super::proposals::Purpose;
 use super::shared::Handle;
-use super::waiters::Purpose;
 use crate::apply::command::Command;
 use crate::blocking;
 use crate::lease::Renewal;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::followers::Followers;
-use super::waits::Syncs;
+use super::latency::Syncs;
 
 #[derive(Debug, Default)]
 pub(crate) struct Observations {

@@ -13,7 +13,7 @@ use trilith_engine::{StoreError, View};
 use trilith_proto::membershippb;
 
 use super::Core;
-use super::waiters::Purpose;
+use super::proposals::Purpose;
 use crate::apply::command::Command;
 use crate::apply::{downgrade, members};
 

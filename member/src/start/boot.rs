@@ -20,10 +20,10 @@ use crate::apply::restore_leases;
 use crate::config::{Config, Peer};
 use crate::core::peers::REMOVED;
 use crate::core::shared::{Handle, Shared};
-use crate::core::timed::Timed;
 use crate::core::{Core, install};
 use crate::error::Fatal;
 use crate::lease::Lessor;
+use crate::storage::Timed;
 
 /// Who this member is.
 #[derive(Debug, Clone, Copy)]

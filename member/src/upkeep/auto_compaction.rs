@@ -12,7 +12,7 @@ use crate::apply::Answer;
 use crate::apply::command::Command;
 use crate::config::Retention;
 use crate::core::Core;
-use crate::core::waiters::Purpose;
+use crate::core::proposals::Purpose;
 use crate::status;
 
 /// Between compactions by revision.

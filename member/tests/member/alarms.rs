@@ -12,7 +12,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmMember, AlarmType};
 
-use crate::bed::{Bed, config};
+use crate::harness::{Bed, config};
 use crate::messages::{decode, delete, get, op_delete, op_get, op_put, put, txn};
 
 fn alarm(bed: &mut Bed, action: AlarmAction, member_id: u64, alarm: AlarmType) -> Vec<AlarmMember> {

@@ -20,7 +20,7 @@ use trilith_proto::authpb::{Permission, UserAddOptions};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 
-use crate::bed::{Bed, config};
+use crate::harness::{Bed, config};
 use crate::messages::{
     bytes, decode, delete, get, get_range, op, op_delete, op_get, op_put, op_txn, put, txn,
 };

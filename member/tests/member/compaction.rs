@@ -9,7 +9,7 @@ use trilith_member::config::{Config, Retention};
 use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 
-use crate::bed::{Bed, config};
+use crate::harness::{Bed, config};
 use crate::messages::decode;
 
 /// All revisions in the history, with their keys.

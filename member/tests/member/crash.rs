@@ -15,7 +15,7 @@ use trilith_member::service;
 use trilith_member::status::Status;
 use trilith_proto::etcdserverpb as pb;
 
-use crate::bed::{Bed, config};
+use crate::harness::{Bed, config};
 use crate::messages::{delete, get_range, put, revision_of, text};
 
 type State = BTreeMap<String, String>;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 
-use crate::bed::Bed;
+use crate::harness::Bed;
 use crate::messages::{bytes, decode, get, put};
 
 fn alarms(bed: &mut Bed) -> Vec<i32> {

@@ -7,7 +7,7 @@ use trilith_member::{apply, service};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::downgrade_request::DowngradeAction;
 
-use crate::bed::Bed;
+use crate::harness::Bed;
 use crate::messages::decode;
 
 /// Longer than the interval at which the leader checks the cluster version.

@@ -28,7 +28,7 @@ use trilith_member::watch::What;
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::Rng;
 
-use crate::bed::{Bed, config};
+use crate::harness::{Bed, config};
 use crate::messages::{delete, get_range, op_delete, op_put, txn};
 
 const STORE: &str = "data/member/snap/db";

@@ -8,7 +8,7 @@ use trilith_member::config::Config;
 use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 
-use crate::bed::{Bed, config};
+use crate::harness::{Bed, config};
 use crate::messages::{decode, delete, get_range, op_delete, op_put, op_txn, put, text, txn};
 
 fn errors(bed: &mut Bed) -> Vec<String> {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use trilith_disk::{AlignedBuf, File, Layer, Layered};
 use trilith_member::config::Config;
 
-use crate::bed::{Bed, config};
+use crate::harness::{Bed, config};
 
 /// Counts the bytes read from the store's file.
 #[derive(Debug)]

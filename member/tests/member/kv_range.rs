@@ -6,7 +6,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::RangeRequest;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
-use crate::bed::Bed;
+use crate::harness::Bed;
 use crate::messages::{decode, get, get_range, keys, put, revision_of, text};
 
 /// Puts a at revision 2 (with lease 7), b at 3 and 5, c at 4, d at 6 (deleted at 7) and e at 8.

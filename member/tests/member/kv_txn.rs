@@ -6,7 +6,7 @@ use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::response_op::Response;
 use trilith_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
-use crate::bed::Bed;
+use crate::harness::Bed;
 use crate::messages::{
     bytes, delete, get, inner, inner_range, keys, op, op_delete, op_get, op_put, op_txn, put, revision_of,
     text, txn,

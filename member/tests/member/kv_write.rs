@@ -3,7 +3,7 @@
 use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb::{PutRequest, RangeRequest};
 
-use crate::bed::Bed;
+use crate::harness::Bed;
 use crate::messages::{bytes, delete, get, get_range, keys, put, revision_of, text};
 
 #[test]

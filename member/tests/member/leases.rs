@@ -7,7 +7,7 @@ use trilith_member::core::Core;
 use trilith_member::{service, status};
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, PutRequest};
 
-use crate::bed::{Bed, config};
+use crate::harness::{Bed, config};
 use crate::messages::{delete, get_range, keys, put, revision_of, text};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -9,7 +9,7 @@ use trilith_member::reply::{Body, Reply};
 use trilith_member::service;
 use trilith_proto::etcdserverpb::RangeRequest;
 
-use crate::bed::Bed;
+use crate::harness::Bed;
 use crate::messages::{put, whole};
 
 /// The maximum size of a chunk without its last pair.
@@ -149,7 +149,7 @@ fn a_list_over_a_damaged_value_ends_with_an_error() {
     let mut rng = Rng(77);
     // Without compression, the value can be found in the file.
     let disk = SimDisk::new();
-    let config = Config { compress_values: false, ..crate::bed::config(&disk) };
+    let config = Config { compress_values: false, ..crate::harness::config(&disk) };
     let mut bed = Bed::with(config, disk).unwrap();
     let mut needle = String::new();
     for i in 0..200 {

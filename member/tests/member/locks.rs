@@ -13,7 +13,7 @@ use trilith_proto::v3electionpb::{
 };
 use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-use crate::bed::Bed;
+use crate::harness::Bed;
 use crate::messages::{bytes, decode, delete, get_range, keys, put, revision_of, text};
 
 type Answer = Result<Reply, Status>;

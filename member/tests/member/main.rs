@@ -1,4 +1,4 @@
-//! Tests of one member that is stepped by hand on a simulated disk (`bed.rs`). One binary, to save link time.
+//! Tests of one member that is stepped by hand on a simulated disk (`harness.rs`). One binary, to save link time.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../shared/etcd_dir.rs"]
@@ -10,13 +10,13 @@ mod messages;
 
 mod alarms;
 mod auth;
-mod bed;
 mod compaction;
 mod crash;
 mod damage;
 mod downgrade;
 mod flips;
 mod full_disk;
+mod harness;
 mod instant_start;
 mod kv_range;
 mod kv_txn;
@@ -24,8 +24,8 @@ mod kv_write;
 mod leases;
 mod lists;
 mod locks;
-mod lone_member;
 mod older_stores;
 mod shrink;
+mod single_member;
 mod snapshot;
 mod takeover;

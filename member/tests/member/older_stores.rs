@@ -15,7 +15,7 @@ use trilith_member::service::{auth, maintenance};
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::{etcdserverpb as pb, mvccpb};
 
-use crate::bed::{Bed, config};
+use crate::harness::{Bed, config};
 use crate::messages::{bytes, decode};
 
 const REVISION: i64 = 179;

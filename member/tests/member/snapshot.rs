@@ -3,7 +3,7 @@
 use trilith_member::service::snapshot;
 use trilith_proto::etcdserverpb as pb;
 
-use crate::bed::Bed;
+use crate::harness::Bed;
 use crate::import::import_of;
 use crate::messages::{decode, delete};
 

@@ -15,8 +15,8 @@ use trilith_member::{service, status};
 use trilith_proto::{etcdserverpb as pb, raftpb};
 use trilith_wal::{Wal, snapshot_file};
 
-use crate::bed::{Bed, config};
 use crate::etcd_dir::{as_of_3_4, log_options, names, replace_by_database};
+use crate::harness::{Bed, config};
 use crate::messages::{decode, get_range};
 
 /// Creates a data directory as etcd 3.4 leaves it when it is killed: the log has entries that the database lacks, and

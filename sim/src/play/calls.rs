@@ -17,8 +17,8 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 
 use super::Cue;
-use super::contests::{self, Contest, Move};
-use crate::judge::{Answer, Fate, Request, without_headers};
+use super::locks::{self, Contest, Move};
+use crate::checker::{Answer, Fate, Request, without_headers};
 use crate::member::{Answering, peer_urls};
 use crate::script::Op;
 use crate::world::{Answered, Event, World};
@@ -441,7 +441,7 @@ fn serve(handle: &Handle, want: &Want, connected: Connected) -> Answering {
         Want::Promote(id) => Box::pin(async move {
             service::cluster::promote_here(&handle, id).await.map(|_| Reply::of(&pb::EmptyResponse {}))
         }),
-        Want::Contend(contest, lease, step) => contests::serve(handle, contest, lease, step),
+        Want::Contend(contest, lease, step) => locks::serve(handle, contest, lease, step),
         Want::Disarm(member_id) => Box::pin(async move {
             let (action, alarm) = (AlarmAction::Deactivate as i32, pb::AlarmType::Corrupt as i32);
             service::maintenance::alarm(&handle, pb::AlarmRequest { action, member_id, alarm }).await

@@ -1,11 +1,11 @@
 //! Plays a script: client requests, faults, and an operator who repairs the cluster.
 
+mod backups;
 mod calls;
-mod contests;
 mod faults;
+mod locks;
 mod operator;
 mod requests;
-mod snapshots;
 mod watchers;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -39,7 +39,7 @@ pub(crate) enum Cue {
     /// A watcher reconnects.
     Watch(usize),
     /// A backup is read and restored.
-    Read(Box<snapshots::Taken>),
+    Read(Box<backups::Taken>),
     /// Kills a member that has voted.
     Kill(u64),
     CutPower(u64),
@@ -59,7 +59,7 @@ pub(crate) struct Play {
     to_come: VecDeque<(u64, usize)>,
     calls: calls::Calls,
     watchers: watchers::Watchers,
-    holders: contests::Holders,
+    holders: locks::Holders,
     operator: operator::Operator,
     /// Members that vote before this time are killed.
     traps_until: Duration,

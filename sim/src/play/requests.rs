@@ -5,7 +5,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 
-use crate::judge::{Judge, Request};
+use crate::checker::{Judge, Request};
 use crate::random::Random;
 use crate::script;
 

@@ -12,7 +12,7 @@ use trilith_proto::mvccpb::{Event as Seen, KeyValue};
 
 use super::Cue;
 use super::requests::interval;
-use crate::judge::{Truth, holds};
+use crate::checker::{Truth, holds};
 use crate::world::{Event, World};
 
 /// The greatest number of watchers. More would test nothing new.

@@ -11,7 +11,7 @@ use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::response_op::Response;
 use trilith_proto::mvccpb::KeyValue;
 
-use super::truth::{Truth, holds};
+use super::history::{Truth, holds};
 
 /// The evaluation of one request.
 #[derive(Debug)]

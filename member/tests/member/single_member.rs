@@ -15,7 +15,7 @@ use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 
-use crate::bed::{Bed, config};
+use crate::harness::{Bed, config};
 use crate::messages::{decode, delete, get, get_range, op, op_delete, op_put, put, revision_of, txn};
 
 fn members(bed: &mut Bed) -> pb::MemberListResponse {

@@ -10,10 +10,10 @@
 //!
 //! A violation ends the run with a panic that describes it.
 
+mod history;
 mod leases;
 mod model;
 mod requests;
-mod truth;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,10 +24,10 @@ use trilith_member::core::{Core, Handle};
 
 use crate::trace::Trace;
 
+pub use history::{Truth, holds};
 pub use leases::Leases;
 pub(crate) use model::without_headers;
 pub use requests::{Answer, Fate, Request, Requests};
-pub use truth::{Truth, holds};
 
 /// The first key whose requests are checked individually. Keys of locks and elections sort before it.
 pub(crate) const FIRST_KEY: &[u8] = b"k";

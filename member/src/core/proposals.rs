@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use trilith_proto::etcdserverpb::AlarmType;
 
-use super::waits::Times;
+use super::latency::Times;
 use crate::apply::Answer;
 use crate::metrics::Stopwatch;
 

@@ -17,9 +17,9 @@ use trilith_engine::Change;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::KeyValue;
 
+use super::history::{Truth, holds};
 use super::leases::Leases;
 use super::model::{Model, without_headers};
-use super::truth::{Truth, holds};
 
 /// A client's request to the keyspace.
 #[derive(Debug, Clone, PartialEq)]

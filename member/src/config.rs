@@ -18,9 +18,9 @@ use crate::runtime::Runtime;
 pub enum Retention {
     /// All of it.
     All,
-    /// What is not older than this.
+    /// Revisions that are not older than this.
     Period(Duration),
-    /// So many revisions.
+    /// This number of revisions.
     Revisions(i64),
 }
 
@@ -33,7 +33,7 @@ pub struct Peer {
     pub peer_urls: Vec<String>,
 }
 
-/// The ids of a member that joins a cluster, as the cluster has them.
+/// The ids that an existing cluster has assigned to a joining member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Join {
     /// Id of the cluster.
@@ -42,7 +42,7 @@ pub struct Join {
     pub member_id: u64,
 }
 
-/// What a core is made from.
+/// The settings of a member, and the disk and runtime that it uses.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// --data-dir.
@@ -53,7 +53,7 @@ pub struct Config {
     pub disk: Arc<dyn Disk>,
     /// Runs the request handlers' blocking work, tasks and timers.
     pub runtime: &'static dyn Runtime,
-    /// Whether much work that nobody waits for spares the disk: see [`Throttled`]. A simulated disk has no time to spare.
+    /// Throttle background I/O to keep foreground syncs fast: see [`Throttled`]. Off for simulated disks.
     pub spares_disk: bool,
     /// Read the store through a memory map.
     pub map: bool,
@@ -67,14 +67,14 @@ pub struct Config {
     pub lock_memory: bool,
     /// --max-wals.
     pub max_wals: usize,
-    /// --trilith-memory-budget, in bytes: a quarter of it unwritten makes a checkpoint due, three quarters hold up
-    /// writers; a store that is not mapped has the last quarter for its cache.
+    /// --trilith-memory-budget, in bytes. Unwritten changes trigger a checkpoint at a quarter of it, and stall writes
+    /// at three quarters. An unmapped store uses the last quarter as its cache.
     pub memory_budget: usize,
     /// --trilith-compress-values.
     pub compress_values: bool,
-    /// Bytes of the log that a start has to replay at most: a checkpoint is due so early that it is durable by then.
+    /// The most log that a restart should have to replay. Checkpoints begin early enough to keep this bound.
     pub checkpoint_log_bytes: u64,
-    /// Age of the last checkpoint that makes one due when something changed since.
+    /// The interval between periodic checkpoints while the store changes.
     pub checkpoint_interval: Duration,
     /// --name.
     pub name: String,
@@ -86,13 +86,13 @@ pub struct Config {
     pub initial_cluster_token: String,
     /// --initial-cluster-state existing: a member without a log joins, and gets the log from the others.
     pub existing: bool,
-    /// --force-new-cluster: a member that was here before leaves all others behind.
+    /// --force-new-cluster: an existing member removes all others from its cluster.
     pub force_new_cluster: bool,
-    /// What the others said of the cluster; used at the first start of a member that joins only.
+    /// Needed only for the first start of a joining member.
     pub join: Option<Join>,
-    /// --snapshot-count: entries applied from one cut of raft's log to the next.
+    /// --snapshot-count: applied entries between two truncations of raft's log.
     pub snapshot_count: u64,
-    /// --snapshot-catchup-entries: entries that a cut leaves for members that lag behind.
+    /// --snapshot-catchup-entries: entries that a truncation retains for lagging followers.
     pub catchup_entries: u64,
     /// Bytes of raft's log that stay in memory.
     pub raft_tail_bytes: usize,
@@ -124,22 +124,22 @@ pub struct Config {
     pub compaction_batch: usize,
     /// --compaction-sleep-interval: the shortest pause between two such batches.
     pub compaction_pause: Duration,
-    /// Gate LeaseCheckpoint.
+    /// Feature gate LeaseCheckpoint: replicate the remaining TTL of long leases.
     pub lease_checkpoints: bool,
-    /// Gate LeaseCheckpointPersist: they are stored in a cluster of any version.
+    /// Feature gate LeaseCheckpointPersist: store lease checkpoints whatever the cluster version.
     pub lease_checkpoint_persist: bool,
     /// --auth-token, --auth-token-ttl and --bcrypt-cost.
     pub auth: auth::Options,
-    /// What the member counts.
+    /// The member's metrics.
     pub metrics: Arc<Metrics>,
-    /// Seeds what is random.
+    /// The seed for election timeouts and request ids.
     pub seed: u64,
-    /// Unix time of the start in milliseconds: request ids begin there.
+    /// The Unix time of the start, in milliseconds. It also seeds request ids.
     pub unix_ms: u64,
 }
 
 impl Config {
-    /// etcd's defaults for a lone member in this folder.
+    /// etcd's defaults for a single member in this directory.
     pub fn new(data_dir: PathBuf, disk: Arc<dyn Disk>, runtime: &'static dyn Runtime) -> Config {
         Config {
             data_dir,
@@ -193,12 +193,12 @@ impl Config {
         }
     }
 
-    /// The disk for much work that nobody waits for.
-    pub(crate) fn bulk_disk(&self) -> Arc<dyn Disk> {
+    /// The disk for bulk I/O that no client waits for.
+    pub(crate) fn background_disk(&self) -> Arc<dyn Disk> {
         if self.spares_disk { Arc::new(Layered(self.disk.clone(), Throttled)) } else { self.disk.clone() }
     }
 
-    /// The folder of the store and of snapshots.
+    /// The directory of the store and of snapshots.
     pub fn snap_dir(&self) -> PathBuf {
         self.data_dir.join("member").join("snap")
     }
@@ -208,12 +208,12 @@ impl Config {
         self.snap_dir().join("db")
     }
 
-    /// The folder of the log.
+    /// The directory of the log.
     pub(crate) fn log_dir(&self) -> PathBuf {
         self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member").join("wal"))
     }
 
-    /// Z3: how long a request may take.
+    /// How long a request may wait for the cluster. The formula is etcd's.
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election
     }
@@ -223,10 +223,10 @@ impl Config {
         (self.election.as_millis() / self.heartbeat.as_millis().max(1)).max(1) as usize
     }
 
-    /// L1: the shortest TTL of a lease, in seconds.
+    /// The minimum TTL of a lease in seconds: one and a half election timeouts, as in etcd.
     pub(crate) fn min_lease_ttl(&self) -> i64 {
         let ticks = (3 * self.election_ticks()) / 2;
-        let least = self.heartbeat * ticks as u32;
-        least.as_millis().div_ceil(1000) as i64
+        let minimum = self.heartbeat * ticks as u32;
+        minimum.as_millis().div_ceil(1000) as i64
     }
 }

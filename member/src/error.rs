@@ -1,42 +1,121 @@
-//! The errors that stop a member.
+//! Errors that stop a member, keep it from starting, or abort the installation of a snapshot.
+#![allow(missing_docs, reason = "each variant's message describes it")]
+
+use std::io;
+use std::path::{Path, PathBuf};
 
 use trilith_engine::StoreError;
+use trilith_engine::bolt::BoltError;
 use trilith_raft::RaftError;
 use trilith_wal::WalError;
 
 use crate::apply::ApplyError;
 
-/// Why the core stands still for good. The process must end: what was not answered is unknown to its client.
+/// The member cannot continue, and its process must exit. Unanswered requests have an unknown outcome.
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
-    /// The folder does not hold what it should, or the configuration does not fit it.
-    #[error("{0}")]
-    Boot(String),
-    /// The log.
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error(transparent)]
+    File(#[from] FileError),
     #[error("log: {0}")]
     Wal(#[from] WalError),
-    /// Consensus.
     #[error("raft: {0}")]
     Raft(#[from] RaftError),
-    /// The store.
     #[error("store: {0}")]
     Store(#[from] StoreError),
-    /// An entry of the log.
     #[error("log entry {index} of term {term}: {error}")]
-    Entry {
-        /// Raft index.
-        index: u64,
-        /// Raft term.
-        term: u64,
-        /// What is wrong with it.
-        error: ApplyError,
-    },
-    /// A wait that cannot fail but did.
+    Entry { index: u64, term: u64, error: ApplyError },
+    #[error("cannot load the leases from {path}: {error}")]
+    Leases { path: PathBuf, error: Box<ApplyError> },
+    #[error("cannot switch to the store built from the leader's snapshot: {0}")]
+    Install(Box<InstallError>),
     #[error("{what}: {error}")]
-    Io {
-        /// What was being done.
-        what: &'static str,
-        /// The operating system's answer.
-        error: std::io::Error,
-    },
+    Io { what: &'static str, error: io::Error },
+}
+
+/// An operation on a file or directory failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{path}: {error}")]
+pub struct FileError {
+    pub path: PathBuf,
+    pub error: io::Error,
+}
+
+impl FileError {
+    /// Returns a function for `map_err` that adds the path.
+    pub(crate) fn at(path: &Path) -> impl FnOnce(io::Error) -> FileError {
+        move |error| FileError { path: path.to_owned(), error }
+    }
+}
+
+/// The data directory is unusable, or the configuration does not match it.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("{store} has applied entry {applied}, but there is no log in {log_dir}; check --wal-dir")]
+    MissingLog { store: PathBuf, applied: u64, log_dir: PathBuf },
+    #[error(
+        "the log in {log_dir} belongs to member {found:x}, but this is member {expected:x}; \
+         check --name and --initial-cluster"
+    )]
+    WrongMember { log_dir: PathBuf, found: u64, expected: u64 },
+    #[error("couldn't find local name \"{0}\" in the initial cluster configuration")]
+    NotInInitialCluster(String),
+    #[error("cannot join the cluster: no peer has reported this member's id; check --initial-cluster")]
+    UnknownMemberId,
+    #[error(
+        "the member has been permanently removed from the cluster: to add it again, run 'etcdctl member add', \
+         delete its data directory and start it with --initial-cluster-state=existing"
+    )]
+    Removed,
+    #[error(
+        "{store}: mlock error: {error}; raise the limit of locked memory above the size of this file \
+         (ulimit -l, LimitMEMLOCK= in a unit file), or start without --memory-mlock"
+    )]
+    LockMemory { store: PathBuf, error: io::Error },
+    #[error("{database} cannot be taken over: {error}")]
+    Takeover { database: PathBuf, error: Box<TakeoverError> },
+}
+
+/// An etcd data directory cannot be converted. Its database is unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum TakeoverError {
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error(transparent)]
+    Database(#[from] BoltError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Wal(#[from] WalError),
+    #[error("there is no log in {0}")]
+    MissingLog(PathBuf),
+    #[error("{database} ends at entry {applied}, but the log starts after entry {log_after}")]
+    Gap { database: PathBuf, applied: u64, log_after: u64 },
+    #[error(
+        "the log starts after a snapshot at entry {log_after}, the database ends at entry {applied}, \
+         and {snapshot} is missing"
+    )]
+    MissingSnapshot { snapshot: PathBuf, applied: u64, log_after: u64 },
+    #[error("the log does not contain entry {0}")]
+    MissingEntry(u64),
+    #[error("entry {index} of the log: {error}")]
+    Entry { index: u64, error: ApplyError },
+    #[error("member {0:x} was removed from the cluster; add it again, with an empty data directory")]
+    Removed(u64),
+    #[error("it lists no members")]
+    NoMembers,
+}
+
+/// A store cannot be built from the leader's snapshot, or cannot replace the current store.
+#[derive(Debug, thiserror::Error)]
+pub enum InstallError {
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error(transparent)]
+    Database(#[from] BoltError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("the snapshot is at entry {snapshot}, but its database is at entry {database}")]
+    IndexMismatch { snapshot: u64, database: u64 },
 }

@@ -8,6 +8,7 @@
 //! [`runtime::Runtime`].
 #![forbid(unsafe_code)]
 
+mod answers;
 pub mod apply;
 pub mod auth;
 pub mod blocking;

@@ -1,4 +1,4 @@
-//! What request handlers need of an async runtime. The embedding supplies it in the member's configuration.
+//! The async runtime as request handlers see it. The embedding supplies it in the member's configuration.
 
 use std::fmt::Debug;
 use std::future::{pending, poll_fn};

@@ -1,16 +1,31 @@
-//! The disk of the store, with the times that its syncs take: slow ones mean a slow disk, long before anybody waits.
+//! Operations on a member's files that both startup and snapshot installation need.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use prometheus::Histogram;
-use trilith_disk::{File, Layer};
+use trilith_disk::{Disk, File, Layer, Layered};
+use trilith_engine::bolt::Import;
+use trilith_engine::{Store, StoreError};
+use trilith_wal::{Replay, Wal, WalError};
 
-/// Syncs are timed.
+use crate::config::Config;
+use crate::error::FileError;
+
+/// The suffix of a database file that the transport has received with a snapshot.
+pub const STORED: &str = ".snap.db";
+
+/// The path at which the transport stores the database of the snapshot with this index.
+pub fn stored_snapshot(snap_dir: &Path, index: u64) -> PathBuf {
+    snap_dir.join(format!("{index:016x}{STORED}"))
+}
+
+/// Records the duration of each sync. Slow syncs of the store reveal a slow disk long before clients notice it.
 #[derive(Debug)]
-pub(crate) struct Timed(pub(crate) Histogram);
+struct SyncTimer(Histogram);
 
-impl Layer for Timed {
+impl Layer for SyncTimer {
     type Kept = Histogram;
 
     fn opened(&self, _: &Path) -> Histogram {
@@ -20,4 +35,75 @@ impl Layer for Timed {
     fn sync_data(syncs: &Histogram, file: &dyn File) -> io::Result<()> {
         syncs.observe_closure_duration(|| file.sync_data())
     }
+}
+
+pub(crate) fn store_options(config: &Config, path: &Path) -> trilith_engine::Options {
+    trilith_engine::Options {
+        path: path.to_owned(),
+        disk: Arc::clone(&config.disk),
+        map: config.map,
+        dirty_bytes_max: config.memory_budget / 4,
+        compress: config.compress_values,
+    }
+}
+
+/// Opens a store whose syncs appear in the member's metrics.
+pub(crate) fn open_store(config: &Config, path: &Path) -> Result<Store, StoreError> {
+    let disk = Arc::new(Layered(Arc::clone(&config.disk), SyncTimer(config.metrics.store_syncs.clone())));
+    Store::open(trilith_engine::Options { disk, ..store_options(config, path) })
+}
+
+/// Options for converting an etcd database to a store. Unlike a backup, such a file has no trailing hash.
+pub(crate) fn import_options(config: &Config, from: &Path, to: &Path) -> Import {
+    Import {
+        disk: Arc::clone(&config.disk),
+        from: from.to_owned(),
+        to: to.to_owned(),
+        skip_hash_check: true,
+        bump_revision: 0,
+        memory: config.memory_budget / 4,
+    }
+}
+
+/// Records the last applied entry in a newly imported store, and writes a checkpoint on this thread.
+pub(crate) fn seal_import(store: &mut Store, index: u64, term: u64) -> Result<(), StoreError> {
+    store.set_applied(index, term);
+    store.publish();
+    let job = store.begin_checkpoint().expect("no other checkpoint is running, and none has failed");
+    store.finish_checkpoint(job.run()?).map(drop)
+}
+
+pub(crate) fn log_options(config: &Config) -> trilith_wal::Options {
+    trilith_wal::Options {
+        dir: config.log_dir(),
+        disk: Arc::clone(&config.disk),
+        io: config.wal_io,
+        segment_bytes: config.wal_segment_bytes,
+        fsync: config.fsync,
+        max_segments: config.max_wals,
+    }
+}
+
+/// Opens the log so that the replay includes the last applied entry, if the log still has it. That entry proves that
+/// there is no gap between store and log, even after a crash that lost the checkpoint's marker.
+///
+/// The segments of `history` earlier entries stay readable.
+pub(crate) fn open_log(config: &Config, applied: u64, history: u64) -> Result<(Wal, Replay), WalError> {
+    match Wal::open_with_history(log_options(config), applied.saturating_sub(1), history) {
+        Err(WalError::Missing { .. }) if applied > 0 => Wal::open(log_options(config), applied),
+        opened => opened,
+    }
+}
+
+/// Durably renames a file within the store's directory.
+pub(crate) fn rename(config: &Config, from: &Path, to: &Path) -> Result<(), FileError> {
+    config
+        .disk
+        .rename(from, to)
+        .and_then(|()| config.disk.sync_dir(&config.snap_dir()))
+        .map_err(FileError::at(from))
+}
+
+pub(crate) fn remove_if_exists(disk: &dyn Disk, path: &Path) -> Result<(), FileError> {
+    if disk.exists(path) { disk.remove(path).map_err(FileError::at(path)) } else { Ok(()) }
 }

@@ -1,216 +1,176 @@
-//! Runs a core on a tokio runtime: waits for whatever it should be stepped for, and steps it.
+//! Runs a core on tokio: steps it whenever it has input, a finished job, a log event or a deadline.
 //!
-//! It decides nothing. On a current-thread runtime that also serves connections, all that their tasks proposed
-//! since the last step goes into one batch, since the core's task runs after them; waking it is no system call.
+//! The driver makes no decisions of its own. On a current-thread runtime that also serves connections, the core's task
+//! runs after theirs. So all their proposals form one batch, and waking the core needs no system call.
 
-use std::future::{pending, ready};
+use std::future::{pending, poll_fn, ready};
+use std::io;
 use std::os::fd::OwnedFd;
+use std::pin::Pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::io::unix::AsyncFd;
-use tokio::sync::oneshot;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
-use trilith_engine::{CheckpointDone, ObsoleteRevisions, ShrinkPlan, StoreError};
-use trilith_member::core::{Core, Installed, Outgoing};
+use trilith_member::core::{Core, Outgoing};
 use trilith_member::error::Fatal;
-use trilith_member::upkeep::ScrubJob;
-use trilith_proto::raftpb;
-use trilith_wal::WalError;
+use trilith_member::upkeep::{Job, JobKind, JobResult};
 
 use crate::background;
 
-/// A job on a thread that may block.
-type Job<T> = Option<JoinHandle<T>>;
-
-/// Why a core was ended in order.
+/// The reason for a clean shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
-    /// It was asked to.
+    /// The caller requested it.
     Asked,
     /// The member was removed from its cluster.
     Removed,
 }
 
-/// What runs beside the core for it.
-#[derive(Default)]
-struct Jobs {
-    checkpoint: Job<Result<CheckpointDone, StoreError>>,
-    search: Job<Result<ObsoleteRevisions, StoreError>>,
-    scrub: Job<ScrubJob>,
-    scan: Job<Result<ShrinkPlan, StoreError>>,
-    read: Job<Result<Option<Vec<raftpb::Entry>>, WalError>>,
-    install: Option<oneshot::Receiver<Result<Installed, String>>>,
+/// A job on another thread. It fails if the thread could not start or has panicked.
+type RunningJob = Pin<Box<dyn Future<Output = Result<JobResult, Fatal>> + Send>>;
+
+fn spawn(job: Job) -> RunningJob {
+    match &job {
+        // An installation can take minutes, so it gets its own thread, whose priority can be lowered.
+        Job::Install(install) => join(background::spawn_if(install.is_throttled(), move || job.run())),
+        _ => join(spawn_blocking(move || job.run())),
+    }
 }
+
+fn join<E>(thread: impl Future<Output = Result<JobResult, E>> + Send + 'static) -> RunningJob
+where
+    E: std::error::Error + Send + Sync + 'static,
+{
+    let failed = |error| Fatal::Io { what: "running a background job", error: io::Error::other(error) };
+    Box::pin(async move { thread.await.map_err(failed) })
+}
+
+/// The running job of each kind.
+#[derive(Default)]
+struct Jobs([Option<RunningJob>; JobKind::ALL.len()]);
 
 impl Jobs {
-    /// Begins what the core has to be done.
-    fn begin(&mut self, core: &mut Core) -> Result<(), Fatal> {
-        if self.checkpoint.is_none() {
-            self.checkpoint = core.begin_checkpoint().map(|job| spawn_blocking(move || job.run()));
-        }
-        if self.scrub.is_none() {
-            self.scrub = core.begin_scrub().map(|job| spawn_blocking(move || job.run()));
-        }
-        if self.scan.is_none() {
-            self.scan = core.begin_shrink_scan().map(|scan| spawn_blocking(move || scan.run()));
-        }
-        if self.search.is_none() {
-            self.search = core.begin_compaction()?.map(|job| spawn_blocking(move || job.run()));
-        }
-        if self.read.is_none() {
-            self.read = core.begin_log_read().map(|read| spawn_blocking(move || read.run()));
-        }
-        if self.install.is_none() {
-            self.install =
-                core.begin_install().map(|job| background::spawn_if(job.gives_way(), move || job.run()));
+    fn begin_due(&mut self, core: &mut Core) -> Result<(), Fatal> {
+        for (kind, slot) in JobKind::ALL.into_iter().zip(&mut self.0) {
+            if slot.is_none() {
+                *slot = core.begin_job(kind)?.map(spawn);
+            }
         }
         Ok(())
     }
 
-    /// Waits until one is through, and hands the core what came of it.
-    async fn finish_one(&mut self, core: &mut Core) -> Result<(), Fatal> {
-        tokio::select! {
-            biased;
-            outcome = finished(&mut self.checkpoint) => {
-                self.checkpoint = None;
-                core.checkpoint_finished(outcome?)?;
+    /// Waits until any job finishes. Cancelling the wait loses no result.
+    fn next_result(&mut self) -> impl Future<Output = Result<JobResult, Fatal>> {
+        poll_fn(|cx| {
+            for slot in &mut self.0 {
+                if let Some(job) = slot
+                    && let Poll::Ready(result) = job.as_mut().poll(cx)
+                {
+                    *slot = None;
+                    return Poll::Ready(result);
+                }
             }
-            piece = finished(&mut self.scrub) => {
-                self.scrub = None;
-                core.scrub_finished(piece?);
-            }
-            outcome = finished(&mut self.scan) => {
-                self.scan = None;
-                core.shrink_scanned(outcome?);
-            }
-            found = finished(&mut self.search) => {
-                self.search = None;
-                core.compaction_found(found?);
-            }
-            entries = finished(&mut self.read) => {
-                self.read = None;
-                core.log_read(entries?);
-            }
-            made = finished(&mut self.install) => {
-                self.install = None;
-                core.install_made(made?);
-            }
-        }
-        Ok(())
+            Poll::Pending
+        })
+    }
+
+    fn take(&mut self, kind: JobKind) -> Option<RunningJob> {
+        self.0[kind as usize].take()
     }
 }
 
-/// Drives the core until `shutdown` resolves, then ends it in order: leadership is handed over, nothing comes in, what
-/// came in is answered, a last checkpoint is written. `outlet` gets what goes to other members. Anything that keeps
-/// the core from going on ends it with an error.
+/// Drives the core until `shutdown` completes or the member is removed. `send` receives the output for the transport.
+///
+/// A clean shutdown transfers leadership, rejects new requests, answers accepted ones, and writes a last checkpoint.
 pub async fn run(
     mut core: Core,
-    mut outlet: impl FnMut(Outgoing),
+    mut send: impl FnMut(Outgoing),
     shutdown: impl Future<Output = ()>,
 ) -> Result<Ended, Fatal> {
     let handle = core.handle();
-    let log = watch_log(&core)?;
+    let log = register_log(&core)?;
     let start = Instant::now();
     let mut jobs = Jobs::default();
     let mut shutdown = std::pin::pin!(shutdown);
     let mut timer = std::pin::pin!(sleep_until(start));
-    // When to end at the latest, once leadership is being handed over.
-    let mut leaves_at = None;
+    // Set while the shutdown waits for a leadership transfer.
+    let mut transfer_deadline = None;
     let ended = loop {
         core.step(start.elapsed())?;
-        jobs.begin(&mut core)?;
+        jobs.begin_due(&mut core)?;
         let before = Instant::now();
-        if core.remove_slice()? {
-            core.slice_took(before.elapsed());
+        if core.run_compaction_slice()? {
+            core.record_slice_time(before.elapsed());
         }
         if let Some(outgoing) = core.take_outgoing() {
-            outlet(outgoing);
+            send(outgoing);
         }
         if core.is_removed() {
             break Ended::Removed;
         }
-        if leaves_at.is_some_and(|at| !core.leads() || start.elapsed() >= at) {
+        if transfer_deadline.is_some_and(|at| !core.is_leader() || start.elapsed() >= at) {
             break Ended::Asked;
         }
         let deadline = start + core.deadline();
         if timer.deadline() != deadline {
             timer.as_mut().reset(deadline);
         }
-        // Steps that follow each other without a pause still let the other tasks of this thread run.
-        let goes_on = core.has_more_to_apply();
-        match goes_on {
+        // Back-to-back steps must still let the other tasks of this thread run.
+        let has_more = core.has_more_to_apply();
+        match has_more {
             true => tokio::task::yield_now().await,
             false => tokio::task::coop::consume_budget().await,
         }
         tokio::select! {
             biased;
-            () = &mut shutdown, if leaves_at.is_none() => match core.hand_over() {
-                Some(patience) => leaves_at = Some(start.elapsed() + patience),
+            () = &mut shutdown, if transfer_deadline.is_none() => match core.hand_over() {
+                Some(timeout) => transfer_deadline = Some(start.elapsed() + timeout),
                 None => break Ended::Asked,
             },
-            outcome = jobs.finish_one(&mut core) => outcome?,
+            result = jobs.next_result() => core.finish_job(result?)?,
             () = handle.woken() => {}
-            written = log_moved(log.as_ref()) => written?,
+            written = log_event(log.as_ref()) => written?,
             () = &mut timer => {}
             // The timer is only exact to the millisecond.
-            () = ready(()), if goes_on => {}
+            () = ready(()), if has_more => {}
         }
     };
-    end(core, jobs.checkpoint, start.elapsed()).await?;
+    shut_down(core, jobs.take(JobKind::Checkpoint), start.elapsed()).await?;
     Ok(ended)
 }
 
-async fn end(
-    mut core: Core,
-    mut checkpoint: Job<Result<CheckpointDone, StoreError>>,
-    now: Duration,
-) -> Result<(), Fatal> {
+async fn shut_down(mut core: Core, checkpoint: Option<RunningJob>, now: Duration) -> Result<(), Fatal> {
     core.close(now)?;
-    if checkpoint.is_some() {
-        let outcome = finished(&mut checkpoint).await?;
-        core.checkpoint_finished(outcome)?;
+    if let Some(running) = checkpoint {
+        core.finish_job(running.await?)?;
     }
     if let Some(job) = core.begin_last_checkpoint() {
-        let mut last = Some(spawn_blocking(move || job.run()));
-        let outcome = finished(&mut last).await?;
-        core.checkpoint_finished(outcome)?;
+        core.finish_job(spawn(job).await?)?;
     }
     core.flush()
 }
 
-/// A descriptor of our own for the log's events, since the log's is borrowed.
-fn watch_log(core: &Core) -> Result<Option<AsyncFd<OwnedFd>>, Fatal> {
+/// Registers a duplicate of the log's event descriptor with tokio. The original is only borrowed.
+fn register_log(core: &Core) -> Result<Option<AsyncFd<OwnedFd>>, Fatal> {
     let Some(fd) = core.event_fd() else { return Ok(None) };
     let watched = fd.try_clone_to_owned().and_then(register);
     watched.map(Some).map_err(|error| Fatal::Io { what: "watching the log's events", error })
 }
 
-/// The deprecated constructor asks for a descriptor that is neither closed nor replaced while it is registered; an
-/// `OwnedFd` that `AsyncFd` owns alone is just that, and its successor is an unsafe function.
+/// The deprecated constructor requires that the descriptor is neither closed nor replaced while registered. An
+/// `OwnedFd` guarantees that, and the constructor's replacement is an unsafe function.
 #[allow(deprecated)]
-fn register(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
+fn register(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::new(fd)
 }
 
-/// The step that follows drains the events, so readiness is forgotten first: a later one is not missed.
-async fn log_moved(log: Option<&AsyncFd<OwnedFd>>) -> Result<(), Fatal> {
+/// Waits for an event of the log. Readiness is cleared before the next step drains the events, so none is missed.
+async fn log_event(log: Option<&AsyncFd<OwnedFd>>) -> Result<(), Fatal> {
     let Some(log) = log else { return pending().await };
     let mut guard =
         log.readable().await.map_err(|error| Fatal::Io { what: "waiting for the log's events", error })?;
     guard.clear_ready();
     Ok(())
-}
-
-async fn finished<T, E>(job: &mut Option<impl Future<Output = Result<T, E>> + Unpin>) -> Result<T, Fatal>
-where
-    E: std::error::Error + Send + Sync + 'static,
-{
-    match job {
-        None => pending().await,
-        Some(job) => job.await.map_err(|error| Fatal::Io {
-            what: "running a job of the store",
-            error: std::io::Error::other(error),
-        }),
-    }
 }

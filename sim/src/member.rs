@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
-use trilith_engine::{CheckpointJob, CompactionJob, ShrinkScan};
 use trilith_member::config::{Config, Peer};
-use trilith_member::core::{Core, Handle, InstallJob, Membership};
+use trilith_member::core::{Core, Handle, Membership};
 use trilith_member::error::Fatal;
 use trilith_member::reply::Reply;
 use trilith_member::runtime::Inline;
 use trilith_member::status::Status;
-use trilith_member::upkeep::{LogRead, ScrubJob};
+use trilith_member::upkeep::{Job, JobKind};
 
 use crate::clock::Clock;
 use crate::random::Random;
@@ -70,20 +69,6 @@ pub struct Member {
     pub(crate) wall: u64,
 }
 
-/// A job that a real member runs on another thread.
-#[derive(Debug)]
-pub(crate) enum Job {
-    Checkpoint(Box<CheckpointJob>),
-    Search(CompactionJob),
-    Scrub(ScrubJob),
-    Scan(ShrinkScan),
-    Read(LogRead),
-    Install(Box<InstallJob>),
-}
-
-/// How many kinds of jobs there are; one of each runs at a time.
-pub(crate) const JOBS: usize = 6;
-
 /// The running process of a member.
 pub struct Process {
     /// The member's state machine.
@@ -95,7 +80,7 @@ pub struct Process {
     pub(crate) calls: Vec<(usize, Answering)>,
     /// Lease requests that this leader is serving, each with the number of the follower that sent it.
     pub(crate) asked: Vec<(u64, Asked)>,
-    pub(crate) jobs: [Option<Job>; JOBS],
+    pub(crate) jobs: [Option<Job>; JobKind::ALL.len()],
     /// When the next step is due, and its order among events at the same time.
     pub(crate) wake: Option<(Duration, u64)>,
     /// The process is busy or paused until this time.
@@ -196,7 +181,7 @@ impl Member {
             began: self.clock.at(now),
             calls: Vec::new(),
             asked: Vec::new(),
-            jobs: [const { None }; JOBS],
+            jobs: Default::default(),
             wake: None,
             free_at: now,
         }));
@@ -216,23 +201,14 @@ impl Member {
 }
 
 impl Process {
-    /// Begins what the core has to be done beside it; the kinds of jobs that are new.
-    pub(crate) fn begin_jobs(&mut self) -> Result<Vec<usize>, Fatal> {
+    /// Begins the jobs that are due, and returns their kinds.
+    pub(crate) fn begin_jobs(&mut self) -> Result<Vec<JobKind>, Fatal> {
         let mut begun = Vec::new();
-        for kind in 0..JOBS {
-            if self.jobs[kind].is_some() {
-                continue;
-            }
-            let core = &mut self.core;
-            self.jobs[kind] = match kind {
-                0 => core.begin_checkpoint().map(|job| Job::Checkpoint(Box::new(job))),
-                1 => core.begin_compaction()?.map(Job::Search),
-                2 => core.begin_scrub().map(Job::Scrub),
-                3 => core.begin_shrink_scan().map(Job::Scan),
-                4 => core.begin_log_read().map(Job::Read),
-                _ => core.begin_install().map(|job| Job::Install(Box::new(job))),
-            };
-            if self.jobs[kind].is_some() {
+        for (kind, slot) in JobKind::ALL.into_iter().zip(&mut self.jobs) {
+            if slot.is_none()
+                && let Some(job) = self.core.begin_job(kind)?
+            {
+                *slot = Some(job);
                 begun.push(kind);
             }
         }
@@ -244,11 +220,11 @@ impl Process {
     pub(crate) fn stop(mut self: Box<Process>, clock: Duration) -> Result<(), Fatal> {
         let core = &mut self.core;
         core.close(clock - self.began)?;
-        if let Some(Job::Checkpoint(job)) = self.jobs[0].take() {
-            core.checkpoint_finished(job.run())?;
+        if let Some(job) = self.jobs[JobKind::Checkpoint as usize].take() {
+            core.finish_job(job.run())?;
         }
         if let Some(job) = core.begin_last_checkpoint() {
-            core.checkpoint_finished(job.run())?;
+            core.finish_job(job.run())?;
         }
         Ok(())
     }

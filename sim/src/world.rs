@@ -14,9 +14,10 @@ use trilith_member::core::{LeaseAsked, PeerEvent};
 use trilith_member::error::Fatal;
 use trilith_member::reply::Reply;
 use trilith_member::status::Status;
+use trilith_member::upkeep::{InstallResult, JobKind, JobResult};
 
 use crate::checker::Judge;
-use crate::member::{Job, Member, Process, poll, small};
+use crate::member::{Member, Process, poll, small};
 use crate::net::Net;
 use crate::random::Random;
 use crate::trace::Trace;
@@ -31,7 +32,7 @@ const OPS_KEPT: usize = 1000;
 #[derive(Debug)]
 pub(crate) enum Event {
     /// A background job of a member is done: member, start, kind of job.
-    Job(u64, u64, usize),
+    Job(u64, u64, JobKind),
     Arrive(Box<Letter>),
     /// The sender of a snapshot checks for an answer.
     Await(Box<Installation>),
@@ -347,8 +348,8 @@ impl World {
         let mut answers = if self.random.one_in(2) { process.answers() } else { Vec::new() };
         let time = member.clock.at(now) - process.began;
         let stepped = process.core.step(time).and_then(|()| {
-            if process.core.remove_slice()? {
-                process.core.slice_took(Duration::from_micros(100));
+            if process.core.run_compaction_slice()? {
+                process.core.record_slice_time(Duration::from_micros(100));
             }
             process.begin_jobs()
         });
@@ -371,7 +372,13 @@ impl World {
     }
 
     /// Puts the process back, has the judge check it, and schedules its next step.
-    fn after_step(&mut self, number: u64, mut process: Box<Process>, jobs: &[usize], answers: Vec<Answered>) {
+    fn after_step(
+        &mut self,
+        number: u64,
+        mut process: Box<Process>,
+        jobs: &[JobKind],
+        answers: Vec<Answered>,
+    ) {
         let now = self.now;
         let Some(member) = self.members.get_mut(&number) else { return };
         let damaged = member.damaged;
@@ -469,7 +476,7 @@ impl World {
         self.members.get(&number).is_some_and(|member| member.process.is_some())
     }
 
-    fn finish_job(&mut self, number: u64, start: u64, kind: usize) {
+    fn finish_job(&mut self, number: u64, start: u64, kind: JobKind) {
         let Some(member) = self.members.get_mut(&number).filter(|member| member.starts == start) else {
             return;
         };
@@ -479,40 +486,14 @@ impl World {
         }
         let began = member.disk.op_count();
         let Some(process) = member.process.as_mut() else { return };
-        let Some(job) = process.jobs[kind].take() else { return };
-        let core = &mut process.core;
-        let finished = match job {
-            Job::Checkpoint(job) => core.checkpoint_finished(job.run()),
-            Job::Search(job) => {
-                core.compaction_found(job.run());
-                Ok(())
-            }
-            Job::Scrub(job) => {
-                core.scrub_finished(job.run());
-                Ok(())
-            }
-            Job::Scan(scan) => {
-                core.shrink_scanned(scan.run());
-                Ok(())
-            }
-            Job::Read(read) => {
-                self.read_back += 1;
-                core.log_read(read.run());
-                Ok(())
-            }
-            Job::Install(job) => {
-                let makes_store = job.makes_store();
-                let outcome = job.run();
-                self.installed += u64::from(makes_store && outcome.is_ok());
-                self.trace.event(
-                    self.now,
-                    &[6, number],
-                    format_args!("m{number} installs a snapshot: {outcome:?}"),
-                );
-                core.install_made(outcome);
-                Ok(())
-            }
-        };
+        let Some(job) = process.jobs[kind as usize].take() else { return };
+        let result = job.run();
+        self.read_back += u64::from(kind == JobKind::LogRead);
+        if let JobResult::Install(phase) = &result {
+            self.installed += u64::from(matches!(phase, InstallResult::Built(Ok(()))));
+            self.trace.event(self.now, &[6, number], format_args!("m{number} installs a snapshot: {phase}"));
+        }
+        let finished = process.core.finish_job(result);
         if self.ends_in(number, Moment::InJob, began) {
             return;
         }

@@ -1,171 +1,199 @@
-//! Who leads, as this member sees it, and what depends on that.
+//! Raft's clock, and the leader as this member sees it.
 //!
-//! Promises: the log names each change of leaders in the words of etcd's raft; the lessor runs only on a leader that
-//! has applied the first entry of its term.
+//! A leader becomes *primary* once it has applied the first entry of its term. Only then is its state complete, so
+//! only the primary expires leases, compacts automatically and sets the cluster version.
 
 use std::time::Duration;
 
-use trilith_raft::Status as RaftStatus;
+use trilith_raft::{Node, RaftError, Status as RaftStatus};
 
-use super::Core;
+use super::group::Group;
+use super::timer::Timer;
 use crate::config::Config;
-use crate::error::Fatal;
 use crate::log_value;
-use crate::status::{self, Status};
+use crate::metrics::Metrics;
 
-/// Time after the start within which the first election may be hastened.
-const FIRST_ELECTION_MAX: Duration = Duration::from_secs(5);
-/// Ticks that remain of the election timeout then: enough for the heartbeat of an existing leader to arrive first.
-const TICKS_LEFT: usize = 2;
+/// How long after the start the first election timeout may be shortened.
+const FAST_ELECTION_WINDOW: Duration = Duration::from_secs(5);
+/// What remains of that timeout: enough for the heartbeat of an existing leader to arrive first.
+const FAST_ELECTION_TICKS: usize = 2;
+/// Streams that require a leader end after this many election timeouts without one.
+const MAX_LEADERLESS_TIMEOUTS: u32 = 3;
+const LATE_HEARTBEAT_WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Interval between log lines about late heartbeats.
-const COMPLAINT_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The leader as this member sees it.
+/// This member has become, or has ceased to be, the primary.
 #[derive(Debug)]
-pub(crate) struct Leadership {
-    /// 0 for nobody.
-    pub(super) leader: u64,
-    /// When the last leader was first seen; None before the first.
-    pub(super) elected: Option<Duration>,
-    /// When the last leader was lost; None while one is known.
-    pub(super) lost: Option<Duration>,
-    /// The term in which this member, leading, applied its first entry; 0 when it does not lead.
-    pub(super) primary_term: u64,
-    campaigned: bool,
-    /// The first election may still be hastened.
-    hastens: bool,
+pub(super) enum RoleChange {
+    Promoted,
+    Demoted,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Leadership {
+    heartbeat_interval: Duration,
+    election_timeout: Duration,
+    tick: Timer,
+    late_heartbeat_warning: Timer,
+    /// 0 if no leader is known.
+    leader: u64,
+    /// When the latest leader was first seen.
+    elected_at: Option<Duration>,
+    leaderless_since: Option<Duration>,
+    /// The term in which this member became primary; 0 if it is not.
+    primary_term: u64,
+    has_campaigned: bool,
+    /// The ticks to skip before the first election. None once that is no longer allowed.
+    ticks_to_skip: Option<usize>,
 }
 
 impl Leadership {
-    pub(crate) fn new(config: &Config) -> Leadership {
+    pub(super) fn new(config: &Config) -> Leadership {
+        let ticks_to_skip = config.election_ticks().saturating_sub(FAST_ELECTION_TICKS);
         Leadership {
-            leader: 0,
-            elected: None,
-            lost: Some(Duration::ZERO),
-            primary_term: 0,
-            campaigned: false,
-            hastens: config.fast_first_election,
+            heartbeat_interval: config.heartbeat,
+            election_timeout: config.election,
+            leaderless_since: Some(Duration::ZERO),
+            ticks_to_skip: config.fast_first_election.then_some(ticks_to_skip),
+            ..Leadership::default()
         }
     }
-}
 
-impl Core {
-    /// The error for a proposal that timed out: it names a failed leader or a lost connection, if there was one.
-    pub(super) fn timeout_status(&self, started: Duration) -> Status {
-        let elected = self.leadership.elected.unwrap_or_default();
-        let lost = elected.saturating_sub(2 * self.config.election);
-        if started > lost && started < elected {
-            status::TIMEOUT_LEADER_FAIL
-        } else if self.was_connected_since(started) {
-            status::TIMEOUT
+    pub(super) fn is_primary(&self) -> bool {
+        self.primary_term != 0
+    }
+
+    /// Whether there was a leader at the last call of [`Leadership::observe_leader`].
+    pub(super) fn knows_leader(&self) -> bool {
+        self.leader != 0
+    }
+
+    pub(super) fn has_ever_seen_leader(&self) -> bool {
+        self.elected_at.is_some()
+    }
+
+    /// Whether streams that require a leader must end.
+    pub(super) fn is_leader_lost(&self, now: Duration) -> bool {
+        self.leaderless_since
+            .is_some_and(|since| now >= since + MAX_LEADERLESS_TIMEOUTS * self.election_timeout)
+    }
+
+    /// Whether `time` lies shortly before the latest election, when the previous leader had probably failed.
+    pub(super) fn was_failing_over(&self, time: Duration) -> bool {
+        let elected_at = self.elected_at.unwrap_or_default();
+        elected_at.saturating_sub(2 * self.election_timeout) < time && time < elected_at
+    }
+
+    /// Records raft's current leader. Returns whether it is the successor of an earlier one.
+    pub(super) fn observe_leader(
+        &mut self,
+        now: Duration,
+        status: &RaftStatus,
+        own_id: u64,
+        metrics: &Metrics,
+    ) -> bool {
+        if status.leader == self.leader {
+            return false;
+        }
+        log_leader_change(own_id, self.leader, status);
+        self.leader = status.leader;
+        self.leaderless_since = (status.leader == 0).then_some(now);
+        if status.leader == 0 {
+            return false;
+        }
+        metrics.leader_changes.inc();
+        self.elected_at.replace(now).is_some()
+    }
+
+    pub(super) fn observe_role(&mut self, status: &RaftStatus, applied_term: u64) -> Option<RoleChange> {
+        if is_caught_up_leader(status, applied_term) && self.primary_term != status.term {
+            self.primary_term = status.term;
+            Some(RoleChange::Promoted)
+        } else if !status.is_leader && self.is_primary() {
+            self.primary_term = 0;
+            Some(RoleChange::Demoted)
         } else {
-            status::TIMEOUT_CONNECTION_LOST
+            None
         }
     }
 
-    /// Whether the leader, or as the leader a majority of the members, has been there all the time.
-    fn was_connected_since(&self, started: Duration) -> bool {
-        let (leader, time) = (self.node.status().leader, self.now.saturating_sub(started));
-        if leader != self.member_id {
-            return leader == 0 || self.shared.in_contact_for(leader, time);
+    pub(super) fn next_tick_at(&self) -> Duration {
+        self.tick.due_at
+    }
+
+    pub(super) fn tick_if_due(&mut self, now: Duration, node: &mut Node, group: &Group, metrics: &Metrics) {
+        let (due_at, interval) = (self.tick.due_at, self.heartbeat_interval);
+        if !self.tick.fire(now, interval) {
+            return;
         }
-        let members = || self.conf_state.voters.iter().chain(&self.conf_state.learners);
-        let there = members().filter(|id| **id == leader || self.shared.in_contact_for(**id, time));
-        there.count() > members().count() / 2
-    }
-
-    /// Whether this member leads, and has applied the first entry of its term.
-    pub(crate) fn is_primary(&self) -> bool {
-        self.leadership.primary_term != 0
-    }
-
-    pub(super) fn has_leader(&self) -> bool {
-        self.node.status().leader != 0
-    }
-
-    pub(super) fn follow_leadership(&mut self) -> Result<(), Fatal> {
-        let status = self.node.status();
-        if status.leader != self.leadership.leader {
-            log_change(self.member_id, self.leadership.leader, &status);
-            self.leadership.leader = status.leader;
-            self.leadership.lost = (status.leader == 0).then_some(self.now);
-            if status.leader != 0 {
-                self.shared.metrics.leader_changes.inc();
-                if self.leadership.elected.replace(self.now).is_some() {
-                    self.shared.metrics.reads_failed.inc_by(self.reads.leader_changed());
-                }
+        let is_late = due_at > Duration::ZERO && now >= due_at + interval;
+        if is_late && node.status().is_leader && !group.is_sole_voter() {
+            metrics.late_heartbeats.inc();
+            if self.late_heartbeat_warning.fire(now, LATE_HEARTBEAT_WARNING_INTERVAL) {
+                log_late_heartbeat(interval, now - (due_at + interval));
             }
         }
-        let (_, applied_term) = self.store.applied();
-        let primary = status.is_leader && applied_term == status.term;
-        if primary && self.leadership.primary_term != status.term {
-            self.leadership.primary_term = status.term;
-            self.look_for_version();
-            self.shared.lessor().promote(self.now, self.config.election);
-        } else if !status.is_leader && self.leadership.primary_term != 0 {
-            self.leadership.primary_term = 0;
-            self.shared.lessor().demote();
-        }
-        Ok(())
+        node.tick();
     }
 
-    pub(crate) fn is_lone_voter(&self) -> bool {
-        self.conf_state.voters == [self.member_id] && self.conf_state.voters_outgoing.is_empty()
-    }
-
-    /// A lone voter need not wait for its election timeout. Whether it began an election.
-    pub(super) fn campaign_alone(&mut self) -> Result<bool, Fatal> {
-        let status = self.node.status();
-        let ready = status.leader == 0 && status.commit == self.store.applied().0;
-        if self.leadership.campaigned || !ready || !self.is_lone_voter() {
+    /// A sole voter need not wait for its election timeout. Returns whether an election began.
+    pub(super) fn campaign_if_sole_voter(
+        &mut self,
+        node: &mut Node,
+        group: &Group,
+        applied: u64,
+    ) -> Result<bool, RaftError> {
+        let status = node.status();
+        if self.has_campaigned || status.leader != 0 || status.commit != applied || !group.is_sole_voter() {
             return Ok(false);
         }
-        self.leadership.campaigned = true;
-        self.node.campaign()?;
+        self.has_campaigned = true;
+        node.campaign()?;
         Ok(true)
     }
 
-    /// A member that starts has lost no leader, and need not wait for a whole election timeout: once it reaches a
-    /// majority, most of that time counts as over.
-    pub(super) fn hasten_first_election(&mut self) {
-        if !self.leadership.hastens {
-            return;
+    /// Skips most of the first election timeout once a quorum is reachable. A starting member has no leader to wait for.
+    pub(super) fn speed_up_first_election(
+        &mut self,
+        now: Duration,
+        node: &mut Node,
+        reaches_quorum: impl FnOnce() -> bool,
+    ) {
+        if self.knows_leader() || now >= FAST_ELECTION_WINDOW {
+            self.ticks_to_skip = None;
         }
-        let voters = &self.conf_state.voters;
-        let is_there = |id: u64| id == self.member_id || self.shared.in_contact_for(id, Duration::ZERO);
-        let is_majority = voters.iter().filter(|id| is_there(**id)).count() > voters.len() / 2;
-        let waits = self.leadership.leader == 0 && self.now < FIRST_ELECTION_MAX;
-        self.leadership.hastens = waits && !is_majority;
-        if waits && is_majority {
-            (TICKS_LEFT..self.config.election_ticks()).for_each(|_| self.node.tick());
+        if let Some(ticks) = self.ticks_to_skip.take_if(|_| reaches_quorum()) {
+            (0..ticks).for_each(|_| node.tick());
         }
-    }
-
-    /// This leader sends its heartbeats, which were due at `due`, only now.
-    pub(super) fn heartbeats_late(&mut self, due: Duration) {
-        self.shared.metrics.late_heartbeats.inc();
-        if self.now < self.observations.late_heartbeat_at {
-            return;
-        }
-        self.observations.late_heartbeat_at = self.now + COMPLAINT_INTERVAL;
-        let interval = self.config.heartbeat;
-        log::warn!(
-            "heartbeat-interval":% = log_value::duration(interval),
-            "expected-duration":% = log_value::duration(2 * interval),
-            "exceeded-duration":% = log_value::duration(self.now.saturating_sub(due + interval));
-            "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
-        );
     }
 }
 
-/// Logs who leads now instead of the leader before.
-fn log_change(member: u64, before: u64, status: &RaftStatus) {
+fn is_caught_up_leader(status: &RaftStatus, applied_term: u64) -> bool {
+    status.is_leader && applied_term == status.term
+}
+
+/// Whether linearizable reads need no read-index round. That holds for a primary that is the sole voter: it publishes
+/// every write before acknowledging it, and no other leader can be elected without its vote.
+pub(super) fn reads_are_local(status: &RaftStatus, applied_term: u64, group: &Group) -> bool {
+    trilith_failpoint::plant!("bugStaleLeaseRead", is_caught_up_leader(status, applied_term));
+    is_caught_up_leader(status, applied_term) && group.is_sole_voter()
+}
+
+fn log_late_heartbeat(interval: Duration, exceeded: Duration) {
+    log::warn!(
+        "heartbeat-interval":% = log_value::duration(interval),
+        "expected-duration":% = log_value::duration(2 * interval),
+        "exceeded-duration":% = log_value::duration(exceeded);
+        "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
+    );
+}
+
+/// Uses the wording of etcd's raft, which scripts look for.
+fn log_leader_change(own_id: u64, previous: u64, status: &RaftStatus) {
     let leader = status.leader;
-    let change = match (before, leader) {
+    let change = match (previous, leader) {
         (0, _) => format!("elected leader {leader:x}"),
-        (_, 0) => format!("lost leader {before:x}"),
-        _ => format!("changed leader from {before:x} to {leader:x}"),
+        (_, 0) => format!("lost leader {previous:x}"),
+        _ => format!("changed leader from {previous:x} to {leader:x}"),
     };
-    log::info!(logger = "raft"; "raft.node: {member:x} {change} at term {}", status.term);
+    log::info!(logger = "raft"; "raft.node: {own_id:x} {change} at term {}", status.term);
 }

@@ -1,5 +1,4 @@
-//! The core: raft, the log and the store's writer, stepped by one task; everyone else talks to it through a
-//! [`Handle`].
+//! The core owns raft, the log and the store's writer. One task steps it; all others use a [`Handle`].
 //!
 //! ```text
 //! handlers --(inbox: proposals, reads)--> Core::step --> raft --> log
@@ -7,28 +6,35 @@
 //!                 waiters <-- apply, publish, hub <-- committed entries
 //! ```
 //!
-//! [`Core`] is a machine without a clock, a thread or a runtime: `step(now)` does what can be done without
-//! waiting. The embedding drives it. The core shares two things with the rest: queues, and the published root with
-//! the facts beside it.
+//! [`Core`] has no clock, thread or runtime: `step(now)` does whatever is possible without waiting. The modules form
+//! three layers:
+//!
+//! - `machine` is `Core` itself. It connects the components, and alone determines the order of effects.
+//! - Components such as `proposals`, `reads` and `leadership` each own one piece of state. None of them sees `Core`.
+//! - `handle`, `shared`, `inbox` and `facts` are the boundary to other tasks.
 
-mod access;
 mod alarm;
+mod facts;
 mod followers;
-pub(crate) mod install;
+mod group;
+mod handle;
+mod inbox;
 mod latency;
 mod leadership;
-mod lease_call;
+mod leases;
 mod machine;
-mod observations;
-pub(crate) mod peers;
-pub(crate) mod proposals;
+mod peers;
+mod proposals;
 mod reads;
-pub(crate) mod shared;
+mod shared;
+mod timer;
+mod transfers;
 mod version;
 
-pub use alarm::OverQuota;
-pub use install::{InstallJob, Installed, STORED, stored_snapshot};
-pub use lease_call::{LeaseAsked, Left};
-pub use machine::Core;
-pub use peers::{Membership, Outgoing};
-pub use shared::{Facts, Handle, Overflow, PeerEvent};
+pub use self::facts::Facts;
+pub use self::handle::{Handle, OverQuota};
+pub use self::inbox::Overflow;
+pub use self::leases::{LeaseAsked, Left};
+pub use self::machine::Core;
+pub use self::peers::{Membership, Outgoing, PeerEvent};
+pub use crate::storage::{STORED, stored_snapshot};

@@ -1,156 +1,209 @@
-//! Who waits for which entry, on this member.
+//! This member's proposals, from their arrival in the core until they are applied or time out.
 //!
-//! A request waits by its id from the moment it enters the core until its entry is applied or its time is up.
-//! The core itself waits in the same way for what it proposes.
+//! Each proposal has a waiter, found by request id: a request handler, or the core itself. It stays in a backlog until
+//! raft accepts it, for example while there is no leader.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use bytes::Bytes;
 use trilith_proto::etcdserverpb::AlarmType;
+use trilith_proto::raftpb;
+use trilith_raft::{Node, RaftError};
 
-use super::latency::Times;
-use crate::apply::Answer;
+use crate::answers::Responder;
 use crate::metrics::Stopwatch;
 
-/// Who waits for an entry.
-#[derive(Debug)]
-pub(crate) enum Waiter {
-    /// A handler.
-    Call(oneshot::Sender<Answer>),
-    /// The core itself.
-    Core(OwnProposal),
+/// The content of a proposal.
+#[derive(Debug, Clone)]
+pub(super) enum Payload {
+    Request(Bytes),
+    ConfChange(raftpb::ConfChange),
 }
 
-/// A proposal of the core's own.
+/// The recipient of a proposal's result.
 #[derive(Debug)]
-pub(crate) struct OwnProposal {
-    pub(super) purpose: Purpose,
-    /// The kind of its command, and how long it has taken: for the metrics.
-    pub(crate) kind: usize,
-    pub(super) watch: Stopwatch,
+pub(super) enum Waiter {
+    Client(Responder),
+    /// The core itself. The command's kind and the stopwatch are for the metrics.
+    Internal {
+        purpose: Purpose,
+        kind: usize,
+        stopwatch: Stopwatch,
+    },
 }
 
-/// Why the core proposes something.
+/// The reason for an internal proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    /// To raise this alarm.
+pub(super) enum Purpose {
     Alarm(AlarmType),
-    /// To compact to this revision, as `--auto-compaction-*` ask for.
+    /// Compacts up to this revision.
     AutoCompaction(i64),
-    /// To publish the member's own attributes.
-    Publish,
-    /// To set the cluster version, or to end a downgrade.
+    /// Publishes the member's name and client URLs.
+    Attributes,
+    /// Sets the cluster version, or ends a downgrade.
     ClusterVersion,
-    /// To revoke this expired lease.
+    /// Revokes this expired lease.
     Revoke(i64),
-    /// To store what is left of leases.
+    /// Stores the remaining TTL of leases.
     LeaseCheckpoint,
 }
 
 impl Purpose {
-    /// Whether only the leader may propose it, since another leader may have renewed the leases by then.
-    pub(super) fn is_for_leader(self) -> bool {
+    /// Whether the proposal is void once this member stops leading: its successor may have renewed the leases.
+    fn needs_leadership(self) -> bool {
         matches!(self, Purpose::Revoke(_) | Purpose::LeaseCheckpoint)
     }
 }
 
 impl Waiter {
-    /// Whether a proposal that is refused for now is to be made again later, unchanged.
-    pub(super) fn can_wait(&self) -> bool {
-        matches!(self, Waiter::Core(own) if !own.purpose.is_for_leader())
+    /// Whether a client will read the response.
+    pub(super) fn wants_response(&self) -> bool {
+        matches!(self, Waiter::Client(responder) if !responder.is_closed())
     }
 
-    /// Whether the caller reads the answer (T15).
-    pub(super) fn is_wanted(&self) -> bool {
-        matches!(self, Waiter::Call(answer) if !answer.is_closed())
+    fn is_abandoned(&self) -> bool {
+        matches!(self, Waiter::Client(responder) if responder.is_closed())
     }
 
-    /// Whether the caller has stopped waiting.
-    pub(super) fn is_abandoned(&self) -> bool {
-        matches!(self, Waiter::Call(answer) if answer.is_closed())
+    /// Whether the proposal stays in the backlog if raft drops it, as raft does during a leadership transfer. If it
+    /// failed instead, the core would propose it again at once, and the step would never end.
+    fn is_retried(&self) -> bool {
+        matches!(self, Waiter::Internal { purpose, .. } if !purpose.needs_leadership())
     }
 
-    /// Whether a proposal that is not in the log yet must not get there any more: its caller has stopped waiting, or
-    /// this member has stopped leading.
-    pub(super) fn is_obsolete(&self, leads: bool) -> bool {
-        self.is_abandoned() || matches!(self, Waiter::Core(own) if own.purpose.is_for_leader() && !leads)
+    /// Whether the proposal must no longer enter the log.
+    fn is_obsolete(&self, is_leader: bool) -> bool {
+        match self {
+            Waiter::Client(responder) => responder.is_closed(),
+            Waiter::Internal { purpose, .. } => purpose.needs_leadership() && !is_leader,
+        }
     }
 }
 
-/// A waiter and how far its proposal is.
-#[derive(Debug)]
-pub(crate) struct Waiting {
+/// The progress of a proposal, in the core's time.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Timing {
     pub(super) started: Duration,
-    /// When raft took the proposal: since then it may be in the log.
+    /// When raft accepted the proposal. From then on it may be in the log.
     pub(super) proposed: Option<Duration>,
-    /// Runs since a caller came; None for what gets no trace.
-    watch: Option<Stopwatch>,
-    pub(super) waiter: Waiter,
+    /// Real time since the request arrived. None for proposals that are not traced.
+    pub(super) stopwatch: Option<Stopwatch>,
 }
 
-/// All waiters, by request id.
 #[derive(Debug, Default)]
-pub(crate) struct Waiters(HashMap<u64, Waiting>);
+pub(super) struct Proposals {
+    waiters: HashMap<u64, (Waiter, Timing)>,
+    backlog: VecDeque<(u64, Payload)>,
+}
 
-impl Waiters {
-    pub(crate) fn add(&mut self, id: u64, started: Duration, waiter: Waiter) {
-        self.insert(id, Waiting { started, proposed: None, watch: None, waiter });
-    }
-
-    /// The same for a caller whose time is taken.
-    pub(super) fn add_timed(
+impl Proposals {
+    pub(super) fn add(
         &mut self,
         id: u64,
+        payload: Payload,
+        waiter: Waiter,
         started: Duration,
-        watch: Stopwatch,
-        answer: oneshot::Sender<Answer>,
+        stopwatch: Option<Stopwatch>,
     ) {
-        let waiter = Waiter::Call(answer);
-        self.insert(id, Waiting { started, proposed: None, watch: Some(watch), waiter });
+        let previous = self.waiters.insert(id, (waiter, Timing { started, proposed: None, stopwatch }));
+        debug_assert!(previous.is_none(), "request ids are unique");
+        self.backlog.push_back((id, payload));
     }
 
-    fn insert(&mut self, id: u64, waiting: Waiting) {
-        let before = self.0.insert(id, waiting);
-        debug_assert!(before.is_none(), "request ids are unique");
+    pub(super) fn len(&self) -> usize {
+        self.waiters.len()
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.0.len()
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.backlog.is_empty()
     }
 
-    /// The waiter of a request, if there is one.
-    pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut Waiting> {
-        self.0.get_mut(&id)
+    /// Passes the backlog to raft, and returns the waiters of dropped proposals. A conf change stays in the backlog
+    /// until the previous one is applied.
+    pub(super) fn submit_backlog(
+        &mut self,
+        now: Duration,
+        node: &mut Node,
+    ) -> Result<Vec<Waiter>, RaftError> {
+        let is_leader = node.status().is_leader;
+        let mut dropped = Vec::new();
+        for (id, payload) in std::mem::take(&mut self.backlog) {
+            let Some((waiter, timing)) = self.waiters.get_mut(&id) else { continue };
+            if matches!(payload, Payload::ConfChange(_)) && node.is_changing_group() {
+                self.backlog.push_back((id, payload));
+                continue;
+            }
+            let retry = waiter.is_retried().then(|| payload.clone());
+            let result = match payload {
+                _ if waiter.is_obsolete(is_leader) => Err(RaftError::Dropped),
+                Payload::Request(data) => node.propose(data),
+                Payload::ConfChange(change) => node.propose_conf_change(change),
+            };
+            match (result, retry) {
+                (Ok(()), _) => timing.proposed = Some(now),
+                (Err(RaftError::Dropped), Some(payload)) => self.backlog.push_back((id, payload)),
+                (Err(RaftError::Dropped), None) => dropped.extend(self.take(id).map(|(waiter, _)| waiter)),
+                (Err(error), _) => return Err(error),
+            }
+        }
+        Ok(dropped)
     }
 
-    pub(crate) fn take(&mut self, id: u64) -> Option<Waiter> {
-        self.0.remove(&id).map(|waiting| waiting.waiter)
+    pub(super) fn take(&mut self, id: u64) -> Option<(Waiter, Timing)> {
+        self.waiters.remove(&id)
     }
 
-    /// The same, and since when a caller has waited.
-    pub(super) fn take_timed(&mut self, id: u64) -> (Option<Waiter>, Option<Times>) {
-        let Some(waiting) = self.0.remove(&id) else { return (None, None) };
-        let Waiting { started, proposed, watch, waiter } = waiting;
-        let proposed = proposed.unwrap_or(started);
-        (Some(waiter), watch.map(|watch| Times { started, proposed, watch }))
+    /// Removes the internal proposals that raft has accepted.
+    pub(super) fn take_internal_in_flight(&mut self) -> Vec<Waiter> {
+        self.waiters
+            .extract_if(|_, (waiter, timing)| {
+                timing.proposed.is_some() && matches!(waiter, Waiter::Internal { .. })
+            })
+            .map(|(_, (waiter, _))| waiter)
+            .collect()
     }
 
-    /// Whether anybody waits for that request.
-    pub(crate) fn contains(&self, id: u64) -> bool {
-        self.0.contains_key(&id)
+    /// Removes proposals that started at or before `cutoff`, or whose client is gone. Those still in the backlog never
+    /// reach raft.
+    pub(super) fn take_expired(&mut self, cutoff: Duration) -> Vec<(Waiter, Timing)> {
+        let expired =
+            self.waiters.extract_if(|_, (waiter, timing)| timing.started <= cutoff || waiter.is_abandoned());
+        let expired: Vec<_> = expired.map(|(_, pending)| pending).collect();
+        if !expired.is_empty() {
+            self.backlog.retain(|(id, _)| self.waiters.contains_key(id));
+        }
+        expired
+    }
+}
+
+/// The state of an internal proposal that is repeated until it succeeds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Announcement {
+    Needed,
+    InFlight,
+    #[default]
+    Done,
+}
+
+impl Announcement {
+    /// Asks for a proposal, unless one is in flight.
+    pub(super) fn request(&mut self) {
+        if *self == Announcement::Done {
+            *self = Announcement::Needed;
+        }
     }
 
-    /// Takes out the core's own proposals that raft has taken.
-    pub(super) fn take_own_proposed(&mut self) -> Vec<Waiter> {
-        let taken =
-            |waiting: &Waiting| waiting.proposed.is_some() && matches!(waiting.waiter, Waiter::Core(_));
-        self.0.extract_if(|_, waiting| taken(waiting)).map(|(_, waiting)| waiting.waiter).collect()
+    /// Returns whether the caller must propose now, and if so counts the proposal as in flight.
+    pub(super) fn begin(&mut self) -> bool {
+        let is_needed = *self == Announcement::Needed;
+        if is_needed {
+            *self = Announcement::InFlight;
+        }
+        is_needed
     }
 
-    /// Takes out those that began at or before `until`, and those whose caller has gone away.
-    pub(super) fn take_ended(&mut self, until: Duration) -> Vec<Waiting> {
-        let ended = |waiting: &Waiting| waiting.started <= until || waiting.waiter.is_abandoned();
-        self.0.extract_if(|_, waiting| ended(waiting)).map(|(_, waiting)| waiting).collect()
+    pub(super) fn finish(&mut self, succeeded: bool) {
+        *self = if succeeded { Announcement::Done } else { Announcement::Needed };
     }
 }

@@ -1,32 +1,40 @@
-//! Read-index rounds: many readers, one question.
+//! Batches linearizable reads into read-index rounds.
 //!
-//! Readers gather until the core's next step; one context then asks for all of them. A reader is let through when
-//! its round's index is known and applied (G1, G2). When the leader changes, those who asked the old one are told
-//! so (G3).
+//! All reads that arrive between two steps share one request to the leader. They proceed once the index in its
+//! response is applied. A change of leader fails the rounds in flight.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::shared::Reading;
+use tokio::sync::oneshot;
+
+use crate::answers::respond;
 use crate::status::{self, Status};
 use crate::trace;
 
-/// G1: an unanswered round is asked again after this time.
+/// An unanswered request is repeated after this time.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A linearizable read that waits for its read point.
+#[derive(Debug)]
+pub(super) struct ReadRequest {
+    pub(super) started: Duration,
+    pub(super) responder: oneshot::Sender<Result<(), Status>>,
+}
 
 #[derive(Debug)]
 struct Round {
     context: u64,
     began: Duration,
-    asked: Duration,
-    /// What it has to wait for, and when that was known.
+    requested: Duration,
+    /// The index to wait for, and when the leader's response arrived.
     index: Option<(u64, Duration)>,
-    readers: Vec<Reading>,
+    readers: Vec<ReadRequest>,
 }
 
-/// What the log has said of a leader that does not answer.
+/// Warnings about an unresponsive leader, by severity.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Complaint {
+enum Warning {
     #[default]
     None,
     Late,
@@ -35,39 +43,38 @@ enum Complaint {
 
 /// The rounds of this member, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Reads {
-    gathering: Vec<Reading>,
+pub(super) struct Reads {
+    queued: Vec<ReadRequest>,
     rounds: VecDeque<Round>,
-    /// The log has said since the last answer that there is none, or that readers were given up.
-    complained: Complaint,
+    /// The most severe warning since the leader's last response. Each is logged only once.
+    warned: Warning,
 }
 
 impl Reads {
-    /// Takes in readers that came since the last step.
-    pub(super) fn gather(&mut self, readers: &mut Vec<Reading>) {
-        self.gathering.append(readers);
+    pub(super) fn enqueue(&mut self, readers: &mut Vec<ReadRequest>) {
+        self.queued.append(readers);
     }
 
-    /// Begins a round if anybody waits for one; the context to ask with.
-    pub(crate) fn begin(&mut self, now: Duration, context: impl FnOnce() -> u64) -> Option<u64> {
-        self.gathering.retain(|reader| !reader.answer.is_closed());
-        if self.gathering.is_empty() {
+    /// Begins a round if reads are queued. Returns the context for raft's read-index request.
+    pub(super) fn begin(&mut self, now: Duration, context: impl FnOnce() -> u64) -> Option<u64> {
+        self.queued.retain(|reader| !reader.responder.is_closed());
+        if self.queued.is_empty() {
             return None;
         }
         let context = context();
-        let readers = std::mem::take(&mut self.gathering);
-        self.rounds.push_back(Round { context, began: now, asked: now, index: None, readers });
+        let readers = std::mem::take(&mut self.queued);
+        self.rounds.push_back(Round { context, began: now, requested: now, index: None, readers });
         Some(context)
     }
 
-    /// Contexts to ask with again.
-    pub(super) fn retry(&mut self, now: Duration, mut ask: impl FnMut(u64)) {
+    /// Calls `request` with the context of each round whose response is overdue.
+    pub(super) fn retry(&mut self, now: Duration, mut request: impl FnMut(u64)) {
         for round in &mut self.rounds {
-            if round.index.is_none() && round.asked + RETRY_INTERVAL <= now {
-                round.asked = now;
-                ask(round.context);
-                if self.complained < Complaint::Late {
-                    self.complained = Complaint::Late;
+            if round.index.is_none() && round.requested + RETRY_INTERVAL <= now {
+                round.requested = now;
+                request(round.context);
+                if self.warned < Warning::Late {
+                    self.warned = Warning::Late;
                     log::warn!("sent-request-id" = round.context, "retry-timeout" = "500ms";
                         "waiting for ReadIndex response took too long, retrying");
                 }
@@ -75,30 +82,30 @@ impl Reads {
         }
     }
 
-    /// A round is answered; so are those that began before it, since a later question saw a later state.
+    /// Records a round's read index. It is valid for all earlier rounds too, since it was requested after them.
     pub(super) fn confirm(&mut self, context: u64, index: u64, now: Duration) {
         let Some(at) = self.rounds.iter().position(|round| round.context == context) else { return };
-        self.complained = Complaint::None;
+        self.warned = Warning::None;
         for round in self.rounds.iter_mut().take(at + 1) {
             round.index.get_or_insert((index, now));
         }
     }
 
-    /// Lets through whoever waits for an index up to here.
-    pub(crate) fn release(&mut self, applied: u64, now: Duration) {
-        while let Some(&Round { began, index: Some((index, known)), .. }) = self.rounds.front()
+    /// Releases the reads whose index is applied.
+    pub(super) fn release(&mut self, applied: u64, now: Duration) {
+        while let Some(&Round { began, index: Some((index, confirmed)), .. }) = self.rounds.front()
             && index <= applied
         {
             let steps = [
-                ("read index received", known.saturating_sub(began)),
-                ("applied index is now lower than readState.Index", now.saturating_sub(known)),
+                ("read index received", confirmed.saturating_sub(began)),
+                ("applied index is now lower than readState.Index", now.saturating_sub(confirmed)),
             ];
             trace::read_index(&steps, index, applied);
             self.answer_first(&Ok(()));
         }
     }
 
-    /// G3. How many rounds that ends.
+    /// Fails all rounds in flight, and returns their number.
     pub(super) fn leader_changed(&mut self) -> u64 {
         let rounds = self.rounds.len() as u64;
         while !self.rounds.is_empty() {
@@ -107,19 +114,18 @@ impl Reads {
         rounds
     }
 
-    /// Answers those that began at or before `until`; whether there were any.
-    pub(super) fn expire(&mut self, until: Duration) -> bool {
+    /// Fails the reads that started at or before `cutoff`. Returns whether there were any.
+    pub(super) fn expire(&mut self, cutoff: Duration) -> bool {
         let mut any = false;
-        let all = self.rounds.iter_mut().map(|round| &mut round.readers).chain([&mut self.gathering]);
+        let all = self.rounds.iter_mut().map(|round| &mut round.readers).chain([&mut self.queued]);
         for readers in all {
-            for reader in readers.extract_if(.., |reader| reader.started <= until) {
-                // Whoever has gone away meanwhile does not mind.
-                let _ = reader.answer.send(Err(status::TIMEOUT));
+            for reader in readers.extract_if(.., |reader| reader.started <= cutoff) {
+                respond(reader.responder, Err(status::TIMEOUT));
                 any = true;
             }
         }
-        if any && self.complained < Complaint::TimedOut {
-            self.complained = Complaint::TimedOut;
+        if any && self.warned < Warning::TimedOut {
+            self.warned = Warning::TimedOut;
             log::warn!("timed out waiting for read index response (local node might have slow network)");
         }
         self.rounds.retain(|round| !round.readers.is_empty());
@@ -128,24 +134,21 @@ impl Reads {
 
     fn answer_first(&mut self, answer: &Result<(), Status>) {
         for reader in self.rounds.pop_front().into_iter().flat_map(|round| round.readers) {
-            // Whoever has gone away meanwhile does not mind.
-            let _ = reader.answer.send(answer.clone());
+            respond(reader.responder, answer.clone());
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::oneshot;
-
     use super::*;
 
-    type Answered = oneshot::Receiver<Result<(), Status>>;
+    type Response = oneshot::Receiver<Result<(), Status>>;
 
-    fn reader(reads: &mut Reads, at_ms: u64) -> Answered {
-        let (answer, answered) = oneshot::channel();
-        reads.gather(&mut vec![Reading { started: Duration::from_millis(at_ms), answer }]);
-        answered
+    fn reader(reads: &mut Reads, at_ms: u64) -> Response {
+        let (responder, response) = oneshot::channel();
+        reads.enqueue(&mut vec![ReadRequest { started: Duration::from_millis(at_ms), responder }]);
+        response
     }
 
     fn ms(count: u64) -> Duration {
@@ -153,9 +156,9 @@ mod tests {
     }
 
     #[test]
-    fn g1_g2_one_round_serves_all_who_came_before_it() {
+    fn g1_g2_one_round_serves_all_earlier_reads() {
         let mut reads = Reads::default();
-        assert_eq!(reads.begin(ms(0), || 1), None, "nobody waits");
+        assert_eq!(reads.begin(ms(0), || 1), None, "no read is queued");
         let mut first = [reader(&mut reads, 0), reader(&mut reads, 0)];
         assert_eq!(reads.begin(ms(0), || 1), Some(1));
         let mut late = reader(&mut reads, 1);
@@ -188,16 +191,16 @@ mod tests {
         let mut reads = Reads::default();
         let mut one = reader(&mut reads, 0);
         reads.begin(ms(0), || 1);
-        let mut asked = Vec::new();
-        reads.retry(ms(499), |context| asked.push(context));
-        assert_eq!(asked, [0_u64; 0]);
-        reads.retry(ms(500), |context| asked.push(context));
-        reads.retry(ms(501), |context| asked.push(context));
-        assert_eq!(asked, [1]);
+        let mut requested = Vec::new();
+        reads.retry(ms(499), |context| requested.push(context));
+        assert_eq!(requested, [0_u64; 0]);
+        reads.retry(ms(500), |context| requested.push(context));
+        reads.retry(ms(501), |context| requested.push(context));
+        assert_eq!(requested, [1]);
         let mut two = reader(&mut reads, 600);
         reads.leader_changed();
         assert_eq!(one.try_recv(), Ok(Err(status::LEADER_CHANGED)));
-        assert!(two.try_recv().is_err(), "it has asked nobody yet");
+        assert!(two.try_recv().is_err(), "its round has not begun");
         reads.expire(ms(599));
         assert!(two.try_recv().is_err());
         reads.expire(ms(600));

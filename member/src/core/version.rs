@@ -1,168 +1,151 @@
-//! The version of the cluster: what the oldest of its members can do, or what a downgrade asks for (X16, O3).
+//! Maintains the cluster version: that of the oldest member, or the target of a downgrade.
 //!
-//! The leader looks for it when it begins to lead and every few seconds after that, until the cluster has this
-//! server's own, or the target of a downgrade. A member alone knows the answer; where there are others, whoever
-//! drives the core asks their peer ports.
+//! The primary checks it after its election and then periodically, until it equals this server's version or the
+//! downgrade's target. If there are peers, the embedding asks them for their versions.
 //!
-//! A downgrade ends when all members run its target (X15): with this one among them that is a downgrade from a newer
-//! version. The leader looks for it every `--downgrade-check-time`.
+//! A downgrade ends when all members run its target. Since that includes this member, only a downgrade from a newer
+//! version can end here. The primary checks for that every --downgrade-check-time.
 
 use std::time::Duration;
 
 use trilith_engine::{StoreError, View};
-use trilith_proto::membershippb;
+use trilith_proto::membershippb::{ClusterVersionSetRequest, DowngradeInfoSetRequest};
 
-use super::Core;
-use super::proposals::Purpose;
+use super::timer::Timer;
 use crate::apply::command::Command;
 use crate::apply::{downgrade, members};
 
-/// X16: from one look to the next.
-const PAUSE: Duration = Duration::from_secs(4);
-/// The version of this server's clusters, of the log's entries and of the store's content.
-const OWN: Version = (3, 7, 0);
-/// What a cluster begins with that has members which cannot be asked.
-const FIRST: Version = (3, 0, 0);
-
 type Version = (u32, u32, u32);
 
-/// What the core knows of the cluster's version.
+const CHECK_INTERVAL: Duration = Duration::from_secs(4);
+/// The highest cluster version that this server supports. It covers log entries and the store's content.
+const OWN_VERSION: Version = (3, 7, 0);
+/// The version of a new cluster while some of its members are unreachable.
+const INITIAL_VERSION: Version = (3, 0, 0);
+
+/// Methods that return a command are for the primary only. It must propose the command, and report its end to
+/// [`ClusterVersion::proposal_finished`].
 #[derive(Debug, Default)]
-pub(crate) struct ClusterVersion {
-    /// What the store says.
-    known: Option<Version>,
-    /// Of the downgrade that is under way, as the store says.
+pub(super) struct ClusterVersion {
+    /// The version in the store.
+    current: Option<Version>,
+    /// The target of the downgrade in progress.
     target: Option<Version>,
-    /// When to look again.
-    look_at: Duration,
-    /// When to look again whether the downgrade is complete, and whether that is being asked.
-    check_at: Duration,
-    checks: bool,
-    /// A proposal is under way.
-    proposed: bool,
+    version_check: Timer,
+    downgrade_check: Timer,
+    /// Zero disables the check.
+    downgrade_check_interval: Duration,
+    is_checking_downgrade: bool,
+    is_proposing: bool,
 }
 
 impl ClusterVersion {
-    /// As the store says.
-    pub(crate) fn new(view: View<'_>) -> Result<ClusterVersion, StoreError> {
-        let text = members::cluster_version(view)?;
+    pub(super) fn load(
+        view: View<'_>,
+        downgrade_check_interval: Duration,
+    ) -> Result<ClusterVersion, StoreError> {
+        let current = members::cluster_version(view)?.as_deref().and_then(members::parse_version);
         let downgrade = downgrade::get(view)?;
-        let target = Some(downgrade.target_version).filter(|_| downgrade.enabled);
-        Ok(ClusterVersion {
-            known: text.as_deref().and_then(members::parse_version),
-            target: target.as_deref().and_then(members::parse_version),
-            ..ClusterVersion::default()
-        })
+        let target = members::parse_version(&downgrade.target_version).filter(|_| downgrade.enabled);
+        Ok(ClusterVersion { current, target, downgrade_check_interval, ..ClusterVersion::default() })
     }
 
-    /// Whether there is one.
-    pub(super) fn is_known(&self) -> bool {
-        self.known.is_some()
-    }
-
-    /// Whether there are members of 3.4 or older. A cluster has version 3.0.0 until its members are asked.
-    pub(super) fn has_old_members(&self) -> bool {
-        self.known.is_some_and(|known| known > FIRST && known < (3, 5, 0))
-    }
-
-    /// A proposal is through, or lost.
-    pub(super) fn settled(&mut self) {
-        self.proposed = false;
-    }
-
-    /// Whether there is another version that the cluster may get.
-    fn may_move(&self) -> bool {
-        match self.target {
-            Some(target) => self.known.is_none_or(|known| is_one_below(target, known)),
-            None => self.known < Some(OWN),
+    /// Reads the version and the downgrade again after the store has changed.
+    pub(super) fn reload(&mut self, now: Duration, view: View<'_>) -> Result<(), StoreError> {
+        let stored = ClusterVersion::load(view, self.downgrade_check_interval)?;
+        if stored.target != self.target {
+            // An overdue check must not override the administrator's request at once.
+            self.schedule_check(now + CHECK_INTERVAL);
         }
-    }
-
-    /// The version that the cluster should get; None when it has it. `lowest` is that of the oldest member, None when one
-    /// of them could not be asked.
-    fn decide(&self, lowest: Option<Version>) -> Option<Version> {
-        let Some(known) = self.known else { return Some(lowest.unwrap_or(FIRST)) };
-        let lowest = lowest?;
-        if let Some(target) = self.target {
-            return is_one_below(target, known).then_some(target);
-        }
-        (known.0 == lowest.0 && known < lowest).then_some(lowest)
-    }
-}
-
-/// A downgrade goes down by one.
-fn is_one_below(target: Version, known: Version) -> bool {
-    known.0 == target.0 && target.1.checked_add(1) == Some(known.1)
-}
-
-impl Core {
-    /// The store's version, or its downgrade, may be another.
-    pub(super) fn version_changed(&mut self) -> Result<(), StoreError> {
-        let as_stored = ClusterVersion::new(self.store.view())?;
-        if as_stored.target != self.version.target {
-            // What an administrator has asked for is not undone at once by one that was due anyway.
-            self.version.look_at = self.now + PAUSE;
-        }
-        self.version.known = as_stored.known;
-        self.version.target = as_stored.target;
+        (self.current, self.target) = (stored.current, stored.target);
         Ok(())
     }
 
-    /// Begins to lead: looks at once.
-    pub(super) fn look_for_version(&mut self) {
-        self.version.look_at = self.now;
+    pub(super) fn is_known(&self) -> bool {
+        self.current.is_some()
     }
 
-    /// Looks for the version, and for the end of a downgrade, if that is due. Whether it proposed something.
-    pub(super) fn keep_version(&mut self) -> bool {
-        if !self.is_primary() || self.version.proposed {
-            return false;
-        }
-        let interval = self.config.downgrade_check_interval;
-        let looks = self.version.may_move() && self.now >= self.version.look_at;
-        let checks =
-            self.version.target == Some(OWN) && !interval.is_zero() && self.now >= self.version.check_at;
-        if looks {
-            self.version.look_at = self.now + PAUSE;
-        }
-        if checks {
-            self.version.check_at = self.now + interval;
-            self.version.checks = true;
-        }
-        if self.conf_state.voters.len() + self.conf_state.learners.len() > 1 {
-            self.outgoing.asks_versions |= looks || checks;
-            return false;
-        }
-        (looks && self.take_lowest_version(Some(OWN))) | self.end_downgrade()
+    /// Whether the cluster has members of etcd 3.4 or older.
+    pub(super) fn has_old_members(&self) -> bool {
+        self.current.is_some_and(|current| current > INITIAL_VERSION && current < (3, 5, 0))
     }
 
-    /// X15: all members run this server's version. Whether it proposed the end of a downgrade to it.
-    pub(super) fn end_downgrade(&mut self) -> bool {
-        let ends = self.version.target == Some(OWN) && !self.version.proposed && self.is_primary();
-        if !ends || !std::mem::take(&mut self.version.checks) {
-            return false;
-        }
-        self.version.proposed = true;
-        log::info!("the cluster has been downgraded");
-        let request = membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
-        self.propose_own(Purpose::ClusterVersion, &Command::DowngradeInfoSet(request));
-        true
+    pub(super) fn schedule_check(&mut self, at: Duration) {
+        self.version_check.due_at = at;
     }
 
-    /// The lowest server version among all members; None when one of them could not be asked. Whether it proposed.
-    pub(super) fn take_lowest_version(&mut self, lowest: Option<Version>) -> bool {
-        let lowest = lowest.map(|(major, minor, _)| (major, minor, 0).min(OWN));
-        let Some(wanted) = self.version.decide(lowest) else { return false };
-        if self.version.proposed || !self.is_primary() {
-            return false;
+    pub(super) fn proposal_finished(&mut self) {
+        self.is_proposing = false;
+    }
+
+    /// Runs the checks that are due. With peers, it only calls `ask_peers`; their responses complete the checks.
+    pub(super) fn check(
+        &mut self,
+        now: Duration,
+        has_peers: bool,
+        ask_peers: impl FnOnce(),
+    ) -> Option<Command> {
+        if self.is_proposing {
+            return None;
         }
-        self.version.proposed = true;
-        let ver = format!("{}.{}.{}", wanted.0, wanted.1, wanted.2);
+        let version_is_due = self.may_change() && self.version_check.fire(now, CHECK_INTERVAL);
+        let downgrade_is_due = self.target == Some(OWN_VERSION)
+            && !self.downgrade_check_interval.is_zero()
+            && self.downgrade_check.fire(now, self.downgrade_check_interval);
+        self.is_checking_downgrade |= downgrade_is_due;
+        if has_peers {
+            if version_is_due || downgrade_is_due {
+                ask_peers();
+            }
+            return None;
+        }
+        let update = if version_is_due { self.update(Some(OWN_VERSION)) } else { None };
+        update.or_else(|| self.end_downgrade())
+    }
+
+    /// Handles the lowest server version of all members, which is None if one was unreachable.
+    pub(super) fn update(&mut self, lowest: Option<Version>) -> Option<Command> {
+        if self.is_proposing {
+            return None;
+        }
+        let (major, minor, patch) =
+            self.decide(lowest.map(|(major, minor, _)| (major, minor, 0).min(OWN_VERSION)))?;
+        self.is_proposing = true;
+        let ver = format!("{major}.{minor}.{patch}");
         log::info!("cluster-version" = ver.as_str(); "updating cluster version using v3 API");
-        let request = membershippb::ClusterVersionSetRequest { ver };
-        self.propose_own(Purpose::ClusterVersion, &Command::ClusterVersionSet(request));
-        true
+        Some(Command::ClusterVersionSet(ClusterVersionSetRequest { ver }))
     }
+
+    /// Handles the report that all members run this server's version.
+    pub(super) fn end_downgrade(&mut self) -> Option<Command> {
+        if self.target != Some(OWN_VERSION) || self.is_proposing || !self.is_checking_downgrade {
+            return None;
+        }
+        (self.is_checking_downgrade, self.is_proposing) = (false, true);
+        log::info!("the cluster has been downgraded");
+        Some(Command::DowngradeInfoSet(DowngradeInfoSetRequest { enabled: false, ver: String::new() }))
+    }
+
+    fn may_change(&self) -> bool {
+        match self.target {
+            Some(target) => self.current.is_none_or(|current| is_previous_minor(target, current)),
+            None => self.current < Some(OWN_VERSION),
+        }
+    }
+
+    /// The version that the cluster should change to, if any.
+    fn decide(&self, lowest: Option<Version>) -> Option<Version> {
+        let Some(current) = self.current else { return Some(lowest.unwrap_or(INITIAL_VERSION)) };
+        let lowest = lowest?;
+        if let Some(target) = self.target {
+            return is_previous_minor(target, current).then_some(target);
+        }
+        (current.0 == lowest.0 && current < lowest).then_some(lowest)
+    }
+}
+
+fn is_previous_minor(target: Version, current: Version) -> bool {
+    current.0 == target.0 && target.1.checked_add(1) == Some(current.1)
 }
 
 #[cfg(test)]
@@ -171,24 +154,24 @@ mod tests {
 
     #[test]
     fn a_new_cluster_counts_as_one_without_old_members() {
-        for (known, old) in [
+        for (current, old) in [
             (None, false),
-            (Some(FIRST), false),
+            (Some(INITIAL_VERSION), false),
             (Some((3, 4, 0)), true),
             (Some((3, 5, 0)), false),
-            (Some(OWN), false),
+            (Some(OWN_VERSION), false),
         ] {
-            let version = ClusterVersion { known, ..ClusterVersion::default() };
-            assert_eq!(version.has_old_members(), old, "{known:?}");
+            let version = ClusterVersion { current, ..ClusterVersion::default() };
+            assert_eq!(version.has_old_members(), old, "{current:?}");
         }
     }
 
     #[test]
     fn x16_the_oldest_member_decides_and_a_downgrade_lowers_by_one() {
-        let decide = |known, lowest, target: Option<Version>| {
-            let version = ClusterVersion { known, target, ..ClusterVersion::default() };
+        let decide = |current, lowest, target: Option<Version>| {
+            let version = ClusterVersion { current, target, ..ClusterVersion::default() };
             let decided = version.decide(lowest);
-            assert!(decided.is_none() || version.may_move(), "what may be decided is looked for");
+            assert!(decided.is_none() || version.may_change(), "every possible change is checked for");
             decided
         };
         let v = |minor| Some((3, minor, 0));

@@ -1,11 +1,12 @@
-//! `--force-new-cluster`: of a member that has lost the others for good, a cluster of its own.
+//! `--force-new-cluster`: turns a member that has permanently lost its peers into a single-member cluster.
 //!
-//! All entries that the log has count as committed, and changes that make this member a voter and remove all others follow
-//! them as if they had been agreed on. They are durable before the member starts, so that a stop at any point leaves either the
-//! old cluster's log or the new one's. etcd drops entries that it does not know to be committed; here that is not always
-//! written before a stop, so an acknowledged write could be among them, and one that was not may be done as well as not.
+//! All entries in the log count as committed. Conf changes are appended that make this member a voter and remove all
+//! others. They are durable before the member starts, so a crash leaves either the old cluster's log or the new one's.
 //!
-//! Must never run beside another member of the old cluster that lives: both would go on from the same state.
+//! etcd drops entries beyond its stored commit index. Here the stored index may lag, so those entries could include
+//! acknowledged writes. Keeping an unacknowledged one is harmless: its client must expect either outcome.
+//!
+//! No other member of the old cluster may still be running, or the two histories would diverge.
 
 use std::collections::BTreeSet;
 
@@ -19,21 +20,21 @@ use crate::apply::members::{self, Member};
 use crate::config::Config;
 use crate::error::Fatal;
 
-/// Makes log and replay those of a cluster of this member alone. `applied` is the store's.
-pub(super) fn leave_the_others(
+/// Appends the conf changes to both the log and the replay. `applied` is the store's applied index.
+pub(super) fn remove_other_members(
     config: &Config,
     wal: &mut Wal,
     replay: &mut Replay,
     view: View<'_>,
     applied: u64,
 ) -> Result<(), Fatal> {
-    let own = replay.metadata.node_id;
+    let own_id = replay.metadata.node_id;
     let last = replay.entries.last().map_or(applied, Entry::index).max(applied);
-    let changes = changes(config, view, &replay.entries, own)?;
-    log::warn!(member:% = format!("{own:x}");
+    let changes = changes(config, view, &replay.entries, own_id)?;
+    log::warn!(member:% = format!("{own_id:x}");
         "--force-new-cluster: starting a new cluster with this member as its only one");
     let last_term = replay.entries.last().map_or(0, Entry::term);
-    // No leader of the old cluster has made entries of this term.
+    // No leader of the old cluster has written entries of this term.
     let term = replay.hard_state.term().max(last_term) + 1;
     let entry = |(index, change): (u64, &ConfChange)| Entry {
         r#type: Some(EntryType::EntryConfChange.into()),
@@ -57,9 +58,14 @@ pub(super) fn leave_the_others(
     Ok(())
 }
 
-/// This member votes, then all others go: the last voter would stay. Which of the entries that are not applied yet will be
-/// rejected nobody knows, so a change is made for everything that may be; one too many is rejected in turn.
-fn changes(config: &Config, view: View<'_>, entries: &[Entry], own: u64) -> Result<Vec<ConfChange>, Fatal> {
+/// Makes this member a voter first, because the last voter cannot be removed. Unapplied conf changes may or may not
+/// take effect, so this covers every member they mention. A redundant change is rejected when it is applied.
+fn changes(
+    config: &Config,
+    view: View<'_>,
+    entries: &[Entry],
+    own_id: u64,
+) -> Result<Vec<ConfChange>, Fatal> {
     let change = |kind: ConfChangeType, id: u64, context: Vec<u8>| ConfChange {
         id: None,
         r#type: Some(kind.into()),
@@ -68,25 +74,25 @@ fn changes(config: &Config, view: View<'_>, entries: &[Entry], own: u64) -> Resu
     };
     let state = members::conf_state(view)?;
     let is_change = |entry: &&Entry| entry.r#type() == EntryType::EntryConfChange;
-    // One that cannot be read ends the member when it is applied, with its name.
+    // An undecodable entry is reported when it is applied.
     let pending = entries.iter().filter(is_change).filter_map(|entry| ConfChange::decode(entry.data()).ok());
     let mut others: BTreeSet<u64> = pending.map(|change| change.node_id()).collect();
-    let may_lack_a_vote = !state.voters.contains(&own) || others.contains(&own);
+    let may_lack_a_vote = !state.voters.contains(&own_id) || others.contains(&own_id);
     others.extend(state.voters.into_iter().chain(state.learners));
-    others.remove(&own);
+    others.remove(&own_id);
     let mut changes = Vec::new();
     if may_lack_a_vote {
-        for context in [members::encode(&own_member(config, view, own)?), promotion(own)] {
-            changes.push(change(ConfChangeType::ConfChangeAddNode, own, context));
+        for context in [members::encode(&own_member(config, view, own_id)?), promotion(own_id)] {
+            changes.push(change(ConfChangeType::ConfChangeAddNode, own_id, context));
         }
     }
     changes.extend(others.into_iter().map(|id| change(ConfChangeType::ConfChangeRemoveNode, id, Vec::new())));
     Ok(changes)
 }
 
-fn own_member(config: &Config, view: View<'_>, own: u64) -> Result<Member, Fatal> {
-    let known = members::get(view, own)?;
-    let told = config.initial_cluster.iter().find(|peer| peer.name == config.name);
-    let peer_urls = told.map(|peer| peer.peer_urls.clone()).unwrap_or_default();
-    Ok(known.unwrap_or(Member { id: own, peer_urls, ..Member::default() }))
+fn own_member(config: &Config, view: View<'_>, own_id: u64) -> Result<Member, Fatal> {
+    let stored = members::get(view, own_id)?;
+    let configured = config.initial_cluster.iter().find(|peer| peer.name == config.name);
+    let peer_urls = configured.map(|peer| peer.peer_urls.clone()).unwrap_or_default();
+    Ok(stored.unwrap_or(Member { id: own_id, peer_urls, ..Member::default() }))
 }

@@ -1,10 +1,10 @@
-//! The members of the cluster whose data directory etcd left, up to version 3.5.
+//! Recovers the membership from a data directory of etcd 3.5 or older.
 //!
-//! These versions ask their second store, which lies in the newest of raft's snapshot files, and the changes in the log
-//! after that. Later versions ask the database. In a directory that `snapshot restore` of 3.4 made, the database still
-//! names the members of the cluster that the snapshot was taken of: that tool looks for them among the users' keys. So
-//! what the database says counts only where snapshot file and log do not say it.
+//! These versions read the membership from the v2 store in the newest raft snapshot file, plus the changes in the log
+//! after it. Their database may be wrong: `snapshot restore` of 3.4 leaves the members of the original cluster in it,
+//! because it looks for them in the wrong bucket. So the database is only the fallback.
 
+use std::error::Error;
 use std::path::{Path, PathBuf};
 
 use prost::Message;
@@ -16,94 +16,96 @@ use trilith_wal::{Replay, Wal, snapshot_file};
 use crate::apply::command::{self, Command};
 use crate::apply::conf_change::conf_change;
 use crate::apply::v2_store::{self, Membership};
-use crate::apply::{members, set_member_attributes};
+use crate::apply::{ApplyError, members, set_member_attributes};
+use crate::error::{FileError, TakeoverError};
 
-/// What is read of the log at once.
-const PIECE_BYTES: usize = 4 << 20;
+/// How much of the log is read at a time.
+const LOG_READ_BYTES: usize = 4 << 20;
 
 /// The members as of an entry.
 #[derive(Debug, Default)]
-pub(crate) struct OldMembers {
-    /// The entry's index; 0 for the time before the first.
-    pub(crate) index: u64,
-    /// None when the database has to say.
-    known: Option<Membership>,
+pub(super) struct OldMembers {
+    /// The entry's index; 0 before the first entry.
+    pub(super) index: u64,
+    /// None if the database must be used instead.
+    membership: Option<Membership>,
 }
 
 impl OldMembers {
-    /// What the newest snapshot file in the folder says that can be read, and is not of a later entry than `applied`.
-    pub(super) fn find(disk: &dyn Disk, dir: &Path, applied: u64) -> Result<OldMembers, String> {
-        let paths = disk.list(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+    /// Reads the newest readable snapshot file whose index is at most `applied`.
+    pub(super) fn find(disk: &dyn Disk, dir: &Path, applied: u64) -> Result<OldMembers, FileError> {
+        let paths = disk.list(dir).map_err(FileError::at(dir))?;
         let named = paths.into_iter().filter_map(|path| Some((snapshot_file::parse_name(&path)?, path)));
         let mut files: Vec<((u64, u64), PathBuf)> =
             named.filter(|((_, index), _)| *index <= applied).collect();
         files.sort();
         for ((_, index), path) in files.into_iter().rev() {
-            match read(disk, &path) {
-                Ok(known) => return Ok(OldMembers { index, known }),
-                // As etcd does; the log reaches back to the newest, and whether it does to this one will be seen.
-                Err(why) => {
-                    log::warn!(path:% = path.display(), error = why; "skipped an unreadable snapshot file of etcd")
+            match read_snapshot_file(disk, &path) {
+                Ok(membership) => return Ok(OldMembers { index, membership }),
+                // Fall back to an older file, as etcd does. The log may not reach back that far.
+                Err(error) => {
+                    log::warn!(path:% = path.display(), error:%; "skipped an unreadable snapshot file of etcd")
                 }
             }
         }
-        Ok(OldMembers { index: 0, known: Some(Membership::default()) })
+        Ok(OldMembers { index: 0, membership: Some(Membership::default()) })
     }
 
-    /// Puts them into the store as they are after entry `applied`.
-    pub(super) fn carry_on(
+    /// Writes the membership as of entry `applied` to the store.
+    pub(super) fn replay_into(
         self,
         store: &mut Store,
         log: &Wal,
         replay: &Replay,
         applied: u64,
         max_learners: usize,
-    ) -> Result<(), String> {
-        let Some(known) = self.known else { return Ok(()) };
+    ) -> Result<(), TakeoverError> {
+        let Some(membership) = self.membership else { return Ok(()) };
         let changes = match changes(log, replay, self.index + 1, applied) {
             Ok(changes) => changes,
-            Err(why) => {
-                log::warn!(error = why; "taking the list of members from etcd's database, not from its log");
+            Err(error) => {
+                log::warn!(error:%; "taking the list of members from etcd's database, not from its log");
                 return Ok(());
             }
         };
-        store.clear(TreeId::Members).map_err(text)?;
-        store.clear(TreeId::MembersRemoved).map_err(text)?;
-        for id in known.removed {
-            members::remove(store, id).map_err(text)?;
+        store.clear(TreeId::Members)?;
+        store.clear(TreeId::MembersRemoved)?;
+        for id in membership.removed {
+            members::remove(store, id)?;
         }
-        for member in &known.members {
-            members::put(store, member).map_err(text)?;
+        for member in &membership.members {
+            members::put(store, member)?;
         }
         for entry in &changes {
-            take(store, entry, max_learners)?;
+            apply_entry(store, entry, max_learners)
+                .map_err(|error| TakeoverError::Entry { index: entry.index(), error })?;
         }
         Ok(())
     }
 }
 
-/// The entries `from..=applied` that concern members.
-fn changes(log: &Wal, replay: &Replay, from: u64, applied: u64) -> Result<Vec<raftpb::Entry>, String> {
+/// The entries in `from..=applied` that change the membership.
+fn changes(log: &Wal, replay: &Replay, from: u64, applied: u64) -> Result<Vec<raftpb::Entry>, TakeoverError> {
     let mut found = Vec::new();
     let mut next = from;
     while next <= replay.after.min(applied) {
-        let reader = log.entry_reader(next, replay.after + 1, replay.earlier.clone(), PIECE_BYTES);
-        let reader = reader.ok_or_else(|| format!("the log does not reach back to entry {next}"))?;
-        let entries = reader.run().map_err(text)?;
+        let reader = log.entry_reader(next, replay.after + 1, replay.earlier.clone(), LOG_READ_BYTES);
+        let reader = reader.ok_or(TakeoverError::MissingEntry(next))?;
+        let entries = reader.run()?;
         next += entries.len() as u64;
-        found.extend(entries.into_iter().filter(concerns_members));
+        found.extend(entries.into_iter().filter(changes_membership));
     }
     let rest = replay.entries.iter().filter(|entry| (next..=applied).contains(&entry.index()));
-    found.extend(rest.filter(|entry| concerns_members(entry)).cloned());
+    found.extend(rest.filter(|entry| changes_membership(entry)).cloned());
     Ok(found)
 }
 
-/// What any other entry did is in the database, also when it is not known here.
-fn concerns_members(entry: &raftpb::Entry) -> bool {
+/// The effects of all other entries are already in the database, including those that cannot be decoded.
+fn changes_membership(entry: &raftpb::Entry) -> bool {
     entry.r#type() != raftpb::EntryType::EntryNormal || attributes(entry).is_some()
 }
 
-/// What a member says of itself in this entry.
+/// The attributes that a member publishes in this entry, if any.
 fn attributes(entry: &raftpb::Entry) -> Option<membershippb::ClusterMemberAttrSetRequest> {
     match command::decode(entry.data.clone()?).ok()?.command? {
         Command::ClusterMemberAttrSet(set) => Some(set),
@@ -111,31 +113,27 @@ fn attributes(entry: &raftpb::Entry) -> Option<membershippb::ClusterMemberAttrSe
     }
 }
 
-fn text(error: impl ToString) -> String {
-    error.to_string()
-}
-
-/// The members that a snapshot file names; None when it has nothing to say.
-fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Membership>, String> {
-    let file = disk.open(path, Open::ReadOnly).map_err(text)?;
-    let mut bytes = vec![0; usize::try_from(file.len().map_err(text)?).map_err(text)?];
-    file.read_exact_at(&mut bytes, 0).map_err(text)?;
+/// The membership in a snapshot file, or None if its v2 store is empty.
+fn read_snapshot_file(disk: &dyn Disk, path: &Path) -> Result<Option<Membership>, Box<dyn Error>> {
+    let file = disk.open(path, Open::ReadOnly)?;
+    let mut bytes = vec![0; usize::try_from(file.len()?)?];
+    file.read_exact_at(&mut bytes, 0)?;
     let snapshot = snapshot_file::decode(&bytes)?;
     let document = snapshot.data();
-    if document.is_empty() { Ok(None) } else { v2_store::decode(document).map(Some).map_err(text) }
+    if document.is_empty() { Ok(None) } else { Ok(Some(v2_store::decode(document)?)) }
 }
 
-/// Does what an applied entry did to the members.
-fn take(store: &mut Store, entry: &raftpb::Entry, max_learners: usize) -> Result<(), String> {
-    let failed = |error: String| format!("entry {} of the log: {error}", entry.index());
+/// Repeats an entry's effect on the membership.
+fn apply_entry(store: &mut Store, entry: &raftpb::Entry, max_learners: usize) -> Result<(), ApplyError> {
     if let Some(set) = attributes(entry).filter(|_| entry.r#type() == raftpb::EntryType::EntryNormal) {
-        return set_member_attributes(store, set).map_err(|error| failed(error.to_string()));
+        return Ok(set_member_attributes(store, set)?);
     }
-    let change = raftpb::ConfChange::decode(entry.data()).map_err(|error| failed(error.to_string()))?;
-    let outcome = conf_change(store, &change, max_learners).map_err(|error| failed(error.to_string()))?;
+    let change =
+        raftpb::ConfChange::decode(entry.data()).map_err(|error| ApplyError::Broken(error.to_string()))?;
+    let outcome = conf_change(store, &change, max_learners)?;
     if let Err(refused) = outcome {
         log::info!(index = entry.index(), reason:? = refused;
-            "skipped a change of the members that etcd had rejected");
+            "skipped a conf change that etcd had rejected");
     }
     Ok(())
 }

@@ -1,215 +1,209 @@
-//! The removal of what compactions supersede, paced so that nobody waits for it.
+//! Removes the revisions that a compaction has made obsolete, paced so that requests hardly notice.
 //!
-//! The search runs on a thread that may block (`begin_compaction` hands out the job). What it finds is removed here,
-//! on the core's thread, in slices between the steps: whoever drives the core measures each slice, and the next is
-//! sized by what the ones before took, so that it lasts about [`SLICE`] on this machine under this load. After a
-//! slice the core is left to its callers for a multiple of the time that it took.
-//!
-//! It must never read a clock: times are handed in.
+//! A background job scans for obsolete revisions. The writer removes them in slices between the core's steps. The
+//! embedding times each slice, and the next one is sized to last about [`TARGET_SLICE_TIME`] on this machine under
+//! this load. After each slice, the compactor pauses for a multiple of its duration.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-use trilith_engine::{CompactionJob, ObsoleteRevisions, StoreError};
+use trilith_engine::{CompactionJob, ObsoleteRevisions, Store, StoreError};
 
+use crate::answers::{AnswerQueue, Responder};
 use crate::apply::Answer;
-use crate::core::Core;
-use crate::error::Fatal;
+use crate::metrics::Metrics;
 use crate::status::Status;
 
-/// How long a slice should take: what a put may have to wait at most on account of a compaction.
-const SLICE: Duration = Duration::from_micros(250);
-/// How much work a slice may have at least and at most, as `Store::remove_obsolete` counts it: whatever was measured.
-const WORK_MIN: usize = 64;
-const WORK_MAX: usize = 64 << 10;
-/// Before anything was measured.
-const WORK_FIRST: usize = 1024;
-/// The pause after a slice, in times of what it took: while the core has other work, when somebody waits for the
-/// end of the compaction, and when nothing else is to be done.
-const PAUSE_BUSY: u32 = 12;
-const PAUSE_WANTED: u32 = 4;
-const PAUSE_IDLE: u32 = 1;
-
-/// How far the removal is.
-#[derive(Debug)]
-pub(crate) struct Compaction {
-    stage: Stage,
-    /// When the next slice may be removed.
-    resume_at: Duration,
-    /// Work that takes as long as a slice should.
-    work: usize,
-    /// Work of the last slice.
-    last: usize,
-    /// Revisions removed since the last pause that --compaction-sleep-interval asks for.
-    batch: usize,
-    /// When the search for what is removed now began.
-    began: Option<Duration>,
-    /// Log entries applied when the last slice was removed.
-    applied: u64,
-    /// C3: those who wait until everything up to a revision is removed.
-    waiting: Vec<(i64, oneshot::Sender<Answer>, Answer)>,
-}
+/// The intended duration of a slice, and so the delay that a compaction may add to a put.
+const TARGET_SLICE_TIME: Duration = Duration::from_micros(250);
+/// The size of a slice, in the work units of `Store::remove_obsolete`.
+const MIN_SLICE_WORK: usize = 64;
+const MAX_SLICE_WORK: usize = 64 << 10;
+const INITIAL_SLICE_WORK: usize = 1024;
+/// The pause after a slice, as a multiple of its duration: under load, under load while a client waits for a physical
+/// compaction, and without load.
+const BUSY_PAUSE_FACTOR: u32 = 12;
+const AWAITED_PAUSE_FACTOR: u32 = 4;
+const IDLE_PAUSE_FACTOR: u32 = 1;
 
 #[derive(Debug)]
 enum Stage {
-    /// There is nothing to remove.
     Idle,
-    /// There may be something.
-    Wanted,
-    /// A job is looking for it.
-    Searching,
+    /// The store may have obsolete revisions.
+    ScanNeeded,
+    Scanning,
     Removing(Box<ObsoleteRevisions>),
 }
 
-impl Compaction {
-    /// Whether something is left from before a restart is for the store to say.
-    pub(crate) fn new() -> Compaction {
-        Compaction {
-            stage: Stage::Wanted,
-            resume_at: Duration::ZERO,
-            work: WORK_FIRST,
-            last: 0,
-            batch: 0,
-            began: None,
-            applied: 0,
-            waiting: Vec::new(),
-        }
-    }
-
-    /// A compaction was marked.
-    pub(crate) fn want(&mut self) {
-        if let Stage::Idle = self.stage {
-            self.stage = Stage::Wanted;
-        }
-    }
-
-    /// Whether a job is looking for what to remove.
-    pub(super) fn is_searching(&self) -> bool {
-        matches!(self.stage, Stage::Searching)
-    }
-
-    /// Another store has taken the place of the one that was searched.
-    pub(crate) fn restart(&mut self) {
-        self.stage = Stage::Wanted;
-    }
-
-    /// To be answered when everything up to the revision is removed.
-    pub(crate) fn answer_after(&mut self, revision: i64, sender: oneshot::Sender<Answer>, answer: Answer) {
-        self.waiting.push((revision, sender, answer));
-    }
-
-    /// When the core should be driven on account of this; None: no sooner than otherwise.
-    pub(crate) fn deadline(&self) -> Option<Duration> {
-        matches!(self.stage, Stage::Removing(_)).then_some(self.resume_at)
-    }
+#[derive(Debug)]
+pub(crate) struct Compactor {
+    stage: Stage,
+    pacer: Pacer,
+    /// When the first scan of the current compaction began.
+    began_at: Option<Duration>,
+    /// Responses to physical compactions, each withheld until the removal has reached its revision.
+    waiting: Vec<(i64, Responder, Answer)>,
+    metrics: Arc<Metrics>,
 }
 
-impl Core {
-    /// The next search of a compaction, to run on a thread that may block, if there is one and none is running. Its
-    /// outcome comes back by `compaction_found`.
-    pub fn begin_compaction(&mut self) -> Result<Option<CompactionJob>, Fatal> {
-        if !matches!(self.compaction.stage, Stage::Wanted) || self.awaits_install() {
+impl Compactor {
+    pub(super) fn new(batch_limit: usize, batch_pause: Duration, metrics: Arc<Metrics>) -> Compactor {
+        let pacer = Pacer { batch_limit, batch_pause, slice_work: INITIAL_SLICE_WORK, ..Pacer::default() };
+        // A restart may have interrupted a compaction.
+        Compactor { stage: Stage::ScanNeeded, pacer, began_at: None, waiting: Vec::new(), metrics }
+    }
+
+    /// Records that a compaction request was applied.
+    pub(crate) fn request_scan(&mut self) {
+        if let Stage::Idle = self.stage {
+            self.stage = Stage::ScanNeeded;
+        }
+    }
+
+    pub(super) fn is_scanning(&self) -> bool {
+        matches!(self.stage, Stage::Scanning)
+    }
+
+    pub(super) fn store_replaced(&mut self) {
+        self.stage = Stage::ScanNeeded;
+    }
+
+    /// Withholds a response until all obsolete revisions up to `revision` are removed.
+    pub(crate) fn answer_after(&mut self, revision: i64, responder: Responder, answer: Answer) {
+        self.waiting.push((revision, responder, answer));
+    }
+
+    pub(super) fn deadline(&self) -> Option<Duration> {
+        matches!(self.stage, Stage::Removing(_)).then_some(self.pacer.resume_at)
+    }
+
+    /// Returns the next scan if one is needed. If the store has nothing left to scan, the compaction is complete.
+    pub(crate) fn begin_scan(
+        &mut self,
+        now: Duration,
+        unix_seconds: impl FnOnce() -> u64,
+        store: &mut Store,
+        answers: &mut AnswerQueue,
+    ) -> Result<Option<CompactionJob>, StoreError> {
+        if !matches!(self.stage, Stage::ScanNeeded) {
             return Ok(None);
         }
-        let job = self.store.begin_compaction()?;
-        self.compaction.stage = if job.is_some() { Stage::Searching } else { Stage::Idle };
-        if job.is_some() {
-            self.compaction.began.get_or_insert(self.now);
-        } else {
-            if let Some(began) = self.compaction.began.take() {
-                let metrics = &self.shared.metrics;
-                metrics.compactions.observe((self.now - began).as_secs_f64() * 1e3);
-                metrics.compacted_at.set(self.shared.unix_seconds() as i64);
-            }
-            self.answer_compacted()?;
+        if let Some(job) = store.begin_compaction()? {
+            self.stage = Stage::Scanning;
+            self.began_at.get_or_insert(now);
+            return Ok(Some(job));
         }
-        Ok(job)
+        self.stage = Stage::Idle;
+        if let Some(began_at) = self.began_at.take() {
+            self.metrics.compactions.observe((now - began_at).as_secs_f64() * 1e3);
+            self.metrics.compacted_at.set(unix_seconds() as i64);
+        }
+        self.answer_finished(store, answers)?;
+        Ok(None)
     }
 
-    /// Takes what a search has found. One that met damage, or could not read, is given up until the next compaction: the
-    /// removal is no reason to stop serving.
-    pub fn compaction_found(&mut self, outcome: Result<ObsoleteRevisions, StoreError>) {
-        self.compaction.stage = match outcome {
-            Ok(obsolete) => Stage::Removing(Box::new(obsolete)),
-            Err(error) => {
-                log::error!(error:%; "compaction scan failed; old revisions are kept until the next compaction");
-                let status = Status::from(error);
-                for (_, sender, _) in self.compaction.waiting.drain(..) {
-                    self.answers.push((sender, Err(status.clone())));
-                }
-                self.send_answers();
-                self.watch_damage();
-                Stage::Idle
-            }
-        };
+    pub(crate) fn scan_finished(&mut self, obsolete: Box<ObsoleteRevisions>) {
+        self.stage = Stage::Removing(obsolete);
     }
 
-    /// Removes a slice of what was found, if its time has come; whether it did. The caller measures how long that took
-    /// and says so to `slice_took`.
-    pub fn remove_slice(&mut self) -> Result<bool, Fatal> {
-        let compaction = &mut self.compaction;
-        let Stage::Removing(obsolete) = &mut compaction.stage else { return Ok(false) };
-        if self.now < compaction.resume_at {
+    /// Gives up until the next compaction. Leftover revisions are no reason to stop serving.
+    pub(crate) fn scan_failed(&mut self, error: StoreError, answers: &mut AnswerQueue) {
+        log::error!(error:%; "compaction scan failed; old revisions are kept until the next compaction");
+        let status = Status::from(error);
+        for (_, responder, _) in self.waiting.drain(..) {
+            answers.push(responder, Err(status.clone()));
+        }
+        answers.send_all();
+        self.stage = Stage::Idle;
+    }
+
+    /// Removes a slice of obsolete revisions if one is due, and publishes the store. Returns whether it did.
+    pub(crate) fn remove_slice(
+        &mut self,
+        now: Duration,
+        store: &mut Store,
+        answers: &mut AnswerQueue,
+    ) -> Result<bool, StoreError> {
+        let Stage::Removing(obsolete) = &mut self.stage else { return Ok(false) };
+        if now < self.pacer.resume_at {
             return Ok(false);
         }
         trilith_failpoint::hit("compactAfterAcquiredBatchTxLock");
-        let (entries, removed) = (obsolete.entries() as u64, obsolete.removed());
-        let left_in_batch = self.config.compaction_batch.saturating_sub(compaction.batch);
-        compaction.last = self.store.remove_obsolete(obsolete, compaction.work.min(left_in_batch))?;
-        compaction.batch += obsolete.removed() - removed;
+        let (entries, removed_before) = (obsolete.entries() as u64, obsolete.removed());
+        self.pacer.last_work = store.remove_obsolete(obsolete, self.pacer.allowed_work())?;
+        self.pacer.removed_in_batch += obsolete.removed() - removed_before;
         if obsolete.is_done() {
-            self.shared.metrics.compacted.inc_by(entries);
-            compaction.stage = Stage::Wanted;
+            self.metrics.compacted.inc_by(entries);
+            self.stage = Stage::ScanNeeded;
         }
         trilith_failpoint::hit("compactBeforeCommitBatch");
-        self.note_store_changed();
-        self.store.publish();
+        store.publish();
         trilith_failpoint::hit("compactAfterCommitBatch");
-        self.answer_compacted()?;
+        self.answer_finished(store, answers)?;
         Ok(true)
     }
 
-    /// How long the last slice took, and with it how large the next one should be.
-    pub fn slice_took(&mut self, took: Duration) {
-        self.shared.metrics.compaction_pauses.observe(took.as_secs_f64() * 1e3);
-        let (applied, _) = self.store.applied();
-        let compaction = &mut self.compaction;
-        // Half of what this slice says, half of what those before it said.
-        let nanos = took.as_nanos().max(1);
-        let fitting = compaction.last as u128 * SLICE.as_nanos() / nanos;
-        let fitting = usize::try_from(fitting).unwrap_or(WORK_MAX);
-        compaction.work = ((compaction.work + fitting) / 2).clamp(WORK_MIN, WORK_MAX);
-        let pause = if applied == compaction.applied {
-            PAUSE_IDLE
-        } else if !compaction.waiting.is_empty() {
-            PAUSE_WANTED
-        } else {
-            PAUSE_BUSY
-        };
-        compaction.applied = applied;
-        let mut pause = took * (1 + pause);
-        // A slice takes whole pages of revisions, so it may have been more than one batch.
-        let limit = self.config.compaction_batch.max(1);
-        let batches = u32::try_from(compaction.batch / limit).unwrap_or(u32::MAX);
-        compaction.batch %= limit;
-        pause = pause.max(self.config.compaction_pause.saturating_mul(batches));
-        compaction.resume_at = self.now + pause;
+    /// Sizes and schedules the next slice from the duration of the last one.
+    pub(crate) fn record_slice_time(&mut self, now: Duration, took: Duration, applied: u64) {
+        self.metrics.compaction_pauses.observe(took.as_secs_f64() * 1e3);
+        self.pacer.resize(took);
+        self.pacer.pause(now, took, applied, !self.waiting.is_empty());
     }
 
-    /// C3: answers those whose compaction has removed everything.
-    fn answer_compacted(&mut self) -> Result<(), Fatal> {
-        if self.compaction.waiting.is_empty() {
+    fn answer_finished(&mut self, store: &Store, answers: &mut AnswerQueue) -> Result<(), StoreError> {
+        if self.waiting.is_empty() {
             return Ok(());
         }
-        let finished = self.store.view().finished_compaction()?;
-        for (revision, sender, answer) in std::mem::take(&mut self.compaction.waiting) {
-            if revision <= finished {
-                self.answers.push((sender, answer));
-            } else {
-                self.compaction.waiting.push((revision, sender, answer));
-            }
+        let finished = store.view().finished_compaction()?;
+        for (_, responder, answer) in self.waiting.extract_if(.., |(revision, ..)| *revision <= finished) {
+            answers.push(responder, answer);
         }
-        self.send_answers();
+        answers.send_all();
         Ok(())
+    }
+}
+
+/// Decides the size and the time of the next slice.
+#[derive(Debug, Default)]
+struct Pacer {
+    /// --compaction-batch-limit and --compaction-sleep-interval.
+    batch_limit: usize,
+    batch_pause: Duration,
+    removed_in_batch: usize,
+    /// The work that is estimated to take `TARGET_SLICE_TIME`.
+    slice_work: usize,
+    /// The work of the last slice, and the applied index at that time.
+    last_work: usize,
+    last_applied: u64,
+    resume_at: Duration,
+}
+
+impl Pacer {
+    fn allowed_work(&self) -> usize {
+        self.slice_work.min(self.batch_limit.saturating_sub(self.removed_in_batch))
+    }
+
+    /// Updates a moving average in which the last slice has half the weight.
+    fn resize(&mut self, took: Duration) {
+        let ideal = self.last_work as u128 * TARGET_SLICE_TIME.as_nanos() / took.as_nanos().max(1);
+        let ideal = usize::try_from(ideal).unwrap_or(MAX_SLICE_WORK);
+        self.slice_work = ((self.slice_work + ideal) / 2).clamp(MIN_SLICE_WORK, MAX_SLICE_WORK);
+    }
+
+    /// `now` is the time before the slice, so the slice itself is added to the pause.
+    fn pause(&mut self, now: Duration, took: Duration, applied: u64, is_awaited: bool) {
+        let factor = if applied == self.last_applied {
+            IDLE_PAUSE_FACTOR
+        } else if is_awaited {
+            AWAITED_PAUSE_FACTOR
+        } else {
+            BUSY_PAUSE_FACTOR
+        };
+        self.last_applied = applied;
+        // A slice removes whole pages of revisions, so it may span several batches.
+        let limit = self.batch_limit.max(1);
+        let batches = u32::try_from(self.removed_in_batch / limit).unwrap_or(u32::MAX);
+        self.removed_in_batch %= limit;
+        self.resume_at = now + (took * (1 + factor)).max(self.batch_pause.saturating_mul(batches));
     }
 }

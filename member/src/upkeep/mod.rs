@@ -1,13 +1,108 @@
-//! Maintenance of the store and the log: checkpoints, compaction, shrinking, scrubbing, log truncation, and handling
-//! a full disk.
+//! Maintenance of the store and the log: checkpoints, compaction, shrinking, scrubbing, log truncation, snapshot
+//! installation, and backpressure when disk or memory runs out.
+//!
+//! Each task is a small state machine that is given the time and the parts it works on. None knows the core or reads a
+//! clock. Work that blocks is handed out as a [`Job`]. This file has the few decisions that involve several tasks.
 
-pub(crate) mod auto_compaction;
+mod auto_compaction;
 pub(crate) mod checkpoints;
-pub(crate) mod compaction;
+mod compaction;
+pub(crate) mod install;
+mod job;
 pub(crate) mod log_truncation;
 pub(crate) mod pressure;
-pub(crate) mod scrub;
-pub(crate) mod shrink;
+mod scrub;
+mod shrink;
+pub(crate) mod staged_store;
 
-pub use log_truncation::LogRead;
-pub use scrub::ScrubJob;
+use std::time::Duration;
+
+use trilith_engine::Store;
+use trilith_raft::Node;
+
+use self::auto_compaction::AutoCompaction;
+use self::checkpoints::{CheckpointKind, Checkpoints};
+use self::compaction::Compactor;
+use self::install::Installer;
+pub use self::install::{InstallJob, InstallResult};
+pub use self::job::{Job, JobKind, JobResult};
+use self::log_truncation::LogTruncation;
+use self::pressure::{DiskPressure, MemoryPressure};
+use self::scrub::Scrubber;
+pub use self::scrub::{ScrubJob, ScrubProgress};
+use self::shrink::Shrinker;
+use crate::config::Config;
+
+/// The interval between checkpoints while the log is full. They let it recycle segments. That takes two of them,
+/// because the log retains the entries since the previous checkpoint.
+const FULL_LOG_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// All maintenance tasks of a member.
+#[derive(Debug)]
+pub(crate) struct Upkeep {
+    pub(crate) checkpoints: Checkpoints,
+    pub(crate) compactor: Compactor,
+    pub(crate) auto_compaction: AutoCompaction,
+    pub(crate) shrinker: Shrinker,
+    pub(crate) scrubber: Scrubber,
+    pub(crate) truncation: LogTruncation,
+    pub(crate) installer: Installer,
+    pub(crate) disk: DiskPressure,
+    pub(crate) memory: MemoryPressure,
+}
+
+impl Upkeep {
+    pub(crate) fn new(config: &Config) -> Upkeep {
+        Upkeep {
+            checkpoints: Checkpoints::new(config.checkpoint_interval, config.checkpoint_log_bytes),
+            compactor: Compactor::new(
+                config.compaction_batch,
+                config.compaction_pause,
+                config.metrics.clone(),
+            ),
+            auto_compaction: AutoCompaction::new(config.retention),
+            shrinker: Shrinker::default(),
+            scrubber: Scrubber::new(),
+            truncation: LogTruncation::new(config.snapshot_count, config.catchup_entries),
+            installer: Installer::default(),
+            disk: DiskPressure::default(),
+            memory: MemoryPressure::new(config.memory_budget),
+        }
+    }
+
+    /// When the next slice of work on the writer's thread is due, if there is any.
+    pub(crate) fn deadline(&self, store: &Store) -> Option<Duration> {
+        self.shrinker.deadline(store).into_iter().chain(self.compactor.deadline()).min()
+    }
+
+    /// The kind of checkpoint that should begin now, if any.
+    pub(crate) fn due_checkpoint(&self, now: Duration, store: &Store, node: &Node) -> Option<CheckpointKind> {
+        if self.checkpoints.is_running() {
+            return None;
+        }
+        if let Some(retry_at) = self.disk.retry_at() {
+            return (now >= retry_at).then_some(CheckpointKind::Full);
+        }
+        let age = self.checkpoints.age(now);
+        if self.checkpoints.is_stale(now)
+            || self.shrinker.wants_checkpoint(store, age)
+            || store.checkpoint_due()
+            || (node.log_full() && age >= FULL_LOG_CHECKPOINT_INTERVAL)
+        {
+            return Some(CheckpointKind::Full);
+        }
+        self.checkpoints.nears_replay_limit(node.log_bytes()).then_some(CheckpointKind::Light)
+    }
+
+    /// Whether a job is running whose result belongs to the current store. The store cannot be replaced meanwhile.
+    pub(crate) fn has_store_job(&self) -> bool {
+        self.checkpoints.is_running() || self.shrinker.is_scanning() || self.compactor.is_scanning()
+    }
+
+    /// Resets the tasks after a snapshot has replaced the store.
+    pub(crate) fn store_replaced(&mut self) {
+        self.compactor.store_replaced();
+        self.checkpoints.store_replaced();
+        self.disk.store_has_space();
+    }
+}

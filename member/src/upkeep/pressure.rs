@@ -1,104 +1,96 @@
-//! What the core does when space or memory runs out.
+//! Backpressure when disk space or memory runs out. Reads are never delayed.
 //!
-//! *Space.* A checkpoint that finds no room on the disk is no end of the member: the log has everything that the store's
-//! file has not, so nothing is lost, and the next checkpoint tries again after a pause. Until one succeeds, requests
-//! that would take space are refused with the error that etcd has for an exceeded quota. What frees space or takes
-//! none is served: reads, watches, keep-alives, deletes, compactions.
+//! *Disk.* A checkpoint that finds the disk full is not fatal: the log has everything that the store's file lacks, and
+//! the checkpoint is retried with backoff. Until it succeeds, requests that need space get etcd's quota error. Reads,
+//! watches, keep-alives, deletes and compactions are still served. No other I/O error is treated this way.
 //!
-//! *Memory.* Changes stay in memory until a checkpoint has written them. When they come faster than it writes, proposals
-//! wait in the backlog until it is through: the memory is bounded, and what a client sees is latency. Memory that only
-//! old roots of readers hold cannot be freed by waiting, so each checkpoint may be joined by a quarter of the budget
-//! whatever they hold.
-//!
-//! Must never take any other error for a lack of room, and never hold up reads.
+//! *Memory.* Changes stay in memory until a checkpoint has written them. If they arrive faster than that, proposals
+//! wait for the running checkpoint: latency grows, memory does not.
 
 use std::time::Duration;
 
-use trilith_engine::StoreError;
+use trilith_engine::{Store, StoreError};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{RequestOp, TxnRequest};
 
 use crate::apply::command::Command;
-use crate::core::Core;
 
-/// From an attempt that found no room to the next; doubled up to the longest.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// From one checkpoint for the sake of a full log to the next.
-const PAUSE_FOR_LOG: Duration = Duration::from_secs(2);
+/// The bounds of the exponential backoff between checkpoints on a full disk.
+const MIN_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(8);
 
-/// The member's want of space and memory.
 #[derive(Debug, Default)]
-pub(crate) struct Pressure {
-    /// When the store's file may be tried again; None while it has room.
+pub(crate) struct DiskPressure {
     retry_at: Option<Duration>,
-    pause: Duration,
-    full: bool,
-    holds_back: bool,
+    backoff: Duration,
+    is_full: bool,
 }
 
-impl Core {
-    /// Whether a checkpoint is to be tried because the last one found no room; None when that is no question.
-    pub(super) fn retries_checkpoint(&self) -> Option<bool> {
-        self.pressure.retry_at.map(|at| self.now >= at)
+impl DiskPressure {
+    /// When to retry the checkpoint that found the disk full. None while the store has space.
+    pub(super) fn retry_at(&self) -> Option<Duration> {
+        self.retry_at
     }
 
-    /// Whether a checkpoint is to be tried because it lets the log give up segments, of which it can make new ones. Two
-    /// are needed: the log keeps what the checkpoint before the newest needs.
-    pub(super) fn log_needs_room(&self) -> bool {
-        self.node.log_full() && self.now >= self.checkpoints.began + PAUSE_FOR_LOG
-    }
-
-    /// A checkpoint found no room, and has changed nothing.
-    pub(super) fn store_is_full(&mut self, error: &StoreError) {
-        let pressure = &mut self.pressure;
-        if pressure.retry_at.is_none() {
+    pub(crate) fn store_is_full(&mut self, now: Duration, error: &StoreError) {
+        if self.retry_at.is_none() {
             log::warn!(error:%; "no space on the disk for the database file");
-            pressure.pause = PAUSE_MIN;
+            self.backoff = MIN_BACKOFF;
         }
-        pressure.retry_at = Some(self.now + pressure.pause);
-        pressure.pause = (pressure.pause * 2).min(PAUSE_MAX);
-        self.watch_space();
+        self.retry_at = Some(now + self.backoff);
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
     }
 
-    /// A checkpoint is durable.
-    pub(crate) fn store_has_room(&mut self) {
-        self.pressure.retry_at = None;
-        self.watch_space();
+    pub(crate) fn store_has_space(&mut self) {
+        self.retry_at = None;
     }
 
-    /// Refuses what would take space, as long as there is none for the store's file, or none for more of the log:
-    /// which says so while it still has some for what is served.
-    pub(crate) fn watch_space(&mut self) {
-        let (store, log) = (self.pressure.retry_at.is_some(), self.node.log_full());
-        let full = store || log;
-        if full != self.pressure.full {
-            self.pressure.full = full;
-            self.shared.set_disk_full(full);
-            if full {
-                log::warn!(store, log; "the disk is full: refusing writes until there is space");
-            } else {
-                log::info!("the disk has space again: accepting writes");
-            }
+    /// Calls `publish` when the disk has become full or has space again. The log reports itself full early, while it
+    /// still has room for the requests that continue to be served.
+    pub(crate) fn update(&mut self, log_is_full: bool, publish: impl FnOnce(bool)) {
+        let store_is_full = self.retry_at.is_some();
+        let is_full = store_is_full || log_is_full;
+        if is_full == self.is_full {
+            return;
+        }
+        self.is_full = is_full;
+        publish(is_full);
+        if is_full {
+            log::warn!(store = store_is_full, log = log_is_full;
+                "the disk is full: refusing writes until there is space");
+        } else {
+            log::info!("the disk has space again: accepting writes");
         }
     }
+}
 
-    /// Whether proposals have to wait, because of what is in memory and a checkpoint is about to free.
-    pub(crate) fn holds_back(&mut self) -> bool {
-        let budget = self.config.memory_budget;
-        let joined = self.store.memory_since_checkpoint();
-        let holds = self.store.memory_bytes() >= budget / 4 * 3 && joined >= Some(budget / 4);
-        if holds && !self.pressure.holds_back {
-            log::info!(bytes = self.store.memory_bytes();
+#[derive(Debug)]
+pub(crate) struct MemoryPressure {
+    budget_bytes: usize,
+    is_stalled: bool,
+}
+
+impl MemoryPressure {
+    pub(super) fn new(budget_bytes: usize) -> MemoryPressure {
+        MemoryPressure { budget_bytes, is_stalled: false }
+    }
+
+    /// Whether proposals must wait for the running checkpoint. Waiting cannot free memory that old readers pin, so a
+    /// quarter of the budget may always be written during a checkpoint.
+    pub(crate) fn stalls_writes(&mut self, store: &Store) -> bool {
+        let quarter = self.budget_bytes / 4;
+        let stalls = store.memory_bytes() >= 3 * quarter && store.memory_since_checkpoint() >= Some(quarter);
+        if stalls && !self.is_stalled {
+            log::info!(bytes = store.memory_bytes();
                 "writes arrive faster than the disk takes them: delaying them until a checkpoint has freed memory");
         }
-        self.pressure.holds_back = holds;
-        holds
+        self.is_stalled = stalls;
+        stalls
     }
 }
 
-/// Whether a request adds to what is stored.
-pub(crate) fn takes_space(command: &Command) -> bool {
+/// Whether a request adds data to the store.
+pub(crate) fn needs_space(command: &Command) -> bool {
     match command {
         Command::Put(_) | Command::LeaseGrant(_) => true,
         Command::Txn(txn) => has_puts(txn),
@@ -106,7 +98,7 @@ pub(crate) fn takes_space(command: &Command) -> bool {
     }
 }
 
-/// Nested transactions are checked for depth before they come here.
+/// The recursion is bounded: the request handler has checked the nesting depth.
 fn has_puts(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op: &RequestOp| match &op.request {
         Some(Op::RequestPut(_)) => true,

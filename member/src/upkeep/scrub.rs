@@ -1,85 +1,70 @@
-//! The scrub's pace, and what becomes of damage.
+//! Paces the scrub, which verifies the whole store in the background, over and over.
 //!
-//! A thread that may block reads the store piece by piece, slowly: a whole pass takes a day, or goes on at a piece a
-//! second where the store is small. Whatever damage it finds, or a reader met, is logged with file, page, field and tree, and
-//! raises CORRUPT for this member: from then on it serves nothing that might be wrong.
-//!
-//! Must never read a page on the core's own thread.
+//! Each job reads one chunk; the core's thread reads nothing. The pace is a chunk per second, or faster if a pass
+//! would otherwise take more than a day. The store collects any damage, and the core raises the CORRUPT alarm for it.
 
 use std::time::Duration;
 
-use trilith_engine::{Root, Scrub};
-use trilith_proto::etcdserverpb::AlarmType;
+use trilith_engine::{Root, Scrub, Store};
 
-use crate::core::Core;
+/// How much one job reads. It pins a root for that long.
+const CHUNK_BYTES: u64 = 1 << 20;
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PASS_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// What is read at a time, in bytes: the root is held for that long.
-const PIECE_BYTES: u64 = 1 << 20;
-/// From one piece to the next, at most.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long a pass takes where that means shorter pauses.
-const PASS: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// The walk over the store.
-#[derive(Debug, Default)]
-pub(crate) struct Scrubbing {
-    /// None while a piece is being read.
-    idle: Option<Scrub>,
-    begun: bool,
+#[derive(Debug)]
+pub(crate) struct Scrubber {
+    /// None while a job has it.
+    position: Option<Scrub>,
     next_at: Duration,
 }
 
-/// A piece of the walk: to run on a thread that may block.
+/// Verifies the next chunk of the store.
 #[derive(Debug)]
 pub struct ScrubJob {
-    scrub: Scrub,
+    position: Scrub,
     root: Root,
+}
+
+/// The result of a [`ScrubJob`].
+#[derive(Debug)]
+pub struct ScrubProgress {
+    job: ScrubJob,
     ended_pass: bool,
 }
 
 impl ScrubJob {
-    /// Reads the piece. Its outcome goes to `Core::scrub_finished`.
-    pub fn run(mut self) -> ScrubJob {
-        self.ended_pass = self.scrub.run(&self.root, PIECE_BYTES).ended_pass;
-        self
+    pub(super) fn run(mut self) -> ScrubProgress {
+        let ended_pass = self.position.run(&self.root, CHUNK_BYTES).ended_pass;
+        ScrubProgress { job: self, ended_pass }
     }
 }
 
-impl Core {
-    /// The next piece, if it is time for it and none is being read.
-    pub fn begin_scrub(&mut self) -> Option<ScrubJob> {
-        let scrubbing = &mut self.scrubbing;
-        if self.now < scrubbing.next_at {
+impl Scrubber {
+    pub(super) fn new() -> Scrubber {
+        Scrubber { position: Some(Scrub::default()), next_at: Duration::ZERO }
+    }
+
+    /// Returns the next job if it is due and none is running.
+    pub(crate) fn begin(&mut self, now: Duration, store: &Store) -> Option<ScrubJob> {
+        if now < self.next_at {
             return None;
         }
-        let first = !std::mem::replace(&mut scrubbing.begun, true);
-        let scrub = scrubbing.idle.take().or_else(|| first.then(Scrub::default))?;
-        Some(ScrubJob { scrub, root: self.store.reader().root(), ended_pass: false })
+        Some(ScrubJob { position: self.position.take()?, root: store.reader().root() })
     }
 
-    /// Takes note of a piece that was read.
-    pub fn scrub_finished(&mut self, job: ScrubJob) {
-        if job.ended_pass {
-            log::debug!(bytes = self.store.size_in_use_bytes(); "the whole store has been read and compared");
+    pub(crate) fn finish(&mut self, now: Duration, progress: ScrubProgress, store_bytes: u64) {
+        if progress.ended_pass {
+            log::debug!(bytes = store_bytes; "completed a scrub of the whole store");
         }
-        self.scrubbing.idle = Some(job.scrub);
-        self.scrubbing.next_at = self.now + pause(self.store.size_in_use_bytes());
-        self.watch_damage();
-    }
-
-    /// Raises CORRUPT for damage that somebody found.
-    pub(crate) fn watch_damage(&mut self) {
-        for damage in self.store.take_damage() {
-            let (tree, page, error) = (damage.tree.name(), damage.page, damage.what.as_str());
-            log::error!(tree, page, error; "found damaged data in the database file: replace this member");
-            self.raise_alarm(AlarmType::Corrupt);
-        }
+        self.position = Some(progress.job.position);
+        self.next_at = now + pause(store_bytes);
     }
 }
 
-fn pause(bytes: u64) -> Duration {
-    let pieces = u32::try_from(bytes / PIECE_BYTES + 1).unwrap_or(u32::MAX);
-    PAUSE_MAX.min(PASS / pieces)
+fn pause(store_bytes: u64) -> Duration {
+    let chunks = u32::try_from(store_bytes / CHUNK_BYTES + 1).unwrap_or(u32::MAX);
+    MAX_PAUSE.min(MAX_PASS_TIME / chunks)
 }
 
 #[cfg(test)]
@@ -87,11 +72,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pass_takes_a_day_or_goes_on_at_a_piece_a_second() {
-        assert_eq!(pause(0), PAUSE_MAX);
-        assert_eq!(pause(80 << 30), PAUSE_MAX);
-        let pieces = 1 << 20;
-        let pass = pause(pieces * PIECE_BYTES) * pieces as u32;
-        assert!(pass <= PASS && pass > PASS / 100 * 99, "{pass:?}");
+    fn the_pace_is_a_chunk_per_second_or_a_pass_per_day() {
+        assert_eq!(pause(0), MAX_PAUSE);
+        assert_eq!(pause(80 << 30), MAX_PAUSE);
+        let chunks = 1 << 20;
+        let pass = pause(chunks * CHUNK_BYTES) * chunks as u32;
+        assert!(pass <= MAX_PASS_TIME && pass > MAX_PASS_TIME / 100 * 99, "{pass:?}");
     }
 }

@@ -1,137 +1,88 @@
-//! Keeps the store's file short, without anybody asking; and sooner, and to the last page, when somebody does.
+//! Paces the shrinking of the store's file. It runs continuously; a Defragment request makes it faster and complete.
 //!
-//! The store says what there is to do (`trilith_engine`): a walk to be run on a thread that may block, steps on the
-//! core's thread, checkpoints. Here they are paced: a step keeps the core from its callers for a fraction of a
-//! millisecond, with a pause after it; checkpoints come at intervals. Who asks for the file to be made shorter waits here,
-//! and nobody waits for him.
-//!
-//! It must never read a clock, and never hold up a request.
+//! The engine decides what to do: scans in the background, page relocations on the writer's thread, and checkpoints.
+//! This module decides when. A relocation step takes a fraction of a millisecond and is followed by a pause, so other
+//! requests are served throughout.
 
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use trilith_engine::{ShrinkPlan, ShrinkScan, StoreError};
+use trilith_engine::{ShrinkPlan, ShrinkScan, Store, StoreError};
 
-use crate::blocking;
-use crate::core::Core;
-use crate::core::shared::Handle;
-use crate::error::Fatal;
-use crate::runtime::Runtime;
-use crate::status::{self, Code, Status};
+use crate::answers::respond;
 
-/// Pages that a step takes, and the pause after it: at most 32 MiB a second, for a twentieth of the core's time.
-const STEP_PAGES: usize = 16;
-const STEP_PAUSE: Duration = Duration::from_millis(2);
-/// The same when somebody waits.
-const STEP_PAUSE_ASKED: Duration = Duration::from_micros(500);
-/// From one checkpoint to the next that is written for this alone.
-const CHECKPOINT_PAUSE: Duration = Duration::from_secs(1);
-const CHECKPOINT_PAUSE_ASKED: Duration = Duration::from_millis(20);
+const PAGES_PER_STEP: usize = 16;
 
-/// How far the core is with it.
+struct Pace {
+    step_pause: Duration,
+    /// Between checkpoints that are written only for shrinking.
+    checkpoint_interval: Duration,
+}
+
+/// Relocates at most 32 MiB per second, in a twentieth of the core's time.
+const BACKGROUND_PACE: Pace =
+    Pace { step_pause: Duration::from_millis(2), checkpoint_interval: Duration::from_secs(1) };
+const DEFRAGMENT_PACE: Pace =
+    Pace { step_pause: Duration::from_micros(500), checkpoint_interval: Duration::from_millis(20) };
+
 #[derive(Debug, Default)]
-pub(crate) struct Shrinking {
-    /// When the next step may be taken.
-    step_at: Duration,
-    /// A walk is being run.
-    pub(super) scanning: bool,
-    /// Those who asked, to be answered when the file is as short as it gets.
+pub(crate) struct Shrinker {
+    next_step_at: Duration,
+    is_scanning: bool,
+    /// Defragment requests, answered when the file cannot shrink further.
     waiting: Vec<oneshot::Sender<()>>,
 }
 
-impl Core {
-    /// A walk over the store, to run on a thread that may block, if one is due. Its outcome comes back by
-    /// `shrink_scanned`.
-    pub fn begin_shrink_scan(&mut self) -> Option<ShrinkScan> {
-        if self.awaits_install() {
-            return None;
-        }
-        let scan = self.store.begin_shrink_scan();
-        self.shrinking.scanning |= scan.is_some();
-        scan
-    }
-
-    /// Takes what a walk has found.
-    pub fn shrink_scanned(&mut self, outcome: Result<ShrinkPlan, StoreError>) {
-        self.shrinking.scanning = false;
-        self.store.finish_shrink_scan(outcome);
-    }
-
-    /// Takes in who asks.
-    pub(crate) fn take_defragments(&mut self, asked: &mut Vec<oneshot::Sender<()>>) {
-        if !asked.is_empty() {
-            self.store.shrink_now();
-            self.shrinking.waiting.append(asked);
+impl Shrinker {
+    pub(crate) fn defragment(&mut self, store: &mut Store, requests: &mut Vec<oneshot::Sender<()>>) {
+        if !requests.is_empty() {
+            store.shrink_now();
+            self.waiting.append(requests);
         }
     }
 
-    /// Takes a step if its time has come, and answers those who asked when there is nothing left to do.
-    pub(crate) fn shrink(&mut self) -> Result<(), Fatal> {
-        if self.now >= self.shrinking.step_at && self.store.shrink_has_work() {
-            if self.store.shrink_step(STEP_PAGES)? {
-                self.note_store_changed();
-                self.store.publish();
+    pub(crate) fn begin_scan(&mut self, store: &mut Store) -> Option<ShrinkScan> {
+        let scan = store.begin_shrink_scan()?;
+        self.is_scanning = true;
+        Some(scan)
+    }
+
+    pub(crate) fn finish_scan(&mut self, store: &mut Store, plan: Result<ShrinkPlan, StoreError>) {
+        self.is_scanning = false;
+        store.finish_shrink_scan(plan);
+    }
+
+    pub(super) fn is_scanning(&self) -> bool {
+        self.is_scanning
+    }
+
+    /// Relocates pages if a step is due, and answers requests when no work is left. Returns whether the store changed.
+    pub(crate) fn step(&mut self, now: Duration, store: &mut Store) -> Result<bool, StoreError> {
+        let mut changed = false;
+        if now >= self.next_step_at && store.shrink_has_work() {
+            changed = store.shrink_step(PAGES_PER_STEP)?;
+            if changed {
+                store.publish();
             }
-            let pause = if self.shrinking.waiting.is_empty() { STEP_PAUSE } else { STEP_PAUSE_ASKED };
-            self.shrinking.step_at = self.now + pause;
+            self.next_step_at = now + self.pace().step_pause;
         }
-        if !self.shrinking.waiting.is_empty() && self.store.shrink_rests() {
+        if !self.waiting.is_empty() && store.shrink_rests() {
             trilith_failpoint::hit("defragBeforeRename");
-            for asked in self.shrinking.waiting.drain(..) {
-                // Whoever has gone away meanwhile does not mind.
-                let _ = asked.send(());
-            }
+            self.waiting.drain(..).for_each(|responder| respond(responder, ()));
         }
-        Ok(())
+        Ok(changed)
     }
 
-    /// When the next step is due; None if there is none.
-    pub(crate) fn shrink_deadline(&self) -> Option<Duration> {
-        self.store.shrink_has_work().then_some(self.shrinking.step_at)
+    pub(super) fn deadline(&self, store: &Store) -> Option<Duration> {
+        store.shrink_has_work().then_some(self.next_step_at)
     }
 
-    /// Whether a checkpoint is due since the file cannot get shorter without; `began` is when the last one began.
-    pub(super) fn shrink_wants_checkpoint(&self, began: Duration) -> bool {
-        let asked = !self.shrinking.waiting.is_empty();
-        let pause = if asked { CHECKPOINT_PAUSE_ASKED } else { CHECKPOINT_PAUSE };
-        self.store.shrink_wants_checkpoint() && self.now >= began + pause
-    }
-}
-
-impl Handle {
-    /// Has the store's file made as short as it gets, and waits until it is. Requests go on meanwhile, and calls at
-    /// the same time share the work.
-    pub async fn defragment(&self) -> Result<(), Status> {
-        fail_at(self.runtime(), "defragOpenFileError").await?;
-        blocking::failpoint(self.runtime(), "defragBeforeCopy").await;
-        fail_at(self.runtime(), "defragdbFail").await?;
-        let (answer, answered) = oneshot::channel();
-        self.ask_to_defragment(answer)?;
-        answered.await.map_err(|_| status::STOPPED)
+    /// Whether shrinking is blocked on a checkpoint, and the last one is old enough.
+    pub(super) fn wants_checkpoint(&self, store: &Store, checkpoint_age: Duration) -> bool {
+        store.shrink_wants_checkpoint() && checkpoint_age >= self.pace().checkpoint_interval
     }
 
-    /// Defragments the store if at least `bytes` of its file are free, and logs the result.
-    pub async fn defragment_if_it_frees(&self, bytes: u64) {
-        let before = self.facts();
-        let free = before.db_size.saturating_sub(before.db_size_in_use);
-        if free < bytes {
-            log::info!("free-bytes" = free, "bootstrap-defrag-threshold-bytes" = bytes; "Skipping defragmentation");
-            return;
-        }
-        match self.defragment().await {
-            Ok(()) => log::info!(
-                "size-bytes-before" = before.db_size, "size-bytes-after" = self.facts().db_size;
-                "finished defragmenting"
-            ),
-            Err(error) => log::warn!(error = error.message.as_ref(); "failed to defragment"),
-        }
-    }
-}
-
-/// Passes a failpoint whose text is an error.
-async fn fail_at(runtime: &dyn Runtime, point: &'static str) -> Result<(), Status> {
-    match blocking::failpoint(runtime, point).await {
-        Some(text) => Err(Status { code: Code::Unknown, message: text.into() }),
-        None => Ok(()),
+    fn pace(&self) -> Pace {
+        if self.waiting.is_empty() { BACKGROUND_PACE } else { DEFRAGMENT_PACE }
     }
 }

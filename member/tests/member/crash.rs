@@ -151,7 +151,7 @@ fn a_cut_while_stopping_loses_nothing() {
     let begin = disk.op_count();
     bed.core.close(bed.now).unwrap();
     if let Some(job) = bed.core.begin_last_checkpoint() {
-        bed.core.checkpoint_finished(job.run()).unwrap();
+        bed.core.finish_job(job.run()).unwrap();
     }
     bed.core.flush().unwrap();
     for cut in begin..=disk.op_count() {

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use trilith_member::upkeep::JobKind;
 use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 
@@ -40,9 +41,9 @@ fn place_of(bed: &Bed, key: &str) -> u64 {
 fn scrub(bed: &mut Bed) {
     for _ in 0..20 {
         bed.now += Duration::from_secs(1);
-        if let Some(job) = bed.core.begin_scrub() {
-            assert!(bed.core.begin_scrub().is_none(), "one at a time");
-            bed.core.scrub_finished(job.run());
+        if let Some(job) = bed.core.begin_job(JobKind::Scrub).unwrap() {
+            assert!(bed.core.begin_job(JobKind::Scrub).unwrap().is_none(), "one at a time");
+            bed.core.finish_job(job.run());
         }
         bed.step().unwrap();
     }

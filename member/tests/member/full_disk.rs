@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_member::config::Config;
+use trilith_member::upkeep::JobKind;
 use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 
@@ -122,7 +123,7 @@ fn a_member_that_ends_on_a_full_disk_starts_again() {
     let keys = fill(&mut bed);
     bed.core.close(bed.now).unwrap();
     let job = bed.core.begin_last_checkpoint().expect("something is not in a checkpoint");
-    bed.core.checkpoint_finished(job.run()).unwrap();
+    bed.core.finish_job(job.run()).unwrap();
     bed.core.flush().unwrap();
     drop(bed);
     disk.set_limit(None);
@@ -154,7 +155,7 @@ fn a_member_that_ends_with_a_full_log_writes_its_last_checkpoint() {
     bed.core.close(bed.now).unwrap();
     disk.set_limit(None);
     let job = bed.core.begin_last_checkpoint().expect("something is not in a checkpoint");
-    bed.core.checkpoint_finished(job.run()).unwrap();
+    bed.core.finish_job(job.run()).unwrap();
     bed.core.flush().unwrap();
     let cut = disk.crash(disk.op_count(), Survivors::None);
     drop((calls, bed));
@@ -180,7 +181,7 @@ fn proposals_wait_for_the_memory_that_a_checkpoint_frees() {
         pending.push(call);
         for _ in 0..4 {
             bed.core.step(bed.now).unwrap();
-            job = job.or_else(|| bed.core.begin_checkpoint());
+            job = job.or_else(|| bed.core.begin_job(JobKind::Checkpoint).unwrap());
         }
         pending.retain_mut(|call| bed.poll(call.as_mut()).is_none());
         acknowledged = n + 1 - pending.len() as u32;
@@ -196,7 +197,7 @@ fn proposals_wait_for_the_memory_that_a_checkpoint_frees() {
         bed.poll(call.as_mut())
     });
     assert!(matches!(read, Some(Ok(_))));
-    bed.core.checkpoint_finished(job.take().unwrap().run()).unwrap();
+    bed.core.finish_job(job.take().unwrap().run()).unwrap();
     for mut call in pending {
         bed.run(call.as_mut()).unwrap();
     }

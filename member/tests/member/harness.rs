@@ -14,6 +14,7 @@ use trilith_member::error::Fatal;
 use trilith_member::runtime::{Runtime, Task};
 use trilith_member::service;
 use trilith_member::status::Status;
+use trilith_member::upkeep::JobKind;
 use trilith_proto::etcdserverpb as pb;
 
 use crate::messages::{decode, get, put, text, whole};
@@ -90,7 +91,7 @@ impl Bed {
     pub(crate) fn restart(mut self) -> Bed {
         self.core.close(self.now).unwrap();
         if let Some(job) = self.core.begin_last_checkpoint() {
-            self.core.checkpoint_finished(job.run()).unwrap();
+            self.core.finish_job(job.run()).unwrap();
         }
         self.core.flush().unwrap();
         let disk = self.disk.clone();
@@ -107,17 +108,14 @@ impl Bed {
 
     pub(crate) fn step(&mut self) -> Result<(), Fatal> {
         self.core.step(self.now)?;
-        if let Some(job) = self.core.begin_checkpoint() {
-            self.core.checkpoint_finished(job.run())?;
+        // Tests that want a scrub run it themselves.
+        for kind in [JobKind::Checkpoint, JobKind::ShrinkScan, JobKind::CompactionScan] {
+            if let Some(job) = self.core.begin_job(kind)? {
+                self.core.finish_job(job.run())?;
+            }
         }
-        if let Some(scan) = self.core.begin_shrink_scan() {
-            self.core.shrink_scanned(scan.run());
-        }
-        if let Some(job) = self.core.begin_compaction()? {
-            self.core.compaction_found(job.run());
-        }
-        if self.core.remove_slice()? {
-            self.core.slice_took(self.slice);
+        if self.core.run_compaction_slice()? {
+            self.core.record_slice_time(self.slice);
         }
         Ok(())
     }

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
-use trilith_engine::CheckpointJob;
 use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::error::Fatal;
+use trilith_member::upkeep::{Job, JobKind};
 use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
@@ -308,9 +308,9 @@ fn put_alone(bed: &mut Bed) {
 }
 
 /// Returns the number of puts until a checkpoint is due, and the checkpoint.
-fn puts_until_due(bed: &mut Bed) -> (u64, CheckpointJob) {
+fn puts_until_due(bed: &mut Bed) -> (u64, Job) {
     for puts in 0.. {
-        if let Some(job) = bed.core.begin_checkpoint() {
+        if let Some(job) = bed.core.begin_job(JobKind::Checkpoint).unwrap() {
             return (puts, job);
         }
         put_alone(bed);
@@ -325,13 +325,13 @@ fn a_checkpoint_is_durable_before_a_start_has_too_much_to_replay() {
     let mut bed = Bed::with(limits, disk).unwrap();
     // This checkpoint also covers the entries of the start.
     let (_, job) = puts_until_due(&mut bed);
-    bed.core.checkpoint_finished(job.run()).unwrap();
+    bed.core.finish_job(job.run()).unwrap();
     // A single put takes one block of 4 KiB in the log.
     let (puts, job) = puts_until_due(&mut bed);
     assert!((62..=64).contains(&puts), "{puts} puts");
     // The member expects as many entries during the next checkpoint as during this one.
     (0..16).for_each(|_| put_alone(&mut bed));
-    bed.core.checkpoint_finished(job.run()).unwrap();
+    bed.core.finish_job(job.run()).unwrap();
     let (puts, _) = puts_until_due(&mut bed);
     assert!((30..=32).contains(&puts), "{puts} puts");
 }

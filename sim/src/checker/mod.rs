@@ -78,7 +78,7 @@ impl Judge {
     /// Checks a member after a step. A `damaged` member may be unable to read its store.
     pub fn observe(&mut self, now: Duration, member: u64, core: &Core, handle: &Handle, damaged: bool) {
         let facts = handle.facts();
-        if core.leads() {
+        if core.is_leader() {
             if !self.leaders.contains_key(&facts.term) {
                 self.leases.leader_changed(now);
             }

@@ -377,7 +377,7 @@ fn leadership_is_handed_over() {
     assert_eq!(core.hand_over(), Some(SECOND));
     sim.pass(Duration::from_millis(50));
     let core = &sim.members[&leader].process.as_ref().unwrap().core;
-    assert!(!core.leads());
+    assert!(!core.is_leader());
     assert_ne!(sim.leader(), Some(leader));
     let core = &mut sim.members.get_mut(&leader).unwrap().process.as_mut().unwrap().core;
     assert_eq!(core.hand_over(), None, "there is nothing to hand over any more");

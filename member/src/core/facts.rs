@@ -1,0 +1,88 @@
+//! The member's raft position and store size, published by the core and readable without a lock.
+
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+/// The member's published status. Each field is read separately, so they may come from different steps.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Facts {
+    /// The cluster's id.
+    pub cluster_id: u64,
+    /// This member's id.
+    pub member_id: u64,
+    /// The leader's id; 0 if none is known.
+    pub leader: u64,
+    /// Raft's current term.
+    pub term: u64,
+    /// The index of the last committed entry.
+    pub commit: u64,
+    /// The index of the last applied entry.
+    pub applied: u64,
+    /// The term of the last applied entry, which response headers carry.
+    pub applied_term: u64,
+    /// The size of the store's file up to its last page, plus what the next checkpoint will add, in bytes.
+    pub db_size: u64,
+    /// `db_size` without free pages.
+    pub db_size_in_use: u64,
+    /// This member has raised NOSPACE.
+    pub no_space: bool,
+    /// This member has no vote.
+    pub is_learner: bool,
+}
+
+/// The fields of [`Facts`] that change.
+#[derive(Debug, Default)]
+pub(super) struct AtomicFacts {
+    leader: AtomicU64,
+    term: AtomicU64,
+    commit: AtomicU64,
+    applied: AtomicU64,
+    applied_term: AtomicU64,
+    db_size: AtomicU64,
+    db_size_in_use: AtomicU64,
+    no_space: AtomicBool,
+    is_learner: AtomicBool,
+}
+
+impl AtomicFacts {
+    pub(super) fn store(&self, facts: &Facts) {
+        self.leader.store(facts.leader, Release);
+        self.term.store(facts.term, Relaxed);
+        self.commit.store(facts.commit, Relaxed);
+        self.applied.store(facts.applied, Relaxed);
+        self.applied_term.store(facts.applied_term, Relaxed);
+        self.db_size.store(facts.db_size, Relaxed);
+        self.db_size_in_use.store(facts.db_size_in_use, Relaxed);
+        self.no_space.store(facts.no_space, Relaxed);
+        self.is_learner.store(facts.is_learner, Relaxed);
+    }
+
+    pub(super) fn load(&self, cluster_id: u64, member_id: u64) -> Facts {
+        Facts {
+            cluster_id,
+            member_id,
+            leader: self.leader.load(Acquire),
+            term: self.term.load(Relaxed),
+            commit: self.commit.load(Relaxed),
+            applied: self.applied.load(Relaxed),
+            applied_term: self.applied_term.load(Relaxed),
+            db_size: self.db_size(),
+            db_size_in_use: self.db_size_in_use.load(Relaxed),
+            no_space: self.no_space.load(Relaxed),
+            is_learner: self.is_learner(),
+        }
+    }
+
+    /// The number of committed entries that are not applied yet.
+    pub(super) fn unapplied_entries(&self) -> u64 {
+        self.commit.load(Relaxed).saturating_sub(self.applied.load(Relaxed))
+    }
+
+    pub(super) fn db_size(&self) -> u64 {
+        self.db_size.load(Relaxed)
+    }
+
+    pub(super) fn is_learner(&self) -> bool {
+        self.is_learner.load(Relaxed)
+    }
+}

@@ -1,0 +1,83 @@
+//! Identifies a handle's caller, and checks its permissions.
+//!
+//! A proposal carries the caller's identity, and is authorized when it is applied. A read is authorized here, against
+//! the same root that it reads, so the handler must take the root first.
+
+use std::sync::Arc;
+
+use trilith_engine::Root;
+
+use super::Handle;
+use crate::apply::auth::{Guard, Switch};
+use crate::auth::{Caller, Identity, Logins, Provider, tokens};
+use crate::core::shared::lock;
+use crate::status::{self, Status};
+
+impl Handle {
+    /// A handle to the same core with other credentials.
+    pub fn called_by(&self, caller: Caller) -> Handle {
+        Handle { shared: Arc::clone(&self.shared), caller }
+    }
+
+    /// The caller's credentials.
+    pub fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// Whether authentication is enabled. Costs one atomic load.
+    pub fn auth_is_on(&self) -> bool {
+        self.shared.auth_revision() != 0
+    }
+
+    /// The caller's identity. It is anonymous while authentication is disabled.
+    ///
+    /// Fails with INVALID_AUTH_TOKEN if the token is unknown or has expired.
+    pub fn identity(&self) -> Result<Identity, Status> {
+        let revision = self.shared.auth_revision();
+        if revision == 0 {
+            return Ok(Identity::default());
+        }
+        let identify = |name: &str| Identity { user: name.to_owned(), revision };
+        if let Some(token) = self.caller.token() {
+            let identity = match &self.logins().provider {
+                Provider::Simple => self.logins().tokens.user(token, self.now()).map(|user| identify(&user)),
+                Provider::Jwt(jwt) => jwt.identity(token),
+                Provider::Nothing => None,
+            };
+            return identity.ok_or(status::INVALID_AUTH_TOKEN);
+        }
+        Ok(self.caller.common_name().map(identify).unwrap_or_default())
+    }
+
+    /// Whether this member may not have applied the caller's login yet. Waiting for a read point resolves that.
+    pub fn is_behind_caller(&self) -> bool {
+        let index = || self.caller.token().and_then(tokens::index_of);
+        // The token ends with the index before the login's.
+        self.auth_is_on() && index().is_some_and(|index| index >= self.facts().applied)
+    }
+
+    /// The caller's permissions as of this root.
+    pub fn guard(&self, root: &Root) -> Result<Guard, Status> {
+        if !self.auth_is_on() {
+            return Ok(Guard::OPEN);
+        }
+        let identity = self.identity()?;
+        let (view, switch) = (root.view(), Switch::read(root.view())?);
+        Ok(lock(&self.shared.rights).guard(view, switch, &identity)?)
+    }
+
+    /// Fails unless the caller has the role root, or authentication is disabled.
+    pub fn only_for_root(&self) -> Result<(), Status> {
+        if self.auth_is_on() { self.guard(&self.root())?.admin() } else { Ok(()) }
+    }
+
+    /// Fails if the caller is anonymous while authentication is enabled.
+    pub fn only_for_users(&self) -> Result<(), Status> {
+        if self.auth_is_on() && self.identity()?.revision == 0 { Err(status::USER_EMPTY) } else { Ok(()) }
+    }
+
+    /// This member's tokens and password checks.
+    pub fn logins(&self) -> &Logins {
+        &self.shared.logins
+    }
+}

@@ -1,0 +1,154 @@
+//! Lease calls that bypass the log: renewals, and queries of the remaining TTL.
+//!
+//! Only the leader can answer them. Other members forward them, and retry until the request times out.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use trilith_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
+
+use super::Handle;
+use crate::answers::respond;
+use crate::apply::command::Command;
+use crate::blocking;
+use crate::core::leases::{LeaseAsked, Left};
+use crate::lease::Renewal;
+use crate::status::{self, Status};
+
+impl Handle {
+    /// A positive id for a lease whose client did not choose one.
+    pub fn new_lease_id(&self) -> i64 {
+        loop {
+            let id = (self.shared.next_request_id() & (u64::MAX >> 1)) as i64;
+            if id != 0 {
+                return id;
+            }
+        }
+    }
+
+    /// The granted and the remaining TTL of a lease, in seconds.
+    pub fn lease_ttl(&self, lease: i64) -> Option<(i64, i64)> {
+        // The core's time stands still between steps, but even right after a grant the first second has begun.
+        self.shared.lessor().ttl(lease, self.now() + Duration::from_nanos(1))
+    }
+
+    /// The ids of all leases, in order of expiry.
+    pub fn leases(&self) -> Vec<i64> {
+        self.shared.lessor().ids()
+    }
+
+    fn is_primary(&self) -> bool {
+        self.shared.lessor().is_primary()
+    }
+
+    /// Renews a lease on the leader. Returns its TTL, or 0 if it does not exist. Fails with NOT_PRIMARY on other
+    /// members.
+    pub async fn keep_alive_here(&self, lease: i64) -> Result<i64, Status> {
+        if !self.is_primary() {
+            return Err(status::NOT_PRIMARY);
+        }
+        // Confirm leadership: a paused leader may have been replaced, and its successor would not honour the renewal.
+        match self.read_point().await {
+            Err(error) if error == status::LEADER_CHANGED => return Err(status::NOT_PRIMARY),
+            result => result?,
+        }
+        blocking::failpoint(self.runtime(), "beforeCheckpointInLeaseRenew").await;
+        if self.shared.lessor().is_checkpointed(lease, self.now()) {
+            // Clear the checkpoint first, or a new leader would restore the shorter TTL.
+            let checkpoints = vec![LeaseCheckpoint { id: lease, remaining_ttl: 0 }];
+            self.propose(&Command::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })).await?;
+        }
+        for last_try in [false, true] {
+            let renewal = self.shared.lessor().renew(lease, self.now())?;
+            match renewal {
+                Renewal::Renewed(ttl) => {
+                    self.metrics().leases_renewed.inc();
+                    return Ok(ttl);
+                }
+                // The sender is dropped only when this member stops leading.
+                Renewal::Expired(revoked) => {
+                    return revoked.await.map(|()| 0).map_err(|_| status::NOT_PRIMARY);
+                }
+                Renewal::Missing if last_try => break,
+                // Its grant may be committed and not applied here yet.
+                Renewal::Missing => self.read_point().await?,
+            }
+        }
+        Ok(0)
+    }
+
+    /// The remaining TTL of a lease on the leader, or None if it does not exist. Fails with NOT_PRIMARY on other
+    /// members.
+    pub async fn lease_left_here(&self, id: i64, keys: bool) -> Result<Option<Left>, Status> {
+        if !self.is_primary() {
+            return Err(status::NOT_PRIMARY);
+        }
+        self.read_point().await?;
+        let Some((granted_ttl, ttl)) = self.lease_ttl(id) else { return Ok(None) };
+        if !self.is_primary() {
+            return Err(status::LEADER_CHANGED);
+        }
+        let keys = if keys { self.root().view().lease_keys(id)? } else { Vec::new() };
+        Ok(Some(Left { header: None, id, ttl, granted_ttl, keys }))
+    }
+
+    /// Like [`Handle::keep_alive_here`], but forwards the call to the leader if necessary.
+    pub async fn keep_alive(&self, lease: i64) -> Result<i64, Status> {
+        self.call_leader(|| self.keep_alive_here(lease), |answer| LeaseAsked::Renew { id: lease, answer })
+            .await
+    }
+
+    /// Like [`Handle::lease_left_here`], but forwards the call to the leader if necessary.
+    pub async fn lease_left(&self, id: i64, keys: bool) -> Result<Option<Left>, Status> {
+        let local = async || {
+            if self.is_primary() {
+                blocking::failpoint(self.runtime(), "beforeLookupWhenLeaseTimeToLive").await;
+            }
+            self.lease_left_here(id, keys).await
+        };
+        self.call_leader(local, |answer| LeaseAsked::Left { id, keys, answer }).await
+    }
+
+    /// Serves a call locally if this member leads, and forwards it otherwise. Retries until the request times out.
+    async fn call_leader<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        local: impl Fn() -> F,
+        forwarded: impl Fn(oneshot::Sender<Result<T, Status>>) -> LeaseAsked,
+    ) -> Result<T, Status> {
+        let started = self.now();
+        loop {
+            match local().await {
+                Err(error) if error == status::NOT_PRIMARY => {}
+                response => return response,
+            }
+            let (answer, response) = oneshot::channel();
+            self.shared.inbox.push(|input| input.lease_calls.push(forwarded(answer)))?;
+            if let Ok(answer) = response.await {
+                return answer;
+            }
+            if self.now() >= started + self.request_timeout() {
+                let leaderless = self.facts().leader == 0;
+                return Err(if leaderless { status::NO_LEADER } else { status::TIMEOUT });
+            }
+        }
+    }
+}
+
+impl LeaseAsked {
+    /// Serves a forwarded call directly from the leader's handle, for an embedding that has all members in one process.
+    pub async fn answer_from(self, leader: Handle) {
+        match self {
+            LeaseAsked::Renew { id, answer } => respond_if_primary(answer, leader.keep_alive_here(id).await),
+            LeaseAsked::Left { id, keys, answer } => {
+                respond_if_primary(answer, leader.lease_left_here(id, keys).await)
+            }
+        }
+    }
+}
+
+/// Drops the responder if the call reached a member that no longer leads. The caller then retries.
+fn respond_if_primary<T>(responder: oneshot::Sender<Result<T, Status>>, result: Result<T, Status>) {
+    if !matches!(&result, Err(error) if *error == status::NOT_PRIMARY) {
+        respond(responder, result);
+    }
+}

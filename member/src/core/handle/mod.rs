@@ -1,0 +1,171 @@
+//! The interface through which request handlers and the transport use the core.
+//!
+//! This file reads published state and never involves the core's task. `requests` sends work to that task, `leases`
+//! has the calls that only the leader can answer, and `access` identifies and authorizes the caller.
+
+mod access;
+mod leases;
+mod requests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use trilith_engine::{Reader, Root};
+use trilith_proto::etcdserverpb::ResponseHeader;
+use trilith_wal::Stats;
+
+pub use self::requests::OverQuota;
+use super::facts::Facts;
+use super::shared::{Shared, lock};
+use crate::apply::Answer;
+use crate::apply::quota::Quota;
+use crate::auth::Caller;
+use crate::metrics::Metrics;
+use crate::reply::Reply;
+use crate::runtime::Runtime;
+use crate::watch::Hub;
+
+/// A cheap, thread-safe reference to a core, with the credentials of one caller.
+///
+/// Every request is made on that caller's behalf. A handle is anonymous unless it comes from [`Handle::called_by`].
+#[derive(Debug, Clone)]
+pub struct Handle {
+    shared: Arc<Shared>,
+    caller: Caller,
+}
+
+impl Handle {
+    pub(super) fn new(shared: Arc<Shared>) -> Handle {
+        Handle { shared, caller: Caller::default() }
+    }
+
+    /// Waits until the core has new input. Only the task that steps the core may call this.
+    pub async fn woken(&self) {
+        self.shared.inbox.notified().await;
+    }
+
+    /// Waits until the member has published its attributes to the cluster, and may serve requests.
+    pub async fn ready(&self) -> bool {
+        self.shared.ready.subscribe().wait_for(|ready| *ready).await.is_ok_and(|ready| *ready)
+    }
+
+    /// Whether [`Handle::ready`] would return at once.
+    pub fn is_ready(&self) -> bool {
+        self.shared.is_ready()
+    }
+
+    /// Waits until no leader has been known for three election timeouts.
+    pub async fn leader_lost(&self) {
+        // This cannot fail: the handle keeps the sender alive.
+        let _ = self.shared.leader_is_lost.subscribe().wait_for(|lost| *lost).await;
+    }
+
+    /// Registers a function that returns how long a peer has been connected. Only the first call has an effect.
+    pub fn set_contact(&self, uptime: impl Fn(u64) -> Option<Duration> + Send + Sync + 'static) {
+        self.shared.connections.register(Box::new(uptime));
+    }
+
+    /// The latest published root.
+    pub fn root(&self) -> Root {
+        self.shared.reader.root()
+    }
+
+    /// A source of roots that stays valid when a snapshot replaces the store.
+    pub fn reader(&self) -> Reader {
+        self.shared.reader.clone()
+    }
+
+    /// The registry of watchers.
+    pub fn hub(&self) -> Arc<Hub> {
+        Arc::clone(&self.shared.hub)
+    }
+
+    /// The member's metrics.
+    pub fn metrics(&self) -> &Arc<Metrics> {
+        &self.shared.metrics
+    }
+
+    pub(crate) fn runtime(&self) -> &'static dyn Runtime {
+        self.shared.runtime
+    }
+
+    /// The member's ids, raft position and store size.
+    pub fn facts(&self) -> Facts {
+        self.shared.facts.load(self.shared.ids.cluster_id, self.shared.ids.member_id)
+    }
+
+    /// Whether this member has no vote.
+    pub fn is_learner(&self) -> bool {
+        self.shared.facts.is_learner()
+    }
+
+    /// Each member's id and last replicated index. Empty unless this member leads.
+    pub fn progress(&self) -> Vec<(u64, u64)> {
+        lock(&self.shared.progress).clone()
+    }
+
+    /// A recent sample of the number of pending proposals, and of the log's counters.
+    pub fn figures(&self) -> (usize, Stats) {
+        lock(&self.shared.stats).clone()
+    }
+
+    /// Whether the disk is full, so that requests that need space are rejected.
+    pub fn is_disk_full(&self) -> bool {
+        self.shared.is_disk_full()
+    }
+
+    /// Whether the store can grow by `cost` bytes within its quota.
+    pub fn has_room(&self, cost: u64) -> bool {
+        self.quota().has_room(self.shared.facts.db_size(), cost)
+    }
+
+    /// The core's time as of its last step.
+    pub fn now(&self) -> Duration {
+        self.shared.now()
+    }
+
+    /// [`Handle::now`] as Unix time.
+    pub fn unix_seconds(&self) -> u64 {
+        self.shared.unix_seconds()
+    }
+
+    /// A response header with the ids of this cluster and member.
+    pub fn header(&self, revision: i64, raft_term: u64) -> ResponseHeader {
+        self.shared.header(revision, raft_term)
+    }
+
+    /// Encodes a successful response.
+    pub fn reply<M: prost::Message>(&self, message: &M) -> Answer {
+        Ok(Reply::of(message))
+    }
+
+    /// How long a request may wait for the cluster.
+    pub fn request_timeout(&self) -> Duration {
+        self.shared.limits.request_timeout
+    }
+
+    /// --quota-backend-bytes.
+    pub fn quota(&self) -> Quota {
+        self.shared.limits.quota
+    }
+
+    /// --max-txn-ops.
+    pub fn max_txn_ops(&self) -> usize {
+        self.shared.limits.max_txn_ops
+    }
+
+    /// --max-request-bytes.
+    pub fn max_request_bytes(&self) -> usize {
+        self.shared.limits.max_request_bytes
+    }
+
+    /// --warning-apply-duration.
+    pub fn slow_apply(&self) -> Duration {
+        self.shared.limits.slow_apply
+    }
+
+    /// --strict-reconfig-check: reject membership changes that put the quorum at risk.
+    pub fn strict_reconfig_check(&self) -> bool {
+        self.shared.limits.strict_reconfig_check
+    }
+}

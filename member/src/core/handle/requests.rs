@@ -1,0 +1,200 @@
+//! Requests that go through the core's inbox: proposals, linearizable reads, maintenance, and input from peers.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use trilith_proto::etcdserverpb::AlarmType;
+use trilith_proto::raftpb;
+
+use super::Handle;
+use crate::apply::Answer;
+use crate::apply::command::{self, Command};
+use crate::auth::Identity;
+use crate::blocking;
+use crate::core::alarm;
+use crate::core::inbox::{ConfProposal, Overflow, Proposal};
+use crate::core::peers::PeerEvent;
+use crate::core::reads::ReadRequest;
+use crate::core::transfers::Transfer;
+use crate::metrics::Stopwatch;
+use crate::status::{self, Code, Status};
+use crate::upkeep::install::ReceivedSnapshot;
+use crate::upkeep::pressure::needs_space;
+
+/// As in etcd, proposals are rejected while more committed entries than this wait to be applied.
+const MAX_UNAPPLIED_ENTRIES: u64 = 5000;
+
+/// The rejection of a request that exceeds the quota. It completes once the NOSPACE alarm is raised.
+pub type OverQuota = Pin<Box<dyn Future<Output = Status> + Send>>;
+
+impl Handle {
+    /// Proposes a command and waits until this member has applied it. Returns the encoded response with its header.
+    ///
+    /// Dropping the future cancels the request, unless it is already in the log.
+    pub fn propose(&self, command: &Command) -> impl Future<Output = Answer> + Send + use<> {
+        let (kind, mut stopwatch) = (command.kind(), Stopwatch::start());
+        let (submitted, metrics) = (self.submit(command, stopwatch), Arc::clone(&self.shared.metrics));
+        async move {
+            let answer = match submitted {
+                // The core drops a responder only when it stops.
+                Ok(response) => response.await.unwrap_or(Err(status::STOPPED)),
+                Err(rejection) => Err(rejection),
+            };
+            metrics.requested(kind, &answer, stopwatch.lap());
+            answer
+        }
+    }
+
+    fn submit(&self, command: &Command, stopwatch: Stopwatch) -> Result<oneshot::Receiver<Answer>, Status> {
+        if self.shared.facts.unapplied_entries() > MAX_UNAPPLIED_ENTRIES {
+            return Err(status::TOO_MANY_REQUESTS);
+        }
+        if self.is_disk_full() && needs_space(command) {
+            return Err(status::NO_SPACE);
+        }
+        let identity = match command {
+            // A client that logs in has no identity yet.
+            Command::Authenticate(_) => Identity::default(),
+            _ => self.identity()?,
+        };
+        let id = self.shared.next_request_id();
+        let data = command::encode(id, identity, command);
+        if data.len() > self.max_request_bytes() {
+            return Err(status::REQUEST_TOO_LARGE);
+        }
+        let (responder, response) = oneshot::channel();
+        let proposal = Proposal { id, data, started: self.now(), stopwatch, responder };
+        self.shared.inbox.push(|input| input.proposals.push(proposal))?;
+        Ok(response)
+    }
+
+    /// Proposes a conf change under a new request id, and waits until it is applied or rejected.
+    pub async fn propose_conf_change(&self, mut change: raftpb::ConfChange) -> Answer {
+        let (id, started, inbox) = (self.shared.next_request_id(), self.now(), &self.shared.inbox);
+        change.id = Some(id);
+        inbox
+            .call(|input, responder| input.conf_changes.push(ConfProposal { id, change, started, responder }))
+            .await?
+    }
+
+    /// Returns a rejection if `cost` more bytes would exceed the quota. Handlers call this before any other check.
+    pub fn over_quota(&self, cost: u64) -> Option<OverQuota> {
+        if self.has_room(cost) {
+            return None;
+        }
+        let facts = self.facts();
+        let alarm =
+            (!facts.no_space).then(|| self.propose(&alarm::activate(facts.member_id, AlarmType::Nospace)));
+        Some(Box::pin(async move {
+            if let Some(alarm) = alarm {
+                // As in etcd, the request is rejected even if the alarm fails.
+                let _ = alarm.await;
+            }
+            status::NO_SPACE
+        }))
+    }
+
+    /// Waits for a linearizable read point: a root taken afterwards has every write acknowledged before this call.
+    pub async fn read_point(&self) -> Result<(), Status> {
+        trilith_failpoint::plant!("bugSkipReadIndex", Ok(()));
+        if self.shared.reads_are_local() {
+            return Ok(());
+        }
+        self.read_point_of_core().await
+    }
+
+    /// Like [`Handle::read_point`], but always goes through the core, and so proves that it is responsive.
+    pub async fn read_point_of_core(&self) -> Result<(), Status> {
+        let started = self.now();
+        self.shared
+            .inbox
+            .call(|input, responder| input.reads.push(ReadRequest { started, responder }))
+            .await?
+    }
+
+    /// Waits for a linearizable read point on behalf of a request that etcd sends through the log although it only
+    /// reads. The request is counted like a proposal, and fails like one when no leader is known.
+    pub async fn read_point_for(&self, command: &Command) -> Result<(), Status> {
+        let (mut stopwatch, leader) = (Stopwatch::start(), self.facts().leader);
+        let result = self.read_point().await.map_err(|error| match leader {
+            0 if error == status::TIMEOUT => status::DEADLINE_EXCEEDED,
+            _ => error,
+        });
+        self.metrics().requested(command.kind(), &result, stopwatch.lap());
+        result
+    }
+
+    /// Transfers leadership to another member, and waits until that member leads.
+    pub async fn transfer_leader(&self, to: u64) -> Result<(), Status> {
+        let (started, inbox) = (self.now(), &self.shared.inbox);
+        inbox.call(|input, responder| input.transfers.push(Transfer { to, started, responder })).await?
+    }
+
+    /// Passes an event from the transport to the core. A stopped core ignores it.
+    ///
+    /// # Errors
+    /// Too many events of this kind are queued.
+    pub fn peer_event(&self, event: PeerEvent) -> Result<(), Overflow> {
+        self.shared.inbox.push_peer_event(event)
+    }
+
+    /// Passes on a MsgSnap whose database the transport has stored. Waits until a durable store is built from it, or
+    /// until it turns out not to be needed.
+    pub async fn install_snapshot(&self, message: raftpb::Message) -> Result<(), Status> {
+        let inbox = &self.shared.inbox;
+        inbox.call(|input, responder| input.snapshots.push(ReceivedSnapshot { message, responder })).await?
+    }
+
+    /// Shrinks the store's file as far as possible. Other requests continue, and concurrent calls share the work.
+    pub async fn defragment(&self) -> Result<(), Status> {
+        self.fail_at("defragOpenFileError").await?;
+        blocking::failpoint(self.runtime(), "defragBeforeCopy").await;
+        self.fail_at("defragdbFail").await?;
+        self.shared.inbox.call(|input, responder| input.defragments.push(responder)).await
+    }
+
+    /// Defragments the store if at least `bytes` of its file are free, and logs the result.
+    pub async fn defragment_if_it_frees(&self, bytes: u64) {
+        let before = self.facts();
+        let free = before.db_size.saturating_sub(before.db_size_in_use);
+        if free < bytes {
+            log::info!("free-bytes" = free, "bootstrap-defrag-threshold-bytes" = bytes; "Skipping defragmentation");
+            return;
+        }
+        match self.defragment().await {
+            Ok(()) => log::info!(
+                "size-bytes-before" = before.db_size, "size-bytes-after" = self.facts().db_size;
+                "finished defragmenting"
+            ),
+            Err(error) => log::warn!(error = error.message.as_ref(); "failed to defragment"),
+        }
+    }
+
+    /// Evaluates a failpoint whose argument is an error message.
+    async fn fail_at(&self, point: &'static str) -> Result<(), Status> {
+        match blocking::failpoint(self.runtime(), point).await {
+            Some(text) => Err(Status { code: Code::Unknown, message: text.into() }),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+    use crate::core::{Core, Facts};
+
+    #[test]
+    fn z2_requests_are_refused_while_too_many_entries_wait_to_be_applied() {
+        let disk = Arc::new(trilith_disk::sim::SimDisk::new());
+        let config = Config { map: false, ..Config::new("data".into(), disk, &crate::runtime::Inline) };
+        let (_core, handle) = Core::open(config).unwrap();
+        let put = Command::Put(trilith_proto::etcdserverpb::PutRequest::default());
+        for (commit, refused) in [(5001, None), (5002, Some(status::TOO_MANY_REQUESTS))] {
+            handle.shared.publish_facts(&Facts { commit, applied: 1, ..Facts::default() }, false, false);
+            assert_eq!(handle.submit(&put, Stopwatch::start()).err(), refused);
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! The queue through which request handlers and the transport reach the core.
+//!
+//! Senders hold its lock for a few instructions. The core takes all input at once by swapping buffers, and only the
+//! first sender after that wakes it.
+
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{Notify, oneshot};
+use trilith_proto::raftpb::{ConfChange, MessageType};
+
+use super::leases::LeaseAsked;
+use super::peers::PeerEvent;
+use super::reads::ReadRequest;
+use super::transfers::Transfer;
+use crate::answers::Responder;
+use crate::metrics::Stopwatch;
+use crate::status::{self, Status};
+use crate::upkeep::install::ReceivedSnapshot;
+
+/// Applies separately to forwarded proposals and to other peer events, so that proposals cannot crowd out heartbeats.
+const MAX_PEER_EVENTS: usize = 4096;
+
+/// A peer event was dropped because the queue is full. Its sender will retry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the queue of peers' messages is full")]
+pub struct Overflow;
+
+/// A client's encoded request.
+#[derive(Debug)]
+pub(super) struct Proposal {
+    pub(super) id: u64,
+    pub(super) data: Bytes,
+    pub(super) started: Duration,
+    pub(super) stopwatch: Stopwatch,
+    pub(super) responder: Responder,
+}
+
+#[derive(Debug)]
+pub(super) struct ConfProposal {
+    pub(super) id: u64,
+    pub(super) change: ConfChange,
+    pub(super) started: Duration,
+    pub(super) responder: Responder,
+}
+
+/// Everything that has arrived since the last step.
+#[derive(Debug, Default)]
+pub(super) struct Input {
+    pub(super) proposals: Vec<Proposal>,
+    pub(super) conf_changes: Vec<ConfProposal>,
+    pub(super) reads: Vec<ReadRequest>,
+    pub(super) defragments: Vec<oneshot::Sender<()>>,
+    pub(super) transfers: Vec<Transfer>,
+    pub(super) snapshots: Vec<ReceivedSnapshot>,
+    pub(super) lease_calls: Vec<LeaseAsked>,
+    pub(super) peer_events: Vec<PeerEvent>,
+    /// How many of `peer_events` are forwarded proposals.
+    peer_proposals: usize,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    input: Input,
+    is_notified: bool,
+    is_closed: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Inbox {
+    state: Mutex<State>,
+    notify: Notify,
+}
+
+impl Inbox {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no holder of this lock panics")
+    }
+
+    /// Adds input and wakes the core. Fails with STOPPED once the inbox is closed.
+    pub(super) fn push<T>(&self, add: impl FnOnce(&mut Input) -> T) -> Result<T, Status> {
+        let mut state = self.lock();
+        if state.is_closed {
+            return Err(status::STOPPED);
+        }
+        let result = add(&mut state.input);
+        let was_notified = std::mem::replace(&mut state.is_notified, true);
+        drop(state);
+        if !was_notified {
+            self.notify.notify_one();
+        }
+        Ok(result)
+    }
+
+    /// Adds a request and waits for its response. Fails with STOPPED if the core stops first.
+    pub(super) async fn call<T>(
+        &self,
+        add: impl FnOnce(&mut Input, oneshot::Sender<T>),
+    ) -> Result<T, Status> {
+        let (responder, response) = oneshot::channel();
+        self.push(|input| add(input, responder))?;
+        response.await.map_err(|_| status::STOPPED)
+    }
+
+    /// Adds a peer event. A closed inbox ignores it.
+    pub(super) fn push_peer_event(&self, event: PeerEvent) -> Result<(), Overflow> {
+        let is_proposal =
+            matches!(&event, PeerEvent::Message(message) if message.r#type() == MessageType::MsgProp);
+        let add = |input: &mut Input| {
+            let others = input.peer_events.len() - input.peer_proposals;
+            let queued = if is_proposal { input.peer_proposals } else { others };
+            if queued >= MAX_PEER_EVENTS {
+                return Err(Overflow);
+            }
+            input.peer_proposals += usize::from(is_proposal);
+            input.peer_events.push(event);
+            Ok(())
+        };
+        self.push(add).unwrap_or(Ok(()))
+    }
+
+    /// Exchanges the queued input for drained buffers, which keep their capacity.
+    pub(super) fn swap(&self, drained: &mut Input) {
+        drained.peer_proposals = 0;
+        let mut state = self.lock();
+        state.is_notified = false;
+        std::mem::swap(&mut state.input, drained);
+    }
+
+    pub(super) async fn notified(&self) {
+        self.notify.notified().await;
+    }
+
+    pub(super) fn close(&self) {
+        self.lock().is_closed = true;
+    }
+}

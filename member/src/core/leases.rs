@@ -1,0 +1,103 @@
+//! The core's part in leases: the primary revokes and checkpoints them, and followers forward calls to the leader.
+//!
+//! Renewals do not go through the log, so only the leader knows a lease's remaining TTL. A follower hands such calls
+//! to its embedding, which sends them to the leader's peer port.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use trilith_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseTimeToLiveResponse};
+
+use super::timer::Timer;
+use crate::apply::command::Command;
+use crate::lease::{self, Lessor};
+use crate::status::Status;
+
+/// Enough to revoke hundreds of thousands of leases in seconds, while delaying other writes by only milliseconds.
+const MAX_REVOKES_IN_FLIGHT: usize = 512;
+pub(super) const MAX_CHECKPOINT_ENTRIES_PER_SCAN: usize = 8;
+
+/// The leader's response to a time-to-live call, without a header.
+pub type Left = LeaseTimeToLiveResponse;
+
+/// A lease call that a follower forwards to the leader. Dropping it unanswered makes the caller retry.
+#[derive(Debug)]
+pub enum LeaseAsked {
+    /// Renews a lease.
+    Renew {
+        /// The lease.
+        id: i64,
+        /// Receives the TTL in seconds, or 0 if the lease does not exist.
+        answer: oneshot::Sender<Result<i64, Status>>,
+    },
+    /// Asks for a lease's remaining TTL.
+    Left {
+        /// The lease.
+        id: i64,
+        /// Also list the attached keys.
+        keys: bool,
+        /// Receives None if the lease does not exist.
+        answer: oneshot::Sender<Result<Option<Left>, Status>>,
+    },
+}
+
+/// Calls that wait for a leader to be forwarded to.
+#[derive(Debug, Default)]
+pub(super) struct LeaseCalls(Vec<LeaseAsked>);
+
+impl LeaseCalls {
+    pub(super) fn enqueue(&mut self, calls: &mut Vec<LeaseAsked>) {
+        self.0.append(calls);
+    }
+
+    /// Moves the calls to `outgoing` if another member leads.
+    pub(super) fn forward(&mut self, leader: u64, own_id: u64, outgoing: &mut Vec<LeaseAsked>) {
+        if leader != 0 && leader != own_id {
+            outgoing.append(&mut self.0);
+        }
+    }
+
+    /// Makes the callers check again whether this member leads or their time is up.
+    pub(super) fn retry_all(&mut self) {
+        self.0.clear();
+    }
+}
+
+/// Paces the primary's search for expired leases, and their revocation.
+#[derive(Debug, Default)]
+pub(super) struct LeaseExpiry {
+    scan: Timer,
+    revokes_in_flight: usize,
+}
+
+impl LeaseExpiry {
+    /// Returns whether the lessor should scan now.
+    pub(super) fn begin_scan(&mut self, now: Duration) -> bool {
+        self.scan.fire(now, lease::SCAN_INTERVAL)
+    }
+
+    /// Takes a lease from `next_expired`, unless too many revocations are in flight.
+    pub(super) fn begin_revoke(&mut self, next_expired: impl FnOnce() -> Option<i64>) -> Option<i64> {
+        if self.revokes_in_flight >= MAX_REVOKES_IN_FLIGHT {
+            return None;
+        }
+        let lease = next_expired()?;
+        self.revokes_in_flight += 1;
+        Some(lease)
+    }
+
+    pub(super) fn revoke_finished(&mut self) {
+        self.revokes_in_flight -= 1;
+    }
+}
+
+/// The next batch of remaining TTLs to replicate, so that a new leader does not restart long leases.
+pub(super) fn next_checkpoint(now: Duration, lessor: &mut Lessor) -> Option<Command> {
+    let due = lessor.due_checkpoints(now);
+    if due.is_empty() {
+        return None;
+    }
+    let checkpoints =
+        due.into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl }).collect();
+    Some(Command::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }))
+}

@@ -1,0 +1,352 @@
+//! The path from the log into the store: applies committed entries, or switches to a snapshot that covers them.
+//!
+//! The order is fixed: apply a batch, publish the root, notify watchers, and only then answer clients. So a client
+//! that has its response can read its own write.
+
+use bytes::Bytes;
+use trilith_engine::{Change, Store, StoreError};
+use trilith_proto::etcdserverpb::{AlarmType, EmptyResponse};
+use trilith_proto::raftpb::ConfChange;
+use trilith_raft::{Body, Committed};
+
+use super::Core;
+use crate::apply::alarm::Alarms;
+use crate::apply::auth::{Auth, ROOT};
+use crate::apply::command::{self, Command};
+use crate::apply::conf_change::conf_change;
+use crate::apply::{self, Applied, ApplyError, Context, members};
+use crate::auth::Identity;
+use crate::config::Config;
+use crate::core::peers::Membership;
+use crate::core::proposals::Waiter;
+use crate::error::Fatal;
+use crate::lease::Lessor;
+use crate::reply::Reply;
+use crate::status::{self, Status};
+use crate::upkeep::install::Progress;
+use crate::{slow, trace};
+
+/// A large batch, as after a restart, is published after each such amount of entries, which frees their memory.
+const MAX_UNPUBLISHED_BYTES: usize = 4 << 20;
+/// A step stops applying entries after this amount of responses. Large reads in transactions then delay neither
+/// heartbeats nor other requests.
+const MAX_ANSWER_BYTES_PER_STEP: usize = 1 << 20;
+
+/// What applied entries change in memory, besides the store.
+#[derive(Debug)]
+pub(super) struct AppliedState {
+    pub(super) auth: Auth,
+    pub(super) alarms: Alarms,
+    /// Changes that watchers have not been given yet.
+    pub(super) unpublished: Vec<Change>,
+}
+
+impl AppliedState {
+    /// Internal proposals run as root.
+    pub(super) fn internal_identity(&self) -> Identity {
+        let switch = self.auth.switch();
+        if !switch.enabled {
+            return Identity::default();
+        }
+        Identity { user: ROOT.to_owned(), revision: switch.revision }
+    }
+}
+
+impl Core {
+    /// Whether the last step has left committed entries to the next one.
+    pub fn has_more_to_apply(&self) -> bool {
+        !self.raft_output.committed.is_empty() && !self.upkeep.installer.is_replacing()
+    }
+
+    fn has_answered_enough(&self) -> bool {
+        self.answers.bytes_in_step() >= MAX_ANSWER_BYTES_PER_STEP
+    }
+
+    pub(super) fn apply_committed(&mut self) -> Result<(), Fatal> {
+        if self.upkeep.installer.is_replacing() || self.has_answered_enough() {
+            return Ok(());
+        }
+        if !self.raft_output.committed.is_empty() {
+            let mut committed = std::mem::take(&mut self.raft_output.committed);
+            let mut entries = committed.drain(..);
+            self.apply_batch(&mut entries)?;
+            let remaining: Vec<_> = entries.collect();
+            committed.extend(remaining);
+            self.raft_output.committed = committed;
+        }
+        self.answers.send_all();
+        Ok(())
+    }
+
+    /// Applies and publishes entries until they run out or the step has answered enough.
+    fn apply_batch(&mut self, entries: impl Iterator<Item = Committed>) -> Result<(), Fatal> {
+        self.latency.begin_batch();
+        let (mut unpublished_index, mut unpublished_bytes) = (None, 0);
+        for entry in entries {
+            let (applied, _) = self.store.applied();
+            let (index, term) = (entry.index, entry.term);
+            if index <= applied {
+                continue;
+            }
+            if let Body::Normal(data) = &entry.body {
+                unpublished_bytes += data.len();
+            }
+            self.apply_entry(entry, applied).map_err(|error| Fatal::Entry { index, term, error })?;
+            self.store.set_applied(index, term);
+            unpublished_index = Some(index);
+            if unpublished_bytes >= MAX_UNPUBLISHED_BYTES {
+                (unpublished_index, unpublished_bytes) = (None, 0);
+                self.publish_applied(index);
+            }
+            if self.has_answered_enough() {
+                break;
+            }
+        }
+        if let Some(index) = unpublished_index {
+            self.publish_applied(index);
+        }
+        Ok(())
+    }
+
+    /// Makes all entries up to `index` visible to readers and watchers.
+    fn publish_applied(&mut self, index: u64) {
+        self.node.applied(index);
+        self.upkeep.truncation.truncate_if_due(self.now, index, &mut self.node);
+        self.upkeep.checkpoints.mark_dirty();
+        self.shared.set_auth(self.state.auth.switch());
+        trilith_failpoint::hit("beforeWritebackBuf");
+        self.store.publish();
+        trilith_failpoint::hit("afterWritebackBuf");
+        self.publish_facts();
+        if !self.state.unpublished.is_empty() {
+            self.shared.hub.publish(std::mem::take(&mut self.state.unpublished));
+        }
+        trilith_failpoint::hit("trilithBeforeAnswers");
+    }
+
+    fn apply_entry(&mut self, entry: Committed, applied: u64) -> Result<(), ApplyError> {
+        if entry.index != applied + 1 {
+            return Err(ApplyError::Broken(format!("gap in the log: the last applied entry is {applied}")));
+        }
+        match entry.body {
+            Body::Normal(data) if self.is_noop(&data) => Ok(()),
+            Body::Normal(data) => self.apply_request(data, entry.index, entry.term),
+            Body::ConfChange(change) => self.apply_conf_change(&change),
+        }
+    }
+
+    /// Whether this is the empty entry with which a leader begins its term.
+    fn is_noop(&self, data: &[u8]) -> bool {
+        trilith_failpoint::plant!(
+            "bugSkipOnReplay",
+            data.is_empty() || !self.leadership.has_ever_seen_leader()
+        );
+        data.is_empty()
+    }
+
+    fn apply_request(&mut self, data: Bytes, index: u64, term: u64) -> Result<(), ApplyError> {
+        trilith_failpoint::hit("beforeApplyOneEntryNormal");
+        self.upkeep.checkpoints.entry_applied(data.len());
+        let request = command::decode(data.clone())?;
+        let Some(command) = request.command else { return Ok(()) };
+        let (waiter, timing) = self.proposals.take(request.id).unzip();
+        let context = Context {
+            header: self.shared.header(0, term),
+            now: self.now,
+            index,
+            identity: request.identity,
+            wanted: false,
+            lessor: &self.shared.lessor,
+            alarms: &mut self.state.alarms,
+            auth: &mut self.state.auth,
+            logins: &self.shared.logins,
+            quota: self.config.quota,
+            keeps_checkpoints: self.config.lease_checkpoint_persist,
+            metrics: &self.shared.metrics,
+            changes: &mut self.state.unpublished,
+        };
+        let kind = command.kind();
+        let compacts = matches!(command, Command::Compaction(_));
+        let sets_version = matches!(command, Command::ClusterVersionSet(_) | Command::DowngradeInfoSet(_));
+        if compacts {
+            trilith_failpoint::hit("compactBeforeCommitScheduledCompact");
+        }
+        let outcome = execute(&mut self.store, command, waiter.as_ref(), context)?;
+        if compacts {
+            trilith_failpoint::hit("compactAfterCommitScheduledCompact");
+            self.upkeep.compactor.request_scan();
+        }
+        if sets_version {
+            self.version.reload(self.now, self.store.view())?;
+        }
+
+        let rejected = matches!(outcome, Applied::Done(Err(_)) | Applied::AfterCompaction(Err(_)));
+        let took = self.latency.entry_applied();
+        self.shared.metrics.applied(kind, !rejected, took);
+        if let Some(steps) = timing.and_then(|timing| self.latency.breakdown(self.now, timing, index, took)) {
+            trace::entry(&steps, data.clone(), self.store.view().revision());
+        }
+        if took > self.config.slow_apply {
+            slow::entry(&self.shared.metrics, took, self.config.slow_apply, data, &outcome);
+        }
+        self.route_outcome(outcome, waiter);
+        Ok(())
+    }
+
+    /// Completes a request, or leaves its response with the component that it has to wait for.
+    fn route_outcome(&mut self, outcome: Applied, waiter: Option<Waiter>) {
+        if matches!(outcome, Applied::OverQuota) {
+            self.raise_alarm(AlarmType::Nospace);
+        }
+        let Some(waiter) = waiter else { return };
+        match (outcome, waiter) {
+            (Applied::AfterCompaction(answer), Waiter::Client(responder)) => {
+                self.upkeep.compactor.answer_after(self.store.view().compact_revision(), responder, answer);
+            }
+            (Applied::OverQuota, Waiter::Client(responder)) => {
+                self.pending_alarms.reject_over_quota(responder, &mut self.answers);
+            }
+            (Applied::OverQuota, waiter) => self.complete_proposal(waiter, Err(status::NO_SPACE)),
+            (Applied::Done(answer) | Applied::AfterCompaction(answer), waiter) => {
+                self.complete_proposal(waiter, answer);
+            }
+        }
+    }
+
+    fn apply_conf_change(&mut self, change: &ConfChange) -> Result<(), ApplyError> {
+        trilith_failpoint::hit("beforeApplyOneConfChange");
+        let outcome = conf_change(&mut self.store, change, self.config.max_learners)?;
+        self.group.conf_state = self.node.apply_conf_change(change_for_raft(change, &outcome));
+        members::put_conf_state(&mut self.store, &self.group.conf_state)?;
+        if outcome.is_ok() {
+            self.reload_membership()?;
+        }
+        if let Some((waiter, _)) = change.id.and_then(|id| self.proposals.take(id)) {
+            self.complete_proposal(waiter, outcome.map(|()| Reply::of(&EmptyResponse {})));
+        }
+        Ok(())
+    }
+
+    pub(super) fn reload_membership(&mut self) -> Result<(), StoreError> {
+        let view = self.store.view();
+        let membership = Membership { members: members::list(view)?, removed: members::removed(view)? };
+        self.upkeep.truncation.retain_members(&membership.members);
+        self.peers.set_membership(self.now, membership, self.group.own_id);
+        Ok(())
+    }
+
+    /// Returns whether a snapshot installation made progress.
+    pub(super) fn advance_installation(&mut self) -> Result<bool, Fatal> {
+        let store_is_busy = self.upkeep.has_store_job();
+        let installer = &mut self.upkeep.installer;
+        match installer.advance(&mut self.node, &mut self.raft_output, store_is_busy, &self.config)? {
+            Progress::Waiting => return Ok(false),
+            Progress::Advanced => {}
+            Progress::Ready { index, store } => self.replace_store(index, *store)?,
+        }
+        Ok(true)
+    }
+
+    fn replace_store(&mut self, index: u64, mut store: Store) -> Result<(), Fatal> {
+        self.state.auth = Auth::restore(&mut store)?;
+        self.shared.set_auth(self.state.auth.switch());
+        // The skipped entries may have deleted users or changed their passwords.
+        self.shared.logins.tokens.clear();
+        store.publish_to(&self.store.reader());
+        self.upkeep.installer.retire(std::mem::replace(&mut self.store, store));
+        self.reload_from_store()?;
+        self.node.applied(index);
+        // The skipped entries may include internal proposals. Those that are still needed are proposed again.
+        for waiter in self.proposals.take_internal_in_flight() {
+            self.complete_proposal(waiter, Err(status::TIMEOUT));
+        }
+        self.publish_facts();
+        log::info!(index, revision = self.store.view().revision(); "applied snapshot");
+        Ok(())
+    }
+
+    fn reload_from_store(&mut self) -> Result<(), Fatal> {
+        self.group.conf_state = members::conf_state(self.store.view())?;
+        self.state.alarms = Alarms::restore(self.store.view())?;
+        {
+            let mut lessor = self.shared.lessor();
+            lessor.clear();
+            load_leases(&self.store, &mut lessor, &self.config)?;
+        }
+        self.shared.hub.restore(self.store.view().revision());
+        self.upkeep.store_replaced();
+        self.check_disk_space();
+        self.version.reload(self.now, self.store.view())?;
+        Ok(self.reload_membership()?)
+    }
+}
+
+pub(super) fn load_leases(store: &Store, lessor: &mut Lessor, config: &Config) -> Result<(), Fatal> {
+    apply::restore_leases(store, lessor)
+        .map_err(|error| Fatal::Leases { path: config.store_path(), error: Box::new(error) })
+}
+
+/// Raft must see a rejected conf change too, as an empty one.
+fn change_for_raft<'c>(change: &'c ConfChange, outcome: &Result<(), Status>) -> Option<&'c ConfChange> {
+    trilith_failpoint::plant!("bugLoseConfChange", None);
+    outcome.is_ok().then_some(change)
+}
+
+/// Executes a command. Its response is built only if a client of this member still waits for it.
+fn execute(
+    store: &mut Store,
+    command: Command,
+    waiter: Option<&Waiter>,
+    mut context: Context<'_>,
+) -> Result<Applied, ApplyError> {
+    trilith_failpoint::plant!("bugApplyTwice", execute_twice_without_waiter(store, command, waiter, context));
+    context.wanted = waiter.is_some_and(Waiter::wants_response);
+    apply::apply(store, command, &mut context)
+}
+
+/// The planted bug of [`execute`].
+fn execute_twice_without_waiter(
+    store: &mut Store,
+    command: Command,
+    waiter: Option<&Waiter>,
+    mut context: Context<'_>,
+) -> Result<Applied, ApplyError> {
+    context.wanted = waiter.is_some_and(Waiter::wants_response);
+    let outcome = apply::apply(store, command.clone(), &mut context)?;
+    if waiter.is_none() {
+        apply::apply(store, command, &mut context)?;
+    }
+    Ok(outcome)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use tokio::sync::oneshot;
+    use trilith_disk::sim::SimDisk;
+
+    use super::*;
+    use crate::core::proposals::Payload;
+
+    #[test]
+    fn i3_an_unknown_entry_stops_the_member_with_its_index() {
+        for (data, cause) in [(&[0xe2, 0xea, 0x04, 0x00][..], "[9900]"), (&[0x22, 0x7f], "does not decode")] {
+            let disk = Arc::new(SimDisk::new());
+            let config = Config { map: false, ..Config::new("data".into(), disk, &crate::runtime::Inline) };
+            let (mut core, handle) = Core::open(config).unwrap();
+            core.step(Duration::ZERO).unwrap();
+            let applied = handle.facts().applied;
+            let (responder, _response) = oneshot::channel();
+            let payload = Payload::Request(Bytes::copy_from_slice(data));
+            core.proposals.add(1, payload, Waiter::Client(responder), Duration::ZERO, None);
+            let error = core.step(Duration::ZERO).unwrap_err().to_string();
+            assert!(
+                error.contains(&format!("log entry {}", applied + 1)) && error.contains(cause),
+                "{error}"
+            );
+            assert_eq!(handle.root().applied().0, applied, "the entry is not published");
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Connects the maintenance tasks of `upkeep` to the store and the log: hands out their jobs, and routes the results.
+
+use std::time::Duration;
+
+use trilith_engine::CheckpointDone;
+use trilith_proto::etcdserverpb::AlarmType;
+
+use super::Core;
+use crate::error::Fatal;
+use crate::upkeep::checkpoints::CheckpointKind;
+use crate::upkeep::{Job, JobKind, JobResult};
+
+/// How much of the log one job reads for a lagging follower.
+const LOG_READ_BYTES: usize = 8 << 20;
+
+impl Core {
+    /// Returns a job of this kind if one is due. Its result must go to [`Core::finish_job`] before the next one begins.
+    pub fn begin_job(&mut self, kind: JobKind) -> Result<Option<Job>, Fatal> {
+        let Core { upkeep, store, node, shared, answers, config, .. } = self;
+        let now = self.now;
+        Ok(match kind {
+            JobKind::Checkpoint | JobKind::CompactionScan | JobKind::ShrinkScan
+                if upkeep.installer.blocks_store_jobs() =>
+            {
+                None
+            }
+            JobKind::Checkpoint => {
+                upkeep.due_checkpoint(now, store, node).and_then(|kind| self.begin_checkpoint(kind))
+            }
+            JobKind::CompactionScan => {
+                let scan = upkeep.compactor.begin_scan(now, || shared.unix_seconds(), store, answers)?;
+                scan.map(Job::CompactionScan)
+            }
+            JobKind::Scrub => upkeep.scrubber.begin(now, store).map(Job::Scrub),
+            JobKind::ShrinkScan => upkeep.shrinker.begin_scan(store).map(Job::ShrinkScan),
+            JobKind::LogRead => node.begin_fetch().map(|fetch| {
+                Job::LogRead(node.log().entry_reader(fetch.from, fetch.to, fetch.terms, LOG_READ_BYTES))
+            }),
+            JobKind::Install => upkeep.installer.begin_job(config, || shared.is_ready()).map(Job::Install),
+        })
+    }
+
+    /// Handles the result of a job. The core should be stepped afterwards.
+    pub fn finish_job(&mut self, result: JobResult) -> Result<(), Fatal> {
+        match result {
+            JobResult::Checkpoint(done) => self.finish_checkpoint(*done?)?,
+            JobResult::CompactionScan(Ok(obsolete)) => self.upkeep.compactor.scan_finished(obsolete),
+            JobResult::CompactionScan(Err(error)) => {
+                self.upkeep.compactor.scan_failed(error, &mut self.answers);
+                self.report_damage();
+            }
+            JobResult::Scrub(progress) => {
+                self.upkeep.scrubber.finish(self.now, progress, self.store.size_in_use_bytes());
+                self.report_damage();
+            }
+            JobResult::ShrinkScan(plan) => self.upkeep.shrinker.finish_scan(&mut self.store, plan),
+            JobResult::LogRead(Ok(entries)) => self.node.fetched(entries),
+            JobResult::LogRead(Err(error)) => {
+                log::warn!(error:%;
+                    "failed to read old entries for a follower from the log; it gets a snapshot instead");
+                self.node.fetched(None);
+            }
+            JobResult::Install(result) => self.upkeep.installer.finish_job(result, &mut self.node),
+        }
+        Ok(())
+    }
+
+    /// For a shutdown: returns a checkpoint of all remaining changes. No other checkpoint may be running.
+    pub fn begin_last_checkpoint(&mut self) -> Option<Job> {
+        if !self.upkeep.checkpoints.is_dirty() || self.upkeep.installer.is_replacing() {
+            return None;
+        }
+        self.begin_checkpoint(CheckpointKind::Full)
+    }
+
+    fn begin_checkpoint(&mut self, kind: CheckpointKind) -> Option<Job> {
+        let (conf_state, log_bytes) = (&self.group.conf_state, self.node.log_bytes());
+        let job = self.upkeep.checkpoints.begin(self.now, kind, &mut self.store, conf_state, log_bytes)?;
+        Some(Job::Checkpoint(Box::new(job)))
+    }
+
+    fn finish_checkpoint(&mut self, done: CheckpointDone) -> Result<(), Fatal> {
+        let info = match self.store.finish_checkpoint(done) {
+            Err(error) if error.is_no_space() => {
+                self.upkeep.checkpoints.abandoned();
+                self.upkeep.disk.store_is_full(self.now, &error);
+                self.check_disk_space();
+                return Ok(());
+            }
+            result => result?,
+        };
+        self.upkeep.disk.store_has_space();
+        self.check_disk_space();
+        if let Some(conf_state) = self.upkeep.checkpoints.completed(&self.store, self.node.log_bytes())
+            && info.applied_index > 0
+        {
+            // A restart may fall back to the previous checkpoint, and then looks for its last applied entry.
+            let mut release = info.previous_applied_index.saturating_sub(1);
+            if !self.group.is_sole_member() {
+                release = release.min(self.upkeep.truncation.truncated_index());
+            }
+            self.node.checkpointed(info.applied_index, info.applied_term, conf_state, release)?;
+        }
+        Ok(())
+    }
+
+    /// Removes a slice of compacted revisions if one is due. If it returns true, the caller must report the duration
+    /// of the call to [`Core::record_slice_time`].
+    pub fn run_compaction_slice(&mut self) -> Result<bool, Fatal> {
+        let removed = self.upkeep.compactor.remove_slice(self.now, &mut self.store, &mut self.answers)?;
+        if removed {
+            self.upkeep.checkpoints.mark_dirty();
+        }
+        Ok(removed)
+    }
+
+    /// Paces the compaction by the duration of its last slice.
+    pub fn record_slice_time(&mut self, took: Duration) {
+        self.upkeep.compactor.record_slice_time(self.now, took, self.store.applied().0);
+    }
+
+    pub(super) fn shrink_step(&mut self) -> Result<(), Fatal> {
+        if self.upkeep.shrinker.step(self.now, &mut self.store)? {
+            self.upkeep.checkpoints.mark_dirty();
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_disk_space(&mut self) {
+        self.upkeep.disk.update(self.node.log_full(), |is_full| self.shared.set_disk_full(is_full));
+    }
+
+    /// Logs the damage that readers and jobs have found, and raises CORRUPT for it.
+    pub(super) fn report_damage(&mut self) {
+        for damage in self.store.take_damage() {
+            let (tree, page, error) = (damage.tree.name(), damage.page, damage.what.as_str());
+            log::error!(tree, page, error; "found damaged data in the database file: replace this member");
+            self.raise_alarm(AlarmType::Corrupt);
+        }
+    }
+}

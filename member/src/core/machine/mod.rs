@@ -1,0 +1,391 @@
+//! The core's state, and the order of a step.
+//!
+//! [`Core::step`] takes new input, runs timers, and drives raft as far as it goes without waiting for the disk. It
+//! never blocks and draws no random numbers. It is told the time, and reads a clock only for metrics and traces.
+//!
+//! `propose` has the path into the log, `commit` the path from the log into the store, and `jobs` the background work.
+
+mod commit;
+mod jobs;
+mod propose;
+
+use std::os::fd::BorrowedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use trilith_engine::Store;
+use trilith_proto::etcdserverpb::AlarmType;
+use trilith_raft::{Node, Output, RaftError};
+use trilith_wal::WalError;
+
+use self::commit::{AppliedState, load_leases};
+use super::alarm::PendingAlarms;
+use super::facts::Facts;
+use super::followers::FollowerLag;
+use super::group::Group;
+use super::handle::Handle;
+use super::inbox::{ConfProposal, Input, Proposal};
+use super::latency::Latency;
+use super::leadership::{self, Leadership, RoleChange};
+use super::leases::{LeaseCalls, LeaseExpiry};
+use super::peers::{Outgoing, PeerEvent, Peers};
+use super::proposals::{Announcement, Payload, Proposals, Waiter};
+use super::reads::Reads;
+use super::shared::{Shared, lock};
+use super::timer::Timer;
+use super::transfers::{self, Transfers};
+use super::version::ClusterVersion;
+use crate::answers::AnswerQueue;
+use crate::apply::alarm::Alarms;
+use crate::apply::auth::Auth;
+use crate::apply::{members, quota};
+use crate::config::Config;
+use crate::error::Fatal;
+use crate::lease::Lessor;
+use crate::start::{self, Opened};
+use crate::upkeep::Upkeep;
+
+/// How often timeouts are checked. It also bounds how far the time that handles see can lag.
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A member's state machine, owned and stepped by one task.
+#[derive(Debug)]
+pub struct Core {
+    node: Node,
+    store: Store,
+    shared: Arc<Shared>,
+    config: Config,
+    now: Duration,
+
+    // Derived from the store, and reloaded when a snapshot replaces it.
+    state: AppliedState,
+    group: Group,
+    version: ClusterVersion,
+
+    // Requests in progress.
+    proposals: Proposals,
+    reads: Reads,
+    transfers: Transfers,
+    lease_calls: LeaseCalls,
+    answers: AnswerQueue,
+
+    // The member's own duties.
+    leadership: Leadership,
+    peers: Peers,
+    attributes: Announcement,
+    pending_alarms: PendingAlarms,
+    lease_expiry: LeaseExpiry,
+    upkeep: Upkeep,
+    housekeeping: Timer,
+
+    // Diagnostics, which influence no decision.
+    latency: Latency,
+    follower_lag: FollowerLag,
+
+    // Buffers that are reused across steps.
+    input: Input,
+    raft_output: Output,
+}
+
+impl Core {
+    /// Opens or creates a member. Blocks while it reads the log.
+    pub fn open(config: Config) -> Result<(Core, Handle), Fatal> {
+        let Opened { node, mut store, ids } = start::open(&config)?;
+        let mut lessor = match config.lease_checkpoints {
+            true => Lessor::with_checkpoints(config.min_lease_ttl()),
+            false => Lessor::new(config.min_lease_ttl()),
+        };
+        load_leases(&store, &mut lessor, &config)?;
+        let shared = Arc::new(Shared::new(&config, ids, store.reader(), lessor));
+        let auth = Auth::restore(&mut store)?;
+        shared.set_auth(auth.switch());
+        let mut core = Core {
+            now: Duration::ZERO,
+            group: Group { own_id: ids.member_id, conf_state: members::conf_state(store.view())? },
+            version: ClusterVersion::load(store.view(), config.downgrade_check_interval)?,
+            state: AppliedState { auth, alarms: Alarms::restore(store.view())?, unpublished: Vec::new() },
+            proposals: Proposals::default(),
+            reads: Reads::default(),
+            transfers: Transfers::default(),
+            lease_calls: LeaseCalls::default(),
+            answers: AnswerQueue::default(),
+            leadership: Leadership::new(&config),
+            peers: Peers::default(),
+            attributes: Announcement::Needed,
+            pending_alarms: PendingAlarms::default(),
+            lease_expiry: LeaseExpiry::default(),
+            upkeep: Upkeep::new(&config),
+            housekeeping: Timer::default(),
+            latency: Latency::new(),
+            follower_lag: FollowerLag::default(),
+            input: Input::default(),
+            raft_output: Output::default(),
+            node,
+            store,
+            shared,
+            config,
+        };
+        core.reload_membership()?;
+        core.publish_facts();
+        core.state.alarms.log();
+        let handle = core.handle();
+        Ok((core, handle))
+    }
+
+    /// Does everything that is possible without waiting. `now` must never decrease.
+    pub fn step(&mut self, now: Duration) -> Result<(), Fatal> {
+        self.now = now;
+        self.answers.begin_step();
+        self.shared.set_now(now);
+        self.take_input()?;
+        self.run_timers();
+        self.lease_calls.forward(
+            self.node.status().leader,
+            self.group.own_id,
+            &mut self.peers.outgoing.leases,
+        );
+        self.check_disk_space();
+        self.report_damage();
+        while self.run_round()? {}
+        self.shrink_step()?;
+        self.publish_facts();
+        Ok(())
+    }
+
+    /// Feeds raft, handles its output, and reacts to the new state. Returns whether another round may have work.
+    fn run_round(&mut self) -> Result<bool, Fatal> {
+        self.request_read_index();
+        self.submit_proposals()?;
+        let polled = self.node.poll(&mut self.raft_output)?;
+
+        self.latency.syncs.record(self.node.status().persisted, self.now);
+        self.peers.queue_snapshots(
+            &mut self.raft_output.messages,
+            &self.store,
+            &mut self.upkeep.truncation,
+        )?;
+        self.apply_committed()?;
+        self.observe_leadership();
+        self.release_reads();
+
+        let (applied, _) = self.store.applied();
+        let campaigned = self.leadership.campaign_if_sole_voter(&mut self.node, &self.group, applied)?;
+        let proposed = self.propose_duties();
+        let installed = self.advance_installation()?;
+        self.peers.outgoing.messages.append(&mut self.raft_output.messages);
+        Ok(polled || campaigned || proposed || installed)
+    }
+
+    fn take_input(&mut self) -> Result<(), Fatal> {
+        let mut input = std::mem::take(&mut self.input);
+        self.shared.inbox.swap(&mut input);
+        self.upkeep.shrinker.defragment(&mut self.store, &mut input.defragments);
+        for event in input.peer_events.drain(..) {
+            self.handle_peer_event(event)?;
+        }
+        for snapshot in input.snapshots.drain(..) {
+            self.upkeep.installer.receive(snapshot, &mut self.node, &self.config)?;
+        }
+        for Proposal { id, data, started, stopwatch, responder } in input.proposals.drain(..) {
+            self.proposals.add(
+                id,
+                Payload::Request(data),
+                Waiter::Client(responder),
+                started,
+                Some(stopwatch),
+            );
+        }
+        for ConfProposal { id, change, started, responder } in input.conf_changes.drain(..) {
+            self.proposals.add(id, Payload::ConfChange(change), Waiter::Client(responder), started, None);
+        }
+        for transfer in input.transfers.drain(..) {
+            self.transfers.begin(transfer, &mut self.node, &self.group);
+        }
+        self.lease_calls.enqueue(&mut input.lease_calls);
+        self.reads.enqueue(&mut input.reads);
+        self.input = input;
+        Ok(())
+    }
+
+    fn handle_peer_event(&mut self, event: PeerEvent) -> Result<(), Fatal> {
+        match event {
+            PeerEvent::Message(message) if self.upkeep.installer.is_premature(&message, &self.node) => {}
+            PeerEvent::Message(message) => self.peers.deliver(self.now, message, &mut self.node)?,
+            PeerEvent::Unreachable(id) => self.node.report_unreachable(id),
+            PeerEvent::SnapshotSent { to, delivered } => {
+                self.node.report_snapshot(to, delivered);
+                self.upkeep.truncation.snapshot_sent(to, delivered, self.now);
+            }
+            PeerEvent::Versions { lowest } => self.propose_version(lowest.as_deref()),
+            PeerEvent::Downgraded => self.propose_end_of_downgrade(),
+            PeerEvent::ToldRemoved => self.peers.stop_as_removed(self.now),
+        }
+        Ok(())
+    }
+
+    fn run_timers(&mut self) {
+        self.leadership.tick_if_due(self.now, &mut self.node, &self.group, &self.shared.metrics);
+        if self.housekeeping.fire(self.now, HOUSEKEEPING_INTERVAL) {
+            self.run_housekeeping();
+        }
+        if self.leadership.is_primary() && self.lease_expiry.begin_scan(self.now) {
+            self.shared.lessor().scan(self.now);
+            self.propose_lease_checkpoints();
+        }
+    }
+
+    fn run_housekeeping(&mut self) {
+        self.lease_calls.retry_all();
+        self.leadership.speed_up_first_election(self.now, &mut self.node, || {
+            self.group.reaches_most_voters(|id| self.shared.connections.is_up_for(id, Duration::ZERO))
+        });
+        self.reads.retry(self.now, |context| self.node.read_index(context));
+        if let Some(cutoff) = self.now.checked_sub(self.config.request_timeout()) {
+            self.expire_proposals(cutoff);
+            if self.reads.expire(cutoff) {
+                self.shared.metrics.slow_reads.inc();
+            }
+        }
+        *lock(&self.shared.stats) = (self.proposals.len(), self.node.log_stats());
+        self.shared.metrics.installing.set(i64::from(self.upkeep.installer.is_replacing()));
+        self.propose_auto_compaction();
+        self.follower_lag.report(self.now, &self.node);
+    }
+
+    fn has_leader(&self) -> bool {
+        self.node.status().leader != 0
+    }
+
+    fn request_read_index(&mut self) {
+        if self.has_leader()
+            && let Some(context) = self.reads.begin(self.now, || self.shared.next_request_id())
+        {
+            self.node.read_index(context);
+        }
+    }
+
+    fn release_reads(&mut self) {
+        for (context, index) in self.raft_output.reads.drain(..) {
+            self.reads.confirm(context, index, self.now);
+        }
+        self.reads.release(self.store.applied().0, self.now);
+    }
+
+    fn observe_leadership(&mut self) {
+        let (status, metrics) = (self.node.status(), &self.shared.metrics);
+        if self.leadership.observe_leader(self.now, &status, self.group.own_id, metrics) {
+            metrics.reads_failed.inc_by(self.reads.leader_changed());
+        }
+        let (_, applied_term) = self.store.applied();
+        match self.leadership.observe_role(&status, applied_term) {
+            Some(RoleChange::Promoted) => {
+                self.version.schedule_check(self.now);
+                self.shared.lessor().promote(self.now, self.config.election);
+            }
+            Some(RoleChange::Demoted) => self.shared.lessor().demote(),
+            None => {}
+        }
+        if !self.transfers.is_empty() {
+            let cutoff = self.now.saturating_sub(self.config.request_timeout());
+            self.transfers.answer_finished(status.leader, cutoff);
+        }
+    }
+
+    fn publish_facts(&self) {
+        let status = self.node.status();
+        let (applied, applied_term) = self.store.applied();
+        let facts = Facts {
+            leader: status.leader,
+            term: status.term,
+            commit: status.commit,
+            applied,
+            applied_term,
+            db_size: quota::db_size(&self.store),
+            db_size_in_use: quota::db_size_in_use(&self.store),
+            no_space: self.state.alarms.is_raised_by(self.group.own_id, AlarmType::Nospace),
+            is_learner: self.group.is_learner(),
+            ..Facts::default()
+        };
+        if !self.group.is_sole_member() {
+            *lock(&self.shared.progress) = self.node.progress();
+        }
+        let reads_are_local = leadership::reads_are_local(&status, applied_term, &self.group);
+        let leader_is_lost = status.leader == 0 && self.leadership.is_leader_lost(self.now);
+        self.shared.publish_facts(&facts, reads_are_local, leader_is_lost);
+    }
+
+    /// An anonymous handle to this core.
+    pub fn handle(&self) -> Handle {
+        Handle::new(Arc::clone(&self.shared))
+    }
+
+    /// A descriptor that becomes readable when the log needs a step. None if steps do the log's I/O themselves.
+    pub fn event_fd(&self) -> Option<BorrowedFd<'_>> {
+        self.node.event_fd()
+    }
+
+    /// The latest time for the next step.
+    pub fn deadline(&self) -> Duration {
+        if self.has_more_to_apply() {
+            return self.now;
+        }
+        let timers = self.leadership.next_tick_at().min(self.housekeeping.due_at);
+        self.upkeep.deadline(&self.store).map_or(timers, |upkeep| upkeep.min(timers))
+    }
+
+    /// Takes the output for the transport, if there is any.
+    pub fn take_outgoing(&mut self) -> Option<Outgoing> {
+        self.peers.take_outgoing()
+    }
+
+    /// Whether this member was removed from the cluster and should shut down now.
+    pub fn is_removed(&self) -> bool {
+        self.peers.must_stop(self.now)
+    }
+
+    /// Whether this member is the raft leader.
+    pub fn is_leader(&self) -> bool {
+        self.node.status().is_leader
+    }
+
+    /// Starts a leadership transfer before a shutdown, and returns how long to wait for it. None if this member does
+    /// not lead or has no successor.
+    pub fn hand_over(&mut self) -> Option<Duration> {
+        let successor = transfers::best_successor(&self.node, &self.group)?;
+        log::info!("transferee-member-id":% = format!("{successor:x}"); "leadership transfer starting");
+        self.node.transfer_leader(successor);
+        Some(self.config.election)
+    }
+
+    /// Rejects new requests, makes the accepted ones durable, and answers those that commit. Requests that do not fit
+    /// on a full disk are never acknowledged.
+    pub fn close(&mut self, now: Duration) -> Result<(), Fatal> {
+        self.shared.close();
+        self.step(now)?;
+        self.flush()?;
+        self.step(now)?;
+        while self.has_more_to_apply() {
+            self.step(now)?;
+        }
+        Ok(())
+    }
+
+    /// Blocks until the log is durable. A full disk is no error here, so that it cannot prevent a clean shutdown.
+    pub fn flush(&mut self) -> Result<(), Fatal> {
+        match self.node.flush() {
+            Err(RaftError::Wal(error @ WalError::Full { .. })) => {
+                log::warn!(error:%; "no space on the disk to write the end of the log");
+                Ok(())
+            }
+            result => Ok(result?),
+        }
+    }
+}
+
+impl Drop for Core {
+    /// Closes and empties the inbox, so that all waiting and future callers get STOPPED.
+    fn drop(&mut self) {
+        self.shared.close();
+        self.shared.inbox.swap(&mut self.input);
+    }
+}

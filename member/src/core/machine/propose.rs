@@ -1,0 +1,207 @@
+//! The path into the log: submits proposals to raft, creates the member's internal ones, and routes their results.
+//!
+//! Components decide whether a command is due. It is proposed here under a [`Purpose`], by which
+//! [`Core::complete_proposal`] later returns the result to the same component.
+
+use std::time::Duration;
+
+use trilith_proto::etcdserverpb::{AlarmType, CompactionRequest, LeaseRevokeRequest};
+use trilith_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+
+use super::Core;
+use crate::apply::command::{self, Command};
+use crate::apply::{Answer, members, quota, v2};
+use crate::core::proposals::{Announcement, Payload, Purpose, Timing, Waiter};
+use crate::core::{alarm, leases};
+use crate::error::Fatal;
+use crate::metrics::Stopwatch;
+use crate::status::{self, Status};
+
+impl Core {
+    /// Passes the backlog to raft. Without a leader, or under memory pressure, proposals keep waiting.
+    pub(super) fn submit_proposals(&mut self) -> Result<(), Fatal> {
+        if !self.proposals.has_backlog()
+            || !self.has_leader()
+            || self.upkeep.memory.stalls_writes(&self.store)
+        {
+            return Ok(());
+        }
+        for dropped in self.proposals.submit_backlog(self.now, &mut self.node)? {
+            self.shared.metrics.proposals_failed.inc();
+            self.complete_proposal(dropped, Err(status::PROPOSAL_DROPPED));
+        }
+        self.answers.send_all();
+        Ok(())
+    }
+
+    pub(super) fn expire_proposals(&mut self, cutoff: Duration) {
+        for (waiter, timing) in self.proposals.take_expired(cutoff) {
+            self.shared.metrics.proposals_failed.inc();
+            self.complete_proposal(waiter, Err(self.timeout_status(timing)));
+        }
+    }
+
+    /// The error for a proposal that timed out. As in etcd, it names the likely cause.
+    fn timeout_status(&self, timing: Timing) -> Status {
+        if timing.proposed.is_none() {
+            return status::DEADLINE_EXCEEDED;
+        }
+        if self.leadership.was_failing_over(timing.started) {
+            return status::TIMEOUT_LEADER_FAIL;
+        }
+        let stayed_up = |id| self.shared.connections.is_up_for(id, self.now.saturating_sub(timing.started));
+        let was_connected = match self.node.status().leader {
+            0 => true,
+            leader if leader == self.group.own_id => self.group.reaches_most_members(stayed_up),
+            leader => stayed_up(leader),
+        };
+        if was_connected { status::TIMEOUT } else { status::TIMEOUT_CONNECTION_LOST }
+    }
+
+    /// Queues a result for its client, or passes it to the component that asked for the proposal.
+    pub(super) fn complete_proposal(&mut self, waiter: Waiter, answer: Answer) {
+        let purpose = match waiter {
+            Waiter::Client(responder) => return self.answers.push(responder, answer),
+            Waiter::Internal { purpose, kind, mut stopwatch } => {
+                self.shared.metrics.requested(kind, &answer, stopwatch.lap());
+                purpose
+            }
+        };
+        match purpose {
+            Purpose::Alarm(alarm) => {
+                self.pending_alarms.proposal_finished(alarm, answer.is_ok(), &mut self.answers)
+            }
+            Purpose::AutoCompaction(revision) => {
+                self.upkeep.auto_compaction.finish(self.now, revision, &answer)
+            }
+            Purpose::Attributes => self.attributes.finish(answer.is_ok()),
+            Purpose::ClusterVersion => self.version.proposal_finished(),
+            Purpose::Revoke(lease) => {
+                self.lease_expiry.revoke_finished();
+                match answer {
+                    Ok(_) => self.shared.metrics.leases_expired.inc(),
+                    Err(_) => self.shared.lessor().revoke_failed(lease),
+                }
+            }
+            // The next checkpoint makes up for a lost one.
+            Purpose::LeaseCheckpoint => {}
+        }
+    }
+
+    fn propose(&mut self, purpose: Purpose, command: &Command) {
+        let id = self.shared.next_request_id();
+        let waiter = Waiter::Internal { purpose, kind: command.kind(), stopwatch: Stopwatch::start() };
+        let data = match command {
+            Command::ClusterMemberAttrSet(set) if self.version.has_old_members() => v2::encode(id, set),
+            _ => command::encode(id, self.state.internal_identity(), command),
+        };
+        self.proposals.add(id, Payload::Request(data), waiter, self.now, None);
+    }
+
+    /// Creates the internal proposals that the current state calls for. Returns whether there were any.
+    pub(super) fn propose_duties(&mut self) -> bool {
+        let pending_before = self.proposals.len();
+        self.propose_attributes();
+        self.check_version();
+        if self.attributes == Announcement::Done && self.version.is_known() {
+            self.shared.ready.send_replace(true);
+        }
+        self.propose_revocations();
+        self.propose_alarms();
+        self.proposals.len() > pending_before
+    }
+
+    /// Publishes the member's name and client URLs, once after each start.
+    fn propose_attributes(&mut self) {
+        if self.leadership.knows_leader() && self.attributes.begin() {
+            trilith_failpoint::hit("beforePublishing");
+            let attributes =
+                Attributes { name: self.config.name.clone(), client_urls: self.config.client_urls.clone() };
+            let request = ClusterMemberAttrSetRequest {
+                member_id: self.group.own_id,
+                member_attributes: Some(attributes),
+            };
+            self.propose(Purpose::Attributes, &Command::ClusterMemberAttrSet(request));
+        }
+    }
+
+    fn check_version(&mut self) {
+        let ask_peers = || self.peers.outgoing.asks_versions = true;
+        if self.leadership.is_primary()
+            && let Some(command) = self.version.check(self.now, self.group.size() > 1, ask_peers)
+        {
+            self.propose(Purpose::ClusterVersion, &command);
+        }
+    }
+
+    pub(super) fn propose_version(&mut self, lowest: Option<&str>) {
+        if self.leadership.is_primary()
+            && let Some(command) = self.version.update(lowest.and_then(members::parse_version))
+        {
+            self.propose(Purpose::ClusterVersion, &command);
+        }
+    }
+
+    pub(super) fn propose_end_of_downgrade(&mut self) {
+        if self.leadership.is_primary()
+            && let Some(command) = self.version.end_downgrade()
+        {
+            self.propose(Purpose::ClusterVersion, &command);
+        }
+    }
+
+    fn propose_revocations(&mut self) {
+        // Under a CORRUPT alarm every revocation is rejected, and the retries would fill the log.
+        if !self.leadership.is_primary()
+            || self.node.log_full()
+            || self.state.alarms.is_active(AlarmType::Corrupt)
+        {
+            return;
+        }
+        while let Some(id) = self.lease_expiry.begin_revoke(|| self.shared.lessor().next_due()) {
+            self.propose(Purpose::Revoke(id), &Command::LeaseRevoke(LeaseRevokeRequest { id }));
+        }
+    }
+
+    pub(super) fn propose_lease_checkpoints(&mut self) {
+        if self.node.log_full() {
+            return;
+        }
+        for _ in 0..leases::MAX_CHECKPOINT_ENTRIES_PER_SCAN {
+            let Some(command) = leases::next_checkpoint(self.now, &mut self.shared.lessor()) else { return };
+            self.propose(Purpose::LeaseCheckpoint, &command);
+        }
+    }
+
+    pub(super) fn propose_auto_compaction(&mut self) {
+        let (current, is_primary) = (self.store.view().revision(), self.leadership.is_primary());
+        if let Some(revision) = self.upkeep.auto_compaction.begin(self.now, current, is_primary) {
+            let request = CompactionRequest { revision, physical: false };
+            self.propose(Purpose::AutoCompaction(revision), &Command::Compaction(request));
+        }
+    }
+
+    /// Raises an alarm for this member, unless it is already active or pending.
+    pub fn raise_alarm(&mut self, alarm: AlarmType) {
+        if alarm != AlarmType::None && !self.state.alarms.is_raised_by(self.group.own_id, alarm) {
+            self.pending_alarms.of(alarm).request();
+        }
+    }
+
+    fn propose_alarms(&mut self) {
+        if !self.has_leader() {
+            return;
+        }
+        for alarm in [AlarmType::Nospace, AlarmType::Corrupt] {
+            if !self.pending_alarms.of(alarm).begin() {
+                continue;
+            }
+            if alarm == AlarmType::Nospace {
+                let (quota, size) = (self.config.quota.bytes(), quota::db_size(&self.store));
+                log::warn!("quota-size-bytes" = quota, "database-size-bytes" = size;
+                    "message exceeded backend quota; raising alarm");
+            }
+            self.propose(Purpose::Alarm(alarm), &alarm::activate(self.group.own_id, alarm));
+        }
+    }
+}

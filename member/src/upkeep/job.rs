@@ -1,0 +1,77 @@
+//! Blocking work that the core hands to its embedding.
+//!
+//! After each step, the embedding calls `Core::begin_job` for every [`JobKind`] that has no job running. It runs the
+//! [`Job`] wherever blocking is allowed, and passes the [`JobResult`] to `Core::finish_job`. The server uses threads,
+//! the simulator a delayed event, and tests run the job in place.
+
+use trilith_engine::{
+    CheckpointDone, CheckpointJob, CompactionJob, ObsoleteRevisions, ShrinkPlan, ShrinkScan, StoreError,
+};
+use trilith_proto::raftpb;
+use trilith_wal::{EntryReader, WalError};
+
+use super::install::{InstallJob, InstallResult};
+use super::scrub::{ScrubJob, ScrubProgress};
+
+/// The kinds of jobs. At most one job of each kind may run at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JobKind {
+    /// Writes the store's changes to its file.
+    Checkpoint,
+    /// Finds the revisions that a compaction has made obsolete.
+    CompactionScan,
+    /// Verifies the checksums of the next part of the store.
+    Scrub,
+    /// Finds pages to relocate so that the file can shrink.
+    ShrinkScan,
+    /// Reads old entries from the log for a lagging follower.
+    LogRead,
+    /// Runs one phase of a snapshot installation.
+    Install,
+}
+
+impl JobKind {
+    /// All kinds, in the order in which to begin them. `kind as usize` is the position in this list.
+    pub const ALL: [JobKind; 6] =
+        [Self::Checkpoint, Self::CompactionScan, Self::Scrub, Self::ShrinkScan, Self::LogRead, Self::Install];
+}
+
+/// Work that may block. It owns its inputs, so the core keeps running meanwhile.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "see JobKind")]
+pub enum Job {
+    Checkpoint(Box<CheckpointJob>),
+    CompactionScan(CompactionJob),
+    Scrub(ScrubJob),
+    ShrinkScan(ShrinkScan),
+    /// None if the log no longer has the entries.
+    LogRead(Option<EntryReader>),
+    Install(Box<InstallJob>),
+}
+
+/// The result of a [`Job`]. The core decides which errors are fatal.
+#[derive(Debug)]
+#[must_use = "the core waits for this result"]
+#[allow(missing_docs, reason = "see JobKind")]
+pub enum JobResult {
+    Checkpoint(Result<Box<CheckpointDone>, StoreError>),
+    CompactionScan(Result<Box<ObsoleteRevisions>, StoreError>),
+    Scrub(ScrubProgress),
+    ShrinkScan(Result<ShrinkPlan, StoreError>),
+    LogRead(Result<Option<Vec<raftpb::Entry>>, WalError>),
+    Install(InstallResult),
+}
+
+impl Job {
+    /// Runs the job on the calling thread.
+    pub fn run(self) -> JobResult {
+        match self {
+            Job::Checkpoint(job) => JobResult::Checkpoint(job.run().map(Box::new)),
+            Job::CompactionScan(job) => JobResult::CompactionScan(job.run().map(Box::new)),
+            Job::Scrub(job) => JobResult::Scrub(job.run()),
+            Job::ShrinkScan(job) => JobResult::ShrinkScan(job.run()),
+            Job::LogRead(reader) => JobResult::LogRead(reader.map(EntryReader::run).transpose()),
+            Job::Install(job) => JobResult::Install(job.run()),
+        }
+    }
+}

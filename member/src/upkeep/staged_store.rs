@@ -1,0 +1,122 @@
+//! The files of a snapshot installation: builds a staged store beside the current one, and renames it into place.
+//!
+//! Invariant: a staged store replaces the current one only after the log has a durable marker for its snapshot. So a
+//! crash leaves either the old store with a matching log, or the marker and a complete staged store, which [`recover`]
+//! renames.
+
+use std::path::{Path, PathBuf};
+
+use trilith_disk::Disk;
+use trilith_engine::bolt::{Import, import};
+use trilith_engine::{Store, StoreError, TreeId};
+use trilith_proto::raftpb::SnapshotMetadata;
+use trilith_proto::walpb;
+
+use crate::apply::members;
+use crate::config::Config;
+use crate::error::{Fatal, FileError, InstallError};
+use crate::storage::{self, STORED, stored_snapshot};
+
+const FILE_NAME: &str = "db.snap";
+
+fn staged_path(config: &Config) -> PathBuf {
+    config.snap_dir().join(FILE_NAME)
+}
+
+/// Builds a durable staged store from a received database, and deletes that database.
+pub(super) fn build(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallError> {
+    let disk = config.background_disk();
+    let result = convert(config, snapshot);
+    if result.is_err() {
+        // The first error is the one to report.
+        let _ = storage::remove_if_exists(disk.as_ref(), &staged_path(config));
+    }
+    remove_received(disk.as_ref(), &config.snap_dir(), snapshot.index());
+    result
+}
+
+fn convert(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallError> {
+    discard(config)?;
+    let received = stored_snapshot(&config.snap_dir(), snapshot.index());
+    let options = storage::import_options(config, &received, &staged_path(config));
+    let (applied, _) = import(&Import { disk: config.background_disk(), ..options }, &mut |_, _| {})?.applied;
+    if applied != snapshot.index() {
+        return Err(InstallError::IndexMismatch { snapshot: snapshot.index(), database: applied });
+    }
+    // The database may lack the conf state and the term. This also leaves the store with two complete checkpoints.
+    let mut store = open_imported(config)?;
+    members::put_conf_state(&mut store, &snapshot.conf_state.clone().unwrap_or_default())?;
+    Ok(storage::seal_import(&mut store, snapshot.index(), snapshot.term())?)
+}
+
+fn open_imported(config: &Config) -> Result<Store, StoreError> {
+    trilith_failpoint::plant!("bugHalfSnapshot", open_without_last_revision(config));
+    storage::open_store(config, &staged_path(config))
+}
+
+/// Renames the staged store over the current one, and opens it.
+pub(super) fn activate(config: &Config) -> Result<Store, InstallError> {
+    trilith_failpoint::hit("applyBeforeOpenSnapshot");
+    storage::rename(config, &staged_path(config), &config.store_path())?;
+    let store = storage::open_store(config, &config.store_path())?;
+    if config.lock_memory
+        && let Err(error) = store.lock_in_memory()
+    {
+        log::warn!(error:%; "failed to lock the new store in memory after a snapshot; check ulimit -l");
+    }
+    trilith_failpoint::hit("applyAfterOpenSnapshot");
+    Ok(store)
+}
+
+/// Deletes the staged store, if there is one.
+pub(super) fn discard(config: &Config) -> Result<(), FileError> {
+    storage::remove_if_exists(config.disk.as_ref(), &staged_path(config))
+}
+
+/// Deletes a received database. A failure only wastes space until the next start.
+pub(super) fn remove_received(disk: &dyn Disk, snap_dir: &Path, index: u64) {
+    if let Err(FileError { path, error }) = storage::remove_if_exists(disk, &stored_snapshot(snap_dir, index))
+    {
+        log::warn!(error:%, path:% = path.display(); "failed to remove a snapshot's file; the next start removes it");
+    }
+}
+
+/// At startup, completes an interrupted installation if the log has its marker, and deletes all leftovers. Returns the
+/// store to use.
+pub(crate) fn recover(
+    config: &Config,
+    mut store: Store,
+    markers: &[walpb::Snapshot],
+) -> Result<Store, Fatal> {
+    let (disk, dir, staged) = (config.disk.as_ref(), config.snap_dir(), staged_path(config));
+    if disk.exists(&staged) {
+        let has_marker = |index, term| {
+            markers.iter().any(|marker| (marker.index, marker.term) == (Some(index), Some(term)))
+        };
+        match storage::open_store(config, &staged).map(|staged| staged.applied()) {
+            Ok((index, term)) if index > store.applied().0 && has_marker(index, term) => {
+                log::info!(index;
+                    "finishing the installation of a snapshot, which was interrupted before its last step");
+                drop(store);
+                storage::rename(config, &staged, &config.store_path())?;
+                store = storage::open_store(config, &config.store_path())?;
+            }
+            _ => discard(config)?,
+        }
+    }
+    for path in disk.list(&dir).map_err(FileError::at(&dir))? {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        if name.ends_with(STORED) || name.starts_with(&format!("{FILE_NAME}.import")) {
+            disk.remove(&path).map_err(FileError::at(&path))?;
+        }
+    }
+    Ok(store)
+}
+
+/// The planted bug of [`open_imported`].
+fn open_without_last_revision(config: &Config) -> Result<Store, StoreError> {
+    let mut store = storage::open_store(config, &staged_path(config))?;
+    let last = store.view().last(TreeId::Key)?.key().map(<[u8]>::to_vec);
+    store.remove(TreeId::Key, &last.unwrap_or_default())?;
+    Ok(store)
+}

@@ -12,7 +12,7 @@ pub struct Clock {
     since: Duration,
     shown: Duration,
     /// How fast it runs, in millionths; negative if it is slow.
-    fast: i64,
+    drift_ppm: i64,
 }
 
 fn nanos(time: Duration) -> i128 {
@@ -21,19 +21,19 @@ fn nanos(time: Duration) -> i128 {
 
 impl Clock {
     /// Creates a clock that shows 0 at the true time `now`.
-    pub fn new(now: Duration, fast: i64) -> Clock {
-        Clock { since: now, shown: Duration::ZERO, fast }
+    pub fn new(now: Duration, drift_ppm: i64) -> Clock {
+        Clock { since: now, shown: Duration::ZERO, drift_ppm }
     }
 
     /// What the clock shows at a true time.
     pub fn at(&self, now: Duration) -> Duration {
-        let passed = nanos(now - self.since) * (MILLION + i128::from(self.fast)) / MILLION;
+        let passed = nanos(now - self.since) * (MILLION + i128::from(self.drift_ppm)) / MILLION;
         self.shown + Duration::from_nanos(passed as u64)
     }
 
     /// The first true time, rounded up to a microsecond, at which the clock shows at least `shown`.
     pub fn when(&self, shown: Duration) -> Duration {
-        let left = nanos(shown.saturating_sub(self.shown)) * MILLION / (MILLION + i128::from(self.fast));
+        let left = nanos(shown.saturating_sub(self.shown)) * MILLION / (MILLION + i128::from(self.drift_ppm));
         self.since + Duration::from_micros(left as u64 / 1000 + 1)
     }
 
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_drifts_jumps_and_says_when() {
+    fn a_clock_drifts_and_jumps() {
         let second = Duration::from_secs(1);
         let mut clock = Clock::new(second, -10_000);
         assert_eq!(clock.at(101 * second), 99 * second);

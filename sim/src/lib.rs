@@ -5,10 +5,10 @@
 //!
 //! [`World`] has the members, the network and the event queue. Either a test drives it step by step ([`World::new`]
 //! and `manual.rs`), or it plays a random [`script`] of client requests, faults and operator actions. In both cases
-//! [`judge`] checks every step of every member, and every answer.
+//! [`checker`] checks every step of every member, and every answer.
 //!
 //! ```text
-//! seed -> script -> play: clients, faults, operator -> world: members, network, disks -> judge
+//! seed -> script -> play: clients, faults, operator -> world: members, network, disks -> checker
 //! ```
 //!
 //! No code here may read a real clock, use randomness that is not derived from the seed, or start a thread.
@@ -30,11 +30,11 @@ mod transport;
 mod world;
 
 pub use clock::Clock;
-pub use member::{Member, Process, Trouble, peer_urls, small, varied};
-pub use minimize::shrink;
-pub use net::{Net, Transfer, Weather};
+pub use member::{DiskFaults, Member, Process, peer_urls, random_config, small_config};
+pub use minimize::minimize;
+pub use net::{Net, NetFaults, Transfer};
 pub use play::Counts;
 pub use random::Random;
 pub use run::{Case, Report, run, try_run};
 pub use trace::Trace;
-pub use world::{End, Moment, World};
+pub use world::{Crash, CrashPoint, World};

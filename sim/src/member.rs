@@ -22,14 +22,14 @@ use crate::random::Random;
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
 /// A client's call that a member is serving.
-pub(crate) type Answering = Pin<Box<dyn Future<Output = Result<Reply, Status>>>>;
+pub(crate) type PendingCall = Pin<Box<dyn Future<Output = Result<Reply, Status>>>>;
 
 /// A follower's lease request that the leader is serving.
-pub(crate) type Asked = Pin<Box<dyn Future<Output = ()>>>;
+pub(crate) type PendingLeaseCall = Pin<Box<dyn Future<Output = ()>>>;
 
 /// The disk faults that currently affect a member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Trouble {
+pub struct DiskFaults {
     /// How long a sync of the log takes; `MAX` if it hangs.
     pub sync_time: Duration,
     /// The disk is full.
@@ -58,7 +58,7 @@ pub struct Member {
     /// How many times it was started.
     pub starts: u64,
     /// The current disk faults.
-    pub trouble: Trouble,
+    pub disk_faults: DiskFaults,
     /// Its files were damaged. It may refuse to work from now on, and the operator will replace it.
     pub damaged: bool,
     /// It was removed from the cluster.
@@ -77,9 +77,9 @@ pub struct Process {
     pub handle: Handle,
     /// What the member's clock showed when the process started.
     pub(crate) began: Duration,
-    pub(crate) calls: Vec<(usize, Answering)>,
+    pub(crate) calls: Vec<(usize, PendingCall)>,
     /// Lease requests that this leader is serving, each with the number of the follower that sent it.
-    pub(crate) asked: Vec<(u64, Asked)>,
+    pub(crate) lease_calls: Vec<(u64, PendingLeaseCall)>,
     pub(crate) jobs: [Option<Job>; JobKind::ALL.len()],
     /// When the next step is due, and its order among events at the same time.
     pub(crate) wake: Option<(Duration, u64)>,
@@ -100,7 +100,7 @@ pub fn peer_urls(number: u64) -> Vec<String> {
 
 /// A member of a new cluster of `count` with very small limits: it truncates its log early, and keeps little of it in
 /// memory.
-pub fn small(number: u64, count: u64, seed: u64) -> Config {
+pub fn small_config(number: u64, count: u64, seed: u64) -> Config {
     let peer = |number| Peer { name: format!("m{number}"), peer_urls: peer_urls(number) };
     Config {
         map: false,
@@ -120,7 +120,7 @@ pub fn small(number: u64, count: u64, seed: u64) -> Config {
 }
 
 /// Random sizes and intervals. No guarantee may depend on them.
-pub fn varied(number: u64, count: u64, seed: u64) -> Config {
+pub fn random_config(number: u64, count: u64, seed: u64) -> Config {
     // The same for all members, except for what each member may choose for itself.
     let mut random = Random::new(seed, 1);
     let pick = |random: &mut Random, from: &[u64]| *random.pick(from);
@@ -138,22 +138,22 @@ pub fn varied(number: u64, count: u64, seed: u64) -> Config {
         lease_checkpoints: random.one_in(2),
         pre_vote: !random.one_in(8),
         max_learners: 2,
-        ..small(number, count, seed)
+        ..small_config(number, count, seed)
     }
 }
 
 impl Member {
-    pub(crate) fn new(number: u64, config: Config, now: Duration, fast: i64) -> Member {
+    pub(crate) fn new(number: u64, config: Config, now: Duration, drift_ppm: i64) -> Member {
         Member {
             number,
             id: 0,
             config,
             disk: SimDisk::new(),
             membership: Membership::default(),
-            clock: Clock::new(now, fast),
+            clock: Clock::new(now, drift_ppm),
             process: None,
             starts: 0,
-            trouble: Trouble::default(),
+            disk_faults: DiskFaults::default(),
             damaged: false,
             retired: false,
             lost: false,
@@ -180,7 +180,7 @@ impl Member {
             handle,
             began: self.clock.at(now),
             calls: Vec::new(),
-            asked: Vec::new(),
+            lease_calls: Vec::new(),
             jobs: Default::default(),
             wake: None,
             free_at: now,
@@ -189,9 +189,9 @@ impl Member {
     }
 
     /// Applies the current faults to the disk.
-    pub(crate) fn trouble_disk(&self) {
-        self.disk.set_sync_time(self.trouble.sync_time);
-        self.disk.set_limit(self.trouble.full.then(|| self.disk.used()));
+    pub(crate) fn apply_disk_faults(&self) {
+        self.disk.set_sync_time(self.disk_faults.sync_time);
+        self.disk.set_limit(self.disk_faults.full.then(|| self.disk.used()));
     }
 
     /// Its published state; None while it is down.

@@ -7,10 +7,10 @@ use crate::script;
 
 /// Removes parts of the script, from large to small, as long as the case still fails without them. Runs at most
 /// `tries` cases. Returns the reduced case and the message of its failed check.
-pub fn shrink(case: &Case, says: String, tries: usize) -> (Case, String) {
+pub fn minimize(case: &Case, message: String, tries: usize) -> (Case, String) {
     let all = (0..script::write(case.seed, case.seconds).len()).collect();
     let mut steps: Vec<usize> = case.steps.clone().unwrap_or(all).into_iter().collect();
-    let (mut says, mut tried) = (says, 0);
+    let (mut message, mut tried) = (message, 0);
     let mut part = steps.len().div_ceil(2);
     while part > 0 && tried < tries {
         let mut at = 0;
@@ -20,7 +20,7 @@ pub fn shrink(case: &Case, says: String, tries: usize) -> (Case, String) {
             let fewer: BTreeSet<usize> = steps[..at].iter().chain(&steps[end..]).copied().collect();
             tried += 1;
             match try_run(&Case { steps: Some(fewer.clone()), ..case.clone() }) {
-                Err(said) => (steps, says) = (fewer.into_iter().collect(), said),
+                Err(failure) => (steps, message) = (fewer.into_iter().collect(), failure),
                 Ok(_) => at = end,
             }
         }
@@ -29,5 +29,5 @@ pub fn shrink(case: &Case, says: String, tries: usize) -> (Case, String) {
             part /= 2;
         }
     }
-    (Case { steps: Some(steps.into_iter().collect()), ..case.clone() }, says)
+    (Case { steps: Some(steps.into_iter().collect()), ..case.clone() }, message)
 }

@@ -9,7 +9,7 @@ use crate::random::Random;
 
 /// The probabilities of network faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Weather {
+pub struct NetFaults {
     /// How many of a thousand messages are lost.
     pub lost: u64,
     /// How many of a thousand messages arrive twice.
@@ -21,18 +21,18 @@ pub struct Weather {
     /// How many of a hundred snapshots are cut off by a broken connection.
     pub cut_snapshots: u64,
     /// How many of a hundred snapshots arrive with changed bytes.
-    pub spoilt_snapshots: u64,
+    pub corrupted_snapshots: u64,
 }
 
-impl Weather {
+impl NetFaults {
     /// A network without faults.
-    pub const FAIR: Weather = Weather {
+    pub const NONE: NetFaults = NetFaults {
         lost: 0,
         twice: 0,
         late: 0,
         late_by: Duration::ZERO,
         cut_snapshots: 0,
-        spoilt_snapshots: 0,
+        corrupted_snapshots: 0,
     };
 }
 
@@ -44,7 +44,7 @@ pub enum Transfer {
     /// The connection breaks. The sender notices.
     Cut,
     /// Some bytes change on the way.
-    Spoilt,
+    Corrupted,
 }
 
 /// The simulated network. It identifies members by their numbers.
@@ -53,7 +53,7 @@ pub struct Net {
     random: Random,
     /// For each fault, the pairs of sender and receiver that it disconnects.
     cuts: BTreeMap<usize, BTreeSet<(u64, u64)>>,
-    weathers: BTreeMap<usize, Weather>,
+    active_faults: BTreeMap<usize, NetFaults>,
     /// For each pair, the arrival of the last message that was not late. The next message arrives after it.
     last: BTreeMap<(u64, u64), Duration>,
 }
@@ -61,7 +61,7 @@ pub struct Net {
 impl Net {
     /// Creates a network that connects all members.
     pub fn new(random: Random) -> Net {
-        Net { random, cuts: BTreeMap::new(), weathers: BTreeMap::new(), last: BTreeMap::new() }
+        Net { random, cuts: BTreeMap::new(), active_faults: BTreeMap::new(), last: BTreeMap::new() }
     }
 
     /// Blocks messages from the first to the second member of each pair.
@@ -70,20 +70,20 @@ impl Net {
     }
 
     /// Changes the probabilities of network faults.
-    pub fn change(&mut self, fault: usize, weather: Weather) {
-        self.weathers.insert(fault, weather);
+    pub fn change(&mut self, fault: usize, faults: NetFaults) {
+        self.active_faults.insert(fault, faults);
     }
 
     /// Ends a fault.
-    pub fn mend(&mut self, fault: usize) {
+    pub fn heal(&mut self, fault: usize) {
         self.cuts.remove(&fault);
-        self.weathers.remove(&fault);
+        self.active_faults.remove(&fault);
     }
 
     /// Ends all faults.
-    pub fn mend_all(&mut self) {
+    pub fn heal_all(&mut self) {
         self.cuts.clear();
-        self.weathers.clear();
+        self.active_faults.clear();
     }
 
     /// Whether messages from one member can reach another.
@@ -92,14 +92,14 @@ impl Net {
     }
 
     /// The worst of all active faults.
-    fn weather(&self) -> Weather {
-        self.weathers.values().fold(Weather::FAIR, |all, one| Weather {
+    fn faults(&self) -> NetFaults {
+        self.active_faults.values().fold(NetFaults::NONE, |all, one| NetFaults {
             lost: all.lost.max(one.lost),
             twice: all.twice.max(one.twice),
             late: all.late.max(one.late),
             late_by: all.late_by.max(one.late_by),
             cut_snapshots: all.cut_snapshots.max(one.cut_snapshots),
-            spoilt_snapshots: all.spoilt_snapshots.max(one.spoilt_snapshots),
+            corrupted_snapshots: all.corrupted_snapshots.max(one.corrupted_snapshots),
         })
     }
 
@@ -110,19 +110,19 @@ impl Net {
 
     /// The arrival times of a message sent now: none, one or two.
     pub fn carry(&mut self, now: Duration, from: u64, to: u64) -> [Option<Duration>; 2] {
-        let weather = self.weather();
-        if !self.reaches(from, to) || self.random.below(1000) < weather.lost {
+        let faults = self.faults();
+        if !self.reaches(from, to) || self.random.below(1000) < faults.lost {
             return [None, None];
         }
         let due = now + self.latency();
-        let first = if self.random.below(1000) < weather.late {
-            due + self.random.time(Duration::from_millis(1), weather.late_by)
+        let first = if self.random.below(1000) < faults.late {
+            due + self.random.time(Duration::from_millis(1), faults.late_by)
         } else {
             let last = self.last.entry((from, to)).or_default();
             *last = due.max(*last + Duration::from_nanos(1));
             *last
         };
-        let twice = self.random.below(1000) < weather.twice;
+        let twice = self.random.below(1000) < faults.twice;
         let again =
             twice.then(|| due + self.random.time(Duration::from_millis(1), Duration::from_millis(500)));
         [Some(first), again]
@@ -130,13 +130,13 @@ impl Net {
 
     /// How long the transfer of a snapshot takes, and its outcome.
     pub fn transfer(&mut self, bytes: usize) -> (Duration, Transfer) {
-        let weather = self.weather();
+        let faults = self.faults();
         let time = Duration::from_millis(1) + Duration::from_nanos(bytes as u64 * 20);
-        let fate = match self.random.below(100) {
-            n if n < weather.cut_snapshots => Transfer::Cut,
-            n if n < weather.cut_snapshots + weather.spoilt_snapshots => Transfer::Spoilt,
+        let outcome = match self.random.below(100) {
+            n if n < faults.cut_snapshots => Transfer::Cut,
+            n if n < faults.cut_snapshots + faults.corrupted_snapshots => Transfer::Corrupted,
             _ => Transfer::Whole,
         };
-        (time, fate)
+        (time, outcome)
     }
 }

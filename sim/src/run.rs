@@ -10,13 +10,13 @@ use std::time::Duration;
 use trilith_disk::Disk;
 use trilith_engine::{Options, Store};
 
-use crate::member::varied;
+use crate::member::random_config;
 use crate::play::Counts;
 use crate::script;
 use crate::world::World;
 
 /// How long a cluster may take to recover once all faults have ended.
-const REST_WITHIN: Duration = Duration::from_secs(90);
+const MAX_RECOVERY_TIME: Duration = Duration::from_secs(90);
 
 /// The parameters that determine a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,22 +83,22 @@ pub struct Report {
 pub fn run(case: &Case, prints: bool) -> Report {
     let mut world = World::empty(case.seed, prints);
     for number in 1..=case.members {
-        world.add_troubled(number, varied(number, case.members, case.seed));
+        world.add_realistic(number, random_config(number, case.members, case.seed));
     }
     let steps = script::write(case.seed, case.seconds);
     let plays = |number: usize| case.steps.as_ref().is_none_or(|steps| steps.contains(&number));
     world.begin(steps, plays, case.members);
     world.run_until(Duration::from_secs(case.seconds));
-    world.come_to_rest();
+    world.converge();
     let starts = world.members.values().map(|member| member.starts).sum();
     world.stop_all();
     Report {
         simulated: world.now,
         trace: world.trace.digest(),
-        answered: world.judge.requests.answered,
-        unknown: world.judge.requests.unknown,
-        revisions: world.judge.truth.revision(),
-        leaders: world.judge.leaders().len() as u64,
+        answered: world.checker.requests.answered,
+        unknown: world.checker.requests.unknown,
+        revisions: world.checker.history.revision(),
+        leaders: world.checker.leaders().len() as u64,
         starts,
         installed: world.installed,
         read_back: world.read_back,
@@ -109,7 +109,7 @@ pub fn run(case: &Case, prints: bool) -> Report {
 
 thread_local! {
     /// The message of the last panic in this thread.
-    static SAID: RefCell<Option<String>> = const { RefCell::new(None) };
+    static PANIC_MESSAGE: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// Runs a case. Returns the message of the check that failed, if any.
@@ -118,9 +118,9 @@ pub fn try_run(case: &Case) -> Result<Report, String> {
     HOOK.call_once(|| {
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            let is_ours = SAID.with_borrow_mut(|said| match said {
-                Some(said) => {
-                    *said = panic.to_string();
+            let is_ours = PANIC_MESSAGE.with_borrow_mut(|message| match message {
+                Some(message) => {
+                    *message = panic.to_string();
                     true
                 }
                 None => false,
@@ -130,61 +130,66 @@ pub fn try_run(case: &Case) -> Result<Report, String> {
             }
         }));
     });
-    SAID.set(Some(String::new()));
+    PANIC_MESSAGE.set(Some(String::new()));
     let outcome = catch_unwind(AssertUnwindSafe(|| run(case, false)));
-    let said = SAID.take().unwrap_or_default();
-    outcome.map_err(|_| said)
+    let message = PANIC_MESSAGE.take().unwrap_or_default();
+    outcome.map_err(|_| message)
 }
 
 impl World {
     /// Ends all faults, and waits until all members agree, all leases have ended and all calls are answered.
-    fn come_to_rest(&mut self) {
-        self.mend_all();
+    fn converge(&mut self) {
+        self.heal_all();
         self.give_up_leases();
-        let end = self.now + REST_WITHIN;
-        while !self.rests() {
+        let end = self.now + MAX_RECOVERY_TIME;
+        while !self.has_converged() {
             let now = self.now;
-            assert!(now < end, "no rest after {REST_WITHIN:?}: {}", self.unrest());
+            assert!(now < end, "no convergence after {MAX_RECOVERY_TIME:?}: {}", self.describe_state());
             self.run_until(now + Duration::from_millis(250));
         }
-        let before = self.judge.requests.answered;
+        let before = self.checker.requests.answered;
         self.put_everywhere();
         self.run_until(self.now + Duration::from_secs(3));
-        let answered = self.judge.requests.answered - before;
+        let answered = self.checker.requests.answered - before;
         assert_eq!(answered, self.members.len() as u64, "each member takes a put");
         self.sample();
-        let truth = &self.judge.truth;
+        let history = &self.checker.history;
         for member in self.members.values() {
             let revision = member.process.as_ref().map(|process| process.handle.root().view().revision());
-            assert_eq!(revision, Some(truth.revision()), "member {} lacks what was committed", member.number);
+            assert_eq!(
+                revision,
+                Some(history.revision()),
+                "member {} lacks what was committed",
+                member.number
+            );
         }
         self.check_watchers();
-        self.judge.requests.claim_all(&self.judge.truth, &self.judge.leases);
+        self.checker.requests.claim_all(&self.checker.history, &self.checker.leases);
     }
 
-    fn rests(&self) -> bool {
+    fn has_converged(&self) -> bool {
         let facts: Vec<_> = self.members.values().filter_map(|member| member.facts()).collect();
         let same = |of: fn(&trilith_member::core::Facts) -> u64| facts.iter().all(|f| of(f) == of(&facts[0]));
         facts.len() == self.members.len()
             && same(|facts| facts.applied)
             && same(|facts| facts.leader)
             && facts[0].leader != 0
-            && self.is_in_order()
+            && self.is_healthy()
             && self.open_calls() == 0
             && !self.members.values().any(|m| m.process.as_ref().is_some_and(|p| p.handle.is_disk_full()))
-            && self.judge.leases.alive().is_empty()
+            && self.checker.leases.alive().is_empty()
     }
 
     /// Describes why the cluster has not recovered.
-    fn unrest(&self) -> String {
+    fn describe_state(&self) -> String {
         let member = |member: &crate::member::Member| {
             let facts = member.facts();
             let state = facts.map(|f| format!("applied {} term {} leader {:x}", f.applied, f.term, f.leader));
             format!("m{} ({:x}) {}", member.number, member.id, state.unwrap_or_else(|| "down".to_owned()))
         };
         let members: Vec<_> = self.members.values().map(member).collect();
-        let (calls, leases) = (self.open_calls(), self.judge.leases.alive());
-        let order = self.is_in_order();
+        let (calls, leases) = (self.open_calls(), self.checker.leases.alive());
+        let order = self.is_healthy();
         format!("{members:?}, {calls} calls, leases {leases:?}, members in order: {order}")
     }
 
@@ -194,7 +199,7 @@ impl World {
             let Some(process) = member.process.take() else { continue };
             let number = member.number;
             let stopped = process.stop(member.clock.at(self.now));
-            assert!(stopped.is_ok(), "member {number} does not end in order: {stopped:?}");
+            assert!(stopped.is_ok(), "member {number} does not shut down cleanly: {stopped:?}");
             let disk = Arc::new(member.disk.clone()) as Arc<dyn Disk>;
             let path = member.config.snap_dir().join("db");
             let options = Options { path, disk, map: false, dirty_bytes_max: 1 << 20, compress: false };

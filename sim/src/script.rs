@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use trilith_disk::sim::Survivors;
 
-use crate::net::Weather;
+use crate::net::NetFaults;
 use crate::random::Random;
-use crate::world::{End, Moment};
+use crate::world::{Crash, CrashPoint};
 
 /// An action of a client or an operator. Keys are identified by number, members by their position among those that
 /// currently exist.
@@ -62,13 +62,13 @@ pub enum Op {
     Unwatch {
         nth: u64,
     },
-    /// Keeps a lease alive for a while, then revokes it or lets it expire. `contest` uses it for a lock (even numbers)
+    /// Keeps a lease alive for a while, then revokes it or lets it expire. `lock` uses it for a lock (even numbers)
     /// or an election (odd numbers).
     Lease {
         ttl: i64,
         renewals: u32,
         revoked: bool,
-        contest: Option<u64>,
+        lock: Option<u64>,
     },
     MoveLeader {
         to: u64,
@@ -86,8 +86,8 @@ pub enum Fault {
     /// Ends a process, or cuts the power of its machine.
     Crash {
         nth: u64,
-        when: Moment,
-        end: End,
+        when: CrashPoint,
+        end: Crash,
         down: Duration,
     },
     /// Cuts the power of all machines at once.
@@ -125,15 +125,15 @@ pub enum Fault {
         group: u64,
         time: Duration,
     },
-    Weather {
-        weather: Weather,
+    NetFaults {
+        faults: NetFaults,
         time: Duration,
     },
     /// The address that the others know for a member is wrong.
-    Misled {
+    Misrouted {
         one: u64,
         other: u64,
-        how: Misled,
+        how: Misrouted,
         time: Duration,
     },
     /// Syncs of the log are slow or, with `MAX`, hang.
@@ -164,7 +164,7 @@ pub enum Fault {
 
 /// Where the address of a member leads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Misled {
+pub enum Misrouted {
     /// To the other member, whose address leads here.
     Swapped,
     /// To the other member, which is also reachable at its own address.
@@ -194,7 +194,7 @@ pub enum Damage {
 /// The kinds of steps.
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "see the types")]
-pub enum What {
+pub enum Action {
     Op(Op),
     Fault(Fault),
 }
@@ -205,7 +205,7 @@ pub struct Step {
     /// The time since the start of the run.
     pub at: Duration,
     /// The action or fault.
-    pub what: What,
+    pub what: Action,
 }
 
 /// The number of different keys.
@@ -222,7 +222,7 @@ pub fn write(seed: u64, seconds: u64) -> Vec<Step> {
     let rate = *random.pick(&[5, 20, 60]);
     let mut at = Duration::from_secs(2);
     while at < end {
-        steps.push(Step { at, what: What::Op(op(&mut random)) });
+        steps.push(Step { at, what: Action::Op(op(&mut random)) });
         at += Duration::from_micros(random.below(2_000_000 / rate));
     }
     let kinds: Vec<u64> = (0..KINDS).filter(|_| random.one_in(2)).collect();
@@ -230,7 +230,7 @@ pub fn write(seed: u64, seconds: u64) -> Vec<Step> {
     let mut at = Duration::from_secs(3);
     while at < end && !kinds.is_empty() {
         let kind = *random.pick(&kinds);
-        steps.push(Step { at, what: What::Fault(fault(&mut random, kind)) });
+        steps.push(Step { at, what: Action::Fault(fault(&mut random, kind)) });
         at += Duration::from_millis(random.below(2 * pause));
     }
     // This fault was added later. Its own random stream leaves the other steps of each seed unchanged.
@@ -239,8 +239,8 @@ pub fn write(seed: u64, seconds: u64) -> Vec<Step> {
     while random.one_in(3) && at < end {
         at += random.time(ms(1), ms(10_000));
         let (one, other, time) = (random.below(64), random.below(64), random.time(ms(500), ms(10_000)));
-        let how = *random.pick(&[Misled::Swapped, Misled::Wrong, Misled::Stale]);
-        steps.push(Step { at, what: What::Fault(Fault::Misled { one, other, how, time }) });
+        let how = *random.pick(&[Misrouted::Swapped, Misrouted::Wrong, Misrouted::Stale]);
+        steps.push(Step { at, what: Action::Fault(Fault::Misrouted { one, other, how, time }) });
     }
     steps.sort_by_key(|step| step.at);
     steps
@@ -278,7 +278,7 @@ fn op(random: &mut Random) -> Op {
             ttl: random.below(6) as i64 + 2,
             renewals: random.below(8) as u32,
             revoked: random.one_in(3),
-            contest: random.one_in(2).then(|| random.below(4)),
+            lock: random.one_in(2).then(|| random.below(4)),
         },
         985..997 => Op::MoveLeader { to: random.below(64) },
         _ => Op::Remove { nth: random.below(64) },
@@ -303,8 +303,9 @@ fn fault(random: &mut Random, kind: u64) -> Fault {
     let down = random.time(ms(1), ms(6000));
     match kind {
         0 | 1 => {
-            let when = *random.pick(&[Moment::Now, Moment::InStep, Moment::InStep, Moment::InJob]);
-            let end = if random.one_in(3) { End::Killed } else { End::Power(survivors(random)) };
+            let when =
+                *random.pick(&[CrashPoint::Now, CrashPoint::InStep, CrashPoint::InStep, CrashPoint::InJob]);
+            let end = if random.one_in(3) { Crash::Killed } else { Crash::Power(survivors(random)) };
             Fault::Crash { nth, when, end, down }
         }
         2 => Fault::Blackout { survivors: [(); 8].map(|()| survivors(random)), down },
@@ -315,15 +316,15 @@ fn fault(random: &mut Random, kind: u64) -> Fault {
         7 => Fault::Between { one: nth, other, time },
         8 => Fault::Split { group: random.below(32), time },
         9 => {
-            let weather = Weather {
+            let faults = NetFaults {
                 lost: random.below(200),
                 twice: random.below(200),
                 late: random.below(300),
                 late_by: random.time(ms(10), ms(3000)),
                 cut_snapshots: random.below(60),
-                spoilt_snapshots: random.below(30),
+                corrupted_snapshots: random.below(30),
             };
-            Fault::Weather { weather, time: 2 * time }
+            Fault::NetFaults { faults, time: 2 * time }
         }
         10 => {
             let hangs = random.one_in(4);

@@ -20,9 +20,9 @@ use crate::net::Transfer;
 use crate::world::{Event, World};
 
 /// How long a follower waits before it asks an unreachable leader again.
-const LEASE_PAUSE: Duration = Duration::from_millis(50);
+const LEASE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How often the sender of a snapshot checks for an answer.
-const ANSWER_PAUSE: Duration = Duration::from_millis(1);
+const ACK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The length of the SHA-256 that ends a snapshot file.
 const HASH_BYTES: usize = 32;
 /// The network latency where it does not need to vary.
@@ -30,7 +30,7 @@ pub(crate) const LATENCY: Duration = Duration::from_micros(200);
 
 /// A message in flight. A MsgSnap carries its database.
 #[derive(Debug)]
-pub(crate) struct Letter {
+pub(crate) struct Packet {
     from: u64,
     message: raftpb::Message,
     database: Option<Bytes>,
@@ -63,7 +63,7 @@ impl World {
     fn listener(&self, urls: &[String]) -> Option<u64> {
         let address = urls.first()?.strip_prefix("http://m")?;
         let number = address.split(':').next()?.parse().ok()?;
-        Some(self.misled.get(&number).copied().unwrap_or(number))
+        Some(self.misrouted.get(&number).copied().unwrap_or(number))
     }
 
     /// The member that gets a message from `from` to the member `id`. If that member has dialed the sender, the
@@ -95,25 +95,25 @@ impl World {
         for asked in outgoing.leases {
             let leader = self.members[&number].facts().map_or(0, |facts| facts.leader);
             let leader = self.number_of(leader).unwrap_or(0);
-            self.schedule(now + LATENCY, Event::Ask(number, leader, asked));
+            self.schedule(now + LATENCY, Event::LeaseCall(number, leader, asked));
         }
         if outgoing.asks_versions {
             let all = self.members.keys().all(|other| self.is_up(*other) && self.connects(number, *other));
             let event = PeerEvent::Versions { lowest: all.then(|| trilith_proto::ETCD_VERSION.to_owned()) };
-            self.tell_later(number, Duration::from_millis(2), event);
+            self.notify_later(number, Duration::from_millis(2), event);
             if all {
                 // All members run the newest version, which is also the target of any downgrade in progress.
-                self.tell_later(number, Duration::from_millis(2), PeerEvent::Downgraded);
+                self.notify_later(number, Duration::from_millis(2), PeerEvent::Downgraded);
             }
         }
     }
 
-    fn tell_later(&mut self, number: u64, after: Duration, event: PeerEvent) {
+    fn notify_later(&mut self, number: u64, after: Duration, event: PeerEvent) {
         let Some(start) = self.members.get(&number).map(|member| member.starts) else { return };
-        self.schedule(self.now + after, Event::Tell(number, start, Box::new(event)));
+        self.schedule(self.now + after, Event::Notify(number, start, Box::new(event)));
     }
 
-    pub(crate) fn tell(&mut self, number: u64, event: PeerEvent) {
+    pub(crate) fn notify(&mut self, number: u64, event: PeerEvent) {
         if let Some(process) = self.members.get(&number).and_then(|member| member.process.as_ref()) {
             // A full queue drops the event. Its sender repeats it.
             let _ = process.handle.peer_event(event);
@@ -133,21 +133,21 @@ impl World {
             &numbers,
             format_args!("m{from} -> m{to} {kind:?} t{term} i{index} c{commit} +{count}{answer}"),
         );
-        self.spring_trap(from, &message);
+        self.kill_after_vote(from, &message);
         let reaches = self.reaches(from, to);
         let [first, again] = if reaches { self.net.carry(self.now, from, to) } else { [None, None] };
         if first.is_none() {
-            self.tell_later(from, Duration::from_millis(1), PeerEvent::Unreachable(message.to()));
+            self.notify_later(from, Duration::from_millis(1), PeerEvent::Unreachable(message.to()));
         }
         // Connections never duplicate data, and a duplicated proposal would be executed twice. So only messages that
         // raft must tolerate are duplicated.
         if let Some(at) = again.filter(|_| kind != raftpb::MessageType::MsgProp) {
-            let letter = Letter { from, message: message.clone(), database: None };
-            self.schedule(at, Event::Arrive(Box::new(letter)));
+            let packet = Packet { from, message: message.clone(), database: None };
+            self.schedule(at, Event::Arrive(Box::new(packet)));
         }
         if let Some(at) = first {
             let at = at + self.delays_vote(kind);
-            self.schedule(at, Event::Arrive(Box::new(Letter { from, message, database: None })));
+            self.schedule(at, Event::Arrive(Box::new(Packet { from, message, database: None })));
         }
     }
 
@@ -161,22 +161,22 @@ impl World {
         };
         let Some(mut bytes) = exported(root).map(without_hash) else {
             assert!(self.members[&from].damaged, "member {from} cannot read what it sends");
-            return self.tell_later(from, Duration::from_millis(1), failed);
+            return self.notify_later(from, Duration::from_millis(1), failed);
         };
         let (time, transfer) = self.net.transfer(bytes.len());
         let (size, text) = (bytes.len(), format!("{transfer:?}"));
         self.trace.event(self.now, &[7, from, to], format_args!("m{from} sends {to:x} {size} bytes: {text}"));
         if transfer == Transfer::Cut {
-            return self.tell_later(from, time / 2, failed);
+            return self.notify_later(from, time / 2, failed);
         }
-        if transfer == Transfer::Spoilt {
-            self.spoilt += 1;
+        if transfer == Transfer::Corrupted {
+            self.corrupted += 1;
             let at = self.random.below(bytes.len() as u64) as usize & !4095;
             let end = bytes.len().min(at + 4096);
             bytes[at..end].fill(0x5a);
         }
-        let letter = Letter { from, message, database: Some(bytes.freeze()) };
-        self.schedule(self.now + time, Event::Arrive(Box::new(letter)));
+        let packet = Packet { from, message, database: Some(bytes.freeze()) };
+        self.schedule(self.now + time, Event::Arrive(Box::new(packet)));
     }
 
     /// Simulates that running members keep dialing each other's streams. That is how a removed member learns of its
@@ -186,7 +186,7 @@ impl World {
             let other = self.members.get(&number).filter(|other| other.process.is_some());
             other.is_some_and(|other| other.membership.removed.contains(&id))
         };
-        let is_told = |member: &Member| {
+        let is_rejected = |member: &Member| {
             let mut dialed = member.membership.members.iter().filter(|listed| listed.id != member.id);
             member.process.is_some()
                 && dialed.any(|listed| {
@@ -195,35 +195,35 @@ impl World {
                         .is_some_and(|other| refuses(other, member.id) && self.connects(member.number, other))
                 })
         };
-        let told: Vec<u64> =
-            self.members.values().filter(|member| is_told(member)).map(|member| member.number).collect();
-        for number in told {
-            self.tell_later(number, LATENCY, PeerEvent::ToldRemoved);
+        let rejected: Vec<u64> =
+            self.members.values().filter(|member| is_rejected(member)).map(|member| member.number).collect();
+        for number in rejected {
+            self.notify_later(number, LATENCY, PeerEvent::ToldRemoved);
         }
     }
 
     /// Delivers a message in its wire format, if the receiver is up.
-    pub(crate) fn arrive(&mut self, letter: Letter) {
-        let Letter { from, message, database } = letter;
+    pub(crate) fn arrive(&mut self, packet: Packet) {
+        let Packet { from, message, database } = packet;
         let (id, is_snapshot) = (message.to(), database.is_some());
         let refused = match is_snapshot {
             true => PeerEvent::SnapshotSent { to: id, delivered: false },
             false => PeerEvent::Unreachable(id),
         };
         let to = self.receiver(from, id).filter(|to| self.is_up(*to) && self.reaches(from, *to));
-        let Some(to) = to else { return self.tell_later(from, LATENCY, refused) };
+        let Some(to) = to else { return self.notify_later(from, LATENCY, refused) };
         let sender = self.members.get(&from).map_or(0, |member| member.id);
         if self.members[&to].membership.removed.contains(&sender) {
             // The sender has also dialed that member for streams, and was told there that it is removed.
-            return self.tell_later(from, LATENCY, PeerEvent::ToldRemoved);
+            return self.notify_later(from, LATENCY, PeerEvent::ToldRemoved);
         }
         if self.members[&to].id != id {
             self.misdelivered += 1;
-            return self.tell_later(from, LATENCY, refused);
+            return self.notify_later(from, LATENCY, refused);
         }
         let stored = database.is_none_or(|database| self.store_database(to, &message, &database));
         if !stored {
-            return self.tell_later(from, LATENCY, refused);
+            return self.notify_later(from, LATENCY, refused);
         }
         let wire = message.encode_to_vec();
         let message = raftpb::Message::decode(Bytes::from(wire)).expect("it was encoded just now");
@@ -234,7 +234,7 @@ impl World {
                 self.await_installation(Box::new(Installation { from, to, start, id, installing }));
                 self.wake(to);
             }
-            _ => self.tell(to, PeerEvent::Message(message)),
+            _ => self.notify(to, PeerEvent::Message(message)),
         }
     }
 
@@ -245,11 +245,11 @@ impl World {
         let delivered = matches!(answer, Some(Ok(())));
         let is_connected = self.process(to, installation.start).is_some() && self.connects(from, to);
         if answer.is_none() && is_connected {
-            return self.schedule(self.now + ANSWER_PAUSE, Event::Await(installation));
+            return self.schedule(self.now + ACK_POLL_INTERVAL, Event::Await(installation));
         }
         self.delivered += u64::from(delivered && is_connected);
         let event = PeerEvent::SnapshotSent { to: installation.id, delivered: delivered && is_connected };
-        self.tell_later(from, LATENCY, event);
+        self.notify_later(from, LATENCY, event);
     }
 
     /// Stores the database of a snapshot, as the real transport does. Returns false if the disk has no room.
@@ -261,7 +261,7 @@ impl World {
         let part = path.with_extension("db.part");
         let stored = store(&member.disk, &part, &path, database);
         assert!(
-            stored.is_ok() || member.trouble.full || member.trouble.lost_sync,
+            stored.is_ok() || member.disk_faults.full || member.disk_faults.lost_sync,
             "a snapshot is not stored: {stored:?}"
         );
         stored.is_ok()
@@ -274,10 +274,10 @@ impl World {
         match process.filter(|_| connects) {
             Some(process) => {
                 let handle = process.handle.clone();
-                process.asked.push((number, Box::pin(asked.answer_from(handle))));
+                process.lease_calls.push((number, Box::pin(asked.answer_from(handle))));
                 self.wake(leader);
             }
-            None => self.schedule(self.now + LEASE_PAUSE, Event::Forget(number, asked)),
+            None => self.schedule(self.now + LEASE_RETRY_DELAY, Event::DropLeaseCall(number, asked)),
         }
     }
 }

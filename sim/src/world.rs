@@ -16,70 +16,70 @@ use trilith_member::reply::Reply;
 use trilith_member::status::Status;
 use trilith_member::upkeep::{InstallResult, JobKind, JobResult};
 
-use crate::checker::Judge;
-use crate::member::{Member, Process, poll, small};
+use crate::checker::Checker;
+use crate::member::{Member, Process, poll, small_config};
 use crate::net::Net;
 use crate::random::Random;
 use crate::trace::Trace;
-use crate::transport::{Installation, LATENCY, Letter};
+use crate::transport::{Installation, LATENCY, Packet};
 
 /// The longest duration of a background job.
-pub(crate) const SLOWEST_JOB: Duration = Duration::from_secs(2);
+pub(crate) const MAX_JOB_TIME: Duration = Duration::from_secs(2);
 /// Once a disk has recorded more operations than this, the older ones are made final: a crash no longer undoes them.
-const OPS_KEPT: usize = 1000;
+const MAX_UNSETTLED_OPS: usize = 1000;
 
 /// An event of the queue. Members are identified by their numbers.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// A background job of a member is done: member, start, kind of job.
     Job(u64, u64, JobKind),
-    Arrive(Box<Letter>),
+    Arrive(Box<Packet>),
     /// The sender of a snapshot checks for an answer.
     Await(Box<Installation>),
     /// The transport reports something to a process: member, start, event.
-    Tell(u64, u64, Box<PeerEvent>),
+    Notify(u64, u64, Box<PeerEvent>),
     /// A follower's lease request arrives at the leader: follower, leader (0 if unknown), request.
-    Ask(u64, u64, LeaseAsked),
+    LeaseCall(u64, u64, LeaseAsked),
     /// A lease request could not be delivered. The follower is told.
-    Forget(u64, LeaseAsked),
+    DropLeaseCall(u64, LeaseAsked),
     Start(u64),
     /// There may be new input for a member.
     Wake(u64),
     /// An event of the script's player.
-    Play(crate::play::Cue),
+    Play(crate::play::PlayEvent),
 }
 
 #[derive(Debug)]
-struct Due {
+struct Scheduled {
     at: Duration,
     order: u64,
     event: Event,
 }
 
-impl PartialEq for Due {
-    fn eq(&self, other: &Due) -> bool {
+impl PartialEq for Scheduled {
+    fn eq(&self, other: &Scheduled) -> bool {
         self.order == other.order
     }
 }
 
-impl Eq for Due {}
+impl Eq for Scheduled {}
 
-impl PartialOrd for Due {
-    fn partial_cmp(&self, other: &Due) -> Option<std::cmp::Ordering> {
+impl PartialOrd for Scheduled {
+    fn partial_cmp(&self, other: &Scheduled) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Due {
+impl Ord for Scheduled {
     /// Reversed, since the heap returns its greatest element first, and the earliest event is wanted.
-    fn cmp(&self, other: &Due) -> std::cmp::Ordering {
+    fn cmp(&self, other: &Scheduled) -> std::cmp::Ordering {
         (other.at, other.order).cmp(&(self.at, self.order))
     }
 }
 
 /// When a process or a machine ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Moment {
+pub enum CrashPoint {
     /// Immediately.
     Now,
     /// In the middle of its next step. Its output is lost.
@@ -90,23 +90,23 @@ pub enum Moment {
 
 /// What remains of a member's disk when it ends without a shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum Crash {
     /// The process was killed: all its writes remain, but no more of them are durable than before.
     Killed,
     /// The power failed. Only these of the unsynced writes remain.
     Power(Survivors),
 }
 
-impl From<Survivors> for End {
-    fn from(survivors: Survivors) -> End {
-        End::Power(survivors)
+impl From<Survivors> for Crash {
+    fn from(survivors: Survivors) -> Crash {
+        Crash::Power(survivors)
     }
 }
 
 /// The number of a call, and its answer.
 pub(crate) type Answered = (usize, Result<Reply, Status>);
 
-/// A simulated cluster with its clients and its judge.
+/// A simulated cluster with its clients and its checker.
 #[derive(Debug)]
 pub struct World {
     /// The source of all randomness.
@@ -120,9 +120,9 @@ pub struct World {
     /// Members that a test has isolated.
     pub cut: Vec<u64>,
     /// Redirected addresses: the number in an address, and the member that listens there (0 for none).
-    pub misled: BTreeMap<u64, u64>,
+    pub misrouted: BTreeMap<u64, u64>,
     /// Checks every step and every answer.
-    pub judge: Judge,
+    pub checker: Checker,
     /// The record of the run.
     pub trace: Trace,
     /// How many snapshots were installed.
@@ -130,17 +130,17 @@ pub struct World {
     /// How many snapshots were reported to their senders as installed or not needed.
     pub delivered: u64,
     /// How many snapshots arrived with changed bytes.
-    pub spoilt: u64,
+    pub corrupted: u64,
     /// How many times a leader read entries back from its log.
     pub read_back: u64,
     /// How many messages arrived at the wrong member.
     pub misdelivered: u64,
     /// Random numbers for everything outside the network and the player.
     pub random: Random,
-    queue: BinaryHeap<Due>,
+    queue: BinaryHeap<Scheduled>,
     order: u64,
     /// Members that are to end in the middle of a step or job: when, how, and how long they stay down.
-    pub(crate) armed: BTreeMap<u64, (Moment, End, Duration)>,
+    pub(crate) armed: BTreeMap<u64, (CrashPoint, Crash, Duration)>,
     pub(crate) play: crate::play::Play,
 }
 
@@ -153,12 +153,12 @@ impl World {
             members: BTreeMap::new(),
             net: Net::new(Random::new(seed, 2)),
             cut: Vec::new(),
-            misled: BTreeMap::new(),
-            judge: Judge::default(),
+            misrouted: BTreeMap::new(),
+            checker: Checker::default(),
             trace: Trace::new(prints),
             installed: 0,
             delivered: 0,
-            spoilt: 0,
+            corrupted: 0,
             read_back: 0,
             misdelivered: 0,
             random: Random::new(seed, 3),
@@ -174,7 +174,7 @@ impl World {
     pub fn new(count: u64, seed: u64) -> World {
         let mut world = World::empty(seed, false);
         for number in 1..=count {
-            world.add(number, small(number, count, seed));
+            world.add(number, small_config(number, count, seed));
         }
         world
     }
@@ -192,7 +192,7 @@ impl World {
 
     /// Schedules an event with an order that was reserved earlier. This keeps the queue short, which makes it fast.
     pub(crate) fn schedule_as(&mut self, order: u64, at: Duration, event: Event) {
-        self.queue.push(Due { at: at.max(self.now), order, event });
+        self.queue.push(Scheduled { at: at.max(self.now), order, event });
     }
 
     /// Reserves a place in the order of events. It decides between events at the same time.
@@ -218,7 +218,7 @@ impl World {
                 && let Some(due) = self.queue.pop()
             {
                 self.now = due.at;
-                self.happen(due.event);
+                self.dispatch(due.event);
             } else {
                 break;
             }
@@ -226,18 +226,18 @@ impl World {
         self.now = self.now.max(end);
     }
 
-    fn happen(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         match event {
             Event::Job(number, start, kind) => self.finish_job(number, start, kind),
-            Event::Arrive(letter) => self.arrive(*letter),
+            Event::Arrive(packet) => self.arrive(*packet),
             Event::Await(installation) => self.await_installation(installation),
-            Event::Tell(number, start, event) => {
+            Event::Notify(number, start, event) => {
                 if self.process(number, start).is_some() {
-                    self.tell(number, *event);
+                    self.notify(number, *event);
                 }
             }
-            Event::Ask(number, leader, asked) => self.ask(number, leader, asked),
-            Event::Forget(number, asked) => {
+            Event::LeaseCall(number, leader, asked) => self.ask(number, leader, asked),
+            Event::DropLeaseCall(number, asked) => {
                 drop(asked);
                 self.wake(number);
             }
@@ -247,7 +247,7 @@ impl World {
                 }
             }
             Event::Wake(number) => self.wake(number),
-            Event::Play(cue) => self.play(cue),
+            Event::Play(event) => self.play(event),
         }
     }
 
@@ -269,9 +269,9 @@ impl World {
         let now = self.now;
         let wall = self.wall_clock(number);
         let Some(member) = self.members.get_mut(&number) else { return };
-        member.trouble_disk();
+        member.apply_disk_faults();
         if let Err(error) = member.start(now, wall) {
-            let (id, damaged, full) = (member.id, member.damaged, member.trouble.full);
+            let (id, damaged, full) = (member.id, member.damaged, member.disk_faults.full);
             // The answer to its removal may have been lost.
             let removed = self.members.values().any(|other| other.membership.removed.contains(&id));
             let Some(member) = self.members.get_mut(&number) else { return };
@@ -286,7 +286,7 @@ impl World {
             }
             return;
         }
-        self.judge.forget(number);
+        self.checker.forget(number);
         let applied = self.members[&number].process.as_ref().map_or(0, |p| p.handle.root().applied().0);
         self.trace.event(now, &[2, number, applied], format_args!("m{number} starts at entry {applied}"));
         self.wake(number);
@@ -339,7 +339,7 @@ impl World {
         let Some(mut process) = member.process.take() else { return };
         process.wake = None;
         // A test that drives the world may want to crash the disk at any of its operations.
-        if self.play.is_on() && member.disk.op_count() > OPS_KEPT {
+        if self.play.is_on() && member.disk.op_count() > MAX_UNSETTLED_OPS {
             member.disk.settle();
         }
         member.disk.set_now(now);
@@ -353,7 +353,7 @@ impl World {
             }
             process.begin_jobs()
         });
-        if self.ends_in(number, Moment::InStep, began) {
+        if self.ends_in(number, CrashPoint::InStep, began) {
             return;
         }
         let begun = match stepped {
@@ -361,7 +361,9 @@ impl World {
             Err(error) => return self.fatal(number, &error),
         };
         answers.append(&mut process.answers());
-        for (asker, _) in process.asked.extract_if(.., |(_, answering)| poll(answering.as_mut()).is_some()) {
+        for (asker, _) in
+            process.lease_calls.extract_if(.., |(_, answering)| poll(answering.as_mut()).is_some())
+        {
             self.schedule(now + LATENCY, Event::Wake(asker));
         }
         let outgoing = process.core.take_outgoing();
@@ -371,7 +373,7 @@ impl World {
         }
     }
 
-    /// Puts the process back, has the judge check it, and schedules its next step.
+    /// Puts the process back, has the checker check it, and schedules its next step.
     fn after_step(
         &mut self,
         number: u64,
@@ -382,7 +384,7 @@ impl World {
         let now = self.now;
         let Some(member) = self.members.get_mut(&number) else { return };
         let damaged = member.damaged;
-        self.judge.observe(now, number, &process.core, &process.handle, damaged);
+        self.checker.observe(now, number, &process.core, &process.handle, damaged);
         let facts = process.handle.facts();
         let state = [number, facts.applied, facts.commit, facts.term, facts.leader];
         self.trace.number(&state);
@@ -391,14 +393,14 @@ impl World {
             let id = facts.member_id;
             let applied_it = members::is_removed(process.handle.root().view(), id).unwrap_or(damaged);
             let stopped = process.stop(member.clock.at(now));
-            let excused = damaged || member.trouble.full || member.trouble.lost_sync;
+            let excused = damaged || member.disk_faults.full || member.disk_faults.lost_sync;
             let is_known = |member: &Member| member.membership.removed.contains(&id);
             assert!(
                 applied_it || self.members.values().any(is_known),
                 "member {number} ends as if it had been removed"
             );
-            assert!(stopped.is_ok() || excused, "member {number} does not end in order: {stopped:?}");
-            return self.gone(number);
+            assert!(stopped.is_ok() || excused, "member {number} does not shut down cleanly: {stopped:?}");
+            return self.disconnect(number);
         }
         process.free_at = now + Duration::from_micros(20 + self.random.below(60));
         let deadline = member.clock.when(process.core.deadline() + process.began);
@@ -407,8 +409,8 @@ impl World {
         member.process = Some(process);
         self.wake_by(number, busy.map_or(deadline, |busy| deadline.min(busy)));
         for kind in jobs {
-            let is_slow = self.random.one_in(10) && !self.play.is_calm;
-            let most = if is_slow { SLOWEST_JOB } else { Duration::from_millis(20) };
+            let is_slow = self.random.one_in(10) && !self.play.is_healed;
+            let most = if is_slow { MAX_JOB_TIME } else { Duration::from_millis(20) };
             let time = self.random.time(Duration::from_micros(200), most);
             // Tests that drive the world do not wait for jobs.
             let time = if self.play.is_on() { time } else { Duration::ZERO };
@@ -417,17 +419,17 @@ impl World {
         for answered in answers {
             self.answered(number, answered);
         }
-        self.look_at_watchers(number);
+        self.poll_watchers(number);
     }
 
     /// Handles a fatal error of a member. Panics unless an injected fault explains it. The member is started again.
     fn fatal(&mut self, number: u64, error: &Fatal) {
         let member = &self.members[&number];
-        let excused = member.damaged || member.trouble.lost_sync;
+        let excused = member.damaged || member.disk_faults.lost_sync;
         assert!(excused, "member {number} ends: {error}");
         let ops = member.disk.op_count();
         self.trace.event(self.now, &[4, number], format_args!("m{number} ends: {error}"));
-        self.end(number, End::Killed, ops);
+        self.end(number, Crash::Killed, ops);
         if !self.members[&number].damaged {
             self.schedule(self.now + Duration::from_secs(1), Event::Start(number));
         }
@@ -435,7 +437,7 @@ impl World {
 
     /// Ends a member that was to end in the middle of this step or job, after a random operation of its disk. Returns
     /// whether it did. `began` is the number of operations before the step or job.
-    fn ends_in(&mut self, number: u64, moment: Moment, began: usize) -> bool {
+    fn ends_in(&mut self, number: u64, moment: CrashPoint, began: usize) -> bool {
         if self.armed.get(&number).is_none_or(|(armed, ..)| *armed != moment) {
             return false;
         }
@@ -452,20 +454,20 @@ impl World {
     }
 
     /// Ends a process. Its disk loses all operations after the first `ops`.
-    fn end(&mut self, number: u64, end: End, ops: usize) {
+    fn end(&mut self, number: u64, end: Crash, ops: usize) {
         let Some(member) = self.members.get_mut(&number) else { return };
         member.process = None;
         member.disk = match end {
-            End::Killed => member.disk.killed(ops),
-            End::Power(survivors) => member.disk.crash(ops, survivors),
+            Crash::Killed => member.disk.killed(ops),
+            Crash::Power(survivors) => member.disk.crash(ops, survivors),
         };
-        member.trouble.lost_sync = false;
+        member.disk_faults.lost_sync = false;
         self.trace.event(self.now, &[5, number, ops as u64], format_args!("m{number} is down: {end:?}"));
-        self.gone(number);
+        self.disconnect(number);
     }
 
     /// Ends a member without a shutdown. It stays down.
-    pub fn crash(&mut self, number: u64, end: impl Into<End>) {
+    pub fn crash(&mut self, number: u64, end: impl Into<Crash>) {
         let end = end.into();
         let ops = self.members[&number].disk.op_count();
         self.end(number, end, ops);
@@ -480,7 +482,7 @@ impl World {
         let Some(member) = self.members.get_mut(&number).filter(|member| member.starts == start) else {
             return;
         };
-        if member.trouble.sync_time == Duration::MAX {
+        if member.disk_faults.sync_time == Duration::MAX {
             self.schedule(self.now + Duration::from_millis(100), Event::Job(number, start, kind));
             return;
         }
@@ -494,7 +496,7 @@ impl World {
             self.trace.event(self.now, &[6, number], format_args!("m{number} installs a snapshot: {phase}"));
         }
         let finished = process.core.finish_job(result);
-        if self.ends_in(number, Moment::InJob, began) {
+        if self.ends_in(number, CrashPoint::InJob, began) {
             return;
         }
         match finished {

@@ -30,26 +30,26 @@ impl log::Log for RaftLines {
 
 /// Scripts, and tests of etcd, look for these lines.
 #[test]
-fn the_log_tells_in_etcds_words_who_leads() {
+fn leader_changes_are_logged_as_in_etcd() {
     log::set_logger(&RaftLines).unwrap();
     log::set_max_level(log::LevelFilter::Info);
     let mut sim = Sim::new(3, 38);
     let number = sim.elect();
     sim.agree();
-    let told = |sim: &Sim, what: &str| {
+    let logged = |sim: &Sim, what: &str| {
         let leader = sim.handle(number).facts();
         let line = |member: u64| {
             let member = sim.handle(member).facts().member_id;
             format!("INFO raft.node: {member:x} {what} {:x} at term {}", leader.member_id, leader.term)
         };
-        let mut told = RAFT_LINES.take();
-        told.sort_unstable();
+        let mut logged = RAFT_LINES.take();
+        logged.sort_unstable();
         let mut expected = [1, 2, 3].map(line);
         expected.sort_unstable();
-        assert_eq!(told, expected);
+        assert_eq!(logged, expected);
     };
-    told(&sim, "elected leader");
+    logged(&sim, "elected leader");
     sim.cut = vec![1, 2, 3];
     sim.pass(Duration::from_secs(3));
-    told(&sim, "lost leader");
+    logged(&sim, "lost leader");
 }

@@ -64,7 +64,7 @@ fn a_lease_may_end_while_leadership_is_handed_over() {
 
 /// A former leader that was paused must not renew a lease for longer than its successor knows.
 #[test]
-fn a_lease_is_not_renewed_by_who_does_not_lead_any_more() {
+fn a_deposed_leader_renews_no_lease() {
     let mut world = World::new(3, 2);
     let leader = world.elect();
     let handle = world.handle(leader);
@@ -119,25 +119,25 @@ fn leases_that_end_do_not_fill_the_log_while_data_is_damaged() {
 fn a_snapshot_is_answered_when_a_store_is_made_of_it() {
     let mut world = World::new(3, 6);
     let leader = world.elect();
-    let behind = leader % 3 + 1;
+    let lagging = leader % 3 + 1;
     let put = |world: &mut World| {
         let handle = world.handle(leader);
         let request = PutRequest { key: "key".into(), value: vec![7; 100].into(), ..PutRequest::default() };
         world.run(async move { service::kv::put(&handle, request).await }).unwrap();
     };
-    world.cut = vec![behind];
+    world.cut = vec![lagging];
     (0..200).for_each(|_| put(&mut world));
     let missed = world.handle(leader).facts().applied;
     // Background jobs of this member hang.
-    world.members.get_mut(&behind).unwrap().trouble.sync_time = Duration::MAX;
+    world.members.get_mut(&lagging).unwrap().disk_faults.sync_time = Duration::MAX;
     world.cut.clear();
     for _ in 0..200 {
         put(&mut world);
         world.pass(300 * MS);
     }
     assert_eq!((world.delivered, world.installed), (0, 0));
-    assert!(world.handle(behind).facts().applied < missed);
-    world.members.get_mut(&behind).unwrap().trouble.sync_time = Duration::ZERO;
+    assert!(world.handle(lagging).facts().applied < missed);
+    world.members.get_mut(&lagging).unwrap().disk_faults.sync_time = Duration::ZERO;
     world.agree();
     assert_eq!((world.delivered, world.installed), (1, 1), "it needs no other one");
 }
@@ -150,12 +150,12 @@ fn members_with_swapped_addresses_go_on() {
     for other in 1..=3 {
         let leader = world.elect();
         let other = if other == leader { leader % 3 + 1 } else { other };
-        world.misled = [(leader, other), (other, leader)].into();
+        world.misrouted = [(leader, other), (other, leader)].into();
         let before = world.misdelivered;
         world.pass(10_000 * MS);
         assert!(world.misdelivered > before, "all messages reached the right member");
         assert!((1..=3).all(|number| world.is_up(number)));
-        world.misled.clear();
+        world.misrouted.clear();
     }
     world.elect();
     world.agree();

@@ -10,7 +10,7 @@ use std::panic::catch_unwind;
 use std::process::Command;
 use std::time::Duration;
 
-use trilith_sim::{End, World};
+use trilith_sim::{Crash, World};
 
 /// Runs clusters of three members with a bug until a check fails. Returns the message of that check.
 fn find(bug: &str, seeds: u64) -> String {
@@ -30,9 +30,10 @@ fn find(bug: &str, seeds: u64) -> String {
         .env("GOFAIL_FAILPOINTS", format!("{bug}=return"))
         .output()
         .unwrap();
-    let said = String::from_utf8(output.stdout).unwrap();
-    let found =
-        said.split_once("FAILED").unwrap_or_else(|| panic!("{bug} is not found in {seeds} seeds: {said}"));
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let found = stdout
+        .split_once("FAILED")
+        .unwrap_or_else(|| panic!("{bug} is not found in {seeds} seeds: {stdout}"));
     let lines: Vec<&str> = found.1.lines().take(3).collect();
     println!("{bug}:{}", lines.join("\n"));
     lines.join("\n")
@@ -59,8 +60,8 @@ found! {
     pages_that_are_used_again_too_early: "bugReusePagesEarly" within 100;
     an_entry_that_a_start_skips: "bugSkipOnReplay" within 20;
     a_read_without_a_read_index: "bugSkipReadIndex" within 20;
-    a_read_by_who_led_once: "bugStaleLeaseRead" within 100;
-    a_failed_sync_that_nobody_hears_of: "bugSwallowFailedSync" within 200;
+    a_stale_read_on_a_deposed_leader: "bugStaleLeaseRead" within 100;
+    an_ignored_sync_failure: "bugSwallowFailedSync" within 200;
 }
 
 /// A member votes, restarts, and gets a request for its vote from another candidate in the same term.
@@ -76,7 +77,7 @@ fn ask_twice_for_one_vote(seed: u64) {
         }
     };
     let voter = 6 - first - second;
-    world.crash(voter, End::Killed);
+    world.crash(voter, Crash::Killed);
     world.start(voter);
     world.cut = vec![second];
     world.pass(Duration::from_secs(10));

@@ -12,9 +12,9 @@ fn case(seed: u64, members: u64, seconds: u64) -> Case {
     Case { seed, members, seconds, steps: None }
 }
 
-fn hold(case: &Case) -> Report {
-    try_run(case).unwrap_or_else(|says| {
-        panic!("{says}\nrepeat it: cargo run --profile simulate -p trilith-sim -- {case} --trace");
+fn run_or_panic(case: &Case) -> Report {
+    try_run(case).unwrap_or_else(|message| {
+        panic!("{message}\nrepeat it: cargo run --profile simulate -p trilith-sim -- {case} --trace");
     })
 }
 
@@ -25,7 +25,7 @@ fn everything_holds_whatever_goes_wrong() {
     let seeds = number("TRILITH_SIM_SEEDS", 3);
     let mut reports = Vec::new();
     for seed in first..first + seeds {
-        reports.push(hold(&case(seed, if seed % 3 == 0 { 5 } else { 3 }, 40)));
+        reports.push(run_or_panic(&case(seed, if seed % 3 == 0 { 5 } else { 3 }, 40)));
     }
     let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
     println!("{} s simulated", sum(|r| r.simulated.as_secs()));
@@ -65,14 +65,14 @@ fn everything_holds_whatever_goes_wrong() {
 #[test]
 fn seeds_that_found_something_find_it_no_more() {
     for seed in [540_304, 800_078, 900_002, 901_095, 901_212] {
-        hold(&case(seed, if seed == 540_304 { 5 } else { 3 }, 60));
+        run_or_panic(&case(seed, if seed == 540_304 { 5 } else { 3 }, 60));
     }
 }
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     for seed in [7, 8, 9] {
-        let [one, two] = [(); 2].map(|()| hold(&case(seed, 3, 20)).trace);
+        let [one, two] = [(); 2].map(|()| run_or_panic(&case(seed, 3, 20)).trace);
         assert_eq!(one, two, "seed {seed}");
         assert!(one.1 > 10_000, "{} events", one.1);
     }

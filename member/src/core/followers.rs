@@ -1,7 +1,7 @@
 //! Detects lagging followers on the leader, and logs them.
 //!
-//! Lag is measured in time, not in entries: a follower lags if it lacks what was committed [`MAX_LAG`] ago. So the same
-//! rule works for ten writes per second and for a hundred thousand.
+//! Lag is measured in time, not in entries: a follower lags if it lacks what was committed [`MAX_LAG`] ago. So the
+//! same rule works for ten writes per second and for a hundred thousand.
 
 use std::collections::VecDeque;
 use std::time::Duration;

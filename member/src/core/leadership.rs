@@ -151,7 +151,8 @@ impl Leadership {
         Ok(true)
     }
 
-    /// Skips most of the first election timeout once a quorum is reachable. A starting member has no leader to wait for.
+    /// Skips most of the first election timeout once a quorum is reachable. A starting member has no leader to wait
+    /// for.
     pub(super) fn speed_up_first_election(
         &mut self,
         now: Duration,

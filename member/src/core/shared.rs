@@ -138,8 +138,8 @@ impl Shared {
         ResponseHeader { cluster_id: self.ids.cluster_id, member_id: self.ids.member_id, revision, raft_term }
     }
 
-    /// `leader_is_lost` ends streams that require a leader. It is cleared before a new leader is published, and readers
-    /// check the leader first. So a stream accepted under a leader never ends because of an earlier loss.
+    /// `leader_is_lost` ends streams that require a leader. It is cleared before a new leader is published, and
+    /// readers check the leader first. So a stream accepted under a leader never ends because of an earlier loss.
     pub(super) fn publish_facts(&self, facts: &Facts, reads_are_local: bool, leader_is_lost: bool) {
         self.leader_is_lost
             .send_if_modified(|lost| std::mem::replace(lost, leader_is_lost) != leader_is_lost);

@@ -12,49 +12,51 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmMember, AlarmType};
 
-use crate::harness::{Bed, config};
+use crate::harness::{TestNode, config};
 use crate::messages::{decode, delete, get, op_delete, op_get, op_put, put, txn};
 
-fn alarm(bed: &mut Bed, action: AlarmAction, member_id: u64, alarm: AlarmType) -> Vec<AlarmMember> {
-    let handle = bed.handle.clone();
+fn alarm(node: &mut TestNode, action: AlarmAction, member_id: u64, alarm: AlarmType) -> Vec<AlarmMember> {
+    let handle = node.handle.clone();
     let request = pb::AlarmRequest { action: action as i32, member_id, alarm: alarm as i32 };
     let call = async move { service::maintenance::alarm(&handle, request).await };
-    let response: pb::AlarmResponse = decode(bed.run(call).unwrap());
-    assert_eq!(response.header.unwrap().revision, bed.revision());
+    let response: pb::AlarmResponse = decode(node.run(call).unwrap());
+    assert_eq!(response.header.unwrap().revision, node.revision());
     response.alarms
 }
 
-fn alarms(bed: &mut Bed) -> Vec<AlarmMember> {
-    alarm(bed, AlarmAction::Get, 0, AlarmType::None)
+fn alarms(node: &mut TestNode) -> Vec<AlarmMember> {
+    alarm(node, AlarmAction::Get, 0, AlarmType::None)
 }
 
-fn member_status(bed: &mut Bed) -> pb::StatusResponse {
-    let handle = bed.handle.clone();
-    decode(bed.run(async move { service::maintenance::status(&handle, pb::StatusRequest {}).await }).unwrap())
+fn member_status(node: &mut TestNode) -> pb::StatusResponse {
+    let handle = node.handle.clone();
+    decode(
+        node.run(async move { service::maintenance::status(&handle, pb::StatusRequest {}).await }).unwrap(),
+    )
 }
 
 /// A member whose store may grow by `bytes` before it reaches its quota.
-fn with_room(bytes: u64) -> Bed {
+fn with_room(bytes: u64) -> TestNode {
     let disk = SimDisk::new();
-    let size = Bed::on(disk.fork()).handle.facts().db_size;
+    let size = TestNode::on(disk.fork()).handle.facts().db_size;
     let quota = Quota::new((size + bytes) as i64);
     // Avoids checkpoints, which would compress the values.
     let config = Config { quota, checkpoint_log_bytes: 1 << 20, ..config(&disk) };
-    let mut bed = Bed::with(config, disk).unwrap();
-    assert_eq!(bed.handle.facts().db_size, size);
-    assert_eq!(member_status(&mut bed).db_size_quota, quota.bytes());
-    bed
+    let mut node = TestNode::with(config, disk).unwrap();
+    assert_eq!(node.handle.facts().db_size, size);
+    assert_eq!(member_status(&mut node).db_size_quota, quota.bytes());
+    node
 }
 
 /// P8: a request that the handler rejects does not reach the log.
 #[test]
 fn x4_x5_a_full_store_refuses_writes_until_the_alarm_is_disarmed() {
-    let mut bed = with_room(256 << 10);
-    let id = bed.handle.facts().member_id;
+    let mut node = with_room(256 << 10);
+    let id = node.handle.facts().member_id;
     let value = "v".repeat(4 << 10);
     let mut written = 0;
     let refused = loop {
-        match bed.try_put(put(&format!("k{written:04}"), &value)) {
+        match node.try_put(put(&format!("k{written:04}"), &value)) {
             Ok(_) => written += 1,
             Err(refused) => break refused,
         }
@@ -63,34 +65,34 @@ fn x4_x5_a_full_store_refuses_writes_until_the_alarm_is_disarmed() {
     assert_eq!(refused, status::NO_SPACE);
     assert!(written > 30, "{written} times 4 KiB fit into 256 KiB");
     let raised = vec![AlarmMember { member_id: id, alarm: AlarmType::Nospace as i32 }];
-    assert_eq!(alarms(&mut bed), raised, "it stands when the caller is refused");
-    let reported = member_status(&mut bed);
+    assert_eq!(alarms(&mut node), raised, "it stands when the caller is refused");
+    let reported = member_status(&mut node);
     assert_eq!(reported.errors, [format!("memberID:{id} alarm:NOSPACE")]);
     assert!(reported.db_size + 4096 + 300 >= reported.db_size_quota, "{reported:?}");
-    let applied = bed.handle.facts().applied;
-    assert_eq!(bed.try_put(put("", &value)), Err(status::NO_SPACE), "before anything else is checked");
-    assert_eq!(bed.handle.facts().applied, applied, "the alarm is not proposed again and again");
+    let applied = node.handle.facts().applied;
+    assert_eq!(node.try_put(put("", &value)), Err(status::NO_SPACE), "before anything else is checked");
+    assert_eq!(node.handle.facts().applied, applied, "the alarm is not proposed again and again");
 
-    assert_eq!(bed.txn(txn(vec![op_put("a", "b")], vec![])), Err(status::NO_SPACE));
-    assert_eq!(bed.grant(5, 60), Err(status::NO_SPACE));
-    bed.txn(txn(vec![op_get("k0000")], vec![])).unwrap();
-    bed.txn(txn(vec![op_delete("k0000", "")], vec![op_get("k0000")])).unwrap();
-    assert_eq!(bed.range(get("k0001")).unwrap().count, 1);
-    assert_eq!(bed.delete(delete("k", "l")).unwrap().deleted, written - 1);
-    let revision = bed.revision();
-    bed.compact(revision, true).unwrap();
+    assert_eq!(node.txn(txn(vec![op_put("a", "b")], vec![])), Err(status::NO_SPACE));
+    assert_eq!(node.grant(5, 60), Err(status::NO_SPACE));
+    node.txn(txn(vec![op_get("k0000")], vec![])).unwrap();
+    node.txn(txn(vec![op_delete("k0000", "")], vec![op_get("k0000")])).unwrap();
+    assert_eq!(node.range(get("k0001")).unwrap().count, 1);
+    assert_eq!(node.delete(delete("k", "l")).unwrap().deleted, written - 1);
+    let revision = node.revision();
+    node.compact(revision, true).unwrap();
 
     // The alarm stays after a restart with a larger quota, until it is disarmed.
-    let (quota, disk) = (Quota::new(-1), bed.disk.fork());
-    drop(bed);
-    let mut bed = Bed::with(Config { quota, ..config(&disk) }, disk).unwrap();
-    assert_eq!(alarms(&mut bed), raised);
-    assert_eq!(bed.try_put(put("a", "b")), Err(status::NO_SPACE));
-    assert_eq!(alarm(&mut bed, AlarmAction::Deactivate, 0, AlarmType::Nospace), []);
-    assert_eq!(alarm(&mut bed, AlarmAction::Deactivate, id, AlarmType::Nospace), raised);
-    bed.put("a", "b");
-    assert_eq!(alarms(&mut bed), []);
-    assert_eq!(member_status(&mut bed).errors, [""; 0]);
+    let (quota, disk) = (Quota::new(-1), node.disk.fork());
+    drop(node);
+    let mut node = TestNode::with(Config { quota, ..config(&disk) }, disk).unwrap();
+    assert_eq!(alarms(&mut node), raised);
+    assert_eq!(node.try_put(put("a", "b")), Err(status::NO_SPACE));
+    assert_eq!(alarm(&mut node, AlarmAction::Deactivate, 0, AlarmType::Nospace), []);
+    assert_eq!(alarm(&mut node, AlarmAction::Deactivate, id, AlarmType::Nospace), raised);
+    node.put("a", "b");
+    assert_eq!(alarms(&mut node), []);
+    assert_eq!(member_status(&mut node).errors, [""; 0]);
 }
 
 /// Follows a test of etcd with a quota of 13 pages, of which an empty store takes five.
@@ -98,69 +100,69 @@ fn x4_x5_a_full_store_refuses_writes_until_the_alarm_is_disarmed() {
 fn x4_a_small_quota_has_room_again_after_a_defragmentation() {
     let disk = SimDisk::new();
     let quota = Quota::new(13 * 4096);
-    let mut bed = Bed::with(Config { quota, ..config(&disk) }, disk).unwrap();
-    let size = |bed: &mut Bed| (member_status(bed).db_size, member_status(bed).db_size_in_use);
-    assert_eq!(size(&mut bed), (5 * 4096, 5 * 4096));
-    bed.put("1st", &"a".repeat(64));
+    let mut node = TestNode::with(Config { quota, ..config(&disk) }, disk).unwrap();
+    let size = |node: &mut TestNode| (member_status(node).db_size, member_status(node).db_size_in_use);
+    assert_eq!(size(&mut node), (5 * 4096, 5 * 4096));
+    node.put("1st", &"a".repeat(64));
     let value = "b".repeat(4096);
-    let written = (0..100).take_while(|_| bed.try_put(put("2nd", &value)).is_ok()).count();
+    let written = (0..100).take_while(|_| node.try_put(put("2nd", &value)).is_ok()).count();
     assert!((5..=8).contains(&written), "{written} times 4 KiB fit into 32 KiB");
-    let revision = bed.revision();
-    bed.compact(revision, true).unwrap();
-    let handle = bed.handle.clone();
+    let revision = node.revision();
+    node.compact(revision, true).unwrap();
+    let handle = node.handle.clone();
     let mut call = pin!(service::maintenance::defragment(&handle, pb::DefragmentRequest {}));
-    while bed.poll(call.as_mut()).transpose().unwrap().is_none() {
-        bed.pass(Duration::from_millis(1));
+    while node.poll(call.as_mut()).transpose().unwrap().is_none() {
+        node.pass(Duration::from_millis(1));
     }
-    let (size, in_use) = size(&mut bed);
+    let (size, in_use) = size(&mut node);
     assert!(in_use <= size && size <= 7 * 4096, "{size} bytes; etcd has one long value in 7 pages");
-    let id = bed.handle.facts().member_id;
-    alarm(&mut bed, AlarmAction::Deactivate, id, AlarmType::Nospace);
-    bed.put("4th", &"a".repeat(64));
-    assert_eq!(alarms(&mut bed), []);
+    let id = node.handle.facts().member_id;
+    alarm(&mut node, AlarmAction::Deactivate, id, AlarmType::Nospace);
+    node.put("4th", &"a".repeat(64));
+    assert_eq!(alarms(&mut node), []);
 }
 
 #[test]
 fn x5_an_entry_over_the_quota_is_carried_out_and_answered_with_the_alarm() {
-    let mut bed = with_room(8 << 10);
-    let id = bed.handle.facts().member_id;
+    let mut node = with_room(8 << 10);
+    let id = node.handle.facts().member_id;
     // Another member may have accepted this request, or this one before it knew its size.
     let request = put("big", &"v".repeat(64 << 10));
-    let call = bed.handle.propose(&Command::Put(request));
-    assert_eq!(bed.run(call).unwrap_err(), status::NO_SPACE);
-    assert_eq!(alarms(&mut bed), [AlarmMember { member_id: id, alarm: AlarmType::Nospace as i32 }]);
-    assert_eq!(bed.get("big").unwrap().len(), 64 << 10);
-    let revision = bed.revision();
-    let call = bed.handle.propose(&Command::Put(put("more", "")));
-    assert_eq!(bed.run(call).unwrap_err(), status::NO_SPACE);
-    assert_eq!(bed.revision(), revision, "X2: with the alarm it is not carried out");
+    let call = node.handle.propose(&Command::Put(request));
+    assert_eq!(node.run(call).unwrap_err(), status::NO_SPACE);
+    assert_eq!(alarms(&mut node), [AlarmMember { member_id: id, alarm: AlarmType::Nospace as i32 }]);
+    assert_eq!(node.get("big").unwrap().len(), 64 << 10);
+    let revision = node.revision();
+    let call = node.handle.propose(&Command::Put(put("more", "")));
+    assert_eq!(node.run(call).unwrap_err(), status::NO_SPACE);
+    assert_eq!(node.revision(), revision, "X2: with the alarm it is not carried out");
 }
 
 #[test]
 fn x3_a_member_that_raises_corrupt_stops_changes_and_goes_on_reading() {
-    let mut bed = Bed::new();
-    bed.put("a", "b");
-    let id = bed.handle.facts().member_id;
-    let applied = bed.handle.facts().applied;
-    bed.core.raise_alarm(AlarmType::Corrupt);
-    bed.core.raise_alarm(AlarmType::Corrupt);
-    bed.step().unwrap();
-    bed.pass(Duration::from_millis(100));
-    bed.core.raise_alarm(AlarmType::Corrupt);
-    bed.pass(Duration::from_millis(100));
-    assert_eq!(bed.handle.facts().applied, applied + 1, "one entry raises it");
-    assert_eq!(alarms(&mut bed), [AlarmMember { member_id: id, alarm: AlarmType::Corrupt as i32 }]);
-    assert_eq!(bed.try_put(put("a", "c")), Err(status::CORRUPT));
-    assert_eq!(bed.delete(delete("a", "")), Err(status::CORRUPT));
-    assert_eq!(bed.compact(2, false), Err(status::CORRUPT));
-    assert_eq!(bed.get("a").unwrap(), "b");
-    let mut bed = bed.restart();
-    assert_eq!(bed.grant(5, 60), Err(status::CORRUPT));
-    assert_eq!(member_status(&mut bed).errors, [format!("memberID:{id} alarm:CORRUPT")]);
-    alarm(&mut bed, AlarmAction::Deactivate, id, AlarmType::Corrupt);
-    bed.put("a", "c");
+    let mut node = TestNode::new();
+    node.put("a", "b");
+    let id = node.handle.facts().member_id;
+    let applied = node.handle.facts().applied;
+    node.core.raise_alarm(AlarmType::Corrupt);
+    node.core.raise_alarm(AlarmType::Corrupt);
+    node.step().unwrap();
+    node.pass(Duration::from_millis(100));
+    node.core.raise_alarm(AlarmType::Corrupt);
+    node.pass(Duration::from_millis(100));
+    assert_eq!(node.handle.facts().applied, applied + 1, "one entry raises it");
+    assert_eq!(alarms(&mut node), [AlarmMember { member_id: id, alarm: AlarmType::Corrupt as i32 }]);
+    assert_eq!(node.try_put(put("a", "c")), Err(status::CORRUPT));
+    assert_eq!(node.delete(delete("a", "")), Err(status::CORRUPT));
+    assert_eq!(node.compact(2, false), Err(status::CORRUPT));
+    assert_eq!(node.get("a").unwrap(), "b");
+    let mut node = node.restart();
+    assert_eq!(node.grant(5, 60), Err(status::CORRUPT));
+    assert_eq!(member_status(&mut node).errors, [format!("memberID:{id} alarm:CORRUPT")]);
+    alarm(&mut node, AlarmAction::Deactivate, id, AlarmType::Corrupt);
+    node.put("a", "c");
     // The alarm can be raised again.
-    bed.core.raise_alarm(AlarmType::Corrupt);
-    bed.pass(Duration::from_millis(100));
-    assert_eq!(alarms(&mut bed).len(), 1);
+    node.core.raise_alarm(AlarmType::Corrupt);
+    node.pass(Duration::from_millis(100));
+    assert_eq!(alarms(&mut node).len(), 1);
 }

@@ -15,7 +15,7 @@ use trilith_member::service;
 use trilith_member::status::Status;
 use trilith_proto::etcdserverpb as pb;
 
-use crate::harness::{Bed, config};
+use crate::harness::{TestNode, config};
 use crate::messages::{delete, get_range, put, revision_of, text};
 
 type State = BTreeMap<String, String>;
@@ -45,15 +45,15 @@ fn small(disk: &SimDisk) -> Config {
     Config { checkpoint_log_bytes: 40 << 10, wal_segment_bytes: 16 << 10, max_wals: 1, ..config(disk) }
 }
 
-fn open(disk: &SimDisk) -> Bed {
-    Bed::with(small(disk), disk.clone()).unwrap_or_else(|error| panic!("the member starts: {error}"))
+fn open(disk: &SimDisk) -> TestNode {
+    TestNode::with(small(disk), disk.clone()).unwrap_or_else(|error| panic!("the member starts: {error}"))
 }
 
 /// Runs batches of puts and deletes. Each operation is one revision, and some are proposed together.
 fn run(seed: u64, batches: usize) -> Run {
     let mut rng = Rng(seed);
     let disk = SimDisk::new();
-    let mut bed = open(&disk);
+    let mut node = open(&disk);
     let mut state = State::new();
     let mut history = BTreeMap::from([(1, state.clone())]);
     let mut acknowledged = Vec::new();
@@ -63,22 +63,22 @@ fn run(seed: u64, batches: usize) -> Run {
             let key = format!("k{}", rng.below(12));
             if rng.below(5) == 0 && state.contains_key(&key) {
                 state.remove(&key);
-                calls.push(Box::pin(service::kv::delete_range(&bed.handle, delete(&key, ""))));
+                calls.push(Box::pin(service::kv::delete_range(&node.handle, delete(&key, ""))));
             } else {
                 let value = format!("{batch}-{}", "v".repeat(rng.below(300) as usize));
-                calls.push(Box::pin(service::kv::put(&bed.handle, put(&key, &value))));
+                calls.push(Box::pin(service::kv::put(&node.handle, put(&key, &value))));
                 state.insert(key, value);
             }
             history.insert(1 + history.len() as i64, state.clone());
         }
         for mut call in calls {
-            let reply = bed.run(call.as_mut()).unwrap();
+            let reply = node.run(call.as_mut()).unwrap();
             acknowledged.push((disk.op_count(), revision_of(&header_of(&reply))));
         }
-        bed.now += Duration::from_millis(20);
+        node.now += Duration::from_millis(20);
         if batch % 25 == 24 {
-            let revision = bed.revision() - 5;
-            bed.compact(revision, false).unwrap();
+            let revision = node.revision() - 5;
+            node.compact(revision, false).unwrap();
         }
     }
     Run { disk, acknowledged, history }
@@ -90,8 +90,8 @@ fn header_of(reply: &Reply) -> Option<pb::ResponseHeader> {
     response.header
 }
 
-fn state_of(bed: &mut Bed) -> (i64, State) {
-    let response = bed.range(get_range("\0", "\0")).unwrap();
+fn state_of(node: &mut TestNode) -> (i64, State) {
+    let response = node.range(get_range("\0", "\0")).unwrap();
     let pairs = response.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value)));
     (revision_of(&response.header), pairs.collect())
 }
@@ -99,19 +99,19 @@ fn state_of(bed: &mut Bed) -> (i64, State) {
 fn check(run: &Run, cut: usize, survivors: Survivors) {
     let context = format!("cut at {cut} of {}, {survivors:?}", run.disk.op_count());
     let disk = run.disk.crash(cut, survivors);
-    let mut bed = open(&disk);
-    let (revision, state) = state_of(&mut bed);
+    let mut node = open(&disk);
+    let (revision, state) = state_of(&mut node);
     let least = run.acknowledged.iter().filter(|(ops, _)| *ops <= cut).map(|(_, revision)| *revision).max();
     assert!(revision >= least.unwrap_or(1), "{context}: at revision {revision}, {least:?} was acknowledged");
     assert_eq!(Some(&state), run.history.get(&revision), "{context}: state of revision {revision}");
     if !cut.is_multiple_of(7) {
         return;
     }
-    bed.put("after", "the cut");
+    node.put("after", "the cut");
     let disk = disk.crash(disk.op_count(), Survivors::None);
-    drop(bed);
-    let mut bed = open(&disk);
-    let (again, mut after) = state_of(&mut bed);
+    drop(node);
+    let mut node = open(&disk);
+    let (again, mut after) = state_of(&mut node);
     assert_eq!(
         (again, after.remove("after")),
         (revision + 1, Some("the cut".into())),
@@ -144,20 +144,20 @@ fn every_acknowledged_change_survives_every_cut() {
 #[test]
 fn a_cut_while_stopping_loses_nothing() {
     let disk = SimDisk::new();
-    let mut bed = open(&disk);
+    let mut node = open(&disk);
     for i in 0..20 {
-        bed.put(&format!("k{i}"), "v");
+        node.put(&format!("k{i}"), "v");
     }
     let begin = disk.op_count();
-    bed.core.close(bed.now).unwrap();
-    if let Some(job) = bed.core.begin_last_checkpoint() {
-        bed.core.finish_job(job.run()).unwrap();
+    node.core.close(node.now).unwrap();
+    if let Some(job) = node.core.begin_last_checkpoint() {
+        node.core.finish_job(job.run()).unwrap();
     }
-    bed.core.flush().unwrap();
+    node.core.flush().unwrap();
     for cut in begin..=disk.op_count() {
         for survivors in [Survivors::None, Survivors::All, Survivors::Random(cut as u64)] {
-            let mut bed = open(&disk.crash(cut, survivors));
-            assert_eq!(state_of(&mut bed).1.len(), 20, "cut at {cut}, {survivors:?}");
+            let mut node = open(&disk.crash(cut, survivors));
+            assert_eq!(state_of(&mut node).1.len(), 20, "cut at {cut}, {survivors:?}");
         }
     }
 }
@@ -167,7 +167,7 @@ fn an_open_member_that_never_stepped_leaves_nothing_behind() {
     let disk = SimDisk::new();
     drop(Core::open(small(&disk)).unwrap());
     for cut in 0..=disk.op_count() {
-        let mut bed = open(&disk.crash(cut, Survivors::None));
-        assert_eq!(bed.put("a", "1").header.unwrap().revision, 2, "cut at {cut}");
+        let mut node = open(&disk.crash(cut, Survivors::None));
+        assert_eq!(node.put("a", "1").header.unwrap().revision, 2, "cut at {cut}");
     }
 }

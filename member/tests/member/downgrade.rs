@@ -7,32 +7,32 @@ use trilith_member::{apply, service};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::downgrade_request::DowngradeAction;
 
-use crate::harness::Bed;
+use crate::harness::TestNode;
 use crate::messages::decode;
 
 /// Longer than the interval at which the leader checks the cluster version.
-const A_LOOK: Duration = Duration::from_secs(5);
+const VERSION_CHECK_TIME: Duration = Duration::from_secs(5);
 
-fn call(bed: &mut Bed, action: i32, version: &str) -> Result<pb::DowngradeResponse, Status> {
-    let (handle, version) = (bed.handle.clone(), version.to_owned());
+fn call(node: &mut TestNode, action: i32, version: &str) -> Result<pb::DowngradeResponse, Status> {
+    let (handle, version) = (node.handle.clone(), version.to_owned());
     let request = pb::DowngradeRequest { action, version };
-    bed.run(async move { service::downgrade::downgrade(&handle, request).await }).map(decode)
+    node.run(async move { service::downgrade::downgrade(&handle, request).await }).map(decode)
 }
 
-fn ask(bed: &mut Bed, action: DowngradeAction, version: &str) -> Result<String, Status> {
-    let revision = bed.revision();
-    let answer = call(bed, action as i32, version)?;
+fn ask(node: &mut TestNode, action: DowngradeAction, version: &str) -> Result<String, Status> {
+    let revision = node.revision();
+    let answer = call(node, action as i32, version)?;
     assert_eq!(answer.header.unwrap().revision, revision);
     Ok(answer.version)
 }
 
 /// The cluster version, the storage version, and the downgrade that Status reports.
-fn state(bed: &mut Bed) -> (String, String, bool, String) {
-    let handle = bed.handle.clone();
+fn state(node: &mut TestNode) -> (String, String, bool, String) {
+    let handle = node.handle.clone();
     let status: pb::StatusResponse = decode(
-        bed.run(async move { service::maintenance::status(&handle, pb::StatusRequest {}).await }).unwrap(),
+        node.run(async move { service::maintenance::status(&handle, pb::StatusRequest {}).await }).unwrap(),
     );
-    let cluster = apply::members::cluster_version(bed.handle.root().view()).unwrap().unwrap();
+    let cluster = apply::members::cluster_version(node.handle.root().view()).unwrap().unwrap();
     let info = status.downgrade_info.unwrap();
     assert_eq!(status.version, "3.7.4");
     (cluster, status.storage_version, info.enabled, info.target_version)
@@ -44,40 +44,40 @@ fn versions(version: &str, enabled: bool, target: &str) -> (String, String, bool
 
 #[test]
 fn x14_what_is_no_version_one_below_is_refused() {
-    let mut bed = Bed::new();
+    let mut node = TestNode::new();
     for action in [DowngradeAction::Validate, DowngradeAction::Enable] {
         for bad in ["", "3", "3.x", "3.6.1.2", "v3.6"] {
-            assert_eq!(ask(&mut bed, action, bad), Err(status::WRONG_DOWNGRADE_VERSION_FORMAT), "{bad}");
+            assert_eq!(ask(&mut node, action, bad), Err(status::WRONG_DOWNGRADE_VERSION_FORMAT), "{bad}");
         }
         for bad in ["3.7", "3.5.0", "3.8", "2.6", "4.6"] {
-            assert_eq!(ask(&mut bed, action, bad), Err(status::INVALID_DOWNGRADE_TARGET_VERSION), "{bad}");
+            assert_eq!(ask(&mut node, action, bad), Err(status::INVALID_DOWNGRADE_TARGET_VERSION), "{bad}");
         }
     }
-    assert_eq!(call(&mut bed, 3, "3.6").map(|answer| answer.version), Err(status::UNKNOWN_METHOD));
-    assert_eq!(state(&mut bed), versions("3.7.0", false, ""));
+    assert_eq!(call(&mut node, 3, "3.6").map(|answer| answer.version), Err(status::UNKNOWN_METHOD));
+    assert_eq!(state(&mut node), versions("3.7.0", false, ""));
 }
 
 #[test]
 fn x14_x16_x17_a_downgrade_lowers_the_versions_and_its_end_raises_them() {
-    let mut bed = Bed::new();
-    assert_eq!(ask(&mut bed, DowngradeAction::Validate, "3.6.9"), Ok("3.7".into()));
-    assert_eq!(state(&mut bed), versions("3.7.0", false, ""), "asking changes nothing");
-    assert_eq!(ask(&mut bed, DowngradeAction::Enable, "3.6"), Ok("3.7".into()));
-    assert_eq!(state(&mut bed), versions("3.7.0", true, "3.6.0"));
-    assert_eq!(ask(&mut bed, DowngradeAction::Enable, "3.6"), Err(status::DOWNGRADE_IN_PROCESS));
-    bed.pass(A_LOOK);
-    assert_eq!(state(&mut bed), versions("3.6.0", true, "3.6.0"));
+    let mut node = TestNode::new();
+    assert_eq!(ask(&mut node, DowngradeAction::Validate, "3.6.9"), Ok("3.7".into()));
+    assert_eq!(state(&mut node), versions("3.7.0", false, ""), "asking changes nothing");
+    assert_eq!(ask(&mut node, DowngradeAction::Enable, "3.6"), Ok("3.7".into()));
+    assert_eq!(state(&mut node), versions("3.7.0", true, "3.6.0"));
+    assert_eq!(ask(&mut node, DowngradeAction::Enable, "3.6"), Err(status::DOWNGRADE_IN_PROCESS));
+    node.pass(VERSION_CHECK_TIME);
+    assert_eq!(state(&mut node), versions("3.6.0", true, "3.6.0"));
 
-    let mut bed = bed.kill();
-    bed.pass(A_LOOK);
-    assert_eq!(state(&mut bed), versions("3.6.0", true, "3.6.0"), "it stands in the store");
-    assert_eq!(ask(&mut bed, DowngradeAction::Validate, "3.5"), Err(status::DOWNGRADE_IN_PROCESS));
-    assert_eq!(ask(&mut bed, DowngradeAction::Cancel, ""), Ok("3.6".into()));
-    assert_eq!(state(&mut bed), versions("3.6.0", false, ""));
-    bed.pass(A_LOOK);
-    assert_eq!(state(&mut bed), versions("3.7.0", false, ""));
+    let mut node = node.kill();
+    node.pass(VERSION_CHECK_TIME);
+    assert_eq!(state(&mut node), versions("3.6.0", true, "3.6.0"), "it stands in the store");
+    assert_eq!(ask(&mut node, DowngradeAction::Validate, "3.5"), Err(status::DOWNGRADE_IN_PROCESS));
+    assert_eq!(ask(&mut node, DowngradeAction::Cancel, ""), Ok("3.6".into()));
+    assert_eq!(state(&mut node), versions("3.6.0", false, ""));
+    node.pass(VERSION_CHECK_TIME);
+    assert_eq!(state(&mut node), versions("3.7.0", false, ""));
     assert_eq!(
-        ask(&mut bed, DowngradeAction::Cancel, ""),
+        ask(&mut node, DowngradeAction::Cancel, ""),
         Ok("3.7".into()),
         "cancelling nothing is no error"
     );

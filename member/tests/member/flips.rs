@@ -28,7 +28,7 @@ use trilith_member::watch::What;
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::Rng;
 
-use crate::harness::{Bed, config};
+use crate::harness::{TestNode, config};
 use crate::messages::{delete, get_range, op_delete, op_put, txn};
 
 const STORE: &str = "data/member/snap/db";
@@ -57,9 +57,9 @@ fn noise(rng: &mut Rng, len: usize) -> Vec<u8> {
 /// Creates a member whose store has every kind of page, and kills it while part of its log is not in a checkpoint yet.
 fn member(rng: &mut Rng) -> SimDisk {
     let disk = SimDisk::new();
-    let mut bed = Bed::with(small(&disk), disk.clone()).unwrap();
+    let mut node = TestNode::with(small(&disk), disk.clone()).unwrap();
     for lease in [5, 6, 7] {
-        bed.grant(lease, 600).unwrap();
+        node.grant(lease, 600).unwrap();
     }
     for n in 0..260 {
         let mut key = format!("key/{:03}", rng.below(200)).into_bytes();
@@ -81,24 +81,24 @@ fn member(rng: &mut Rng) -> SimDisk {
                 noise(rng, len)
             }
         };
-        bed.try_put(put(key, value, [0, 0, 0, 5, 6][rng.below(5)])).unwrap();
+        node.try_put(put(key, value, [0, 0, 0, 5, 6][rng.below(5)])).unwrap();
         if n % 17 == 0 {
-            bed.delete(delete(&format!("key/{:02}", rng.below(20)), &format!("key/{:02}x", rng.below(20))))
+            node.delete(delete(&format!("key/{:02}", rng.below(20)), &format!("key/{:02}x", rng.below(20))))
                 .unwrap();
         }
         if n % 29 == 0 {
-            bed.txn(txn(
+            node.txn(txn(
                 vec![op_put("key/000", "one"), op_delete("key/001", ""), op_put("t", "two")],
                 vec![],
             ))
             .unwrap();
         }
         if n == 120 || n == 200 {
-            bed.compact(bed.revision() - 60, true).unwrap();
+            node.compact(node.revision() - 60, true).unwrap();
         }
-        bed.now += Duration::from_millis(10);
+        node.now += Duration::from_millis(10);
     }
-    bed.revoke(7).unwrap();
+    node.revoke(7).unwrap();
     disk.fork()
 }
 
@@ -106,7 +106,7 @@ fn member(rng: &mut Rng) -> SimDisk {
 type Answers = BTreeMap<String, Result<Vec<u8>, String>>;
 
 struct Reader {
-    bed: Bed,
+    node: TestNode,
     answers: Answers,
 }
 
@@ -133,13 +133,13 @@ impl Reader {
         name: String,
         call: impl Future<Output = Result<Vec<u8>, Status>>,
     ) -> Result<(), Fatal> {
-        let answer = self.bed.try_run(call)?;
+        let answer = self.node.try_run(call)?;
         self.answers.insert(name, answer.map_err(|status| status.message.into_owned()));
         Ok(())
     }
 
     fn range(&mut self, name: String, request: pb::RangeRequest) -> Result<(), Fatal> {
-        let handle = self.bed.handle.clone();
+        let handle = self.node.handle.clone();
         self.ask(name, async move { in_one_piece(service::kv::range(&handle, request).await?) })
     }
 
@@ -154,7 +154,7 @@ impl Reader {
                 format!("one {revision}"),
                 pb::RangeRequest { revision, ..crate::messages::get("key/000") },
             )?;
-            let handle = self.bed.handle.clone();
+            let handle = self.node.handle.clone();
             // At the revision of a compaction, the hash depends on whether this process ran the compaction.
             let revision = revision + i64::from(revision == revisions[0]);
             let call = async move {
@@ -170,15 +170,15 @@ impl Reader {
     fn compacted(&mut self, revisions: &[i64]) -> Result<(), Fatal> {
         let rest = &revisions[revisions.len() - 2..];
         let request = pb::CompactionRequest { revision: rest[0], physical: true };
-        let handle = self.bed.handle.clone();
+        let handle = self.node.handle.clone();
         let mut call = pin!(async move { service::kv::compact(&handle, request).await.map(reply_bytes) });
         let outcome = loop {
-            if let Some(outcome) = self.bed.poll(call.as_mut()) {
+            if let Some(outcome) = self.node.poll(call.as_mut()) {
                 break outcome;
             }
-            self.bed.now += Duration::from_millis(1);
-            assert!(self.bed.now < Duration::from_secs(600), "the compaction has an end");
-            self.bed.step()?;
+            self.node.now += Duration::from_millis(1);
+            assert!(self.node.now < Duration::from_secs(600), "the compaction has an end");
+            self.node.step()?;
         };
         self.answers.insert(COMPACTION.into(), outcome.map_err(|status| status.message.into_owned()));
         self.left(rest)
@@ -197,12 +197,12 @@ impl Reader {
     }
 
     fn leases(&mut self) -> Result<(), Fatal> {
-        let handle = self.bed.handle.clone();
+        let handle = self.node.handle.clone();
         self.ask("leases".into(), async move {
             service::lease::leases(&handle, pb::LeaseLeasesRequest {}).await.map(reply_bytes)
         })?;
         for id in [5, 6, 7] {
-            let handle = self.bed.handle.clone();
+            let handle = self.node.handle.clone();
             let request = pb::LeaseTimeToLiveRequest { id, keys: true };
             let call = async move { service::lease::time_to_live(&handle, request).await.map(reply_bytes) };
             self.ask(format!("lease {id}"), call)?;
@@ -212,7 +212,7 @@ impl Reader {
 
     /// Reads the whole history through a watcher.
     fn watch(&mut self, from: i64) {
-        let mut stream = self.bed.handle.hub().open();
+        let mut stream = self.node.handle.hub().open();
         let request = pb::WatchCreateRequest {
             key: Bytes::from_static(b"\0"),
             range_end: Bytes::from_static(b"\0"),
@@ -235,7 +235,7 @@ impl Reader {
     }
 
     fn snapshot(&mut self) {
-        let export = Export::new(self.bed.handle.root()).and_then(|mut export| {
+        let export = Export::new(self.node.handle.root()).and_then(|mut export| {
             let mut all = Vec::new();
             while let Some(chunk) = export.next_chunk()? {
                 all.extend_from_slice(&chunk);
@@ -248,11 +248,11 @@ impl Reader {
 
 /// Starts the member and reads everything. Also returns the error that ended the member, if any.
 fn read_all(disk: &SimDisk, revisions: &[i64]) -> (Answers, Option<Fatal>) {
-    let bed = match Bed::with(small(disk), disk.clone()) {
-        Ok(bed) => bed,
+    let node = match TestNode::with(small(disk), disk.clone()) {
+        Ok(node) => node,
         Err(fatal) => return (Answers::new(), Some(fatal)),
     };
-    let mut reader = Reader { bed, answers: Answers::new() };
+    let mut reader = Reader { node, answers: Answers::new() };
     // These come first, because the first damage found raises an alarm, which changes the store.
     reader.snapshot();
     reader.watch(revisions[0]);
@@ -280,11 +280,11 @@ struct Campaign {
 
 impl Campaign {
     fn new(disk: SimDisk) -> Campaign {
-        let bed = Bed::with(small(&disk.fork()), disk.fork()).unwrap();
-        let (view, root) = (bed.revision(), bed.handle.root());
+        let node = TestNode::with(small(&disk.fork()), disk.fork()).unwrap();
+        let (view, root) = (node.revision(), node.handle.root());
         let first = root.view().compact_revision();
         let revisions = vec![first, first + 20, (first + view) / 2, view - 1, view];
-        drop(bed);
+        drop(node);
         let (right, fatal) = read_all(&disk.fork(), &revisions);
         assert!(fatal.is_none() && right.values().all(Result::is_ok), "the member is sound");
         let paths = disk.list(Path::new(LOG)).unwrap();
@@ -324,7 +324,7 @@ impl Campaign {
         let what = format!("{}: byte {at}, mask {mask:#04x}", path.display());
         let disk = self.disk.fork();
         disk.corrupt(&path, at as u64, mask).unwrap();
-        let told = Told(&what);
+        let reported = PrintOnPanic(&what);
         let (answers, fatal) = read_all(&disk, &self.revisions);
         let errors = answers.values().filter_map(|answer| answer.as_ref().err().cloned());
         let errors: Vec<String> = errors.chain(fatal.map(|fatal| fatal.to_string())).collect();
@@ -335,7 +335,7 @@ impl Campaign {
             && answers
                 .iter()
                 .all(|(name, answer)| answer.is_ok() || name.ends_with(LEFT) || name == COMPACTION);
-        assert!(errors.is_empty() || !fields.is_empty() || by_scrub, "{what}: CORRUPT, and nobody says why");
+        assert!(errors.is_empty() || !fields.is_empty() || by_scrub, "{what}: CORRUPT, without a cause");
         for (name, answer) in &answers {
             // None of these responses depends on alarms, which damage may have raised by now: the snapshot was read
             // before, and the hashes cover only the history.
@@ -344,7 +344,7 @@ impl Campaign {
             }
         }
         assert!(!errors.is_empty() || answers.len() == self.right.len(), "{what}: not everything was read");
-        drop(told);
+        drop(reported);
         let file = if path == Path::new(STORE) { "store" } else { "log" };
         let unnamed = if errors.is_empty() { "right" } else { "error: alarm of the scrub" };
         let outcome = fields.first().map_or(unnamed.to_owned(), |field| format!("error: {field}"));
@@ -357,9 +357,9 @@ impl Campaign {
 }
 
 /// Prints the flipped bit if the test panics.
-struct Told<'w>(&'w str);
+struct PrintOnPanic<'w>(&'w str);
 
-impl Drop for Told<'_> {
+impl Drop for PrintOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("the bit: {}", self.0);

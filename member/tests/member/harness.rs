@@ -1,5 +1,5 @@
-//! A test bed for one member on a simulated disk. The test drives it step by step, without a real clock or network.
-//! Only long reads run on threads.
+//! A test harness for one member on a simulated disk. The test drives it step by step, without a real clock or
+//! network. Only long reads run on threads.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use trilith_proto::etcdserverpb as pb;
 
 use crate::messages::{decode, get, put, text, whole};
 
-pub(crate) struct Bed {
+pub(crate) struct TestNode {
     pub(crate) core: Core,
     pub(crate) handle: Handle,
     pub(crate) disk: SimDisk,
@@ -29,7 +29,7 @@ pub(crate) struct Bed {
     pub(crate) runtime: tokio::runtime::Runtime,
 }
 
-/// Uses the tokio runtime that the test has entered: see [`Bed::poll`].
+/// Uses the tokio runtime that the test has entered: see [`TestNode::poll`].
 #[derive(Debug)]
 struct Entered;
 
@@ -62,33 +62,33 @@ pub(crate) fn config(disk: &SimDisk) -> Config {
     }
 }
 
-impl Bed {
+impl TestNode {
     /// Starts a new member and waits until it is ready.
-    pub(crate) fn new() -> Bed {
-        Bed::on(SimDisk::new())
+    pub(crate) fn new() -> TestNode {
+        TestNode::on(SimDisk::new())
     }
 
     /// Starts the member on this disk and waits until it is ready.
-    pub(crate) fn on(disk: SimDisk) -> Bed {
-        Bed::try_on(disk).unwrap_or_else(|error| panic!("the member starts: {error}"))
+    pub(crate) fn on(disk: SimDisk) -> TestNode {
+        TestNode::try_on(disk).unwrap_or_else(|error| panic!("the member starts: {error}"))
     }
 
-    pub(crate) fn try_on(disk: SimDisk) -> Result<Bed, Fatal> {
-        Bed::with(config(&disk), disk)
+    pub(crate) fn try_on(disk: SimDisk) -> Result<TestNode, Fatal> {
+        TestNode::with(config(&disk), disk)
     }
 
-    pub(crate) fn with(config: Config, disk: SimDisk) -> Result<Bed, Fatal> {
+    pub(crate) fn with(config: Config, disk: SimDisk) -> Result<TestNode, Fatal> {
         let (core, handle) = Core::open(config)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let slice = Duration::from_micros(100);
-        let mut bed = Bed { core, handle, disk, now: Duration::ZERO, slice, runtime };
-        let handle = bed.handle.clone();
-        assert!(bed.try_run(async move { handle.ready().await })?);
-        Ok(bed)
+        let mut node = TestNode { core, handle, disk, now: Duration::ZERO, slice, runtime };
+        let handle = node.handle.clone();
+        assert!(node.try_run(async move { handle.ready().await })?);
+        Ok(node)
     }
 
     /// Stops the member cleanly and restarts it.
-    pub(crate) fn restart(mut self) -> Bed {
+    pub(crate) fn restart(mut self) -> TestNode {
         self.core.close(self.now).unwrap();
         if let Some(job) = self.core.begin_last_checkpoint() {
             self.core.finish_job(job.run()).unwrap();
@@ -96,14 +96,14 @@ impl Bed {
         self.core.flush().unwrap();
         let disk = self.disk.clone();
         drop(self);
-        Bed::on(disk)
+        TestNode::on(disk)
     }
 
     /// Kills the member and restarts it. Everything written to the disk survives.
-    pub(crate) fn kill(self) -> Bed {
+    pub(crate) fn kill(self) -> TestNode {
         let disk = self.disk.fork();
         drop(self);
-        Bed::on(disk)
+        TestNode::on(disk)
     }
 
     pub(crate) fn step(&mut self) -> Result<(), Fatal> {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use trilith_disk::{AlignedBuf, File, Layer, Layered};
 use trilith_member::config::Config;
 
-use crate::harness::{Bed, config};
+use crate::harness::{TestNode, config};
 
 /// Counts the bytes read from the store's file.
 #[derive(Debug)]
@@ -39,17 +39,17 @@ impl Layer for Counting {
 /// The number of bytes that a start reads from the store until the first linearizable read has succeeded, and the size
 /// of the store.
 fn read_at_start(keys: usize) -> (u64, u64) {
-    let mut bed = Bed::new();
+    let mut node = TestNode::new();
     for n in 0..keys {
-        bed.put(&format!("k{n:06}"), &"v".repeat(400));
+        node.put(&format!("k{n:06}"), &"v".repeat(400));
     }
-    let disk = bed.restart().disk;
+    let disk = node.restart().disk;
     let read = Arc::new(AtomicU64::new(0));
     let counting = Layered(Arc::new(disk.clone()), Counting(Arc::clone(&read)));
     let config = Config { disk: Arc::new(counting), ..config(&disk) };
-    let mut bed = Bed::with(config, disk).unwrap();
-    assert!(bed.get("k000000").is_some());
-    (read.load(Ordering::Relaxed), bed.handle.facts().db_size_in_use)
+    let mut node = TestNode::with(config, disk).unwrap();
+    assert!(node.get("k000000").is_some());
+    (read.load(Ordering::Relaxed), node.handle.facts().db_size_in_use)
 }
 
 #[test]

@@ -6,20 +6,20 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::RangeRequest;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
-use crate::harness::Bed;
+use crate::harness::TestNode;
 use crate::messages::{decode, get, get_range, keys, put, revision_of, text};
 
 /// Puts a at revision 2 (with lease 7), b at 3 and 5, c at 4, d at 6 (deleted at 7) and e at 8.
-fn bed() -> Bed {
-    let mut bed = Bed::new();
-    bed.grant(7, 600).unwrap();
-    bed.try_put(pb::PutRequest { lease: 7, ..put("a", "9") }).unwrap();
+fn node() -> TestNode {
+    let mut node = TestNode::new();
+    node.grant(7, 600).unwrap();
+    node.try_put(pb::PutRequest { lease: 7, ..put("a", "9") }).unwrap();
     for (key, value) in [("b", "x"), ("c", "1"), ("b", "5"), ("d", "x")] {
-        bed.put(key, value);
+        node.put(key, value);
     }
-    bed.delete(crate::messages::delete("d", "")).unwrap();
-    bed.put("e", "7");
-    bed
+    node.delete(crate::messages::delete("d", "")).unwrap();
+    node.put("e", "7");
+    node
 }
 
 fn all() -> RangeRequest {
@@ -32,7 +32,7 @@ fn sorted(target: SortTarget, order: SortOrder) -> RangeRequest {
 
 #[test]
 fn requests_and_answers() {
-    let mut bed = bed();
+    let mut node = node();
     #[rustfmt::skip]
     let rows: Vec<(&str, RangeRequest, &str, bool, i64)> = vec![
         // rule, request, keys, more, count
@@ -50,27 +50,32 @@ fn requests_and_answers() {
         ("R7 limit", RangeRequest { limit: 3, ..all() }, "a b c", true, 4),
         ("R7 limit is all", RangeRequest { limit: 4, ..all() }, "a b c e", false, 4),
         ("R7 negative limit", RangeRequest { limit: -1, ..all() }, "a b c e", false, 4),
-        ("R7 limit with ascending keys", RangeRequest { limit: 2, ..sorted(SortTarget::Key, SortOrder::Ascend) }, "a b", true, 4),
-        ("R8 descending keys", RangeRequest { limit: 2, ..sorted(SortTarget::Key, SortOrder::Descend) }, "e c", true, 4),
+        ("R7 limit with ascending keys",
+            RangeRequest { limit: 2, ..sorted(SortTarget::Key, SortOrder::Ascend) }, "a b", true, 4),
+        ("R8 descending keys",
+            RangeRequest { limit: 2, ..sorted(SortTarget::Key, SortOrder::Descend) }, "e c", true, 4),
         ("R8 by mod revision", sorted(SortTarget::Mod, SortOrder::Descend), "e b c a", false, 4),
         ("R8 by create revision", sorted(SortTarget::Create, SortOrder::Ascend), "a b c e", false, 4),
         ("R8 by version", RangeRequest { limit: 1, ..sorted(SortTarget::Version, SortOrder::Descend) }, "b", true, 4),
         ("R8 by value", RangeRequest { limit: 1, ..sorted(SortTarget::Value, SortOrder::Ascend) }, "c", true, 4),
-        ("R9 no order, other target", RangeRequest { limit: 1, ..sorted(SortTarget::Value, SortOrder::None) }, "b", true, 4),
+        ("R9 no order, other target",
+            RangeRequest { limit: 1, ..sorted(SortTarget::Value, SortOrder::None) }, "b", true, 4),
         ("R9 without limit", sorted(SortTarget::Value, SortOrder::None), "c b e a", false, 4),
         ("R10 ties of a descending sort", sorted(SortTarget::Version, SortOrder::Descend), "b a c e", false, 4),
-        ("R10 ties and a limit", RangeRequest { limit: 2, ..sorted(SortTarget::Version, SortOrder::Descend) }, "b a", true, 4),
+        ("R10 ties and a limit",
+            RangeRequest { limit: 2, ..sorted(SortTarget::Version, SortOrder::Descend) }, "b a", true, 4),
         ("R10 key without order", sorted(SortTarget::Key, SortOrder::None), "a b c e", false, 4),
         ("R11 min mod", RangeRequest { min_mod_revision: 5, ..all() }, "b e", false, 4),
         ("R11 max mod", RangeRequest { max_mod_revision: 4, ..all() }, "a c", false, 4),
         ("R11 min create", RangeRequest { min_create_revision: 4, ..all() }, "c e", false, 4),
-        ("R11 all bounds", RangeRequest { min_mod_revision: 4, max_mod_revision: 5, max_create_revision: 3, ..all() }, "b", false, 4),
+        ("R11 all bounds",
+            RangeRequest { min_mod_revision: 4, max_mod_revision: 5, max_create_revision: 3, ..all() }, "b", false, 4),
         ("R5, R11 filters and limit", RangeRequest { limit: 1, min_mod_revision: 5, ..all() }, "b", true, 4),
     ];
     for serializable in [false, true] {
         for (rule, request, want, more, count) in &rows {
             let request = RangeRequest { serializable, ..request.clone() };
-            let response = bed.range(request).unwrap_or_else(|e| panic!("{rule}: {e}"));
+            let response = node.range(request).unwrap_or_else(|e| panic!("{rule}: {e}"));
             assert_eq!(
                 (keys(&response).as_str(), response.more, response.count),
                 (*want, *more, *count),
@@ -83,8 +88,8 @@ fn requests_and_answers() {
 
 #[test]
 fn refusals() {
-    let mut bed = bed();
-    bed.compact(5, true).unwrap();
+    let mut node = node();
+    node.compact(5, true).unwrap();
     let rows: Vec<(&str, RangeRequest, Status)> = vec![
         ("R1 empty key", RangeRequest::default(), status::EMPTY_KEY),
         ("R1 key before sort", RangeRequest { sort_order: 9, ..Default::default() }, status::EMPTY_KEY),
@@ -95,16 +100,16 @@ fn refusals() {
         ("R3 count only", RangeRequest { revision: 4, count_only: true, ..all() }, status::COMPACTED),
     ];
     for (rule, request, want) in rows {
-        assert_eq!(bed.range(request), Err(want), "{rule}");
+        assert_eq!(node.range(request), Err(want), "{rule}");
     }
-    let at_compaction = bed.range(RangeRequest { revision: 5, ..all() }).unwrap();
+    let at_compaction = node.range(RangeRequest { revision: 5, ..all() }).unwrap();
     assert_eq!(keys(&at_compaction), "a b c", "R3: the compacted revision itself is readable");
 }
 
 #[test]
 fn pairs_are_whole() {
-    let mut bed = bed();
-    let response = bed.range(get_range("a", "c")).unwrap();
+    let mut node = node();
+    let response = node.range(get_range("a", "c")).unwrap();
     let [a, b] = response.kvs.as_slice() else { panic!("two pairs") };
     assert_eq!(
         (a.create_revision, a.mod_revision, a.version, text(&a.value), a.lease),
@@ -114,7 +119,7 @@ fn pairs_are_whole() {
         (b.create_revision, b.mod_revision, b.version, text(&b.value), b.lease),
         (3, 5, 2, "5".into(), 0)
     );
-    let facts = bed.handle.facts();
+    let facts = node.handle.facts();
     let header = response.header.unwrap();
     assert_eq!((header.cluster_id, header.member_id), (facts.cluster_id, facts.member_id), "H1");
     assert_eq!(header.raft_term, facts.applied_term, "H2");
@@ -123,42 +128,42 @@ fn pairs_are_whole() {
 
 #[test]
 fn r12_keys_only() {
-    let mut bed = bed();
+    let mut node = node();
     let request = RangeRequest { keys_only: true, ..get("a") };
-    let response = bed.range(request.clone()).unwrap();
+    let response = node.range(request.clone()).unwrap();
     assert_eq!((response.count, response.kvs.len()), (1, 1));
     let kv = &response.kvs[0];
     assert_eq!((text(&kv.key), kv.create_revision, kv.mod_revision, kv.version), ("a".into(), 2, 2, 1));
     assert_eq!((text(&kv.value), kv.lease), (String::new(), 0), "the index knows of no lease");
     let by_value = RangeRequest { sort_target: SortTarget::Value as i32, ..request };
-    let response = bed.range(by_value).unwrap();
+    let response = node.range(by_value).unwrap();
     assert_eq!((text(&response.kvs[0].value), response.kvs[0].lease), (String::new(), 7));
-    let none = bed.range(RangeRequest { keys_only: true, ..get("zz") }).unwrap();
+    let none = node.range(RangeRequest { keys_only: true, ..get("zz") }).unwrap();
     assert_eq!(none.count, 0);
 }
 
 #[test]
 fn a_range_beyond_the_budget_is_the_same() {
-    let mut bed = Bed::new();
+    let mut node = TestNode::new();
     let value = "v".repeat(1000);
     for i in 0..300 {
-        bed.put(&format!("k{i:03}"), &value);
+        node.put(&format!("k{i:03}"), &value);
     }
-    let response = bed.range(get_range("k", "l")).unwrap();
+    let response = node.range(get_range("k", "l")).unwrap();
     assert_eq!((response.kvs.len(), response.count), (300, 300));
-    let response = bed.range(RangeRequest { limit: 5, ..get_range("k1", "k2") }).unwrap();
+    let response = node.range(RangeRequest { limit: 5, ..get_range("k1", "k2") }).unwrap();
     assert_eq!(
         (keys(&response).as_str(), response.more, response.count),
         ("k100 k101 k102 k103 k104", true, 100)
     );
 }
 
-fn stream(bed: &mut Bed, request: RangeRequest) -> Result<Vec<pb::RangeResponse>, Status> {
-    let handle = bed.handle.clone();
-    let mut stream = bed.run(async move { service::kv::range_stream(&handle, request).await })?;
+fn stream(node: &mut TestNode, request: RangeRequest) -> Result<Vec<pb::RangeResponse>, Status> {
+    let handle = node.handle.clone();
+    let mut stream = node.run(async move { service::kv::range_stream(&handle, request).await })?;
     let mut chunks = Vec::new();
     loop {
-        let (chunk, rest) = bed.run(stream.next_chunk())?;
+        let (chunk, rest) = node.run(stream.next_chunk())?;
         let Some(chunk) = chunk else { return Ok(chunks) };
         let message: pb::RangeStreamResponse = decode(chunk);
         chunks.push(message.range_response.unwrap());
@@ -168,9 +173,9 @@ fn stream(bed: &mut Bed, request: RangeRequest) -> Result<Vec<pb::RangeResponse>
 
 #[test]
 fn r15_r16_streams() {
-    let mut bed = Bed::new();
+    let mut node = TestNode::new();
     for i in 0..100 {
-        bed.put(&format!("k{i:02}"), if i % 3 == 0 { "v" } else { "u" });
+        node.put(&format!("k{i:02}"), if i % 3 == 0 { "v" } else { "u" });
     }
     let by_value = RangeRequest { sort_target: SortTarget::Value as i32, ..get_range("k", "l") };
     for (name, request) in [
@@ -188,16 +193,16 @@ fn r15_r16_streams() {
         ("a target and keys only", RangeRequest { keys_only: true, ..by_value.clone() }),
         ("a target and an old revision", RangeRequest { revision: 40, ..by_value }),
     ] {
-        let chunks = stream(&mut bed, request.clone()).unwrap();
+        let chunks = stream(&mut node, request.clone()).unwrap();
         let (last, before) = chunks.split_last().unwrap();
         for chunk in before {
             assert_eq!((&chunk.header, chunk.more, chunk.count), (&None, false, 0), "{name}");
         }
         let kvs: Vec<_> = chunks.iter().flat_map(|chunk| chunk.kvs.clone()).collect();
         let merged = pb::RangeResponse { kvs, ..last.clone() };
-        assert_eq!(merged, bed.range(request).unwrap(), "R16: {name}");
+        assert_eq!(merged, node.range(request).unwrap(), "R16: {name}");
     }
-    let sizes: Vec<_> = stream(&mut bed, get_range("k", "l")).unwrap().iter().map(|c| c.kvs.len()).collect();
+    let sizes: Vec<_> = stream(&mut node, get_range("k", "l")).unwrap().iter().map(|c| c.kvs.len()).collect();
     assert_eq!(sizes, [10, 20, 40, 30], "R15: small chunks double");
 
     for (request, want) in [
@@ -208,6 +213,6 @@ fn r15_r16_streams() {
         (RangeRequest { min_mod_revision: 1, ..all() }, status::RANGE_STREAM_FILTER),
         (RangeRequest { revision: 1000, ..all() }, status::FUTURE_REV),
     ] {
-        assert_eq!(stream(&mut bed, request), Err(want));
+        assert_eq!(stream(&mut node, request), Err(want));
     }
 }

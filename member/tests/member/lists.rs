@@ -9,7 +9,7 @@ use trilith_member::reply::{Body, Reply};
 use trilith_member::service;
 use trilith_proto::etcdserverpb::RangeRequest;
 
-use crate::harness::Bed;
+use crate::harness::TestNode;
 use crate::messages::{put, whole};
 
 /// The maximum size of a chunk without its last pair.
@@ -34,13 +34,13 @@ fn key(i: u64) -> String {
 
 /// A member with a history and about 400 current keys, whose values are 7 MB in total. Some values are equal, others
 /// share a prefix.
-fn bed(rng: &mut Rng) -> Bed {
-    let mut bed = Bed::new();
-    bed.grant(9, 600).unwrap();
+fn node(rng: &mut Rng) -> TestNode {
+    let mut node = TestNode::new();
+    node.grant(9, 600).unwrap();
     for _ in 0..800 {
         let key = key(rng.below(500));
         if rng.below(8) == 0 {
-            bed.delete(crate::messages::delete(&key, "")).unwrap();
+            node.delete(crate::messages::delete(&key, "")).unwrap();
             continue;
         }
         let len = rng.below(VALUE_MAX as u64) as usize;
@@ -51,9 +51,9 @@ fn bed(rng: &mut Rng) -> Bed {
             value += &"v".repeat(len);
         }
         let lease = if rng.below(3) == 0 { 9 } else { 0 };
-        bed.try_put(trilith_proto::etcdserverpb::PutRequest { lease, ..put(&key, &value) }).unwrap();
+        node.try_put(trilith_proto::etcdserverpb::PutRequest { lease, ..put(&key, &value) }).unwrap();
     }
-    bed
+    node
 }
 
 fn request(rng: &mut Rng, revision: i64) -> RangeRequest {
@@ -83,19 +83,19 @@ fn request(rng: &mut Rng, revision: i64) -> RangeRequest {
 fn parts_are_the_bytes_of_the_answer_in_one_piece() {
     let seed = 20_261_125;
     let mut rng = Rng(seed);
-    let mut bed = bed(&mut rng);
-    let revision = bed.revision();
+    let mut node = node(&mut rng);
+    let revision = node.revision();
     let (mut lists, mut most) = (0, 0);
     for n in 0..250 {
         let request = request(&mut rng, revision);
-        let root = bed.handle.root();
-        let header = bed.handle.header(revision, root.applied().1);
+        let root = node.handle.root();
+        let header = node.handle.header(revision, root.applied().1);
         let expected = Reply::try_build(0, |buf| {
             range::range(root.view(), &request, header, &mut { Budget::UNLIMITED }, buf)
         });
         let expected = expected.map_err(|error: ReadError| error.into());
-        let (handle, asked) = (bed.handle.clone(), request.clone());
-        let answer = bed.run(async move { service::kv::range(&handle, asked).await });
+        let (handle, asked) = (node.handle.clone(), request.clone());
+        let answer = node.run(async move { service::kv::range(&handle, asked).await });
         let answer = match answer {
             Ok(Body::Parts(mut parts)) => {
                 lists += 1;
@@ -119,21 +119,21 @@ fn parts_are_the_bytes_of_the_answer_in_one_piece() {
 
 #[test]
 fn a_list_is_of_the_revision_at_which_it_began() {
-    let mut bed = bed(&mut Rng(5));
+    let mut node = node(&mut Rng(5));
     let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
-    let before = bed.range(all.clone()).unwrap();
-    let (handle, asked) = (bed.handle.clone(), all.clone());
-    let Body::Parts(mut parts) = bed.run(async move { service::kv::range(&handle, asked).await }).unwrap()
+    let before = node.range(all.clone()).unwrap();
+    let (handle, asked) = (node.handle.clone(), all.clone());
+    let Body::Parts(mut parts) = node.run(async move { service::kv::range(&handle, asked).await }).unwrap()
     else {
         panic!("7 MB come in parts")
     };
     let mut bytes = parts.next().unwrap().unwrap().to_vec();
-    let revision = bed.revision();
+    let revision = node.revision();
     for i in 0..500 {
-        bed.put(&key(i), "new");
+        node.put(&key(i), "new");
     }
-    bed.compact(revision + 400, true).unwrap();
-    bed.pass(std::time::Duration::from_secs(20));
+    node.compact(revision + 400, true).unwrap();
+    node.pass(std::time::Duration::from_secs(20));
     while let Some(part) = parts.next() {
         bytes.extend_from_slice(&part.unwrap());
     }
@@ -141,7 +141,7 @@ fn a_list_is_of_the_revision_at_which_it_began() {
         crate::messages::decode::<trilith_proto::etcdserverpb::RangeResponse>(Reply(bytes.into())),
         before
     );
-    assert_ne!(bed.range(all).unwrap(), before);
+    assert_ne!(node.range(all).unwrap(), before);
 }
 
 #[test]
@@ -150,29 +150,29 @@ fn a_list_over_a_damaged_value_ends_with_an_error() {
     // Without compression, the value can be found in the file.
     let disk = SimDisk::new();
     let config = Config { compress_values: false, ..crate::harness::config(&disk) };
-    let mut bed = Bed::with(config, disk).unwrap();
+    let mut node = TestNode::with(config, disk).unwrap();
     let mut needle = String::new();
     for i in 0..200 {
         let value: String = (0..10_000).map(|_| char::from(b' ' + rng.below(95) as u8)).collect();
-        bed.put(&key(i), &value);
+        node.put(&key(i), &value);
         if i == 190 {
             needle = value[5000..5100].to_owned();
         }
     }
     // After a restart, the values are read from the disk.
-    let mut bed = bed.restart();
+    let mut node = node.restart();
     let path = std::path::Path::new("data/member/snap/db");
-    let file = bed.disk.open(path, trilith_disk::Open::Existing).unwrap();
+    let file = node.disk.open(path, trilith_disk::Open::Existing).unwrap();
     let mut bytes = vec![0; file.len().unwrap() as usize];
     file.read_exact_at(&mut bytes, 0).unwrap();
     let at = bytes.windows(needle.len()).position(|window| window == needle.as_bytes());
     let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
-    let handle = bed.handle.clone();
-    let Body::Parts(mut parts) = bed.run(async move { service::kv::range(&handle, all).await }).unwrap()
+    let handle = node.handle.clone();
+    let Body::Parts(mut parts) = node.run(async move { service::kv::range(&handle, all).await }).unwrap()
     else {
         panic!("2 MB come in parts")
     };
-    bed.disk.corrupt(path, at.unwrap() as u64, 1).unwrap();
+    node.disk.corrupt(path, at.unwrap() as u64, 1).unwrap();
     let (mut taken, mut failed) = (0, None);
     while let Some(part) = parts.next() {
         match part {

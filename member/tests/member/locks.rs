@@ -13,7 +13,7 @@ use trilith_proto::v3electionpb::{
 };
 use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-use crate::harness::Bed;
+use crate::harness::TestNode;
 use crate::messages::{bytes, decode, delete, get_range, keys, put, revision_of, text};
 
 type Answer = Result<Reply, Status>;
@@ -23,9 +23,9 @@ fn locking(handle: &Handle, name: &str, lease: i64) -> impl Future<Output = Answ
     async move { lock::lock(&handle, request).await }
 }
 
-fn unlock(bed: &mut Bed, key: &str) -> Result<UnlockResponse, Status> {
-    let (handle, request) = (bed.handle.clone(), UnlockRequest { key: bytes(key) });
-    bed.run(async move { lock::unlock(&handle, request).await }).map(decode)
+fn unlock(node: &mut TestNode, key: &str) -> Result<UnlockResponse, Status> {
+    let (handle, request) = (node.handle.clone(), UnlockRequest { key: bytes(key) });
+    node.run(async move { lock::unlock(&handle, request).await }).map(decode)
 }
 
 fn campaigning(handle: &Handle, name: &str, lease: i64, value: &str) -> impl Future<Output = Answer> + use<> {
@@ -34,192 +34,200 @@ fn campaigning(handle: &Handle, name: &str, lease: i64, value: &str) -> impl Fut
     async move { election::campaign(&handle, request).await }
 }
 
-fn proclaim(bed: &mut Bed, leader: Option<&LeaderKey>, value: &str) -> Result<ProclaimResponse, Status> {
+fn proclaim(
+    node: &mut TestNode,
+    leader: Option<&LeaderKey>,
+    value: &str,
+) -> Result<ProclaimResponse, Status> {
     let request = ProclaimRequest { leader: leader.cloned(), value: bytes(value) };
-    let handle = bed.handle.clone();
-    bed.run(async move { election::proclaim(&handle, request).await }).map(decode)
+    let handle = node.handle.clone();
+    node.run(async move { election::proclaim(&handle, request).await }).map(decode)
 }
 
-fn resign(bed: &mut Bed, leader: Option<&LeaderKey>) -> Result<ResignResponse, Status> {
-    let (handle, request) = (bed.handle.clone(), ResignRequest { leader: leader.cloned() });
-    bed.run(async move { election::resign(&handle, request).await }).map(decode)
+fn resign(node: &mut TestNode, leader: Option<&LeaderKey>) -> Result<ResignResponse, Status> {
+    let (handle, request) = (node.handle.clone(), ResignRequest { leader: leader.cloned() });
+    node.run(async move { election::resign(&handle, request).await }).map(decode)
 }
 
-fn leader(bed: &mut Bed, name: &str) -> Result<LeaderResponse, Status> {
-    let (handle, request) = (bed.handle.clone(), LeaderRequest { name: bytes(name) });
-    bed.run(async move { election::leader(&handle, request).await }).map(decode)
+fn leader(node: &mut TestNode, name: &str) -> Result<LeaderResponse, Status> {
+    let (handle, request) = (node.handle.clone(), LeaderRequest { name: bytes(name) });
+    node.run(async move { election::leader(&handle, request).await }).map(decode)
 }
 
 /// Completes all running work, and asserts that the call still waits.
-fn waits<F: Future>(bed: &mut Bed, mut call: std::pin::Pin<&mut F>) {
+fn waits<F: Future>(node: &mut TestNode, mut call: std::pin::Pin<&mut F>) {
     for _ in 0..20 {
-        assert!(bed.poll(call.as_mut()).is_none(), "it should wait");
-        bed.step().unwrap();
+        assert!(node.poll(call.as_mut()).is_none(), "it should wait");
+        node.step().unwrap();
     }
 }
 
 /// Simulates that the client of a call disconnects.
-fn go_away<F: Future>(bed: &Bed, call: std::pin::Pin<Box<F>>) {
-    let _runtime = bed.runtime.enter();
+fn disconnect<F: Future>(node: &TestNode, call: std::pin::Pin<Box<F>>) {
+    let _runtime = node.runtime.enter();
     drop(call);
 }
 
-fn under(bed: &mut Bed, name: &str) -> String {
-    keys(&bed.range(get_range(&format!("{name}/"), &format!("{name}0"))).unwrap())
+fn under(node: &mut TestNode, name: &str) -> String {
+    keys(&node.range(get_range(&format!("{name}/"), &format!("{name}0"))).unwrap())
 }
 
 #[test]
 fn k1_k2_k3_a_lock_that_is_free() {
-    let mut bed = Bed::new();
-    bed.grant(0xab, 60).unwrap();
-    let handle = bed.handle.clone();
-    let locked: LockResponse = decode(bed.run(locking(&handle, "n", 0xab)).unwrap());
+    let mut node = TestNode::new();
+    node.grant(0xab, 60).unwrap();
+    let handle = node.handle.clone();
+    let locked: LockResponse = decode(node.run(locking(&handle, "n", 0xab)).unwrap());
     assert_eq!((text(&locked.key), revision_of(&locked.header)), ("n/ab".into(), 2), "K1");
-    let pair = bed.range(get_range("n/ab", "")).unwrap().kvs[0].clone();
+    let pair = node.range(get_range("n/ab", "")).unwrap().kvs[0].clone();
     assert_eq!((pair.lease, pair.value.len(), pair.create_revision), (0xab, 0, 2), "K1");
-    bed.put("other", "x");
-    let again: LockResponse = decode(bed.run(locking(&handle, "n", 0xab)).unwrap());
+    node.put("other", "x");
+    let again: LockResponse = decode(node.run(locking(&handle, "n", 0xab)).unwrap());
     assert_eq!(
         (again.key, revision_of(&again.header)),
         (locked.key, 3),
         "K2: the same lease owns it already"
     );
     // Similar names are different locks.
-    bed.grant(1, 60).unwrap();
+    node.grant(1, 60).unwrap();
     for name in ["", "n/", "n0", "N"] {
-        let locked: LockResponse = decode(bed.run(locking(&handle, name, 1)).unwrap());
+        let locked: LockResponse = decode(node.run(locking(&handle, name, 1)).unwrap());
         assert_eq!(text(&locked.key), format!("{name}/1"));
     }
-    let own: LockResponse = decode(bed.run(locking(&handle, "own", 0)).unwrap());
+    let own: LockResponse = decode(node.run(locking(&handle, "own", 0)).unwrap());
     let lease = i64::from_str_radix(text(&own.key).strip_prefix("own/").unwrap(), 16).unwrap();
-    assert_eq!(bed.time_to_live(lease).granted_ttl, 60, "K1: a lease of the server's");
-    let missing = bed.run(locking(&handle, "n", 0x99)).unwrap_err();
+    assert_eq!(node.time_to_live(lease).granted_ttl, 60, "K1: a lease of the server's");
+    let missing = node.run(locking(&handle, "n", 0x99)).unwrap_err();
     assert_eq!((missing.code, &missing.message), (Code::Unknown, &status::LEASE_NOT_FOUND.message));
 }
 
 #[test]
 fn k2_k3_k4_a_lock_goes_from_one_to_the_next() {
-    let mut bed = Bed::new();
+    let mut node = TestNode::new();
     for lease in 1..=4 {
-        bed.grant(lease, 3600).unwrap();
+        node.grant(lease, 3600).unwrap();
     }
-    let handle = bed.handle.clone();
-    bed.run(locking(&handle, "n", 1)).unwrap();
+    let handle = node.handle.clone();
+    node.run(locking(&handle, "n", 1)).unwrap();
     let mut second = pin!(locking(&handle, "n", 2));
-    waits(&mut bed, second.as_mut());
+    waits(&mut node, second.as_mut());
     let mut fourth = Box::pin(locking(&handle, "n", 4));
-    waits(&mut bed, fourth.as_mut());
+    waits(&mut node, fourth.as_mut());
     let mut third = pin!(locking(&handle, "n", 3));
-    waits(&mut bed, third.as_mut());
-    assert_eq!(under(&mut bed, "n"), "n/1 n/2 n/3 n/4");
+    waits(&mut node, third.as_mut());
+    assert_eq!(under(&mut node, "n"), "n/1 n/2 n/3 n/4");
 
-    go_away(&bed, fourth);
-    waits(&mut bed, second.as_mut());
-    waits(&mut bed, third.as_mut());
-    assert_eq!(under(&mut bed, "n"), "n/1 n/2 n/3", "K3: who goes away leaves no key behind");
-    bed.put("other", "x");
-    let unlocked = unlock(&mut bed, "n/1").unwrap();
-    let locked: LockResponse = decode(bed.run(second).unwrap());
+    disconnect(&node, fourth);
+    waits(&mut node, second.as_mut());
+    waits(&mut node, third.as_mut());
+    assert_eq!(under(&mut node, "n"), "n/1 n/2 n/3", "K3: a disconnected client leaves no key");
+    node.put("other", "x");
+    let unlocked = unlock(&mut node, "n/1").unwrap();
+    let locked: LockResponse = decode(node.run(second).unwrap());
     assert_eq!((text(&locked.key), locked.header), ("n/2".into(), unlocked.header), "K3: of the last read");
-    waits(&mut bed, third.as_mut());
-    assert_eq!(revision_of(&unlock(&mut bed, "nothing").unwrap().header), bed.revision(), "K4");
-    let empty = unlock(&mut bed, "").unwrap_err();
+    waits(&mut node, third.as_mut());
+    assert_eq!(revision_of(&unlock(&mut node, "nothing").unwrap().header), node.revision(), "K4");
+    let empty = unlock(&mut node, "").unwrap_err();
     assert_eq!((empty.code, empty.message), (Code::Unknown, status::EMPTY_KEY.message), "K4");
     // The third client's key is deleted, so it has none when its turn comes.
-    bed.delete(delete("n/3", "")).unwrap();
-    waits(&mut bed, third.as_mut());
-    unlock(&mut bed, "n/2").unwrap();
-    assert_eq!(bed.run(third).unwrap_err(), status::SESSION_EXPIRED, "K3");
-    assert_eq!(under(&mut bed, "n"), "");
+    node.delete(delete("n/3", "")).unwrap();
+    waits(&mut node, third.as_mut());
+    unlock(&mut node, "n/2").unwrap();
+    assert_eq!(node.run(third).unwrap_err(), status::SESSION_EXPIRED, "K3");
+    assert_eq!(under(&mut node, "n"), "");
 }
 
 #[test]
 fn k2_the_end_of_a_lease_and_compactions_while_others_wait() {
-    let mut bed = Bed::new();
-    bed.grant(1, 5).unwrap();
-    bed.grant(2, 3600).unwrap();
-    let handle = bed.handle.clone();
-    bed.run(locking(&handle, "n", 1)).unwrap();
+    let mut node = TestNode::new();
+    node.grant(1, 5).unwrap();
+    node.grant(2, 3600).unwrap();
+    let handle = node.handle.clone();
+    node.run(locking(&handle, "n", 1)).unwrap();
     let mut second = pin!(locking(&handle, "n", 2));
-    waits(&mut bed, second.as_mut());
+    waits(&mut node, second.as_mut());
     for _ in 0..5 {
-        bed.put("other", "x");
+        node.put("other", "x");
     }
-    let now = bed.revision();
-    bed.compact(now, true).unwrap();
-    waits(&mut bed, second.as_mut());
-    bed.pass(Duration::from_secs(6));
-    let locked: LockResponse = decode(bed.run(second).unwrap());
+    let now = node.revision();
+    node.compact(now, true).unwrap();
+    waits(&mut node, second.as_mut());
+    node.pass(Duration::from_secs(6));
+    let locked: LockResponse = decode(node.run(second).unwrap());
     assert_eq!(text(&locked.key), "n/2");
-    assert_eq!(under(&mut bed, "n"), "n/2");
+    assert_eq!(under(&mut node, "n"), "n/2");
 }
 
 #[test]
 fn k5_k6_k7_an_election() {
-    let mut bed = Bed::new();
+    let mut node = TestNode::new();
     for lease in 1..=3 {
-        bed.grant(lease, 3600).unwrap();
+        node.grant(lease, 3600).unwrap();
     }
-    let handle = bed.handle.clone();
-    assert_eq!(leader(&mut bed, "e").unwrap_err(), status::ELECTION_NO_LEADER, "K7");
-    let elected: CampaignResponse = decode(bed.run(campaigning(&handle, "e", 1, "a")).unwrap());
+    let handle = node.handle.clone();
+    assert_eq!(leader(&mut node, "e").unwrap_err(), status::ELECTION_NO_LEADER, "K7");
+    let elected: CampaignResponse = decode(node.run(campaigning(&handle, "e", 1, "a")).unwrap());
     let first = elected.leader.unwrap();
     assert_eq!(first, LeaderKey { name: bytes("e"), key: bytes("e/1"), rev: 2, lease: 1 }, "K5");
-    let again: CampaignResponse = decode(bed.run(campaigning(&handle, "e", 1, "b")).unwrap());
+    let again: CampaignResponse = decode(node.run(campaigning(&handle, "e", 1, "b")).unwrap());
     assert_eq!((again.leader.as_ref(), revision_of(&again.header)), (Some(&first), 2), "K5: of the txn");
-    let told = leader(&mut bed, "e").unwrap();
-    assert_eq!((text(&told.kv.unwrap().value), revision_of(&told.header)), ("b".into(), 3), "K5: proclaimed");
+    let reported = leader(&mut node, "e").unwrap();
+    assert_eq!(
+        (text(&reported.kv.unwrap().value), revision_of(&reported.header)),
+        ("b".into(), 3),
+        "K5: proclaimed"
+    );
 
     let mut second = pin!(campaigning(&handle, "e", 2, "c"));
-    waits(&mut bed, second.as_mut());
+    waits(&mut node, second.as_mut());
     let mut gone = Box::pin(campaigning(&handle, "e", 3, "d"));
-    waits(&mut bed, gone.as_mut());
-    go_away(&bed, gone);
-    assert_eq!(revision_of(&proclaim(&mut bed, Some(&first), "a2").unwrap().header), bed.revision(), "K6");
-    assert_eq!(text(&leader(&mut bed, "e").unwrap().kv.unwrap().value), "a2");
+    waits(&mut node, gone.as_mut());
+    disconnect(&node, gone);
+    assert_eq!(revision_of(&proclaim(&mut node, Some(&first), "a2").unwrap().header), node.revision(), "K6");
+    assert_eq!(text(&leader(&mut node, "e").unwrap().kv.unwrap().value), "a2");
     let other = LeaderKey { rev: 9, ..first.clone() };
-    assert_eq!(proclaim(&mut bed, Some(&other), "x").unwrap_err(), status::ELECTION_NOT_LEADER, "K6");
-    assert_eq!(proclaim(&mut bed, None, "x").unwrap_err(), status::MISSING_LEADER_KEY, "K6");
-    assert_eq!(resign(&mut bed, None).unwrap_err(), status::MISSING_LEADER_KEY);
-    resign(&mut bed, Some(&other)).unwrap();
-    waits(&mut bed, second.as_mut());
-    resign(&mut bed, Some(&first)).unwrap();
-    let elected: CampaignResponse = decode(bed.run(second).unwrap());
+    assert_eq!(proclaim(&mut node, Some(&other), "x").unwrap_err(), status::ELECTION_NOT_LEADER, "K6");
+    assert_eq!(proclaim(&mut node, None, "x").unwrap_err(), status::MISSING_LEADER_KEY, "K6");
+    assert_eq!(resign(&mut node, None).unwrap_err(), status::MISSING_LEADER_KEY);
+    resign(&mut node, Some(&other)).unwrap();
+    waits(&mut node, second.as_mut());
+    resign(&mut node, Some(&first)).unwrap();
+    let elected: CampaignResponse = decode(node.run(second).unwrap());
     assert_eq!(elected.leader.unwrap().key, "e/2", "K5");
-    assert_eq!(under(&mut bed, "e"), "e/2");
-    resign(&mut bed, Some(&first)).unwrap();
-    assert_eq!(text(&leader(&mut bed, "e").unwrap().kv.unwrap().value), "c", "K7: no error, no effect");
+    assert_eq!(under(&mut node, "e"), "e/2");
+    resign(&mut node, Some(&first)).unwrap();
+    assert_eq!(text(&leader(&mut node, "e").unwrap().kv.unwrap().value), "c", "K7: no error, no effect");
 }
 
 #[test]
 fn k8_an_observer_is_told_of_each_value_and_each_leader() {
-    let mut bed = Bed::new();
+    let mut node = TestNode::new();
     for lease in 1..=2 {
-        bed.grant(lease, 3600).unwrap();
+        node.grant(lease, 3600).unwrap();
     }
-    let handle = bed.handle.clone();
+    let handle = node.handle.clone();
     let mut observer = election::Observer::new(&handle, LeaderRequest { name: bytes("e") });
     {
         let mut next = pin!(observer.next());
-        waits(&mut bed, next.as_mut());
+        waits(&mut node, next.as_mut());
     }
-    let mut told = |bed: &mut Bed| {
-        let told: LeaderResponse = decode(bed.run(observer.next()).unwrap());
-        let kv = told.kv.unwrap();
-        (text(&kv.key), text(&kv.value), kv.mod_revision, told.header.unwrap().revision)
+    let mut reported = |node: &mut TestNode| {
+        let reported: LeaderResponse = decode(node.run(observer.next()).unwrap());
+        let kv = reported.kv.unwrap();
+        (text(&kv.key), text(&kv.value), kv.mod_revision, reported.header.unwrap().revision)
     };
-    let first: CampaignResponse = decode(bed.run(campaigning(&handle, "e", 1, "a")).unwrap());
-    assert_eq!(told(&mut bed), ("e/1".into(), "a".into(), 2, 2));
+    let first: CampaignResponse = decode(node.run(campaigning(&handle, "e", 1, "a")).unwrap());
+    assert_eq!(reported(&mut node), ("e/1".into(), "a".into(), 2, 2));
     let mut second = pin!(campaigning(&handle, "e", 2, "b"));
-    waits(&mut bed, second.as_mut());
+    waits(&mut node, second.as_mut());
     for value in ["a2", "a3"] {
-        proclaim(&mut bed, first.leader.as_ref(), value).unwrap();
+        proclaim(&mut node, first.leader.as_ref(), value).unwrap();
     }
-    assert_eq!(told(&mut bed), ("e/1".into(), "a2".into(), 4, 4));
-    assert_eq!(told(&mut bed), ("e/1".into(), "a3".into(), 5, 5));
-    resign(&mut bed, first.leader.as_ref()).unwrap();
-    bed.run(second).unwrap();
-    assert_eq!(told(&mut bed), ("e/2".into(), "b".into(), 3, 6));
-    bed.try_put(put("e/2", "by hand")).unwrap();
-    assert_eq!(told(&mut bed), ("e/2".into(), "by hand".into(), 7, 7));
+    assert_eq!(reported(&mut node), ("e/1".into(), "a2".into(), 4, 4));
+    assert_eq!(reported(&mut node), ("e/1".into(), "a3".into(), 5, 5));
+    resign(&mut node, first.leader.as_ref()).unwrap();
+    node.run(second).unwrap();
+    assert_eq!(reported(&mut node), ("e/2".into(), "b".into(), 3, 6));
+    node.try_put(put("e/2", "by hand")).unwrap();
+    assert_eq!(reported(&mut node), ("e/2".into(), "by hand".into(), 7, 7));
 }

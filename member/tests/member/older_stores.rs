@@ -1,7 +1,7 @@
 //! Data directories of other builds and servers: every value in them is there after a start, and after the next.
 //!
-//! `tests/stores/make` makes the archives. Their content is the same but for the ids of leases, and so the hashes. Those of
-//! this server are from its first release: store format 2, log in etcd's format with typed batch ends.
+//! `tests/stores/make` makes the archives. Their content is the same but for the ids of leases, and so the hashes.
+//! Those of this server are from its first release: store format 2, log in etcd's format with typed batch ends.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +15,7 @@ use trilith_member::service::{auth, maintenance};
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::{etcdserverpb as pb, mvccpb};
 
-use crate::harness::{Bed, config};
+use crate::harness::{TestNode, config};
 use crate::messages::{bytes, decode};
 
 const REVISION: i64 = 179;
@@ -99,52 +99,52 @@ fn content(revision: i64, lease: i64) -> Vec<mvccpb::KeyValue> {
     model.keys.into_values().collect()
 }
 
-fn check(bed: &mut Bed, hashes: [(i64, u32); 2]) {
-    let nobody = bed.handle.clone();
-    bed.handle = nobody.called_by(Caller::new(None, Some("root".into())));
-    assert_eq!(bed.revision(), REVISION);
-    let mut leases = bed.leases();
-    leases.sort_by_key(|id| bed.time_to_live(*id).granted_ttl);
+fn check(node: &mut TestNode, hashes: [(i64, u32); 2]) {
+    let anonymous = node.handle.clone();
+    node.handle = anonymous.called_by(Caller::new(None, Some("root".into())));
+    assert_eq!(node.revision(), REVISION);
+    let mut leases = node.leases();
+    leases.sort_by_key(|id| node.time_to_live(*id).granted_ttl);
     let [lease, idle] = leases[..] else { panic!("two leases, not {leases:?}") };
-    let (used, idle) = (bed.time_to_live(lease), bed.time_to_live(idle));
+    let (used, idle) = (node.time_to_live(lease), node.time_to_live(idle));
     assert_eq!((used.granted_ttl, used.keys), (100_000_000, vec![bytes("leased")]));
     assert_eq!((idle.granted_ttl, idle.keys), (200_000_000, vec![]));
     for revision in COMPACTED..=REVISION {
         let all = pb::RangeRequest { range_end: bytes("\0"), revision, ..crate::messages::get("\0") };
-        let found = bed.range(all).unwrap();
+        let found = node.range(all).unwrap();
         assert!(
             found.kvs == content(revision, lease),
             "at revision {revision}: {}",
             crate::messages::keys(&found)
         );
     }
-    let compacted = bed.range(pb::RangeRequest { revision: COMPACTED - 1, ..crate::messages::get("key1") });
+    let compacted = node.range(pb::RangeRequest { revision: COMPACTED - 1, ..crate::messages::get("key1") });
     assert!(compacted.unwrap_err().message.contains("compacted"));
-    let root = bed.handle.clone();
+    let root = node.handle.clone();
     for (revision, hash) in hashes {
         let request = pb::HashKvRequest { revision };
         let found: pb::HashKvResponse =
-            decode(bed.run(async { maintenance::hash_kv(&root, request).await }).unwrap());
+            decode(node.run(async { maintenance::hash_kv(&root, request).await }).unwrap());
         assert_eq!((found.hash, found.compact_revision), (hash, COMPACTED));
     }
     let users: pb::AuthUserListResponse =
-        decode(bed.run(async { auth::user_list(&root, pb::AuthUserListRequest {}).await }).unwrap());
+        decode(node.run(async { auth::user_list(&root, pb::AuthUserListRequest {}).await }).unwrap());
     assert_eq!(users.users, ["ann", "root"]);
     let request = pb::AuthRoleGetRequest { role: "reader".into() };
     let role: pb::AuthRoleGetResponse =
-        decode(bed.run(async { auth::role_get(&root, request).await }).unwrap());
+        decode(node.run(async { auth::role_get(&root, request).await }).unwrap());
     let granted: Vec<_> =
         role.perm.iter().map(|perm| (perm.perm_type(), &perm.key, &perm.range_end)).collect();
     assert_eq!(granted, [(Type::Readwrite, &bytes("key1"), &bytes("key2"))]);
     for (password, right) in [("annpw", true), ("rootpw", false)] {
         let request = pb::AuthenticateRequest { name: "ann".into(), password: password.into() };
-        assert_eq!(bed.run(async { auth::authenticate(&nobody, request).await }).is_ok(), right);
+        assert_eq!(node.run(async { auth::authenticate(&anonymous, request).await }).is_ok(), right);
     }
-    let ann = nobody.called_by(Caller::new(None, Some("ann".into())));
-    let root = std::mem::replace(&mut bed.handle, ann);
-    assert_eq!(bed.get("key15").unwrap(), "again 15");
-    assert!(bed.range(crate::messages::get("key2")).is_err(), "ann may not read that");
-    bed.handle = root;
+    let ann = anonymous.called_by(Caller::new(None, Some("ann".into())));
+    let root = std::mem::replace(&mut node.handle, ann);
+    assert_eq!(node.get("key15").unwrap(), "again 15");
+    assert!(node.range(crate::messages::get("key2")).is_err(), "ann may not read that");
+    node.handle = root;
 }
 
 /// Opens the directory, starts again after a kill and after a stop in order, and writes.
@@ -152,13 +152,13 @@ fn opens(archive: &[u8], hashes: [(i64, u32); 2]) {
     let disk = unpacked(archive);
     // The length of a segment that the builds have which wrote them.
     let config = Config { wal_segment_bytes: 64_000_000, ..config(&disk) };
-    let mut bed = Bed::with(config, disk).unwrap();
-    check(&mut bed, hashes);
-    let mut bed = bed.kill();
-    check(&mut bed, hashes);
-    let mut bed = bed.restart();
-    check(&mut bed, hashes);
-    assert_eq!(bed.put("after", "it").header.unwrap().revision, REVISION + 1);
+    let mut node = TestNode::with(config, disk).unwrap();
+    check(&mut node, hashes);
+    let mut node = node.kill();
+    check(&mut node, hashes);
+    let mut node = node.restart();
+    check(&mut node, hashes);
+    assert_eq!(node.put("after", "it").header.unwrap().revision, REVISION + 1);
 }
 
 #[test]

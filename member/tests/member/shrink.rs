@@ -8,16 +8,16 @@ use trilith_member::config::Config;
 use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 
-use crate::harness::{Bed, config};
+use crate::harness::{TestNode, config};
 use crate::messages::{decode, delete, get_range};
 
 const KEYS: usize = 700;
 const VALUE: usize = 16 << 10;
 
 /// A member that does not compress values.
-fn member() -> Bed {
+fn member() -> TestNode {
     let disk = SimDisk::new();
-    Bed::with(Config { compress_values: false, ..config(&disk) }, disk).unwrap()
+    TestNode::with(Config { compress_values: false, ..config(&disk) }, disk).unwrap()
 }
 
 fn value(n: usize) -> String {
@@ -32,27 +32,27 @@ fn value(n: usize) -> String {
 }
 
 /// Fills the member, then deletes nine tenths of its data. Returns the size of the remaining values in bytes.
-fn emptied(bed: &mut Bed) -> u64 {
+fn emptied(node: &mut TestNode) -> u64 {
     for n in 0..KEYS {
-        bed.put(&format!("k{n:05}"), &value(n));
+        node.put(&format!("k{n:05}"), &value(n));
     }
-    bed.pass(Duration::from_secs(6));
-    assert!(bed.handle.facts().db_size > (KEYS * VALUE) as u64);
+    node.pass(Duration::from_secs(6));
+    assert!(node.handle.facts().db_size > (KEYS * VALUE) as u64);
     let mut left = 0;
     for n in 0..KEYS {
         if n % 10 == 0 {
             left += VALUE as u64;
         } else {
-            bed.delete(delete(&format!("k{n:05}"), "")).unwrap();
+            node.delete(delete(&format!("k{n:05}"), "")).unwrap();
         }
     }
-    let revision = bed.revision();
-    bed.compact(revision, true).unwrap();
+    let revision = node.revision();
+    node.compact(revision, true).unwrap();
     left
 }
 
-fn assert_content(bed: &mut Bed) {
-    let found = bed.range(get_range("k", "l")).unwrap();
+fn assert_content(node: &mut TestNode) {
+    let found = node.range(get_range("k", "l")).unwrap();
     assert_eq!(found.kvs.len(), KEYS / 10);
     for (i, kv) in found.kvs.iter().enumerate() {
         assert_eq!(kv.key, format!("k{:05}", i * 10));
@@ -61,59 +61,59 @@ fn assert_content(bed: &mut Bed) {
 }
 
 #[test]
-fn the_file_shrinks_within_two_minutes_and_nobody_asked() {
-    let mut bed = member();
-    let left = emptied(&mut bed);
+fn the_file_shrinks_by_itself_within_two_minutes() {
+    let mut node = member();
+    let left = emptied(&mut node);
     // A reader holds an old root for a while.
-    let root = bed.handle.root();
-    let before = bed.handle.facts().db_size;
+    let root = node.handle.root();
+    let before = node.handle.facts().db_size;
     for n in 0..60 {
-        bed.put("busy", &n.to_string());
-        bed.pass(Duration::from_millis(500));
+        node.put("busy", &n.to_string());
+        node.pass(Duration::from_millis(500));
     }
     assert!(root.view().revision() > 0);
     drop(root);
     for n in 0..90 {
-        bed.put("busy", &n.to_string());
-        bed.pass(Duration::from_secs(1));
+        node.put("busy", &n.to_string());
+        node.pass(Duration::from_secs(1));
     }
-    let facts = bed.handle.facts();
+    let facts = node.handle.facts();
     println!("{before} bytes, now {} for {left}", facts.db_size);
     // It tolerates two MiB of free space.
     assert!(facts.db_size < left * 13 / 10 + (2 << 20), "{} bytes for {left}", facts.db_size);
     assert!(facts.db_size_in_use <= facts.db_size);
-    assert_content(&mut bed);
+    assert_content(&mut node);
 
     // After a restart the free space is known at once.
-    let mut bed = bed.restart();
-    assert!(bed.handle.facts().db_size <= facts.db_size);
-    assert_content(&mut bed);
+    let mut node = node.restart();
+    assert!(node.handle.facts().db_size <= facts.db_size);
+    assert_content(&mut node);
 }
 
 #[test]
-fn a_snapshot_that_nobody_takes_keeps_no_more_than_it_reads() {
-    let mut bed = member();
+fn a_stalled_snapshot_pins_only_its_own_pages() {
+    let mut node = member();
     // Overwrites everything and compacts the old values, several times. Returns the largest size of the file.
-    let rewrite = |bed: &mut Bed, rounds: std::ops::Range<usize>| {
+    let rewrite = |node: &mut TestNode, rounds: std::ops::Range<usize>| {
         let sizes = rounds.map(|round| {
             for n in 0..100 {
-                bed.put(&format!("k{n}"), &value(round * 100 + n));
+                node.put(&format!("k{n}"), &value(round * 100 + n));
             }
-            let revision = bed.revision();
-            bed.compact(revision, true).unwrap();
-            bed.pass(Duration::from_secs(6));
-            bed.handle.facts().db_size
+            let revision = node.revision();
+            node.compact(revision, true).unwrap();
+            node.pass(Duration::from_secs(6));
+            node.handle.facts().db_size
         });
         sizes.max().unwrap()
     };
-    let alone = rewrite(&mut bed, 0..10);
-    let (handle, in_use) = (bed.handle.clone(), bed.handle.facts().db_size_in_use);
-    let (mut stream, first) = bed.run(async move {
+    let alone = rewrite(&mut node, 0..10);
+    let (handle, in_use) = (node.handle.clone(), node.handle.facts().db_size_in_use);
+    let (mut stream, first) = node.run(async move {
         let mut stream = service::snapshot::begin(&handle, pb::SnapshotRequest {}).unwrap();
         let first = stream.next_part().await.unwrap();
         (stream, first)
     });
-    let most = rewrite(&mut bed, 10..50);
+    let most = rewrite(&mut node, 10..50);
     println!("{alone} bytes, {most} with a snapshot of {in_use}");
     assert!(most <= alone + in_use + in_use / 4, "{alone} bytes, {most} with a snapshot of {in_use}");
 
@@ -121,7 +121,7 @@ fn a_snapshot_that_nobody_takes_keeps_no_more_than_it_reads() {
     while !part.is_empty() {
         left = part.into_iter().map(decode::<pb::SnapshotResponse>).last().unwrap().remaining_bytes;
         let next;
-        (stream, next) = bed.run(async move {
+        (stream, next) = node.run(async move {
             let next = stream.next_part().await.unwrap();
             (stream, next)
         });
@@ -133,43 +133,43 @@ fn a_snapshot_that_nobody_takes_keeps_no_more_than_it_reads() {
 /// Covers --bootstrap-defrag-threshold-megabytes.
 #[test]
 fn a_start_defragments_only_where_that_frees_enough() {
-    let mut bed = member();
-    let left = emptied(&mut bed);
-    let mut bed = bed.restart();
-    let (handle, before) = (bed.handle.clone(), bed.handle.facts());
+    let mut node = member();
+    let left = emptied(&mut node);
+    let mut node = node.restart();
+    let (handle, before) = (node.handle.clone(), node.handle.facts());
     let free = before.db_size - before.db_size_in_use;
     assert!(free > 5 << 20, "{before:?}");
-    bed.run(handle.defragment_if_it_frees(free + 1));
+    node.run(handle.defragment_if_it_frees(free + 1));
     assert_eq!(handle.facts().db_size, before.db_size);
     let mut call = pin!(handle.defragment_if_it_frees(free));
-    while bed.poll(call.as_mut()).is_none() {
-        bed.pass(Duration::from_millis(1));
+    while node.poll(call.as_mut()).is_none() {
+        node.pass(Duration::from_millis(1));
     }
     assert!(
         handle.facts().db_size < left * 13 / 10 + (256 << 10),
         "{} bytes for {left}",
         handle.facts().db_size
     );
-    assert_content(&mut bed);
+    assert_content(&mut node);
 }
 
 #[test]
 fn x13_defragment_makes_it_as_short_as_it_gets_and_requests_go_on() {
-    let mut bed = member();
-    let left = emptied(&mut bed);
-    let handle = bed.handle.clone();
+    let mut node = member();
+    let left = emptied(&mut node);
+    let handle = node.handle.clone();
     let defragment = || service::maintenance::defragment(&handle, pb::DefragmentRequest {});
     let (mut first, mut second) = (pin!(defragment()), pin!(defragment()));
     let (mut answers, mut puts) = (Vec::new(), 0);
     while answers.len() < 2 {
         for call in [first.as_mut(), second.as_mut()].into_iter().skip(answers.len()) {
-            match bed.poll(call) {
+            match node.poll(call) {
                 Some(answer) => answers.push(answer),
                 None => break,
             }
         }
-        bed.put("busy", &puts.to_string());
-        bed.pass(Duration::from_millis(1));
+        node.put("busy", &puts.to_string());
+        node.pass(Duration::from_millis(1));
         puts += 1;
         assert!(puts < 60_000, "it comes to an end");
     }
@@ -177,8 +177,8 @@ fn x13_defragment_makes_it_as_short_as_it_gets_and_requests_go_on() {
         let response: pb::DefragmentResponse = decode(answer.unwrap());
         assert_eq!(response.header, None, "H5");
     }
-    let facts = bed.handle.facts();
+    let facts = node.handle.facts();
     // A quarter of a MiB allows for the puts made meanwhile.
     assert!(facts.db_size < left * 13 / 10 + (256 << 10), "{} bytes for {left}", facts.db_size);
-    assert_content(&mut bed);
+    assert_content(&mut node);
 }

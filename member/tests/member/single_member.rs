@@ -15,37 +15,39 @@ use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 
-use crate::harness::{Bed, config};
+use crate::harness::{TestNode, config};
 use crate::messages::{decode, delete, get, get_range, op, op_delete, op_put, put, revision_of, txn};
 
-fn members(bed: &mut Bed) -> pb::MemberListResponse {
-    let handle = bed.handle.clone();
+fn members(node: &mut TestNode) -> pb::MemberListResponse {
+    let handle = node.handle.clone();
     let request = pb::MemberListRequest { linearizable: true };
-    decode(bed.run(async move { service::cluster::member_list(&handle, request).await }).unwrap())
+    decode(node.run(async move { service::cluster::member_list(&handle, request).await }).unwrap())
 }
 
-fn status_of(bed: &mut Bed) -> pb::StatusResponse {
-    let handle = bed.handle.clone();
-    decode(bed.run(async move { service::maintenance::status(&handle, pb::StatusRequest {}).await }).unwrap())
+fn status_of(node: &mut TestNode) -> pb::StatusResponse {
+    let handle = node.handle.clone();
+    decode(
+        node.run(async move { service::maintenance::status(&handle, pb::StatusRequest {}).await }).unwrap(),
+    )
 }
 
-fn hash_kv(bed: &mut Bed, revision: i64) -> Result<pb::HashKvResponse, status::Status> {
-    let handle = bed.handle.clone();
+fn hash_kv(node: &mut TestNode, revision: i64) -> Result<pb::HashKvResponse, status::Status> {
+    let handle = node.handle.clone();
     let request = pb::HashKvRequest { revision };
-    bed.run(async move { service::maintenance::hash_kv(&handle, request).await }).map(decode)
+    node.run(async move { service::maintenance::hash_kv(&handle, request).await }).map(decode)
 }
 
-fn hash(bed: &mut Bed) -> u32 {
-    let handle = bed.handle.clone();
+fn hash(node: &mut TestNode) -> u32 {
+    let handle = node.handle.clone();
     let call = async move { service::maintenance::hash(&handle, pb::HashRequest {}).await };
-    decode::<pb::HashResponse>(bed.run(call).unwrap()).hash
+    decode::<pb::HashResponse>(node.run(call).unwrap()).hash
 }
 
 #[test]
-fn m13_x6_a_new_member_tells_of_itself() {
-    let mut bed = Bed::new();
+fn m13_x6_list_and_status_of_a_new_member() {
+    let mut node = TestNode::new();
     for kill in [false, true] {
-        let list = members(&mut bed);
+        let list = members(&mut node);
         let header = list.header.unwrap();
         assert_eq!((header.revision, header.member_id), (0, 0x8e9e_05c5_2164_694d), "H4");
         let [member] = list.members.as_slice() else { panic!("one member") };
@@ -56,115 +58,115 @@ fn m13_x6_a_new_member_tells_of_itself() {
         assert_eq!(member.peer_ur_ls, ["http://localhost:2380"]);
         assert_eq!(member.client_ur_ls, ["http://localhost:2379"]);
 
-        let status = status_of(&mut bed);
+        let status = status_of(&mut node);
         assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.4", "3.7.0"));
         assert_eq!((status.leader, status.errors.len(), status.is_learner), (member.id, 0, false));
         assert_eq!(status.raft_index, status.raft_applied_index);
         assert!(status.raft_index >= 4 && status.raft_term >= 2);
         assert!(status.downgrade_info.is_some() && status.db_size_quota == 2 << 30);
         assert!(status.db_size_in_use <= status.db_size);
-        bed = if kill { bed.kill() } else { bed.restart() };
+        node = if kill { node.kill() } else { node.restart() };
     }
 }
 
 #[test]
 fn large_reads_in_transactions_take_turns_with_everything_else() {
-    let mut bed = Bed::new();
+    let mut node = TestNode::new();
     for key in ["a", "b"] {
-        bed.put(key, &"x".repeat(600_000));
+        node.put(key, &"x".repeat(600_000));
     }
     let reads = || txn(vec![op_put("count", ""), op(Op::RequestRange(get_range("a", "c")))], vec![]);
-    let handle = bed.handle.clone();
+    let handle = node.handle.clone();
     let mut calls: Vec<_> = (0..4).map(|_| Box::pin(service::kv::txn(&handle, reads()))).collect();
     let mut answered = 0;
     while !calls.is_empty() {
         let before = calls.len();
-        calls.retain_mut(|call| bed.poll(call.as_mut()).is_none());
+        calls.retain_mut(|call| node.poll(call.as_mut()).is_none());
         assert!(before - calls.len() <= 1, "one answer for each step");
         answered += before - calls.len();
         if answered == 1 && calls.len() == 3 {
-            assert_eq!(bed.core.deadline(), bed.now, "the next step follows at once");
+            assert_eq!(node.core.deadline(), node.now, "the next step follows at once");
             // The caller disconnects, but the entry is applied all the same.
             calls.pop();
         }
-        bed.step().unwrap();
+        node.step().unwrap();
     }
     assert_eq!(answered, 3);
-    assert_eq!(bed.range(get("count")).unwrap().kvs[0].version, 4);
+    assert_eq!(node.range(get("count")).unwrap().kvs[0].version, 4);
 }
 
 #[test]
 fn a_key_created_again_in_the_revision_that_deletes_it_survives_a_compaction_there() {
-    let mut bed = Bed::new();
-    bed.put("b", "old");
+    let mut node = TestNode::new();
+    node.put("b", "old");
     // As in etcd, a transaction may put a key and delete all keys from an earlier one on.
     let both = vec![op_delete("a", "\0"), op_put("b", "new")];
-    let revision = revision_of(&bed.txn(txn(both, vec![])).unwrap().header);
-    bed.compact(revision, true).unwrap();
-    assert_eq!(bed.get("b").as_deref(), Some("new"));
-    bed = bed.restart();
-    assert_eq!(bed.get("b").as_deref(), Some("new"));
+    let revision = revision_of(&node.txn(txn(both, vec![])).unwrap().header);
+    node.compact(revision, true).unwrap();
+    assert_eq!(node.get("b").as_deref(), Some("new"));
+    node = node.restart();
+    assert_eq!(node.get("b").as_deref(), Some("new"));
 }
 
 #[test]
 fn a_restart_keeps_everything() {
-    let mut bed = Bed::new();
-    bed.grant(5, 600).unwrap();
+    let mut node = TestNode::new();
+    node.grant(5, 600).unwrap();
     for i in 0..300 {
-        bed.put(&format!("k{}", i % 50), &format!("{i}"));
+        node.put(&format!("k{}", i % 50), &format!("{i}"));
     }
-    bed.try_put(pb::PutRequest { lease: 5, ..put("leased", "x") }).unwrap();
-    bed.delete(delete("k1", "k2")).unwrap();
-    bed.compact(200, true).unwrap();
-    let all = bed.range(get_range("\0", "\0")).unwrap();
-    let (kv_hash, whole_hash) = (hash_kv(&mut bed, 0).unwrap().hash, hash(&mut bed));
+    node.try_put(pb::PutRequest { lease: 5, ..put("leased", "x") }).unwrap();
+    node.delete(delete("k1", "k2")).unwrap();
+    node.compact(200, true).unwrap();
+    let all = node.range(get_range("\0", "\0")).unwrap();
+    let (kv_hash, whole_hash) = (hash_kv(&mut node, 0).unwrap().hash, hash(&mut node));
     for round in 0..4 {
-        bed = if round % 2 == 0 { bed.restart() } else { bed.kill() };
-        bed.pass(Duration::from_secs(1));
-        let now = bed.range(get_range("\0", "\0")).unwrap();
+        node = if round % 2 == 0 { node.restart() } else { node.kill() };
+        node.pass(Duration::from_secs(1));
+        let now = node.range(get_range("\0", "\0")).unwrap();
         assert_eq!((&now.kvs, now.count), (&all.kvs, all.count), "round {round}");
-        assert_eq!(bed.revision(), 303);
-        assert_eq!(hash_kv(&mut bed, 0).unwrap().hash, kv_hash, "X8, round {round}");
-        assert_eq!(hash(&mut bed), whole_hash, "X7, round {round}");
-        assert_eq!(bed.time_to_live(5).keys, ["leased"]);
+        assert_eq!(node.revision(), 303);
+        assert_eq!(hash_kv(&mut node, 0).unwrap().hash, kv_hash, "X8, round {round}");
+        assert_eq!(hash(&mut node), whole_hash, "X7, round {round}");
+        assert_eq!(node.time_to_live(5).keys, ["leased"]);
         assert_eq!(
-            bed.range(pb::RangeRequest { revision: 150, ..get_range("k", "l") }),
+            node.range(pb::RangeRequest { revision: 150, ..get_range("k", "l") }),
             Err(status::COMPACTED)
         );
     }
-    assert_eq!(bed.put("next", "x").header.unwrap().revision, 304);
+    assert_eq!(node.put("next", "x").header.unwrap().revision, 304);
 }
 
 #[test]
 fn x8_x9_hash_kv_bounds() {
-    let mut bed = Bed::new();
+    let mut node = TestNode::new();
     for i in 0..10 {
-        bed.put("a", &i.to_string());
+        node.put("a", &i.to_string());
     }
-    bed.compact(5, true).unwrap();
-    assert_eq!(hash_kv(&mut bed, 4), Err(status::COMPACTED));
-    assert_eq!(hash_kv(&mut bed, 12), Err(status::FUTURE_REV));
-    let answer = hash_kv(&mut bed, 8).unwrap();
+    node.compact(5, true).unwrap();
+    assert_eq!(hash_kv(&mut node, 4), Err(status::COMPACTED));
+    assert_eq!(hash_kv(&mut node, 12), Err(status::FUTURE_REV));
+    let answer = hash_kv(&mut node, 8).unwrap();
     assert_eq!((answer.header.unwrap().revision, answer.compact_revision, answer.hash_revision), (11, 5, 8));
 }
 
 #[test]
 fn checkpoints_bound_the_replay() {
-    let mut bed = Bed::new();
+    let mut node = TestNode::new();
     let value = "v".repeat(500);
     for i in 0..400 {
-        bed.put(&format!("k{i}"), &value);
+        node.put(&format!("k{i}"), &value);
     }
     // The log has 200 KB of entries, one block per entry. A start may have to replay at most 64 blocks.
-    let disk = bed.disk.fork();
-    let applied = bed.handle.facts().applied;
-    drop(bed);
+    let disk = node.disk.fork();
+    let applied = node.handle.facts().applied;
+    drop(node);
     let (core, handle) = Core::open(config(&disk)).unwrap();
     let (at_start, _) = handle.root().applied();
     assert!(applied - at_start <= 64, "{applied} were applied, the store holds {at_start}");
     drop(core);
-    let mut bed = Bed::on(disk);
-    assert_eq!(bed.range(get_range("k", "l")).unwrap().count, 400);
+    let mut node = TestNode::on(disk);
+    assert_eq!(node.range(get_range("k", "l")).unwrap().count, 400);
 }
 
 #[test]
@@ -174,10 +176,10 @@ fn max_wals_bounds_what_stays_of_the_log() {
         // A batch takes at least one block, so segments hold few batches, and few segments are needed after a
         // checkpoint.
         let small = Config { checkpoint_log_bytes: 2 << 10, wal_segment_bytes: 16 << 10, ..config(&disk) };
-        let mut bed = Bed::with(Config { max_wals, ..small }, disk.clone()).unwrap();
+        let mut node = TestNode::with(Config { max_wals, ..small }, disk.clone()).unwrap();
         let value = "v".repeat(500);
         for i in 0..400 {
-            bed.put(&format!("k{i}"), &value);
+            node.put(&format!("k{i}"), &value);
         }
         let files = disk.list(Path::new("data/member/wal")).unwrap();
         let segments = files.iter().filter(|path| path.extension().is_some_and(|end| end == "wal")).count();
@@ -187,15 +189,15 @@ fn max_wals_bounds_what_stays_of_the_log() {
 
 #[test]
 fn an_idle_member_writes_its_last_changes_after_a_while() {
-    let mut bed = Bed::new();
-    bed.put("a", "1");
-    bed.pass(Duration::from_secs(6));
-    let ops = bed.disk.op_count();
-    bed.pass(Duration::from_secs(60));
-    assert_eq!(bed.disk.op_count(), ops, "nothing changes, nothing is written");
-    let disk = bed.disk.fork();
-    let applied = bed.handle.facts().applied;
-    drop(bed);
+    let mut node = TestNode::new();
+    node.put("a", "1");
+    node.pass(Duration::from_secs(6));
+    let ops = node.disk.op_count();
+    node.pass(Duration::from_secs(60));
+    assert_eq!(node.disk.op_count(), ops, "nothing changes, nothing is written");
+    let disk = node.disk.fork();
+    let applied = node.handle.facts().applied;
+    drop(node);
     let (core, handle) = Core::open(config(&disk)).unwrap();
     assert_eq!(handle.root().applied().0, applied);
     drop(core);
@@ -204,13 +206,13 @@ fn an_idle_member_writes_its_last_changes_after_a_while() {
 /// R13: a linearizable read waits for a read index.
 #[test]
 fn linearizable_reads_before_the_first_leader_wait() {
-    let mut bed = Bed::new();
-    bed.put("a", "1");
-    let disk = bed.disk.fork();
-    drop(bed);
+    let mut node = TestNode::new();
+    node.put("a", "1");
+    let disk = node.disk.fork();
+    drop(node);
     let (core, handle) = Core::open(config(&disk)).unwrap();
     drop((core, handle));
-    // `Bed::on` returns only when the member is ready. A read that starts earlier must still see all acknowledged
+    // `TestNode::on` returns only when the member is ready. A read that starts earlier must still see all acknowledged
     // writes.
     let (mut core, handle) = Core::open(config(&disk)).unwrap();
     let mut read =
@@ -229,12 +231,12 @@ fn linearizable_reads_before_the_first_leader_wait() {
 }
 
 #[test]
-fn whoever_waits_at_the_end_is_told() {
-    let mut bed = Bed::new();
-    let handle = bed.handle.clone();
+fn pending_requests_fail_at_shutdown() {
+    let mut node = TestNode::new();
+    let handle = node.handle.clone();
     let mut call = Box::pin(service::kv::put(&handle, put("a", "1")));
-    assert!(bed.poll(call.as_mut()).is_none());
-    drop(bed);
+    assert!(node.poll(call.as_mut()).is_none());
+    drop(node);
     let outcome = call.as_mut().poll(&mut std::task::Context::from_waker(std::task::Waker::noop()));
     assert!(matches!(outcome, Poll::Ready(Err(e)) if e == status::STOPPED));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -244,14 +246,14 @@ fn whoever_waits_at_the_end_is_told() {
 
 #[test]
 fn a_disk_failure_ends_the_member_and_nothing_is_acknowledged() {
-    let mut bed = Bed::new();
-    bed.put("a", "1");
-    bed.disk.fail_after(bed.disk.op_count());
-    let mut call = Box::pin(service::kv::put(&bed.handle.clone(), put("a", "2")));
-    assert!(bed.poll(call.as_mut()).is_none());
-    let failed = (0..10).find_map(|_| bed.core.step(bed.now).err());
+    let mut node = TestNode::new();
+    node.put("a", "1");
+    node.disk.fail_after(node.disk.op_count());
+    let mut call = Box::pin(service::kv::put(&node.handle.clone(), put("a", "2")));
+    assert!(node.poll(call.as_mut()).is_none());
+    let failed = (0..10).find_map(|_| node.core.step(node.now).err());
     assert!(matches!(failed, Some(Fatal::Raft(_))), "{failed:?}");
-    assert!(bed.poll(call.as_mut()).is_none(), "not acknowledged");
+    assert!(node.poll(call.as_mut()).is_none(), "not acknowledged");
 }
 
 #[test]
@@ -279,10 +281,10 @@ fn z3_requests_end_after_their_time() {
 }
 
 #[test]
-fn folders_that_do_not_fit_are_refused_by_name() {
-    let bed = Bed::new().restart();
-    let disk = bed.disk.fork();
-    drop(bed);
+fn mismatched_directories_are_rejected() {
+    let node = TestNode::new().restart();
+    let disk = node.disk.fork();
+    drop(node);
     let wal_gone = trilith_member::config::Config { wal_dir: Some("elsewhere".into()), ..config(&disk) };
     let error = Core::open(wal_gone).unwrap_err().to_string();
     assert!(error.contains("data/member/snap/db") && error.contains("elsewhere"), "{error}");
@@ -299,21 +301,21 @@ fn folders_that_do_not_fit_are_refused_by_name() {
 }
 
 /// Puts a value without running background jobs.
-fn put_alone(bed: &mut Bed) {
-    let handle = bed.handle.clone();
+fn put_alone(node: &mut TestNode) {
+    let handle = node.handle.clone();
     let mut call = pin!(async move { service::kv::put(&handle, put("key", "value")).await });
-    while bed.poll(call.as_mut()).is_none() {
-        bed.core.step(bed.now).unwrap();
+    while node.poll(call.as_mut()).is_none() {
+        node.core.step(node.now).unwrap();
     }
 }
 
 /// Returns the number of puts until a checkpoint is due, and the checkpoint.
-fn puts_until_due(bed: &mut Bed) -> (u64, Job) {
+fn puts_until_due(node: &mut TestNode) -> (u64, Job) {
     for puts in 0.. {
-        if let Some(job) = bed.core.begin_job(JobKind::Checkpoint).unwrap() {
+        if let Some(job) = node.core.begin_job(JobKind::Checkpoint).unwrap() {
             return (puts, job);
         }
-        put_alone(bed);
+        put_alone(node);
     }
     unreachable!("there is an end to it")
 }
@@ -322,17 +324,17 @@ fn puts_until_due(bed: &mut Bed) -> (u64, Job) {
 fn a_checkpoint_is_durable_before_a_start_has_too_much_to_replay() {
     let disk = SimDisk::new();
     let limits = Config { checkpoint_log_bytes: 256 << 10, ..config(&disk) };
-    let mut bed = Bed::with(limits, disk).unwrap();
+    let mut node = TestNode::with(limits, disk).unwrap();
     // This checkpoint also covers the entries of the start.
-    let (_, job) = puts_until_due(&mut bed);
-    bed.core.finish_job(job.run()).unwrap();
+    let (_, job) = puts_until_due(&mut node);
+    node.core.finish_job(job.run()).unwrap();
     // A single put takes one block of 4 KiB in the log.
-    let (puts, job) = puts_until_due(&mut bed);
+    let (puts, job) = puts_until_due(&mut node);
     assert!((62..=64).contains(&puts), "{puts} puts");
     // The member expects as many entries during the next checkpoint as during this one.
-    (0..16).for_each(|_| put_alone(&mut bed));
-    bed.core.finish_job(job.run()).unwrap();
-    let (puts, _) = puts_until_due(&mut bed);
+    (0..16).for_each(|_| put_alone(&mut node));
+    node.core.finish_job(job.run()).unwrap();
+    let (puts, _) = puts_until_due(&mut node);
     assert!((30..=32).contains(&puts), "{puts} puts");
 }
 
@@ -341,18 +343,18 @@ fn a_checkpoint_is_durable_before_a_start_has_too_much_to_replay() {
 fn a_long_log_is_replayed_to_what_was_there() {
     let disk = SimDisk::new();
     let limits = Config { checkpoint_log_bytes: 1 << 30, wal_segment_bytes: 32 << 20, ..config(&disk) };
-    let mut bed = Bed::with(limits.clone(), disk).unwrap();
+    let mut node = TestNode::with(limits.clone(), disk).unwrap();
     for n in 0..60 {
         let value = format!("{n:03}").repeat(70_000);
-        bed.put(&format!("key/{}", n % 40), &value);
-        bed.delete(delete(&format!("key/{}", n % 7), "")).unwrap();
+        node.put(&format!("key/{}", n % 40), &value);
+        node.delete(delete(&format!("key/{}", n % 7), "")).unwrap();
     }
-    let (revision, hashes) = (bed.revision(), (hash(&mut bed), hash_kv(&mut bed, 50).unwrap()));
-    let disk = bed.disk.fork();
-    drop(bed);
-    let mut bed = Bed::with(limits, disk).unwrap();
-    assert_eq!(bed.revision(), revision);
-    let again = (hash(&mut bed), hash_kv(&mut bed, 50).unwrap());
+    let (revision, hashes) = (node.revision(), (hash(&mut node), hash_kv(&mut node, 50).unwrap()));
+    let disk = node.disk.fork();
+    drop(node);
+    let mut node = TestNode::with(limits, disk).unwrap();
+    assert_eq!(node.revision(), revision);
+    let again = (hash(&mut node), hash_kv(&mut node, 50).unwrap());
     assert_eq!((again.0, again.1.hash), (hashes.0, hashes.1.hash));
-    assert_eq!(bed.get("key/20").unwrap(), "020".repeat(70_000));
+    assert_eq!(node.get("key/20").unwrap(), "020".repeat(70_000));
 }

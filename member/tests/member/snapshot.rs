@@ -3,14 +3,14 @@
 use trilith_member::service::snapshot;
 use trilith_proto::etcdserverpb as pb;
 
-use crate::harness::Bed;
+use crate::harness::TestNode;
 use crate::import::import_of;
 use crate::messages::{decode, delete};
 
 /// Reads all messages of a snapshot.
-fn messages(bed: &mut Bed) -> Vec<pb::SnapshotResponse> {
-    let handle = bed.handle.clone();
-    bed.run(async move {
+fn messages(node: &mut TestNode) -> Vec<pb::SnapshotResponse> {
+    let handle = node.handle.clone();
+    node.run(async move {
         let mut stream = snapshot::begin(&handle, pb::SnapshotRequest {}).unwrap();
         let mut all = Vec::new();
         loop {
@@ -25,15 +25,15 @@ fn messages(bed: &mut Bed) -> Vec<pb::SnapshotResponse> {
 
 #[test]
 fn x10_the_messages_are_etcds_and_the_file_is_the_store() {
-    let mut bed = Bed::new();
-    bed.grant(5, 600).unwrap();
+    let mut node = TestNode::new();
+    node.grant(5, 600).unwrap();
     for i in 0..400 {
-        bed.put(&format!("k{:03}", i % 130), &"v".repeat(i));
+        node.put(&format!("k{:03}", i % 130), &"v".repeat(i));
     }
-    bed.try_put(pb::PutRequest { lease: 5, ..crate::messages::put("leased", "x") }).unwrap();
-    bed.delete(delete("k01", "k02")).unwrap();
-    bed.compact(200, true).unwrap();
-    let messages = messages(&mut bed);
+    node.try_put(pb::PutRequest { lease: 5, ..crate::messages::put("leased", "x") }).unwrap();
+    node.delete(delete("k01", "k02")).unwrap();
+    node.compact(200, true).unwrap();
+    let messages = messages(&mut node);
     let (last, database) = messages.split_last().unwrap();
     let total: u64 = database.iter().map(|message| message.blob.len() as u64).sum();
     assert!(total.is_multiple_of(4096) && database.len() > 2);
@@ -52,7 +52,7 @@ fn x10_the_messages_are_etcds_and_the_file_is_the_store() {
     let file: Vec<u8> = messages.iter().flat_map(|message| message.blob.to_vec()).collect();
     let copy = import_of(&file);
     copy.check().unwrap();
-    let root = bed.handle.root();
+    let root = node.handle.root();
     assert_eq!(copy.applied(), root.applied());
     assert_eq!(copy.view().hash_kv(0).unwrap(), root.view().hash_kv(0).unwrap());
     assert_eq!(copy.view().hash().unwrap(), root.view().hash().unwrap());

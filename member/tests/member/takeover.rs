@@ -16,22 +16,22 @@ use trilith_proto::{etcdserverpb as pb, raftpb};
 use trilith_wal::{Wal, snapshot_file};
 
 use crate::etcd_dir::{as_of_3_4, log_options, names, replace_by_database};
-use crate::harness::{Bed, config};
+use crate::harness::{TestNode, config};
 use crate::messages::{decode, get_range};
 
 /// Creates a data directory as etcd 3.4 leaves it when it is killed: the log has entries that the database lacks, and
 /// the database has neither a term nor a conf state. Also returns the number of keys.
-fn etcds(change: impl FnOnce(&mut Store)) -> (SimDisk, usize) {
-    let mut bed = Bed::new();
+fn etcd_directory(change: impl FnOnce(&mut Store)) -> (SimDisk, usize) {
+    let mut node = TestNode::new();
     for i in 0..20 {
-        bed.put(&format!("k{i}"), "of the database");
+        node.put(&format!("k{i}"), "of the database");
     }
-    let mut bed = bed.restart();
+    let mut node = node.restart();
     for i in 20..30 {
-        bed.put(&format!("k{i}"), "of the log");
+        node.put(&format!("k{i}"), "of the log");
     }
-    let disk = bed.disk.fork();
-    drop(bed);
+    let disk = node.disk.fork();
+    drop(node);
     replace_by_database(&disk, |store| {
         as_of_3_4(store);
         change(store);
@@ -41,29 +41,29 @@ fn etcds(change: impl FnOnce(&mut Store)) -> (SimDisk, usize) {
 
 #[test]
 fn a_database_becomes_a_store_and_is_kept() {
-    let (disk, keys) = etcds(|_| ());
-    let mut bed = Bed::on(disk.clone());
+    let (disk, keys) = etcd_directory(|_| ());
+    let mut node = TestNode::on(disk.clone());
     assert_eq!(names(&disk), ["db", "db.etcd"]);
-    assert_eq!(bed.range(get_range("k", "l")).unwrap().count, keys as i64);
-    let revision = bed.revision();
-    assert_eq!(bed.put("after", "it").header.unwrap().revision, revision + 1);
-    let mut bed = bed.restart();
+    assert_eq!(node.range(get_range("k", "l")).unwrap().count, keys as i64);
+    let revision = node.revision();
+    assert_eq!(node.put("after", "it").header.unwrap().revision, revision + 1);
+    let mut node = node.restart();
 
-    assert_eq!(bed.range(get_range("k", "l")).unwrap().count, keys as i64);
+    assert_eq!(node.range(get_range("k", "l")).unwrap().count, keys as i64);
     assert_eq!(names(&disk), ["db", "db.etcd"]);
 }
 
 #[test]
 fn a_cut_at_any_point_leaves_etcds_directory_or_ours() {
-    let (disk, keys) = etcds(|_| ());
+    let (disk, keys) = etcd_directory(|_| ());
     let begin = disk.op_count();
-    drop(Bed::on(disk.clone()));
+    drop(TestNode::on(disk.clone()));
     for cut in begin..=disk.op_count() {
         for survivors in [Survivors::None, Survivors::All, Survivors::Random(cut as u64)] {
             let left = disk.crash(cut, survivors);
-            let mut bed = Bed::on(left.clone());
+            let mut node = TestNode::on(left.clone());
             assert_eq!(
-                bed.range(get_range("k", "l")).unwrap().count,
+                node.range(get_range("k", "l")).unwrap().count,
                 keys as i64,
                 "cut at {cut}, {survivors:?}"
             );
@@ -95,17 +95,17 @@ fn found(disk: &SimDisk) -> (Vec<u64>, raftpb::ConfState) {
     (ids, members::conf_state(root.view()).unwrap())
 }
 
-fn members(bed: &mut Bed) -> Vec<pb::Member> {
-    let handle = bed.handle.clone();
+fn members(node: &mut TestNode) -> Vec<pb::Member> {
+    let handle = node.handle.clone();
     let request = pb::MemberListRequest { linearizable: true };
-    let list = bed.run(async move { service::cluster::member_list(&handle, request).await }).unwrap();
+    let list = node.run(async move { service::cluster::member_list(&handle, request).await }).unwrap();
     decode::<pb::MemberListResponse>(list).members
 }
 
 #[test]
 fn members_are_those_of_the_log_whatever_the_database_says() {
-    let (disk, _) = etcds(|_| ());
-    let own = members(&mut Bed::on(disk));
+    let (disk, _) = etcd_directory(|_| ());
+    let own = members(&mut TestNode::on(disk));
     assert_eq!(own.len(), 1);
     // After a restore with etcdctl 3.4, the database still has the members of the original cluster, from which this
     // very member was removed.
@@ -114,18 +114,18 @@ fn members_are_those_of_the_log_whatever_the_database_says() {
         store.insert(TreeId::MembersRemoved, format!("{:x}", own[0].id).as_bytes(), b"removed").unwrap();
         store.set_applied(store.applied().0, 900);
     };
-    let (disk, keys) = etcds(stale);
-    let mut bed = Bed::on(disk);
-    assert_eq!(members(&mut bed), own);
-    let mut bed = bed.restart();
-    assert_eq!(members(&mut bed), own);
-    assert_eq!(bed.range(get_range("k", "l")).unwrap().count, keys as i64);
+    let (disk, keys) = etcd_directory(stale);
+    let mut node = TestNode::on(disk);
+    assert_eq!(members(&mut node), own);
+    let mut node = node.restart();
+    assert_eq!(members(&mut node), own);
+    assert_eq!(node.range(get_range("k", "l")).unwrap().count, keys as i64);
 }
 
 #[test]
 fn members_are_those_of_the_newest_snapshot_file_that_can_be_read() {
     let (mut applied, mut alone, mut two) = (0, Vec::new(), Vec::new());
-    let (disk, _) = etcds(|store| {
+    let (disk, _) = etcd_directory(|store| {
         applied = store.applied().0;
         alone = v2_store::encode(store.view()).unwrap();
         store.insert(TreeId::Members, b"1", OTHER).unwrap();
@@ -134,7 +134,7 @@ fn members_are_those_of_the_newest_snapshot_file_that_can_be_read() {
     snapshot_file(&disk, 3, &two);
     snapshot_file(&disk, applied, &alone);
     snapshot_file(&disk, applied + 1, &two);
-    assert_eq!(members(&mut Bed::on(disk.fork())).len(), 1);
+    assert_eq!(members(&mut TestNode::on(disk.fork())).len(), 1);
 
     // A damaged snapshot file is ignored, and the one before it is used.
     let file = disk.open(Path::new(&snapshot_name(applied)), Open::Existing).unwrap();
@@ -146,7 +146,7 @@ fn members_are_those_of_the_newest_snapshot_file_that_can_be_read() {
 #[test]
 fn where_the_snapshot_file_says_nothing_the_database_does() {
     let mut applied = 0;
-    let (disk, _) = etcds(|store| {
+    let (disk, _) = etcd_directory(|store| {
         applied = store.applied().0;
         store.insert(TreeId::Members, b"1", OTHER).unwrap();
     });
@@ -160,7 +160,7 @@ fn from_3_6_on_the_database_names_the_members() {
     let (mut applied, mut alone) = (0, Vec::new());
     let learner =
         Member { id: 2, peer_urls: vec!["http://b:1".into()], is_learner: true, ..Member::default() };
-    let (disk, _) = etcds(|store| {
+    let (disk, _) = etcd_directory(|store| {
         applied = store.applied().0;
         alone = v2_store::encode(store.view()).unwrap();
         store.insert(TreeId::Meta, b"storageVersion", b"3.6.0").unwrap();
@@ -175,11 +175,11 @@ fn from_3_6_on_the_database_names_the_members() {
 
 #[test]
 fn where_the_log_does_not_reach_back_to_the_snapshot_file_the_database_names_the_members() {
-    let mut bed = Bed::new();
+    let mut node = TestNode::new();
     for _ in 0..8 {
-        bed.put("long", &"v".repeat(100 << 10));
+        node.put("long", &"v".repeat(100 << 10));
     }
-    let disk = bed.restart().disk.fork();
+    let disk = node.restart().disk.fork();
     replace_by_database(&disk, |store| {
         as_of_3_4(store);
         store.insert(TreeId::Members, b"1", OTHER).unwrap();
@@ -195,11 +195,11 @@ fn where_the_log_does_not_reach_back_to_the_snapshot_file_the_database_names_the
 #[test]
 fn a_cluster_of_3_4_is_told_of_the_member_in_its_own_way() {
     for (version, known_to_3_4) in [("3.4.0", true), ("3.5.0", false)] {
-        let (disk, _) = etcds(|store| {
+        let (disk, _) = etcd_directory(|store| {
             store.insert(TreeId::Cluster, b"clusterVersion", version.as_bytes()).unwrap();
         });
         let before = log_entries(&disk).len();
-        let own = members(&mut Bed::on(disk.clone()));
+        let own = members(&mut TestNode::on(disk.clone()));
         assert_eq!(own[0].name, "default");
         let entries = log_entries(&disk);
         let published =
@@ -216,28 +216,28 @@ fn log_entries(disk: &SimDisk) -> Vec<raftpb::Entry> {
 
 #[test]
 fn a_removed_member_is_refused_and_left_alone() {
-    let (disk, _) = etcds(|_| ());
+    let (disk, _) = etcd_directory(|_| ());
     let own = found(&disk.fork()).0[0];
-    let (disk, _) = etcds(|store| {
+    let (disk, _) = etcd_directory(|store| {
         store.insert(TreeId::Meta, b"storageVersion", b"3.7.0").unwrap();
         store.insert(TreeId::Members, b"1", OTHER).unwrap();
         members::remove(store, own).unwrap();
     });
     let before = names(&disk);
-    let error = Bed::try_on(disk.clone()).err().expect("it is refused").to_string();
+    let error = TestNode::try_on(disk.clone()).err().expect("it is refused").to_string();
     assert!(error.contains(&format!("member {own:x} was removed from the cluster")), "{error}");
     assert_eq!(names(&disk), before);
 }
 
 #[test]
 fn auth_goes_on_where_etcd_had_it_on() {
-    let (disk, _) = etcds(|store| store.insert(TreeId::Auth, b"authEnabled", &[1]).unwrap());
-    let mut bed = Bed::on(disk);
-    assert_eq!(bed.range(get_range("k", "l")).unwrap_err(), status::USER_EMPTY);
-    let admin = bed.handle.called_by(Caller::new(None, Some("nobody".into())));
+    let (disk, _) = etcd_directory(|store| store.insert(TreeId::Auth, b"authEnabled", &[1]).unwrap());
+    let mut node = TestNode::on(disk);
+    assert_eq!(node.range(get_range("k", "l")).unwrap_err(), status::USER_EMPTY);
+    let admin = node.handle.called_by(Caller::new(None, Some("nobody".into())));
     let list = async move { service::auth::user_list(&admin, pb::AuthUserListRequest {}).await };
-    assert_eq!(bed.run(list).unwrap_err(), status::USER_NOT_FOUND);
+    assert_eq!(node.run(list).unwrap_err(), status::USER_NOT_FOUND);
     let all = KeyRange { start: b"k", end: Some(b"l") };
     // The log has ten more keys, but their entries name no user, so they are rejected.
-    assert_eq!(bed.handle.root().view().keys(all, 0).unwrap().count(), 20);
+    assert_eq!(node.handle.root().view().keys(all, 0).unwrap().count(), 20);
 }

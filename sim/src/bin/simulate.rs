@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use trilith_sim::{Case, Report, run, shrink, try_run};
+use trilith_sim::{Case, Report, minimize, run, try_run};
 
 /// The system's allocator took a tenth of each run's time.
 #[global_allocator]
@@ -70,7 +70,7 @@ fn parse_steps(text: &str) -> Result<BTreeSet<usize>, std::num::ParseIntError> {
 
 /// The totals of a campaign.
 #[derive(Debug, Default)]
-struct Sum {
+struct Totals {
     runs: u64,
     failed: u64,
     simulated: Duration,
@@ -82,7 +82,7 @@ struct Sum {
     joined: u64,
 }
 
-impl Sum {
+impl Totals {
     fn add(&mut self, report: &Report) {
         self.runs += 1;
         self.simulated += report.simulated;
@@ -94,10 +94,11 @@ impl Sum {
         self.joined += report.counts.joined;
     }
 
-    fn say(&self, began: Instant, jobs: usize) {
+    fn print(&self, began: Instant, jobs: usize) {
         let (simulated, real) = (self.simulated.as_secs_f64(), began.elapsed().as_secs_f64());
         println!(
-            "{} runs, {} failed; {simulated:.0} s simulated, {:.0} per second and thread; {} answers, {} revisions, {} faults, {} starts, {} snapshots installed, {} members joined",
+            "{} runs, {} failed; {simulated:.0} s simulated, {:.0} per second and thread; {} answers, {} revisions, \
+             {} faults, {} starts, {} snapshots installed, {} members joined",
             self.runs,
             self.failed,
             simulated / real / jobs as f64,
@@ -144,11 +145,12 @@ fn campaign(flags: &Flags) -> ExitCode {
     let jobs = flags.jobs.unwrap_or(cores);
     let began = Instant::now();
     let limit = Duration::from_secs(flags.limit);
-    let (next, sum) = (AtomicU64::new(0), Mutex::new((Sum::default(), began)));
+    let (next, sum) = (AtomicU64::new(0), Mutex::new((Totals::default(), began)));
     let work = || {
         while began.elapsed() < limit {
             let number = next.fetch_add(1, Ordering::Relaxed);
-            if number >= flags.count || sum.lock().expect("nobody panics with it").0.failed >= flags.failures
+            if number >= flags.count
+                || sum.lock().expect("no holder of this lock panics").0.failed >= flags.failures
             {
                 return;
             }
@@ -156,36 +158,36 @@ fn campaign(flags: &Flags) -> ExitCode {
             let outcome = try_run(&case);
             let failed = outcome.as_ref().err().cloned();
             {
-                let (sum, said) = &mut *sum.lock().expect("nobody panics with it");
+                let (sum, printed_at) = &mut *sum.lock().expect("no holder of this lock panics");
                 match &outcome {
                     Ok(report) => sum.add(report),
                     Err(_) => sum.failed += 1,
                 }
-                if said.elapsed() >= INTERVAL {
-                    sum.say(began, jobs);
-                    *said = Instant::now();
+                if printed_at.elapsed() >= INTERVAL {
+                    sum.print(began, jobs);
+                    *printed_at = Instant::now();
                 }
             }
-            if let Some(says) = failed {
-                report(flags, &case, says);
+            if let Some(message) = failed {
+                report(flags, &case, message);
             }
         }
     };
     std::thread::scope(|scope| (0..jobs).for_each(|_| drop(scope.spawn(work))));
-    let (sum, _) = sum.into_inner().expect("nobody panics with it");
-    sum.say(began, jobs);
+    let (sum, _) = sum.into_inner().expect("no holder of this lock panics");
+    sum.print(began, jobs);
     if sum.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Prints a failed case, reduces it, and prints the command that repeats it.
-fn report(flags: &Flags, case: &Case, says: String) {
-    println!("FAILED {case}\n  {}", says.replace('\n', "\n  "));
-    let (shorter, says) = shrink(case, says, flags.tries);
+fn report(flags: &Flags, case: &Case, message: String) {
+    println!("FAILED {case}\n  {}", message.replace('\n', "\n  "));
+    let (shorter, message) = minimize(case, message, flags.tries);
     let command = format!("cargo run --profile simulate -p trilith-sim -- {shorter} --trace");
-    println!("SHORTER {command}\n  {}", says.replace('\n', "\n  "));
+    println!("SHORTER {command}\n  {}", message.replace('\n', "\n  "));
     let Some(path) = &flags.keep else { return };
     let kept = std::fs::OpenOptions::new().create(true).append(true).open(path);
-    let line = format!("{case}\n{command}\n{says}\n\n");
+    let line = format!("{case}\n{command}\n{message}\n\n");
     if let Err(error) = kept.and_then(|mut file| file.write_all(line.as_bytes())) {
         eprintln!("{}: {error}", path.display());
     }

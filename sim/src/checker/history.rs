@@ -12,7 +12,7 @@ use trilith_proto::mvccpb::KeyValue;
 
 /// The history of the keyspace.
 #[derive(Debug, Default)]
-pub struct Truth {
+pub struct History {
     /// All changes in order.
     changes: Vec<Change>,
     /// Where the changes of each revision begin, from revision 2 on.
@@ -26,11 +26,11 @@ pub struct Truth {
 /// The first revision with changes; revision 1 is the empty store.
 const FIRST: i64 = 2;
 
-fn place(revision: i64) -> usize {
+fn position(revision: i64) -> usize {
     usize::try_from(revision - FIRST).unwrap_or(0)
 }
 
-impl Truth {
+impl History {
     /// The newest revision that any member has applied.
     pub fn revision(&self) -> i64 {
         self.begins.len() as i64 + FIRST - 1
@@ -54,19 +54,19 @@ impl Truth {
         if !(FIRST..=self.revision()).contains(&revision) {
             return &[];
         }
-        let end = self.begins.get(place(revision) + 1).copied().unwrap_or(self.changes.len());
-        &self.changes[self.begins[place(revision)]..end]
+        let end = self.begins.get(position(revision) + 1).copied().unwrap_or(self.changes.len());
+        &self.changes[self.begins[position(revision)]..end]
     }
 
     /// All changes from a revision on.
     pub fn since(&self, revision: i64) -> &[Change] {
-        let begin = self.begins.get(place(revision)).copied().unwrap_or(self.changes.len());
+        let begin = self.begins.get(position(revision)).copied().unwrap_or(self.changes.len());
         &self.changes[begin..]
     }
 
     /// When a revision was first applied.
     pub fn when(&self, revision: i64) -> Duration {
-        self.at.get(place(revision)).copied().unwrap_or_default()
+        self.at.get(position(revision)).copied().unwrap_or_default()
     }
 
     /// The pair of a key at a revision.
@@ -91,7 +91,7 @@ fn newest(versions: &[(i64, Option<KeyValue>)], revision: i64) -> Option<&KeyVal
 }
 
 /// Whether a key range, in the wire format, contains a key.
-pub fn holds(key: &[u8], end: &[u8], what: &[u8]) -> bool {
+pub fn range_contains(key: &[u8], end: &[u8], what: &[u8]) -> bool {
     match end {
         [] => what == key,
         [0] => what >= key,

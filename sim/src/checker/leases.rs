@@ -15,7 +15,7 @@ use trilith_member::apply::alarm::Alarms;
 use trilith_proto::etcdserverpb::AlarmType;
 
 /// The greatest error of a member's clock, in percent.
-const FAST_PERCENT: u32 = 1;
+const MAX_DRIFT_PERCENT: u32 = 1;
 
 /// Time for the election timeout that a new leader adds, for the interval of its expiry checks, and for the log.
 const GRACE: Duration = Duration::from_millis(2500);
@@ -44,14 +44,14 @@ pub struct Leases {
     /// The sum of all clock jumps.
     jumps: Duration,
     /// Since when there are no faults and the same leader.
-    calm_since: Option<Duration>,
+    stable_since: Option<Duration>,
     /// The index of the entry after which the leases were last checked.
-    looked_at: u64,
+    observed_index: u64,
 }
 
 impl Leases {
     /// A client requests a lease.
-    pub fn asked(&mut self, id: i64, ttl: i64) {
+    pub fn requested(&mut self, id: i64, ttl: i64) {
         self.leases.entry(id).or_default().ttl = ttl;
     }
 
@@ -61,13 +61,13 @@ impl Leases {
     }
 
     /// There are no more faults.
-    pub fn calm(&mut self, now: Duration) {
-        self.calm_since = Some(now);
+    pub fn faults_ended(&mut self, now: Duration) {
+        self.stable_since = Some(now);
     }
 
     /// A new leader was elected.
     pub fn leader_changed(&mut self, now: Duration) {
-        self.calm_since = self.calm_since.map(|since| since.max(now));
+        self.stable_since = self.stable_since.map(|since| since.max(now));
     }
 
     /// The sum of all clock jumps.
@@ -75,11 +75,11 @@ impl Leases {
         self.jumps
     }
 
-    /// A client was told that a lease lasts `ttl` seconds. `asked` is when the client made the request, and `jumps` is
-    /// the sum of all clock jumps at that time.
-    pub fn promised(&mut self, id: i64, (asked, jumps): (Duration, Duration), ttl: i64) {
+    /// A client was told that a lease lasts `ttl` seconds. `requested` is when the client made the request, and
+    /// `jumps` is the sum of all clock jumps at that time.
+    pub fn promised(&mut self, id: i64, (requested, jumps): (Duration, Duration), ttl: i64) {
         let lease = self.leases.entry(id).or_default();
-        let until = asked + Duration::from_secs(ttl.max(0) as u64) * (100 - FAST_PERCENT) / 100;
+        let until = requested + Duration::from_secs(ttl.max(0) as u64) * (100 - MAX_DRIFT_PERCENT) / 100;
         if until > lease.until {
             (lease.until, lease.jumps) = (until, jumps);
         }
@@ -97,12 +97,12 @@ impl Leases {
     }
 
     /// Checks which leases exist after the entry `index`, unless a newer state was checked before.
-    pub fn look(&mut self, now: Duration, index: u64, view: View<'_>) {
-        if index <= self.looked_at {
+    pub fn observe(&mut self, now: Duration, index: u64, view: View<'_>) {
+        if index <= self.observed_index {
             return;
         }
         if Alarms::restore(view).is_ok_and(|alarms| alarms.is_active(AlarmType::Corrupt)) {
-            self.calm_since = self.calm_since.map(|since| since.max(now));
+            self.stable_since = self.stable_since.map(|since| since.max(now));
         }
         let mut over = Vec::new();
         let mut all_read = true;
@@ -120,14 +120,14 @@ impl Leases {
                 let ttl = Duration::from_secs(lease.ttl as u64) * 102 / 100;
                 let late = |since: Duration| now > since.max(lease.touched).max(begun) + ttl + GRACE;
                 assert!(
-                    !self.calm_since.is_some_and(late),
+                    !self.stable_since.is_some_and(late),
                     "lease {id} of {} s ends late: {now:?}",
                     lease.ttl
                 );
             }
         }
         if all_read {
-            self.looked_at = index;
+            self.observed_index = index;
         }
         for id in over {
             self.check(id);

@@ -1,7 +1,7 @@
-//! The judge checks all guarantees, after every step of every member and at every answer:
+//! The checker checks all guarantees, after every step of every member and at every answer:
 //!
 //! - Each term has at most one leader, and each entry has the same term on all members.
-//! - Each revision has the same changes on all members ([`truth`]), also after a crash. So no acknowledged write is
+//! - Each revision has the same changes on all members ([`history`]), also after a crash. So no acknowledged write is
 //!   ever lost.
 //! - Answers are strictly serializable: one order of all requests, which agrees with real time, explains them
 //!   ([`requests`]).
@@ -24,10 +24,10 @@ use trilith_member::core::{Core, Handle};
 
 use crate::trace::Trace;
 
-pub use history::{Truth, holds};
+pub use history::{History, range_contains};
 pub use leases::Leases;
 pub(crate) use model::without_headers;
-pub use requests::{Answer, Fate, Request, Requests};
+pub use requests::{Answer, Outcome, Request, Requests};
 
 /// The first key whose requests are checked individually. Keys of locks and elections sort before it.
 pub(crate) const FIRST_KEY: &[u8] = b"k";
@@ -41,9 +41,9 @@ struct Seen {
 
 /// What was observed in a run so far.
 #[derive(Debug, Default)]
-pub struct Judge {
+pub struct Checker {
     /// The history of the keyspace.
-    pub truth: Truth,
+    pub history: History,
     /// The requests of all clients.
     pub requests: Requests,
     /// When each lease may end.
@@ -56,10 +56,10 @@ pub struct Judge {
     /// HashKV by compacted and current revision, and the member that had it first.
     hashes: BTreeMap<(i64, i64), (u32, u64)>,
     /// Membership, leases and alarms by the index of the last applied entry, and the member that had them first.
-    besides: BTreeMap<u64, (Vec<u8>, u64)>,
+    metadata_by_index: BTreeMap<u64, (Vec<u8>, u64)>,
 }
 
-impl Judge {
+impl Checker {
     /// A member has started: check its whole store again.
     pub fn forget(&mut self, member: u64) {
         self.seen.remove(&member);
@@ -95,14 +95,14 @@ impl Judge {
         let view = root.view();
         let from = seen.map_or(1, |seen| seen.revision) + 1;
         if !self.follow(now, member, view, from) {
-            assert!(damaged, "member {member} cannot read what it holds");
+            assert!(damaged, "member {member} cannot read its store");
             // It may be the first to answer with the newest revisions, and those may still be readable.
-            let new = self.truth.revision() + 1;
+            let new = self.history.revision() + 1;
             if view.revision() >= new && !self.follow(now, member, view, new) {
                 return;
             }
         }
-        self.leases.look(now, index, view);
+        self.leases.observe(now, index, view);
         self.seen.insert(member, Seen { applied: facts.applied, revision: view.revision() });
     }
 
@@ -114,18 +114,18 @@ impl Judge {
         if *known == 0 {
             *known = term;
         }
-        assert_eq!(*known, term, "member {member} has applied another entry {index} than others");
+        assert_eq!(*known, term, "member {member} has a different term at entry {index}");
     }
 
     /// Compares a member's new revisions with the history, and adds those that no other member had. Returns false and
     /// changes nothing if the member cannot read them.
     fn follow(&mut self, now: Duration, member: u64, view: View<'_>, from: i64) -> bool {
         let (revision, compacted) = (view.revision(), view.compact_revision());
-        let new_from = self.truth.revision() + 1;
+        let new_from = self.history.revision() + 1;
         // A compaction may have removed some of the older changes.
         let whole_from = from.max(compacted + 1);
-        let mut expected = self.truth.since(whole_from).len();
-        let expected_end = self.truth.since(revision + 1).len();
+        let mut expected = self.history.since(whole_from).len();
+        let expected_end = self.history.since(revision + 1).len();
         let Ok(changes) = view.changes(from, revision).and_then(Iterator::collect::<Result<Vec<_>, _>>)
         else {
             return false;
@@ -133,22 +133,26 @@ impl Judge {
         for change in changes {
             let main = change.revision.main;
             if main >= new_from {
-                self.truth.add(now, change);
+                self.history.add(now, change);
             } else if main < whole_from {
-                let known = self.truth.of(main).contains(&change);
-                assert!(known, "member {member} holds {change:?}, which nobody else has");
+                let known = self.history.of(main).contains(&change);
+                assert!(known, "member {member} holds {change:?}, which no other member has");
             } else {
-                let all = self.truth.since(whole_from);
+                let all = self.history.since(whole_from);
                 // Counted from the end: no change is added to the history until all old ones were compared.
                 let known = all.get(all.len() - expected);
-                assert_eq!(known, Some(&change), "member {member} holds another change than others");
+                assert_eq!(
+                    known,
+                    Some(&change),
+                    "member {member} has a change that differs from the history"
+                );
                 expected -= 1;
             }
         }
         let missing = if new_from <= revision { expected } else { expected - expected_end };
         assert_eq!(missing, 0, "member {member} has not got all changes up to revision {revision}");
-        for revision in new_from..=self.truth.revision() {
-            self.requests.explain(&self.truth, revision);
+        for revision in new_from..=self.history.revision() {
+            self.requests.explain(&self.history, revision);
         }
         true
     }
@@ -157,30 +161,31 @@ impl Judge {
     pub fn sample(&mut self, member: u64, handle: &Handle, damaged: bool, trace: &mut Trace) {
         let root = handle.root();
         let view = root.view();
-        let (Ok((hash, compacted, revision)), Ok(beside)) = (view.hash_kv(0), beside(view)) else {
-            assert!(damaged, "member {member} cannot read what it holds");
+        let (Ok((hash, compacted, revision)), Ok(metadata)) = (view.hash_kv(0), metadata(view)) else {
+            assert!(damaged, "member {member} cannot read its store");
             return;
         };
         trace.number(&[u64::from(hash), revision as u64]);
-        let (known, whose) = *self.hashes.entry((compacted, revision)).or_insert((hash, member));
-        assert_eq!(known, hash, "HashKV of members {whose} and {member} at revision {revision}");
+        let (known, first_member) = *self.hashes.entry((compacted, revision)).or_insert((hash, member));
+        assert_eq!(known, hash, "HashKV of members {first_member} and {member} at revision {revision}");
         let index = root.applied().0;
-        let (known, whose) = self.besides.entry(index).or_insert_with(|| (beside.clone(), member));
+        let (known, first_member) =
+            self.metadata_by_index.entry(index).or_insert_with(|| (metadata.clone(), member));
         assert!(
-            *known == beside,
-            "members {whose} and {member} hold different members, leases or alarms at entry {index}:\n{}\n{}",
+            *known == metadata,
+            "members {first_member} and {member} hold different members, leases or alarms at entry {index}:\n{}\n{}",
             known.escape_ascii(),
-            beside.escape_ascii()
+            metadata.escape_ascii()
         );
-        while self.besides.len() > 64 {
-            self.besides.pop_first();
+        while self.metadata_by_index.len() > 64 {
+            self.metadata_by_index.pop_first();
         }
     }
 }
 
 /// The membership, leases and alarms of a member as text. Panics if raft's configuration differs from the list of
 /// members.
-fn beside(view: View<'_>) -> Result<Vec<u8>, trilith_engine::StoreError> {
+fn metadata(view: View<'_>) -> Result<Vec<u8>, trilith_engine::StoreError> {
     let mut group = members::conf_state(view)?;
     group.voters.sort_unstable();
     group.learners.sort_unstable();

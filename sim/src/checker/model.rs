@@ -11,12 +11,12 @@ use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::response_op::Response;
 use trilith_proto::mvccpb::KeyValue;
 
-use super::history::{Truth, holds};
+use super::history::{History, range_contains};
 
 /// The evaluation of one request.
 #[derive(Debug)]
 pub(super) struct Model<'t> {
-    truth: &'t Truth,
+    history: &'t History,
     /// The revision of the initial state. Changes get the next one.
     before: i64,
     /// Keys that the request has changed so far, with their new pairs.
@@ -27,21 +27,21 @@ pub(super) struct Model<'t> {
 
 impl<'t> Model<'t> {
     /// Starts with the state of a revision.
-    pub(super) fn on(truth: &'t Truth, before: i64) -> Model<'t> {
-        Model { truth, before, over: BTreeMap::new(), changes: Vec::new() }
+    pub(super) fn on(history: &'t History, before: i64) -> Model<'t> {
+        Model { history, before, over: BTreeMap::new(), changes: Vec::new() }
     }
 
     fn get(&self, key: &[u8]) -> Option<KeyValue> {
         match self.over.get(key) {
             Some(changed) => changed.clone(),
-            None => self.truth.get(key, self.before).cloned(),
+            None => self.history.get(key, self.before).cloned(),
         }
     }
 
     fn interval(&self, key: &[u8], end: &[u8]) -> Vec<KeyValue> {
-        let old = self.truth.range(key, end, self.before).into_iter();
+        let old = self.history.range(key, end, self.before).into_iter();
         let mut pairs: BTreeMap<Bytes, KeyValue> = old.map(|kv| (kv.key.clone(), kv.clone())).collect();
-        for (changed, kv) in self.over.iter().filter(|(changed, _)| holds(key, end, changed)) {
+        for (changed, kv) in self.over.iter().filter(|(changed, _)| range_contains(key, end, changed)) {
             match kv {
                 Some(kv) => drop(pairs.insert(changed.clone(), kv.clone())),
                 None => drop(pairs.remove(changed)),

@@ -17,7 +17,7 @@ use trilith_engine::Change;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::KeyValue;
 
-use super::history::{Truth, holds};
+use super::history::{History, range_contains};
 use super::leases::Leases;
 use super::model::{Model, without_headers};
 
@@ -46,7 +46,7 @@ pub enum Answer {
 
 /// The outcome of a request, as far as its client knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum Outcome {
     /// No answer yet.
     Open,
     /// It was executed.
@@ -58,11 +58,11 @@ pub enum Fate {
 }
 
 #[derive(Debug)]
-struct Asked {
+struct Record {
     request: Request,
     /// The newest revision that any client had seen when the request began.
-    least: i64,
-    fate: Fate,
+    min_revision: i64,
+    outcome: Outcome,
     /// The revision that the request created.
     made: Option<i64>,
 }
@@ -70,9 +70,9 @@ struct Asked {
 /// All requests of a run.
 #[derive(Debug, Default)]
 pub struct Requests {
-    asked: Vec<Asked>,
+    records: Vec<Record>,
     /// The newest revision that any client has seen.
-    heard: i64,
+    seen_revision: i64,
     /// Revisions that only delete, and that no answer has explained.
     unclaimed: Vec<i64>,
     /// How many requests were answered.
@@ -84,85 +84,102 @@ pub struct Requests {
 impl Requests {
     /// The number of the next request. The values of its puts begin with it.
     pub fn next(&self) -> usize {
-        self.asked.len()
+        self.records.len()
     }
 
     /// The newest revision that any client has seen.
-    pub fn heard(&self) -> i64 {
-        self.heard
+    pub fn seen_revision(&self) -> i64 {
+        self.seen_revision
     }
 
     /// A client has seen a revision.
-    pub fn hear(&mut self, revision: i64) {
-        self.heard = self.heard.max(revision);
+    pub fn observe(&mut self, revision: i64) {
+        self.seen_revision = self.seen_revision.max(revision);
     }
 
     /// A client sends a request. Returns its number.
-    pub fn ask(&mut self, request: Request) -> usize {
-        self.asked.push(Asked { request, least: self.heard, fate: Fate::Open, made: None });
-        self.asked.len() - 1
+    pub fn register(&mut self, request: Request) -> usize {
+        self.records.push(Record {
+            request,
+            min_revision: self.seen_revision,
+            outcome: Outcome::Open,
+            made: None,
+        });
+        self.records.len() - 1
     }
 
     /// A request has failed, or its client gave up.
-    pub fn fail(&mut self, number: usize, fate: Fate) {
-        let asked = &mut self.asked[number];
-        asked.fate = fate;
-        self.unknown += u64::from(fate == Fate::Unknown);
-        let Asked { request, made, .. } = asked;
+    pub fn fail(&mut self, number: usize, outcome: Outcome) {
+        let record = &mut self.records[number];
+        record.outcome = outcome;
+        self.unknown += u64::from(outcome == Outcome::Unknown);
+        let Record { request, made, .. } = record;
         assert!(
-            fate != Fate::Refused || made.is_none(),
+            outcome != Outcome::Refused || made.is_none(),
             "request {number} was refused, and made revision {made:?}: {request:?}"
         );
     }
 
     /// Finds the request that created a new revision, by the values that it has put.
-    pub fn explain(&mut self, truth: &Truth, revision: i64) {
-        let changes = truth.of(revision);
+    pub fn explain(&mut self, history: &History, revision: i64) {
+        let changes = history.of(revision);
         // Tests that drive the world call members directly. Locks and elections have their own checks.
-        if self.asked.is_empty() || changes.iter().all(|change| change.key < super::FIRST_KEY) {
+        if self.records.is_empty() || changes.iter().all(|change| change.key < super::FIRST_KEY) {
             return;
         }
-        let Some(number) = changes.iter().find_map(maker) else {
-            assert!(changes.iter().all(|change| change.deleted), "nobody asked for {changes:?}");
+        let Some(number) = changes.iter().find_map(origin) else {
+            assert!(changes.iter().all(|change| change.deleted), "no request explains {changes:?}");
             self.unclaimed.push(revision);
             return;
         };
-        let asked = self.asked.get_mut(number).unwrap_or_else(|| panic!("nobody asked for {changes:?}"));
-        let before = asked.made.replace(revision);
-        assert_eq!(before, None, "request {number} was carried out again at revision {revision}");
-        assert!(asked.fate != Fate::Refused, "request {number} was refused, and makes revision {revision}");
-        assert!(asked.least < revision, "request {number} made {revision}, and began after {}", asked.least);
-        let (changed, _) = evaluate(truth, &asked.request, revision - 1);
+        let record =
+            self.records.get_mut(number).unwrap_or_else(|| panic!("no request explains {changes:?}"));
+        let before = record.made.replace(revision);
+        assert_eq!(before, None, "request {number} was executed again at revision {revision}");
+        assert!(
+            record.outcome != Outcome::Refused,
+            "request {number} was refused, and makes revision {revision}"
+        );
+        assert!(
+            record.min_revision < revision,
+            "request {number} made {revision}, and began after {}",
+            record.min_revision
+        );
+        let (changed, _) = evaluate(history, &record.request, revision - 1);
         same_changes(number, revision, changes, &changed);
     }
 
     /// Checks an answer. `revision` is that of its header.
-    pub fn answer(&mut self, truth: &Truth, number: usize, revision: i64, answer: &Answer) {
-        let newest = truth.revision();
+    pub fn answer(&mut self, history: &History, number: usize, revision: i64, answer: &Answer) {
+        let newest = history.revision();
         assert!(revision <= newest, "request {number} was answered from revision {revision} of {newest}");
         self.answered += 1;
-        let asked = &mut self.asked[number];
-        asked.fate = Fate::Done;
-        if let Request::Range(range) = &asked.request {
-            let fresh = range.serializable || revision >= asked.least;
-            assert!(fresh, "read {number} is of revision {revision}, and began after {}", asked.least);
+        let record = &mut self.records[number];
+        record.outcome = Outcome::Done;
+        if let Request::Range(range) = &record.request {
+            let fresh = range.serializable || revision >= record.min_revision;
+            assert!(
+                fresh,
+                "read {number} is of revision {revision}, and began after {}",
+                record.min_revision
+            );
             let at = if range.revision > 0 { range.revision } else { revision };
-            let (_, expected) = evaluate(truth, &asked.request, at);
-            assert_eq!(*answer, expected, "read {number} at revision {at}: {:?}", asked.request);
-            self.hear(revision);
+            let (_, expected) = evaluate(history, &record.request, at);
+            assert_eq!(*answer, expected, "read {number} at revision {at}: {:?}", record.request);
+            self.observe(revision);
             return;
         }
-        if asked.made.is_none() && self.unclaimed.contains(&revision) && asked.least < revision {
-            let (changed, expected) = evaluate(truth, &asked.request, revision - 1);
-            if expected == *answer && changes_are(truth.of(revision), &changed) {
-                asked.made = Some(revision);
+        if record.made.is_none() && self.unclaimed.contains(&revision) && record.min_revision < revision {
+            let (changed, expected) = evaluate(history, &record.request, revision - 1);
+            if expected == *answer && changes_are(history.of(revision), &changed) {
+                record.made = Some(revision);
                 self.unclaimed.retain(|unclaimed| *unclaimed != revision);
             }
         }
-        let before = if asked.made.is_some() { revision - 1 } else { revision };
-        let (changed, expected) = evaluate(truth, &asked.request, before);
-        assert_eq!(*answer, expected, "request {number} on revision {before}: {:?}", asked.request);
-        match asked.made {
+        let before = if record.made.is_some() { revision - 1 } else { revision };
+        let (changed, expected) = evaluate(history, &record.request, before);
+        assert_eq!(*answer, expected, "request {number} on revision {before}: {:?}", record.request);
+        match record.made {
             Some(made) => {
                 assert_eq!(made, revision, "request {number} made another revision than its answer says")
             }
@@ -171,51 +188,59 @@ impl Requests {
                     changed.is_empty(),
                     "request {number} changes nothing, and answers as if: {answer:?}"
                 );
-                let least = asked.least;
+                let min_revision = record.min_revision;
                 assert!(
-                    revision >= least,
-                    "request {number} saw revision {revision}, and began after {least}"
+                    revision >= min_revision,
+                    "request {number} saw revision {revision}, and began after {min_revision}"
                 );
             }
         }
-        self.hear(revision);
+        self.observe(revision);
     }
 
     /// At the end of a run, finds a request for each revision that only deletes.
-    pub fn claim_all(&mut self, truth: &Truth, leases: &Leases) {
+    pub fn claim_all(&mut self, history: &History, leases: &Leases) {
         let mut unclaimed = std::mem::take(&mut self.unclaimed);
-        unclaimed.retain(|revision| !is_end_of_lease(truth, leases, *revision));
-        let may: Vec<Vec<usize>> =
-            unclaimed.iter().map(|revision| self.may_have_made(truth, *revision)).collect();
+        unclaimed.retain(|revision| !is_end_of_lease(history, leases, *revision));
+        let candidates: Vec<Vec<usize>> =
+            unclaimed.iter().map(|revision| self.may_have_made(history, *revision)).collect();
         let mut made = BTreeMap::new();
         for (at, revision) in unclaimed.iter().enumerate() {
-            let found = match_one(at, &may, &mut made, &mut BTreeSet::new());
-            let (changes, may) = (truth.of(*revision), &may[at]);
-            assert!(found, "nobody asked for revision {revision}, requests {may:?} made others: {changes:?}");
+            let found = match_one(at, &candidates, &mut made, &mut BTreeSet::new());
+            let (changes, candidates) = (history.of(*revision), &candidates[at]);
+            assert!(
+                found,
+                "no request explains revision {revision}, requests {candidates:?} made others: {changes:?}"
+            );
         }
         for (number, at) in made {
-            self.asked[number].made = Some(unclaimed[at]);
+            self.records[number].made = Some(unclaimed[at]);
         }
     }
 
     /// The requests without an answer whose changes are those of this revision.
-    fn may_have_made(&self, truth: &Truth, revision: i64) -> Vec<usize> {
-        let changes = truth.of(revision);
-        let may = |asked: &Asked| {
-            let open = matches!(asked.fate, Fate::Unknown | Fate::Open) && asked.made.is_none();
-            open && asked.least < revision
+    fn may_have_made(&self, history: &History, revision: i64) -> Vec<usize> {
+        let changes = history.of(revision);
+        let candidates = |record: &Record| {
+            let open = matches!(record.outcome, Outcome::Unknown | Outcome::Open) && record.made.is_none();
+            open && record.min_revision < revision
                 // A cheap test that excludes most requests before the full comparison.
-                && may_delete(&asked.request, &changes[0].key)
-                && changes_are(changes, &evaluate(truth, &asked.request, revision - 1).0)
+                && may_delete(&record.request, &changes[0].key)
+                && changes_are(changes, &evaluate(history, &record.request, revision - 1).0)
         };
-        self.asked.iter().enumerate().filter(|(_, asked)| may(asked)).map(|(number, _)| number).collect()
+        self.records
+            .iter()
+            .enumerate()
+            .filter(|(_, record)| candidates(record))
+            .map(|(number, _)| number)
+            .collect()
     }
 }
 
 /// Whether the request deletes the key in any state.
 fn may_delete(request: &Request, key: &[u8]) -> bool {
     match request {
-        Request::Delete(delete) => holds(&delete.key, &delete.range_end, key),
+        Request::Delete(delete) => range_contains(&delete.key, &delete.range_end, key),
         Request::Txn(txn) => txn_may_delete(txn, key),
         Request::Put(_) | Request::Range(_) => false,
     }
@@ -224,26 +249,26 @@ fn may_delete(request: &Request, key: &[u8]) -> bool {
 fn txn_may_delete(txn: &pb::TxnRequest, key: &[u8]) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(pb::request_op::Request::RequestDeleteRange(delete)) => {
-            holds(&delete.key, &delete.range_end, key)
+            range_contains(&delete.key, &delete.range_end, key)
         }
         Some(pb::request_op::Request::RequestTxn(txn)) => txn_may_delete(txn, key),
         _ => false,
     })
 }
 
-/// Assigns a request to a revision. If all candidates are taken, reassigns other revisions (bipartite matching). `may`
-/// has the candidates of each revision, `made` the revision of each assigned request.
+/// Assigns a request to a revision. If all candidates are taken, reassigns other revisions (bipartite matching).
+/// `candidates` has the candidates of each revision, `made` the revision of each assigned request.
 fn match_one(
     revision: usize,
-    may: &[Vec<usize>],
+    candidates: &[Vec<usize>],
     made: &mut BTreeMap<usize, usize>,
     tried: &mut BTreeSet<usize>,
 ) -> bool {
-    may[revision].iter().any(|request| {
+    candidates[revision].iter().any(|request| {
         if !tried.insert(*request) {
             return false;
         }
-        let free = made.get(request).copied().is_none_or(|other| match_one(other, may, made, tried));
+        let free = made.get(request).copied().is_none_or(|other| match_one(other, candidates, made, tried));
         if free {
             made.insert(*request, revision);
         }
@@ -252,7 +277,7 @@ fn match_one(
 }
 
 /// The number of the request that has put this value.
-fn maker(change: &Change) -> Option<usize> {
+fn origin(change: &Change) -> Option<usize> {
     if change.deleted {
         return None;
     }
@@ -262,11 +287,11 @@ fn maker(change: &Change) -> Option<usize> {
 
 /// The changes of a request, and its answer without headers.
 fn evaluate(
-    truth: &Truth,
+    history: &History,
     request: &Request,
     before: i64,
 ) -> (Vec<(bytes::Bytes, Option<KeyValue>)>, Answer) {
-    let mut model = Model::on(truth, before);
+    let mut model = Model::on(history, before);
     let answer = match request {
         Request::Put(put) => Answer::Put(model.put(put)),
         Request::Range(range) => Answer::Range(model.range(range)),
@@ -295,10 +320,10 @@ fn same_changes(
 }
 
 /// Whether a revision deletes the keys of a lease that has ended.
-fn is_end_of_lease(truth: &Truth, leases: &Leases, revision: i64) -> bool {
-    let deleted: Vec<_> = truth.of(revision).iter().map(|change| change.key.clone()).collect();
-    let lease = deleted.first().and_then(|key| truth.get(key, revision - 1)).map_or(0, |kv| kv.lease);
-    let attached = truth.range(b"\0", b"\0", revision - 1).into_iter().filter(|kv| kv.lease == lease);
+fn is_end_of_lease(history: &History, leases: &Leases, revision: i64) -> bool {
+    let deleted: Vec<_> = history.of(revision).iter().map(|change| change.key.clone()).collect();
+    let lease = deleted.first().and_then(|key| history.get(key, revision - 1)).map_or(0, |kv| kv.lease);
+    let attached = history.range(b"\0", b"\0", revision - 1).into_iter().filter(|kv| kv.lease == lease);
     lease != 0 && leases.has_ended(lease) && attached.map(|kv| kv.key.clone()).eq(deleted)
 }
 
@@ -308,9 +333,9 @@ mod tests {
 
     #[test]
     fn requests_are_given_to_revisions_so_that_all_have_one() {
-        let may = [vec![0, 1], vec![0], vec![0, 2], vec![0, 1, 2]];
+        let candidates = [vec![0, 1], vec![0], vec![0, 2], vec![0, 1, 2]];
         let mut made = BTreeMap::new();
-        let found = |at, made: &mut _| match_one(at, &may, made, &mut BTreeSet::new());
+        let found = |at, made: &mut _| match_one(at, &candidates, made, &mut BTreeSet::new());
         assert!((0..3).all(|at| found(at, &mut made)));
         assert_eq!(made, BTreeMap::from([(1, 0), (0, 1), (2, 2)]));
         assert!(!found(3, &mut made));

@@ -11,35 +11,35 @@ use trilith_engine::bolt::{Import, import};
 use trilith_engine::{KeyRange, Options, Root, Store};
 use trilith_proto::mvccpb::KeyValue;
 
-use super::Cue;
+use super::PlayEvent;
 use crate::transport::{exported, store};
 use crate::world::{Event, World};
 
 /// A root that a backup will read.
 #[derive(Debug)]
-pub(crate) struct Taken {
+pub(crate) struct Backup {
     member: u64,
     start: u64,
     root: Root,
 }
 
 impl World {
-    pub(super) fn take_snapshot(&mut self, number: u64, after: Duration) {
+    pub(super) fn begin_backup(&mut self, number: u64, after: Duration) {
         let Some(member) = self.members.get(&number) else { return };
         let Some(process) = &member.process else { return };
-        let taken = Taken { member: number, start: member.starts, root: process.handle.root() };
-        self.schedule(self.now + after, Event::Play(Cue::Read(Box::new(taken))));
+        let backup = Backup { member: number, start: member.starts, root: process.handle.root() };
+        self.schedule(self.now + after, Event::Play(PlayEvent::Read(Box::new(backup))));
     }
 
     /// Reads and restores a backup, unless its member has ended since.
-    pub(super) fn read_out(&mut self, taken: Taken) {
-        let Some(member) = self.members.get(&taken.member) else { return };
-        if member.starts != taken.start || member.process.is_none() {
+    pub(super) fn restore_backup(&mut self, backup: Backup) {
+        let Some(member) = self.members.get(&backup.member) else { return };
+        if member.starts != backup.start || member.process.is_none() {
             return;
         }
-        let (revision, hash) = (taken.root.view().revision(), taken.root.view().hash_kv(0).ok());
-        let Some(bytes) = exported(taken.root) else {
-            assert!(member.damaged, "member {} cannot read revision {revision} any more", taken.member);
+        let (revision, hash) = (backup.root.view().revision(), backup.root.view().hash_kv(0).ok());
+        let Some(bytes) = exported(backup.root) else {
+            assert!(member.damaged, "member {} cannot read revision {revision} any more", backup.member);
             return;
         };
         let disk = SimDisk::new();
@@ -65,7 +65,7 @@ impl World {
             let kv = view.kv(meta.expect("it is readable").modified).expect("it is readable");
             KeyValue::decode(&kv[..]).expect("a stored pair decodes")
         });
-        let known = self.judge.truth.range(b"\0", b"\0", revision);
+        let known = self.checker.history.range(b"\0", b"\0", revision);
         assert!(pairs.eq(known.into_iter().cloned()), "a restored snapshot of revision {revision}");
         self.play.counts.snapshots += 1;
         self.trace.event(

@@ -1,7 +1,7 @@
 //! Client calls: sent, served, answered, given up, and repeated at another member.
 //!
-//! The judge treats each attempt as a separate request. If a client gets no answer in time, or its connection breaks,
-//! it does not know whether the request was executed.
+//! The checker treats each attempt as a separate request. If a client gets no answer in time, or its connection
+//! breaks, it does not know whether the request was executed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,21 +16,21 @@ use trilith_member::status::{self, Code, Status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 
-use super::Cue;
-use super::locks::{self, Contest, Move};
-use crate::checker::{Answer, Fate, Request, without_headers};
-use crate::member::{Answering, peer_urls};
+use super::PlayEvent;
+use super::locks::{self, Lock, LockStep};
+use crate::checker::{Answer, Outcome, Request, without_headers};
+use crate::member::{PendingCall, peer_urls};
 use crate::script::Op;
 use crate::world::{Answered, Event, World};
 
 /// The member is down, so the request was not executed.
-const NOBODY: Status = Status::new(Code::Unavailable, "sim: connection refused");
+const CONNECTION_REFUSED: Status = Status::new(Code::Unavailable, "sim: connection refused");
 /// The connection broke. The request may have been executed.
-const BROKEN: Status = Status::new(Code::Unavailable, "sim: connection lost");
+const CONNECTION_LOST: Status = Status::new(Code::Unavailable, "sim: connection lost");
 
 /// The request of a call.
 #[derive(Debug, Clone)]
-pub(super) enum Want {
+pub(super) enum CallKind {
     Keys(usize, Request),
     Compact {
         revision: i64,
@@ -44,7 +44,7 @@ pub(super) enum Want {
     },
     Renew(i64),
     Revoke(i64),
-    Left(i64),
+    TimeToLive(i64),
     Add {
         number: u64,
         is_learner: bool,
@@ -54,12 +54,12 @@ pub(super) enum Want {
     /// Ends the alarm CORRUPT of a member.
     Disarm(u64),
     /// A request about a lock or an election, with the lease that it uses.
-    Contend(Contest, i64, Move),
+    Lock(Lock, i64, LockStep),
 }
 
 #[derive(Debug)]
 struct Call {
-    want: Want,
+    kind: CallKind,
     /// The action to repeat if the call fails, and how many more times.
     again: Option<(Op, u32)>,
     member: u64,
@@ -75,17 +75,17 @@ pub(super) struct Calls {
     open: BTreeSet<usize>,
     /// The last lease id that a client chose.
     leases: i64,
-    keepers: std::collections::BTreeMap<i64, Keeper>,
+    lease_clients: std::collections::BTreeMap<i64, LeaseClient>,
 }
 
 /// A client that keeps a lease alive.
 #[derive(Debug, Clone)]
-struct Keeper {
+struct LeaseClient {
     ttl: i64,
     renewals: u32,
     revoked: bool,
     /// The lock or election that the lease is for.
-    contest: Option<Contest>,
+    lock: Option<Lock>,
     /// What the client holds with the lease: its key, and the revision that created the key.
     held: Option<(Bytes, i64)>,
 }
@@ -93,8 +93,8 @@ struct Keeper {
 impl Calls {
     /// Notes what a client holds with a lease, if the client still exists.
     pub(super) fn remember(&mut self, lease: i64, key: Bytes, revision: i64) {
-        if let Some(keeper) = self.keepers.get_mut(&lease) {
-            keeper.held = Some((key, revision));
+        if let Some(client) = self.lease_clients.get_mut(&lease) {
+            client.held = Some((key, revision));
         }
     }
 
@@ -119,57 +119,58 @@ impl Peers for Connected {
 
 impl World {
     /// Performs a client's action. If it fails, it is repeated at most `more` times.
-    pub(super) fn want(&mut self, op: Op, more: u32) {
+    pub(super) fn perform(&mut self, op: Op, more: u32) {
         let any = self.play.random.draw();
         let member = self.nth(any);
-        let want = match op {
+        let kind = match op {
             Op::Watch { from, to, back } => return self.new_watcher(from, to, back),
             Op::Unwatch { nth } => return self.break_watcher(nth),
-            Op::Snapshot { after } => return self.take_snapshot(member, after),
-            Op::Remove { nth } => return self.want_removal(nth),
-            Op::Compact { back, physical } => {
-                Want::Compact { revision: (self.judge.requests.heard() - back).max(1), physical }
-            }
-            Op::Defragment => Want::Defragment,
-            Op::MoveLeader { to } => Want::MoveLeader(self.members[&self.nth(to)].id),
-            Op::Lease { ttl, renewals, revoked, contest } => {
+            Op::Snapshot { after } => return self.begin_backup(member, after),
+            Op::Remove { nth } => return self.request_removal(nth),
+            Op::Compact { back, physical } => CallKind::Compact {
+                revision: (self.checker.requests.seen_revision() - back).max(1),
+                physical,
+            },
+            Op::Defragment => CallKind::Defragment,
+            Op::MoveLeader { to } => CallKind::MoveLeader(self.members[&self.nth(to)].id),
+            Op::Lease { ttl, renewals, revoked, lock } => {
                 self.play.calls.leases += 1;
                 let id = self.play.calls.leases;
-                self.play.calls.keepers.insert(
-                    id,
-                    Keeper { ttl, renewals, revoked, contest: contest.map(Contest::of), held: None },
-                );
-                self.judge.leases.asked(id, ttl);
-                Want::Grant { id, ttl }
+                self.play
+                    .calls
+                    .lease_clients
+                    .insert(id, LeaseClient { ttl, renewals, revoked, lock: lock.map(Lock::of), held: None });
+                self.checker.leases.requested(id, ttl);
+                CallKind::Grant { id, ttl }
             }
             _ => {
-                let leases = self.judge.leases.alive();
+                let leases = self.checker.leases.alive();
                 let lease = leases.last().copied().unwrap_or_default();
-                let Some(request) = super::requests::request(&self.judge, &op, lease) else { return };
-                let number = self.judge.requests.ask(request.clone());
-                Want::Keys(number, request)
+                let Some(request) = super::requests::request(&self.checker, &op, lease) else { return };
+                let number = self.checker.requests.register(request.clone());
+                CallKind::Keys(number, request)
             }
         };
-        self.call(member, want, Some((op, more)));
+        self.call(member, kind, Some((op, more)));
     }
 
     /// Sends a call to a member.
-    pub(super) fn call(&mut self, member: u64, want: Want, again: Option<(Op, u32)>) -> usize {
+    pub(super) fn call(&mut self, member: u64, kind: CallKind, again: Option<(Op, u32)>) -> usize {
         let number = self.play.calls.all.len();
-        let began = (self.now, self.judge.leases.jumps());
-        self.play.calls.all.push(Call { want, again, member, began, reached: false });
+        let began = (self.now, self.checker.leases.jumps());
+        self.play.calls.all.push(Call { kind, again, member, began, reached: false });
         self.play.calls.open.insert(number);
         let random = &mut self.play.random;
         // The client's timeout is independent of the server's.
-        let patience = random.time(Duration::from_millis(300), Duration::from_secs(12));
-        let way = Duration::from_micros(50 + random.below(400));
-        self.schedule(self.now + way, Event::Play(Cue::Reach(number)));
-        self.schedule(self.now + patience, Event::Play(Cue::GiveUp(number)));
+        let timeout = random.time(Duration::from_millis(300), Duration::from_secs(12));
+        let latency = Duration::from_micros(50 + random.below(400));
+        self.schedule(self.now + latency, Event::Play(PlayEvent::Deliver(number)));
+        self.schedule(self.now + timeout, Event::Play(PlayEvent::GiveUp(number)));
         number
     }
 
     /// Delivers a call, if its member is up.
-    pub(super) fn reach(&mut self, number: usize) {
+    pub(super) fn deliver_call(&mut self, number: usize) {
         let Some(call) =
             self.play.calls.all.get_mut(number).filter(|_| self.play.calls.open.contains(&number))
         else {
@@ -179,23 +180,23 @@ impl World {
         let connected = Connected(connected.map(|member| member.id).collect());
         let Some(process) = self.members.get_mut(&call.member).and_then(|member| member.process.as_mut())
         else {
-            return self.hear_later(number, Err(NOBODY));
+            return self.send_response(number, Err(CONNECTION_REFUSED));
         };
         call.reached = true;
-        process.calls.push((number, serve(&process.handle, &call.want, connected)));
+        process.calls.push((number, serve(&process.handle, &call.kind, connected)));
         let member = call.member;
         self.wake(member);
     }
 
-    fn hear_later(&mut self, number: usize, answer: Result<Reply, Status>) {
-        let way = Duration::from_micros(50 + self.play.random.below(400));
-        self.schedule(self.now + way, Event::Play(Cue::Hear(number, Box::new(answer))));
+    fn send_response(&mut self, number: usize, answer: Result<Reply, Status>) {
+        let latency = Duration::from_micros(50 + self.play.random.below(400));
+        self.schedule(self.now + latency, Event::Play(PlayEvent::Respond(number, Box::new(answer))));
     }
 
     /// Sends the answer of a member to the client. It may get lost.
     pub(crate) fn answered(&mut self, _: u64, (number, answer): Answered) {
-        let is_lost = !self.play.is_calm && self.play.random.one_in(200);
-        self.hear_later(number, if is_lost { Err(BROKEN) } else { answer });
+        let is_lost = !self.play.is_healed && self.play.random.one_in(200);
+        self.send_response(number, if is_lost { Err(CONNECTION_LOST) } else { answer });
     }
 
     /// Breaks the connections of all calls that a member was serving.
@@ -204,7 +205,7 @@ impl World {
         let broken = |number: &&usize| calls.all[**number].member == member && calls.all[**number].reached;
         let broken: Vec<usize> = calls.open.iter().filter(broken).copied().collect();
         for number in broken {
-            self.hear_later(number, Err(BROKEN));
+            self.send_response(number, Err(CONNECTION_LOST));
         }
     }
 
@@ -217,40 +218,40 @@ impl World {
         if let Some(process) = self.members.get_mut(&member).and_then(|member| member.process.as_mut()) {
             process.calls.retain(|(call, _)| *call != number);
         }
-        self.hear(number, Err(BROKEN));
+        self.receive(number, Err(CONNECTION_LOST));
     }
 
     /// Delivers an answer to the client.
-    pub(super) fn hear(&mut self, number: usize, answer: Result<Reply, Status>) {
+    pub(super) fn receive(&mut self, number: usize, answer: Result<Reply, Status>) {
         if !self.play.calls.open.remove(&number) {
             return;
         }
         let call = &mut self.play.calls.all[number];
         let (began, again, member) = (call.began, call.again.take(), call.member);
-        let want = std::mem::replace(&mut call.want, Want::Defragment);
+        let kind = std::mem::replace(&mut call.kind, CallKind::Defragment);
         self.trace.number(&[30, number as u64, u64::from(answer.is_ok())]);
-        if let Want::Grant { id, .. } | Want::Renew(id) = &want {
-            self.judge.leases.touched(*id, self.now);
+        if let CallKind::Grant { id, .. } | CallKind::Renew(id) = &kind {
+            self.checker.leases.touched(*id, self.now);
         }
         match answer {
-            Ok(reply) => self.heard(member, want, began, &reply),
+            Ok(reply) => self.succeeded(member, kind, began, &reply),
             Err(status) => {
                 // Calls about locks and elections fail in many ways, and none of them proves anything.
-                let contends = matches!(want, Want::Contend(..));
-                let fate = if contends { Fate::Unknown } else { self.fate(member, &status) };
+                let is_lock_call = matches!(kind, CallKind::Lock(..));
+                let outcome = if is_lock_call { Outcome::Unknown } else { self.outcome(member, &status) };
                 if self.trace.prints() {
                     self.trace.event(self.now, &[], format_args!("call {number} to m{member}: {status}"));
                 }
-                self.failed(want, fate, again);
+                self.failed(kind, outcome, again);
             }
         }
     }
 
     /// Derives from an error whether the request was executed.
-    fn fate(&self, member: u64, error: &Status) -> Fate {
+    fn outcome(&self, member: u64, error: &Status) -> Outcome {
         use status::*;
         const OPEN: [Status; 9] = [
-            BROKEN,
+            CONNECTION_LOST,
             TIMEOUT,
             TIMEOUT_LEADER_FAIL,
             TIMEOUT_CONNECTION_LOST,
@@ -261,7 +262,7 @@ impl World {
             NO_SPACE,
         ];
         const REFUSED: [Status; 19] = [
-            NOBODY,
+            CONNECTION_REFUSED,
             // The request never reached the log.
             DEADLINE_EXCEEDED,
             COMPACTED,
@@ -283,113 +284,113 @@ impl World {
             MEMBER_EXIST,
         ];
         if REFUSED.contains(error) {
-            return Fate::Refused;
+            return Outcome::Refused;
         }
         let damaged = self.members.get(&member).is_none_or(|member| member.damaged);
         assert!(OPEN.contains(error) || damaged, "member {member} answers {error:?}");
-        Fate::Unknown
+        Outcome::Unknown
     }
 
-    fn failed(&mut self, want: Want, fate: Fate, again: Option<(Op, u32)>) {
-        match want {
-            Want::Keys(request, _) => self.judge.requests.fail(request, fate),
+    fn failed(&mut self, kind: CallKind, outcome: Outcome, again: Option<(Op, u32)>) {
+        match kind {
+            CallKind::Keys(request, _) => self.checker.requests.fail(request, outcome),
             // The client does not use a lease if it does not know whether it was granted.
-            Want::Grant { id, .. } => return self.judge.leases.given_up(id),
-            Want::Renew(id) => {
+            CallKind::Grant { id, .. } => return self.checker.leases.given_up(id),
+            CallKind::Renew(id) => {
                 let soon = self.now + Duration::from_millis(100);
-                return self.schedule(soon, Event::Play(Cue::Keep(id)));
+                return self.schedule(soon, Event::Play(PlayEvent::Keep(id)));
             }
             _ => {}
         }
         if let Some((op, left)) = again.filter(|(_, left)| *left > 0) {
-            self.want(op, left - 1);
+            self.perform(op, left - 1);
         }
     }
 
-    fn heard(&mut self, member: u64, want: Want, began: (Duration, Duration), reply: &Reply) {
-        match want {
-            Want::Keys(number, request) => {
+    fn succeeded(&mut self, member: u64, kind: CallKind, began: (Duration, Duration), reply: &Reply) {
+        match kind {
+            CallKind::Keys(number, request) => {
                 let (answer, header) = decoded(&request, reply);
-                self.judge.requests.answer(&self.judge.truth, number, header.revision, &answer);
+                self.checker.requests.answer(&self.checker.history, number, header.revision, &answer);
             }
-            Want::Grant { id, .. } => {
+            CallKind::Grant { id, .. } => {
                 let granted: pb::LeaseGrantResponse = decode(reply);
                 self.play.counts.leases += 1;
-                self.judge.leases.promised(id, began, granted.ttl);
+                self.checker.leases.promised(id, began, granted.ttl);
                 self.keep_later(id);
-                let contest = self.play.calls.keepers.get(&id).and_then(|keeper| keeper.contest);
-                if let Some(contest) = contest {
-                    self.call(member, Want::Contend(contest, id, Move::Enter), None);
+                let lock = self.play.calls.lease_clients.get(&id).and_then(|client| client.lock);
+                if let Some(lock) = lock {
+                    self.call(member, CallKind::Lock(lock, id, LockStep::Acquire), None);
                 }
             }
-            Want::Renew(id) => {
+            CallKind::Renew(id) => {
                 let renewed: pb::LeaseKeepAliveResponse = decode(reply);
                 if renewed.ttl > 0 {
-                    self.judge.leases.promised(id, began, renewed.ttl);
+                    self.checker.leases.promised(id, began, renewed.ttl);
                     self.keep_later(id);
                 } else {
-                    assert!(self.judge.leases.has_ended(id), "lease {id} is there, and was not renewed");
+                    assert!(self.checker.leases.has_ended(id), "lease {id} is there, and was not renewed");
                 }
             }
-            Want::Left(id) => {
+            CallKind::TimeToLive(id) => {
                 let left: pb::LeaseTimeToLiveResponse = decode(reply);
                 assert!(
-                    left.ttl >= 0 || self.judge.leases.has_ended(id),
+                    left.ttl >= 0 || self.checker.leases.has_ended(id),
                     "lease {id} is there, and not found"
                 );
             }
-            Want::Compact { .. }
-            | Want::Defragment
-            | Want::MoveLeader(_)
-            | Want::Revoke(_)
-            | Want::Add { .. }
-            | Want::Remove(_)
-            | Want::Promote(_)
-            | Want::Disarm(_)
-            | Want::Contend(_, _, Move::Leave(..)) => {}
-            Want::Contend(contest, lease, Move::Enter) => self.holds(contest, lease, reply),
+            CallKind::Compact { .. }
+            | CallKind::Defragment
+            | CallKind::MoveLeader(_)
+            | CallKind::Revoke(_)
+            | CallKind::Add { .. }
+            | CallKind::Remove(_)
+            | CallKind::Promote(_)
+            | CallKind::Disarm(_)
+            | CallKind::Lock(_, _, LockStep::Release(..)) => {}
+            CallKind::Lock(lock, lease, LockStep::Acquire) => self.lock_acquired(lock, lease, reply),
         }
     }
 
     fn keep_later(&mut self, id: i64) {
-        let Some(keeper) = self.play.calls.keepers.get(&id) else { return };
-        let pause = Duration::from_secs(keeper.ttl as u64) / 3;
-        self.schedule(self.now + pause, Event::Play(Cue::Keep(id)));
+        let Some(client) = self.play.calls.lease_clients.get(&id) else { return };
+        let pause = Duration::from_secs(client.ttl as u64) / 3;
+        self.schedule(self.now + pause, Event::Play(PlayEvent::Keep(id)));
     }
 
     /// Renews a lease, revokes it, or lets it expire.
     pub(super) fn keep(&mut self, id: i64) {
         let random = self.play.random.draw();
         let member = self.nth(random);
-        let Some(keeper) = self.play.calls.keepers.get_mut(&id) else { return };
-        if keeper.renewals > 0 {
-            keeper.renewals -= 1;
-            self.call(member, Want::Renew(id), None);
+        let Some(client) = self.play.calls.lease_clients.get_mut(&id) else { return };
+        if client.renewals > 0 {
+            client.renewals -= 1;
+            self.call(member, CallKind::Renew(id), None);
             if random.is_multiple_of(5) {
-                self.call(member, Want::Left(id), None);
+                self.call(member, CallKind::TimeToLive(id), None);
             }
-        } else if let (Some(contest), Some(held)) = (keeper.contest, keeper.held.take()) {
-            self.play.calls.keepers.remove(&id);
-            self.leave(member, contest, id, held);
-        } else if keeper.revoked {
-            self.judge.leases.given_up(id);
-            self.play.calls.keepers.remove(&id);
-            self.call(member, Want::Revoke(id), None);
+        } else if let (Some(lock), Some(held)) = (client.lock, client.held.take()) {
+            self.play.calls.lease_clients.remove(&id);
+            self.release(member, lock, id, held);
+        } else if client.revoked {
+            self.checker.leases.given_up(id);
+            self.play.calls.lease_clients.remove(&id);
+            self.call(member, CallKind::Revoke(id), None);
         }
     }
 
     /// Stops all renewals of leases.
     pub(crate) fn give_up_leases(&mut self) {
-        self.play.calls.keepers.clear();
+        self.play.calls.lease_clients.clear();
     }
 
     /// Sends a put to each member.
     pub(crate) fn put_everywhere(&mut self) {
         for member in self.members.keys().copied().collect::<Vec<_>>() {
             let op = Op::Put { key: 0, size: 1, leased: false, prev_kv: true };
-            let request = super::requests::request(&self.judge, &op, 0).expect("a put is a request");
-            let number = self.judge.requests.ask(request.clone());
-            self.call(member, Want::Keys(number, request), None);
+            let request = super::requests::request(&self.checker, &op, 0).expect("a put is a request");
+            let number = self.checker.requests.register(request.clone());
+            self.call(member, CallKind::Keys(number, request), None);
         }
     }
 
@@ -399,50 +400,50 @@ impl World {
     }
 }
 
-fn serve(handle: &Handle, want: &Want, connected: Connected) -> Answering {
+fn serve(handle: &Handle, kind: &CallKind, connected: Connected) -> PendingCall {
     let handle = handle.clone();
-    match want.clone() {
-        Want::Keys(_, Request::Put(put)) => Box::pin(service::kv::put(&handle, put)),
-        Want::Keys(_, Request::Delete(delete)) => Box::pin(service::kv::delete_range(&handle, delete)),
-        Want::Keys(_, Request::Range(range)) => {
+    match kind.clone() {
+        CallKind::Keys(_, Request::Put(put)) => Box::pin(service::kv::put(&handle, put)),
+        CallKind::Keys(_, Request::Delete(delete)) => Box::pin(service::kv::delete_range(&handle, delete)),
+        CallKind::Keys(_, Request::Range(range)) => {
             Box::pin(async move { service::kv::range(&handle, range).await.map(whole) })
         }
-        Want::Keys(_, Request::Txn(txn)) => Box::pin(async move { service::kv::txn(&handle, txn).await }),
-        Want::Compact { revision, physical } => {
+        CallKind::Keys(_, Request::Txn(txn)) => Box::pin(async move { service::kv::txn(&handle, txn).await }),
+        CallKind::Compact { revision, physical } => {
             Box::pin(service::kv::compact(&handle, pb::CompactionRequest { revision, physical }))
         }
-        Want::Defragment => {
+        CallKind::Defragment => {
             Box::pin(async move { service::maintenance::defragment(&handle, pb::DefragmentRequest {}).await })
         }
-        Want::MoveLeader(target_id) => Box::pin(async move {
+        CallKind::MoveLeader(target_id) => Box::pin(async move {
             service::maintenance::move_leader(&handle, pb::MoveLeaderRequest { target_id }).await
         }),
-        Want::Grant { id, ttl } => {
+        CallKind::Grant { id, ttl } => {
             Box::pin(async move { service::lease::grant(&handle, pb::LeaseGrantRequest { id, ttl }).await })
         }
-        Want::Renew(id) => {
+        CallKind::Renew(id) => {
             Box::pin(
                 async move { service::lease::keep_alive(&handle, pb::LeaseKeepAliveRequest { id }).await },
             )
         }
-        Want::Revoke(id) => {
+        CallKind::Revoke(id) => {
             Box::pin(async move { service::lease::revoke(&handle, pb::LeaseRevokeRequest { id }).await })
         }
-        Want::Left(id) => Box::pin(async move {
+        CallKind::TimeToLive(id) => Box::pin(async move {
             service::lease::time_to_live(&handle, pb::LeaseTimeToLiveRequest { id, keys: true }).await
         }),
-        Want::Add { number, is_learner } => Box::pin(async move {
+        CallKind::Add { number, is_learner } => Box::pin(async move {
             let request = pb::MemberAddRequest { peer_ur_ls: peer_urls(number), is_learner };
             service::cluster::member_add(&handle, &connected, request).await
         }),
-        Want::Remove(id) => Box::pin(async move {
+        CallKind::Remove(id) => Box::pin(async move {
             service::cluster::member_remove(&handle, &connected, pb::MemberRemoveRequest { id }).await
         }),
-        Want::Promote(id) => Box::pin(async move {
+        CallKind::Promote(id) => Box::pin(async move {
             service::cluster::promote_here(&handle, id).await.map(|_| Reply::of(&pb::EmptyResponse {}))
         }),
-        Want::Contend(contest, lease, step) => locks::serve(handle, contest, lease, step),
-        Want::Disarm(member_id) => Box::pin(async move {
+        CallKind::Lock(lock, lease, step) => locks::serve(handle, lock, lease, step),
+        CallKind::Disarm(member_id) => Box::pin(async move {
             let (action, alarm) = (AlarmAction::Deactivate as i32, pb::AlarmType::Corrupt as i32);
             service::maintenance::alarm(&handle, pb::AlarmRequest { action, member_id, alarm }).await
         }),

@@ -6,21 +6,21 @@ use trilith_disk::Disk;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_proto::raftpb;
 
-use super::Cue;
-use crate::script::{Damage, Fault, Misled, What};
-use crate::world::{End, Event, Moment, SLOWEST_JOB, World};
+use super::PlayEvent;
+use crate::script::{Action, Damage, Fault, Misrouted};
+use crate::world::{Crash, CrashPoint, Event, MAX_JOB_TIME, World};
 
 /// How long a sync of a healthy disk takes.
 pub(crate) const SYNC_TIME: Duration = Duration::from_micros(150);
 
 impl World {
-    pub(super) fn go_wrong(&mut self, fault_number: usize, fault: Fault) {
+    pub(super) fn inject(&mut self, fault_number: usize, fault: Fault) {
         let numbers: Vec<u64> = self.members.keys().copied().collect();
         let both = |one: u64, other: u64| [(one, other), (other, one)];
         let lasts = match fault {
             Fault::Crash { nth, when, end, down } => {
                 let number = self.nth(nth);
-                if when != Moment::Now {
+                if when != CrashPoint::Now {
                     self.armed.insert(number, (when, end, down));
                 } else if self.is_up(number) {
                     self.crash(number, end);
@@ -30,7 +30,7 @@ impl World {
             }
             Fault::Blackout { survivors, down } => return self.black_out(survivors, down),
             Fault::KilledVoters { time } => {
-                self.play.traps_until = self.now + time;
+                self.play.kill_voters_until = self.now + time;
                 return;
             }
             Fault::Pause { nth, time } => return self.pause(self.nth(nth), time),
@@ -39,7 +39,7 @@ impl World {
                 let (number, now) = (self.nth(nth), self.now);
                 if let Some(member) = self.members.get_mut(&number) {
                     member.clock.jump(now, by);
-                    self.judge.leases.clock_jumped(by);
+                    self.checker.leases.clock_jumped(by);
                 }
                 return self.wake(number);
             }
@@ -63,46 +63,46 @@ impl World {
                 self.net.cut(fault_number, pairs.filter(|(one, other)| inside(*one) != inside(*other)));
                 time
             }
-            Fault::Weather { weather, time } => {
-                self.net.change(fault_number, weather);
+            Fault::NetFaults { faults, time } => {
+                self.net.change(fault_number, faults);
                 time
             }
-            Fault::Misled { one, other, how, time } => {
-                self.mislead(self.nth(one), self.nth(other), how);
+            Fault::Misrouted { one, other, how, time } => {
+                self.misroute(self.nth(one), self.nth(other), how);
                 time
             }
             Fault::SlowDisk { nth, sync_time, time } => {
                 // Either all disks or only one.
                 let slow = if fault_number.is_multiple_of(3) { numbers } else { vec![self.nth(nth)] };
                 for number in &slow {
-                    self.trouble(*number, |trouble| trouble.sync_time = sync_time);
+                    self.disk_faults(*number, |disk_faults| disk_faults.sync_time = sync_time);
                     // A power failure exposes a member that reported data as durable too early.
                     if fault_number.is_multiple_of(2) {
-                        self.schedule(self.now + time / 2, Event::Play(Cue::CutPower(*number)));
+                        self.schedule(self.now + time / 2, Event::Play(PlayEvent::CutPower(*number)));
                     }
                 }
-                self.play.troubled.insert(fault_number, slow);
+                self.play.faulty_disks.insert(fault_number, slow);
                 time
             }
             Fault::FullDisk { nth, time } => {
                 let number = self.nth(nth);
-                self.trouble(number, |trouble| trouble.full = true);
-                self.play.troubled.insert(fault_number, vec![number]);
+                self.disk_faults(number, |disk_faults| disk_faults.full = true);
+                self.play.faulty_disks.insert(fault_number, vec![number]);
                 time
             }
         };
-        self.schedule(self.now + lasts, Event::Play(Cue::Mend(fault_number)));
+        self.schedule(self.now + lasts, Event::Play(PlayEvent::Heal(fault_number)));
     }
 
     fn lose_sync(&mut self, number: u64, after: usize) {
         let Some(member) = self.members.get_mut(&number).filter(|member| member.process.is_some()) else {
             return;
         };
-        member.trouble.lost_sync = true;
+        member.disk_faults.lost_sync = true;
         member.disk.lose_sync(after);
         // Disks that fail often disappear briefly soon after.
         if after.is_multiple_of(2) {
-            self.schedule(self.now + Duration::from_millis(400), Event::Play(Cue::CutPower(number)));
+            self.schedule(self.now + Duration::from_millis(400), Event::Play(PlayEvent::CutPower(number)));
         }
     }
 
@@ -110,64 +110,66 @@ impl World {
         let numbers: Vec<u64> = self.members.keys().copied().collect();
         for (number, survivors) in numbers.into_iter().zip(survivors.into_iter().cycle()) {
             if self.is_up(number) {
-                self.crash(number, End::Power(survivors));
+                self.crash(number, Crash::Power(survivors));
             }
             self.schedule(self.now + down + Duration::from_millis(number), Event::Start(number));
         }
     }
 
-    fn trouble(&mut self, number: u64, change: impl FnOnce(&mut crate::member::Trouble)) {
+    fn disk_faults(&mut self, number: u64, change: impl FnOnce(&mut crate::member::DiskFaults)) {
         if let Some(member) = self.members.get_mut(&number) {
-            change(&mut member.trouble);
-            member.trouble_disk();
+            change(&mut member.disk_faults);
+            member.apply_disk_faults();
             self.wake(number);
         }
     }
 
-    pub(super) fn mend(&mut self, fault: usize) {
-        self.net.mend(fault);
-        if matches!(self.play.steps[fault].what, What::Fault(Fault::Misled { .. })) {
-            self.mend_addresses();
+    pub(super) fn heal(&mut self, fault: usize) {
+        self.net.heal(fault);
+        if matches!(self.play.steps[fault].what, Action::Fault(Fault::Misrouted { .. })) {
+            self.heal_addresses();
         }
-        let numbers = self.play.troubled.remove(&fault).unwrap_or_default();
-        let fills = matches!(self.play.steps[fault].what, What::Fault(Fault::FullDisk { .. }));
+        let numbers = self.play.faulty_disks.remove(&fault).unwrap_or_default();
+        let fills = matches!(self.play.steps[fault].what, Action::Fault(Fault::FullDisk { .. }));
         for number in numbers {
-            self.trouble(number, |trouble| match fills {
-                true => trouble.full = false,
-                false => trouble.sync_time = SYNC_TIME,
+            self.disk_faults(number, |disk_faults| match fills {
+                true => disk_faults.full = false,
+                false => disk_faults.sync_time = SYNC_TIME,
             });
         }
     }
 
-    fn mislead(&mut self, one: u64, other: u64, how: Misled) {
-        self.misled.extend(match how {
-            Misled::Swapped => vec![(one, other), (other, one)],
-            Misled::Wrong => vec![(one, other)],
-            Misled::Stale => vec![(one, 0)],
+    fn misroute(&mut self, one: u64, other: u64, how: Misrouted) {
+        self.misrouted.extend(match how {
+            Misrouted::Swapped => vec![(one, other), (other, one)],
+            Misrouted::Wrong => vec![(one, other)],
+            Misrouted::Stale => vec![(one, 0)],
         });
     }
 
     /// Restores the addresses of all existing members. Other members keep using the addresses of removed ones.
-    fn mend_addresses(&mut self) {
+    fn heal_addresses(&mut self) {
         let members = &self.members;
-        self.misled.retain(|number, _| !members.contains_key(number));
+        self.misrouted.retain(|number, _| !members.contains_key(number));
     }
 
     /// Ends all faults, and starts all members that are down.
-    pub(crate) fn mend_all(&mut self) {
-        self.trace.event(self.now, &[22], format_args!("all is mended"));
-        self.net.mend_all();
-        self.mend_addresses();
+    pub(crate) fn heal_all(&mut self) {
+        self.trace.event(self.now, &[22], format_args!("all faults are healed"));
+        self.net.heal_all();
+        self.heal_addresses();
         // Paused members resume at the end of their pause, and jobs that began earlier may still be slow.
         let back = self.members.values().filter_map(|member| Some(member.process.as_ref()?.free_at)).max();
-        self.judge.leases.calm(back.unwrap_or_default().max(self.now + SLOWEST_JOB));
-        self.play.is_calm = true;
+        self.checker.leases.faults_ended(back.unwrap_or_default().max(self.now + MAX_JOB_TIME));
+        self.play.is_healed = true;
         self.armed.clear();
-        self.play.traps_until = Duration::ZERO;
-        self.play.troubled.clear();
+        self.play.kill_voters_until = Duration::ZERO;
+        self.play.faulty_disks.clear();
         let numbers: Vec<u64> = self.members.keys().copied().collect();
         for number in numbers {
-            self.trouble(number, |trouble| (trouble.full, trouble.sync_time) = (false, SYNC_TIME));
+            self.disk_faults(number, |disk_faults| {
+                (disk_faults.full, disk_faults.sync_time) = (false, SYNC_TIME)
+            });
             if let Some(member) = self.members.get(&number) {
                 // A sync that was still to fail.
                 member.disk.keep_syncs();
@@ -209,7 +211,7 @@ impl World {
         };
         member.damaged = is_done;
         if how == Damage::Wiped {
-            self.crash(number, End::Killed);
+            self.crash(number, Crash::Killed);
             if let Some(member) = self.members.get_mut(&number) {
                 member.disk = SimDisk::new();
             }
@@ -217,16 +219,16 @@ impl World {
     }
 
     /// Kills a member that has just voted, while that fault is active.
-    pub(crate) fn spring_trap(&mut self, from: u64, message: &raftpb::Message) {
+    pub(crate) fn kill_after_vote(&mut self, from: u64, message: &raftpb::Message) {
         let votes = message.r#type() == raftpb::MessageType::MsgVoteResp && !message.reject();
-        if votes && self.now < self.play.traps_until {
-            self.schedule(self.now + Duration::from_micros(10), Event::Play(Cue::Kill(from)));
+        if votes && self.now < self.play.kill_voters_until {
+            self.schedule(self.now + Duration::from_micros(10), Event::Play(PlayEvent::Kill(from)));
         }
     }
 
     pub(super) fn cut_power(&mut self, number: u64) {
-        if self.is_up(number) && !self.play.is_calm {
-            self.crash(number, End::Power(Survivors::None));
+        if self.is_up(number) && !self.play.is_healed {
+            self.crash(number, Crash::Power(Survivors::None));
             self.schedule(self.now + Duration::from_millis(500), Event::Start(number));
         }
     }
@@ -234,7 +236,7 @@ impl World {
     /// Delays votes while that fault is active, so that a term may have two candidates.
     pub(crate) fn delays_vote(&mut self, kind: raftpb::MessageType) -> Duration {
         let votes = matches!(kind, raftpb::MessageType::MsgVote | raftpb::MessageType::MsgVoteResp);
-        if votes && self.now < self.play.traps_until && self.play.random.one_in(2) {
+        if votes && self.now < self.play.kill_voters_until && self.play.random.one_in(2) {
             self.play.random.time(Duration::from_millis(50), Duration::from_millis(1600))
         } else {
             Duration::ZERO
@@ -243,7 +245,7 @@ impl World {
 
     pub(super) fn kill_voter(&mut self, number: u64) {
         if self.is_up(number) {
-            self.crash(number, End::Killed);
+            self.crash(number, Crash::Killed);
             let down = self.play.random.time(Duration::from_micros(100), Duration::from_millis(50));
             self.schedule(self.now + down, Event::Start(number));
         }

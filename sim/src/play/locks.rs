@@ -11,32 +11,32 @@ use trilith_member::reply::Reply;
 use trilith_member::service;
 use trilith_proto::{v3electionpb as election, v3lockpb as lock};
 
-use super::calls::{Want, decode};
-use crate::member::Answering;
+use super::calls::{CallKind, decode};
+use crate::member::PendingCall;
 use crate::world::World;
 
 /// A lock or an election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Contest {
+pub(super) struct Lock {
     pub(super) name: u64,
     pub(super) is_election: bool,
 }
 
 /// The request of a client.
 #[derive(Debug, Clone)]
-pub(super) enum Move {
-    Enter,
+pub(super) enum LockStep {
+    Acquire,
     /// Releases the key, which was created at this revision.
-    Leave(Bytes, i64),
+    Release(Bytes, i64),
 }
 
 /// The lease of each current holder.
 #[derive(Debug, Default)]
-pub(super) struct Holders(BTreeMap<Contest, i64>);
+pub(super) struct Holders(BTreeMap<Lock, i64>);
 
-impl Contest {
-    pub(super) fn of(number: u64) -> Contest {
-        Contest { name: number / 2, is_election: !number.is_multiple_of(2) }
+impl Lock {
+    pub(super) fn of(number: u64) -> Lock {
+        Lock { name: number / 2, is_election: !number.is_multiple_of(2) }
     }
 
     /// The name sorts before the keys of all other requests.
@@ -46,20 +46,20 @@ impl Contest {
 }
 
 /// Serves a request about a lock or an election.
-pub(super) fn serve(handle: Handle, contest: Contest, lease: i64, step: Move) -> Answering {
-    let name = contest.name();
-    match (step, contest.is_election) {
-        (Move::Enter, false) => {
+pub(super) fn serve(handle: Handle, lock: Lock, lease: i64, step: LockStep) -> PendingCall {
+    let name = lock.name();
+    match (step, lock.is_election) {
+        (LockStep::Acquire, false) => {
             Box::pin(async move { service::lock::lock(&handle, lock::LockRequest { name, lease }).await })
         }
-        (Move::Enter, true) => Box::pin(async move {
+        (LockStep::Acquire, true) => Box::pin(async move {
             let value = Bytes::from_static(b"candidate");
             service::election::campaign(&handle, election::CampaignRequest { name, lease, value }).await
         }),
-        (Move::Leave(key, _), false) => {
+        (LockStep::Release(key, _), false) => {
             Box::pin(async move { service::lock::unlock(&handle, lock::UnlockRequest { key }).await })
         }
-        (Move::Leave(key, rev), true) => Box::pin(async move {
+        (LockStep::Release(key, rev), true) => Box::pin(async move {
             let leader = Some(election::LeaderKey { name, key, rev, lease });
             service::election::resign(&handle, election::ResignRequest { leader }).await
         }),
@@ -68,29 +68,29 @@ pub(super) fn serve(handle: Handle, contest: Contest, lease: i64, step: Move) ->
 
 impl World {
     /// Handles the news that a client holds a lock or leads an election. Panics if another client still does.
-    pub(super) fn holds(&mut self, contest: Contest, lease: i64, reply: &Reply) {
-        let (key, revision) = if contest.is_election {
+    pub(super) fn lock_acquired(&mut self, lock: Lock, lease: i64, reply: &Reply) {
+        let (key, revision) = if lock.is_election {
             let leader = decode::<election::CampaignResponse>(reply).leader.unwrap_or_default();
             (leader.key, leader.rev)
         } else {
             (decode::<lock::LockResponse>(reply).key, 0)
         };
         // The answer was delayed, and the lease has ended since.
-        if self.judge.leases.has_ended(lease) {
+        if self.checker.leases.has_ended(lease) {
             return;
         }
         self.play.counts.held += 1;
-        let before = self.play.holders.0.insert(contest, lease);
-        let is_over = before.is_none_or(|before| before == lease || self.judge.leases.has_ended(before));
-        assert!(is_over, "{contest:?} is given to lease {lease}, and lease {before:?} holds it");
+        let before = self.play.holders.0.insert(lock, lease);
+        let is_over = before.is_none_or(|before| before == lease || self.checker.leases.has_ended(before));
+        assert!(is_over, "{lock:?} is given to lease {lease}, and lease {before:?} holds it");
         self.play.calls.remember(lease, key, revision);
     }
 
     /// Releases a lock, or resigns from an election.
-    pub(super) fn leave(&mut self, member: u64, contest: Contest, lease: i64, (key, revision): (Bytes, i64)) {
-        if self.play.holders.0.get(&contest) == Some(&lease) {
-            self.play.holders.0.remove(&contest);
+    pub(super) fn release(&mut self, member: u64, lock: Lock, lease: i64, (key, revision): (Bytes, i64)) {
+        if self.play.holders.0.get(&lock) == Some(&lease) {
+            self.play.holders.0.remove(&lock);
         }
-        self.call(member, Want::Contend(contest, lease, Move::Leave(key, revision)), None);
+        self.call(member, CallKind::Lock(lock, lease, LockStep::Release(key, revision)), None);
     }
 }

@@ -15,23 +15,23 @@ use trilith_member::reply::Reply;
 use trilith_member::status::Status;
 
 use crate::random::Random;
-use crate::script::{Step, What};
+use crate::script::{Action, Step};
 use crate::world::{Event, World};
 
-/// How often the judge compares all members.
+/// How often the checker compares all members.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An event of the player.
 #[derive(Debug)]
-pub(crate) enum Cue {
+pub(crate) enum PlayEvent {
     /// Plays the step with this number.
     Step(usize),
     /// Ends the fault of the step with this number.
-    Mend(usize),
+    Heal(usize),
     /// A call arrives at its member.
-    Reach(usize),
+    Deliver(usize),
     /// The answer of a call arrives at its client.
-    Hear(usize, Box<Result<Reply, Status>>),
+    Respond(usize, Box<Result<Reply, Status>>),
     /// A call reaches its client's timeout.
     GiveUp(usize),
     /// A client renews a lease, or gives it up.
@@ -39,7 +39,7 @@ pub(crate) enum Cue {
     /// A watcher reconnects.
     Watch(usize),
     /// A backup is read and restored.
-    Read(Box<backups::Taken>),
+    Read(Box<backups::Backup>),
     /// Kills a member that has voted.
     Kill(u64),
     CutPower(u64),
@@ -52,19 +52,19 @@ pub(crate) enum Cue {
 pub(crate) struct Play {
     is_on: bool,
     /// All faults have ended.
-    pub(crate) is_calm: bool,
+    pub(crate) is_healed: bool,
     pub(crate) random: Random,
     steps: Vec<Step>,
     /// The steps that are still to be played: their reserved order, and their number.
-    to_come: VecDeque<(u64, usize)>,
+    remaining: VecDeque<(u64, usize)>,
     calls: calls::Calls,
     watchers: watchers::Watchers,
     holders: locks::Holders,
     operator: operator::Operator,
     /// Members that vote before this time are killed.
-    traps_until: Duration,
+    kill_voters_until: Duration,
     /// For each active disk fault, the members that it affects.
-    troubled: BTreeMap<usize, Vec<u64>>,
+    faulty_disks: BTreeMap<usize, Vec<u64>>,
     /// Counts what a run should do now and then.
     pub(crate) counts: Counts,
 }
@@ -97,64 +97,64 @@ impl World {
         self.play.random = Random::new(self.seed, 6);
         for number in (0..steps.len()).filter(|number| plays(*number)) {
             let order = self.next_order();
-            self.play.to_come.push_back((order, number));
+            self.play.remaining.push_back((order, number));
         }
         self.play.steps = steps;
-        self.cue_step();
+        self.schedule_next_step();
         self.play.operator.begin(count);
-        self.schedule(SAMPLE_INTERVAL, Event::Play(Cue::Sample));
-        self.schedule(SAMPLE_INTERVAL, Event::Play(Cue::Operate));
+        self.schedule(SAMPLE_INTERVAL, Event::Play(PlayEvent::Sample));
+        self.schedule(SAMPLE_INTERVAL, Event::Play(PlayEvent::Operate));
     }
 
     /// Schedules the next step. The steps are in the order of their times.
-    fn cue_step(&mut self) {
-        if let Some((order, number)) = self.play.to_come.pop_front() {
-            self.schedule_as(order, self.play.steps[number].at, Event::Play(Cue::Step(number)));
+    fn schedule_next_step(&mut self) {
+        if let Some((order, number)) = self.play.remaining.pop_front() {
+            self.schedule_as(order, self.play.steps[number].at, Event::Play(PlayEvent::Step(number)));
         }
     }
 
-    pub(crate) fn play(&mut self, cue: Cue) {
-        match cue {
-            Cue::Step(number) => {
-                self.cue_step();
+    pub(crate) fn play(&mut self, event: PlayEvent) {
+        match event {
+            PlayEvent::Step(number) => {
+                self.schedule_next_step();
                 match self.play.steps[number].what.clone() {
-                    What::Op(op) => {
+                    Action::Op(op) => {
                         self.trace.event(self.now, &[20, number as u64], format_args!("[{number}] {op:?}"));
-                        self.want(op, 2);
+                        self.perform(op, 2);
                     }
-                    What::Fault(fault) => {
+                    Action::Fault(fault) => {
                         self.trace.event(
                             self.now,
                             &[21, number as u64],
                             format_args!("[{number}] {fault:?}"),
                         );
                         self.play.counts.faults += 1;
-                        self.go_wrong(number, fault);
+                        self.inject(number, fault);
                     }
                 }
             }
-            Cue::Mend(number) => self.mend(number),
-            Cue::Reach(call) => self.reach(call),
-            Cue::Hear(call, answer) => self.hear(call, *answer),
-            Cue::GiveUp(call) => self.give_up(call),
-            Cue::Keep(lease) => self.keep(lease),
-            Cue::Watch(watcher) => self.watch(watcher),
-            Cue::Read(taken) => self.read_out(*taken),
-            Cue::Kill(number) => self.kill_voter(number),
-            Cue::CutPower(number) => self.cut_power(number),
-            Cue::Sample => {
+            PlayEvent::Heal(number) => self.heal(number),
+            PlayEvent::Deliver(call) => self.deliver_call(call),
+            PlayEvent::Respond(call, answer) => self.receive(call, *answer),
+            PlayEvent::GiveUp(call) => self.give_up(call),
+            PlayEvent::Keep(lease) => self.keep(lease),
+            PlayEvent::Watch(watcher) => self.watch(watcher),
+            PlayEvent::Read(backup) => self.restore_backup(*backup),
+            PlayEvent::Kill(number) => self.kill_voter(number),
+            PlayEvent::CutPower(number) => self.cut_power(number),
+            PlayEvent::Sample => {
                 self.sample();
-                self.schedule(self.now + SAMPLE_INTERVAL, Event::Play(Cue::Sample));
+                self.schedule(self.now + SAMPLE_INTERVAL, Event::Play(PlayEvent::Sample));
             }
-            Cue::Operate => self.operate(),
+            PlayEvent::Operate => self.operate(),
         }
     }
 
-    /// Has the judge compare all members that are up.
+    /// Has the checker compare all members that are up.
     pub(crate) fn sample(&mut self) {
         for member in self.members.values() {
             if let Some(process) = &member.process {
-                self.judge.sample(member.number, &process.handle, member.damaged, &mut self.trace);
+                self.checker.sample(member.number, &process.handle, member.damaged, &mut self.trace);
             }
         }
     }
@@ -166,7 +166,7 @@ impl World {
     }
 
     /// Breaks all connections to a member whose process has ended.
-    pub(crate) fn gone(&mut self, number: u64) {
+    pub(crate) fn disconnect(&mut self, number: u64) {
         self.break_calls(number);
         self.break_watchers(number);
     }

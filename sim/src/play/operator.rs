@@ -11,10 +11,10 @@ use trilith_member::apply::members::{self, Member};
 use trilith_member::config::{Config, Join};
 use trilith_proto::etcdserverpb::AlarmType;
 
-use super::Cue;
-use super::calls::Want;
+use super::PlayEvent;
+use super::calls::CallKind;
 use super::faults::SYNC_TIME;
-use crate::member::varied;
+use crate::member::random_config;
 use crate::world::{Event, World};
 
 /// How often the operator checks the cluster.
@@ -34,7 +34,7 @@ pub(super) struct Operator {
     /// A healthy member that is to be removed.
     unwanted: Option<u64>,
     /// Ids of members whose removal was requested. It may take effect at any time, whatever the answer was.
-    going: Vec<u64>,
+    removing: Vec<u64>,
 }
 
 impl Operator {
@@ -44,7 +44,7 @@ impl Operator {
 }
 
 /// The report of the member that has applied most.
-struct Said {
+struct ClusterState {
     members: Vec<Member>,
     removed: Vec<u64>,
     /// Members that have raised CORRUPT.
@@ -52,9 +52,9 @@ struct Said {
 }
 
 impl World {
-    fn ask_around(&self) -> Option<Said> {
-        let whole = self.members.values().filter(|member| !member.damaged);
-        let processes = whole.filter_map(|member| member.process.as_ref());
+    fn cluster_state(&self) -> Option<ClusterState> {
+        let healthy = self.members.values().filter(|member| !member.damaged);
+        let processes = healthy.filter_map(|member| member.process.as_ref());
         let newest = processes.max_by_key(|process| process.handle.facts().applied)?;
         let root = newest.handle.root();
         let view = root.view();
@@ -64,41 +64,45 @@ impl World {
             .filter(|alarm| alarm.alarm == AlarmType::Corrupt as i32)
             .map(|alarm| alarm.member_id)
             .collect();
-        Some(Said { members: members::list(view).ok()?, removed: members::removed(view).ok()?, corrupt })
+        Some(ClusterState {
+            members: members::list(view).ok()?,
+            removed: members::removed(view).ok()?,
+            corrupt,
+        })
     }
 
     pub(super) fn operate(&mut self) {
-        self.schedule(self.now + INTERVAL, Event::Play(Cue::Operate));
+        self.schedule(self.now + INTERVAL, Event::Play(PlayEvent::Operate));
         self.dial();
-        let Some(said) = self.ask_around() else { return };
-        self.let_go(&said);
-        self.start_new(&said);
+        let Some(cluster) = self.cluster_state() else { return };
+        self.retire_removed(&cluster);
+        self.start_new(&cluster);
         if self.play.operator.call.is_some_and(|call| self.play.calls.is_open(call)) {
             return;
         }
-        if let Some(want) = self.next_want(&said) {
+        if let Some(kind) = self.next_call(&cluster) {
             let leader =
                 self.members.values().find_map(|member| member.facts()).map_or(0, |facts| facts.leader);
             let leads = self.number_of(leader);
             let any = self.play.random.draw();
             // Only the leader promotes learners, and answers of damaged members prove nothing.
-            let through = if matches!(want, Want::Promote(_)) { leads } else { None };
+            let through = if matches!(kind, CallKind::Promote(_)) { leads } else { None };
             let through = through.unwrap_or_else(|| self.nth(any));
             self.trace.event(
                 self.now,
                 &[33, through],
-                format_args!("the operator asks m{through}: {want:?}"),
+                format_args!("the operator asks m{through}: {kind:?}"),
             );
-            if let Want::Remove(id) = want {
-                self.play.operator.going.push(id);
+            if let CallKind::Remove(id) = kind {
+                self.play.operator.removing.push(id);
             }
-            self.play.operator.call = Some(self.call(through, want, None));
+            self.play.operator.call = Some(self.call(through, kind, None));
         }
     }
 
     /// Deletes members that were removed and have ended.
-    fn let_go(&mut self, said: &Said) {
-        for member in self.members.values_mut().filter(|member| said.removed.contains(&member.id)) {
+    fn retire_removed(&mut self, cluster: &ClusterState) {
+        for member in self.members.values_mut().filter(|member| cluster.removed.contains(&member.id)) {
             if !member.retired {
                 self.play.counts.removed += 1;
             }
@@ -109,12 +113,12 @@ impl World {
     }
 
     /// Starts added members for the first time.
-    fn start_new(&mut self, said: &Said) {
+    fn start_new(&mut self, cluster: &ClusterState) {
         let Some(cluster_id) = self.members.values().find_map(|m| m.facts()).map(|facts| facts.cluster_id)
         else {
             return;
         };
-        for member in &said.members {
+        for member in &cluster.members {
             let number = member.peer_urls[0].trim_start_matches("http://m").split(':').next();
             let Some(number) = number.and_then(|number| number.parse().ok()) else { continue };
             if number < self.play.operator.first || !self.play.operator.started.insert(number) {
@@ -122,75 +126,76 @@ impl World {
             }
             self.play.counts.joined += 1;
             // Members that missed a removal still dial the removed member's address. Let them reach the new one there.
-            let is_free = |old: &u64| !self.members.contains_key(old) && !self.misled.contains_key(old);
+            let is_free = |old: &u64| !self.members.contains_key(old) && !self.misrouted.contains_key(old);
             if let Some(old) = (1..number).rev().find(is_free) {
-                self.misled.insert(old, number);
+                self.misrouted.insert(old, number);
             }
             let join = Some(Join { cluster_id, member_id: member.id });
-            let config = varied(number, 3, self.seed);
+            let config = random_config(number, 3, self.seed);
             let config = Config { existing: true, join, initial_cluster: Vec::new(), ..config };
-            self.add_troubled(number, config);
+            self.add_realistic(number, config);
         }
     }
 
     /// Adds a member with an inaccurate clock and a disk whose syncs take time.
-    pub(crate) fn add_troubled(&mut self, number: u64, config: Config) {
-        let fast = self.random.below(20_001) as i64 - 10_000;
-        let mut member = crate::member::Member::new(number, config, self.now, fast);
-        member.trouble.sync_time = SYNC_TIME;
+    pub(crate) fn add_realistic(&mut self, number: u64, config: Config) {
+        let drift_ppm = self.random.below(20_001) as i64 - 10_000;
+        let mut member = crate::member::Member::new(number, config, self.now, drift_ppm);
+        member.disk_faults.sync_time = SYNC_TIME;
         self.members.insert(number, member);
         self.start(number);
     }
 
-    fn next_want(&mut self, said: &Said) -> Option<Want> {
-        let is_listed = |id: u64| said.members.iter().any(|member| member.id == id);
+    fn next_call(&mut self, cluster: &ClusterState) -> Option<CallKind> {
+        let is_listed = |id: u64| cluster.members.iter().any(|member| member.id == id);
         let damaged = self.members.values().find(|member| member.damaged && is_listed(member.id));
         if let Some(member) = damaged {
-            return Some(Want::Remove(member.id));
+            return Some(CallKind::Remove(member.id));
         }
-        if let Some(id) = said.corrupt.first() {
-            return Some(Want::Disarm(*id));
+        if let Some(id) = cluster.corrupt.first() {
+            return Some(CallKind::Disarm(*id));
         }
         let operator = &mut self.play.operator;
-        if said.members.len() < operator.wanted {
+        if cluster.members.len() < operator.wanted {
             let number = operator.next;
             operator.next += 1;
-            return Some(Want::Add { number, is_learner: self.play.random.one_in(2) });
+            return Some(CallKind::Add { number, is_learner: self.play.random.one_in(2) });
         }
-        if let Some(learner) = said.members.iter().find(|member| member.is_learner) {
-            return Some(Want::Promote(learner.id));
+        if let Some(learner) = cluster.members.iter().find(|member| member.is_learner) {
+            return Some(CallKind::Promote(learner.id));
         }
-        operator.unwanted.take().filter(|id| is_listed(*id)).map(Want::Remove)
+        operator.unwanted.take().filter(|id| is_listed(*id)).map(CallKind::Remove)
     }
 
     /// Requests the removal of a healthy member.
-    pub(super) fn want_removal(&mut self, nth: u64) {
+    pub(super) fn request_removal(&mut self, nth: u64) {
         let number = self.nth(nth);
         self.play.operator.unwanted = Some(self.members[&number].id);
     }
 
     /// Whether the cluster can lose a member: the other voters have a majority, and no removal is pending.
     pub(super) fn may_lose(&self, number: u64) -> bool {
-        let Some(said) = self.ask_around() else { return false };
+        let Some(cluster) = self.cluster_state() else { return false };
         let others = self.members.values().filter(|member| member.number != number && !member.damaged);
-        if said.members.iter().any(|member| self.play.operator.going.contains(&member.id)) {
+        if cluster.members.iter().any(|member| self.play.operator.removing.contains(&member.id)) {
             return false;
         }
-        let voters = said.members.iter().filter(|member| !member.is_learner).count();
-        let whole =
-            others.filter(|member| said.members.iter().any(|m| m.id == member.id && !m.is_learner)).count();
-        self.members[&number].process.is_some() && voters == self.play.operator.wanted && whole > voters / 2
+        let voters = cluster.members.iter().filter(|member| !member.is_learner).count();
+        let healthy = others
+            .filter(|member| cluster.members.iter().any(|m| m.id == member.id && !m.is_learner))
+            .count();
+        self.members[&number].process.is_some() && voters == self.play.operator.wanted && healthy > voters / 2
     }
 
     /// Whether the cluster has the intended members, all of them healthy voters, and no alarm.
-    pub(crate) fn is_in_order(&self) -> bool {
-        self.ask_around().is_some_and(|said| {
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.cluster_state().is_some_and(|cluster| {
             let known = |member: &Member| self.members.values().any(|m| m.id == member.id && !m.damaged);
-            let votes = said.members.iter().all(|member| !member.is_learner && known(member));
+            let votes = cluster.members.iter().all(|member| !member.is_learner && known(member));
             votes
-                && said.members.len() >= self.play.operator.wanted
-                && said.members.len() == self.members.len()
-                && said.corrupt.is_empty()
+                && cluster.members.len() >= self.play.operator.wanted
+                && cluster.members.len() == self.members.len()
+                && cluster.corrupt.is_empty()
                 && self.play.operator.unwanted.is_none()
         })
     }

@@ -5,7 +5,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 
-use crate::checker::{Judge, Request};
+use crate::checker::{Checker, Request};
 use crate::random::Random;
 use crate::script;
 
@@ -25,9 +25,9 @@ pub(super) fn interval(from: u64, to: Option<u64>) -> (Bytes, Bytes) {
 }
 
 /// Builds the next request. The values of its puts contain its number.
-pub(super) fn request(judge: &Judge, op: &script::Op, lease: i64) -> Option<Request> {
-    let number = judge.requests.next();
-    let now = judge.requests.heard();
+pub(super) fn request(checker: &Checker, op: &script::Op, lease: i64) -> Option<Request> {
+    let number = checker.requests.next();
+    let now = checker.requests.seen_revision();
     Some(match op {
         script::Op::Put { key: k, size, leased, prev_kv } => Request::Put(pb::PutRequest {
             key: key(*k),
@@ -64,7 +64,7 @@ pub(super) fn request(judge: &Judge, op: &script::Op, lease: i64) -> Option<Requ
             for i in (1..keys.len()).rev() {
                 keys.swap(i, random.below(i as u64 + 1) as usize);
             }
-            Request::Txn(Txn { judge, number, random, keys }.make(2))
+            Request::Txn(Txn { checker, number, random, keys }.make(2))
         }
         _ => return None,
     })
@@ -78,7 +78,7 @@ fn value(number: usize, size: usize) -> Bytes {
 }
 
 struct Txn<'j> {
-    judge: &'j Judge,
+    checker: &'j Checker,
     number: usize,
     random: Random,
     keys: Vec<u64>,
@@ -96,7 +96,7 @@ impl Txn<'_> {
     /// Generates a comparison that is true about half of the time, as far as clients know.
     fn compare(&mut self) -> pb::Compare {
         let key = key(self.random.below(script::KEYS));
-        let known = self.judge.truth.get(&key, self.judge.requests.heard());
+        let known = self.checker.history.get(&key, self.checker.requests.seen_revision());
         let off = self.random.below(2) as i64;
         let (target, union) = match self.random.below(4) {
             0 => (CompareTarget::Version, TargetUnion::Version(known.map_or(0, |kv| kv.version) + off)),

@@ -8,15 +8,15 @@ use prost::Message;
 use trilith_member::watch::{Encoder, Stream};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::event::EventType;
-use trilith_proto::mvccpb::{Event as Seen, KeyValue};
+use trilith_proto::mvccpb::{Event as WatchEvent, KeyValue};
 
-use super::Cue;
+use super::PlayEvent;
 use super::requests::interval;
-use crate::checker::{Truth, holds};
+use crate::checker::{History, range_contains};
 use crate::world::{Event, World};
 
 /// The greatest number of watchers. More would test nothing new.
-const MAX: usize = 12;
+const MAX_WATCHERS: usize = 12;
 
 #[derive(Debug)]
 struct Watcher {
@@ -33,21 +33,24 @@ struct Watcher {
 pub(super) struct Watchers(Vec<Watcher>);
 
 /// The event that a watcher must get for a change.
-fn event(truth: &Truth, change: &trilith_engine::Change) -> Seen {
+fn event(history: &History, change: &trilith_engine::Change) -> WatchEvent {
     let main = change.revision.main;
     let kv = match change.deleted {
         true => KeyValue { key: change.key.clone(), mod_revision: main, ..Default::default() },
         false => KeyValue::decode(change.kv.clone()).unwrap_or_default(),
     };
     let kind = if change.deleted { EventType::Delete } else { EventType::Put };
-    Seen { r#type: kind as i32, kv: Some(kv), prev_kv: truth.get(&change.key, main - 1).cloned() }
+    WatchEvent { r#type: kind as i32, kv: Some(kv), prev_kv: history.get(&change.key, main - 1).cloned() }
 }
 
 impl Watcher {
     /// Compares a response with the history. Panics if an event is missing, repeated or wrong.
-    fn take(&mut self, number: usize, truth: &Truth, response: &pb::WatchResponse) {
-        let said = response.header.map_or(0, |header| header.revision);
-        assert!(said <= truth.revision(), "watcher {number} hears of revision {said} before it is there");
+    fn take(&mut self, number: usize, history: &History, response: &pb::WatchResponse) {
+        let revision = response.header.map_or(0, |header| header.revision);
+        assert!(
+            revision <= history.revision(),
+            "watcher {number} hears of revision {revision} before it is there"
+        );
         if response.compact_revision > 0 {
             let (next, compacted) = (self.next, response.compact_revision);
             assert!(next < compacted, "watcher {number} wants {next}, and lost it to compaction {compacted}");
@@ -55,10 +58,11 @@ impl Watcher {
             return;
         }
         let (key, end) = (&self.key, &self.end);
-        let mut expected = truth.since(self.next).iter().filter(|change| holds(key, end, &change.key));
+        let mut expected =
+            history.since(self.next).iter().filter(|change| range_contains(key, end, &change.key));
         for seen in &response.events {
             let change = expected.next();
-            let mut known = change.map(|change| event(truth, change));
+            let mut known = change.map(|change| event(history, change));
             // A compaction may have removed the previous pair.
             if let Some(known) = known.as_mut().filter(|_| seen.prev_kv.is_none()) {
                 known.prev_kv = None;
@@ -66,24 +70,24 @@ impl Watcher {
             assert_eq!(known.as_ref(), Some(seen), "watcher {number} after revision {}", self.next - 1);
             self.next = change.map_or(self.next, |change| change.revision.main).max(self.next);
         }
-        let told = if response.events.is_empty() { said } else { self.next };
+        let confirmed = if response.events.is_empty() { revision } else { self.next };
         // A response may neither split a revision nor confirm a revision whose events are missing.
         let rest = expected.next().map(|change| change.revision.main);
         assert!(
-            rest.is_none_or(|rest| rest > told),
-            "watcher {number} is not told of revision {rest:?} by {told}"
+            rest.is_none_or(|rest| rest > confirmed),
+            "watcher {number} has missed revision {rest:?} by {confirmed}"
         );
-        self.next = self.next.max(told + 1);
+        self.next = self.next.max(confirmed + 1);
     }
 }
 
 impl World {
     pub(super) fn new_watcher(&mut self, from: u64, to: Option<u64>, back: i64) {
-        if self.play.watchers.0.len() >= MAX {
+        if self.play.watchers.0.len() >= MAX_WATCHERS {
             return;
         }
         let (key, end) = interval(from, to);
-        let next = if back == 0 { 0 } else { (self.judge.requests.heard() - back).max(1) };
+        let next = if back == 0 { 0 } else { (self.checker.requests.seen_revision() - back).max(1) };
         self.play.watchers.0.push(Watcher { key, end, next, stream: None });
         self.watch(self.play.watchers.0.len() - 1);
     }
@@ -120,7 +124,7 @@ impl World {
 
     fn watch_later(&mut self, number: usize) {
         let pause = self.play.random.time(Duration::from_millis(1), Duration::from_secs(2));
-        self.schedule(self.now + pause, Event::Play(Cue::Watch(number)));
+        self.schedule(self.now + pause, Event::Play(PlayEvent::Watch(number)));
     }
 
     pub(super) fn break_watcher(&mut self, nth: u64) {
@@ -142,7 +146,7 @@ impl World {
     }
 
     /// Reads the responses that a member has for its watchers.
-    pub(crate) fn look_at_watchers(&mut self, member: u64) {
+    pub(crate) fn poll_watchers(&mut self, member: u64) {
         let mut lost = Vec::new();
         for (number, watcher) in self.play.watchers.0.iter_mut().enumerate() {
             let Some((at, stream)) = &mut watcher.stream else { continue };
@@ -161,7 +165,7 @@ impl World {
             for response in responses {
                 self.play.counts.events += response.events.len() as u64;
                 self.trace.number(&[31, number as u64, response.events.len() as u64, watcher.next as u64]);
-                watcher.take(number, &self.judge.truth, &response);
+                watcher.take(number, &self.checker.history, &response);
             }
             if watcher.stream.is_none() {
                 lost.push(number);
@@ -172,12 +176,12 @@ impl World {
 
     /// Checks at the end of a run that no watcher has missed anything.
     pub(crate) fn check_watchers(&self) {
-        let truth = &self.judge.truth;
+        let history = &self.checker.history;
         for (number, watcher) in self.play.watchers.0.iter().enumerate() {
             assert!(watcher.stream.is_some(), "watcher {number} finds no member");
-            let mut rest = truth.since(watcher.next.max(1)).iter();
-            let missed = rest.find(|change| holds(&watcher.key, &watcher.end, &change.key));
-            assert_eq!(missed, None, "watcher {number} is never told");
+            let mut rest = history.since(watcher.next.max(1)).iter();
+            let missed = rest.find(|change| range_contains(&watcher.key, &watcher.end, &change.key));
+            assert_eq!(missed, None, "watcher {number} has missed a change");
         }
     }
 }

@@ -8,14 +8,14 @@ use trilith_member::status::{self, Status};
 use trilith_proto::authpb::Permission;
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::etcdserverpb as pb;
-use trilith_sim::{World as Sim, small};
+use trilith_sim::{World as Sim, small_config};
 
 use crate::messages::{bytes, decode, get, put, whole};
 
 /// Calls a service of one member as the given caller.
 macro_rules! ask {
-    ($sim:expr, $member:expr, $who:expr, $call:path, $request:expr) => {{
-        let (handle, request) = ($sim.handle($member).called_by($who.clone()), $request);
+    ($sim:expr, $member:expr, $caller:expr, $call:path, $request:expr) => {{
+        let (handle, request) = ($sim.handle($member).called_by($caller.clone()), $request);
         $sim.run(async move { $call(&handle, request).await })
     }};
 }
@@ -26,11 +26,11 @@ fn root() -> Caller {
 
 /// Starts a cluster of three with authentication enabled, and a user `u` who may read and write `k`. Each step goes
 /// through a different member.
-fn guarded(seed: u64) -> Sim {
+fn with_auth(seed: u64) -> Sim {
     let mut sim = Sim::new(0, seed);
     for number in 1..=3 {
         let auth = Options { bcrypt_cost: 4, ..Options::default() };
-        sim.add(number, Config { auth, ..small(number, 3, seed) });
+        sim.add(number, Config { auth, ..small_config(number, 3, seed) });
     }
     sim.elect();
     for (member, name) in [(1, "root"), (2, "u")] {
@@ -60,15 +60,15 @@ fn log_in(sim: &mut Sim, member: u64) -> Caller {
 }
 
 /// The outcomes of reading and writing a key through a member.
-fn answers(sim: &mut Sim, member: u64, who: &Caller, key: &str) -> [Result<(), Status>; 2] {
+fn answers(sim: &mut Sim, member: u64, caller: &Caller, key: &str) -> [Result<(), Status>; 2] {
     let read = pb::RangeRequest { serializable: true, ..get(key) };
-    let read = ask!(sim, member, who, kv::range, read).map(|answer| drop(whole(answer)));
-    [read, ask!(sim, member, who, kv::put, put(key, "1")).map(drop)]
+    let read = ask!(sim, member, caller, kv::range, read).map(|answer| drop(whole(answer)));
+    [read, ask!(sim, member, caller, kv::put, put(key, "1")).map(drop)]
 }
 
 #[test]
 fn a6_logins_and_permissions_hold_at_every_member() {
-    let mut sim = guarded(31);
+    let mut sim = with_auth(31);
     for login in 1..=3 {
         let user = log_in(&mut sim, login);
         for member in 1..=3 {
@@ -90,7 +90,7 @@ fn a6_logins_and_permissions_hold_at_every_member() {
 
 #[test]
 fn a6_a_cluster_with_an_older_build_uses_its_form_of_tokens() {
-    let mut sim = guarded(33);
+    let mut sim = with_auth(33);
     let older = sim.handle(3).facts().member_id;
     let index = |sim: &mut Sim| {
         let user = log_in(sim, 1);
@@ -110,12 +110,12 @@ fn a6_a_cluster_with_an_older_build_uses_its_form_of_tokens() {
 
 #[test]
 fn a1_permissions_come_with_a_snapshot() {
-    let mut sim = guarded(32);
+    let mut sim = with_auth(32);
     let leader = sim.elect();
-    let behind = (1..=3).find(|member| *member != leader).unwrap();
-    let user = log_in(&mut sim, behind);
-    assert_eq!(answers(&mut sim, behind, &user, "k"), [Ok(()), Ok(())]);
-    sim.cut = vec![behind];
+    let lagging = (1..=3).find(|member| *member != leader).unwrap();
+    let user = log_in(&mut sim, lagging);
+    assert_eq!(answers(&mut sim, lagging, &user, "k"), [Ok(()), Ok(())]);
+    sim.cut = vec![lagging];
     let request =
         pb::AuthRoleRevokePermissionRequest { role: "r".into(), key: bytes("k"), range_end: bytes("") };
     ask!(sim, leader, root(), auth::role_revoke_permission, request).unwrap();
@@ -124,18 +124,18 @@ fn a1_permissions_come_with_a_snapshot() {
     }
     // While disconnected, the member still answers from its old state.
     let read = pb::RangeRequest { serializable: true, ..get("k") };
-    assert!(ask!(sim, behind, user, kv::range, read).is_ok());
+    assert!(ask!(sim, lagging, user, kv::range, read).is_ok());
     sim.cut.clear();
     sim.agree();
     assert_eq!(sim.installed, 1);
     let unknown = Err(status::INVALID_AUTH_TOKEN);
     assert_eq!(
-        answers(&mut sim, behind, &user, "k"),
+        answers(&mut sim, lagging, &user, "k"),
         [unknown.clone(), unknown],
-        "who logged in before does it again"
+        "a snapshot invalidates earlier tokens"
     );
-    let user = log_in(&mut sim, behind);
+    let user = log_in(&mut sim, lagging);
     let denied = Err(status::PERMISSION_DENIED);
-    assert_eq!(answers(&mut sim, behind, &user, "k"), [denied.clone(), denied]);
-    assert_eq!(answers(&mut sim, behind, &root(), "k"), [Ok(()), Ok(())]);
+    assert_eq!(answers(&mut sim, lagging, &user, "k"), [denied.clone(), denied]);
+    assert_eq!(answers(&mut sim, lagging, &root(), "k"), [Ok(()), Ok(())]);
 }

@@ -15,7 +15,7 @@ use trilith_member::core::Core;
 use trilith_member::service;
 use trilith_member::status::{self, Status};
 use trilith_proto::{etcdserverpb as pb, ids, raftpb};
-use trilith_sim::{World as Sim, small};
+use trilith_sim::{World as Sim, small_config};
 
 use crate::messages::{decode, put};
 
@@ -55,7 +55,7 @@ fn start(sim: &mut Sim, number: u64, leader: u64) {
     let join = Some(Join { cluster_id, member_id: member(number, false).id });
     sim.add(
         number,
-        Config { existing: true, join, initial_cluster: Vec::new(), ..small(number, 3, sim.seed) },
+        Config { existing: true, join, initial_cluster: Vec::new(), ..small_config(number, 3, sim.seed) },
     );
 }
 
@@ -93,8 +93,12 @@ fn agree(sim: &mut Sim) {
         let urls = |list: &[Member]| -> Vec<(u64, Vec<String>)> {
             list.iter().map(|member| (member.id, member.peer_urls.clone())).collect()
         };
-        let held = members::list(sim.handle(number).root().view()).unwrap();
-        assert_eq!(urls(&sim.members[&number].membership.members), urls(&held), "what the transport is told");
+        let stored = members::list(sim.handle(number).root().view()).unwrap();
+        assert_eq!(
+            urls(&sim.members[&number].membership.members),
+            urls(&stored),
+            "what the transport is told"
+        );
     }
 }
 
@@ -161,8 +165,8 @@ fn a_learner_becomes_a_voter_moves_and_goes() {
     let taken = Member { peer_urls: vec!["http://m1:2380".into()], ..moved.clone() };
     assert_eq!(with(&mut sim, 4, Update, &taken), Err(status::PEER_URL_EXIST));
     restart(&mut sim);
-    let held = members::get(sim.handle(2).root().view(), new.id).unwrap().unwrap();
-    assert_eq!((held.peer_urls, held.name.as_str()), (moved.peer_urls.clone(), "m4"));
+    let stored = members::get(sim.handle(2).root().view(), new.id).unwrap().unwrap();
+    assert_eq!((stored.peer_urls, stored.name.as_str()), (moved.peer_urls.clone(), "m4"));
 
     change(&mut sim, asked, Remove, new.id, Vec::new()).unwrap();
     assert_eq!(change(&mut sim, asked, Remove, new.id, Vec::new()), Err(status::MEMBER_NOT_FOUND));

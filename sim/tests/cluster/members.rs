@@ -15,7 +15,7 @@ use trilith_member::watch::What;
 use trilith_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use trilith_proto::membershippb::DowngradeInfoSetRequest;
 use trilith_proto::{etcdserverpb as pb, ids, raftpb};
-use trilith_sim::{Weather, World as Sim, small};
+use trilith_sim::{NetFaults, World as Sim, small_config};
 
 use crate::messages::{decode, get, put, text, whole};
 
@@ -36,7 +36,7 @@ fn read(sim: &mut Sim, number: u64, key: &str) -> Result<Option<String>, Status>
 }
 
 /// Writes so much that a member that misses it needs a snapshot.
-fn leave_behind(sim: &mut Sim, through: u64, name: &str) {
+fn write_past_log(sim: &mut Sim, through: u64, name: &str) {
     for n in 0..120 {
         let value = format!("{name}-{n}-{}", "v".repeat(100));
         try_put(sim, through, &format!("k{}", n % 17), &value).unwrap();
@@ -49,54 +49,55 @@ fn other(sim: &Sim, not: &[u64]) -> u64 {
 
 /// Starts a cluster of three, and disconnects one member for so long that it needs a snapshot. Returns the cluster,
 /// the leader and that member, which is still disconnected.
-fn with_one_behind(seed: u64) -> (Sim, u64, u64) {
+fn with_lagging_member(seed: u64) -> (Sim, u64, u64) {
     let mut sim = Sim::new(3, seed);
     let leader = sim.elect();
     try_put(&mut sim, leader, "before", "1").unwrap();
     sim.agree();
-    let behind = other(&sim, &[leader]);
-    sim.cut = vec![behind];
-    leave_behind(&mut sim, leader, "missed");
-    (sim, leader, behind)
+    let lagging = other(&sim, &[leader]);
+    sim.cut = vec![lagging];
+    write_past_log(&mut sim, leader, "missed");
+    (sim, leader, lagging)
 }
 
 /// After a power cut at any point of installing a snapshot, the member starts with everything it has acknowledged, and
 /// catches up with the others.
 #[test]
 fn an_installation_may_be_cut_off_anywhere() {
-    let (mut sim, leader, behind) = with_one_behind(21);
-    let before = sim.handle(behind).facts().applied;
-    let began = sim.members[&behind].disk.op_count();
+    let (mut sim, leader, lagging) = with_lagging_member(21);
+    let before = sim.handle(lagging).facts().applied;
+    let began = sim.members[&lagging].disk.op_count();
     sim.cut.clear();
     // The others continue to write, so entries after the snapshot arrive before its store is in place.
-    while sim.handle(behind).facts().applied == before {
+    while sim.handle(lagging).facts().applied == before {
         try_put(&mut sim, leader, "meanwhile", "1").unwrap();
     }
     sim.agree();
     assert_eq!(sim.installed, 1);
-    let recorded = sim.members[&behind].disk.clone();
+    let recorded = sim.members[&lagging].disk.clone();
     let ended = recorded.op_count();
     assert!(ended - began > 40, "{} operations", ended - began);
     println!("{} operations", ended - began);
     let (mut old, mut new) = (0, 0);
     for cut in began..=ended {
         for survivors in [Survivors::None, Survivors::All, Survivors::Random(cut as u64)] {
-            sim.members.get_mut(&behind).unwrap().process = None;
-            sim.members.get_mut(&behind).unwrap().disk = recorded.crash(cut, survivors);
-            sim.start(behind);
-            let applied = sim.handle(behind).root().applied().0;
+            sim.members.get_mut(&lagging).unwrap().process = None;
+            sim.members.get_mut(&lagging).unwrap().disk = recorded.crash(cut, survivors);
+            sim.start(lagging);
+            let applied = sim.handle(lagging).root().applied().0;
             match applied > before {
                 true => new += 1,
                 false => old += 1,
             }
-            let left = sim.members[&behind].disk.clone();
-            let mut names = trilith_disk::Disk::list(&left, &sim.members[&behind].config.snap_dir()).unwrap();
+            let left = sim.members[&lagging].disk.clone();
+            let mut names =
+                trilith_disk::Disk::list(&left, &sim.members[&lagging].config.snap_dir()).unwrap();
             // The transport cleans up partially received files.
             names.retain(|name| !name.to_string_lossy().ends_with(".part"));
             assert_eq!(names.len(), 1, "cut at {cut}, {survivors:?}: only the store stays: {names:?}");
             if cut % 5 == 0 {
                 // Restarts the others, so that they forget what this member acknowledged after the cut.
-                for number in (1..=3).filter(|number| *number != behind) {
+                for number in (1..=3).filter(|number| *number != lagging) {
                     sim.crash(number, Survivors::All);
                     sim.start(number);
                 }
@@ -112,15 +113,15 @@ fn an_installation_may_be_cut_off_anywhere() {
 /// A snapshot with a damaged database is discarded, and the next one is installed.
 #[test]
 fn a_damaged_snapshot_is_not_installed() {
-    let (mut sim, ..) = with_one_behind(22);
+    let (mut sim, ..) = with_lagging_member(22);
     sim.cut.clear();
-    sim.net.change(0, Weather { spoilt_snapshots: 100, ..Weather::FAIR });
-    while sim.spoilt < 2 {
+    sim.net.change(0, NetFaults { corrupted_snapshots: 100, ..NetFaults::NONE });
+    while sim.corrupted < 2 {
         sim.pass(Duration::from_millis(10));
     }
-    sim.net.mend(0);
+    sim.net.heal(0);
     sim.agree();
-    assert_eq!((sim.spoilt, sim.installed), (2, 1));
+    assert_eq!((sim.corrupted, sim.installed), (2, 1));
     let hashes = sim.hashes();
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 }
@@ -131,28 +132,28 @@ fn a_damaged_snapshot_is_not_installed() {
 fn a_snapshot_that_cannot_be_installed_gets_the_room_of_old_segments() {
     let mut sim = Sim::empty(26, false);
     for number in 1..=3 {
-        sim.add(number, Config { max_wals: 0, ..small(number, 3, 26) });
+        sim.add(number, Config { max_wals: 0, ..small_config(number, 3, 26) });
     }
     let leader = sim.elect();
-    leave_behind(&mut sim, leader, "for all");
+    write_past_log(&mut sim, leader, "for all");
     sim.agree();
-    let behind = other(&sim, &[leader]);
+    let lagging = other(&sim, &[leader]);
     let segments = |sim: &Sim| {
-        let member = &sim.members[&behind];
+        let member = &sim.members[&lagging];
         trilith_disk::Disk::list(&member.disk, &member.config.data_dir.join("member/wal")).unwrap().len()
     };
     let kept = segments(&sim);
     assert!(kept > 8, "{kept} segments");
-    sim.cut = vec![behind];
-    leave_behind(&mut sim, leader, "missed");
+    sim.cut = vec![lagging];
+    write_past_log(&mut sim, leader, "missed");
     sim.cut.clear();
-    sim.net.change(0, Weather { spoilt_snapshots: 100, ..Weather::FAIR });
-    while sim.spoilt < 2 {
+    sim.net.change(0, NetFaults { corrupted_snapshots: 100, ..NetFaults::NONE });
+    while sim.corrupted < 2 {
         sim.pass(Duration::from_millis(10));
     }
     let left = segments(&sim);
     assert!(left < kept / 2, "{left} of {kept} segments are left");
-    sim.net.mend(0);
+    sim.net.heal(0);
     sim.agree();
     let hashes = sim.hashes();
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
@@ -161,8 +162,8 @@ fn a_snapshot_that_cannot_be_installed_gets_the_room_of_old_segments() {
 /// W21: a watcher on a member that installs a snapshot still receives every change.
 #[test]
 fn watchers_live_through_an_installation() {
-    let (mut sim, _, behind) = with_one_behind(23);
-    let hub = sim.handle(behind).hub();
+    let (mut sim, _, lagging) = with_lagging_member(23);
+    let hub = sim.handle(lagging).hub();
     let mut stream = hub.open();
     let all = pb::WatchCreateRequest {
         key: Bytes::from_static(b"k"),
@@ -170,7 +171,7 @@ fn watchers_live_through_an_installation() {
         ..Default::default()
     };
     stream.create(&all).unwrap();
-    let first = sim.handle(behind).root().view().revision() + 1;
+    let first = sim.handle(lagging).root().view().revision() + 1;
     sim.cut.clear();
     sim.agree();
     assert_eq!(sim.installed, 1);
@@ -191,11 +192,11 @@ fn watchers_live_through_an_installation() {
 fn a_member_that_gets_a_snapshot_is_soon_ready() {
     let mut sim = Sim::empty(40, false);
     for number in [1, 2] {
-        sim.add(number, small(number, 3, 40));
+        sim.add(number, small_config(number, 3, 40));
     }
     let leader = sim.elect();
-    leave_behind(&mut sim, leader, "before");
-    sim.add(3, small(3, 3, 40));
+    write_past_log(&mut sim, leader, "before");
+    sim.add(3, small_config(3, 3, 40));
     let (new, old) = (sim.handle(3), sim.handle(leader));
     let is_published = || {
         let member = members::get(old.root().view(), new.facts().member_id).unwrap();
@@ -207,7 +208,7 @@ fn a_member_that_gets_a_snapshot_is_soon_ready() {
     // Messages in flight are lost, and the leader truncates its log after the entry.
     assert_eq!(sim.installed, 0);
     sim.cut = vec![3];
-    leave_behind(&mut sim, leader, "meanwhile");
+    write_past_log(&mut sim, leader, "meanwhile");
     sim.cut.clear();
     sim.pass(4 * SECOND);
     assert!(sim.installed > 0);
@@ -241,7 +242,7 @@ fn a_member_joins() {
 
         let cluster_id = sim.handle(leader).facts().cluster_id;
         let join = Some(Join { cluster_id, member_id: id });
-        let config = Config { existing: true, join, initial_cluster: Vec::new(), ..small(4, 3, 24) };
+        let config = Config { existing: true, join, initial_cluster: Vec::new(), ..small_config(4, 3, 24) };
         sim.add(4, config);
         assert_eq!(sim.handle(4).facts().member_id, id);
         // It may be restarted before it has received anything. It then knows its id without a new request to the
@@ -287,7 +288,7 @@ fn time_to_live(sim: &mut Sim, number: u64, id: i64) -> pb::LeaseTimeToLiveRespo
 
 /// L4 to L9: the leader alone renews and expires leases. Followers forward requests to it.
 #[test]
-fn leases_are_the_leaders() {
+fn only_the_leader_manages_leases() {
     let mut sim = Sim::new(3, 31);
     let leader = sim.elect();
     let follower = other(&sim, &[leader]);
@@ -482,7 +483,7 @@ fn without_a_leader_requests_of_the_log_end_with_the_deadline() {
 
 /// A proposal must not take effect later if its caller stopped waiting before it was in the log.
 #[test]
-fn what_nobody_waits_for_any_more_is_not_proposed() {
+fn abandoned_requests_are_not_proposed() {
     let mut sim = Sim::new(3, 36);
     let leader = sim.elect();
     try_put(&mut sim, leader, "k", "acknowledged").unwrap();
@@ -540,7 +541,7 @@ fn a_downgrade_that_a_follower_was_asked_for_holds_for_all() {
     sim.cut = vec![silent];
     assert_eq!(downgrade(&mut sim, follower, DowngradeAction::Enable), Ok("3.7".into()));
     sim.pass(10 * SECOND);
-    assert_eq!(versions(&sim), ["3.7.0"; 3], "whoever cannot be asked may need the version that there is");
+    assert_eq!(versions(&sim), ["3.7.0"; 3], "an unreachable member blocks the downgrade");
     sim.cut.clear();
     sim.pass(10 * SECOND);
     sim.agree();
@@ -590,7 +591,7 @@ fn the_end_of_a_downgrade_is_looked_for_when_it_is_due() {
         let mut sim = Sim::empty(37, false);
         for number in 1..=3 {
             let downgrade_check_interval = interval * SECOND;
-            sim.add(number, Config { downgrade_check_interval, ..small(number, 3, 37) });
+            sim.add(number, Config { downgrade_check_interval, ..small_config(number, 3, 37) });
         }
         let leader = sim.elect();
         sim.agree();
@@ -624,7 +625,7 @@ fn a_first_election_need_not_wait_for_the_whole_timeout() {
     let first_leader = |fast_first_election| {
         let mut sim = Sim::empty(38, false);
         for number in 1..=3 {
-            sim.add(number, Config { fast_first_election, ..small(number, 3, 38) });
+            sim.add(number, Config { fast_first_election, ..small_config(number, 3, 38) });
         }
         let mut ticks = 0;
         while sim.leader().is_none() {

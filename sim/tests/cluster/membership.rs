@@ -11,18 +11,18 @@ use trilith_member::service::cluster::{self, Peers, Promoting};
 use trilith_member::service::{kv, maintenance};
 use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb as pb;
-use trilith_sim::{World as Sim, small};
+use trilith_sim::{World as Sim, small_config};
 
 use crate::messages::{decode, get, put, whole};
 
 /// A member's connections: for how long each other member has been connected, and the leader with its URL.
 #[derive(Debug, Default)]
-struct Ways {
+struct Connections {
     active: HashMap<u64, Duration>,
     leader: Option<(String, Handle)>,
 }
 
-impl Peers for Ways {
+impl Peers for Connections {
     fn active_since(&self, id: u64) -> Option<Duration> {
         self.active.get(&id).copied()
     }
@@ -35,11 +35,11 @@ impl Peers for Ways {
 }
 
 /// Connections to all members except these, old enough to count as healthy.
-fn ways(sim: &Sim, without: &[u64]) -> Ways {
+fn connections(sim: &Sim, without: &[u64]) -> Connections {
     let up = sim.members.keys().filter(|number| !without.contains(number));
     let active = up.map(|number| (id_of(sim, *number), Duration::from_secs(5))).collect();
     let leader = sim.leader().map(|number| (format!("http://m{number}:2380"), sim.handle(number)));
-    Ways { active, leader }
+    Connections { active, leader }
 }
 
 fn id_of(sim: &Sim, number: u64) -> u64 {
@@ -53,19 +53,24 @@ fn other(sim: &Sim, not: &[u64]) -> u64 {
 fn add(
     sim: &mut Sim,
     through: u64,
-    ways: &Ways,
+    connections: &Connections,
     number: u64,
     is_learner: bool,
 ) -> Result<pb::MemberAddResponse, Status> {
     let request = pb::MemberAddRequest { peer_ur_ls: vec![format!("http://m{number}:2380")], is_learner };
     let handle = sim.handle(through);
-    sim.run(async move { cluster::member_add(&handle, ways, request).await }).map(decode)
+    sim.run(async move { cluster::member_add(&handle, connections, request).await }).map(decode)
 }
 
-fn remove(sim: &mut Sim, through: u64, ways: &Ways, id: u64) -> Result<pb::MemberRemoveResponse, Status> {
+fn remove(
+    sim: &mut Sim,
+    through: u64,
+    connections: &Connections,
+    id: u64,
+) -> Result<pb::MemberRemoveResponse, Status> {
     let handle = sim.handle(through);
     let request = pb::MemberRemoveRequest { id };
-    sim.run(async move { cluster::member_remove(&handle, ways, request).await }).map(decode)
+    sim.run(async move { cluster::member_remove(&handle, connections, request).await }).map(decode)
 }
 
 fn update(sim: &mut Sim, through: u64, id: u64, url: &str) -> Result<pb::MemberUpdateResponse, Status> {
@@ -74,10 +79,15 @@ fn update(sim: &mut Sim, through: u64, id: u64, url: &str) -> Result<pb::MemberU
     sim.run(async move { cluster::member_update(&handle, request).await }).map(decode)
 }
 
-fn promote(sim: &mut Sim, through: u64, ways: &Ways, id: u64) -> Result<pb::MemberPromoteResponse, Status> {
+fn promote(
+    sim: &mut Sim,
+    through: u64,
+    connections: &Connections,
+    id: u64,
+) -> Result<pb::MemberPromoteResponse, Status> {
     let handle = sim.handle(through);
     let request = pb::MemberPromoteRequest { id };
-    sim.run(async move { cluster::member_promote(&handle, ways, request).await }).map(decode)
+    sim.run(async move { cluster::member_promote(&handle, connections, request).await }).map(decode)
 }
 
 fn list(sim: &mut Sim, through: u64, linearizable: bool) -> Result<pb::MemberListResponse, Status> {
@@ -91,11 +101,11 @@ fn start(sim: &mut Sim, number: u64, id: u64) {
     let join = Some(Join { cluster_id, member_id: id });
     sim.add(
         number,
-        Config { existing: true, join, initial_cluster: Vec::new(), ..small(number, 3, sim.seed) },
+        Config { existing: true, join, initial_cluster: Vec::new(), ..small_config(number, 3, sim.seed) },
     );
 }
 
-fn held(sim: &Sim, number: u64, id: u64) -> Member {
+fn stored(sim: &Sim, number: u64, id: u64) -> Member {
     members::get(sim.handle(number).root().view(), id).unwrap().unwrap()
 }
 
@@ -111,7 +121,7 @@ fn a_learner_is_added_and_promoted() {
         let request = put("k", &format!("{n}"));
         sim.run(async move { kv::put(&handle, request).await }).unwrap();
     }
-    let to_all = ways(&sim, &[]);
+    let to_all = connections(&sim, &[]);
     let added = add(&mut sim, asked, &to_all, 4, true).unwrap();
     let header = added.header.unwrap();
     assert_eq!((header.revision, header.member_id), (0, id_of(&sim, asked)));
@@ -153,7 +163,7 @@ fn a_learner_is_added_and_promoted() {
     assert!(promoted.members.iter().all(|member| !member.is_learner) && promoted.members.len() == 4);
     sim.agree();
     assert!(!sim.handle(4).is_learner());
-    let renamed = held(&sim, 4, member.id);
+    let renamed = stored(&sim, 4, member.id);
     assert_eq!((renamed.name.as_str(), &renamed.peer_urls[..]), ("m4", &["http://m5:2380".to_owned()][..]));
 }
 
@@ -164,7 +174,7 @@ fn the_strict_check() {
     let leader = sim.elect();
     let [one, two] = [1, 2, 3].into_iter().filter(|n| *n != leader).collect::<Vec<_>>()[..] else { panic!() };
     let (one_id, two_id, leader_id) = (id_of(&sim, one), id_of(&sim, two), id_of(&sim, leader));
-    let (all, without_two) = (ways(&sim, &[]), ways(&sim, &[two]));
+    let (all, without_two) = (connections(&sim, &[]), connections(&sim, &[two]));
     for is_learner in [false, true] {
         let refused = add(&mut sim, leader, &without_two, 4, is_learner).unwrap_err();
         assert_eq!(refused, status::UNHEALTHY, "two of four are no quorum");
@@ -188,7 +198,7 @@ fn the_strict_check() {
     remove(&mut sim, leader, &without_two, two_id).unwrap();
     sim.members.remove(&two);
     let leader = sim.elect();
-    let to_one = ways(&sim, &[]);
+    let to_one = connections(&sim, &[]);
     let sixth = add(&mut sim, leader, &to_one, 6, false).unwrap().member.unwrap().id;
     assert_eq!(add(&mut sim, leader, &to_one, 7, false).unwrap_err(), not_enough, "two of four have started");
     assert_eq!(remove(&mut sim, leader, &to_one, one_id).unwrap_err(), not_enough, "one of two would have");
@@ -196,13 +206,13 @@ fn the_strict_check() {
 
     let mut lenient = Sim::new(0, 63);
     for number in 1..=3 {
-        lenient.add(number, Config { strict_reconfig_check: false, ..small(number, 3, 63) });
+        lenient.add(number, Config { strict_reconfig_check: false, ..small_config(number, 3, 63) });
     }
     let leader = lenient.elect();
-    let to_nobody = Ways::default();
-    add(&mut lenient, leader, &to_nobody, 4, false).unwrap();
+    let disconnected = Connections::default();
+    add(&mut lenient, leader, &disconnected, 4, false).unwrap();
     let gone = id_of(&lenient, other(&lenient, &[leader]));
-    assert_eq!(remove(&mut lenient, leader, &to_nobody, gone).map(|left| left.members.len()), Ok(3));
+    assert_eq!(remove(&mut lenient, leader, &disconnected, gone).map(|left| left.members.len()), Ok(3));
 }
 
 /// M13: every member returns its own list; a linearizable list needs a leader.
@@ -228,7 +238,7 @@ fn move_leader() {
     let mut sim = Sim::new(3, 65);
     let leader = sim.elect();
     let next = other(&sim, &[leader]);
-    let all = ways(&sim, &[]);
+    let all = connections(&sim, &[]);
     let learner = add(&mut sim, leader, &all, 4, true).unwrap().member.unwrap().id;
     start(&mut sim, 4, learner);
     sim.agree();
@@ -238,8 +248,8 @@ fn move_leader() {
     };
     let next_id = id_of(&sim, next);
     assert_eq!(call(&mut sim, next, next_id).unwrap_err(), status::NOT_LEADER);
-    for nobody in [0, 0x99, learner] {
-        assert_eq!(call(&mut sim, leader, nobody).unwrap_err(), status::BAD_LEADER_TRANSFEREE);
+    for non_voter in [0, 0x99, learner] {
+        assert_eq!(call(&mut sim, leader, non_voter).unwrap_err(), status::BAD_LEADER_TRANSFEREE);
     }
     let answer: pb::MoveLeaderResponse = decode(call(&mut sim, leader, next_id).unwrap());
     assert_eq!(answer.header, None);

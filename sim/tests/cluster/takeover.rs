@@ -88,12 +88,12 @@ fn a_snapshot_that_was_not_installed_yet_is_taken() {
     let leader = sim.elect();
     put_through(&mut sim, leader, "before");
     sim.agree();
-    let behind = (1..=3).find(|number| *number != leader).unwrap();
-    sim.crash(behind, Survivors::All);
+    let lagging = (1..=3).find(|number| *number != leader).unwrap();
+    sim.crash(lagging, Survivors::All);
     for n in 0..120 {
         put_through(&mut sim, leader, &format!("missed-{n}"));
     }
-    let disk = sim.members[&behind].disk.clone();
+    let disk = sim.members[&lagging].disk.clone();
     replace_by_database(&disk, |_| ());
     let root = sim.handle(leader).root();
     let (index, term) = root.applied();
@@ -107,12 +107,12 @@ fn a_snapshot_that_was_not_installed_yet_is_taken() {
     let received = stored_snapshot(Path::new("data/member/snap"), index);
     Export::new(root).unwrap().save(&disk, &received, &mut |_| ()).unwrap();
 
-    let without_database = Config { disk: Arc::new(without.clone()), ..sim.members[&behind].config.clone() };
+    let without_database = Config { disk: Arc::new(without.clone()), ..sim.members[&lagging].config.clone() };
     let error = Core::open(without_database).expect_err("it is refused").to_string();
     assert!(error.contains(&format!("{} is missing", received.display())), "{error}");
     assert_eq!(names(&without), ["db"]);
-    sim.start(behind);
-    assert_eq!(sim.handle(behind).root().applied(), (index, term));
+    sim.start(lagging);
+    assert_eq!(sim.handle(lagging).root().applied(), (index, term));
     assert_eq!(names(&disk), ["db", "db.etcd"]);
     all_equal(&mut sim, 3);
     assert_eq!(sim.installed, 0, "no other snapshot was needed");

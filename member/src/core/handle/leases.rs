@@ -135,7 +135,8 @@ impl Handle {
 }
 
 impl LeaseAsked {
-    /// Serves a forwarded call directly from the leader's handle, for an embedding that has all members in one process.
+    /// Serves a forwarded call directly from the leader's handle, for an embedding that has all members in one
+    /// process.
     pub async fn answer_from(self, leader: Handle) {
         match self {
             LeaseAsked::Renew { id, answer } => respond_if_primary(answer, leader.keep_alive_here(id).await),

@@ -14,7 +14,8 @@ use crate::upkeep::{Job, JobKind, JobResult};
 const LOG_READ_BYTES: usize = 8 << 20;
 
 impl Core {
-    /// Returns a job of this kind if one is due. Its result must go to [`Core::finish_job`] before the next one begins.
+    /// Returns a job of this kind if one is due. Its result must go to [`Core::finish_job`] before the next one
+    /// begins.
     pub fn begin_job(&mut self, kind: JobKind) -> Result<Option<Job>, Fatal> {
         let Core { upkeep, store, node, shared, answers, config, .. } = self;
         let now = self.now;

@@ -4,7 +4,7 @@
 //! time, network and disks, all derived from a seed, so a seed replays its run exactly.
 //!
 //! [`World`] has the members, the network and the event queue. Either a test drives it step by step ([`World::new`]
-//! and `manual.rs`), or it plays a random [`script`] of client requests, faults and operator actions. In both cases
+//! and `world/manual.rs`), or it plays a random [`script`] of client requests, faults and operator actions. In both cases
 //! [`checker`] checks every step of every member, and every answer.
 //!
 //! ```text
@@ -17,24 +17,22 @@
 
 pub mod checker;
 mod clock;
-mod manual;
 mod member;
 mod minimize;
 mod net;
-mod play;
 mod random;
 mod run;
 pub mod script;
 mod trace;
-mod transport;
 mod world;
 
 pub use clock::Clock;
 pub use member::{DiskFaults, Member, Process, peer_urls, random_config, small_config};
 pub use minimize::minimize;
 pub use net::{Net, NetFaults, Transfer};
-pub use play::Counts;
 pub use random::Random;
 pub use run::{Case, Report, run, try_run};
+pub use script::{Crash, CrashPoint};
 pub use trace::Trace;
-pub use world::{Crash, CrashPoint, World};
+pub use world::World;
+pub use world::play::Counts;

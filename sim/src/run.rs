@@ -11,9 +11,9 @@ use trilith_disk::Disk;
 use trilith_engine::{Options, Store};
 
 use crate::member::random_config;
-use crate::play::Counts;
 use crate::script;
 use crate::world::World;
+use crate::world::play::Counts;
 
 /// How long a cluster may take to recover once all faults have ended.
 const MAX_RECOVERY_TIME: Duration = Duration::from_secs(90);

@@ -9,7 +9,6 @@ use trilith_disk::sim::Survivors;
 
 use crate::net::NetFaults;
 use crate::random::Random;
-use crate::world::{Crash, CrashPoint};
 
 /// An action of a client or an operator. Keys are identified by number, members by their position among those that
 /// currently exist.
@@ -160,6 +159,32 @@ pub enum Fault {
         nth: u64,
         how: Damage,
     },
+}
+
+/// When a process or a machine ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CrashPoint {
+    /// Immediately.
+    Now,
+    /// In the middle of its next step. Its output is lost.
+    InStep,
+    /// In the middle of its next background job that writes.
+    InJob,
+}
+
+/// What remains of a member's disk when it ends without a shutdown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Crash {
+    /// The process was killed: all its writes remain, but no more of them are durable than before.
+    Killed,
+    /// The power failed. Only these of the unsynced writes remain.
+    Power(Survivors),
+}
+
+impl From<Survivors> for Crash {
+    fn from(survivors: Survivors) -> Crash {
+        Crash::Power(survivors)
+    }
 }
 
 /// Where the address of a member leads.

@@ -4,10 +4,13 @@
 //! determines its run. A member's core takes a step when there is input for it or its deadline has come, as with the
 //! real driver. Its background jobs take time. Its process can be killed in the middle of a step or of a job.
 
+mod manual;
+pub(crate) mod play;
+mod transport;
+
 use std::collections::{BTreeMap, BinaryHeap};
 use std::time::Duration;
 
-use trilith_disk::sim::Survivors;
 use trilith_member::apply::members;
 use trilith_member::config::Config;
 use trilith_member::core::{LeaseAsked, PeerEvent};
@@ -20,8 +23,9 @@ use crate::checker::Checker;
 use crate::member::{Member, Process, poll, small_config};
 use crate::net::Net;
 use crate::random::Random;
+use crate::script::{Crash, CrashPoint};
 use crate::trace::Trace;
-use crate::transport::{Installation, LATENCY, Packet};
+use crate::world::transport::{Installation, LATENCY, Packet};
 
 /// The longest duration of a background job.
 pub(crate) const MAX_JOB_TIME: Duration = Duration::from_secs(2);
@@ -46,7 +50,7 @@ pub(crate) enum Event {
     /// There may be new input for a member.
     Wake(u64),
     /// An event of the script's player.
-    Play(crate::play::PlayEvent),
+    Play(play::PlayEvent),
 }
 
 #[derive(Debug)]
@@ -74,32 +78,6 @@ impl Ord for Scheduled {
     /// Reversed, since the heap returns its greatest element first, and the earliest event is wanted.
     fn cmp(&self, other: &Scheduled) -> std::cmp::Ordering {
         (other.at, other.order).cmp(&(self.at, self.order))
-    }
-}
-
-/// When a process or a machine ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CrashPoint {
-    /// Immediately.
-    Now,
-    /// In the middle of its next step. Its output is lost.
-    InStep,
-    /// In the middle of its next background job that writes.
-    InJob,
-}
-
-/// What remains of a member's disk when it ends without a shutdown.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Crash {
-    /// The process was killed: all its writes remain, but no more of them are durable than before.
-    Killed,
-    /// The power failed. Only these of the unsynced writes remain.
-    Power(Survivors),
-}
-
-impl From<Survivors> for Crash {
-    fn from(survivors: Survivors) -> Crash {
-        Crash::Power(survivors)
     }
 }
 
@@ -141,7 +119,7 @@ pub struct World {
     order: u64,
     /// Members that are to end in the middle of a step or job: when, how, and how long they stay down.
     pub(crate) armed: BTreeMap<u64, (CrashPoint, Crash, Duration)>,
-    pub(crate) play: crate::play::Play,
+    pub(crate) play: play::Play,
 }
 
 impl World {
@@ -165,7 +143,7 @@ impl World {
             queue: BinaryHeap::new(),
             order: 0,
             armed: BTreeMap::new(),
-            play: crate::play::Play::default(),
+            play: play::Play::default(),
         }
     }
 

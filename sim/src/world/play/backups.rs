@@ -12,7 +12,7 @@ use trilith_engine::{KeyRange, Options, Root, Store};
 use trilith_proto::mvccpb::KeyValue;
 
 use super::PlayEvent;
-use crate::transport::{exported, store};
+use crate::world::transport::{exported, store};
 use crate::world::{Event, World};
 
 /// A root that a backup will read.

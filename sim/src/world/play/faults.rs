@@ -7,8 +7,8 @@ use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_proto::raftpb;
 
 use super::PlayEvent;
-use crate::script::{Action, Damage, Fault, Misrouted};
-use crate::world::{Crash, CrashPoint, Event, MAX_JOB_TIME, World};
+use crate::script::{Action, Crash, CrashPoint, Damage, Fault, Misrouted};
+use crate::world::{Event, MAX_JOB_TIME, World};
 
 /// How long a sync of a healthy disk takes.
 pub(crate) const SYNC_TIME: Duration = Duration::from_micros(150);

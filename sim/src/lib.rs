@@ -4,8 +4,8 @@
 //! time, network and disks, all derived from a seed, so a seed replays its run exactly.
 //!
 //! [`World`] has the members, the network and the event queue. Either a test drives it step by step ([`World::new`]
-//! and `world/manual.rs`), or it plays a random [`script`] of client requests, faults and operator actions. In both cases
-//! [`checker`] checks every step of every member, and every answer.
+//! and `world/manual.rs`), or it plays a random [`script`] of client requests, faults and operator actions.
+//! In both cases [`checker`] checks every step of every member, and every answer.
 //!
 //! ```text
 //! seed -> script -> play: clients, faults, operator -> world: members, network, disks -> checker

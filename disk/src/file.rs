@@ -44,7 +44,7 @@ pub trait File: Send + Sync + std::fmt::Debug {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
     /// Reads from the device, bypassing the page cache if possible. `offset` and `len` must be multiples of
     /// [`ALIGNMENT`].
-    fn read_medium_at(&self, offset: u64, len: usize) -> io::Result<AlignedBuf> {
+    fn read_direct_at(&self, offset: u64, len: usize) -> io::Result<AlignedBuf> {
         let mut bytes = AlignedBuf::with_capacity(len);
         bytes.pad_to(len);
         self.read_exact_at(&mut bytes, offset)?;
@@ -59,7 +59,7 @@ pub trait File: Send + Sync + std::fmt::Debug {
     ///
     /// On a copy-on-write file system the rewrite needs free space. If there is none, the call still succeeds provided
     /// that the device has the bytes.
-    fn write_again(&self, buf: &[u8], offset: u64) -> io::Result<()> {
+    fn rewrite(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         match self.write_all_at(buf, offset) {
             Err(error) if is_no_space(&error) && device_contains(self, buf, offset).unwrap_or(false) => {
                 Ok(())
@@ -108,7 +108,7 @@ fn device_contains<F: File + ?Sized>(file: &F, buf: &[u8], offset: u64) -> io::R
     while at < end {
         let from = at / ALIGNMENT as u64 * ALIGNMENT as u64;
         let to = end.min(from + CHUNK_BYTES);
-        let found = file.read_medium_at(from, ((to - from) as usize).next_multiple_of(ALIGNMENT))?;
+        let found = file.read_direct_at(from, ((to - from) as usize).next_multiple_of(ALIGNMENT))?;
         let expected = &buf[(at - offset) as usize..(to - offset) as usize];
         if found[(at - from) as usize..][..expected.len()] != *expected {
             return Ok(false);

@@ -15,28 +15,33 @@ use crate::file::{Disk, File, Open};
 #[allow(missing_docs, reason = "each method overrides the one of the same name in `File` or `Disk`")]
 pub trait Layer: fmt::Debug + Send + Sync + 'static {
     /// The layer's state for one open file.
-    type Kept: fmt::Debug + Send + Sync + 'static;
+    type FileState: fmt::Debug + Send + Sync + 'static;
 
     /// Creates the state for a file that was just opened.
-    fn opened(&self, path: &Path) -> Self::Kept;
+    fn opened(&self, path: &Path) -> Self::FileState;
 
     fn remove(&self, disk: &dyn Disk, path: &Path) -> io::Result<()> {
         disk.remove(path)
     }
 
-    fn read_exact_at(_: &Self::Kept, file: &dyn File, buf: &mut [u8], offset: u64) -> io::Result<()> {
+    fn read_exact_at(_: &Self::FileState, file: &dyn File, buf: &mut [u8], offset: u64) -> io::Result<()> {
         file.read_exact_at(buf, offset)
     }
 
-    fn read_medium_at(_: &Self::Kept, file: &dyn File, offset: u64, len: usize) -> io::Result<AlignedBuf> {
-        file.read_medium_at(offset, len)
+    fn read_direct_at(
+        _: &Self::FileState,
+        file: &dyn File,
+        offset: u64,
+        len: usize,
+    ) -> io::Result<AlignedBuf> {
+        file.read_direct_at(offset, len)
     }
 
-    fn write_all_at(_: &Self::Kept, file: &dyn File, buf: &[u8], offset: u64) -> io::Result<()> {
+    fn write_all_at(_: &Self::FileState, file: &dyn File, buf: &[u8], offset: u64) -> io::Result<()> {
         file.write_all_at(buf, offset)
     }
 
-    fn sync_data(_: &Self::Kept, file: &dyn File) -> io::Result<()> {
+    fn sync_data(_: &Self::FileState, file: &dyn File) -> io::Result<()> {
         file.sync_data()
     }
 }
@@ -48,7 +53,7 @@ pub struct Layered<L>(pub Arc<dyn Disk>, pub L);
 #[derive(Debug)]
 struct LayeredFile<L: Layer> {
     file: Arc<dyn File>,
-    state: L::Kept,
+    state: L::FileState,
 }
 
 impl<L: Layer> Disk for Layered<L> {
@@ -87,8 +92,8 @@ impl<L: Layer> File for LayeredFile<L> {
         L::read_exact_at(&self.state, &*self.file, buf, offset)
     }
 
-    fn read_medium_at(&self, offset: u64, len: usize) -> io::Result<AlignedBuf> {
-        L::read_medium_at(&self.state, &*self.file, offset, len)
+    fn read_direct_at(&self, offset: u64, len: usize) -> io::Result<AlignedBuf> {
+        L::read_direct_at(&self.state, &*self.file, offset, len)
     }
 
     fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {

@@ -18,4 +18,4 @@ pub use aligned::{ALIGNMENT, AlignedBuf};
 pub use file::{Disk, File, Open, is_no_space};
 pub use layer::{Layer, Layered};
 pub use real::RealDisk;
-pub use throttled::{STEP_MAX, Throttled};
+pub use throttled::{MAX_STEP_BYTES, Throttled};

@@ -106,7 +106,7 @@ impl File for RealFile {
         self.file.read_exact_at(buf, offset)
     }
 
-    fn read_medium_at(&self, offset: u64, len: usize) -> io::Result<AlignedBuf> {
+    fn read_direct_at(&self, offset: u64, len: usize) -> io::Result<AlignedBuf> {
         let mut bytes = AlignedBuf::with_capacity(len);
         bytes.pad_to(len);
         let direct = self.direct.get_or_init(|| self.open_direct());
@@ -267,9 +267,9 @@ mod tests {
         fs::remove_file(&path).unwrap();
         for n in 1..5u8 {
             file.write_all_at(&[n; 3 * ALIGNMENT], 0).unwrap();
-            assert_eq!(file.read_medium_at(ALIGNMENT as u64, ALIGNMENT).unwrap()[..], [n; ALIGNMENT]);
+            assert_eq!(file.read_direct_at(ALIGNMENT as u64, ALIGNMENT).unwrap()[..], [n; ALIGNMENT]);
         }
-        let past_end = file.read_medium_at(2 * ALIGNMENT as u64, 2 * ALIGNMENT).unwrap_err();
+        let past_end = file.read_direct_at(2 * ALIGNMENT as u64, 2 * ALIGNMENT).unwrap_err();
         assert_eq!(past_end.kind(), io::ErrorKind::UnexpectedEof);
     }
 }

@@ -188,7 +188,7 @@ impl SimDisk {
     }
 
     /// Undoes `lose_sync`.
-    pub fn keep_syncs(&self) {
+    pub fn cancel_lost_sync(&self) {
         self.inner().lose_sync = None;
     }
 

@@ -5,7 +5,8 @@
 //! followed by a pause of [`PAUSE_FACTOR`] times its duration. Foreground load lengthens the steps and thus the
 //! pauses, so background work yields to it.
 //!
-//! All but the last [`STEP_MAX`] bytes written to a file are durable. Use this layer only on threads that may block.
+//! All but the last [`MAX_STEP_BYTES`] bytes written to a file are durable. Use this layer only on threads that may
+//! block.
 
 use std::io;
 use std::path::Path;
@@ -21,7 +22,7 @@ const TARGET_STEP_TIME: Duration = Duration::from_millis(2);
 /// The smallest step. Disks do not sync smaller ones any faster.
 const MIN_STEP_BYTES: u64 = 128 << 10;
 /// The largest step, in bytes. Larger ones delay foreground I/O noticeably, however fast the disk is.
-pub const STEP_MAX: u64 = 512 << 10;
+pub const MAX_STEP_BYTES: u64 = 512 << 10;
 /// The length of a pause as a multiple of the step before it.
 const PAUSE_FACTOR: u32 = 3;
 /// Files are truncated in steps of this size before removal. Freeing a large file at once occupies the file system's
@@ -52,7 +53,7 @@ impl Pace {
         if took > TARGET_STEP_TIME {
             self.step = (self.step / 2).max(MIN_STEP_BYTES);
         } else if took < TARGET_STEP_TIME / 2 && self.unsynced >= self.step {
-            self.step = (self.step * 2).min(STEP_MAX);
+            self.step = (self.step * 2).min(MAX_STEP_BYTES);
         }
         self.unsynced = 0;
     }
@@ -76,7 +77,7 @@ fn sync(file: &dyn File, pace: &mut Pace, started: Instant) -> io::Result<()> {
 }
 
 impl Layer for Throttled {
-    type Kept = FileThrottle;
+    type FileState = FileThrottle;
 
     fn opened(&self, _: &Path) -> FileThrottle {
         FileThrottle(Mutex::new(Pace::INITIAL))
@@ -133,14 +134,14 @@ mod tests {
         disk.create_dir_all(Path::new("d")).unwrap();
         let file = disk.open(path, Open::CreateNew).unwrap();
         disk.sync_dir(Path::new("d")).unwrap();
-        let bytes: Vec<u8> = (0..5 * STEP_MAX + 77).map(|at| (at % 251) as u8).collect();
-        let (mut at, lengths) = (0, [1, 4096, 300_000, STEP_MAX as usize + 5, 70_000]);
+        let bytes: Vec<u8> = (0..5 * MAX_STEP_BYTES + 77).map(|at| (at % 251) as u8).collect();
+        let (mut at, lengths) = (0, [1, 4096, 300_000, MAX_STEP_BYTES as usize + 5, 70_000]);
         for len in lengths.iter().cycle() {
             let end = bytes.len().min(at + len);
             file.write_all_at(&bytes[at..end], at as u64).unwrap();
             let crashed = inner.crash(inner.op_count(), Survivors::None);
             let durable = crashed.open(path, Open::Existing).unwrap().len().unwrap();
-            assert!(durable + STEP_MAX >= end as u64, "{durable} of {end} bytes are durable");
+            assert!(durable + MAX_STEP_BYTES >= end as u64, "{durable} of {end} bytes are durable");
             at = end;
             if at == bytes.len() {
                 break;
@@ -167,9 +168,9 @@ mod tests {
         for _ in 0..10 {
             step(&mut pace, TARGET_STEP_TIME / 4);
         }
-        assert_eq!(pace, Pace { step: STEP_MAX, unsynced: 0 });
-        assert_eq!(step(&mut pace, TARGET_STEP_TIME * 3 / 4), STEP_MAX, "on target");
-        assert_eq!(step(&mut pace, TARGET_STEP_TIME * 2), STEP_MAX / 2);
+        assert_eq!(pace, Pace { step: MAX_STEP_BYTES, unsynced: 0 });
+        assert_eq!(step(&mut pace, TARGET_STEP_TIME * 3 / 4), MAX_STEP_BYTES, "on target");
+        assert_eq!(step(&mut pace, TARGET_STEP_TIME * 2), MAX_STEP_BYTES / 2);
         for _ in 0..10 {
             step(&mut pace, TARGET_STEP_TIME * 9);
         }

@@ -67,7 +67,7 @@ pub struct Resolver {
 impl Resolver {
     /// A resolver that only queries these servers: it has no search domains and ignores `/etc/hosts`. `servers` must
     /// not be empty.
-    pub fn of_servers(servers: Vec<SocketAddr>) -> Resolver {
+    pub fn with_servers(servers: Vec<SocketAddr>) -> Resolver {
         assert!(!servers.is_empty(), "a resolver needs at least one server");
         Resolver {
             servers,

@@ -19,7 +19,7 @@ impl Resolver {
 fn parse_resolv_conf(text: &str) -> Resolver {
     let mut servers = Vec::new();
     let mut search = Vec::new();
-    let mut resolver = Resolver::of_servers(vec![(Ipv4Addr::LOCALHOST, PORT).into()]);
+    let mut resolver = Resolver::with_servers(vec![(Ipv4Addr::LOCALHOST, PORT).into()]);
     for line in text.lines().map(|line| line.split(['#', ';']).next().unwrap_or_default()) {
         let mut words = line.split_whitespace();
         match words.next() {

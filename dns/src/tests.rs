@@ -28,7 +28,7 @@ fn finds_instances_and_addresses() {
         address("six.example.com", "::6"),
         ("broken.example.com".to_owned(), Record::Fail),
     ]);
-    let resolver = Resolver::of_servers(vec![server]);
+    let resolver = Resolver::with_servers(vec![server]);
     let found = resolver.srv("etcd-server", "example.com").unwrap();
     let found: Vec<_> = found.iter().map(|srv| (srv.port, srv.target.as_str())).collect();
     assert_eq!(found, [(2381, "b.example.com"), (2380, "c.example.com")]);
@@ -60,7 +60,7 @@ fn finds_all_names_of_an_address() {
         name("4.3.2.10.in-addr.arpa", "10-2-3-4.Clients.example.com"),
         name(six, "six.example.com"),
     ]);
-    let resolver = Resolver::of_servers(vec![server]);
+    let resolver = Resolver::with_servers(vec![server]);
     let lookup = |address: &str| resolver.names(address.parse().unwrap());
     assert_eq!(lookup("10.2.3.4").unwrap(), ["etcd-0.peers.example.com", "10-2-3-4.clients.example.com"]);
     assert_eq!(lookup("2001:db8::1").unwrap(), ["six.example.com"]);
@@ -71,7 +71,7 @@ fn finds_all_names_of_an_address() {
 fn a_truncated_answer_is_retried_over_tcp() {
     let target = |n| format!("member-{n}.a-rather-long-name.example.com");
     let zone = (0..100).map(|n| srv("_x._tcp.example.com", 0, 0, n, &target(n))).collect();
-    let found = Resolver::of_servers(vec![serve(zone)]).srv("x", "example.com").unwrap();
+    let found = Resolver::with_servers(vec![serve(zone)]).srv("x", "example.com").unwrap();
     let ports: std::collections::BTreeSet<u16> = found.iter().map(|srv| srv.port).collect();
     assert_eq!(ports, (0..100).collect());
     assert!(found.iter().all(|srv| srv.target == target(srv.port)));
@@ -83,9 +83,9 @@ fn the_next_server_is_queried_after_a_timeout() {
     let silent_address = silent.local_addr().unwrap();
     let server = serve(vec![address("a.example.com", "10.0.0.1")]);
     let short = Duration::from_millis(50);
-    let resolver = Resolver::of_servers(vec![silent_address, server]).with_timeout(short);
+    let resolver = Resolver::with_servers(vec![silent_address, server]).with_timeout(short);
     assert_eq!(resolver.addresses("a.example.com").unwrap(), ["10.0.0.1".parse::<IpAddr>().unwrap()]);
-    let resolver = Resolver::of_servers(vec![silent_address]).with_timeout(short);
+    let resolver = Resolver::with_servers(vec![silent_address]).with_timeout(short);
     let error = resolver.addresses("a.example.com").unwrap_err().to_string();
     assert_eq!(error, format!("lookup a.example.com on {silent_address}: i/o timeout"));
 }
@@ -120,7 +120,7 @@ fn malformed_answers_are_ignored_or_reported() {
         }
         round
     });
-    let resolver = Resolver { attempts: 1, ..Resolver::of_servers(vec![server]) }
+    let resolver = Resolver { attempts: 1, ..Resolver::with_servers(vec![server]) }
         .with_timeout(Duration::from_millis(200));
     let mut correct = 0;
     for _ in 0..300 {

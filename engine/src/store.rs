@@ -510,13 +510,13 @@ impl Store {
         self.durable.checkpoint
     }
 
-    /// Requests that the file shrinks as far as possible. [`Store::shrink_rests`] says when that is done.
+    /// Requests that the file shrinks as far as possible. [`Store::shrink_is_idle`] says when that is done.
     pub fn shrink_now(&mut self) {
         self.shrink.request();
     }
 
     /// Whether shrinking is idle: the file is small enough, or cannot shrink further.
-    pub fn shrink_rests(&self) -> bool {
+    pub fn shrink_is_idle(&self) -> bool {
         self.shrink.is_idle()
     }
 
@@ -604,7 +604,7 @@ impl Store {
     }
 
     /// The size of the pages that only old roots pin.
-    pub fn kept_for_readers_bytes(&self) -> u64 {
+    pub fn pinned_bytes(&self) -> u64 {
         self.reclaimer.pinned_pages() * PAGE as u64
     }
 

@@ -32,12 +32,6 @@ pub fn is_set(_name: &'static str) -> bool {
     false
 }
 
-/// Whether a test has planted this bug. The simulator must find each one (`sim/tests/sabotage.rs`).
-#[inline(always)]
-pub fn bug(name: &'static str) -> bool {
-    hit(name).is_some()
-}
-
 /// Plants a bug for the simulator to find: while the point `$name` is set, the function returns `$wrong` and skips its
 /// body.
 ///

@@ -54,7 +54,7 @@ pub struct Config {
     /// Runs the request handlers' blocking work, tasks and timers.
     pub runtime: &'static dyn Runtime,
     /// Throttle background I/O to keep foreground syncs fast: see [`Throttled`]. Off for simulated disks.
-    pub spares_disk: bool,
+    pub throttle_background_io: bool,
     /// Read the store through a memory map.
     pub map: bool,
     /// The log's I/O path.
@@ -146,7 +146,7 @@ impl Config {
             wal_dir: None,
             disk,
             runtime,
-            spares_disk: false,
+            throttle_background_io: false,
             map: true,
             wal_io: IoChoice::Auto,
             wal_segment_bytes: 64_000_000,
@@ -195,7 +195,11 @@ impl Config {
 
     /// The disk for bulk I/O that no client waits for.
     pub(crate) fn background_disk(&self) -> Arc<dyn Disk> {
-        if self.spares_disk { Arc::new(Layered(self.disk.clone(), Throttled)) } else { self.disk.clone() }
+        if self.throttle_background_io {
+            Arc::new(Layered(self.disk.clone(), Throttled))
+        } else {
+            self.disk.clone()
+        }
     }
 
     /// The directory of the store and of snapshots.

@@ -14,11 +14,11 @@ use crate::config::Config;
 use crate::error::FileError;
 
 /// The suffix of a database file that the transport has received with a snapshot.
-pub const STORED: &str = ".snap.db";
+pub const RECEIVED_DB_SUFFIX: &str = ".snap.db";
 
 /// The path at which the transport stores the database of the snapshot with this index.
 pub fn stored_snapshot(snap_dir: &Path, index: u64) -> PathBuf {
-    snap_dir.join(format!("{index:016x}{STORED}"))
+    snap_dir.join(format!("{index:016x}{RECEIVED_DB_SUFFIX}"))
 }
 
 /// Records the duration of each sync. Slow syncs of the store reveal a slow disk long before clients notice it.
@@ -26,7 +26,7 @@ pub fn stored_snapshot(snap_dir: &Path, index: u64) -> PathBuf {
 struct SyncTimer(Histogram);
 
 impl Layer for SyncTimer {
-    type Kept = Histogram;
+    type FileState = Histogram;
 
     fn opened(&self, _: &Path) -> Histogram {
         self.0.clone()

@@ -167,14 +167,14 @@ impl<L: Log> Node<L> {
         self.buffer_proposal(Entry { data, ..Entry::default() })
     }
 
-    /// Proposes a membership change. Do not call this while `is_changing_group`: raft would replace the change with an
-    /// empty entry.
+    /// Proposes a membership change. Do not call this while `has_pending_conf_change`: raft would replace the change
+    /// with an empty entry.
     ///
     /// # Errors
     /// `Dropped` if no leader is known.
     pub fn propose_conf_change(&mut self, change: raftpb::ConfChange) -> Result<(), RaftError> {
         self.buffer_proposal(transcode::conf_change_entry(change.encode_to_vec().into()))?;
-        // Flush now, so that `is_changing_group` sees the change.
+        // Flush now, so that `has_pending_conf_change` sees the change.
         self.flush_proposals();
         Ok(())
     }
@@ -265,7 +265,9 @@ impl<L: Log> Node<L> {
         // - A single voter wins at once, but raft asserts that a new leader's whole log is durable.
         // - A member with a stalled disk cannot serve as leader.
         // - During a snapshot installation, a candidate would read entries that were discarded.
-        if !self.is_single_voter_with_unsynced_log() && !self.is_disk_stalled() && !self.is_taking_snapshot()
+        if !self.is_single_voter_with_unsynced_log()
+            && !self.is_disk_stalled()
+            && !self.is_installing_snapshot()
         {
             self.raw.tick();
             self.reseed_election_timeout();
@@ -320,8 +322,8 @@ impl<L: Log> Node<L> {
     ///
     /// # Errors
     /// `Wal` if the log has failed.
-    pub fn make_room(&mut self) -> Result<(), RaftError> {
-        Ok(self.log.give_up_released()?)
+    pub fn purge_released_segments(&mut self) -> Result<(), RaftError> {
+        Ok(self.log.purge_released()?)
     }
 
     /// Whether the log is running out of disk space. Nothing is lost: once the segment is full, proposals wait in
@@ -385,7 +387,7 @@ impl<L: Log> Node<L> {
     pub fn step(&mut self, message: raftpb::Message) -> Result<(), RaftError> {
         self.flush_proposals();
         let Some(mut message) = inbound::validate(&self.raw.raft, message)? else { return Ok(()) };
-        if self.is_taking_snapshot() && message.msg_type == MessageType::MsgTimeoutNow {
+        if self.is_installing_snapshot() && message.msg_type == MessageType::MsgTimeoutNow {
             return Ok(());
         }
         if message.msg_type == MessageType::MsgReadIndex {
@@ -487,7 +489,7 @@ impl<L: Log> Node<L> {
     }
 
     /// Whether raft has accepted a snapshot that the owner has not applied yet.
-    pub fn is_taking_snapshot(&self) -> bool {
+    pub fn is_installing_snapshot(&self) -> bool {
         self.pending_snapshot.is_some()
     }
 

@@ -27,8 +27,8 @@ pub trait Log {
     fn event_fd(&self) -> Option<BorrowedFd<'_>>;
     /// See [`Wal::release_to`].
     fn release_to(&mut self, index: u64) -> Result<(), WalError>;
-    /// See [`Wal::give_up_released`].
-    fn give_up_released(&mut self) -> Result<(), WalError> {
+    /// See [`Wal::purge_released`].
+    fn purge_released(&mut self) -> Result<(), WalError> {
         Ok(())
     }
     /// See [`Wal::is_full`].
@@ -75,8 +75,8 @@ impl Log for Wal {
         Wal::release_to(self, index)
     }
 
-    fn give_up_released(&mut self) -> Result<(), WalError> {
-        Wal::give_up_released(self)
+    fn purge_released(&mut self) -> Result<(), WalError> {
+        Wal::purge_released(self)
     }
 
     fn is_full(&self) -> bool {

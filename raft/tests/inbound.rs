@@ -215,7 +215,7 @@ fn no_message_causes_a_panic() {
             {
                 node.applied(index);
             }
-            if node.is_taking_snapshot() {
+            if node.is_installing_snapshot() {
                 out.committed.clear();
             }
             for entry in out.committed.drain(..) {

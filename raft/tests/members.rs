@@ -52,18 +52,18 @@ fn a_change_is_pending_until_it_is_applied() {
     sim.elect();
     let mut out = Output::default();
     let node = sim.node(1);
-    assert!(!node.is_changing_group());
+    assert!(!node.has_pending_conf_change());
     node.propose_conf_change(change(ConfChangeType::ConfChangeAddLearnerNode, 2)).unwrap();
-    assert!(node.is_changing_group());
+    assert!(node.has_pending_conf_change());
     node.poll(&mut out).unwrap();
     let [committed] = out.committed.as_slice() else { panic!("{out:?}") };
     let Body::ConfChange(first) = &committed.body else { panic!("{out:?}") };
     assert_eq!((first.node_id(), first.id(), first.context()), (2, 77, &b"{}"[..]));
     // If the owner rejects the change, the membership stays the same.
     assert_eq!(node.apply_conf_change(None), conf_state(&[1], &[]));
-    assert!(node.is_changing_group());
+    assert!(node.has_pending_conf_change());
     node.applied(committed.index);
-    assert!(!node.is_changing_group());
+    assert!(!node.has_pending_conf_change());
 }
 
 /// A forwarded proposal with these changes, each followed by a normal entry.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep_until};
 use trilith_member::apply::members::{self, Member};
-use trilith_member::core::{Handle, LeaseAsked, Left, Outgoing, PeerEvent};
+use trilith_member::core::{Handle, LeaseCall, LeaseTtl, Outgoing, PeerEvent};
 use trilith_member::service::cluster::{Peers, Promoting};
 use trilith_member::status;
 use trilith_proto::ETCD_VERSION;
@@ -50,11 +50,11 @@ fn remote(member: Member) -> Remote {
 }
 
 /// Forwards a keep-alive or time-to-live request to the leader. The caller retries if its reply channel is dropped.
-async fn forward_lease_request(transport: Transport, handle: Handle, request: LeaseAsked) {
+async fn forward_lease_request(transport: Transport, handle: Handle, request: LeaseCall) {
     let leader = members::get(handle.root().view(), handle.facts().leader);
     let urls = leader.ok().flatten().map(|leader| leader.peer_urls).unwrap_or_default();
     match request {
-        LeaseAsked::Renew { id, answer } => {
+        LeaseCall::Renew { id, answer } => {
             let renewed = transport.lease_keep_alive(&urls, id, LEASE_TIMEOUT).await;
             match renewed {
                 Ok(ttl) => drop(answer.send(Ok(ttl))),
@@ -62,13 +62,13 @@ async fn forward_lease_request(transport: Transport, handle: Handle, request: Le
                 Err(error) => delay_retry(error, answer).await,
             }
         }
-        LeaseAsked::Left { id, keys, answer } => {
+        LeaseCall::TimeToLive { id, keys, answer } => {
             let response = transport.lease_time_to_live(&urls, id, keys, LEASE_TIMEOUT).await;
             match response {
                 Ok(response) => {
                     let response = response
                         .lease_time_to_live_response
-                        .map(|response| Left { header: None, ..response });
+                        .map(|response| LeaseTtl { header: None, ..response });
                     drop(answer.send(Ok(response)));
                 }
                 Err(PeerError::Refused { code: 404, .. }) => drop(answer.send(Ok(None))),

@@ -17,13 +17,13 @@ use trilith_member::core::{Core, Outgoing};
 use trilith_member::error::Fatal;
 use trilith_member::upkeep::{Job, JobKind, JobResult};
 
-use crate::background;
+use crate::idle_thread;
 
 /// The reason for a clean shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
     /// The caller requested it.
-    Asked,
+    Requested,
     /// The member was removed from its cluster.
     Removed,
 }
@@ -34,7 +34,9 @@ type RunningJob = Pin<Box<dyn Future<Output = Result<JobResult, Fatal>> + Send>>
 fn spawn(job: Job) -> RunningJob {
     match &job {
         // An installation can take minutes, so it gets its own thread, whose priority can be lowered.
-        Job::Install(install) => join(background::spawn_if(install.is_throttled(), move || job.run())),
+        Job::Install(install) => {
+            join(idle_thread::spawn_with_priority(install.is_throttled(), move || job.run()))
+        }
         _ => join(spawn_blocking(move || job.run())),
     }
 }
@@ -111,7 +113,7 @@ pub async fn run(
             break Ended::Removed;
         }
         if transfer_deadline.is_some_and(|at| !core.is_leader() || start.elapsed() >= at) {
-            break Ended::Asked;
+            break Ended::Requested;
         }
         let deadline = start + core.deadline();
         if timer.deadline() != deadline {
@@ -127,7 +129,7 @@ pub async fn run(
             biased;
             () = &mut shutdown, if transfer_deadline.is_none() => match core.hand_over() {
                 Some(timeout) => transfer_deadline = Some(start.elapsed() + timeout),
-                None => break Ended::Asked,
+                None => break Ended::Requested,
             },
             result = jobs.next_result() => core.finish_job(result?)?,
             () = handle.woken() => {}

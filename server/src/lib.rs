@@ -7,8 +7,8 @@
 #![forbid(unsafe_code)]
 
 pub mod auth;
-mod background;
 mod bootstrap;
+mod idle_thread;
 // The fields of its enum variants are self-explanatory.
 #[allow(missing_docs)]
 pub mod config;

@@ -13,7 +13,7 @@ use trilith_member::core::Handle;
 use trilith_member::url::Url;
 
 use crate::config::Config;
-use crate::metrics::{Calls, ServerMetrics};
+use crate::metrics::{CallMetrics, ServerMetrics};
 use crate::peer::Transport;
 use crate::rpc::{Api, Options, Server, Stop};
 use crate::tls;
@@ -56,7 +56,7 @@ impl Ports {
             http: bind(&config.web.client_urls)?,
             monitoring: Some(bind(&config.web.metrics_urls)?),
             metrics: Arc::new(ServerMetrics {
-                calls: Arc::new(Calls::new(config.web.extensive_metrics)),
+                calls: Arc::new(CallMetrics::new(config.web.extensive_metrics)),
                 features: config.gates.clone(),
                 certificates: tls.certificates(),
             }),

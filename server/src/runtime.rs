@@ -31,7 +31,7 @@ impl Runtime for Tokio {
 
 /// Lowers the priority of the calling thread below those that serve connections. It still makes progress when they are
 /// always busy, which a checkpoint needs.
-pub fn give_way() {
+pub fn lower_thread_priority() {
     // On Linux this affects only the calling thread. If it fails, the work still runs, but slows down other requests
     // more.
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {

@@ -157,7 +157,7 @@ fn keep_alive(socket: &TcpStream) -> io::Result<()> {
 }
 
 /// Applies [`LISTEN_BACKLOG`] to a listener that was bound with a shorter backlog.
-pub(crate) fn lengthen_queue(listener: impl AsFd) -> io::Result<()> {
+pub(crate) fn raise_backlog(listener: impl AsFd) -> io::Result<()> {
     Ok(rustix::net::listen(listener, LISTEN_BACKLOG.into())?)
 }
 
@@ -171,7 +171,7 @@ fn bind_unix(path: &Path) -> io::Result<Bound> {
         std::fs::remove_file(path)?;
     }
     let listener = UnixListener::bind(path)?;
-    lengthen_queue(&listener)?;
+    raise_backlog(&listener)?;
     Ok(Bound::Unix { listener, _file: UnlinkOnDrop(path.to_owned()) })
 }
 
@@ -238,7 +238,7 @@ impl Socket {
 
     /// Makes writes fail when they make no progress for `limit`.
     #[must_use]
-    pub fn with_stall_limit(self, limit: Duration) -> Socket {
+    pub fn with_write_timeout(self, limit: Duration) -> Socket {
         Socket { write_timeout: Some(limit), ..self }
     }
 

@@ -230,7 +230,7 @@ pub struct Step {
     /// The time since the start of the run.
     pub at: Duration,
     /// The action or fault.
-    pub what: Action,
+    pub action: Action,
 }
 
 /// The number of different keys.
@@ -247,7 +247,7 @@ pub fn write(seed: u64, seconds: u64) -> Vec<Step> {
     let rate = *random.pick(&[5, 20, 60]);
     let mut at = Duration::from_secs(2);
     while at < end {
-        steps.push(Step { at, what: Action::Op(op(&mut random)) });
+        steps.push(Step { at, action: Action::Op(op(&mut random)) });
         at += Duration::from_micros(random.below(2_000_000 / rate));
     }
     let kinds: Vec<u64> = (0..KINDS).filter(|_| random.one_in(2)).collect();
@@ -255,7 +255,7 @@ pub fn write(seed: u64, seconds: u64) -> Vec<Step> {
     let mut at = Duration::from_secs(3);
     while at < end && !kinds.is_empty() {
         let kind = *random.pick(&kinds);
-        steps.push(Step { at, what: Action::Fault(fault(&mut random, kind)) });
+        steps.push(Step { at, action: Action::Fault(fault(&mut random, kind)) });
         at += Duration::from_millis(random.below(2 * pause));
     }
     // This fault was added later. Its own random stream leaves the other steps of each seed unchanged.
@@ -265,7 +265,7 @@ pub fn write(seed: u64, seconds: u64) -> Vec<Step> {
         at += random.time(ms(1), ms(10_000));
         let (one, other, time) = (random.below(64), random.below(64), random.time(ms(500), ms(10_000)));
         let how = *random.pick(&[Misrouted::Swapped, Misrouted::Wrong, Misrouted::Stale]);
-        steps.push(Step { at, what: Action::Fault(Fault::Misrouted { one, other, how, time }) });
+        steps.push(Step { at, action: Action::Fault(Fault::Misrouted { one, other, how, time }) });
     }
     steps.sort_by_key(|step| step.at);
     steps

@@ -18,15 +18,23 @@ const CRATES: &[(&str, &[&str])] = &[
     ("engine", &["disk", "failpoint", "proto"]),
     ("raft", &["disk", "failpoint", "proto", "wal"]),
     ("member", &["disk", "engine", "failpoint", "proto", "raft", "wal"]),
-    ("server", &["disk", "dns", "engine", "failpoint", "member", "proto", "raft", "tls", "wal"]),
-    ("sim", &["disk", "engine", "failpoint", "member", "proto", "raft", "wal"]),
+    ("server", &["disk", "dns", "engine", "failpoint", "member", "proto", "tls", "wal"]),
+    ("sim", &["disk", "engine", "failpoint", "member", "proto", "wal"]),
     ("tools", &["disk", "dns", "engine", "proto", "tls", "wal"]),
     ("benches", &["proto", "testkit"]),
     ("benches/engine", &["disk", "engine", "testkit"]),
 ];
 
 /// Directories whose modules must not form a cycle, in addition to each crate's `src`.
-const LAYERED_DIRECTORIES: &[&str] = &["engine/src/mvcc"];
+const LAYERED_DIRECTORIES: &[&str] = &[
+    "engine/src/bolt",
+    "engine/src/checkpoint",
+    "engine/src/file",
+    "engine/src/mvcc",
+    "engine/src/tree",
+    "member/src/start",
+    "member/src/upkeep",
+];
 
 /// For each module, the sibling modules that it uses.
 type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
@@ -53,7 +61,8 @@ fn crates_and_their_tests_depend_downwards() {
             }
             let Some(other) = line.strip_prefix("trilith-") else { continue };
             let other = other.split(|c| !is_word_char(c)).next().unwrap_or_default();
-            let is_test_support = section == "[dev-dependencies]" && other == "testkit";
+            // A crate depends on itself to turn on a feature for its tests.
+            let is_test_support = section == "[dev-dependencies]" && ["testkit", name].contains(&other);
             if !is_test_support && !allowed.contains(&other) {
                 violations.push(format!("{name} must not have {other} in {section}"));
             }

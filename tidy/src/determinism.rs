@@ -22,38 +22,41 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("dns/src/testing.rs", UNNAMED_THREAD, "a name server for tests"),
     ("failpoint/src/", SLEEP, "a failpoint can sleep"),
     ("failpoint/src/http.rs", THREAD, "sets failpoints while others sleep"),
-    ("member/src/auth/jwt.rs", WALL_CLOCK, "expiry of signed tokens"),
+    ("member/src/log_value/time.rs", WALL_CLOCK, "timestamps in log lines"),
     ("member/src/metrics/", CLOCK, "durations are reported, and decide nothing"),
     ("member/src/trace.rs", WALL_CLOCK, "the id of a trace"),
-    ("server/src/background.rs", THREAD, "work at idle priority"),
-    ("server/src/bin/etcd.rs", THREAD, "returns free memory to the system"),
+    ("server/src/auth/jwt.rs", WALL_CLOCK, "expiry of signed tokens"),
     ("server/src/bin/etcd.rs", SLEEP, "returns free memory once a second"),
+    ("server/src/bin/etcd.rs", THREAD, "returns free memory to the system"),
     ("server/src/debug/", CLOCK, "the duration of a profile"),
-    ("server/src/debug/", WALL_CLOCK, "the timestamp of a profile"),
     ("server/src/debug/", SLEEP, "the collector waits for samples"),
+    ("server/src/debug/", WALL_CLOCK, "the timestamp of a profile"),
     ("server/src/discovery/", SLEEP, "backoff, and probes of an idle connection"),
     ("server/src/disk_space.rs", SLEEP, "the interval between checks"),
+    ("server/src/dispatch.rs", CLOCK, "backoff when the leader does not answer"),
     ("server/src/driver.rs", CLOCK, "passes the time to the core"),
     ("server/src/gateway/proxy.rs", SLEEP, "backoff when file descriptors run out"),
+    ("server/src/idle_thread.rs", THREAD, "work at idle priority"),
     ("server/src/logging/", WALL_CLOCK, "timestamps of lines and rotated files"),
     ("server/src/logging/mod.rs", THREAD, "writes the log lines"),
-    ("server/src/outlet.rs", CLOCK, "backoff when the leader does not answer"),
     ("server/src/peer/", CLOCK, "timeouts and heartbeats of connections"),
     ("server/src/peer/route.rs", WALL_CLOCK, "the answer to a probe contains the time"),
     ("server/src/rpc/", CLOCK, "deadlines and keepalive"),
     ("server/src/rpc/", SLEEP, "deadlines and keepalive"),
     ("server/src/rpc/server.rs", THREAD, "threads that serve connections"),
-    ("server/src/run.rs", WALL_CLOCK, "request ids begin at the start time"),
-    ("server/src/run.rs", SLEEP, "waits for a data directory that is in use"),
+    ("server/src/run/data_dir.rs", SLEEP, "waits for a data directory that is in use"),
+    ("server/src/run/start.rs", WALL_CLOCK, "request ids begin at the start time"),
+    ("server/src/runtime.rs", SLEEP, "the member's timers"),
     ("server/src/socket.rs", CLOCK, "write timeouts"),
     ("server/src/tls/mod.rs", CLOCK, "checks certificate files once a second"),
     ("server/src/tls/mod.rs", THREAD, "runs handshakes"),
     ("server/src/tls/self_signed.rs", WALL_CLOCK, "the validity of a certificate"),
     ("server/src/tracing/", CLOCK, "the duration of a span"),
     ("server/src/tracing/", WALL_CLOCK, "the start of a span"),
+    ("server/src/web/metrics.rs", CLOCK, "reads the current certificates"),
     ("sim/src/bin/", CLOCK, "reports the simulator's speed"),
-    ("wal/src/io.rs", THREAD, "writes and syncs without io_uring"),
     ("wal/src/io.rs", CLOCK, "the histogram of sync times"),
+    ("wal/src/io.rs", THREAD, "writes and syncs without io_uring"),
     ("wal/src/prepare.rs", THREAD, "prepares segments in the background"),
     ("wal/src/uring.rs", CLOCK, "the histogram of sync times"),
 ];
@@ -64,7 +67,9 @@ fn clocks_threads_and_randomness_are_used_only_where_listed() {
     let mut unused: BTreeSet<_> = ALLOWED.iter().collect();
     for source in SOURCES.iter().filter(|source| !EXEMPT.iter().any(|name| source.path.starts_with(name))) {
         for call in [WALL_CLOCK, CLOCK, THREAD, UNNAMED_THREAD, SLEEP, RANDOM] {
-            let calls = |line: &str| line.contains(call) && !line.trim_start().starts_with("fn ");
+            let calls = |line: &str| {
+                line.replace("idle_thread::", "").contains(call) && !line.trim_start().starts_with("fn ")
+            };
             if !source.production_code().lines().any(calls) {
                 continue;
             }

@@ -9,7 +9,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 /// The names and the serial number of a certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct CertificateInfo {
     /// The last common name of the subject, or empty.
     pub common_name: String,
     /// The IP addresses among its subject alternative names.
@@ -25,21 +25,21 @@ pub(crate) fn not_after(der: &CertificateDer<'_>) -> Option<i64> {
     parse(der).ok().map(|parsed| parsed.validity().not_after.timestamp())
 }
 
-impl Facts {
+impl CertificateInfo {
     /// Parses a certificate in DER.
     ///
     /// # Errors
     /// The bytes are not a certificate.
-    pub fn of(der: &CertificateDer<'_>) -> Result<Facts, CertificateError> {
-        Ok(Facts::from_parsed(&parse(der)?))
+    pub fn parse(der: &CertificateDer<'_>) -> Result<CertificateInfo, CertificateError> {
+        Ok(CertificateInfo::from_parsed(&parse(der)?))
     }
 
-    fn from_parsed(parsed: &X509Certificate<'_>) -> Facts {
+    fn from_parsed(parsed: &X509Certificate<'_>) -> CertificateInfo {
         let names = parsed.subject().iter_common_name().filter_map(|name| name.as_str().ok());
-        let mut facts = Facts {
+        let mut facts = CertificateInfo {
             common_name: names.last().unwrap_or_default().to_owned(),
             serial: strip_leading_zeros(parsed.raw_serial()),
-            ..Facts::default()
+            ..CertificateInfo::default()
         };
         let alternatives = parsed.subject_alternative_name().ok().flatten();
         for name in alternatives.iter().flat_map(|names| &names.value.general_names) {
@@ -54,7 +54,7 @@ impl Facts {
 
     /// Whether the certificate is valid for an IP address (with or without brackets) or a host name. A `*` matches the
     /// first label of a name. The common name is ignored.
-    pub fn is_for(&self, host: &str) -> bool {
+    pub fn is_valid_for(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
         match bare.parse::<IpAddr>() {
             Ok(ip) => self.ip_addresses.iter().any(|own| own.to_canonical() == ip.to_canonical()),
@@ -129,23 +129,23 @@ mod tests {
 
     #[test]
     fn hosts_match_addresses_names_and_wildcards() {
-        let facts = Facts {
+        let facts = CertificateInfo {
             ip_addresses: vec!["10.0.0.1".parse().unwrap(), "::1".parse().unwrap()],
             dns_names: ["a.example.com", "*.b.example", "*", "*.*.c", "d."].map(str::to_owned).to_vec(),
             common_name: "cn.example".into(),
-            ..Facts::default()
+            ..CertificateInfo::default()
         };
         let valid = "10.0.0.1 ::1 [::1] ::ffff:10.0.0.1 A.example.COM a.example.com. x.b.example \
                      *.B.example * *.*.c d.";
         for good in valid.split(' ') {
-            assert!(facts.is_for(good), "{good}");
+            assert!(facts.is_valid_for(good), "{good}");
         }
         for bad in
             "10.0.0.2 b.example x.y.b.example .b.example cn.example  x *.example.com a.example.com.. x.y.c d \
                     -.b.example \u{fc}.b.example ."
                 .split(' ')
         {
-            assert!(!facts.is_for(bad), "{bad}");
+            assert!(!facts.is_valid_for(bad), "{bad}");
         }
     }
 }

@@ -18,7 +18,7 @@ use x509_parser::prelude::GeneralName;
 use crate::certificate::parse;
 use crate::chain::{self, Purpose};
 use crate::files::Authorities;
-use crate::{Facts, names, pem};
+use crate::{CertificateInfo, names, pem};
 
 const MEMORY_BYTES: u64 = 256 << 20;
 const SECONDS: u64 = 2;
@@ -119,8 +119,8 @@ fn changed_signed_content_is_refused() {
         if changed.check() && which < 2 {
             assert_eq!(content(&changed.0[which]).unwrap(), contents[which]);
         }
-        if let Ok(facts) = Facts::of(&changed.0[0]) {
-            facts.is_for("c.b.example");
+        if let Ok(facts) = CertificateInfo::parse(&changed.0[0]) {
+            facts.is_valid_for("c.b.example");
         }
     });
 }

@@ -21,8 +21,8 @@ mod signature;
 mod source;
 mod verify;
 
-pub use certificate::Facts;
+pub use certificate::CertificateInfo;
 pub use error::Error;
-pub use error_text::words;
+pub use error_text::error_text;
 pub use limits::Limits;
 pub use source::{Configs, Settings, Source};

@@ -10,7 +10,7 @@ use rustls::{
 };
 use x509_parser::asn1_rs::{Any, FromDer};
 
-use crate::certificate::{Facts, parse};
+use crate::certificate::{CertificateInfo, parse};
 use crate::chain::{self, Purpose};
 use crate::files::Authorities;
 use crate::signature::{Method, TLS_SCHEMES, is_tls13_scheme, verify};
@@ -27,22 +27,26 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
-    fn check(&self, leaf: &Facts, intermediates: &[CertificateDer<'_>]) -> Result<(), CertificateError> {
-        let is_revoked = |facts: &Facts| self.revoked.contains(&facts.serial);
+    fn check(
+        &self,
+        leaf: &CertificateInfo,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Result<(), CertificateError> {
+        let is_revoked = |facts: &CertificateInfo| self.revoked.contains(&facts.serial);
         if is_revoked(leaf) {
             return Err(CertificateError::Revoked);
         }
         // Without a revocation list, the other certificates are not parsed: a malformed one must not fail the
         // handshake if the chain does not need it.
         for other in intermediates.iter().filter(|_| !self.revoked.is_empty()) {
-            if is_revoked(&Facts::of(other)?) {
+            if is_revoked(&CertificateInfo::parse(other)?) {
                 return Err(CertificateError::Revoked);
             }
         }
         let allowed = if !self.common_names.is_empty() {
             self.common_names.contains(&leaf.common_name)
         } else {
-            self.hostnames.is_empty() || self.hostnames.iter().any(|host| leaf.is_for(host))
+            self.hostnames.is_empty() || self.hostnames.iter().any(|host| leaf.is_valid_for(host))
         };
         // Only this check returns `NotValidForName`, so `error_text` can translate it to etcd's text for it.
         if allowed { Ok(()) } else { Err(CertificateError::NotValidForName) }
@@ -83,7 +87,7 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         chain::check(end_entity, intermediates, &self.authorities, Purpose::Client, now)?;
-        self.rules.check(&Facts::of(end_entity)?, intermediates)?;
+        self.rules.check(&CertificateInfo::parse(end_entity)?, intermediates)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -129,8 +133,8 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let Some(authorities) = &self.authorities else { return Ok(ServerCertVerified::assertion()) };
         chain::check(end_entity, intermediates, authorities, Purpose::Server, now)?;
-        let facts = Facts::of(end_entity)?;
-        if !facts.is_for(&server_name.to_str()) {
+        let facts = CertificateInfo::parse(end_entity)?;
+        if !facts.is_valid_for(&server_name.to_str()) {
             let addresses = facts.ip_addresses.iter().map(ToString::to_string);
             let presented = facts.dns_names.iter().cloned().chain(addresses).collect();
             let expected = server_name.to_owned();

@@ -8,12 +8,12 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use authority::{
-    Authority, Change, Files, Pair, as_usual, ca, expired, no_ca, renewed, self_signed, server_only,
-    signs_no_certificates,
+    Authority, Change, Files, Pair, ca, expired, no_ca, renewed, self_signed, server_only,
+    signs_no_certificates, unchanged,
 };
 use rcgen::{BasicConstraints, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, NameConstraints};
 use rustls::{ClientConnection, ProtocolVersion, ServerConnection};
-use trilith_tls::{Configs, Limits, Settings, Source, words};
+use trilith_tls::{Configs, Limits, Settings, Source, error_text};
 
 /// Runs a handshake. Returns the negotiated version and cipher suite, or the error. If both sides fail, the error is
 /// the server's.
@@ -22,7 +22,7 @@ fn handshake(server: &Configs, client: &Configs, host: &str) -> Result<(Protocol
     let name = host.to_owned().try_into().unwrap();
     let mut client = ClientConnection::new(client.client.clone(), name).unwrap();
     let mut failed: [Option<String>; 2] = [None, None];
-    let to_text = |error: rustls::Error| words(&io::Error::other(error));
+    let to_text = |error: rustls::Error| error_text(&io::Error::other(error));
     loop {
         let mut to_server = Vec::new();
         while client.wants_write() {
@@ -76,7 +76,7 @@ impl Fixture {
     }
 
     fn listener(&self) -> Settings {
-        let pair = self.authority.pair("server", &["127.0.0.1", "localhost"], 10, as_usual);
+        let pair = self.authority.pair("server", &["127.0.0.1", "localhost"], 10, unchanged);
         let (cert_file, key_file) = self.files.pair("server", &pair);
         Settings { cert_file, key_file, trusted_ca_file: self.files.path("ca.pem"), ..Settings::default() }
     }
@@ -108,13 +108,13 @@ fn a_trusted_certificate_must_be_a_valid_ca_to_sign_others() {
         fixture.files.put("both.pem", format!("{}{}", fixture.authority.pem(), pinned.pem()));
         let both = fixture.files.path("both.pem");
         let server = configs(Settings { trusted_ca_file: both.clone(), ..fixture.listener() });
-        let good = fixture.authority.pair("alice", &[], 11, as_usual);
+        let good = fixture.authority.pair("alice", &[], 11, unchanged);
         handshake(&server, &fixture.client(&good), "localhost").unwrap();
-        let signed = pinned.pair("alice", &[], 11, as_usual);
+        let signed = pinned.pair("alice", &[], 11, unchanged);
         let refused = handshake(&server, &fixture.client(&signed), "localhost").unwrap_err();
         assert!(refused.contains(reason), "{number}: {refused}");
         // The same rule applies to server certificates.
-        let pair = pinned.pair("server", &["localhost"], 12, as_usual);
+        let pair = pinned.pair("server", &["localhost"], 12, unchanged);
         let (cert_file, key_file) = fixture.files.pair("other", &pair);
         let server = configs(Settings { cert_file, key_file, ..fixture.listener() });
         let client = configs(Settings { trusted_ca_file: both, ..Settings::default() });
@@ -135,17 +135,17 @@ fn clients_without_a_valid_certificate_are_refused() {
     let server = configs(fixture.listener());
     assert!(server.server.as_ref().unwrap().send_tls13_tickets == 0, "no session is resumed");
     let own = |change| fixture.authority.pair("alice", &[], 11, change);
-    handshake(&server, &fixture.client(&own(as_usual)), "localhost").unwrap();
-    handshake(&server, &fixture.client(&own(as_usual)), "127.0.0.1").unwrap();
+    handshake(&server, &fixture.client(&own(unchanged)), "localhost").unwrap();
+    handshake(&server, &fixture.client(&own(unchanged)), "127.0.0.1").unwrap();
     let other = Authority::new("another authority");
     for (client, error) in [
         (fixture.anonymous_client(), "tls: client didn't provide a certificate"),
         (
-            fixture.client(&other.pair("alice", &[], 11, as_usual)),
+            fixture.client(&other.pair("alice", &[], 11, unchanged)),
             "tls: failed to verify certificate: x509: certificate signed by unknown authority",
         ),
         (
-            fixture.client(&Authority::new("the authority").pair("alice", &[], 11, as_usual)),
+            fixture.client(&Authority::new("the authority").pair("alice", &[], 11, unchanged)),
             "tls: failed to verify certificate:",
         ),
         (
@@ -154,7 +154,7 @@ fn clients_without_a_valid_certificate_are_refused() {
         ),
         (fixture.client(&own(server_only)), "tls: failed to verify certificate:"),
         (
-            fixture.client(&self_signed("alice", &[], as_usual)),
+            fixture.client(&self_signed("alice", &[], unchanged)),
             "tls: failed to verify certificate: x509: certificate signed by unknown authority",
         ),
     ] {
@@ -186,8 +186,8 @@ fn servers_are_checked_for_their_name_and_authority() {
 #[test]
 fn allowed_names_and_revocation_lists_are_enforced() {
     let fixture = Fixture::new("names");
-    let alice = fixture.authority.pair("alice", &["alice.example", "10.1.2.3"], 11, as_usual);
-    let bob = fixture.authority.pair("bob", &["bob.example"], 300, as_usual);
+    let alice = fixture.authority.pair("alice", &["alice.example", "10.1.2.3"], 11, unchanged);
+    let bob = fixture.authority.pair("bob", &["bob.example"], 300, unchanged);
     let texts = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
     let by_cn = configs(Settings { allowed_cns: texts(&["carol", "alice"]), ..fixture.listener() });
     let by_name = configs(Settings { allowed_hostnames: texts(&["x", "10.1.2.3"]), ..fixture.listener() });
@@ -217,7 +217,7 @@ fn allowed_names_and_revocation_lists_are_enforced() {
     }
     // A revoked intermediate CA invalidates the chain.
     let below = fixture.authority.below("below");
-    let mut carol = below.pair("carol", &[], 12, as_usual);
+    let mut carol = below.pair("carol", &[], 12, unchanged);
     carol.cert += &below.pem();
     handshake(&configs(fixture.listener()), &fixture.client(&carol), "localhost").unwrap();
     let crl_file = fixture.files.put("list.pem", fixture.authority.revoke(&[2]).0);
@@ -298,7 +298,7 @@ fn keys_that_ring_does_not_support_work() {
             handshake(&both, &both, "localhost").unwrap();
             handshake(
                 &both,
-                &fixture.client(&fixture.authority.pair("alice", &[], 11, as_usual)),
+                &fixture.client(&fixture.authority.pair("alice", &[], 11, unchanged)),
                 "localhost",
             )
             .unwrap_err();
@@ -349,7 +349,7 @@ fn ca_constraints_apply_to_the_whole_chain() {
         let server =
             configs(Settings { trusted_ca_file: fixture.files.path("root.pem"), ..fixture.listener() });
         let below = root.below("below");
-        let mut alice = below.pair("alice", &["alice.example"], 11, as_usual);
+        let mut alice = below.pair("alice", &["alice.example"], 11, unchanged);
         alice.cert += &below.pem();
         let outcome = handshake(&server, &fixture.client(&alice), "localhost");
         assert_eq!(
@@ -364,7 +364,7 @@ fn ca_constraints_apply_to_the_whole_chain() {
 fn files_may_have_any_supported_encoding() {
     let fixture = Fixture::new("encodings");
     let listener = fixture.listener();
-    let alice = fixture.client(&fixture.authority.pair("alice", &[], 11, as_usual));
+    let alice = fixture.client(&fixture.authority.pair("alice", &[], 11, unchanged));
     let files = [&listener.cert_file, &listener.key_file, &listener.trusted_ca_file];
     let texts = files.map(|path| std::fs::read_to_string(path).unwrap());
     let encodings: [fn(&str) -> Vec<u8>; 5] = [
@@ -444,8 +444,8 @@ fn changed_files_are_reloaded_unless_they_are_invalid() {
     let crl_file = fixture.files.put("list.pem", fixture.authority.revoke(&[1000]).0);
     let source = open(Settings { crl_file, ..fixture.listener() });
     let (alice, bob) = (
-        fixture.authority.pair("alice", &[], 11, as_usual),
-        fixture.authority.pair("bob", &[], 12, as_usual),
+        fixture.authority.pair("alice", &[], 11, unchanged),
+        fixture.authority.pair("bob", &[], 12, unchanged),
     );
     let (alice, bob) = (fixture.client(&alice), fixture.client(&bob));
     let begin = Instant::now();
@@ -468,9 +468,9 @@ fn changed_files_are_reloaded_unless_they_are_invalid() {
 
     // Adds a CA and rotates the server's certificate. Neither takes effect until the matching key arrives.
     let other = Authority::new("other");
-    let carol = fixture.client(&other.pair("carol", &[], 13, as_usual));
+    let carol = fixture.client(&other.pair("carol", &[], 13, unchanged));
     handshake(&at(5), &carol, "localhost").unwrap_err();
-    let pair = fixture.authority.pair("server", &["moved"], 14, as_usual);
+    let pair = fixture.authority.pair("server", &["moved"], 14, unchanged);
     fixture.files.put("server.crt", &pair.cert);
     fixture.files.put("ca.pem", format!("{}{}", fixture.authority.pem(), other.pem()));
     handshake(&at(6), &carol, "localhost").unwrap_err();
@@ -508,7 +508,7 @@ fn errors_name_the_missing_or_invalid_file() {
         assert!(error(settings).starts_with(&format!("open {dir}/nothing: ")));
     }
     let empty = fixture.files.put("empty", "");
-    let stray = fixture.files.pair("stray", &fixture.authority.pair("stray", &[], 15, as_usual)).1;
+    let stray = fixture.files.pair("stray", &fixture.authority.pair("stray", &[], 15, unchanged)).1;
     for (settings, file) in [
         (Settings { cert_file: empty.clone(), ..listener.clone() }, "empty"),
         (Settings { key_file: empty.clone(), ..listener.clone() }, "empty"),

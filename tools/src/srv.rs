@@ -42,7 +42,7 @@ mod tests {
             record("etcd-client-ssl", 0, 2381, "c.example.com"),
             record("etcd-client-x", 0, 2382, "d.example.com"),
         ]);
-        let resolver = Resolver::of_servers(vec![server]);
+        let resolver = Resolver::with_servers(vec![server]);
         assert_eq!(
             endpoints(&resolver, "example.com", "", true).unwrap(),
             ["https://c.example.com.:2381", "http://b.example.com.:2380", "http://a.example.com.:2379"]

@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tonic::transport::{Channel, Endpoint, Uri};
-use trilith_tls::{Settings, Source, words};
+use trilith_tls::{Settings, Source, error_text};
 
 use crate::exit::Failure;
 use crate::flags::Flags;
@@ -276,7 +276,7 @@ async fn handshake(
     let Some((name, config)) = tls else { return Ok(Box::new(socket)) };
     let connected = TlsConnector::from(config).connect(name, socket).await;
     let stream = connected.map_err(|error| {
-        io::Error::new(error.kind(), format!("authentication handshake failed: {}", words(&error)))
+        io::Error::new(error.kind(), format!("authentication handshake failed: {}", error_text(&error)))
     })?;
     Ok(Box::new(stream))
 }

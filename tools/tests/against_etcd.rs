@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::Duration;
 
-use authority::{Authority, Files, as_usual};
+use authority::{Authority, Files, unchanged};
 use real_etcd::{Etcd, THEIRS, compare};
 
 const OURS: &str = env!("CARGO_BIN_EXE_etcdctl");
@@ -360,9 +360,9 @@ fn connects_to_a_real_etcd_over_tls() {
     let authority = Authority::new("the authority");
     let flag = |flag: &str, file: &str| format!("{flag}={}", files.path(file).display());
     files.put("ca.pem", authority.pem());
-    files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, as_usual));
-    files.pair("alice", &authority.pair("alice", &[], 11, as_usual));
-    files.pair("eve", &Authority::new("another").pair("eve", &[], 12, as_usual));
+    files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, unchanged));
+    files.pair("alice", &authority.pair("alice", &[], 11, unchanged));
+    files.pair("eve", &Authority::new("another").pair("eve", &[], 12, unchanged));
     let flags = [
         flag("--cert-file", "server.crt"),
         flag("--key-file", "server.key"),

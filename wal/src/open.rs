@@ -196,7 +196,7 @@ impl Wal {
         if options.fsync {
             // After a failed sync, the page cache may hold clean pages that never reached the disk.
             let maybe_unsynced = &bytes[end.durable_end..end.at];
-            let written = segment.file().write_again(maybe_unsynced, end.durable_end as u64);
+            let written = segment.file().rewrite(maybe_unsynced, end.durable_end as u64);
             written.map_err(io_error("write", segment.path()))?;
             segment.sync()?;
         }

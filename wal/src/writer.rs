@@ -567,7 +567,7 @@ impl Wal {
     }
 
     /// Recycles all released segments regardless of `max_segments`, to free disk space.
-    pub fn give_up_released(&mut self) -> Result<(), WalError> {
+    pub fn purge_released(&mut self) -> Result<(), WalError> {
         self.check_not_failed()?;
         while !self.released.is_empty() {
             let result = self.recycle_oldest().map(drop);

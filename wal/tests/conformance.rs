@@ -203,11 +203,11 @@ fn released_segments_can_be_purged_on_demand() {
         let mut wal = Wal::create(options.clone(), OWNER).unwrap();
         append_run(&mut wal, 1, 500, 1000);
         wal.flush().unwrap();
-        wal.give_up_released().unwrap();
+        wal.purge_released().unwrap();
         let all = segments(&*options.disk, &options.dir).len();
         wal.release_to(490).unwrap();
         assert!(all > 7 && segments(&*options.disk, &options.dir).len() == all);
-        wal.give_up_released().unwrap();
+        wal.purge_released().unwrap();
         append_run(&mut wal, 501, 510, 1000);
         wal.flush().unwrap();
         drop(wal);

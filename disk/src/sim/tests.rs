@@ -175,13 +175,13 @@ fn a_rewrite_on_a_full_copy_on_write_disk_succeeds_if_the_device_has_the_bytes()
     disk.set_copy_on_write(true);
     disk.set_limit(Some(disk.used()));
     let (from, to) = (5000, (2 << 20) + 77);
-    file.write_again(&bytes[from..to], from as u64).unwrap();
+    file.rewrite(&bytes[from..to], from as u64).unwrap();
     let mut other = bytes[from..to].to_vec();
     *other.last_mut().unwrap() ^= 1;
-    let error = file.write_again(&other, from as u64).unwrap_err();
+    let error = file.rewrite(&other, from as u64).unwrap_err();
     assert!(crate::file::is_no_space(&error), "the device has different bytes: {error}");
     let before = disk.op_count();
     disk.set_limit(None);
-    file.write_again(&bytes[from..to], from as u64).unwrap();
+    file.rewrite(&bytes[from..to], from as u64).unwrap();
     assert_eq!(disk.op_count(), before + 1, "with free space the bytes are rewritten");
 }

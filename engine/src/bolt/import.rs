@@ -57,7 +57,7 @@ pub struct Imported {
     /// Number of entries copied from all buckets.
     pub entries: u64,
     /// Names of buckets that etcd does not have. They were not copied.
-    pub left_out: Vec<String>,
+    pub skipped_buckets: Vec<String>,
 }
 
 /// Imports a file. `progress` is called from time to time with the bytes done and the total.
@@ -125,11 +125,11 @@ fn build_store(
         done: 0,
         progress,
     };
-    let mut left_out = Vec::new();
+    let mut skipped_buckets = Vec::new();
     for bucket in file.buckets()? {
         match BUCKETS.iter().find(|(name, _)| name.as_bytes() == bucket.name) {
             Some((name, tree)) => importer.bucket(&bucket, name, *tree)?,
-            None => left_out.push(bucket.name.escape_ascii().to_string()),
+            None => skipped_buckets.push(bucket.name.escape_ascii().to_string()),
         }
     }
     importer.bump_revision(options.bump_revision)?;
@@ -140,7 +140,7 @@ fn build_store(
     checkpoint(&mut store)?;
     let view = store.view();
     let (revision, compact_revision) = (view.revision(), view.compact_revision());
-    Ok(Imported { applied, revision, compact_revision, entries, left_out })
+    Ok(Imported { applied, revision, compact_revision, entries, skipped_buckets })
 }
 
 fn checkpoint(store: &mut Store) -> Result<(), StoreError> {

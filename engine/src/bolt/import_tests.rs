@@ -64,7 +64,11 @@ fn an_imported_etcd_snapshot_keeps_its_hashes_and_keys() {
     let status = &facts("status")[0];
     assert_eq!(imported.revision.to_string(), status[1]);
     assert_eq!(imported.entries.to_string(), status[2]);
-    assert!(imported.applied.0 > 300 && imported.applied == store.applied() && imported.left_out.is_empty());
+    assert!(
+        imported.applied.0 > 300
+            && imported.applied == store.applied()
+            && imported.skipped_buckets.is_empty()
+    );
     for fact in facts("hashkv") {
         let (hash, compacted, _) = store.view().hash_kv(fact[0].parse().unwrap()).unwrap();
         assert_eq!([hash.to_string(), compacted.to_string()], fact[1..], "HashKV at {}", fact[0]);

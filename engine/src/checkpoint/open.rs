@@ -80,7 +80,7 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
                     bolt_bytes: meta.bolt_bytes(),
                 };
                 // After a failed sync, the page cache may show this page although it never reached the disk.
-                source.write_again(&source.read(*slot, PAGE)?, *slot)?;
+                source.rewrite(&source.read(*slot, PAGE)?, *slot)?;
                 source.sync()?;
                 let meta = meta.clone();
                 return Ok(Opened { source, meta, index, durable, space, held, next_checkpoint });

@@ -21,7 +21,7 @@ pub struct Damage {
     /// The page number; for an extent, that of its first page.
     pub page: u64,
     /// The error text, which names file, page and field.
-    pub what: String,
+    pub message: String,
 }
 
 #[derive(Debug, Default)]
@@ -54,7 +54,7 @@ impl DamageLog {
     pub(crate) fn add(&self, tree: TreeId, page: u64, error: &StoreError) {
         let mut found = self.found();
         if found.pages.len() < PAGES_MAX && found.pages.insert(page) {
-            found.unreported.push(Damage { tree, page, what: error.to_string() });
+            found.unreported.push(Damage { tree, page, message: error.to_string() });
             self.any.store(true, Ordering::Release);
         }
     }

@@ -201,9 +201,9 @@ impl Source {
         self.file.write_all_at(bytes, page * PAGE as u64).map_err(self.io("write"))
     }
 
-    /// Writes bytes again that the file shows already, see [`File::write_again`]. Errors: Io.
-    pub(crate) fn write_again(&self, bytes: &[u8], page: u64) -> Result<(), StoreError> {
-        self.file.write_again(bytes, page * PAGE as u64).map_err(self.io("write"))
+    /// Writes bytes again that the file shows already, see [`File::rewrite`]. Errors: Io.
+    pub(crate) fn rewrite(&self, bytes: &[u8], page: u64) -> Result<(), StoreError> {
+        self.file.rewrite(bytes, page * PAGE as u64).map_err(self.io("write"))
     }
 
     /// Marks pages that this process has just written as verified.
@@ -384,7 +384,7 @@ impl Source {
     /// Reads whole pages from the medium, bypassing the page cache. Does not verify them.
     pub(crate) fn read_medium(&self, page: u64, len: usize) -> Result<Arc<[u8]>, StoreError> {
         self.check_in_file(page, len)?;
-        let bytes = self.file.read_medium_at(page * PAGE as u64, len).map_err(self.io("read"))?;
+        let bytes = self.file.read_direct_at(page * PAGE as u64, len).map_err(self.io("read"))?;
         Ok(bytes[..].into())
     }
 

@@ -152,7 +152,7 @@ fn the_scrub_finds_keys_out_of_bounds() {
         let (cell, moved) = if last { (0, key(1)) } else { (leaf.keys.len() - 1, key(u32::MAX)) };
         let damage = scrub(&with_key(&valid, leaf, cell, &moved));
         let [found] = &damage[..] else { panic!("{damage:?}") };
-        assert!(found.page == leaf.page as u64 && found.what.contains(KEY_BOUNDS), "{found:?}");
+        assert!(found.page == leaf.page as u64 && found.message.contains(KEY_BOUNDS), "{found:?}");
     }
 }
 

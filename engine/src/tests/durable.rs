@@ -212,12 +212,12 @@ fn a_reader_that_stalls_keeps_what_it_reads_and_no_more() {
         }
         put(&mut store, round);
         let readers = roots.len() as u64;
-        assert!(store.kept_for_readers_bytes() <= readers * in_use, "round {round}");
+        assert!(store.pinned_bytes() <= readers * in_use, "round {round}");
         // Extents need contiguous space, so some is lost to gaps.
         let most = alone + readers * in_use + in_use / 4;
         assert!(store.size_bytes() <= most, "round {round}: {} bytes of {most}", store.size_bytes());
     }
-    assert!(store.kept_for_readers_bytes() > in_use, "both keep most of what they read");
+    assert!(store.pinned_bytes() > in_use, "both keep most of what they read");
     for (root, round) in &roots {
         let mut cursor = root.view().seek(TreeId::Index, b"").unwrap();
         for _ in 0..2000 {
@@ -227,7 +227,7 @@ fn a_reader_that_stalls_keeps_what_it_reads_and_no_more() {
     }
     drop(roots);
     put(&mut store, 90);
-    assert_eq!(store.kept_for_readers_bytes(), 0);
+    assert_eq!(store.pinned_bytes(), 0);
 }
 
 #[test]

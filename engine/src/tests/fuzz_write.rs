@@ -116,7 +116,7 @@ fn checkpoint(store: &mut Store) -> Result<(), StoreError> {
 fn shrink(store: &mut Store, rng: &mut Rng) -> Result<(), StoreError> {
     store.shrink_now();
     for _ in 0..JOB_STEPS_MAX {
-        if store.shrink_rests() || rng.one_in(100) {
+        if store.shrink_is_idle() || rng.one_in(100) {
             return Ok(());
         }
         if let Some(scan) = store.begin_shrink_scan() {

@@ -77,7 +77,7 @@ fn flipped_bits_are_found_and_named() {
         let found = store.take_damage();
         let [damage] = &found[..] else { panic!("{tree:?}, page {page}, byte {at}: {found:?}") };
         assert_eq!((damage.tree, damage.page), (tree, page), "byte {at}: {damage:?}");
-        assert!(damage.what.contains("d/db: page ") && damage.what.contains("checksum"), "{damage:?}");
+        assert!(damage.message.contains("d/db: page ") && damage.message.contains("checksum"), "{damage:?}");
         disk.corrupt(path, at, mask).unwrap();
     }
     // Damages several pages at once. Those below a damaged branch can be found only after it is repaired.

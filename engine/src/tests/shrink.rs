@@ -16,7 +16,7 @@ fn shrink_fully(store: &mut Store) -> usize {
             checkpoint(store);
             checkpoints += 1;
         } else if !shrink_a_little(store, 16) && !store.shrink_wants_checkpoint() {
-            assert!(store.shrink_rests(), "nothing to do, but not idle");
+            assert!(store.shrink_is_idle(), "nothing to do, but not idle");
             return checkpoints;
         }
     }
@@ -85,7 +85,7 @@ fn shrinks(options: crate::Options, entries: usize, value: usize) {
     assert_eq!(store.size_bytes().next_multiple_of(64 * 4096).max(file), file);
     // On request, the file shrinks as far as possible.
     store.shrink_now();
-    assert!(!store.shrink_rests());
+    assert!(!store.shrink_is_idle());
     shrink_fully(&mut store);
     store.check().unwrap();
     let file = store.file_bytes();

@@ -244,7 +244,7 @@ impl<'r> Run<'r> {
             self.remove();
         }
         self.store().shrink_now();
-        while !self.store().shrink_rests() {
+        while !self.store().shrink_is_idle() {
             self.shrink();
             if self.store().shrink_wants_checkpoint() {
                 self.checkpoint();

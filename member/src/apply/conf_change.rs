@@ -75,16 +75,16 @@ fn change_members(store: &mut Store, change: &ConfChange, max_learners: usize) -
 fn kind(change: &ConfChange) -> Result<ConfChangeType, ApplyError> {
     let number = change.r#type.unwrap_or_default();
     ConfChangeType::try_from(number)
-        .map_err(|_| ApplyError::Broken(format!("a conf change has the unknown type {number}")))
+        .map_err(|_| ApplyError::Invariant(format!("a conf change has the unknown type {number}")))
 }
 
 fn subject(change: &ConfChange) -> Result<Subject, ApplyError> {
     let context = change.context.as_deref().unwrap_or_default();
     let subject: Subject = serde_json::from_slice(context)
-        .map_err(|e| ApplyError::Broken(format!("the context of a conf change is not a member: {e}")))?;
+        .map_err(|e| ApplyError::Invariant(format!("the context of a conf change is not a member: {e}")))?;
     let (named, id) = (subject.member.id, change.node_id());
     if named != id {
-        return Err(ApplyError::Broken(format!("a conf change of member {id:x} names {named:x}")));
+        return Err(ApplyError::Invariant(format!("a conf change of member {id:x} names {named:x}")));
     }
     Ok(subject)
 }

@@ -58,7 +58,7 @@ pub enum ApplyError {
     Request(#[from] BadRequest),
     /// The entry, or what it refers to, violates an invariant.
     #[error("{0}")]
-    Broken(String),
+    Invariant(String),
 }
 
 /// Why a command has no response.
@@ -88,7 +88,7 @@ impl From<ReadError> for Failure {
             }
             ReadError::Store(error) => Failure::Fatal(error.into()),
             ReadError::OverBudget => {
-                Failure::Fatal(ApplyError::Broken("an unlimited read exceeded its budget".into()))
+                Failure::Fatal(ApplyError::Invariant("an unlimited read exceeded its budget".into()))
             }
         }
     }
@@ -99,7 +99,7 @@ impl From<TxnError> for Failure {
         match error {
             TxnError::Refused(status) => Failure::Refused(status),
             TxnError::Read(error) => error.into(),
-            TxnError::Broken(cause) => Failure::Fatal(ApplyError::Broken(cause.into())),
+            TxnError::Invariant(cause) => Failure::Fatal(ApplyError::Invariant(cause.into())),
         }
     }
 }
@@ -116,7 +116,7 @@ pub struct Context<'c> {
     /// The user on whose behalf the entry was proposed.
     pub identity: Identity,
     /// Whether a client of this member waits for the response.
-    pub wanted: bool,
+    pub needs_response: bool,
     /// Follows grants and revocations of leases.
     pub lessor: &'c Mutex<Lessor>,
     /// The active alarms, which reject some commands.
@@ -128,7 +128,7 @@ pub struct Context<'c> {
     /// Limits the size of the store.
     pub quota: Quota,
     /// Stores the remaining TTL of leases whatever the cluster version (--feature-gates=LeaseCheckpointPersist).
-    pub keeps_checkpoints: bool,
+    pub persist_lease_checkpoints: bool,
     /// Counts the operations carried out.
     pub metrics: &'c Metrics,
     /// Receives the changes to publish to watchers.
@@ -228,7 +228,7 @@ fn in_txn(
 }
 
 fn apply_txn(store: &mut Store, request: &pb::TxnRequest, cx: &mut Context<'_>) -> Result<Reply, Failure> {
-    let mut execution = Execution::new(Budget::UNLIMITED, cx.wanted);
+    let mut execution = Execution::new(Budget::UNLIMITED, cx.needs_response);
     let path = txn::decide(store.view(), request, &mut execution.budget)?;
     txn::check(store.view(), request, &path)?;
     let answer = in_txn(store, cx, |txn, header, buf| {
@@ -240,7 +240,7 @@ fn apply_txn(store: &mut Store, request: &pb::TxnRequest, cx: &mut Context<'_>) 
 
 /// Reads a range. Members on which no client waits skip the read.
 fn apply_range(store: &Store, request: &pb::RangeRequest, cx: &Context<'_>) -> Result<Reply, Failure> {
-    if !cx.wanted {
+    if !cx.needs_response {
         return Ok(empty_reply());
     }
     let view = store.view();
@@ -267,7 +267,7 @@ fn compact(store: &mut Store, revision: i64, cx: &Context<'_>) -> Result<Reply, 
     trilith_failpoint::plant!(
         "bugCompactElsewhere",
         store
-            .compact(revision - i64::from(!cx.wanted))
+            .compact(revision - i64::from(!cx.needs_response))
             .map(|()| Reply::of(&pb::CompactionResponse { header: cx.header(store) }))
     );
     store.compact(revision)?;
@@ -320,7 +320,7 @@ fn checkpoint_leases(
 ) -> Result<Reply, Failure> {
     let version = members::cluster_version(store.view())?;
     let version = version.as_deref().and_then(members::parse_version);
-    let stored = cx.keeps_checkpoints || version >= Some(LEASE_CHECKPOINT_VERSION);
+    let stored = cx.persist_lease_checkpoints || version >= Some(LEASE_CHECKPOINT_VERSION);
     for checkpoint in &request.checkpoints {
         let Some(mut lease) = get_lease(store, checkpoint.id)? else { continue };
         if stored {
@@ -339,7 +339,7 @@ fn get_lease(store: &Store, id: i64) -> Result<Option<leasepb::Lease>, ApplyErro
 
 fn decode_lease(value: &[u8]) -> Result<leasepb::Lease, ApplyError> {
     leasepb::Lease::decode(value)
-        .map_err(|e| ApplyError::Broken(format!("malformed record in tree lease: {e}")))
+        .map_err(|e| ApplyError::Invariant(format!("malformed record in tree lease: {e}")))
 }
 
 /// Loads the leases of the store into the lessor, when the member starts.
@@ -361,7 +361,7 @@ fn set_cluster_version(
     request: &membershippb::ClusterVersionSetRequest,
 ) -> Result<(), ApplyError> {
     if members::parse_version(&request.ver).is_none() {
-        return Err(ApplyError::Broken(format!(
+        return Err(ApplyError::Invariant(format!(
             "cluster version {:?} is not of the form X.Y.Z",
             request.ver
         )));

@@ -48,26 +48,26 @@ impl Fixture {
         }
     }
 
-    fn apply(&mut self, command: Command, wanted: bool) -> Answer {
-        match self.try_apply(command, wanted).unwrap() {
+    fn apply(&mut self, command: Command, needs_response: bool) -> Answer {
+        match self.try_apply(command, needs_response).unwrap() {
             Applied::Done(answer) | Applied::AfterCompaction(answer) => answer,
             Applied::OverQuota => Err(status::NO_SPACE),
         }
     }
 
-    fn try_apply(&mut self, command: Command, wanted: bool) -> Result<Applied, ApplyError> {
+    fn try_apply(&mut self, command: Command, needs_response: bool) -> Result<Applied, ApplyError> {
         let mut cx = Context {
             header: pb::ResponseHeader { cluster_id: 1, member_id: 2, raft_term: 3, revision: 0 },
             now: Duration::ZERO,
             index: 1,
             identity: Identity::default(),
-            wanted,
+            needs_response,
             lessor: &self.lessor,
             alarms: &mut self.alarms,
             auth: &mut self.auth,
             logins: &self.logins,
             quota: self.quota,
-            keeps_checkpoints: false,
+            persist_lease_checkpoints: false,
             metrics: &self.metrics,
             changes: &mut self.changes,
         };
@@ -98,8 +98,8 @@ fn t15_i4_ranges_without_a_waiting_client_are_skipped() {
     ];
     let success = ops.map(|op| pb::RequestOp { request: Some(op) }).to_vec();
     let request = Command::Txn(pb::TxnRequest { success, ..Default::default() });
-    for (wanted, responses) in [(true, 2), (false, 0)] {
-        let reply = fixture.apply(request.clone(), wanted).unwrap();
+    for (needs_response, responses) in [(true, 2), (false, 0)] {
+        let reply = fixture.apply(request.clone(), needs_response).unwrap();
         let response = pb::TxnResponse::decode(reply.message()).unwrap();
         assert_eq!(response.responses.len(), responses);
         if let Some(Response::ResponseRange(range)) =

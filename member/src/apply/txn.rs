@@ -42,7 +42,7 @@ pub enum TxnError {
     Read(#[from] ReadError),
     /// A validated transaction could not be executed. Going on would make this member's data differ from the others'.
     #[error("a checked transaction cannot be executed: {0}")]
-    Broken(&'static str),
+    Invariant(&'static str),
 }
 
 impl From<StoreError> for TxnError {
@@ -63,7 +63,7 @@ impl From<TxnError> for Status {
         match error {
             TxnError::Refused(status) => status,
             TxnError::Read(error) => error.into(),
-            TxnError::Broken(cause) => Status::internal(cause),
+            TxnError::Invariant(cause) => Status::internal(cause),
         }
     }
 }
@@ -95,7 +95,7 @@ impl<'s> Target<'_, 's> {
     fn writer(&mut self) -> Result<&mut Txn<'s>, TxnError> {
         match self {
             Target::Write(txn) => Ok(txn),
-            Target::Read(_) => Err(TxnError::Broken("a write in a read-only transaction")),
+            Target::Read(_) => Err(TxnError::Invariant("a write in a read-only transaction")),
         }
     }
 }
@@ -106,7 +106,7 @@ pub struct Execution {
     /// Limits the work of reads.
     pub budget: Budget,
     /// Whether a client waits for the response. If not, ranges are skipped.
-    pub wanted: bool,
+    pub needs_response: bool,
     /// Set once the response is longer than a message may be: its length at that moment. From then on no response is
     /// built.
     pub too_long: Option<u64>,
@@ -116,8 +116,8 @@ pub struct Execution {
 
 impl Execution {
     /// The state before the first operation.
-    pub fn new(budget: Budget, wanted: bool) -> Execution {
-        Execution { budget, wanted, too_long: None, ops: Ops::default() }
+    pub fn new(budget: Budget, needs_response: bool) -> Execution {
+        Execution { budget, needs_response, too_long: None, ops: Ops::default() }
     }
 }
 
@@ -179,11 +179,11 @@ fn holds(view: View<'_>, compare: &Compare, budget: &mut Budget) -> Result<bool,
         let ordering = if by_value {
             let stored = view.kv(meta.modified)?;
             budget.spend(stored.len())?;
-            let wanted = match &compare.target_union {
+            let needs_response = match &compare.target_union {
                 Some(TargetUnion::Value(value)) => value.as_ref(),
                 _ => &[],
             };
-            range::stored_value(Bytes::copy_from_slice(&stored))?.as_ref().cmp(wanted)
+            range::stored_value(Bytes::copy_from_slice(&stored))?.as_ref().cmp(needs_response)
         } else {
             compare_number(compare, numbers)
         };
@@ -271,7 +271,7 @@ fn add_deleted<'r>(deleted: &mut KeySet<'r>, range: KeyRange<'r>) {
 }
 
 fn next<'p>(paths: &mut std::slice::Iter<'p, Path>) -> Result<&'p Path, TxnError> {
-    paths.next().ok_or(TxnError::Broken("a nested transaction has no decided path"))
+    paths.next().ok_or(TxnError::Invariant("a nested transaction has no decided path"))
 }
 
 /// As in etcd, a negative revision is not treated as the current one here, unlike in a plain range.
@@ -332,7 +332,7 @@ fn run_ops(
             Some(Op::RequestRange(range)) => {
                 execution.ops.ranges += 1;
                 let header = ResponseHeader { revision: target.revision(), ..Default::default() };
-                if execution.wanted {
+                if execution.needs_response {
                     range::range(target.view(), range, header, &mut execution.budget, &mut op_buf)?;
                 }
                 OP_RANGE
@@ -359,10 +359,10 @@ fn run_ops(
             }
             None => continue,
         };
-        if execution.wanted {
+        if execution.needs_response {
             put_op(responses, field, &op_buf);
             if check_len(responses.len() as u64).is_err() {
-                (execution.wanted, execution.too_long) = (false, Some(responses.len() as u64));
+                (execution.needs_response, execution.too_long) = (false, Some(responses.len() as u64));
                 *responses = BytesMut::new();
             }
         }
@@ -409,7 +409,7 @@ fn run_put(
             txn.put(&request.key, &value, lease)?;
         }
         None if reuses_previous => {
-            return Err(TxnError::Broken("the key of a put with ignore_value or ignore_lease is missing"));
+            return Err(TxnError::Invariant("the key of a put with ignore_value or ignore_lease is missing"));
         }
         _ => txn.put(&request.key, &request.value, request.lease)?,
     }

@@ -81,7 +81,7 @@ pub enum Provider {
     /// Signed JSON Web Tokens, which no member has to store.
     Jwt(Arc<dyn SignedTokens>),
     /// No tokens: only client certificates identify callers.
-    Nothing,
+    Disabled,
 }
 
 /// Issues and verifies signed tokens. The embedding supplies it, because it needs key files and the wall clock.

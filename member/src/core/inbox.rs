@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 use trilith_proto::raftpb::{ConfChange, MessageType};
 
-use super::leases::LeaseAsked;
+use super::leases::LeaseCall;
 use super::peers::PeerEvent;
 use super::reads::ReadRequest;
 use super::transfers::Transfer;
@@ -25,7 +25,7 @@ const MAX_PEER_EVENTS: usize = 4096;
 /// A peer event was dropped because the queue is full. Its sender will retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the queue of peers' messages is full")]
-pub struct Overflow;
+pub struct QueueFull;
 
 /// A client's encoded request.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ pub(super) struct Input {
     pub(super) defragments: Vec<oneshot::Sender<()>>,
     pub(super) transfers: Vec<Transfer>,
     pub(super) snapshots: Vec<ReceivedSnapshot>,
-    pub(super) lease_calls: Vec<LeaseAsked>,
+    pub(super) lease_calls: Vec<LeaseCall>,
     pub(super) peer_events: Vec<PeerEvent>,
     /// How many of `peer_events` are forwarded proposals.
     peer_proposals: usize,
@@ -104,14 +104,14 @@ impl Inbox {
     }
 
     /// Adds a peer event. A closed inbox ignores it.
-    pub(super) fn push_peer_event(&self, event: PeerEvent) -> Result<(), Overflow> {
+    pub(super) fn push_peer_event(&self, event: PeerEvent) -> Result<(), QueueFull> {
         let is_proposal =
             matches!(&event, PeerEvent::Message(message) if message.r#type() == MessageType::MsgProp);
         let add = |input: &mut Input| {
             let others = input.peer_events.len() - input.peer_proposals;
             let queued = if is_proposal { input.peer_proposals } else { others };
             if queued >= MAX_PEER_EVENTS {
-                return Err(Overflow);
+                return Err(QueueFull);
             }
             input.peer_proposals += usize::from(is_proposal);
             input.peer_events.push(event);

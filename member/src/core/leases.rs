@@ -18,11 +18,11 @@ const MAX_REVOKES_IN_FLIGHT: usize = 512;
 pub(super) const MAX_CHECKPOINT_ENTRIES_PER_SCAN: usize = 8;
 
 /// The leader's response to a time-to-live call, without a header.
-pub type Left = LeaseTimeToLiveResponse;
+pub type LeaseTtl = LeaseTimeToLiveResponse;
 
 /// A lease call that a follower forwards to the leader. Dropping it unanswered makes the caller retry.
 #[derive(Debug)]
-pub enum LeaseAsked {
+pub enum LeaseCall {
     /// Renews a lease.
     Renew {
         /// The lease.
@@ -31,27 +31,27 @@ pub enum LeaseAsked {
         answer: oneshot::Sender<Result<i64, Status>>,
     },
     /// Asks for a lease's remaining TTL.
-    Left {
+    TimeToLive {
         /// The lease.
         id: i64,
         /// Also list the attached keys.
         keys: bool,
         /// Receives None if the lease does not exist.
-        answer: oneshot::Sender<Result<Option<Left>, Status>>,
+        answer: oneshot::Sender<Result<Option<LeaseTtl>, Status>>,
     },
 }
 
 /// Calls that wait for a leader to be forwarded to.
 #[derive(Debug, Default)]
-pub(super) struct LeaseCalls(Vec<LeaseAsked>);
+pub(super) struct LeaseCalls(Vec<LeaseCall>);
 
 impl LeaseCalls {
-    pub(super) fn enqueue(&mut self, calls: &mut Vec<LeaseAsked>) {
+    pub(super) fn enqueue(&mut self, calls: &mut Vec<LeaseCall>) {
         self.0.append(calls);
     }
 
     /// Moves the calls to `outgoing` if another member leads.
-    pub(super) fn forward(&mut self, leader: u64, own_id: u64, outgoing: &mut Vec<LeaseAsked>) {
+    pub(super) fn forward(&mut self, leader: u64, own_id: u64, outgoing: &mut Vec<LeaseCall>) {
         if leader != 0 && leader != own_id {
             outgoing.append(&mut self.0);
         }

@@ -33,8 +33,8 @@ mod version;
 
 pub use self::facts::Facts;
 pub use self::handle::{Handle, OverQuota};
-pub use self::inbox::Overflow;
-pub use self::leases::{LeaseAsked, Left};
+pub use self::inbox::QueueFull;
+pub use self::leases::{LeaseCall, LeaseTtl};
 pub use self::machine::Core;
 pub use self::peers::{Membership, Outgoing, PeerEvent};
-pub use crate::storage::{STORED, stored_snapshot};
+pub use crate::storage::{RECEIVED_DB_SUFFIX, stored_snapshot};

@@ -9,7 +9,7 @@ use trilith_engine::{Root, Store, StoreError};
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_raft::{Node, RaftError};
 
-use super::leases::LeaseAsked;
+use super::leases::LeaseCall;
 use super::timer::Timer;
 use crate::apply::members::Member;
 use crate::apply::v2_store;
@@ -44,7 +44,7 @@ pub enum PeerEvent {
     /// All members run the target version of the current downgrade.
     Downgraded,
     /// A peer reports that this member was removed from the cluster.
-    ToldRemoved,
+    Removed,
 }
 
 /// Output for the transport.
@@ -57,7 +57,7 @@ pub struct Outgoing {
     /// Set after the start, and whenever the membership has changed.
     pub membership: Option<Membership>,
     /// Lease calls for the leader.
-    pub leases: Vec<LeaseAsked>,
+    pub leases: Vec<LeaseCall>,
     /// The leader needs the server versions of its peers.
     pub asks_versions: bool,
 }

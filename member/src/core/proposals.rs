@@ -130,7 +130,7 @@ impl Proposals {
         let mut dropped = Vec::new();
         for (id, payload) in std::mem::take(&mut self.backlog) {
             let Some((waiter, timing)) = self.waiters.get_mut(&id) else { continue };
-            if matches!(payload, Payload::ConfChange(_)) && node.is_changing_group() {
+            if matches!(payload, Payload::ConfChange(_)) && node.has_pending_conf_change() {
                 self.backlog.push_back((id, payload));
                 continue;
             }

@@ -14,7 +14,7 @@ use trilith_wal::Stats;
 
 use super::facts::{AtomicFacts, Facts};
 use super::inbox::Inbox;
-use crate::apply::auth::{RightsCache, Switch};
+use crate::apply::auth::{AuthStatus, PermissionCache};
 use crate::apply::quota::Quota;
 use crate::auth::Logins;
 use crate::config::Config;
@@ -38,7 +38,7 @@ pub(super) struct Shared {
     pub(super) hub: Arc<Hub>,
     pub(super) logins: Logins,
     /// The merged permissions of users who have read recently.
-    pub(super) rights: Mutex<RightsCache>,
+    pub(super) rights: Mutex<PermissionCache>,
     pub(super) connections: Connections,
     last_request_id: AtomicU64,
 
@@ -152,7 +152,7 @@ impl Shared {
     }
 
     /// Call this before publishing the matching root, so that no read can bypass authentication.
-    pub(super) fn set_auth(&self, switch: Switch) {
+    pub(super) fn set_auth(&self, switch: AuthStatus) {
         let revision = if switch.enabled { switch.revision } else { 0 };
         self.auth_revision.store(revision, Ordering::Release);
     }

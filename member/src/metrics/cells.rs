@@ -1,7 +1,7 @@
 //! Counters that several threads update in every request.
 //!
 //! Updates of a shared counter would move its cache line between processors. So each thread adds to its own cells, and
-//! readers sum them up. [`Times`] is a histogram made of such cells.
+//! readers sum them up. [`DurationHistograms`] is a histogram made of such cells.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -61,7 +61,7 @@ impl Stopwatch {
 
 /// Histograms of durations, one for each of several kinds of events.
 #[derive(Debug)]
-pub struct Times {
+pub struct DurationHistograms {
     row: &'static Row,
     /// The label values of each kind.
     kinds: Vec<Vec<String>>,
@@ -69,13 +69,13 @@ pub struct Times {
     cells: Cells,
 }
 
-impl Times {
+impl DurationHistograms {
     /// Creates the histograms of a metric. `kinds` has the label values of each.
-    pub fn new(name: &str, kinds: Vec<Vec<String>>) -> Times {
+    pub fn new(name: &str, kinds: Vec<Vec<String>>) -> DurationHistograms {
         let row = row(name);
         let bounds: Vec<u64> = row.buckets.iter().map(|seconds| (seconds * 1e9).round() as u64).collect();
         let cells = Cells::new(kinds.len() * (bounds.len() + 2));
-        Times { row, kinds, bounds, cells }
+        DurationHistograms { row, kinds, bounds, cells }
     }
 
     /// The number of cells of a kind: one per bucket, one for longer durations, and one for the sum in nanoseconds.
@@ -154,8 +154,10 @@ mod tests {
 
     #[test]
     fn times_of_all_threads_are_summed_up() {
-        let times =
-            Times::new("etcd_server_range_duration_seconds", vec![vec!["true".into()], vec!["false".into()]]);
+        let times = DurationHistograms::new(
+            "etcd_server_range_duration_seconds",
+            vec![vec!["true".into()], vec!["false".into()]],
+        );
         std::thread::scope(|scope| {
             for _ in 0..2 * SHARDS {
                 scope.spawn(|| [100, 101, 60_000_000].map(|us| times.observe(0, Duration::from_micros(us))));

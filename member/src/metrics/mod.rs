@@ -19,8 +19,8 @@ use prometheus::{Histogram, HistogramTimer, IntCounter, IntCounterVec, IntGauge,
 use crate::status::{self, Code, Status};
 use table::Factory;
 
-pub use cells::{Stopwatch, Times};
-pub use peers::{OfPeer, Transfer};
+pub use cells::{DurationHistograms, Stopwatch};
+pub use peers::{PeerMetrics, Transfer};
 
 /// The label of read-only transactions, which are not commands of the log.
 const READ_ONLY_TXN: &str = "ReadonlyTxn";
@@ -33,9 +33,9 @@ pub struct Metrics {
     registry: Registry,
     /// The kind of request that read-only transactions count as.
     read_only_txn: usize,
-    requests: Times,
-    applies: Times,
-    ranges: Times,
+    requests: DurationHistograms,
+    applies: DurationHistograms,
+    ranges: DurationHistograms,
     pub(crate) ranges_done: IntCounter,
     pub(crate) puts_done: IntCounter,
     pub(crate) deletes_done: IntCounter,
@@ -85,10 +85,10 @@ pub struct Metrics {
 /// How long it takes to hand responses of watch streams to the transport.
 #[derive(Debug)]
 struct WatchSends {
-    control: Times,
-    progress: Times,
-    events: Times,
-    per_event: Times,
+    control: DurationHistograms,
+    progress: DurationHistograms,
+    events: DurationHistograms,
+    per_event: DurationHistograms,
 }
 
 /// The operations that a request has executed.
@@ -124,9 +124,12 @@ impl Metrics {
         }
         Metrics {
             read_only_txn: commands.len(),
-            requests: Times::new("etcd_server_request_duration_seconds", by_success(requests)),
-            applies: Times::new("etcd_server_apply_duration_seconds", by_success(applies)),
-            ranges: Times::new("etcd_server_range_duration_seconds", by_success([Vec::new()].into_iter())),
+            requests: DurationHistograms::new("etcd_server_request_duration_seconds", by_success(requests)),
+            applies: DurationHistograms::new("etcd_server_apply_duration_seconds", by_success(applies)),
+            ranges: DurationHistograms::new(
+                "etcd_server_range_duration_seconds",
+                by_success([Vec::new()].into_iter()),
+            ),
             ranges_done: factory.counter("etcd_mvcc_range_total"),
             puts_done: factory.counter("etcd_mvcc_put_total"),
             deletes_done: factory.counter("etcd_mvcc_delete_total"),
@@ -176,7 +179,10 @@ impl Metrics {
 impl WatchSends {
     fn new() -> WatchSends {
         let times = |what: &str| {
-            Times::new(&format!("etcd_debugging_server_watch_send_loop_{what}_seconds"), vec![Vec::new()])
+            DurationHistograms::new(
+                &format!("etcd_debugging_server_watch_send_loop_{what}_seconds"),
+                vec![Vec::new()],
+            )
         };
         WatchSends {
             control: times("control_stream_duration"),
@@ -186,7 +192,7 @@ impl WatchSends {
         }
     }
 
-    fn all(&self) -> [&Times; 4] {
+    fn all(&self) -> [&DurationHistograms; 4] {
         [&self.control, &self.progress, &self.events, &self.per_event]
     }
 }
@@ -214,7 +220,7 @@ impl Metrics {
 
     /// Counts a request that goes through the log. As in etcd, it is a success once raft has accepted it, even if it
     /// times out or is rejected after that.
-    pub(crate) fn requested<T>(&self, kind: usize, answer: &Result<T, Status>, took: Duration) {
+    pub(crate) fn observe_proposal<T>(&self, kind: usize, answer: &Result<T, Status>, took: Duration) {
         let never_proposed = [status::REQUEST_TOO_LARGE, status::DEADLINE_EXCEEDED, status::PROPOSAL_DROPPED];
         let ok = answer.as_ref().err().is_none_or(|error| !never_proposed.contains(error));
         self.observe_request(kind, ok, took);
@@ -238,7 +244,7 @@ impl Metrics {
     }
 
     /// Counts an applied entry.
-    pub(crate) fn applied(&self, kind: usize, ok: bool, took: Duration) {
+    pub(crate) fn observe_apply(&self, kind: usize, ok: bool, took: Duration) {
         self.applies.observe(2 * kind + usize::from(!ok), took);
     }
 
@@ -260,12 +266,12 @@ impl Metrics {
     }
 
     /// Counts a response to a request on a watch stream.
-    pub fn controlled(&self, took: Duration) {
+    pub fn observe_watch_control(&self, took: Duration) {
         self.watch_sends.control.observe(0, took);
     }
 
     /// Counts a message to a watcher. One without events is a progress response.
-    pub fn delivered(&self, events: usize, took: Duration) {
+    pub fn observe_watch_delivery(&self, events: usize, took: Duration) {
         let sends = &self.watch_sends;
         if events == 0 {
             return sends.progress.observe(0, took);
@@ -276,7 +282,7 @@ impl Metrics {
     }
 
     /// Counts a health check of `/livez` or `/readyz`.
-    pub fn checked(&self, endpoint: &str, name: &str, ok: bool) {
+    pub fn observe_health_check(&self, endpoint: &str, name: &str, ok: bool) {
         self.checks.with_label_values(&[endpoint, name]).set(i64::from(ok));
         let status = if ok { "success" } else { "error" };
         self.checks_done.with_label_values(&[endpoint, name, status]).inc();

@@ -71,7 +71,7 @@ impl Peers {
 
 /// The metrics of one other member.
 #[derive(Debug)]
-pub struct OfPeer {
+pub struct PeerMetrics {
     /// 1 while the member is connected.
     pub active: IntGauge,
     /// Lost connections.
@@ -90,10 +90,10 @@ pub struct OfPeer {
 
 impl Metrics {
     /// The metrics of member `id`, as seen by member `own`.
-    pub fn of_peer(&self, own: u64, id: u64) -> OfPeer {
+    pub fn for_peer(&self, own: u64, id: u64) -> PeerMetrics {
         let (own, id) = (format!("{own:x}"), format!("{id:x}"));
         let peers = &self.peers;
-        OfPeer {
+        PeerMetrics {
             active: peers.active.with_label_values(&[&own, &id]),
             disconnected: peers.disconnected.with_label_values(&[&own, &id]),
             received_bytes: peers.received_bytes.with_label_values(&[&id]),

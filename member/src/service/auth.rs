@@ -12,7 +12,7 @@ use trilith_proto::authpb::Permission;
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::etcdserverpb as pb;
 
-use crate::apply::auth::{ROOT, Switch, all, role, user};
+use crate::apply::auth::{AuthStatus, ROOT, all, role, user};
 use crate::apply::command::Command;
 use crate::auth::{Provider, tokens};
 use crate::blocking;
@@ -58,7 +58,7 @@ proposed! {
 
 /// Adds a user. The caller's permission is checked first, because hashing a password is expensive.
 pub async fn user_add(handle: &Handle, mut request: pb::AuthUserAddRequest) -> Result<Reply, Status> {
-    handle.only_for_root()?;
+    handle.require_root()?;
     if !request.options.is_some_and(|options| options.no_password) {
         let password = std::mem::take(&mut request.password);
         request.hashed_password = handle.logins().passwords.hash(password).await?;
@@ -71,7 +71,7 @@ pub async fn user_change_password(
     handle: &Handle,
     mut request: pb::AuthUserChangePasswordRequest,
 ) -> Result<Reply, Status> {
-    handle.only_for_root()?;
+    handle.require_root()?;
     if !request.password.is_empty() {
         let password = std::mem::take(&mut request.password);
         request.hashed_password = handle.logins().passwords.hash(password).await?;
@@ -88,7 +88,7 @@ pub async fn authenticate(handle: &Handle, request: pb::AuthenticateRequest) -> 
         let simple_token = match handle.logins().provider {
             Provider::Simple => tokens::random_prefix()?,
             Provider::Jwt(_) => String::new(),
-            Provider::Nothing => return Err(status::AUTH_FAILED),
+            Provider::Disabled => return Err(status::AUTH_FAILED),
         };
         let login = pb::InternalAuthenticateRequest {
             name: request.name.clone(),
@@ -96,7 +96,7 @@ pub async fn authenticate(handle: &Handle, request: pb::AuthenticateRequest) -> 
             ..Default::default()
         };
         let answer = handle.propose(&Command::Authenticate(login)).await?;
-        if Switch::read(handle.root().view())?.revision == revision {
+        if AuthStatus::read(handle.root().view())?.revision == revision {
             return add_signed_token(handle, request.name, revision, answer).await;
         }
     }
@@ -119,7 +119,7 @@ async fn add_signed_token(
 /// Checks a password. Returns the auth revision at which it was correct.
 async fn check_password(handle: &Handle, request: &pb::AuthenticateRequest) -> Result<u64, Status> {
     let root = handle.root();
-    let switch = Switch::read(root.view())?;
+    let switch = AuthStatus::read(root.view())?;
     if !switch.enabled {
         return Err(status::AUTH_NOT_ENABLED);
     }
@@ -153,7 +153,7 @@ async fn linearizable_root(
 pub async fn status(handle: &Handle, request: pb::AuthStatusRequest) -> Result<Reply, Status> {
     handle.identity()?;
     let (root, header) = linearizable_root(handle, Command::AuthStatus(request)).await?;
-    let Switch { enabled, revision } = Switch::read(root.view())?;
+    let AuthStatus { enabled, revision } = AuthStatus::read(root.view())?;
     Ok(Reply::of(&pb::AuthStatusResponse { header, enabled, auth_revision: revision }))
 }
 

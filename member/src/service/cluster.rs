@@ -40,7 +40,7 @@ pub async fn member_list(handle: &Handle, request: pb::MemberListRequest) -> Res
     if request.linearizable {
         handle.read_point().await?;
     }
-    handle.only_for_users()?;
+    handle.require_user()?;
     let members = current_members(handle)?;
     Ok(Reply::of(&pb::MemberListResponse { header: header(handle), members }))
 }
@@ -52,7 +52,7 @@ pub async fn member_add(
     request: pb::MemberAddRequest,
 ) -> Result<Reply, Status> {
     let peer_urls = checked_urls(&request.peer_ur_ls)?;
-    handle.only_for_root()?;
+    handle.require_root()?;
     let id = ids::member_id(&peer_urls, "", Some(handle.unix_seconds()));
     let member = Member { id, peer_urls, is_learner: request.is_learner, ..Member::default() };
     if handle.strict_reconfig_check() {
@@ -77,7 +77,7 @@ pub async fn member_remove(
     peers: &dyn Peers,
     request: pb::MemberRemoveRequest,
 ) -> Result<Reply, Status> {
-    handle.only_for_root()?;
+    handle.require_root()?;
     if handle.strict_reconfig_check() {
         Group::of(handle, peers)?.may_remove(request.id)?;
     }
@@ -89,7 +89,7 @@ pub async fn member_remove(
 /// members could not connect to them. etcd instead lists the learner as a voter, which it is not in raft, and all its
 /// members panic at such URLs.
 pub async fn member_update(handle: &Handle, request: pb::MemberUpdateRequest) -> Result<Reply, Status> {
-    handle.only_for_root()?;
+    handle.require_root()?;
     let peer_urls = match parsed_urls(&request.peer_ur_ls) {
         // etcd accepts any URLs, so this is the only error that it returns here.
         Err(_) if !current_members(handle)?.iter().any(|member| member.id == request.id) => {
@@ -145,7 +145,7 @@ async fn promote(handle: &Handle, peers: &dyn Peers, id: u64) -> Result<Vec<Memb
 /// # Errors
 /// `NOT_LEADER` if this member is not the leader.
 pub async fn promote_here(handle: &Handle, id: u64) -> Result<Vec<Member>, Status> {
-    handle.only_for_root()?;
+    handle.require_root()?;
     let facts = handle.facts();
     if facts.leader != facts.member_id {
         return Err(status::NOT_LEADER);

@@ -15,7 +15,7 @@ use crate::status::{self, Status};
 
 /// Validates, starts or cancels a downgrade. The response has the cluster version, `X.Y`.
 pub async fn downgrade(handle: &Handle, request: DowngradeRequest) -> Result<Reply, Status> {
-    handle.only_for_root()?;
+    handle.require_root()?;
     let Ok(action) = DowngradeAction::try_from(request.action) else {
         return Err(status::UNKNOWN_METHOD);
     };

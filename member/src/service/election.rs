@@ -19,7 +19,7 @@ use super::watch;
 use crate::core::Handle;
 use crate::reply::Reply;
 use crate::status::{self, Status};
-use crate::watch::{Stream, What};
+use crate::watch::{Payload, Stream};
 
 /// Enters an election. Responds once the candidate leads.
 pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Reply, Status> {
@@ -168,7 +168,7 @@ impl Observer {
 async fn next_events(watcher: &mut Stream) -> Result<VecDeque<LeaderEvent>, Status> {
     let mut events = VecDeque::new();
     for delivery in poll_fn(|cx| watcher.poll_deliveries(cx)).await? {
-        let What::Changes { revision, changes } = delivery.what else {
+        let Payload::Changes { revision, changes } = delivery.payload else {
             events.push_back(LeaderEvent::Lost);
             continue;
         };

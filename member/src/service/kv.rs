@@ -89,7 +89,7 @@ pub fn compact(
     handle: &Handle,
     request: CompactionRequest,
 ) -> impl Future<Output = Result<Reply, Status>> + Send + use<> {
-    propose(handle, handle.only_for_root(), Command::Compaction(request))
+    propose(handle, handle.require_root(), Command::Compaction(request))
 }
 
 /// Evaluates comparisons, then executes one of two lists of operations atomically.

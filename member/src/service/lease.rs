@@ -23,7 +23,7 @@ pub async fn grant(handle: &Handle, mut request: LeaseGrantRequest) -> Result<Re
     if let Some(refused) = handle.over_quota(quota::LEASE_BYTES) {
         return Err(refused.await);
     }
-    handle.only_for_users()?;
+    handle.require_user()?;
     if request.id == 0 {
         request.id = handle.new_lease_id();
     }
@@ -32,7 +32,7 @@ pub async fn grant(handle: &Handle, mut request: LeaseGrantRequest) -> Result<Re
 
 /// Revokes a lease and deletes its keys, for which the caller needs write permission.
 pub async fn revoke(handle: &Handle, request: LeaseRevokeRequest) -> Result<Reply, Status> {
-    handle.only_for_users()?;
+    handle.require_user()?;
     handle.propose(&Command::LeaseRevoke(request)).await
 }
 
@@ -40,8 +40,8 @@ pub async fn revoke(handle: &Handle, request: LeaseRevokeRequest) -> Result<Repl
 /// renewal.
 pub async fn keep_alive(handle: &Handle, request: LeaseKeepAliveRequest) -> Result<Reply, Status> {
     let header = header(handle);
-    handle.only_for_users()?;
-    if handle.auth_is_on() {
+    handle.require_user()?;
+    if handle.auth_enabled() {
         let root = handle.root();
         handle.guard(&root)?.write_attached(root.view(), request.id)?;
     }
@@ -53,10 +53,10 @@ pub async fn keep_alive(handle: &Handle, request: LeaseKeepAliveRequest) -> Resu
 /// read all of them.
 pub async fn time_to_live(handle: &Handle, request: LeaseTimeToLiveRequest) -> Result<Reply, Status> {
     let id = request.id;
-    handle.only_for_users()?;
-    let left = handle.lease_left(id, request.keys).await?;
+    handle.require_user()?;
+    let left = handle.time_to_live(id, request.keys).await?;
     if let Some(left) = &left
-        && handle.auth_is_on()
+        && handle.auth_enabled()
     {
         let guard = handle.guard(&handle.root())?;
         if guard.admin().is_err() {
@@ -71,8 +71,8 @@ pub async fn time_to_live(handle: &Handle, request: LeaseTimeToLiveRequest) -> R
 /// Lists all leases. The caller must be permitted to read all keys attached to any of them.
 pub async fn leases(handle: &Handle, _: LeaseLeasesRequest) -> Result<Reply, Status> {
     let leases = handle.leases();
-    if handle.auth_is_on() {
-        handle.only_for_users()?;
+    if handle.auth_enabled() {
+        handle.require_user()?;
         let root = handle.root();
         let guard = handle.guard(&root)?;
         leases.iter().try_for_each(|lease| guard.read_attached(root.view(), *lease))?;

@@ -19,15 +19,15 @@ use crate::status::{self, Status};
 /// Lists, activates or deactivates alarms, through the log. Every user may list them; the rest needs root.
 pub async fn alarm(handle: &Handle, request: AlarmRequest) -> Result<Reply, Status> {
     match request.action == AlarmAction::Get as i32 {
-        true => handle.only_for_users()?,
-        false => handle.only_for_root()?,
+        true => handle.require_user()?,
+        false => handle.require_root()?,
     }
     handle.propose(&Command::Alarm(request)).await
 }
 
 /// Returns the member's status.
 pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Reply, Status> {
-    handle.only_for_users()?;
+    handle.require_user()?;
     let facts = handle.facts();
     let root = handle.root();
     let no_leader = (facts.leader == 0).then(|| status::NO_LEADER.message.into_owned());
@@ -56,7 +56,7 @@ pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Reply, Status> 
 
 /// Defragments the store. Unlike in etcd, requests go on meanwhile. The response has no header, as in etcd.
 pub async fn defragment(handle: &Handle, _: DefragmentRequest) -> Result<Reply, Status> {
-    handle.only_for_root()?;
+    handle.require_root()?;
     let metrics = handle.metrics();
     let _in_flight = InFlight::begin(&metrics.defragmenting, &metrics.defragmentations);
     handle.defragment().await?;
@@ -65,14 +65,14 @@ pub async fn defragment(handle: &Handle, _: DefragmentRequest) -> Result<Reply, 
 
 /// Transfers leadership to another member. The response has no header, as in etcd.
 pub async fn move_leader(handle: &Handle, request: MoveLeaderRequest) -> Result<Reply, Status> {
-    handle.only_for_root()?;
+    handle.require_root()?;
     handle.transfer_leader(request.target_id).await?;
     Ok(Reply::of(&MoveLeaderResponse::default()))
 }
 
 /// Returns the hash of the whole store.
 pub async fn hash(handle: &Handle, _: HashRequest) -> Result<Reply, Status> {
-    handle.only_for_root()?;
+    handle.require_root()?;
     let root = handle.root();
     let header = Some(handle.header(root.view().revision(), root.applied().1));
     let _timer = handle.metrics().hashes.start_timer();
@@ -82,7 +82,7 @@ pub async fn hash(handle: &Handle, _: HashRequest) -> Result<Reply, Status> {
 
 /// Returns the hash of the history up to a revision.
 pub async fn hash_kv(handle: &Handle, request: HashKvRequest) -> Result<Reply, Status> {
-    handle.only_for_root()?;
+    handle.require_root()?;
     let root = handle.root();
     let header = Some(handle.header(root.view().revision(), root.applied().1));
     let _timer = handle.metrics().revision_hashes.start_timer();

@@ -37,7 +37,7 @@ struct BatchReader {
 
 /// Starts a snapshot of the latest root.
 pub fn begin(handle: &Handle, _: SnapshotRequest) -> Result<Snapshot, Status> {
-    handle.only_for_root()?;
+    handle.require_root()?;
     let root = handle.root();
     let runtime = handle.runtime();
     let prefetch = blocking::start(runtime, move || {

@@ -11,7 +11,7 @@ use crate::watch::Stream;
 /// permissions are checked only when the watcher is created.
 pub fn refusal(handle: &Handle, request: &WatchCreateRequest) -> Option<&'static str> {
     // For an invalid start revision, the hub's error takes precedence.
-    if !handle.auth_is_on() || request.start_revision < 0 {
+    if !handle.auth_enabled() || request.start_revision < 0 {
         return None;
     }
     // An empty key stands for the smallest one.

@@ -129,7 +129,7 @@ fn apply_entry(store: &mut Store, entry: &raftpb::Entry, max_learners: usize) ->
         return Ok(set_member_attributes(store, set)?);
     }
     let change =
-        raftpb::ConfChange::decode(entry.data()).map_err(|error| ApplyError::Broken(error.to_string()))?;
+        raftpb::ConfChange::decode(entry.data()).map_err(|error| ApplyError::Invariant(error.to_string()))?;
     let outcome = conf_change(store, &change, max_learners)?;
     if let Err(refused) = outcome {
         log::info!(index = entry.index(), reason:? = refused;

@@ -103,7 +103,7 @@ impl Checkpoints {
 
     /// Records that the running checkpoint is durable. Returns its conf state.
     pub(crate) fn completed(&mut self, store: &Store, log_bytes: u64) -> Option<ConfState> {
-        self.warn_of_old_readers(store.kept_for_readers_bytes());
+        self.warn_of_old_readers(store.pinned_bytes());
         self.overlap_bytes = self.replay_bytes(log_bytes);
         self.running.take()
     }

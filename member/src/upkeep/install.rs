@@ -140,11 +140,11 @@ impl Installer {
             return Ok(Progress::Advanced);
         }
         match std::mem::take(&mut self.stage) {
-            Stage::Built(message) if node.takes_snapshots() && !store_is_busy => {
+            Stage::Built(message) if node.accepts_snapshots() && !store_is_busy => {
                 let index = metadata(&message).index();
                 offer(node, *message)?;
                 node.poll(output)?;
-                if node.is_taking_snapshot() {
+                if node.is_installing_snapshot() {
                     // The snapshot covers these entries.
                     output.committed.clear();
                     self.stage = Stage::Accepted;
@@ -186,7 +186,10 @@ impl Installer {
             }
         };
         self.stage = next;
-        let config = Config { spares_disk: config.spares_disk && is_serving(), ..config.clone() };
+        let config = Config {
+            throttle_background_io: config.throttle_background_io && is_serving(),
+            ..config.clone()
+        };
         Some(Box::new(InstallJob { config, phase }))
     }
 
@@ -201,7 +204,7 @@ impl Installer {
                 log::error!(error:%, index = metadata(&snapshot.message).index();
                     "failed to build a database from the leader's snapshot; the leader sends another one");
                 // An installation needs three times the store's size. Free what the log can spare for the next one.
-                if let Err(error) = node.make_room() {
+                if let Err(error) = node.purge_released_segments() {
                     // The log has latched the error, so the next step fails.
                     log::error!(error:%; "failed to remove old segments of the write-ahead log");
                 }
@@ -258,7 +261,7 @@ pub enum InstallResult {
 impl InstallJob {
     /// Whether the job should yield CPU and disk to client requests.
     pub fn is_throttled(&self) -> bool {
-        self.config.spares_disk
+        self.config.throttle_background_io
     }
 
     pub(super) fn run(self) -> InstallResult {

@@ -66,7 +66,7 @@ impl Shrinker {
             }
             self.next_step_at = now + self.pace().step_pause;
         }
-        if !self.waiting.is_empty() && store.shrink_rests() {
+        if !self.waiting.is_empty() && store.shrink_is_idle() {
             trilith_failpoint::hit("defragBeforeRename");
             self.waiting.drain(..).for_each(|responder| respond(responder, ()));
         }

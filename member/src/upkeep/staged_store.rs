@@ -15,7 +15,7 @@ use trilith_proto::walpb;
 use crate::apply::members;
 use crate::config::Config;
 use crate::error::{Fatal, FileError, InstallError};
-use crate::storage::{self, STORED, stored_snapshot};
+use crate::storage::{self, RECEIVED_DB_SUFFIX, stored_snapshot};
 
 const FILE_NAME: &str = "db.snap";
 
@@ -106,7 +106,7 @@ pub(crate) fn recover(
     }
     for path in disk.list(&dir).map_err(FileError::at(&dir))? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if name.ends_with(STORED) || name.starts_with(&format!("{FILE_NAME}.import")) {
+        if name.ends_with(RECEIVED_DB_SUFFIX) || name.starts_with(&format!("{FILE_NAME}.import")) {
             disk.remove(&path).map_err(FileError::at(&path))?;
         }
     }

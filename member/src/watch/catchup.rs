@@ -3,7 +3,7 @@
 use trilith_engine::{Change, StoreError, View};
 
 use super::matcher::{Interval, Matcher};
-use super::state::{Delivery, Filters, What, change_bytes};
+use super::state::{Delivery, Filters, Payload, change_bytes};
 
 /// A round ends once it has read this many changes, which takes about a millisecond, or found this many bytes for
 /// watchers. It never ends within a revision.
@@ -92,7 +92,7 @@ impl Round {
         let (compacted, watchers): (Vec<_>, Vec<_>) =
             self.watchers.into_iter().partition(|watcher| watcher.next < compact_revision);
         for watcher in compacted {
-            result.advances.push(watcher.advance(None, Some(What::Compacted { compact_revision })));
+            result.advances.push(watcher.advance(None, Some(Payload::Compacted { compact_revision })));
         }
         let revision = history.revision();
         let Some(from) = watchers.iter().map(|watcher| watcher.next).min() else { return Ok(result) };
@@ -106,13 +106,13 @@ impl Round {
 }
 
 /// The payload that delivers a watcher's changes. None if there are none.
-fn payload(revision: i64, changes: Vec<Change>) -> Option<What> {
+fn payload(revision: i64, changes: Vec<Change>) -> Option<Payload> {
     trilith_failpoint::plant!(
         "bugDropEvent",
         (changes.len() > 1)
-            .then(|| What::Changes { revision, changes: changes[..changes.len() - 1].to_vec() })
+            .then(|| Payload::Changes { revision, changes: changes[..changes.len() - 1].to_vec() })
     );
-    (!changes.is_empty()).then_some(What::Changes { revision, changes })
+    (!changes.is_empty()).then_some(Payload::Changes { revision, changes })
 }
 
 /// Returns the changes for each watcher, and the last revision that was read completely.
@@ -154,9 +154,9 @@ fn read(
 }
 
 impl RoundWatcher {
-    fn advance(&self, next: Option<i64>, what: Option<What>) -> Advance {
+    fn advance(&self, next: Option<i64>, payload: Option<Payload>) -> Advance {
         let (watch_id, prev_kv, fragment) = (self.watch_id, self.prev_kv, self.fragment);
-        let delivery = what.map(|what| Delivery { watch_id, prev_kv, fragment, what });
+        let delivery = payload.map(|payload| Delivery { watch_id, prev_kv, fragment, payload });
         Advance { watch_id, serial: self.serial, next, delivery }
     }
 }

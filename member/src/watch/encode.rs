@@ -10,7 +10,7 @@ use trilith_engine::{Change, KeyRange, Root, StoreError};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use trilith_proto::mvccpb::KeyValue;
 
-use super::state::{Created, Delivery, Refused, What};
+use super::state::{Created, Delivery, Payload, Refused};
 use crate::reply::Reply;
 
 /// The watcher id in responses that refer to no watcher.
@@ -63,12 +63,12 @@ impl Encoder {
     /// Encodes a delivery as one response, or as several fragments.
     pub fn delivery(&self, delivery: &Delivery, root: &Root) -> Result<Vec<Reply>, StoreError> {
         let id = delivery.watch_id;
-        let response = match &delivery.what {
-            What::Progress { revision } => self.response(id, *revision),
-            What::Compacted { compact_revision } => {
+        let response = match &delivery.payload {
+            Payload::Progress { revision } => self.response(id, *revision),
+            Payload::Compacted { compact_revision } => {
                 WatchResponse { canceled: true, compact_revision: *compact_revision, ..self.response(id, 0) }
             }
-            What::Changes { revision, changes } => {
+            Payload::Changes { revision, changes } => {
                 let mut events = Vec::with_capacity(changes.len());
                 for change in changes {
                     let prev_kv = if delivery.prev_kv { previous(root, change)? } else { None };

@@ -30,7 +30,7 @@ use catchup::{Round, RoundResult};
 use state::{State, Work};
 
 pub use encode::Encoder;
-pub use state::{Counts, Created, Delivery, Refused, What};
+pub use state::{Counts, Created, Delivery, Payload, Refused};
 
 /// Distributes applied changes to all watch streams of a member.
 #[derive(Debug)]

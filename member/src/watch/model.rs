@@ -10,7 +10,7 @@ use trilith_proto::etcdserverpb::WatchCreateRequest;
 use trilith_testkit::{Rng, fresh_seed};
 
 use super::catchup::History;
-use super::state::{Counts, Delivery, State, What, Work};
+use super::state::{Counts, Delivery, Payload, State, Work};
 
 /// A store that keeps all changes. `visible` may be ahead of what was published to the hub.
 struct Log {
@@ -170,8 +170,8 @@ impl World {
 
     fn receive(&mut self, stream: u64, delivery: Delivery) {
         let key = (stream, delivery.watch_id);
-        match delivery.what {
-            What::Changes { revision, changes } => {
+        match delivery.payload {
+            Payload::Changes { revision, changes } => {
                 assert!(changes.last().unwrap().revision.main <= revision);
                 let client = self.clients.get_mut(&key).expect("changes for an unknown watcher");
                 assert!(
@@ -180,7 +180,7 @@ impl World {
                 );
                 client.got.extend(changes);
             }
-            What::Compacted { compact_revision } => {
+            Payload::Compacted { compact_revision } => {
                 assert_eq!(compact_revision, self.log.compacted);
                 if self.rng.below(2) == 0 {
                     assert!(self.state.cancel(key.0, key.1).is_some(), "the client can still cancel it");
@@ -189,7 +189,7 @@ impl World {
                 client.ended = true;
                 self.ended.push(client);
             }
-            What::Progress { revision } => {
+            Payload::Progress { revision } => {
                 let all = self.clients.iter_mut().filter(|(k, _)| k.0 == stream);
                 let named = all.filter(|(k, _)| delivery.watch_id == -1 || k.1 == delivery.watch_id);
                 for (_, client) in named {

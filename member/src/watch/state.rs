@@ -67,12 +67,12 @@ pub struct Delivery {
     /// The client accepts a response in fragments.
     pub fragment: bool,
     /// The content.
-    pub what: What,
+    pub payload: Payload,
 }
 
 /// The content of a [`Delivery`].
 #[derive(Debug, Clone)]
-pub enum What {
+pub enum Payload {
     /// Changes in revision order. All changes of a revision come in the same delivery.
     Changes {
         /// The revision for the header: that of the changes, or the store's if the watcher was catching up.
@@ -347,7 +347,7 @@ impl State {
             watch_id,
             prev_kv: watcher.prev_kv,
             fragment: watcher.fragment,
-            what: What::Changes { revision, changes },
+            payload: Payload::Changes { revision, changes },
         };
         let bytes = delivery.bytes();
         // An empty queue accepts a delivery of any size, because catching up could not split it either.
@@ -475,8 +475,8 @@ impl Stream {
     }
 
     fn queue_progress(&mut self, watch_id: i64, revision: i64) {
-        let what = What::Progress { revision };
-        let delivery = Delivery { watch_id, prev_kv: false, fragment: false, what };
+        let payload = Payload::Progress { revision };
+        let delivery = Delivery { watch_id, prev_kv: false, fragment: false, payload };
         self.queue_bytes += delivery.bytes();
         self.queue.push(delivery);
     }
@@ -485,17 +485,17 @@ impl Stream {
 impl Delivery {
     /// The number of changes.
     pub fn events(&self) -> usize {
-        match &self.what {
-            What::Changes { changes, .. } => changes.len(),
-            What::Compacted { .. } | What::Progress { .. } => 0,
+        match &self.payload {
+            Payload::Changes { changes, .. } => changes.len(),
+            Payload::Compacted { .. } | Payload::Progress { .. } => 0,
         }
     }
 
     /// The estimated memory that the delivery takes, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        match &self.what {
-            What::Changes { changes, .. } => changes.iter().map(change_bytes).sum(),
-            What::Compacted { .. } | What::Progress { .. } => CHANGE_OVERHEAD_BYTES,
+        match &self.payload {
+            Payload::Changes { changes, .. } => changes.iter().map(change_bytes).sum(),
+            Payload::Compacted { .. } | Payload::Progress { .. } => CHANGE_OVERHEAD_BYTES,
         }
     }
 }
@@ -544,13 +544,13 @@ mod tests {
 
     fn deliveries(state: &mut State, stream: u64) -> Vec<(i64, String)> {
         let Work::Deliveries(deliveries) = state.take_work(stream, Waker::noop()) else { return vec![] };
-        let text = |delivery: Delivery| match delivery.what {
-            What::Changes { revision, changes } => {
+        let text = |delivery: Delivery| match delivery.payload {
+            Payload::Changes { revision, changes } => {
                 let subs: Vec<_> = changes.iter().map(|c| c.revision.sub.to_string()).collect();
                 (delivery.watch_id, format!("{revision}:{}", subs.join(",")))
             }
-            What::Progress { revision } => (delivery.watch_id, format!("progress {revision}")),
-            What::Compacted { compact_revision } => {
+            Payload::Progress { revision } => (delivery.watch_id, format!("progress {revision}")),
+            Payload::Compacted { compact_revision } => {
                 (delivery.watch_id, format!("compacted {compact_revision}"))
             }
         };

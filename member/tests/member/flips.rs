@@ -24,7 +24,7 @@ use trilith_member::error::Fatal;
 use trilith_member::reply::{Body, Reply};
 use trilith_member::service;
 use trilith_member::status::{self, Status};
-use trilith_member::watch::What;
+use trilith_member::watch::Payload;
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::Rng;
 
@@ -225,8 +225,8 @@ impl Reader {
             match stream.poll_deliveries(&mut Context::from_waker(Waker::noop())) {
                 Poll::Pending => break Ok(seen.join("\n").into_bytes()),
                 Poll::Ready(Err(error)) => break Err(error.to_string()),
-                Poll::Ready(Ok(deliveries)) => seen.extend(deliveries.iter().map(|d| match &d.what {
-                    What::Changes { changes, .. } => format!("{changes:?}"),
+                Poll::Ready(Ok(deliveries)) => seen.extend(deliveries.iter().map(|d| match &d.payload {
+                    Payload::Changes { changes, .. } => format!("{changes:?}"),
                     other => format!("{other:?}"),
                 })),
             }

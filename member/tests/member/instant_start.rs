@@ -15,24 +15,29 @@ use crate::harness::{TestNode, config};
 struct Counting(Arc<AtomicU64>);
 
 impl Layer for Counting {
-    type Kept = Option<Arc<AtomicU64>>;
+    type FileState = Option<Arc<AtomicU64>>;
 
-    fn opened(&self, path: &Path) -> Self::Kept {
+    fn opened(&self, path: &Path) -> Self::FileState {
         path.ends_with("snap/db").then(|| self.0.clone())
     }
 
-    fn read_exact_at(read: &Self::Kept, file: &dyn File, buf: &mut [u8], offset: u64) -> io::Result<()> {
+    fn read_exact_at(read: &Self::FileState, file: &dyn File, buf: &mut [u8], offset: u64) -> io::Result<()> {
         if let Some(read) = read {
             read.fetch_add(buf.len() as u64, Ordering::Relaxed);
         }
         file.read_exact_at(buf, offset)
     }
 
-    fn read_medium_at(read: &Self::Kept, file: &dyn File, offset: u64, len: usize) -> io::Result<AlignedBuf> {
+    fn read_direct_at(
+        read: &Self::FileState,
+        file: &dyn File,
+        offset: u64,
+        len: usize,
+    ) -> io::Result<AlignedBuf> {
         if let Some(read) = read {
             read.fetch_add(len as u64, Ordering::Relaxed);
         }
-        file.read_medium_at(offset, len)
+        file.read_direct_at(offset, len)
     }
 }
 

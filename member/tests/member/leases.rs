@@ -150,7 +150,7 @@ fn g6_nothing_is_renewed_before_the_first_entry_of_the_term_is_applied() {
     drop(node);
     let (core, handle) = Core::open(config(&disk)).unwrap();
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
-    let renewed = pin!(handle.keep_alive_here(1)).poll(&mut context);
+    let renewed = pin!(handle.keep_alive_local(1)).poll(&mut context);
     assert_eq!(renewed, std::task::Poll::Ready(Err(status::NOT_PRIMARY)));
     drop(core);
     assert_eq!(TestNode::on(disk).keep_alive(1).ttl, 60);

@@ -297,7 +297,7 @@ fn mismatched_directories_are_rejected() {
     let mut three = config(&SimDisk::new());
     three.initial_cluster = vec![three.initial_cluster[0].clone(); 3];
     let error = Core::open(three).unwrap_err().to_string();
-    assert!(error.contains("stands twice"), "{error}");
+    assert!(error.contains("is listed twice"), "{error}");
 }
 
 /// Puts a value without running background jobs.

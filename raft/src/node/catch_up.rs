@@ -58,15 +58,15 @@ impl<L: Log> Node<L> {
     }
 
     /// Whether a snapshot can be offered now: this member follows a leader and is not installing another snapshot.
-    pub fn takes_snapshots(&self) -> bool {
+    pub fn accepts_snapshots(&self) -> bool {
         let raft = &self.raw.raft;
-        raft.state == StateRole::Follower && raft.leader_id != 0 && !self.is_taking_snapshot()
+        raft.state == StateRole::Follower && raft.leader_id != 0 && !self.is_installing_snapshot()
     }
 
     /// Offers a snapshot whose state the owner has prepared. It is dropped if another one is being installed.
     ///
-    /// After the next `poll`, `is_taking_snapshot` says whether raft accepted it. If so, earlier output is obsolete,
-    /// and `Output::snapshot` follows once the snapshot marker is durable.
+    /// After the next `poll`, `is_installing_snapshot` says whether raft accepted it. If so, earlier output is
+    /// obsolete, and `Output::snapshot` follows once the snapshot marker is durable.
     ///
     /// Committed entries stay committed in later terms, so a former leader's snapshot is treated as the current
     /// leader's.
@@ -76,10 +76,10 @@ impl<L: Log> Node<L> {
     pub fn offer_snapshot(&mut self, message: raftpb::Message) -> Result<(), RaftError> {
         self.flush_proposals();
         let mut message = inbound::validate_snapshot(&self.raw.raft, message)?;
-        if self.is_taking_snapshot() {
+        if self.is_installing_snapshot() {
             return Ok(());
         }
-        if self.takes_snapshots() && message.term < self.raw.raft.term {
+        if self.accepts_snapshots() && message.term < self.raw.raft.term {
             (message.term, message.from) = (self.raw.raft.term, self.raw.raft.leader_id);
         }
         let (from, kind) = (message.from, message.msg_type as i32);

@@ -43,7 +43,7 @@ impl DeferredChanges {
 impl<L: Log> Node<L> {
     /// Whether this member is the leader and has an unapplied membership change. Raft would discard another one, so
     /// the proposer must wait.
-    pub fn is_changing_group(&self) -> bool {
+    pub fn has_pending_conf_change(&self) -> bool {
         let raft = &self.raw.raft;
         raft.state == StateRole::Leader && raft.has_pending_conf()
     }
@@ -70,7 +70,7 @@ impl<L: Log> Node<L> {
 
     /// Proposes the oldest deferred change once the previous one is applied. A former leader forwards all of them.
     pub(super) fn release_deferred_changes(&mut self) {
-        while !self.is_changing_group()
+        while !self.has_pending_conf_change()
             && let Some((_, change)) = self.deferred_changes.changes.pop_front()
         {
             let message = Message {

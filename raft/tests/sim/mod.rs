@@ -264,7 +264,7 @@ impl Sim {
             if !progressed && fetch.is_none() {
                 return;
             }
-            if node.is_taking_snapshot() {
+            if node.is_installing_snapshot() {
                 // The snapshot supersedes these entries.
                 out.committed.clear();
             }
@@ -297,7 +297,7 @@ impl Sim {
                     }
                 }
             }
-            if !node.is_taking_snapshot() {
+            if !node.is_installing_snapshot() {
                 node.applied(member.store.applied);
             }
             member.reads.append(&mut out.reads);

@@ -33,7 +33,7 @@ pub fn open(auth_token: &str, token_ttl: Duration, bcrypt_cost: u32) -> Result<O
             Provider::Simple
         }
         "jwt" => Provider::Jwt(open_jwt(&options)?),
-        "" => Provider::Nothing,
+        "" => Provider::Disabled,
         _ => return Err(INVALID.to_owned()),
     };
     if !BCRYPT_COSTS.contains(&bcrypt_cost) {

@@ -76,7 +76,7 @@ fn main() -> ExitCode {
     // SAFETY: it may not be called while other threads allocate, and there are none yet.
     unsafe { mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MS) };
     let purger = std::thread::Builder::new().name("memory".to_owned()).spawn(|| {
-        trilith_server::runtime::give_way();
+        trilith_server::runtime::lower_thread_priority();
         loop {
             std::thread::sleep(PURGE_INTERVAL);
             // SAFETY: any thread may call it at any time.

@@ -89,8 +89,6 @@ pub struct Config {
     /// The member's settings. `run` adds what is known only at startup: the discovered cluster, the ids of a joining
     /// member, the token keys, the seed and the start time.
     pub member: MemberConfig,
-    /// The member's data directory, which also holds self-signed certificates.
-    pub data_dir: PathBuf,
     /// URLs to listen on for clients.
     pub listen_client_urls: Vec<Url>,
     /// Plain HTTP, metrics and health checks.
@@ -196,7 +194,6 @@ impl Config {
         };
         let defrag_threshold_mib: u64 = uint(&flags, "bootstrap-defrag-threshold-megabytes")?;
         Ok(Config {
-            data_dir: member.data_dir.clone(),
             member,
             listen_client_urls,
             listen_peer_urls,

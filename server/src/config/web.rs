@@ -36,27 +36,30 @@ impl Web {
             gateway: flag_is_true(flags, "enable-grpc-gateway"),
             client_urls: urls("listen-client-http-urls")?,
             metrics_urls: urls("listen-metrics-urls")?,
-            access: Access { hosts: Names::new(list(flags, "host-whitelist")), origins: Names::new(origins) },
+            access: Access {
+                hosts: Allowlist::new(list(flags, "host-whitelist")),
+                origins: Allowlist::new(origins),
+            },
         })
     }
 }
 
 /// An allowlist of names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Names(Vec<String>);
+pub struct Allowlist(Vec<String>);
 
-impl Names {
+impl Allowlist {
     /// Allows only these names. An empty list, or one that contains `*`, allows every name.
-    pub fn new(names: Vec<String>) -> Names {
-        Names(if names.iter().any(|name| name == "*") { Vec::new() } else { names })
+    pub fn new(names: Vec<String>) -> Allowlist {
+        Allowlist(if names.iter().any(|name| name == "*") { Vec::new() } else { names })
     }
 
-    pub(crate) fn has_all(&self) -> bool {
+    pub(crate) fn allows_all(&self) -> bool {
         self.0.is_empty()
     }
 
     pub(crate) fn has(&self, name: &str) -> bool {
-        self.has_all() || self.0.iter().any(|other| other == name)
+        self.allows_all() || self.0.iter().any(|other| other == name)
     }
 }
 
@@ -64,7 +67,7 @@ impl Names {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Access {
     /// --host-whitelist: allowed values of the Host header in requests without TLS.
-    pub hosts: Names,
+    pub hosts: Allowlist,
     /// --cors: origins whose scripts may read responses.
-    pub origins: Names,
+    pub origins: Allowlist,
 }

@@ -193,7 +193,7 @@ mod tests {
             host("b.example.com", "10.0.0.2"),
             host("c.example.com", "10.0.0.3"),
         ]);
-        Resolver::of_servers(vec![serve(records)])
+        Resolver::with_servers(vec![serve(records)])
     }
 
     fn discover(resolver: &Resolver, service_name: &str, name: &str, urls: &str) -> Result<String, String> {

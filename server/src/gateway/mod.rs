@@ -15,7 +15,7 @@ use tokio::task::LocalSet;
 use trilith_dns::{Endpoint, Resolver, Srv};
 
 use crate::config::help::show;
-use crate::socket::lengthen_queue;
+use crate::socket::raise_backlog;
 use crate::{logging, systemd};
 use flags::{Flags, Refusal};
 
@@ -75,7 +75,7 @@ fn start(flags: &Flags) -> Result<(), Failure> {
 
 async fn listen(address: &str) -> std::io::Result<TcpListener> {
     let listener = TcpListener::bind(address).await?;
-    lengthen_queue(&listener)?;
+    raise_backlog(&listener)?;
     Ok(listener)
 }
 

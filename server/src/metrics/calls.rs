@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use http::HeaderMap;
 use prometheus::proto::{Counter, Metric, MetricFamily};
-use trilith_member::metrics::cells::{Cells, Stopwatch, Times, family, labels};
+use trilith_member::metrics::cells::{Cells, DurationHistograms, Stopwatch, family, labels};
 use trilith_member::metrics::table::row;
 use trilith_member::status::{Code, Status};
 
@@ -79,7 +79,7 @@ fn method(line: &'static str) -> Method {
 
 /// The counters of all calls of a member.
 #[derive(Debug)]
-pub struct Calls {
+pub struct CallMetrics {
     cells: Cells,
     received_bytes: usize,
     sent_bytes: usize,
@@ -87,31 +87,34 @@ pub struct Calls {
     versions: [OnceLock<Box<str>>; VERSIONS_MAX],
     versions_at: usize,
     extensive: bool,
-    times: Times,
+    times: DurationHistograms,
 }
 
-impl Default for Calls {
-    fn default() -> Calls {
-        Calls::new(false)
+impl Default for CallMetrics {
+    fn default() -> CallMetrics {
+        CallMetrics::new(false)
     }
 }
 
-impl Calls {
+impl CallMetrics {
     /// Creates the counters. With `extensive`, durations are measured too.
-    pub(crate) fn new(extensive: bool) -> Calls {
+    pub(crate) fn new(extensive: bool) -> CallMetrics {
         let all = METHODS.len() * CELLS_PER_METHOD;
         let values = |method: &Method| labels_of(method).map(str::to_owned).to_vec();
         let versions: [OnceLock<Box<str>>; VERSIONS_MAX] = Default::default();
         // The last slot counts unknown versions.
         let _ = versions[VERSIONS_MAX - 1].set(UNKNOWN.into());
-        Calls {
+        CallMetrics {
             cells: Cells::new(all + 2 + 2 * VERSIONS_MAX),
             received_bytes: all,
             sent_bytes: all + 1,
             versions,
             versions_at: all + 2,
             extensive,
-            times: Times::new("grpc_server_handling_seconds", METHODS.iter().map(values).collect()),
+            times: DurationHistograms::new(
+                "grpc_server_handling_seconds",
+                METHODS.iter().map(values).collect(),
+            ),
         }
     }
 
@@ -187,29 +190,29 @@ fn counter(labels: Vec<prometheus::proto::LabelPair>, count: u64) -> Metric {
     metric
 }
 
-/// Counts one call. If it is dropped before [`Counting::end`], the client has canceled the call. The default value
+/// Counts one call. If it is dropped before [`CallRecorder::end`], the client has canceled the call. The default value
 /// counts nothing.
 #[derive(Debug, Default)]
-pub(crate) struct Counting(Option<Call>);
+pub(crate) struct CallRecorder(Option<Call>);
 
 #[derive(Debug)]
 struct Call {
-    calls: Arc<Calls>,
+    calls: Arc<CallMetrics>,
     method: usize,
     stopwatch: Option<Stopwatch>,
     /// The call's span, if the call is traced.
     span: Option<Box<Span>>,
 }
 
-impl Counting {
+impl CallRecorder {
     /// Counts the start of a call. Unknown methods are not counted.
-    pub(crate) fn begin(calls: &Arc<Calls>, path: &str) -> Counting {
+    pub(crate) fn begin(calls: &Arc<CallMetrics>, path: &str) -> CallRecorder {
         let Some(method) = METHODS.iter().position(|method| method.path == path) else {
-            return Counting::default();
+            return CallRecorder::default();
         };
         calls.cells.add(method * CELLS_PER_METHOD + STARTED, 1);
         let stopwatch = calls.extensive.then(Stopwatch::start);
-        Counting(Some(Call { calls: Arc::clone(calls), method, stopwatch, span: None }))
+        CallRecorder(Some(Call { calls: Arc::clone(calls), method, stopwatch, span: None }))
     }
 
     /// Starts tracing the call, if it is sampled. `server` is the address that the client called.
@@ -250,8 +253,8 @@ impl Counting {
     }
 
     /// A counter for the task that sends the call's responses.
-    pub(crate) fn sending(&self) -> Sending {
-        Sending(self.0.as_ref().map(|call| (Arc::clone(&call.calls), call.method)))
+    pub(crate) fn sending(&self) -> SendRecorder {
+        SendRecorder(self.0.as_ref().map(|call| (Arc::clone(&call.calls), call.method)))
     }
 
     /// Counts a sent message of this size.
@@ -276,9 +279,9 @@ impl Counting {
 
 /// Counts the responses of a call.
 #[derive(Debug, Default)]
-pub(crate) struct Sending(Option<(Arc<Calls>, usize)>);
+pub(crate) struct SendRecorder(Option<(Arc<CallMetrics>, usize)>);
 
-impl Sending {
+impl SendRecorder {
     /// Counts a sent message of this size.
     pub(crate) fn sent(&self, bytes: usize) {
         if let Some((calls, method)) = &self.0 {
@@ -287,7 +290,7 @@ impl Sending {
     }
 }
 
-impl Drop for Counting {
+impl Drop for CallRecorder {
     fn drop(&mut self) {
         self.end(&Status::new(Code::Canceled, "context canceled"));
     }

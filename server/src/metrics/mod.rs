@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use trilith_tls::Source;
 
-pub use calls::Calls;
-pub(crate) use calls::{Counting, Sending};
+pub use calls::CallMetrics;
+pub(crate) use calls::{CallRecorder, SendRecorder};
 
 /// The server's own metrics.
 #[derive(Debug, Default)]
 pub struct ServerMetrics {
     /// The counters of gRPC calls.
-    pub calls: Arc<Calls>,
+    pub calls: Arc<CallMetrics>,
     /// Feature gates: name, stage, and whether it is enabled.
     pub features: Vec<(&'static str, &'static str, bool)>,
     /// The certificates of the listeners, by port.

@@ -97,7 +97,7 @@ async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connec
     let exchange = async {
         let response = connection.send(request, Payload::of(Bytes::new())).await?;
         if reports_removal(link, &response) {
-            link.notify(PeerEvent::ToldRemoved);
+            link.notify(PeerEvent::Removed);
         }
         if response.status().is_success() { Ok(response) } else { refused(url, response).await }
     };

@@ -10,7 +10,7 @@ use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 use trilith_disk::{Disk, Layered, Throttled};
 use trilith_member::core::PeerEvent;
-use trilith_member::metrics::OfPeer;
+use trilith_member::metrics::PeerMetrics;
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::{Message, MessageType};
 
@@ -209,7 +209,7 @@ pub(super) struct Peer {
     pub(super) pipeline: Queue,
     /// Whether the last snapshot transfer to this peer failed.
     pub(super) snapshot_failed: AtomicBool,
-    pub(super) metrics: OfPeer,
+    pub(super) metrics: PeerMetrics,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -217,7 +217,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Peer {
-    pub(super) fn new(id: u64, urls: Vec<String>, metrics: OfPeer) -> Peer {
+    pub(super) fn new(id: u64, urls: Vec<String>, metrics: PeerMetrics) -> Peer {
         Peer {
             id,
             urls: Mutex::new(Urls { all: urls, picked: 0 }),

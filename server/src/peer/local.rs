@@ -4,18 +4,18 @@ use trilith_member::apply::downgrade;
 use trilith_member::apply::members::{self, Member};
 use trilith_member::auth::Caller;
 use trilith_member::blocking;
-use trilith_member::core::{Handle, Overflow, PeerEvent};
+use trilith_member::core::{Handle, PeerEvent, QueueFull};
 use trilith_member::service::cluster;
 use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse, ResponseHeader};
 use trilith_proto::raftpb::Message;
 
-use super::{Later, Sink};
+use super::{BoxFuture, Sink};
 use crate::runtime::Tokio;
 use crate::versions::Versions;
 
 impl Sink for Handle {
-    fn event(&self, event: PeerEvent) -> Result<(), Overflow> {
+    fn event(&self, event: PeerEvent) -> Result<(), QueueFull> {
         self.peer_event(event)
     }
 
@@ -23,7 +23,7 @@ impl Sink for Handle {
         self.is_ready()
     }
 
-    fn install_snapshot(&self, message: Message) -> Later<Result<(), Status>> {
+    fn install_snapshot(&self, message: Message) -> BoxFuture<Result<(), Status>> {
         let handle = self.clone();
         Box::pin(async move { handle.install_snapshot(message).await })
     }
@@ -40,21 +40,21 @@ impl Sink for Handle {
         Versions::of(self)
     }
 
-    fn renew(&self, lease: i64) -> Later<Result<i64, Status>> {
+    fn renew(&self, lease: i64) -> BoxFuture<Result<i64, Status>> {
         let handle = self.clone();
         // Never forward again: two members that each consider the other the leader would loop.
-        Box::pin(async move { handle.keep_alive_here(lease).await })
+        Box::pin(async move { handle.keep_alive_local(lease).await })
     }
 
-    fn lease(&self, id: i64, keys: bool) -> Later<Result<Option<LeaseTimeToLiveResponse>, Status>> {
+    fn lease(&self, id: i64, keys: bool) -> BoxFuture<Result<Option<LeaseTimeToLiveResponse>, Status>> {
         let handle = self.clone();
         Box::pin(async move {
-            let left = handle.lease_left_here(id, keys).await?;
+            let left = handle.time_to_live_local(id, keys).await?;
             Ok(left.map(|left| LeaseTimeToLiveResponse { header: Some(ResponseHeader::default()), ..left }))
         })
     }
 
-    fn hash_kv(&self, revision: i64) -> Later<Result<HashKvResponse, Status>> {
+    fn hash_kv(&self, revision: i64) -> BoxFuture<Result<HashKvResponse, Status>> {
         let root = self.root();
         let header = Some(self.header(root.view().revision(), root.applied().1));
         Box::pin(blocking::run(&Tokio, move || {
@@ -63,12 +63,12 @@ impl Sink for Handle {
         }))
     }
 
-    fn promote(&self, id: u64, token: Option<String>) -> Later<Result<Vec<Member>, Status>> {
+    fn promote(&self, id: u64, token: Option<String>) -> BoxFuture<Result<Vec<Member>, Status>> {
         let handle = self.called_by(Caller::new(token.as_deref(), None));
         Box::pin(async move { cluster::promote_here(&handle, id).await })
     }
 
-    fn downgrade_enabled(&self) -> Later<Result<bool, Status>> {
+    fn downgrade_enabled(&self) -> BoxFuture<Result<bool, Status>> {
         let handle = self.clone();
         Box::pin(async move {
             handle.read_point().await?;

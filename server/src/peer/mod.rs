@@ -42,7 +42,7 @@ use std::time::Duration;
 use trilith_disk::{Disk, RealDisk};
 use trilith_member::apply::command::KINDS;
 use trilith_member::apply::members::Member;
-use trilith_member::core::{Overflow, PeerEvent};
+use trilith_member::core::{PeerEvent, QueueFull};
 use trilith_member::metrics::Metrics;
 use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse};
@@ -111,19 +111,19 @@ impl Options {
 }
 
 /// A boxed future.
-pub type Later<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// The transport's interface to the local member. Implemented by [`trilith_member::core::Handle`] and by tests.
 pub trait Sink: Send + Sync + 'static {
     /// Delivers a peer's message, or the outcome of a send.
     ///
     /// # Errors
-    /// `Overflow` if the inbox is full. The event is dropped.
-    fn event(&self, event: PeerEvent) -> Result<(), Overflow>;
+    /// `QueueFull` if the inbox is full. The event is dropped.
+    fn event(&self, event: PeerEvent) -> Result<(), QueueFull>;
     /// Whether clients are being served. If so, snapshot I/O is throttled.
     fn serves(&self) -> bool;
     /// Installs a snapshot whose database is on disk. Completes when the new store is built or is not needed.
-    fn install_snapshot(&self, message: Message) -> Later<Result<(), Status>>;
+    fn install_snapshot(&self, message: Message) -> BoxFuture<Result<(), Status>>;
     /// Records whether a member that opens a stream runs an older Trilith build.
     fn older_build(&self, member: u64, older: bool);
     /// All members.
@@ -131,15 +131,15 @@ pub trait Sink: Send + Sync + 'static {
     /// The versions of this member and its cluster.
     fn versions(&self) -> Result<Versions, Status>;
     /// Renews a lease locally. Returns its TTL in seconds, or 0 if it does not exist.
-    fn renew(&self, lease: i64) -> Later<Result<i64, Status>>;
+    fn renew(&self, lease: i64) -> BoxFuture<Result<i64, Status>>;
     /// Returns a lease's remaining TTL and optionally its keys, or `None` if it does not exist.
-    fn lease(&self, id: i64, keys: bool) -> Later<Result<Option<LeaseTimeToLiveResponse>, Status>>;
+    fn lease(&self, id: i64, keys: bool) -> BoxFuture<Result<Option<LeaseTimeToLiveResponse>, Status>>;
     /// Hashes the key-value store at a revision, for a peer's corruption check.
-    fn hash_kv(&self, revision: i64) -> Later<Result<HashKvResponse, Status>>;
+    fn hash_kv(&self, revision: i64) -> BoxFuture<Result<HashKvResponse, Status>>;
     /// Promotes a learner, as the leader, with the caller's `token`. Returns the new member list.
-    fn promote(&self, id: u64, token: Option<String>) -> Later<Result<Vec<Member>, Status>>;
+    fn promote(&self, id: u64, token: Option<String>) -> BoxFuture<Result<Vec<Member>, Status>>;
     /// Whether a downgrade is in progress. The read is linearizable.
-    fn downgrade_enabled(&self) -> Later<Result<bool, Status>>;
+    fn downgrade_enabled(&self) -> BoxFuture<Result<bool, Status>>;
 }
 
 /// Why a request to a peer failed.

@@ -83,7 +83,7 @@ async fn serve_one(bound: socket::Listener, acceptor: Option<Acceptor>, shared: 
 
 async fn connection(socket: Socket, acceptor: Option<Acceptor>, shared: Arc<Shared>) {
     let Options { read_timeout, write_timeout, .. } = shared.link.options;
-    let socket = socket.with_stall_limit(write_timeout);
+    let socket = socket.with_write_timeout(write_timeout);
     let stream = match &acceptor {
         None => Stream::from(socket),
         Some(acceptor) => match acceptor.accept(socket).await {

@@ -17,8 +17,8 @@ use prometheus::Histogram;
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
-use trilith_disk::{Disk, Open, STEP_MAX};
-use trilith_member::core::{STORED, stored_snapshot};
+use trilith_disk::{Disk, MAX_STEP_BYTES, Open};
+use trilith_member::core::{RECEIVED_DB_SUFFIX, stored_snapshot};
 use trilith_proto::raftpb::{Message, MessageType};
 
 use super::client::next_data;
@@ -26,7 +26,7 @@ use super::codec::decode_message;
 use super::link::Link;
 use super::reply::Refusal;
 use super::snapshot::{ResumePoint, metadata_index};
-use crate::background;
+use crate::idle_thread;
 
 /// etcd's size limit for the raft message before the database.
 const MESSAGE_BYTES_MAX: u64 = 64 << 20;
@@ -36,7 +36,7 @@ const PARTIAL_SUFFIX: &str = ".part";
 /// How long a partial file is kept. The sender gives up sooner.
 const PARTIAL_RETENTION: Duration = Duration::from_secs(120);
 /// A smaller partial file is not worth resuming, and may not have been synced.
-const RESUMABLE_BYTES_MIN: u64 = STEP_MAX;
+const RESUMABLE_BYTES_MIN: u64 = MAX_STEP_BYTES;
 
 static NEXT_FILE_NUMBER: AtomicU64 = AtomicU64::new(0);
 
@@ -65,11 +65,11 @@ impl PartialFile {
     /// Recovers a resumable file from an earlier process. The checksum later reveals bytes lost in a power failure.
     fn recover(disk: &dyn Disk, path: &Path) -> Option<PartialFile> {
         let name = path.file_name()?.to_str()?.strip_suffix(PARTIAL_SUFFIX)?;
-        let (index, from) = name.split_once(STORED)?;
+        let (index, from) = name.split_once(RECEIVED_DB_SUFFIX)?;
         let number = |text| u64::from_str_radix(text, 16).ok();
         let (index, from) =
             (number(index)?, number(from.strip_prefix('.').filter(|from| from.len() == 16)?)?);
-        let bytes = disk.open(path, Open::Existing).ok()?.len().ok()?.saturating_sub(STEP_MAX);
+        let bytes = disk.open(path, Open::Existing).ok()?.len().ok()?.saturating_sub(MAX_STEP_BYTES);
         let partial =
             PartialFile { index, from, path: path.to_owned(), bytes, crc: None, since: Instant::now() };
         Some(partial).filter(|partial| partial.bytes >= RESUMABLE_BYTES_MIN)
@@ -80,9 +80,9 @@ impl PartialFile {
         let (mut crc, mut at) = (0, 0);
         if self.crc.is_none() {
             let file = disk.open(&self.path, Open::Existing)?;
-            let mut bytes = vec![0; STEP_MAX as usize];
+            let mut bytes = vec![0; MAX_STEP_BYTES as usize];
             while at < self.bytes {
-                let len = (self.bytes - at).min(STEP_MAX) as usize;
+                let len = (self.bytes - at).min(MAX_STEP_BYTES) as usize;
                 file.read_exact_at(&mut bytes[..len], at)?;
                 crc = crc32c::crc32c_append(crc, &bytes[..len]);
                 at += len as u64;
@@ -98,7 +98,7 @@ pub(super) fn clean(disk: &dyn Disk, dir: &Path) -> io::Result<Option<PartialFil
     let mut resumable: Option<PartialFile> = None;
     for path in disk.list(dir)? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if !name.ends_with(PARTIAL_SUFFIX) || !name.contains(STORED) {
+        if !name.ends_with(PARTIAL_SUFFIX) || !name.contains(RECEIVED_DB_SUFFIX) {
             continue;
         }
         // The listing is ordered by index, so the last file is the newest.
@@ -135,7 +135,7 @@ fn busy() -> Refusal {
 pub(super) async fn resume_point(link: &Link, index: u64, from: u64) -> Result<ResumePoint, Refusal> {
     let mut resumable = link.resumable.clone().try_lock_owned().map_err(|_| busy())?;
     let disk = link.disk();
-    let read = background::spawn(move || {
+    let read = idle_thread::spawn(move || {
         let partial = resumable.as_mut().filter(|partial| (partial.index, partial.from) == (index, from));
         partial?.resume_point(disk.as_ref()).ok()
     });
@@ -238,8 +238,9 @@ async fn save(
 ) -> io::Result<u64> {
     let (to_write, chunks) = mpsc::channel::<Chunk>(WRITE_QUEUE_CHUNKS);
     let disk = link.disk();
-    let writing =
-        background::spawn_if(link.sink.serves(), move || receiving.write(disk.as_ref(), &path, chunks));
+    let writing = idle_thread::spawn_with_priority(link.sink.serves(), move || {
+        receiving.write(disk.as_ref(), &path, chunks)
+    });
     let mut read_error = None;
     let mut next = Some(first);
     // A failed send means that the writer has failed. Closing the channel without `None` signals an interruption.

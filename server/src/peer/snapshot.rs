@@ -27,7 +27,7 @@ use super::PeerError;
 use super::client::{Connection, Payload, call, read_response};
 use super::export::ResumableExport;
 use super::link::{Link, Peer};
-use crate::background;
+use crate::idle_thread;
 
 /// A Trilith extension: the database offset at which the body continues. It also tells the receiver that the sender
 /// can resume.
@@ -60,7 +60,7 @@ pub(super) async fn send(link: Arc<Link>, peer: Arc<Peer>, message: Message, roo
     let transfer = link.options.metrics.sends_snapshot(peer.id);
     let outcome = deliver(&link, &peer, &message, root.clone()).await;
     // Dropping the last reference may free a lot of memory, which is slow.
-    drop(background::spawn(move || drop(root)));
+    drop(idle_thread::spawn(move || drop(root)));
     let delivered = match outcome {
         Ok(bytes) => {
             log::info!("remote-peer-id" = id.as_str(), "snapshot-index" = index, bytes; "sent database snapshot");
@@ -119,7 +119,7 @@ impl Failure {
 
 /// Transfers the snapshot, resuming after interruptions. Returns the length of the database.
 async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Result<u64, Failure> {
-    let mut database = background::spawn(move || ResumableExport::new(root)).await??;
+    let mut database = idle_thread::spawn(move || ResumableExport::new(root)).await??;
     let (bytes, mut offset) = (database.len(), 0);
     let mut deadline = Instant::now() + RESUME_TIMEOUT;
     loop {
@@ -139,7 +139,7 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
         else {
             return Err(error);
         };
-        let (rest, same) = background::spawn(move || {
+        let (rest, same) = idle_thread::spawn(move || {
             let mut rest = rest;
             let same = rest.seek(resume_point.bytes, resume_point.crc);
             (rest, same)
@@ -176,7 +176,8 @@ async fn post(
         Err(error) => return (Err(error.into()), Some(database)),
     };
     let (to_send, parts) = mpsc::channel(1);
-    let mut feeding = background::spawn_if(idle_priority, move || feed(database, head.freeze(), &to_send));
+    let mut feeding =
+        idle_thread::spawn_with_priority(idle_priority, move || feed(database, head.freeze(), &to_send));
     let request = link
         .request(Method::POST, "/raft/snapshot")
         .header(header::CONTENT_TYPE, "application/octet-stream")

@@ -60,7 +60,7 @@ impl Shared {
 
     fn run(&self, remote: Remote, with_streams: bool) -> Running {
         let options = &self.link.options;
-        let metrics = options.metrics.of_peer(options.member_id, remote.id);
+        let metrics = options.metrics.for_peer(options.member_id, remote.id);
         let peer = Arc::new(Peer::new(remote.id, remote.urls, metrics));
         let mut tasks = JoinSet::new();
         for take in pipeline::SENDERS {
@@ -221,7 +221,7 @@ impl Transport {
     }
 
     /// Whether a peer has both streams open, so that its messages bypass the pipeline.
-    pub fn is_read_by(&self, id: u64) -> bool {
+    pub fn has_streams(&self, id: u64) -> bool {
         self.0.peer(id).is_some_and(|peer| peer.has_streams())
     }
 

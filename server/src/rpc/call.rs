@@ -30,7 +30,7 @@ use trilith_member::{blocking, slow};
 use super::server::{Options, Stop};
 use super::wire::{self, Refusal};
 use crate::grpc_frame::{Frames, HEADER_BYTES};
-use crate::metrics::{Calls, Counting, Sending};
+use crate::metrics::{CallMetrics, CallRecorder, SendRecorder};
 use crate::runtime::Tokio;
 use crate::tracing;
 
@@ -77,7 +77,7 @@ pub struct Requests {
     body: RecvStream,
     frames: Frames,
     connection: Rc<Connection>,
-    counting: Counting,
+    counting: CallRecorder,
 }
 
 impl Requests {
@@ -210,7 +210,7 @@ pub(crate) fn poll_send(
 
 /// The reply messages of a streaming call.
 #[derive(Debug)]
-pub struct Replies(Rc<RefCell<Outgoing>>, Sending);
+pub struct Replies(Rc<RefCell<Outgoing>>, SendRecorder);
 
 impl Replies {
     /// Sends the response headers without waiting for the first reply.
@@ -253,7 +253,7 @@ async fn send_parts(
     respond: SendResponse<Bytes>,
     parts: Box<dyn Parts>,
     mut deadline: Deadline,
-    mut counting: Counting,
+    mut counting: CallRecorder,
 ) {
     let outgoing = RefCell::new(Outgoing::new(respond));
     let poll_gone = |cx: &mut Context<'_>| outgoing.borrow_mut().poll_gone(cx);
@@ -366,14 +366,14 @@ impl Call {
             body,
             frames: Frames::new(connection.receive_limit),
             connection: Rc::clone(connection),
-            counting: Counting::default(),
+            counting: CallRecorder::default(),
         };
         Ok((path, Call { headers: head.headers, requests, respond, timeout }))
     }
 
     /// Starts metrics and tracing for the call.
-    pub(super) fn count(&mut self, calls: &Arc<Calls>, path: &str) {
-        self.requests.counting = Counting::begin(calls, path);
+    pub(super) fn count(&mut self, calls: &Arc<CallMetrics>, path: &str) {
+        self.requests.counting = CallRecorder::begin(calls, path);
         if tracing::is_on() {
             self.requests.counting.trace(&self.headers, self.requests.connection.local_addr);
         }

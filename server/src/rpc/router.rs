@@ -14,7 +14,7 @@ use trilith_proto::v3electionpb::LeaderRequest;
 
 use super::watch::Watches;
 use super::{Call, PlainHttp, Replies, Requests, Routes, health};
-use crate::metrics::Calls;
+use crate::metrics::CallMetrics;
 
 /// Starts the handler for a method of one service.
 ///
@@ -39,7 +39,7 @@ const SERVICES: [(&str, RouteFn); 9] = [
 pub struct Api {
     core: Handle,
     peers: Arc<dyn Peers>,
-    calls: Arc<Calls>,
+    calls: Arc<CallMetrics>,
     watches: Arc<Watches>,
     pages: Option<Arc<dyn PlainHttp>>,
 }
@@ -50,7 +50,7 @@ impl Api {
     pub fn new(
         core: Handle,
         peers: Arc<dyn Peers>,
-        calls: Arc<Calls>,
+        calls: Arc<CallMetrics>,
         fragment_bytes: usize,
         progress_interval: Duration,
     ) -> Api {
@@ -79,7 +79,7 @@ impl Api {
 impl Routes for Api {
     fn route(&self, path: &str, call: Call) {
         // KV calls are short-lived, so they need credentials only if authentication is already enabled.
-        let anonymous = path.starts_with("/etcdserverpb.KV/") && !self.core.auth_is_on();
+        let anonymous = path.starts_with("/etcdserverpb.KV/") && !self.core.auth_enabled();
         let core = if anonymous { self.core.clone() } else { self.core.called_by(call.caller()) };
         if !core.is_behind_caller() {
             return self.dispatch(core, path, call);

@@ -16,7 +16,7 @@ use trilith_member::url::Url;
 
 use super::accept::{self, Incoming};
 use super::{Routes, conn};
-use crate::runtime::give_way;
+use crate::runtime::lower_thread_priority;
 use crate::socket::Listener;
 use crate::tls::Acceptor;
 
@@ -202,8 +202,10 @@ fn start_thread<F: Future<Output = io::Result<()>>>(
     work: impl FnOnce() -> F + Send + 'static,
 ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
     let run = move || {
-        let runtime =
-            runtime::Builder::new_current_thread().enable_all().on_thread_start(give_way).build()?;
+        let runtime = runtime::Builder::new_current_thread()
+            .enable_all()
+            .on_thread_start(lower_thread_priority)
+            .build()?;
         let outcome = LocalSet::new().block_on(&runtime, work());
         // Do not wait for blocking reads whose callers are gone.
         runtime.shutdown_background();

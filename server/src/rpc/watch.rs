@@ -72,7 +72,7 @@ impl Watches {
                     {
                         return Ok(());
                     }
-                    core.metrics().controlled(stopwatch.lap());
+                    core.metrics().observe_watch_control(stopwatch.lap());
                 }
                 deliveries = poll_fn(|cx| stream.poll_deliveries(cx)) => {
                     let deliveries = deliveries.map_err(read_failed)?;
@@ -86,7 +86,7 @@ impl Watches {
                                 return Ok(());
                             }
                         }
-                        core.metrics().delivered(delivery.events(), stopwatch.lap());
+                        core.metrics().observe_watch_delivery(delivery.events(), stopwatch.lap());
                     }
                     // A watcher that is catching up is always ready, and would starve other tasks.
                     tokio::task::yield_now().await;

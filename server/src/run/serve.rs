@@ -28,7 +28,7 @@ pub(super) async fn serve(
     mut shutdown: impl Future<Output = Signal> + Unpin,
 ) -> Result<Option<Signal>, String> {
     let contact = transport.clone();
-    handle.set_contact(move |id| contact.active_since(id));
+    handle.set_peer_uptime(move |id| contact.active_since(id));
     let (stop_core, stop_requested) = oneshot::channel::<()>();
     let send = {
         let (transport, handle) = (transport.clone(), handle.clone());
@@ -82,7 +82,7 @@ pub(super) async fn serve(
     }
     drop(stop_core);
     match core_ended.await? {
-        Ended::Asked => served.map(|()| Some(signal)).map_err(text),
+        Ended::Requested => served.map(|()| Some(signal)).map_err(text),
         Ended::Removed => Ok(None),
     }
 }
@@ -92,6 +92,6 @@ fn early_exit(ended: Ended) -> Result<Option<Signal>, String> {
     match ended {
         // The core has logged the removal.
         Ended::Removed => Ok(None),
-        Ended::Asked => Err("the core stopped unexpectedly".to_owned()),
+        Ended::Requested => Err("the core stopped unexpectedly".to_owned()),
     }
 }

@@ -21,7 +21,7 @@ use crate::config::Config;
 use crate::config::discovery::Discovery;
 use crate::peer::{self, Transport};
 use crate::ports::Ports;
-use crate::runtime::give_way;
+use crate::runtime::lower_thread_priority;
 use crate::tracing::Exporter;
 use crate::{auth, corruption, debug, tls};
 
@@ -46,7 +46,7 @@ pub(super) fn run_member(mut config: Config) -> Result<Option<Signal>, String> {
     }
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
-        .on_thread_start(give_way)
+        .on_thread_start(lower_thread_priority)
         .build()
         .map_err(|error| format!("failed to start the runtime: {error}"))?;
     let outcome = LocalSet::new().block_on(&runtime, open_and_serve(config));

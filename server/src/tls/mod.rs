@@ -26,7 +26,7 @@ use tokio_rustls::rustls::server::Acceptor as Hello;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use trilith_member::log_value::List;
 use trilith_member::url::Url;
-use trilith_tls::{Configs, Facts, Settings, Source, words};
+use trilith_tls::{CertificateInfo, Configs, Settings, Source, error_text};
 
 use crate::socket::Socket;
 use stream::MovableSocket;
@@ -148,7 +148,7 @@ impl Acceptor {
         match handshake.await {
             Ok(done) => done.and_then(Parked::adopt).ok(),
             Err(_) => {
-                let ended = io::Error::other("too many handshakes are under way; aborted the oldest");
+                let ended = io::Error::other("too many handshakes in progress; aborted the oldest");
                 self.0.log(from, "", &Refusal::from(ended));
                 None
             }
@@ -173,7 +173,7 @@ impl fmt::Display for Origin {
 struct Refusal {
     error: io::Error,
     /// The client's certificate, if the handshake got that far.
-    certificate: Option<Facts>,
+    certificate: Option<CertificateInfo>,
 }
 
 impl From<io::Error> for Refusal {
@@ -207,7 +207,8 @@ impl AcceptorState {
             unreachable!("a listener is opened with a certificate");
         };
         let tls = hello.into_stream(config).await?;
-        let certificate = tls.get_ref().1.peer_certificates().and_then(<[_]>::first).map(Facts::of);
+        let certificate =
+            tls.get_ref().1.peer_certificates().and_then(<[_]>::first).map(CertificateInfo::parse);
         let certificate = certificate.transpose().map_err(|error| io::Error::other(format!("{error:?}")))?;
         // A unix socket has no source address to check.
         if let (true, Some(facts), Some(from)) = (self.check_origin, &certificate, from.0)
@@ -227,7 +228,7 @@ impl AcceptorState {
             io::ErrorKind::UnexpectedEof => log::Level::Debug,
             _ => log::Level::Warn,
         };
-        let (from, error) = (from.to_string(), words(&refusal.error));
+        let (from, error) = (from.to_string(), error_text(&refusal.error));
         match &refusal.certificate {
             Some(facts) => {
                 let addresses: Vec<_> = facts.ip_addresses.iter().map(ToString::to_string).collect();
@@ -303,7 +304,7 @@ impl Connector {
     /// The connection or the handshake fails.
     pub async fn dial(&self, url: &Url, limit: Duration, write_timeout: Duration) -> io::Result<Stream> {
         let socket = match tokio::time::timeout(limit, Socket::connect(url, self.from)).await {
-            Ok(socket) => socket?.with_stall_limit(write_timeout),
+            Ok(socket) => socket?.with_write_timeout(write_timeout),
             Err(_) => return Err(io::ErrorKind::TimedOut.into()),
         };
         if url.is_tls() { self.connect(url.host(), socket).await } else { Ok(socket.into()) }
@@ -326,7 +327,7 @@ impl Connector {
             let tls = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting)
                 .await
                 .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
-                .map_err(|error| io::Error::new(error.kind(), words(&error)))?;
+                .map_err(|error| io::Error::new(error.kind(), error_text(&error)))?;
             Stream::tls(tls.into(), None).park()
         })?;
         let _guard = AbortOnDrop(handshake.abort_handle());

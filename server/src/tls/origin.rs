@@ -5,16 +5,16 @@
 use std::net::IpAddr;
 
 use trilith_dns::Resolver;
-use trilith_tls::Facts;
+use trilith_tls::CertificateInfo;
 
 /// Checks a certificate against an address. The error explains the mismatch.
-pub(super) async fn check(facts: &Facts, from: IpAddr) -> Result<(), String> {
+pub(super) async fn check(facts: &CertificateInfo, from: IpAddr) -> Result<(), String> {
     let (addresses, names) = (&facts.ip_addresses, &facts.dns_names);
     if addresses.is_empty() && names.is_empty() {
         return Ok(());
     }
     let from = from.to_canonical();
-    if facts.is_for(&from.to_string()) {
+    if facts.is_valid_for(&from.to_string()) {
         return Ok(());
     }
     if names.is_empty() {
@@ -58,10 +58,10 @@ mod tests {
 
     #[tokio::test]
     async fn addresses_and_names() {
-        let facts = |ips: &[&str], names: &[&str]| Facts {
+        let facts = |ips: &[&str], names: &[&str]| CertificateInfo {
             ip_addresses: ips.iter().map(|ip| ip.parse().unwrap()).collect(),
             dns_names: names.iter().map(|name| (*name).to_owned()).collect(),
-            ..Facts::default()
+            ..CertificateInfo::default()
         };
         let ours: IpAddr = "127.0.0.1".parse().unwrap();
         for good in [
@@ -95,7 +95,7 @@ mod tests {
             address("by-address.example", "10.2.3.4"),
             address("other.example", "10.2.3.5"),
         ]);
-        let resolver = Resolver::of_servers(vec![server]);
+        let resolver = Resolver::with_servers(vec![server]);
         let from = "10.2.3.4".parse().unwrap();
         let fits = |name: &str| is_one_of(from, &[name.to_owned()], &resolver);
         for good in [

@@ -29,7 +29,7 @@ impl Ports {
     /// A file cannot be read, written or used.
     pub fn open(config: &Config) -> Result<Ports, String> {
         let handshakes = Handshakes::default();
-        let fixtures = config.data_dir.join("fixtures");
+        let fixtures = config.member.data_dir.join("fixtures");
         let years = config.tls.validity_years;
         let source = |settings: &Settings, urls: &[Url]| match urls.iter().any(Url::is_tls) {
             true => Source::open(settings.clone()).map(Arc::new).map(Some).map_err(|error| error.to_string()),

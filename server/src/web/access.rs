@@ -35,7 +35,7 @@ pub(super) fn allow_origin<B>(access: &Access, head: &Parts, response: &mut Resp
     let any_origin = HeaderValue::from_static("*");
     let requested = head.headers.get(header::ORIGIN);
     let origin = match requested {
-        _ if access.origins.has_all() => &any_origin,
+        _ if access.origins.allows_all() => &any_origin,
         Some(origin) if origin.to_str().is_ok_and(|origin| access.origins.has(origin)) => origin,
         _ => return,
     };

@@ -138,7 +138,7 @@ impl Checks {
         for check in self.all.iter().filter(|check| !excluded.contains(&check.name())) {
             let (name, outcome) = (check.name(), check.run(core).await);
             healthy &= outcome.is_ok();
-            core.metrics().checked(self.kind, name, outcome.is_ok());
+            core.metrics().observe_health_check(self.kind, name, outcome.is_ok());
             // Writing to a String cannot fail.
             let _ = match outcome {
                 Ok(()) => writeln!(lines, "[+]{name} ok"),

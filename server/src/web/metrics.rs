@@ -7,7 +7,7 @@ use prometheus::TextEncoder;
 use prometheus::proto::{Counter, Gauge, Metric, MetricFamily, MetricType};
 use trilith_engine::{KeyRange, StoreError};
 use trilith_member::apply::alarm::Alarms;
-use trilith_member::apply::auth::Switch;
+use trilith_member::apply::auth::AuthStatus;
 use trilith_member::apply::members;
 use trilith_member::core::Handle;
 use trilith_member::metrics::cells::{family, histogram, labels};
@@ -92,7 +92,7 @@ impl Page {
         {
             self.label("etcd_cluster_version", format!("{major}.{minor}"));
         }
-        self.one("etcd_debugging_auth_revision", Switch::read(view)?.revision as f64);
+        self.one("etcd_debugging_auth_revision", AuthStatus::read(view)?.revision as f64);
         self.one("etcd_debugging_mvcc_compact_revision", view.compact_revision() as f64);
         self.one("etcd_debugging_mvcc_current_revision", view.revision() as f64);
         let keys = view.keys(KeyRange { start: b"", end: Some(b"") }, 0)?.remaining()?;
@@ -113,7 +113,7 @@ impl Page {
 
     /// Adds the metrics of the log. Its histogram has finer buckets than etcd's, so they are merged.
     fn log(&mut self, core: &Handle) {
-        let (pending, stats) = core.figures();
+        let (pending, stats) = core.stats();
         self.one("etcd_server_proposals_pending", pending as f64);
         self.one("etcd_disk_wal_write_bytes_total", stats.bytes_written as f64);
         let row = row("etcd_disk_wal_fsync_duration_seconds");

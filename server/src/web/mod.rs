@@ -129,7 +129,7 @@ impl Client {
             return refusal.map(ResponseBody::from);
         }
         let call = self.gateway.as_ref().zip(gateway::path_of(&head));
-        if call.is_some() && self.has_common_name && shared.core.auth_is_on() {
+        if call.is_some() && self.has_common_name && shared.core.auth_enabled() {
             let text = "CommonName of client sending a request against gateway will be ignored \
                         and not used as expected";
             return error(StatusCode::BAD_REQUEST, text).map(ResponseBody::from);

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use trilith_member::apply::members;
 use trilith_member::config::Config;
-use trilith_member::core::{LeaseAsked, PeerEvent};
+use trilith_member::core::{LeaseCall, PeerEvent};
 use trilith_member::error::Fatal;
 use trilith_member::reply::Reply;
 use trilith_member::status::Status;
@@ -43,9 +43,9 @@ pub(crate) enum Event {
     /// The transport reports something to a process: member, start, event.
     Notify(u64, u64, Box<PeerEvent>),
     /// A follower's lease request arrives at the leader: follower, leader (0 if unknown), request.
-    LeaseCall(u64, u64, LeaseAsked),
+    LeaseCall(u64, u64, LeaseCall),
     /// A lease request could not be delivered. The follower is told.
-    DropLeaseCall(u64, LeaseAsked),
+    DropLeaseCall(u64, LeaseCall),
     Start(u64),
     /// There may be new input for a member.
     Wake(u64),

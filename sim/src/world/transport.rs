@@ -11,7 +11,7 @@ use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_engine::Root;
 use trilith_engine::bolt::{CHUNK_BYTES, Export};
-use trilith_member::core::{LeaseAsked, Outgoing, PeerEvent, stored_snapshot};
+use trilith_member::core::{LeaseCall, Outgoing, PeerEvent, stored_snapshot};
 use trilith_member::status::Status;
 use trilith_proto::raftpb;
 
@@ -198,7 +198,7 @@ impl World {
         let rejected: Vec<u64> =
             self.members.values().filter(|member| is_rejected(member)).map(|member| member.number).collect();
         for number in rejected {
-            self.notify_later(number, LATENCY, PeerEvent::ToldRemoved);
+            self.notify_later(number, LATENCY, PeerEvent::Removed);
         }
     }
 
@@ -215,7 +215,7 @@ impl World {
         let sender = self.members.get(&from).map_or(0, |member| member.id);
         if self.members[&to].membership.removed.contains(&sender) {
             // The sender has also dialed that member for streams, and was told there that it is removed.
-            return self.notify_later(from, LATENCY, PeerEvent::ToldRemoved);
+            return self.notify_later(from, LATENCY, PeerEvent::Removed);
         }
         if self.members[&to].id != id {
             self.misdelivered += 1;
@@ -268,7 +268,7 @@ impl World {
     }
 
     /// Delivers a follower's lease request to the member that it considers the leader, as the real transport does.
-    pub(crate) fn ask(&mut self, number: u64, leader: u64, asked: LeaseAsked) {
+    pub(crate) fn ask(&mut self, number: u64, leader: u64, asked: LeaseCall) {
         let connects = self.connects(number, leader);
         let process = self.members.get_mut(&leader).and_then(|member| member.process.as_mut());
         match process.filter(|_| connects) {

@@ -11,7 +11,7 @@ use trilith_member::apply::members::{self, Member};
 use trilith_member::config::{Config, Join};
 use trilith_member::service;
 use trilith_member::status::{self, Status};
-use trilith_member::watch::What;
+use trilith_member::watch::Payload;
 use trilith_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use trilith_proto::membershippb::DowngradeInfoSetRequest;
 use trilith_proto::{etcdserverpb as pb, ids, raftpb};
@@ -179,7 +179,7 @@ fn watchers_live_through_an_installation() {
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     while let std::task::Poll::Ready(deliveries) = stream.poll_deliveries(&mut context) {
         for delivery in deliveries.unwrap() {
-            let What::Changes { changes, .. } = delivery.what else { panic!("{delivery:?}") };
+            let Payload::Changes { changes, .. } = delivery.payload else { panic!("{delivery:?}") };
             seen.extend(changes.iter().map(|change| change.revision.main));
         }
     }
@@ -647,7 +647,7 @@ fn a_proposal_that_a_broken_connection_lost_says_so() {
         sim.agree();
         let follower = other(&sim, &[leader]);
         let handle = sim.handle(follower);
-        handle.set_contact(move |_| Some(up));
+        handle.set_peer_uptime(move |_| Some(up));
         sim.cut = vec![follower];
         let request = put("k", "1");
         let mut call = Box::pin(async move { service::kv::put(&handle, request).await });

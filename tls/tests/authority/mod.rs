@@ -49,7 +49,7 @@ pub fn signs_no_certificates(params: &mut CertificateParams) {
     params.key_usages = vec![KeyUsagePurpose::CrlSign];
 }
 
-pub fn as_usual(_: &mut CertificateParams) {}
+pub fn unchanged(_: &mut CertificateParams) {}
 
 fn params(common_name: &str, names: &[&str], serial: u64, change: Change) -> CertificateParams {
     let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
@@ -80,7 +80,7 @@ fn signed_with(key: KeyPair, common_name: &str, names: &[&str], change: Change) 
 
 impl Authority {
     pub fn new(name: &str) -> Authority {
-        Authority::changed(name, as_usual)
+        Authority::changed(name, unchanged)
     }
 
     /// Creates a root CA with changed parameters.

@@ -94,7 +94,7 @@ impl Disk for ReadOnlyDisk {
 struct DiscardWrites;
 
 impl Layer for DiscardWrites {
-    type Kept = ();
+    type FileState = ();
 
     fn opened(&self, _: &Path) {}
 

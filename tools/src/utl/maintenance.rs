@@ -64,7 +64,7 @@ pub(super) fn defrag(data_dir: &str) -> Result<(), Failure> {
 
 fn shrink(store: &mut Store) -> Result<(), StoreError> {
     store.shrink_now();
-    while !store.shrink_rests() {
+    while !store.shrink_is_idle() {
         if let Some(scan) = store.begin_shrink_scan() {
             store.finish_shrink_scan(scan.run());
         }

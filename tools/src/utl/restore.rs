@@ -133,7 +133,7 @@ fn import_bolt(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failure>
         BoltError::HashMissing { .. } => Failure::error(HASH_MISSING),
         error => Failure::error(error),
     })?;
-    for bucket in imported.left_out {
+    for bucket in imported.skipped_buckets {
         info(CALLER, "skipped an unknown bucket", |line| line.text("bucket", &bucket));
     }
     Ok(())

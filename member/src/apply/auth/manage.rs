@@ -118,7 +118,7 @@ fn authenticate(
         return Err(status::AUTH_FAILED.into());
     }
     match &cx.logins.provider {
-        Provider::Nothing => Err(status::AUTH_FAILED.into()),
+        Provider::Disabled => Err(status::AUTH_FAILED.into()),
         // The member that received the request signs the token.
         Provider::Jwt(_) => Ok(String::new()),
         Provider::Simple => {

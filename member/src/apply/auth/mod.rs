@@ -18,8 +18,8 @@ use trilith_engine::{Store, StoreError, View};
 use crate::auth::Identity;
 
 pub(super) use manage::manage;
-pub use records::{Switch, all, role, user};
-pub use rights::{Guard, RightsCache};
+pub use records::{AuthStatus, all, role, user};
+pub use rights::{Guard, PermissionCache};
 
 /// The name of the superuser, and of the role that permits everything.
 pub const ROOT: &str = "root";
@@ -27,24 +27,24 @@ pub const ROOT: &str = "root";
 /// The writer's state of authorization, besides the trees.
 #[derive(Debug)]
 pub struct Auth {
-    switch: Switch,
-    rights: RightsCache,
+    switch: AuthStatus,
+    rights: PermissionCache,
 }
 
 impl Auth {
     /// Reads the state from the store. A store that never had users gets its first auth revision here, as in etcd
     /// without an entry of the log.
     pub fn restore(store: &mut Store) -> Result<Auth, StoreError> {
-        let mut switch = Switch::read(store.view())?;
+        let mut switch = AuthStatus::read(store.view())?;
         if switch.revision == 0 {
             switch.revision = 1;
             switch.write_revision(store)?;
         }
-        Ok(Auth { switch, rights: RightsCache::default() })
+        Ok(Auth { switch, rights: PermissionCache::default() })
     }
 
     /// Whether authentication is enabled, and the auth revision.
-    pub fn switch(&self) -> Switch {
+    pub fn switch(&self) -> AuthStatus {
         self.switch
     }
 

@@ -9,16 +9,16 @@ const REVISION: &[u8] = b"authRevision";
 
 /// The content of the tree `auth`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Switch {
+pub struct AuthStatus {
     /// Whether authentication is enabled.
     pub enabled: bool,
     /// The auth revision: counts the changes of users, roles and permissions.
     pub revision: u64,
 }
 
-impl Switch {
+impl AuthStatus {
     /// Reads it from a state of the store.
-    pub fn read(view: View<'_>) -> Result<Switch, StoreError> {
+    pub fn read(view: View<'_>) -> Result<AuthStatus, StoreError> {
         let enabled = view.get(TreeId::Auth, ENABLED)?.is_some_and(|value| *value == [1]);
         let revision = match view.get(TreeId::Auth, REVISION)? {
             None => 0,
@@ -28,7 +28,7 @@ impl Switch {
                 u64::from_be_bytes(value)
             }
         };
-        Ok(Switch { enabled, revision })
+        Ok(AuthStatus { enabled, revision })
     }
 
     pub(super) fn write_enabled(self, store: &mut Store) -> Result<(), StoreError> {

@@ -7,7 +7,7 @@ use trilith_engine::{KeyRange, StoreError, TreeId, View};
 use trilith_proto::authpb::permission::Type;
 
 use super::intervals::{Interval, Intervals};
-use super::records::{Switch, role, user};
+use super::records::{AuthStatus, role, user};
 use super::{ROOT, permit};
 use crate::apply::range::key_range;
 use crate::auth::Identity;
@@ -57,17 +57,17 @@ impl Rights {
 
 /// A cache of merged permissions. It is valid for one auth revision, since that counts every change of permissions.
 #[derive(Debug, Default)]
-pub struct RightsCache {
+pub struct PermissionCache {
     revision: u64,
     by_user: HashMap<String, Option<Arc<Rights>>>,
 }
 
-impl RightsCache {
+impl PermissionCache {
     /// The permissions of a caller at one state of the store. `switch` must come from the same state.
     pub fn guard(
         &mut self,
         view: View<'_>,
-        switch: Switch,
+        switch: AuthStatus,
         identity: &Identity,
     ) -> Result<Guard, StoreError> {
         if !switch.enabled {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use trilith_engine::Root;
 
 use super::Handle;
-use crate::apply::auth::{Guard, Switch};
+use crate::apply::auth::{AuthStatus, Guard};
 use crate::auth::{Caller, Identity, Logins, Provider, tokens};
 use crate::core::shared::lock;
 use crate::status::{self, Status};
@@ -25,7 +25,7 @@ impl Handle {
     }
 
     /// Whether authentication is enabled. Costs one atomic load.
-    pub fn auth_is_on(&self) -> bool {
+    pub fn auth_enabled(&self) -> bool {
         self.shared.auth_revision() != 0
     }
 
@@ -42,7 +42,7 @@ impl Handle {
             let identity = match &self.logins().provider {
                 Provider::Simple => self.logins().tokens.user(token, self.now()).map(|user| identify(&user)),
                 Provider::Jwt(jwt) => jwt.identity(token),
-                Provider::Nothing => None,
+                Provider::Disabled => None,
             };
             return identity.ok_or(status::INVALID_AUTH_TOKEN);
         }
@@ -53,27 +53,27 @@ impl Handle {
     pub fn is_behind_caller(&self) -> bool {
         let index = || self.caller.token().and_then(tokens::index_of);
         // The token ends with the index before the login's.
-        self.auth_is_on() && index().is_some_and(|index| index >= self.facts().applied)
+        self.auth_enabled() && index().is_some_and(|index| index >= self.facts().applied)
     }
 
     /// The caller's permissions as of this root.
     pub fn guard(&self, root: &Root) -> Result<Guard, Status> {
-        if !self.auth_is_on() {
+        if !self.auth_enabled() {
             return Ok(Guard::OPEN);
         }
         let identity = self.identity()?;
-        let (view, switch) = (root.view(), Switch::read(root.view())?);
+        let (view, switch) = (root.view(), AuthStatus::read(root.view())?);
         Ok(lock(&self.shared.rights).guard(view, switch, &identity)?)
     }
 
     /// Fails unless the caller has the role root, or authentication is disabled.
-    pub fn only_for_root(&self) -> Result<(), Status> {
-        if self.auth_is_on() { self.guard(&self.root())?.admin() } else { Ok(()) }
+    pub fn require_root(&self) -> Result<(), Status> {
+        if self.auth_enabled() { self.guard(&self.root())?.admin() } else { Ok(()) }
     }
 
     /// Fails if the caller is anonymous while authentication is enabled.
-    pub fn only_for_users(&self) -> Result<(), Status> {
-        if self.auth_is_on() && self.identity()?.revision == 0 { Err(status::USER_EMPTY) } else { Ok(()) }
+    pub fn require_user(&self) -> Result<(), Status> {
+        if self.auth_enabled() && self.identity()?.revision == 0 { Err(status::USER_EMPTY) } else { Ok(()) }
     }
 
     /// This member's tokens and password checks.

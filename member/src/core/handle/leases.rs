@@ -11,7 +11,7 @@ use super::Handle;
 use crate::answers::respond;
 use crate::apply::command::Command;
 use crate::blocking;
-use crate::core::leases::{LeaseAsked, Left};
+use crate::core::leases::{LeaseCall, LeaseTtl};
 use crate::lease::Renewal;
 use crate::status::{self, Status};
 
@@ -43,7 +43,7 @@ impl Handle {
 
     /// Renews a lease on the leader. Returns its TTL, or 0 if it does not exist. Fails with NOT_PRIMARY on other
     /// members.
-    pub async fn keep_alive_here(&self, lease: i64) -> Result<i64, Status> {
+    pub async fn keep_alive_local(&self, lease: i64) -> Result<i64, Status> {
         if !self.is_primary() {
             return Err(status::NOT_PRIMARY);
         }
@@ -79,7 +79,7 @@ impl Handle {
 
     /// The remaining TTL of a lease on the leader, or None if it does not exist. Fails with NOT_PRIMARY on other
     /// members.
-    pub async fn lease_left_here(&self, id: i64, keys: bool) -> Result<Option<Left>, Status> {
+    pub async fn time_to_live_local(&self, id: i64, keys: bool) -> Result<Option<LeaseTtl>, Status> {
         if !self.is_primary() {
             return Err(status::NOT_PRIMARY);
         }
@@ -89,31 +89,31 @@ impl Handle {
             return Err(status::LEADER_CHANGED);
         }
         let keys = if keys { self.root().view().lease_keys(id)? } else { Vec::new() };
-        Ok(Some(Left { header: None, id, ttl, granted_ttl, keys }))
+        Ok(Some(LeaseTtl { header: None, id, ttl, granted_ttl, keys }))
     }
 
-    /// Like [`Handle::keep_alive_here`], but forwards the call to the leader if necessary.
+    /// Like [`Handle::keep_alive_local`], but forwards the call to the leader if necessary.
     pub async fn keep_alive(&self, lease: i64) -> Result<i64, Status> {
-        self.call_leader(|| self.keep_alive_here(lease), |answer| LeaseAsked::Renew { id: lease, answer })
+        self.call_leader(|| self.keep_alive_local(lease), |answer| LeaseCall::Renew { id: lease, answer })
             .await
     }
 
-    /// Like [`Handle::lease_left_here`], but forwards the call to the leader if necessary.
-    pub async fn lease_left(&self, id: i64, keys: bool) -> Result<Option<Left>, Status> {
+    /// Like [`Handle::time_to_live_local`], but forwards the call to the leader if necessary.
+    pub async fn time_to_live(&self, id: i64, keys: bool) -> Result<Option<LeaseTtl>, Status> {
         let local = async || {
             if self.is_primary() {
                 blocking::failpoint(self.runtime(), "beforeLookupWhenLeaseTimeToLive").await;
             }
-            self.lease_left_here(id, keys).await
+            self.time_to_live_local(id, keys).await
         };
-        self.call_leader(local, |answer| LeaseAsked::Left { id, keys, answer }).await
+        self.call_leader(local, |answer| LeaseCall::TimeToLive { id, keys, answer }).await
     }
 
     /// Serves a call locally if this member leads, and forwards it otherwise. Retries until the request times out.
     async fn call_leader<T, F: Future<Output = Result<T, Status>>>(
         &self,
         local: impl Fn() -> F,
-        forwarded: impl Fn(oneshot::Sender<Result<T, Status>>) -> LeaseAsked,
+        forwarded: impl Fn(oneshot::Sender<Result<T, Status>>) -> LeaseCall,
     ) -> Result<T, Status> {
         let started = self.now();
         loop {
@@ -134,14 +134,14 @@ impl Handle {
     }
 }
 
-impl LeaseAsked {
+impl LeaseCall {
     /// Serves a forwarded call directly from the leader's handle, for an embedding that has all members in one
     /// process.
     pub async fn answer_from(self, leader: Handle) {
         match self {
-            LeaseAsked::Renew { id, answer } => respond_if_primary(answer, leader.keep_alive_here(id).await),
-            LeaseAsked::Left { id, keys, answer } => {
-                respond_if_primary(answer, leader.lease_left_here(id, keys).await)
+            LeaseCall::Renew { id, answer } => respond_if_primary(answer, leader.keep_alive_local(id).await),
+            LeaseCall::TimeToLive { id, keys, answer } => {
+                respond_if_primary(answer, leader.time_to_live_local(id, keys).await)
             }
         }
     }

@@ -61,7 +61,7 @@ impl Handle {
     }
 
     /// Registers a function that returns how long a peer has been connected. Only the first call has an effect.
-    pub fn set_contact(&self, uptime: impl Fn(u64) -> Option<Duration> + Send + Sync + 'static) {
+    pub fn set_peer_uptime(&self, uptime: impl Fn(u64) -> Option<Duration> + Send + Sync + 'static) {
         self.shared.connections.register(Box::new(uptime));
     }
 
@@ -105,7 +105,7 @@ impl Handle {
     }
 
     /// A recent sample of the number of pending proposals, and of the log's counters.
-    pub fn figures(&self) -> (usize, Stats) {
+    pub fn stats(&self) -> (usize, Stats) {
         lock(&self.shared.stats).clone()
     }
 

@@ -13,7 +13,7 @@ use crate::apply::command::{self, Command};
 use crate::auth::Identity;
 use crate::blocking;
 use crate::core::alarm;
-use crate::core::inbox::{ConfProposal, Overflow, Proposal};
+use crate::core::inbox::{ConfProposal, Proposal, QueueFull};
 use crate::core::peers::PeerEvent;
 use crate::core::reads::ReadRequest;
 use crate::core::transfers::Transfer;
@@ -41,7 +41,7 @@ impl Handle {
                 Ok(response) => response.await.unwrap_or(Err(status::STOPPED)),
                 Err(rejection) => Err(rejection),
             };
-            metrics.requested(kind, &answer, stopwatch.lap());
+            metrics.observe_proposal(kind, &answer, stopwatch.lap());
             answer
         }
     }
@@ -121,7 +121,7 @@ impl Handle {
             0 if error == status::TIMEOUT => status::DEADLINE_EXCEEDED,
             _ => error,
         });
-        self.metrics().requested(command.kind(), &result, stopwatch.lap());
+        self.metrics().observe_proposal(command.kind(), &result, stopwatch.lap());
         result
     }
 
@@ -135,7 +135,7 @@ impl Handle {
     ///
     /// # Errors
     /// Too many events of this kind are queued.
-    pub fn peer_event(&self, event: PeerEvent) -> Result<(), Overflow> {
+    pub fn peer_event(&self, event: PeerEvent) -> Result<(), QueueFull> {
         self.shared.inbox.push_peer_event(event)
     }
 

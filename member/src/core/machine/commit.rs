@@ -126,7 +126,9 @@ impl Core {
 
     fn apply_entry(&mut self, entry: Committed, applied: u64) -> Result<(), ApplyError> {
         if entry.index != applied + 1 {
-            return Err(ApplyError::Broken(format!("gap in the log: the last applied entry is {applied}")));
+            return Err(ApplyError::Invariant(format!(
+                "gap in the log: the last applied entry is {applied}"
+            )));
         }
         match entry.body {
             Body::Normal(data) if self.is_noop(&data) => Ok(()),
@@ -155,13 +157,13 @@ impl Core {
             now: self.now,
             index,
             identity: request.identity,
-            wanted: false,
+            needs_response: false,
             lessor: &self.shared.lessor,
             alarms: &mut self.state.alarms,
             auth: &mut self.state.auth,
             logins: &self.shared.logins,
             quota: self.config.quota,
-            keeps_checkpoints: self.config.lease_checkpoint_persist,
+            persist_lease_checkpoints: self.config.lease_checkpoint_persist,
             metrics: &self.shared.metrics,
             changes: &mut self.state.unpublished,
         };
@@ -182,7 +184,7 @@ impl Core {
 
         let rejected = matches!(outcome, Applied::Done(Err(_)) | Applied::AfterCompaction(Err(_)));
         let took = self.latency.entry_applied();
-        self.shared.metrics.applied(kind, !rejected, took);
+        self.shared.metrics.observe_apply(kind, !rejected, took);
         if let Some(steps) = timing.and_then(|timing| self.latency.breakdown(self.now, timing, index, took)) {
             trace::entry(&steps, data.clone(), self.store.view().revision());
         }
@@ -300,7 +302,7 @@ fn execute(
     mut context: Context<'_>,
 ) -> Result<Applied, ApplyError> {
     trilith_failpoint::plant!("bugApplyTwice", execute_twice_without_waiter(store, command, waiter, context));
-    context.wanted = waiter.is_some_and(Waiter::wants_response);
+    context.needs_response = waiter.is_some_and(Waiter::wants_response);
     apply::apply(store, command, &mut context)
 }
 
@@ -311,7 +313,7 @@ fn execute_twice_without_waiter(
     waiter: Option<&Waiter>,
     mut context: Context<'_>,
 ) -> Result<Applied, ApplyError> {
-    context.wanted = waiter.is_some_and(Waiter::wants_response);
+    context.needs_response = waiter.is_some_and(Waiter::wants_response);
     let outcome = apply::apply(store, command.clone(), &mut context)?;
     if waiter.is_none() {
         apply::apply(store, command, &mut context)?;

@@ -134,7 +134,7 @@ impl Core {
     /// Logs the damage that readers and jobs have found, and raises CORRUPT for it.
     pub(super) fn report_damage(&mut self) {
         for damage in self.store.take_damage() {
-            let (tree, page, error) = (damage.tree.name(), damage.page, damage.what.as_str());
+            let (tree, page, error) = (damage.tree.name(), damage.page, damage.message.as_str());
             log::error!(tree, page, error; "found damaged data in the database file: replace this member");
             self.raise_alarm(AlarmType::Corrupt);
         }

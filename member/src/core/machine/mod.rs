@@ -218,7 +218,7 @@ impl Core {
             }
             PeerEvent::Versions { lowest } => self.propose_version(lowest.as_deref()),
             PeerEvent::Downgraded => self.propose_end_of_downgrade(),
-            PeerEvent::ToldRemoved => self.peers.stop_as_removed(self.now),
+            PeerEvent::Removed => self.peers.stop_as_removed(self.now),
         }
         Ok(())
     }

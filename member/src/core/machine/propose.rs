@@ -63,7 +63,7 @@ impl Core {
         let purpose = match waiter {
             Waiter::Client(responder) => return self.answers.push(responder, answer),
             Waiter::Internal { purpose, kind, mut stopwatch } => {
-                self.shared.metrics.requested(kind, &answer, stopwatch.lap());
+                self.shared.metrics.observe_proposal(kind, &answer, stopwatch.lap());
                 purpose
             }
         };

@@ -173,5 +173,5 @@ fn a7_invalid_options_are_refused_at_startup() {
         assert!(error.starts_with(why), "{options}: {error}");
     }
     assert!(auth::open("bogus", Duration::ZERO, 4).is_err());
-    assert!(matches!(auth::open("", Duration::ZERO, 4).unwrap().provider, Provider::Nothing));
+    assert!(matches!(auth::open("", Duration::ZERO, 4).unwrap().provider, Provider::Disabled));
 }

@@ -18,7 +18,7 @@ use trilith_server::tls::{Acceptor, Connector, HANDSHAKES_MAX, Handshakes};
 use trilith_testkit::{Rng, TempDir, free_address};
 use trilith_tls::{Limits, Settings, Source};
 
-use crate::authority::{Authority, Files, Pair, as_usual, expired};
+use crate::authority::{Authority, Files, Pair, expired, unchanged};
 use crate::support::{Client, Member, WAIT_TIMEOUT, block_on, new_data_dir, raise_open_file_limit, start};
 
 /// A CA, certificate files and a data directory.
@@ -36,7 +36,7 @@ impl Fixture {
             data: new_data_dir(&format!("data-of-tls-{name}")),
         };
         fixture.files.put("ca.pem", fixture.authority.pem());
-        fixture.files.pair("server", &fixture.authority.pair("server", &["127.0.0.1"], 10, as_usual));
+        fixture.files.pair("server", &fixture.authority.pair("server", &["127.0.0.1"], 10, unchanged));
         fixture
     }
 
@@ -99,7 +99,7 @@ fn clients_without_a_good_certificate_are_refused() {
     ];
     let (member, address) = fixture.start(&flags.each_ref().map(String::as_str));
     let pair = |names: &[&str], serial, change| fixture.authority.pair("alice", names, serial, change);
-    let good = fixture.client("alice", &pair(&["127.0.0.1"], 11, as_usual));
+    let good = fixture.client("alice", &pair(&["127.0.0.1"], 11, unchanged));
     let other = Authority::new("another authority");
     let own = |name: &str, pair: &Pair| fixture.client(name, pair);
     block_on(async {
@@ -109,10 +109,13 @@ fn clients_without_a_good_certificate_are_refused() {
         }
         for (client, error) in [
             (fixture.anonymous(), "tls: client didn't provide a certificate"),
-            (own("other", &other.pair("alice", &["127.0.0.1"], 11, as_usual)), "signed by unknown authority"),
+            (
+                own("other", &other.pair("alice", &["127.0.0.1"], 11, unchanged)),
+                "signed by unknown authority",
+            ),
             (own("late", &pair(&["127.0.0.1"], 11, expired)), "certificate has expired or is not yet valid"),
-            (own("revoked", &pair(&["127.0.0.1"], 12, as_usual)), "transport: certificate revoked"),
-            (own("name", &pair(&["10.1.1.1"], 13, as_usual)), "client certificate authentication failed"),
+            (own("revoked", &pair(&["127.0.0.1"], 12, unchanged)), "transport: certificate revoked"),
+            (own("name", &pair(&["10.1.1.1"], 13, unchanged)), "client certificate authentication failed"),
         ] {
             put(address, &client).await.map(drop).unwrap_err();
             let lines = member.wait_for("rejected connection on client endpoint");
@@ -120,7 +123,7 @@ fn clients_without_a_good_certificate_are_refused() {
         }
         put(address, &good).await.unwrap();
         // Behind NAT or in a pod, a client's address differs from the one in its certificate.
-        put(address, &own("elsewhere", &pair(&["other.example"], 14, as_usual))).await.unwrap();
+        put(address, &own("elsewhere", &pair(&["other.example"], 14, unchanged))).await.unwrap();
     });
     member.stop();
 }
@@ -194,7 +197,7 @@ fn a_server_and_its_clients_may_have_keys_on_p521() {
 fn a_trusted_ca_file_alone_requires_client_certificates() {
     let fixture = Fixture::new("alone");
     let (member, address) = fixture.start(&[&fixture.flag("--trusted-ca-file", "ca.pem")]);
-    let alice = fixture.client("alice", &fixture.authority.pair("alice", &[], 11, as_usual));
+    let alice = fixture.client("alice", &fixture.authority.pair("alice", &[], 11, unchanged));
     block_on(async {
         put(address, &alice).await.unwrap();
         put(address, &fixture.anonymous()).await.map(drop).unwrap_err();
@@ -217,8 +220,8 @@ fn certificates_rotate_without_breaking_connections() {
         fixture.flag("--client-crl-file", "crl.pem"),
     ];
     let (member, address) = fixture.start(&flags.each_ref().map(String::as_str));
-    let alice = fixture.client("alice", &fixture.authority.pair("alice", &[], 11, as_usual));
-    let bob = fixture.client("bob", &fixture.authority.pair("bob", &[], 12, as_usual));
+    let alice = fixture.client("alice", &fixture.authority.pair("alice", &[], 11, unchanged));
+    let bob = fixture.client("bob", &fixture.authority.pair("bob", &[], 12, unchanged));
     block_on(async {
         let established = put(address, &alice).await.unwrap();
         fixture.files.put("crl.pem", fixture.authority.revoke(&[11]).0);
@@ -242,9 +245,9 @@ fn certificates_rotate_without_breaking_connections() {
         // After the certificate and CA are replaced, the old CA's clients are refused.
         let next = Authority::new("next authority");
         fixture.files.put("crl.pem", next.revoke(&[]).0);
-        fixture.files.pair("server", &next.pair("server", &["127.0.0.1"], 30, as_usual));
+        fixture.files.pair("server", &next.pair("server", &["127.0.0.1"], 30, unchanged));
         fixture.files.put("ca.pem", next.pem());
-        let carol = fixture.client("carol", &next.pair("carol", &[], 13, as_usual));
+        let carol = fixture.client("carol", &next.pair("carol", &[], 13, unchanged));
         until(address, &carol, true).await;
         put(address, &Settings { insecure_skip_verify: true, ..bob.clone() }).await.map(drop).unwrap_err();
         established.try_put("after everything").await.unwrap();
@@ -332,7 +335,7 @@ fn slow_handshakes_do_not_affect_other_clients() {
             let ended = socket.read_to_end(&mut rest).await;
             assert!(ended.is_ok_and(|_| true) || rest.is_empty());
         }
-        let lines = member.wait_for("too many handshakes are under way");
+        let lines = member.wait_for("too many handshakes in progress");
         assert!(lines.last().unwrap().contains("rejected connection on client endpoint"));
     });
     member.stop();
@@ -453,7 +456,7 @@ fn the_common_name_stays_with_the_connection() {
         ..fixture.anonymous()
     };
     let handshakes = Handshakes::default();
-    let alice = fixture.client("alice", &fixture.authority.pair("alice", &[], 11, as_usual));
+    let alice = fixture.client("alice", &fixture.authority.pair("alice", &[], 11, unchanged));
     block_on(async {
         for (client_cert_auth, name) in [(true, "alice"), (false, "anonymous")] {
             let source = Arc::new(Source::open(listening(client_cert_auth)).unwrap());
@@ -489,9 +492,9 @@ fn peers_check_each_other() {
     let fixture = Fixture::new("peers");
     let handshakes = Handshakes::default();
     let settings = |name: &str, pair: &Pair| Settings { alpn: Vec::new(), ..fixture.client(name, pair) };
-    let one = settings("one", &fixture.authority.pair("peer", &["127.0.0.1"], 21, as_usual));
-    let elsewhere = settings("elsewhere", &fixture.authority.pair("peer", &["10.9.9.9"], 22, as_usual));
-    let other_name = settings("name", &fixture.authority.pair("mallory", &["127.0.0.1"], 23, as_usual));
+    let one = settings("one", &fixture.authority.pair("peer", &["127.0.0.1"], 21, unchanged));
+    let elsewhere = settings("elsewhere", &fixture.authority.pair("peer", &["10.9.9.9"], 22, unchanged));
+    let other_name = settings("name", &fixture.authority.pair("mallory", &["127.0.0.1"], 23, unchanged));
     let source = |settings: &Settings| Arc::new(Source::open(settings.clone()).unwrap());
     let allowed = |settings: &Settings| Settings { allowed_cns: vec!["peer".to_owned()], ..settings.clone() };
     let acceptor = |settings: &Settings| Acceptor::for_peers(source(settings), handshakes.clone(), true);

@@ -3,7 +3,7 @@
 use trilith_proto::ids;
 use trilith_testkit::free_address;
 
-use crate::authority::{Authority, Files, as_usual};
+use crate::authority::{Authority, Files, unchanged};
 use crate::support::cluster::{MemberSpec, get, member_list, put};
 use crate::support::{Member, block_on, new_data_dir, start};
 
@@ -13,8 +13,8 @@ const TOKEN: &str = "6c007a14875d53d9bf0ef5a6fc0257c817f0fb83";
 fn three_members_find_each_other_through_another_cluster() {
     let (files, authority) = (Files::new("r4"), Authority::new("the authority"));
     files.put("ca.pem", authority.pem());
-    files.pair("service", &authority.pair("service", &["127.0.0.1"], 10, as_usual));
-    files.pair("member", &authority.pair("member", &["127.0.0.1"], 11, as_usual));
+    files.pair("service", &authority.pair("service", &["127.0.0.1"], 10, unchanged));
+    files.pair("member", &authority.pair("member", &["127.0.0.1"], 11, unchanged));
     let file = |flag: &str, name: &str| format!("--{flag}={}", files.path(name).display());
     let dir = new_data_dir("r4-service");
     // Joining members use TLS; the test sets up the token in plain text.

@@ -11,7 +11,7 @@ use tokio_rustls::TlsConnector;
 use trilith_proto::{etcdserverpb as pb, ids};
 use trilith_tls::{Settings, Source};
 
-use crate::authority::{Authority, Files, Pair, as_usual};
+use crate::authority::{Authority, Files, Pair, unchanged};
 use crate::support::cluster::{MemberSpec, TOKEN, alarms, alter_value, get, put, until};
 use crate::support::{Client, Member, block_on, new_data_dir, spawn};
 
@@ -78,7 +78,7 @@ impl Certificates {
     }
 
     fn pair(&self, common_name: &str, serial: u64) -> Pair {
-        self.authority.pair(common_name, &["127.0.0.1"], serial, as_usual)
+        self.authority.pair(common_name, &["127.0.0.1"], serial, unchanged)
     }
 
     /// The TLS settings that member `at` dials with.
@@ -197,7 +197,7 @@ fn the_peer_port_refuses_clients_without_a_certificate() {
     let files = Certificates::new("peer-tls-stranger");
     let skip = |at| (at == 1).then(|| "--peer-skip-client-san-verification".to_owned());
     let members = fixture.start(|at| files.flags(at).into_iter().chain(skip(at)).collect());
-    let elsewhere = files.authority.pair("peer", &["10.9.9.9"], 30, as_usual);
+    let elsewhere = files.authority.pair("peer", &["10.9.9.9"], 30, unchanged);
     let (cert_file, key_file) = files.files.pair("elsewhere", &elsewhere);
     let elsewhere = Settings { cert_file, key_file, ..files.dialing(0) };
     let anonymous = Settings { trusted_ca_file: files.files.path("ca.pem"), ..Settings::default() };

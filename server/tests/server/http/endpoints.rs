@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::free_address;
 
-use crate::authority::{Authority, Files, as_usual};
+use crate::authority::{Authority, Files, unchanged};
 use crate::support::{Client, WAIT_TIMEOUT, block_on, new_data_dir, raise_open_file_limit, spawn, start};
 
 const ROWS: &str = include_str!("../../../../reference/http.tsv");
@@ -319,7 +319,7 @@ fn http_and_grpc_share_a_tls_port() {
     let files = Files::new("http-tls");
     let authority = Authority::new("the authority");
     files.put("ca.pem", authority.pem());
-    files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, as_usual));
+    files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, unchanged));
     let dir = new_data_dir("http-tls-data");
     let (address, monitoring) = (free_address(), free_address());
     let file = |name: &str| files.path(name).display().to_string();

@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWrite
 use tokio::net::TcpStream;
 use trilith_testkit::free_address;
 
-use crate::authority::{Authority, Files, as_usual};
+use crate::authority::{Authority, Files, unchanged};
 use crate::support::{Client, block_on, new_data_dir, start};
 
 /// A persistent HTTP/1.1 connection.
@@ -499,9 +499,9 @@ fn certificates_do_not_pass_the_gateway() {
     let files = Files::new("gateway-tls");
     let authority = Authority::new("the authority");
     files.put("ca.pem", authority.pem());
-    files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, as_usual));
-    files.pair("root", &authority.pair("root", &[], 11, as_usual));
-    files.pair("nameless", &authority.pair("", &[], 12, as_usual));
+    files.pair("server", &authority.pair("server", &["127.0.0.1"], 10, unchanged));
+    files.pair("root", &authority.pair("root", &[], 11, unchanged));
+    files.pair("nameless", &authority.pair("", &[], 12, unchanged));
     let dir = new_data_dir("gateway-tls-data");
     let address = free_address();
     let file = |name: &str| files.path(name).display().to_string();

@@ -179,10 +179,10 @@ fn peer_s2_s5_a_stream_begins_at_once_keeps_alive_and_is_replaced_by_a_newer_one
         first.read_to_end(&mut rest).await.unwrap_or_default();
         let mut chunk = [0; 15];
         second.read_exact(&mut chunk).await.unwrap();
-        assert!(node.transport.is_read_by(2));
+        assert!(node.transport.has_streams(2));
         drop(second);
         node.wait_for_event(PeerEvent::Unreachable(2)).await;
-        while node.transport.is_read_by(2) {
+        while node.transport.has_streams(2) {
             tokio::task::yield_now().await;
         }
     });

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
-use trilith_disk::STEP_MAX;
+use trilith_disk::MAX_STEP_BYTES;
 use trilith_engine::Store;
 use trilith_engine::bolt::Export;
 use trilith_member::core::PeerEvent;
@@ -144,7 +144,7 @@ fn an_unread_stream_ends_after_the_write_timeout() {
             ..Faults::default()
         });
         let begin = Instant::now();
-        while a.transport.is_read_by(2) {
+        while a.transport.has_streams(2) {
             a.transport.send(vec![append(1, 2, 1, 1 << 20)]);
             tokio::task::yield_now().await;
         }
@@ -190,7 +190,7 @@ fn a_snapshot_interrupted_early_leaves_no_file() {
         let store = store(100);
         let (mut a, b, _to_a, to_b) = proxied_pair().await;
         // All of these are too short to be kept for resuming.
-        for cut in [30, 200, 500, 5_000, STEP_MAX as usize / 2] {
+        for cut in [30, 200, 500, 5_000, MAX_STEP_BYTES as usize / 2] {
             to_b.faults.send_replace(Faults {
                 head: "POST /raft/snapshot",
                 cut_after: Some(cut),

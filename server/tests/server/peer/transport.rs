@@ -141,8 +141,8 @@ fn peers_are_added_updated_and_removed() {
 
         // The peer is removed: its streams end, and it learns the reason.
         a.transport.set_members(vec![a.remote()], [2]);
-        b.wait_for_event(PeerEvent::ToldRemoved).await;
-        assert!(a.transport.active_since(2).is_none() && !a.transport.is_read_by(2));
+        b.wait_for_event(PeerEvent::Removed).await;
+        assert!(a.transport.active_since(2).is_none() && !a.transport.has_streams(2));
         a.transport.send(vec![append(1, 2, 2, 10)]);
     });
 }
@@ -200,7 +200,7 @@ fn peer_p4_s3_only_a_member_of_this_cluster_can_report_a_removal() {
             while let Ok(event) = node.events.try_recv() {
                 received.push(event);
             }
-            assert_eq!(received.contains(&PeerEvent::ToldRemoved), is_removed, "{head}: {received:?}");
+            assert_eq!(received.contains(&PeerEvent::Removed), is_removed, "{head}: {received:?}");
             assert!(received.contains(&PeerEvent::Unreachable(2)), "{head}: {received:?}");
         }
     });

@@ -17,12 +17,12 @@ use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
 use trilith_engine::{Options as StoreOptions, Store, TreeId};
 use trilith_member::apply::members::Member;
-use trilith_member::core::{Overflow, PeerEvent};
+use trilith_member::core::{PeerEvent, QueueFull};
 use trilith_member::status::{self, Status};
 use trilith_member::url::Url;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse, ResponseHeader};
 use trilith_proto::raftpb::{Entry, Message, MessageType, Snapshot, SnapshotMetadata};
-use trilith_server::peer::{Later, Listener, Options, Remote, Sink, Transport};
+use trilith_server::peer::{BoxFuture, Listener, Options, Remote, Sink, Transport};
 use trilith_server::versions::Versions;
 use trilith_testkit::{Rng, TempDir};
 
@@ -47,9 +47,9 @@ pub struct FakeCore {
 }
 
 impl Sink for FakeCore {
-    fn event(&self, event: PeerEvent) -> Result<(), Overflow> {
+    fn event(&self, event: PeerEvent) -> Result<(), QueueFull> {
         if self.full.load(Ordering::Relaxed) {
-            return Err(Overflow);
+            return Err(QueueFull);
         }
         let _ = self.events.send(event);
         Ok(())
@@ -59,7 +59,7 @@ impl Sink for FakeCore {
         false
     }
 
-    fn install_snapshot(&self, message: Message) -> Later<Result<(), Status>> {
+    fn install_snapshot(&self, message: Message) -> BoxFuture<Result<(), Status>> {
         let core = self.clone();
         Box::pin(async move {
             core.event(PeerEvent::Message(message)).map_err(Status::internal)?;
@@ -86,7 +86,7 @@ impl Sink for FakeCore {
     }
 
     /// Lease 7 exists, 8 does not, 9 fails as on a follower, and 10 hangs.
-    fn renew(&self, lease: i64) -> Later<Result<i64, Status>> {
+    fn renew(&self, lease: i64) -> BoxFuture<Result<i64, Status>> {
         Box::pin(async move {
             match lease {
                 7 => Ok(60),
@@ -97,7 +97,7 @@ impl Sink for FakeCore {
         })
     }
 
-    fn lease(&self, id: i64, keys: bool) -> Later<Result<Option<LeaseTimeToLiveResponse>, Status>> {
+    fn lease(&self, id: i64, keys: bool) -> BoxFuture<Result<Option<LeaseTimeToLiveResponse>, Status>> {
         Box::pin(async move {
             let keys = if keys { vec![Bytes::from_static(b"k")] } else { vec![] };
             match id {
@@ -115,7 +115,7 @@ impl Sink for FakeCore {
         })
     }
 
-    fn hash_kv(&self, revision: i64) -> Later<Result<HashKvResponse, Status>> {
+    fn hash_kv(&self, revision: i64) -> BoxFuture<Result<HashKvResponse, Status>> {
         let header = Some(ResponseHeader { revision: 12, ..ResponseHeader::default() });
         Box::pin(std::future::ready(match revision {
             3 => Err(status::COMPACTED),
@@ -125,7 +125,7 @@ impl Sink for FakeCore {
     }
 
     /// 5 can be promoted with the right token.
-    fn promote(&self, id: u64, token: Option<String>) -> Later<Result<Vec<Member>, Status>> {
+    fn promote(&self, id: u64, token: Option<String>) -> BoxFuture<Result<Vec<Member>, Status>> {
         let members = self.members.lock().unwrap().clone();
         Box::pin(std::future::ready(match id {
             5 if token.as_deref() == Some("secret") => Ok(members),
@@ -136,7 +136,7 @@ impl Sink for FakeCore {
         }))
     }
 
-    fn downgrade_enabled(&self) -> Later<Result<bool, Status>> {
+    fn downgrade_enabled(&self) -> BoxFuture<Result<bool, Status>> {
         Box::pin(std::future::ready(Ok(true)))
     }
 }
@@ -230,7 +230,7 @@ impl Node {
             context: Some(Bytes::from_static(PROBE)),
             ..message(MessageType::MsgHeartbeat, self.id, other.id)
         };
-        while !self.transport.is_read_by(other.id) {
+        while !self.transport.has_streams(other.id) {
             self.transport.send(vec![probe.clone()]);
             // The probe may be lost while no stream is connected.
             let _ = timeout(Duration::from_millis(50), other.events.recv()).await;

@@ -126,11 +126,11 @@ impl World {
 
     pub(super) fn heal(&mut self, fault: usize) {
         self.net.heal(fault);
-        if matches!(self.play.steps[fault].what, Action::Fault(Fault::Misrouted { .. })) {
+        if matches!(self.play.steps[fault].action, Action::Fault(Fault::Misrouted { .. })) {
             self.heal_addresses();
         }
         let numbers = self.play.faulty_disks.remove(&fault).unwrap_or_default();
-        let fills = matches!(self.play.steps[fault].what, Action::Fault(Fault::FullDisk { .. }));
+        let fills = matches!(self.play.steps[fault].action, Action::Fault(Fault::FullDisk { .. }));
         for number in numbers {
             self.disk_faults(number, |disk_faults| match fills {
                 true => disk_faults.full = false,
@@ -172,7 +172,7 @@ impl World {
             });
             if let Some(member) = self.members.get(&number) {
                 // A sync that was still to fail.
-                member.disk.keep_syncs();
+                member.disk.cancel_lost_sync();
             }
             self.schedule(self.now, Event::Start(number));
         }

@@ -117,7 +117,7 @@ impl World {
         match event {
             PlayEvent::Step(number) => {
                 self.schedule_next_step();
-                match self.play.steps[number].what.clone() {
+                match self.play.steps[number].action.clone() {
                     Action::Op(op) => {
                         self.trace.event(self.now, &[20, number as u64], format_args!("[{number}] {op:?}"));
                         self.perform(op, 2);

@@ -20,11 +20,11 @@ const IDLE: ThreadSchedulePolicy = ThreadSchedulePolicy::Normal(NormalThreadSche
 /// Starts a job. The caller may wait for its result or drop the receiver; the job runs to its end either way. The
 /// receiver fails if the job could not start or panicked.
 pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
-    spawn_if(true, work)
+    spawn_with_priority(true, work)
 }
 
 /// Starts a job like `spawn`. Its thread has the lowest priority only if `idle_priority` is set.
-pub(crate) fn spawn_if<T: Send + 'static>(
+pub(crate) fn spawn_with_priority<T: Send + 'static>(
     idle_priority: bool,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> oneshot::Receiver<T> {
@@ -52,7 +52,7 @@ mod tests {
 
     #[tokio::test]
     async fn idle_priority_is_used_only_on_request() {
-        let policy = |idle_priority| spawn_if(idle_priority, || thread_schedule_policy().unwrap());
+        let policy = |idle_priority| spawn_with_priority(idle_priority, || thread_schedule_policy().unwrap());
         assert_eq!(policy(true).await.unwrap(), IDLE);
         assert_eq!(policy(false).await.unwrap(), thread_schedule_policy().unwrap());
     }

@@ -14,6 +14,7 @@ use trilith_member::reply::Reply;
 use trilith_member::service;
 use trilith_member::status::Status;
 use trilith_proto::etcdserverpb as pb;
+use trilith_testkit::Rng;
 
 use crate::harness::{TestNode, config};
 use crate::messages::{delete, get_range, put, revision_of, text};
@@ -30,17 +31,6 @@ struct Run {
     history: BTreeMap<i64, State>,
 }
 
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 11) % bound
-    }
-}
-
 fn small(disk: &SimDisk) -> Config {
     Config { checkpoint_log_bytes: 40 << 10, wal_segment_bytes: 16 << 10, max_wals: 1, ..config(disk) }
 }
@@ -51,7 +41,7 @@ fn open(disk: &SimDisk) -> TestNode {
 
 /// Runs batches of puts and deletes. Each operation is one revision, and some are proposed together.
 fn run(seed: u64, batches: usize) -> Run {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let disk = SimDisk::new();
     let mut node = open(&disk);
     let mut state = State::new();
@@ -65,7 +55,7 @@ fn run(seed: u64, batches: usize) -> Run {
                 state.remove(&key);
                 calls.push(Box::pin(service::kv::delete_range(&node.handle, delete(&key, ""))));
             } else {
-                let value = format!("{batch}-{}", "v".repeat(rng.below(300) as usize));
+                let value = format!("{batch}-{}", "v".repeat(rng.below(300)));
                 calls.push(Box::pin(service::kv::put(&node.handle, put(&key, &value))));
                 state.insert(key, value);
             }

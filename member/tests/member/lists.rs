@@ -8,6 +8,7 @@ use trilith_member::config::Config;
 use trilith_member::reply::{Body, Reply};
 use trilith_member::service;
 use trilith_proto::etcdserverpb::RangeRequest;
+use trilith_testkit::Rng;
 
 use crate::harness::TestNode;
 use crate::messages::{put, whole};
@@ -16,19 +17,7 @@ use crate::messages::{put, whole};
 const PART_BYTES: usize = (256 << 10) + 4096;
 const VALUE_MAX: usize = 40_000;
 
-/// xorshift64*.
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, n: u64) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) % n
-    }
-}
-
-fn key(i: u64) -> String {
+fn key(i: usize) -> String {
     format!("k{i:04}")
 }
 
@@ -39,38 +28,38 @@ fn node(rng: &mut Rng) -> TestNode {
     node.grant(9, 600).unwrap();
     for _ in 0..800 {
         let key = key(rng.below(500));
-        if rng.below(8) == 0 {
+        if rng.one_in(8) {
             node.delete(crate::messages::delete(&key, "")).unwrap();
             continue;
         }
-        let len = rng.below(VALUE_MAX as u64) as usize;
+        let len = rng.below(VALUE_MAX);
         let begin = ["", "a", "the same beginning of all ", "the same beginning of all but one "];
-        let mut value = begin[rng.below(4) as usize].to_owned();
+        let mut value = begin[rng.below(4)].to_owned();
         if rng.below(4) > 0 {
             value += &format!("{}", rng.below(3));
             value += &"v".repeat(len);
         }
-        let lease = if rng.below(3) == 0 { 9 } else { 0 };
+        let lease = if rng.one_in(3) { 9 } else { 0 };
         node.try_put(trilith_proto::etcdserverpb::PutRequest { lease, ..put(&key, &value) }).unwrap();
     }
     node
 }
 
 fn request(rng: &mut Rng, revision: i64) -> RangeRequest {
-    let mut sometimes = |n: i64| if rng.below(3) == 0 { rng.below(n as u64) as i64 } else { 0 };
+    let mut sometimes = |n: i64| if rng.one_in(3) { rng.below(n as usize) as i64 } else { 0 };
     let (limit, at) = (sometimes(500), sometimes(revision));
     let filters = [sometimes(revision), sometimes(revision), sometimes(revision), sometimes(revision)];
     let start = rng.below(100);
     let ends = [key(start + rng.below(500)), "\0".to_owned(), key(start + 450)];
     RangeRequest {
         key: key(start).into(),
-        range_end: Bytes::from(ends[rng.below(3) as usize].clone()),
+        range_end: Bytes::from(ends[rng.below(3)].clone()),
         limit,
         revision: at,
         sort_order: rng.below(3) as i32,
         sort_target: rng.below(5) as i32,
-        keys_only: rng.below(4) == 0,
-        count_only: rng.below(16) == 0,
+        keys_only: rng.one_in(4),
+        count_only: rng.one_in(16),
         min_mod_revision: filters[0] / 4,
         max_mod_revision: if filters[1] > 0 { revision - filters[1] / 4 } else { 0 },
         min_create_revision: filters[2] / 4,
@@ -82,7 +71,7 @@ fn request(rng: &mut Rng, revision: i64) -> RangeRequest {
 #[test]
 fn parts_are_the_bytes_of_the_answer_in_one_piece() {
     let seed = 20_261_125;
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let mut node = node(&mut rng);
     let revision = node.revision();
     let (mut lists, mut most) = (0, 0);
@@ -119,7 +108,7 @@ fn parts_are_the_bytes_of_the_answer_in_one_piece() {
 
 #[test]
 fn a_list_is_of_the_revision_at_which_it_began() {
-    let mut node = node(&mut Rng(5));
+    let mut node = node(&mut Rng::new(5));
     let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
     let before = node.range(all.clone()).unwrap();
     let (handle, asked) = (node.handle.clone(), all.clone());
@@ -146,7 +135,7 @@ fn a_list_is_of_the_revision_at_which_it_began() {
 
 #[test]
 fn a_list_over_a_damaged_value_ends_with_an_error() {
-    let mut rng = Rng(77);
+    let mut rng = Rng::new(77);
     // Without compression, the value can be found in the file.
     let disk = SimDisk::new();
     let config = Config { compress_values: false, ..crate::harness::config(&disk) };

@@ -7,6 +7,7 @@ use trilith_disk::sim::SimDisk;
 use trilith_member::config::Config;
 use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
+use trilith_testkit::Rng;
 
 use crate::harness::{TestNode, config};
 use crate::messages::{decode, delete, get_range};
@@ -21,14 +22,8 @@ fn member() -> TestNode {
 }
 
 fn value(n: usize) -> String {
-    let mut state = n as u64 + 1;
-    let mut next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        char::from(b'!' + (state >> 33) as u8 % 90)
-    };
-    (0..VALUE).map(|_| next()).collect()
+    let mut rng = Rng::new(n as u64);
+    (0..VALUE).map(|_| char::from(b'!' + rng.below(90) as u8)).collect()
 }
 
 /// Fills the member, then deletes nine tenths of its data. Returns the size of the remaining values in bytes.

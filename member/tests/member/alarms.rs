@@ -36,7 +36,7 @@ fn member_status(node: &mut TestNode) -> pb::StatusResponse {
 }
 
 /// A member whose store may grow by `bytes` before it reaches its quota.
-fn with_room(bytes: u64) -> TestNode {
+fn with_free_quota(bytes: u64) -> TestNode {
     let disk = SimDisk::new();
     let size = TestNode::on(disk.fork()).handle.facts().db_size;
     let quota = Quota::new((size + bytes) as i64);
@@ -51,7 +51,7 @@ fn with_room(bytes: u64) -> TestNode {
 /// P8: a request that the handler rejects does not reach the log.
 #[test]
 fn x4_x5_a_full_store_refuses_writes_until_the_alarm_is_disarmed() {
-    let mut node = with_room(256 << 10);
+    let mut node = with_free_quota(256 << 10);
     let id = node.handle.facts().member_id;
     let value = "v".repeat(4 << 10);
     let mut written = 0;
@@ -60,18 +60,18 @@ fn x4_x5_a_full_store_refuses_writes_until_the_alarm_is_disarmed() {
             Ok(_) => written += 1,
             Err(refused) => break refused,
         }
-        assert!(written < 100, "the quota is for some 60 of them");
+        assert!(written < 100, "the quota allows about 60 values");
     };
     assert_eq!(refused, status::NO_SPACE);
     assert!(written > 30, "{written} times 4 KiB fit into 256 KiB");
     let raised = vec![AlarmMember { member_id: id, alarm: AlarmType::Nospace as i32 }];
-    assert_eq!(alarms(&mut node), raised, "it stands when the caller is refused");
+    assert_eq!(alarms(&mut node), raised, "the alarm is active before the caller gets the error");
     let reported = member_status(&mut node);
     assert_eq!(reported.errors, [format!("memberID:{id} alarm:NOSPACE")]);
     assert!(reported.db_size + 4096 + 300 >= reported.db_size_quota, "{reported:?}");
     let applied = node.handle.facts().applied;
-    assert_eq!(node.try_put(put("", &value)), Err(status::NO_SPACE), "before anything else is checked");
-    assert_eq!(node.handle.facts().applied, applied, "the alarm is not proposed again and again");
+    assert_eq!(node.try_put(put("", &value)), Err(status::NO_SPACE), "the quota is checked first");
+    assert_eq!(node.handle.facts().applied, applied, "the alarm is not proposed again");
 
     assert_eq!(node.txn(txn(vec![op_put("a", "b")], vec![])), Err(status::NO_SPACE));
     assert_eq!(node.grant(5, 60), Err(status::NO_SPACE));
@@ -97,7 +97,7 @@ fn x4_x5_a_full_store_refuses_writes_until_the_alarm_is_disarmed() {
 
 /// Follows a test of etcd with a quota of 13 pages, of which an empty store takes five.
 #[test]
-fn x4_a_small_quota_has_room_again_after_a_defragmentation() {
+fn x4_defragmentation_frees_a_small_quota() {
     let disk = SimDisk::new();
     let quota = Quota::new(13 * 4096);
     let mut node = TestNode::with(Config { quota, ..config(&disk) }, disk).unwrap();
@@ -112,10 +112,10 @@ fn x4_a_small_quota_has_room_again_after_a_defragmentation() {
     let handle = node.handle.clone();
     let mut call = pin!(service::maintenance::defragment(&handle, pb::DefragmentRequest {}));
     while node.poll(call.as_mut()).transpose().unwrap().is_none() {
-        node.pass(Duration::from_millis(1));
+        node.advance(Duration::from_millis(1));
     }
     let (size, in_use) = size(&mut node);
-    assert!(in_use <= size && size <= 7 * 4096, "{size} bytes; etcd has one long value in 7 pages");
+    assert!(in_use <= size && size <= 7 * 4096, "{size} bytes; etcd has one large value in 7 pages");
     let id = node.handle.facts().member_id;
     alarm(&mut node, AlarmAction::Deactivate, id, AlarmType::Nospace);
     node.put("4th", &"a".repeat(64));
@@ -123,8 +123,8 @@ fn x4_a_small_quota_has_room_again_after_a_defragmentation() {
 }
 
 #[test]
-fn x5_an_entry_over_the_quota_is_carried_out_and_answered_with_the_alarm() {
-    let mut node = with_room(8 << 10);
+fn x5_an_entry_over_the_quota_is_applied_and_returns_no_space() {
+    let mut node = with_free_quota(8 << 10);
     let id = node.handle.facts().member_id;
     // Another member may have accepted this request, or this one before it knew its size.
     let request = put("big", &"v".repeat(64 << 10));
@@ -135,11 +135,11 @@ fn x5_an_entry_over_the_quota_is_carried_out_and_answered_with_the_alarm() {
     let revision = node.revision();
     let call = node.handle.propose(&Command::Put(put("more", "")));
     assert_eq!(node.run(call).unwrap_err(), status::NO_SPACE);
-    assert_eq!(node.revision(), revision, "X2: with the alarm it is not carried out");
+    assert_eq!(node.revision(), revision, "X2: no put is applied during the alarm");
 }
 
 #[test]
-fn x3_a_member_that_raises_corrupt_stops_changes_and_goes_on_reading() {
+fn x3_the_corrupt_alarm_blocks_writes_but_not_reads() {
     let mut node = TestNode::new();
     node.put("a", "b");
     let id = node.handle.facts().member_id;
@@ -147,10 +147,10 @@ fn x3_a_member_that_raises_corrupt_stops_changes_and_goes_on_reading() {
     node.core.raise_alarm(AlarmType::Corrupt);
     node.core.raise_alarm(AlarmType::Corrupt);
     node.step().unwrap();
-    node.pass(Duration::from_millis(100));
+    node.advance(Duration::from_millis(100));
     node.core.raise_alarm(AlarmType::Corrupt);
-    node.pass(Duration::from_millis(100));
-    assert_eq!(node.handle.facts().applied, applied + 1, "one entry raises it");
+    node.advance(Duration::from_millis(100));
+    assert_eq!(node.handle.facts().applied, applied + 1, "the alarm is proposed once");
     assert_eq!(alarms(&mut node), [AlarmMember { member_id: id, alarm: AlarmType::Corrupt as i32 }]);
     assert_eq!(node.try_put(put("a", "c")), Err(status::CORRUPT));
     assert_eq!(node.delete(delete("a", "")), Err(status::CORRUPT));
@@ -163,6 +163,6 @@ fn x3_a_member_that_raises_corrupt_stops_changes_and_goes_on_reading() {
     node.put("a", "c");
     // The alarm can be raised again.
     node.core.raise_alarm(AlarmType::Corrupt);
-    node.pass(Duration::from_millis(100));
+    node.advance(Duration::from_millis(100));
     assert_eq!(alarms(&mut node).len(), 1);
 }

@@ -26,7 +26,7 @@ use crate::messages::{
 };
 
 /// Calls a service as the given caller.
-macro_rules! ask {
+macro_rules! call_as {
     ($node:expr, $client:expr, $call:path, $request:expr) => {{
         let (handle, request) = ($node.handle.called_by($client.clone()), $request);
         $node.run(async move { $call(&handle, request).await })
@@ -34,9 +34,9 @@ macro_rules! ask {
 }
 
 /// Calls a service as the given caller, and drops the response.
-macro_rules! try_ask {
+macro_rules! outcome_as {
     ($node:expr, $client:expr, $call:path, $request:expr) => {
-        ask!($node, $client, $call, $request).map(drop)
+        call_as!($node, $client, $call, $request).map(drop)
     };
 }
 
@@ -86,33 +86,33 @@ fn forbid(role: &str, key: &str, range_end: &str) -> pb::AuthRoleRevokePermissio
 }
 
 /// Adds a user with a role of the same name, which has these permissions.
-fn add(node: &mut TestNode, name: &str, permissions: &[(Type, &str, &str)]) {
+fn add_user_with_role(node: &mut TestNode, name: &str, permissions: &[(Type, &str, &str)]) {
     let root = named("root");
-    try_ask!(node, root, auth::user_add, user(name)).unwrap();
-    try_ask!(node, root, auth::role_add, role(name)).unwrap();
-    try_ask!(node, root, auth::user_grant_role, grant(name, name)).unwrap();
+    outcome_as!(node, root, auth::user_add, user(name)).unwrap();
+    outcome_as!(node, root, auth::role_add, role(name)).unwrap();
+    outcome_as!(node, root, auth::user_grant_role, grant(name, name)).unwrap();
     for (kind, key, end) in permissions {
-        try_ask!(node, root, auth::role_grant_permission, permit(name, *kind, key, end)).unwrap();
+        outcome_as!(node, root, auth::role_grant_permission, permit(name, *kind, key, end)).unwrap();
     }
 }
 
 /// Starts a member with authentication enabled. Also returns root.
 fn with_auth() -> (TestNode, Caller) {
     let mut node = node();
-    try_ask!(node, anonymous(), auth::user_add, user("root")).unwrap();
-    try_ask!(node, anonymous(), auth::user_grant_role, grant("root", "root")).unwrap();
-    try_ask!(node, anonymous(), auth::enable, pb::AuthEnableRequest {}).unwrap();
+    outcome_as!(node, anonymous(), auth::user_add, user("root")).unwrap();
+    outcome_as!(node, anonymous(), auth::user_grant_role, grant("root", "root")).unwrap();
+    outcome_as!(node, anonymous(), auth::enable, pb::AuthEnableRequest {}).unwrap();
     (node, named("root"))
 }
 
 fn revision(node: &mut TestNode) -> u64 {
-    let answer = ask!(node, anonymous(), auth::status, pb::AuthStatusRequest {}).unwrap();
-    decode::<pb::AuthStatusResponse>(answer).auth_revision
+    let response = call_as!(node, anonymous(), auth::status, pb::AuthStatusRequest {}).unwrap();
+    decode::<pb::AuthStatusResponse>(response).auth_revision
 }
 
 fn login(node: &mut TestNode, name: &str, password: &str) -> Result<String, Status> {
     let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
-    ask!(node, anonymous(), auth::authenticate, request)
+    call_as!(node, anonymous(), auth::authenticate, request)
         .map(|reply| decode::<pb::AuthenticateResponse>(reply).token)
 }
 
@@ -122,9 +122,9 @@ async fn read(handle: &trilith_member::core::Handle, request: pb::RangeRequest) 
 
 /// The connections of a single member: none.
 #[derive(Debug)]
-struct Alone;
+struct NoPeers;
 
-impl Peers for Alone {
+impl Peers for NoPeers {
     fn active_since(&self, _: u64) -> Option<Duration> {
         None
     }
@@ -135,7 +135,7 @@ impl Peers for Alone {
 }
 
 /// The content of all log files.
-fn log_of(disk: &SimDisk) -> Vec<u8> {
+fn log_bytes(disk: &SimDisk) -> Vec<u8> {
     let mut bytes = Vec::new();
     for path in disk.list(Path::new("data/member/wal")).unwrap() {
         let file = disk.open(&path, Open::ReadOnly).unwrap();
@@ -152,44 +152,46 @@ fn a1_the_auth_revision_counts_changes() {
     assert_eq!(revision(&mut node), 1);
     let root = named("root");
     let mut expected = 1;
-    let mut after = |node: &mut TestNode, changes: u64| {
+    let mut assert_bumped = |node: &mut TestNode, changes: u64| {
         expected += changes;
         assert_eq!(revision(node), expected);
     };
-    try_ask!(node, root, auth::user_add, user("root")).unwrap();
-    after(&mut node, 1);
-    try_ask!(node, root, auth::user_grant_role, grant("root", "root")).unwrap();
-    after(&mut node, 1);
-    try_ask!(node, root, auth::user_grant_role, grant("root", "root")).unwrap();
-    after(&mut node, 0);
-    try_ask!(node, root, auth::enable, pb::AuthEnableRequest {}).unwrap();
-    after(&mut node, 0);
-    add(&mut node, "u", &[(Type::Read, "k", "")]);
-    after(&mut node, 4);
-    try_ask!(node, root, auth::role_revoke_permission, forbid("u", "k", "")).unwrap();
-    after(&mut node, 1);
+    outcome_as!(node, root, auth::user_add, user("root")).unwrap();
+    assert_bumped(&mut node, 1);
+    outcome_as!(node, root, auth::user_grant_role, grant("root", "root")).unwrap();
+    assert_bumped(&mut node, 1);
+    outcome_as!(node, root, auth::user_grant_role, grant("root", "root")).unwrap();
+    assert_bumped(&mut node, 0);
+    outcome_as!(node, root, auth::enable, pb::AuthEnableRequest {}).unwrap();
+    assert_bumped(&mut node, 0);
+    add_user_with_role(&mut node, "u", &[(Type::Read, "k", "")]);
+    assert_bumped(&mut node, 4);
+    outcome_as!(node, root, auth::role_revoke_permission, forbid("u", "k", "")).unwrap();
+    assert_bumped(&mut node, 1);
     let passwd =
         pb::AuthUserChangePasswordRequest { name: "u".into(), password: "x".into(), ..Default::default() };
-    try_ask!(node, root, auth::user_change_password, passwd).unwrap();
-    after(&mut node, 1);
-    try_ask!(node, root, auth::user_revoke_role, revoke("u", "u")).unwrap();
-    after(&mut node, 1);
-    try_ask!(node, root, auth::role_delete, pb::AuthRoleDeleteRequest { role: "u".into() }).unwrap();
-    after(&mut node, 1);
-    try_ask!(node, root, auth::user_delete, pb::AuthUserDeleteRequest { name: "u".into() }).unwrap();
-    after(&mut node, 1);
-    assert!(try_ask!(node, root, auth::user_delete, pb::AuthUserDeleteRequest { name: "u".into() }).is_err());
-    after(&mut node, 0);
-    try_ask!(node, root, auth::disable, pb::AuthDisableRequest {}).unwrap();
-    after(&mut node, 1);
+    outcome_as!(node, root, auth::user_change_password, passwd).unwrap();
+    assert_bumped(&mut node, 1);
+    outcome_as!(node, root, auth::user_revoke_role, revoke("u", "u")).unwrap();
+    assert_bumped(&mut node, 1);
+    outcome_as!(node, root, auth::role_delete, pb::AuthRoleDeleteRequest { role: "u".into() }).unwrap();
+    assert_bumped(&mut node, 1);
+    outcome_as!(node, root, auth::user_delete, pb::AuthUserDeleteRequest { name: "u".into() }).unwrap();
+    assert_bumped(&mut node, 1);
+    assert!(
+        outcome_as!(node, root, auth::user_delete, pb::AuthUserDeleteRequest { name: "u".into() }).is_err()
+    );
+    assert_bumped(&mut node, 0);
+    outcome_as!(node, root, auth::disable, pb::AuthDisableRequest {}).unwrap();
+    assert_bumped(&mut node, 1);
     let mut node = node.restart();
-    after(&mut node, 0);
+    assert_bumped(&mut node, 0);
 }
 
 #[test]
-fn h7_answers_have_whole_headers() {
+fn h7_responses_have_complete_headers() {
     let mut node = node();
-    let added = ask!(node, anonymous(), auth::user_add, user("root")).unwrap();
+    let added = call_as!(node, anonymous(), auth::user_add, user("root")).unwrap();
     let header = decode::<pb::AuthUserAddResponse>(added).header.unwrap();
     assert!(header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0, "{header:?}");
     assert_eq!(header.revision, node.revision());
@@ -198,14 +200,18 @@ fn h7_answers_have_whole_headers() {
 #[test]
 fn a2_enabling_needs_root() {
     let mut node = node();
-    let enable = |node: &mut TestNode| try_ask!(node, anonymous(), auth::enable, pb::AuthEnableRequest {});
+    let enable = |node: &mut TestNode| outcome_as!(node, anonymous(), auth::enable, pb::AuthEnableRequest {});
     assert_eq!(enable(&mut node), Err(status::ROOT_USER_NOT_EXIST));
-    try_ask!(node, anonymous(), auth::user_add, user("root")).unwrap();
+    outcome_as!(node, anonymous(), auth::user_add, user("root")).unwrap();
     assert_eq!(enable(&mut node), Err(status::ROOT_ROLE_NOT_EXIST));
-    try_ask!(node, anonymous(), auth::user_grant_role, grant("root", "root")).unwrap();
+    outcome_as!(node, anonymous(), auth::user_grant_role, grant("root", "root")).unwrap();
     assert_eq!(enable(&mut node), Ok(()));
     assert_eq!(enable(&mut node), Err(status::USER_EMPTY));
-    assert_eq!(try_ask!(node, named("root"), auth::enable, pb::AuthEnableRequest {}), Ok(()), "on already");
+    assert_eq!(
+        outcome_as!(node, named("root"), auth::enable, pb::AuthEnableRequest {}),
+        Ok(()),
+        "already enabled"
+    );
 }
 
 #[test]
@@ -214,25 +220,25 @@ fn a3_root_stays_root_while_auth_is_on() {
     let delete_user = pb::AuthUserDeleteRequest { name: "root".into() };
     let delete_role = pb::AuthRoleDeleteRequest { role: "root".into() };
     let refused = Err(status::INVALID_AUTH_MGMT);
-    assert_eq!(try_ask!(node, root, auth::user_delete, delete_user.clone()), refused);
-    assert_eq!(try_ask!(node, root, auth::role_delete, delete_role.clone()), refused);
-    assert_eq!(try_ask!(node, root, auth::user_revoke_role, revoke("root", "root")), refused);
-    try_ask!(node, root, auth::disable, pb::AuthDisableRequest {}).unwrap();
-    assert_eq!(try_ask!(node, anonymous(), auth::role_delete, delete_role), Err(status::ROLE_NOT_FOUND));
-    assert_eq!(try_ask!(node, anonymous(), auth::user_revoke_role, revoke("root", "root")), Ok(()));
-    assert_eq!(try_ask!(node, anonymous(), auth::user_delete, delete_user), Ok(()));
+    assert_eq!(outcome_as!(node, root, auth::user_delete, delete_user.clone()), refused);
+    assert_eq!(outcome_as!(node, root, auth::role_delete, delete_role.clone()), refused);
+    assert_eq!(outcome_as!(node, root, auth::user_revoke_role, revoke("root", "root")), refused);
+    outcome_as!(node, root, auth::disable, pb::AuthDisableRequest {}).unwrap();
+    assert_eq!(outcome_as!(node, anonymous(), auth::role_delete, delete_role), Err(status::ROLE_NOT_FOUND));
+    assert_eq!(outcome_as!(node, anonymous(), auth::user_revoke_role, revoke("root", "root")), Ok(()));
+    assert_eq!(outcome_as!(node, anonymous(), auth::user_delete, delete_user), Ok(()));
 }
 
 #[test]
 fn a5_without_a_token_the_user_name_is_empty() {
     let (mut node, _) = with_auth();
-    assert_eq!(try_ask!(node, anonymous(), read, get("k")), Err(status::USER_EMPTY));
-    assert_eq!(try_ask!(node, anonymous(), kv::put, put("k", "v")), Err(status::USER_EMPTY));
+    assert_eq!(outcome_as!(node, anonymous(), read, get("k")), Err(status::USER_EMPTY));
+    assert_eq!(outcome_as!(node, anonymous(), kv::put, put("k", "v")), Err(status::USER_EMPTY));
     let unknown = Caller::new(Some("abcdefghijklmnop.1"), None);
-    assert_eq!(try_ask!(node, unknown, read, get("k")), Err(status::INVALID_AUTH_TOKEN));
-    assert_eq!(try_ask!(node, unknown, kv::put, put("k", "v")), Err(status::INVALID_AUTH_TOKEN));
+    assert_eq!(outcome_as!(node, unknown, read, get("k")), Err(status::INVALID_AUTH_TOKEN));
+    assert_eq!(outcome_as!(node, unknown, kv::put, put("k", "v")), Err(status::INVALID_AUTH_TOKEN));
     assert_eq!(
-        try_ask!(node, unknown, auth::status, pb::AuthStatusRequest {}),
+        outcome_as!(node, unknown, auth::status, pb::AuthStatusRequest {}),
         Err(status::INVALID_AUTH_TOKEN)
     );
 }
@@ -240,42 +246,42 @@ fn a5_without_a_token_the_user_name_is_empty() {
 #[test]
 fn a6_simple_tokens() {
     let (mut node, root) = with_auth();
-    add(&mut node, "u", &[(Type::Readwrite, "k", "")]);
+    add_user_with_role(&mut node, "u", &[(Type::Readwrite, "k", "")]);
     let token = login(&mut node, "u", "pw-u").unwrap();
     let (letters, index) = token.split_once('.').unwrap();
     assert!(letters.len() == 16 && letters.bytes().all(|letter| letter.is_ascii_alphabetic()), "{token}");
-    assert_eq!(index.parse(), Ok(node.handle.facts().applied - 1), "the index before the login's");
+    assert_eq!(index.parse(), Ok(node.handle.facts().applied - 1), "the index before the login entry");
     let caller = Caller::new(Some(&token), None);
-    let use_it = |node: &mut TestNode| try_ask!(node, caller, kv::put, put("k", "v"));
-    assert_eq!(use_it(&mut node), Ok(()));
+    let use_token = |node: &mut TestNode| outcome_as!(node, caller, kv::put, put("k", "v"));
+    assert_eq!(use_token(&mut node), Ok(()));
     // Each use restarts its lifetime.
     for _ in 0..3 {
-        node.pass(Duration::from_secs(200));
-        assert_eq!(use_it(&mut node), Ok(()));
+        node.advance(Duration::from_secs(200));
+        assert_eq!(use_token(&mut node), Ok(()));
     }
-    node.pass(Duration::from_secs(301));
-    assert_eq!(use_it(&mut node), Err(status::INVALID_AUTH_TOKEN));
+    node.advance(Duration::from_secs(301));
+    assert_eq!(use_token(&mut node), Err(status::INVALID_AUTH_TOKEN));
 
-    let mut ends = |change: &mut dyn FnMut(&mut TestNode)| {
+    let mut assert_invalidates_token = |change: &mut dyn FnMut(&mut TestNode)| {
         let token = login(&mut node, "u", "pw-u").unwrap();
         let caller = Caller::new(Some(&token), None);
-        assert_eq!(try_ask!(node, caller, kv::put, put("k", "v")), Ok(()));
+        assert_eq!(outcome_as!(node, caller, kv::put, put("k", "v")), Ok(()));
         change(&mut node);
-        assert_eq!(try_ask!(node, caller, kv::put, put("k", "v")), Err(status::INVALID_AUTH_TOKEN));
+        assert_eq!(outcome_as!(node, caller, kv::put, put("k", "v")), Err(status::INVALID_AUTH_TOKEN));
     };
-    ends(&mut |node| {
+    assert_invalidates_token(&mut |node| {
         let password = "pw-u".to_owned();
         let request = pb::AuthUserChangePasswordRequest { name: "u".into(), password, ..Default::default() };
-        try_ask!(node, root, auth::user_change_password, request).unwrap();
+        outcome_as!(node, root, auth::user_change_password, request).unwrap();
     });
-    ends(&mut |node| {
-        try_ask!(node, root, auth::disable, pb::AuthDisableRequest {}).unwrap();
-        try_ask!(node, root, auth::enable, pb::AuthEnableRequest {}).unwrap();
+    assert_invalidates_token(&mut |node| {
+        outcome_as!(node, root, auth::disable, pb::AuthDisableRequest {}).unwrap();
+        outcome_as!(node, root, auth::enable, pb::AuthEnableRequest {}).unwrap();
     });
-    ends(&mut |node| {
-        try_ask!(node, root, auth::user_delete, pb::AuthUserDeleteRequest { name: "u".into() }).unwrap();
-        try_ask!(node, root, auth::user_add, user("u")).unwrap();
-        try_ask!(node, root, auth::user_grant_role, grant("u", "u")).unwrap();
+    assert_invalidates_token(&mut |node| {
+        outcome_as!(node, root, auth::user_delete, pb::AuthUserDeleteRequest { name: "u".into() }).unwrap();
+        outcome_as!(node, root, auth::user_add, user("u")).unwrap();
+        outcome_as!(node, root, auth::user_grant_role, grant("u", "u")).unwrap();
     });
 }
 
@@ -288,8 +294,8 @@ fn a8_a9_logging_in() {
     assert_eq!(login(&mut node, "who", "pw-who"), Err(status::AUTH_FAILED));
     assert!(login(&mut node, "root", "pw-root").is_ok());
     let options = Some(UserAddOptions { no_password: true });
-    let without = pb::AuthUserAddRequest { options, password: String::new(), ..user("cn") };
-    try_ask!(node, root, auth::user_add, without).unwrap();
+    let passwordless = pb::AuthUserAddRequest { options, password: String::new(), ..user("cn") };
+    outcome_as!(node, root, auth::user_add, passwordless).unwrap();
     assert_eq!(login(&mut node, "cn", ""), Err(status::NO_PASSWORD_USER));
     // The password was checked by the member that received the request, so the entry has none.
     let entry = Command::Authenticate(pb::InternalAuthenticateRequest {
@@ -303,37 +309,37 @@ fn a8_a9_logging_in() {
 
 /// A8: if the password changes between its check and the login's entry, it is checked again.
 #[test]
-fn a8_a_password_that_changes_meanwhile_is_checked_again() {
+fn a8_a_password_changed_during_login_is_checked_again() {
     let (mut node, root) = with_auth();
-    add(&mut node, "u", &[]);
+    add_user_with_role(&mut node, "u", &[]);
     let handle = node.handle.called_by(anonymous());
     let request = pb::AuthenticateRequest { name: "u".into(), password: "pw-u".into() };
-    let mut entering = std::pin::pin!(async move { auth::authenticate(&handle, request).await });
+    let mut pending_login = std::pin::pin!(async move { auth::authenticate(&handle, request).await });
     // The password is checked and the login proposed. The test does not step the member, so the entry is not applied
     // yet.
     let begin = std::time::Instant::now();
     while begin.elapsed() < Duration::from_millis(300) {
-        assert!(node.poll(entering.as_mut()).is_none());
+        assert!(node.poll(pending_login.as_mut()).is_none());
     }
     let password = "new".to_owned();
     let change = pb::AuthUserChangePasswordRequest { name: "u".into(), password, ..Default::default() };
-    try_ask!(node, root, auth::user_change_password, change).unwrap();
-    assert_eq!(node.run(entering.as_mut()).map(drop), Err(status::AUTH_FAILED));
+    outcome_as!(node, root, auth::user_change_password, change).unwrap();
+    assert_eq!(node.run(pending_login.as_mut()).map(drop), Err(status::AUTH_FAILED));
 }
 
 #[test]
 fn a10_the_log_has_no_password() {
     let mut node = node();
-    try_ask!(node, anonymous(), auth::user_add, user("u")).unwrap();
+    outcome_as!(node, anonymous(), auth::user_add, user("u")).unwrap();
     let root = node.handle.root();
     let stored = trilith_member::apply::auth::user(root.view(), "u").unwrap().unwrap();
     assert!(stored.password.starts_with(b"$2a$04$") && stored.password.len() == 60, "{stored:?}");
     assert_eq!(stored.options, Some(UserAddOptions { no_password: false }));
-    let written = log_of(&node.disk);
+    let written = log_bytes(&node.disk);
     assert!(written.windows(7).any(|bytes| bytes == b"JDJhJDA"), "the hash in base64 is in the log");
     assert!(!written.windows(4).any(|bytes| bytes == b"pw-u"));
     let long = pb::AuthUserAddRequest { password: "x".repeat(73), ..user("v") };
-    let refused = try_ask!(node, anonymous(), auth::user_add, long).unwrap_err();
+    let refused = outcome_as!(node, anonymous(), auth::user_add, long).unwrap_err();
     assert_eq!(refused.message, "bcrypt: password length exceeds 72 bytes");
     // Entries of etcd before 3.5 contain the password itself.
     let old = Command::AuthUserAdd(user("old"));
@@ -347,54 +353,54 @@ fn a10_the_log_has_no_password() {
     assert_eq!(node.run(handle.propose(&bad)).unwrap_err(), status::NO_PASSWORD_USER);
     for (name, role) in [("root", "root"), ("old", "root")] {
         if name == "root" {
-            try_ask!(node, anonymous(), auth::user_add, user(name)).unwrap();
+            outcome_as!(node, anonymous(), auth::user_add, user(name)).unwrap();
         }
-        try_ask!(node, anonymous(), auth::user_grant_role, grant(name, role)).unwrap();
+        outcome_as!(node, anonymous(), auth::user_grant_role, grant(name, role)).unwrap();
     }
-    try_ask!(node, anonymous(), auth::enable, pb::AuthEnableRequest {}).unwrap();
+    outcome_as!(node, anonymous(), auth::enable, pb::AuthEnableRequest {}).unwrap();
     assert!(login(&mut node, "old", "pw-old").is_ok());
 }
 
 #[test]
-fn a11_what_was_proposed_before_a_change_is_refused() {
+fn a11_proposals_with_an_old_auth_revision_are_rejected() {
     let (mut node, root) = with_auth();
-    add(&mut node, "u", &[(Type::Readwrite, "k", "")]);
+    add_user_with_role(&mut node, "u", &[(Type::Readwrite, "k", "")]);
     let caller = node.handle.called_by(named("u"));
-    let late = kv::put(&caller, put("k", "v"));
-    let first = auth::user_revoke_role(&node.handle.called_by(root), revoke("u", "u"));
+    let write = kv::put(&caller, put("k", "v"));
+    let role_change = auth::user_revoke_role(&node.handle.called_by(root), revoke("u", "u"));
     // Both are proposed. First the put is applied before the change, then after it.
-    assert_eq!(node.run(late).map(drop), Ok(()));
-    node.run(first).unwrap();
-    assert_eq!(try_ask!(node, named("u"), kv::put, put("k", "v")), Err(status::PERMISSION_DENIED));
-    let first = auth::user_grant_role(&node.handle.called_by(named("root")), grant("u", "u"));
-    let late = kv::put(&caller, put("k", "v"));
-    node.run(first).unwrap();
-    assert_eq!(node.run(late).map(drop), Err(status::AUTH_OLD_REVISION));
-    assert_eq!(try_ask!(node, named("u"), kv::put, put("k", "v")), Ok(()));
+    assert_eq!(node.run(write).map(drop), Ok(()));
+    node.run(role_change).unwrap();
+    assert_eq!(outcome_as!(node, named("u"), kv::put, put("k", "v")), Err(status::PERMISSION_DENIED));
+    let role_change = auth::user_grant_role(&node.handle.called_by(named("root")), grant("u", "u"));
+    let write = kv::put(&caller, put("k", "v"));
+    node.run(role_change).unwrap();
+    assert_eq!(node.run(write).map(drop), Err(status::AUTH_OLD_REVISION));
+    assert_eq!(outcome_as!(node, named("u"), kv::put, put("k", "v")), Ok(()));
 }
 
 /// A12: a read is checked against the permissions of the same root that it reads, so it needs no check afterwards.
 #[test]
 fn a12_a_read_sees_one_state_of_keys_and_permissions() {
     let (mut node, root) = with_auth();
-    add(&mut node, "u", &[(Type::Read, "k", "")]);
+    add_user_with_role(&mut node, "u", &[(Type::Read, "k", "")]);
     let before = node.handle.root();
-    try_ask!(node, root, auth::role_revoke_permission, forbid("u", "k", "")).unwrap();
-    try_ask!(node, root, kv::put, put("k", "secret")).unwrap();
+    outcome_as!(node, root, auth::role_revoke_permission, forbid("u", "k", "")).unwrap();
+    outcome_as!(node, root, kv::put, put("k", "secret")).unwrap();
     let caller = node.handle.called_by(named("u"));
     let range = crate::messages::get("k");
-    let may = |root| trilith_member::apply::auth::permit::range(&caller.guard(root).unwrap(), &range);
-    assert_eq!(may(&before), Ok(()), "and there the key is not");
-    assert_eq!(may(&node.handle.root()), Err(status::PERMISSION_DENIED));
+    let check_read = |root| trilith_member::apply::auth::permit::range(&caller.guard(root).unwrap(), &range);
+    assert_eq!(check_read(&before), Ok(()), "the old root has the permission, but not the key");
+    assert_eq!(check_read(&node.handle.root()), Err(status::PERMISSION_DENIED));
 }
 
 #[test]
-fn a13_permissions_of_all_roles_count_together() {
+fn a13_permissions_of_all_roles_are_merged() {
     let (mut node, root) = with_auth();
-    add(&mut node, "u", &[(Type::Read, "a", "c"), (Type::Readwrite, "x", "\0")]);
-    try_ask!(node, root, auth::role_add, role("more")).unwrap();
-    try_ask!(node, root, auth::user_grant_role, grant("u", "more")).unwrap();
-    try_ask!(node, root, auth::role_grant_permission, permit("more", Type::Readwrite, "c", "e")).unwrap();
+    add_user_with_role(&mut node, "u", &[(Type::Read, "a", "c"), (Type::Readwrite, "x", "\0")]);
+    outcome_as!(node, root, auth::role_add, role("more")).unwrap();
+    outcome_as!(node, root, auth::user_grant_role, grant("u", "more")).unwrap();
+    outcome_as!(node, root, auth::role_grant_permission, permit("more", Type::Readwrite, "c", "e")).unwrap();
     let denied = Err(status::PERMISSION_DENIED);
     for (from, end, expected) in [
         ("a", "e", Ok(())),
@@ -407,42 +413,42 @@ fn a13_permissions_of_all_roles_count_together() {
         ("w", "\0", denied.clone()),
         ("a", "\0", denied.clone()),
     ] {
-        assert_eq!(try_ask!(node, named("u"), read, get_range(from, end)), expected, "{from:?} {end:?}");
+        assert_eq!(outcome_as!(node, named("u"), read, get_range(from, end)), expected, "{from:?} {end:?}");
     }
     for (from, end, expected) in [("c", "e", Ok(())), ("b", "d", denied.clone()), ("x", "\0", Ok(()))] {
         assert_eq!(
-            try_ask!(node, named("u"), kv::delete_range, delete(from, end)),
+            outcome_as!(node, named("u"), kv::delete_range, delete(from, end)),
             expected,
             "{from:?} {end:?}"
         );
     }
     // Any user with the role root needs no permissions.
-    add(&mut node, "admin", &[]);
-    try_ask!(node, root, auth::user_grant_role, grant("admin", "root")).unwrap();
-    assert_eq!(try_ask!(node, named("admin"), kv::delete_range, delete("\0", "\0")), Ok(()));
+    add_user_with_role(&mut node, "admin", &[]);
+    outcome_as!(node, root, auth::user_grant_role, grant("admin", "root")).unwrap();
+    assert_eq!(outcome_as!(node, named("admin"), kv::delete_range, delete("\0", "\0")), Ok(()));
 }
 
 #[test]
 fn a14_a15_a16_permissions_of_a_role() {
     let mut node = node();
     let client = anonymous();
-    try_ask!(node, client, auth::role_add, role("r")).unwrap();
-    let give = |node: &mut TestNode, role: &str, kind, key: &str, end: &str| {
-        try_ask!(node, client, auth::role_grant_permission, permit(role, kind, key, end))
+    outcome_as!(node, client, auth::role_add, role("r")).unwrap();
+    let grant_to = |node: &mut TestNode, role: &str, kind, key: &str, end: &str| {
+        outcome_as!(node, client, auth::role_grant_permission, permit(role, kind, key, end))
     };
     for (key, end) in [("", ""), ("", "a"), ("", "\0"), ("b", "a"), ("b", "b")] {
         assert_eq!(
-            give(&mut node, "r", Type::Read, key, end),
+            grant_to(&mut node, "r", Type::Read, key, end),
             Err(status::INVALID_AUTH_MGMT),
             "{key:?} {end:?}"
         );
     }
-    let nothing = pb::AuthRoleGrantPermissionRequest { name: "r".into(), perm: None };
+    let no_permission = pb::AuthRoleGrantPermissionRequest { name: "r".into(), perm: None };
     assert_eq!(
-        try_ask!(node, client, auth::role_grant_permission, nothing),
+        outcome_as!(node, client, auth::role_grant_permission, no_permission),
         Err(status::PERMISSION_NOT_GIVEN)
     );
-    assert_eq!(give(&mut node, "none", Type::Read, "a", ""), Err(status::ROLE_NOT_FOUND));
+    assert_eq!(grant_to(&mut node, "none", Type::Read, "a", ""), Err(status::ROLE_NOT_FOUND));
     for (kind, key, end) in [
         (Type::Read, "b", "c"),
         (Type::Read, "a", "\0"),
@@ -450,40 +456,44 @@ fn a14_a15_a16_permissions_of_a_role() {
         (Type::Write, "b", "c"),
         (Type::Readwrite, "a", "\0"),
     ] {
-        give(&mut node, "r", kind, key, end).unwrap();
+        grant_to(&mut node, "r", kind, key, end).unwrap();
     }
     let list = |node: &mut TestNode, name: &str| {
-        let answer = ask!(node, client, auth::role_get, pb::AuthRoleGetRequest { role: name.into() });
-        answer.map(|reply| decode::<pb::AuthRoleGetResponse>(reply).perm)
+        let response = call_as!(node, client, auth::role_get, pb::AuthRoleGetRequest { role: name.into() });
+        response.map(|reply| decode::<pb::AuthRoleGetResponse>(reply).perm)
     };
-    let held = list(&mut node, "r").unwrap();
+    let permissions = list(&mut node, "r").unwrap();
     let all = [
         permission(Type::Readwrite, "a", "\0"),
         permission(Type::Write, "b", "c"),
         permission(Type::Write, "b", ""),
     ];
-    assert_eq!(held, all);
-    let take = |node: &mut TestNode, role: &str, key: &str, end: &str| {
-        try_ask!(node, client, auth::role_revoke_permission, forbid(role, key, end))
+    assert_eq!(permissions, all);
+    let revoke_from = |node: &mut TestNode, role: &str, key: &str, end: &str| {
+        outcome_as!(node, client, auth::role_revoke_permission, forbid(role, key, end))
     };
-    assert_eq!(take(&mut node, "none", "a", ""), Err(status::ROLE_NOT_FOUND));
-    assert_eq!(take(&mut node, "r", "a", ""), Err(status::PERMISSION_NOT_GRANTED));
-    assert_eq!(take(&mut node, "r", "b", "c"), Ok(()));
+    assert_eq!(revoke_from(&mut node, "none", "a", ""), Err(status::ROLE_NOT_FOUND));
+    assert_eq!(revoke_from(&mut node, "r", "a", ""), Err(status::PERMISSION_NOT_GRANTED));
+    assert_eq!(revoke_from(&mut node, "r", "b", "c"), Ok(()));
     assert_eq!(list(&mut node, "r").unwrap(), [all[0].clone(), all[2].clone()]);
     assert_eq!(list(&mut node, "root"), Err(status::ROLE_NOT_FOUND));
-    try_ask!(node, client, auth::role_add, role("root")).unwrap();
+    outcome_as!(node, client, auth::role_add, role("root")).unwrap();
     assert_eq!(list(&mut node, "root").unwrap(), [permission(Type::Readwrite, "", "\0")]);
 }
 
 /// A17: each request alone, and in a transaction: in the branch taken, in the other branch, and nested. All need the
 /// same permissions, so nesting, prev_kv and leases cannot circumvent them.
 #[test]
-fn a17_what_requests_need() {
+fn a17_permissions_required_by_each_request() {
     let (mut node, root) = with_auth();
-    add(&mut node, "u", &[(Type::Read, "r", ""), (Type::Write, "w", ""), (Type::Readwrite, "b", "")]);
+    add_user_with_role(
+        &mut node,
+        "u",
+        &[(Type::Read, "r", ""), (Type::Write, "w", ""), (Type::Readwrite, "b", "")],
+    );
     for (id, key) in [(1, "w"), (2, "r")] {
-        try_ask!(node, root, lease::grant, pb::LeaseGrantRequest { id, ttl: 1000 }).unwrap();
-        try_ask!(node, root, kv::put, pb::PutRequest { lease: id, ..put(key, "") }).unwrap();
+        outcome_as!(node, root, lease::grant, pb::LeaseGrantRequest { id, ttl: 1000 }).unwrap();
+        outcome_as!(node, root, kv::put, pb::PutRequest { lease: id, ..put(key, "") }).unwrap();
     }
     let (ok, denied) = (Ok(()), Err(status::PERMISSION_DENIED));
     let previous = |key| pb::PutRequest { prev_kv: true, ..put(key, "") };
@@ -505,10 +515,10 @@ fn a17_what_requests_need() {
         (op_delete("b", "x"), &denied),
     ] {
         let alone = match op.request.clone().unwrap() {
-            Op::RequestRange(request) => try_ask!(node, named("u"), read, request),
-            Op::RequestPut(request) => try_ask!(node, named("u"), kv::put, request),
-            Op::RequestDeleteRange(request) => try_ask!(node, named("u"), kv::delete_range, request),
-            Op::RequestTxn(_) => unreachable!("none is in the list"),
+            Op::RequestRange(request) => outcome_as!(node, named("u"), read, request),
+            Op::RequestPut(request) => outcome_as!(node, named("u"), kv::put, request),
+            Op::RequestDeleteRange(request) => outcome_as!(node, named("u"), kv::delete_range, request),
+            Op::RequestTxn(_) => unreachable!("the list has no transaction"),
         };
         assert_eq!(&alone, expected, "{op:?}");
         for request in [
@@ -517,44 +527,44 @@ fn a17_what_requests_need() {
             txn(vec![op_txn(vec![op.clone()], vec![])], vec![]),
             txn(vec![], vec![op_txn(vec![op_txn(vec![], vec![op.clone()])], vec![])]),
         ] {
-            assert_eq!(&try_ask!(node, named("u"), kv::txn, request.clone()), expected, "{request:?}");
+            assert_eq!(&outcome_as!(node, named("u"), kv::txn, request.clone()), expected, "{request:?}");
         }
     }
     let compare = |key: &str, end: &str| pb::TxnRequest {
         compare: vec![pb::Compare { key: bytes(key), range_end: bytes(end), ..Default::default() }],
         ..Default::default()
     };
-    assert_eq!(&try_ask!(node, named("u"), kv::txn, compare("r", "")), &ok);
-    assert_eq!(&try_ask!(node, named("u"), kv::txn, compare("w", "")), &denied);
-    assert_eq!(&try_ask!(node, named("u"), kv::txn, compare("r", "\0")), &denied);
+    assert_eq!(&outcome_as!(node, named("u"), kv::txn, compare("r", "")), &ok);
+    assert_eq!(&outcome_as!(node, named("u"), kv::txn, compare("w", "")), &denied);
+    assert_eq!(&outcome_as!(node, named("u"), kv::txn, compare("r", "\0")), &denied);
 }
 
 /// C2, A18: requests that only root may make, from other callers.
 #[test]
-fn a18_for_root_alone() {
+fn a18_root_only_requests() {
     let (mut node, root) = with_auth();
-    add(&mut node, "u", &[(Type::Readwrite, "\0", "\0")]);
-    let answers = |node: &mut TestNode, client: &Caller| {
+    add_user_with_role(&mut node, "u", &[(Type::Readwrite, "\0", "\0")]);
+    let admin_calls = |node: &mut TestNode, client: &Caller| {
         let raise = |action| pb::AlarmRequest { action, member_id: 1, alarm: 1 };
         let member = || pb::MemberAddRequest { peer_ur_ls: vec!["http://a:1".into()], is_learner: true };
         let update = pb::MemberUpdateRequest { id: 9, peer_ur_ls: vec!["http://a:1".into()] };
-        let peers = Alone;
+        let peers = NoPeers;
         let passwd = pb::AuthUserChangePasswordRequest { name: "none".into(), ..Default::default() };
         let handle = node.handle.called_by(client.clone());
         vec![
-            try_ask!(node, client, kv::compact, pb::CompactionRequest { revision: 999, physical: false }),
+            outcome_as!(node, client, kv::compact, pb::CompactionRequest { revision: 999, physical: false }),
             // A defragmentation takes time, which does not pass here.
             match client.common_name() {
                 Some("root") => Ok(()),
-                _ => try_ask!(node, client, maintenance::defragment, pb::DefragmentRequest {}),
+                _ => outcome_as!(node, client, maintenance::defragment, pb::DefragmentRequest {}),
             },
             node.run(async { snapshot::begin(&handle, pb::SnapshotRequest {}) }).map(drop),
-            try_ask!(node, client, maintenance::hash, pb::HashRequest {}),
-            try_ask!(node, client, maintenance::hash_kv, pb::HashKvRequest { revision: 0 }),
-            try_ask!(node, client, maintenance::alarm, raise(1)),
-            try_ask!(node, client, maintenance::alarm, raise(2)),
-            try_ask!(node, client, maintenance::move_leader, pb::MoveLeaderRequest { target_id: 9 }),
-            try_ask!(
+            outcome_as!(node, client, maintenance::hash, pb::HashRequest {}),
+            outcome_as!(node, client, maintenance::hash_kv, pb::HashKvRequest { revision: 0 }),
+            outcome_as!(node, client, maintenance::alarm, raise(1)),
+            outcome_as!(node, client, maintenance::alarm, raise(2)),
+            outcome_as!(node, client, maintenance::move_leader, pb::MoveLeaderRequest { target_id: 9 }),
+            outcome_as!(
                 node,
                 client,
                 downgrade::downgrade,
@@ -562,21 +572,21 @@ fn a18_for_root_alone() {
             ),
             node.run(cluster::member_add(&handle, &peers, member())).map(drop),
             node.run(cluster::member_remove(&handle, &peers, pb::MemberRemoveRequest { id: 9 })).map(drop),
-            try_ask!(node, client, cluster::member_update, update),
+            outcome_as!(node, client, cluster::member_update, update),
             node.run(cluster::member_promote(&handle, &peers, pb::MemberPromoteRequest { id: 9 })).map(drop),
-            try_ask!(node, client, auth::enable, pb::AuthEnableRequest {}),
-            try_ask!(node, client, auth::user_add, user("")),
-            try_ask!(node, client, auth::user_delete, pb::AuthUserDeleteRequest { name: "none".into() }),
-            try_ask!(node, client, auth::user_change_password, passwd),
-            try_ask!(node, client, auth::user_grant_role, grant("none", "none")),
-            try_ask!(node, client, auth::user_revoke_role, revoke("none", "none")),
-            try_ask!(node, client, auth::user_list, pb::AuthUserListRequest {}),
-            try_ask!(node, client, auth::role_add, role("")),
-            try_ask!(node, client, auth::role_delete, pb::AuthRoleDeleteRequest { role: "none".into() }),
-            try_ask!(node, client, auth::role_grant_permission, permit("none", Type::Read, "a", "")),
-            try_ask!(node, client, auth::role_revoke_permission, forbid("none", "a", "")),
-            try_ask!(node, client, auth::role_list, pb::AuthRoleListRequest {}),
-            try_ask!(node, client, auth::disable, pb::AuthDisableRequest {}),
+            outcome_as!(node, client, auth::enable, pb::AuthEnableRequest {}),
+            outcome_as!(node, client, auth::user_add, user("")),
+            outcome_as!(node, client, auth::user_delete, pb::AuthUserDeleteRequest { name: "none".into() }),
+            outcome_as!(node, client, auth::user_change_password, passwd),
+            outcome_as!(node, client, auth::user_grant_role, grant("none", "none")),
+            outcome_as!(node, client, auth::user_revoke_role, revoke("none", "none")),
+            outcome_as!(node, client, auth::user_list, pb::AuthUserListRequest {}),
+            outcome_as!(node, client, auth::role_add, role("")),
+            outcome_as!(node, client, auth::role_delete, pb::AuthRoleDeleteRequest { role: "none".into() }),
+            outcome_as!(node, client, auth::role_grant_permission, permit("none", Type::Read, "a", "")),
+            outcome_as!(node, client, auth::role_revoke_permission, forbid("none", "a", "")),
+            outcome_as!(node, client, auth::role_list, pb::AuthRoleListRequest {}),
+            outcome_as!(node, client, auth::disable, pb::AuthDisableRequest {}),
         ]
     };
     for (client, refused) in [
@@ -585,11 +595,11 @@ fn a18_for_root_alone() {
         (named("stranger"), status::USER_NOT_FOUND),
         (Caller::new(Some("none.1"), None), status::INVALID_AUTH_TOKEN),
     ] {
-        for (number, answer) in answers(&mut node, &client).into_iter().enumerate() {
-            assert_eq!(answer, Err(refused.clone()), "call {number} of {client:?}");
+        for (number, response) in admin_calls(&mut node, &client).into_iter().enumerate() {
+            assert_eq!(response, Err(refused.clone()), "call {number} of {client:?}");
         }
     }
-    let by_root = answers(&mut node, &root);
+    let by_root = admin_calls(&mut node, &root);
     let refusals =
         [status::USER_EMPTY, status::PERMISSION_DENIED, status::USER_NOT_FOUND, status::INVALID_AUTH_TOKEN];
     // These requests have missing or unknown names, which is the error that root gets.
@@ -597,41 +607,45 @@ fn a18_for_root_alone() {
         [14, 15, 16, 17, 18].map(|call: usize| by_root[call].clone());
     assert_eq!(added, Err(status::USER_EMPTY));
     assert_eq!([deleted, changed, granted, revoked], [(); 4].map(|()| Err(status::USER_NOT_FOUND)));
-    for (number, answer) in by_root.into_iter().enumerate().filter(|(number, _)| !(14..19).contains(number)) {
+    for (number, response) in by_root.into_iter().enumerate().filter(|(number, _)| !(14..19).contains(number))
+    {
         assert!(
-            answer.as_ref().err().is_none_or(|error| !refusals.contains(error)),
-            "call {number}: {answer:?}"
+            response.as_ref().err().is_none_or(|error| !refusals.contains(error)),
+            "call {number}: {response:?}"
         );
     }
 }
 
 #[test]
-fn a19_for_every_user() {
+fn a19_requests_open_to_every_user() {
     let (mut node, root) = with_auth();
-    add(&mut node, "u", &[(Type::Read, "r", "s"), (Type::Write, "w", "x")]);
-    add(&mut node, "v", &[]);
+    add_user_with_role(&mut node, "u", &[(Type::Read, "r", "s"), (Type::Write, "w", "x")]);
+    add_user_with_role(&mut node, "v", &[]);
     for (client, expected) in [(anonymous(), Err(status::USER_EMPTY)), (named("v"), Ok(()))] {
         let list = pb::AlarmRequest::default();
         let members = pb::MemberListRequest { linearizable: true };
-        assert_eq!(try_ask!(node, client, maintenance::status, pb::StatusRequest {}), expected);
-        assert_eq!(try_ask!(node, client, maintenance::alarm, list), expected);
-        assert_eq!(try_ask!(node, client, cluster::member_list, members), expected);
+        assert_eq!(outcome_as!(node, client, maintenance::status, pb::StatusRequest {}), expected);
+        assert_eq!(outcome_as!(node, client, maintenance::alarm, list), expected);
+        assert_eq!(outcome_as!(node, client, cluster::member_list, members), expected);
         assert_eq!(
-            try_ask!(node, client, lease::grant, pb::LeaseGrantRequest { id: 7, ttl: 1000 }),
+            outcome_as!(node, client, lease::grant, pb::LeaseGrantRequest { id: 7, ttl: 1000 }),
             expected
         );
-        let left = |keys| pb::LeaseTimeToLiveRequest { id: 7, keys };
-        assert_eq!(try_ask!(node, client, lease::time_to_live, left(false)), expected);
-        assert_eq!(try_ask!(node, client, lease::keep_alive, pb::LeaseKeepAliveRequest { id: 7 }), expected);
-        assert_eq!(try_ask!(node, client, lease::leases, pb::LeaseLeasesRequest {}), expected);
-        assert_eq!(try_ask!(node, client, lease::revoke, pb::LeaseRevokeRequest { id: 7 }), expected);
+        let ttl_request = |keys| pb::LeaseTimeToLiveRequest { id: 7, keys };
+        assert_eq!(outcome_as!(node, client, lease::time_to_live, ttl_request(false)), expected);
+        assert_eq!(
+            outcome_as!(node, client, lease::keep_alive, pb::LeaseKeepAliveRequest { id: 7 }),
+            expected
+        );
+        assert_eq!(outcome_as!(node, client, lease::leases, pb::LeaseLeasesRequest {}), expected);
+        assert_eq!(outcome_as!(node, client, lease::revoke, pb::LeaseRevokeRequest { id: 7 }), expected);
     }
     let get = |name: &str| pb::AuthUserGetRequest { name: name.into() };
-    assert_eq!(try_ask!(node, named("u"), auth::user_get, get("u")), Ok(()));
-    assert_eq!(try_ask!(node, named("u"), auth::user_get, get("v")), Err(status::PERMISSION_DENIED));
+    assert_eq!(outcome_as!(node, named("u"), auth::user_get, get("u")), Ok(()));
+    assert_eq!(outcome_as!(node, named("u"), auth::user_get, get("v")), Err(status::PERMISSION_DENIED));
     let get = |name: &str| pb::AuthRoleGetRequest { role: name.into() };
-    assert_eq!(try_ask!(node, named("u"), auth::role_get, get("u")), Ok(()));
-    assert_eq!(try_ask!(node, named("u"), auth::role_get, get("v")), Err(status::PERMISSION_DENIED));
+    assert_eq!(outcome_as!(node, named("u"), auth::role_get, get("u")), Ok(()));
+    assert_eq!(outcome_as!(node, named("u"), auth::role_get, get("v")), Err(status::PERMISSION_DENIED));
 
     // Permissions on the attached keys count: write for changes, read for queries.
     let denied = Err(status::PERMISSION_DENIED);
@@ -640,56 +654,56 @@ fn a19_for_every_user() {
         (2, &["r", "r1"], denied.clone(), Ok(())),
         (3, &["w", "w1", "x"], denied.clone(), denied.clone()),
     ] {
-        try_ask!(node, root, lease::grant, pb::LeaseGrantRequest { id, ttl: 1000 }).unwrap();
+        outcome_as!(node, root, lease::grant, pb::LeaseGrantRequest { id, ttl: 1000 }).unwrap();
         for key in keys {
-            try_ask!(node, root, kv::put, pb::PutRequest { lease: id, ..put(key, "") }).unwrap();
+            outcome_as!(node, root, kv::put, pb::PutRequest { lease: id, ..put(key, "") }).unwrap();
         }
         let u = named("u");
-        assert_eq!(try_ask!(node, u, lease::keep_alive, pb::LeaseKeepAliveRequest { id }), writes, "{id}");
+        assert_eq!(outcome_as!(node, u, lease::keep_alive, pb::LeaseKeepAliveRequest { id }), writes, "{id}");
         assert_eq!(
-            try_ask!(node, u, lease::time_to_live, pb::LeaseTimeToLiveRequest { id, keys: true }),
+            outcome_as!(node, u, lease::time_to_live, pb::LeaseTimeToLiveRequest { id, keys: true }),
             reads
         );
         assert_eq!(
-            try_ask!(node, u, lease::time_to_live, pb::LeaseTimeToLiveRequest { id, keys: false }),
+            outcome_as!(node, u, lease::time_to_live, pb::LeaseTimeToLiveRequest { id, keys: false }),
             Ok(())
         );
-        assert_eq!(try_ask!(node, u, lease::leases, pb::LeaseLeasesRequest {}), reads);
-        assert_eq!(try_ask!(node, u, lease::revoke, pb::LeaseRevokeRequest { id }), writes);
-        try_ask!(node, root, lease::keep_alive, pb::LeaseKeepAliveRequest { id }).unwrap();
+        assert_eq!(outcome_as!(node, u, lease::leases, pb::LeaseLeasesRequest {}), reads);
+        assert_eq!(outcome_as!(node, u, lease::revoke, pb::LeaseRevokeRequest { id }), writes);
+        outcome_as!(node, root, lease::keep_alive, pb::LeaseKeepAliveRequest { id }).unwrap();
         if writes.is_err() {
-            try_ask!(node, root, lease::revoke, pb::LeaseRevokeRequest { id }).unwrap();
+            outcome_as!(node, root, lease::revoke, pb::LeaseRevokeRequest { id }).unwrap();
         }
     }
 }
 
 /// L4: expired leases are revoked regardless of who put their keys.
 #[test]
-fn a19_leases_expire_all_the_same() {
+fn a19_leases_expire_with_auth_enabled() {
     let (mut node, root) = with_auth();
-    try_ask!(node, root, lease::grant, pb::LeaseGrantRequest { id: 1, ttl: 5 }).unwrap();
-    try_ask!(node, root, kv::put, pb::PutRequest { lease: 1, ..put("k", "") }).unwrap();
-    node.pass(Duration::from_secs(8));
-    let left: pb::RangeResponse = decode(ask!(node, root, read, get("k")).unwrap());
-    assert_eq!(left.count, 0);
+    outcome_as!(node, root, lease::grant, pb::LeaseGrantRequest { id: 1, ttl: 5 }).unwrap();
+    outcome_as!(node, root, kv::put, pb::PutRequest { lease: 1, ..put("k", "") }).unwrap();
+    node.advance(Duration::from_secs(8));
+    let remaining: pb::RangeResponse = decode(call_as!(node, root, read, get("k")).unwrap());
+    assert_eq!(remaining.count, 0);
 }
 
 #[test]
 fn a20_anonymous_requests() {
     let (mut node, _) = with_auth();
-    let answer = ask!(node, anonymous(), auth::status, pb::AuthStatusRequest {}).unwrap();
-    let answer: pb::AuthStatusResponse = decode(answer);
-    assert!(answer.enabled && answer.auth_revision == 3, "{answer:?}");
+    let response = call_as!(node, anonymous(), auth::status, pb::AuthStatusRequest {}).unwrap();
+    let response: pb::AuthStatusResponse = decode(response);
+    assert!(response.enabled && response.auth_revision == 3, "{response:?}");
     assert!(login(&mut node, "root", "pw-root").is_ok());
 }
 
 /// A22: locks and elections consist of keys, for which the caller needs permissions.
 #[test]
-fn a22_locks_and_elections_are_their_callers() {
+fn a22_locks_and_elections_use_the_callers_permissions() {
     let (mut node, _) = with_auth();
-    add(&mut node, "all", &[(Type::Readwrite, "n/", "n0")]);
-    add(&mut node, "writes", &[(Type::Write, "n/", "n0")]);
-    let locking = |name: &str| v3lockpb::LockRequest { name: bytes(name), lease: 0 };
+    add_user_with_role(&mut node, "all", &[(Type::Readwrite, "n/", "n0")]);
+    add_user_with_role(&mut node, "writes", &[(Type::Write, "n/", "n0")]);
+    let lock_request = |name: &str| v3lockpb::LockRequest { name: bytes(name), lease: 0 };
     let refused = |status: Status| Err(status.message);
     for (client, name, expected) in [
         (named("all"), "n", Ok(())),
@@ -697,60 +711,64 @@ fn a22_locks_and_elections_are_their_callers() {
         (named("writes"), "n", refused(status::PERMISSION_DENIED)),
         (anonymous(), "n", refused(status::USER_EMPTY)),
     ] {
-        let answer = try_ask!(node, client, lock::lock, locking(name)).map_err(|status| status.message);
-        assert_eq!(answer, expected, "{client:?}, {name}");
+        let response =
+            outcome_as!(node, client, lock::lock, lock_request(name)).map_err(|status| status.message);
+        assert_eq!(response, expected, "{client:?}, {name}");
         let leader = v3electionpb::LeaderRequest { name: bytes(name) };
-        let answer = try_ask!(node, client, election::leader, leader).map_err(|status| status.message);
-        assert_eq!(answer, expected, "{client:?}, {name}");
+        let response = outcome_as!(node, client, election::leader, leader).map_err(|status| status.message);
+        assert_eq!(response, expected, "{client:?}, {name}");
     }
 }
 
 #[test]
-fn a23_lists_and_what_a_deletion_leaves() {
+fn a23_listing_and_deleting_users_and_roles() {
     let mut node = node();
     for name in ["b", "a", "B", "ab"] {
-        add(&mut node, name, &[]);
+        add_user_with_role(&mut node, name, &[]);
     }
-    try_ask!(node, anonymous(), auth::user_grant_role, grant("a", "b")).unwrap();
-    try_ask!(node, anonymous(), auth::user_delete, pb::AuthUserDeleteRequest { name: "ab".into() }).unwrap();
-    try_ask!(node, anonymous(), auth::role_delete, pb::AuthRoleDeleteRequest { role: "b".into() }).unwrap();
+    outcome_as!(node, anonymous(), auth::user_grant_role, grant("a", "b")).unwrap();
+    outcome_as!(node, anonymous(), auth::user_delete, pb::AuthUserDeleteRequest { name: "ab".into() })
+        .unwrap();
+    outcome_as!(node, anonymous(), auth::role_delete, pb::AuthRoleDeleteRequest { role: "b".into() })
+        .unwrap();
     let users: pb::AuthUserListResponse =
-        decode(ask!(node, anonymous(), auth::user_list, pb::AuthUserListRequest {}).unwrap());
+        decode(call_as!(node, anonymous(), auth::user_list, pb::AuthUserListRequest {}).unwrap());
     assert_eq!(users.users, ["B", "a", "b"]);
     let roles: pb::AuthRoleListResponse =
-        decode(ask!(node, anonymous(), auth::role_list, pb::AuthRoleListRequest {}).unwrap());
+        decode(call_as!(node, anonymous(), auth::role_list, pb::AuthRoleListRequest {}).unwrap());
     assert_eq!(roles.roles, ["B", "a", "ab"]);
     for (name, expected) in [("a", &["a"][..]), ("b", &[])] {
-        let got =
-            ask!(node, anonymous(), auth::user_get, pb::AuthUserGetRequest { name: name.into() }).unwrap();
-        let got: pb::AuthUserGetResponse = decode(got);
-        assert_eq!(got.roles, expected);
-        assert!(got.header.is_some_and(|header| header.member_id != 0 && header.raft_term > 0), "H7");
+        let response =
+            call_as!(node, anonymous(), auth::user_get, pb::AuthUserGetRequest { name: name.into() })
+                .unwrap();
+        let response: pb::AuthUserGetResponse = decode(response);
+        assert_eq!(response.roles, expected);
+        assert!(response.header.is_some_and(|header| header.member_id != 0 && header.raft_term > 0), "H7");
     }
     for (request, refused) in [(role(""), status::ROLE_EMPTY), (role("a"), status::ROLE_ALREADY_EXIST)] {
-        assert_eq!(try_ask!(node, anonymous(), auth::role_add, request), Err(refused));
+        assert_eq!(outcome_as!(node, anonymous(), auth::role_add, request), Err(refused));
     }
     for (request, refused) in [(user(""), status::USER_EMPTY), (user("a"), status::USER_ALREADY_EXIST)] {
-        assert_eq!(try_ask!(node, anonymous(), auth::user_add, request), Err(refused));
+        assert_eq!(outcome_as!(node, anonymous(), auth::user_add, request), Err(refused));
     }
     assert_eq!(
-        try_ask!(node, anonymous(), auth::user_grant_role, grant("a", "no")),
+        outcome_as!(node, anonymous(), auth::user_grant_role, grant("a", "no")),
         Err(status::ROLE_NOT_FOUND)
     );
     assert_eq!(
-        try_ask!(node, anonymous(), auth::user_revoke_role, revoke("a", "b")),
+        outcome_as!(node, anonymous(), auth::user_revoke_role, revoke("a", "b")),
         Err(status::ROLE_NOT_GRANTED)
     );
     let long = "x".repeat(40_000);
-    assert_eq!(try_ask!(node, anonymous(), auth::role_add, role(&long)), Err(status::REQUEST_TOO_LARGE));
+    assert_eq!(outcome_as!(node, anonymous(), auth::role_add, role(&long)), Err(status::REQUEST_TOO_LARGE));
 }
 
 /// W7: creating a watcher needs read permission on all its keys. Permission for one key does not include those after
 /// it.
 #[test]
-fn w7_watchers_see_what_their_users_may_read() {
+fn w7_watchers_need_read_permission() {
     let (mut node, root) = with_auth();
-    add(&mut node, "u", &[(Type::Read, "k", ""), (Type::Read, "p", "q")]);
+    add_user_with_role(&mut node, "u", &[(Type::Read, "k", ""), (Type::Read, "p", "q")]);
     let refusal = |node: &TestNode, client: Caller, key: &str, end: &str| {
         let request = pb::WatchCreateRequest { key: bytes(key), range_end: bytes(end), ..Default::default() };
         watch::refusal(&node.handle.called_by(client), &request)
@@ -778,16 +796,16 @@ fn w7_watchers_see_what_their_users_may_read() {
 #[test]
 fn users_are_part_of_the_store() {
     let (mut node, root) = with_auth();
-    add(&mut node, "u", &[(Type::Read, "k", "")]);
+    add_user_with_role(&mut node, "u", &[(Type::Read, "k", "")]);
     let hash = |node: &mut TestNode| {
-        let answer = ask!(node, root, maintenance::hash, pb::HashRequest {}).unwrap();
-        decode::<pb::HashResponse>(answer).hash
+        let response = call_as!(node, root, maintenance::hash, pb::HashRequest {}).unwrap();
+        decode::<pb::HashResponse>(response).hash
     };
     let before = hash(&mut node);
     let mut node = node.kill();
     assert_eq!(hash(&mut node), before);
-    assert_eq!(try_ask!(node, named("u"), read, get("k")), Ok(()));
-    assert_eq!(try_ask!(node, named("u"), read, get("l")), Err(status::PERMISSION_DENIED));
-    try_ask!(node, root, auth::role_revoke_permission, forbid("u", "k", "")).unwrap();
+    assert_eq!(outcome_as!(node, named("u"), read, get("k")), Ok(()));
+    assert_eq!(outcome_as!(node, named("u"), read, get("l")), Err(status::PERMISSION_DENIED));
+    outcome_as!(node, root, auth::role_revoke_permission, forbid("u", "k", "")).unwrap();
     assert_ne!(hash(&mut node), before);
 }

@@ -20,7 +20,7 @@ fn history(node: &TestNode) -> Vec<(i64, String)> {
     changes.map(|change| (change.revision.main, String::from_utf8(change.key.to_vec()).unwrap())).collect()
 }
 
-fn finished(node: &TestNode) -> i64 {
+fn finished_compaction(node: &TestNode) -> i64 {
     node.handle.root().view().finished_compaction().unwrap()
 }
 
@@ -39,21 +39,21 @@ fn kept(before: &[(i64, String)], revision: i64) -> Vec<(i64, String)> {
 }
 
 #[test]
-fn c3_a_physical_compaction_under_load_answers_when_all_is_removed() {
+fn c3_a_physical_compaction_under_load_responds_after_the_removal() {
     let mut node = TestNode::new();
     // Simulates a machine on which each slice takes ten milliseconds.
-    node.slice = Duration::from_millis(10);
+    node.slice_time = Duration::from_millis(10);
     let revision = load(&mut node, 2000);
     let before = history(&node);
     let request = pb::CompactionRequest { revision, physical: true };
     let handle = node.handle.clone();
     let mut call = pin!(service::kv::compact(&handle, request));
     let (mut sizes, mut puts) = (Vec::new(), 0);
-    let answer = loop {
-        if let Some(answer) = node.poll(call.as_mut()) {
-            break answer;
+    let response = loop {
+        if let Some(response) = node.poll(call.as_mut()) {
+            break response;
         }
-        assert!(finished(&node) < revision, "it is not over");
+        assert!(finished_compaction(&node) < revision, "the compaction finished without a response");
         let size = history(&node).len();
         node.put("other", "value");
         puts += 1;
@@ -61,8 +61,8 @@ fn c3_a_physical_compaction_under_load_answers_when_all_is_removed() {
         node.now += Duration::from_millis(10);
         assert!(puts < 10_000, "the compaction does not end");
     };
-    let header = decode::<pb::CompactionResponse>(answer.unwrap()).header.unwrap();
-    assert_eq!((header.revision, finished(&node)), (revision, revision));
+    let header = decode::<pb::CompactionResponse>(response.unwrap()).header.unwrap();
+    assert_eq!((header.revision, finished_compaction(&node)), (revision, revision));
     let found: Vec<_> = history(&node).into_iter().filter(|(_, key)| key != "other").collect();
     assert_eq!(found, kept(&before, revision));
     // The first slices have the initial size, then they shrink.
@@ -75,27 +75,27 @@ fn c3_a_physical_compaction_under_load_answers_when_all_is_removed() {
 
 /// Covers --compaction-batch-limit and --compaction-sleep-interval.
 #[test]
-fn an_operator_may_have_it_remove_less_at_a_time() {
+fn batch_limit_and_sleep_interval_throttle_compaction() {
     let disk = SimDisk::new();
     let config = Config { compaction_batch: 100, compaction_pause: Duration::from_secs(1), ..config(&disk) };
     let mut node = TestNode::with(config, disk).unwrap();
     let revision = load(&mut node, 1000);
     node.compact(revision, false).unwrap();
     let mut seconds = 0;
-    while finished(&node) < revision {
+    while finished_compaction(&node) < revision {
         let before = history(&node).len();
-        node.pass(Duration::from_secs(1));
+        node.advance(Duration::from_secs(1));
         let removed = before - history(&node).len();
         assert!(removed <= 300, "{removed} in a second: no more than a page beyond the limit");
         seconds += 1;
-        assert!(seconds < 100, "it comes to an end");
+        assert!(seconds < 100, "the compaction does not end");
     }
     assert!(seconds >= 9, "{seconds}");
     assert_eq!(history(&node).len(), 50);
 }
 
 #[test]
-fn compactions_that_follow_each_other_are_each_brought_to_an_end() {
+fn consecutive_compactions_all_finish() {
     let mut node = TestNode::new();
     load(&mut node, 1000);
     let before = history(&node);
@@ -112,25 +112,25 @@ fn compactions_that_follow_each_other_are_each_brought_to_an_end() {
         assert!(node.poll(call.as_mut()).is_none());
     }
     for (call, revision) in calls.iter_mut().zip([300, 600, 900]) {
-        let answer = loop {
-            if let Some(answer) = node.poll(call.as_mut()) {
-                break answer;
+        let response = loop {
+            if let Some(response) = node.poll(call.as_mut()) {
+                break response;
             }
             node.now += Duration::from_millis(1);
             node.step().unwrap();
         };
-        decode::<pb::CompactionResponse>(answer.unwrap());
-        assert!(finished(&node) >= revision);
+        decode::<pb::CompactionResponse>(response.unwrap());
+        assert!(finished_compaction(&node) >= revision);
     }
-    assert_eq!(finished(&node), 900);
+    assert_eq!(finished_compaction(&node), 900);
     assert_eq!(history(&node), kept(&before, 900));
 }
 
 #[test]
-fn a_compaction_cut_at_any_slice_goes_on_after_a_restart() {
+fn a_compaction_interrupted_at_any_slice_resumes_after_a_restart() {
     for slices in [0, 1, 2, 5, 9] {
         let mut node = TestNode::new();
-        node.slice = Duration::from_millis(10);
+        node.slice_time = Duration::from_millis(10);
         let revision = load(&mut node, 1500);
         let before = history(&node);
         node.compact(revision, false).unwrap();
@@ -144,33 +144,33 @@ fn a_compaction_cut_at_any_slice_goes_on_after_a_restart() {
             node.now += Duration::from_millis(200);
             node.step().unwrap();
         }
-        assert_eq!(finished(&node), revision, "after {slices} slices");
+        assert_eq!(finished_compaction(&node), revision, "after {slices} slices");
         assert_eq!(history(&node), kept(&before, revision), "after {slices} slices");
     }
 }
 
 /// C7: automatic compaction.
 #[test]
-fn c7_a_member_compacts_by_itself() {
+fn c7_auto_compaction() {
     let disk = SimDisk::new();
-    let by = |retention| Config { retention, ..config(&disk.clone()) };
-    let mut node = TestNode::with(by(Retention::Revisions(100)), disk.clone()).unwrap();
+    let config_with = |retention| Config { retention, ..config(&disk.clone()) };
+    let mut node = TestNode::with(config_with(Retention::Revisions(100)), disk.clone()).unwrap();
     let revision = load(&mut node, 300);
-    node.pass(Duration::from_secs(299));
-    assert_eq!(finished(&node), -1);
-    node.pass(Duration::from_secs(10));
-    assert_eq!((finished(&node), node.revision()), (revision - 100, revision));
+    node.advance(Duration::from_secs(299));
+    assert_eq!(finished_compaction(&node), -1);
+    node.advance(Duration::from_secs(10));
+    assert_eq!((finished_compaction(&node), node.revision()), (revision - 100, revision));
     assert_eq!(history(&node).first().unwrap().0, revision - 149);
     drop(node);
     let disk = SimDisk::new();
     let config = Config { retention: Retention::Period(Duration::from_secs(100)), ..config(&disk) };
     let mut node = TestNode::with(config, disk).unwrap();
     let old = load(&mut node, 200);
-    node.pass(Duration::from_secs(50));
+    node.advance(Duration::from_secs(50));
     load(&mut node, 20);
-    node.pass(Duration::from_secs(60));
+    node.advance(Duration::from_secs(60));
     // The first sample was taken when the store was empty.
-    assert!(finished(&node) <= 1, "{}", finished(&node));
-    node.pass(Duration::from_secs(100));
-    assert!((old..=old + 20).contains(&finished(&node)), "{}", finished(&node));
+    assert!(finished_compaction(&node) <= 1, "{}", finished_compaction(&node));
+    node.advance(Duration::from_secs(100));
+    assert!((old..=old + 20).contains(&finished_compaction(&node)), "{}", finished_compaction(&node));
 }

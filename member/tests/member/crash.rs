@@ -31,12 +31,13 @@ struct Run {
     history: BTreeMap<i64, State>,
 }
 
-fn small(disk: &SimDisk) -> Config {
+fn small_config(disk: &SimDisk) -> Config {
     Config { checkpoint_log_bytes: 40 << 10, wal_segment_bytes: 16 << 10, max_wals: 1, ..config(disk) }
 }
 
 fn open(disk: &SimDisk) -> TestNode {
-    TestNode::with(small(disk), disk.clone()).unwrap_or_else(|error| panic!("the member starts: {error}"))
+    TestNode::with(small_config(disk), disk.clone())
+        .unwrap_or_else(|error| panic!("cannot start the member: {error}"))
 }
 
 /// Runs batches of puts and deletes. Each operation is one revision, and some are proposed together.
@@ -91,8 +92,12 @@ fn check(run: &Run, cut: usize, survivors: Survivors) {
     let disk = run.disk.crash(cut, survivors);
     let mut node = open(&disk);
     let (revision, state) = state_of(&mut node);
-    let least = run.acknowledged.iter().filter(|(ops, _)| *ops <= cut).map(|(_, revision)| *revision).max();
-    assert!(revision >= least.unwrap_or(1), "{context}: at revision {revision}, {least:?} was acknowledged");
+    let acknowledged =
+        run.acknowledged.iter().filter(|(ops, _)| *ops <= cut).map(|(_, revision)| *revision).max();
+    assert!(
+        revision >= acknowledged.unwrap_or(1),
+        "{context}: at revision {revision}, {acknowledged:?} was acknowledged"
+    );
     assert_eq!(Some(&state), run.history.get(&revision), "{context}: state of revision {revision}");
     if !cut.is_multiple_of(7) {
         return;
@@ -101,24 +106,24 @@ fn check(run: &Run, cut: usize, survivors: Survivors) {
     let disk = disk.crash(disk.op_count(), Survivors::None);
     drop(node);
     let mut node = open(&disk);
-    let (again, mut after) = state_of(&mut node);
+    let (next_revision, mut after) = state_of(&mut node);
     assert_eq!(
-        (again, after.remove("after")),
+        (next_revision, after.remove("after")),
         (revision + 1, Some("the cut".into())),
-        "{context}: cut again"
+        "{context}: second power cut"
     );
-    assert_eq!(after, state, "{context}: cut again");
+    assert_eq!(after, state, "{context}: second power cut");
 }
 
 /// I5: the store records the last applied entry together with its effects, so a restart neither loses nor repeats one.
 #[test]
-fn every_acknowledged_change_survives_every_cut() {
+fn acknowledged_writes_survive_every_power_cut() {
     let seed = 0x5eed_0001;
     println!("seed {seed:#x}");
     let run = run(seed, 60);
     let ops = run.disk.op_count();
     assert!(run.history.len() > 100 && ops > 150, "{} revisions, {ops} operations", run.history.len());
-    let (core, handle) = Core::open(small(&run.disk.crash(ops, Survivors::None))).unwrap();
+    let (core, handle) = Core::open(small_config(&run.disk.crash(ops, Survivors::None))).unwrap();
     assert!(handle.root().applied().0 > 50, "the run wrote checkpoints");
     drop(core);
     println!("{} revisions, {ops} operations", run.history.len());
@@ -132,7 +137,7 @@ fn every_acknowledged_change_survives_every_cut() {
 }
 
 #[test]
-fn a_cut_while_stopping_loses_nothing() {
+fn a_power_cut_during_shutdown_loses_nothing() {
     let disk = SimDisk::new();
     let mut node = open(&disk);
     for i in 0..20 {
@@ -153,9 +158,9 @@ fn a_cut_while_stopping_loses_nothing() {
 }
 
 #[test]
-fn an_open_member_that_never_stepped_leaves_nothing_behind() {
+fn a_member_starts_after_a_power_cut_before_its_first_step() {
     let disk = SimDisk::new();
-    drop(Core::open(small(&disk)).unwrap());
+    drop(Core::open(small_config(&disk)).unwrap());
     for cut in 0..=disk.op_count() {
         let mut node = open(&disk.crash(cut, Survivors::None));
         assert_eq!(node.put("a", "1").header.unwrap().revision, 2, "cut at {cut}");

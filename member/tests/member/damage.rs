@@ -18,7 +18,7 @@ fn alarms(node: &mut TestNode) -> Vec<i32> {
 }
 
 /// A restarted member whose data is in the store's file.
-fn filled() -> TestNode {
+fn filled_node() -> TestNode {
     let mut node = TestNode::new();
     for n in 0..500 {
         node.put(&format!("k{n:03}"), &"v".repeat(300));
@@ -30,19 +30,19 @@ fn filled() -> TestNode {
 fn offset_of(node: &TestNode, key: &str) -> u64 {
     let path = Path::new("data/member/snap/db");
     let file = trilith_disk::Disk::open(&node.disk, path, trilith_disk::Open::Existing).unwrap();
-    let mut all = vec![0; file.len().unwrap() as usize];
-    file.read_exact_at(&mut all, 0).unwrap();
+    let mut content = vec![0; file.len().unwrap() as usize];
+    file.read_exact_at(&mut content, 0).unwrap();
     // A pair begins with the field of its key. The index stores the key without this prefix.
     let pair = [&[0x0a, key.len() as u8][..], key.as_bytes()].concat();
-    let at = all.windows(pair.len()).position(|window| *window == pair[..]).unwrap();
-    at as u64
+    let offset = content.windows(pair.len()).position(|window| *window == pair[..]).unwrap();
+    offset as u64
 }
 
 fn scrub(node: &mut TestNode) {
     for _ in 0..20 {
         node.now += Duration::from_secs(1);
         if let Some(job) = node.core.begin_job(JobKind::Scrub).unwrap() {
-            assert!(node.core.begin_job(JobKind::Scrub).unwrap().is_none(), "one at a time");
+            assert!(node.core.begin_job(JobKind::Scrub).unwrap().is_none(), "one scrub at a time");
             node.core.finish_job(job.run()).unwrap();
         }
         node.step().unwrap();
@@ -50,8 +50,8 @@ fn scrub(node: &mut TestNode) {
 }
 
 #[test]
-fn a_sound_store_raises_nothing() {
-    let mut node = filled();
+fn an_intact_store_raises_no_alarm() {
+    let mut node = filled_node();
     for n in 0..10 {
         scrub(&mut node);
         node.put(&format!("k{n:03}"), "again");
@@ -61,25 +61,25 @@ fn a_sound_store_raises_nothing() {
 
 #[test]
 fn damage_that_the_scrub_finds_raises_corrupt() {
-    let mut node = filled();
-    let at = offset_of(&node, "k250");
-    node.disk.corrupt(Path::new("data/member/snap/db"), at + 9, 4).unwrap();
+    let mut node = filled_node();
+    let offset = offset_of(&node, "k250");
+    node.disk.corrupt(Path::new("data/member/snap/db"), offset + 9, 4).unwrap();
     assert_eq!(alarms(&mut node), [0; 0], "the damage is not detected yet");
     scrub(&mut node);
     assert_eq!(alarms(&mut node), [pb::AlarmType::Corrupt as i32]);
     assert_eq!(node.try_put(put("a", "b")).unwrap_err(), status::CORRUPT);
     let mut node = node.kill();
-    assert_eq!(alarms(&mut node), [pb::AlarmType::Corrupt as i32], "it stands in the log");
+    assert_eq!(alarms(&mut node), [pb::AlarmType::Corrupt as i32], "the alarm is replayed from the log");
 }
 
 #[test]
-fn damage_that_a_reader_meets_raises_corrupt() {
-    let mut node = filled();
-    let at = offset_of(&node, "k250");
-    node.disk.corrupt(Path::new("data/member/snap/db"), at + 9, 4).unwrap();
+fn damage_that_a_reader_finds_raises_corrupt() {
+    let mut node = filled_node();
+    let offset = offset_of(&node, "k250");
+    node.disk.corrupt(Path::new("data/member/snap/db"), offset + 9, 4).unwrap();
     let refused = node.range(pb::RangeRequest { serializable: true, ..get("k250") }).unwrap_err();
     assert!(refused.message.contains("the file is corrupt"), "{refused}");
-    node.pass(Duration::from_millis(200));
+    node.advance(Duration::from_millis(200));
     assert_eq!(alarms(&mut node), [pb::AlarmType::Corrupt as i32]);
     let request = pb::PutRequest { key: bytes("k250"), ..put("", "x") };
     assert_eq!(node.try_put(request).unwrap_err(), status::CORRUPT);

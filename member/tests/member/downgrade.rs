@@ -19,11 +19,11 @@ fn call(node: &mut TestNode, action: i32, version: &str) -> Result<pb::Downgrade
     node.run(async move { service::downgrade::downgrade(&handle, request).await }).map(decode)
 }
 
-fn ask(node: &mut TestNode, action: DowngradeAction, version: &str) -> Result<String, Status> {
+fn downgrade(node: &mut TestNode, action: DowngradeAction, version: &str) -> Result<String, Status> {
     let revision = node.revision();
-    let answer = call(node, action as i32, version)?;
-    assert_eq!(answer.header.unwrap().revision, revision);
-    Ok(answer.version)
+    let response = call(node, action as i32, version)?;
+    assert_eq!(response.header.unwrap().revision, revision);
+    Ok(response.version)
 }
 
 /// The cluster version, the storage version, and the downgrade that Status reports.
@@ -43,42 +43,50 @@ fn versions(version: &str, enabled: bool, target: &str) -> (String, String, bool
 }
 
 #[test]
-fn x14_what_is_no_version_one_below_is_refused() {
+fn x14_the_target_must_be_the_previous_minor_version() {
     let mut node = TestNode::new();
     for action in [DowngradeAction::Validate, DowngradeAction::Enable] {
         for bad in ["", "3", "3.x", "3.6.1.2", "v3.6"] {
-            assert_eq!(ask(&mut node, action, bad), Err(status::WRONG_DOWNGRADE_VERSION_FORMAT), "{bad}");
+            assert_eq!(
+                downgrade(&mut node, action, bad),
+                Err(status::WRONG_DOWNGRADE_VERSION_FORMAT),
+                "{bad}"
+            );
         }
         for bad in ["3.7", "3.5.0", "3.8", "2.6", "4.6"] {
-            assert_eq!(ask(&mut node, action, bad), Err(status::INVALID_DOWNGRADE_TARGET_VERSION), "{bad}");
+            assert_eq!(
+                downgrade(&mut node, action, bad),
+                Err(status::INVALID_DOWNGRADE_TARGET_VERSION),
+                "{bad}"
+            );
         }
     }
-    assert_eq!(call(&mut node, 3, "3.6").map(|answer| answer.version), Err(status::UNKNOWN_METHOD));
+    assert_eq!(call(&mut node, 3, "3.6").map(|response| response.version), Err(status::UNKNOWN_METHOD));
     assert_eq!(state(&mut node), versions("3.7.0", false, ""));
 }
 
 #[test]
-fn x14_x16_x17_a_downgrade_lowers_the_versions_and_its_end_raises_them() {
+fn x14_x16_x17_a_downgrade_lowers_the_versions_and_cancelling_restores_them() {
     let mut node = TestNode::new();
-    assert_eq!(ask(&mut node, DowngradeAction::Validate, "3.6.9"), Ok("3.7".into()));
-    assert_eq!(state(&mut node), versions("3.7.0", false, ""), "asking changes nothing");
-    assert_eq!(ask(&mut node, DowngradeAction::Enable, "3.6"), Ok("3.7".into()));
+    assert_eq!(downgrade(&mut node, DowngradeAction::Validate, "3.6.9"), Ok("3.7".into()));
+    assert_eq!(state(&mut node), versions("3.7.0", false, ""), "validation changes nothing");
+    assert_eq!(downgrade(&mut node, DowngradeAction::Enable, "3.6"), Ok("3.7".into()));
     assert_eq!(state(&mut node), versions("3.7.0", true, "3.6.0"));
-    assert_eq!(ask(&mut node, DowngradeAction::Enable, "3.6"), Err(status::DOWNGRADE_IN_PROCESS));
-    node.pass(VERSION_CHECK_TIME);
+    assert_eq!(downgrade(&mut node, DowngradeAction::Enable, "3.6"), Err(status::DOWNGRADE_IN_PROCESS));
+    node.advance(VERSION_CHECK_TIME);
     assert_eq!(state(&mut node), versions("3.6.0", true, "3.6.0"));
 
     let mut node = node.kill();
-    node.pass(VERSION_CHECK_TIME);
-    assert_eq!(state(&mut node), versions("3.6.0", true, "3.6.0"), "it stands in the store");
-    assert_eq!(ask(&mut node, DowngradeAction::Validate, "3.5"), Err(status::DOWNGRADE_IN_PROCESS));
-    assert_eq!(ask(&mut node, DowngradeAction::Cancel, ""), Ok("3.6".into()));
+    node.advance(VERSION_CHECK_TIME);
+    assert_eq!(state(&mut node), versions("3.6.0", true, "3.6.0"), "the downgrade survives a restart");
+    assert_eq!(downgrade(&mut node, DowngradeAction::Validate, "3.5"), Err(status::DOWNGRADE_IN_PROCESS));
+    assert_eq!(downgrade(&mut node, DowngradeAction::Cancel, ""), Ok("3.6".into()));
     assert_eq!(state(&mut node), versions("3.6.0", false, ""));
-    node.pass(VERSION_CHECK_TIME);
+    node.advance(VERSION_CHECK_TIME);
     assert_eq!(state(&mut node), versions("3.7.0", false, ""));
     assert_eq!(
-        ask(&mut node, DowngradeAction::Cancel, ""),
+        downgrade(&mut node, DowngradeAction::Cancel, ""),
         Ok("3.7".into()),
-        "cancelling nothing is no error"
+        "cancelling without a downgrade succeeds"
     );
 }

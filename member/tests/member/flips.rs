@@ -31,16 +31,16 @@ use trilith_testkit::Rng;
 use crate::harness::{TestNode, config};
 use crate::messages::{delete, get_range, op_delete, op_put, txn};
 
-const STORE: &str = "data/member/snap/db";
-const LOG: &str = "data/member/wal";
-const PAGE: usize = 4096;
-const SECTOR: usize = 512;
+const STORE_PATH: &str = "data/member/snap/db";
+const LOG_DIR: &str = "data/member/wal";
+const PAGE_BYTES: usize = 4096;
+const SECTOR_BYTES: usize = 512;
 
-/// Keys in `Answers`: the compaction, and the suffix of reads after it.
+/// Keys in `Responses`: the compaction, and the suffix of reads after it.
 const COMPACTION: &str = "compaction";
-const LEFT: &str = " of what is left";
+const AFTER_COMPACTION: &str = " after the compaction";
 
-fn small(disk: &SimDisk) -> Config {
+fn small_config(disk: &SimDisk) -> Config {
     Config { checkpoint_log_bytes: 48 << 10, wal_segment_bytes: 64 << 10, max_wals: 2, ..config(disk) }
 }
 
@@ -50,14 +50,14 @@ fn put(key: Vec<u8>, value: Vec<u8>, lease: i64) -> pb::PutRequest {
 
 /// Random bytes without zeros. A sector of zeros in a record looks like one that was never written, so no reader could
 /// distinguish damage from a torn write.
-fn noise(rng: &mut Rng, len: usize) -> Vec<u8> {
+fn nonzero_bytes(rng: &mut Rng, len: usize) -> Vec<u8> {
     (0..len).map(|_| rng.next() as u8 | 1).collect()
 }
 
 /// Creates a member whose store has every kind of page, and kills it while part of its log is not in a checkpoint yet.
-fn member(rng: &mut Rng) -> SimDisk {
+fn populated_disk(rng: &mut Rng) -> SimDisk {
     let disk = SimDisk::new();
-    let mut node = TestNode::with(small(&disk), disk.clone()).unwrap();
+    let mut node = TestNode::with(small_config(&disk), disk.clone()).unwrap();
     for lease in [5, 6, 7] {
         node.grant(lease, 600).unwrap();
     }
@@ -72,13 +72,13 @@ fn member(rng: &mut Rng) -> SimDisk {
         let value = match rng.below(20) {
             0 => {
                 let len = 600 + rng.below(9000);
-                noise(rng, len)
+                nonzero_bytes(rng, len)
             }
             1 | 2 => vec![b'a' + n as u8 % 20; 1024 + rng.below(9000)],
             3 => Vec::new(),
             _ => {
                 let len = rng.below(120);
-                noise(rng, len)
+                nonzero_bytes(rng, len)
             }
         };
         node.try_put(put(key, value, [0, 0, 0, 5, 6][rng.below(5)])).unwrap();
@@ -103,11 +103,11 @@ fn member(rng: &mut Rng) -> SimDisk {
 }
 
 /// The outcome of each read, by name. Reads after the member's failure are missing.
-type Answers = BTreeMap<String, Result<Vec<u8>, String>>;
+type Responses = BTreeMap<String, Result<Vec<u8>, String>>;
 
 struct Reader {
     node: TestNode,
-    answers: Answers,
+    responses: Responses,
 }
 
 fn reply_bytes(reply: Reply) -> Vec<u8> {
@@ -115,7 +115,7 @@ fn reply_bytes(reply: Reply) -> Vec<u8> {
 }
 
 /// The whole message of a response, or the error that ended it.
-fn in_one_piece(body: Body) -> Result<Vec<u8>, Status> {
+fn body_bytes(body: Body) -> Result<Vec<u8>, Status> {
     let mut parts = match body {
         Body::Whole(reply) => return Ok(reply_bytes(reply)),
         Body::Parts(parts) => parts,
@@ -128,19 +128,19 @@ fn in_one_piece(body: Body) -> Result<Vec<u8>, Status> {
 }
 
 impl Reader {
-    fn ask(
+    fn record(
         &mut self,
         name: String,
         call: impl Future<Output = Result<Vec<u8>, Status>>,
     ) -> Result<(), Fatal> {
-        let answer = self.node.try_run(call)?;
-        self.answers.insert(name, answer.map_err(|status| status.message.into_owned()));
+        let response = self.node.try_run(call)?;
+        self.responses.insert(name, response.map_err(|status| status.message.into_owned()));
         Ok(())
     }
 
     fn range(&mut self, name: String, request: pb::RangeRequest) -> Result<(), Fatal> {
         let handle = self.node.handle.clone();
-        self.ask(name, async move { in_one_piece(service::kv::range(&handle, request).await?) })
+        self.record(name, async move { body_bytes(service::kv::range(&handle, request).await?) })
     }
 
     /// Reads all keys and hashes at some revisions. They come from a root, so they work even after damage has stopped
@@ -160,14 +160,14 @@ impl Reader {
             let call = async move {
                 service::maintenance::hash_kv(&handle, pb::HashKvRequest { revision }).await.map(reply_bytes)
             };
-            self.ask(format!("hash {revision}"), call)?;
+            self.record(format!("hash {revision}"), call)?;
         }
         Ok(())
     }
 
     /// Compacts up to the second-newest revision, waits for the end, and reads what is left. The compaction itself may
     /// encounter the damage.
-    fn compacted(&mut self, revisions: &[i64]) -> Result<(), Fatal> {
+    fn compact_and_read(&mut self, revisions: &[i64]) -> Result<(), Fatal> {
         let rest = &revisions[revisions.len() - 2..];
         let request = pb::CompactionRequest { revision: rest[0], physical: true };
         let handle = self.node.handle.clone();
@@ -177,35 +177,35 @@ impl Reader {
                 break outcome;
             }
             self.node.now += Duration::from_millis(1);
-            assert!(self.node.now < Duration::from_secs(600), "the compaction has an end");
+            assert!(self.node.now < Duration::from_secs(600), "the compaction does not end");
             self.node.step()?;
         };
-        self.answers.insert(COMPACTION.into(), outcome.map_err(|status| status.message.into_owned()));
-        self.left(rest)
+        self.responses.insert(COMPACTION.into(), outcome.map_err(|status| status.message.into_owned()));
+        self.read_after_compaction(rest)
     }
 
-    fn left(&mut self, revisions: &[i64]) -> Result<(), Fatal> {
+    fn read_after_compaction(&mut self, revisions: &[i64]) -> Result<(), Fatal> {
         for &revision in revisions {
             let all = pb::RangeRequest { revision, ..get_range("\0", "\0") };
-            self.range(format!("range {revision}{LEFT}"), all.clone())?;
+            self.range(format!("range {revision}{AFTER_COMPACTION}"), all.clone())?;
             let count = pb::RangeRequest { count_only: true, ..all };
-            self.range(format!("count {revision}{LEFT}"), count)?;
+            self.range(format!("count {revision}{AFTER_COMPACTION}"), count)?;
             let one = pb::RangeRequest { revision, ..crate::messages::get("key/000") };
-            self.range(format!("one {revision}{LEFT}"), one)?;
+            self.range(format!("one {revision}{AFTER_COMPACTION}"), one)?;
         }
         Ok(())
     }
 
     fn leases(&mut self) -> Result<(), Fatal> {
         let handle = self.node.handle.clone();
-        self.ask("leases".into(), async move {
+        self.record("leases".into(), async move {
             service::lease::leases(&handle, pb::LeaseLeasesRequest {}).await.map(reply_bytes)
         })?;
         for id in [5, 6, 7] {
             let handle = self.node.handle.clone();
             let request = pb::LeaseTimeToLiveRequest { id, keys: true };
             let call = async move { service::lease::time_to_live(&handle, request).await.map(reply_bytes) };
-            self.ask(format!("lease {id}"), call)?;
+            self.record(format!("lease {id}"), call)?;
         }
         Ok(())
     }
@@ -231,7 +231,7 @@ impl Reader {
                 })),
             }
         };
-        self.answers.insert("watch".into(), outcome);
+        self.responses.insert("watch".into(), outcome);
     }
 
     fn snapshot(&mut self) {
@@ -242,23 +242,26 @@ impl Reader {
             }
             Ok(all)
         });
-        self.answers.insert("snapshot".into(), export.map_err(|error| error.to_string()));
+        self.responses.insert("snapshot".into(), export.map_err(|error| error.to_string()));
     }
 }
 
 /// Starts the member and reads everything. Also returns the error that ended the member, if any.
-fn read_all(disk: &SimDisk, revisions: &[i64]) -> (Answers, Option<Fatal>) {
-    let node = match TestNode::with(small(disk), disk.clone()) {
+fn read_all(disk: &SimDisk, revisions: &[i64]) -> (Responses, Option<Fatal>) {
+    let node = match TestNode::with(small_config(disk), disk.clone()) {
         Ok(node) => node,
-        Err(fatal) => return (Answers::new(), Some(fatal)),
+        Err(fatal) => return (Responses::new(), Some(fatal)),
     };
-    let mut reader = Reader { node, answers: Answers::new() };
+    let mut reader = Reader { node, responses: Responses::new() };
     // These come first, because the first damage found raises an alarm, which changes the store.
     reader.snapshot();
     reader.watch(revisions[0]);
-    let fatal =
-        reader.leases().and_then(|()| reader.kv(revisions)).and_then(|()| reader.compacted(revisions)).err();
-    (reader.answers, fatal)
+    let fatal = reader
+        .leases()
+        .and_then(|()| reader.kv(revisions))
+        .and_then(|()| reader.compact_and_read(revisions))
+        .err();
+    (reader.responses, fatal)
 }
 
 fn read_file(disk: &SimDisk, path: &Path) -> Vec<u8> {
@@ -274,30 +277,30 @@ struct Campaign {
     store: Vec<u8>,
     segments: Vec<(PathBuf, Vec<u8>)>,
     revisions: Vec<i64>,
-    right: Answers,
+    expected: Responses,
     outcomes: BTreeMap<String, usize>,
 }
 
 impl Campaign {
     fn new(disk: SimDisk) -> Campaign {
-        let node = TestNode::with(small(&disk.fork()), disk.fork()).unwrap();
-        let (view, root) = (node.revision(), node.handle.root());
+        let node = TestNode::with(small_config(&disk.fork()), disk.fork()).unwrap();
+        let (last, root) = (node.revision(), node.handle.root());
         let first = root.view().compact_revision();
-        let revisions = vec![first, first + 20, (first + view) / 2, view - 1, view];
+        let revisions = vec![first, first + 20, (first + last) / 2, last - 1, last];
         drop(node);
-        let (right, fatal) = read_all(&disk.fork(), &revisions);
-        assert!(fatal.is_none() && right.values().all(Result::is_ok), "the member is sound");
-        let paths = disk.list(Path::new(LOG)).unwrap();
+        let (expected, fatal) = read_all(&disk.fork(), &revisions);
+        assert!(fatal.is_none() && expected.values().all(Result::is_ok), "all reads succeed without damage");
+        let paths = disk.list(Path::new(LOG_DIR)).unwrap();
         let segments: Vec<_> =
             paths.into_iter().map(|path| (path.clone(), read_file(&disk, &path))).collect();
-        let store = read_file(&disk, Path::new(STORE));
-        Campaign { disk, store, segments, revisions, right, outcomes: BTreeMap::new() }
+        let store = read_file(&disk, Path::new(STORE_PATH));
+        Campaign { disk, store, segments, revisions, expected, outcomes: BTreeMap::new() }
     }
 
     /// Selects a bit: half of them in the store, half in the log, and more often in areas that are in use.
-    fn aim(&self, rng: &mut Rng) -> (PathBuf, usize, u8) {
+    fn pick_bit(&self, rng: &mut Rng) -> (PathBuf, usize, u8) {
         let (path, bytes) = match rng.below(2) {
-            0 => (PathBuf::from(STORE), &self.store),
+            0 => (PathBuf::from(STORE_PATH), &self.store),
             _ => {
                 // The member keeps old segments for other members, and does not read them itself.
                 let newest = self.segments.len() - 2;
@@ -306,12 +309,12 @@ impl Campaign {
                 (path.clone(), bytes)
             }
         };
-        let first_pages = path == Path::new(STORE) && rng.one_in(8);
-        let within = if first_pages { 6 * PAGE } else { bytes.len() };
+        let first_pages = path == Path::new(STORE_PATH) && rng.one_in(8);
+        let within = if first_pages { 6 * PAGE_BYTES } else { bytes.len() };
         let mut at = rng.below(within);
         for _ in 0..20 {
-            let sector = at / SECTOR * SECTOR;
-            if rng.one_in(10) || bytes[sector..].iter().take(SECTOR).any(|b| *b != 0) {
+            let sector = at / SECTOR_BYTES * SECTOR_BYTES;
+            if rng.one_in(10) || bytes[sector..].iter().take(SECTOR_BYTES).any(|b| *b != 0) {
                 break;
             }
             at = rng.below(within);
@@ -319,34 +322,40 @@ impl Campaign {
         (path, at, 1 << rng.below(8))
     }
 
-    fn strike(&mut self, rng: &mut Rng) {
-        let (path, at, mask) = self.aim(rng);
-        let what = format!("{}: byte {at}, mask {mask:#04x}", path.display());
+    fn flip_and_check(&mut self, rng: &mut Rng) {
+        let (path, at, mask) = self.pick_bit(rng);
+        let flip = format!("{}: byte {at}, mask {mask:#04x}", path.display());
         let disk = self.disk.fork();
         disk.corrupt(&path, at as u64, mask).unwrap();
-        let reported = PrintOnPanic(&what);
-        let (answers, fatal) = read_all(&disk, &self.revisions);
-        let errors = answers.values().filter_map(|answer| answer.as_ref().err().cloned());
+        let print_on_panic = PrintOnPanic(&flip);
+        let (responses, fatal) = read_all(&disk, &self.revisions);
+        let errors = responses.values().filter_map(|response| response.as_ref().err().cloned());
         let errors: Vec<String> = errors.chain(fatal.map(|fatal| fatal.to_string())).collect();
         let named = errors.iter().filter(|error| **error != status::CORRUPT.message);
-        let fields: Vec<String> = named.map(|error| field_of(error, &path, &what)).collect();
+        let fields: Vec<String> = named.map(|error| damaged_field(error, &path, &flip)).collect();
         // The scrub runs during the compaction. If it finds the damage first, clients see only the alarm.
-        let by_scrub = path == Path::new(STORE)
-            && answers
-                .iter()
-                .all(|(name, answer)| answer.is_ok() || name.ends_with(LEFT) || name == COMPACTION);
-        assert!(errors.is_empty() || !fields.is_empty() || by_scrub, "{what}: CORRUPT, without a cause");
-        for (name, answer) in &answers {
+        let by_scrub = path == Path::new(STORE_PATH)
+            && responses.iter().all(|(name, response)| {
+                response.is_ok() || name.ends_with(AFTER_COMPACTION) || name == COMPACTION
+            });
+        assert!(errors.is_empty() || !fields.is_empty() || by_scrub, "{flip}: CORRUPT, without a cause");
+        for (name, response) in &responses {
             // None of these responses depends on alarms, which damage may have raised by now: the snapshot was read
             // before, and the hashes cover only the history.
-            if let Ok(answer) = answer {
-                assert!(Some(answer) == self.right[name].as_ref().ok(), "{what}: a wrong answer to {name}");
+            if let Ok(response) = response {
+                assert!(
+                    Some(response) == self.expected[name].as_ref().ok(),
+                    "{flip}: a wrong response to {name}"
+                );
             }
         }
-        assert!(!errors.is_empty() || answers.len() == self.right.len(), "{what}: not everything was read");
-        drop(reported);
-        let file = if path == Path::new(STORE) { "store" } else { "log" };
-        let unnamed = if errors.is_empty() { "right" } else { "error: alarm of the scrub" };
+        assert!(
+            !errors.is_empty() || responses.len() == self.expected.len(),
+            "{flip}: not everything was read"
+        );
+        drop(print_on_panic);
+        let file = if path == Path::new(STORE_PATH) { "store" } else { "log" };
+        let unnamed = if errors.is_empty() { "correct" } else { "error: scrub alarm" };
         let outcome = fields.first().map_or(unnamed.to_owned(), |field| format!("error: {field}"));
         *self.outcomes.entry(format!("{file}: {outcome}")).or_default() += 1;
     }
@@ -362,44 +371,44 @@ struct PrintOnPanic<'w>(&'w str);
 impl Drop for PrintOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("the bit: {}", self.0);
+            eprintln!("flipped bit: {}", self.0);
         }
     }
 }
 
 /// Extracts the damaged field, or the case of log damage, from an error. The error must name the file that was damaged
 /// and a position in it.
-fn field_of(error: &str, path: &Path, what: &str) -> String {
-    let place = error.split_once(&path.display().to_string()).map(|(_, place)| place);
-    let place = place.unwrap_or_else(|| panic!("{what}: the error does not name the file: {error}"));
-    let words: Vec<&str> = place.split(' ').collect();
-    let is_place = |pair: &[&str]| {
+fn damaged_field(error: &str, path: &Path, flip: &str) -> String {
+    let detail = error.split_once(&path.display().to_string()).map(|(_, detail)| detail);
+    let detail = detail.unwrap_or_else(|| panic!("{flip}: the error does not name the file: {error}"));
+    let words: Vec<&str> = detail.split(' ').collect();
+    let is_position = |pair: &[&str]| {
         ["page", "offset"].contains(&pair[0]) && pair[1].starts_with(|c: char| c.is_ascii_digit())
     };
-    assert!(words.windows(2).any(is_place), "{what}: the error names no place: {error}");
-    let case = place.split_once("(case ").map(|(_, rest)| format!("case {}", &rest[..1]));
+    assert!(words.windows(2).any(is_position), "{flip}: the error names no position: {error}");
+    let case = detail.split_once("(case ").map(|(_, rest)| format!("case {}", &rest[..1]));
     let field =
-        place.split_once(": ").and_then(|(_, rest)| Some(rest.split_once(": ")?.1.split_once(" is ")?.0));
-    case.or(field.map(str::to_owned)).unwrap_or_else(|| "named otherwise".into())
+        detail.split_once(": ").and_then(|(_, rest)| Some(rest.split_once(": ")?.1.split_once(" is ")?.0));
+    case.or(field.map(str::to_owned)).unwrap_or_else(|| "other".into())
 }
 
 #[test]
-fn a_flipped_bit_gives_right_answers_or_an_error_that_names_the_place() {
+fn a_flipped_bit_gives_correct_responses_or_an_error_with_its_position() {
     let number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse().ok());
     let flips = number("TRILITH_FLIPS").unwrap_or(200) as usize;
     let seed = number("TRILITH_SEED").unwrap_or(3);
     println!("TRILITH_SEED={seed} TRILITH_FLIPS={flips}");
     let mut rng = Rng::new(seed);
-    let mut campaign = Campaign::new(member(&mut rng));
+    let mut campaign = Campaign::new(populated_disk(&mut rng));
     println!(
-        "the store has {} bytes, the log {} in {} segments, {} questions",
+        "the store has {} bytes, the log {} in {} segments, {} reads",
         campaign.store.len(),
         campaign.segments.iter().map(|(_, bytes)| bytes.len()).sum::<usize>(),
         campaign.segments.len(),
-        campaign.right.len()
+        campaign.expected.len()
     );
     for n in 0..flips {
-        campaign.strike(&mut Rng::new(seed ^ (n as u64) << 32));
+        campaign.flip_and_check(&mut Rng::new(seed ^ (n as u64) << 32));
     }
     for (outcome, count) in &campaign.outcomes {
         println!("{count:6} {outcome}");
@@ -407,5 +416,5 @@ fn a_flipped_bit_gives_right_answers_or_an_error_that_names_the_place() {
     let (store, log) = (campaign.count("store: error"), campaign.count("log: error"));
     // How much of the log is read depends on the time of the last checkpoint. With the default seed, a tenth of all
     // flips hit that part.
-    assert!(store > flips / 20 && log > flips / 200, "the flips met what is in use: {store}, {log}");
+    assert!(store > flips / 20 && log > flips / 200, "too few flips hit live data: {store}, {log}");
 }

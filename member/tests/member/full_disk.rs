@@ -32,12 +32,12 @@ fn fill(node: &mut TestNode) -> usize {
         }
         node.now += Duration::from_millis(1);
     }
-    panic!("the disk took everything");
+    panic!("the disk never filled up");
 }
 
 /// Limits the effect of a full disk to the store: the log has preallocated enough space, and values are not
 /// compressed.
-fn roomy(disk: &SimDisk) -> Config {
+fn large_log_config(disk: &SimDisk) -> Config {
     Config {
         wal_segment_bytes: 8 << 20,
         checkpoint_log_bytes: 100 << 10,
@@ -51,15 +51,15 @@ fn count(node: &mut TestNode) -> usize {
 }
 
 #[test]
-fn a_full_store_refuses_what_takes_space_and_recovers_by_itself() {
+fn a_full_disk_rejects_writes_until_space_is_freed() {
     let disk = SimDisk::new();
-    let mut node = TestNode::with(roomy(&disk), disk.clone()).unwrap();
+    let mut node = TestNode::with(large_log_config(&disk), disk.clone()).unwrap();
     node.grant(7, 60).unwrap();
     let keys = fill(&mut node);
     assert!(keys > 10);
     assert_eq!(errors(&mut node), ["trilith: no space left on the disk"]);
     for _ in 0..3 {
-        node.pass(Duration::from_secs(5));
+        node.advance(Duration::from_secs(5));
         assert_eq!(node.try_put(put("k0000", "x")).unwrap_err(), status::NO_SPACE);
         assert_eq!(node.grant(8, 60).unwrap_err(), status::NO_SPACE);
         let nested = op_txn(vec![], vec![op_put("a", "b")]);
@@ -73,22 +73,22 @@ fn a_full_store_refuses_what_takes_space_and_recovers_by_itself() {
     let revision = node.revision();
     node.compact(revision, false).unwrap();
     node.disk.set_limit(None);
-    node.pass(Duration::from_secs(9));
+    node.advance(Duration::from_secs(9));
     assert_eq!(errors(&mut node), [""; 0]);
     node.put("k0000", "again");
     assert_eq!(count(&mut node), keys - 1);
     let cut = node.disk.crash(node.disk.op_count(), Survivors::None);
     drop(node);
-    let mut node = TestNode::with(roomy(&cut), cut.clone()).unwrap();
+    let mut node = TestNode::with(large_log_config(&cut), cut.clone()).unwrap();
     assert_eq!(count(&mut node), keys - 1);
     let first = &node.range(get_range("k0000", "k0001")).unwrap().kvs[0];
     assert_eq!(text(&first.value), "again");
 }
 
 #[test]
-fn every_cut_of_a_run_with_a_full_disk_keeps_what_was_acknowledged() {
+fn acknowledged_writes_survive_power_cuts_on_a_full_disk() {
     let disk = SimDisk::new();
-    let mut node = TestNode::with(roomy(&disk), disk.clone()).unwrap();
+    let mut node = TestNode::with(large_log_config(&disk), disk.clone()).unwrap();
     let mut acknowledged = Vec::new();
     for round in 0..3 {
         let from = disk.op_count();
@@ -101,33 +101,33 @@ fn every_cut_of_a_run_with_a_full_disk_keeps_what_was_acknowledged() {
             node.now += Duration::from_millis(1);
         }
         assert!(disk.op_count() > from, "round {round}");
-        assert!(node.handle.is_disk_full(), "round {round}: the disk took everything");
+        assert!(node.handle.is_disk_full(), "round {round}: the disk never filled up");
         disk.set_limit(None);
-        node.pass(Duration::from_secs(9));
+        node.advance(Duration::from_secs(9));
         assert!(!node.handle.is_disk_full());
     }
     let step = disk.op_count() / 60;
     for cut in (0..=disk.op_count()).step_by(step.max(1)) {
-        let least = acknowledged.iter().filter(|ops| **ops <= cut).count();
+        let min_keys = acknowledged.iter().filter(|ops| **ops <= cut).count();
         let cut_disk = disk.crash(cut, Survivors::Random(cut as u64));
-        let mut node = TestNode::with(roomy(&cut_disk), cut_disk.clone()).unwrap();
+        let mut node = TestNode::with(large_log_config(&cut_disk), cut_disk.clone()).unwrap();
         let found = count(&mut node);
-        assert!(found >= least, "cut at {cut}: {found} of {least}");
+        assert!(found >= min_keys, "cut at {cut}: {found} of {min_keys}");
     }
 }
 
 #[test]
-fn a_member_that_ends_on_a_full_disk_starts_again() {
+fn a_member_stopped_on_a_full_disk_restarts() {
     let disk = SimDisk::new();
-    let mut node = TestNode::with(roomy(&disk), disk.clone()).unwrap();
+    let mut node = TestNode::with(large_log_config(&disk), disk.clone()).unwrap();
     let keys = fill(&mut node);
     node.core.close(node.now).unwrap();
-    let job = node.core.begin_last_checkpoint().expect("something is not in a checkpoint");
+    let job = node.core.begin_last_checkpoint().expect("there are changes to checkpoint");
     node.core.finish_job(job.run()).unwrap();
     node.core.flush().unwrap();
     drop(node);
     disk.set_limit(None);
-    let mut node = TestNode::with(roomy(&disk), disk.clone()).unwrap();
+    let mut node = TestNode::with(large_log_config(&disk), disk.clone()).unwrap();
     assert_eq!(count(&mut node), keys);
     node.put("k", "v");
 }
@@ -135,10 +135,10 @@ fn a_member_that_ends_on_a_full_disk_starts_again() {
 /// Proposals that no longer fit into the log do not prevent a clean stop with a last checkpoint, and no acknowledged
 /// write is lost.
 #[test]
-fn a_member_that_ends_with_a_full_log_writes_its_last_checkpoint() {
+fn a_member_stopped_with_a_full_log_writes_its_last_checkpoint() {
     let disk = SimDisk::new();
-    let small = || Config { wal_segment_bytes: 64 << 10, ..config(&disk) };
-    let mut node = TestNode::with(small(), disk.clone()).unwrap();
+    let small_config = || Config { wal_segment_bytes: 64 << 10, ..config(&disk) };
+    let mut node = TestNode::with(small_config(), disk.clone()).unwrap();
     node.put("k-acknowledged", "v");
     disk.set_limit(Some(disk.used() + (8 << 10)));
     let value = "v".repeat(50_000);
@@ -151,10 +151,10 @@ fn a_member_that_ends_with_a_full_log_writes_its_last_checkpoint() {
     let before = calls.len();
     calls.retain_mut(|call| node.poll(call.as_mut()).is_none());
     let acknowledged = before - calls.len();
-    assert!(!calls.is_empty(), "the log took everything");
+    assert!(!calls.is_empty(), "the log never filled up");
     node.core.close(node.now).unwrap();
     disk.set_limit(None);
-    let job = node.core.begin_last_checkpoint().expect("something is not in a checkpoint");
+    let job = node.core.begin_last_checkpoint().expect("there are changes to checkpoint");
     node.core.finish_job(job.run()).unwrap();
     node.core.flush().unwrap();
     let cut = disk.crash(disk.op_count(), Survivors::None);
@@ -188,7 +188,7 @@ fn proposals_wait_for_the_memory_that_a_checkpoint_frees() {
         acknowledged = n + 1 - pending.len() as u32;
         node.now += Duration::from_millis(1);
     }
-    assert!(job.is_some() && (50..190).contains(&acknowledged), "{acknowledged} went through");
+    assert!(job.is_some() && (50..190).contains(&acknowledged), "{acknowledged} puts were acknowledged");
     // Reads do not wait.
     let handle = node.handle.clone();
     let call = service::kv::range(&handle, crate::messages::get("small"));

@@ -25,15 +25,15 @@ pub(crate) struct TestNode {
     pub(crate) disk: SimDisk,
     pub(crate) now: Duration,
     /// The duration that the test reports for a slice of a compaction.
-    pub(crate) slice: Duration,
+    pub(crate) slice_time: Duration,
     pub(crate) runtime: tokio::runtime::Runtime,
 }
 
 /// Uses the tokio runtime that the test has entered: see [`TestNode::poll`].
 #[derive(Debug)]
-struct Entered;
+struct EnteredRuntime;
 
-impl Runtime for Entered {
+impl Runtime for EnteredRuntime {
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
         tokio::task::spawn_blocking(work);
     }
@@ -58,7 +58,7 @@ pub(crate) fn config(disk: &SimDisk) -> Config {
         checkpoint_interval: Duration::from_secs(5),
         seed: 7,
         unix_ms: 1_700_000_000_000,
-        ..Config::new("data".into(), Arc::new(disk.clone()) as Arc<dyn Disk>, &Entered)
+        ..Config::new("data".into(), Arc::new(disk.clone()) as Arc<dyn Disk>, &EnteredRuntime)
     }
 }
 
@@ -70,7 +70,7 @@ impl TestNode {
 
     /// Starts the member on this disk and waits until it is ready.
     pub(crate) fn on(disk: SimDisk) -> TestNode {
-        TestNode::try_on(disk).unwrap_or_else(|error| panic!("the member starts: {error}"))
+        TestNode::try_on(disk).unwrap_or_else(|error| panic!("cannot start the member: {error}"))
     }
 
     pub(crate) fn try_on(disk: SimDisk) -> Result<TestNode, Fatal> {
@@ -80,8 +80,8 @@ impl TestNode {
     pub(crate) fn with(config: Config, disk: SimDisk) -> Result<TestNode, Fatal> {
         let (core, handle) = Core::open(config)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let slice = Duration::from_micros(100);
-        let mut node = TestNode { core, handle, disk, now: Duration::ZERO, slice, runtime };
+        let slice_time = Duration::from_micros(100);
+        let mut node = TestNode { core, handle, disk, now: Duration::ZERO, slice_time, runtime };
         let handle = node.handle.clone();
         assert!(node.try_run(async move { handle.ready().await })?);
         Ok(node)
@@ -115,13 +115,13 @@ impl TestNode {
             }
         }
         if self.core.run_compaction_slice()? {
-            self.core.record_slice_time(self.slice);
+            self.core.record_slice_time(self.slice_time);
         }
         Ok(())
     }
 
     /// Advances the time in steps of 50 ms.
-    pub(crate) fn pass(&mut self, time: Duration) {
+    pub(crate) fn advance(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
             self.now = (self.now + Duration::from_millis(50)).min(end);

@@ -12,9 +12,9 @@ use crate::harness::{TestNode, config};
 
 /// Counts the bytes read from the store's file.
 #[derive(Debug)]
-struct Counting(Arc<AtomicU64>);
+struct ReadCounter(Arc<AtomicU64>);
 
-impl Layer for Counting {
+impl Layer for ReadCounter {
     type FileState = Option<Arc<AtomicU64>>;
 
     fn opened(&self, path: &Path) -> Self::FileState {
@@ -43,14 +43,14 @@ impl Layer for Counting {
 
 /// The number of bytes that a start reads from the store until the first linearizable read has succeeded, and the size
 /// of the store.
-fn read_at_start(keys: usize) -> (u64, u64) {
+fn bytes_read_at_start(keys: usize) -> (u64, u64) {
     let mut node = TestNode::new();
     for n in 0..keys {
         node.put(&format!("k{n:06}"), &"v".repeat(400));
     }
     let disk = node.restart().disk;
     let read = Arc::new(AtomicU64::new(0));
-    let counting = Layered(Arc::new(disk.clone()), Counting(Arc::clone(&read)));
+    let counting = Layered(Arc::new(disk.clone()), ReadCounter(Arc::clone(&read)));
     let config = Config { disk: Arc::new(counting), ..config(&disk) };
     let mut node = TestNode::with(config, disk).unwrap();
     assert!(node.get("k000000").is_some());
@@ -58,9 +58,9 @@ fn read_at_start(keys: usize) -> (u64, u64) {
 }
 
 #[test]
-fn a_start_reads_as_little_of_a_large_store_as_of_a_small_one() {
-    let (small, small_size) = read_at_start(20);
-    let (large, large_size) = read_at_start(12_000);
+fn bytes_read_at_start_barely_grow_with_the_store() {
+    let (small, small_size) = bytes_read_at_start(20);
+    let (large, large_size) = bytes_read_at_start(12_000);
     assert!(large_size > 50 * small_size, "{small_size} and {large_size} bytes in use");
     // The meta pages, bitmaps and roots, and a few more levels of the trees that are searched.
     assert!(large <= small + 20 * 4096, "{large} bytes read of {large_size}, {small} of {small_size}");

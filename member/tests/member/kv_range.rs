@@ -31,7 +31,7 @@ fn sorted(target: SortTarget, order: SortOrder) -> RangeRequest {
 }
 
 #[test]
-fn requests_and_answers() {
+fn requests_and_responses() {
     let mut node = node();
     #[rustfmt::skip]
     let rows: Vec<(&str, RangeRequest, &str, bool, i64)> = vec![
@@ -48,7 +48,7 @@ fn requests_and_answers() {
         ("R3 before the delete", RangeRequest { revision: 2, ..all() }, "a", false, 1),
         ("R6 count only", RangeRequest { count_only: true, limit: 1, min_mod_revision: 5, ..all() }, "", false, 4),
         ("R7 limit", RangeRequest { limit: 3, ..all() }, "a b c", true, 4),
-        ("R7 limit is all", RangeRequest { limit: 4, ..all() }, "a b c e", false, 4),
+        ("R7 limit equals count", RangeRequest { limit: 4, ..all() }, "a b c e", false, 4),
         ("R7 negative limit", RangeRequest { limit: -1, ..all() }, "a b c e", false, 4),
         ("R7 limit with ascending keys",
             RangeRequest { limit: 2, ..sorted(SortTarget::Key, SortOrder::Ascend) }, "a b", true, 4),
@@ -107,7 +107,7 @@ fn refusals() {
 }
 
 #[test]
-fn pairs_are_whole() {
+fn pairs_and_headers_have_all_fields() {
     let mut node = node();
     let response = node.range(get_range("a", "c")).unwrap();
     let [a, b] = response.kvs.as_slice() else { panic!("two pairs") };
@@ -134,7 +134,7 @@ fn r12_keys_only() {
     assert_eq!((response.count, response.kvs.len()), (1, 1));
     let kv = &response.kvs[0];
     assert_eq!((text(&kv.key), kv.create_revision, kv.mod_revision, kv.version), ("a".into(), 2, 2, 1));
-    assert_eq!((text(&kv.value), kv.lease), (String::new(), 0), "the index knows of no lease");
+    assert_eq!((text(&kv.value), kv.lease), (String::new(), 0), "the index stores no lease");
     let by_value = RangeRequest { sort_target: SortTarget::Value as i32, ..request };
     let response = node.range(by_value).unwrap();
     assert_eq!((text(&response.kvs[0].value), response.kvs[0].lease), (String::new(), 7));
@@ -143,7 +143,7 @@ fn r12_keys_only() {
 }
 
 #[test]
-fn a_range_beyond_the_budget_is_the_same() {
+fn a_range_over_the_inline_budget_returns_the_same_result() {
     let mut node = TestNode::new();
     let value = "v".repeat(1000);
     for i in 0..300 {
@@ -181,7 +181,7 @@ fn r15_r16_streams() {
     for (name, request) in [
         ("all", get_range("k", "l")),
         ("limit", RangeRequest { limit: 25, ..get_range("k", "l") }),
-        ("limit is all", RangeRequest { limit: 100, ..get_range("k", "l") }),
+        ("limit equals count", RangeRequest { limit: 100, ..get_range("k", "l") }),
         ("limit within the first chunk", RangeRequest { limit: 3, ..get_range("k", "l") }),
         ("old revision", RangeRequest { revision: 40, ..get_range("k", "l") }),
         ("keys only", RangeRequest { keys_only: true, ..get_range("k", "l") }),

@@ -41,8 +41,8 @@ fn t1_t2_checks_in_order() {
         ("T1 129 ops", txn(puts(129), vec![]), Some(status::TOO_MANY_OPS)),
         ("T1 compares", TxnRequest { compare: many, ..Default::default() }, Some(status::TOO_MANY_OPS)),
         ("T1 failure", txn(vec![], puts(129)), Some(status::TOO_MANY_OPS)),
-        ("T1 nested within what is left", txn(vec![op_txn(puts(127), vec![])], vec![]), None),
-        ("T1 nested beyond", txn(vec![op_txn(puts(128), vec![])], vec![]), Some(status::TOO_MANY_OPS)),
+        ("T1 nested, within the limit", txn(vec![op_txn(puts(127), vec![])], vec![]), None),
+        ("T1 nested, over the limit", txn(vec![op_txn(puts(128), vec![])], vec![]), Some(status::TOO_MANY_OPS)),
         ("T1 nested, other branch counts", txn(vec![op_txn(puts(100), vec![])], puts(29)), Some(status::TOO_MANY_OPS)),
         ("T2 count before keys",
             TxnRequest { compare: vec![no_key.clone()], ..txn(puts(129), vec![]) }, Some(status::TOO_MANY_OPS)),
@@ -68,32 +68,32 @@ fn t1_t2_checks_in_order() {
 fn t3_t4_duplicates() {
     let mut node = TestNode::new();
     let a = || op_put("a", "1");
-    let gone = |end: &str| op_delete("a", end);
+    let delete_a = |end: &str| op_delete("a", end);
     #[rustfmt::skip]
     let rows: Vec<(&str, TxnRequest, bool)> = vec![
         // rule, request, refused
         ("T3 twice", txn(vec![a(), a()], vec![]), true),
         ("T3 twice in failure", txn(vec![], vec![a(), a()]), true),
         ("T3 in both branches", txn(vec![a()], vec![a()]), false),
-        ("T3 put and delete", txn(vec![a(), gone("")], vec![]), true),
-        ("T3 delete and put", txn(vec![gone(""), a()], vec![]), true),
+        ("T3 put and delete", txn(vec![a(), delete_a("")], vec![]), true),
+        ("T3 delete and put", txn(vec![delete_a(""), a()], vec![]), true),
         ("T3 within a deleted interval", txn(vec![op_delete("0", "b"), a()], vec![]), true),
         ("T3 at its end", txn(vec![op_delete("0", "a"), a()], vec![]), false),
-        ("T3 deletes overlap", txn(vec![gone(""), op_delete("0", "b")], vec![]), false),
+        ("T3 deletes overlap", txn(vec![delete_a(""), op_delete("0", "b")], vec![]), false),
         ("T3 ranges", txn(vec![a(), op_get("a"), op_get("a")], vec![]), false),
-        ("T3 delete from a key on", txn(vec![gone("\0"), op_put("b", "1")], vec![]), false),
-        ("T3 delete from that key on", txn(vec![gone("\0"), a()], vec![]), false),
+        ("T3 delete from a key on", txn(vec![delete_a("\0"), op_put("b", "1")], vec![]), false),
+        ("T3 delete from that key on", txn(vec![delete_a("\0"), a()], vec![]), false),
         ("T3 nested put", txn(vec![a(), op_txn(vec![a()], vec![])], vec![]), true),
         ("T3 nested put in the failure", txn(vec![a(), op_txn(vec![], vec![a()])], vec![]), true),
         ("T3 nested branches coincide", txn(vec![op_txn(vec![a()], vec![a()])], vec![]), false),
-        ("T3 put, nested delete", txn(vec![a(), op_txn(vec![gone("")], vec![])], vec![]), true),
-        ("T3 delete, nested put", txn(vec![op_txn(vec![], vec![a()]), gone("")], vec![]), true),
+        ("T3 put, nested delete", txn(vec![a(), op_txn(vec![delete_a("")], vec![])], vec![]), true),
+        ("T3 delete, nested put", txn(vec![op_txn(vec![], vec![a()]), delete_a("")], vec![]), true),
         ("T3 sibling puts", txn(vec![op_txn(vec![a()], vec![]), op_txn(vec![], vec![a()])], vec![]), true),
         ("T4 put, then a sibling's delete",
-            txn(vec![op_txn(vec![a()], vec![]), op_txn(vec![gone("")], vec![])], vec![]), false),
+            txn(vec![op_txn(vec![a()], vec![]), op_txn(vec![delete_a("")], vec![])], vec![]), false),
         ("T4 delete, then a sibling's put",
-            txn(vec![op_txn(vec![gone("")], vec![]), op_txn(vec![a()], vec![])], vec![]), true),
-        ("T4 both branches of one", txn(vec![op_txn(vec![a()], vec![gone("")])], vec![]), false),
+            txn(vec![op_txn(vec![delete_a("")], vec![]), op_txn(vec![a()], vec![])], vec![]), true),
+        ("T4 both branches of one nested txn", txn(vec![op_txn(vec![a()], vec![delete_a("")])], vec![]), false),
     ];
     for (rule, request, refused) in rows {
         let want = refused.then_some(DUPLICATE);
@@ -134,7 +134,7 @@ fn t5_t6_t7_compares() {
         ("T5 missing, version, less", compare("z", Version, Less, version(1)), true),
         ("T5 missing, create", compare("z", Create, Greater, Some(TargetUnion::CreateRevision(0))), false),
         ("T6 all keys", interval("a", "c", compare("", Value, Greater, value("l"))), true),
-        ("T6 one key does not", interval("a", "c", compare("", Value, Equal, value("m"))), false),
+        ("T6 one key differs", interval("a", "c", compare("", Value, Equal, value("m"))), false),
         ("T6 from a key on", interval("a", "\0", compare("", Version, Greater, version(0))), true),
         ("T6 empty interval is a missing key", interval("x", "z", compare("", Version, Equal, version(0))), true),
         ("T6 empty interval, value", interval("x", "z", compare("", Value, NotEqual, value("m"))), false),
@@ -152,13 +152,13 @@ fn t5_t6_t7_compares() {
 }
 
 #[test]
-fn t8_compares_see_the_state_before() {
+fn t8_compares_see_the_state_before_the_transaction() {
     let mut node = TestNode::new();
     let missing = compare("a", CompareTarget::Version, CompareResult::Equal, Some(TargetUnion::Version(0)));
     let nested =
         TxnRequest { compare: vec![missing], ..txn(vec![op_put("b", "then")], vec![op_put("b", "else")]) };
     let response = node.txn(txn(vec![op_put("a", "1"), op(Op::RequestTxn(nested))], vec![])).unwrap();
-    let Response::ResponseTxn(inner) = inner(&response, 1) else { panic!("a transaction") };
+    let Response::ResponseTxn(inner) = inner(&response, 1) else { panic!("expected a transaction") };
     assert!(inner.succeeded);
     assert_eq!(revision_of(&inner.header), 0, "H3: a present but empty header");
     assert_eq!(node.get("b").unwrap(), "then");
@@ -169,15 +169,15 @@ fn t9_t10_the_taken_path_is_checked_first() {
     let mut node = TestNode::new();
     node.put("a", "1");
     let range_at = |revision| op(Op::RequestRange(RangeRequest { revision, ..get("a") }));
-    let with = |request: PutRequest| op(Op::RequestPut(request));
+    let put_op = |request: PutRequest| op(Op::RequestPut(request));
     #[rustfmt::skip]
     let rows: Vec<(&str, RequestOp, Option<Status>)> = vec![
-        ("T9 the revision it will make", range_at(3), Some(status::FUTURE_REV)),
-        ("T9 lease", with(PutRequest { lease: 5, ..put("z", "") }), Some(status::LEASE_NOT_FOUND)),
-        ("T9 ignored value", with(PutRequest { ignore_value: true, ..put("z", "") }), Some(status::KEY_NOT_FOUND)),
-        ("T9 ignored lease", with(PutRequest { ignore_lease: true, ..put("z", "") }), Some(status::KEY_NOT_FOUND)),
-        ("T9 keeping what the transaction deletes",
-            op_txn(vec![op_delete("a", "\0"), with(PutRequest { ignore_value: true, ..put("a", "") })], vec![]),
+        ("T9 the transaction's own revision", range_at(3), Some(status::FUTURE_REV)),
+        ("T9 lease", put_op(PutRequest { lease: 5, ..put("z", "") }), Some(status::LEASE_NOT_FOUND)),
+        ("T9 ignored value", put_op(PutRequest { ignore_value: true, ..put("z", "") }), Some(status::KEY_NOT_FOUND)),
+        ("T9 ignored lease", put_op(PutRequest { ignore_lease: true, ..put("z", "") }), Some(status::KEY_NOT_FOUND)),
+        ("T9 ignored value of a key that the transaction deletes",
+            op_txn(vec![op_delete("a", "\0"), put_op(PutRequest { ignore_value: true, ..put("a", "") })], vec![]),
             Some(status::KEY_NOT_FOUND)),
         ("T9 nested", op_txn(vec![range_at(3)], vec![]), Some(status::FUTURE_REV)),
         ("T10 -1, never compacted", range_at(-1), None),
@@ -191,9 +191,9 @@ fn t9_t10_the_taken_path_is_checked_first() {
     }
     assert_eq!(node.get("b").unwrap(), "1");
     let future = || range_at(99);
-    let no_lease = || with(PutRequest { lease: 4711, ..put("a", "") });
-    let no_key = || with(PutRequest { ignore_value: true, ..put("z", "") });
-    let neither = with(PutRequest { lease: 4711, ignore_value: true, ..put("z", "") });
+    let no_lease = || put_op(PutRequest { lease: 4711, ..put("a", "") });
+    let no_key = || put_op(PutRequest { ignore_value: true, ..put("z", "") });
+    let neither = put_op(PutRequest { lease: 4711, ignore_value: true, ..put("z", "") });
     #[rustfmt::skip]
     let rows = [
         ("range, lease", vec![future(), no_lease()], status::FUTURE_REV),
@@ -217,7 +217,7 @@ fn t9_t10_the_taken_path_is_checked_first() {
     assert_eq!(
         node.txn(txn(vec![range_at(2)], vec![])).err(),
         Some(status::COMPACTED),
-        "also when it only reads"
+        "also in a read-only transaction"
     );
 }
 
@@ -244,9 +244,9 @@ fn t11_t12_t13_effects_and_revisions() {
     assert!(header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0, "H1");
     assert_eq!(text(&inner_range(&response, 0).kvs[0].value), "1");
     assert_eq!(revision_of(&inner_range(&response, 0).header), 3);
-    let Response::ResponseDeleteRange(none) = inner(&response, 1) else { panic!("a delete") };
+    let Response::ResponseDeleteRange(none) = inner(&response, 1) else { panic!("expected a delete") };
     assert_eq!((none.deleted, revision_of(&none.header)), (0, 3), "T13: no change yet");
-    let Response::ResponsePut(put) = inner(&response, 2) else { panic!("a put") };
+    let Response::ResponsePut(put) = inner(&response, 2) else { panic!("expected a put") };
     let header = put.header.as_ref().unwrap();
     assert_eq!(
         (header.revision, header.cluster_id, header.member_id, header.raft_term),
@@ -255,7 +255,7 @@ fn t11_t12_t13_effects_and_revisions() {
     );
     assert_eq!(text(&inner_range(&response, 3).kvs[0].value), "2", "T11");
     assert_eq!(revision_of(&inner_range(&response, 3).header), 4);
-    let Response::ResponseDeleteRange(none) = inner(&response, 6) else { panic!("a delete") };
+    let Response::ResponseDeleteRange(none) = inner(&response, 6) else { panic!("expected a delete") };
     assert_eq!((none.deleted, revision_of(&none.header)), (0, 4), "T13: after changes");
     let root = node.handle.root();
     let changes: Vec<_> = root.view().changes(4, 4).unwrap().map(Result::unwrap).collect();
@@ -282,7 +282,7 @@ fn t14_reads_do_not_go_through_the_log() {
 }
 
 #[test]
-fn a_read_only_transaction_beyond_the_budget_is_the_same() {
+fn a_read_only_transaction_over_the_inline_budget_returns_the_same_result() {
     let mut node = TestNode::new();
     let value = "v".repeat(1000);
     for i in 0..200 {
@@ -297,12 +297,13 @@ fn a_read_only_transaction_beyond_the_budget_is_the_same() {
 fn prev_kv_and_failure_branch() {
     let mut node = TestNode::new();
     node.put("a", "1");
-    let exists = compare("a", CompareTarget::Version, CompareResult::Equal, None);
-    let mut gone = delete("a", "b");
-    gone.prev_kv = true;
-    let request = TxnRequest { compare: vec![exists], ..txn(vec![], vec![op(Op::RequestDeleteRange(gone))]) };
+    let missing = compare("a", CompareTarget::Version, CompareResult::Equal, None);
+    let mut deletion = delete("a", "b");
+    deletion.prev_kv = true;
+    let request =
+        TxnRequest { compare: vec![missing], ..txn(vec![], vec![op(Op::RequestDeleteRange(deletion))]) };
     let response = node.txn(request).unwrap();
     assert!(!response.succeeded);
-    let Response::ResponseDeleteRange(deleted) = inner(&response, 0) else { panic!("a delete") };
+    let Response::ResponseDeleteRange(deleted) = inner(&response, 0) else { panic!("expected a delete") };
     assert_eq!((deleted.deleted, text(&deleted.prev_kvs[0].value)), (1, "1".into()));
 }

@@ -51,7 +51,11 @@ fn p4_to_p7_puts() {
     node.delete(delete("a", "")).unwrap();
     node.put("a", "3");
     let kv = node.range(get("a")).unwrap().kvs.remove(0);
-    assert_eq!((kv.create_revision, kv.mod_revision, kv.version), (6, 6, 1), "P5: a new life");
+    assert_eq!(
+        (kv.create_revision, kv.mod_revision, kv.version),
+        (6, 6, 1),
+        "P5: a recreated key starts at version 1"
+    );
 }
 
 #[test]
@@ -59,19 +63,19 @@ fn p6_leases_of_puts() {
     let mut node = TestNode::new();
     node.grant(7, 600).unwrap();
     node.try_put(PutRequest { lease: 7, ..put("a", "1") }).unwrap();
-    let of = |node: &mut TestNode| {
+    let state_of = |node: &mut TestNode| {
         let kv = node.range(get("a")).unwrap().kvs.remove(0);
         (text(&kv.value), kv.lease, node.time_to_live(7).keys)
     };
-    assert_eq!(of(&mut node), ("1".into(), 7, vec![bytes("a")]));
+    assert_eq!(state_of(&mut node), ("1".into(), 7, vec![bytes("a")]));
     node.try_put(PutRequest { ignore_lease: true, ..put("a", "2") }).unwrap();
-    assert_eq!(of(&mut node), ("2".into(), 7, vec![bytes("a")]));
+    assert_eq!(state_of(&mut node), ("2".into(), 7, vec![bytes("a")]));
     node.put("a", "3");
-    assert_eq!(of(&mut node), ("3".into(), 0, vec![]));
+    assert_eq!(state_of(&mut node), ("3".into(), 0, vec![]));
     node.try_put(PutRequest { ignore_value: true, lease: 7, ..put("a", "") }).unwrap();
-    assert_eq!(of(&mut node), ("3".into(), 7, vec![bytes("a")]));
+    assert_eq!(state_of(&mut node), ("3".into(), 7, vec![bytes("a")]));
     node.try_put(PutRequest { ignore_value: true, ignore_lease: true, ..put("a", "") }).unwrap();
-    assert_eq!(of(&mut node), ("3".into(), 7, vec![bytes("a")]));
+    assert_eq!(state_of(&mut node), ("3".into(), 7, vec![bytes("a")]));
     node.delete(delete("a", "")).unwrap();
     assert_eq!(node.time_to_live(7).keys, Vec::<bytes::Bytes>::new(), "D5");
 }
@@ -89,9 +93,9 @@ fn d1_to_d4_deletes() {
     }
     let mut request = delete("b", "d");
     request.prev_kv = true;
-    let some = node.delete(request).unwrap();
-    let prev: Vec<_> = some.prev_kvs.iter().map(|kv| (text(&kv.key), kv.mod_revision)).collect();
-    assert_eq!((some.deleted, revision_of(&some.header)), (2, 6), "D3");
+    let response = node.delete(request).unwrap();
+    let prev: Vec<_> = response.prev_kvs.iter().map(|kv| (text(&kv.key), kv.mod_revision)).collect();
+    assert_eq!((response.deleted, revision_of(&response.header)), (2, 6), "D3");
     assert_eq!(prev, [("b".into(), 3), ("c".into(), 4)], "D4");
     let root = node.handle.root();
     let changes: Vec<_> = root.view().changes(6, 6).unwrap().map(Result::unwrap).collect();
@@ -115,23 +119,23 @@ fn c1_c3_c6_compactions() {
     assert_eq!(node.compact(1002, false), Err(status::FUTURE_REV), "C1");
     let done = node.compact(1001, true).unwrap();
     assert_eq!(revision_of(&done.header), 1001, "C6");
-    let left = node.handle.root().view().changes(2, 1001).unwrap().count();
-    assert_eq!(left, 501, "C3: one revision of each key is left when the answer comes");
+    let remaining = node.handle.root().view().changes(2, 1001).unwrap().count();
+    assert_eq!(remaining, 501, "C3: one revision of each key remains when the response arrives");
     assert_eq!(node.compact(1001, true), Err(status::COMPACTED), "C1");
     assert_eq!(node.range(RangeRequest { revision: 1000, ..get("a") }), Err(status::COMPACTED));
     assert_eq!(node.get("a").unwrap(), "499");
 }
 
 #[test]
-fn a_compaction_goes_on_after_a_restart() {
+fn a_compaction_resumes_after_a_restart() {
     let mut node = TestNode::new();
     for i in 0..2000 {
         node.put("a", &i.to_string());
     }
     node.compact(2001, false).unwrap();
     let mut node = node.kill();
-    node.pass(std::time::Duration::from_secs(2));
-    let left = node.handle.root().view().changes(2, 2001).unwrap().count();
-    assert_eq!((left, node.get("a").unwrap().as_str()), (1, "1999"));
+    node.advance(std::time::Duration::from_secs(2));
+    let remaining = node.handle.root().view().changes(2, 2001).unwrap().count();
+    assert_eq!((remaining, node.get("a").unwrap().as_str()), (1, "1999"));
     assert_eq!(keys(&node.range(get_range("a", "b")).unwrap()), "a");
 }

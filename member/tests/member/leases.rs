@@ -32,16 +32,16 @@ fn l1_l2_l3_grants() {
 }
 
 #[test]
-fn l4_leases_end_by_themselves() {
+fn l4_leases_expire() {
     let mut node = TestNode::new();
     node.grant(1, 5).unwrap();
     node.grant(2, 60).unwrap();
     attach(&mut node, "b", 1);
     attach(&mut node, "a", 1);
     attach(&mut node, "c", 2);
-    node.pass(SECOND * 4);
+    node.advance(SECOND * 4);
     assert_eq!(node.time_to_live(1).keys, ["a", "b"]);
-    node.pass(SECOND * 2);
+    node.advance(SECOND * 2);
     assert_eq!(node.leases(), [2]);
     assert_eq!(keys(&node.range(get_range("\0", "\0")).unwrap()), "c");
     assert_eq!(node.revision(), 5, "L11: one revision for all keys");
@@ -51,12 +51,12 @@ fn l4_leases_end_by_themselves() {
 }
 
 #[test]
-fn l4_many_leases_end() {
+fn l4_many_leases_expire() {
     let mut node = TestNode::new();
     for id in 1..=700 {
         node.grant(id, 2).unwrap();
     }
-    node.pass(SECOND * 4);
+    node.advance(SECOND * 4);
     assert_eq!(node.leases(), [0_i64; 0]);
 }
 
@@ -66,7 +66,7 @@ fn l6_keep_alives() {
     node.grant(1, 5).unwrap();
     attach(&mut node, "a", 1);
     for _ in 0..5 {
-        node.pass(SECOND * 4);
+        node.advance(SECOND * 4);
         let response = node.keep_alive(1);
         assert_eq!((response.ttl, response.id, revision_of(&response.header)), (5, 1, 2), "H6");
     }
@@ -90,13 +90,13 @@ fn l6_keep_alives() {
 }
 
 #[test]
-fn l8_l10_times_and_lists() {
+fn l8_l10_time_to_live_and_listing() {
     let mut node = TestNode::new();
     node.grant(1, 30).unwrap();
     node.grant(2, 10).unwrap();
-    assert_eq!(node.time_to_live(2).ttl, 9, "right after the grant the first second has begun");
+    assert_eq!(node.time_to_live(2).ttl, 9, "the remaining TTL is rounded down");
     attach(&mut node, "a", 2);
-    node.pass(Duration::from_millis(1500));
+    node.advance(Duration::from_millis(1500));
     let response = node.time_to_live(2);
     assert_eq!((response.id, response.granted_ttl, response.ttl), (2, 10, 8), "L8: whole seconds");
     assert_eq!(response.keys, ["a"]);
@@ -129,16 +129,16 @@ fn disk_v3_a_restart_resets_lease_ttls() {
     let mut node = TestNode::new();
     node.grant(1, 10).unwrap();
     attach(&mut node, "a", 1);
-    node.pass(SECOND * 8);
+    node.advance(SECOND * 8);
     for kill in [false, true] {
         node = if kill { node.kill() } else { node.restart() };
         let response = node.time_to_live(1);
         assert_eq!((response.granted_ttl, response.keys.len()), (10, 1));
         assert!(response.ttl >= 10, "L5: the whole TTL and an election timeout: {}", response.ttl);
-        node.pass(SECOND * 8);
+        node.advance(SECOND * 8);
         assert!(node.get("a").is_some());
     }
-    node.pass(SECOND * 4);
+    node.advance(SECOND * 4);
     assert_eq!(node.get("a"), None);
 }
 

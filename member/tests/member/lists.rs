@@ -14,8 +14,8 @@ use crate::harness::TestNode;
 use crate::messages::{put, whole};
 
 /// The maximum size of a chunk without its last pair.
-const PART_BYTES: usize = (256 << 10) + 4096;
-const VALUE_MAX: usize = 40_000;
+const MAX_CHUNK_BYTES: usize = (256 << 10) + 4096;
+const MAX_VALUE_BYTES: usize = 40_000;
 
 fn key(i: usize) -> String {
     format!("k{i:04}")
@@ -32,9 +32,9 @@ fn node(rng: &mut Rng) -> TestNode {
             node.delete(crate::messages::delete(&key, "")).unwrap();
             continue;
         }
-        let len = rng.below(VALUE_MAX);
-        let begin = ["", "a", "the same beginning of all ", "the same beginning of all but one "];
-        let mut value = begin[rng.below(4)].to_owned();
+        let len = rng.below(MAX_VALUE_BYTES);
+        let prefixes = ["", "a", "the same beginning of all ", "the same beginning of all but one "];
+        let mut value = prefixes[rng.below(4)].to_owned();
         if rng.below(4) > 0 {
             value += &format!("{}", rng.below(3));
             value += &"v".repeat(len);
@@ -69,62 +69,66 @@ fn request(rng: &mut Rng, revision: i64) -> RangeRequest {
 }
 
 #[test]
-fn parts_are_the_bytes_of_the_answer_in_one_piece() {
+fn chunks_concatenate_to_the_unchunked_response() {
     let seed = 20_261_125;
     let mut rng = Rng::new(seed);
     let mut node = node(&mut rng);
     let revision = node.revision();
-    let (mut lists, mut most) = (0, 0);
+    let (mut chunked, mut max_bytes) = (0, 0);
     for n in 0..250 {
         let request = request(&mut rng, revision);
         let root = node.handle.root();
         let header = node.handle.header(revision, root.applied().1);
-        let expected = Reply::try_build(0, |buf| {
-            range::range(root.view(), &request, header, &mut { Budget::UNLIMITED }, buf)
-        });
+        let mut budget = Budget::UNLIMITED;
+        let expected =
+            Reply::try_build(0, |buf| range::range(root.view(), &request, header, &mut budget, buf));
         let expected = expected.map_err(|error: ReadError| error.into());
-        let (handle, asked) = (node.handle.clone(), request.clone());
-        let answer = node.run(async move { service::kv::range(&handle, asked).await });
-        let answer = match answer {
-            Ok(Body::Parts(mut parts)) => {
-                lists += 1;
+        let (handle, sent) = (node.handle.clone(), request.clone());
+        let response = node.run(async move { service::kv::range(&handle, sent).await });
+        let response = match response {
+            Ok(Body::Parts(mut chunks)) => {
+                chunked += 1;
                 let mut bytes = Vec::new();
-                while let Some(part) = parts.next() {
-                    let part = part.unwrap();
-                    assert!(part.len() <= PART_BYTES + VALUE_MAX, "seed {seed}, request {n}: {}", part.len());
-                    bytes.extend_from_slice(&part);
+                while let Some(chunk) = chunks.next() {
+                    let chunk = chunk.unwrap();
+                    assert!(
+                        chunk.len() <= MAX_CHUNK_BYTES + MAX_VALUE_BYTES,
+                        "seed {seed}, request {n}: {}",
+                        chunk.len()
+                    );
+                    bytes.extend_from_slice(&chunk);
                 }
-                assert!(parts.next().is_none());
+                assert!(chunks.next().is_none());
                 Ok(Reply(bytes.into()))
             }
             other => other.map(whole),
         };
-        most = most.max(answer.as_ref().map_or(0, |reply| reply.0.len()));
-        let same = answer.as_ref().map(|reply| &reply.0) == expected.as_ref().map(|reply| &reply.0);
+        max_bytes = max_bytes.max(response.as_ref().map_or(0, |reply| reply.0.len()));
+        let same = response.as_ref().map(|reply| &reply.0) == expected.as_ref().map(|reply| &reply.0);
         assert!(same, "seed {seed}, request {n}: {request:?}");
     }
-    assert!(lists > 50 && most > 4 << 20, "{lists} lists, up to {most} bytes");
+    assert!(chunked > 50 && max_bytes > 4 << 20, "{chunked} chunked responses, up to {max_bytes} bytes");
 }
 
 #[test]
-fn a_list_is_of_the_revision_at_which_it_began() {
+fn a_chunked_range_stays_at_its_initial_revision() {
     let mut node = node(&mut Rng::new(5));
     let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
     let before = node.range(all.clone()).unwrap();
-    let (handle, asked) = (node.handle.clone(), all.clone());
-    let Body::Parts(mut parts) = node.run(async move { service::kv::range(&handle, asked).await }).unwrap()
+    let (handle, sent) = (node.handle.clone(), all.clone());
+    let Body::Parts(mut chunks) = node.run(async move { service::kv::range(&handle, sent).await }).unwrap()
     else {
-        panic!("7 MB come in parts")
+        panic!("7 MB must be chunked")
     };
-    let mut bytes = parts.next().unwrap().unwrap().to_vec();
+    let mut bytes = chunks.next().unwrap().unwrap().to_vec();
     let revision = node.revision();
     for i in 0..500 {
         node.put(&key(i), "new");
     }
     node.compact(revision + 400, true).unwrap();
-    node.pass(std::time::Duration::from_secs(20));
-    while let Some(part) = parts.next() {
-        bytes.extend_from_slice(&part.unwrap());
+    node.advance(std::time::Duration::from_secs(20));
+    while let Some(chunk) = chunks.next() {
+        bytes.extend_from_slice(&chunk.unwrap());
     }
     assert_eq!(
         crate::messages::decode::<trilith_proto::etcdserverpb::RangeResponse>(Reply(bytes.into())),
@@ -134,7 +138,7 @@ fn a_list_is_of_the_revision_at_which_it_began() {
 }
 
 #[test]
-fn a_list_over_a_damaged_value_ends_with_an_error() {
+fn a_chunked_range_over_a_damaged_value_ends_with_an_error() {
     let mut rng = Rng::new(77);
     // Without compression, the value can be found in the file.
     let disk = SimDisk::new();
@@ -157,21 +161,21 @@ fn a_list_over_a_damaged_value_ends_with_an_error() {
     let at = bytes.windows(needle.len()).position(|window| window == needle.as_bytes());
     let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
     let handle = node.handle.clone();
-    let Body::Parts(mut parts) = node.run(async move { service::kv::range(&handle, all).await }).unwrap()
+    let Body::Parts(mut chunks) = node.run(async move { service::kv::range(&handle, all).await }).unwrap()
     else {
-        panic!("2 MB come in parts")
+        panic!("2 MB must be chunked")
     };
     node.disk.corrupt(path, at.unwrap() as u64, 1).unwrap();
-    let (mut taken, mut failed) = (0, None);
-    while let Some(part) = parts.next() {
-        match part {
-            Ok(part) => taken += part.len(),
-            Err(status) => failed = Some(status),
+    let (mut received, mut error) = (0, None);
+    while let Some(chunk) = chunks.next() {
+        match chunk {
+            Ok(chunk) => received += chunk.len(),
+            Err(status) => error = Some(status),
         }
     }
-    let failed = failed.unwrap().to_string();
+    let error = error.unwrap().to_string();
     assert!(
-        failed.contains("checksum") && taken > 1 << 20 && taken < 1_910_000,
-        "{taken} bytes, then: {failed}"
+        error.contains("checksum") && received > 1 << 20 && received < 1_910_000,
+        "{received} bytes, then: {error}"
     );
 }

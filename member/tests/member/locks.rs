@@ -16,9 +16,9 @@ use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRe
 use crate::harness::TestNode;
 use crate::messages::{bytes, decode, delete, get_range, keys, put, revision_of, text};
 
-type Answer = Result<Reply, Status>;
+type Outcome = Result<Reply, Status>;
 
-fn locking(handle: &Handle, name: &str, lease: i64) -> impl Future<Output = Answer> + use<> {
+fn lock_call(handle: &Handle, name: &str, lease: i64) -> impl Future<Output = Outcome> + use<> {
     let (handle, request) = (handle.clone(), LockRequest { name: bytes(name), lease });
     async move { lock::lock(&handle, request).await }
 }
@@ -28,7 +28,12 @@ fn unlock(node: &mut TestNode, key: &str) -> Result<UnlockResponse, Status> {
     node.run(async move { lock::unlock(&handle, request).await }).map(decode)
 }
 
-fn campaigning(handle: &Handle, name: &str, lease: i64, value: &str) -> impl Future<Output = Answer> + use<> {
+fn campaign_call(
+    handle: &Handle,
+    name: &str,
+    lease: i64,
+    value: &str,
+) -> impl Future<Output = Outcome> + use<> {
     let (handle, request) =
         (handle.clone(), CampaignRequest { name: bytes(name), lease, value: bytes(value) });
     async move { election::campaign(&handle, request).await }
@@ -55,9 +60,9 @@ fn leader(node: &mut TestNode, name: &str) -> Result<LeaderResponse, Status> {
 }
 
 /// Completes all running work, and asserts that the call still waits.
-fn waits<F: Future>(node: &mut TestNode, mut call: std::pin::Pin<&mut F>) {
+fn assert_pending<F: Future>(node: &mut TestNode, mut call: std::pin::Pin<&mut F>) {
     for _ in 0..20 {
-        assert!(node.poll(call.as_mut()).is_none(), "it should wait");
+        assert!(node.poll(call.as_mut()).is_none(), "the call must still be pending");
         node.step().unwrap();
     }
 }
@@ -68,21 +73,21 @@ fn disconnect<F: Future>(node: &TestNode, call: std::pin::Pin<Box<F>>) {
     drop(call);
 }
 
-fn under(node: &mut TestNode, name: &str) -> String {
+fn keys_under(node: &mut TestNode, name: &str) -> String {
     keys(&node.range(get_range(&format!("{name}/"), &format!("{name}0"))).unwrap())
 }
 
 #[test]
-fn k1_k2_k3_a_lock_that_is_free() {
+fn k1_k2_k3_an_uncontended_lock() {
     let mut node = TestNode::new();
     node.grant(0xab, 60).unwrap();
     let handle = node.handle.clone();
-    let locked: LockResponse = decode(node.run(locking(&handle, "n", 0xab)).unwrap());
+    let locked: LockResponse = decode(node.run(lock_call(&handle, "n", 0xab)).unwrap());
     assert_eq!((text(&locked.key), revision_of(&locked.header)), ("n/ab".into(), 2), "K1");
     let pair = node.range(get_range("n/ab", "")).unwrap().kvs[0].clone();
     assert_eq!((pair.lease, pair.value.len(), pair.create_revision), (0xab, 0, 2), "K1");
     node.put("other", "x");
-    let again: LockResponse = decode(node.run(locking(&handle, "n", 0xab)).unwrap());
+    let again: LockResponse = decode(node.run(lock_call(&handle, "n", 0xab)).unwrap());
     assert_eq!(
         (again.key, revision_of(&again.header)),
         (locked.key, 3),
@@ -91,71 +96,75 @@ fn k1_k2_k3_a_lock_that_is_free() {
     // Similar names are different locks.
     node.grant(1, 60).unwrap();
     for name in ["", "n/", "n0", "N"] {
-        let locked: LockResponse = decode(node.run(locking(&handle, name, 1)).unwrap());
+        let locked: LockResponse = decode(node.run(lock_call(&handle, name, 1)).unwrap());
         assert_eq!(text(&locked.key), format!("{name}/1"));
     }
-    let own: LockResponse = decode(node.run(locking(&handle, "own", 0)).unwrap());
+    let own: LockResponse = decode(node.run(lock_call(&handle, "own", 0)).unwrap());
     let lease = i64::from_str_radix(text(&own.key).strip_prefix("own/").unwrap(), 16).unwrap();
-    assert_eq!(node.time_to_live(lease).granted_ttl, 60, "K1: a lease of the server's");
-    let missing = node.run(locking(&handle, "n", 0x99)).unwrap_err();
+    assert_eq!(node.time_to_live(lease).granted_ttl, 60, "K1: the server grants a lease");
+    let missing = node.run(lock_call(&handle, "n", 0x99)).unwrap_err();
     assert_eq!((missing.code, &missing.message), (Code::Unknown, &status::LEASE_NOT_FOUND.message));
 }
 
 #[test]
-fn k2_k3_k4_a_lock_goes_from_one_to_the_next() {
+fn k2_k3_k4_a_lock_passes_to_the_next_waiter() {
     let mut node = TestNode::new();
     for lease in 1..=4 {
         node.grant(lease, 3600).unwrap();
     }
     let handle = node.handle.clone();
-    node.run(locking(&handle, "n", 1)).unwrap();
-    let mut second = pin!(locking(&handle, "n", 2));
-    waits(&mut node, second.as_mut());
-    let mut fourth = Box::pin(locking(&handle, "n", 4));
-    waits(&mut node, fourth.as_mut());
-    let mut third = pin!(locking(&handle, "n", 3));
-    waits(&mut node, third.as_mut());
-    assert_eq!(under(&mut node, "n"), "n/1 n/2 n/3 n/4");
+    node.run(lock_call(&handle, "n", 1)).unwrap();
+    let mut second = pin!(lock_call(&handle, "n", 2));
+    assert_pending(&mut node, second.as_mut());
+    let mut fourth = Box::pin(lock_call(&handle, "n", 4));
+    assert_pending(&mut node, fourth.as_mut());
+    let mut third = pin!(lock_call(&handle, "n", 3));
+    assert_pending(&mut node, third.as_mut());
+    assert_eq!(keys_under(&mut node, "n"), "n/1 n/2 n/3 n/4");
 
     disconnect(&node, fourth);
-    waits(&mut node, second.as_mut());
-    waits(&mut node, third.as_mut());
-    assert_eq!(under(&mut node, "n"), "n/1 n/2 n/3", "K3: a disconnected client leaves no key");
+    assert_pending(&mut node, second.as_mut());
+    assert_pending(&mut node, third.as_mut());
+    assert_eq!(keys_under(&mut node, "n"), "n/1 n/2 n/3", "K3: a disconnected client leaves no key");
     node.put("other", "x");
     let unlocked = unlock(&mut node, "n/1").unwrap();
     let locked: LockResponse = decode(node.run(second).unwrap());
-    assert_eq!((text(&locked.key), locked.header), ("n/2".into(), unlocked.header), "K3: of the last read");
-    waits(&mut node, third.as_mut());
+    assert_eq!(
+        (text(&locked.key), locked.header),
+        ("n/2".into(), unlocked.header),
+        "K3: header of the last read"
+    );
+    assert_pending(&mut node, third.as_mut());
     assert_eq!(revision_of(&unlock(&mut node, "nothing").unwrap().header), node.revision(), "K4");
     let empty = unlock(&mut node, "").unwrap_err();
     assert_eq!((empty.code, empty.message), (Code::Unknown, status::EMPTY_KEY.message), "K4");
     // The third client's key is deleted, so it has none when its turn comes.
     node.delete(delete("n/3", "")).unwrap();
-    waits(&mut node, third.as_mut());
+    assert_pending(&mut node, third.as_mut());
     unlock(&mut node, "n/2").unwrap();
     assert_eq!(node.run(third).unwrap_err(), status::SESSION_EXPIRED, "K3");
-    assert_eq!(under(&mut node, "n"), "");
+    assert_eq!(keys_under(&mut node, "n"), "");
 }
 
 #[test]
-fn k2_the_end_of_a_lease_and_compactions_while_others_wait() {
+fn k2_a_waiter_survives_a_compaction_and_gets_the_lock_on_lease_expiry() {
     let mut node = TestNode::new();
     node.grant(1, 5).unwrap();
     node.grant(2, 3600).unwrap();
     let handle = node.handle.clone();
-    node.run(locking(&handle, "n", 1)).unwrap();
-    let mut second = pin!(locking(&handle, "n", 2));
-    waits(&mut node, second.as_mut());
+    node.run(lock_call(&handle, "n", 1)).unwrap();
+    let mut second = pin!(lock_call(&handle, "n", 2));
+    assert_pending(&mut node, second.as_mut());
     for _ in 0..5 {
         node.put("other", "x");
     }
     let now = node.revision();
     node.compact(now, true).unwrap();
-    waits(&mut node, second.as_mut());
-    node.pass(Duration::from_secs(6));
+    assert_pending(&mut node, second.as_mut());
+    node.advance(Duration::from_secs(6));
     let locked: LockResponse = decode(node.run(second).unwrap());
     assert_eq!(text(&locked.key), "n/2");
-    assert_eq!(under(&mut node, "n"), "n/2");
+    assert_eq!(keys_under(&mut node, "n"), "n/2");
 }
 
 #[test]
@@ -166,11 +175,15 @@ fn k5_k6_k7_an_election() {
     }
     let handle = node.handle.clone();
     assert_eq!(leader(&mut node, "e").unwrap_err(), status::ELECTION_NO_LEADER, "K7");
-    let elected: CampaignResponse = decode(node.run(campaigning(&handle, "e", 1, "a")).unwrap());
+    let elected: CampaignResponse = decode(node.run(campaign_call(&handle, "e", 1, "a")).unwrap());
     let first = elected.leader.unwrap();
     assert_eq!(first, LeaderKey { name: bytes("e"), key: bytes("e/1"), rev: 2, lease: 1 }, "K5");
-    let again: CampaignResponse = decode(node.run(campaigning(&handle, "e", 1, "b")).unwrap());
-    assert_eq!((again.leader.as_ref(), revision_of(&again.header)), (Some(&first), 2), "K5: of the txn");
+    let again: CampaignResponse = decode(node.run(campaign_call(&handle, "e", 1, "b")).unwrap());
+    assert_eq!(
+        (again.leader.as_ref(), revision_of(&again.header)),
+        (Some(&first), 2),
+        "K5: header of the txn"
+    );
     let reported = leader(&mut node, "e").unwrap();
     assert_eq!(
         (text(&reported.kv.unwrap().value), revision_of(&reported.header)),
@@ -178,11 +191,11 @@ fn k5_k6_k7_an_election() {
         "K5: proclaimed"
     );
 
-    let mut second = pin!(campaigning(&handle, "e", 2, "c"));
-    waits(&mut node, second.as_mut());
-    let mut gone = Box::pin(campaigning(&handle, "e", 3, "d"));
-    waits(&mut node, gone.as_mut());
-    disconnect(&node, gone);
+    let mut second = pin!(campaign_call(&handle, "e", 2, "c"));
+    assert_pending(&mut node, second.as_mut());
+    let mut abandoned = Box::pin(campaign_call(&handle, "e", 3, "d"));
+    assert_pending(&mut node, abandoned.as_mut());
+    disconnect(&node, abandoned);
     assert_eq!(revision_of(&proclaim(&mut node, Some(&first), "a2").unwrap().header), node.revision(), "K6");
     assert_eq!(text(&leader(&mut node, "e").unwrap().kv.unwrap().value), "a2");
     let other = LeaderKey { rev: 9, ..first.clone() };
@@ -190,17 +203,17 @@ fn k5_k6_k7_an_election() {
     assert_eq!(proclaim(&mut node, None, "x").unwrap_err(), status::MISSING_LEADER_KEY, "K6");
     assert_eq!(resign(&mut node, None).unwrap_err(), status::MISSING_LEADER_KEY);
     resign(&mut node, Some(&other)).unwrap();
-    waits(&mut node, second.as_mut());
+    assert_pending(&mut node, second.as_mut());
     resign(&mut node, Some(&first)).unwrap();
     let elected: CampaignResponse = decode(node.run(second).unwrap());
     assert_eq!(elected.leader.unwrap().key, "e/2", "K5");
-    assert_eq!(under(&mut node, "e"), "e/2");
+    assert_eq!(keys_under(&mut node, "e"), "e/2");
     resign(&mut node, Some(&first)).unwrap();
     assert_eq!(text(&leader(&mut node, "e").unwrap().kv.unwrap().value), "c", "K7: no error, no effect");
 }
 
 #[test]
-fn k8_an_observer_is_told_of_each_value_and_each_leader() {
+fn k8_an_observer_sees_each_value_and_each_leader() {
     let mut node = TestNode::new();
     for lease in 1..=2 {
         node.grant(lease, 3600).unwrap();
@@ -209,17 +222,17 @@ fn k8_an_observer_is_told_of_each_value_and_each_leader() {
     let mut observer = election::Observer::new(&handle, LeaderRequest { name: bytes("e") });
     {
         let mut next = pin!(observer.next());
-        waits(&mut node, next.as_mut());
+        assert_pending(&mut node, next.as_mut());
     }
     let mut reported = |node: &mut TestNode| {
         let reported: LeaderResponse = decode(node.run(observer.next()).unwrap());
         let kv = reported.kv.unwrap();
         (text(&kv.key), text(&kv.value), kv.mod_revision, reported.header.unwrap().revision)
     };
-    let first: CampaignResponse = decode(node.run(campaigning(&handle, "e", 1, "a")).unwrap());
+    let first: CampaignResponse = decode(node.run(campaign_call(&handle, "e", 1, "a")).unwrap());
     assert_eq!(reported(&mut node), ("e/1".into(), "a".into(), 2, 2));
-    let mut second = pin!(campaigning(&handle, "e", 2, "b"));
-    waits(&mut node, second.as_mut());
+    let mut second = pin!(campaign_call(&handle, "e", 2, "b"));
+    assert_pending(&mut node, second.as_mut());
     for value in ["a2", "a3"] {
         proclaim(&mut node, first.leader.as_ref(), value).unwrap();
     }

@@ -1,7 +1,7 @@
-//! Data directories of other builds and servers: every value in them is there after a start, and after the next.
+//! Data directories written by earlier releases and by etcd open with all their data, also after restarts.
 //!
-//! `tests/stores/make` makes the archives. Their content is the same but for the ids of leases, and so the hashes.
-//! Those of this server are from its first release: store format 2, log in etcd's format with typed batch ends.
+//! `tests/stores/make` creates the archives. Their content differs only in lease IDs, and therefore in hashes.
+//! Trilith's archives are from its first release: store format 2, log in etcd's format with typed batch ends.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,20 +18,20 @@ use trilith_proto::{etcdserverpb as pb, mvccpb};
 use crate::harness::{TestNode, config};
 use crate::messages::{bytes, decode};
 
-const REVISION: i64 = 179;
-const COMPACTED: i64 = 100;
+const LAST_REVISION: i64 = 179;
+const COMPACT_REVISION: i64 = 100;
 
 /// A disk with the files of an archive, below the data directory of [`config`].
 fn unpacked(archive: &[u8]) -> SimDisk {
-    const PART_BYTES: usize = 1 << 16;
+    const CHUNK_BYTES: usize = 1 << 16;
     let disk = SimDisk::new();
     for (name, content) in trilith_testkit::unpack(archive) {
         let path = Path::new("data").join(name);
         disk.create_dir_all(path.parent().unwrap()).unwrap();
         let file = disk.open(&path, Open::CreateNew).unwrap();
-        for (part, bytes) in content.chunks(PART_BYTES).enumerate() {
+        for (chunk, bytes) in content.chunks(CHUNK_BYTES).enumerate() {
             if bytes.iter().any(|byte| *byte != 0) {
-                file.write_all_at(bytes, (part * PART_BYTES) as u64).unwrap();
+                file.write_all_at(bytes, (chunk * CHUNK_BYTES) as u64).unwrap();
             }
         }
         file.set_len(content.len() as u64).unwrap();
@@ -39,7 +39,7 @@ fn unpacked(archive: &[u8]) -> SimDisk {
     disk.fork()
 }
 
-/// What `tests/stores/make` wrote, as far as a revision.
+/// A model of the writes of `tests/stores/make`, up to the revision `until`.
 #[derive(Default)]
 struct Model {
     revision: i64,
@@ -95,21 +95,21 @@ fn content(revision: i64, lease: i64) -> Vec<mvccpb::KeyValue> {
     }
     model.txn(&[], &["key7"], 0);
     model.put("last", "of all");
-    assert_eq!(model.revision, REVISION);
+    assert_eq!(model.revision, LAST_REVISION);
     model.keys.into_values().collect()
 }
 
 fn check(node: &mut TestNode, hashes: [(i64, u32); 2]) {
     let anonymous = node.handle.clone();
     node.handle = anonymous.called_by(Caller::new(None, Some("root".into())));
-    assert_eq!(node.revision(), REVISION);
+    assert_eq!(node.revision(), LAST_REVISION);
     let mut leases = node.leases();
     leases.sort_by_key(|id| node.time_to_live(*id).granted_ttl);
     let [lease, idle] = leases[..] else { panic!("two leases, not {leases:?}") };
     let (used, idle) = (node.time_to_live(lease), node.time_to_live(idle));
     assert_eq!((used.granted_ttl, used.keys), (100_000_000, vec![bytes("leased")]));
     assert_eq!((idle.granted_ttl, idle.keys), (200_000_000, vec![]));
-    for revision in COMPACTED..=REVISION {
+    for revision in COMPACT_REVISION..=LAST_REVISION {
         let all = pb::RangeRequest { range_end: bytes("\0"), revision, ..crate::messages::get("\0") };
         let found = node.range(all).unwrap();
         assert!(
@@ -118,14 +118,15 @@ fn check(node: &mut TestNode, hashes: [(i64, u32); 2]) {
             crate::messages::keys(&found)
         );
     }
-    let compacted = node.range(pb::RangeRequest { revision: COMPACTED - 1, ..crate::messages::get("key1") });
+    let compacted =
+        node.range(pb::RangeRequest { revision: COMPACT_REVISION - 1, ..crate::messages::get("key1") });
     assert!(compacted.unwrap_err().message.contains("compacted"));
     let root = node.handle.clone();
     for (revision, hash) in hashes {
         let request = pb::HashKvRequest { revision };
         let found: pb::HashKvResponse =
             decode(node.run(async { maintenance::hash_kv(&root, request).await }).unwrap());
-        assert_eq!((found.hash, found.compact_revision), (hash, COMPACTED));
+        assert_eq!((found.hash, found.compact_revision), (hash, COMPACT_REVISION));
     }
     let users: pb::AuthUserListResponse =
         decode(node.run(async { auth::user_list(&root, pb::AuthUserListRequest {}).await }).unwrap());
@@ -136,21 +137,21 @@ fn check(node: &mut TestNode, hashes: [(i64, u32); 2]) {
     let granted: Vec<_> =
         role.perm.iter().map(|perm| (perm.perm_type(), &perm.key, &perm.range_end)).collect();
     assert_eq!(granted, [(Type::Readwrite, &bytes("key1"), &bytes("key2"))]);
-    for (password, right) in [("annpw", true), ("rootpw", false)] {
+    for (password, valid) in [("annpw", true), ("rootpw", false)] {
         let request = pb::AuthenticateRequest { name: "ann".into(), password: password.into() };
-        assert_eq!(node.run(async { auth::authenticate(&anonymous, request).await }).is_ok(), right);
+        assert_eq!(node.run(async { auth::authenticate(&anonymous, request).await }).is_ok(), valid);
     }
     let ann = anonymous.called_by(Caller::new(None, Some("ann".into())));
     let root = std::mem::replace(&mut node.handle, ann);
     assert_eq!(node.get("key15").unwrap(), "again 15");
-    assert!(node.range(crate::messages::get("key2")).is_err(), "ann may not read that");
+    assert!(node.range(crate::messages::get("key2")).is_err(), "ann may not read key2");
     node.handle = root;
 }
 
-/// Opens the directory, starts again after a kill and after a stop in order, and writes.
-fn opens(archive: &[u8], hashes: [(i64, u32); 2]) {
+/// Opens the directory, restarts after a kill and after a clean shutdown, and writes.
+fn assert_opens(archive: &[u8], hashes: [(i64, u32); 2]) {
     let disk = unpacked(archive);
-    // The length of a segment that the builds have which wrote them.
+    // The segment size of the servers that wrote the archives.
     let config = Config { wal_segment_bytes: 64_000_000, ..config(&disk) };
     let mut node = TestNode::with(config, disk).unwrap();
     check(&mut node, hashes);
@@ -158,23 +159,23 @@ fn opens(archive: &[u8], hashes: [(i64, u32); 2]) {
     check(&mut node, hashes);
     let mut node = node.restart();
     check(&mut node, hashes);
-    assert_eq!(node.put("after", "it").header.unwrap().revision, REVISION + 1);
+    assert_eq!(node.put("after", "it").header.unwrap().revision, LAST_REVISION + 1);
 }
 
 #[test]
-fn a_store_of_format_2_opens_after_its_server_ended() {
+fn a_store_of_format_2_opens_after_a_clean_shutdown() {
     let archive = include_bytes!("../../../tests/stores/trilith-ended.tar.zst");
-    opens(archive, [(179, 4_158_039_629), (160, 4_093_646_687)]);
+    assert_opens(archive, [(179, 4_158_039_629), (160, 4_093_646_687)]);
 }
 
 #[test]
 fn a_store_of_format_2_opens_after_its_server_was_killed() {
     let archive = include_bytes!("../../../tests/stores/trilith-killed.tar.zst");
-    opens(archive, [(179, 89_632_706), (160, 2_216_921_886)]);
+    assert_opens(archive, [(179, 89_632_706), (160, 2_216_921_886)]);
 }
 
 #[test]
 fn a_directory_of_etcd_3_7_opens_after_its_server_was_killed() {
     let archive = include_bytes!("../../../tests/stores/etcd-3.7.4-killed.tar.zst");
-    opens(archive, [(179, 1_696_377_973), (160, 884_897_491)]);
+    assert_opens(archive, [(179, 1_696_377_973), (160, 884_897_491)]);
 }

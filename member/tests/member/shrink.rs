@@ -13,7 +13,7 @@ use crate::harness::{TestNode, config};
 use crate::messages::{decode, delete, get_range};
 
 const KEYS: usize = 700;
-const VALUE: usize = 16 << 10;
+const VALUE_BYTES: usize = 16 << 10;
 
 /// A member that does not compress values.
 fn member() -> TestNode {
@@ -23,27 +23,27 @@ fn member() -> TestNode {
 
 fn value(n: usize) -> String {
     let mut rng = Rng::new(n as u64);
-    (0..VALUE).map(|_| char::from(b'!' + rng.below(90) as u8)).collect()
+    (0..VALUE_BYTES).map(|_| char::from(b'!' + rng.below(90) as u8)).collect()
 }
 
 /// Fills the member, then deletes nine tenths of its data. Returns the size of the remaining values in bytes.
-fn emptied(node: &mut TestNode) -> u64 {
+fn fill_and_delete(node: &mut TestNode) -> u64 {
     for n in 0..KEYS {
         node.put(&format!("k{n:05}"), &value(n));
     }
-    node.pass(Duration::from_secs(6));
-    assert!(node.handle.facts().db_size > (KEYS * VALUE) as u64);
-    let mut left = 0;
+    node.advance(Duration::from_secs(6));
+    assert!(node.handle.facts().db_size > (KEYS * VALUE_BYTES) as u64);
+    let mut remaining = 0;
     for n in 0..KEYS {
         if n % 10 == 0 {
-            left += VALUE as u64;
+            remaining += VALUE_BYTES as u64;
         } else {
             node.delete(delete(&format!("k{n:05}"), "")).unwrap();
         }
     }
     let revision = node.revision();
     node.compact(revision, true).unwrap();
-    left
+    remaining
 }
 
 fn assert_content(node: &mut TestNode) {
@@ -56,26 +56,26 @@ fn assert_content(node: &mut TestNode) {
 }
 
 #[test]
-fn the_file_shrinks_by_itself_within_two_minutes() {
+fn the_file_shrinks_automatically_within_two_minutes() {
     let mut node = member();
-    let left = emptied(&mut node);
+    let remaining = fill_and_delete(&mut node);
     // A reader holds an old root for a while.
     let root = node.handle.root();
     let before = node.handle.facts().db_size;
     for n in 0..60 {
         node.put("busy", &n.to_string());
-        node.pass(Duration::from_millis(500));
+        node.advance(Duration::from_millis(500));
     }
     assert!(root.view().revision() > 0);
     drop(root);
     for n in 0..90 {
         node.put("busy", &n.to_string());
-        node.pass(Duration::from_secs(1));
+        node.advance(Duration::from_secs(1));
     }
     let facts = node.handle.facts();
-    println!("{before} bytes, now {} for {left}", facts.db_size);
-    // It tolerates two MiB of free space.
-    assert!(facts.db_size < left * 13 / 10 + (2 << 20), "{} bytes for {left}", facts.db_size);
+    println!("{before} bytes, now {} for {remaining}", facts.db_size);
+    // The store tolerates two MiB of free space.
+    assert!(facts.db_size < remaining * 13 / 10 + (2 << 20), "{} bytes for {remaining}", facts.db_size);
     assert!(facts.db_size_in_use <= facts.db_size);
     assert_content(&mut node);
 
@@ -96,40 +96,40 @@ fn a_stalled_snapshot_pins_only_its_own_pages() {
             }
             let revision = node.revision();
             node.compact(revision, true).unwrap();
-            node.pass(Duration::from_secs(6));
+            node.advance(Duration::from_secs(6));
             node.handle.facts().db_size
         });
         sizes.max().unwrap()
     };
-    let alone = rewrite(&mut node, 0..10);
+    let baseline = rewrite(&mut node, 0..10);
     let (handle, in_use) = (node.handle.clone(), node.handle.facts().db_size_in_use);
     let (mut stream, first) = node.run(async move {
         let mut stream = service::snapshot::begin(&handle, pb::SnapshotRequest {}).unwrap();
         let first = stream.next_part().await.unwrap();
         (stream, first)
     });
-    let most = rewrite(&mut node, 10..50);
-    println!("{alone} bytes, {most} with a snapshot of {in_use}");
-    assert!(most <= alone + in_use + in_use / 4, "{alone} bytes, {most} with a snapshot of {in_use}");
+    let peak = rewrite(&mut node, 10..50);
+    println!("{baseline} bytes, {peak} with a snapshot of {in_use}");
+    assert!(peak <= baseline + in_use + in_use / 4, "{baseline} bytes, {peak} with a snapshot of {in_use}");
 
-    let (mut left, mut part) = (0, first);
-    while !part.is_empty() {
-        left = part.into_iter().map(decode::<pb::SnapshotResponse>).last().unwrap().remaining_bytes;
+    let (mut remaining, mut chunk) = (0, first);
+    while !chunk.is_empty() {
+        remaining = chunk.into_iter().map(decode::<pb::SnapshotResponse>).last().unwrap().remaining_bytes;
         let next;
         (stream, next) = node.run(async move {
             let next = stream.next_part().await.unwrap();
             (stream, next)
         });
-        part = next;
+        chunk = next;
     }
-    assert_eq!(left, 0, "it is whole");
+    assert_eq!(remaining, 0, "the snapshot is complete");
 }
 
 /// Covers --bootstrap-defrag-threshold-megabytes.
 #[test]
-fn a_start_defragments_only_where_that_frees_enough() {
+fn a_start_defragments_only_above_the_threshold() {
     let mut node = member();
-    let left = emptied(&mut node);
+    let remaining = fill_and_delete(&mut node);
     let mut node = node.restart();
     let (handle, before) = (node.handle.clone(), node.handle.facts());
     let free = before.db_size - before.db_size_in_use;
@@ -138,42 +138,42 @@ fn a_start_defragments_only_where_that_frees_enough() {
     assert_eq!(handle.facts().db_size, before.db_size);
     let mut call = pin!(handle.defragment_if_it_frees(free));
     while node.poll(call.as_mut()).is_none() {
-        node.pass(Duration::from_millis(1));
+        node.advance(Duration::from_millis(1));
     }
     assert!(
-        handle.facts().db_size < left * 13 / 10 + (256 << 10),
-        "{} bytes for {left}",
+        handle.facts().db_size < remaining * 13 / 10 + (256 << 10),
+        "{} bytes for {remaining}",
         handle.facts().db_size
     );
     assert_content(&mut node);
 }
 
 #[test]
-fn x13_defragment_makes_it_as_short_as_it_gets_and_requests_go_on() {
+fn x13_defragment_shrinks_the_file_without_blocking_requests() {
     let mut node = member();
-    let left = emptied(&mut node);
+    let remaining = fill_and_delete(&mut node);
     let handle = node.handle.clone();
     let defragment = || service::maintenance::defragment(&handle, pb::DefragmentRequest {});
     let (mut first, mut second) = (pin!(defragment()), pin!(defragment()));
-    let (mut answers, mut puts) = (Vec::new(), 0);
-    while answers.len() < 2 {
-        for call in [first.as_mut(), second.as_mut()].into_iter().skip(answers.len()) {
+    let (mut responses, mut puts) = (Vec::new(), 0);
+    while responses.len() < 2 {
+        for call in [first.as_mut(), second.as_mut()].into_iter().skip(responses.len()) {
             match node.poll(call) {
-                Some(answer) => answers.push(answer),
+                Some(response) => responses.push(response),
                 None => break,
             }
         }
         node.put("busy", &puts.to_string());
-        node.pass(Duration::from_millis(1));
+        node.advance(Duration::from_millis(1));
         puts += 1;
-        assert!(puts < 60_000, "it comes to an end");
+        assert!(puts < 60_000, "the defragmentation does not end");
     }
-    for answer in answers {
-        let response: pb::DefragmentResponse = decode(answer.unwrap());
+    for response in responses {
+        let response: pb::DefragmentResponse = decode(response.unwrap());
         assert_eq!(response.header, None, "H5");
     }
     let facts = node.handle.facts();
     // A quarter of a MiB allows for the puts made meanwhile.
-    assert!(facts.db_size < left * 13 / 10 + (256 << 10), "{} bytes for {left}", facts.db_size);
+    assert!(facts.db_size < remaining * 13 / 10 + (256 << 10), "{} bytes for {remaining}", facts.db_size);
     assert_content(&mut node);
 }

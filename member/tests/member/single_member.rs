@@ -70,7 +70,7 @@ fn m13_x6_list_and_status_of_a_new_member() {
 }
 
 #[test]
-fn large_reads_in_transactions_take_turns_with_everything_else() {
+fn large_reads_in_transactions_are_applied_one_per_step() {
     let mut node = TestNode::new();
     for key in ["a", "b"] {
         node.put(key, &"x".repeat(600_000));
@@ -82,7 +82,7 @@ fn large_reads_in_transactions_take_turns_with_everything_else() {
     while !calls.is_empty() {
         let before = calls.len();
         calls.retain_mut(|call| node.poll(call.as_mut()).is_none());
-        assert!(before - calls.len() <= 1, "one answer for each step");
+        assert!(before - calls.len() <= 1, "at most one response per step");
         answered += before - calls.len();
         if answered == 1 && calls.len() == 3 {
             assert_eq!(node.core.deadline(), node.now, "the next step follows at once");
@@ -96,7 +96,7 @@ fn large_reads_in_transactions_take_turns_with_everything_else() {
 }
 
 #[test]
-fn a_key_created_again_in_the_revision_that_deletes_it_survives_a_compaction_there() {
+fn a_key_deleted_and_recreated_in_one_revision_survives_its_compaction() {
     let mut node = TestNode::new();
     node.put("b", "old");
     // As in etcd, a transaction may put a key and delete all keys from an earlier one on.
@@ -119,15 +119,15 @@ fn a_restart_keeps_everything() {
     node.delete(delete("k1", "k2")).unwrap();
     node.compact(200, true).unwrap();
     let all = node.range(get_range("\0", "\0")).unwrap();
-    let (kv_hash, whole_hash) = (hash_kv(&mut node, 0).unwrap().hash, hash(&mut node));
+    let (kv_hash, store_hash) = (hash_kv(&mut node, 0).unwrap().hash, hash(&mut node));
     for round in 0..4 {
         node = if round % 2 == 0 { node.restart() } else { node.kill() };
-        node.pass(Duration::from_secs(1));
+        node.advance(Duration::from_secs(1));
         let now = node.range(get_range("\0", "\0")).unwrap();
         assert_eq!((&now.kvs, now.count), (&all.kvs, all.count), "round {round}");
         assert_eq!(node.revision(), 303);
         assert_eq!(hash_kv(&mut node, 0).unwrap().hash, kv_hash, "X8, round {round}");
-        assert_eq!(hash(&mut node), whole_hash, "X7, round {round}");
+        assert_eq!(hash(&mut node), store_hash, "X7, round {round}");
         assert_eq!(node.time_to_live(5).keys, ["leased"]);
         assert_eq!(
             node.range(pb::RangeRequest { revision: 150, ..get_range("k", "l") }),
@@ -146,8 +146,11 @@ fn x8_x9_hash_kv_bounds() {
     node.compact(5, true).unwrap();
     assert_eq!(hash_kv(&mut node, 4), Err(status::COMPACTED));
     assert_eq!(hash_kv(&mut node, 12), Err(status::FUTURE_REV));
-    let answer = hash_kv(&mut node, 8).unwrap();
-    assert_eq!((answer.header.unwrap().revision, answer.compact_revision, answer.hash_revision), (11, 5, 8));
+    let response = hash_kv(&mut node, 8).unwrap();
+    assert_eq!(
+        (response.header.unwrap().revision, response.compact_revision, response.hash_revision),
+        (11, 5, 8)
+    );
 }
 
 #[test]
@@ -170,8 +173,8 @@ fn checkpoints_bound_the_replay() {
 }
 
 #[test]
-fn max_wals_bounds_what_stays_of_the_log() {
-    for (max_wals, stay) in [(0, 100..=400), (20, 20..=20), (1, 1..=12)] {
+fn max_wals_bounds_the_number_of_segments() {
+    for (max_wals, expected) in [(0, 100..=400), (20, 20..=20), (1, 1..=12)] {
         let disk = SimDisk::new();
         // A batch takes at least one block, so segments hold few batches, and few segments are needed after a
         // checkpoint.
@@ -183,18 +186,18 @@ fn max_wals_bounds_what_stays_of_the_log() {
         }
         let files = disk.list(Path::new("data/member/wal")).unwrap();
         let segments = files.iter().filter(|path| path.extension().is_some_and(|end| end == "wal")).count();
-        assert!(stay.contains(&segments), "--max-wals={max_wals}: {segments}");
+        assert!(expected.contains(&segments), "--max-wals={max_wals}: {segments}");
     }
 }
 
 #[test]
-fn an_idle_member_writes_its_last_changes_after_a_while() {
+fn an_idle_member_checkpoints_its_last_changes() {
     let mut node = TestNode::new();
     node.put("a", "1");
-    node.pass(Duration::from_secs(6));
+    node.advance(Duration::from_secs(6));
     let ops = node.disk.op_count();
-    node.pass(Duration::from_secs(60));
-    assert_eq!(node.disk.op_count(), ops, "nothing changes, nothing is written");
+    node.advance(Duration::from_secs(60));
+    assert_eq!(node.disk.op_count(), ops, "an idle member writes nothing");
     let disk = node.disk.fork();
     let applied = node.handle.facts().applied;
     drop(node);
@@ -245,7 +248,7 @@ fn pending_requests_fail_at_shutdown() {
 }
 
 #[test]
-fn a_disk_failure_ends_the_member_and_nothing_is_acknowledged() {
+fn a_disk_failure_stops_the_member_and_nothing_is_acknowledged() {
     let mut node = TestNode::new();
     node.put("a", "1");
     node.disk.fail_after(node.disk.op_count());
@@ -257,7 +260,7 @@ fn a_disk_failure_ends_the_member_and_nothing_is_acknowledged() {
 }
 
 #[test]
-fn z3_requests_end_after_their_time() {
+fn z3_requests_time_out() {
     // There is no leader before the first step, which comes when the request has waited for eight seconds.
     let disk = SimDisk::new();
     let (mut core, handle) = Core::open(config(&disk)).unwrap();
@@ -273,11 +276,7 @@ fn z3_requests_end_after_their_time() {
     assert_eq!(read.as_mut().poll(&mut context), Poll::Ready(Err(status::TIMEOUT)));
     drop(read);
     core.step(Duration::from_secs(9)).unwrap();
-    assert_eq!(
-        handle.root().view().revision(),
-        1,
-        "what timed out before it was proposed is not proposed later"
-    );
+    assert_eq!(handle.root().view().revision(), 1, "a request that timed out in the queue is never proposed");
 }
 
 #[test]
@@ -285,8 +284,8 @@ fn mismatched_directories_are_rejected() {
     let node = TestNode::new().restart();
     let disk = node.disk.fork();
     drop(node);
-    let wal_gone = trilith_member::config::Config { wal_dir: Some("elsewhere".into()), ..config(&disk) };
-    let error = Core::open(wal_gone).unwrap_err().to_string();
+    let missing_wal = trilith_member::config::Config { wal_dir: Some("elsewhere".into()), ..config(&disk) };
+    let error = Core::open(missing_wal).unwrap_err().to_string();
     assert!(error.contains("data/member/snap/db") && error.contains("elsewhere"), "{error}");
 
     let mut unknown = config(&SimDisk::new());
@@ -294,14 +293,14 @@ fn mismatched_directories_are_rejected() {
     let error = Core::open(unknown).unwrap_err().to_string();
     assert!(error.contains("couldn't find local name \"other\""), "{error}");
 
-    let mut three = config(&SimDisk::new());
-    three.initial_cluster = vec![three.initial_cluster[0].clone(); 3];
-    let error = Core::open(three).unwrap_err().to_string();
+    let mut duplicated = config(&SimDisk::new());
+    duplicated.initial_cluster = vec![duplicated.initial_cluster[0].clone(); 3];
+    let error = Core::open(duplicated).unwrap_err().to_string();
     assert!(error.contains("is listed twice"), "{error}");
 }
 
 /// Puts a value without running background jobs.
-fn put_alone(node: &mut TestNode) {
+fn put_without_jobs(node: &mut TestNode) {
     let handle = node.handle.clone();
     let mut call = pin!(async move { service::kv::put(&handle, put("key", "value")).await });
     while node.poll(call.as_mut()).is_none() {
@@ -315,9 +314,9 @@ fn puts_until_due(node: &mut TestNode) -> (u64, Job) {
         if let Some(job) = node.core.begin_job(JobKind::Checkpoint).unwrap() {
             return (puts, job);
         }
-        put_alone(node);
+        put_without_jobs(node);
     }
-    unreachable!("there is an end to it")
+    unreachable!("the loop ends only by returning")
 }
 
 #[test]
@@ -332,7 +331,7 @@ fn a_checkpoint_is_durable_before_a_start_has_too_much_to_replay() {
     let (puts, job) = puts_until_due(&mut node);
     assert!((62..=64).contains(&puts), "{puts} puts");
     // The member expects as many entries during the next checkpoint as during this one.
-    (0..16).for_each(|_| put_alone(&mut node));
+    (0..16).for_each(|_| put_without_jobs(&mut node));
     node.core.finish_job(job.run()).unwrap();
     let (puts, _) = puts_until_due(&mut node);
     assert!((30..=32).contains(&puts), "{puts} puts");
@@ -340,7 +339,7 @@ fn a_checkpoint_is_durable_before_a_start_has_too_much_to_replay() {
 
 /// The log has more entries than a start publishes at a time.
 #[test]
-fn a_long_log_is_replayed_to_what_was_there() {
+fn replaying_a_long_log_restores_the_state() {
     let disk = SimDisk::new();
     let limits = Config { checkpoint_log_bytes: 1 << 30, wal_segment_bytes: 32 << 20, ..config(&disk) };
     let mut node = TestNode::with(limits.clone(), disk).unwrap();
@@ -354,7 +353,7 @@ fn a_long_log_is_replayed_to_what_was_there() {
     drop(node);
     let mut node = TestNode::with(limits, disk).unwrap();
     assert_eq!(node.revision(), revision);
-    let again = (hash(&mut node), hash_kv(&mut node, 50).unwrap());
-    assert_eq!((again.0, again.1.hash), (hashes.0, hashes.1.hash));
+    let replayed = (hash(&mut node), hash_kv(&mut node, 50).unwrap());
+    assert_eq!((replayed.0, replayed.1.hash), (hashes.0, hashes.1.hash));
     assert_eq!(node.get("key/20").unwrap(), "020".repeat(70_000));
 }

@@ -14,17 +14,17 @@ fn messages(node: &mut TestNode) -> Vec<pb::SnapshotResponse> {
         let mut stream = snapshot::begin(&handle, pb::SnapshotRequest {}).unwrap();
         let mut all = Vec::new();
         loop {
-            let part = stream.next_part().await.unwrap();
-            if part.is_empty() {
+            let chunk = stream.next_part().await.unwrap();
+            if chunk.is_empty() {
                 return all;
             }
-            all.extend(part.into_iter().map(decode::<pb::SnapshotResponse>));
+            all.extend(chunk.into_iter().map(decode::<pb::SnapshotResponse>));
         }
     })
 }
 
 #[test]
-fn x10_the_messages_are_etcds_and_the_file_is_the_store() {
+fn x10_messages_match_etcd_and_the_file_matches_the_store() {
     let mut node = TestNode::new();
     node.grant(5, 600).unwrap();
     for i in 0..400 {
@@ -37,15 +37,15 @@ fn x10_the_messages_are_etcds_and_the_file_is_the_store() {
     let (last, database) = messages.split_last().unwrap();
     let total: u64 = database.iter().map(|message| message.blob.len() as u64).sum();
     assert!(total.is_multiple_of(4096) && database.len() > 2);
-    let mut left = total;
+    let mut remaining = total;
     for (i, message) in messages.iter().enumerate() {
         assert!(message.header.is_none(), "H5");
         assert_eq!(message.version, "3.7.0");
         if i < database.len() {
             assert!(message.blob.len() == 32 << 10 || i + 1 == database.len());
-            left -= message.blob.len() as u64;
+            remaining -= message.blob.len() as u64;
         }
-        assert_eq!(message.remaining_bytes, left);
+        assert_eq!(message.remaining_bytes, remaining);
     }
     assert_eq!((last.blob.len(), last.remaining_bytes), (32, 0));
 

@@ -40,7 +40,7 @@ fn etcd_directory(change: impl FnOnce(&mut Store)) -> (SimDisk, usize) {
 }
 
 #[test]
-fn a_database_becomes_a_store_and_is_kept() {
+fn the_database_is_converted_and_the_original_is_kept() {
     let (disk, keys) = etcd_directory(|_| ());
     let mut node = TestNode::on(disk.clone());
     assert_eq!(names(&disk), ["db", "db.etcd"]);
@@ -54,25 +54,25 @@ fn a_database_becomes_a_store_and_is_kept() {
 }
 
 #[test]
-fn a_cut_at_any_point_leaves_etcds_directory_or_ours() {
+fn a_takeover_survives_a_power_cut_at_any_point() {
     let (disk, keys) = etcd_directory(|_| ());
     let begin = disk.op_count();
     drop(TestNode::on(disk.clone()));
     for cut in begin..=disk.op_count() {
         for survivors in [Survivors::None, Survivors::All, Survivors::Random(cut as u64)] {
-            let left = disk.crash(cut, survivors);
-            let mut node = TestNode::on(left.clone());
+            let crashed = disk.crash(cut, survivors);
+            let mut node = TestNode::on(crashed.clone());
             assert_eq!(
                 node.range(get_range("k", "l")).unwrap().count,
                 keys as i64,
                 "cut at {cut}, {survivors:?}"
             );
-            assert!(names(&left).contains(&"db.etcd".to_owned()), "cut at {cut}, {survivors:?}");
+            assert!(names(&crashed).contains(&"db.etcd".to_owned()), "cut at {cut}, {survivors:?}");
         }
     }
 }
 
-const OTHER: &[u8] = br#"{"id":1,"peerURLs":["http://a:1"]}"#;
+const OTHER_MEMBER_JSON: &[u8] = br#"{"id":1,"peerURLs":["http://a:1"]}"#;
 
 /// Creates a raft snapshot file as etcd does. `document` is the membership in it.
 fn snapshot_file(disk: &SimDisk, index: u64, document: &[u8]) {
@@ -88,7 +88,7 @@ fn snapshot_name(index: u64) -> String {
 }
 
 /// The members and the conf state after a start. A member of a larger cluster does not become ready on its own.
-fn found(disk: &SimDisk) -> (Vec<u64>, raftpb::ConfState) {
+fn membership_at_start(disk: &SimDisk) -> (Vec<u64>, raftpb::ConfState) {
     let (_core, handle) = Core::open(config(disk)).unwrap();
     let root = handle.root();
     let ids = members::list(root.view()).unwrap().iter().map(|member| member.id).collect();
@@ -103,14 +103,14 @@ fn members(node: &mut TestNode) -> Vec<pb::Member> {
 }
 
 #[test]
-fn members_are_those_of_the_log_whatever_the_database_says() {
+fn membership_in_the_log_overrides_the_database() {
     let (disk, _) = etcd_directory(|_| ());
     let own = members(&mut TestNode::on(disk));
     assert_eq!(own.len(), 1);
     // After a restore with etcdctl 3.4, the database still has the members of the original cluster, from which this
     // very member was removed.
     let stale = |store: &mut Store| {
-        store.insert(TreeId::Members, b"1", OTHER).unwrap();
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
         store.insert(TreeId::MembersRemoved, format!("{:x}", own[0].id).as_bytes(), b"removed").unwrap();
         store.set_applied(store.applied().0, 900);
     };
@@ -123,58 +123,58 @@ fn members_are_those_of_the_log_whatever_the_database_says() {
 }
 
 #[test]
-fn members_are_those_of_the_newest_snapshot_file_that_can_be_read() {
-    let (mut applied, mut alone, mut two) = (0, Vec::new(), Vec::new());
+fn membership_comes_from_the_newest_readable_snapshot_file() {
+    let (mut applied, mut one_member, mut two_members) = (0, Vec::new(), Vec::new());
     let (disk, _) = etcd_directory(|store| {
         applied = store.applied().0;
-        alone = v2_store::encode(store.view()).unwrap();
-        store.insert(TreeId::Members, b"1", OTHER).unwrap();
-        two = v2_store::encode(store.view()).unwrap();
+        one_member = v2_store::encode(store.view()).unwrap();
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
+        two_members = v2_store::encode(store.view()).unwrap();
     });
-    snapshot_file(&disk, 3, &two);
-    snapshot_file(&disk, applied, &alone);
-    snapshot_file(&disk, applied + 1, &two);
+    snapshot_file(&disk, 3, &two_members);
+    snapshot_file(&disk, applied, &one_member);
+    snapshot_file(&disk, applied + 1, &two_members);
     assert_eq!(members(&mut TestNode::on(disk.fork())).len(), 1);
 
     // A damaged snapshot file is ignored, and the one before it is used.
     let file = disk.open(Path::new(&snapshot_name(applied)), Open::Existing).unwrap();
     file.write_all_at(b"!", file.len().unwrap() - 1).unwrap();
     file.sync_data().unwrap();
-    assert_eq!(found(&disk).0.len(), 2);
+    assert_eq!(membership_at_start(&disk).0.len(), 2);
 }
 
 #[test]
-fn where_the_snapshot_file_says_nothing_the_database_does() {
+fn membership_comes_from_the_database_if_the_snapshot_file_has_none() {
     let mut applied = 0;
     let (disk, _) = etcd_directory(|store| {
         applied = store.applied().0;
-        store.insert(TreeId::Members, b"1", OTHER).unwrap();
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
     });
     snapshot_file(&disk, applied, b"");
-    assert_eq!(found(&disk).0.len(), 2);
+    assert_eq!(membership_at_start(&disk).0.len(), 2);
 }
 
 /// etcd 3.6 and later neither reads the snapshot file nor keeps it up to date.
 #[test]
-fn from_3_6_on_the_database_names_the_members() {
-    let (mut applied, mut alone) = (0, Vec::new());
+fn membership_comes_from_the_database_since_3_6() {
+    let (mut applied, mut one_member) = (0, Vec::new());
     let learner =
         Member { id: 2, peer_urls: vec!["http://b:1".into()], is_learner: true, ..Member::default() };
     let (disk, _) = etcd_directory(|store| {
         applied = store.applied().0;
-        alone = v2_store::encode(store.view()).unwrap();
+        one_member = v2_store::encode(store.view()).unwrap();
         store.insert(TreeId::Meta, b"storageVersion", b"3.6.0").unwrap();
-        store.insert(TreeId::Members, b"1", OTHER).unwrap();
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
         members::put(store, &learner).unwrap();
     });
-    snapshot_file(&disk, applied, &alone);
-    let (ids, conf_state) = found(&disk);
+    snapshot_file(&disk, applied, &one_member);
+    let (ids, conf_state) = membership_at_start(&disk);
     assert_eq!((ids.len(), &ids[..2]), (3, &[1, 2][..]));
     assert_eq!((conf_state.voters, conf_state.learners), (vec![1, ids[2]], vec![2]));
 }
 
 #[test]
-fn where_the_log_does_not_reach_back_to_the_snapshot_file_the_database_names_the_members() {
+fn membership_comes_from_the_database_if_the_log_starts_after_the_snapshot() {
     let mut node = TestNode::new();
     for _ in 0..8 {
         node.put("long", &"v".repeat(100 << 10));
@@ -182,18 +182,18 @@ fn where_the_log_does_not_reach_back_to_the_snapshot_file_the_database_names_the
     let disk = node.restart().disk.fork();
     replace_by_database(&disk, |store| {
         as_of_3_4(store);
-        store.insert(TreeId::Members, b"1", OTHER).unwrap();
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
     });
     let segments = disk.list(Path::new("data/member/wal")).unwrap();
     let first = segments.iter().find(|path| path.to_string_lossy().ends_with(".wal")).unwrap();
     assert!(segments.len() > 2, "{segments:?}");
     disk.remove(first).unwrap();
-    assert_eq!(found(&disk).0.len(), 2);
+    assert_eq!(membership_at_start(&disk).0.len(), 2);
 }
 
 /// Members of version 3.4 panic at the request by which later versions publish their attributes.
 #[test]
-fn a_cluster_of_3_4_is_told_of_the_member_in_its_own_way() {
+fn attributes_are_published_in_the_old_format_to_a_3_4_cluster() {
     for (version, known_to_3_4) in [("3.4.0", true), ("3.5.0", false)] {
         let (disk, _) = etcd_directory(|store| {
             store.insert(TreeId::Cluster, b"clusterVersion", version.as_bytes()).unwrap();
@@ -215,27 +215,27 @@ fn log_entries(disk: &SimDisk) -> Vec<raftpb::Entry> {
 }
 
 #[test]
-fn a_removed_member_is_refused_and_left_alone() {
+fn a_removed_member_fails_to_start_and_keeps_its_files() {
     let (disk, _) = etcd_directory(|_| ());
-    let own = found(&disk.fork()).0[0];
+    let own = membership_at_start(&disk.fork()).0[0];
     let (disk, _) = etcd_directory(|store| {
         store.insert(TreeId::Meta, b"storageVersion", b"3.7.0").unwrap();
-        store.insert(TreeId::Members, b"1", OTHER).unwrap();
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
         members::remove(store, own).unwrap();
     });
     let before = names(&disk);
-    let error = TestNode::try_on(disk.clone()).err().expect("it is refused").to_string();
+    let error = TestNode::try_on(disk.clone()).err().expect("the start fails").to_string();
     assert!(error.contains(&format!("member {own:x} was removed from the cluster")), "{error}");
     assert_eq!(names(&disk), before);
 }
 
 #[test]
-fn auth_goes_on_where_etcd_had_it_on() {
+fn auth_stays_enabled_after_a_takeover() {
     let (disk, _) = etcd_directory(|store| store.insert(TreeId::Auth, b"authEnabled", &[1]).unwrap());
     let mut node = TestNode::on(disk);
     assert_eq!(node.range(get_range("k", "l")).unwrap_err(), status::USER_EMPTY);
-    let admin = node.handle.called_by(Caller::new(None, Some("nobody".into())));
-    let list = async move { service::auth::user_list(&admin, pb::AuthUserListRequest {}).await };
+    let unknown_user = node.handle.called_by(Caller::new(None, Some("nobody".into())));
+    let list = async move { service::auth::user_list(&unknown_user, pb::AuthUserListRequest {}).await };
     assert_eq!(node.run(list).unwrap_err(), status::USER_NOT_FOUND);
     let all = KeyRange { start: b"k", end: Some(b"l") };
     // The log has ten more keys, but their entries name no user, so they are rejected.

@@ -66,7 +66,7 @@ pub struct Member {
     /// Its disk is lost. It never starts again.
     pub lost: bool,
     /// What the wall clock showed at its last start.
-    pub(crate) wall: u64,
+    pub(crate) wall_ms: u64,
 }
 
 /// The running process of a member.
@@ -76,7 +76,7 @@ pub struct Process {
     /// The interface for request handlers.
     pub handle: Handle,
     /// What the member's clock showed when the process started.
-    pub(crate) began: Duration,
+    pub(crate) started_at: Duration,
     pub(crate) calls: Vec<(usize, PendingCall)>,
     /// Lease requests that this leader is serving, each with the number of the follower that sent it.
     pub(crate) lease_calls: Vec<(u64, PendingLeaseCall)>,
@@ -84,7 +84,7 @@ pub struct Process {
     /// When the next step is due, and its order among events at the same time.
     pub(crate) wake: Option<(Duration, u64)>,
     /// The process is busy or paused until this time.
-    pub(crate) free_at: Duration,
+    pub(crate) busy_until: Duration,
 }
 
 impl std::fmt::Debug for Process {
@@ -157,20 +157,20 @@ impl Member {
             damaged: false,
             retired: false,
             lost: false,
-            wall: 0,
+            wall_ms: 0,
         }
     }
 
-    /// Starts the process on what its disk holds. `wall` is the time of the wall clock, in milliseconds since the
+    /// Starts the process on what its disk holds. `wall_ms` is the time of the wall clock, in milliseconds since the
     /// simulation began.
-    pub(crate) fn start(&mut self, now: Duration, wall: u64) -> Result<(), Fatal> {
+    pub(crate) fn start(&mut self, now: Duration, wall_ms: u64) -> Result<(), Fatal> {
         self.starts += 1;
-        self.wall = wall;
+        self.wall_ms = wall_ms;
         self.disk.set_now(now);
         let config = Config {
             disk: Arc::new(self.disk.clone()) as Arc<dyn Disk>,
             seed: self.config.seed.wrapping_add(self.starts),
-            unix_ms: EPOCH_MS + wall,
+            unix_ms: EPOCH_MS + wall_ms,
             ..self.config.clone()
         };
         let (core, handle) = Core::open(config)?;
@@ -178,12 +178,12 @@ impl Member {
         self.process = Some(Box::new(Process {
             core,
             handle,
-            began: self.clock.at(now),
+            started_at: self.clock.at(now),
             calls: Vec::new(),
             lease_calls: Vec::new(),
             jobs: Default::default(),
             wake: None,
-            free_at: now,
+            busy_until: now,
         }));
         Ok(())
     }
@@ -219,7 +219,7 @@ impl Process {
     /// the member's clock.
     pub(crate) fn stop(mut self: Box<Process>, clock: Duration) -> Result<(), Fatal> {
         let core = &mut self.core;
-        core.close(clock - self.began)?;
+        core.close(clock - self.started_at)?;
         if let Some(job) = self.jobs[JobKind::Checkpoint as usize].take() {
             core.finish_job(job.run())?;
         }
@@ -232,7 +232,7 @@ impl Process {
     /// Removes and returns the calls that have been answered.
     pub(crate) fn answers(&mut self) -> Vec<(usize, Result<Reply, Status>)> {
         let mut answered = Vec::new();
-        self.calls.retain_mut(|(call, answering)| match poll(answering.as_mut()) {
+        self.calls.retain_mut(|(call, pending)| match poll(pending.as_mut()) {
             Some(answer) => {
                 answered.push((*call, answer));
                 false

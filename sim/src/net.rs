@@ -1,4 +1,4 @@
-//! The network between members: who can reach whom, and what happens to each message.
+//! The network between members: which members are connected, and what happens to each message.
 //!
 //! Each fault has a number, and lasts until it is removed. Several can be active at the same time.
 
@@ -11,28 +11,28 @@ use crate::random::Random;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NetFaults {
     /// How many of a thousand messages are lost.
-    pub lost: u64,
+    pub loss_per_mille: u64,
     /// How many of a thousand messages arrive twice.
-    pub twice: u64,
+    pub duplicate_per_mille: u64,
     /// How many of a thousand messages are late.
-    pub late: u64,
+    pub delay_per_mille: u64,
     /// The greatest delay of a late message.
-    pub late_by: Duration,
+    pub max_delay: Duration,
     /// How many of a hundred snapshots are cut off by a broken connection.
-    pub cut_snapshots: u64,
+    pub cut_snapshot_percent: u64,
     /// How many of a hundred snapshots arrive with changed bytes.
-    pub corrupted_snapshots: u64,
+    pub corrupted_snapshot_percent: u64,
 }
 
 impl NetFaults {
     /// A network without faults.
     pub const NONE: NetFaults = NetFaults {
-        lost: 0,
-        twice: 0,
-        late: 0,
-        late_by: Duration::ZERO,
-        cut_snapshots: 0,
-        corrupted_snapshots: 0,
+        loss_per_mille: 0,
+        duplicate_per_mille: 0,
+        delay_per_mille: 0,
+        max_delay: Duration::ZERO,
+        cut_snapshot_percent: 0,
+        corrupted_snapshot_percent: 0,
     };
 }
 
@@ -40,7 +40,7 @@ impl NetFaults {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transfer {
     /// The snapshot arrives.
-    Whole,
+    Intact,
     /// The connection breaks. The sender notices.
     Cut,
     /// Some bytes change on the way.
@@ -55,13 +55,13 @@ pub struct Net {
     cuts: BTreeMap<usize, BTreeSet<(u64, u64)>>,
     active_faults: BTreeMap<usize, NetFaults>,
     /// For each pair, the arrival of the last message that was not late. The next message arrives after it.
-    last: BTreeMap<(u64, u64), Duration>,
+    last_arrival: BTreeMap<(u64, u64), Duration>,
 }
 
 impl Net {
     /// Creates a network that connects all members.
     pub fn new(random: Random) -> Net {
-        Net { random, cuts: BTreeMap::new(), active_faults: BTreeMap::new(), last: BTreeMap::new() }
+        Net { random, cuts: BTreeMap::new(), active_faults: BTreeMap::new(), last_arrival: BTreeMap::new() }
     }
 
     /// Blocks messages from the first to the second member of each pair.
@@ -70,7 +70,7 @@ impl Net {
     }
 
     /// Changes the probabilities of network faults.
-    pub fn change(&mut self, fault: usize, faults: NetFaults) {
+    pub fn set_faults(&mut self, fault: usize, faults: NetFaults) {
         self.active_faults.insert(fault, faults);
     }
 
@@ -94,12 +94,12 @@ impl Net {
     /// The worst of all active faults.
     fn faults(&self) -> NetFaults {
         self.active_faults.values().fold(NetFaults::NONE, |all, one| NetFaults {
-            lost: all.lost.max(one.lost),
-            twice: all.twice.max(one.twice),
-            late: all.late.max(one.late),
-            late_by: all.late_by.max(one.late_by),
-            cut_snapshots: all.cut_snapshots.max(one.cut_snapshots),
-            corrupted_snapshots: all.corrupted_snapshots.max(one.corrupted_snapshots),
+            loss_per_mille: all.loss_per_mille.max(one.loss_per_mille),
+            duplicate_per_mille: all.duplicate_per_mille.max(one.duplicate_per_mille),
+            delay_per_mille: all.delay_per_mille.max(one.delay_per_mille),
+            max_delay: all.max_delay.max(one.max_delay),
+            cut_snapshot_percent: all.cut_snapshot_percent.max(one.cut_snapshot_percent),
+            corrupted_snapshot_percent: all.corrupted_snapshot_percent.max(one.corrupted_snapshot_percent),
         })
     }
 
@@ -109,23 +109,23 @@ impl Net {
     }
 
     /// The arrival times of a message sent now: none, one or two.
-    pub fn carry(&mut self, now: Duration, from: u64, to: u64) -> [Option<Duration>; 2] {
+    pub fn arrival_times(&mut self, now: Duration, from: u64, to: u64) -> [Option<Duration>; 2] {
         let faults = self.faults();
-        if !self.reaches(from, to) || self.random.below(1000) < faults.lost {
+        if !self.reaches(from, to) || self.random.below(1000) < faults.loss_per_mille {
             return [None, None];
         }
         let due = now + self.latency();
-        let first = if self.random.below(1000) < faults.late {
-            due + self.random.time(Duration::from_millis(1), faults.late_by)
+        let first = if self.random.below(1000) < faults.delay_per_mille {
+            due + self.random.time(Duration::from_millis(1), faults.max_delay)
         } else {
-            let last = self.last.entry((from, to)).or_default();
-            *last = due.max(*last + Duration::from_nanos(1));
-            *last
+            let last_arrival = self.last_arrival.entry((from, to)).or_default();
+            *last_arrival = due.max(*last_arrival + Duration::from_nanos(1));
+            *last_arrival
         };
-        let twice = self.random.below(1000) < faults.twice;
-        let again =
-            twice.then(|| due + self.random.time(Duration::from_millis(1), Duration::from_millis(500)));
-        [Some(first), again]
+        let is_duplicated = self.random.below(1000) < faults.duplicate_per_mille;
+        let duplicate = is_duplicated
+            .then(|| due + self.random.time(Duration::from_millis(1), Duration::from_millis(500)));
+        [Some(first), duplicate]
     }
 
     /// How long the transfer of a snapshot takes, and its outcome.
@@ -133,9 +133,9 @@ impl Net {
         let faults = self.faults();
         let time = Duration::from_millis(1) + Duration::from_nanos(bytes as u64 * 20);
         let outcome = match self.random.below(100) {
-            n if n < faults.cut_snapshots => Transfer::Cut,
-            n if n < faults.cut_snapshots + faults.corrupted_snapshots => Transfer::Corrupted,
-            _ => Transfer::Whole,
+            n if n < faults.cut_snapshot_percent => Transfer::Cut,
+            n if n < faults.cut_snapshot_percent + faults.corrupted_snapshot_percent => Transfer::Corrupted,
+            _ => Transfer::Intact,
         };
         (time, outcome)
     }

@@ -38,9 +38,9 @@ impl Random {
         &from[self.below(from.len() as u64) as usize]
     }
 
-    /// A duration between `least` and `most`. Each doubling is equally likely.
-    pub fn time(&mut self, least: Duration, most: Duration) -> Duration {
-        let (low, high) = ((least.as_nanos() as u64).max(1), most.as_nanos() as u64);
+    /// A duration between `min` and `max`. Each doubling is equally likely.
+    pub fn time(&mut self, min: Duration, max: Duration) -> Duration {
+        let (low, high) = ((min.as_nanos() as u64).max(1), max.as_nanos() as u64);
         let doublings = (high / low).max(1).ilog2() + 1;
         let base = low << self.below(u64::from(doublings));
         Duration::from_nanos((base + self.below(base)).min(high))

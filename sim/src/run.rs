@@ -57,35 +57,34 @@ impl fmt::Display for Case {
 
 /// Statistics of a run that found no error.
 #[derive(Debug, Clone, Copy)]
-#[allow(missing_docs, reason = "the names say it")]
+#[allow(missing_docs, reason = "the field names are self-explanatory")]
 pub struct Report {
     /// The simulated time.
-    pub simulated: Duration,
+    pub simulated_time: Duration,
     /// The hash of the trace, and its number of events.
     pub trace: (u64, u64),
-    pub answered: u64,
-    pub unknown: u64,
+    pub requests_answered: u64,
+    pub unknown_outcomes: u64,
     pub revisions: i64,
-    /// How many terms had a leader.
-    pub leaders: u64,
-    pub starts: u64,
-    pub installed: u64,
-    pub read_back: u64,
-    pub misdelivered: u64,
+    pub terms_with_leader: u64,
+    pub member_starts: u64,
+    pub snapshots_installed: u64,
+    pub log_reads: u64,
+    pub messages_misdelivered: u64,
     pub counts: Counts,
 }
 
-/// Runs a case. `prints` writes every event to standard output.
+/// Runs a case. `verbose` writes every event to standard output.
 ///
 /// # Panics
 ///
 /// If a check fails.
-pub fn run(case: &Case, prints: bool) -> Report {
-    let mut world = World::empty(case.seed, prints);
+pub fn run(case: &Case, verbose: bool) -> Report {
+    let mut world = World::empty(case.seed, verbose);
     for number in 1..=case.members {
         world.add_realistic(number, random_config(number, case.members, case.seed));
     }
-    let steps = script::write(case.seed, case.seconds);
+    let steps = script::generate(case.seed, case.seconds);
     let plays = |number: usize| case.steps.as_ref().is_none_or(|steps| steps.contains(&number));
     world.begin(steps, plays, case.members);
     world.run_until(Duration::from_secs(case.seconds));
@@ -93,16 +92,16 @@ pub fn run(case: &Case, prints: bool) -> Report {
     let starts = world.members.values().map(|member| member.starts).sum();
     world.stop_all();
     Report {
-        simulated: world.now,
+        simulated_time: world.now,
         trace: world.trace.digest(),
-        answered: world.checker.requests.answered,
-        unknown: world.checker.requests.unknown,
+        requests_answered: world.checker.requests.answered,
+        unknown_outcomes: world.checker.requests.unknown,
         revisions: world.checker.history.revision(),
-        leaders: world.checker.leaders().len() as u64,
-        starts,
-        installed: world.installed,
-        read_back: world.read_back,
-        misdelivered: world.misdelivered,
+        terms_with_leader: world.checker.leaders().len() as u64,
+        member_starts: starts,
+        snapshots_installed: world.snapshots_installed,
+        log_reads: world.log_reads,
+        messages_misdelivered: world.messages_misdelivered,
         counts: world.play.counts,
     }
 }
@@ -140,7 +139,7 @@ impl World {
     /// Ends all faults, and waits until all members agree, all leases have ended and all calls are answered.
     fn converge(&mut self) {
         self.heal_all();
-        self.give_up_leases();
+        self.stop_lease_renewals();
         let end = self.now + MAX_RECOVERY_TIME;
         while !self.has_converged() {
             let now = self.now;
@@ -148,10 +147,10 @@ impl World {
             self.run_until(now + Duration::from_millis(250));
         }
         let before = self.checker.requests.answered;
-        self.put_everywhere();
+        self.put_on_each_member();
         self.run_until(self.now + Duration::from_secs(3));
         let answered = self.checker.requests.answered - before;
-        assert_eq!(answered, self.members.len() as u64, "each member takes a put");
+        assert_eq!(answered, self.members.len() as u64, "every member must accept a put");
         self.sample();
         let history = &self.checker.history;
         for member in self.members.values() {
@@ -159,7 +158,7 @@ impl World {
             assert_eq!(
                 revision,
                 Some(history.revision()),
-                "member {} lacks what was committed",
+                "member {} is missing committed revisions",
                 member.number
             );
         }
@@ -169,7 +168,9 @@ impl World {
 
     fn has_converged(&self) -> bool {
         let facts: Vec<_> = self.members.values().filter_map(|member| member.facts()).collect();
-        let same = |of: fn(&trilith_member::core::Facts) -> u64| facts.iter().all(|f| of(f) == of(&facts[0]));
+        let same = |field: fn(&trilith_member::core::Facts) -> u64| {
+            facts.iter().all(|f| field(f) == field(&facts[0]))
+        };
         facts.len() == self.members.len()
             && same(|facts| facts.applied)
             && same(|facts| facts.leader)
@@ -189,8 +190,8 @@ impl World {
         };
         let members: Vec<_> = self.members.values().map(member).collect();
         let (calls, leases) = (self.open_calls(), self.checker.leases.alive());
-        let order = self.is_healthy();
-        format!("{members:?}, {calls} calls, leases {leases:?}, members in order: {order}")
+        let healthy = self.is_healthy();
+        format!("{members:?}, {calls} calls, leases {leases:?}, membership healthy: {healthy}")
     }
 
     /// Shuts all members down and checks their stores: trees, checksums, and that each page is used exactly once.
@@ -199,12 +200,12 @@ impl World {
             let Some(process) = member.process.take() else { continue };
             let number = member.number;
             let stopped = process.stop(member.clock.at(self.now));
-            assert!(stopped.is_ok(), "member {number} does not shut down cleanly: {stopped:?}");
+            assert!(stopped.is_ok(), "member {number} failed to shut down cleanly: {stopped:?}");
             let disk = Arc::new(member.disk.clone()) as Arc<dyn Disk>;
             let path = member.config.snap_dir().join("db");
             let options = Options { path, disk, map: false, dirty_bytes_max: 1 << 20, compress: false };
             let checked = Store::open(options).and_then(|store| store.check());
-            assert!(checked.is_ok(), "the store of member {number}: {checked:?}");
+            assert!(checked.is_ok(), "the store of member {number} failed its check: {checked:?}");
         }
     }
 }

@@ -80,19 +80,19 @@ pub enum Op {
 
 /// A fault and its duration.
 #[derive(Debug, Clone)]
-#[allow(missing_docs, reason = "members go by their place in the list of those that there are")]
+#[allow(missing_docs, reason = "the fields select members by position and give durations")]
 pub enum Fault {
     /// Ends a process, or cuts the power of its machine.
     Crash {
         nth: u64,
         when: CrashPoint,
         end: Crash,
-        down: Duration,
+        downtime: Duration,
     },
     /// Cuts the power of all machines at once.
     Blackout {
         survivors: [Survivors; 8],
-        down: Duration,
+        downtime: Duration,
     },
     /// Kills each member right after it has voted, and starts it again.
     KilledVoters {
@@ -236,10 +236,10 @@ pub struct Step {
 /// The number of different keys.
 pub const KEYS: u64 = 12;
 /// The number of fault kinds. Each run uses a random subset, so that every combination gets a chance.
-const KINDS: u64 = 14;
+const FAULT_KINDS: u64 = 14;
 
-/// Writes the script of a seed, with a length of `seconds`.
-pub fn write(seed: u64, seconds: u64) -> Vec<Step> {
+/// Generates the script of a seed, with a length of `seconds`.
+pub fn generate(seed: u64, seconds: u64) -> Vec<Step> {
     let mut random = Random::new(seed, 4);
     let end = Duration::from_secs(seconds);
     let mut steps = Vec::new();
@@ -250,7 +250,7 @@ pub fn write(seed: u64, seconds: u64) -> Vec<Step> {
         steps.push(Step { at, action: Action::Op(op(&mut random)) });
         at += Duration::from_micros(random.below(2_000_000 / rate));
     }
-    let kinds: Vec<u64> = (0..KINDS).filter(|_| random.one_in(2)).collect();
+    let kinds: Vec<u64> = (0..FAULT_KINDS).filter(|_| random.one_in(2)).collect();
     let pause = *random.pick(&[500, 2000, 6000]);
     let mut at = Duration::from_secs(3);
     while at < end && !kinds.is_empty() {
@@ -258,7 +258,7 @@ pub fn write(seed: u64, seconds: u64) -> Vec<Step> {
         steps.push(Step { at, action: Action::Fault(fault(&mut random, kind)) });
         at += Duration::from_millis(random.below(2 * pause));
     }
-    // This fault was added later. Its own random stream leaves the other steps of each seed unchanged.
+    // Misrouting has its own random stream, so that it does not affect the other steps of a seed.
     let mut random = Random::new(seed, 8);
     let mut at = Duration::from_secs(3);
     while random.one_in(3) && at < end {
@@ -325,15 +325,15 @@ fn survivors(random: &mut Random) -> Survivors {
 fn fault(random: &mut Random, kind: u64) -> Fault {
     let (nth, other) = (random.below(64), random.below(64));
     let time = random.time(ms(50), ms(8000));
-    let down = random.time(ms(1), ms(6000));
+    let downtime = random.time(ms(1), ms(6000));
     match kind {
         0 | 1 => {
             let when =
                 *random.pick(&[CrashPoint::Now, CrashPoint::InStep, CrashPoint::InStep, CrashPoint::InJob]);
             let end = if random.one_in(3) { Crash::Killed } else { Crash::Power(survivors(random)) };
-            Fault::Crash { nth, when, end, down }
+            Fault::Crash { nth, when, end, downtime }
         }
-        2 => Fault::Blackout { survivors: [(); 8].map(|()| survivors(random)), down },
+        2 => Fault::Blackout { survivors: [(); 8].map(|()| survivors(random)), downtime },
         3 => Fault::KilledVoters { time: 4 * time },
         4 => Fault::Pause { nth, time },
         5 => Fault::Cut { nth, time },
@@ -342,12 +342,12 @@ fn fault(random: &mut Random, kind: u64) -> Fault {
         8 => Fault::Split { group: random.below(32), time },
         9 => {
             let faults = NetFaults {
-                lost: random.below(200),
-                twice: random.below(200),
-                late: random.below(300),
-                late_by: random.time(ms(10), ms(3000)),
-                cut_snapshots: random.below(60),
-                corrupted_snapshots: random.below(30),
+                loss_per_mille: random.below(200),
+                duplicate_per_mille: random.below(200),
+                delay_per_mille: random.below(300),
+                max_delay: random.time(ms(10), ms(3000)),
+                cut_snapshot_percent: random.below(60),
+                corrupted_snapshot_percent: random.below(30),
             };
             Fault::NetFaults { faults, time: 2 * time }
         }

@@ -8,13 +8,13 @@ use std::time::Duration;
 pub struct Trace {
     hash: u64,
     events: u64,
-    prints: bool,
+    verbose: bool,
 }
 
 impl Trace {
-    /// Creates an empty trace. `prints` also writes each event to standard output.
-    pub fn new(prints: bool) -> Trace {
-        Trace { hash: 0xcbf2_9ce4_8422_2325, events: 0, prints }
+    /// Creates an empty trace. `verbose` also writes each event to standard output.
+    pub fn new(verbose: bool) -> Trace {
+        Trace { hash: 0xcbf2_9ce4_8422_2325, events: 0, verbose }
     }
 
     /// Records numbers.
@@ -38,14 +38,14 @@ impl Trace {
     pub fn event(&mut self, now: Duration, numbers: &[u64], text: fmt::Arguments<'_>) {
         self.number(&[now.as_nanos() as u64]);
         self.number(numbers);
-        if self.prints {
+        if self.verbose {
             println!("{:11.6}  {text}", now.as_secs_f64());
         }
     }
 
     /// Whether events are printed.
-    pub fn prints(&self) -> bool {
-        self.prints
+    pub fn verbose(&self) -> bool {
+        self.verbose
     }
 
     /// The hash of everything so far, and the number of records.

@@ -36,11 +36,11 @@ fn leader_changes_are_logged_as_in_etcd() {
     let mut sim = Sim::new(3, 38);
     let number = sim.elect();
     sim.agree();
-    let logged = |sim: &Sim, what: &str| {
+    let logged = |sim: &Sim, event: &str| {
         let leader = sim.handle(number).facts();
         let line = |member: u64| {
             let member = sim.handle(member).facts().member_id;
-            format!("INFO raft.node: {member:x} {what} {:x} at term {}", leader.member_id, leader.term)
+            format!("INFO raft.node: {member:x} {event} {:x} at term {}", leader.member_id, leader.term)
         };
         let mut logged = RAFT_LINES.take();
         logged.sort_unstable();
@@ -49,7 +49,7 @@ fn leader_changes_are_logged_as_in_etcd() {
         assert_eq!(logged, expected);
     };
     logged(&sim, "elected leader");
-    sim.cut = vec![1, 2, 3];
-    sim.pass(Duration::from_secs(3));
+    sim.isolated = vec![1, 2, 3];
+    sim.run_for(Duration::from_secs(3));
     logged(&sim, "lost leader");
 }

@@ -16,9 +16,9 @@ const MS: Duration = Duration::from_millis(1);
 
 /// Lets the leader start a transfer to an isolated member. The transfer cannot succeed, and remains pending for an
 /// election timeout. Returns its future, which must stay alive.
-fn hand_over_in_vain(world: &mut World, leader: u64) -> impl Future + use<> {
+fn start_stalled_transfer(world: &mut World, leader: u64) -> impl Future + use<> {
     let other = *world.members.keys().find(|number| **number != leader).unwrap();
-    world.cut = vec![other];
+    world.isolated = vec![other];
     let (handle, to) = (world.handle(leader), world.members[&other].id);
     let mut transfer = Box::pin(async move { handle.transfer_leader(to).await });
     assert!(world.poll(transfer.as_mut()).is_none());
@@ -28,36 +28,36 @@ fn hand_over_in_vain(world: &mut World, leader: u64) -> impl Future + use<> {
 /// While a leadership transfer is pending, raft refuses proposals. The leader must not retry its own within the same
 /// step, or that step never ends.
 #[test]
-fn a_step_ends_while_leadership_is_handed_over() {
+fn a_step_terminates_during_a_leadership_transfer() {
     let mut world = World::new(3, 1);
     while world.leader().is_none() {
-        world.pass(MS);
+        world.run_for(MS);
     }
     let leader = world.leader().unwrap();
-    let _transfer = hand_over_in_vain(&mut world, leader);
+    let _transfer = start_stalled_transfer(&mut world, leader);
     // The leader now wants to propose the cluster version.
     world.handle(leader).peer_event(PeerEvent::Versions { lowest: Some("3.7.4".into()) }).unwrap();
-    world.pass(3000 * MS);
-    world.cut.clear();
+    world.run_for(3000 * MS);
+    world.isolated.clear();
     world.elect();
     world.agree();
 }
 
 /// The same holds for the revocation of leases that expire during a pending transfer.
 #[test]
-fn a_lease_may_end_while_leadership_is_handed_over() {
+fn a_lease_may_expire_during_a_leadership_transfer() {
     let mut world = World::new(3, 3);
     let leader = world.elect();
     let handle = world.handle(leader);
     let request = LeaseGrantRequest { id: 7, ttl: 2 };
     world.run(async move { service::lease::grant(&handle, request).await }).unwrap();
-    world.pass(1800 * MS);
-    let _transfer = hand_over_in_vain(&mut world, leader);
-    world.pass(900 * MS);
-    assert!(world.handle(leader).leases().contains(&7), "nothing can be revoked now");
-    world.cut.clear();
+    world.run_for(1800 * MS);
+    let _transfer = start_stalled_transfer(&mut world, leader);
+    world.run_for(900 * MS);
+    assert!(world.handle(leader).leases().contains(&7), "a pending transfer blocks revocations");
+    world.isolated.clear();
     world.elect();
-    world.pass(6000 * MS);
+    world.run_for(6000 * MS);
     world.agree();
     assert!(world.members.keys().all(|number| !world.handle(*number).leases().contains(&7)));
 }
@@ -72,20 +72,20 @@ fn a_deposed_leader_renews_no_lease() {
     world.run(async move { service::lease::grant(&handle, request).await }).unwrap();
     world.agree();
     world.pause(leader, 5000 * MS);
-    world.pass(4900 * MS);
+    world.run_for(4900 * MS);
     let handle = world.handle(leader);
     let ttl = world.run(async move { handle.keep_alive(7).await }).unwrap();
     assert_eq!(ttl, 5);
-    world.pass(4500 * MS);
+    world.run_for(4500 * MS);
     let next = world.elect();
     assert_ne!(next, leader);
-    assert!(world.handle(next).leases().contains(&7), "it was promised for 5 seconds");
+    assert!(world.handle(next).leases().contains(&7), "the lease was renewed for 5 seconds");
 }
 
 /// While an alarm reports corrupt data, the leader must not revoke expired leases: each attempt would be refused, and
 /// fill the log with another entry.
 #[test]
-fn leases_that_end_do_not_fill_the_log_while_data_is_damaged() {
+fn expired_leases_do_not_fill_the_log_during_a_corrupt_alarm() {
     let mut world = World::new(3, 4);
     let leader = world.elect();
     let alarm = |action: AlarmAction| AlarmRequest {
@@ -102,21 +102,21 @@ fn leases_that_end_do_not_fill_the_log_while_data_is_damaged() {
         .unwrap();
     world.agree();
     let applied = world.handle(leader).facts().applied;
-    world.pass(9000 * MS);
+    world.run_for(9000 * MS);
     assert_eq!(world.handle(leader).facts().applied, applied);
     assert!(world.handle(leader).leases().contains(&7));
     let handle = world.handle(leader);
     world
         .run(async move { service::maintenance::alarm(&handle, alarm(AlarmAction::Deactivate)).await })
         .unwrap();
-    world.pass(1000 * MS);
+    world.run_for(1000 * MS);
     assert!(!world.handle(leader).leases().contains(&7));
 }
 
 /// A receiver must not acknowledge a snapshot before it has installed it. An etcd leader keeps its log for only 30
 /// seconds after the acknowledgement. A receiver that is slower would need another snapshot, again and again.
 #[test]
-fn a_snapshot_is_answered_when_a_store_is_made_of_it() {
+fn a_snapshot_is_acknowledged_only_after_installation() {
     let mut world = World::new(3, 6);
     let leader = world.elect();
     let lagging = leader % 3 + 1;
@@ -125,35 +125,35 @@ fn a_snapshot_is_answered_when_a_store_is_made_of_it() {
         let request = PutRequest { key: "key".into(), value: vec![7; 100].into(), ..PutRequest::default() };
         world.run(async move { service::kv::put(&handle, request).await }).unwrap();
     };
-    world.cut = vec![lagging];
+    world.isolated = vec![lagging];
     (0..200).for_each(|_| put(&mut world));
     let missed = world.handle(leader).facts().applied;
     // Background jobs of this member hang.
     world.members.get_mut(&lagging).unwrap().disk_faults.sync_time = Duration::MAX;
-    world.cut.clear();
+    world.isolated.clear();
     for _ in 0..200 {
         put(&mut world);
-        world.pass(300 * MS);
+        world.run_for(300 * MS);
     }
-    assert_eq!((world.delivered, world.installed), (0, 0));
+    assert_eq!((world.snapshots_acknowledged, world.snapshots_installed), (0, 0));
     assert!(world.handle(lagging).facts().applied < missed);
     world.members.get_mut(&lagging).unwrap().disk_faults.sync_time = Duration::ZERO;
     world.agree();
-    assert_eq!((world.delivered, world.installed), (1, 1), "it needs no other one");
+    assert_eq!((world.snapshots_acknowledged, world.snapshots_installed), (1, 1), "one snapshot is enough");
 }
 
 /// With swapped addresses, a message reaches its sender or the wrong member. Neither may conclude that it was removed,
 /// and end.
 #[test]
-fn members_with_swapped_addresses_go_on() {
+fn members_with_swapped_addresses_keep_running() {
     let mut world = World::new(3, 5);
     for other in 1..=3 {
         let leader = world.elect();
         let other = if other == leader { leader % 3 + 1 } else { other };
         world.misrouted = [(leader, other), (other, leader)].into();
-        let before = world.misdelivered;
-        world.pass(10_000 * MS);
-        assert!(world.misdelivered > before, "all messages reached the right member");
+        let before = world.messages_misdelivered;
+        world.run_for(10_000 * MS);
+        assert!(world.messages_misdelivered > before, "all messages reached the right member");
         assert!((1..=3).all(|number| world.is_up(number)));
         world.misrouted.clear();
     }
@@ -164,15 +164,15 @@ fn members_with_swapped_addresses_go_on() {
 /// A member is removed and added again with a new id, but has lost its data. It starts with its original id, learns
 /// that this one was removed, and ends. The others receive messages for the new id, and must continue.
 #[test]
-fn a_removed_member_that_lost_its_data_ends_alone() {
+fn a_wiped_removed_member_exits_without_stopping_its_peers() {
     let mut world = World::new(3, 7);
     let leader = world.elect();
     let lost = leader % 3 + 1;
     let (old, new) = (world.members[&lost].id, 7);
-    let again = Member { id: new, peer_urls: peer_urls(lost), ..Member::default() };
+    let readded = Member { id: new, peer_urls: peer_urls(lost), ..Member::default() };
     for (kind, id, context) in [
         (ConfChangeType::ConfChangeRemoveNode, old, None),
-        (ConfChangeType::ConfChangeAddNode, new, Some(members::encode(&again).into())),
+        (ConfChangeType::ConfChangeAddNode, new, Some(members::encode(&readded).into())),
     ] {
         let change =
             ConfChange { r#type: Some(kind.into()), node_id: Some(id), context, ..ConfChange::default() };
@@ -180,12 +180,12 @@ fn a_removed_member_that_lost_its_data_ends_alone() {
         world.run(async move { handle.propose_conf_change(change).await }).unwrap();
     }
     for _ in 0..5 {
-        world.pass(10_000 * MS);
-        assert!(!world.is_up(lost), "it was removed");
+        world.run_for(10_000 * MS);
+        assert!(!world.is_up(lost), "the removed member must exit");
         world.members.get_mut(&lost).unwrap().disk = SimDisk::new();
         world.start(lost);
     }
-    assert!(world.misdelivered > 0);
+    assert!(world.messages_misdelivered > 0);
     assert!((1..=3).all(|number| number == lost || world.is_up(number)));
     let handle = world.handle(leader);
     let put = PutRequest { key: "key".into(), ..PutRequest::default() };

@@ -33,13 +33,13 @@ fn find(bug: &str, seeds: u64) -> String {
     let stdout = String::from_utf8(output.stdout).unwrap();
     let found = stdout
         .split_once("FAILED")
-        .unwrap_or_else(|| panic!("{bug} is not found in {seeds} seeds: {stdout}"));
+        .unwrap_or_else(|| panic!("{bug} was not found in {seeds} seeds: {stdout}"));
     let lines: Vec<&str> = found.1.lines().take(3).collect();
     println!("{bug}:{}", lines.join("\n"));
     lines.join("\n")
 }
 
-macro_rules! found {
+macro_rules! planted_bugs {
     ($($test:ident: $bug:literal within $seeds:literal;)*) => {
         $(#[test]
         fn $test() {
@@ -48,20 +48,20 @@ macro_rules! found {
     };
 }
 
-found! {
-    an_answer_before_the_sync: "bugAckBeforeSync" within 100;
-    an_entry_that_is_applied_twice: "bugApplyTwice" within 5;
-    a_compaction_at_another_revision: "bugCompactElsewhere" within 20;
-    a_durable_tail_that_is_cut: "bugCutDurableTail" within 50;
-    an_event_that_a_watcher_misses: "bugDropEvent" within 20;
-    a_lease_that_ends_early: "bugExpireEarly" within 20;
-    half_a_snapshot: "bugHalfSnapshot" within 50;
-    a_change_of_the_group_that_is_lost: "bugLoseConfChange" within 50;
-    pages_that_are_used_again_too_early: "bugReusePagesEarly" within 100;
-    an_entry_that_a_start_skips: "bugSkipOnReplay" within 20;
-    a_read_without_a_read_index: "bugSkipReadIndex" within 20;
-    a_stale_read_on_a_deposed_leader: "bugStaleLeaseRead" within 100;
-    an_ignored_sync_failure: "bugSwallowFailedSync" within 200;
+planted_bugs! {
+    finds_an_ack_before_the_sync: "bugAckBeforeSync" within 100;
+    finds_an_entry_applied_twice: "bugApplyTwice" within 5;
+    finds_a_compaction_at_the_wrong_revision: "bugCompactElsewhere" within 20;
+    finds_a_truncated_durable_tail: "bugCutDurableTail" within 50;
+    finds_a_dropped_watch_event: "bugDropEvent" within 20;
+    finds_an_early_lease_expiry: "bugExpireEarly" within 20;
+    finds_a_partial_snapshot: "bugHalfSnapshot" within 50;
+    finds_a_lost_conf_change: "bugLoseConfChange" within 50;
+    finds_early_page_reuse: "bugReusePagesEarly" within 100;
+    finds_an_entry_skipped_on_replay: "bugSkipOnReplay" within 20;
+    finds_a_read_without_a_read_index: "bugSkipReadIndex" within 20;
+    finds_a_stale_read_on_a_deposed_leader: "bugStaleLeaseRead" within 100;
+    finds_an_ignored_sync_failure: "bugSwallowFailedSync" within 200;
 }
 
 /// A member votes, restarts, and gets a request for its vote from another candidate in the same term.
@@ -69,9 +69,9 @@ fn ask_twice_for_one_vote(seed: u64) {
     let mut world = World::new(3, seed);
     let first = world.elect();
     world.agree();
-    world.cut = vec![first];
+    world.isolated = vec![first];
     let second = loop {
-        world.pass(Duration::from_millis(1));
+        world.run_for(Duration::from_millis(1));
         if let Some(leader) = world.leader() {
             break leader;
         }
@@ -79,13 +79,13 @@ fn ask_twice_for_one_vote(seed: u64) {
     let voter = 6 - first - second;
     world.crash(voter, Crash::Killed);
     world.start(voter);
-    world.cut = vec![second];
-    world.pass(Duration::from_secs(10));
+    world.isolated = vec![second];
+    world.run_for(Duration::from_secs(10));
 }
 
 /// A fixed scenario, since this bug shows in few random runs.
 #[test]
-fn a_vote_that_is_forgotten() {
+fn finds_a_forgotten_vote() {
     const SEEDS: RangeInclusive<u64> = 1..=20;
     SEEDS.for_each(ask_twice_for_one_vote);
     trilith_failpoint::start(None, Some("bugForgetVote=return")).unwrap();

@@ -16,7 +16,7 @@ use trilith_sim::{Case, Report, minimize, run, try_run};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// How often a campaign prints its progress.
-const INTERVAL: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Simulates one cluster per seed. Without --seed, continues until it is interrupted or a limit is reached.
 #[derive(Parser, Debug)]
@@ -36,10 +36,10 @@ struct Flags {
     /// Print every event of the run. Needs --seed.
     #[arg(long)]
     trace: bool,
-    /// First seed of a campaign.
+    /// First seed to run.
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// Number of seeds in a campaign.
+    /// Number of seeds to run.
     #[arg(long, default_value_t = u64::MAX)]
     count: u64,
     /// Start no new run after this many seconds of real time.
@@ -51,10 +51,10 @@ struct Flags {
     /// Append each failing case to this file.
     #[arg(long)]
     keep: Option<PathBuf>,
-    /// Number of runs that may be used to reduce a failing case.
+    /// Maximum number of runs to spend on minimizing a failing case.
     #[arg(long, default_value_t = 150)]
     tries: usize,
-    /// Stop a campaign after this many failing cases.
+    /// Stop after this many failing cases.
     #[arg(long, default_value_t = 10)]
     failures: u64,
 }
@@ -77,7 +77,7 @@ struct Totals {
     answered: u64,
     revisions: i64,
     starts: u64,
-    installed: u64,
+    snapshots_installed: u64,
     faults: u64,
     joined: u64,
 }
@@ -85,17 +85,17 @@ struct Totals {
 impl Totals {
     fn add(&mut self, report: &Report) {
         self.runs += 1;
-        self.simulated += report.simulated;
-        self.answered += report.answered;
+        self.simulated += report.simulated_time;
+        self.answered += report.requests_answered;
         self.revisions += report.revisions;
-        self.starts += report.starts;
-        self.installed += report.installed;
-        self.faults += report.counts.faults;
-        self.joined += report.counts.joined;
+        self.starts += report.member_starts;
+        self.snapshots_installed += report.snapshots_installed;
+        self.faults += report.counts.faults_injected;
+        self.joined += report.counts.members_joined;
     }
 
-    fn print(&self, began: Instant, jobs: usize) {
-        let (simulated, real) = (self.simulated.as_secs_f64(), began.elapsed().as_secs_f64());
+    fn print(&self, started_at: Instant, jobs: usize) {
+        let (simulated, real) = (self.simulated.as_secs_f64(), started_at.elapsed().as_secs_f64());
         println!(
             "{} runs, {} failed; {simulated:.0} s simulated, {:.0} per second and thread; {} answers, {} revisions, \
              {} faults, {} starts, {} snapshots installed, {} members joined",
@@ -106,7 +106,7 @@ impl Totals {
             self.revisions,
             self.faults,
             self.starts,
-            self.installed,
+            self.snapshots_installed,
             self.joined,
         );
     }
@@ -120,7 +120,7 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     match flags.seed {
-        Some(seed) => repeat(&flags, seed),
+        Some(seed) => replay(&flags, seed),
         None => campaign(&flags),
     }
 }
@@ -129,9 +129,9 @@ fn case(flags: &Flags, seed: u64) -> Case {
     Case { seed, members: flags.members, seconds: flags.seconds, steps: flags.steps.clone() }
 }
 
-fn repeat(flags: &Flags, seed: u64) -> ExitCode {
+fn replay(flags: &Flags, seed: u64) -> ExitCode {
     if flags.trace {
-        log::set_logger(&Lines).expect("there is no other logger");
+        log::set_logger(&StdoutLogger).expect("there is no other logger");
         log::set_max_level(log::LevelFilter::Info);
     }
     // If a check fails, the panic's message follows the last event.
@@ -143,14 +143,14 @@ fn repeat(flags: &Flags, seed: u64) -> ExitCode {
 fn campaign(flags: &Flags) -> ExitCode {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = flags.jobs.unwrap_or(cores);
-    let began = Instant::now();
+    let started_at = Instant::now();
     let limit = Duration::from_secs(flags.limit);
-    let (next, sum) = (AtomicU64::new(0), Mutex::new((Totals::default(), began)));
+    let (next, totals) = (AtomicU64::new(0), Mutex::new((Totals::default(), started_at)));
     let work = || {
-        while began.elapsed() < limit {
+        while started_at.elapsed() < limit {
             let number = next.fetch_add(1, Ordering::Relaxed);
             if number >= flags.count
-                || sum.lock().expect("no holder of this lock panics").0.failed >= flags.failures
+                || totals.lock().expect("no holder of this lock panics").0.failed >= flags.failures
             {
                 return;
             }
@@ -158,13 +158,13 @@ fn campaign(flags: &Flags) -> ExitCode {
             let outcome = try_run(&case);
             let failed = outcome.as_ref().err().cloned();
             {
-                let (sum, printed_at) = &mut *sum.lock().expect("no holder of this lock panics");
+                let (totals, printed_at) = &mut *totals.lock().expect("no holder of this lock panics");
                 match &outcome {
-                    Ok(report) => sum.add(report),
-                    Err(_) => sum.failed += 1,
+                    Ok(report) => totals.add(report),
+                    Err(_) => totals.failed += 1,
                 }
-                if printed_at.elapsed() >= INTERVAL {
-                    sum.print(began, jobs);
+                if printed_at.elapsed() >= PROGRESS_INTERVAL {
+                    totals.print(started_at, jobs);
                     *printed_at = Instant::now();
                 }
             }
@@ -174,46 +174,46 @@ fn campaign(flags: &Flags) -> ExitCode {
         }
     };
     std::thread::scope(|scope| (0..jobs).for_each(|_| drop(scope.spawn(work))));
-    let (sum, _) = sum.into_inner().expect("no holder of this lock panics");
-    sum.print(began, jobs);
-    if sum.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let (totals, _) = totals.into_inner().expect("no holder of this lock panics");
+    totals.print(started_at, jobs);
+    if totals.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Prints a failed case, reduces it, and prints the command that repeats it.
 fn report(flags: &Flags, case: &Case, message: String) {
     println!("FAILED {case}\n  {}", message.replace('\n', "\n  "));
-    let (shorter, message) = minimize(case, message, flags.tries);
-    let command = format!("cargo run --profile simulate -p trilith-sim -- {shorter} --trace");
+    let (minimized, message) = minimize(case, message, flags.tries);
+    let command = format!("cargo run --profile simulate -p trilith-sim -- {minimized} --trace");
     println!("SHORTER {command}\n  {}", message.replace('\n', "\n  "));
     let Some(path) = &flags.keep else { return };
-    let kept = std::fs::OpenOptions::new().create(true).append(true).open(path);
+    let opened = std::fs::OpenOptions::new().create(true).append(true).open(path);
     let line = format!("{case}\n{command}\n{message}\n\n");
-    if let Err(error) = kept.and_then(|mut file| file.write_all(line.as_bytes())) {
+    if let Err(error) = opened.and_then(|mut file| file.write_all(line.as_bytes())) {
         eprintln!("{}: {error}", path.display());
     }
 }
 
 /// Prints the members' log lines between the events.
-struct Lines;
+struct StdoutLogger;
 
-impl log::Log for Lines {
+impl log::Log for StdoutLogger {
     fn enabled(&self, _: &log::Metadata<'_>) -> bool {
         true
     }
 
     fn log(&self, record: &log::Record<'_>) {
         let mut line = format!("{:13}| {}", "", record.args());
-        // `Pairs` returns no errors.
-        let _ = record.key_values().visit(&mut Pairs(&mut line));
+        // `FieldWriter` returns no errors.
+        let _ = record.key_values().visit(&mut FieldWriter(&mut line));
         println!("{line}");
     }
 
     fn flush(&self) {}
 }
 
-struct Pairs<'l>(&'l mut String);
+struct FieldWriter<'l>(&'l mut String);
 
-impl<'kvs> log::kv::VisitSource<'kvs> for Pairs<'_> {
+impl<'kvs> log::kv::VisitSource<'kvs> for FieldWriter<'_> {
     fn visit_pair(
         &mut self,
         key: log::kv::Key<'kvs>,

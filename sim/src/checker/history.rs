@@ -16,32 +16,32 @@ pub struct History {
     /// All changes in order.
     changes: Vec<Change>,
     /// Where the changes of each revision begin, from revision 2 on.
-    begins: Vec<usize>,
+    offsets: Vec<usize>,
     /// When each revision was first applied.
-    at: Vec<Duration>,
+    applied_at: Vec<Duration>,
     /// The versions of each key: revision, and the pair (None if deleted).
     keys: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
 }
 
 /// The first revision with changes; revision 1 is the empty store.
-const FIRST: i64 = 2;
+const FIRST_REVISION: i64 = 2;
 
 fn position(revision: i64) -> usize {
-    usize::try_from(revision - FIRST).unwrap_or(0)
+    usize::try_from(revision - FIRST_REVISION).unwrap_or(0)
 }
 
 impl History {
     /// The newest revision that any member has applied.
     pub fn revision(&self) -> i64 {
-        self.begins.len() as i64 + FIRST - 1
+        self.offsets.len() as i64 + FIRST_REVISION - 1
     }
 
     /// Adds a change. It belongs to the newest revision, or to the one after it.
     pub fn add(&mut self, now: Duration, change: Change) {
         if change.revision.main > self.revision() {
             assert_eq!(change.revision.main, self.revision() + 1, "a revision is missing before {change:?}");
-            self.begins.push(self.changes.len());
-            self.at.push(now);
+            self.offsets.push(self.changes.len());
+            self.applied_at.push(now);
         }
         let kv = KeyValue::decode(change.kv.clone()).expect("a stored pair decodes");
         let versions = self.keys.entry(change.key.clone()).or_default();
@@ -50,23 +50,23 @@ impl History {
     }
 
     /// The changes of a revision.
-    pub fn of(&self, revision: i64) -> &[Change] {
-        if !(FIRST..=self.revision()).contains(&revision) {
+    pub fn changes_at(&self, revision: i64) -> &[Change] {
+        if !(FIRST_REVISION..=self.revision()).contains(&revision) {
             return &[];
         }
-        let end = self.begins.get(position(revision) + 1).copied().unwrap_or(self.changes.len());
-        &self.changes[self.begins[position(revision)]..end]
+        let end = self.offsets.get(position(revision) + 1).copied().unwrap_or(self.changes.len());
+        &self.changes[self.offsets[position(revision)]..end]
     }
 
     /// All changes from a revision on.
     pub fn since(&self, revision: i64) -> &[Change] {
-        let begin = self.begins.get(position(revision)).copied().unwrap_or(self.changes.len());
+        let begin = self.offsets.get(position(revision)).copied().unwrap_or(self.changes.len());
         &self.changes[begin..]
     }
 
     /// When a revision was first applied.
     pub fn when(&self, revision: i64) -> Duration {
-        self.at.get(position(revision)).copied().unwrap_or_default()
+        self.applied_at.get(position(revision)).copied().unwrap_or_default()
     }
 
     /// The pair of a key at a revision.
@@ -91,10 +91,10 @@ fn newest(versions: &[(i64, Option<KeyValue>)], revision: i64) -> Option<&KeyVal
 }
 
 /// Whether a key range, in the wire format, contains a key.
-pub fn range_contains(key: &[u8], end: &[u8], what: &[u8]) -> bool {
+pub fn range_contains(key: &[u8], end: &[u8], candidate: &[u8]) -> bool {
     match end {
-        [] => what == key,
-        [0] => what >= key,
-        end => what >= key && what < end,
+        [] => candidate == key,
+        [0] => candidate >= key,
+        end => candidate >= key && candidate < end,
     }
 }

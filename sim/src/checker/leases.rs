@@ -27,13 +27,13 @@ struct Lease {
     /// When the last call about the lease ended.
     touched: Duration,
     /// The earliest permitted end.
-    until: Duration,
+    promised_until: Duration,
     /// The sum of all clock jumps before the last promise.
     jumps: Duration,
     /// A client has revoked it.
-    given_up: bool,
+    abandoned: bool,
     /// When it first appeared in the store. This may be long after its client gave up.
-    begun: Option<Duration>,
+    granted_at: Option<Duration>,
     ended: Option<Duration>,
 }
 
@@ -79,16 +79,17 @@ impl Leases {
     /// `jumps` is the sum of all clock jumps at that time.
     pub fn promised(&mut self, id: i64, (requested, jumps): (Duration, Duration), ttl: i64) {
         let lease = self.leases.entry(id).or_default();
-        let until = requested + Duration::from_secs(ttl.max(0) as u64) * (100 - MAX_DRIFT_PERCENT) / 100;
-        if until > lease.until {
-            (lease.until, lease.jumps) = (until, jumps);
+        let promised_until =
+            requested + Duration::from_secs(ttl.max(0) as u64) * (100 - MAX_DRIFT_PERCENT) / 100;
+        if promised_until > lease.promised_until {
+            (lease.promised_until, lease.jumps) = (promised_until, jumps);
         }
         self.check(id);
     }
 
     /// A client revokes a lease.
-    pub fn given_up(&mut self, id: i64) {
-        self.leases.entry(id).or_default().given_up = true;
+    pub fn abandoned(&mut self, id: i64) {
+        self.leases.entry(id).or_default().abandoned = true;
     }
 
     /// The clock of a member has jumped ahead.
@@ -104,7 +105,7 @@ impl Leases {
         if Alarms::restore(view).is_ok_and(|alarms| alarms.is_active(AlarmType::Corrupt)) {
             self.stable_since = self.stable_since.map(|since| since.max(now));
         }
-        let mut over = Vec::new();
+        let mut ended_ids = Vec::new();
         let mut all_read = true;
         for (id, lease) in self.leases.iter_mut().filter(|(_, lease)| lease.ended.is_none()) {
             // If a damaged member cannot read a lease, another member will show it.
@@ -113,15 +114,15 @@ impl Leases {
                 continue;
             };
             if found.is_some() {
-                lease.begun.get_or_insert(now);
-            } else if let Some(begun) = lease.begun {
+                lease.granted_at.get_or_insert(now);
+            } else if let Some(granted_at) = lease.granted_at {
                 lease.ended = Some(now);
-                over.push(*id);
+                ended_ids.push(*id);
                 let ttl = Duration::from_secs(lease.ttl as u64) * 102 / 100;
-                let late = |since: Duration| now > since.max(lease.touched).max(begun) + ttl + GRACE;
+                let late = |since: Duration| now > since.max(lease.touched).max(granted_at) + ttl + GRACE;
                 assert!(
                     !self.stable_since.is_some_and(late),
-                    "lease {id} of {} s ends late: {now:?}",
+                    "lease {id} of {} s expired too late, at {now:?}",
                     lease.ttl
                 );
             }
@@ -129,16 +130,19 @@ impl Leases {
         if all_read {
             self.observed_index = index;
         }
-        for id in over {
+        for id in ended_ids {
             self.check(id);
         }
     }
 
     fn check(&self, id: i64) {
         let lease = &self.leases[&id];
-        let Some(ended) = lease.ended.filter(|_| !lease.given_up) else { return };
-        let until = lease.until.saturating_sub(self.jumps - lease.jumps);
-        assert!(ended >= until, "lease {id} ended at {ended:?}, and was promised until {until:?}");
+        let Some(ended) = lease.ended.filter(|_| !lease.abandoned) else { return };
+        let promised_until = lease.promised_until.saturating_sub(self.jumps - lease.jumps);
+        assert!(
+            ended >= promised_until,
+            "lease {id} ended at {ended:?}, but was promised until {promised_until:?}"
+        );
     }
 
     /// Whether a lease has ended.
@@ -148,7 +152,8 @@ impl Leases {
 
     /// The leases that exist.
     pub fn alive(&self) -> Vec<i64> {
-        let alive = self.leases.iter().filter(|(_, lease)| lease.begun.is_some() && lease.ended.is_none());
+        let alive =
+            self.leases.iter().filter(|(_, lease)| lease.granted_at.is_some() && lease.ended.is_none());
         alive.map(|(id, _)| *id).collect()
     }
 }

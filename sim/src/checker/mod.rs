@@ -34,7 +34,7 @@ pub(crate) const FIRST_KEY: &[u8] = b"k";
 
 /// Up to where a member was checked.
 #[derive(Debug, Clone, Copy, Default)]
-struct Seen {
+struct CheckedUpTo {
     applied: u64,
     revision: i64,
 }
@@ -52,7 +52,7 @@ pub struct Checker {
     leaders: BTreeMap<u64, u64>,
     /// The term of each applied entry, by index; 0 if no member was observed there.
     terms: Vec<u64>,
-    seen: BTreeMap<u64, Seen>,
+    seen: BTreeMap<u64, CheckedUpTo>,
     /// HashKV by compacted and current revision, and the member that had it first.
     hashes: BTreeMap<(i64, i64), (u32, u64)>,
     /// Membership, leases and alarms by the index of the last applied entry, and the member that had them first.
@@ -91,22 +91,22 @@ impl Checker {
         }
         let root = handle.root();
         let (index, term) = root.applied();
-        self.note_term(member, index, term);
+        self.check_term(member, index, term);
         let view = root.view();
         let from = seen.map_or(1, |seen| seen.revision) + 1;
-        if !self.follow(now, member, view, from) {
+        if !self.check_revisions(now, member, view, from) {
             assert!(damaged, "member {member} cannot read its store");
             // It may be the first to answer with the newest revisions, and those may still be readable.
             let new = self.history.revision() + 1;
-            if view.revision() >= new && !self.follow(now, member, view, new) {
+            if view.revision() >= new && !self.check_revisions(now, member, view, new) {
                 return;
             }
         }
         self.leases.observe(now, index, view);
-        self.seen.insert(member, Seen { applied: facts.applied, revision: view.revision() });
+        self.seen.insert(member, CheckedUpTo { applied: facts.applied, revision: view.revision() });
     }
 
-    fn note_term(&mut self, member: u64, index: u64, term: u64) {
+    fn check_term(&mut self, member: u64, index: u64, term: u64) {
         if self.terms.len() <= index as usize {
             self.terms.resize(index as usize + 1, 0);
         }
@@ -119,12 +119,12 @@ impl Checker {
 
     /// Compares a member's new revisions with the history, and adds those that no other member had. Returns false and
     /// changes nothing if the member cannot read them.
-    fn follow(&mut self, now: Duration, member: u64, view: View<'_>, from: i64) -> bool {
+    fn check_revisions(&mut self, now: Duration, member: u64, view: View<'_>, from: i64) -> bool {
         let (revision, compacted) = (view.revision(), view.compact_revision());
         let new_from = self.history.revision() + 1;
         // A compaction may have removed some of the older changes.
-        let whole_from = from.max(compacted + 1);
-        let mut expected = self.history.since(whole_from).len();
+        let uncompacted_from = from.max(compacted + 1);
+        let mut expected = self.history.since(uncompacted_from).len();
         let expected_end = self.history.since(revision + 1).len();
         let Ok(changes) = view.changes(from, revision).and_then(Iterator::collect::<Result<Vec<_>, _>>)
         else {
@@ -134,11 +134,11 @@ impl Checker {
             let main = change.revision.main;
             if main >= new_from {
                 self.history.add(now, change);
-            } else if main < whole_from {
-                let known = self.history.of(main).contains(&change);
+            } else if main < uncompacted_from {
+                let known = self.history.changes_at(main).contains(&change);
                 assert!(known, "member {member} holds {change:?}, which no other member has");
             } else {
-                let all = self.history.since(whole_from);
+                let all = self.history.since(uncompacted_from);
                 // Counted from the end: no change is added to the history until all old ones were compared.
                 let known = all.get(all.len() - expected);
                 assert_eq!(
@@ -150,7 +150,7 @@ impl Checker {
             }
         }
         let missing = if new_from <= revision { expected } else { expected - expected_end };
-        assert_eq!(missing, 0, "member {member} has not got all changes up to revision {revision}");
+        assert_eq!(missing, 0, "member {member} is missing changes up to revision {revision}");
         for revision in new_from..=self.history.revision() {
             self.requests.explain(&self.history, revision);
         }
@@ -167,7 +167,10 @@ impl Checker {
         };
         trace.number(&[u64::from(hash), revision as u64]);
         let (known, first_member) = *self.hashes.entry((compacted, revision)).or_insert((hash, member));
-        assert_eq!(known, hash, "HashKV of members {first_member} and {member} at revision {revision}");
+        assert_eq!(
+            known, hash,
+            "HashKV differs on members {first_member} and {member} at revision {revision}"
+        );
         let index = root.applied().0;
         let (known, first_member) =
             self.metadata_by_index.entry(index).or_insert_with(|| (metadata.clone(), member));
@@ -186,12 +189,16 @@ impl Checker {
 /// The membership, leases and alarms of a member as text. Panics if raft's configuration differs from the list of
 /// members.
 fn metadata(view: View<'_>) -> Result<Vec<u8>, trilith_engine::StoreError> {
-    let mut group = members::conf_state(view)?;
-    group.voters.sort_unstable();
-    group.learners.sort_unstable();
+    let mut conf_state = members::conf_state(view)?;
+    conf_state.voters.sort_unstable();
+    conf_state.learners.sort_unstable();
     let list = members::list(view)?;
     let ids = |learners| list.iter().filter(|m| m.is_learner == learners).map(|m| m.id).collect::<Vec<_>>();
-    assert_eq!((&group.voters, &group.learners), (&ids(false), &ids(true)), "raft's group and the members");
+    assert_eq!(
+        (&conf_state.voters, &conf_state.learners),
+        (&ids(false), &ids(true)),
+        "raft's conf state differs from the member list"
+    );
     let mut all = format!("compacted {}\n", view.compact_revision()).into_bytes();
     for tree in [TreeId::Members, TreeId::MembersRemoved, TreeId::Lease, TreeId::Alarm, TreeId::Cluster] {
         let mut cursor = view.seek(tree, b"")?;

@@ -18,30 +18,30 @@ use super::history::{History, range_contains};
 pub(super) struct Model<'t> {
     history: &'t History,
     /// The revision of the initial state. Changes get the next one.
-    before: i64,
+    base_revision: i64,
     /// Keys that the request has changed so far, with their new pairs.
-    over: BTreeMap<Bytes, Option<KeyValue>>,
+    overlay: BTreeMap<Bytes, Option<KeyValue>>,
     /// All changes in order: each key with its new pair.
     pub(super) changes: Vec<(Bytes, Option<KeyValue>)>,
 }
 
 impl<'t> Model<'t> {
     /// Starts with the state of a revision.
-    pub(super) fn on(history: &'t History, before: i64) -> Model<'t> {
-        Model { history, before, over: BTreeMap::new(), changes: Vec::new() }
+    pub(super) fn on(history: &'t History, base_revision: i64) -> Model<'t> {
+        Model { history, base_revision, overlay: BTreeMap::new(), changes: Vec::new() }
     }
 
     fn get(&self, key: &[u8]) -> Option<KeyValue> {
-        match self.over.get(key) {
+        match self.overlay.get(key) {
             Some(changed) => changed.clone(),
-            None => self.history.get(key, self.before).cloned(),
+            None => self.history.get(key, self.base_revision).cloned(),
         }
     }
 
     fn interval(&self, key: &[u8], end: &[u8]) -> Vec<KeyValue> {
-        let old = self.history.range(key, end, self.before).into_iter();
+        let old = self.history.range(key, end, self.base_revision).into_iter();
         let mut pairs: BTreeMap<Bytes, KeyValue> = old.map(|kv| (kv.key.clone(), kv.clone())).collect();
-        for (changed, kv) in self.over.iter().filter(|(changed, _)| range_contains(key, end, changed)) {
+        for (changed, kv) in self.overlay.iter().filter(|(changed, _)| range_contains(key, end, changed)) {
             match kv {
                 Some(kv) => drop(pairs.insert(changed.clone(), kv.clone())),
                 None => drop(pairs.remove(changed)),
@@ -51,14 +51,14 @@ impl<'t> Model<'t> {
     }
 
     fn change(&mut self, key: Bytes, kv: Option<KeyValue>) {
-        self.over.insert(key.clone(), kv.clone());
+        self.overlay.insert(key.clone(), kv.clone());
         self.changes.push((key, kv));
     }
 
     /// Evaluates a put.
     pub(super) fn put(&mut self, request: &pb::PutRequest) -> pb::PutResponse {
         let old = self.get(&request.key);
-        let revision = self.before + 1;
+        let revision = self.base_revision + 1;
         self.change(
             request.key.clone(),
             Some(KeyValue {
@@ -75,15 +75,15 @@ impl<'t> Model<'t> {
 
     /// Evaluates a DeleteRange.
     pub(super) fn delete(&mut self, request: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
-        let gone = self.interval(&request.key, &request.range_end);
-        for kv in &gone {
+        let removed = self.interval(&request.key, &request.range_end);
+        for kv in &removed {
             self.change(kv.key.clone(), None);
         }
-        let deleted = gone.len() as i64;
+        let deleted = removed.len() as i64;
         pb::DeleteRangeResponse {
             header: None,
             deleted,
-            prev_kvs: if request.prev_kv { gone } else { Vec::new() },
+            prev_kvs: if request.prev_kv { removed } else { Vec::new() },
         }
     }
 
@@ -106,17 +106,17 @@ impl<'t> Model<'t> {
 
     /// Evaluates a transaction. All comparisons, also those of nested transactions, use the state before it.
     pub(super) fn txn(&mut self, request: &pb::TxnRequest) -> pb::TxnResponse {
-        let path = self.decide(request);
+        let path = self.choose_branches(request);
         self.run(request, &mut path.into_iter())
     }
 
     /// Which branches are taken: of the transaction, then of those nested in its taken branch, in order.
-    fn decide(&self, request: &pb::TxnRequest) -> Vec<bool> {
-        let succeeded = request.compare.iter().all(|compare| self.compares(compare));
+    fn choose_branches(&self, request: &pb::TxnRequest) -> Vec<bool> {
+        let succeeded = request.compare.iter().all(|compare| self.evaluate_compare(compare));
         let mut path = vec![succeeded];
         for op in if succeeded { &request.success } else { &request.failure } {
             if let Some(Op::RequestTxn(nested)) = &op.request {
-                path.extend(self.decide(nested));
+                path.extend(self.choose_branches(nested));
             }
         }
         path
@@ -139,9 +139,9 @@ impl<'t> Model<'t> {
     }
 
     /// Evaluates a comparison on a single key.
-    fn compares(&self, compare: &pb::Compare) -> bool {
+    fn evaluate_compare(&self, compare: &pb::Compare) -> bool {
         let kv = self.get(&compare.key);
-        let number = |of: fn(&KeyValue) -> i64| kv.as_ref().map_or(0, of);
+        let number = |field: fn(&KeyValue) -> i64| kv.as_ref().map_or(0, field);
         let ordering = match (CompareTarget::try_from(compare.target), &compare.target_union) {
             (Ok(CompareTarget::Version), Some(TargetUnion::Version(v))) => number(|kv| kv.version).cmp(v),
             (Ok(CompareTarget::Create), Some(TargetUnion::CreateRevision(v))) => {
@@ -154,7 +154,7 @@ impl<'t> Model<'t> {
                 Some(kv) => kv.value.cmp(v),
                 None => return false,
             },
-            other => panic!("the load compares nothing like {other:?}"),
+            other => panic!("the model does not support the comparison {other:?}"),
         };
         match CompareResult::try_from(compare.result) {
             Ok(CompareResult::Equal) => ordering.is_eq(),

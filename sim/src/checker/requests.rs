@@ -64,7 +64,7 @@ struct Record {
     min_revision: i64,
     outcome: Outcome,
     /// The revision that the request created.
-    made: Option<i64>,
+    created: Option<i64>,
 }
 
 /// All requests of a run.
@@ -103,7 +103,7 @@ impl Requests {
             request,
             min_revision: self.seen_revision,
             outcome: Outcome::Open,
-            made: None,
+            created: None,
         });
         self.records.len() - 1
     }
@@ -113,16 +113,16 @@ impl Requests {
         let record = &mut self.records[number];
         record.outcome = outcome;
         self.unknown += u64::from(outcome == Outcome::Unknown);
-        let Record { request, made, .. } = record;
+        let Record { request, created, .. } = record;
         assert!(
-            outcome != Outcome::Refused || made.is_none(),
-            "request {number} was refused, and made revision {made:?}: {request:?}"
+            outcome != Outcome::Refused || created.is_none(),
+            "request {number} was refused, but created revision {created:?}: {request:?}"
         );
     }
 
     /// Finds the request that created a new revision, by the values that it has put.
     pub fn explain(&mut self, history: &History, revision: i64) {
-        let changes = history.of(revision);
+        let changes = history.changes_at(revision);
         // Tests that drive the world call members directly. Locks and elections have their own checks.
         if self.records.is_empty() || changes.iter().all(|change| change.key < super::FIRST_KEY) {
             return;
@@ -134,25 +134,28 @@ impl Requests {
         };
         let record =
             self.records.get_mut(number).unwrap_or_else(|| panic!("no request explains {changes:?}"));
-        let before = record.made.replace(revision);
+        let before = record.created.replace(revision);
         assert_eq!(before, None, "request {number} was executed again at revision {revision}");
         assert!(
             record.outcome != Outcome::Refused,
-            "request {number} was refused, and makes revision {revision}"
+            "request {number} was refused, but created revision {revision}"
         );
         assert!(
             record.min_revision < revision,
-            "request {number} made {revision}, and began after {}",
+            "request {number} created revision {revision}, but began after revision {}",
             record.min_revision
         );
         let (changed, _) = evaluate(history, &record.request, revision - 1);
-        same_changes(number, revision, changes, &changed);
+        assert_changes(number, revision, changes, &changed);
     }
 
     /// Checks an answer. `revision` is that of its header.
     pub fn answer(&mut self, history: &History, number: usize, revision: i64, answer: &Answer) {
         let newest = history.revision();
-        assert!(revision <= newest, "request {number} was answered from revision {revision} of {newest}");
+        assert!(
+            revision <= newest,
+            "request {number} was answered at revision {revision}, but the newest is {newest}"
+        );
         self.answered += 1;
         let record = &mut self.records[number];
         record.outcome = Outcome::Done;
@@ -160,7 +163,7 @@ impl Requests {
             let fresh = range.serializable || revision >= record.min_revision;
             assert!(
                 fresh,
-                "read {number} is of revision {revision}, and began after {}",
+                "stale read: request {number} saw revision {revision}, but began after revision {}",
                 record.min_revision
             );
             let at = if range.revision > 0 { range.revision } else { revision };
@@ -169,29 +172,29 @@ impl Requests {
             self.observe(revision);
             return;
         }
-        if record.made.is_none() && self.unclaimed.contains(&revision) && record.min_revision < revision {
+        if record.created.is_none() && self.unclaimed.contains(&revision) && record.min_revision < revision {
             let (changed, expected) = evaluate(history, &record.request, revision - 1);
-            if expected == *answer && changes_are(history.of(revision), &changed) {
-                record.made = Some(revision);
+            if expected == *answer && changes_match(history.changes_at(revision), &changed) {
+                record.created = Some(revision);
                 self.unclaimed.retain(|unclaimed| *unclaimed != revision);
             }
         }
-        let before = if record.made.is_some() { revision - 1 } else { revision };
+        let before = if record.created.is_some() { revision - 1 } else { revision };
         let (changed, expected) = evaluate(history, &record.request, before);
         assert_eq!(*answer, expected, "request {number} on revision {before}: {:?}", record.request);
-        match record.made {
-            Some(made) => {
-                assert_eq!(made, revision, "request {number} made another revision than its answer says")
+        match record.created {
+            Some(created) => {
+                assert_eq!(created, revision, "request {number} was answered with the wrong revision")
             }
             None => {
                 assert!(
                     changed.is_empty(),
-                    "request {number} changes nothing, and answers as if: {answer:?}"
+                    "request {number} created no revision, but its answer implies a change: {answer:?}"
                 );
                 let min_revision = record.min_revision;
                 assert!(
                     revision >= min_revision,
-                    "request {number} saw revision {revision}, and began after {min_revision}"
+                    "request {number} saw revision {revision}, but began after revision {min_revision}"
                 );
             }
         }
@@ -203,30 +206,30 @@ impl Requests {
         let mut unclaimed = std::mem::take(&mut self.unclaimed);
         unclaimed.retain(|revision| !is_end_of_lease(history, leases, *revision));
         let candidates: Vec<Vec<usize>> =
-            unclaimed.iter().map(|revision| self.may_have_made(history, *revision)).collect();
-        let mut made = BTreeMap::new();
+            unclaimed.iter().map(|revision| self.candidates_for(history, *revision)).collect();
+        let mut matching = BTreeMap::new();
         for (at, revision) in unclaimed.iter().enumerate() {
-            let found = match_one(at, &candidates, &mut made, &mut BTreeSet::new());
-            let (changes, candidates) = (history.of(*revision), &candidates[at]);
+            let found = match_one(at, &candidates, &mut matching, &mut BTreeSet::new());
+            let (changes, candidates) = (history.changes_at(*revision), &candidates[at]);
             assert!(
                 found,
-                "no request explains revision {revision}, requests {candidates:?} made others: {changes:?}"
+                "no request explains revision {revision}; candidates {candidates:?} created others: {changes:?}"
             );
         }
-        for (number, at) in made {
-            self.records[number].made = Some(unclaimed[at]);
+        for (number, at) in matching {
+            self.records[number].created = Some(unclaimed[at]);
         }
     }
 
     /// The requests without an answer whose changes are those of this revision.
-    fn may_have_made(&self, history: &History, revision: i64) -> Vec<usize> {
-        let changes = history.of(revision);
+    fn candidates_for(&self, history: &History, revision: i64) -> Vec<usize> {
+        let changes = history.changes_at(revision);
         let candidates = |record: &Record| {
-            let open = matches!(record.outcome, Outcome::Unknown | Outcome::Open) && record.made.is_none();
+            let open = matches!(record.outcome, Outcome::Unknown | Outcome::Open) && record.created.is_none();
             open && record.min_revision < revision
                 // A cheap test that excludes most requests before the full comparison.
                 && may_delete(&record.request, &changes[0].key)
-                && changes_are(changes, &evaluate(history, &record.request, revision - 1).0)
+                && changes_match(changes, &evaluate(history, &record.request, revision - 1).0)
         };
         self.records
             .iter()
@@ -257,20 +260,21 @@ fn txn_may_delete(txn: &pb::TxnRequest, key: &[u8]) -> bool {
 }
 
 /// Assigns a request to a revision. If all candidates are taken, reassigns other revisions (bipartite matching).
-/// `candidates` has the candidates of each revision, `made` the revision of each assigned request.
+/// `candidates` has the candidates of each revision, `matching` the revision of each assigned request.
 fn match_one(
     revision: usize,
     candidates: &[Vec<usize>],
-    made: &mut BTreeMap<usize, usize>,
+    matching: &mut BTreeMap<usize, usize>,
     tried: &mut BTreeSet<usize>,
 ) -> bool {
     candidates[revision].iter().any(|request| {
         if !tried.insert(*request) {
             return false;
         }
-        let free = made.get(request).copied().is_none_or(|other| match_one(other, candidates, made, tried));
+        let free =
+            matching.get(request).copied().is_none_or(|other| match_one(other, candidates, matching, tried));
         if free {
-            made.insert(*request, revision);
+            matching.insert(*request, revision);
         }
         free
     })
@@ -301,7 +305,7 @@ fn evaluate(
     (model.changes, answer)
 }
 
-fn changes_are(changes: &[Change], expected: &[(bytes::Bytes, Option<KeyValue>)]) -> bool {
+fn changes_match(changes: &[Change], expected: &[(bytes::Bytes, Option<KeyValue>)]) -> bool {
     let same = |(change, (key, kv)): (&Change, &(bytes::Bytes, Option<KeyValue>))| {
         let found = (!change.deleted).then(|| KeyValue::decode(change.kv.clone()).ok()).flatten();
         change.key == *key && found == *kv
@@ -309,19 +313,19 @@ fn changes_are(changes: &[Change], expected: &[(bytes::Bytes, Option<KeyValue>)]
     changes.len() == expected.len() && changes.iter().zip(expected).all(same)
 }
 
-fn same_changes(
+fn assert_changes(
     number: usize,
     revision: i64,
     changes: &[Change],
     expected: &[(bytes::Bytes, Option<KeyValue>)],
 ) {
-    let same = changes_are(changes, expected);
-    assert!(same, "request {number} made revision {revision} with {changes:?}, and should with {expected:?}");
+    let same = changes_match(changes, expected);
+    assert!(same, "request {number} created revision {revision} with {changes:?}, expected {expected:?}");
 }
 
 /// Whether a revision deletes the keys of a lease that has ended.
 fn is_end_of_lease(history: &History, leases: &Leases, revision: i64) -> bool {
-    let deleted: Vec<_> = history.of(revision).iter().map(|change| change.key.clone()).collect();
+    let deleted: Vec<_> = history.changes_at(revision).iter().map(|change| change.key.clone()).collect();
     let lease = deleted.first().and_then(|key| history.get(key, revision - 1)).map_or(0, |kv| kv.lease);
     let attached = history.range(b"\0", b"\0", revision - 1).into_iter().filter(|kv| kv.lease == lease);
     lease != 0 && leases.has_ended(lease) && attached.map(|kv| kv.key.clone()).eq(deleted)
@@ -332,12 +336,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_given_to_revisions_so_that_all_have_one() {
+    fn matching_reassigns_requests_to_cover_all_revisions() {
         let candidates = [vec![0, 1], vec![0], vec![0, 2], vec![0, 1, 2]];
-        let mut made = BTreeMap::new();
-        let found = |at, made: &mut _| match_one(at, &candidates, made, &mut BTreeSet::new());
-        assert!((0..3).all(|at| found(at, &mut made)));
-        assert_eq!(made, BTreeMap::from([(1, 0), (0, 1), (2, 2)]));
-        assert!(!found(3, &mut made));
+        let mut matching = BTreeMap::new();
+        let found = |at, matching: &mut _| match_one(at, &candidates, matching, &mut BTreeSet::new());
+        assert!((0..3).all(|at| found(at, &mut matching)));
+        assert_eq!(matching, BTreeMap::from([(1, 0), (0, 1), (2, 2)]));
+        assert!(!found(3, &mut matching));
     }
 }

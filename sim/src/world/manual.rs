@@ -10,14 +10,14 @@ use crate::world::World;
 
 impl World {
     /// Runs the world for this long.
-    pub fn pass(&mut self, time: Duration) {
+    pub fn run_for(&mut self, time: Duration) {
         self.run_until(self.now + time);
     }
 
     /// The interface that a running member gives to its request handlers. Panics if the member is down.
     pub fn handle(&self, number: u64) -> Handle {
         let process = self.members.get(&number).and_then(|member| member.process.as_ref());
-        process.unwrap_or_else(|| panic!("member {number} is up")).handle.clone()
+        process.unwrap_or_else(|| panic!("member {number} is down")).handle.clone()
     }
 
     /// The leader of the newest term among the members that are not cut off.
@@ -26,18 +26,19 @@ impl World {
             let facts = member.facts()?;
             (facts.leader == facts.member_id).then_some((facts.term, member.number))
         };
-        let there = self.members.values().filter(|member| !self.cut.contains(&member.number));
-        there.filter_map(leads).max().map(|(_, number)| number)
+        let connected = self.members.values().filter(|member| !self.isolated.contains(&member.number));
+        connected.filter_map(leads).max().map(|(_, number)| number)
     }
 
     /// Runs until all members that are up and not cut off follow the same leader. Returns its number.
     pub fn elect(&mut self) -> u64 {
         for _ in 0..600 {
-            self.pass(Duration::from_millis(50));
+            self.run_for(Duration::from_millis(50));
             let Some(leader) = self.leader() else { continue };
             let id = self.members[&leader].id;
             let follows = |member: &Member| {
-                self.cut.contains(&member.number) || member.facts().is_none_or(|facts| facts.leader == id)
+                self.isolated.contains(&member.number)
+                    || member.facts().is_none_or(|facts| facts.leader == id)
             };
             if self.members.values().all(follows) {
                 return leader;
@@ -50,7 +51,7 @@ impl World {
     pub fn agree(&mut self) -> u64 {
         let mut before = Vec::new();
         for _ in 0..600 {
-            self.pass(Duration::from_millis(100));
+            self.run_for(Duration::from_millis(100));
             let applied: Vec<u64> = self.members.values().filter_map(|m| Some(m.facts()?.applied)).collect();
             if self.leader().is_some() && applied == before && applied.iter().all(|one| *one == applied[0]) {
                 self.sample();
@@ -64,7 +65,7 @@ impl World {
     /// HashKV and compacted revision of each member that is up.
     pub fn hashes(&self) -> Vec<(u32, i64, i64)> {
         let up = self.members.values().filter_map(|member| member.process.as_ref());
-        up.map(|process| process.handle.root().view().hash_kv(0).expect("it is readable")).collect()
+        up.map(|process| process.handle.root().view().hash_kv(0).expect("the store is readable")).collect()
     }
 
     /// Polls a call once, and wakes all members so that they see what it sent them.
@@ -83,8 +84,8 @@ impl World {
             if let Some(output) = self.poll(call.as_mut()) {
                 return output;
             }
-            self.pass(Duration::from_millis(1));
+            self.run_for(Duration::from_millis(1));
         }
-        panic!("seed {}: the call does not end", self.seed)
+        panic!("seed {}: the call did not return within a minute", self.seed)
     }
 }

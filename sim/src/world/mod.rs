@@ -96,7 +96,7 @@ pub struct World {
     /// The network between the members.
     pub net: Net,
     /// Members that a test has isolated.
-    pub cut: Vec<u64>,
+    pub isolated: Vec<u64>,
     /// Redirected addresses: the number in an address, and the member that listens there (0 for none).
     pub misrouted: BTreeMap<u64, u64>,
     /// Checks every step and every answer.
@@ -104,45 +104,45 @@ pub struct World {
     /// The record of the run.
     pub trace: Trace,
     /// How many snapshots were installed.
-    pub installed: u64,
+    pub snapshots_installed: u64,
     /// How many snapshots were reported to their senders as installed or not needed.
-    pub delivered: u64,
+    pub snapshots_acknowledged: u64,
     /// How many snapshots arrived with changed bytes.
-    pub corrupted: u64,
+    pub snapshots_corrupted: u64,
     /// How many times a leader read entries back from its log.
-    pub read_back: u64,
+    pub log_reads: u64,
     /// How many messages arrived at the wrong member.
-    pub misdelivered: u64,
+    pub messages_misdelivered: u64,
     /// Random numbers for everything outside the network and the player.
     pub random: Random,
     queue: BinaryHeap<Scheduled>,
     order: u64,
     /// Members that are to end in the middle of a step or job: when, how, and how long they stay down.
-    pub(crate) armed: BTreeMap<u64, (CrashPoint, Crash, Duration)>,
+    pub(crate) pending_crashes: BTreeMap<u64, (CrashPoint, Crash, Duration)>,
     pub(crate) play: play::Play,
 }
 
 impl World {
     /// Creates a world without members.
-    pub fn empty(seed: u64, prints: bool) -> World {
+    pub fn empty(seed: u64, verbose: bool) -> World {
         World {
             seed,
             now: Duration::ZERO,
             members: BTreeMap::new(),
             net: Net::new(Random::new(seed, 2)),
-            cut: Vec::new(),
+            isolated: Vec::new(),
             misrouted: BTreeMap::new(),
             checker: Checker::default(),
-            trace: Trace::new(prints),
-            installed: 0,
-            delivered: 0,
-            corrupted: 0,
-            read_back: 0,
-            misdelivered: 0,
+            trace: Trace::new(verbose),
+            snapshots_installed: 0,
+            snapshots_acknowledged: 0,
+            snapshots_corrupted: 0,
+            log_reads: 0,
+            messages_misdelivered: 0,
             random: Random::new(seed, 3),
             queue: BinaryHeap::new(),
             order: 0,
-            armed: BTreeMap::new(),
+            pending_crashes: BTreeMap::new(),
             play: play::Play::default(),
         }
     }
@@ -173,7 +173,7 @@ impl World {
         self.queue.push(Scheduled { at: at.max(self.now), order, event });
     }
 
-    /// Reserves a place in the order of events. It decides between events at the same time.
+    /// Reserves a sequence number. It breaks ties between events at the same time.
     pub(crate) fn next_order(&mut self) -> u64 {
         self.order += 1;
         self.order
@@ -214,9 +214,9 @@ impl World {
                     self.notify(number, *event);
                 }
             }
-            Event::LeaseCall(number, leader, asked) => self.ask(number, leader, asked),
-            Event::DropLeaseCall(number, asked) => {
-                drop(asked);
+            Event::LeaseCall(number, leader, request) => self.deliver_lease_call(number, leader, request),
+            Event::DropLeaseCall(number, request) => {
+                drop(request);
                 self.wake(number);
             }
             Event::Start(number) => {
@@ -231,7 +231,7 @@ impl World {
 
     /// Whether messages from one member can reach another.
     pub(crate) fn reaches(&self, from: u64, to: u64) -> bool {
-        !self.cut.contains(&from) && !self.cut.contains(&to) && self.net.reaches(from, to)
+        !self.isolated.contains(&from) && !self.isolated.contains(&to) && self.net.reaches(from, to)
     }
 
     pub(crate) fn connects(&self, one: u64, other: u64) -> bool {
@@ -245,22 +245,22 @@ impl World {
     /// Starts a member on what its disk holds. Panics if it fails to start without an injected cause.
     pub fn start(&mut self, number: u64) {
         let now = self.now;
-        let wall = self.wall_clock(number);
+        let wall_ms = self.wall_clock(number);
         let Some(member) = self.members.get_mut(&number) else { return };
         member.apply_disk_faults();
-        if let Err(error) = member.start(now, wall) {
+        if let Err(error) = member.start(now, wall_ms) {
             let (id, damaged, full) = (member.id, member.damaged, member.disk_faults.full);
             // The answer to its removal may have been lost.
             let removed = self.members.values().any(|other| other.membership.removed.contains(&id));
             let Some(member) = self.members.get_mut(&number) else { return };
             member.retired |= removed;
-            let excused = damaged || member.retired || full;
-            assert!(excused, "member {number} does not start: {error}");
-            let again = now + Duration::from_secs(1);
+            let is_expected = damaged || member.retired || full;
+            assert!(is_expected, "member {number} failed to start: {error}");
+            let retry_at = now + Duration::from_secs(1);
             self.trace.event(now, &[1, number], format_args!("m{number} cannot start: {error}"));
             // The operator replaces a damaged member, and a removed one never starts again.
             if !member.damaged && !member.retired {
-                self.schedule(again, Event::Start(number));
+                self.schedule(retry_at, Event::Start(number));
             }
             return;
         }
@@ -273,13 +273,13 @@ impl World {
     /// The wall clock in milliseconds. It may have been set back while the member was down.
     fn wall_clock(&mut self, number: u64) -> u64 {
         let true_time = self.now.as_millis() as u64;
-        if !self.play.is_on() {
+        if !self.play.is_active() {
             return true_time;
         }
         match self.random.below(8) {
             0 => self.random.below(true_time + 1),
             // The clock of this machine stood still while it was off.
-            1 => self.members.get(&number).map_or(0, |member| member.wall),
+            1 => self.members.get(&number).map_or(0, |member| member.wall_ms),
             _ => true_time,
         }
     }
@@ -294,7 +294,7 @@ impl World {
         let Some(process) = self.members.get_mut(&number).and_then(|member| member.process.as_mut()) else {
             return;
         };
-        let at = at.max(process.free_at).max(self.now);
+        let at = at.max(process.busy_until).max(self.now);
         if process.wake.is_none_or(|(due, _)| at < due) {
             process.wake = Some((at, order));
         }
@@ -304,7 +304,7 @@ impl World {
     pub fn pause(&mut self, number: u64, time: Duration) {
         let until = self.now + time;
         if let Some(process) = self.members.get_mut(&number).and_then(|member| member.process.as_mut()) {
-            process.free_at = process.free_at.max(until);
+            process.busy_until = process.busy_until.max(until);
             process.wake = None;
         }
         self.wake_by(number, until);
@@ -317,21 +317,21 @@ impl World {
         let Some(mut process) = member.process.take() else { return };
         process.wake = None;
         // A test that drives the world may want to crash the disk at any of its operations.
-        if self.play.is_on() && member.disk.op_count() > MAX_UNSETTLED_OPS {
+        if self.play.is_active() && member.disk.op_count() > MAX_UNSETTLED_OPS {
             member.disk.settle();
         }
         member.disk.set_now(now);
-        let began = member.disk.op_count();
+        let ops_before = member.disk.op_count();
         // A runtime may poll its tasks in any order.
         let mut answers = if self.random.one_in(2) { process.answers() } else { Vec::new() };
-        let time = member.clock.at(now) - process.began;
+        let time = member.clock.at(now) - process.started_at;
         let stepped = process.core.step(time).and_then(|()| {
             if process.core.run_compaction_slice()? {
                 process.core.record_slice_time(Duration::from_micros(100));
             }
             process.begin_jobs()
         });
-        if self.ends_in(number, CrashPoint::InStep, began) {
+        if self.crash_if_pending(number, CrashPoint::InStep, ops_before) {
             return;
         }
         let begun = match stepped {
@@ -339,10 +339,10 @@ impl World {
             Err(error) => return self.fatal(number, &error),
         };
         answers.append(&mut process.answers());
-        for (asker, _) in
-            process.lease_calls.extract_if(.., |(_, answering)| poll(answering.as_mut()).is_some())
+        for (follower, _) in
+            process.lease_calls.extract_if(.., |(_, pending)| poll(pending.as_mut()).is_some())
         {
-            self.schedule(now + LATENCY, Event::Wake(asker));
+            self.schedule(now + LATENCY, Event::Wake(follower));
         }
         let outgoing = process.core.take_outgoing();
         self.after_step(number, process, &begun, answers);
@@ -367,31 +367,34 @@ impl World {
         let state = [number, facts.applied, facts.commit, facts.term, facts.leader];
         self.trace.number(&state);
         if process.core.is_removed() {
-            self.trace.event(now, &[3, number], format_args!("m{number} was removed, and ends"));
+            self.trace.event(now, &[3, number], format_args!("m{number} was removed and exits"));
             let id = facts.member_id;
-            let applied_it = members::is_removed(process.handle.root().view(), id).unwrap_or(damaged);
+            let applied_removal = members::is_removed(process.handle.root().view(), id).unwrap_or(damaged);
             let stopped = process.stop(member.clock.at(now));
-            let excused = damaged || member.disk_faults.full || member.disk_faults.lost_sync;
+            let is_expected = damaged || member.disk_faults.full || member.disk_faults.lost_sync;
             let is_known = |member: &Member| member.membership.removed.contains(&id);
             assert!(
-                applied_it || self.members.values().any(is_known),
-                "member {number} ends as if it had been removed"
+                applied_removal || self.members.values().any(is_known),
+                "member {number} exited as removed, but no member has applied its removal"
             );
-            assert!(stopped.is_ok() || excused, "member {number} does not shut down cleanly: {stopped:?}");
+            assert!(
+                stopped.is_ok() || is_expected,
+                "member {number} failed to shut down cleanly: {stopped:?}"
+            );
             return self.disconnect(number);
         }
-        process.free_at = now + Duration::from_micros(20 + self.random.below(60));
-        let deadline = member.clock.when(process.core.deadline() + process.began);
+        process.busy_until = now + Duration::from_micros(20 + self.random.below(60));
+        let deadline = member.clock.when(process.core.deadline() + process.started_at);
         let busy = member.disk.busy_until();
         let start = member.starts;
         member.process = Some(process);
         self.wake_by(number, busy.map_or(deadline, |busy| deadline.min(busy)));
         for kind in jobs {
             let is_slow = self.random.one_in(10) && !self.play.is_healed;
-            let most = if is_slow { MAX_JOB_TIME } else { Duration::from_millis(20) };
-            let time = self.random.time(Duration::from_micros(200), most);
+            let max = if is_slow { MAX_JOB_TIME } else { Duration::from_millis(20) };
+            let time = self.random.time(Duration::from_micros(200), max);
             // Tests that drive the world do not wait for jobs.
-            let time = if self.play.is_on() { time } else { Duration::ZERO };
+            let time = if self.play.is_active() { time } else { Duration::ZERO };
             self.schedule(now + time, Event::Job(number, start, *kind));
         }
         for answered in answers {
@@ -403,36 +406,36 @@ impl World {
     /// Handles a fatal error of a member. Panics unless an injected fault explains it. The member is started again.
     fn fatal(&mut self, number: u64, error: &Fatal) {
         let member = &self.members[&number];
-        let excused = member.damaged || member.disk_faults.lost_sync;
-        assert!(excused, "member {number} ends: {error}");
+        let is_expected = member.damaged || member.disk_faults.lost_sync;
+        assert!(is_expected, "member {number} exited without an injected fault: {error}");
         let ops = member.disk.op_count();
-        self.trace.event(self.now, &[4, number], format_args!("m{number} ends: {error}"));
-        self.end(number, Crash::Killed, ops);
+        self.trace.event(self.now, &[4, number], format_args!("m{number} exits: {error}"));
+        self.terminate(number, Crash::Killed, ops);
         if !self.members[&number].damaged {
             self.schedule(self.now + Duration::from_secs(1), Event::Start(number));
         }
     }
 
     /// Ends a member that was to end in the middle of this step or job, after a random operation of its disk. Returns
-    /// whether it did. `began` is the number of operations before the step or job.
-    fn ends_in(&mut self, number: u64, moment: CrashPoint, began: usize) -> bool {
-        if self.armed.get(&number).is_none_or(|(armed, ..)| *armed != moment) {
+    /// whether it did. `ops_before` is the number of operations before the step or job.
+    fn crash_if_pending(&mut self, number: u64, point: CrashPoint, ops_before: usize) -> bool {
+        if self.pending_crashes.get(&number).is_none_or(|(pending_crashes, ..)| *pending_crashes != point) {
             return false;
         }
-        let done = self.members[&number].disk.op_count();
+        let ops_after = self.members[&number].disk.op_count();
         // Without a write there is no middle.
-        if done == began {
+        if ops_after == ops_before {
             return false;
         }
-        let Some((_, end, down)) = self.armed.remove(&number) else { return false };
-        let cut = began + self.random.below((done - began) as u64 + 1) as usize;
-        self.end(number, end, cut);
-        self.schedule(self.now + down, Event::Start(number));
+        let Some((_, end, downtime)) = self.pending_crashes.remove(&number) else { return false };
+        let cut = ops_before + self.random.below((ops_after - ops_before) as u64 + 1) as usize;
+        self.terminate(number, end, cut);
+        self.schedule(self.now + downtime, Event::Start(number));
         true
     }
 
     /// Ends a process. Its disk loses all operations after the first `ops`.
-    fn end(&mut self, number: u64, end: Crash, ops: usize) {
+    fn terminate(&mut self, number: u64, end: Crash, ops: usize) {
         let Some(member) = self.members.get_mut(&number) else { return };
         member.process = None;
         member.disk = match end {
@@ -448,7 +451,7 @@ impl World {
     pub fn crash(&mut self, number: u64, end: impl Into<Crash>) {
         let end = end.into();
         let ops = self.members[&number].disk.op_count();
-        self.end(number, end, ops);
+        self.terminate(number, end, ops);
     }
 
     /// Whether a member is running.
@@ -464,17 +467,17 @@ impl World {
             self.schedule(self.now + Duration::from_millis(100), Event::Job(number, start, kind));
             return;
         }
-        let began = member.disk.op_count();
+        let ops_before = member.disk.op_count();
         let Some(process) = member.process.as_mut() else { return };
         let Some(job) = process.jobs[kind as usize].take() else { return };
         let result = job.run();
-        self.read_back += u64::from(kind == JobKind::LogRead);
+        self.log_reads += u64::from(kind == JobKind::LogRead);
         if let JobResult::Install(phase) = &result {
-            self.installed += u64::from(matches!(phase, InstallResult::Built(Ok(()))));
+            self.snapshots_installed += u64::from(matches!(phase, InstallResult::Built(Ok(()))));
             self.trace.event(self.now, &[6, number], format_args!("m{number} installs a snapshot: {phase}"));
         }
         let finished = process.core.finish_job(result);
-        if self.ends_in(number, CrashPoint::InJob, began) {
+        if self.crash_if_pending(number, CrashPoint::InJob, ops_before) {
             return;
         }
         match finished {

@@ -40,7 +40,7 @@ pub(crate) struct Packet {
 pub(crate) struct Installation {
     from: u64,
     to: u64,
-    /// Which start of the receiver took it. After a restart nobody answers the sender.
+    /// The receiver's start count at arrival. After a restart the sender gets no answer.
     start: u64,
     /// The receiver's member id.
     id: u64,
@@ -74,8 +74,8 @@ impl World {
             self.listener(&listed.peer_urls)
         };
         let (sender, owner) = (self.members.get(&from)?, self.number_of(id));
-        let reads = owner.is_some_and(|owner| dials(&self.members[&owner], sender.id) == Some(from));
-        if reads { owner } else { dials(sender, id).or(owner) }
+        let has_stream = owner.is_some_and(|owner| dials(&self.members[&owner], sender.id) == Some(from));
+        if has_stream { owner } else { dials(sender, id).or(owner) }
     }
 
     /// Puts the output of a member's step on the network.
@@ -92,10 +92,10 @@ impl World {
         for (message, root) in outgoing.snapshots {
             self.post_snapshot(number, message, root);
         }
-        for asked in outgoing.leases {
+        for request in outgoing.leases {
             let leader = self.members[&number].facts().map_or(0, |facts| facts.leader);
             let leader = self.number_of(leader).unwrap_or(0);
-            self.schedule(now + LATENCY, Event::LeaseCall(number, leader, asked));
+            self.schedule(now + LATENCY, Event::LeaseCall(number, leader, request));
         }
         if outgoing.asks_versions {
             let all = self.members.keys().all(|other| self.is_up(*other) && self.connects(number, *other));
@@ -135,18 +135,19 @@ impl World {
         );
         self.kill_after_vote(from, &message);
         let reaches = self.reaches(from, to);
-        let [first, again] = if reaches { self.net.carry(self.now, from, to) } else { [None, None] };
+        let [first, duplicate] =
+            if reaches { self.net.arrival_times(self.now, from, to) } else { [None, None] };
         if first.is_none() {
             self.notify_later(from, Duration::from_millis(1), PeerEvent::Unreachable(message.to()));
         }
         // Connections never duplicate data, and a duplicated proposal would be executed twice. So only messages that
         // raft must tolerate are duplicated.
-        if let Some(at) = again.filter(|_| kind != raftpb::MessageType::MsgProp) {
+        if let Some(at) = duplicate.filter(|_| kind != raftpb::MessageType::MsgProp) {
             let packet = Packet { from, message: message.clone(), database: None };
             self.schedule(at, Event::Arrive(Box::new(packet)));
         }
         if let Some(at) = first {
-            let at = at + self.delays_vote(kind);
+            let at = at + self.vote_delay(kind);
             self.schedule(at, Event::Arrive(Box::new(Packet { from, message, database: None })));
         }
     }
@@ -159,8 +160,8 @@ impl World {
             bytes.truncate(bytes.len() - HASH_BYTES);
             bytes
         };
-        let Some(mut bytes) = exported(root).map(without_hash) else {
-            assert!(self.members[&from].damaged, "member {from} cannot read what it sends");
+        let Some(mut bytes) = export_snapshot(root).map(without_hash) else {
+            assert!(self.members[&from].damaged, "member {from} cannot export its snapshot");
             return self.notify_later(from, Duration::from_millis(1), failed);
         };
         let (time, transfer) = self.net.transfer(bytes.len());
@@ -170,7 +171,7 @@ impl World {
             return self.notify_later(from, time / 2, failed);
         }
         if transfer == Transfer::Corrupted {
-            self.corrupted += 1;
+            self.snapshots_corrupted += 1;
             let at = self.random.below(bytes.len() as u64) as usize & !4095;
             let end = bytes.len().min(at + 4096);
             bytes[at..end].fill(0x5a);
@@ -218,7 +219,7 @@ impl World {
             return self.notify_later(from, LATENCY, PeerEvent::Removed);
         }
         if self.members[&to].id != id {
-            self.misdelivered += 1;
+            self.messages_misdelivered += 1;
             return self.notify_later(from, LATENCY, refused);
         }
         let stored = database.is_none_or(|database| self.store_database(to, &message, &database));
@@ -226,7 +227,7 @@ impl World {
             return self.notify_later(from, LATENCY, refused);
         }
         let wire = message.encode_to_vec();
-        let message = raftpb::Message::decode(Bytes::from(wire)).expect("it was encoded just now");
+        let message = raftpb::Message::decode(Bytes::from(wire)).expect("an encoded message decodes");
         match &self.members[&to].process {
             Some(process) if is_snapshot => {
                 let (handle, start) = (process.handle.clone(), self.members[&to].starts);
@@ -247,7 +248,7 @@ impl World {
         if answer.is_none() && is_connected {
             return self.schedule(self.now + ACK_POLL_INTERVAL, Event::Await(installation));
         }
-        self.delivered += u64::from(delivered && is_connected);
+        self.snapshots_acknowledged += u64::from(delivered && is_connected);
         let event = PeerEvent::SnapshotSent { to: installation.id, delivered: delivered && is_connected };
         self.notify_later(from, LATENCY, event);
     }
@@ -258,32 +259,32 @@ impl World {
         let metadata = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
         let index = metadata.map_or(0, |metadata| metadata.index());
         let path = stored_snapshot(&member.config.snap_dir(), index);
-        let part = path.with_extension("db.part");
-        let stored = store(&member.disk, &part, &path, database);
+        let temp_path = path.with_extension("db.part");
+        let stored = store(&member.disk, &temp_path, &path, database);
         assert!(
             stored.is_ok() || member.disk_faults.full || member.disk_faults.lost_sync,
-            "a snapshot is not stored: {stored:?}"
+            "cannot store a received snapshot: {stored:?}"
         );
         stored.is_ok()
     }
 
     /// Delivers a follower's lease request to the member that it considers the leader, as the real transport does.
-    pub(crate) fn ask(&mut self, number: u64, leader: u64, asked: LeaseCall) {
+    pub(crate) fn deliver_lease_call(&mut self, number: u64, leader: u64, request: LeaseCall) {
         let connects = self.connects(number, leader);
         let process = self.members.get_mut(&leader).and_then(|member| member.process.as_mut());
         match process.filter(|_| connects) {
             Some(process) => {
                 let handle = process.handle.clone();
-                process.lease_calls.push((number, Box::pin(asked.answer_from(handle))));
+                process.lease_calls.push((number, Box::pin(request.answer_from(handle))));
                 self.wake(leader);
             }
-            None => self.schedule(self.now + LEASE_RETRY_DELAY, Event::DropLeaseCall(number, asked)),
+            None => self.schedule(self.now + LEASE_RETRY_DELAY, Event::DropLeaseCall(number, request)),
         }
     }
 }
 
 /// Writes a root as a snapshot file. Returns None if the root cannot be read.
-pub(crate) fn exported(root: Root) -> Option<BytesMut> {
+pub(crate) fn export_snapshot(root: Root) -> Option<BytesMut> {
     let mut export = Export::new(root).ok()?;
     let mut bytes = BytesMut::with_capacity(export.total_bytes() as usize + CHUNK_BYTES);
     while let Some(chunk) = export.next_chunk().ok()? {
@@ -295,14 +296,14 @@ pub(crate) fn exported(root: Root) -> Option<BytesMut> {
 /// Writes a file, and gives it its name once its content is durable.
 pub(crate) fn store(
     disk: &SimDisk,
-    part: &std::path::Path,
+    temp_path: &std::path::Path,
     path: &std::path::Path,
     bytes: &[u8],
 ) -> std::io::Result<()> {
-    let file = disk.open(part, Open::OpenOrCreate)?;
+    let file = disk.open(temp_path, Open::OpenOrCreate)?;
     file.set_len(0)?;
     file.write_all_at(bytes, 0)?;
     file.sync_data()?;
-    disk.rename(part, path)?;
+    disk.rename(temp_path, path)?;
     disk.sync_dir(path.parent().unwrap_or(path))
 }

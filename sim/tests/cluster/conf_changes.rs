@@ -46,7 +46,7 @@ fn change(
     sim.run(async move { handle.propose_conf_change(change).await }).map(drop)
 }
 
-fn with(sim: &mut Sim, through: u64, kind: ConfChangeType, member: &Member) -> Result<(), Status> {
+fn change_member(sim: &mut Sim, through: u64, kind: ConfChangeType, member: &Member) -> Result<(), Status> {
     change(sim, through, kind, member.id, members::encode(member))
 }
 
@@ -77,9 +77,9 @@ fn membership(sim: &Sim, number: u64) -> Vec<Vec<(Vec<u8>, Vec<u8>)>> {
         let members = members::list(view).unwrap();
         members.iter().filter(|member| member.is_learner == learners).map(|m| m.id).collect::<Vec<_>>()
     };
-    let mut group = members::conf_state(view).unwrap();
-    group.voters.sort_unstable();
-    assert_eq!((group.voters, group.learners), (ids(false), ids(true)), "member {number}");
+    let mut conf_state = members::conf_state(view).unwrap();
+    conf_state.voters.sort_unstable();
+    assert_eq!((conf_state.voters, conf_state.learners), (ids(false), ids(true)), "member {number}");
     [TreeId::Members, TreeId::MembersRemoved].map(|id| tree(view, id)).to_vec()
 }
 
@@ -97,7 +97,7 @@ fn agree(sim: &mut Sim) {
         assert_eq!(
             urls(&sim.members[&number].membership.members),
             urls(&stored),
-            "what the transport is told"
+            "the transport has the stored membership"
         );
     }
 }
@@ -114,12 +114,12 @@ fn follower(sim: &Sim, leader: u64) -> u64 {
 /// M8, M11, peer-L6, peer-L7: a learner joins, becomes a voter, changes its URL and is removed. Each step affects all
 /// members, whichever received the request, and survives a power cut of all of them.
 #[test]
-fn a_learner_becomes_a_voter_moves_and_goes() {
+fn a_learner_is_promoted_updated_and_removed() {
     let mut sim = Sim::new(3, 41);
     let leader = sim.elect();
-    let asked = follower(&sim, leader);
+    let proposer = follower(&sim, leader);
     let new = member(4, true);
-    with(&mut sim, asked, AddLearner, &new).unwrap();
+    change_member(&mut sim, proposer, AddLearner, &new).unwrap();
     start(&mut sim, 4, leader);
     agree(&mut sim);
     assert!(sim.handle(4).facts().leader != 0);
@@ -138,45 +138,53 @@ fn a_learner_becomes_a_voter_moves_and_goes() {
     assert!(is_learner(&sim));
     // A learner does not count towards the quorum: it cannot replace a voter, and its absence does not matter.
     let leader = sim.elect();
-    sim.cut = (1..=3).filter(|number| *number != leader).collect();
+    sim.isolated = (1..=3).filter(|number| *number != leader).collect();
     assert_eq!(write(&mut sim, leader, "k").unwrap_err(), status::TIMEOUT);
-    sim.cut.clear();
+    sim.isolated.clear();
     let leader = sim.elect();
-    sim.cut = [follower(&sim, leader), 4].into_iter().collect();
+    sim.isolated = [follower(&sim, leader), 4].into_iter().collect();
     write(&mut sim, leader, "k").unwrap();
-    sim.cut.clear();
+    sim.isolated.clear();
     let leader = sim.elect();
 
-    assert_eq!(with(&mut sim, leader, AddLearner, &member(5, true)), Err(status::TOO_MANY_LEARNERS));
-    change(&mut sim, asked, Add, new.id, promotion(new.id)).unwrap();
-    assert_eq!(change(&mut sim, asked, Add, new.id, promotion(new.id)), Err(status::MEMBER_NOT_LEARNER));
+    assert_eq!(change_member(&mut sim, leader, AddLearner, &member(5, true)), Err(status::TOO_MANY_LEARNERS));
+    change(&mut sim, proposer, Add, new.id, promotion(new.id)).unwrap();
+    assert_eq!(change(&mut sim, proposer, Add, new.id, promotion(new.id)), Err(status::MEMBER_NOT_LEARNER));
     restart(&mut sim);
     assert!(!is_learner(&sim));
     let leader = sim.elect();
     let handle = sim.handle(leader);
     sim.run(async move { handle.transfer_leader(new.id).await }).unwrap_or_else(|error| {
-        assert_eq!((leader, error), (4, status::NOT_LEADER), "only where it leads already");
+        assert_eq!(
+            (leader, error),
+            (4, status::NOT_LEADER),
+            "the transfer may fail only if its target already leads"
+        );
     });
     assert_eq!(sim.elect(), 4);
 
     let moved = Member { peer_urls: vec!["http://elsewhere:1".into()], ..new.clone() };
     let moved = Member { is_learner: false, ..moved };
-    with(&mut sim, 4, Update, &moved).unwrap();
+    change_member(&mut sim, 4, Update, &moved).unwrap();
     let taken = Member { peer_urls: vec!["http://m1:2380".into()], ..moved.clone() };
-    assert_eq!(with(&mut sim, 4, Update, &taken), Err(status::PEER_URL_EXIST));
+    assert_eq!(change_member(&mut sim, 4, Update, &taken), Err(status::PEER_URL_EXIST));
     restart(&mut sim);
     let stored = members::get(sim.handle(2).root().view(), new.id).unwrap().unwrap();
     assert_eq!((stored.peer_urls, stored.name.as_str()), (moved.peer_urls.clone(), "m4"));
 
-    change(&mut sim, asked, Remove, new.id, Vec::new()).unwrap();
-    assert_eq!(change(&mut sim, asked, Remove, new.id, Vec::new()), Err(status::MEMBER_NOT_FOUND));
-    assert_eq!(with(&mut sim, asked, Add, &member(4, false)), Err(status::MEMBER_NOT_FOUND), "never again");
+    change(&mut sim, proposer, Remove, new.id, Vec::new()).unwrap();
+    assert_eq!(change(&mut sim, proposer, Remove, new.id, Vec::new()), Err(status::MEMBER_NOT_FOUND));
+    assert_eq!(
+        change_member(&mut sim, proposer, Add, &member(4, false)),
+        Err(status::MEMBER_NOT_FOUND),
+        "a removed id cannot be reused"
+    );
     sim.members.get_mut(&4).unwrap().process = None;
     restart_without(&mut sim, 4);
 }
 
-fn restart_without(sim: &mut Sim, gone: u64) {
-    sim.members.remove(&gone);
+fn restart_without(sim: &mut Sim, target: u64) {
+    sim.members.remove(&target);
     for number in 1..=3 {
         sim.crash(number, Survivors::None);
         sim.start(number);
@@ -184,55 +192,55 @@ fn restart_without(sim: &mut Sim, gone: u64) {
     sim.elect();
     agree(sim);
     assert_eq!(members::list(sim.handle(1).root().view()).unwrap().len(), 3);
-    assert_eq!(sim.members[&1].membership.removed.len(), 1, "the transport knows who was removed");
+    assert_eq!(sim.members[&1].membership.removed.len(), 1, "the transport knows the removed member");
 }
 
 /// M12, peer-L8: a removed member stops within a second. One that was disconnected learns of its removal from the
 /// others.
 #[test]
-fn a_removed_member_ends_for_good() {
-    for leads in [false, true] {
+fn a_removed_member_exits() {
+    for is_leader in [false, true] {
         let mut sim = Sim::new(3, 42);
         let leader = sim.elect();
-        let gone = if leads { leader } else { follower(&sim, leader) };
-        let id = id_of(&sim, gone);
-        change(&mut sim, gone, Remove, id, Vec::new()).unwrap();
-        sim.pass(SECOND + Duration::from_millis(200));
-        assert!(!sim.is_up(gone));
+        let target = if is_leader { leader } else { follower(&sim, leader) };
+        let id = id_of(&sim, target);
+        change(&mut sim, target, Remove, id, Vec::new()).unwrap();
+        sim.run_for(SECOND + Duration::from_millis(200));
+        assert!(!sim.is_up(target));
     }
     let mut sim = Sim::new(3, 42);
     let leader = sim.elect();
-    let gone = follower(&sim, leader);
-    let id = id_of(&sim, gone);
-    sim.cut = vec![gone];
+    let target = follower(&sim, leader);
+    let id = id_of(&sim, target);
+    sim.isolated = vec![target];
     change(&mut sim, leader, Remove, id, Vec::new()).unwrap();
-    sim.pass(2 * SECOND);
-    assert!(sim.is_up(gone), "it cannot know");
-    sim.cut.clear();
-    sim.pass(3 * SECOND);
-    assert!(!sim.is_up(gone));
+    sim.run_for(2 * SECOND);
+    assert!(sim.is_up(target), "an isolated member cannot learn of its removal");
+    sim.isolated.clear();
+    sim.run_for(3 * SECOND);
+    assert!(!sim.is_up(target));
 }
 
 /// M12: a member whose store records its removal does not start.
 #[test]
 fn a_removed_member_does_not_start() {
-    for leads in [false, true] {
+    for is_leader in [false, true] {
         let mut sim = Sim::new(3, 44);
         let leader = sim.elect();
-        let gone = if leads { leader } else { follower(&sim, leader) };
-        let id = id_of(&sim, gone);
-        change(&mut sim, gone, Remove, id, Vec::new()).unwrap();
+        let target = if is_leader { leader } else { follower(&sim, leader) };
+        let id = id_of(&sim, target);
+        change(&mut sim, target, Remove, id, Vec::new()).unwrap();
         // The other members inform it soon, and the shutdown writes the store.
-        while sim.is_up(gone) {
-            sim.pass(Duration::from_millis(10));
+        while sim.is_up(target) {
+            sim.run_for(Duration::from_millis(10));
         }
-        sim.crash(gone, Survivors::None);
-        let removed = &sim.members[&gone];
+        sim.crash(target, Survivors::None);
+        let removed = &sim.members[&target];
         let disk = std::sync::Arc::new(removed.disk.clone());
         let opened = Core::open(Config { disk, ..removed.config.clone() });
         let error = opened.map(drop).unwrap_err().to_string();
         assert!(error.starts_with("the member has been permanently removed from the cluster"), "{error}");
-        sim.members.remove(&gone);
+        sim.members.remove(&target);
         let leader = sim.elect();
         write(&mut sim, leader, "goes on").unwrap();
         agree(&mut sim);
@@ -241,7 +249,7 @@ fn a_removed_member_does_not_start() {
 
 /// M10: if two changes are proposed at a time, the second waits until the first is applied.
 #[test]
-fn one_change_at_a_time() {
+fn concurrent_conf_changes_are_serialized() {
     let mut sim = Sim::new(3, 43);
     let leader = sim.elect();
     let propose = |sim: &Sim, new: &Member| {
@@ -265,30 +273,30 @@ fn one_change_at_a_time() {
 
 /// A follower can apply a change and propose the next one before the leader's disk has the first.
 #[test]
-fn a_followers_changes_may_follow_each_other_at_once() {
+fn a_follower_can_propose_conf_changes_back_to_back() {
     let mut sim = Sim::new(3, 44);
     let leader = sim.elect();
-    let asked = follower(&sim, leader);
+    let proposer = follower(&sim, leader);
     sim.members[&leader].disk.set_sync_time(Duration::from_millis(200));
     for number in 4..7 {
         let new = member(number, true);
         let moved = Member { peer_urls: vec![format!("http://moved{number}:2380")], ..new.clone() };
-        with(&mut sim, asked, AddLearner, &new).unwrap();
+        change_member(&mut sim, proposer, AddLearner, &new).unwrap();
         assert!(
-            sim.handle(asked).facts().applied > sim.handle(leader).facts().applied,
-            "the leader is behind"
+            sim.handle(proposer).facts().applied > sim.handle(leader).facts().applied,
+            "the leader must lag behind the follower"
         );
-        with(&mut sim, asked, Update, &moved).unwrap();
-        change(&mut sim, asked, Remove, new.id, Vec::new()).unwrap();
+        change_member(&mut sim, proposer, Update, &moved).unwrap();
+        change(&mut sim, proposer, Remove, new.id, Vec::new()).unwrap();
     }
 }
 
 /// Random changes through random members, with power cuts in between. The remaining members must have the same stores,
 /// with conf states that match their lists of members.
 #[test]
-fn changes_at_random() {
+fn random_conf_changes_keep_members_consistent() {
     let seeds = std::env::var("TRILITH_CONF_SEEDS").map_or(4, |count| count.parse().unwrap());
-    let mut done = [0; 4];
+    let mut counts = [0; 4];
     for seed in 50..50 + seeds {
         let mut sim = Sim::new(3, seed);
         let mut next = 4;
@@ -302,10 +310,10 @@ fn changes_at_random() {
                 0 | 1 if numbers.len() < 5 => {
                     let new = member(next, sim.random.one_in(2));
                     let kind = if new.is_learner { AddLearner } else { Add };
-                    let outcome = with(&mut sim, any, kind, &new);
+                    let outcome = change_member(&mut sim, any, kind, &new);
                     if outcome.is_ok() {
                         start(&mut sim, next, leader);
-                        done[0] += 1;
+                        counts[0] += 1;
                     }
                     next += 1;
                     outcome
@@ -314,7 +322,7 @@ fn changes_at_random() {
                     let list = members::list(sim.handle(leader).root().view()).unwrap();
                     let id = list.iter().find(|member| member.is_learner).map_or(id, |member| member.id);
                     let outcome = change(&mut sim, any, Add, id, promotion(id));
-                    done[1] += u64::from(outcome.is_ok());
+                    counts[1] += u64::from(outcome.is_ok());
                     outcome
                 }
                 // A removed member may not learn that its removal was committed, so the request goes through another
@@ -323,14 +331,14 @@ fn changes_at_random() {
                     let outcome = change(&mut sim, any, Remove, id, Vec::new());
                     if outcome.is_ok() {
                         sim.members.remove(&target);
-                        done[2] += 1;
+                        counts[2] += 1;
                     }
                     outcome
                 }
                 _ => {
                     sim.crash(target, Survivors::Random(seed));
                     sim.start(target);
-                    done[3] += 1;
+                    counts[3] += 1;
                     Ok(())
                 }
             };
@@ -343,6 +351,6 @@ fn changes_at_random() {
         let hashes = sim.hashes();
         assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
     }
-    println!("added, promoted, removed, cut off: {done:?}");
-    assert!(done.iter().all(|count| *count > 0), "{done:?}");
+    println!("added, promoted, removed, crashed: {counts:?}");
+    assert!(counts.iter().all(|count| *count > 0), "{counts:?}");
 }

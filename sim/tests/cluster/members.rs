@@ -43,8 +43,8 @@ fn write_past_log(sim: &mut Sim, through: u64, name: &str) {
     }
 }
 
-fn other(sim: &Sim, not: &[u64]) -> u64 {
-    *sim.members.keys().find(|number| !not.contains(number)).unwrap()
+fn other(sim: &Sim, excluded: &[u64]) -> u64 {
+    *sim.members.keys().find(|number| !excluded.contains(number)).unwrap()
 }
 
 /// Starts a cluster of three, and disconnects one member for so long that it needs a snapshot. Returns the cluster,
@@ -55,7 +55,7 @@ fn with_lagging_member(seed: u64) -> (Sim, u64, u64) {
     try_put(&mut sim, leader, "before", "1").unwrap();
     sim.agree();
     let lagging = other(&sim, &[leader]);
-    sim.cut = vec![lagging];
+    sim.isolated = vec![lagging];
     write_past_log(&mut sim, leader, "missed");
     (sim, leader, lagging)
 }
@@ -63,23 +63,23 @@ fn with_lagging_member(seed: u64) -> (Sim, u64, u64) {
 /// After a power cut at any point of installing a snapshot, the member starts with everything it has acknowledged, and
 /// catches up with the others.
 #[test]
-fn an_installation_may_be_cut_off_anywhere() {
+fn snapshot_installation_survives_a_crash_at_any_point() {
     let (mut sim, leader, lagging) = with_lagging_member(21);
     let before = sim.handle(lagging).facts().applied;
-    let began = sim.members[&lagging].disk.op_count();
-    sim.cut.clear();
+    let first_op = sim.members[&lagging].disk.op_count();
+    sim.isolated.clear();
     // The others continue to write, so entries after the snapshot arrive before its store is in place.
     while sim.handle(lagging).facts().applied == before {
         try_put(&mut sim, leader, "meanwhile", "1").unwrap();
     }
     sim.agree();
-    assert_eq!(sim.installed, 1);
+    assert_eq!(sim.snapshots_installed, 1);
     let recorded = sim.members[&lagging].disk.clone();
-    let ended = recorded.op_count();
-    assert!(ended - began > 40, "{} operations", ended - began);
-    println!("{} operations", ended - began);
+    let last_op = recorded.op_count();
+    assert!(last_op - first_op > 40, "{} operations", last_op - first_op);
+    println!("{} operations", last_op - first_op);
     let (mut old, mut new) = (0, 0);
-    for cut in began..=ended {
+    for cut in first_op..=last_op {
         for survivors in [Survivors::None, Survivors::All, Survivors::Random(cut as u64)] {
             sim.members.get_mut(&lagging).unwrap().process = None;
             sim.members.get_mut(&lagging).unwrap().disk = recorded.crash(cut, survivors);
@@ -89,9 +89,9 @@ fn an_installation_may_be_cut_off_anywhere() {
                 true => new += 1,
                 false => old += 1,
             }
-            let left = sim.members[&lagging].disk.clone();
+            let remaining = sim.members[&lagging].disk.clone();
             let mut names =
-                trilith_disk::Disk::list(&left, &sim.members[&lagging].config.snap_dir()).unwrap();
+                trilith_disk::Disk::list(&remaining, &sim.members[&lagging].config.snap_dir()).unwrap();
             // The transport cleans up partially received files.
             names.retain(|name| !name.to_string_lossy().ends_with(".part"));
             assert_eq!(names.len(), 1, "cut at {cut}, {survivors:?}: only the store stays: {names:?}");
@@ -114,14 +114,14 @@ fn an_installation_may_be_cut_off_anywhere() {
 #[test]
 fn a_damaged_snapshot_is_not_installed() {
     let (mut sim, ..) = with_lagging_member(22);
-    sim.cut.clear();
-    sim.net.change(0, NetFaults { corrupted_snapshots: 100, ..NetFaults::NONE });
-    while sim.corrupted < 2 {
-        sim.pass(Duration::from_millis(10));
+    sim.isolated.clear();
+    sim.net.set_faults(0, NetFaults { corrupted_snapshot_percent: 100, ..NetFaults::NONE });
+    while sim.snapshots_corrupted < 2 {
+        sim.run_for(Duration::from_millis(10));
     }
     sim.net.heal(0);
     sim.agree();
-    assert_eq!((sim.corrupted, sim.installed), (2, 1));
+    assert_eq!((sim.snapshots_corrupted, sim.snapshots_installed), (2, 1));
     let hashes = sim.hashes();
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 }
@@ -129,7 +129,7 @@ fn a_damaged_snapshot_is_not_installed() {
 /// If the disk has no space for a snapshot, old log segments that are kept for other members must be deleted.
 /// Otherwise its installation would fail again and again.
 #[test]
-fn a_snapshot_that_cannot_be_installed_gets_the_room_of_old_segments() {
+fn a_failed_snapshot_installation_frees_old_segments() {
     let mut sim = Sim::empty(26, false);
     for number in 1..=3 {
         sim.add(number, Config { max_wals: 0, ..small_config(number, 3, 26) });
@@ -144,15 +144,15 @@ fn a_snapshot_that_cannot_be_installed_gets_the_room_of_old_segments() {
     };
     let kept = segments(&sim);
     assert!(kept > 8, "{kept} segments");
-    sim.cut = vec![lagging];
+    sim.isolated = vec![lagging];
     write_past_log(&mut sim, leader, "missed");
-    sim.cut.clear();
-    sim.net.change(0, NetFaults { corrupted_snapshots: 100, ..NetFaults::NONE });
-    while sim.corrupted < 2 {
-        sim.pass(Duration::from_millis(10));
+    sim.isolated.clear();
+    sim.net.set_faults(0, NetFaults { corrupted_snapshot_percent: 100, ..NetFaults::NONE });
+    while sim.snapshots_corrupted < 2 {
+        sim.run_for(Duration::from_millis(10));
     }
-    let left = segments(&sim);
-    assert!(left < kept / 2, "{left} of {kept} segments are left");
+    let remaining = segments(&sim);
+    assert!(remaining < kept / 2, "{remaining} of {kept} segments are left");
     sim.net.heal(0);
     sim.agree();
     let hashes = sim.hashes();
@@ -161,7 +161,7 @@ fn a_snapshot_that_cannot_be_installed_gets_the_room_of_old_segments() {
 
 /// W21: a watcher on a member that installs a snapshot still receives every change.
 #[test]
-fn watchers_live_through_an_installation() {
+fn watchers_survive_a_snapshot_installation() {
     let (mut sim, _, lagging) = with_lagging_member(23);
     let hub = sim.handle(lagging).hub();
     let mut stream = hub.open();
@@ -172,9 +172,9 @@ fn watchers_live_through_an_installation() {
     };
     stream.create(&all).unwrap();
     let first = sim.handle(lagging).root().view().revision() + 1;
-    sim.cut.clear();
+    sim.isolated.clear();
     sim.agree();
-    assert_eq!(sim.installed, 1);
+    assert_eq!(sim.snapshots_installed, 1);
     let mut seen = Vec::new();
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     while let std::task::Poll::Ready(deliveries) = stream.poll_deliveries(&mut context) {
@@ -203,15 +203,15 @@ fn a_member_that_gets_a_snapshot_is_soon_ready() {
         member.is_some_and(|member| !member.client_urls.is_empty())
     };
     while !is_published() {
-        sim.pass(Duration::from_millis(1));
+        sim.run_for(Duration::from_millis(1));
     }
     // Messages in flight are lost, and the leader truncates its log after the entry.
-    assert_eq!(sim.installed, 0);
-    sim.cut = vec![3];
+    assert_eq!(sim.snapshots_installed, 0);
+    sim.isolated = vec![3];
     write_past_log(&mut sim, leader, "meanwhile");
-    sim.cut.clear();
-    sim.pass(4 * SECOND);
-    assert!(sim.installed > 0);
+    sim.isolated.clear();
+    sim.run_for(4 * SECOND);
+    assert!(sim.snapshots_installed > 0);
     assert_eq!(sim.poll(Box::pin(new.ready()).as_mut()), Some(true));
 }
 
@@ -234,10 +234,10 @@ fn a_member_joins() {
             context: Some(members::encode(&member).into()),
         };
         let follower = sim.handle(other(&sim, &[leader]));
-        let again = change.clone();
+        let duplicate = change.clone();
         let handle = follower.clone();
         sim.run(async move { handle.propose_conf_change(change).await }).unwrap();
-        let refused = sim.run(async move { follower.propose_conf_change(again).await });
+        let refused = sim.run(async move { follower.propose_conf_change(duplicate).await });
         assert_eq!(refused.unwrap_err(), status::MEMBER_EXIST);
 
         let cluster_id = sim.handle(leader).facts().cluster_id;
@@ -251,7 +251,7 @@ fn a_member_joins() {
         sim.members.get_mut(&4).unwrap().config.join = None;
         sim.start(4);
         sim.agree();
-        assert_eq!(sim.installed, u64::from(entries > 100));
+        assert_eq!(sim.snapshots_installed, u64::from(entries > 100));
         assert_eq!(read(&mut sim, 4, "k0").unwrap(), Some("v".repeat(200)));
         try_put(&mut sim, 4, "through", "the new one").unwrap();
         sim.agree();
@@ -264,7 +264,7 @@ fn a_member_joins() {
         sim.crash(4, Survivors::None);
         sim.start(4);
         sim.agree();
-        assert_eq!(sim.handle(4).progress(), [], "it does not lead");
+        assert_eq!(sim.handle(4).progress(), [], "a follower tracks no progress");
         assert_eq!(sim.handle(sim.leader().unwrap()).progress().len(), 4);
     }
 }
@@ -297,61 +297,65 @@ fn only_the_leader_manages_leases() {
     let handle = sim.handle(follower);
     let request = pb::PutRequest { lease: 7, ..put("leased", "1") };
     sim.run(async move { service::kv::put(&handle, request).await }).unwrap();
-    sim.pass(6 * SECOND);
+    sim.run_for(6 * SECOND);
     assert_eq!(keep_alive(&mut sim, follower, 7), Ok(10));
-    assert_eq!(keep_alive(&mut sim, follower, 99), Ok(0), "L6: there is none");
-    let left = time_to_live(&mut sim, follower, 7);
-    assert_eq!((left.granted_ttl, &left.keys), (10, &vec![Bytes::from_static(b"leased")]));
-    assert!((9..=10).contains(&left.ttl), "{left:?}");
-    let header = left.header.unwrap();
-    assert_eq!(header.member_id, sim.handle(follower).facts().member_id, "H6");
+    assert_eq!(keep_alive(&mut sim, follower, 99), Ok(0), "L6: an unknown lease has a TTL of 0");
+    let remaining = time_to_live(&mut sim, follower, 7);
+    assert_eq!((remaining.granted_ttl, &remaining.keys), (10, &vec![Bytes::from_static(b"leased")]));
+    assert!((9..=10).contains(&remaining.ttl), "{remaining:?}");
+    let header = remaining.header.unwrap();
+    assert_eq!(
+        header.member_id,
+        sim.handle(follower).facts().member_id,
+        "H6: the header names the member that was called"
+    );
     assert_eq!(time_to_live(&mut sim, follower, 99).ttl, -1);
-    sim.pass(6 * SECOND);
-    assert_eq!(time_to_live(&mut sim, leader, 8).ttl, -1, "it has expired");
-    assert!(time_to_live(&mut sim, leader, 7).ttl > 0, "it was kept alive");
+    sim.run_for(6 * SECOND);
+    assert_eq!(time_to_live(&mut sim, leader, 8).ttl, -1, "the lease has expired");
+    assert!(time_to_live(&mut sim, leader, 7).ttl > 0, "the lease was renewed");
 
     // L5: a new leader restarts the TTL of every lease.
-    sim.cut = vec![leader];
-    sim.pass(3 * SECOND);
+    sim.isolated = vec![leader];
+    sim.run_for(3 * SECOND);
     let next = sim.elect();
     assert_ne!(next, leader);
-    let left = time_to_live(&mut sim, next, 7);
-    assert!(left.ttl >= 8, "{left:?}");
+    let remaining = time_to_live(&mut sim, next, 7);
+    assert!(remaining.ttl >= 8, "{remaining:?}");
     // The old leader is disconnected, so it cannot answer.
     assert_eq!(keep_alive(&mut sim, leader, 7), Err(status::NO_LEADER));
-    sim.cut.clear();
+    sim.isolated.clear();
     sim.agree();
-    sim.pass(13 * SECOND);
-    assert_eq!(read(&mut sim, leader, "leased").unwrap(), None, "it has expired in the end");
+    sim.run_for(13 * SECOND);
+    assert_eq!(read(&mut sim, leader, "leased").unwrap(), None, "the lease eventually expires");
 }
 
 /// L12: a new leader continues with the remaining TTL from the last checkpoint.
 #[test]
-fn a_new_leader_knows_how_long_leases_have_run() {
+fn a_new_leader_resumes_leases_from_their_checkpoints() {
     let mut sim = Sim::new(3, 35);
     let leader = sim.elect();
     for id in [7, 8] {
         grant(&mut sim, leader, id, 1000);
     }
-    sim.pass(310 * SECOND);
-    sim.cut = vec![leader];
+    sim.run_for(310 * SECOND);
+    sim.isolated = vec![leader];
     let next = sim.elect();
-    let left = time_to_live(&mut sim, next, 7).ttl;
-    assert!((690..=701).contains(&left), "{left}");
+    let remaining = time_to_live(&mut sim, next, 7).ttl;
+    assert!((690..=701).contains(&remaining), "{remaining}");
     let follower = other(&sim, &[leader, next]);
     assert_eq!(keep_alive(&mut sim, follower, 7), Ok(1000));
-    sim.cut.clear();
+    sim.isolated.clear();
     sim.agree();
-    sim.cut = vec![next];
+    sim.isolated = vec![next];
     let last = sim.elect();
-    let left = [7, 8].map(|id| time_to_live(&mut sim, last, id).ttl);
-    assert!(left[0] > 990, "a renewal takes the checkpoint back: {left:?}");
-    assert!((680..=701).contains(&left[1]), "{left:?}");
+    let remaining = [7, 8].map(|id| time_to_live(&mut sim, last, id).ttl);
+    assert!(remaining[0] > 990, "a renewal resets the checkpoint: {remaining:?}");
+    assert!((680..=701).contains(&remaining[1]), "{remaining:?}");
 }
 
 /// X12, O5: leadership is transferred on request, and when the leader stops.
 #[test]
-fn leadership_is_handed_over() {
+fn leadership_is_transferred_on_request_and_at_shutdown() {
     let mut sim = Sim::new(3, 32);
     let leader = sim.elect();
     let next = other(&sim, &[leader]);
@@ -368,45 +372,45 @@ fn leadership_is_handed_over() {
     assert_eq!(transfer(&mut sim, leader, next_id), Ok(()));
     assert_eq!((sim.elect(), sim.handle(next).facts().term), (next, term + 1));
     // A disconnected member cannot become the leader.
-    sim.cut = vec![leader];
+    sim.isolated = vec![leader];
     assert_eq!(transfer(&mut sim, next, leader_id), Err(status::TIMEOUT_LEADER_TRANSFER));
-    sim.cut.clear();
+    sim.isolated.clear();
     sim.agree();
     // A leader that stops transfers its leadership, so the cluster needs no election timeout.
     let leader = sim.elect();
     let core = &mut sim.members.get_mut(&leader).unwrap().process.as_mut().unwrap().core;
     assert_eq!(core.hand_over(), Some(SECOND));
-    sim.pass(Duration::from_millis(50));
+    sim.run_for(Duration::from_millis(50));
     let core = &sim.members[&leader].process.as_ref().unwrap().core;
     assert!(!core.is_leader());
     assert_ne!(sim.leader(), Some(leader));
     let core = &mut sim.members.get_mut(&leader).unwrap().process.as_mut().unwrap().core;
-    assert_eq!(core.hand_over(), None, "there is nothing to hand over any more");
+    assert_eq!(core.hand_over(), None, "a follower has no leadership to transfer");
 }
 
 /// Z4, Z5, G3: the errors of requests without a leader.
 #[test]
-fn without_a_leader_calls_wait_and_say_so() {
+fn calls_without_a_leader_wait_and_then_fail() {
     let mut sim = Sim::new(3, 33);
     let leader = sim.elect();
     let follower = other(&sim, &[leader]);
-    sim.cut = vec![1, 2, 3];
-    sim.pass(2 * SECOND);
+    sim.isolated = vec![1, 2, 3];
+    sim.run_for(2 * SECOND);
     assert_eq!(sim.handle(leader).facts().leader, 0, "a leader without a quorum steps down");
     // G5: streams that require a leader end after three election timeouts without one.
     let handle = sim.handle(follower);
     let mut lost = Box::pin(async move { handle.leader_lost().await });
     assert!(sim.poll(lost.as_mut()).is_none());
-    sim.pass(5 * SECOND);
+    sim.run_for(5 * SECOND);
     assert!(sim.poll(lost.as_mut()).is_some());
     assert_eq!(try_put(&mut sim, follower, "k", "1").unwrap_err(), status::DEADLINE_EXCEEDED);
     assert_eq!(read(&mut sim, follower, "k").unwrap_err(), status::TIMEOUT);
-    sim.cut.clear();
+    sim.isolated.clear();
     // As soon as a leader is known, streams that require one are accepted and do not end.
     let handle = sim.handle(follower);
     while handle.facts().leader == 0 {
         assert!(sim.poll(Box::pin(handle.leader_lost()).as_mut()).is_some());
-        sim.pass(Duration::from_millis(1));
+        sim.run_for(Duration::from_millis(1));
     }
     assert!(sim.poll(Box::pin(handle.leader_lost()).as_mut()).is_none());
     sim.elect();
@@ -416,38 +420,38 @@ fn without_a_leader_calls_wait_and_say_so() {
     // A read that waits for a lost leader fails once there is a new one.
     let leader = sim.elect();
     let handle = sim.handle(leader);
-    sim.cut = vec![leader];
+    sim.isolated = vec![leader];
     let mut reading = Box::pin(async move { handle.read_point().await });
     assert!(sim.poll(reading.as_mut()).is_none());
-    sim.pass(4 * SECOND);
-    sim.cut.clear();
+    sim.run_for(4 * SECOND);
+    sim.isolated.clear();
     sim.elect();
     assert_eq!(sim.poll(reading.as_mut()), Some(Err(status::LEADER_CHANGED)));
 }
 
 /// A leader that has lost the quorum accepts requests until it steps down. Their outcome is unknown.
 #[test]
-fn requests_that_a_lonely_leader_has_taken_time_out() {
+fn requests_accepted_by_an_isolated_leader_time_out() {
     let mut sim = Sim::new(3, 39);
     let leader = sim.elect();
-    sim.cut = vec![1, 2, 3];
+    sim.isolated = vec![1, 2, 3];
     assert_eq!(try_put(&mut sim, leader, "k", "1").unwrap_err(), status::TIMEOUT);
-    sim.cut.clear();
+    sim.isolated.clear();
     let leader = sim.elect();
-    sim.cut = vec![1, 2, 3];
+    sim.isolated = vec![1, 2, 3];
     let handle = sim.handle(leader);
-    let asked = sim.run(async move { service::auth::status(&handle, pb::AuthStatusRequest {}).await });
-    assert_eq!(asked.map(drop), Err(status::TIMEOUT));
+    let result = sim.run(async move { service::auth::status(&handle, pb::AuthStatusRequest {}).await });
+    assert_eq!(result.map(drop), Err(status::TIMEOUT));
 }
 
 /// All requests that etcd sends through the log fail in the same way if there is no leader in time, even those that
 /// only read.
 #[test]
-fn without_a_leader_requests_of_the_log_end_with_the_deadline() {
+fn proposals_without_a_leader_exceed_their_deadline() {
     let mut sim = Sim::new(3, 37);
     let leader = sim.elect();
-    sim.cut = vec![1, 2, 3];
-    sim.pass(3 * SECOND);
+    sim.isolated = vec![1, 2, 3];
+    sim.run_for(3 * SECOND);
     let handle = sim.handle(leader);
     assert_eq!(handle.facts().leader, 0);
     type Call = Pin<Box<dyn Future<Output = Result<(), Status>>>>;
@@ -471,11 +475,11 @@ fn without_a_leader_requests_of_the_log_end_with_the_deadline() {
         (name, call)
     });
     // The timeout is five seconds plus two election timeouts.
-    sim.pass(Duration::from_millis(6900));
+    sim.run_for(Duration::from_millis(6900));
     for (name, call) in &mut calls {
         assert!(sim.poll(call.as_mut()).is_none(), "{name} still waits");
     }
-    sim.pass(SECOND);
+    sim.run_for(SECOND);
     for (name, call) in &mut calls {
         assert_eq!(sim.poll(call.as_mut()), Some(Err(status::DEADLINE_EXCEEDED)), "{name}");
     }
@@ -488,8 +492,8 @@ fn abandoned_requests_are_not_proposed() {
     let leader = sim.elect();
     try_put(&mut sim, leader, "k", "acknowledged").unwrap();
     sim.agree();
-    sim.cut = vec![1, 2, 3];
-    sim.pass(3 * SECOND);
+    sim.isolated = vec![1, 2, 3];
+    sim.run_for(3 * SECOND);
     let handles = [1, 2, 3].map(|number| sim.handle(number));
     assert!(handles.iter().all(|handle| handle.facts().leader == 0));
     // The clients stop waiting after a second.
@@ -505,10 +509,10 @@ fn abandoned_requests_are_not_proposed() {
     for (put, change) in &mut calls {
         assert!(sim.poll(put.as_mut()).is_none() && sim.poll(change.as_mut()).is_none());
     }
-    sim.pass(SECOND);
+    sim.run_for(SECOND);
     drop(calls);
     let before = handles[0].root().view().revision();
-    sim.cut.clear();
+    sim.isolated.clear();
     let leader = sim.elect();
     sim.agree();
     assert_eq!(read(&mut sim, leader, "k").unwrap().as_deref(), Some("acknowledged"));
@@ -531,34 +535,34 @@ fn versions(sim: &Sim) -> Vec<String> {
 
 /// X14, X16: a downgrade that a follower starts lowers the version on all members.
 #[test]
-fn a_downgrade_that_a_follower_was_asked_for_holds_for_all() {
+fn a_downgrade_through_a_follower_applies_to_all_members() {
     let mut sim = Sim::new(3, 34);
     let leader = sim.elect();
     sim.agree();
     let follower = other(&sim, &[leader]);
-    let silent = other(&sim, &[leader, follower]);
+    let unreachable = other(&sim, &[leader, follower]);
     assert_eq!(versions(&sim), ["3.7.0"; 3]);
-    sim.cut = vec![silent];
+    sim.isolated = vec![unreachable];
     assert_eq!(downgrade(&mut sim, follower, DowngradeAction::Enable), Ok("3.7".into()));
-    sim.pass(10 * SECOND);
+    sim.run_for(10 * SECOND);
     assert_eq!(versions(&sim), ["3.7.0"; 3], "an unreachable member blocks the downgrade");
-    sim.cut.clear();
-    sim.pass(10 * SECOND);
+    sim.isolated.clear();
+    sim.run_for(10 * SECOND);
     sim.agree();
     assert_eq!(versions(&sim), ["3.6.0"; 3]);
-    let refused = downgrade(&mut sim, silent, DowngradeAction::Enable);
+    let refused = downgrade(&mut sim, unreachable, DowngradeAction::Enable);
     assert_eq!(refused, Err(status::INVALID_DOWNGRADE_TARGET_VERSION));
 
     // The next leader keeps the version until the downgrade is canceled.
-    sim.cut = vec![sim.elect()];
+    sim.isolated = vec![sim.elect()];
     let next = sim.elect();
-    sim.pass(10 * SECOND);
-    sim.cut.clear();
+    sim.run_for(10 * SECOND);
+    sim.isolated.clear();
     sim.agree();
     assert_eq!(versions(&sim), ["3.6.0"; 3]);
     let follower = other(&sim, &[next]);
     assert_eq!(downgrade(&mut sim, follower, DowngradeAction::Cancel), Ok("3.6".into()));
-    sim.pass(10 * SECOND);
+    sim.run_for(10 * SECOND);
     sim.agree();
     assert_eq!(versions(&sim), ["3.7.0"; 3]);
 }
@@ -569,16 +573,16 @@ fn a_downgrade_ends_when_all_members_run_its_target() {
     let mut sim = Sim::new(3, 35);
     let leader = sim.elect();
     sim.agree();
-    let [follower, silent] = [other(&sim, &[leader]), 6 - leader - other(&sim, &[leader])];
-    sim.cut = vec![silent];
+    let [follower, unreachable] = [other(&sim, &[leader]), 6 - leader - other(&sim, &[leader])];
+    sim.isolated = vec![unreachable];
     let handle = sim.handle(follower);
-    let begun = DowngradeInfoSetRequest { enabled: true, ver: "3.7.0".into() };
-    sim.run(async move { handle.propose(&Command::DowngradeInfoSet(begun)).await }).unwrap();
+    let request = DowngradeInfoSetRequest { enabled: true, ver: "3.7.0".into() };
+    sim.run(async move { handle.propose(&Command::DowngradeInfoSet(request)).await }).unwrap();
     let enabled = |sim: &Sim| downgrade::get(sim.handle(leader).root().view()).unwrap().enabled;
-    sim.pass(10 * SECOND);
-    assert!(enabled(&sim), "one cannot be asked");
-    sim.cut.clear();
-    sim.pass(10 * SECOND);
+    sim.run_for(10 * SECOND);
+    assert!(enabled(&sim), "an unreachable member keeps the downgrade active");
+    sim.isolated.clear();
+    sim.run_for(10 * SECOND);
     sim.agree();
     assert!(!enabled(&sim));
     assert_eq!(versions(&sim), ["3.7.0"; 3]);
@@ -586,7 +590,7 @@ fn a_downgrade_ends_when_all_members_run_its_target() {
 
 /// Covers --downgrade-check-time.
 #[test]
-fn the_end_of_a_downgrade_is_looked_for_when_it_is_due() {
+fn downgrade_completion_is_checked_at_the_configured_interval() {
     for (interval, end) in [(0, None), (5, Some(5)), (60, Some(60))] {
         let mut sim = Sim::empty(37, false);
         for number in 1..=3 {
@@ -597,9 +601,9 @@ fn the_end_of_a_downgrade_is_looked_for_when_it_is_due() {
         sim.agree();
         let handle = sim.handle(leader);
         let enable = |ver: &str| {
-            let begun = DowngradeInfoSetRequest { enabled: true, ver: ver.into() };
+            let request = DowngradeInfoSetRequest { enabled: true, ver: ver.into() };
             let handle = handle.clone();
-            async move { handle.propose(&Command::DowngradeInfoSet(begun)).await }
+            async move { handle.propose(&Command::DowngradeInfoSet(request)).await }
         };
         let enabled = |sim: &Sim| downgrade::get(sim.handle(leader).root().view()).unwrap().enabled;
         // The first check runs at once, the next one after the interval.
@@ -607,7 +611,7 @@ fn the_end_of_a_downgrade_is_looked_for_when_it_is_due() {
             sim.run(enable("3.7.0")).unwrap();
             let mut seconds = 0;
             while enabled(&sim) && seconds < 100 {
-                sim.pass(SECOND);
+                sim.run_for(SECOND);
                 seconds += 1;
             }
             match end {
@@ -629,7 +633,7 @@ fn a_first_election_need_not_wait_for_the_whole_timeout() {
         }
         let mut ticks = 0;
         while sim.leader().is_none() {
-            sim.pass(SECOND / 10);
+            sim.run_for(SECOND / 10);
             ticks += 1;
         }
         ticks
@@ -640,7 +644,7 @@ fn a_first_election_need_not_wait_for_the_whole_timeout() {
 
 /// Z4: the error of a proposal that was lost on its way to a leader that is still there.
 #[test]
-fn a_proposal_that_a_broken_connection_lost_says_so() {
+fn a_lost_proposal_reports_the_broken_connection() {
     for (up, expected) in [(5 * SECOND, status::TIMEOUT_CONNECTION_LOST), (60 * SECOND, status::TIMEOUT)] {
         let mut sim = Sim::new(3, 36);
         let leader = sim.elect();
@@ -648,13 +652,13 @@ fn a_proposal_that_a_broken_connection_lost_says_so() {
         let follower = other(&sim, &[leader]);
         let handle = sim.handle(follower);
         handle.set_peer_uptime(move |_| Some(up));
-        sim.cut = vec![follower];
+        sim.isolated = vec![follower];
         let request = put("k", "1");
         let mut call = Box::pin(async move { service::kv::put(&handle, request).await });
         assert!(sim.poll(call.as_mut()).is_none());
-        sim.pass(SECOND / 4);
-        sim.cut.clear();
-        sim.pass(8 * SECOND);
+        sim.run_for(SECOND / 4);
+        sim.isolated.clear();
+        sim.run_for(8 * SECOND);
         assert_eq!(sim.poll(call.as_mut()).unwrap().unwrap_err(), expected);
         assert_eq!(sim.leader(), Some(leader));
     }

@@ -46,8 +46,8 @@ fn id_of(sim: &Sim, number: u64) -> u64 {
     sim.handle(number).facts().member_id
 }
 
-fn other(sim: &Sim, not: &[u64]) -> u64 {
-    *sim.members.keys().find(|number| !not.contains(number)).unwrap()
+fn other(sim: &Sim, excluded: &[u64]) -> u64 {
+    *sim.members.keys().find(|number| !excluded.contains(number)).unwrap()
 }
 
 fn add(
@@ -115,16 +115,16 @@ fn stored(sim: &Sim, number: u64, id: u64) -> Member {
 fn a_learner_is_added_and_promoted() {
     let mut sim = Sim::new(3, 61);
     let leader = sim.elect();
-    let asked = other(&sim, &[leader]);
+    let follower = other(&sim, &[leader]);
     for n in 0..40 {
         let handle = sim.handle(leader);
         let request = put("k", &format!("{n}"));
         sim.run(async move { kv::put(&handle, request).await }).unwrap();
     }
     let to_all = connections(&sim, &[]);
-    let added = add(&mut sim, asked, &to_all, 4, true).unwrap();
+    let added = add(&mut sim, follower, &to_all, 4, true).unwrap();
     let header = added.header.unwrap();
-    assert_eq!((header.revision, header.member_id), (0, id_of(&sim, asked)));
+    assert_eq!((header.revision, header.member_id), (0, id_of(&sim, follower)));
     let member = added.member.unwrap();
     let bare = pb::Member {
         id: member.id,
@@ -137,15 +137,15 @@ fn a_learner_is_added_and_promoted() {
     assert!(added.members.is_sorted_by_key(|member| member.id));
 
     assert_eq!(promote(&mut sim, leader, &to_all, member.id).unwrap_err(), status::LEARNER_NOT_READY);
-    assert_eq!(promote(&mut sim, asked, &to_all, member.id).unwrap_err(), status::LEARNER_NOT_READY);
-    assert_eq!(promote(&mut sim, asked, &to_all, 0x99).unwrap_err(), status::MEMBER_NOT_FOUND);
-    let own = id_of(&sim, asked);
-    assert_eq!(promote(&mut sim, asked, &to_all, own).unwrap_err(), status::MEMBER_NOT_LEARNER);
+    assert_eq!(promote(&mut sim, follower, &to_all, member.id).unwrap_err(), status::LEARNER_NOT_READY);
+    assert_eq!(promote(&mut sim, follower, &to_all, 0x99).unwrap_err(), status::MEMBER_NOT_FOUND);
+    let own = id_of(&sim, follower);
+    assert_eq!(promote(&mut sim, follower, &to_all, own).unwrap_err(), status::MEMBER_NOT_LEARNER);
 
     start(&mut sim, 4, member.id);
     sim.agree();
     let learner = sim.handle(4);
-    assert!(learner.is_learner() && !sim.handle(asked).is_learner());
+    assert!(learner.is_learner() && !sim.handle(follower).is_learner());
     let handle = learner.clone();
     let refused = sim.run(async move { kv::range(&handle, get("k")).await }).unwrap_err();
     assert_eq!(refused, status::NOT_SUPPORTED_FOR_LEARNER);
@@ -153,13 +153,13 @@ fn a_learner_is_added_and_promoted() {
     let found: pb::RangeResponse =
         decode(whole(sim.run(async move { kv::range(&learner, serializable).await }).unwrap()));
     assert_eq!(found.kvs[0].value, "39");
-    let moved = update(&mut sim, asked, member.id, "http://m5:2380").unwrap();
+    let moved = update(&mut sim, follower, member.id, "http://m5:2380").unwrap();
     assert!(
         moved.members.iter().any(|found| found.id == member.id && found.is_learner),
-        "a learner stays one"
+        "an update does not promote a learner"
     );
 
-    let promoted = promote(&mut sim, asked, &to_all, member.id).unwrap();
+    let promoted = promote(&mut sim, follower, &to_all, member.id).unwrap();
     assert!(promoted.members.iter().all(|member| !member.is_learner) && promoted.members.len() == 4);
     sim.agree();
     assert!(!sim.handle(4).is_learner());
@@ -169,7 +169,7 @@ fn a_learner_is_added_and_promoted() {
 
 /// M5, M6: changes that would put the quorum at risk are rejected, unless the check is off.
 #[test]
-fn the_strict_check() {
+fn the_strict_reconfig_check_protects_the_quorum() {
     let mut sim = Sim::new(3, 62);
     let leader = sim.elect();
     let [one, two] = [1, 2, 3].into_iter().filter(|n| *n != leader).collect::<Vec<_>>()[..] else { panic!() };
@@ -177,7 +177,7 @@ fn the_strict_check() {
     let (all, without_two) = (connections(&sim, &[]), connections(&sim, &[two]));
     for is_learner in [false, true] {
         let refused = add(&mut sim, leader, &without_two, 4, is_learner).unwrap_err();
-        assert_eq!(refused, status::UNHEALTHY, "two of four are no quorum");
+        assert_eq!(refused, status::UNHEALTHY, "two of four are not a quorum");
     }
     assert_eq!(remove(&mut sim, leader, &without_two, one_id).unwrap_err(), status::UNHEALTHY);
     assert_eq!(remove(&mut sim, leader, &without_two, leader_id).unwrap_err(), status::UNHEALTHY);
@@ -189,7 +189,7 @@ fn the_strict_check() {
     assert_eq!(
         add(&mut sim, leader, &all, 6, true).unwrap_err(),
         status::UNHEALTHY,
-        "and three are connected"
+        "only three members are connected"
     );
     for id in [fifth, fourth] {
         remove(&mut sim, leader, &all, id).unwrap();
@@ -201,7 +201,11 @@ fn the_strict_check() {
     let to_one = connections(&sim, &[]);
     let sixth = add(&mut sim, leader, &to_one, 6, false).unwrap().member.unwrap().id;
     assert_eq!(add(&mut sim, leader, &to_one, 7, false).unwrap_err(), not_enough, "two of four have started");
-    assert_eq!(remove(&mut sim, leader, &to_one, one_id).unwrap_err(), not_enough, "one of two would have");
+    assert_eq!(
+        remove(&mut sim, leader, &to_one, one_id).unwrap_err(),
+        not_enough,
+        "only one of the remaining two has started"
+    );
     assert_eq!(remove(&mut sim, leader, &to_one, sixth).map(|left| left.members.len()), Ok(2));
 
     let mut lenient = Sim::new(0, 63);
@@ -211,25 +215,25 @@ fn the_strict_check() {
     let leader = lenient.elect();
     let disconnected = Connections::default();
     add(&mut lenient, leader, &disconnected, 4, false).unwrap();
-    let gone = id_of(&lenient, other(&lenient, &[leader]));
-    assert_eq!(remove(&mut lenient, leader, &disconnected, gone).map(|left| left.members.len()), Ok(3));
+    let removed_id = id_of(&lenient, other(&lenient, &[leader]));
+    assert_eq!(remove(&mut lenient, leader, &disconnected, removed_id).map(|left| left.members.len()), Ok(3));
 }
 
 /// M13: every member returns its own list; a linearizable list needs a leader.
 #[test]
-fn lists_are_linearizable_or_not() {
+fn only_a_linearizable_member_list_needs_a_leader() {
     let mut sim = Sim::new(3, 64);
     let leader = sim.elect();
     sim.agree();
-    let asked = other(&sim, &[leader]);
-    let listed = list(&mut sim, asked, true).unwrap();
+    let follower = other(&sim, &[leader]);
+    let listed = list(&mut sim, follower, true).unwrap();
     assert_eq!(listed.members.len(), 3);
     assert!(listed.members.iter().all(|m| !m.name.is_empty() && !m.client_ur_ls.is_empty()));
     assert_eq!(listed.header.unwrap().revision, 0);
-    sim.cut = vec![1, 2, 3];
-    sim.pass(Duration::from_secs(2));
-    assert_eq!(list(&mut sim, asked, true).unwrap_err(), status::TIMEOUT);
-    assert_eq!(list(&mut sim, asked, false).unwrap().members, listed.members);
+    sim.isolated = vec![1, 2, 3];
+    sim.run_for(Duration::from_secs(2));
+    assert_eq!(list(&mut sim, follower, true).unwrap_err(), status::TIMEOUT);
+    assert_eq!(list(&mut sim, follower, false).unwrap().members, listed.members);
 }
 
 /// X12, H5, M15: only the leader can transfer leadership, and only to a voter.

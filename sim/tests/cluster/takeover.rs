@@ -23,7 +23,7 @@ fn put_through(sim: &mut Sim, number: u64, key: &str) {
     sim.run(async move { service::kv::put(&handle, put(key, key)).await }).unwrap();
 }
 
-fn all_equal(sim: &mut Sim, members: usize) {
+fn assert_equal_hashes(sim: &mut Sim, members: usize) {
     sim.agree();
     let hashes = sim.hashes();
     assert!(hashes.len() == members && hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
@@ -47,7 +47,7 @@ fn the_members_of_a_running_cluster_are_replaced_one_by_one() {
             let leader = sim.elect();
             put_through(&mut sim, leader, &format!("without-{number}"));
             sim.start(number);
-            all_equal(&mut sim, 3);
+            assert_equal_hashes(&mut sim, 3);
             assert!(names(&disk).contains(&"db.etcd".to_owned()));
         }
     }
@@ -60,22 +60,22 @@ fn an_uncommitted_tail_is_replaced() {
     let leader = sim.elect();
     put_through(&mut sim, leader, "for all");
     sim.agree();
-    sim.cut = vec![leader];
+    sim.isolated = vec![leader];
     let before = sim.members[&leader].disk.bytes_written();
     let handle = sim.handle(leader);
     let mut lost = Box::pin(async move { service::kv::put(&handle, put("lost", "x")).await });
     while sim.members[&leader].disk.bytes_written() == before {
-        assert!(sim.poll(lost.as_mut()).is_none(), "nobody else has it");
-        sim.pass(Duration::from_millis(1));
+        assert!(sim.poll(lost.as_mut()).is_none(), "an isolated leader cannot commit");
+        sim.run_for(Duration::from_millis(1));
     }
     sim.crash(leader, Survivors::All);
     drop(lost);
     replace_by_database(&sim.members[&leader].disk.clone(), |_| ());
     let next = sim.elect();
     put_through(&mut sim, next, "instead");
-    sim.cut.clear();
+    sim.isolated.clear();
     sim.start(leader);
-    all_equal(&mut sim, 3);
+    assert_equal_hashes(&mut sim, 3);
     let view = sim.handle(leader).root();
     let keys = |key: &[u8]| view.view().keys(KeyRange { start: key, end: None }, 0).unwrap().count();
     assert_eq!((keys(b"lost"), keys(b"instead"), keys(b"for all")), (0, 1, 1));
@@ -83,7 +83,7 @@ fn an_uncommitted_tail_is_replaced() {
 
 /// The log records a snapshot from the leader, but its database has not replaced the old one yet.
 #[test]
-fn a_snapshot_that_was_not_installed_yet_is_taken() {
+fn takeover_installs_a_pending_snapshot() {
     let mut sim = Sim::new(3, 54);
     let leader = sim.elect();
     put_through(&mut sim, leader, "before");
@@ -99,8 +99,8 @@ fn a_snapshot_that_was_not_installed_yet_is_taken() {
     let (index, term) = root.applied();
     let conf_state = members::conf_state(root.view()).unwrap();
     let (mut log, _) = Wal::open(log_options(&disk), 0).unwrap();
-    let mark = walpb::Snapshot { index: Some(index), term: Some(term), conf_state: Some(conf_state) };
-    log.append_snapshot(&mark);
+    let record = walpb::Snapshot { index: Some(index), term: Some(term), conf_state: Some(conf_state) };
+    log.append_snapshot(&record);
     log.flush().unwrap();
     drop(log);
     let without = disk.fork();
@@ -108,12 +108,12 @@ fn a_snapshot_that_was_not_installed_yet_is_taken() {
     Export::new(root).unwrap().save(&disk, &received, &mut |_| ()).unwrap();
 
     let without_database = Config { disk: Arc::new(without.clone()), ..sim.members[&lagging].config.clone() };
-    let error = Core::open(without_database).expect_err("it is refused").to_string();
+    let error = Core::open(without_database).expect_err("the start must fail").to_string();
     assert!(error.contains(&format!("{} is missing", received.display())), "{error}");
     assert_eq!(names(&without), ["db"]);
     sim.start(lagging);
     assert_eq!(sim.handle(lagging).root().applied(), (index, term));
     assert_eq!(names(&disk), ["db", "db.etcd"]);
-    all_equal(&mut sim, 3);
-    assert_eq!(sim.installed, 0, "no other snapshot was needed");
+    assert_equal_hashes(&mut sim, 3);
+    assert_eq!(sim.snapshots_installed, 0, "no other snapshot was needed");
 }

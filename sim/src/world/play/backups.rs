@@ -12,7 +12,7 @@ use trilith_engine::{KeyRange, Options, Root, Store};
 use trilith_proto::mvccpb::KeyValue;
 
 use super::PlayEvent;
-use crate::world::transport::{exported, store};
+use crate::world::transport::{export_snapshot, store};
 use crate::world::{Event, World};
 
 /// A root that a backup will read.
@@ -28,7 +28,7 @@ impl World {
         let Some(member) = self.members.get(&number) else { return };
         let Some(process) = &member.process else { return };
         let backup = Backup { member: number, start: member.starts, root: process.handle.root() };
-        self.schedule(self.now + after, Event::Play(PlayEvent::Read(Box::new(backup))));
+        self.schedule(self.now + after, Event::Play(PlayEvent::RestoreBackup(Box::new(backup))));
     }
 
     /// Reads and restores a backup, unless its member has ended since.
@@ -38,7 +38,7 @@ impl World {
             return;
         }
         let (revision, hash) = (backup.root.view().revision(), backup.root.view().hash_kv(0).ok());
-        let Some(bytes) = exported(backup.root) else {
+        let Some(bytes) = export_snapshot(backup.root) else {
             assert!(member.damaged, "member {} cannot read revision {revision} any more", backup.member);
             return;
         };
@@ -54,24 +54,31 @@ impl World {
             bump_revision: 0,
             memory: 0,
         };
-        import(&options, &mut |_, _| {}).expect("a snapshot is restored");
+        import(&options, &mut |_, _| {}).expect("the backup can be restored");
         let options =
             Options { path: path.to_owned(), disk, map: false, dirty_bytes_max: 1 << 20, compress: false };
-        let restored = Store::open(options).expect("what was restored opens");
+        let restored = Store::open(options).expect("the restored store opens");
         let view = restored.view();
-        assert_eq!((view.revision(), view.hash_kv(0).ok()), (revision, hash), "a restored snapshot");
+        assert_eq!(
+            (view.revision(), view.hash_kv(0).ok()),
+            (revision, hash),
+            "the restored backup differs from its source"
+        );
         let everything = KeyRange { start: b"\0", end: Some(b"") };
-        let pairs = view.keys(everything, 0).expect("it is readable").map(|meta| {
-            let kv = view.kv(meta.expect("it is readable").modified).expect("it is readable");
+        let pairs = view.keys(everything, 0).expect("the store is readable").map(|meta| {
+            let kv = view.kv(meta.expect("the store is readable").modified).expect("the store is readable");
             KeyValue::decode(&kv[..]).expect("a stored pair decodes")
         });
         let known = self.checker.history.range(b"\0", b"\0", revision);
-        assert!(pairs.eq(known.into_iter().cloned()), "a restored snapshot of revision {revision}");
-        self.play.counts.snapshots += 1;
+        assert!(
+            pairs.eq(known.into_iter().cloned()),
+            "the backup of revision {revision} differs from the history"
+        );
+        self.play.counts.backups_restored += 1;
         self.trace.event(
             self.now,
             &[32, revision as u64],
-            format_args!("a snapshot of {revision} is restored"),
+            format_args!("restored a backup of revision {revision}"),
         );
     }
 }

@@ -51,7 +51,7 @@ pub(super) enum CallKind {
     },
     Remove(u64),
     Promote(u64),
-    /// Ends the alarm CORRUPT of a member.
+    /// Disarms the CORRUPT alarm of a member.
     Disarm(u64),
     /// A request about a lock or an election, with the lease that it uses.
     Lock(Lock, i64, LockStep),
@@ -61,11 +61,11 @@ pub(super) enum CallKind {
 struct Call {
     kind: CallKind,
     /// The action to repeat if the call fails, and how many more times.
-    again: Option<(Op, u32)>,
+    retry: Option<(Op, u32)>,
     member: u64,
     /// When the call began, and the sum of all clock jumps before that.
-    began: (Duration, Duration),
-    reached: bool,
+    started_at: (Duration, Duration),
+    delivered: bool,
 }
 
 /// All calls of a run.
@@ -87,14 +87,14 @@ struct LeaseClient {
     /// The lock or election that the lease is for.
     lock: Option<Lock>,
     /// What the client holds with the lease: its key, and the revision that created the key.
-    held: Option<(Bytes, i64)>,
+    lock_key: Option<(Bytes, i64)>,
 }
 
 impl Calls {
     /// Notes what a client holds with a lease, if the client still exists.
-    pub(super) fn remember(&mut self, lease: i64, key: Bytes, revision: i64) {
+    pub(super) fn record_lock(&mut self, lease: i64, key: Bytes, revision: i64) {
         if let Some(client) = self.lease_clients.get_mut(&lease) {
-            client.held = Some((key, revision));
+            client.lock_key = Some((key, revision));
         }
     }
 
@@ -118,8 +118,8 @@ impl Peers for Connected {
 }
 
 impl World {
-    /// Performs a client's action. If it fails, it is repeated at most `more` times.
-    pub(super) fn perform(&mut self, op: Op, more: u32) {
+    /// Performs a client's action. If it fails, it is repeated at most `retries` times.
+    pub(super) fn perform(&mut self, op: Op, retries: u32) {
         let any = self.play.random.draw();
         let member = self.nth(any);
         let kind = match op {
@@ -136,10 +136,10 @@ impl World {
             Op::Lease { ttl, renewals, revoked, lock } => {
                 self.play.calls.leases += 1;
                 let id = self.play.calls.leases;
-                self.play
-                    .calls
-                    .lease_clients
-                    .insert(id, LeaseClient { ttl, renewals, revoked, lock: lock.map(Lock::of), held: None });
+                self.play.calls.lease_clients.insert(
+                    id,
+                    LeaseClient { ttl, renewals, revoked, lock: lock.map(Lock::of), lock_key: None },
+                );
                 self.checker.leases.requested(id, ttl);
                 CallKind::Grant { id, ttl }
             }
@@ -151,21 +151,21 @@ impl World {
                 CallKind::Keys(number, request)
             }
         };
-        self.call(member, kind, Some((op, more)));
+        self.call(member, kind, Some((op, retries)));
     }
 
     /// Sends a call to a member.
-    pub(super) fn call(&mut self, member: u64, kind: CallKind, again: Option<(Op, u32)>) -> usize {
+    pub(super) fn call(&mut self, member: u64, kind: CallKind, retry: Option<(Op, u32)>) -> usize {
         let number = self.play.calls.all.len();
-        let began = (self.now, self.checker.leases.jumps());
-        self.play.calls.all.push(Call { kind, again, member, began, reached: false });
+        let started_at = (self.now, self.checker.leases.jumps());
+        self.play.calls.all.push(Call { kind, retry, member, started_at, delivered: false });
         self.play.calls.open.insert(number);
         let random = &mut self.play.random;
         // The client's timeout is independent of the server's.
         let timeout = random.time(Duration::from_millis(300), Duration::from_secs(12));
         let latency = Duration::from_micros(50 + random.below(400));
         self.schedule(self.now + latency, Event::Play(PlayEvent::Deliver(number)));
-        self.schedule(self.now + timeout, Event::Play(PlayEvent::GiveUp(number)));
+        self.schedule(self.now + timeout, Event::Play(PlayEvent::Timeout(number)));
         number
     }
 
@@ -182,7 +182,7 @@ impl World {
         else {
             return self.send_response(number, Err(CONNECTION_REFUSED));
         };
-        call.reached = true;
+        call.delivered = true;
         process.calls.push((number, serve(&process.handle, &call.kind, connected)));
         let member = call.member;
         self.wake(member);
@@ -202,7 +202,7 @@ impl World {
     /// Breaks the connections of all calls that a member was serving.
     pub(super) fn break_calls(&mut self, member: u64) {
         let calls = &self.play.calls;
-        let broken = |number: &&usize| calls.all[**number].member == member && calls.all[**number].reached;
+        let broken = |number: &&usize| calls.all[**number].member == member && calls.all[**number].delivered;
         let broken: Vec<usize> = calls.open.iter().filter(broken).copied().collect();
         for number in broken {
             self.send_response(number, Err(CONNECTION_LOST));
@@ -210,7 +210,7 @@ impl World {
     }
 
     /// Ends a call at the client's timeout, and closes its connection.
-    pub(super) fn give_up(&mut self, number: usize) {
+    pub(super) fn time_out(&mut self, number: usize) {
         if !self.play.calls.is_open(number) {
             return;
         }
@@ -227,22 +227,22 @@ impl World {
             return;
         }
         let call = &mut self.play.calls.all[number];
-        let (began, again, member) = (call.began, call.again.take(), call.member);
+        let (started_at, retry, member) = (call.started_at, call.retry.take(), call.member);
         let kind = std::mem::replace(&mut call.kind, CallKind::Defragment);
         self.trace.number(&[30, number as u64, u64::from(answer.is_ok())]);
         if let CallKind::Grant { id, .. } | CallKind::Renew(id) = &kind {
             self.checker.leases.touched(*id, self.now);
         }
         match answer {
-            Ok(reply) => self.succeeded(member, kind, began, &reply),
+            Ok(reply) => self.succeeded(member, kind, started_at, &reply),
             Err(status) => {
                 // Calls about locks and elections fail in many ways, and none of them proves anything.
                 let is_lock_call = matches!(kind, CallKind::Lock(..));
                 let outcome = if is_lock_call { Outcome::Unknown } else { self.outcome(member, &status) };
-                if self.trace.prints() {
+                if self.trace.verbose() {
                     self.trace.event(self.now, &[], format_args!("call {number} to m{member}: {status}"));
                 }
-                self.failed(kind, outcome, again);
+                self.failed(kind, outcome, retry);
             }
         }
     }
@@ -250,7 +250,7 @@ impl World {
     /// Derives from an error whether the request was executed.
     fn outcome(&self, member: u64, error: &Status) -> Outcome {
         use status::*;
-        const OPEN: [Status; 9] = [
+        const INDETERMINATE: [Status; 9] = [
             CONNECTION_LOST,
             TIMEOUT,
             TIMEOUT_LEADER_FAIL,
@@ -287,37 +287,40 @@ impl World {
             return Outcome::Refused;
         }
         let damaged = self.members.get(&member).is_none_or(|member| member.damaged);
-        assert!(OPEN.contains(error) || damaged, "member {member} answers {error:?}");
+        assert!(
+            INDETERMINATE.contains(error) || damaged,
+            "member {member} returned an unexpected error: {error:?}"
+        );
         Outcome::Unknown
     }
 
-    fn failed(&mut self, kind: CallKind, outcome: Outcome, again: Option<(Op, u32)>) {
+    fn failed(&mut self, kind: CallKind, outcome: Outcome, retry: Option<(Op, u32)>) {
         match kind {
             CallKind::Keys(request, _) => self.checker.requests.fail(request, outcome),
             // The client does not use a lease if it does not know whether it was granted.
-            CallKind::Grant { id, .. } => return self.checker.leases.given_up(id),
+            CallKind::Grant { id, .. } => return self.checker.leases.abandoned(id),
             CallKind::Renew(id) => {
-                let soon = self.now + Duration::from_millis(100);
-                return self.schedule(soon, Event::Play(PlayEvent::Keep(id)));
+                let retry_at = self.now + Duration::from_millis(100);
+                return self.schedule(retry_at, Event::Play(PlayEvent::MaintainLease(id)));
             }
             _ => {}
         }
-        if let Some((op, left)) = again.filter(|(_, left)| *left > 0) {
-            self.perform(op, left - 1);
+        if let Some((op, remaining)) = retry.filter(|(_, remaining)| *remaining > 0) {
+            self.perform(op, remaining - 1);
         }
     }
 
-    fn succeeded(&mut self, member: u64, kind: CallKind, began: (Duration, Duration), reply: &Reply) {
+    fn succeeded(&mut self, member: u64, kind: CallKind, started_at: (Duration, Duration), reply: &Reply) {
         match kind {
             CallKind::Keys(number, request) => {
-                let (answer, header) = decoded(&request, reply);
+                let (answer, header) = split_header(&request, reply);
                 self.checker.requests.answer(&self.checker.history, number, header.revision, &answer);
             }
             CallKind::Grant { id, .. } => {
                 let granted: pb::LeaseGrantResponse = decode(reply);
-                self.play.counts.leases += 1;
-                self.checker.leases.promised(id, began, granted.ttl);
-                self.keep_later(id);
+                self.play.counts.leases_granted += 1;
+                self.checker.leases.promised(id, started_at, granted.ttl);
+                self.schedule_renewal(id);
                 let lock = self.play.calls.lease_clients.get(&id).and_then(|client| client.lock);
                 if let Some(lock) = lock {
                     self.call(member, CallKind::Lock(lock, id, LockStep::Acquire), None);
@@ -326,17 +329,17 @@ impl World {
             CallKind::Renew(id) => {
                 let renewed: pb::LeaseKeepAliveResponse = decode(reply);
                 if renewed.ttl > 0 {
-                    self.checker.leases.promised(id, began, renewed.ttl);
-                    self.keep_later(id);
+                    self.checker.leases.promised(id, started_at, renewed.ttl);
+                    self.schedule_renewal(id);
                 } else {
-                    assert!(self.checker.leases.has_ended(id), "lease {id} is there, and was not renewed");
+                    assert!(self.checker.leases.has_ended(id), "lease {id} exists, but was not renewed");
                 }
             }
             CallKind::TimeToLive(id) => {
-                let left: pb::LeaseTimeToLiveResponse = decode(reply);
+                let remaining: pb::LeaseTimeToLiveResponse = decode(reply);
                 assert!(
-                    left.ttl >= 0 || self.checker.leases.has_ended(id),
-                    "lease {id} is there, and not found"
+                    remaining.ttl >= 0 || self.checker.leases.has_ended(id),
+                    "lease {id} exists, but was not found"
                 );
             }
             CallKind::Compact { .. }
@@ -352,14 +355,14 @@ impl World {
         }
     }
 
-    fn keep_later(&mut self, id: i64) {
+    fn schedule_renewal(&mut self, id: i64) {
         let Some(client) = self.play.calls.lease_clients.get(&id) else { return };
         let pause = Duration::from_secs(client.ttl as u64) / 3;
-        self.schedule(self.now + pause, Event::Play(PlayEvent::Keep(id)));
+        self.schedule(self.now + pause, Event::Play(PlayEvent::MaintainLease(id)));
     }
 
     /// Renews a lease, revokes it, or lets it expire.
-    pub(super) fn keep(&mut self, id: i64) {
+    pub(super) fn maintain_lease(&mut self, id: i64) {
         let random = self.play.random.draw();
         let member = self.nth(random);
         let Some(client) = self.play.calls.lease_clients.get_mut(&id) else { return };
@@ -369,23 +372,23 @@ impl World {
             if random.is_multiple_of(5) {
                 self.call(member, CallKind::TimeToLive(id), None);
             }
-        } else if let (Some(lock), Some(held)) = (client.lock, client.held.take()) {
+        } else if let (Some(lock), Some(lock_key)) = (client.lock, client.lock_key.take()) {
             self.play.calls.lease_clients.remove(&id);
-            self.release(member, lock, id, held);
+            self.release(member, lock, id, lock_key);
         } else if client.revoked {
-            self.checker.leases.given_up(id);
+            self.checker.leases.abandoned(id);
             self.play.calls.lease_clients.remove(&id);
             self.call(member, CallKind::Revoke(id), None);
         }
     }
 
     /// Stops all renewals of leases.
-    pub(crate) fn give_up_leases(&mut self) {
+    pub(crate) fn stop_lease_renewals(&mut self) {
         self.play.calls.lease_clients.clear();
     }
 
     /// Sends a put to each member.
-    pub(crate) fn put_everywhere(&mut self) {
+    pub(crate) fn put_on_each_member(&mut self) {
         for member in self.members.keys().copied().collect::<Vec<_>>() {
             let op = Op::Put { key: 0, size: 1, leased: false, prev_kv: true };
             let request = super::requests::request(&self.checker, &op, 0).expect("a put is a request");
@@ -406,7 +409,7 @@ fn serve(handle: &Handle, kind: &CallKind, connected: Connected) -> PendingCall 
         CallKind::Keys(_, Request::Put(put)) => Box::pin(service::kv::put(&handle, put)),
         CallKind::Keys(_, Request::Delete(delete)) => Box::pin(service::kv::delete_range(&handle, delete)),
         CallKind::Keys(_, Request::Range(range)) => {
-            Box::pin(async move { service::kv::range(&handle, range).await.map(whole) })
+            Box::pin(async move { service::kv::range(&handle, range).await.map(collect_body) })
         }
         CallKind::Keys(_, Request::Txn(txn)) => Box::pin(async move { service::kv::txn(&handle, txn).await }),
         CallKind::Compact { revision, physical } => {
@@ -451,7 +454,7 @@ fn serve(handle: &Handle, kind: &CallKind, connected: Connected) -> PendingCall 
 }
 
 /// Joins the parts of an answer.
-fn whole(body: Body) -> Reply {
+fn collect_body(body: Body) -> Reply {
     let mut parts = match body {
         Body::Whole(reply) => return reply,
         Body::Parts(parts) => parts,
@@ -464,11 +467,11 @@ fn whole(body: Body) -> Reply {
 }
 
 pub(super) fn decode<M: Message + Default>(reply: &Reply) -> M {
-    M::decode(reply.message()).expect("a member answers with what was asked for")
+    M::decode(reply.message()).expect("the response has the expected type")
 }
 
 /// Splits an answer into its content and its header.
-fn decoded(request: &Request, reply: &Reply) -> (Answer, pb::ResponseHeader) {
+fn split_header(request: &Request, reply: &Reply) -> (Answer, pb::ResponseHeader) {
     let (answer, header) = match request {
         Request::Put(_) => {
             let mut put: pb::PutResponse = decode(reply);

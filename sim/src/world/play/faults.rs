@@ -17,18 +17,18 @@ impl World {
     pub(super) fn inject(&mut self, fault_number: usize, fault: Fault) {
         let numbers: Vec<u64> = self.members.keys().copied().collect();
         let both = |one: u64, other: u64| [(one, other), (other, one)];
-        let lasts = match fault {
-            Fault::Crash { nth, when, end, down } => {
+        let duration = match fault {
+            Fault::Crash { nth, when, end, downtime } => {
                 let number = self.nth(nth);
                 if when != CrashPoint::Now {
-                    self.armed.insert(number, (when, end, down));
+                    self.pending_crashes.insert(number, (when, end, downtime));
                 } else if self.is_up(number) {
                     self.crash(number, end);
-                    self.schedule(self.now + down, Event::Start(number));
+                    self.schedule(self.now + downtime, Event::Start(number));
                 }
                 return;
             }
-            Fault::Blackout { survivors, down } => return self.black_out(survivors, down),
+            Fault::Blackout { survivors, downtime } => return self.black_out(survivors, downtime),
             Fault::KilledVoters { time } => {
                 self.play.kill_voters_until = self.now + time;
                 return;
@@ -64,7 +64,7 @@ impl World {
                 time
             }
             Fault::NetFaults { faults, time } => {
-                self.net.change(fault_number, faults);
+                self.net.set_faults(fault_number, faults);
                 time
             }
             Fault::Misrouted { one, other, how, time } => {
@@ -91,7 +91,7 @@ impl World {
                 time
             }
         };
-        self.schedule(self.now + lasts, Event::Play(PlayEvent::Heal(fault_number)));
+        self.schedule(self.now + duration, Event::Play(PlayEvent::Heal(fault_number)));
     }
 
     fn lose_sync(&mut self, number: u64, after: usize) {
@@ -106,13 +106,13 @@ impl World {
         }
     }
 
-    fn black_out(&mut self, survivors: [Survivors; 8], down: Duration) {
+    fn black_out(&mut self, survivors: [Survivors; 8], downtime: Duration) {
         let numbers: Vec<u64> = self.members.keys().copied().collect();
         for (number, survivors) in numbers.into_iter().zip(survivors.into_iter().cycle()) {
             if self.is_up(number) {
                 self.crash(number, Crash::Power(survivors));
             }
-            self.schedule(self.now + down + Duration::from_millis(number), Event::Start(number));
+            self.schedule(self.now + downtime + Duration::from_millis(number), Event::Start(number));
         }
     }
 
@@ -130,9 +130,9 @@ impl World {
             self.heal_addresses();
         }
         let numbers = self.play.faulty_disks.remove(&fault).unwrap_or_default();
-        let fills = matches!(self.play.steps[fault].action, Action::Fault(Fault::FullDisk { .. }));
+        let is_full_disk = matches!(self.play.steps[fault].action, Action::Fault(Fault::FullDisk { .. }));
         for number in numbers {
-            self.disk_faults(number, |disk_faults| match fills {
+            self.disk_faults(number, |disk_faults| match is_full_disk {
                 true => disk_faults.full = false,
                 false => disk_faults.sync_time = SYNC_TIME,
             });
@@ -159,10 +159,11 @@ impl World {
         self.net.heal_all();
         self.heal_addresses();
         // Paused members resume at the end of their pause, and jobs that began earlier may still be slow.
-        let back = self.members.values().filter_map(|member| Some(member.process.as_ref()?.free_at)).max();
-        self.checker.leases.faults_ended(back.unwrap_or_default().max(self.now + MAX_JOB_TIME));
+        let resume_at =
+            self.members.values().filter_map(|member| Some(member.process.as_ref()?.busy_until)).max();
+        self.checker.leases.faults_ended(resume_at.unwrap_or_default().max(self.now + MAX_JOB_TIME));
         self.play.is_healed = true;
-        self.armed.clear();
+        self.pending_crashes.clear();
         self.play.kill_voters_until = Duration::ZERO;
         self.play.faulty_disks.clear();
         let numbers: Vec<u64> = self.members.keys().copied().collect();
@@ -180,8 +181,8 @@ impl World {
 
     /// Damages a member's files, if the cluster can lose this member. No other member is damaged until it is replaced.
     fn damage(&mut self, number: u64, how: Damage) {
-        let is_whole = |member: &crate::member::Member| !member.damaged && !member.retired;
-        if !self.members.values().all(is_whole) || !self.may_lose(number) {
+        let is_intact = |member: &crate::member::Member| !member.damaged && !member.retired;
+        if !self.members.values().all(is_intact) || !self.may_lose(number) {
             return;
         }
         let Some(member) = self.members.get_mut(&number) else { return };
@@ -193,7 +194,7 @@ impl World {
             let len = file.and_then(|file| file.len()).unwrap_or(0);
             len > 0 && member.disk.corrupt(path, at * len / 1_000_000, 1 << bit).is_ok()
         };
-        let is_done = match how {
+        let is_damaged = match how {
             Damage::FlipInStore { at, bit } => flip(&store, at, bit),
             Damage::FlipInLog { at, bit } => {
                 // Damage at the end of the newest segment cannot be told from a torn write: see format-wal.md.
@@ -209,7 +210,7 @@ impl World {
                 true
             }
         };
-        member.damaged = is_done;
+        member.damaged = is_damaged;
         if how == Damage::Wiped {
             self.crash(number, Crash::Killed);
             if let Some(member) = self.members.get_mut(&number) {
@@ -234,7 +235,7 @@ impl World {
     }
 
     /// Delays votes while that fault is active, so that a term may have two candidates.
-    pub(crate) fn delays_vote(&mut self, kind: raftpb::MessageType) -> Duration {
+    pub(crate) fn vote_delay(&mut self, kind: raftpb::MessageType) -> Duration {
         let votes = matches!(kind, raftpb::MessageType::MsgVote | raftpb::MessageType::MsgVoteResp);
         if votes && self.now < self.play.kill_voters_until && self.play.random.one_in(2) {
             self.play.random.time(Duration::from_millis(50), Duration::from_millis(1600))
@@ -246,8 +247,8 @@ impl World {
     pub(super) fn kill_voter(&mut self, number: u64) {
         if self.is_up(number) {
             self.crash(number, Crash::Killed);
-            let down = self.play.random.time(Duration::from_micros(100), Duration::from_millis(50));
-            self.schedule(self.now + down, Event::Start(number));
+            let downtime = self.play.random.time(Duration::from_micros(100), Duration::from_millis(50));
+            self.schedule(self.now + downtime, Event::Start(number));
         }
     }
 }

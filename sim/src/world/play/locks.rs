@@ -67,7 +67,7 @@ pub(super) fn serve(handle: Handle, lock: Lock, lease: i64, step: LockStep) -> P
 }
 
 impl World {
-    /// Handles the news that a client holds a lock or leads an election. Panics if another client still does.
+    /// Records that a client holds a lock or leads an election. Panics if another client still does.
     pub(super) fn lock_acquired(&mut self, lock: Lock, lease: i64, reply: &Reply) {
         let (key, revision) = if lock.is_election {
             let leader = decode::<election::CampaignResponse>(reply).leader.unwrap_or_default();
@@ -79,11 +79,12 @@ impl World {
         if self.checker.leases.has_ended(lease) {
             return;
         }
-        self.play.counts.held += 1;
-        let before = self.play.holders.0.insert(lock, lease);
-        let is_over = before.is_none_or(|before| before == lease || self.checker.leases.has_ended(before));
-        assert!(is_over, "{lock:?} is given to lease {lease}, and lease {before:?} holds it");
-        self.play.calls.remember(lease, key, revision);
+        self.play.counts.locks_acquired += 1;
+        let previous = self.play.holders.0.insert(lock, lease);
+        let was_free =
+            previous.is_none_or(|previous| previous == lease || self.checker.leases.has_ended(previous));
+        assert!(was_free, "{lock:?} was granted to lease {lease} while lease {previous:?} holds it");
+        self.play.calls.record_lock(lease, key, revision);
     }
 
     /// Releases a lock, or resigns from an election.

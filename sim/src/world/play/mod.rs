@@ -33,13 +33,13 @@ pub(crate) enum PlayEvent {
     /// The answer of a call arrives at its client.
     Respond(usize, Box<Result<Reply, Status>>),
     /// A call reaches its client's timeout.
-    GiveUp(usize),
+    Timeout(usize),
     /// A client renews a lease, or gives it up.
-    Keep(i64),
+    MaintainLease(i64),
     /// A watcher reconnects.
     Watch(usize),
     /// A backup is read and restored.
-    Read(Box<backups::Backup>),
+    RestoreBackup(Box<backups::Backup>),
     /// Kills a member that has voted.
     Kill(u64),
     CutPower(u64),
@@ -50,7 +50,7 @@ pub(crate) enum PlayEvent {
 /// The state of the clients, the faults and the operator.
 #[derive(Debug, Default)]
 pub(crate) struct Play {
-    is_on: bool,
+    is_active: bool,
     /// All faults have ended.
     pub(crate) is_healed: bool,
     pub(crate) random: Random,
@@ -65,35 +65,35 @@ pub(crate) struct Play {
     kill_voters_until: Duration,
     /// For each active disk fault, the members that it affects.
     faulty_disks: BTreeMap<usize, Vec<u64>>,
-    /// Counts what a run should do now and then.
+    /// Coverage counters.
     pub(crate) counts: Counts,
 }
 
 /// Counts events of a run. They show whether the simulator exercises what it should.
 #[derive(Debug, Default, Clone, Copy)]
-#[allow(missing_docs, reason = "the names say it")]
+#[allow(missing_docs, reason = "the field names are self-explanatory")]
 pub struct Counts {
-    pub events: u64,
-    pub resumed: u64,
-    pub snapshots: u64,
-    pub joined: u64,
-    pub removed: u64,
-    pub promoted: u64,
-    pub leases: u64,
-    pub held: u64,
-    pub faults: u64,
+    pub watch_events: u64,
+    pub watchers_resumed: u64,
+    pub backups_restored: u64,
+    pub members_joined: u64,
+    pub members_removed: u64,
+    pub learners_promoted: u64,
+    pub leases_granted: u64,
+    pub locks_acquired: u64,
+    pub faults_injected: u64,
 }
 
 impl Play {
-    pub(crate) fn is_on(&self) -> bool {
-        self.is_on
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active
     }
 }
 
 impl World {
     /// Starts a script, with only those steps for which `plays` returns true. The cluster has `count` members.
     pub(crate) fn begin(&mut self, steps: Vec<Step>, plays: impl Fn(usize) -> bool, count: u64) {
-        self.play.is_on = true;
+        self.play.is_active = true;
         self.play.random = Random::new(self.seed, 6);
         for number in (0..steps.len()).filter(|number| plays(*number)) {
             let order = self.next_order();
@@ -128,7 +128,7 @@ impl World {
                             &[21, number as u64],
                             format_args!("[{number}] {fault:?}"),
                         );
-                        self.play.counts.faults += 1;
+                        self.play.counts.faults_injected += 1;
                         self.inject(number, fault);
                     }
                 }
@@ -136,10 +136,10 @@ impl World {
             PlayEvent::Heal(number) => self.heal(number),
             PlayEvent::Deliver(call) => self.deliver_call(call),
             PlayEvent::Respond(call, answer) => self.receive(call, *answer),
-            PlayEvent::GiveUp(call) => self.give_up(call),
-            PlayEvent::Keep(lease) => self.keep(lease),
+            PlayEvent::Timeout(call) => self.time_out(call),
+            PlayEvent::MaintainLease(lease) => self.maintain_lease(lease),
             PlayEvent::Watch(watcher) => self.watch(watcher),
-            PlayEvent::Read(backup) => self.restore_backup(*backup),
+            PlayEvent::RestoreBackup(backup) => self.restore_backup(*backup),
             PlayEvent::Kill(number) => self.kill_voter(number),
             PlayEvent::CutPower(number) => self.cut_power(number),
             PlayEvent::Sample => {

@@ -1,4 +1,4 @@
-//! The operator: replaces members whose disks are damaged or lost, promotes learners, and ends alarms.
+//! The operator: replaces members whose disks are damaged or lost, promotes learners, and disarms alarms.
 //!
 //! It knows only what the members report, and makes one call at a time. It checks the list of members to see whether a
 //! call took effect.
@@ -18,12 +18,12 @@ use crate::member::random_config;
 use crate::world::{Event, World};
 
 /// How often the operator checks the cluster.
-const INTERVAL: Duration = Duration::from_millis(300);
+const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
 #[derive(Debug, Default)]
 pub(super) struct Operator {
     /// The intended number of members.
-    wanted: usize,
+    target_size: usize,
     /// The lowest number of members that the operator adds.
     first: u64,
     /// The number of the next member to add.
@@ -32,14 +32,14 @@ pub(super) struct Operator {
     started: BTreeSet<u64>,
     call: Option<usize>,
     /// A healthy member that is to be removed.
-    unwanted: Option<u64>,
+    to_remove: Option<u64>,
     /// Ids of members whose removal was requested. It may take effect at any time, whatever the answer was.
     removing: Vec<u64>,
 }
 
 impl Operator {
     pub(super) fn begin(&mut self, count: u64) {
-        (self.wanted, self.first, self.next) = (count as usize, count + 1, count + 1);
+        (self.target_size, self.first, self.next) = (count as usize, count + 1, count + 1);
     }
 }
 
@@ -72,7 +72,7 @@ impl World {
     }
 
     pub(super) fn operate(&mut self) {
-        self.schedule(self.now + INTERVAL, Event::Play(PlayEvent::Operate));
+        self.schedule(self.now + CHECK_INTERVAL, Event::Play(PlayEvent::Operate));
         self.dial();
         let Some(cluster) = self.cluster_state() else { return };
         self.retire_removed(&cluster);
@@ -83,20 +83,20 @@ impl World {
         if let Some(kind) = self.next_call(&cluster) {
             let leader =
                 self.members.values().find_map(|member| member.facts()).map_or(0, |facts| facts.leader);
-            let leads = self.number_of(leader);
+            let leader_number = self.number_of(leader);
             let any = self.play.random.draw();
             // Only the leader promotes learners, and answers of damaged members prove nothing.
-            let through = if matches!(kind, CallKind::Promote(_)) { leads } else { None };
-            let through = through.unwrap_or_else(|| self.nth(any));
+            let endpoint = if matches!(kind, CallKind::Promote(_)) { leader_number } else { None };
+            let endpoint = endpoint.unwrap_or_else(|| self.nth(any));
             self.trace.event(
                 self.now,
-                &[33, through],
-                format_args!("the operator asks m{through}: {kind:?}"),
+                &[33, endpoint],
+                format_args!("the operator asks m{endpoint}: {kind:?}"),
             );
             if let CallKind::Remove(id) = kind {
                 self.play.operator.removing.push(id);
             }
-            self.play.operator.call = Some(self.call(through, kind, None));
+            self.play.operator.call = Some(self.call(endpoint, kind, None));
         }
     }
 
@@ -104,12 +104,12 @@ impl World {
     fn retire_removed(&mut self, cluster: &ClusterState) {
         for member in self.members.values_mut().filter(|member| cluster.removed.contains(&member.id)) {
             if !member.retired {
-                self.play.counts.removed += 1;
+                self.play.counts.members_removed += 1;
             }
             member.retired = true;
         }
-        let gone = |member: &crate::member::Member| member.retired && member.process.is_none();
-        self.members.retain(|_, member| !gone(member));
+        let has_exited = |member: &crate::member::Member| member.retired && member.process.is_none();
+        self.members.retain(|_, member| !has_exited(member));
     }
 
     /// Starts added members for the first time.
@@ -124,7 +124,7 @@ impl World {
             if number < self.play.operator.first || !self.play.operator.started.insert(number) {
                 continue;
             }
-            self.play.counts.joined += 1;
+            self.play.counts.members_joined += 1;
             // Members that missed a removal still dial the removed member's address. Let them reach the new one there.
             let is_free = |old: &u64| !self.members.contains_key(old) && !self.misrouted.contains_key(old);
             if let Some(old) = (1..number).rev().find(is_free) {
@@ -156,7 +156,7 @@ impl World {
             return Some(CallKind::Disarm(*id));
         }
         let operator = &mut self.play.operator;
-        if cluster.members.len() < operator.wanted {
+        if cluster.members.len() < operator.target_size {
             let number = operator.next;
             operator.next += 1;
             return Some(CallKind::Add { number, is_learner: self.play.random.one_in(2) });
@@ -164,13 +164,13 @@ impl World {
         if let Some(learner) = cluster.members.iter().find(|member| member.is_learner) {
             return Some(CallKind::Promote(learner.id));
         }
-        operator.unwanted.take().filter(|id| is_listed(*id)).map(CallKind::Remove)
+        operator.to_remove.take().filter(|id| is_listed(*id)).map(CallKind::Remove)
     }
 
     /// Requests the removal of a healthy member.
     pub(super) fn request_removal(&mut self, nth: u64) {
         let number = self.nth(nth);
-        self.play.operator.unwanted = Some(self.members[&number].id);
+        self.play.operator.to_remove = Some(self.members[&number].id);
     }
 
     /// Whether the cluster can lose a member: the other voters have a majority, and no removal is pending.
@@ -184,19 +184,21 @@ impl World {
         let healthy = others
             .filter(|member| cluster.members.iter().any(|m| m.id == member.id && !m.is_learner))
             .count();
-        self.members[&number].process.is_some() && voters == self.play.operator.wanted && healthy > voters / 2
+        self.members[&number].process.is_some()
+            && voters == self.play.operator.target_size
+            && healthy > voters / 2
     }
 
     /// Whether the cluster has the intended members, all of them healthy voters, and no alarm.
     pub(crate) fn is_healthy(&self) -> bool {
         self.cluster_state().is_some_and(|cluster| {
             let known = |member: &Member| self.members.values().any(|m| m.id == member.id && !m.damaged);
-            let votes = cluster.members.iter().all(|member| !member.is_learner && known(member));
-            votes
-                && cluster.members.len() >= self.play.operator.wanted
+            let all_healthy_voters = cluster.members.iter().all(|member| !member.is_learner && known(member));
+            all_healthy_voters
+                && cluster.members.len() >= self.play.operator.target_size
                 && cluster.members.len() == self.members.len()
                 && cluster.corrupt.is_empty()
-                && self.play.operator.unwanted.is_none()
+                && self.play.operator.to_remove.is_none()
         })
     }
 }

@@ -27,7 +27,7 @@ pub(super) fn interval(from: u64, to: Option<u64>) -> (Bytes, Bytes) {
 /// Builds the next request. The values of its puts contain its number.
 pub(super) fn request(checker: &Checker, op: &script::Op, lease: i64) -> Option<Request> {
     let number = checker.requests.next();
-    let now = checker.requests.seen_revision();
+    let seen_revision = checker.requests.seen_revision();
     Some(match op {
         script::Op::Put { key: k, size, leased, prev_kv } => Request::Put(pb::PutRequest {
             key: key(*k),
@@ -46,7 +46,7 @@ pub(super) fn request(checker: &Checker, op: &script::Op, lease: i64) -> Option<
             Request::Range(pb::RangeRequest {
                 key,
                 range_end,
-                revision: if *back > 0 { (now - back).max(1) } else { 0 },
+                revision: if *back > 0 { (seen_revision - back).max(1) } else { 0 },
                 limit: *limit,
                 count_only: *count_only,
                 serializable: *serializable,
@@ -64,7 +64,7 @@ pub(super) fn request(checker: &Checker, op: &script::Op, lease: i64) -> Option<
             for i in (1..keys.len()).rev() {
                 keys.swap(i, random.below(i as u64 + 1) as usize);
             }
-            Request::Txn(Txn { checker, number, random, keys }.make(2))
+            Request::Txn(Txn { checker, number, random, keys }.generate(2))
         }
         _ => return None,
     })
@@ -86,7 +86,7 @@ struct Txn<'j> {
 
 impl Txn<'_> {
     /// Generates a transaction with at most `depth` levels of nested ones.
-    fn make(&mut self, depth: u32) -> pb::TxnRequest {
+    fn generate(&mut self, depth: u32) -> pb::TxnRequest {
         let compare = (0..self.random.below(3)).map(|_| self.compare()).collect();
         let success = (0..=self.random.below(3)).filter_map(|_| self.op(depth)).collect();
         let failure = (0..self.random.below(3)).filter_map(|_| self.op(depth)).collect();
@@ -97,13 +97,15 @@ impl Txn<'_> {
     fn compare(&mut self) -> pb::Compare {
         let key = key(self.random.below(script::KEYS));
         let known = self.checker.history.get(&key, self.checker.requests.seen_revision());
-        let off = self.random.below(2) as i64;
+        let offset = self.random.below(2) as i64;
         let (target, union) = match self.random.below(4) {
-            0 => (CompareTarget::Version, TargetUnion::Version(known.map_or(0, |kv| kv.version) + off)),
+            0 => (CompareTarget::Version, TargetUnion::Version(known.map_or(0, |kv| kv.version) + offset)),
             1 => {
                 (CompareTarget::Create, TargetUnion::CreateRevision(known.map_or(0, |kv| kv.create_revision)))
             }
-            2 => (CompareTarget::Mod, TargetUnion::ModRevision(known.map_or(0, |kv| kv.mod_revision) + off)),
+            2 => {
+                (CompareTarget::Mod, TargetUnion::ModRevision(known.map_or(0, |kv| kv.mod_revision) + offset))
+            }
             _ => {
                 let value = known.map(|kv| kv.value.clone()).unwrap_or_default();
                 (CompareTarget::Value, TargetUnion::Value(value))
@@ -131,7 +133,7 @@ impl Txn<'_> {
                 let key = key(self.keys.pop()?);
                 Op::RequestDeleteRange(pb::DeleteRangeRequest { key, prev_kv, ..Default::default() })
             }
-            7 if depth > 0 => Op::RequestTxn(self.make(depth - 1)),
+            7 if depth > 0 => Op::RequestTxn(self.generate(depth - 1)),
             _ => {
                 let (key, range_end) =
                     interval(self.random.below(script::KEYS), self.random.one_in(2).then_some(6));

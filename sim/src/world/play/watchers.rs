@@ -45,15 +45,18 @@ fn event(history: &History, change: &trilith_engine::Change) -> WatchEvent {
 
 impl Watcher {
     /// Compares a response with the history. Panics if an event is missing, repeated or wrong.
-    fn take(&mut self, number: usize, history: &History, response: &pb::WatchResponse) {
+    fn check_response(&mut self, number: usize, history: &History, response: &pb::WatchResponse) {
         let revision = response.header.map_or(0, |header| header.revision);
         assert!(
             revision <= history.revision(),
-            "watcher {number} hears of revision {revision} before it is there"
+            "watcher {number} received revision {revision} before any member applied it"
         );
         if response.compact_revision > 0 {
             let (next, compacted) = (self.next, response.compact_revision);
-            assert!(next < compacted, "watcher {number} wants {next}, and lost it to compaction {compacted}");
+            assert!(
+                next < compacted,
+                "watcher {number} at revision {next} was wrongly canceled by compaction {compacted}"
+            );
             (self.next, self.stream) = (compacted, None);
             return;
         }
@@ -75,7 +78,7 @@ impl Watcher {
         let rest = expected.next().map(|change| change.revision.main);
         assert!(
             rest.is_none_or(|rest| rest > confirmed),
-            "watcher {number} has missed revision {rest:?} by {confirmed}"
+            "watcher {number} has missed revision {rest:?}, but {confirmed} was confirmed"
         );
         self.next = self.next.max(confirmed + 1);
     }
@@ -101,7 +104,7 @@ impl World {
             return;
         }
         let Some(process) = self.members.get(&member).and_then(|member| member.process.as_ref()) else {
-            return self.watch_later(number);
+            return self.schedule_reconnect(number);
         };
         let mut stream = process.handle.hub().open();
         let request = pb::WatchCreateRequest {
@@ -116,13 +119,13 @@ impl World {
         if watcher.next == 0 {
             watcher.next = created.revision + 1;
         } else {
-            self.play.counts.resumed += 1;
+            self.play.counts.watchers_resumed += 1;
         }
         watcher.stream = Some((member, stream));
         self.wake(member);
     }
 
-    fn watch_later(&mut self, number: usize) {
+    fn schedule_reconnect(&mut self, number: usize) {
         let pause = self.play.random.time(Duration::from_millis(1), Duration::from_secs(2));
         self.schedule(self.now + pause, Event::Play(PlayEvent::Watch(number)));
     }
@@ -132,7 +135,7 @@ impl World {
         if count > 0 {
             let number = nth as usize % count;
             self.play.watchers.0[number].stream = None;
-            self.watch_later(number);
+            self.schedule_reconnect(number);
         }
     }
 
@@ -140,14 +143,14 @@ impl World {
         for number in 0..self.play.watchers.0.len() {
             if self.play.watchers.0[number].stream.as_ref().is_some_and(|(at, _)| *at == member) {
                 self.play.watchers.0[number].stream = None;
-                self.watch_later(number);
+                self.schedule_reconnect(number);
             }
         }
     }
 
     /// Reads the responses that a member has for its watchers.
     pub(crate) fn poll_watchers(&mut self, member: u64) {
-        let mut lost = Vec::new();
+        let mut disconnected = Vec::new();
         for (number, watcher) in self.play.watchers.0.iter_mut().enumerate() {
             let Some((at, stream)) = &mut watcher.stream else { continue };
             if *at != member {
@@ -156,29 +159,29 @@ impl World {
             if number.is_multiple_of(2) && self.play.random.one_in(500) {
                 stream.tick_progress();
             }
-            let Some(responses) = take(stream) else {
-                assert!(self.members[&member].damaged, "member {member} cannot read for its watchers");
+            let Some(responses) = drain_responses(stream) else {
+                assert!(self.members[&member].damaged, "member {member} cannot read events for its watchers");
                 watcher.stream = None;
-                lost.push(number);
+                disconnected.push(number);
                 continue;
             };
             for response in responses {
-                self.play.counts.events += response.events.len() as u64;
+                self.play.counts.watch_events += response.events.len() as u64;
                 self.trace.number(&[31, number as u64, response.events.len() as u64, watcher.next as u64]);
-                watcher.take(number, &self.checker.history, &response);
+                watcher.check_response(number, &self.checker.history, &response);
             }
             if watcher.stream.is_none() {
-                lost.push(number);
+                disconnected.push(number);
             }
         }
-        lost.into_iter().for_each(|number| self.watch_later(number));
+        disconnected.into_iter().for_each(|number| self.schedule_reconnect(number));
     }
 
     /// Checks at the end of a run that no watcher has missed anything.
     pub(crate) fn check_watchers(&self) {
         let history = &self.checker.history;
         for (number, watcher) in self.play.watchers.0.iter().enumerate() {
-            assert!(watcher.stream.is_some(), "watcher {number} finds no member");
+            assert!(watcher.stream.is_some(), "watcher {number} did not reconnect");
             let mut rest = history.since(watcher.next.max(1)).iter();
             let missed = rest.find(|change| range_contains(&watcher.key, &watcher.end, &change.key));
             assert_eq!(missed, None, "watcher {number} has missed a change");
@@ -187,7 +190,7 @@ impl World {
 }
 
 /// Reads all pending responses of a stream, in their wire format. Returns None if the member cannot read its store.
-fn take(stream: &mut Stream) -> Option<Vec<pb::WatchResponse>> {
+fn drain_responses(stream: &mut Stream) -> Option<Vec<pb::WatchResponse>> {
     let encoder = Encoder { header: pb::ResponseHeader::default(), fragment_bytes: 1 << 20 };
     let mut context = Context::from_waker(Waker::noop());
     let mut responses = Vec::new();

@@ -34,7 +34,7 @@ macro_rules! call_as {
 }
 
 /// Calls a service as the given caller, and drops the response.
-macro_rules! outcome_as {
+macro_rules! try_as {
     ($node:expr, $client:expr, $call:path, $request:expr) => {
         call_as!($node, $client, $call, $request).map(drop)
     };
@@ -88,20 +88,20 @@ fn forbid(role: &str, key: &str, range_end: &str) -> pb::AuthRoleRevokePermissio
 /// Adds a user with a role of the same name, which has these permissions.
 fn add_user_with_role(node: &mut TestNode, name: &str, permissions: &[(Type, &str, &str)]) {
     let root = named("root");
-    outcome_as!(node, root, auth::user_add, user(name)).unwrap();
-    outcome_as!(node, root, auth::role_add, role(name)).unwrap();
-    outcome_as!(node, root, auth::user_grant_role, grant(name, name)).unwrap();
+    try_as!(node, root, auth::user_add, user(name)).unwrap();
+    try_as!(node, root, auth::role_add, role(name)).unwrap();
+    try_as!(node, root, auth::user_grant_role, grant(name, name)).unwrap();
     for (kind, key, end) in permissions {
-        outcome_as!(node, root, auth::role_grant_permission, permit(name, *kind, key, end)).unwrap();
+        try_as!(node, root, auth::role_grant_permission, permit(name, *kind, key, end)).unwrap();
     }
 }
 
 /// Starts a member with authentication enabled. Also returns root.
 fn with_auth() -> (TestNode, Caller) {
     let mut node = node();
-    outcome_as!(node, anonymous(), auth::user_add, user("root")).unwrap();
-    outcome_as!(node, anonymous(), auth::user_grant_role, grant("root", "root")).unwrap();
-    outcome_as!(node, anonymous(), auth::enable, pb::AuthEnableRequest {}).unwrap();
+    try_as!(node, anonymous(), auth::user_add, user("root")).unwrap();
+    try_as!(node, anonymous(), auth::user_grant_role, grant("root", "root")).unwrap();
+    try_as!(node, anonymous(), auth::enable, pb::AuthEnableRequest {}).unwrap();
     (node, named("root"))
 }
 
@@ -156,33 +156,31 @@ fn a1_the_auth_revision_counts_changes() {
         expected += changes;
         assert_eq!(revision(node), expected);
     };
-    outcome_as!(node, root, auth::user_add, user("root")).unwrap();
+    try_as!(node, root, auth::user_add, user("root")).unwrap();
     assert_bumped(&mut node, 1);
-    outcome_as!(node, root, auth::user_grant_role, grant("root", "root")).unwrap();
+    try_as!(node, root, auth::user_grant_role, grant("root", "root")).unwrap();
     assert_bumped(&mut node, 1);
-    outcome_as!(node, root, auth::user_grant_role, grant("root", "root")).unwrap();
+    try_as!(node, root, auth::user_grant_role, grant("root", "root")).unwrap();
     assert_bumped(&mut node, 0);
-    outcome_as!(node, root, auth::enable, pb::AuthEnableRequest {}).unwrap();
+    try_as!(node, root, auth::enable, pb::AuthEnableRequest {}).unwrap();
     assert_bumped(&mut node, 0);
     add_user_with_role(&mut node, "u", &[(Type::Read, "k", "")]);
     assert_bumped(&mut node, 4);
-    outcome_as!(node, root, auth::role_revoke_permission, forbid("u", "k", "")).unwrap();
+    try_as!(node, root, auth::role_revoke_permission, forbid("u", "k", "")).unwrap();
     assert_bumped(&mut node, 1);
     let passwd =
         pb::AuthUserChangePasswordRequest { name: "u".into(), password: "x".into(), ..Default::default() };
-    outcome_as!(node, root, auth::user_change_password, passwd).unwrap();
+    try_as!(node, root, auth::user_change_password, passwd).unwrap();
     assert_bumped(&mut node, 1);
-    outcome_as!(node, root, auth::user_revoke_role, revoke("u", "u")).unwrap();
+    try_as!(node, root, auth::user_revoke_role, revoke("u", "u")).unwrap();
     assert_bumped(&mut node, 1);
-    outcome_as!(node, root, auth::role_delete, pb::AuthRoleDeleteRequest { role: "u".into() }).unwrap();
+    try_as!(node, root, auth::role_delete, pb::AuthRoleDeleteRequest { role: "u".into() }).unwrap();
     assert_bumped(&mut node, 1);
-    outcome_as!(node, root, auth::user_delete, pb::AuthUserDeleteRequest { name: "u".into() }).unwrap();
+    try_as!(node, root, auth::user_delete, pb::AuthUserDeleteRequest { name: "u".into() }).unwrap();
     assert_bumped(&mut node, 1);
-    assert!(
-        outcome_as!(node, root, auth::user_delete, pb::AuthUserDeleteRequest { name: "u".into() }).is_err()
-    );
+    assert!(try_as!(node, root, auth::user_delete, pb::AuthUserDeleteRequest { name: "u".into() }).is_err());
     assert_bumped(&mut node, 0);
-    outcome_as!(node, root, auth::disable, pb::AuthDisableRequest {}).unwrap();
+    try_as!(node, root, auth::disable, pb::AuthDisableRequest {}).unwrap();
     assert_bumped(&mut node, 1);
     let mut node = node.restart();
     assert_bumped(&mut node, 0);
@@ -200,15 +198,15 @@ fn h7_responses_have_complete_headers() {
 #[test]
 fn a2_enabling_needs_root() {
     let mut node = node();
-    let enable = |node: &mut TestNode| outcome_as!(node, anonymous(), auth::enable, pb::AuthEnableRequest {});
+    let enable = |node: &mut TestNode| try_as!(node, anonymous(), auth::enable, pb::AuthEnableRequest {});
     assert_eq!(enable(&mut node), Err(status::ROOT_USER_NOT_EXIST));
-    outcome_as!(node, anonymous(), auth::user_add, user("root")).unwrap();
+    try_as!(node, anonymous(), auth::user_add, user("root")).unwrap();
     assert_eq!(enable(&mut node), Err(status::ROOT_ROLE_NOT_EXIST));
-    outcome_as!(node, anonymous(), auth::user_grant_role, grant("root", "root")).unwrap();
+    try_as!(node, anonymous(), auth::user_grant_role, grant("root", "root")).unwrap();
     assert_eq!(enable(&mut node), Ok(()));
     assert_eq!(enable(&mut node), Err(status::USER_EMPTY));
     assert_eq!(
-        outcome_as!(node, named("root"), auth::enable, pb::AuthEnableRequest {}),
+        try_as!(node, named("root"), auth::enable, pb::AuthEnableRequest {}),
         Ok(()),
         "already enabled"
     );
@@ -220,25 +218,25 @@ fn a3_root_stays_root_while_auth_is_on() {
     let delete_user = pb::AuthUserDeleteRequest { name: "root".into() };
     let delete_role = pb::AuthRoleDeleteRequest { role: "root".into() };
     let refused = Err(status::INVALID_AUTH_MGMT);
-    assert_eq!(outcome_as!(node, root, auth::user_delete, delete_user.clone()), refused);
-    assert_eq!(outcome_as!(node, root, auth::role_delete, delete_role.clone()), refused);
-    assert_eq!(outcome_as!(node, root, auth::user_revoke_role, revoke("root", "root")), refused);
-    outcome_as!(node, root, auth::disable, pb::AuthDisableRequest {}).unwrap();
-    assert_eq!(outcome_as!(node, anonymous(), auth::role_delete, delete_role), Err(status::ROLE_NOT_FOUND));
-    assert_eq!(outcome_as!(node, anonymous(), auth::user_revoke_role, revoke("root", "root")), Ok(()));
-    assert_eq!(outcome_as!(node, anonymous(), auth::user_delete, delete_user), Ok(()));
+    assert_eq!(try_as!(node, root, auth::user_delete, delete_user.clone()), refused);
+    assert_eq!(try_as!(node, root, auth::role_delete, delete_role.clone()), refused);
+    assert_eq!(try_as!(node, root, auth::user_revoke_role, revoke("root", "root")), refused);
+    try_as!(node, root, auth::disable, pb::AuthDisableRequest {}).unwrap();
+    assert_eq!(try_as!(node, anonymous(), auth::role_delete, delete_role), Err(status::ROLE_NOT_FOUND));
+    assert_eq!(try_as!(node, anonymous(), auth::user_revoke_role, revoke("root", "root")), Ok(()));
+    assert_eq!(try_as!(node, anonymous(), auth::user_delete, delete_user), Ok(()));
 }
 
 #[test]
 fn a5_without_a_token_the_user_name_is_empty() {
     let (mut node, _) = with_auth();
-    assert_eq!(outcome_as!(node, anonymous(), read, get("k")), Err(status::USER_EMPTY));
-    assert_eq!(outcome_as!(node, anonymous(), kv::put, put("k", "v")), Err(status::USER_EMPTY));
+    assert_eq!(try_as!(node, anonymous(), read, get("k")), Err(status::USER_EMPTY));
+    assert_eq!(try_as!(node, anonymous(), kv::put, put("k", "v")), Err(status::USER_EMPTY));
     let unknown = Caller::new(Some("abcdefghijklmnop.1"), None);
-    assert_eq!(outcome_as!(node, unknown, read, get("k")), Err(status::INVALID_AUTH_TOKEN));
-    assert_eq!(outcome_as!(node, unknown, kv::put, put("k", "v")), Err(status::INVALID_AUTH_TOKEN));
+    assert_eq!(try_as!(node, unknown, read, get("k")), Err(status::INVALID_AUTH_TOKEN));
+    assert_eq!(try_as!(node, unknown, kv::put, put("k", "v")), Err(status::INVALID_AUTH_TOKEN));
     assert_eq!(
-        outcome_as!(node, unknown, auth::status, pb::AuthStatusRequest {}),
+        try_as!(node, unknown, auth::status, pb::AuthStatusRequest {}),
         Err(status::INVALID_AUTH_TOKEN)
     );
 }
@@ -252,7 +250,7 @@ fn a6_simple_tokens() {
     assert!(letters.len() == 16 && letters.bytes().all(|letter| letter.is_ascii_alphabetic()), "{token}");
     assert_eq!(index.parse(), Ok(node.handle.facts().applied - 1), "the index before the login entry");
     let caller = Caller::new(Some(&token), None);
-    let use_token = |node: &mut TestNode| outcome_as!(node, caller, kv::put, put("k", "v"));
+    let use_token = |node: &mut TestNode| try_as!(node, caller, kv::put, put("k", "v"));
     assert_eq!(use_token(&mut node), Ok(()));
     // Each use restarts its lifetime.
     for _ in 0..3 {
@@ -265,23 +263,23 @@ fn a6_simple_tokens() {
     let mut assert_invalidates_token = |change: &mut dyn FnMut(&mut TestNode)| {
         let token = login(&mut node, "u", "pw-u").unwrap();
         let caller = Caller::new(Some(&token), None);
-        assert_eq!(outcome_as!(node, caller, kv::put, put("k", "v")), Ok(()));
+        assert_eq!(try_as!(node, caller, kv::put, put("k", "v")), Ok(()));
         change(&mut node);
-        assert_eq!(outcome_as!(node, caller, kv::put, put("k", "v")), Err(status::INVALID_AUTH_TOKEN));
+        assert_eq!(try_as!(node, caller, kv::put, put("k", "v")), Err(status::INVALID_AUTH_TOKEN));
     };
     assert_invalidates_token(&mut |node| {
         let password = "pw-u".to_owned();
         let request = pb::AuthUserChangePasswordRequest { name: "u".into(), password, ..Default::default() };
-        outcome_as!(node, root, auth::user_change_password, request).unwrap();
+        try_as!(node, root, auth::user_change_password, request).unwrap();
     });
     assert_invalidates_token(&mut |node| {
-        outcome_as!(node, root, auth::disable, pb::AuthDisableRequest {}).unwrap();
-        outcome_as!(node, root, auth::enable, pb::AuthEnableRequest {}).unwrap();
+        try_as!(node, root, auth::disable, pb::AuthDisableRequest {}).unwrap();
+        try_as!(node, root, auth::enable, pb::AuthEnableRequest {}).unwrap();
     });
     assert_invalidates_token(&mut |node| {
-        outcome_as!(node, root, auth::user_delete, pb::AuthUserDeleteRequest { name: "u".into() }).unwrap();
-        outcome_as!(node, root, auth::user_add, user("u")).unwrap();
-        outcome_as!(node, root, auth::user_grant_role, grant("u", "u")).unwrap();
+        try_as!(node, root, auth::user_delete, pb::AuthUserDeleteRequest { name: "u".into() }).unwrap();
+        try_as!(node, root, auth::user_add, user("u")).unwrap();
+        try_as!(node, root, auth::user_grant_role, grant("u", "u")).unwrap();
     });
 }
 
@@ -295,7 +293,7 @@ fn a8_a9_logging_in() {
     assert!(login(&mut node, "root", "pw-root").is_ok());
     let options = Some(UserAddOptions { no_password: true });
     let passwordless = pb::AuthUserAddRequest { options, password: String::new(), ..user("cn") };
-    outcome_as!(node, root, auth::user_add, passwordless).unwrap();
+    try_as!(node, root, auth::user_add, passwordless).unwrap();
     assert_eq!(login(&mut node, "cn", ""), Err(status::NO_PASSWORD_USER));
     // The password was checked by the member that received the request, so the entry has none.
     let entry = Command::Authenticate(pb::InternalAuthenticateRequest {
@@ -323,14 +321,14 @@ fn a8_a_password_changed_during_login_is_checked_again() {
     }
     let password = "new".to_owned();
     let change = pb::AuthUserChangePasswordRequest { name: "u".into(), password, ..Default::default() };
-    outcome_as!(node, root, auth::user_change_password, change).unwrap();
+    try_as!(node, root, auth::user_change_password, change).unwrap();
     assert_eq!(node.run(pending_login.as_mut()).map(drop), Err(status::AUTH_FAILED));
 }
 
 #[test]
 fn a10_the_log_has_no_password() {
     let mut node = node();
-    outcome_as!(node, anonymous(), auth::user_add, user("u")).unwrap();
+    try_as!(node, anonymous(), auth::user_add, user("u")).unwrap();
     let root = node.handle.root();
     let stored = trilith_member::apply::auth::user(root.view(), "u").unwrap().unwrap();
     assert!(stored.password.starts_with(b"$2a$04$") && stored.password.len() == 60, "{stored:?}");
@@ -339,7 +337,7 @@ fn a10_the_log_has_no_password() {
     assert!(written.windows(7).any(|bytes| bytes == b"JDJhJDA"), "the hash in base64 is in the log");
     assert!(!written.windows(4).any(|bytes| bytes == b"pw-u"));
     let long = pb::AuthUserAddRequest { password: "x".repeat(73), ..user("v") };
-    let refused = outcome_as!(node, anonymous(), auth::user_add, long).unwrap_err();
+    let refused = try_as!(node, anonymous(), auth::user_add, long).unwrap_err();
     assert_eq!(refused.message, "bcrypt: password length exceeds 72 bytes");
     // Entries of etcd before 3.5 contain the password itself.
     let old = Command::AuthUserAdd(user("old"));
@@ -353,11 +351,11 @@ fn a10_the_log_has_no_password() {
     assert_eq!(node.run(handle.propose(&bad)).unwrap_err(), status::NO_PASSWORD_USER);
     for (name, role) in [("root", "root"), ("old", "root")] {
         if name == "root" {
-            outcome_as!(node, anonymous(), auth::user_add, user(name)).unwrap();
+            try_as!(node, anonymous(), auth::user_add, user(name)).unwrap();
         }
-        outcome_as!(node, anonymous(), auth::user_grant_role, grant(name, role)).unwrap();
+        try_as!(node, anonymous(), auth::user_grant_role, grant(name, role)).unwrap();
     }
-    outcome_as!(node, anonymous(), auth::enable, pb::AuthEnableRequest {}).unwrap();
+    try_as!(node, anonymous(), auth::enable, pb::AuthEnableRequest {}).unwrap();
     assert!(login(&mut node, "old", "pw-old").is_ok());
 }
 
@@ -371,12 +369,12 @@ fn a11_proposals_with_an_old_auth_revision_are_rejected() {
     // Both are proposed. First the put is applied before the change, then after it.
     assert_eq!(node.run(write).map(drop), Ok(()));
     node.run(role_change).unwrap();
-    assert_eq!(outcome_as!(node, named("u"), kv::put, put("k", "v")), Err(status::PERMISSION_DENIED));
+    assert_eq!(try_as!(node, named("u"), kv::put, put("k", "v")), Err(status::PERMISSION_DENIED));
     let role_change = auth::user_grant_role(&node.handle.called_by(named("root")), grant("u", "u"));
     let write = kv::put(&caller, put("k", "v"));
     node.run(role_change).unwrap();
     assert_eq!(node.run(write).map(drop), Err(status::AUTH_OLD_REVISION));
-    assert_eq!(outcome_as!(node, named("u"), kv::put, put("k", "v")), Ok(()));
+    assert_eq!(try_as!(node, named("u"), kv::put, put("k", "v")), Ok(()));
 }
 
 /// A12: a read is checked against the permissions of the same root that it reads, so it needs no check afterwards.
@@ -385,8 +383,8 @@ fn a12_a_read_sees_one_state_of_keys_and_permissions() {
     let (mut node, root) = with_auth();
     add_user_with_role(&mut node, "u", &[(Type::Read, "k", "")]);
     let before = node.handle.root();
-    outcome_as!(node, root, auth::role_revoke_permission, forbid("u", "k", "")).unwrap();
-    outcome_as!(node, root, kv::put, put("k", "secret")).unwrap();
+    try_as!(node, root, auth::role_revoke_permission, forbid("u", "k", "")).unwrap();
+    try_as!(node, root, kv::put, put("k", "secret")).unwrap();
     let caller = node.handle.called_by(named("u"));
     let range = crate::messages::get("k");
     let check_read = |root| trilith_member::apply::auth::permit::range(&caller.guard(root).unwrap(), &range);
@@ -398,9 +396,9 @@ fn a12_a_read_sees_one_state_of_keys_and_permissions() {
 fn a13_permissions_of_all_roles_are_merged() {
     let (mut node, root) = with_auth();
     add_user_with_role(&mut node, "u", &[(Type::Read, "a", "c"), (Type::Readwrite, "x", "\0")]);
-    outcome_as!(node, root, auth::role_add, role("more")).unwrap();
-    outcome_as!(node, root, auth::user_grant_role, grant("u", "more")).unwrap();
-    outcome_as!(node, root, auth::role_grant_permission, permit("more", Type::Readwrite, "c", "e")).unwrap();
+    try_as!(node, root, auth::role_add, role("more")).unwrap();
+    try_as!(node, root, auth::user_grant_role, grant("u", "more")).unwrap();
+    try_as!(node, root, auth::role_grant_permission, permit("more", Type::Readwrite, "c", "e")).unwrap();
     let denied = Err(status::PERMISSION_DENIED);
     for (from, end, expected) in [
         ("a", "e", Ok(())),
@@ -413,28 +411,28 @@ fn a13_permissions_of_all_roles_are_merged() {
         ("w", "\0", denied.clone()),
         ("a", "\0", denied.clone()),
     ] {
-        assert_eq!(outcome_as!(node, named("u"), read, get_range(from, end)), expected, "{from:?} {end:?}");
+        assert_eq!(try_as!(node, named("u"), read, get_range(from, end)), expected, "{from:?} {end:?}");
     }
     for (from, end, expected) in [("c", "e", Ok(())), ("b", "d", denied.clone()), ("x", "\0", Ok(()))] {
         assert_eq!(
-            outcome_as!(node, named("u"), kv::delete_range, delete(from, end)),
+            try_as!(node, named("u"), kv::delete_range, delete(from, end)),
             expected,
             "{from:?} {end:?}"
         );
     }
     // Any user with the role root needs no permissions.
     add_user_with_role(&mut node, "admin", &[]);
-    outcome_as!(node, root, auth::user_grant_role, grant("admin", "root")).unwrap();
-    assert_eq!(outcome_as!(node, named("admin"), kv::delete_range, delete("\0", "\0")), Ok(()));
+    try_as!(node, root, auth::user_grant_role, grant("admin", "root")).unwrap();
+    assert_eq!(try_as!(node, named("admin"), kv::delete_range, delete("\0", "\0")), Ok(()));
 }
 
 #[test]
 fn a14_a15_a16_permissions_of_a_role() {
     let mut node = node();
     let client = anonymous();
-    outcome_as!(node, client, auth::role_add, role("r")).unwrap();
+    try_as!(node, client, auth::role_add, role("r")).unwrap();
     let grant_to = |node: &mut TestNode, role: &str, kind, key: &str, end: &str| {
-        outcome_as!(node, client, auth::role_grant_permission, permit(role, kind, key, end))
+        try_as!(node, client, auth::role_grant_permission, permit(role, kind, key, end))
     };
     for (key, end) in [("", ""), ("", "a"), ("", "\0"), ("b", "a"), ("b", "b")] {
         assert_eq!(
@@ -445,7 +443,7 @@ fn a14_a15_a16_permissions_of_a_role() {
     }
     let no_permission = pb::AuthRoleGrantPermissionRequest { name: "r".into(), perm: None };
     assert_eq!(
-        outcome_as!(node, client, auth::role_grant_permission, no_permission),
+        try_as!(node, client, auth::role_grant_permission, no_permission),
         Err(status::PERMISSION_NOT_GIVEN)
     );
     assert_eq!(grant_to(&mut node, "none", Type::Read, "a", ""), Err(status::ROLE_NOT_FOUND));
@@ -470,14 +468,14 @@ fn a14_a15_a16_permissions_of_a_role() {
     ];
     assert_eq!(permissions, all);
     let revoke_from = |node: &mut TestNode, role: &str, key: &str, end: &str| {
-        outcome_as!(node, client, auth::role_revoke_permission, forbid(role, key, end))
+        try_as!(node, client, auth::role_revoke_permission, forbid(role, key, end))
     };
     assert_eq!(revoke_from(&mut node, "none", "a", ""), Err(status::ROLE_NOT_FOUND));
     assert_eq!(revoke_from(&mut node, "r", "a", ""), Err(status::PERMISSION_NOT_GRANTED));
     assert_eq!(revoke_from(&mut node, "r", "b", "c"), Ok(()));
     assert_eq!(list(&mut node, "r").unwrap(), [all[0].clone(), all[2].clone()]);
     assert_eq!(list(&mut node, "root"), Err(status::ROLE_NOT_FOUND));
-    outcome_as!(node, client, auth::role_add, role("root")).unwrap();
+    try_as!(node, client, auth::role_add, role("root")).unwrap();
     assert_eq!(list(&mut node, "root").unwrap(), [permission(Type::Readwrite, "", "\0")]);
 }
 
@@ -492,8 +490,8 @@ fn a17_permissions_required_by_each_request() {
         &[(Type::Read, "r", ""), (Type::Write, "w", ""), (Type::Readwrite, "b", "")],
     );
     for (id, key) in [(1, "w"), (2, "r")] {
-        outcome_as!(node, root, lease::grant, pb::LeaseGrantRequest { id, ttl: 1000 }).unwrap();
-        outcome_as!(node, root, kv::put, pb::PutRequest { lease: id, ..put(key, "") }).unwrap();
+        try_as!(node, root, lease::grant, pb::LeaseGrantRequest { id, ttl: 1000 }).unwrap();
+        try_as!(node, root, kv::put, pb::PutRequest { lease: id, ..put(key, "") }).unwrap();
     }
     let (ok, denied) = (Ok(()), Err(status::PERMISSION_DENIED));
     let previous = |key| pb::PutRequest { prev_kv: true, ..put(key, "") };
@@ -515,9 +513,9 @@ fn a17_permissions_required_by_each_request() {
         (op_delete("b", "x"), &denied),
     ] {
         let alone = match op.request.clone().unwrap() {
-            Op::RequestRange(request) => outcome_as!(node, named("u"), read, request),
-            Op::RequestPut(request) => outcome_as!(node, named("u"), kv::put, request),
-            Op::RequestDeleteRange(request) => outcome_as!(node, named("u"), kv::delete_range, request),
+            Op::RequestRange(request) => try_as!(node, named("u"), read, request),
+            Op::RequestPut(request) => try_as!(node, named("u"), kv::put, request),
+            Op::RequestDeleteRange(request) => try_as!(node, named("u"), kv::delete_range, request),
             Op::RequestTxn(_) => unreachable!("the list has no transaction"),
         };
         assert_eq!(&alone, expected, "{op:?}");
@@ -527,16 +525,16 @@ fn a17_permissions_required_by_each_request() {
             txn(vec![op_txn(vec![op.clone()], vec![])], vec![]),
             txn(vec![], vec![op_txn(vec![op_txn(vec![], vec![op.clone()])], vec![])]),
         ] {
-            assert_eq!(&outcome_as!(node, named("u"), kv::txn, request.clone()), expected, "{request:?}");
+            assert_eq!(&try_as!(node, named("u"), kv::txn, request.clone()), expected, "{request:?}");
         }
     }
     let compare = |key: &str, end: &str| pb::TxnRequest {
         compare: vec![pb::Compare { key: bytes(key), range_end: bytes(end), ..Default::default() }],
         ..Default::default()
     };
-    assert_eq!(&outcome_as!(node, named("u"), kv::txn, compare("r", "")), &ok);
-    assert_eq!(&outcome_as!(node, named("u"), kv::txn, compare("w", "")), &denied);
-    assert_eq!(&outcome_as!(node, named("u"), kv::txn, compare("r", "\0")), &denied);
+    assert_eq!(&try_as!(node, named("u"), kv::txn, compare("r", "")), &ok);
+    assert_eq!(&try_as!(node, named("u"), kv::txn, compare("w", "")), &denied);
+    assert_eq!(&try_as!(node, named("u"), kv::txn, compare("r", "\0")), &denied);
 }
 
 /// C2, A18: requests that only root may make, from other callers.
@@ -552,19 +550,19 @@ fn a18_root_only_requests() {
         let passwd = pb::AuthUserChangePasswordRequest { name: "none".into(), ..Default::default() };
         let handle = node.handle.called_by(client.clone());
         vec![
-            outcome_as!(node, client, kv::compact, pb::CompactionRequest { revision: 999, physical: false }),
+            try_as!(node, client, kv::compact, pb::CompactionRequest { revision: 999, physical: false }),
             // A defragmentation takes time, which does not pass here.
             match client.common_name() {
                 Some("root") => Ok(()),
-                _ => outcome_as!(node, client, maintenance::defragment, pb::DefragmentRequest {}),
+                _ => try_as!(node, client, maintenance::defragment, pb::DefragmentRequest {}),
             },
             node.run(async { snapshot::begin(&handle, pb::SnapshotRequest {}) }).map(drop),
-            outcome_as!(node, client, maintenance::hash, pb::HashRequest {}),
-            outcome_as!(node, client, maintenance::hash_kv, pb::HashKvRequest { revision: 0 }),
-            outcome_as!(node, client, maintenance::alarm, raise(1)),
-            outcome_as!(node, client, maintenance::alarm, raise(2)),
-            outcome_as!(node, client, maintenance::move_leader, pb::MoveLeaderRequest { target_id: 9 }),
-            outcome_as!(
+            try_as!(node, client, maintenance::hash, pb::HashRequest {}),
+            try_as!(node, client, maintenance::hash_kv, pb::HashKvRequest { revision: 0 }),
+            try_as!(node, client, maintenance::alarm, raise(1)),
+            try_as!(node, client, maintenance::alarm, raise(2)),
+            try_as!(node, client, maintenance::move_leader, pb::MoveLeaderRequest { target_id: 9 }),
+            try_as!(
                 node,
                 client,
                 downgrade::downgrade,
@@ -572,21 +570,21 @@ fn a18_root_only_requests() {
             ),
             node.run(cluster::member_add(&handle, &peers, member())).map(drop),
             node.run(cluster::member_remove(&handle, &peers, pb::MemberRemoveRequest { id: 9 })).map(drop),
-            outcome_as!(node, client, cluster::member_update, update),
+            try_as!(node, client, cluster::member_update, update),
             node.run(cluster::member_promote(&handle, &peers, pb::MemberPromoteRequest { id: 9 })).map(drop),
-            outcome_as!(node, client, auth::enable, pb::AuthEnableRequest {}),
-            outcome_as!(node, client, auth::user_add, user("")),
-            outcome_as!(node, client, auth::user_delete, pb::AuthUserDeleteRequest { name: "none".into() }),
-            outcome_as!(node, client, auth::user_change_password, passwd),
-            outcome_as!(node, client, auth::user_grant_role, grant("none", "none")),
-            outcome_as!(node, client, auth::user_revoke_role, revoke("none", "none")),
-            outcome_as!(node, client, auth::user_list, pb::AuthUserListRequest {}),
-            outcome_as!(node, client, auth::role_add, role("")),
-            outcome_as!(node, client, auth::role_delete, pb::AuthRoleDeleteRequest { role: "none".into() }),
-            outcome_as!(node, client, auth::role_grant_permission, permit("none", Type::Read, "a", "")),
-            outcome_as!(node, client, auth::role_revoke_permission, forbid("none", "a", "")),
-            outcome_as!(node, client, auth::role_list, pb::AuthRoleListRequest {}),
-            outcome_as!(node, client, auth::disable, pb::AuthDisableRequest {}),
+            try_as!(node, client, auth::enable, pb::AuthEnableRequest {}),
+            try_as!(node, client, auth::user_add, user("")),
+            try_as!(node, client, auth::user_delete, pb::AuthUserDeleteRequest { name: "none".into() }),
+            try_as!(node, client, auth::user_change_password, passwd),
+            try_as!(node, client, auth::user_grant_role, grant("none", "none")),
+            try_as!(node, client, auth::user_revoke_role, revoke("none", "none")),
+            try_as!(node, client, auth::user_list, pb::AuthUserListRequest {}),
+            try_as!(node, client, auth::role_add, role("")),
+            try_as!(node, client, auth::role_delete, pb::AuthRoleDeleteRequest { role: "none".into() }),
+            try_as!(node, client, auth::role_grant_permission, permit("none", Type::Read, "a", "")),
+            try_as!(node, client, auth::role_revoke_permission, forbid("none", "a", "")),
+            try_as!(node, client, auth::role_list, pb::AuthRoleListRequest {}),
+            try_as!(node, client, auth::disable, pb::AuthDisableRequest {}),
         ]
     };
     for (client, refused) in [
@@ -624,28 +622,22 @@ fn a19_requests_open_to_every_user() {
     for (client, expected) in [(anonymous(), Err(status::USER_EMPTY)), (named("v"), Ok(()))] {
         let list = pb::AlarmRequest::default();
         let members = pb::MemberListRequest { linearizable: true };
-        assert_eq!(outcome_as!(node, client, maintenance::status, pb::StatusRequest {}), expected);
-        assert_eq!(outcome_as!(node, client, maintenance::alarm, list), expected);
-        assert_eq!(outcome_as!(node, client, cluster::member_list, members), expected);
-        assert_eq!(
-            outcome_as!(node, client, lease::grant, pb::LeaseGrantRequest { id: 7, ttl: 1000 }),
-            expected
-        );
+        assert_eq!(try_as!(node, client, maintenance::status, pb::StatusRequest {}), expected);
+        assert_eq!(try_as!(node, client, maintenance::alarm, list), expected);
+        assert_eq!(try_as!(node, client, cluster::member_list, members), expected);
+        assert_eq!(try_as!(node, client, lease::grant, pb::LeaseGrantRequest { id: 7, ttl: 1000 }), expected);
         let ttl_request = |keys| pb::LeaseTimeToLiveRequest { id: 7, keys };
-        assert_eq!(outcome_as!(node, client, lease::time_to_live, ttl_request(false)), expected);
-        assert_eq!(
-            outcome_as!(node, client, lease::keep_alive, pb::LeaseKeepAliveRequest { id: 7 }),
-            expected
-        );
-        assert_eq!(outcome_as!(node, client, lease::leases, pb::LeaseLeasesRequest {}), expected);
-        assert_eq!(outcome_as!(node, client, lease::revoke, pb::LeaseRevokeRequest { id: 7 }), expected);
+        assert_eq!(try_as!(node, client, lease::time_to_live, ttl_request(false)), expected);
+        assert_eq!(try_as!(node, client, lease::keep_alive, pb::LeaseKeepAliveRequest { id: 7 }), expected);
+        assert_eq!(try_as!(node, client, lease::leases, pb::LeaseLeasesRequest {}), expected);
+        assert_eq!(try_as!(node, client, lease::revoke, pb::LeaseRevokeRequest { id: 7 }), expected);
     }
     let get = |name: &str| pb::AuthUserGetRequest { name: name.into() };
-    assert_eq!(outcome_as!(node, named("u"), auth::user_get, get("u")), Ok(()));
-    assert_eq!(outcome_as!(node, named("u"), auth::user_get, get("v")), Err(status::PERMISSION_DENIED));
+    assert_eq!(try_as!(node, named("u"), auth::user_get, get("u")), Ok(()));
+    assert_eq!(try_as!(node, named("u"), auth::user_get, get("v")), Err(status::PERMISSION_DENIED));
     let get = |name: &str| pb::AuthRoleGetRequest { role: name.into() };
-    assert_eq!(outcome_as!(node, named("u"), auth::role_get, get("u")), Ok(()));
-    assert_eq!(outcome_as!(node, named("u"), auth::role_get, get("v")), Err(status::PERMISSION_DENIED));
+    assert_eq!(try_as!(node, named("u"), auth::role_get, get("u")), Ok(()));
+    assert_eq!(try_as!(node, named("u"), auth::role_get, get("v")), Err(status::PERMISSION_DENIED));
 
     // Permissions on the attached keys count: write for changes, read for queries.
     let denied = Err(status::PERMISSION_DENIED);
@@ -654,25 +646,25 @@ fn a19_requests_open_to_every_user() {
         (2, &["r", "r1"], denied.clone(), Ok(())),
         (3, &["w", "w1", "x"], denied.clone(), denied.clone()),
     ] {
-        outcome_as!(node, root, lease::grant, pb::LeaseGrantRequest { id, ttl: 1000 }).unwrap();
+        try_as!(node, root, lease::grant, pb::LeaseGrantRequest { id, ttl: 1000 }).unwrap();
         for key in keys {
-            outcome_as!(node, root, kv::put, pb::PutRequest { lease: id, ..put(key, "") }).unwrap();
+            try_as!(node, root, kv::put, pb::PutRequest { lease: id, ..put(key, "") }).unwrap();
         }
         let u = named("u");
-        assert_eq!(outcome_as!(node, u, lease::keep_alive, pb::LeaseKeepAliveRequest { id }), writes, "{id}");
+        assert_eq!(try_as!(node, u, lease::keep_alive, pb::LeaseKeepAliveRequest { id }), writes, "{id}");
         assert_eq!(
-            outcome_as!(node, u, lease::time_to_live, pb::LeaseTimeToLiveRequest { id, keys: true }),
+            try_as!(node, u, lease::time_to_live, pb::LeaseTimeToLiveRequest { id, keys: true }),
             reads
         );
         assert_eq!(
-            outcome_as!(node, u, lease::time_to_live, pb::LeaseTimeToLiveRequest { id, keys: false }),
+            try_as!(node, u, lease::time_to_live, pb::LeaseTimeToLiveRequest { id, keys: false }),
             Ok(())
         );
-        assert_eq!(outcome_as!(node, u, lease::leases, pb::LeaseLeasesRequest {}), reads);
-        assert_eq!(outcome_as!(node, u, lease::revoke, pb::LeaseRevokeRequest { id }), writes);
-        outcome_as!(node, root, lease::keep_alive, pb::LeaseKeepAliveRequest { id }).unwrap();
+        assert_eq!(try_as!(node, u, lease::leases, pb::LeaseLeasesRequest {}), reads);
+        assert_eq!(try_as!(node, u, lease::revoke, pb::LeaseRevokeRequest { id }), writes);
+        try_as!(node, root, lease::keep_alive, pb::LeaseKeepAliveRequest { id }).unwrap();
         if writes.is_err() {
-            outcome_as!(node, root, lease::revoke, pb::LeaseRevokeRequest { id }).unwrap();
+            try_as!(node, root, lease::revoke, pb::LeaseRevokeRequest { id }).unwrap();
         }
     }
 }
@@ -681,8 +673,8 @@ fn a19_requests_open_to_every_user() {
 #[test]
 fn a19_leases_expire_with_auth_enabled() {
     let (mut node, root) = with_auth();
-    outcome_as!(node, root, lease::grant, pb::LeaseGrantRequest { id: 1, ttl: 5 }).unwrap();
-    outcome_as!(node, root, kv::put, pb::PutRequest { lease: 1, ..put("k", "") }).unwrap();
+    try_as!(node, root, lease::grant, pb::LeaseGrantRequest { id: 1, ttl: 5 }).unwrap();
+    try_as!(node, root, kv::put, pb::PutRequest { lease: 1, ..put("k", "") }).unwrap();
     node.advance(Duration::from_secs(8));
     let remaining: pb::RangeResponse = decode(call_as!(node, root, read, get("k")).unwrap());
     assert_eq!(remaining.count, 0);
@@ -711,11 +703,10 @@ fn a22_locks_and_elections_use_the_callers_permissions() {
         (named("writes"), "n", refused(status::PERMISSION_DENIED)),
         (anonymous(), "n", refused(status::USER_EMPTY)),
     ] {
-        let response =
-            outcome_as!(node, client, lock::lock, lock_request(name)).map_err(|status| status.message);
+        let response = try_as!(node, client, lock::lock, lock_request(name)).map_err(|status| status.message);
         assert_eq!(response, expected, "{client:?}, {name}");
         let leader = v3electionpb::LeaderRequest { name: bytes(name) };
-        let response = outcome_as!(node, client, election::leader, leader).map_err(|status| status.message);
+        let response = try_as!(node, client, election::leader, leader).map_err(|status| status.message);
         assert_eq!(response, expected, "{client:?}, {name}");
     }
 }
@@ -726,11 +717,9 @@ fn a23_listing_and_deleting_users_and_roles() {
     for name in ["b", "a", "B", "ab"] {
         add_user_with_role(&mut node, name, &[]);
     }
-    outcome_as!(node, anonymous(), auth::user_grant_role, grant("a", "b")).unwrap();
-    outcome_as!(node, anonymous(), auth::user_delete, pb::AuthUserDeleteRequest { name: "ab".into() })
-        .unwrap();
-    outcome_as!(node, anonymous(), auth::role_delete, pb::AuthRoleDeleteRequest { role: "b".into() })
-        .unwrap();
+    try_as!(node, anonymous(), auth::user_grant_role, grant("a", "b")).unwrap();
+    try_as!(node, anonymous(), auth::user_delete, pb::AuthUserDeleteRequest { name: "ab".into() }).unwrap();
+    try_as!(node, anonymous(), auth::role_delete, pb::AuthRoleDeleteRequest { role: "b".into() }).unwrap();
     let users: pb::AuthUserListResponse =
         decode(call_as!(node, anonymous(), auth::user_list, pb::AuthUserListRequest {}).unwrap());
     assert_eq!(users.users, ["B", "a", "b"]);
@@ -746,21 +735,21 @@ fn a23_listing_and_deleting_users_and_roles() {
         assert!(response.header.is_some_and(|header| header.member_id != 0 && header.raft_term > 0), "H7");
     }
     for (request, refused) in [(role(""), status::ROLE_EMPTY), (role("a"), status::ROLE_ALREADY_EXIST)] {
-        assert_eq!(outcome_as!(node, anonymous(), auth::role_add, request), Err(refused));
+        assert_eq!(try_as!(node, anonymous(), auth::role_add, request), Err(refused));
     }
     for (request, refused) in [(user(""), status::USER_EMPTY), (user("a"), status::USER_ALREADY_EXIST)] {
-        assert_eq!(outcome_as!(node, anonymous(), auth::user_add, request), Err(refused));
+        assert_eq!(try_as!(node, anonymous(), auth::user_add, request), Err(refused));
     }
     assert_eq!(
-        outcome_as!(node, anonymous(), auth::user_grant_role, grant("a", "no")),
+        try_as!(node, anonymous(), auth::user_grant_role, grant("a", "no")),
         Err(status::ROLE_NOT_FOUND)
     );
     assert_eq!(
-        outcome_as!(node, anonymous(), auth::user_revoke_role, revoke("a", "b")),
+        try_as!(node, anonymous(), auth::user_revoke_role, revoke("a", "b")),
         Err(status::ROLE_NOT_GRANTED)
     );
     let long = "x".repeat(40_000);
-    assert_eq!(outcome_as!(node, anonymous(), auth::role_add, role(&long)), Err(status::REQUEST_TOO_LARGE));
+    assert_eq!(try_as!(node, anonymous(), auth::role_add, role(&long)), Err(status::REQUEST_TOO_LARGE));
 }
 
 /// W7: creating a watcher needs read permission on all its keys. Permission for one key does not include those after
@@ -804,8 +793,8 @@ fn users_are_part_of_the_store() {
     let before = hash(&mut node);
     let mut node = node.kill();
     assert_eq!(hash(&mut node), before);
-    assert_eq!(outcome_as!(node, named("u"), read, get("k")), Ok(()));
-    assert_eq!(outcome_as!(node, named("u"), read, get("l")), Err(status::PERMISSION_DENIED));
-    outcome_as!(node, root, auth::role_revoke_permission, forbid("u", "k", "")).unwrap();
+    assert_eq!(try_as!(node, named("u"), read, get("k")), Ok(()));
+    assert_eq!(try_as!(node, named("u"), read, get("l")), Err(status::PERMISSION_DENIED));
+    try_as!(node, root, auth::role_revoke_permission, forbid("u", "k", "")).unwrap();
     assert_ne!(hash(&mut node), before);
 }

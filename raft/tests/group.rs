@@ -352,6 +352,11 @@ fn heal_and_check_agreement(sim: &mut Sim) {
         }
     }
     let leader = sim.elect();
+    // The leader sends nothing more to a follower until it learns that its snapshot was lost. The real transport
+    // reports that; this network does not.
+    for id in 1..=3 {
+        sim.node(leader).report_snapshot(id, false);
+    }
     sim.propose(leader, "end");
     sim.settle();
     for _ in 0..30 {

@@ -9,9 +9,10 @@ const VARIABLE: &str = "ETCD37";
 pub fn real_etcd(name: &str) -> Result<PathBuf, String> {
     let how = "run `tests/etcd37/build DIR`, which needs Go, and set ETCD37 to the absolute path of DIR; \
                `tests/real` does both";
-    let folder = std::env::var_os(VARIABLE).filter(|folder| !folder.is_empty());
-    let folder = folder.ok_or_else(|| format!("{VARIABLE} is not set, so there is no real etcd: {how}"))?;
-    let path = PathBuf::from(folder).join(name);
+    let directory = std::env::var_os(VARIABLE).filter(|directory| !directory.is_empty());
+    let directory =
+        directory.ok_or_else(|| format!("{VARIABLE} is not set, so there is no real etcd: {how}"))?;
+    let path = PathBuf::from(directory).join(name);
     if path.is_file() {
         Ok(path)
     } else {

@@ -266,8 +266,12 @@ UNIT
 [Service]
 Type=notify
 Environment="NAME=node1" ETCD_UNSUPPORTED_ARCH=arm64
-ExecStart=/usr/bin/etcd --name ${NAME} --data-dir /var/lib/etcd/node1 --initial-advertise-peer-urls http://127.0.0.1:2380 --listen-peer-urls http://127.0.0.1:2380 --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://127.0.0.1:2379 --initial-cluster-token etcd-cluster-1 --initial-cluster node1=http://127.0.0.1:2380 --initial-cluster-state new --heartbeat-interval 1000 --election-timeout 5000
 UNIT
+    echo 'ExecStart=/usr/bin/etcd --name ${NAME} --data-dir /var/lib/etcd/node1 --initial-advertise-peer-urls' \
+        'http://127.0.0.1:2380 --listen-peer-urls http://127.0.0.1:2380 --listen-client-urls http://0.0.0.0:2379' \
+        '--advertise-client-urls http://127.0.0.1:2379 --initial-cluster-token etcd-cluster-1 --initial-cluster' \
+        'node1=http://127.0.0.1:2380 --initial-cluster-state new --heartbeat-interval 1000 --election-timeout 5000' \
+        >>"$WORK/etcd.service"
     unit "a guide" "$WORK/etcd.service"
 }
 

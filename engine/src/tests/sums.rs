@@ -182,6 +182,6 @@ fn a_bounded_count_stops_and_resumes() {
     let (found, left) = count(300);
     assert_eq!((found, left > 0), (Some(keys), true));
     // At an older revision, counting steps through the keys.
-    let old = |steps: usize| root.view().keys(all, 100).unwrap().remaining_within(&mut { steps }).unwrap();
+    let old = |mut steps: usize| root.view().keys(all, 100).unwrap().remaining_within(&mut steps).unwrap();
     assert_eq!((old(98), old(99)), (None, Some(99)));
 }

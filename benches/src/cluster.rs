@@ -1,6 +1,5 @@
 //! A cluster of server processes, and a network between them with faults.
 
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -19,7 +18,7 @@ use crate::namespaces::Namespaces;
 use crate::proxy::Links;
 
 const CLUSTER_TOKEN: &str = "trilith-cluster";
-/// The timeout of a shutdown, an election or a membership change.
+/// The timeout of an election or a membership change.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The error of a membership change while some members are not connected.
 const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
@@ -142,21 +141,8 @@ impl Cluster {
 
     /// Stops a member with SIGTERM and waits for its graceful shutdown.
     pub async fn stop(&mut self, index: usize) -> Result<()> {
-        let Some(mut member) = self.members[index].take() else { return Ok(()) };
-        member.signal(Signal::TERM);
-        let started = Instant::now();
-        while started.elapsed() < TIMEOUT {
-            if let Some(status) = member.try_wait()? {
-                let text = || format!("m{index} exited with {status}: {}", member.log_tail());
-                return if status.signal() == Some(Signal::TERM.as_raw()) {
-                    Ok(())
-                } else {
-                    Err(text().into())
-                };
-            }
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-        Err(format!("m{index} did not exit after SIGTERM: {}", member.log_tail()).into())
+        let Some(member) = self.members[index].take() else { return Ok(()) };
+        member.stop().await
     }
 
     /// Suspends a member with SIGSTOP.

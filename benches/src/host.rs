@@ -15,6 +15,8 @@ pub struct Usage {
     pub cpu_seconds: f64,
     /// Resident memory, in bytes.
     pub rss_bytes: u64,
+    /// The most resident memory since the process started, in bytes.
+    pub peak_rss_bytes: u64,
     /// Resident memory that is not backed by files, in bytes.
     pub anonymous_bytes: u64,
 }
@@ -34,6 +36,7 @@ pub fn usage(pid: u32) -> Result<Usage> {
     Ok(Usage {
         cpu_seconds: ticks / TICKS_PER_SECOND,
         rss_bytes: field(&status, "VmRSS:") * 1024,
+        peak_rss_bytes: field(&status, "VmHWM:") * 1024,
         anonymous_bytes: field(&status, "RssAnon:") * 1024,
     })
 }
@@ -45,30 +48,42 @@ pub fn usage_of(pids: &[u32]) -> Result<Usage> {
         let one = usage(*pid)?;
         sum.cpu_seconds += one.cpu_seconds;
         sum.rss_bytes += one.rss_bytes;
+        sum.peak_rss_bytes += one.peak_rss_bytes;
         sum.anonymous_bytes += one.anonymous_bytes;
     }
     Ok(sum)
 }
 
-/// Bytes written so far, by all processes, to the device that contains `dir`; 0 if there is no device.
+/// The traffic of a block device.
+#[derive(Debug, Clone, Copy)]
+pub struct Traffic {
+    /// Bytes read.
+    pub read: u64,
+    /// Bytes written.
+    pub written: u64,
+}
+
+/// The traffic so far, by all processes, of the device that contains `dir`; 0 if there is no device.
 ///
 /// The count in /proc for a single process is unsuitable: it adds a whole folio of the page cache, up to a megabyte,
 /// when a few bytes of it become dirty.
-pub fn device_written(dir: &Path) -> Result<u64> {
+pub fn device_traffic(dir: &Path) -> Result<Traffic> {
     const SECTOR_BYTES: u64 = 512;
-    /// The position of "sectors written" in the statistics of a block device.
-    const FIELD: usize = 6;
+    // The positions of "sectors read" and "sectors written" in the statistics of a block device.
+    const READ_FIELD: usize = 2;
+    const WRITTEN_FIELD: usize = 6;
     let device = std::fs::metadata(dir).map_err(|e| format!("{}: {e}", dir.display()))?.dev();
     // The encoding of device numbers in Linux.
     let major = (device >> 8) & 0xfff | (device >> 32) & !0xfff;
     let minor = device & 0xff | (device >> 12) & 0xff_ff00;
     let path = format!("/sys/dev/block/{major}:{minor}/stat");
     let text = std::fs::read_to_string(path).unwrap_or_default();
-    let sectors: Option<u64> = text.split_whitespace().nth(FIELD).and_then(|word| word.parse().ok());
-    Ok(sectors.unwrap_or(0) * SECTOR_BYTES)
+    let sectors = |at| text.split_whitespace().nth(at).and_then(|word| word.parse::<u64>().ok()).unwrap_or(0);
+    Ok(Traffic { read: sectors(READ_FIELD) * SECTOR_BYTES, written: sectors(WRITTEN_FIELD) * SECTOR_BYTES })
 }
 
-fn field(text: &str, name: &str) -> u64 {
+/// The number after `name` at the start of a line; 0 if there is none.
+pub(crate) fn field(text: &str, name: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
     line.split_whitespace().next().and_then(|word| word.parse().ok()).unwrap_or(0)
 }

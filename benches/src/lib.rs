@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod agreement;
+pub mod cgroup;
 pub mod client;
 pub mod cluster;
 pub mod cluster_load;
@@ -15,6 +16,7 @@ pub mod load;
 pub mod member;
 pub mod namespaces;
 pub mod proxy;
+pub mod stats;
 
 /// An error that ends a harness. It is printed.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;

@@ -6,6 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use trilith_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeRe
 use trilith_testkit::Rng;
 
 use crate::client::{Client, frame, path};
-use crate::host::{self, Usage};
+use crate::host::{self, Traffic, Usage};
 use crate::{Error, Result};
 
 /// The size of each value. With keys of 8 bytes, etcd's own benchmark calls this a small record.
@@ -22,6 +23,9 @@ pub const VALUE_BYTES: usize = 256;
 /// Latencies are recorded in tenths of a microsecond.
 const TICKS_PER_MICROSECOND: u64 = 10;
 const NANOSECONDS_PER_TICK: u64 = 100;
+
+/// The seed of the next request loop. With equal seeds, a round would find the keys of the previous one in the cache.
+static NEXT_SEED: AtomicU64 = AtomicU64::new(1);
 
 /// The target of a load: a single server or the members of a cluster.
 #[derive(Debug, Clone)]
@@ -40,9 +44,9 @@ impl<'s> Server<'s> {
         Server { addresses: vec![address], pids: vec![pid], dir }
     }
 
-    /// The resources that all processes use, and the bytes written to their device.
-    fn usage(&self) -> Result<(Usage, u64)> {
-        Ok((host::usage_of(&self.pids)?, host::device_written(self.dir)?))
+    /// The resources that all processes use, and the traffic of their device.
+    fn usage(&self) -> Result<(Usage, Traffic)> {
+        Ok((host::usage_of(&self.pids)?, host::device_traffic(self.dir)?))
     }
 }
 
@@ -97,6 +101,8 @@ pub struct Measurement {
     pub cpu_per_1000: f64,
     /// Bytes written to the server's device per 1000 requests.
     pub written_per_1000: f64,
+    /// Bytes read from the server's device per 1000 requests.
+    pub read_per_1000: f64,
 }
 
 /// The key with this number, in 8 bytes.
@@ -124,6 +130,8 @@ struct Run {
     value: Bytes,
     /// The next key, if each key is written once. Otherwise keys are random until `stop`.
     sequence: Option<Cell<u64>>,
+    /// The pause of each loop after an answer.
+    pause: Duration,
     stop: Cell<bool>,
     measuring: Cell<bool>,
     requests: Cell<u64>,
@@ -131,13 +139,14 @@ struct Run {
 }
 
 impl Run {
-    fn new(kind: RequestKind, data: Dataset, sequence: bool) -> Result<Rc<Run>> {
+    fn new(kind: RequestKind, data: Dataset, sequence: bool, pause: Duration) -> Result<Rc<Run>> {
         let mut rng = Rng::new(data.value_bytes as u64);
         Ok(Rc::new(Run {
             kind,
             keys: data.keys,
             value: rng.bytes(data.value_bytes).into(),
             sequence: sequence.then(|| Cell::new(0)),
+            pause,
             stop: Cell::new(false),
             measuring: Cell::new(sequence),
             requests: Cell::new(0),
@@ -155,8 +164,8 @@ impl Run {
     }
 
     /// Sends one request after another.
-    async fn drive(self: Rc<Run>, mut client: Client, seed: u64) -> Result<()> {
-        let mut rng = Rng::new(seed);
+    async fn drive(self: Rc<Run>, mut client: Client) -> Result<()> {
+        let mut rng = Rng::new(NEXT_SEED.fetch_add(1, Ordering::Relaxed));
         while let Some(number) = self.next_key(&mut rng) {
             let (path, body) = request(self.kind, number, &self.value);
             let sent = Instant::now();
@@ -172,6 +181,9 @@ impl Run {
                 self.latencies.borrow_mut().saturating_record(ticks);
                 self.requests.set(self.requests.get() + 1);
             }
+            if !self.pause.is_zero() {
+                tokio::time::sleep(self.pause).await;
+            }
         }
         Ok(())
     }
@@ -182,11 +194,16 @@ impl Run {
             clients.push(Client::connect(*address).await?);
         }
         let in_flight = 0..concurrency.in_flight;
-        let drive = |i: usize| self.clone().drive(clients[i % concurrency.connections].clone(), i as u64 + 1);
+        let drive = |i: usize| self.clone().drive(clients[i % concurrency.connections].clone());
         Ok(in_flight.map(|i| tokio::task::spawn_local(drive(i))).collect())
     }
 
-    fn measured(&self, elapsed: Duration, before: (Usage, u64), after: (Usage, u64)) -> Result<Measurement> {
+    fn measured(
+        &self,
+        elapsed: Duration,
+        before: (Usage, Traffic),
+        after: (Usage, Traffic),
+    ) -> Result<Measurement> {
         let requests = self.requests.get();
         if requests == 0 {
             return Err(Error::from("no request was answered in the measured time"));
@@ -200,7 +217,8 @@ impl Run {
             p50_us: quantile(0.5),
             p99_us: quantile(0.99),
             cpu_per_1000: (after.0.cpu_seconds - before.0.cpu_seconds) / thousands,
-            written_per_1000: after.1.saturating_sub(before.1) as f64 / thousands,
+            written_per_1000: after.1.written.saturating_sub(before.1.written) as f64 / thousands,
+            read_per_1000: after.1.read.saturating_sub(before.1.read) as f64 / thousands,
         })
     }
 }
@@ -223,7 +241,20 @@ pub async fn run(
     warm_up: Duration,
     time: Duration,
 ) -> Result<Measurement> {
-    let run = Run::new(kind, data, false)?;
+    run_paced(server, kind, concurrency, data, warm_up, time, Duration::ZERO).await
+}
+
+/// Like [`run`], with a pause between each answer and the next request.
+pub async fn run_paced(
+    server: Server<'_>,
+    kind: RequestKind,
+    concurrency: Concurrency,
+    data: Dataset,
+    warm_up: Duration,
+    time: Duration,
+    pause: Duration,
+) -> Result<Measurement> {
+    let run = Run::new(kind, data, false, pause)?;
     let loops = run.start(&server.addresses, concurrency).await?;
     tokio::time::sleep(warm_up).await;
     let before = server.usage()?;
@@ -240,7 +271,7 @@ pub async fn run(
 
 /// Writes each key once, in order, with 1000 requests in flight over 100 connections.
 pub async fn fill(server: Server<'_>, data: Dataset) -> Result<Measurement> {
-    let run = Run::new(RequestKind::Put, data, true)?;
+    let run = Run::new(RequestKind::Put, data, true, Duration::ZERO)?;
     let before = server.usage()?;
     let begin = Instant::now();
     finish(run.start(&server.addresses, Concurrency { connections: 100, in_flight: 1000 }).await?).await?;

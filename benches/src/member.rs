@@ -4,6 +4,7 @@
 
 use std::ffi::OsStr;
 use std::net::SocketAddr;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
@@ -17,6 +18,8 @@ use crate::client::{Client, path};
 
 /// The timeout of a start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of a graceful shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How to start a server. It can be started repeatedly on the same directory and ports.
 #[derive(Debug, Clone)]
@@ -150,6 +153,22 @@ impl Member {
         let mut client = Client::connect(self.client).await?;
         let request = RangeRequest { key: "probe".into(), ..Default::default() };
         client.call(path::RANGE, &request).await
+    }
+
+    /// Stops the process with SIGTERM and waits for its graceful shutdown.
+    pub async fn stop(mut self) -> Result<()> {
+        self.signal(Signal::TERM);
+        let started = Instant::now();
+        while started.elapsed() < STOP_TIMEOUT {
+            match self.try_wait()? {
+                Some(status) if status.signal() == Some(Signal::TERM.as_raw()) => return Ok(()),
+                Some(status) => {
+                    return Err(format!("the server exited with {status}: {}", self.log_tail()).into());
+                }
+                None => tokio::time::sleep(Duration::from_millis(2)).await,
+            }
+        }
+        Err(format!("the server did not exit after SIGTERM: {}", self.log_tail()).into())
     }
 
     /// Kills the process with SIGKILL. Returns an error if it had already ended by itself.

@@ -1,5 +1,7 @@
 //! The results of all rounds, and the table with them.
 
+use trilith_benches::stats::median;
+
 /// A result of one server in one round.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cell {
@@ -32,15 +34,6 @@ pub(crate) struct Results {
     lines: Vec<(String, Vec<Vec<Cell>>)>,
     pub(crate) fio: Vec<f64>,
     pub(crate) memory: Vec<(usize, Memory)>,
-}
-
-/// The median of some values.
-pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
-    let mut values: Vec<f64> = values.into_iter().collect();
-    assert!(!values.is_empty(), "a median needs at least one value");
-    values.sort_by(f64::total_cmp);
-    let middle = values.len() / 2;
-    if values.len() % 2 == 1 { values[middle] } else { (values[middle - 1] + values[middle]) / 2.0 }
 }
 
 impl Results {
@@ -151,11 +144,5 @@ mod tests {
         let text = results.render();
         assert!(text.contains("| put | etcd | 100 |"), "{text}");
         assert!(text.contains("| put | ours | 250 (2.10x) |"), "{text}");
-    }
-
-    #[test]
-    fn the_median_of_an_even_count_lies_between() {
-        assert_eq!(median([4.0, 1.0, 3.0, 2.0]), 2.5);
-        assert_eq!(median([9.0]), 9.0);
     }
 }

@@ -13,16 +13,20 @@ impl Latencies {
         self.micros.push(latency.as_micros() as u64);
     }
 
-    pub(crate) fn describe(&mut self) -> String {
+    /// The quantile `q` in milliseconds. There must be at least one sample.
+    pub(crate) fn quantile_ms(&mut self, q: f64) -> f64 {
         self.micros.sort_unstable();
-        let quantile = |q: f64| self.micros[((self.micros.len() - 1) as f64 * q) as usize] as f64 / 1000.0;
+        self.micros[((self.micros.len() - 1) as f64 * q) as usize] as f64 / 1000.0
+    }
+
+    pub(crate) fn describe(&mut self) -> String {
         format!(
             "{:6} answers, p50 {:6.2} ms, p99 {:6.2} ms, p99.9 {:7.2} ms, longest {:7.2} ms",
             self.micros.len(),
-            quantile(0.5),
-            quantile(0.99),
-            quantile(0.999),
-            quantile(1.0)
+            self.quantile_ms(0.5),
+            self.quantile_ms(0.99),
+            self.quantile_ms(0.999),
+            self.quantile_ms(1.0)
         )
     }
 }

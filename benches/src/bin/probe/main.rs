@@ -3,15 +3,20 @@
 //! `probe --help` lists the measurements. `--only etcd` or `--only ours` measures one of the two. Client and server
 //! share the machine, so results are comparable only within one run.
 
+mod cold;
 mod compaction;
 mod disk;
 mod failover;
 mod gateway;
+mod lag;
 mod latency;
 mod lease;
 mod list;
 mod resync;
+mod rounds;
+mod scale;
 mod size;
+mod slow_disk;
 mod stall;
 mod target;
 mod watch;
@@ -70,6 +75,14 @@ enum Mode {
     Lease(lease::Args),
     /// CPU time of puts through the JSON gateway and over gRPC.
     Gateway(gateway::Args),
+    /// Gets and puts with all data in memory, and with memory for a quarter of it. Needs a writable memory cgroup.
+    Cold(cold::Args),
+    /// Puts of one client while one of three members has a slow disk. Needs a server with failpoints.
+    SlowDisk(slow_disk::Args),
+    /// Time until a follower's serializable reads show an acknowledged put, under heavy load.
+    Lag(lag::Args),
+    /// Puts per second to random keys, with one million and with ten million keys.
+    Scale(scale::Args),
 }
 
 fn main() -> Result<()> {
@@ -91,13 +104,19 @@ fn main() -> Result<()> {
             Mode::Watch(mode) => watch::run(mode, &targets, &temp_dir).await,
             Mode::Lease(mode) => lease::run(mode, &targets, &temp_dir).await,
             Mode::Gateway(mode) => gateway::run(mode, &targets, &temp_dir).await,
+            Mode::Cold(mode) => cold::run(mode, &targets, &temp_dir).await,
+            Mode::SlowDisk(mode) => slow_disk::run(mode, &targets, &temp_dir).await,
+            Mode::Lag(mode) => lag::run(mode, &targets, &temp_dir).await,
+            Mode::Scale(mode) => scale::run(mode, &targets, &temp_dir).await,
             Mode::Resync(mode) => resync::run(mode, &targets, &temp_dir).await,
         }
     })
 }
 
 fn targets(args: &Args) -> Result<Vec<Target>> {
-    let quota = "--quota-backend-bytes=8589934592".to_owned();
+    // These modes add gigabytes of history to gigabytes of data, and never compact.
+    let quota_gib: u64 = if matches!(args.mode, Mode::Cold(_) | Mode::Scale(_)) { 64 } else { 8 };
+    let quota = format!("--quota-backend-bytes={}", quota_gib << 30);
     let wanted = |name: &str| args.only.as_deref().is_none_or(|only| only == name);
     let mut all = Vec::new();
     if wanted("etcd") {

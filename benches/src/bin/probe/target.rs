@@ -11,6 +11,7 @@ use trilith_proto::etcdserverpb::{
     DeleteRangeRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse, request_op,
 };
 
+pub(crate) const ONE_CLIENT: Concurrency = Concurrency { connections: 1, in_flight: 1 };
 pub(crate) const MANY_CLIENTS: Concurrency = Concurrency { connections: 100, in_flight: 1000 };
 /// The number of deletions per transaction. etcd accepts at most 128.
 const DELETES_PER_TXN: u64 = 100;
@@ -31,22 +32,40 @@ pub(crate) struct Running {
 }
 
 impl Target {
-    pub(crate) async fn start(&self, dir: &Path) -> Result<Running> {
-        let data = cleared_path(dir, "server")?;
+    /// Prepares a single server with an empty directory.
+    pub(crate) fn launch(&self, dir: &Path) -> Result<Launch> {
         let flags: Vec<&str> = self.flags.iter().map(String::as_str).collect();
-        let launch = Launch::new(&self.binary, data, &flags)?;
+        Launch::new(&self.binary, cleared_path(dir, "server")?, &flags)
+    }
+
+    pub(crate) async fn start(&self, dir: &Path) -> Result<Running> {
+        let launch = self.launch(dir)?;
         let member = launch.start().await?;
         Ok(Running { launch, member })
     }
 }
 
-/// Starts a cluster of three with empty directories.
-pub(crate) async fn start_cluster(target: &Target, dir: &Path) -> Result<Cluster> {
+/// Prepares a cluster of three with empty directories.
+pub(crate) async fn prepare_cluster(target: &Target, dir: &Path) -> Result<Cluster> {
     let data = cleared_path(dir, "cluster")?;
     let flags: Vec<&str> = target.flags.iter().map(String::as_str).collect();
-    let mut cluster = Cluster::new(&target.binary, &data, 3, &flags, Network::Loopback).await?;
+    Cluster::new(&target.binary, &data, 3, &flags, Network::Loopback).await
+}
+
+/// Starts a cluster of three with empty directories.
+pub(crate) async fn start_cluster(target: &Target, dir: &Path) -> Result<Cluster> {
+    let mut cluster = prepare_cluster(target, dir).await?;
     cluster.ready().await?;
     Ok(cluster)
+}
+
+/// A cluster as the target of a load that connects to the members with the numbers `via`.
+pub(crate) fn cluster_server<'c>(cluster: &'c Cluster, via: &[usize]) -> Server<'c> {
+    Server {
+        addresses: via.iter().map(|index| cluster.launches[*index].client).collect(),
+        pids: cluster.members.iter().flatten().map(Member::pid).collect(),
+        dir: &cluster.launches[0].dir,
+    }
 }
 
 impl Running {

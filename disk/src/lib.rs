@@ -1,15 +1,16 @@
 //! The interface through which a member accesses its files.
 //!
 //! All file I/O goes through [`Disk`] and [`File`]. The same code therefore runs on real files ([`RealDisk`]) and on a
-//! simulated disk ([`sim::SimDisk`]) that can lose power at any operation. The exception is the write-ahead log's
-//! direct I/O, which uses file descriptors.
+//! simulated disk ([`sim::SimDisk`]) that can lose power at any operation. The exceptions are the write-ahead log's
+//! direct I/O and asynchronous reads ([`RingReader`], [`ThreadReader`]), which use file descriptors.
 //!
 //! `write_all_at` writes everything or fails. Data is durable only after `sync_data`, and directory entries only after
-//! `sync_dir`. This crate never caches data and never retries a failed operation.
+//! `sync_dir`. This crate never caches data and never retries a failed write or sync.
 
 mod aligned;
 mod file;
 mod layer;
+mod reads;
 mod real;
 pub mod sim;
 mod throttled;
@@ -17,5 +18,6 @@ mod throttled;
 pub use aligned::{ALIGNMENT, AlignedBuf};
 pub use file::{Disk, File, Open, is_no_space};
 pub use layer::{Layer, Layered};
+pub use reads::{ReadRequest, RingReader, ThreadReader};
 pub use real::RealDisk;
 pub use throttled::{MAX_STEP_BYTES, Throttled};

@@ -16,6 +16,7 @@ const EXEMPT: [&str; 4] = ["benches/", "testkit/", "tidy/", "tools/"];
 
 /// The exceptions: a file or directory, what it may use, and why.
 const ALLOWED: &[(&str, &str, &str)] = &[
+    ("disk/src/reads/threads.rs", THREAD, "reads without io_uring"),
     ("disk/src/throttled.rs", CLOCK, "the duration of a step decides the size of the next"),
     ("disk/src/throttled.rs", SLEEP, "leaves the disk to foreground work"),
     ("dns/src/exchange.rs", CLOCK, "timeout of a query"),

@@ -10,6 +10,7 @@ const MAX_LINE_CHARS: usize = 119;
 /// The only files that may contain unsafe code.
 const UNSAFE_FILES: &[&str] = &[
     "benches/engine/src/lmdb.rs",
+    "disk/src/reads/uring.rs",
     "disk/src/aligned.rs",
     "engine/src/file/map.rs",
     "server/src/bin/etcd.rs",

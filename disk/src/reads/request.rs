@@ -1,0 +1,17 @@
+//! What both readers take as input.
+
+use std::io;
+use std::os::fd::BorrowedFd;
+
+/// Buffers up to this size are reused. Larger ones would hold much memory for rare reads.
+pub(super) const MAX_SPARE_BUFFER_BYTES: usize = 32 << 10;
+
+/// A read of whole blocks, and the receiver of its result.
+pub trait ReadRequest: Send + 'static {
+    /// The file, which may be open for direct I/O. The descriptor stays open while the request exists.
+    fn fd(&self) -> BorrowedFd<'_>;
+    /// The offset and the length in bytes. Both are multiples of [`crate::ALIGNMENT`].
+    fn range(&self) -> (u64, usize);
+    /// Receives all the bytes, or the disk's error: `UnexpectedEof` if the file is too short.
+    fn complete(self, result: io::Result<&[u8]>);
+}

@@ -24,7 +24,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let store = Store::open(Options {
         path,
         disk: Arc::new(RealDisk),
-        map: true,
+        cache_bytes: usize::MAX,
+        os_cache_bytes: u64::MAX,
         dirty_bytes_max: usize::MAX,
         compress: true,
     })?;

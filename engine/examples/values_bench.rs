@@ -147,7 +147,8 @@ fn open(dir: &Path, compress: bool) -> Outcome<Store> {
     let options = Options {
         path: dir.join("db"),
         disk: Arc::new(RealDisk),
-        map: true,
+        cache_bytes: usize::MAX,
+        os_cache_bytes: u64::MAX,
         dirty_bytes_max: 64 << 20,
         compress,
     };

@@ -1,7 +1,7 @@
 //! The storage engine: copy-on-write B+trees under one published root, with MVCC on top.
 //!
 //! The store is a set of trees ([`TreeId`]). The single writer ([`Store`]) changes them and publishes a new root once
-//! per batch. Readers ([`Reader`], [`Root`], [`View`]) read from a root without locks. A checkpoint writes the dirty
+//! per batch. Readers ([`Reader`], [`Root`], [`View`]) read from an immutable root. A checkpoint writes the dirty
 //! nodes to the file while the writer continues. `docs/format.md` specifies that file.
 //!
 //! Invariants:
@@ -13,7 +13,7 @@
 //! The modules form layers. Each imports only from those listed before it:
 //! - `error`, `options`, `tree_id`: basic types.
 //! - `page`: the layout of a page.
-//! - `file`: verified reads, the meta page and free space.
+//! - `file`: verified reads and their cache, the meta page and free space.
 //! - `tree`: B+tree searches and edits.
 //! - `mvcc_state`, `root`: what the writer and its readers hold in memory.
 //! - `checkpoint`, `shrink`, `scrub`: background work.
@@ -40,7 +40,7 @@ mod tree_id;
 mod tests;
 
 pub use checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob};
-pub use error::StoreError;
+pub use error::{Miss, StoreError};
 pub use file::damage::Damage;
 pub use file::meta::COUNTERS;
 pub use mvcc::{BUCKETS, Change, Changes, CompactionJob, KeyMeta, KeyRange, Keys, Txn};

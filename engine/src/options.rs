@@ -12,10 +12,13 @@ pub struct Options {
     pub path: PathBuf,
     /// The disk that holds the file.
     pub disk: Arc<dyn Disk>,
-    /// Whether to read clean pages through a memory map. Otherwise, and always on a simulated disk, they are read
-    /// with pread into a bounded cache.
-    pub map: bool,
-    /// A checkpoint is due when dirty nodes take this many bytes. Also the capacity of the cache.
+    /// The memory for the cache and the dirty nodes together, in bytes. The cache yields to the dirty nodes, down to
+    /// an eighth of this.
+    pub cache_bytes: usize,
+    /// While the file has at most this many bytes, the operating system's cache is a second tier. A longer file is
+    /// read with O_DIRECT, and kept out of that cache.
+    pub os_cache_bytes: u64,
+    /// A checkpoint is due when dirty nodes take this many bytes.
     pub dirty_bytes_max: usize,
     /// Whether to compress large values where that saves space.
     pub compress: bool,

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 
 use crate::error::StoreError;
+use crate::file::access::{Generation, ReadMode};
 use crate::file::meta::COUNTERS;
 use crate::file::source::Source;
-use crate::file::space::InUse;
 use crate::mvcc_state::compaction::CompactionHash;
 use crate::mvcc_state::newest::NewestCache;
 use crate::page::Sums;
@@ -20,11 +20,6 @@ use crate::tree::cursor::Cursor;
 use crate::tree::search::{Tree, TreeRoot};
 use crate::tree::sums::Interval;
 use crate::tree_id::{TREES, TreeId};
-
-/// The pages of one checkpoint, pinned by every root published before the next. Such a root refers to no other pages
-/// in the file.
-#[derive(Debug)]
-pub(crate) struct Generation(pub(crate) InUse);
 
 /// The content of a root.
 #[derive(Debug, Clone)]
@@ -44,18 +39,22 @@ pub(crate) struct State {
 
 impl State {
     pub(crate) fn tree(&self, id: TreeId) -> (Tree<'_>, &TreeRoot) {
-        (Tree { source: &self.source, id }, &self.trees[id as usize])
+        self.view().tree(id)
+    }
+
+    pub(crate) fn view(&self) -> View<'_> {
+        View { state: self, mode: ReadMode::Blocking }
     }
 }
 
-/// A published root. It is cheap to clone, takes no locks, and pins its pages while it lives.
+/// A published root. It is cheap to clone, and pins its pages while it lives.
 #[derive(Debug, Clone)]
 pub struct Root(pub(crate) Arc<State>);
 
 impl Root {
     /// Returns a view for reading.
     pub fn view(&self) -> View<'_> {
-        View { state: &self.0 }
+        self.0.view()
     }
 
     /// Raft index and term of the last entry applied to it.
@@ -79,36 +78,63 @@ impl Reader {
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
     pub(crate) state: &'a State,
+    pub(crate) mode: ReadMode,
 }
 
 impl<'a> View<'a> {
+    /// A view whose reads fail with [`StoreError::NotCached`] instead of waiting for the disk.
+    pub fn nonblocking(self) -> View<'a> {
+        self.with_mode(ReadMode::NonBlocking)
+    }
+
+    /// A view for long reads. They wait for the disk, read ahead, and do not evict hot pages.
+    pub fn scanning(self) -> View<'a> {
+        self.with_mode(ReadMode::Scan)
+    }
+
+    pub(crate) fn with_mode(self, mode: ReadMode) -> View<'a> {
+        View { mode, ..self }
+    }
+
+    /// Whether reads are likely to go to the disk: the file does not fit in memory, or a recent read had to wait.
+    #[inline]
+    pub fn may_be_cold(&self) -> bool {
+        self.state.source.is_cold()
+    }
+
+    #[inline]
+    pub(crate) fn tree(&self, id: TreeId) -> (Tree<'a>, &'a TreeRoot) {
+        let State { source, generation, trees, .. } = self.state;
+        (Tree { source, id, mode: self.mode, generation: Some(generation) }, &trees[id as usize])
+    }
+
     /// The value of a key. Errors: Io, Corrupt.
     pub fn get(&self, tree: TreeId, key: &[u8]) -> Result<Option<Value<'a>>, StoreError> {
-        let (tree, root) = self.state.tree(tree);
+        let (tree, root) = self.tree(tree);
         tree.get(root, key)
     }
 
     /// The length of a key's value, without reading a large one. Errors: Io, Corrupt.
     pub fn value_len(&self, tree: TreeId, key: &[u8]) -> Result<Option<usize>, StoreError> {
-        let (tree, root) = self.state.tree(tree);
+        let (tree, root) = self.tree(tree);
         tree.value_len(root, key)
     }
 
     /// At the first entry with a key >= `key`. Errors: Io, Corrupt.
     pub fn seek(&self, tree: TreeId, key: &[u8]) -> Result<Cursor<'a>, StoreError> {
-        let (tree, root) = self.state.tree(tree);
+        let (tree, root) = self.tree(tree);
         Cursor::at_or_after(tree, root, key)
     }
 
     /// At the last entry with a key < `key`. Errors: Io, Corrupt.
     pub fn seek_before(&self, tree: TreeId, key: &[u8]) -> Result<Cursor<'a>, StoreError> {
-        let (tree, root) = self.state.tree(tree);
+        let (tree, root) = self.tree(tree);
         Cursor::before(tree, root, key)
     }
 
     /// At the last entry. Errors: Io, Corrupt.
     pub fn last(&self, tree: TreeId) -> Result<Cursor<'a>, StoreError> {
-        let (tree, root) = self.state.tree(tree);
+        let (tree, root) = self.tree(tree);
         Cursor::last(tree, root)
     }
 
@@ -123,7 +149,7 @@ impl<'a> View<'a> {
     ) -> Result<Sums, StoreError> {
         let mut sums = Sums::default();
         let part = Interval { from, to, holes };
-        let (tree, root) = self.state.tree(tree);
+        let (tree, root) = self.tree(tree);
         tree.visit_sums(root, part, &mut usize::MAX.clone(), &mut |part| sums = sums.then(part))?;
         Ok(sums)
     }
@@ -148,7 +174,7 @@ impl<'a> View<'a> {
     ) -> Result<Option<i64>, StoreError> {
         let mut live = 0;
         let part = Interval::<&[u8]> { from, to, holes: &[] };
-        let (tree, root) = self.state.tree(TreeId::Index);
+        let (tree, root) = self.tree(TreeId::Index);
         let complete = tree.visit_sums(root, part, steps, &mut |part| live += part.live)?;
         Ok(complete.then_some(live))
     }

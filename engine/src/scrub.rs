@@ -1,8 +1,8 @@
 //! The scrub: rereads every tree page and overflow extent from the disk to find latent damage.
 //!
-//! Readers verify a page only on first use, and never verify pages that they do not need. The scrub bypasses all
-//! caches and checks checksums, structure and key bounds. It continues past damage, and makes readers verify a
-//! damaged page again. It changes nothing and uses no clock.
+//! Readers verify a page only as they load it, and never verify pages that they do not need. The scrub bypasses all
+//! caches and checks checksums, structure and key bounds. It continues past damage. It changes nothing and uses no
+//! clock. A cached copy of a damaged page stays in use, since it was verified.
 //!
 //! It works in pieces. Each piece holds a root, whose pages cannot be overwritten, so every finding is real damage.
 //! The next piece resumes by key in a newer root.
@@ -60,7 +60,7 @@ impl Scrub {
         let (mut read, mut cost) = (0, 0);
         while cost < bytes {
             let id = TreeId::ALL[self.tree];
-            let tree = Tree { source: &state.source, id };
+            let tree = Tree::new(&state.source, id);
             let mut scrubber =
                 Scrubber { tree, read: 0, cost: 0, cost_max: bytes - cost, path: Vec::new(), next: None };
             scrubber.tree(&state.trees[self.tree], &self.from);
@@ -95,7 +95,7 @@ impl<'a> Scrubber<'a> {
                 let (source, tree) = (self.tree.source, self.tree.id as u8);
                 self.count(PAGE as u64);
                 let level = parent.map(|(parent, _)| parent.page().level() - 1);
-                match source.page_on_disk(&link, tree, level).map(NodeRef::from) {
+                match source.page_on_disk(&link, tree, level).map(NodeRef::Cached) {
                     Ok(node) => {
                         if let Some((parent, i)) = parent
                             && let Err(error) =
@@ -158,11 +158,7 @@ impl<'a> Scrubber<'a> {
         let source = self.tree.source;
         let checked = source.read_medium(extent.page, extent.bytes() as usize).and_then(|bytes| {
             for (_, _, large) in node.page().large_refs().filter(|(_, _, large)| large.extent == extent) {
-                let found = crc32c::crc32c(&bytes[large.at as usize..][..large.stored as usize]);
-                if found != large.stored_crc {
-                    let (expected, found) = (u64::from(large.stored_crc), u64::from(found));
-                    return Err(source.corrupt(extent.page, "extent checksum", expected, found));
-                }
+                source.verify_large(&large, &bytes[large.at as usize..][..large.stored as usize])?;
             }
             Ok(())
         });
@@ -177,7 +173,9 @@ impl<'a> Scrubber<'a> {
     }
 
     fn damaged(&mut self, extent: Extent, error: &StoreError) {
-        self.tree.source.mark_unverified(extent);
-        self.tree.source.damage_log().add(self.tree.id, extent.page, error);
+        match error.damaged_page() {
+            Some(_) => self.tree.source.damage_log().add(self.tree.id, extent.page, error),
+            None => log::warn!("the scrub skips page {} until its next pass: {error}", extent.page),
+        }
     }
 }

@@ -5,6 +5,7 @@
 //! thread, and the store takes its result. The store itself starts no threads and uses no clock.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -15,6 +16,7 @@ use crate::checkpoint::reclaim::Reclaimer;
 use crate::checkpoint::relink::Relink;
 use crate::checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob, Durable};
 use crate::error::StoreError;
+use crate::file::access::Generation;
 use crate::file::damage::Damage;
 use crate::file::meta::BOLT_ENTRY_BYTES;
 use crate::file::space::Space;
@@ -24,7 +26,7 @@ use crate::mvcc_state::{COUNTER_NAMES, TxnBuffers};
 use crate::options::Options;
 use crate::page::PAGE;
 use crate::page::value::{KEY_MAX, VALUE_MAX};
-use crate::root::{Generation, Reader, State, View};
+use crate::root::{Reader, State, View};
 use crate::shrink::scan::{ShrinkPlan, ShrinkScan};
 use crate::shrink::schedule::{Shrink, ideal_pages};
 use crate::tree::check::{check_pages, walk};
@@ -101,7 +103,7 @@ impl Store {
         // Damage in a rejected checkpoint does not affect the one that was opened.
         opened.source.damage_log().take();
         opened.source.damage_log().forget();
-        let generation = Arc::new(Generation(opened.space.in_use()));
+        let generation = Generation::new(&opened.source, opened.space.in_use());
         let mut state = State {
             trees: opened.meta.roots.map(TreeRoot::from),
             counters: opened.meta.counters,
@@ -154,7 +156,7 @@ impl Store {
         Reader(self.published.clone())
     }
 
-    /// Locks a mapped file in memory until the store is dropped, including future growth.
+    /// Locks the file in memory until the store is dropped, including future growth.
     ///
     /// # Errors
     /// The process may not lock that much.
@@ -170,7 +172,7 @@ impl Store {
 
     /// The writer's own state, published or not.
     pub fn view(&self) -> View<'_> {
-        View { state: &self.state }
+        self.state.view()
     }
 
     pub(crate) fn state(&self) -> &State {
@@ -291,13 +293,13 @@ impl Store {
         tree: TreeId,
         keys: &SortedKeys,
         successor: Option<Successor>,
-        from: usize,
+        run: Range<usize>,
         work: &mut usize,
     ) -> Result<usize, StoreError> {
         self.state.source.check_running()?;
         self.record_removal(tree);
         let (mut edit, root) = self.edit(tree);
-        edit.remove_sorted(root, keys, successor, from, work)
+        edit.remove_sorted(root, keys, successor, run, work)
     }
 
     /// Raft index and term of the last applied entry; part of the root and of the checkpoint's meta page.
@@ -329,6 +331,7 @@ impl Store {
         self.free_retired();
         // Recycled last and so reused first: the nodes that this batch replaced are still in the CPU cache.
         self.garbage.publish(&mut self.batch_garbage, self.frozen);
+        self.state.source.end_batch();
         self.state.batch += 1;
         self.changed = false;
     }
@@ -359,6 +362,11 @@ impl Store {
     /// those that only old roots hold.
     pub fn memory_bytes(&self) -> usize {
         self.state.source.memory().bytes()
+    }
+
+    /// The memory of the cache of clean pages and large values.
+    pub fn cached_bytes(&self) -> usize {
+        self.state.source.cached_bytes()
     }
 
     /// The growth in memory since the running checkpoint began, or one that was abandoned on a full disk. None if
@@ -456,7 +464,7 @@ impl Store {
         (self.high_water, self.used_pages) = (done.space.high_water(), done.space.used_pages());
         self.garbage.extents.index.append(&mut done.freed.index);
         self.shrink.checkpoint(done.space.occupancy(), ideal_pages(&done.state.trees));
-        let generation = Arc::new(Generation(done.space.in_use()));
+        let generation = Generation::new(&self.state.source, done.space.in_use());
         self.space = Some(done.space);
         let mut orphans = HashMap::new();
         self.garbage.resolve(&mut orphans);
@@ -645,11 +653,6 @@ impl Store {
             }
         }
         usages
-    }
-
-    /// Bytes in the cache of clean pages.
-    pub(crate) fn cached_bytes(&self) -> usize {
-        self.state.source.cached_bytes()
     }
 
     /// The page of a tree's root, if it is on disk.

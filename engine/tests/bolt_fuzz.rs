@@ -113,7 +113,8 @@ fn a_changed_file_with_a_valid_hash_is_refused_or_gives_a_valid_store() {
                 let store = Store::open(Options {
                     path,
                     disk: Arc::new(disk),
-                    map: false,
+                    cache_bytes: 2 << 20,
+                    os_cache_bytes: u64::MAX,
                     dirty_bytes_max: 1 << 20,
                     compress: true,
                 });

@@ -41,7 +41,8 @@ pub(crate) fn store_options(config: &Config, path: &Path) -> trilith_engine::Opt
     trilith_engine::Options {
         path: path.to_owned(),
         disk: Arc::clone(&config.disk),
-        map: config.map,
+        cache_bytes: config.memory_budget,
+        os_cache_bytes: if config.map { u64::MAX } else { 0 },
         dirty_bytes_max: config.memory_budget / 4,
         compress: config.compress_values,
     }

@@ -444,7 +444,8 @@ fn applied(dir: &Path) -> u64 {
     let options = trilith_engine::Options {
         path: dir.join("member/snap/db"),
         disk: std::sync::Arc::new(trilith_disk::RealDisk),
-        map: false,
+        cache_bytes: 2 << 20,
+        os_cache_bytes: u64::MAX,
         dirty_bytes_max: 1 << 20,
         compress: true,
     };

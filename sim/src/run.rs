@@ -203,7 +203,14 @@ impl World {
             assert!(stopped.is_ok(), "member {number} failed to shut down cleanly: {stopped:?}");
             let disk = Arc::new(member.disk.clone()) as Arc<dyn Disk>;
             let path = member.config.snap_dir().join("db");
-            let options = Options { path, disk, map: false, dirty_bytes_max: 1 << 20, compress: false };
+            let options = Options {
+                path,
+                disk,
+                cache_bytes: 2 << 20,
+                os_cache_bytes: u64::MAX,
+                dirty_bytes_max: 1 << 20,
+                compress: false,
+            };
             let checked = Store::open(options).and_then(|store| store.check());
             assert!(checked.is_ok(), "the store of member {number} failed its check: {checked:?}");
         }

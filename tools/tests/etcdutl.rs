@@ -359,7 +359,8 @@ fn open(path: &str) -> Store {
     let options = Options {
         path: path.into(),
         disk: Arc::new(RealDisk),
-        map: true,
+        cache_bytes: 64 << 20,
+        os_cache_bytes: u64::MAX,
         dirty_bytes_max: 1 << 30,
         compress: false,
     };

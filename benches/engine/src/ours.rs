@@ -15,7 +15,14 @@ impl Engine for Ours {
 
     fn create(dir: &Path) -> Outcome<Ours> {
         let (path, disk) = (dir.join("db"), Arc::new(RealDisk));
-        Ok(Ours(Store::open(Options { path, disk, map: true, dirty_bytes_max: usize::MAX, compress: true })?))
+        Ok(Ours(Store::open(Options {
+            path,
+            disk,
+            cache_bytes: usize::MAX,
+            os_cache_bytes: u64::MAX,
+            dirty_bytes_max: usize::MAX,
+            compress: true,
+        })?))
     }
 
     fn put(&mut self, keys: &[[u8; 8]], value: &[u8]) -> Outcome<()> {

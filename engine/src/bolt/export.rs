@@ -19,6 +19,7 @@ use super::error::BoltError;
 use super::format::{BOLT_KEY_MAX, ELEMENT_BUCKET, HEADER, Header, META, Meta, PAGE_FREELIST};
 use super::{CONSISTENT_INDEX, TERM};
 use crate::error::StoreError;
+use crate::file::access::ReadMode;
 use crate::mvcc::BUCKETS;
 use crate::root::Root;
 use crate::tree_id::TreeId;
@@ -201,7 +202,7 @@ impl Position {
             return Ok(self.root);
         };
         let from_root = from_root(root, *tree);
-        let view = root.view();
+        let view = root.view().with_mode(ReadMode::SinglePass);
         let mut cursor = view.seek(*tree, &self.next)?;
         while builder.out.len() < CHUNK_BYTES {
             let next = cursor.key();

@@ -106,7 +106,9 @@ fn build_store(
     let store = Store::open(Options {
         path: new.to_owned(),
         disk: options.disk.clone(),
-        map: true,
+        // The import only appends, so it reads little more than the last page of each level.
+        cache_bytes: memory / 8,
+        os_cache_bytes: u64::MAX,
         dirty_bytes_max: memory / 2,
         compress: true,
     })?;

@@ -29,8 +29,15 @@ fn import_on(disk: &SimDisk, bump_revision: u64, memory: usize) -> Result<Import
 
 fn open_on(disk: &SimDisk) -> Store {
     let disk = Arc::new(disk.clone());
-    Store::open(Options { path: "d/db".into(), disk, map: false, dirty_bytes_max: 1 << 20, compress: true })
-        .unwrap()
+    Store::open(Options {
+        path: "d/db".into(),
+        disk,
+        cache_bytes: 2 << 20,
+        os_cache_bytes: u64::MAX,
+        dirty_bytes_max: 1 << 20,
+        compress: true,
+    })
+    .unwrap()
 }
 
 fn names(disk: &SimDisk) -> Vec<String> {
@@ -81,7 +88,7 @@ fn an_imported_etcd_snapshot_keeps_its_hashes_and_keys() {
     for lease in [1000, 1001, 1002] {
         let view = store.view();
         let named = view.keys(all, 0).unwrap().map(Result::unwrap).filter(|key| key.lease == lease);
-        let named: Vec<_> = named.map(|key| key.key.into_owned()).collect();
+        let named: Vec<_> = named.map(|key| key.key.to_vec()).collect();
         assert_eq!(view.lease_keys(lease).unwrap(), named);
         assert_eq!(named.is_empty(), lease == 1002);
     }

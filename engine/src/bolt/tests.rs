@@ -75,7 +75,15 @@ pub(super) fn store_on(disk: &SimDisk) -> Store {
     disk.create_dir_all(Path::new("s")).unwrap();
     let path = PathBuf::from("s/db");
     let disk = Arc::new(disk.clone());
-    Store::open(Options { path, disk, map: false, dirty_bytes_max: 1 << 20, compress: true }).unwrap()
+    Store::open(Options {
+        path,
+        disk,
+        cache_bytes: 2 << 20,
+        os_cache_bytes: u64::MAX,
+        dirty_bytes_max: 1 << 20,
+        compress: true,
+    })
+    .unwrap()
 }
 
 pub(super) fn bytes_of(mut export: Export) -> Vec<u8> {

@@ -10,12 +10,14 @@
 //! - The delta holds only inserts and updates. After a removal, the next checkpoint writes the index.
 
 use crate::error::StoreError;
+use crate::file::access::ReadMode;
 use crate::file::source::Source;
 use crate::page::extent::Extent;
 use crate::page::order::Order;
 use crate::page::{LEAF_CELL_HEAD, Link, PAGE, SLOT_BYTES};
 use crate::tree::check::walk_tree;
 use crate::tree::cursor::Cursor;
+use crate::tree::edit::bulk::{SortedKeys, preload};
 use crate::tree::edit::{Edit, Garbage};
 use crate::tree::search::{Tree, TreeRoot};
 use crate::tree_id::TreeId;
@@ -232,7 +234,8 @@ pub(crate) fn replay(source: &Source, index: TreeRoot, delta: &Link) -> Result<R
     let root = TreeRoot::Disk(*delta);
     walk_tree(source, TreeId::IndexDelta, &root, &mut written.extents)?;
     let mut entries = Entries::default();
-    let mut cursor = Cursor::at_or_after(Tree { source, id: TreeId::IndexDelta }, &root, b"")?;
+    let tree = Tree::new(source, TreeId::IndexDelta).with_mode(ReadMode::SinglePass);
+    let mut cursor = Cursor::at_or_after(tree, &root, b"")?;
     while let (Some(key), Some(value)) = (cursor.key(), cursor.value()?) {
         let Some((segment, key)) = key.split_first() else {
             return Err(source.corrupt(delta.page, "key length in the index delta", 1, 0));
@@ -249,7 +252,17 @@ pub(crate) fn replay(source: &Source, index: TreeRoot, delta: &Link) -> Result<R
         garbage: &mut restored.garbage,
         dirty_bytes: &mut restored.dirty_bytes,
     };
-    for (key, value) in sorted(&[entries]) {
+    let entries = sorted(std::slice::from_ref(&entries));
+    let (mut keys, mut loaded) = (SortedKeys::default(), 0);
+    // Of several entries for one key, the last one wins.
+    let newest: Vec<_> = entries.chunk_by(|a, b| a.0 == b.0).filter_map(<[_]>::last).collect();
+    newest.iter().for_each(|(key, _)| keys.push(key));
+    for (i, (key, value)) in newest.into_iter().enumerate() {
+        if i == loaded {
+            // An insert meets the error again if it matters.
+            loaded = preload(&edit.tree(), &restored.root, &keys, i, &mut source.preload_bytes())
+                .unwrap_or(keys.len());
+        }
         edit.insert(&mut restored.root, key, value)?;
     }
     Ok(restored)

@@ -35,6 +35,7 @@ use crate::page::{Link, Location, PAGE, PageMut};
 use crate::root::State;
 use crate::tree::edit::FreedExtents;
 use crate::tree::edit::bulk::SortedKeys;
+use crate::tree::edit::overflow::SMALL_EXTENT_PAGES;
 use crate::tree::node::Node;
 use crate::tree::search::TreeRoot;
 use crate::tree::sums;
@@ -189,6 +190,7 @@ impl CheckpointJob {
         for extent in self.freed.others.iter().chain(of_index).chain(&written.replaced) {
             let held = self.space.hold(*extent);
             held.map_err(|page| source.corrupt(page, "bit of a page in use", 1, 0))?;
+            source.invalidate(*extent);
         }
         let mut out = PageWriter {
             source: &source,
@@ -246,6 +248,7 @@ impl CheckpointJob {
         trilith_failpoint::hit("trilithBeforeMeta");
         source.write(&meta.encode(), slot)?;
         source.sync()?;
+        source.end_checkpoint();
         self.freed.others.append(&mut replaced);
         self.space.commit();
         self.space.survey();
@@ -294,22 +297,24 @@ impl PageWriter<'_> {
         Ok(match root {
             TreeRoot::Empty => None,
             TreeRoot::Disk(link) => Some(*link),
-            TreeRoot::Memory(node) => Some(self.node(node)?),
+            TreeRoot::Memory(node) => Some(self.node(node, true)?),
         })
     }
 
-    /// Writes a node after its children. Returns the link for its parent.
-    fn node(&mut self, node: &Node) -> Result<Link, StoreError> {
+    /// Writes a node after its children. Returns the link for its parent. `is_last`: no node follows on its level.
+    fn node(&mut self, node: &Node, is_last: bool) -> Result<Link, StoreError> {
         let mut bytes = *node.bytes();
         let mut page = PageMut(&mut bytes);
-        self.write_large(node, &mut page)?;
+        self.write_large(node, &mut page, is_last)?;
         for i in 0..node.page().count() {
             if node.page().is_leaf() {
                 break;
             }
             let link = match node.child(i) {
                 Location::Disk(link) => link,
-                Location::Memory(location) => self.node(node.child_at(location))?,
+                Location::Memory(location) => {
+                    self.node(node.child_at(location), is_last && i + 1 == node.page().count())?
+                }
             };
             page.set_child(i, Location::Disk(link));
         }
@@ -323,19 +328,33 @@ impl PageWriter<'_> {
         page.stamp(id, self.checkpoint);
         let link = Link { page: id, check: crc32c::crc32c(&bytes), sums };
         self.append(id, &bytes)?;
+        // The writer needs most pages again soon. But of a tree that it only appends to, it needs just the last leaf.
+        let is_appended = [TreeId::Key as u8, TreeId::IndexDelta as u8].contains(&node.page().tree());
+        if is_last || !is_appended || !node.page().is_leaf() {
+            self.source.cache_page(&link, &bytes);
+        }
         node.written_at.set(self.checkpoint, link);
         Ok(link)
     }
 
-    /// Writes the large keys and values of a node.
-    fn write_large(&mut self, node: &Node, page: &mut PageMut<'_>) -> Result<(), StoreError> {
+    /// Writes the large keys and values of a node. Caches the small extents of a last node: the next append gathers
+    /// them.
+    fn write_large(&mut self, node: &Node, page: &mut PageMut<'_>, is_last: bool) -> Result<(), StoreError> {
         let mut packer = std::mem::take(&mut self.packer);
+        let mut small = Vec::new();
         let packed = packer.pack(self.checkpoint, node, page, |bytes, pages| {
             let first = self.allocate(u64::from(pages))?;
             self.append(first, bytes)?;
+            if is_last && pages <= SMALL_EXTENT_PAGES {
+                small.push((first, bytes.to_vec()));
+            }
             Ok(Extent { page: first, pages })
         });
         self.packer = packer;
+        for (first, bytes) in small {
+            let parts = page.view().large_refs().filter(|(.., large)| large.extent.page == first);
+            parts.for_each(|(.., large)| self.source.cache_large(&large, &bytes));
+        }
         packed
     }
 
@@ -363,7 +382,6 @@ impl PageWriter<'_> {
     fn flush(&mut self) -> Result<(), StoreError> {
         if !self.buffer.is_empty() {
             self.source.write(&self.buffer, self.buffer_page)?;
-            self.source.mark_verified(self.buffer_page, (self.buffer.len() / PAGE) as u64);
             self.unsynced += self.buffer.len();
             self.buffer.clear();
         }

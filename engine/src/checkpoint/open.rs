@@ -53,6 +53,8 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
             Ok(meta) => metas.push((slot, meta)),
             // A newer version has written to this file, so the other meta page must not be used either.
             Err(error @ StoreError::Unsupported { .. }) => return Err(error),
+            // A transient error is no reason to give up a checkpoint.
+            Err(error @ StoreError::Io { .. }) => return Err(error),
             Err(error) => errors.push(error),
         }
     }
@@ -60,6 +62,7 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
     let next_checkpoint = metas.first().map_or(0, |(_, meta)| meta.checkpoint) + 1;
     for (i, (slot, meta)) in metas.iter().enumerate() {
         match load(&source, *slot, meta) {
+            Err(error @ StoreError::Io { .. }) => return Err(error),
             Err(error) => {
                 log::warn!(
                     "checkpoint {} is incomplete or damaged; using the previous one: {error}",
@@ -158,7 +161,7 @@ fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, RestoredIndex
     }
     let trees = meta.roots.map(TreeRoot::from);
     for id in TreeId::ALL {
-        Tree { source, id }.top(&trees[id as usize])?;
+        Tree::new(source, id).top(&trees[id as usize])?;
     }
     let (mut space, mut lost) = (Space::default(), false);
     for (region, bitmap_slot) in meta.bitmap_slots.iter().enumerate() {

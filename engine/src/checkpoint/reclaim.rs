@@ -7,8 +7,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use crate::file::access::Generation;
 use crate::page::extent::Extent;
-use crate::root::Generation;
 
 /// The pages that one checkpoint has freed.
 #[derive(Debug)]
@@ -65,7 +65,8 @@ impl Reclaimer {
 
     /// Assigns an extent to the oldest generation that uses it. Returns whether there is one.
     fn pin(&mut self, extent: Extent) -> bool {
-        let Some(pinned) = self.pinned.iter_mut().find(|pinned| pinned.generation.0.has(extent.page)) else {
+        let Some(pinned) = self.pinned.iter_mut().find(|pinned| pinned.generation.in_use.has(extent.page))
+        else {
             return false;
         };
         pinned.extents.push(extent);

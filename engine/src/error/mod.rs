@@ -1,7 +1,12 @@
 //! Errors of the store. Each one names the file, page or entry where it occurred.
 
+mod miss;
+
 use std::io;
 use std::path::PathBuf;
+
+pub use miss::Miss;
+pub(crate) use miss::PendingRead;
 
 /// An error of the store.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +38,19 @@ pub enum StoreError {
         /// The value in the file.
         found: u64,
     },
+    /// The disk cannot return a page. This is damage, and can occur wherever Corrupt can.
+    #[error("{path}: page {page}: cannot be read: {source}: the file is corrupt", path = path.display())]
+    Unreadable {
+        /// The store's file.
+        path: PathBuf,
+        /// The page, or the first page of an extent.
+        page: u64,
+        /// The error of the disk.
+        source: io::Error,
+    },
+    /// A non-blocking view would have to wait for the disk.
+    #[error("the store's bytes at offset {} are not cached", .0.offset())]
+    NotCached(Box<Miss>),
     /// Another process has the file open.
     #[error("{path}: another process has this store open", path = path.display())]
     Locked {
@@ -96,6 +114,14 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    /// The damaged page, if the error means that the file is damaged.
+    pub fn damaged_page(&self) -> Option<u64> {
+        match self {
+            StoreError::Corrupt { page, .. } | StoreError::Unreadable { page, .. } => Some(*page),
+            _ => None,
+        }
+    }
+
     /// Whether space ran out: on the disk, in the user's quota, or in the file format.
     pub fn is_no_space(&self) -> bool {
         match self {

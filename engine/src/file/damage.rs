@@ -45,8 +45,8 @@ impl DamageLog {
     /// Records an error if it means corruption. Readers have no other way to notify the writer.
     #[cold]
     pub(crate) fn record(&self, tree: TreeId, error: &StoreError) {
-        if let StoreError::Corrupt { page, .. } = error {
-            self.add(tree, *page, error);
+        if let Some(page) = error.damaged_page() {
+            self.add(tree, page, error);
         }
     }
 

@@ -3,10 +3,12 @@
 //! [`source::Source`] is the handle that readers, the writer and checkpoints share. This layer never follows a link
 //! from one page to another.
 
+pub(crate) mod access;
 mod cache;
 pub(crate) mod damage;
 pub(crate) mod map;
 pub(crate) mod memory;
 pub(crate) mod meta;
+mod os_cache;
 pub(crate) mod source;
 pub(crate) mod space;

@@ -1,20 +1,23 @@
-//! Access to the store's file: verified reads of clean pages, and the writes of checkpoints.
+//! The store's file with its caches: the checks that every read must pass, and the writes of checkpoints.
 //!
-//! Pages are read through a memory map, or with pread into a bounded cache. No byte of a page or extent is returned
-//! before it matches the checksum in the reference to it. An error names file, page and field.
+//! No byte of a page or extent is used before it matches the checksum in the reference to it. An error names file,
+//! page and field. `access.rs` has the read path.
 //!
 //! The checkpoint decides where to write, and must only choose free pages.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use trilith_disk::File;
+use bytes::Bytes;
+use rustix::io::Errno;
+use trilith_disk::{AlignedBuf, File};
 
-use super::cache::Cache;
+use super::cache::{Cache, Key, Origin};
 use super::damage::DamageLog;
-use super::map::{Map, prefetch};
 use super::memory::Memory;
+use super::os_cache::OsCache;
 use crate::error::StoreError;
 use crate::options::Options;
 use crate::page::extent::{Extent, LargeRef};
@@ -30,43 +33,32 @@ const GROW_PAGES_MAX: u64 = 16_384;
 /// for the disk to discard the freed blocks.
 const TRUNCATE_STEP_PAGES: u64 = 4096;
 
+/// A job may load this much for the writer however small the cache is, so that it makes progress.
+const PRELOAD_BYTES_MIN: usize = 256 << 10;
+
 /// The growth step for a file of this size, in pages.
 fn growth(pages: u64) -> u64 {
     (pages / 16).clamp(GROW_PAGES_MIN, GROW_PAGES_MAX)
 }
 
-/// A tree page read from the file.
-#[derive(Debug, Clone)]
-pub(crate) enum CleanPage<'a> {
-    Mapped(&'a [u8]),
-    Cached(Arc<[u8]>),
-}
-
-impl CleanPage<'_> {
-    #[inline]
-    fn page(&self) -> PageView<'_> {
-        match self {
-            CleanPage::Mapped(bytes) => PageView(bytes),
-            CleanPage::Cached(bytes) => PageView(bytes),
-        }
-    }
-}
-
-/// How clean pages are read.
-#[derive(Debug)]
-enum Pages {
-    Map(Map),
-    Cache(Cache),
+/// Whether a read failed for a reason that says nothing about the medium.
+fn is_transient(error: &io::Error) -> bool {
+    use io::ErrorKind::{Interrupted, InvalidInput, OutOfMemory, PermissionDenied, Unsupported, WouldBlock};
+    matches!(
+        error.kind(),
+        Interrupted | InvalidInput | OutOfMemory | PermissionDenied | Unsupported | WouldBlock
+    ) || matches!(Errno::from_io_error(error), Some(Errno::CANCELED | Errno::NOBUFS))
 }
 
 /// The file: readers get verified pages from it, the checkpoint writes to it.
 #[derive(Debug)]
 pub(crate) struct Source {
     path: PathBuf,
-    file: Arc<dyn File>,
+    pub(super) file: Arc<dyn File>,
     /// The file's length. Only the checkpoint changes it.
     file_pages: AtomicU64,
-    pages: Pages,
+    pub(super) cache: Cache,
+    pub(super) os_cache: OsCache,
     /// The first fatal error. The store refuses changes after it.
     stopped: OnceLock<String>,
     memory: Memory,
@@ -80,19 +72,17 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// Maps the file if the options ask for it and the file has a descriptor. Errors: Io.
+    /// Starts with an empty cache. Errors: Io.
     pub(crate) fn new(options: &Options, file: Arc<dyn File>) -> Result<Source, StoreError> {
-        let pages = match options.map && file.fd().is_some() {
-            true => Pages::Map(Map::new()),
-            false => Pages::Cache(Cache::new(options.dirty_bytes_max)),
-        };
+        let memory = Memory::default();
         let source = Source {
             path: options.path.clone(),
+            cache: Cache::new(options.cache_bytes, memory.clone()),
+            os_cache: OsCache::new(file.clone(), options.os_cache_bytes),
             file,
             file_pages: AtomicU64::new(0),
-            pages,
             stopped: OnceLock::new(),
-            memory: Memory::default(),
+            memory,
             damage_log: DamageLog::default(),
             #[cfg(test)]
             pages_read: AtomicU64::new(0),
@@ -100,21 +90,18 @@ impl Source {
             fast_puts: Default::default(),
         };
         let bytes = source.file.len().map_err(source.io("read the length"))?;
-        source.set_file_pages(bytes / PAGE as u64)?;
+        source.set_file_pages(bytes / PAGE as u64);
         Ok(source)
     }
 
-    fn set_file_pages(&self, pages: u64) -> Result<(), StoreError> {
-        if let (Pages::Map(map), Some(fd)) = (&self.pages, self.file.fd()) {
-            map.resize(fd, pages).map_err(self.io("map"))?;
-        }
+    fn set_file_pages(&self, pages: u64) {
+        self.os_cache.resize(pages * PAGE as u64);
         self.file_pages.store(pages, Ordering::Release);
-        Ok(())
     }
 
-    /// Keeps a mapped file in memory.
-    pub(crate) fn lock_in_memory(&self) -> std::io::Result<()> {
-        if let Pages::Map(map) = &self.pages { map.lock() } else { Ok(()) }
+    /// Keeps the file in memory.
+    pub(crate) fn lock_in_memory(&self) -> io::Result<()> {
+        self.os_cache.lock()
     }
 
     /// The memory counter for nodes and blobs.
@@ -122,9 +109,30 @@ impl Source {
         &self.memory
     }
 
-    #[cfg(test)]
     pub(crate) fn cached_bytes(&self) -> usize {
-        if let Pages::Cache(cache) = &self.pages { cache.bytes() } else { 0 }
+        self.cache.bytes()
+    }
+
+    /// How much a job may load for the writer, so that all of it is still cached when the writer needs it.
+    pub(crate) fn preload_bytes(&self) -> usize {
+        (self.cache.room_for_scans() / 2).max(PRELOAD_BYTES_MIN)
+    }
+
+    /// Whether reads are likely to go to the disk.
+    #[inline]
+    pub(crate) fn is_cold(&self) -> bool {
+        self.os_cache.is_cold()
+    }
+
+    /// Lets the cache yield to the dirty nodes of a batch.
+    pub(crate) fn end_batch(&self) {
+        self.cache.trim();
+        self.os_cache.count_batch();
+    }
+
+    /// Drops the written pages from the operating system's cache, if the file does not fit there.
+    pub(crate) fn end_checkpoint(&self) {
+        self.os_cache.release();
     }
 
     pub(crate) fn damage_log(&self) -> &DamageLog {
@@ -146,12 +154,7 @@ impl Source {
                 result => result?,
             }
         }
-        for page in first..end {
-            match &self.pages {
-                Pages::Map(map) => map.invalidate(page),
-                Pages::Cache(cache) => cache.invalidate(page),
-            }
-        }
+        self.invalidate(Extent { page: first, pages: pages as u32 });
         Ok(())
     }
 
@@ -164,13 +167,14 @@ impl Source {
             let _ = self.file.set_len(bytes(from));
             return Err(self.io("grow")(error));
         }
-        self.set_file_pages(to)
+        self.set_file_pages(to);
+        Ok(())
     }
 
     /// Truncates the file to about `pages` pages, if that saves more than one growth step.
     ///
-    /// No root and neither checkpoint may refer to a later page: reading it through the map would kill the process. A
-    /// failed truncation is harmless and only logged. Errors: Io from a sync.
+    /// No root and neither checkpoint may refer to a later page. A failed truncation is harmless and only logged.
+    /// Errors: Io from a sync.
     pub(crate) fn truncate(&self, pages: u64) -> Result<(), StoreError> {
         let (mut now, end) = (self.file_pages(), pages.next_multiple_of(GROW_PAGES_MIN));
         if now <= end + growth(end) {
@@ -178,16 +182,11 @@ impl Source {
         }
         while now > end {
             let next = end.max(now.saturating_sub(TRUNCATE_STEP_PAGES));
-            // Lowers the bound first, so that following a damaged reference gives an error instead of a fault.
-            let result = self
-                .set_file_pages(next)
-                .and_then(|()| self.file.set_len(next * PAGE as u64).map_err(self.io("truncate")));
-            if let Err(error) = result {
+            if let Err(error) = self.file.set_len(next * PAGE as u64).map_err(self.io("truncate")) {
                 log::warn!("cannot shrink the store's file: {error}");
-                // Maps no new chunk, so it cannot fail.
-                let _ = self.set_file_pages(now);
                 break;
             }
+            self.set_file_pages(next);
             now = next;
             if now > end {
                 self.sync()?;
@@ -198,6 +197,7 @@ impl Source {
 
     /// Writes from the beginning of a page on. Errors: Io.
     pub(crate) fn write(&self, bytes: &[u8], page: u64) -> Result<(), StoreError> {
+        self.os_cache.count_transit(bytes.len());
         self.file.write_all_at(bytes, page * PAGE as u64).map_err(self.io("write"))
     }
 
@@ -206,11 +206,35 @@ impl Source {
         self.file.rewrite(bytes, page * PAGE as u64).map_err(self.io("write"))
     }
 
-    /// Marks pages that this process has just written as verified.
-    pub(crate) fn mark_verified(&self, first: u64, pages: u64) {
-        if let Pages::Map(map) = &self.pages {
-            (first..first + pages).for_each(|page| map.set_verified(page));
+    /// Caches a page that a checkpoint writes. It counts as verified.
+    pub(crate) fn cache_page(&self, link: &Link, bytes: &[u8]) {
+        let key = Key::page(link.page);
+        self.cache.insert(key, link.check, Bytes::copy_from_slice(bytes), Origin::Demand);
+        self.cache.set_in_bounds(key);
+    }
+
+    /// Caches a large key or value out of an extent that a checkpoint writes.
+    pub(crate) fn cache_large(&self, large: &LargeRef, extent: &[u8]) {
+        // A damaged reference of the same page may name the extent, too.
+        let stored = extent.get(large.at as usize..large.at as usize + large.stored as usize);
+        if let Some(stored) = stored.filter(|stored| self.verify_large(large, stored).is_ok()) {
+            self.cache.insert(
+                Key::value(large),
+                large.stored_crc,
+                Bytes::copy_from_slice(stored),
+                Origin::Demand,
+            );
         }
+    }
+
+    /// Removes the content of an extent from the cache.
+    pub(crate) fn invalidate(&self, extent: Extent) {
+        self.cache.invalidate(extent);
+    }
+
+    /// Tells the cache that a dirty node has replaced a page.
+    pub(crate) fn discard(&self, page: u64) {
+        self.cache.discard(page);
     }
 
     /// Makes the writes durable. Errors: Io; what is on the disk is unknown then, so the store is stopped.
@@ -222,7 +246,7 @@ impl Source {
         &self.path
     }
 
-    pub(crate) fn io(&self, action: &'static str) -> impl FnOnce(std::io::Error) -> StoreError {
+    pub(crate) fn io(&self, action: &'static str) -> impl FnOnce(io::Error) -> StoreError {
         let path = self.path.clone();
         move |source| StoreError::Io { path, action, source }
     }
@@ -244,106 +268,38 @@ impl Source {
         }
     }
 
-    /// Reads a page, and checks it against its link, tree and level.
-    ///
-    /// On the first read, `fits` also checks its key bounds. The page counts as verified only after `fits` returns
-    /// true.
-    #[inline]
-    pub(crate) fn page<'a>(
-        &'a self,
-        link: &Link,
-        tree: u8,
-        level: Option<u8>,
-        fits: impl FnOnce(&CleanPage<'a>) -> Result<bool, StoreError>,
-    ) -> Result<CleanPage<'a>, StoreError> {
-        #[cfg(test)]
-        self.pages_read.fetch_add(1, Ordering::Relaxed);
-        let clean = match &self.pages {
-            Pages::Map(map) => {
-                let clean = CleanPage::Mapped(self.mapped(map, link.page, PAGE)?);
-                if !map.is_verified(link.page) && self.verify_first(link, &clean, tree, level, fits)? {
-                    map.set_verified(link.page);
-                }
-                clean
-            }
-            Pages::Cache(cache) => match cache.get(link.page) {
-                Some(bytes) => CleanPage::Cached(bytes),
-                None => {
-                    let bytes = self.read(link.page, PAGE)?;
-                    let clean = CleanPage::Cached(bytes.clone());
-                    if self.verify_first(link, &clean, tree, level, fits)? {
-                        cache.put(link.page, bytes);
-                    }
-                    clean
-                }
-            },
-        };
-        self.verify_kind(link.page, clean.page(), tree, level)?;
-        Ok(clean)
-    }
-
-    #[cold]
-    fn verify_first<'a>(
-        &self,
-        link: &Link,
-        clean: &CleanPage<'a>,
-        tree: u8,
-        level: Option<u8>,
-        fits: impl FnOnce(&CleanPage<'a>) -> Result<bool, StoreError>,
-    ) -> Result<bool, StoreError> {
-        self.verify_page(link, clean.page().0)?;
-        self.verify_kind(link.page, clean.page(), tree, level)?;
-        fits(clean)
+    /// The error for a failed read: Unreadable, or Io if the cause is transient.
+    pub(super) fn read_error(&self, page: u64, source: io::Error) -> StoreError {
+        match is_transient(&source) {
+            true => self.io("read")(source),
+            false => StoreError::Unreadable { path: self.path.clone(), page, source },
+        }
     }
 
     /// Reads and verifies a page from the medium, bypassing all caches.
-    pub(crate) fn page_on_disk<'a>(
-        &self,
-        link: &Link,
-        tree: u8,
-        level: Option<u8>,
-    ) -> Result<CleanPage<'a>, StoreError> {
+    pub(crate) fn page_on_disk(&self, link: &Link, tree: u8, level: Option<u8>) -> Result<Bytes, StoreError> {
         let bytes = self.read_medium(link.page, PAGE)?;
         self.verify_page(link, &bytes)?;
         self.verify_kind(link.page, PageView(&bytes), tree, level)?;
-        Ok(CleanPage::Cached(bytes))
+        Ok(Bytes::copy_from_slice(&bytes))
     }
 
-    /// Makes the next reader verify damaged pages again. Copies in the cache stay valid, since they were verified.
-    pub(crate) fn mark_unverified(&self, extent: Extent) {
-        if let Pages::Map(map) = &self.pages {
-            extent.range().for_each(|page| map.invalidate(page));
-        }
-    }
-
-    /// Prefetches a part of a mapped page into the CPU cache.
+    /// Prefetches a part of a cached page into the CPU cache.
     #[inline]
     pub(crate) fn prefetch(&self, page: u64, part: std::ops::Range<usize>) {
-        if let Pages::Map(map) = &self.pages
-            && let Some(bytes) = map.slice(page, PAGE)
-        {
-            prefetch(&bytes[part]);
+        self.cache.prefetch(page, part);
+    }
+
+    /// Checks the stored bytes of a large key or value.
+    pub(crate) fn verify_large(&self, large: &LargeRef, stored: &[u8]) -> Result<(), StoreError> {
+        let (expected, found) = (u64::from(large.stored_crc), u64::from(crc32c::crc32c(stored)));
+        if found != expected {
+            return Err(self.corrupt(large.extent.page, "extent checksum", expected, found));
         }
+        Ok(())
     }
 
-    fn mapped<'a>(&self, map: &'a Map, page: u64, len: usize) -> Result<&'a [u8], StoreError> {
-        map.slice(page, len)
-            .ok_or_else(|| self.corrupt(page, "position in the file", self.file_pages(), page))
-    }
-
-    /// Reads a large key or value. It is verified on every read, since the map's bits cover only tree pages. Caching
-    /// is left to the operating system.
-    pub(crate) fn large<'a>(&'a self, large: &LargeRef) -> Result<Value<'a>, StoreError> {
-        let bytes = self.stored(large)?;
-        let found = crc32c::crc32c(&bytes);
-        if found != large.stored_crc {
-            let expected = u64::from(large.stored_crc);
-            return Err(self.corrupt(large.extent.page, "extent checksum", expected, u64::from(found)));
-        }
-        if large.is_compressed() { self.decompress(large, &bytes) } else { Ok(bytes) }
-    }
-
-    fn decompress<'a>(&'a self, large: &LargeRef, stored: &[u8]) -> Result<Value<'a>, StoreError> {
+    pub(super) fn decompress(&self, large: &LargeRef, stored: &[u8]) -> Result<Value<'static>, StoreError> {
         let corrupt = |field, expected, found| {
             Err(self.corrupt(large.extent.page, field, u64::from(expected), u64::from(found)))
         };
@@ -352,43 +308,27 @@ impl Source {
         };
         match crc32c::crc32c(&value) {
             found if found != large.crc => corrupt("checksum of a compressed value", large.crc, found),
-            _ => Ok(Value::Shared(value, 0..large.len as usize)),
+            _ => Ok(Value::Owned(value)),
         }
     }
 
-    fn stored<'a>(&'a self, large: &LargeRef) -> Result<Value<'a>, StoreError> {
-        let (first, len) = (large.extent.page, large.stored as usize);
-        let end = large.at as usize + len;
-        if let Pages::Map(map) = &self.pages {
-            return Ok(Value::Page(&self.mapped(map, first, end)?[large.at as usize..]));
-        }
-        self.check_in_file(first, end)?;
-        let bytes = self.read_at(first * PAGE as u64 + u64::from(large.at), len)?;
-        Ok(Value::Shared(bytes, 0..len))
-    }
-
-    /// Bytes from the beginning of a page on, not verified. Errors: Io; Corrupt when the file is shorter.
-    pub(crate) fn read(&self, page: u64, len: usize) -> Result<Arc<[u8]>, StoreError> {
+    /// Bytes from the beginning of a page on, not verified. Errors: Io, Unreadable; Corrupt when the file is shorter.
+    pub(crate) fn read(&self, page: u64, len: usize) -> Result<Vec<u8>, StoreError> {
         self.check_in_file(page, len)?;
-        self.read_at(page * PAGE as u64, len)
-    }
-
-    /// Reads straight into a shared buffer, which saves an allocation and a copy.
-    fn read_at(&self, offset: u64, len: usize) -> Result<Arc<[u8]>, StoreError> {
-        let mut bytes: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
-        let buffer = Arc::get_mut(&mut bytes).expect("a new buffer is not shared");
-        self.file.read_exact_at(buffer, offset).map_err(self.io("read"))?;
+        let mut bytes = vec![0; len];
+        self.file
+            .read_exact_at(&mut bytes, page * PAGE as u64)
+            .map_err(|error| self.read_error(page, error))?;
         Ok(bytes)
     }
 
     /// Reads whole pages from the medium, bypassing the page cache. Does not verify them.
-    pub(crate) fn read_medium(&self, page: u64, len: usize) -> Result<Arc<[u8]>, StoreError> {
+    pub(crate) fn read_medium(&self, page: u64, len: usize) -> Result<AlignedBuf, StoreError> {
         self.check_in_file(page, len)?;
-        let bytes = self.file.read_direct_at(page * PAGE as u64, len).map_err(self.io("read"))?;
-        Ok(bytes[..].into())
+        self.file.read_direct_at(page * PAGE as u64, len).map_err(|error| self.read_error(page, error))
     }
 
-    fn check_in_file(&self, page: u64, len: usize) -> Result<(), StoreError> {
+    pub(super) fn check_in_file(&self, page: u64, len: usize) -> Result<(), StoreError> {
         let end = page.saturating_add(len.div_ceil(PAGE) as u64);
         if end > self.file_pages() {
             return Err(self.corrupt(page, "position in the file", self.file_pages(), end));
@@ -396,7 +336,7 @@ impl Source {
         Ok(())
     }
 
-    fn verify_page(&self, link: &Link, bytes: &[u8]) -> Result<(), StoreError> {
+    pub(super) fn verify_page(&self, link: &Link, bytes: &[u8]) -> Result<(), StoreError> {
         let found = crc32c::crc32c(bytes);
         if found != link.check {
             return Err(self.corrupt(link.page, "checksum", u64::from(link.check), u64::from(found)));
@@ -421,7 +361,8 @@ impl Source {
         Ok(())
     }
 
-    fn verify_kind(
+    #[inline]
+    pub(super) fn verify_kind(
         &self,
         id: u64,
         page: PageView<'_>,

@@ -87,14 +87,16 @@ impl Store {
         let finished = self.view().finished_compaction()?;
         let removal = &mut self.removal;
         let mut hash = None;
-        let target = View { state: &state }.compact_revision();
+        let target = state.view().compact_revision();
         let running = match &mut removal.running {
             // A root older than the target lacks the revisions that make others obsolete.
             Some(running) if running.target > target => return Ok(None),
             Some(running) => {
                 // The piece was started before. Some of its revisions may be gone from `Key` already, so only the
                 // index names the rest.
-                if let Position::Since(_) = running.position {
+                if running.rest.is_none()
+                    && let Position::Since(_) = running.position
+                {
                     running.position = Position::Index(Vec::new());
                 }
                 running
@@ -107,11 +109,11 @@ impl Store {
                 let position =
                     if settled { Position::Since(finished.max(0)) } else { Position::Index(Vec::new()) };
                 hash = removal.hash.take();
-                removal.running.insert(RunningCompaction { target, position, hash: None })
+                removal.running.insert(RunningCompaction { target, position, hash: None, rest: None })
             }
         };
-        let (target, position) = (running.target, running.position.clone());
-        Ok(Some(CompactionJob { state, target, position, limit, hash, spent: removal.take_spent() }))
+        let (target, position, rest) = (running.target, running.position.clone(), running.rest.take());
+        Ok(Some(CompactionJob { state, target, position, limit, hash, rest, spent: removal.take_spent() }))
     }
 
     /// Removes the revisions that a job has found, up to `work` units: an entry counts as 1, and a touched leaf as
@@ -122,33 +124,41 @@ impl Store {
         obsolete: &mut ObsoleteRevisions,
         work: usize,
     ) -> Result<usize, StoreError> {
+        if obsolete.is_done() {
+            return Ok(0);
+        }
         let mut left = work.max(1);
         let lists = [
             (TreeId::Key, None, &mut obsolete.history),
             (TreeId::Index, Some(codec::as_first as Successor), &mut obsolete.index),
         ];
         for (tree, successor, list) in lists {
-            while left > 0 && list.removed < list.keys.len() {
-                list.removed = self.remove_sorted(tree, &list.keys, successor, list.removed, &mut left)?;
+            while list.removed < list.loaded.end {
+                if left == 0 {
+                    return Ok(work.max(1));
+                }
+                let run = list.removed..list.loaded.end;
+                list.removed = self.remove_sorted(tree, &list.keys, successor, run, &mut left)?;
             }
         }
-        if obsolete.has_remaining() {
-            return Ok(work.max(1) - left);
-        }
+        let mut obsolete = obsolete.take();
         // A piece of another compaction than the running one was only done twice.
         if let Some(running) = &mut self.removal.running
             && running.target == obsolete.target
             && running.position == obsolete.from
         {
             running.hash = running.hash.or(obsolete.hash);
+            if obsolete.has_remaining() {
+                running.rest = Some(Box::new(obsolete));
+                return Ok(work.max(1) - left);
+            }
+            running.rest = None;
             match obsolete.next.take() {
                 Some(next) => running.position = next,
                 None => self.finish_compaction(obsolete.target)?,
             }
         }
-        obsolete.done = true;
-        let lists = [&mut obsolete.history, &mut obsolete.index];
-        self.removal.spent.extend(lists.map(|list| std::mem::take(&mut list.keys)));
+        self.removal.spent.extend([obsolete.history.keys, obsolete.index.keys]);
         Ok(work.max(1) - left)
     }
 

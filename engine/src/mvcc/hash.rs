@@ -1,6 +1,6 @@
 //! etcd's two consistency hashes, Hash and HashKV: CRC-32C over the entries that etcd's backend would hold.
 //!
-//! For the same requests they equal etcd's. They read a view and take no locks. The checksum of a whole subtree is
+//! For the same requests they equal etcd's. They read a view, as a scan. The checksum of a whole subtree is
 //! stored in its parent, so the cost does not grow with the store (see `hash_kv`).
 
 use super::KeyRange;
@@ -94,7 +94,7 @@ impl<'a> View<'a> {
         if revision < 0 {
             return Ok((crc32c::crc32c(b"key"), compacted, revision));
         }
-        Ok((self.hash_between(compacted, revision, false)?, compacted, revision))
+        Ok((self.scanning().hash_between(compacted, revision, false)?, compacted, revision))
     }
 
     /// The revisions of the compactions whose hashes [`View::hash_kv`] returns, newest first.
@@ -110,7 +110,7 @@ impl<'a> View<'a> {
         before: i64,
         revision: i64,
     ) -> Result<CompactionHash, StoreError> {
-        Ok(CompactionHash { revision, before, hash: self.hash_between(before, revision, true)? })
+        Ok(CompactionHash { revision, before, hash: self.scanning().hash_between(before, revision, true)? })
     }
 
     /// `compacts` says that the hash is for a compaction to `revision`. A tombstone at `revision` is then in the keep

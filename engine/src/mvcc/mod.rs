@@ -17,6 +17,7 @@ mod codec;
 mod compact;
 mod hash;
 mod obsolete;
+mod prefetch;
 mod read;
 mod rebuild;
 mod txn;
@@ -27,8 +28,6 @@ pub use read::{Changes, Keys};
 pub use txn::Txn;
 
 pub(crate) use rebuild::{Indexer, bump_revision, index_record, indexed};
-
-use std::borrow::Cow;
 
 use bytes::Bytes;
 
@@ -50,7 +49,7 @@ pub struct KeyRange<'k> {
 #[derive(Debug, Clone)]
 pub struct KeyMeta<'a> {
     /// The user key.
-    pub key: Cow<'a, [u8]>,
+    pub key: Value<'a>,
     /// The revision of the put that wrote this version; `View::kv` returns its pair.
     pub modified: Revision,
     /// Main revision of the put that created the key.

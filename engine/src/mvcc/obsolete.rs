@@ -10,6 +10,7 @@
 //! - Every revision in a result is obsolete by the rule in `compact`, and stays so.
 //! - A piece is bounded in memory and time.
 //! - The pages from which the writer will remove entries are read and verified here, not on the writer's thread.
+//!   If they do not all fit in the cache, the piece takes several jobs, of which only the first scans.
 //! - Nothing is changed.
 
 use std::fmt;
@@ -64,6 +65,8 @@ pub struct CompactionJob {
     pub(super) limit: Limit,
     /// The compactions whose hash is computed first; see `Removal`.
     pub(super) hash: Option<(i64, i64)>,
+    /// The rest of a piece that an earlier job has scanned.
+    pub(super) rest: Option<Box<ObsoleteRevisions>>,
     /// Lists of the previous piece, to be freed on this thread.
     pub(super) spent: Vec<SortedKeys>,
 }
@@ -81,7 +84,24 @@ impl CompactionJob {
     /// Scans the piece. Blocks, so it must not run on the writer's thread. Errors: Io, Corrupt, Inconsistent.
     pub fn run(mut self) -> Result<ObsoleteRevisions, StoreError> {
         self.spent.clear();
-        let view = View { state: &self.state };
+        let mut obsolete = match self.rest.take() {
+            Some(rest) => *rest,
+            None => self.scan()?,
+        };
+        let mut budget = self.state.source.preload_bytes();
+        for (tree, list) in [(TreeId::Key, &mut obsolete.history), (TreeId::Index, &mut obsolete.index)] {
+            list.loaded = list.removed..list.removed;
+            // The index gets its turn only when all of the history is loaded, which keeps the order of removal.
+            if budget > 0 && list.removed < list.keys.len() {
+                let (tree, root) = self.state.tree(tree);
+                list.loaded.end = bulk::preload(&tree, root, &list.keys, list.removed, &mut budget)?;
+            }
+        }
+        Ok(obsolete)
+    }
+
+    fn scan(&self) -> Result<ObsoleteRevisions, StoreError> {
+        let view = self.state.view().scanning();
         let hash =
             self.hash.map(|(before, revision)| view.hash_of_compaction(before, revision)).transpose()?;
         let mut scan = Scan::new(view, self.target, self.limit);
@@ -103,14 +123,12 @@ impl CompactionJob {
         }
         let mut keys = SortedKeys::default();
         history.iter().for_each(|(revision, tombstone)| keys.push(&RevisionKey::new(*revision, *tombstone)));
-        let (tree, root) = self.state.tree(TreeId::Key);
-        bulk::preload(&tree, root, &keys)?;
         Ok(ObsoleteRevisions {
             target: self.target,
-            from: self.position,
+            from: self.position.clone(),
             next: next.map(Position::Index),
-            history: RemovalList { keys, removed: 0 },
-            index: RemovalList { keys: index, removed: 0 },
+            history: RemovalList::new(keys),
+            index: RemovalList::new(index),
             hash,
             done: false,
         })

@@ -4,7 +4,6 @@
 //! with the number of versions of a key. A `View` shows one revision of the store, whatever the writer does
 //! meanwhile.
 
-use std::borrow::Cow;
 use std::fmt;
 
 use bytes::Bytes;
@@ -55,7 +54,7 @@ impl<'a> View<'a> {
     /// The same for a revision that the caller has checked.
     pub(super) fn keys_at(&self, range: KeyRange<'_>, revision: i64) -> Result<Keys<'a>, StoreError> {
         if range.end.is_none()
-            && let Some((key, found)) = self.newest_pair(range.start, revision)
+            && let Some((key, found)) = self.newest_pair(range.start, revision)?
         {
             let (position, probe) = (Position::Single(found), Vec::new());
             return Ok(Keys { view: *self, revision, end: None, position, key, begun: false, probe });
@@ -75,37 +74,39 @@ impl<'a> View<'a> {
         let key = match range.end {
             None => {
                 probe.truncate(range.start.len());
-                Cow::Owned(std::mem::take(&mut probe))
+                Value::Owned(std::mem::take(&mut probe))
             }
-            Some(_) => Cow::Borrowed(&b""[..]),
+            Some(_) => Value::default(),
         };
         Ok(Keys { view: *self, revision, end, position, key, begun: false, probe })
     }
 
     /// Finds a live key and its newest pair through the cache. None if the cache does not have the key, or if the
     /// pair is newer than `revision`.
-    fn newest_pair(&self, key: &[u8], revision: i64) -> Option<(Cow<'a, [u8]>, Found<'a>)> {
-        let newest = self.state.newest.as_ref()?;
-        let modified = newest.find(key, self.revision()).filter(|modified| modified.main <= revision)?;
-        // An error counts as a miss: the lookup in the index meets it again if it matters.
-        let pair = self.get(TreeId::Key, &RevisionKey::new(modified, false)).ok()??;
-        // The cache may name a pair of another key with the same hash.
-        let (_, live, _) = parse_pair(&pair).filter(|(found, ..)| *found == key)?;
-        let key = match &pair {
-            Value::Page(pair) => Cow::Borrowed(&pair[codec::key_of_pair(pair)?]),
-            Value::Shared(..) => Cow::Owned(key.to_vec()),
+    fn newest_pair(&self, key: &[u8], revision: i64) -> Result<Option<(Value<'a>, Found<'a>)>, StoreError> {
+        let modified = self.state.newest.as_ref().and_then(|newest| newest.find(key, self.revision()));
+        let Some(modified) = modified.filter(|modified| modified.main <= revision) else { return Ok(None) };
+        let pair = match self.get(TreeId::Key, &RevisionKey::new(modified, false)) {
+            Ok(Some(pair)) => pair,
+            Err(miss @ StoreError::NotCached(_)) => return Err(miss),
+            // The lookup in the index meets an error again if it matters.
+            Ok(None) | Err(_) => return Ok(None),
         };
-        Some((key, (modified, live, Some(pair))))
+        // The cache may name a pair of another key with the same hash.
+        let Some((_, live, _)) = parse_pair(&pair).filter(|(found, ..)| *found == key) else {
+            return Ok(None);
+        };
+        Ok(codec::key_of_pair(&pair).map(|key| (pair.clone().narrow(key), (modified, live, Some(pair)))))
     }
 
     /// The stored mvccpb.KeyValue of a key returned by `keys`.
     pub fn pair(&self, meta: &KeyMeta<'a>) -> Result<Value<'a>, StoreError> {
-        meta.pair.clone().map_or_else(|| self.kv(meta.modified), Ok)
+        meta.pair.clone().map_or_else(|| self.read_listed(meta, View::kv), Ok)
     }
 
     /// The length of [`View::pair`] in bytes. Does not read large values.
     pub fn pair_len(&self, meta: &KeyMeta<'_>) -> Result<usize, StoreError> {
-        meta.pair.as_ref().map_or_else(|| self.kv_len(meta.modified), |pair| Ok(pair.len()))
+        meta.pair.as_ref().map_or_else(|| self.read_listed(meta, View::kv_len), |pair| Ok(pair.len()))
     }
 
     /// The stored mvccpb.KeyValue of a revision returned by `keys`.
@@ -158,7 +159,7 @@ impl<'a> View<'a> {
     /// `probe`.
     pub(super) fn newest_before(&self, key_len: usize, probe: &[u8]) -> Result<Option<Newest>, StoreError> {
         let user_key = &probe[..key_len];
-        let (tree, root) = self.state.tree(TreeId::Index);
+        let (tree, root) = self.tree(TreeId::Index);
         if let Some((leaf, i)) = tree.find_before(root, probe)? {
             return newest_of(user_key, &tree.key(&leaf, i)?, || tree.value(&leaf, i));
         }
@@ -208,7 +209,7 @@ pub struct Keys<'a> {
     end: Option<Vec<u8>>,
     position: Position<'a>,
     /// The current user key.
-    key: Cow<'a, [u8]>,
+    key: Value<'a>,
     /// Whether `key` comes from the tree, so that the next one must be greater.
     begun: bool,
     /// A buffer for index keys.
@@ -264,16 +265,14 @@ impl<'a> Keys<'a> {
                 Position::Single(found) => return Ok(Some(found)),
                 Position::At(cursor) => {
                     let Some(entry) = cursor.key_value()? else { return Ok(None) };
-                    let key = match entry {
-                        Value::Page(entry) => Cow::Borrowed(parse_index_key(entry)?.0),
-                        entry => Cow::Owned(parse_index_key(&entry)?.0.to_vec()),
-                    };
+                    let len = parse_index_key(&entry)?.0.len();
+                    let key = entry.narrow(0..len);
                     // If the keys of a damaged tree do not ascend, the seek below could loop forever.
-                    if self.begun && key <= self.key {
+                    if self.begun && *key <= *self.key {
                         return Err(inconsistent(TreeId::Index, "keys out of order", &key));
                     }
                     (self.key, self.begun) = (key, true);
-                    if self.end.as_ref().is_some_and(|end| self.key.as_ref() >= end.as_slice()) {
+                    if self.end.as_ref().is_some_and(|end| *self.key >= **end) {
                         return Ok(None);
                     }
                     let (newest, cursor) = self.step_over_key(cursor)?;

@@ -122,7 +122,7 @@ impl Txn<'_> {
         let mut live_keys = Vec::new();
         for key in self.view().keys(range, 0)? {
             let key = key?;
-            live_keys.push((key.key.into_owned(), key.lease));
+            live_keys.push((key.key.to_vec(), key.lease));
         }
         for (key, lease) in &live_keys {
             let revision = self.next_revision();

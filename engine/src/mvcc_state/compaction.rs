@@ -1,5 +1,6 @@
 //! The progress of the running compaction, and the hashes of finished ones. `mvcc/compact.rs` has the algorithm.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::tree::edit::bulk::SortedKeys;
@@ -37,6 +38,8 @@ pub(crate) struct RunningCompaction {
     pub(crate) position: Position,
     /// The hash to keep when it finishes.
     pub(crate) hash: Option<CompactionHash>,
+    /// The rest of a piece whose pages did not all fit in the cache. The next job loads more of them.
+    pub(crate) rest: Option<Box<ObsoleteRevisions>>,
 }
 
 /// The position where a piece begins.
@@ -53,6 +56,20 @@ pub(crate) enum Position {
 pub(crate) struct RemovalList {
     pub(crate) keys: SortedKeys,
     pub(crate) removed: usize,
+    /// The keys whose pages the last job has loaded. The writer removes only these.
+    pub(crate) loaded: Range<usize>,
+}
+
+impl RemovalList {
+    pub(crate) fn new(keys: SortedKeys) -> RemovalList {
+        RemovalList { keys, ..RemovalList::default() }
+    }
+
+    /// Moves the keys to a new list. This one keeps only its count of removed keys.
+    fn take(&mut self) -> RemovalList {
+        let removed = self.removed;
+        std::mem::replace(self, RemovalList { removed, ..RemovalList::default() })
+    }
 }
 
 /// The obsolete revisions that a job has found, for `Store::remove_obsolete`.
@@ -71,19 +88,33 @@ pub struct ObsoleteRevisions {
 }
 
 impl ObsoleteRevisions {
-    /// Whether all of them have been removed.
+    /// Whether the writer has finished with them, so that the next job is due.
     pub fn is_done(&self) -> bool {
         self.done
     }
 
-    /// The number of revisions found; 0 when all have been removed.
+    /// The number of revisions whose removal this result completes; 0 once it is done.
     pub fn entries(&self) -> usize {
-        self.index.keys.len()
+        self.index.loaded.len()
     }
 
     /// How many of them have been removed.
     pub fn removed(&self) -> usize {
         self.history.removed
+    }
+
+    /// Marks this result as done, and moves its content to a new one.
+    pub(crate) fn take(&mut self) -> ObsoleteRevisions {
+        self.done = true;
+        let (history, index) = (self.history.take(), self.index.take());
+        ObsoleteRevisions {
+            from: self.from.clone(),
+            next: self.next.take(),
+            history,
+            index,
+            done: false,
+            ..*self
+        }
     }
 
     /// Whether an entry remains to be removed.

@@ -4,7 +4,6 @@
 //! before they reach the decoder.
 
 use std::cell::RefCell;
-use std::sync::Arc;
 
 /// Compressing shorter values does not pay off: see the figures in `docs/decisions.md`.
 const COMPRESS_BYTES_MIN: usize = 1024;
@@ -48,15 +47,14 @@ thread_local! {
 }
 
 /// Decompresses a value of `len` bytes. None if the input is invalid or has another length.
-pub(crate) fn decompress(stored: &[u8], len: usize) -> Option<Arc<[u8]>> {
-    let mut value: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
-    let buffer = Arc::get_mut(&mut value).expect("a new buffer is not shared");
+pub(crate) fn decompress(stored: &[u8], len: usize) -> Option<Vec<u8>> {
+    let mut value = Vec::with_capacity(len);
     let found = DECOMPRESSOR.with_borrow_mut(|zstd| {
         let zstd = match zstd {
             Some(zstd) => zstd,
             None => zstd.insert(zstd::bulk::Decompressor::new().ok()?),
         };
-        zstd.decompress_to_buffer(stored, buffer).ok()
+        zstd.decompress_to_buffer(stored, &mut value).ok()
     });
     (found == Some(len)).then_some(value)
 }

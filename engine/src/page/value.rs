@@ -1,6 +1,8 @@
 //! Keys and values as readers get them, and their size limits.
 
-use std::sync::Arc;
+use std::ops::Range;
+
+use bytes::{Buf, Bytes};
 
 /// Longest key, in bytes.
 pub const KEY_MAX: usize = 64 << 20;
@@ -12,16 +14,42 @@ pub const VALUE_MAX: usize = 64 << 20;
 pub enum Value<'a> {
     /// In a page or node that the view keeps.
     Page(&'a [u8]),
-    /// In a buffer that this value keeps.
-    Shared(Arc<[u8]>, std::ops::Range<usize>),
+    /// In a buffer that this value shares with the cache.
+    Shared(Bytes),
+    /// In a buffer of its own.
+    Owned(Vec<u8>),
+}
+
+impl Value<'_> {
+    /// Narrows the value to a part of its bytes.
+    #[inline]
+    pub(crate) fn narrow(mut self, part: Range<usize>) -> Self {
+        match &mut self {
+            Value::Page(bytes) => *bytes = &bytes[part],
+            Value::Shared(bytes) => {
+                bytes.truncate(part.end);
+                bytes.advance(part.start);
+            }
+            Value::Owned(bytes) => *bytes = bytes[part].to_vec(),
+        }
+        self
+    }
+}
+
+impl Default for Value<'_> {
+    fn default() -> Self {
+        Value::Page(&[])
+    }
 }
 
 impl std::ops::Deref for Value<'_> {
     type Target = [u8];
+    #[inline]
     fn deref(&self) -> &[u8] {
         match self {
             Value::Page(bytes) => bytes,
-            Value::Shared(bytes, range) => &bytes[range.clone()],
+            Value::Shared(bytes) => bytes,
+            Value::Owned(bytes) => bytes,
         }
     }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use super::scan::{Group, PACKED_BYTES, extents_to_rewrite};
 use crate::error::StoreError;
+use crate::file::access::ReadMode;
 use crate::page::{KEY_INLINE_MAX, Location, PAGE, SLOT_BYTES, branch_cell_bytes};
 use crate::tree::edit::Edit;
 use crate::tree::node::{Child, Node, NodeRef};
@@ -96,9 +97,12 @@ impl Edit<'_> {
 
     /// Estimates whether the neighbours fit into fewer pages.
     fn may_pack(&self, branch: &Node, i: usize, count: usize) -> Result<bool, StoreError> {
+        // If the scan's pages have been evicted since, the writer waits for all of them at once.
+        let (tree, parent) = (self.tree().with_mode(ReadMode::Scan), NodeRef::Dirty(branch));
+        tree.read_children_ahead(&parent, i..i + count);
         let mut used = 0;
         for i in i..i + count {
-            used += self.tree().child(&NodeRef::Dirty(branch), i)?.page().used_bytes();
+            used += tree.child(&parent, i)?.page().used_bytes();
         }
         Ok(used.div_ceil(PACKED_BYTES) < count)
     }

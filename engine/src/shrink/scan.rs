@@ -8,9 +8,11 @@
 //! selects, so that the writer does not wait for the disk.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::error::StoreError;
+use crate::file::access::ReadMode;
 use crate::page::extent::{Extent, Usage};
 use crate::page::{
     HEADER, KEY_INLINE_MAX, LEAF_CELL_HEAD, Link, Location, PAGE, PageView, SLOT_BYTES, VALUE_INLINE_MAX,
@@ -76,9 +78,13 @@ impl ShrinkScan {
     /// Scans until its budget is used up. Blocks. Errors: Io, Corrupt.
     pub fn run(self) -> Result<ShrinkPlan, StoreError> {
         let mut plan = ShrinkPlan { work: VecDeque::new(), rest: None };
-        let mut budget = Budget { pages: self.pages_max, reads: PAGE_READS_MAX };
+        let mut budget = Budget {
+            pages: self.pages_max,
+            reads: PAGE_READS_MAX,
+            loads: self.state.source.preload_bytes() / PAGE,
+        };
         for number in self.from.tree..TREES {
-            let (tree, root) = self.state.tree(TreeId::ALL[number]);
+            let (tree, root) = self.state.view().with_mode(ReadMode::SinglePass).tree(TreeId::ALL[number]);
             let Some(top) = tree.top(root)? else { continue };
             let from = if number == self.from.tree { &self.from.key[..] } else { b"" };
             let mut scanner = Scanner { scan: &self, tree, budget, work: &mut plan.work, stopped: None };
@@ -93,11 +99,12 @@ impl ShrinkScan {
     }
 }
 
-/// The remaining budget of a scan: pages to make dirty, and pages to read.
+/// The remaining budget of a scan: pages to make dirty, to read, and to load into the cache for the writer.
 #[derive(Debug, Clone, Copy)]
 struct Budget {
     pages: usize,
     reads: usize,
+    loads: usize,
 }
 
 /// What the scan knows about one child of a branch.
@@ -156,9 +163,12 @@ impl<'a> Scanner<'_, 'a> {
             if self.stopped.is_some() {
                 break;
             }
-            if self.budget.pages == 0 || self.budget.reads == 0 {
+            if self.budget.pages == 0 || self.budget.reads == 0 || self.budget.loads == 0 {
                 self.stopped = Some(self.low_key(node, i, low)?);
                 break;
+            }
+            if page.level() > 1 || self.scan.leaves {
+                self.tree.before_child(node, i);
             }
             let child = if page.level() == 1 {
                 self.leaf(node, i)?
@@ -183,12 +193,16 @@ impl<'a> Scanner<'_, 'a> {
         Ok(page.used_bytes().saturating_sub(saved * cell))
     }
 
-    /// Reads the extents that the writer will rewrite, so that they are in the page cache.
-    fn read_ahead(&self, node: &NodeRef<'a>) -> Result<(), StoreError> {
-        let extents = extents_to_rewrite(node.page(), self.scan.target_end);
-        for (_, _, large) in node.page().large_refs().filter(|(_, _, large)| extents.contains(&large.extent))
-        {
-            self.tree.source.large(&large)?;
+    /// Loads children of a branch into the cache, with the extents that the writer will rewrite.
+    fn preload(&self, branch: &NodeRef<'a>, children: Range<usize>) -> Result<(), StoreError> {
+        let tree = self.tree.with_mode(ReadMode::Scan);
+        tree.read_children_ahead(branch, children.clone());
+        for i in children {
+            let child = tree.child(branch, i)?;
+            for extent in extents_to_rewrite(child.page(), self.scan.target_end) {
+                let parts = child.page().large_refs().map(|(.., large)| large);
+                tree.load_extent(parts.filter(|large| large.extent == extent))?;
+            }
         }
         Ok(())
     }
@@ -251,9 +265,8 @@ impl<'a> Scanner<'_, 'a> {
             };
             let count = rest[..count].iter().take_while(fits).count();
             let extent_pages = rest[..count].iter().map(|child| child.pages).sum::<usize>();
-            for i in first + at..first + at + count {
-                self.read_ahead(&self.tree.child(node, i)?)?;
-            }
+            self.preload(node, first + at..first + at + count)?;
+            self.budget.loads = self.budget.loads.saturating_sub(count + extent_pages);
             self.add(
                 level,
                 self.low_key(node, first + at, low)?,

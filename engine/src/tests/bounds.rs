@@ -126,7 +126,7 @@ fn the_first_read_refuses_keys_out_of_bounds() {
 }
 
 #[test]
-fn the_first_mapped_read_refuses_keys_out_of_bounds() {
+fn the_first_read_of_a_real_file_refuses_keys_out_of_bounds() {
     let dir = TempDir::new("bounds");
     every_leaf(&mut |bytes| {
         let options = real_options(&dir, true);
@@ -179,7 +179,7 @@ fn the_writer_refuses_keys_out_of_bounds() {
 fn a_scan_verifies_every_page() {
     let (valid, leaves) = store();
     let disk = on_disk(&valid.bytes);
-    let options = Options { dirty_bytes_max: 64 << 20, ..sim_options(&disk) };
+    let options = Options { cache_bytes: 64 << 20, ..sim_options(&disk) };
     let store = Store::open(options).unwrap();
     let sums = store.view().sums(TREE, Some(&key(55)), Some(&key(1555))).unwrap();
     assert_eq!(sums.count, 150);

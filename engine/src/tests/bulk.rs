@@ -74,13 +74,13 @@ fn remove_many(rng: &mut Rng, store: &mut Store, model: &mut Model, space: usize
     chosen.iter().for_each(|(_, key)| list.push(&[&key.0[..], &key.1[..]].concat()));
     let root = store.reader().root();
     let (view, top) = root.0.tree(tree);
-    preload(&view, top, &list).unwrap();
+    assert_eq!(preload(&view, top, &list, 0, &mut usize::MAX.clone()).unwrap(), list.len());
     drop(root);
     let successor = (Order::of(tree) == Order::KeyThenRevision).then_some(mark as _);
     let mut at = 0;
     while at < list.len() {
         let mut work = if rng.one_in(2) { rng.below(60) } else { 100_000 };
-        let stopped = store.remove_sorted(tree, &list, successor, at, &mut work).unwrap();
+        let stopped = store.remove_sorted(tree, &list, successor, at..list.len(), &mut work).unwrap();
         assert!(stopped > at, "each step makes progress");
         assert!(stopped == list.len() || work == 0, "it stops when the work is done");
         at = stopped;
@@ -158,7 +158,7 @@ fn bulk_removal_merges_sparse_leaves() {
     let (mut at, mut steps) = (0, 0);
     while at < list.len() {
         let mut work = 1000;
-        at = store.remove_sorted(TreeId::Key, &list, None, at, &mut work).unwrap();
+        at = store.remove_sorted(TreeId::Key, &list, None, at..list.len(), &mut work).unwrap();
         store.publish();
         steps += 1;
     }

@@ -77,7 +77,7 @@ fn flipped_bytes_are_noticed() {
 }
 
 #[test]
-fn flipped_bytes_are_noticed_through_a_map() {
+fn flipped_bytes_are_noticed_in_a_real_file() {
     let dir = TempDir::new("flips");
     let options = real_options(&dir, true);
     let flip = |at, mask| {

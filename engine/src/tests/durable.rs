@@ -11,9 +11,17 @@ use trilith_testkit::TempDir;
 use super::model::*;
 use crate::{CheckpointInfo, CheckpointJob, Options, Root, Store, StoreError, TreeId};
 
-/// Options for a store on the real disk.
-pub(crate) fn real_options(dir: &Path, map: bool) -> Options {
-    Options { path: dir.join("db"), disk: Arc::new(RealDisk), map, dirty_bytes_max: 1 << 20, compress: true }
+/// Options for a store on the real disk, which fits in memory or does not.
+pub(crate) fn real_options(dir: &Path, fits: bool) -> Options {
+    let (cache_bytes, os_cache_bytes) = if fits { (1 << 30, u64::MAX) } else { (2 << 20, 0) };
+    Options {
+        path: dir.join("db"),
+        disk: Arc::new(RealDisk),
+        cache_bytes,
+        os_cache_bytes,
+        dirty_bytes_max: 1 << 20,
+        compress: true,
+    }
 }
 
 pub(crate) fn checkpoint(store: &mut Store) -> CheckpointInfo {
@@ -130,14 +138,14 @@ fn checkpoints_on_a_simulated_disk_equal_the_model() {
 }
 
 #[test]
-fn checkpoints_through_a_map_equal_the_model() {
-    let dir = TempDir::new("map");
+fn checkpoints_of_a_cached_file_equal_the_model() {
+    let dir = TempDir::new("cached");
     run_model(&real_options(&dir, true), 3, model_ops(40_000));
 }
 
 #[test]
-fn checkpoints_through_reads_equal_the_model() {
-    let dir = TempDir::new("pread");
+fn checkpoints_with_direct_reads_equal_the_model() {
+    let dir = TempDir::new("direct");
     run_model(&real_options(&dir, false), 4, model_ops(20_000));
 }
 

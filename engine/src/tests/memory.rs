@@ -64,7 +64,7 @@ fn a_store_ten_times_the_budget_is_served_within_it() {
     let mut rng = Rng::new(seed(31));
     let budget = 4096 * KIB;
     let disk = SimDisk::new();
-    let options = Options { dirty_bytes_max: budget / 4, ..sim_options(&disk) };
+    let options = Options { cache_bytes: budget / 4, dirty_bytes_max: budget / 4, ..sim_options(&disk) };
     let mut store = Store::open(options).unwrap();
     let (mut most, mut job) = (0, None);
     let keys = 10 * budget as u64 / 450;

@@ -141,7 +141,8 @@ pub(crate) fn sim_options(disk: &SimDisk) -> Options {
     Options {
         path: PathBuf::from("d/db"),
         disk: Arc::new(disk.clone()),
-        map: false,
+        cache_bytes: 2 << 20,
+        os_cache_bytes: u64::MAX,
         dirty_bytes_max: 1 << 20,
         compress: true,
     }

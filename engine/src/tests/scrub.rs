@@ -10,7 +10,6 @@ use trilith_testkit::TempDir;
 use super::durable::{checkpoint, real_options};
 use super::model::*;
 use crate::page::{Location, PAGE};
-use crate::tree::search::Tree;
 use crate::{Damage, Root, Scrub, Store, StoreError, TreeId};
 
 /// Runs a whole pass over the newest root, in pieces. Returns the number of bytes read.
@@ -44,7 +43,7 @@ fn targets(root: &Root) -> Vec<Target> {
             if !node.page().is_leaf() {
                 nodes.extend((0..node.page().count()).map(|i| {
                     assert!(matches!(node.page().child(i), Location::Disk(_)));
-                    Tree { source: tree.source, id }.child(&node, i).unwrap()
+                    tree.child(&node, i).unwrap()
                 }));
             }
         }
@@ -124,16 +123,12 @@ fn a_healthy_store_under_traffic_gives_no_alarm() {
 #[test]
 fn damage_found_by_a_reader_is_reported_once() {
     let disk = SimDisk::new();
-    let options = crate::Options { dirty_bytes_max: 0, ..sim_options(&disk) };
+    let options = crate::Options { cache_bytes: 0, ..sim_options(&disk) };
     let mut store = Store::open(options).unwrap();
     store.insert(TreeId::Auth, b"k", &[7; 100]).unwrap();
     checkpoint(&mut store);
     let page = store.root_page(TreeId::Auth).unwrap();
     disk.corrupt(Path::new("d/db"), page * PAGE as u64 + 3000, 1).unwrap();
-    // Reads twice, since the cache keeps the page that was read last.
-    for n in 0..2u8 {
-        let _ = store.view().get(TreeId::Auth, &[n]);
-    }
     assert!(matches!(store.view().get(TreeId::Auth, b"k"), Err(StoreError::Corrupt { .. })));
     let found = store.take_damage();
     assert_eq!(found.iter().map(|d| (d.tree, d.page)).collect::<Vec<_>>(), [(TreeId::Auth, page)]);
@@ -141,9 +136,9 @@ fn damage_found_by_a_reader_is_reported_once() {
     assert_eq!(store.take_damage(), []);
 }
 
-/// A page that was verified once is not trusted forever.
+/// The cache does not hide damage from the scrub, and the damage does not reach the cached copy.
 #[test]
-fn readers_verify_a_page_again_after_the_scrub_finds_damage() {
+fn the_scrub_finds_damage_under_a_cached_page() {
     let dir = TempDir::new("scrub");
     let mut store = Store::open(real_options(&dir, true)).unwrap();
     for n in 0..2000u64 {
@@ -158,6 +153,10 @@ fn readers_verify_a_page_again_after_the_scrub_finds_damage() {
     pass(&store, &mut Scrub::default(), 1 << 20);
     let [Damage { tree: TreeId::Meta, page: found, .. }] = store.take_damage()[..] else { panic!() };
     assert_eq!(found, page);
-    let read = root.view().get(TreeId::Meta, &77u64.to_be_bytes()).map(|value| value.is_some());
-    assert!(matches!(read, Err(StoreError::Corrupt { .. })), "{read:?}");
+    assert_eq!(root.view().get(TreeId::Meta, &77u64.to_be_bytes()).unwrap().unwrap()[..], [1; 100]);
+    store.state().source.invalidate(crate::page::extent::Extent::single(page));
+    assert!(
+        matches!(store.check(), Err(StoreError::Corrupt { .. })),
+        "the page is verified when it is loaded again"
+    );
 }

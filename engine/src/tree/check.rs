@@ -6,6 +6,7 @@ use super::node::NodeRef;
 use super::search::{Tree, TreeRoot};
 use super::sums::weight;
 use crate::error::StoreError;
+use crate::file::access::ReadMode;
 use crate::file::source::Source;
 use crate::file::space::{RESERVED_PAGES, Space};
 use crate::page::extent::Extent;
@@ -33,7 +34,7 @@ pub(crate) fn walk_tree(
     root: &TreeRoot,
     extents: &mut Vec<Extent>,
 ) -> Result<(), StoreError> {
-    let tree = Tree { source, id };
+    let tree = Tree::new(source, id).with_mode(ReadMode::SinglePass);
     let Some(top) = tree.top(root)? else { return Ok(()) };
     let mut walk = Checker { tree, extents };
     let found = walk.node(&top, None, None)?;
@@ -146,6 +147,7 @@ impl<'a> Checker<'_, 'a> {
     }
 
     fn entry(&mut self, node: &NodeRef<'a>, i: usize, key: &[u8]) -> Result<Sums, StoreError> {
+        self.tree.before_value(node, i);
         let value = self.tree.value(node, i)?;
         if let CellValue::Large(_, len) = node.page().value(i)
             && (value.len() != len as usize || value.len() <= VALUE_INLINE_MAX)
@@ -166,6 +168,7 @@ impl<'a> Checker<'_, 'a> {
         let page = node.page();
         let mut sums = Sums::default();
         for i in 0..page.count() {
+            self.tree.before_child(node, i);
             let child = self.tree.child(node, i)?;
             if child.page().level() + 1 != page.level() {
                 return Err(self.bad(

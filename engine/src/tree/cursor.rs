@@ -121,7 +121,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Key of the entry, borrowed from the view instead of the cursor where possible.
+    /// Key of the entry, which stays valid when the cursor moves.
     pub fn key_value(&self) -> Result<Option<Value<'a>>, StoreError> {
         match self.path.last() {
             Some((leaf, i)) if self.position == Position::At => Ok(Some(self.tree.key(leaf, *i)?)),
@@ -130,11 +130,15 @@ impl<'a> Cursor<'a> {
     }
 
     /// Value of the entry; None past an end.
-    pub fn value(&self) -> Result<Option<Value<'a>>, StoreError> {
-        match self.path.last() {
-            Some((leaf, i)) if self.position == Position::At => Ok(Some(self.tree.value(leaf, *i)?)),
-            _ => Ok(None),
+    pub fn value(&self) -> Result<Option<Value<'_>>, StoreError> {
+        let Some((leaf, i)) = self.path.last().filter(|_| self.position == Position::At) else {
+            return Ok(None);
+        };
+        if let CellValue::Inline(range) = leaf.page().value(*i) {
+            return Ok(Some(Value::Page(&leaf.page().0[range])));
         }
+        self.tree.before_value(leaf, *i);
+        self.tree.value(leaf, *i).map(Some)
     }
 
     /// The length of the entry's value, without reading it; None past an end.
@@ -217,6 +221,9 @@ impl<'a> Cursor<'a> {
         };
         let (node, i) = &self.path[depth];
         let i = if forward { i + 1 } else { i - 1 };
+        if forward {
+            self.tree.before_child(node, i);
+        }
         let child = self.tree.child_within(node, i, || Some(Bounds::of(&self.path[..depth])))?;
         let old = self.path.split_off(depth + 1);
         let before = std::mem::replace(&mut self.path[depth].1, i);

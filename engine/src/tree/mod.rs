@@ -8,6 +8,7 @@ pub(crate) mod cursor;
 pub(crate) mod edit;
 pub(crate) mod node;
 mod page_buffer;
+mod read_ahead;
 pub(crate) mod search;
 pub(crate) mod sums;
 mod written_at;

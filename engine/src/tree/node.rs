@@ -10,10 +10,12 @@
 
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
+
 use super::page_buffer::PageBuffer;
 use super::written_at::WrittenAt;
+use crate::file::access::CleanPage;
 use crate::file::memory::{Memory, Reservation};
-use crate::file::source::CleanPage;
 use crate::page::extent::{CellPart, Extent, LargeRef, add_usage};
 use crate::page::order::Order;
 use crate::page::value::Value;
@@ -63,10 +65,10 @@ pub(crate) enum Child {
 pub(crate) enum NodeRef<'a> {
     /// In memory, not written yet.
     Dirty(&'a Node),
-    /// In the memory map.
-    Mapped(&'a [u8]),
+    /// Clean, and kept by the root's generation.
+    Borrowed(&'a [u8]),
     /// In the cache, kept by this reference.
-    Cached(Arc<[u8]>),
+    Cached(Bytes),
 }
 
 impl<'a> NodeRef<'a> {
@@ -74,7 +76,7 @@ impl<'a> NodeRef<'a> {
     pub(crate) fn page(&self) -> PageView<'_> {
         match self {
             NodeRef::Dirty(node) => node.page(),
-            NodeRef::Mapped(bytes) => PageView(bytes),
+            NodeRef::Borrowed(bytes) => PageView(bytes),
             NodeRef::Cached(bytes) => PageView(bytes),
         }
     }
@@ -83,8 +85,8 @@ impl<'a> NodeRef<'a> {
     pub(crate) fn slice(&self, range: std::ops::Range<usize>) -> Value<'a> {
         match self {
             NodeRef::Dirty(node) => Value::Page(&node.page().0[range]),
-            NodeRef::Mapped(bytes) => Value::Page(&bytes[range]),
-            NodeRef::Cached(bytes) => Value::Shared(bytes.clone(), range),
+            NodeRef::Borrowed(bytes) => Value::Page(&bytes[range]),
+            NodeRef::Cached(bytes) => Value::Shared(bytes.slice(range)),
         }
     }
 }
@@ -93,7 +95,7 @@ impl<'a> From<CleanPage<'a>> for NodeRef<'a> {
     #[inline]
     fn from(page: CleanPage<'a>) -> NodeRef<'a> {
         match page {
-            CleanPage::Mapped(bytes) => NodeRef::Mapped(bytes),
+            CleanPage::Borrowed(bytes) => NodeRef::Borrowed(bytes),
             CleanPage::Cached(bytes) => NodeRef::Cached(bytes),
         }
     }

@@ -1,12 +1,14 @@
 //! Key lookup: the descent through one tree, for readers and for the writer.
 //!
-//! A descent changes nothing. It neither allocates nor locks, except for large keys and for pages from the cache. The
-//! first read of a page also checks its keys against the separators above it.
+//! A descent changes nothing. It allocates only for pages that are not cached. The first read of a page also
+//! checks its keys against the separators above it.
 
 use std::cmp::Ordering;
+use std::sync::Arc;
 
 use super::node::{Node, NodeRef};
 use crate::error::StoreError;
+use crate::file::access::{Access, Generation, ReadMode};
 use crate::file::source::Source;
 use crate::page::extent::LargeRef;
 use crate::page::order::Order;
@@ -25,7 +27,7 @@ pub(crate) enum TreeRoot {
     #[default]
     Empty,
     Disk(Link),
-    Memory(std::sync::Arc<Node>),
+    Memory(Arc<Node>),
 }
 
 impl From<Option<Link>> for TreeRoot {
@@ -64,9 +66,26 @@ impl<'a> Bounds<'a> {
 pub(crate) struct Tree<'a> {
     pub(crate) source: &'a Source,
     pub(crate) id: TreeId,
+    pub(crate) mode: ReadMode,
+    /// The generation of the root, if the tree is read through one.
+    pub(crate) generation: Option<&'a Arc<Generation>>,
 }
 
 impl<'a> Tree<'a> {
+    /// Blocking access without a root.
+    pub(crate) fn new(source: &'a Source, id: TreeId) -> Tree<'a> {
+        Tree { source, id, mode: ReadMode::Blocking, generation: None }
+    }
+
+    pub(crate) fn with_mode(self, mode: ReadMode) -> Tree<'a> {
+        Tree { mode, ..self }
+    }
+
+    #[inline]
+    pub(crate) fn access(&self) -> Access<'a> {
+        Access { source: self.source, tree: self.id, mode: self.mode, generation: self.generation }
+    }
+
     pub(crate) fn order(&self) -> Order {
         Order::of(self.id)
     }
@@ -94,7 +113,7 @@ impl<'a> Tree<'a> {
         level: Option<u8>,
         fits: impl FnOnce(&NodeRef<'a>) -> Result<bool, StoreError>,
     ) -> Result<NodeRef<'a>, StoreError> {
-        let page = self.source.page(link, self.id as u8, level, |page| fits(&page.clone().into()));
+        let page = self.access().page(link, level, |page| fits(&page.into()));
         self.record_damage(page.map(NodeRef::from))
     }
 
@@ -161,7 +180,7 @@ impl<'a> Tree<'a> {
     fn large(&self, node: &NodeRef<'a>, location: Location<LargeRef>) -> Result<Value<'a>, StoreError> {
         match (location, node) {
             (Location::Memory(location), NodeRef::Dirty(node)) => Ok(Value::Page(&node.blob(location).bytes)),
-            (Location::Disk(large), _) => self.record_damage(self.source.large(&large)),
+            (Location::Disk(large), _) => self.record_damage(self.access().large(&large)),
             (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
         }
     }
@@ -267,8 +286,12 @@ impl<'a> Tree<'a> {
 
     /// The value of a key.
     pub(crate) fn get(&self, root: &'a TreeRoot, key: &[u8]) -> Result<Option<Value<'a>>, StoreError> {
-        let found = self.find(root, key)?;
-        found.map(|(leaf, i)| self.value(&leaf, i)).transpose()
+        let Some((leaf, i)) = self.find(root, key)? else { return Ok(None) };
+        Ok(Some(match (leaf.page().value(i), leaf) {
+            // Hands over the reference to the page, which saves counting another.
+            (CellValue::Inline(range), NodeRef::Cached(page)) => Value::Shared(page).narrow(range),
+            (_, leaf) => self.value(&leaf, i)?,
+        }))
     }
 
     /// The length of a key's value, without reading a large one.

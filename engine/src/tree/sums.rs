@@ -157,6 +157,10 @@ impl<'a> SumVisitor<'_, 'a> {
             rest = after;
             let from = interval.from.filter(|_| i == first);
             let to = interval.to.filter(|_| i == last);
+            // With at least one hole per child on average, most children are read.
+            if interval.holes.len() > last - first {
+                self.tree.before_child(node, i);
+            }
             self.child(node, i, Interval { from, to, holes })?;
         }
         Ok(())

@@ -9,10 +9,18 @@ use trilith_disk::RealDisk;
 use trilith_engine::{Change, KeyRange, Options, Store, StoreError, View};
 use trilith_testkit::Rng;
 
-pub(crate) fn open(dir: &Path, map: bool) -> Store {
+pub(crate) fn open(dir: &Path, fits: bool) -> Store {
+    let (cache_bytes, os_cache_bytes) = if fits { (1 << 30, u64::MAX) } else { (2 << 20, 0) };
     let path = dir.join("db");
-    Store::open(Options { path, disk: Arc::new(RealDisk), map, dirty_bytes_max: 1 << 30, compress: true })
-        .unwrap()
+    Store::open(Options {
+        path,
+        disk: Arc::new(RealDisk),
+        cache_bytes,
+        os_cache_bytes,
+        dirty_bytes_max: 1 << 30,
+        compress: true,
+    })
+    .unwrap()
 }
 
 /// Publishes, and writes a checkpoint.

@@ -57,7 +57,15 @@ struct Run<'r> {
 fn open(disk: &SimDisk) -> Store {
     // Checkpoints truncate the file only by more than it grows at a time. So the values must stay large.
     let (path, disk) = (PathBuf::from(STORE), Arc::new(disk.clone()));
-    Store::open(Options { path, disk, map: false, dirty_bytes_max: 1 << 20, compress: false }).unwrap()
+    Store::open(Options {
+        path,
+        disk,
+        cache_bytes: 2 << 20,
+        os_cache_bytes: u64::MAX,
+        dirty_bytes_max: 1 << 20,
+        compress: false,
+    })
+    .unwrap()
 }
 
 /// Writes a random transaction to a store and its model.

@@ -32,8 +32,15 @@ fn checkpoint(store: &mut Store, light: bool) {
 /// Makes a store with puts, deletes, a compaction, large keys and values, and several checkpoints.
 fn fill(path: &Path, compress: bool) -> Store {
     let (path, disk) = (path.to_owned(), Arc::new(RealDisk));
-    let mut store =
-        Store::open(Options { path, disk, map: true, dirty_bytes_max: 1 << 30, compress }).unwrap();
+    let mut store = Store::open(Options {
+        path,
+        disk,
+        cache_bytes: 64 << 20,
+        os_cache_bytes: u64::MAX,
+        dirty_bytes_max: 1 << 30,
+        compress,
+    })
+    .unwrap();
     let mut rng = Rng::new(if compress { 2 } else { 1 });
     for round in 0..6 {
         for _ in 0..250 {

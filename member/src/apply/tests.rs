@@ -15,7 +15,8 @@ pub(super) fn store() -> Store {
     let options = trilith_engine::Options {
         path: "db".into(),
         disk: Arc::new(SimDisk::new()),
-        map: false,
+        cache_bytes: 2 << 20,
+        os_cache_bytes: u64::MAX,
         dirty_bytes_max: 1 << 20,
         compress: true,
     };

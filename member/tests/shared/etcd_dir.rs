@@ -13,8 +13,15 @@ const DB: &str = "data/member/snap/db";
 
 fn open_store(disk: &SimDisk) -> Store {
     let disk = Arc::new(disk.clone());
-    Store::open(Options { path: DB.into(), disk, map: false, dirty_bytes_max: 1 << 20, compress: true })
-        .unwrap()
+    Store::open(Options {
+        path: DB.into(),
+        disk,
+        cache_bytes: 2 << 20,
+        os_cache_bytes: u64::MAX,
+        dirty_bytes_max: 1 << 20,
+        compress: true,
+    })
+    .unwrap()
 }
 
 /// etcd 3.4 stores neither the term of the applied entry nor the conf state, and no version before 3.6 stores a

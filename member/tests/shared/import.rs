@@ -22,6 +22,13 @@ pub(crate) fn import_of(file: &[u8]) -> Store {
         memory: 0,
     };
     import(&options, &mut |_, _| ()).unwrap();
-    Store::open(Options { path: "d/db".into(), disk, map: false, dirty_bytes_max: 1 << 20, compress: true })
-        .unwrap()
+    Store::open(Options {
+        path: "d/db".into(),
+        disk,
+        cache_bytes: 2 << 20,
+        os_cache_bytes: u64::MAX,
+        dirty_bytes_max: 1 << 20,
+        compress: true,
+    })
+    .unwrap()
 }

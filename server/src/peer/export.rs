@@ -110,8 +110,14 @@ mod tests {
         let disk = SimDisk::new();
         disk.create_dir_all(Path::new("d")).unwrap();
         let disk: Arc<dyn Disk> = Arc::new(disk);
-        let options =
-            Options { path: "d/db".into(), disk, map: false, dirty_bytes_max: 1 << 30, compress: false };
+        let options = Options {
+            path: "d/db".into(),
+            disk,
+            cache_bytes: 2 << 20,
+            os_cache_bytes: u64::MAX,
+            dirty_bytes_max: 1 << 30,
+            compress: false,
+        };
         let mut store = Store::open(options).unwrap();
         for number in 0..60u32 {
             let value: Vec<u8> =

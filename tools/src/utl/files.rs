@@ -114,7 +114,8 @@ fn open_on(disk: Arc<dyn Disk>, path: &Path) -> Result<Store, Failure> {
     Store::open(Options {
         path: path.to_owned(),
         disk,
-        map: true,
+        cache_bytes: MEMORY_BYTES,
+        os_cache_bytes: u64::MAX,
         dirty_bytes_max: MEMORY_BYTES,
         compress: true,
     })

@@ -11,9 +11,10 @@ use std::sync::Arc;
 
 use super::{Edit, MERGE_BELOW_BYTES};
 use crate::error::StoreError;
-use crate::page::extent::Extent;
+use crate::file::access::ReadMode;
+use crate::page::extent::{Extent, add_usage};
 use crate::page::order::Order;
-use crate::page::{CellValue, Location, PAGE};
+use crate::page::{CellValue, Location, PAGE, SLOT_BYTES};
 use crate::tree::cursor::Cursor;
 use crate::tree::node::{Child, Node, NodeRef};
 use crate::tree::search::{KEY_ORDER, Tree, TreeRoot};
@@ -138,34 +139,80 @@ impl<'k> BulkRemoval<'k> {
     }
 }
 
-/// Reads and verifies the pages that removing these keys will need, so that the writer does not wait for the disk.
-pub(crate) fn preload(tree: &Tree<'_>, root: &TreeRoot, keys: &SortedKeys) -> Result<(), StoreError> {
-    let mut work = 0;
-    let mut removal = BulkRemoval::new(keys, None, &mut work);
+/// Loads the pages that editing the keys from index `from` on will need, so that the writer does not wait for the
+/// disk. Subtracts their size from `budget`, and stops when it is used up. Returns the index where it stopped.
+pub(crate) fn preload(
+    tree: &Tree<'_>,
+    root: &TreeRoot,
+    keys: &SortedKeys,
+    from: usize,
+    budget: &mut usize,
+) -> Result<usize, StoreError> {
+    let (tree, mut work) = (tree.with_mode(ReadMode::Scan), 0);
+    let mut preload = Preload { tree, removal: BulkRemoval::new(keys, None, &mut work), budget };
     match tree.top(root)? {
-        Some(top) => preload_below(tree, &top, &mut removal, 0..keys.len()),
-        None => Ok(()),
+        Some(top) if top.page().is_leaf() => preload.leaf(&top, from..keys.len()).map(|_| keys.len()),
+        Some(top) => preload.branch(&top, from..keys.len()),
+        None => Ok(keys.len()),
     }
 }
 
-fn preload_below(
-    tree: &Tree<'_>,
-    node: &NodeRef<'_>,
-    removal: &mut BulkRemoval<'_>,
-    mut run: Range<usize>,
-) -> Result<(), StoreError> {
-    if node.page().is_leaf() {
-        removal.find(tree, node, run)?;
-        // The remaining large values may have to be rewritten.
-        let mut left = node.page().large_refs().filter(|(i, ..)| removal.cells.binary_search(i).is_err());
-        return left.try_for_each(|(_, _, large)| tree.source.large(&large).map(drop));
+struct Preload<'a> {
+    tree: Tree<'a>,
+    removal: BulkRemoval<'a>,
+    /// The bytes that may still be loaded.
+    budget: &'a mut usize,
+}
+
+impl<'a> Preload<'a> {
+    fn child(&mut self, branch: &NodeRef<'a>, i: usize) -> Result<NodeRef<'a>, StoreError> {
+        if let Location::Disk(_) = branch.page().child(i) {
+            *self.budget = self.budget.saturating_sub(PAGE);
+        }
+        self.tree.child(branch, i)
     }
-    while !run.is_empty() {
-        let (i, end) = child_of_run(tree, node, removal.keys, run.clone())?;
-        preload_below(tree, &tree.child(node, i)?, removal, run.start..end)?;
-        run.start = end;
+
+    /// Loads the subtrees that cover a run of keys, and at least one leaf. Returns the index where it stopped.
+    fn branch(&mut self, branch: &NodeRef<'a>, mut run: Range<usize>) -> Result<usize, StoreError> {
+        let mut children = Vec::new();
+        while !run.is_empty() {
+            let (i, end) = child_of_run(&self.tree, branch, self.removal.keys, run.clone())?;
+            children.push((i, run.start..end));
+            run.start = end;
+        }
+        self.tree.read_children_ahead(branch, children.iter().map(|(i, _)| *i));
+        for (i, run) in children {
+            let (child, mut stopped) = (self.child(branch, i)?, run.end);
+            if !child.page().is_leaf() {
+                stopped = self.branch(&child, run)?;
+            } else if self.leaf(&child, run)? {
+                let neighbours =
+                    [i.wrapping_sub(1), i + 1].into_iter().filter(|i| *i < branch.page().count());
+                // The removal succeeds without merging if a neighbour cannot be read.
+                neighbours.for_each(|i| drop(self.child(branch, i)));
+            }
+            if *self.budget == 0 {
+                return Ok(stopped);
+            }
+        }
+        Ok(run.end)
     }
-    Ok(())
+
+    /// Loads the values that stay in extents that become sparse. Returns whether the leaf becomes underfull.
+    fn leaf(&mut self, leaf: &NodeRef<'a>, run: Range<usize>) -> Result<bool, StoreError> {
+        self.removal.find(&self.tree, leaf, run)?;
+        let (page, cells) = (leaf.page(), &self.removal.cells);
+        let kept =
+            || page.large_refs().filter(|(i, ..)| cells.binary_search(i).is_err()).map(|(.., large)| large);
+        let mut usages = Vec::new();
+        kept().for_each(|large| add_usage(&mut usages, &large));
+        for usage in usages.iter().filter(|usage| usage.extent.is_sparse(usage.live)) {
+            self.tree.load_extent(kept().filter(|large| large.extent == usage.extent))?;
+            *self.budget = self.budget.saturating_sub(usage.live as usize);
+        }
+        let removed: usize = cells.iter().map(|i| page.cell_bytes(*i) + SLOT_BYTES).sum();
+        Ok((1..MERGE_BELOW_BYTES).contains(&(page.used_bytes() - removed)))
+    }
 }
 
 /// The child that covers the first key of the run, and where its part of the run ends.
@@ -184,22 +231,20 @@ fn child_of_run<'a>(
 }
 
 impl Edit<'_> {
-    /// Removes the listed keys from index `from` on, until the list or `work` is exhausted. Returns the index where
-    /// it stopped. Handles at least one leaf. `successor` updates an entry that follows a removed one with the same
-    /// stem.
+    /// Removes the listed keys in `run`, until the run or `work` is exhausted. Returns the index where it stopped.
+    /// Handles at least one leaf. `successor` updates an entry that follows a removed one with the same stem.
     pub(crate) fn remove_sorted(
         &mut self,
         root: &mut TreeRoot,
         keys: &SortedKeys,
         successor: Option<Successor>,
-        from: usize,
+        run: Range<usize>,
         work: &mut usize,
     ) -> Result<usize, StoreError> {
         if let TreeRoot::Disk(link) = root {
             *root = TreeRoot::Memory(self.load_root(&link.clone())?);
         }
-        let TreeRoot::Memory(top) = root else { return Ok(keys.len()) };
-        let run = from..keys.len();
+        let TreeRoot::Memory(top) = root else { return Ok(run.end) };
         let mut removal = BulkRemoval::new(keys, successor, work);
         let stopped = if top.page().is_leaf() {
             removal.find(&self.tree(), &NodeRef::Dirty(top), run.clone())?;

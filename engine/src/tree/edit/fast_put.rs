@@ -8,7 +8,6 @@ use std::sync::Arc;
 use super::Edit;
 use crate::error::StoreError;
 use crate::page::leaf_cell_bytes;
-use crate::page::value::Value;
 use crate::tree::node::{Node, NodeRef};
 use crate::tree::search::{Tree, TreeRoot};
 
@@ -51,12 +50,7 @@ impl<'s> Edit<'s> {
             let (tree, node) = (self.tree(), NodeRef::Dirty(leaf));
             let (i, false) = tree.lower_bound(&node, key)? else { return Ok(None) };
             let Some(before) = i.checked_sub(1) else { return Ok(None) };
-            let (Value::Page(old_key), Value::Page(old)) =
-                (tree.key(&node, before)?, tree.value(&node, before)?)
-            else {
-                return Ok(None);
-            };
-            (decide(old_key, old, value)?, i)
+            (decide(&tree.key(&node, before)?, &tree.value(&node, before)?, value)?, i)
         };
         if leaf.page().free_bytes() < leaf_cell_bytes(key.len(), value.len()) {
             return Ok(None);

@@ -8,7 +8,7 @@
 
 pub(crate) mod bulk;
 mod fast_put;
-mod overflow;
+pub(crate) mod overflow;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -112,7 +112,7 @@ struct Split {
 
 impl<'s> Edit<'s> {
     pub(crate) fn tree(&self) -> Tree<'s> {
-        Tree { source: self.source, id: self.id }
+        Tree::new(self.source, self.id)
     }
 
     /// The list of extents that this tree no longer uses.
@@ -140,6 +140,7 @@ impl<'s> Edit<'s> {
     fn load_page(&mut self, page: NodeRef<'_>, link: &Link) -> Arc<Node> {
         let (memory, pool) = (self.source.memory(), &mut self.garbage.pool);
         let node = Node::from_disk(page.page(), self.batch, memory, pool);
+        self.source.discard(link.page);
         self.freed().push(Extent::single(link.page));
         *self.dirty_bytes += PAGE;
         node

@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use super::Edit;
 use crate::error::StoreError;
+use crate::file::access::ReadMode;
 use crate::page::extent::{CellPart, Extent, Usage, add_usage};
-use crate::page::value::Value;
 use crate::tree::node::{Blob, Node};
 
 /// An extent of up to this many pages is rewritten together with new values, if more than an eighth of it is empty.
 /// Otherwise a leaf that gets one large value per checkpoint would own an extent for each.
-const SMALL_EXTENT_PAGES: u32 = 4;
+pub(crate) const SMALL_EXTENT_PAGES: u32 = 4;
 /// The most small extents that one insert loads.
 const GATHERED_EXTENTS_MAX: usize = 4;
 
@@ -36,12 +36,14 @@ impl Edit<'_> {
         node: &mut Node,
         wanted: impl Fn(usize, Extent) -> bool,
     ) -> Result<(), StoreError> {
+        let tree = self.tree().with_mode(ReadMode::SinglePass);
         let mut loaded: Vec<(usize, CellPart, Extent, Arc<[u8]>)> = Vec::new();
         for (i, part, large) in node.page().large_refs().filter(|(i, _, large)| wanted(*i, large.extent)) {
-            let bytes = match self.tree().record_damage(self.source.large(&large))? {
-                Value::Page(bytes) => bytes.into(),
-                Value::Shared(bytes, _) => bytes,
-            };
+            // If no job has loaded the extent, the writer waits for one read instead of one per value.
+            if loaded.last().is_none_or(|(_, _, extent, _)| *extent != large.extent) {
+                tree.access().read_extent_ahead(&large, 0);
+            }
+            let bytes = tree.record_damage(tree.access().large(&large))?[..].into();
             loaded.push((i, part, large.extent, bytes));
         }
         let mut extents = Vec::new();

@@ -221,8 +221,14 @@ pub async fn alarms(address: SocketAddr) -> Vec<pb::AlarmMember> {
 /// Changes a key's value in the store of a stopped member. All checksums of the store stay valid.
 pub fn alter_value(dir: &Path, key: &str) {
     let path = dir.join("member").join("snap").join("db");
-    let options =
-        Options { path, disk: Arc::new(RealDisk), map: true, dirty_bytes_max: 1 << 20, compress: true };
+    let options = Options {
+        path,
+        disk: Arc::new(RealDisk),
+        cache_bytes: 64 << 20,
+        os_cache_bytes: u64::MAX,
+        dirty_bytes_max: 1 << 20,
+        compress: true,
+    };
     let mut store = Store::open(options).unwrap();
     let mut found = None;
     let mut cursor = store.view().seek(TreeId::Key, b"").unwrap();

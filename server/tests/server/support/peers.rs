@@ -454,7 +454,8 @@ pub fn store(values: u32) -> Store {
     let options = StoreOptions {
         path: "d/db".into(),
         disk: Arc::new(disk),
-        map: false,
+        cache_bytes: 2 << 20,
+        os_cache_bytes: u64::MAX,
         dirty_bytes_max: 1 << 30,
         compress: false,
     };

@@ -55,8 +55,14 @@ impl World {
             memory: 0,
         };
         import(&options, &mut |_, _| {}).expect("the backup can be restored");
-        let options =
-            Options { path: path.to_owned(), disk, map: false, dirty_bytes_max: 1 << 20, compress: false };
+        let options = Options {
+            path: path.to_owned(),
+            disk,
+            cache_bytes: 2 << 20,
+            os_cache_bytes: u64::MAX,
+            dirty_bytes_max: 1 << 20,
+            compress: false,
+        };
         let restored = Store::open(options).expect("the restored store opens");
         let view = restored.view();
         assert_eq!(

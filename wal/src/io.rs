@@ -31,6 +31,26 @@ pub(crate) struct Batch {
     pub(crate) segment: Arc<Segment>,
     pub(crate) offset: u64,
     pub(crate) buf: AlignedBuf,
+    /// The bytes that the batch adds to the log. In `buf`, earlier batches may precede them and zeros may follow.
+    pub(crate) new_bytes: u64,
+}
+
+impl Batch {
+    fn end(&self) -> u64 {
+        self.offset + self.buf.len() as u64
+    }
+
+    /// Asserts that no write in flight covers a block of this one. The device could apply the older write last.
+    pub(crate) fn assert_disjoint<'a>(&self, in_flight: impl IntoIterator<Item = &'a Batch>) {
+        for other in in_flight {
+            assert!(
+                other.end() <= self.offset || self.end() <= other.offset,
+                "batches {} and {} write the same block concurrently",
+                other.ticket,
+                self.ticket
+            );
+        }
+    }
 }
 
 /// The outcome of writing a batch.
@@ -180,6 +200,7 @@ impl BatchIo for InlineIo {
     }
 
     fn submit(&mut self, batch: Batch) -> Result<(), WalError> {
+        batch.assert_disjoint(&self.written);
         match batch.segment.write(&batch.buf, batch.offset) {
             Err(e) if e.is_full() => self.refused.push(Completion { batch, micros: None, result: Err(e) }),
             written => {

@@ -7,7 +7,7 @@
 //!
 //! Guarantees:
 //! - A ticket returned by [`Wal::poll`] is durable, and so are all earlier tickets.
-//! - A block with acknowledged records is never rewritten. Only zeros follow the last record.
+//! - The bytes of a sector with acknowledged records never change. Only zeros follow the last record.
 //! - After a crash the log contains every acknowledged record, in order, and none that was not appended.
 //! - Damage to durable bytes is an error that names the file and offset. It is never silently discarded.
 //! - After a failed write or sync the log accepts no more records. A full disk is not such a failure: segments are
@@ -24,6 +24,7 @@ mod names;
 mod open;
 mod options;
 mod pace;
+mod packing;
 mod prepare;
 mod read_back;
 mod record;

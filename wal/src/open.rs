@@ -13,7 +13,7 @@ use crate::io::{BatchIo, InlineIo, Notifier, ThreadedIo};
 use crate::names::{self, SegmentName};
 use crate::options::{IoChoice, Options};
 use crate::prepare::{Preparer, PreparerConfig, zeroing_step};
-use crate::record::{BLOCK_BYTES, Encoder, encode_header};
+use crate::record::{BLOCK_BYTES, Encoder, SECTOR_BYTES, encode_header};
 use crate::recover::{Reader, Verdict};
 use crate::segment::{NO_FRONTIER, Segment};
 use crate::types::{Metadata, Replay};
@@ -141,6 +141,7 @@ impl Wal {
             encoder,
             last_index: 0,
             position: block.len() as u64,
+            partial_block: Vec::new(),
             retained: VecDeque::new(),
             newest,
             released: VecDeque::new(),
@@ -193,6 +194,7 @@ impl Wal {
         }
         let mut encoder = reader.encoder();
         let position = pad_last_block(&segment, end.at, &mut encoder)?;
+        let partial_block = bytes[end.at - position as usize % BLOCK_BYTES..end.at].to_vec();
         if options.fsync {
             // After a failed sync, the page cache may hold clean pages that never reached the disk.
             let maybe_unsynced = &bytes[end.durable_end..end.at];
@@ -202,7 +204,8 @@ impl Wal {
         }
         disk.sync_dir(dir).map_err(io_error("sync directory", dir))?;
         let len = segment.file().len().map_err(io_error("stat", segment.path()))?;
-        let written = position.max(len / BLOCK_BYTES as u64 * BLOCK_BYTES as u64);
+        let written =
+            position.next_multiple_of(BLOCK_BYTES as u64).max(len / BLOCK_BYTES as u64 * BLOCK_BYTES as u64);
         segment.set_frontier(if written < options.segment_bytes { written } else { NO_FRONTIER });
         let io_path = choose_io_path(&options, dir, segment.file().fd().is_none())?;
         if io_path.direct {
@@ -218,6 +221,7 @@ impl Wal {
             encoder,
             last_index,
             position,
+            partial_block,
             retained: retained.collect(),
             newest,
             released: all.into_iter().map(|n| n.path).collect(),
@@ -298,18 +302,18 @@ fn copy(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), WalError> {
     file.sync_data().map_err(io_error("sync", path))
 }
 
-/// Pads the block in which the last record ends, and returns the aligned offset of the next batch. Only etcd's logs
-/// and torn batches need padding.
+/// Returns the offset of the next batch. If the last record ends inside a sector, its block is padded first. Only
+/// etcd's logs and torn batches need that.
 ///
 /// If the write fails for lack of space, the segment is truncated after the block to free some.
 fn pad_last_block(segment: &Segment, end: usize, encoder: &mut Encoder) -> Result<u64, WalError> {
     let offset_in_block = end % BLOCK_BYTES;
-    if offset_in_block == 0 {
+    if end.is_multiple_of(SECTOR_BYTES) {
         return Ok(end as u64);
     }
     let mut block = AlignedBuf::with_capacity(2 * BLOCK_BYTES);
     block.pad_to(offset_in_block);
-    encoder.pad_block(&mut block);
+    encoder.pad(&mut block, BLOCK_BYTES);
     let padding = &block[offset_in_block..];
     let write =
         || segment.file().write_all_at(padding, end as u64).map_err(io_error("write", segment.path()));

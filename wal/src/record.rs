@@ -18,8 +18,11 @@ pub(crate) const SNAPSHOT: u64 = 5;
 
 /// The size of the length field before a record, and the alignment of frames.
 pub(crate) const LENGTH_BYTES: usize = 8;
-/// Batches begin and end at multiples of this.
+/// Writes begin and end at multiples of this.
 pub(crate) const BLOCK_BYTES: usize = ALIGNMENT;
+/// Batches begin and end at multiples of this. It is the unit of atomic writes, at which a power failure tears them.
+pub(crate) const SECTOR_BYTES: usize = 512;
+const _: () = assert!(BLOCK_BYTES.is_multiple_of(SECTOR_BYTES), "batches must not share a sector");
 /// The frame size of a crc record without data.
 const EMPTY_CRC_BYTES: usize = 16;
 /// The smallest padding record, which is the crc record that closes a batch.
@@ -88,6 +91,11 @@ pub(crate) fn frame_bound(data: usize) -> usize {
     data + 80
 }
 
+/// The length of `len` bytes of records after padding to a multiple of `alignment`.
+pub(crate) fn padded_len(len: usize, alignment: usize) -> usize {
+    (len + MIN_PADDING_BYTES).next_multiple_of(alignment)
+}
+
 /// Encodes consecutive records and maintains the rolling CRC-32C over their data.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Encoder {
@@ -138,16 +146,12 @@ impl Encoder {
         self.crc_record(out, None);
     }
 
-    /// Pads the buffer to a block boundary with a crc record. The record is added even if the buffer is already
-    /// aligned, because recovery counts batches by it.
-    pub(crate) fn pad_block(&mut self, out: &mut AlignedBuf) {
+    /// Pads the buffer to a sector or block boundary with a crc record. The record is added even if the buffer is
+    /// already aligned, because recovery counts batches by it.
+    pub(crate) fn pad(&mut self, out: &mut AlignedBuf, alignment: usize) {
         assert!(out.len().is_multiple_of(LENGTH_BYTES), "the last frame is not aligned");
-        let mut gap = out.len().next_multiple_of(BLOCK_BYTES) - out.len();
-        if gap < MIN_PADDING_BYTES {
-            gap += BLOCK_BYTES;
-        }
-        self.crc_record(out, Some(gap));
-        assert!(out.len().is_multiple_of(BLOCK_BYTES), "padding does not end at a block boundary");
+        self.crc_record(out, Some(padded_len(out.len(), alignment) - out.len()));
+        assert!(out.len().is_multiple_of(alignment), "padding does not end at a multiple of {alignment}");
     }
 
     /// Encodes a crc record whose frame is exactly `frame` bytes long. Its data is the checksum of the types, followed
@@ -202,7 +206,7 @@ pub(crate) fn encode_header(
     encoder.initial_crc(&mut header);
     encoder.metadata(&mut header, owner.node_id, owner.cluster_id);
     more(encoder, &mut header);
-    encoder.pad_block(&mut header);
+    encoder.pad(&mut header, BLOCK_BYTES);
     header
 }
 
@@ -457,7 +461,7 @@ mod tests {
                 let mut encoder = Encoder { crc, types: 0x0403_0201 };
                 let mut out = AlignedBuf::with_capacity(0);
                 out.pad_to(len);
-                encoder.pad_block(&mut out);
+                encoder.pad(&mut out, BLOCK_BYTES);
                 assert!(out.len().is_multiple_of(BLOCK_BYTES) && out.len() - len <= MAX_PADDING_BYTES);
                 let Frame::Record(record) = parse(&out, len) else { panic!("gap at {len}") };
                 assert_eq!((record.kind, record.crc, record.end), (CRC, crc, out.len()));

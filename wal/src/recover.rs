@@ -9,7 +9,8 @@
 //!
 //! 1. A segment is installed with a durable header and durable zeros after it. After a power failure, each 512-byte
 //!    sector is therefore either as written or all zeros.
-//! 2. Batches are aligned to 4 KiB blocks, never share a block, and end with a crc record. So no write can harm an
+//! 2. Batches are aligned to sectors, never share a sector, and end with a crc record. A write repeats the sectors of
+//!    earlier batches in its first block unchanged, and only when those are durable. So no write can harm an
 //!    acknowledged record.
 //! 3. Batch N is submitted only when all batches up to N - 4 are durable, and acknowledged only when all up to N are.
 //!    So if any part of batch N is on disk, all batches up to N - 4 are durable.
@@ -41,13 +42,10 @@ use trilith_proto::walpb;
 
 use crate::error::WalError;
 use crate::names::SegmentName;
-use crate::record::{self, BLOCK_BYTES, Checksums, Encoder, Frame, ParseError, Record, fields};
+use crate::record::{self, Checksums, Encoder, Frame, ParseError, Record, SECTOR_BYTES, fields};
 use crate::types::{Metadata, Replay};
 use crate::window::MAX_IN_FLIGHT;
 
-/// The unit of atomic writes: a power failure tears writes at multiples of this size.
-const SECTOR_BYTES: usize = 512;
-const _: () = assert!(BLOCK_BYTES.is_multiple_of(SECTOR_BYTES), "batches must not share a sector");
 /// The possible first bytes of a record's message: the tag of field 1, or of field 2 if field 1 is zero and omitted.
 /// Both fields are varints in all messages.
 const FIRST_DATA_BYTES: [u8; 2] = [0x08, 0x10];
@@ -218,7 +216,7 @@ impl Reader {
                     count += 1;
                     self.replay_record(name, at, &record)?;
                     at = record.end;
-                    if record.kind == record::CRC && at.is_multiple_of(BLOCK_BYTES) {
+                    if record.kind == record::CRC && at.is_multiple_of(SECTOR_BYTES) {
                         batches.push_back(at);
                         batches.drain(..batches.len().saturating_sub(MAX_IN_FLIGHT + 1));
                     }
@@ -456,36 +454,38 @@ fn lost_sector(file: &[u8], at: usize, stop: &StopReason<'_>) -> bool {
 /// Counts the complete batches after an invalid record, up to `MAX_IN_FLIGHT + 1`.
 fn whole_batches_after(file: &[u8], at: usize, stop: &StopReason<'_>) -> usize {
     let from = if let StopReason::Checksum(record) = stop { record.end } else { at };
-    let mut at = from.next_multiple_of(BLOCK_BYTES);
+    let mut at = from.next_multiple_of(SECTOR_BYTES);
     let mut count = 0;
     while at < file.len() && count <= MAX_IN_FLIGHT {
         match batch_end(file, at) {
-            Some(end) => {
+            Ok(end) => {
                 count += 1;
                 at = end;
             }
-            None => at += BLOCK_BYTES,
+            Err(verified) => at = verified.max(at + 1).next_multiple_of(SECTOR_BYTES),
         }
     }
     count
 }
 
 /// Returns the end of the batch at `at`, if its checksums form a chain up to a closing crc record.
-fn batch_end(file: &[u8], mut at: usize) -> Option<usize> {
+/// Otherwise returns the end of the verified records. Skipping them keeps the search linear in etcd's logs.
+fn batch_end(file: &[u8], mut at: usize) -> Result<usize, usize> {
     let mut rolling: Option<u32> = None;
+    let mut verified = at;
     while let Frame::Record(record) = record::parse(file, at) {
-        match rolling {
-            Some(crc) if record.kind == record::CRC => {
-                let closes = record.crc == crc && record.end.is_multiple_of(BLOCK_BYTES);
-                return closes.then_some(record.end);
-            }
-            Some(crc) if crc32c::crc32c_append(crc, record.data) != record.crc => return None,
-            None if record.kind == record::CRC => return None,
-            _ => rolling = Some(record.crc),
+        if record.kind == record::CRC {
+            let closes = rolling == Some(record.crc) && record.end.is_multiple_of(SECTOR_BYTES);
+            return if closes { Ok(record.end) } else { Err(verified) };
         }
-        at = record.end;
+        match rolling {
+            Some(crc) if crc32c::crc32c_append(crc, record.data) != record.crc => break,
+            Some(_) => verified = record.end,
+            None => {}
+        }
+        (rolling, at) = (Some(record.crc), record.end);
     }
-    None
+    Err(verified)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! An open, locked segment file that is zeroed ahead of the writer.
 //!
 //! Invariants:
-//! - Every block from the writer's position on reads as zeros.
+//! - Every sector from the writer's position on reads as zeros.
 //! - The writer stays below the *frontier*, the end of the prepared part. Unless the disk is full, those blocks are
 //!   preallocated. While batches are small they have also been written before, so syncing them changes no metadata.
 //! - Once a segment uses direct I/O, all writes to it do. The page cache must never hold a dirty page of it.
@@ -127,7 +127,7 @@ impl Segment {
     }
 }
 
-/// Asserts that a write covers whole blocks. Otherwise it could tear a block that holds acknowledged records.
+/// Asserts that a write covers whole blocks. Direct I/O needs that, and the device never has to read a block first.
 pub(crate) fn assert_aligned(buf: &[u8], offset: u64) {
     assert!(
         offset.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT),

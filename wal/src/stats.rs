@@ -51,7 +51,7 @@ fn slow(took: Duration) -> Option<String> {
 /// Counters since the log was opened.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Bytes of batches written and durable, with their padding.
+    /// Bytes of durable batches, with their padding. Bytes that are rewritten in a shared block count once.
     pub bytes_written: u64,
     /// The number of synced batches.
     pub syncs: u64,

@@ -91,7 +91,7 @@ impl Uring {
         let segment = Arc::new(Segment::open(disk, path, Open::OpenOrCreate, true)?);
         let mut buf = AlignedBuf::with_capacity(ALIGNMENT);
         buf.pad_to(ALIGNMENT);
-        self.submit(Batch { ticket: 0, segment, offset: 0, buf })?;
+        self.submit(Batch { ticket: 0, segment, offset: 0, buf, new_bytes: 0 })?;
         let mut done = Vec::new();
         while done.is_empty() {
             self.wait_for_one().map_err(crate::error::io_error("wait for a write to", path))?;
@@ -198,6 +198,7 @@ impl BatchIo for Uring {
             return Err(WalError::Stopped("more batches in flight than io_uring has slots".into()));
         };
         assert_aligned(&batch.buf, batch.offset);
+        batch.assert_disjoint(self.in_flight.iter().flatten().map(|write| &write.batch));
         // RWF_DSYNC makes the sync part of the write.
         trilith_failpoint::hit("walBeforeSync");
         self.in_flight[slot] = Some(PendingWrite { batch, written: 0, started: Instant::now() });
@@ -258,7 +259,7 @@ mod tests {
         let segment = Segment::open(&RealDisk, &dir.join("segment"), Open::OpenOrCreate, true).unwrap();
         let mut buf = AlignedBuf::with_capacity(2 * ALIGNMENT);
         buf.extend_from_slice(&[7; 2 * ALIGNMENT]);
-        let batch = Batch { ticket: 1, segment: Arc::new(segment), offset: 0, buf };
+        let batch = Batch { ticket: 1, segment: Arc::new(segment), offset: 0, buf, new_bytes: 0 };
         uring.in_flight[0] = Some(PendingWrite { batch, written: 0, started: Instant::now() });
         Some(uring)
     }

@@ -2,8 +2,12 @@
 //!
 //! A record's checksum depends on all earlier records, so its position is fixed when it is encoded. `append` therefore
 //! decides where batches and segments end, and `poll` only moves closed batches to the disk.
+//!
+//! Every write covers whole blocks. A batch that begins inside a block repeats the block's earlier bytes, and is
+//! submitted only when all earlier batches are durable.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,8 +20,9 @@ use crate::error::{WalError, io_error};
 use crate::io::{Batch, BatchIo, Completion, Notifier};
 use crate::names::{self, SegmentName};
 use crate::options::Options;
+use crate::packing::Packing;
 use crate::prepare::{Preparer, zeroing_step};
-use crate::record::{BLOCK_BYTES, Encoder, MAX_PADDING_BYTES, encode_header, frame_bound};
+use crate::record::{BLOCK_BYTES, Encoder, MAX_PADDING_BYTES, SECTOR_BYTES, encode_header, frame_bound};
 use crate::segment::{NO_FRONTIER, Segment};
 use crate::stats::Stats;
 use crate::types::{EntryRef, Metadata, Ticket};
@@ -31,6 +36,14 @@ const MAX_SPARE_BUFFER_BYTES: usize = 2 << 20;
 
 pub(crate) fn batch_bytes(segment_bytes: u64) -> u64 {
     MAX_BATCH_BYTES.min(segment_bytes / 16).max(2 * BLOCK_BYTES as u64)
+}
+
+fn offset_in_block(offset: u64) -> usize {
+    (offset % BLOCK_BYTES as u64) as usize
+}
+
+fn block_start(offset: u64) -> u64 {
+    offset - offset_in_block(offset) as u64
 }
 
 /// raftpb.HardState as plain numbers.
@@ -74,6 +87,8 @@ pub(crate) struct InitialState {
     pub(crate) last_index: u64,
     /// Offset of the next batch in the newest segment.
     pub(crate) position: u64,
+    /// The bytes that precede `position` in its block.
+    pub(crate) partial_block: Vec<u8>,
     pub(crate) retained: VecDeque<RetainedSegment>,
     pub(crate) newest: SegmentName,
     pub(crate) released: VecDeque<PathBuf>,
@@ -84,15 +99,13 @@ pub(crate) struct InitialState {
 enum Queued {
     Batch {
         ticket: u64,
-        offset: u64,
+        /// The position of the batch in its segment.
+        range: Range<u64>,
+        /// The blocks that contain `range`.
         buf: AlignedBuf,
     },
     /// Starts a new segment of at least `bytes` bytes, once all earlier batches are durable.
-    Rotate {
-        name: SegmentName,
-        header: AlignedBuf,
-        bytes: u64,
-    },
+    Rotate { name: SegmentName, header: AlignedBuf, bytes: u64 },
 }
 
 /// A log open for appending.
@@ -117,9 +130,11 @@ pub struct Wal {
     /// Whether this process has appended an entry. Until then `last_index` comes from disk and is not asserted on.
     has_appended: bool,
 
-    /// The records of the batch that is still being filled. Its ticket is `next_ticket`.
+    /// The bytes that precede `position` in its block, and then the records of the batch that is still being filled.
+    /// Its ticket is `next_ticket`.
     open_batch: AlignedBuf,
-    /// The segment and the offset at which `open_batch` will be written.
+    packing: Packing,
+    /// The segment and the offset at which that batch begins.
     seq: u64,
     position: u64,
     /// The size of that segment.
@@ -163,12 +178,24 @@ impl Wal {
         segment: Arc<Segment>,
         initial: InitialState,
     ) -> Result<Wal, WalError> {
-        let InitialState { metadata, state, encoder, last_index, position, mut retained, newest, released } =
-            initial;
+        let InitialState {
+            metadata,
+            state,
+            encoder,
+            last_index,
+            position,
+            partial_block,
+            mut retained,
+            newest,
+            released,
+        } = initial;
         assert!(
-            position.is_multiple_of(BLOCK_BYTES as u64),
+            position.is_multiple_of(SECTOR_BYTES as u64),
             "the log resumes at unaligned offset {position}"
         );
+        assert_eq!(partial_block.len(), offset_in_block(position), "the last block is incomplete in memory");
+        let mut open_batch = AlignedBuf::with_capacity(BLOCK_BYTES);
+        open_batch.extend_from_slice(&partial_block);
         let (seq, segment_end) = (newest.seq, options.segment_bytes);
         retained.push_back(RetainedSegment { name: newest, segment: segment.clone() });
         let mut wal = Wal {
@@ -183,7 +210,8 @@ impl Wal {
             state_due: false,
             last_index,
             has_appended: false,
-            open_batch: AlignedBuf::with_capacity(BLOCK_BYTES),
+            open_batch,
+            packing: Packing::new(segment_end),
             seq,
             position,
             segment_end,
@@ -262,8 +290,12 @@ impl Wal {
         self.newest_ticket()
     }
 
+    fn has_open_records(&self) -> bool {
+        self.open_batch.len() > offset_in_block(self.position)
+    }
+
     fn newest_ticket(&self) -> Ticket {
-        let open = u64::from(!self.open_batch.is_empty() || self.state_pending);
+        let open = u64::from(self.has_open_records() || self.state_pending);
         Ticket(self.next_ticket - 1 + open)
     }
 
@@ -273,9 +305,10 @@ impl Wal {
         // Closing the batch adds a hard state and padding.
         let needed = (frame + frame_bound(0) + MAX_PADDING_BYTES) as u64;
         let with_frame = self.open_batch.len() as u64 + needed;
-        if self.position + with_frame > self.options.segment_bytes {
+        if block_start(self.position) + with_frame > self.options.segment_bytes {
             self.rotate((BLOCK_BYTES as u64 + needed).next_multiple_of(BLOCK_BYTES as u64));
-        } else if !self.open_batch.is_empty() && with_frame > batch_bytes(self.options.segment_bytes) {
+        } else if self.has_open_records() && with_frame > batch_bytes(self.options.segment_bytes) {
+            self.packing.record_overlap();
             self.close_batch();
         }
     }
@@ -287,23 +320,26 @@ impl Wal {
             self.state_pending = false;
             self.state_due = false;
         }
-        if self.open_batch.is_empty() {
+        if !self.has_open_records() {
             return;
         }
-        self.encoder.pad_block(&mut self.open_batch);
+        let (ticket, start) = (self.next_ticket, self.position);
+        let alignment = self.packing.next_alignment(offset_in_block(start), self.open_batch.len());
+        self.encoder.pad(&mut self.open_batch, alignment);
         let mut next = self.spare_buffers.pop().unwrap_or_else(|| AlignedBuf::with_capacity(BLOCK_BYTES));
         next.clear();
-        let buf = std::mem::replace(&mut self.open_batch, next);
-        let (ticket, offset) = (self.next_ticket, self.position);
+        let mut buf = std::mem::replace(&mut self.open_batch, next);
         self.next_ticket += 1;
-        self.position += buf.len() as u64;
-        assert!(self.position <= self.segment_end, "batch {ticket} at offset {offset} overruns its segment");
-        self.queue.push_back(Queued::Batch { ticket, offset, buf });
+        self.position = block_start(start) + buf.len() as u64;
+        assert!(self.position <= self.segment_end, "batch {ticket} at offset {start} overruns its segment");
+        self.open_batch.extend_from_slice(&buf[buf.len() - offset_in_block(self.position)..]);
+        buf.pad_to(buf.len().next_multiple_of(BLOCK_BYTES));
+        self.queue.push_back(Queued::Batch { ticket, range: start..self.position, buf });
     }
 
     /// Queues the switch to a new segment of at least `bytes` bytes. A deferred hard state goes into its header.
     fn rotate(&mut self, bytes: u64) {
-        if !self.open_batch.is_empty() || self.state_due {
+        if self.has_open_records() || self.state_due {
             self.close_batch();
         }
         self.seq += 1;
@@ -313,6 +349,7 @@ impl Wal {
         self.state_pending = false;
         self.state_due = false;
         assert_eq!(header.len(), BLOCK_BYTES, "a segment header must fill exactly one block");
+        self.open_batch.clear();
         self.position = header.len() as u64;
         self.segment_end = bytes.max(self.options.segment_bytes);
         self.queue.push_back(Queued::Rotate { name, header, bytes });
@@ -380,7 +417,7 @@ impl Wal {
             }
             self.lacks_space = false;
             self.in_flight.complete(batch.ticket);
-            self.stats.bytes_written += batch.buf.len() as u64;
+            self.stats.bytes_written += batch.new_bytes;
             self.stats.syncs += u64::from(self.options.fsync);
             if let Some(micros) = micros {
                 self.stats.sync_times.record(micros);
@@ -424,8 +461,13 @@ impl Wal {
         while self.installing.is_none() {
             // The window starts at the oldest unacknowledged batch, even if later ones have completed. Recovery relies
             // on this (see `recover`).
-            let room = self.in_flight.len() < self.io.slots();
-            let due = !self.open_batch.is_empty() || self.state_due;
+            let shares_block = offset_in_block(self.submitted_end) > 0;
+            let room = self.in_flight.len() < if shares_block { 1 } else { self.io.slots() };
+            let due = self.has_open_records() || self.state_due;
+            // With a single slot the next batch waits anyway, so sharing a block costs nothing.
+            if due && !self.in_flight.is_empty() && self.io.slots() > 1 {
+                self.packing.record_overlap();
+            }
             if self.queue.is_empty() && due && room {
                 self.close_batch();
             }
@@ -437,21 +479,25 @@ impl Wal {
                     self.preparer.install(name, header, bytes)?;
                     progressed = true;
                 }
-                Some(Queued::Batch { ticket, offset, buf })
-                    if room && offset + buf.len() as u64 <= self.segment.frontier() =>
+                Some(Queued::Batch { ticket, range, buf })
+                    if room && range.end.next_multiple_of(BLOCK_BYTES as u64) <= self.segment.frontier() =>
                 {
-                    assert_eq!(offset, self.submitted_end, "batch {ticket} does not follow the previous one");
-                    self.preparer.record_batch(buf.len() as u64);
+                    assert_eq!(
+                        range.start, self.submitted_end,
+                        "batch {ticket} does not follow the previous one"
+                    );
+                    let (offset, new_bytes) = (block_start(range.start), range.end - range.start);
+                    self.preparer.record_batch(new_bytes);
                     self.in_flight.submit(ticket);
-                    self.submitted_end = offset + buf.len() as u64;
+                    self.submitted_end = range.end;
                     let segment = self.segment.clone();
-                    self.io.submit(Batch { ticket, segment, offset, buf })?;
+                    self.io.submit(Batch { ticket, segment, offset, buf, new_bytes })?;
                     self.prepare_ahead(offset)?;
                     progressed = true;
                 }
                 Some(waiting) => {
-                    if let Queued::Batch { offset, buf, .. } = &waiting {
-                        self.preparer.report_position(offset + buf.len() as u64);
+                    if let Queued::Batch { range, .. } = &waiting {
+                        self.preparer.report_position(range.end);
                     }
                     self.queue.push_front(waiting);
                     break;
@@ -483,7 +529,7 @@ impl Wal {
         // Truncating during a write could deadlock: the file system waits for direct writes, and their completion may
         // need this thread.
         self.retry_now = false;
-        if let Err(e) = self.segment.truncate(self.submitted_end) {
+        if let Err(e) = self.segment.truncate(self.submitted_end.next_multiple_of(BLOCK_BYTES as u64)) {
             log::warn!("cannot release the disk space that the log allocated in advance: {e}");
         }
         std::mem::take(&mut self.refused).into_iter().try_for_each(|batch| self.io.submit(batch))

@@ -64,7 +64,7 @@ fn all_record_types_survive_a_reopen() {
         append_run(&mut wal, 3, 40, 300);
         let ticket = wal.append_snapshot(&marker(40, 1));
         assert_eq!(wal.flush().unwrap(), ticket);
-        assert!(wal.stats().syncs >= 2 && wal.stats().bytes_written.is_multiple_of(4096));
+        assert!(wal.stats().syncs >= 2 && wal.stats().bytes_written.is_multiple_of(512));
         drop(wal);
         let records = parse_dir(&*options.disk, &options.dir).concat();
         let entries: Vec<_> = records.iter().filter(|r| r.kind == 2).collect();

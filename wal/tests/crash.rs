@@ -4,6 +4,7 @@
 mod common;
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use common::*;
 use trilith_disk::Disk;
@@ -38,18 +39,21 @@ struct Run {
     tickets: Vec<(Ticket, Step)>,
     /// How often the log was still full after a retry.
     full: usize,
+    /// Most batches are small enough to share a block.
+    small: bool,
 }
 
 impl Run {
     fn append(&mut self, wal: &mut Wal, rng: &mut Rng, term: u64, first: u64, now: &mut Step) -> u64 {
         let count = match rng.below(8) {
             0 => 0,
+            _ if self.small => 1,
             1..=5 => 1 + rng.below(3),
             _ => 5 + rng.below(20),
         } as u64;
         let mut batch = Vec::new();
         for index in first..first + count {
-            let len = if rng.one_in(40) { 9000 } else { rng.below(1600) };
+            let len = if rng.one_in(40) { 9000 } else { rng.below(if self.small { 700 } else { 1600 }) };
             // Some entries have long runs of zeros, as a lost sector has.
             let mut data = nonzero_bytes(rng, len);
             if rng.one_in(6) {
@@ -127,14 +131,19 @@ fn options(disk: &SimDisk) -> Options {
 }
 
 /// Runs a random workload of appends, polls, snapshot markers and releases. With `fill_disk`, the disk is sometimes
-/// full.
-fn run_workload(disk: &SimDisk, seed: u64, fill_disk: bool) -> Run {
+/// full. With `small`, batches share blocks, some syncs outlast the next append, and overwrites need space.
+fn run_workload(disk: &SimDisk, seed: u64, fill_disk: bool, small: bool) -> Run {
     let mut rng = Rng::new(seed);
     let mut wal = Wal::create(options(disk), OWNER).unwrap();
-    let mut run = Run::default();
+    let mut run = Run { small, ..Run::default() };
+    disk.set_copy_on_write(small);
     let mut now = Step::default();
     let (mut term, mut next, mut marked) = (1, 1, 0);
-    for _ in 0..90 {
+    for step in 0..if small { 200 } else { 90 } {
+        if small {
+            disk.set_now(Duration::from_secs(step));
+            disk.set_sync_time(Duration::from_secs(if step % 25 < 20 { 0 } else { 2 }));
+        }
         match rng.below(12) {
             0 if next > now.released + 5 => {
                 // A new term overwrites the tail, but never entries that the store or a snapshot covers.
@@ -216,9 +225,9 @@ fn reopen(run: &Run, disk: &SimDisk, ops: usize, context: &str) {
 #[test]
 fn every_acknowledged_record_survives_every_crash() {
     let (mut torn, mut full) = (0, 0);
-    for seed in 1..=8 {
+    for seed in 1..=12 {
         let disk = SimDisk::new();
-        let run = run_workload(&disk, seed, seed % 2 == 0);
+        let run = run_workload(&disk, seed, seed % 2 == 0, seed > 8);
         full += run.full;
         let ops = disk.op_count();
         assert!(
@@ -242,9 +251,17 @@ fn every_acknowledged_record_survives_every_crash() {
 
 #[test]
 fn a_crash_during_recovery_loses_nothing() {
-    let seed = 11;
+    crash_during_recovery(11, false);
+}
+
+#[test]
+fn a_crash_during_recovery_of_shared_blocks_loses_nothing() {
+    crash_during_recovery(13, true);
+}
+
+fn crash_during_recovery(seed: u64, small: bool) {
     let disk = SimDisk::new();
-    let run = run_workload(&disk, seed, true);
+    let run = run_workload(&disk, seed, true, small);
     for crash_at in (0..=disk.op_count()).step_by(3) {
         let torn = disk.crash(crash_at, Survivors::Random(crash_at as u64));
         if !Wal::exists(&torn, "member/wal".as_ref()) {

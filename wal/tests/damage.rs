@@ -89,7 +89,7 @@ fn zero_sector(bytes: &mut [u8], sector_of: usize) {
     bytes[start..start + SECTOR_BYTES].fill(0);
 }
 
-/// The offset of an entry's batch: the header takes one block, and so does each short entry.
+/// The offset of an entry's batch: the header takes one block, and so does each entry of 3000 bytes.
 fn batch(index: usize) -> usize {
     index * BLOCK_BYTES
 }
@@ -149,6 +149,20 @@ fn case_e_five_batches_prove_that_the_bad_one_was_durable() {
 }
 
 #[test]
+fn batches_that_share_a_block_are_counted_separately() {
+    let log = log_of(&[300; 8], 64 << 10);
+    for index in 1..=7 {
+        let at = batch(1) + (index - 1) * SECTOR_BYTES;
+        assert_refused(open_damaged(&log, 0, |b| b[at + 100] ^= 1).1, 'D', at);
+        let (disk, result) = open_damaged(&log, 0, |b| zero_sector(b, at));
+        match index {
+            1..=3 => assert_refused(result, 'E', at),
+            _ => assert_repaired(&disk, result, index - 1),
+        }
+    }
+}
+
+#[test]
 fn case_f_the_store_proves_that_the_record_was_durable() {
     let log = log_of(&[3000; 10], 64 << 10);
     for (after, refused) in [(0, false), (8, false), (9, true), (10, true)] {
@@ -195,8 +209,8 @@ fn lost_padding_loses_no_record() {
     // The record ends exactly at a sector, so that the closing crc record has sectors of its own.
     for len in 400..480 {
         let log = log_of(&[len; 2], 64 << 10);
-        let (_, result) =
-            open_damaged(&log, 0, |b| b[batch(2) + SECTOR_BYTES..batch(2) + BLOCK_BYTES].fill(0));
+        let second = parse_dir(&log.0, &log.1.dir)[0].iter().rfind(|r| r.kind == 2).unwrap().at;
+        let (_, result) = open_damaged(&log, 0, |b| b[second + SECTOR_BYTES..].fill(0));
         let found = result.map(|r| r.entries.len());
         assert!(matches!(found, Ok(2)), "{len}: {found:?}");
     }

@@ -10,7 +10,7 @@ use std::path::Path;
 use common::{
     OWNER, Record, crc32c, entry, hard_state, parse_segment, read_file, segments, sim_options, types_checksum,
 };
-use trilith_disk::sim::SimDisk;
+use trilith_disk::sim::{SECTOR_BYTES, SimDisk};
 use trilith_disk::{Disk, Open};
 use trilith_proto::{raftpb, walpb};
 use trilith_testkit::Rng;
@@ -236,7 +236,7 @@ fn encode_segment(records: &[Record], start: u32, rng: &mut Rng) -> Vec<u8> {
         }
         frame(&mut file, &record, i == malformed, rng);
         if record.kind == 4 && !record.data.is_empty() {
-            file.resize(file.len().next_multiple_of(BLOCK_BYTES), 0);
+            file.resize(file.len().next_multiple_of(SECTOR_BYTES), 0);
         }
     }
     file.resize(file.len().max(SEGMENT_BYTES as usize), 0);

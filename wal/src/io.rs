@@ -24,6 +24,10 @@ use crate::window::MAX_IN_FLIGHT;
 /// The longest that a blocked caller sleeps before it polls again.
 const POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 
+/// Buffered writes leave the page cache in aligned ranges of this size. The kernel drops only whole folios, which have
+/// up to 2 MiB.
+const EVICTION_BYTES: u64 = 2 << 20;
+
 /// Whole blocks to write at an offset of a segment.
 #[derive(Debug)]
 pub(crate) struct Batch {
@@ -144,6 +148,10 @@ fn write_and_sync(batch: Batch, fsync: bool) -> Completion {
         result = batch.segment.sync();
         trilith_failpoint::hit("walAfterSync");
         micros = Some(start.elapsed().as_micros() as u64);
+        if result.is_ok() {
+            let [from, to] = [batch.offset, batch.end()].map(|at| at - at % EVICTION_BYTES);
+            batch.segment.evict(from, to);
+        }
     }
     Completion { batch, micros, result }
 }

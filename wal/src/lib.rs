@@ -27,6 +27,7 @@ mod pace;
 mod packing;
 mod prepare;
 mod read_back;
+mod read_buffer;
 mod record;
 mod recover;
 mod segment;

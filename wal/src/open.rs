@@ -13,6 +13,7 @@ use crate::io::{BatchIo, InlineIo, Notifier, ThreadedIo};
 use crate::names::{self, SegmentName};
 use crate::options::{IoChoice, Options};
 use crate::prepare::{Preparer, PreparerConfig, zeroing_step};
+use crate::read_buffer::CHUNK_BYTES;
 use crate::record::{BLOCK_BYTES, Encoder, SECTOR_BYTES, encode_header};
 use crate::recover::{Reader, Verdict};
 use crate::segment::{NO_FRONTIER, Segment};
@@ -128,6 +129,7 @@ impl Wal {
         segment.write(&block, 0)?;
         if options.fsync {
             segment.sync()?;
+            segment.evict(0, zeroed);
         }
         let parent = dir.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
         disk.sync_dir(&staging).map_err(io_error("sync directory", &staging))?;
@@ -172,15 +174,15 @@ impl Wal {
         let names = all.split_off(start_at);
         let mut reader = Reader::new(after_index, &names[0]);
         let mut retained = VecDeque::new();
-        let mut bytes = Vec::new();
         let mut end = None;
         for (i, name) in names.iter().enumerate() {
             let segment = Segment::open(disk, &name.path, Open::Existing, false)?;
-            let len = segment.file().len().map_err(io_error("stat", &name.path))?;
-            bytes.resize(len as usize, 0);
-            segment.file().read_exact_at(&mut bytes, 0).map_err(io_error("read", &name.path))?;
             reader.last_index = reader.last_index.max(name.index.saturating_sub(1));
-            end = Some(reader.read(name, i + 1 == names.len(), &bytes)?);
+            let last = i + 1 == names.len();
+            end = Some(reader.read(name, last, &segment)?);
+            if !last {
+                segment.evict(0, segment.len()?);
+            }
             retained.push_back((name.clone(), segment));
         }
         let (Some(end), Some((newest, mut segment))) = (end, retained.pop_back()) else {
@@ -190,20 +192,20 @@ impl Wal {
             });
         };
         if end.verdict == Verdict::Repair {
-            repair_torn_tail(disk, &segment, &bytes, end.at)?;
+            repair_torn_tail(disk, &segment, end.at, end.data_end)?;
         }
         let mut encoder = reader.encoder();
         let position = pad_last_block(&segment, end.at, &mut encoder)?;
-        let partial_block = bytes[end.at - position as usize % BLOCK_BYTES..end.at].to_vec();
+        let partial_block = end.tail[end.tail.len() - position as usize % BLOCK_BYTES..].to_vec();
         if options.fsync {
             // After a failed sync, the page cache may hold clean pages that never reached the disk.
-            let maybe_unsynced = &bytes[end.durable_end..end.at];
-            let written = segment.file().rewrite(maybe_unsynced, end.durable_end as u64);
+            let written = segment.file().rewrite(&end.tail, (end.at - end.tail.len()) as u64);
             written.map_err(io_error("write", segment.path()))?;
             segment.sync()?;
+            segment.evict(0, segment.len()?);
         }
         disk.sync_dir(dir).map_err(io_error("sync directory", dir))?;
-        let len = segment.file().len().map_err(io_error("stat", segment.path()))?;
+        let len = segment.len()?;
         let written =
             position.next_multiple_of(BLOCK_BYTES as u64).max(len / BLOCK_BYTES as u64 * BLOCK_BYTES as u64);
         segment.set_frontier(if written < options.segment_bytes { written } else { NO_FRONTIER });
@@ -260,12 +262,11 @@ fn find_start(dir: &Path, names: &[SegmentName], after: u64) -> Result<usize, Wa
 ///
 /// On a copy-on-write file system even zeros need new space. If there is none, the file is truncated instead. That
 /// frees space, and readers treat the end of a file like zeros.
-fn repair_torn_tail(disk: &dyn Disk, segment: &Segment, bytes: &[u8], from: usize) -> Result<(), WalError> {
+fn repair_torn_tail(disk: &dyn Disk, segment: &Segment, from: usize, used: usize) -> Result<(), WalError> {
     let mut broken = segment.path().as_os_str().to_owned();
     broken.push(".broken");
     let broken = PathBuf::from(broken);
-    let used = bytes.iter().rposition(|b| *b != 0).map_or(0, |last| last + 1);
-    match copy(disk, &broken, &bytes[..used]) {
+    match copy(disk, &broken, segment, used) {
         Err(e) if e.is_full() => {
             log::warn!("cannot keep a copy of the torn log segment, for lack of disk space: {e}");
             // The partial copy uses space that the log needs.
@@ -295,10 +296,15 @@ fn write_zeros(segment: &Segment, from: usize, to: usize) -> Result<(), WalError
     Ok(())
 }
 
-fn copy(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), WalError> {
+fn copy(disk: &dyn Disk, path: &Path, segment: &Segment, len: usize) -> Result<(), WalError> {
     let file = disk.open(path, Open::OpenOrCreate).map_err(io_error("open", path))?;
     file.set_len(0).map_err(io_error("truncate", path))?;
-    file.write_all_at(bytes, 0).map_err(io_error("write", path))?;
+    let mut chunk = vec![0; CHUNK_BYTES.min(len)];
+    for at in (0..len).step_by(CHUNK_BYTES) {
+        chunk.truncate(len - at);
+        segment.read(&mut chunk, at as u64)?;
+        file.write_all_at(&chunk, at as u64).map_err(io_error("write", path))?;
+    }
     file.sync_data().map_err(io_error("sync", path))
 }
 

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
-use trilith_disk::{AlignedBuf, Disk, Open};
+use trilith_disk::{AlignedBuf, Disk, File, Open};
 
 use crate::error::{WalError, io_error};
 use crate::io::{Notifier, thread_exited};
@@ -187,8 +187,7 @@ impl Worker {
                 sync()?;
                 at = self.segment_bytes;
             } else {
-                segment.zero(at, end, &self.stop)?;
-                sync()?;
+                self.zero(segment, &*separate, at, end)?;
                 at = end;
             }
             segment.set_frontier(if at < self.segment_bytes { at } else { NO_FRONTIER });
@@ -208,10 +207,14 @@ impl Worker {
         self.progress.wait_for(if skip_wait { 0 } else { used })
     }
 
-    /// Writes zeros and makes them durable.
-    fn zero(&self, segment: &Segment, from: u64, to: u64) -> Result<(), WalError> {
+    /// Writes zeros and makes them durable by syncing `file`, a descriptor of the segment.
+    fn zero(&self, segment: &Segment, file: &dyn File, from: u64, to: u64) -> Result<(), WalError> {
         segment.zero(from, to, &self.stop)?;
-        if self.fsync { segment.sync() } else { Ok(()) }
+        if self.fsync {
+            segment.sync_through(file)?;
+            segment.evict(from, to);
+        }
+        Ok(())
     }
 
     /// Extends the file to the segment size. A write that changes the file's length is more expensive.
@@ -282,7 +285,7 @@ impl Worker {
             {
                 return self.extend(segment);
             }
-            self.zero(segment, at, end)?;
+            self.zero(segment, segment.file(), at, end)?;
             at = end;
         }
         segment.set_frontier(NO_FRONTIER);

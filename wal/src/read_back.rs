@@ -4,7 +4,8 @@
 //! that the caller expects, so overwritten entries never are. Memory is bounded by the requested bytes, one chunk and
 //! one record. A reader runs on any thread and never blocks the writer.
 //!
-//! The caller must request only durable entries: the reader does not check where the durable part ends.
+//! The caller must request only durable entries: the reader does not check where the durable part ends. The writer
+//! may rewrite their block meanwhile, but it does not change their bytes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,14 +13,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use trilith_proto::raftpb;
 
-use crate::error::{WalError, io_error};
+use crate::error::WalError;
 use crate::names;
-use crate::record::{self, Checksums, Frame, LENGTH_BYTES, fields, frame_len};
+use crate::read_buffer::ReadBuffer;
+use crate::record::{self, Checksums, Frame, fields};
 use crate::segment::Segment;
 use crate::writer::Wal;
-
-/// The size of one read.
-const CHUNK_BYTES: usize = 256 << 10;
 
 /// A range of entries to be read back.
 #[derive(Debug)]
@@ -89,40 +88,19 @@ impl EntryReader {
 /// A sequential scan over the records of a segment.
 struct Scan<'s> {
     segment: &'s Segment,
-    len: u64,
-    chunk: Vec<u8>,
-    /// The offset from_proto `chunk` in the file.
-    chunk_offset: u64,
-    /// The offset from_proto the next record in `chunk`.
+    buffer: ReadBuffer<'s>,
+    /// The offset of the next record.
     at: usize,
     checksums: Checksums,
 }
 
 impl Scan<'_> {
     fn new(segment: &Segment) -> Result<Scan<'_>, WalError> {
-        let len = segment.file().len().map_err(io_error("stat", segment.path()))?;
-        Ok(Scan { segment, len, chunk: Vec::new(), chunk_offset: 0, at: 0, checksums: Checksums::default() })
-    }
-
-    /// Buffers at least `bytes` bytes from the current position. Returns false if the file is too short.
-    fn fill_buffer(&mut self, bytes: usize) -> Result<bool, WalError> {
-        if self.chunk.len() - self.at >= bytes {
-            return Ok(true);
-        }
-        self.chunk_offset += self.at as u64;
-        if self.len - self.chunk_offset < bytes as u64 {
-            return Ok(false);
-        }
-        let len = (self.len - self.chunk_offset).min(bytes.max(CHUNK_BYTES) as u64);
-        self.at = 0;
-        self.chunk.resize(len as usize, 0);
-        let read = self.segment.file().read_exact_at(&mut self.chunk, self.chunk_offset);
-        read.map_err(io_error("read", self.segment.path()))?;
-        Ok(true)
+        Ok(Scan { segment, buffer: ReadBuffer::new(segment)?, at: 0, checksums: Checksums::default() })
     }
 
     fn damaged(&self, what: &str) -> WalError {
-        let offset = self.chunk_offset + self.at as u64;
+        let offset = self.at;
         WalError::Missing {
             path: self.segment.path().to_owned(),
             what: format!("cannot be read back at offset {offset}: {what}"),
@@ -132,17 +110,9 @@ impl Scan<'_> {
     /// Returns the next entry, or None at the end of the written part.
     fn next_entry(&mut self) -> Result<Option<raftpb::Entry>, WalError> {
         loop {
-            if !self.fill_buffer(LENGTH_BYTES)? {
-                return Ok(None);
-            }
-            let length = self.chunk[self.at..].first_chunk().copied().unwrap_or_default();
-            if length == [0; LENGTH_BYTES] {
-                return Ok(None);
-            }
-            if !self.fill_buffer(frame_len(length))? {
-                return Err(self.damaged("a record runs beyond the end of the file"));
-            }
-            let record = match record::parse(&self.chunk, self.at) {
+            self.buffer.load_frame(self.at, self.at)?;
+            let (start, bytes) = self.buffer.contents();
+            let record = match record::parse(bytes, self.at - start) {
                 Frame::Record(record) => record,
                 Frame::End => return Ok(None),
                 Frame::Bad(error) => return Err(self.damaged(error.what)),
@@ -157,7 +127,7 @@ impl Scan<'_> {
                 record::ENTRY => Some(entry(record.data).ok_or_else(|| self.damaged("malformed entry"))?),
                 _ => None,
             };
-            self.at = record.end;
+            self.at = start + record.end;
             if entry.is_some() {
                 return Ok(entry);
             }

@@ -42,7 +42,11 @@ use trilith_proto::walpb;
 
 use crate::error::WalError;
 use crate::names::SegmentName;
-use crate::record::{self, Checksums, Encoder, Frame, ParseError, Record, SECTOR_BYTES, fields};
+use crate::read_buffer::ReadBuffer;
+use crate::record::{
+    self, BLOCK_BYTES, Checksums, Encoder, Frame, MAX_PADDING_BYTES, ParseError, Record, SECTOR_BYTES, fields,
+};
+use crate::segment::Segment;
 use crate::types::{Metadata, Replay};
 use crate::window::MAX_IN_FLIGHT;
 
@@ -89,6 +93,28 @@ pub(crate) struct Case {
     pub(crate) reason: &'static str,
 }
 
+impl Case {
+    /// Turns a rejection into an error, and logs a repair. `what` describes the invalid record at `at`.
+    fn report(&self, path: &Path, at: usize, what: &str) -> Result<Verdict, WalError> {
+        let what = format!("{what}; {}", self.reason);
+        match self.verdict {
+            Verdict::Clean => {}
+            Verdict::Repair => {
+                log::warn!("write-ahead log: {} has a torn tail at offset {at} ({what})", path.display());
+            }
+            Verdict::Reject => {
+                return Err(WalError::Corrupt {
+                    path: path.to_owned(),
+                    offset: at as u64,
+                    case: self.letter,
+                    what,
+                });
+            }
+        }
+        Ok(self.verdict)
+    }
+}
+
 /// The decision table of recovery (docs/format-wal.md, "Torn tail or damage").
 #[rustfmt::skip]
 pub(crate) const CASES: [Case; 7] = [
@@ -119,11 +145,14 @@ pub(crate) struct SegmentEnd {
     /// End of the last good record.
     pub(crate) at: usize,
     pub(crate) verdict: Verdict,
-    /// The start of the last batches that may have been in flight together. Everything before it is durable.
-    pub(crate) durable_end: usize,
+    /// Only zeros follow this offset.
+    pub(crate) data_end: usize,
+    /// The replayed bytes up to `at`, from a block boundary on. In the last segment they include all batches that may
+    /// have been in flight together. A second read could differ: after a failed sync, only the page cache has them.
+    pub(crate) tail: Vec<u8>,
 }
 
-/// Why replay stopped.
+/// Why replay stopped. Offsets are relative to the read buffer.
 enum StopReason<'a> {
     Zero,
     ParseError(ParseError),
@@ -191,13 +220,16 @@ impl Reader {
         &mut self,
         name: &SegmentName,
         last: bool,
-        file: &[u8],
+        segment: &Segment,
     ) -> Result<SegmentEnd, WalError> {
+        let mut buffer = ReadBuffer::new(segment)?;
         let mut at = 0;
         let mut count = 0;
         let mut batches = VecDeque::from([0]);
         let stop = loop {
-            match record::parse(file, at) {
+            buffer.load_frame(if last { batches[0] } else { at }, at)?;
+            let (start, bytes) = buffer.contents();
+            match record::parse(bytes, at - start) {
                 Frame::End => break StopReason::Zero,
                 Frame::Bad(error) => break StopReason::ParseError(error),
                 Frame::Record(record) => {
@@ -208,14 +240,12 @@ impl Reader {
                         break StopReason::ParseError(error);
                     }
                     if HEADER_TYPES.get(count).is_some_and(|kind| *kind != record.kind) {
-                        break StopReason::ParseError(ParseError {
-                            what: "the segment does not begin with a crc record and metadata",
-                            at,
-                        });
+                        let what = "the segment does not begin with a crc record and metadata";
+                        break StopReason::ParseError(ParseError { what, at: at - start });
                     }
                     count += 1;
                     self.replay_record(name, at, &record)?;
-                    at = record.end;
+                    at = start + record.end;
                     if record.kind == record::CRC && at.is_multiple_of(SECTOR_BYTES) {
                         batches.push_back(at);
                         batches.drain(..batches.len().saturating_sub(MAX_IN_FLIGHT + 1));
@@ -223,38 +253,29 @@ impl Reader {
                 }
             }
         };
-        let findings = Findings {
+        let (start, bytes) = buffer.contents();
+        let data_end = buffer.end_of_data(at)?;
+        let clean = matches!(stop, StopReason::Zero) && data_end == at;
+        let lost_sector = lost_sector(bytes, at - start, &stop);
+        let (what, after) = match stop {
+            StopReason::Zero => ("a record is missing", at),
+            StopReason::ParseError(error) => (error.what, at),
+            StopReason::Checksum(record) => ("a record's checksum is wrong", start + record.end),
+        };
+        let tail_start = if last { batches[0] } else { at } / BLOCK_BYTES * BLOCK_BYTES;
+        // The padding of the last batch is zeros.
+        buffer.load(tail_start..data_end + MAX_PADDING_BYTES)?;
+        let (start, bytes) = buffer.contents();
+        let case = classify(&Findings {
             header: count >= HEADER_TYPES.len(),
-            clean: matches!(stop, StopReason::Zero) && all_zero(&file[at..]),
+            clean,
             last,
-            lost_sector: lost_sector(file, at, &stop),
-            beyond_window: whole_batches_after(file, at, &stop) > MAX_IN_FLIGHT,
+            lost_sector,
+            beyond_window: whole_batches_after(bytes, after - start) > MAX_IN_FLIGHT,
             store_is_ahead: self.after > self.last_index,
-        };
-        let case = classify(&findings);
-        let what = match &stop {
-            StopReason::Zero => "a record is missing",
-            StopReason::ParseError(error) => error.what,
-            StopReason::Checksum(_) => "a record's checksum is wrong",
-        };
-        match case.verdict {
-            Verdict::Reject => Err(WalError::Corrupt {
-                path: name.path.clone(),
-                offset: at as u64,
-                case: case.letter,
-                what: format!("{what}; {}", case.reason),
-            }),
-            verdict => {
-                if verdict == Verdict::Repair {
-                    let path = name.path.display();
-                    log::warn!(
-                        "write-ahead log: {path} has a torn tail at offset {at} ({what}; {})",
-                        case.reason
-                    );
-                }
-                Ok(SegmentEnd { at, verdict, durable_end: batches[0] })
-            }
-        }
+        });
+        let verdict = case.report(&name.path, at, what)?;
+        Ok(SegmentEnd { at, verdict, data_end, tail: buffer.into_vec(tail_start..at) })
     }
 
     /// Replays a record with a valid checksum. The checksum does not cover the type, so the message is validated
@@ -413,9 +434,8 @@ impl History {
     }
 }
 
-/// Compares whole sectors for speed: the unwritten part of a segment is long.
 fn all_zero(bytes: &[u8]) -> bool {
-    bytes.chunks(SECTOR_BYTES).all(|c| *c == [0; SECTOR_BYTES][..c.len()])
+    bytes.iter().all(|byte| *byte == 0)
 }
 
 /// Whether the sector that holds a byte is all zeros, or lies beyond the end of the file.
@@ -452,8 +472,7 @@ fn lost_sector(file: &[u8], at: usize, stop: &StopReason<'_>) -> bool {
 }
 
 /// Counts the complete batches after an invalid record, up to `MAX_IN_FLIGHT + 1`.
-fn whole_batches_after(file: &[u8], at: usize, stop: &StopReason<'_>) -> usize {
-    let from = if let StopReason::Checksum(record) = stop { record.end } else { at };
+fn whole_batches_after(file: &[u8], from: usize) -> usize {
     let mut at = from.next_multiple_of(SECTOR_BYTES);
     let mut count = 0;
     while at < file.len() && count <= MAX_IN_FLIGHT {

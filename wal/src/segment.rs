@@ -6,12 +6,13 @@
 //!   preallocated. While batches are small they have also been written before, so syncing them changes no metadata.
 //! - Once a segment uses direct I/O, all writes to it do. The page cache must never hold a dirty page of it.
 
+use std::num::NonZeroU64;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use rustix::fs::OFlags;
+use rustix::fs::{Advice, OFlags};
 use trilith_disk::{ALIGNMENT, AlignedBuf, Disk, File, Open};
 
 use crate::error::{WalError, io_error};
@@ -75,6 +76,22 @@ impl Segment {
     pub(crate) fn make_direct(&mut self) -> Result<(), WalError> {
         self.direct = Some(open_direct(&self.path).map_err(io_error("open", &self.path))?);
         Ok(())
+    }
+
+    pub(crate) fn len(&self) -> Result<u64, WalError> {
+        self.file.len().map_err(io_error("stat", &self.path))
+    }
+
+    pub(crate) fn read(&self, buf: &mut [u8], offset: u64) -> Result<(), WalError> {
+        self.file.read_exact_at(buf, offset).map_err(io_error("read", &self.path))
+    }
+
+    /// Drops a synced range from the page cache. The log is rarely read, and its pages would displace the store's.
+    pub(crate) fn evict(&self, from: u64, to: u64) {
+        if let (Some(fd), Some(len)) = (self.file.fd(), NonZeroU64::new(to.saturating_sub(from))) {
+            // If the hint fails, the pages only stay longer.
+            let _ = rustix::fs::fadvise(fd, from, Some(len), Advice::DontNeed);
+        }
     }
 
     /// Writes whole blocks from an aligned buffer.

@@ -33,6 +33,8 @@ const MAX_BATCH_BYTES: u64 = 1 << 20;
 /// Limits on the buffers that are kept for reuse.
 const MAX_SPARE_BUFFERS: usize = MAX_IN_FLIGHT + 1;
 const MAX_SPARE_BUFFER_BYTES: usize = 2 << 20;
+/// The limit on each buffer while batches are small.
+const SMALL_SPARE_BUFFER_BYTES: usize = 256 << 10;
 
 pub(crate) fn batch_bytes(segment_bytes: u64) -> u64 {
     MAX_BATCH_BYTES.min(segment_bytes / 16).max(2 * BLOCK_BYTES as u64)
@@ -422,14 +424,20 @@ impl Wal {
             if let Some(micros) = micros {
                 self.stats.sync_times.record(micros);
             }
-            if self.spare_buffers.len() < MAX_SPARE_BUFFERS && batch.buf.capacity() <= MAX_SPARE_BUFFER_BYTES
-            {
-                self.spare_buffers.push(batch.buf);
-            }
+            self.keep_buffer(batch.buf);
         }
         self.completions = completions;
         assert!(self.refused.len() <= self.in_flight.incomplete(), "a refused batch is no longer in flight");
         Ok(())
+    }
+
+    /// Keeps a buffer for reuse. Large ones are kept only while batches are large.
+    fn keep_buffer(&mut self, buf: AlignedBuf) {
+        let limit =
+            if self.preparer.skips_zeroing() { MAX_SPARE_BUFFER_BYTES } else { SMALL_SPARE_BUFFER_BYTES };
+        self.spare_buffers.push(buf);
+        self.spare_buffers.retain(|buf| buf.capacity() <= limit);
+        self.spare_buffers.truncate(MAX_SPARE_BUFFERS);
     }
 
     fn take_installed(&mut self) -> Result<(), WalError> {

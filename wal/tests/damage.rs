@@ -162,6 +162,26 @@ fn batches_that_share_a_block_are_counted_separately() {
     }
 }
 
+/// Recovery reads a segment in chunks of 64 blocks.
+#[test]
+fn verdicts_do_not_depend_on_where_reads_end() {
+    for last in 126..=135 {
+        let log = log_of(&vec![3000; last], 1 << 20);
+        for at in [0, SECTOR_BYTES] {
+            assert_refused(
+                open_damaged(&log, 0, |b| zero_sector(b, batch(last - 5) + at)).1,
+                'E',
+                batch(last - 5),
+            );
+            let (disk, result) = open_damaged(&log, 0, |b| zero_sector(b, batch(last - 4) + at));
+            assert_repaired(&disk, result, last - 5);
+        }
+        assert_refused(open_damaged(&log, 0, |b| b[batch(last) + 99] ^= 1).1, 'D', batch(last));
+        let (disk, result) = open_damaged(&log, 0, |b| b[batch(250)] = 1);
+        assert_repaired(&disk, result, last);
+    }
+}
+
 #[test]
 fn case_f_the_store_proves_that_the_record_was_durable() {
     let log = log_of(&[3000; 10], 64 << 10);

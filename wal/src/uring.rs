@@ -20,7 +20,7 @@ use trilith_disk::{ALIGNMENT, AlignedBuf};
 use trilith_disk::{Disk, Open};
 
 use crate::error::WalError;
-use crate::io::{Batch, BatchIo, Completion, Notifier};
+use crate::io::{Batch, BatchIo, Completion, Notifier, ThreadedIo};
 use crate::segment::{Segment, assert_aligned};
 use crate::window::MAX_IN_FLIGHT;
 
@@ -43,7 +43,10 @@ pub(crate) struct Uring {
     /// Hands the queued entries to the kernel; tests replace it.
     enter: fn(&IoUring) -> io::Result<usize>,
     /// Keeps the registered eventfd open for the lifetime of the ring.
-    _notifier: Notifier,
+    notifier: Notifier,
+    /// Writes the batches while the failpoint `walBeforeSync` is set. A sleep there then delays the batch like a slow
+    /// disk, and does not block the caller.
+    failpoint_io: Option<ThreadedIo>,
 }
 
 impl std::fmt::Debug for Uring {
@@ -74,7 +77,8 @@ impl Uring {
             .register_eventfd(notifier.fd().as_raw_fd())
             .map_err(|e| format!("registering an eventfd: {e}"))?;
         let in_flight = [const { None }; MAX_IN_FLIGHT];
-        let mut uring = Uring { ring, in_flight, fsync, enter: |ring| ring.submit(), _notifier: notifier };
+        let mut uring =
+            Uring { ring, in_flight, fsync, enter: |ring| ring.submit(), notifier, failpoint_io: None };
         let path = dir.join("probe.tmp");
         let written = match uring.probe_write(disk, &path) {
             // ENOSPC shows that the kernel supports the write.
@@ -91,13 +95,23 @@ impl Uring {
         let segment = Arc::new(Segment::open(disk, path, Open::OpenOrCreate, true)?);
         let mut buf = AlignedBuf::with_capacity(ALIGNMENT);
         buf.pad_to(ALIGNMENT);
-        self.submit(Batch { ticket: 0, segment, offset: 0, buf, new_bytes: 0 })?;
+        self.start_write(Batch { ticket: 0, segment, offset: 0, buf, new_bytes: 0 })?;
         let mut done = Vec::new();
         while done.is_empty() {
             self.wait_for_one().map_err(crate::error::io_error("wait for a write to", path))?;
             self.reap(&mut done)?;
         }
         done.into_iter().try_for_each(|d| d.result)
+    }
+
+    fn start_write(&mut self, batch: Batch) -> Result<(), WalError> {
+        let Some(slot) = self.in_flight.iter().position(Option::is_none) else {
+            return Err(WalError::Stopped("more batches in flight than io_uring has slots".into()));
+        };
+        assert_aligned(&batch.buf, batch.offset);
+        batch.assert_disjoint(self.in_flight.iter().flatten().map(|write| &write.batch));
+        self.in_flight[slot] = Some(PendingWrite { batch, written: 0, started: Instant::now() });
+        self.push(slot).map_err(|e| self.ring_error(e))
     }
 
     fn wait_for_one(&self) -> io::Result<()> {
@@ -190,22 +204,25 @@ fn write_entry(fd: BorrowedFd<'_>, write: &PendingWrite, fsync: bool) -> io_urin
 
 impl BatchIo for Uring {
     fn slots(&self) -> usize {
-        MAX_IN_FLIGHT
+        if trilith_failpoint::is_set("walBeforeSync") { 1 } else { MAX_IN_FLIGHT }
     }
 
     fn submit(&mut self, batch: Batch) -> Result<(), WalError> {
-        let Some(slot) = self.in_flight.iter().position(Option::is_none) else {
-            return Err(WalError::Stopped("more batches in flight than io_uring has slots".into()));
+        if !trilith_failpoint::is_set("walBeforeSync") {
+            return self.start_write(batch);
+        }
+        let io = match self.failpoint_io.take() {
+            Some(io) => io,
+            None => ThreadedIo::start(self.notifier.clone(), self.fsync)
+                .map_err(crate::error::io_error("start a thread for", batch.segment.path()))?,
         };
-        assert_aligned(&batch.buf, batch.offset);
-        batch.assert_disjoint(self.in_flight.iter().flatten().map(|write| &write.batch));
-        // RWF_DSYNC makes the sync part of the write.
-        trilith_failpoint::hit("walBeforeSync");
-        self.in_flight[slot] = Some(PendingWrite { batch, written: 0, started: Instant::now() });
-        self.push(slot).map_err(|e| self.ring_error(e))
+        self.failpoint_io.insert(io).submit(batch)
     }
 
     fn reap(&mut self, done: &mut Vec<Completion>) -> Result<(), WalError> {
+        if let Some(io) = &mut self.failpoint_io {
+            io.reap(done)?;
+        }
         loop {
             let Some((slot, result)) = self.ring.completion().next().map(|c| (c.user_data(), c.result()))
             else {

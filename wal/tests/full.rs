@@ -311,13 +311,13 @@ fn a_torn_log_opens_on_a_full_copy_on_write_disk() {
 struct Full(Arc<AtomicBool>);
 
 impl Layer for Full {
-    type Kept = Option<Arc<AtomicBool>>;
+    type FileState = Option<Arc<AtomicBool>>;
 
-    fn opened(&self, path: &Path) -> Self::Kept {
+    fn opened(&self, path: &Path) -> Self::FileState {
         path.extension().is_some_and(|kind| kind == "tmp").then(|| self.0.clone())
     }
 
-    fn write_all_at(full: &Self::Kept, file: &dyn File, buf: &[u8], offset: u64) -> io::Result<()> {
+    fn write_all_at(full: &Self::FileState, file: &dyn File, buf: &[u8], offset: u64) -> io::Result<()> {
         match full {
             Some(full) if full.load(Ordering::Relaxed) => Err(io::ErrorKind::StorageFull.into()),
             _ => file.write_all_at(buf, offset),

@@ -160,13 +160,13 @@ fn checkpoints_bound_the_replay() {
     for i in 0..400 {
         node.put(&format!("k{i}"), &value);
     }
-    // The log has 200 KB of entries, one block per entry. A start may have to replay at most 64 blocks.
+    // Each entry takes 1 KiB of log, and a start may have to replay at most 256 KiB.
     let disk = node.disk.fork();
     let applied = node.handle.facts().applied;
     drop(node);
     let (core, handle) = Core::open(config(&disk)).unwrap();
     let (at_start, _) = handle.root().applied();
-    assert!(applied - at_start <= 64, "{applied} were applied, the store holds {at_start}");
+    assert!(applied - at_start <= 256, "{applied} were applied, the store holds {at_start}");
     drop(core);
     let mut node = TestNode::on(disk);
     assert_eq!(node.range(get_range("k", "l")).unwrap().count, 400);
@@ -176,11 +176,11 @@ fn checkpoints_bound_the_replay() {
 fn max_wals_bounds_the_number_of_segments() {
     for (max_wals, expected) in [(0, 100..=400), (20, 20..=20), (1, 1..=12)] {
         let disk = SimDisk::new();
-        // A batch takes at least one block, so segments hold few batches, and few segments are needed after a
+        // Each batch takes one block, so segments hold few batches, and few segments are needed after a
         // checkpoint.
         let small = Config { checkpoint_log_bytes: 2 << 10, wal_segment_bytes: 16 << 10, ..config(&disk) };
         let mut node = TestNode::with(Config { max_wals, ..small }, disk.clone()).unwrap();
-        let value = "v".repeat(500);
+        let value = "v".repeat(3000);
         for i in 0..400 {
             node.put(&format!("k{i}"), &value);
         }
@@ -322,12 +322,12 @@ fn puts_until_due(node: &mut TestNode) -> (u64, Job) {
 #[test]
 fn a_checkpoint_is_durable_before_a_start_has_too_much_to_replay() {
     let disk = SimDisk::new();
-    let limits = Config { checkpoint_log_bytes: 256 << 10, ..config(&disk) };
+    let limits = Config { checkpoint_log_bytes: 32 << 10, ..config(&disk) };
     let mut node = TestNode::with(limits, disk).unwrap();
     // This checkpoint also covers the entries of the start.
     let (_, job) = puts_until_due(&mut node);
     node.core.finish_job(job.run()).unwrap();
-    // A single put takes one block of 4 KiB in the log.
+    // A single put takes one sector of 512 bytes in the log.
     let (puts, job) = puts_until_due(&mut node);
     assert!((62..=64).contains(&puts), "{puts} puts");
     // The member expects as many entries during the next checkpoint as during this one.

@@ -194,16 +194,26 @@ impl<'a> Scanner<'_, 'a> {
     }
 
     /// Loads children of a branch into the cache, with the extents that the writer will rewrite.
-    fn preload(&self, branch: &NodeRef<'a>, children: Range<usize>) -> Result<(), StoreError> {
+    fn preload(&mut self, branch: &NodeRef<'a>, children: Range<usize>) -> Result<(), StoreError> {
         let tree = self.tree.with_mode(ReadMode::Scan);
         tree.read_children_ahead(branch, children.clone());
-        for i in children {
-            let child = tree.child(branch, i)?;
-            for extent in extents_to_rewrite(child.page(), self.scan.target_end) {
-                let parts = child.page().large_refs().map(|(.., large)| large);
+        let children = children.map(|i| tree.child(branch, i)).collect::<Result<Vec<_>, _>>()?;
+        let used: usize = children.iter().map(|child| child.page().used_bytes()).sum();
+        let (packs, mut filled) = (used.div_ceil(PACKED_BYTES) < children.len(), 0);
+        for page in children.iter().map(NodeRef::page) {
+            let mut extents = extents_to_rewrite(page, self.scan.target_end);
+            if packs {
+                extents.extend(extents_split_by_packing(page, &mut filled));
+            }
+            extents.sort_unstable();
+            extents.dedup();
+            for extent in extents {
+                let parts = page.large_refs().map(|(.., large)| large);
                 tree.load_extent(parts.filter(|large| large.extent == extent))?;
+                self.budget.loads = self.budget.loads.saturating_sub(extent.pages as usize);
             }
         }
+        self.budget.loads = self.budget.loads.saturating_sub(children.len());
         Ok(())
     }
 
@@ -266,7 +276,6 @@ impl<'a> Scanner<'_, 'a> {
             let count = rest[..count].iter().take_while(fits).count();
             let extent_pages = rest[..count].iter().map(|child| child.pages).sum::<usize>();
             self.preload(node, first + at..first + at + count)?;
-            self.budget.loads = self.budget.loads.saturating_sub(count + extent_pages);
             self.add(
                 level,
                 self.low_key(node, first + at, low)?,
@@ -274,6 +283,11 @@ impl<'a> Scanner<'_, 'a> {
                 extent_pages + count - freed.min(count - 1),
             );
             at += count;
+            // With their extents, the leaves of a single branch can exceed the cache.
+            if level == 0 && self.budget.loads == 0 && at < children.len() {
+                self.stopped = Some(self.low_key(node, first + at, low)?);
+                break;
+            }
         }
         Ok(saved)
     }
@@ -292,6 +306,22 @@ pub(crate) fn extents_to_rewrite(page: PageView<'_>, target_end: u64) -> Vec<Ext
     let worth = freed > 0 && freed * EXTENT_PAGES_PER_FREED >= pages;
     usages.retain(|usage| usage.extent.page >= target_end || worth && sparse(usage));
     usages.into_iter().map(|usage| usage.extent).collect()
+}
+
+/// The extents that two pages would need after packing this one. `filled` tracks the bytes in the last packed page.
+fn extents_split_by_packing(page: PageView<'_>, filled: &mut usize) -> Vec<Extent> {
+    let mut extents = Vec::new();
+    for cell in 0..page.count() {
+        let bytes = page.cell_bytes(cell) + SLOT_BYTES;
+        *filled += bytes;
+        if *filled > PACKED_BYTES {
+            *filled = bytes;
+            let (left, right): (Vec<_>, Vec<_>) = page.large_refs().partition(|(i, ..)| *i < cell);
+            let is_left = |extent: &Extent| left.iter().any(|(.., large)| large.extent == *extent);
+            extents.extend(right.iter().map(|(.., large)| large.extent).filter(is_left));
+        }
+    }
+    extents
 }
 
 /// Returns how many of the leading nodes are worth packing, and how many pages that saves.

@@ -60,6 +60,8 @@ pub struct KeyMeta<'a> {
     pub lease: i64,
     /// The stored pair, if the lookup has read it already. `View::pair` returns it in either case.
     pub(crate) pair: Option<Value<'a>>,
+    /// Whether it comes from a range, so that the following keys are likely to be read, too.
+    pub(crate) in_range: bool,
 }
 
 /// A change made by a transaction: what a watcher receives.

@@ -41,7 +41,7 @@ impl<'a> View<'a> {
         meta: &KeyMeta<'_>,
         read: impl Fn(&View<'a>, Revision) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        if self.mode == ReadMode::Scan {
+        if self.mode == ReadMode::Scan && meta.in_range {
             let ahead = self.with_mode(ReadMode::Lookahead);
             match read(&ahead, meta.modified) {
                 Err(StoreError::NotCached(_)) => self.look_ahead(&meta.key, &|at| read(&ahead, at).map(drop)),

@@ -331,7 +331,7 @@ impl<'a> Iterator for Keys<'a> {
         let Live { create_revision, version, lease } = live;
         // Only a range read needs the key again, to compare it with the next one.
         let key = if self.begun { self.key.clone() } else { std::mem::take(&mut self.key) };
-        Some(Ok(KeyMeta { key, modified, create_revision, version, lease, pair }))
+        Some(Ok(KeyMeta { key, modified, create_revision, version, lease, pair, in_range: self.begun }))
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod bounds;
 mod bulk;
+mod cache;
 mod corruption;
 mod crash;
 mod durable;

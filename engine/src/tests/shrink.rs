@@ -110,7 +110,7 @@ fn a_file_of_large_values_shrinks() {
 }
 
 #[test]
-fn a_file_read_without_a_map_shrinks() {
+fn a_simulated_file_shrinks() {
     shrinks(sim_options(&SimDisk::new()), 30_000, 250);
 }
 

@@ -10,8 +10,8 @@ const MAX_LINE_CHARS: usize = 119;
 /// The only files that may contain unsafe code.
 const UNSAFE_FILES: &[&str] = &[
     "benches/engine/src/lmdb.rs",
-    "disk/src/reads/uring.rs",
     "disk/src/aligned.rs",
+    "disk/src/reads/uring.rs",
     "engine/src/file/map.rs",
     "server/src/bin/etcd.rs",
     "wal/src/uring.rs",

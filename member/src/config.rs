@@ -55,21 +55,21 @@ pub struct Config {
     pub runtime: &'static dyn Runtime,
     /// Throttle background I/O to keep foreground syncs fast: see [`Throttled`]. Off for simulated disks.
     pub throttle_background_io: bool,
-    /// Read the store through a memory map.
-    pub map: bool,
     /// The log's I/O path.
     pub wal_io: IoChoice,
     /// Length of a segment of the log; 64,000,000 as in etcd.
     pub wal_segment_bytes: u64,
     /// False only with --unsafe-no-fsync.
     pub fsync: bool,
-    /// --memory-mlock: the mapped store stays in memory.
+    /// --memory-mlock: the store stays in memory.
     pub lock_memory: bool,
     /// --max-wals.
     pub max_wals: usize,
     /// --trilith-memory-budget, in bytes. Unwritten changes trigger a checkpoint at a quarter of it, and stall writes
-    /// at three quarters. An unmapped store uses the last quarter as its cache.
+    /// at three quarters. The store's cache uses the memory that they leave.
     pub memory_budget: usize,
+    /// The operating system's cache backs the store's own while the file is at most this long.
+    pub os_cache_bytes: u64,
     /// --trilith-compress-values.
     pub compress_values: bool,
     /// The most log that a restart should have to replay. Checkpoints begin early enough to keep this bound.
@@ -147,13 +147,13 @@ impl Config {
             disk,
             runtime,
             throttle_background_io: false,
-            map: true,
             wal_io: IoChoice::Auto,
             wal_segment_bytes: 64_000_000,
             fsync: true,
             lock_memory: false,
             max_wals: 5,
             memory_budget: 1 << 30,
+            os_cache_bytes: u64::MAX,
             compress_values: true,
             checkpoint_log_bytes: 64 << 20,
             checkpoint_interval: Duration::from_secs(30),

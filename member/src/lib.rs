@@ -12,6 +12,7 @@ mod answers;
 pub mod apply;
 pub mod auth;
 pub mod blocking;
+mod cold;
 pub mod config;
 pub mod core;
 pub mod error;

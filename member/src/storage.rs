@@ -13,6 +13,9 @@ use trilith_wal::{Replay, Wal, WalError};
 use crate::config::Config;
 use crate::error::FileError;
 
+/// However large the budget, this many unwritten bytes start a checkpoint, which keeps checkpoints short.
+const MAX_DIRTY_BYTES: usize = 512 << 20;
+
 /// The suffix of a database file that the transport has received with a snapshot.
 pub const RECEIVED_DB_SUFFIX: &str = ".snap.db";
 
@@ -42,8 +45,8 @@ pub(crate) fn store_options(config: &Config, path: &Path) -> trilith_engine::Opt
         path: path.to_owned(),
         disk: Arc::clone(&config.disk),
         cache_bytes: config.memory_budget,
-        os_cache_bytes: if config.map { u64::MAX } else { 0 },
-        dirty_bytes_max: config.memory_budget / 4,
+        os_cache_bytes: config.os_cache_bytes,
+        dirty_bytes_max: (config.memory_budget / 4).min(MAX_DIRTY_BYTES),
         compress: config.compress_values,
     }
 }
@@ -62,7 +65,7 @@ pub(crate) fn import_options(config: &Config, from: &Path, to: &Path) -> Import 
         to: to.to_owned(),
         skip_hash_check: true,
         bump_revision: 0,
-        memory: config.memory_budget / 4,
+        memory: (config.memory_budget / 4).min(MAX_DIRTY_BYTES),
     }
 }
 

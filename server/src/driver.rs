@@ -17,7 +17,7 @@ use trilith_member::core::{Core, Outgoing};
 use trilith_member::error::Fatal;
 use trilith_member::upkeep::{Job, JobKind, JobResult};
 
-use crate::idle_thread;
+use crate::{event_fd, idle_thread};
 
 /// The reason for a clean shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,18 +154,9 @@ async fn shut_down(mut core: Core, checkpoint: Option<RunningJob>, now: Duration
     core.flush()
 }
 
-/// Registers a duplicate of the log's event descriptor with tokio. The original is only borrowed.
 fn register_log(core: &Core) -> Result<Option<AsyncFd<OwnedFd>>, Fatal> {
     let Some(fd) = core.event_fd() else { return Ok(None) };
-    let watched = fd.try_clone_to_owned().and_then(register);
-    watched.map(Some).map_err(|error| Fatal::Io { what: "watching the log's events", error })
-}
-
-/// The deprecated constructor requires that the descriptor is neither closed nor replaced while registered. An
-/// `OwnedFd` guarantees that, and the constructor's replacement is an unsafe function.
-#[allow(deprecated)]
-fn register(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    AsyncFd::new(fd)
+    event_fd::register(fd).map(Some).map_err(|error| Fatal::Io { what: "watching the log's events", error })
 }
 
 /// Waits for an event of the log. Readiness is cleared before the next step drains the events, so none is missed.

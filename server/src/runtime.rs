@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use trilith_member::runtime::{Runtime, Task};
+use trilith_member::runtime::{PageLoad, Runtime, Task};
+
+use crate::page_loads;
 
 /// The nice value of blocking threads. Next to a busy thread that serves connections, such a thread gets a quarter of
 /// a processor.
@@ -22,6 +24,10 @@ impl Runtime for Tokio {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(task);
         }
+    }
+
+    fn load(&self, load: PageLoad) {
+        page_loads::start(load);
     }
 
     fn timer(&self, after: Duration) -> Task {

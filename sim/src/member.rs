@@ -103,7 +103,6 @@ pub fn peer_urls(number: u64) -> Vec<String> {
 pub fn small_config(number: u64, count: u64, seed: u64) -> Config {
     let peer = |number| Peer { name: format!("m{number}"), peer_urls: peer_urls(number) };
     Config {
-        map: false,
         name: format!("m{number}"),
         client_urls: vec![format!("http://m{number}:2379")],
         initial_cluster: (1..=count).map(peer).collect(),

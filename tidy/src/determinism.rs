@@ -40,6 +40,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/idle_thread.rs", THREAD, "work at idle priority"),
     ("server/src/logging/", WALL_CLOCK, "timestamps of lines and rotated files"),
     ("server/src/logging/mod.rs", THREAD, "writes the log lines"),
+    ("server/src/page_loads.rs", SLEEP, "backoff when the kernel is busy"),
     ("server/src/peer/", CLOCK, "timeouts and heartbeats of connections"),
     ("server/src/peer/route.rs", WALL_CLOCK, "the answer to a probe contains the time"),
     ("server/src/rpc/", CLOCK, "deadlines and keepalive"),

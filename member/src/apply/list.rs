@@ -22,8 +22,9 @@ const REPLY_BYTES: usize = 4 << 10;
 /// Answers a range: in one piece if that is small enough, otherwise in chunks. Blocks for as long as reading takes.
 pub fn answer(root: Root, request: RangeRequest, header: ResponseHeader) -> Result<Body, ReadError> {
     let mut budget = if request.count_only { Budget::UNLIMITED } else { Budget::UNCHUNKED };
-    let whole =
-        Reply::try_build(REPLY_BYTES, |buf| range::range(root.view(), &request, header, &mut budget, buf));
+    let whole = Reply::try_build(REPLY_BYTES, |buf| {
+        range::range(root.view().scanning(), &request, header, &mut budget, buf)
+    });
     match whole {
         Err(ReadError::OverBudget) => {}
         done => return done.map(Body::Whole),
@@ -45,7 +46,7 @@ struct Plan {
 
 impl Plan {
     fn new(root: &Root, request: &RangeRequest) -> Result<Plan, ReadError> {
-        let (view, mut budget) = (root.view(), Budget::UNLIMITED);
+        let (view, mut budget) = (root.view().scanning(), Budget::UNLIMITED);
         let (mut pairs, mut pairs_len) = (0, 0);
         if let Some(order) = range::sorted_order(request) {
             let (found, more, count) = range::sorted(view, request, order, &mut budget)?;
@@ -124,7 +125,7 @@ impl List {
 
     /// Encodes pairs until the chunk is full. Afterwards `key` is the position at which the next chunk begins.
     fn put_pairs(&self, buf: &mut BytesMut, done: &mut usize, key: &mut Bytes) -> Result<(), ReadError> {
-        let (view, request, plan) = (self.root.view(), &self.request, &self.plan);
+        let (view, request, plan) = (self.root.view().scanning(), &self.request, &self.plan);
         if let Some(sorted) = &plan.sorted {
             for found in &sorted[*done..] {
                 if buf.len() >= CHUNK_BYTES {

@@ -13,6 +13,7 @@ pub mod downgrade;
 pub mod key_set;
 pub mod list;
 pub mod members;
+pub(crate) mod prefetch;
 pub mod quota;
 pub mod range;
 #[cfg(test)]

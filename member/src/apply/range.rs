@@ -14,6 +14,7 @@ use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use trilith_proto::mvccpb;
 
+use crate::cold::ReadFailure;
 use crate::reply::{embedded_len, put_bool, put_embedded, put_embedded_parts, put_int64, put_message};
 use crate::status::Status;
 
@@ -54,6 +55,15 @@ pub enum ReadError {
     /// The request is rejected with this status.
     #[error(transparent)]
     Refused(#[from] Status),
+}
+
+impl ReadFailure for ReadError {
+    fn into_store_error(self) -> Result<StoreError, Self> {
+        match self {
+            ReadError::Store(error) => Ok(error),
+            other => Err(other),
+        }
+    }
 }
 
 impl From<ReadError> for Status {
@@ -166,7 +176,7 @@ pub(super) fn put_tail(buf: &mut BytesMut, more: bool, count: usize) {
 }
 
 /// The maximum number of pairs in the response.
-fn limit_of(request: &RangeRequest) -> usize {
+pub(super) fn limit_of(request: &RangeRequest) -> usize {
     usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
 }
 
@@ -252,7 +262,7 @@ pub(super) fn in_key_order<'v>(
 }
 
 /// A pair of a sorted response.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub struct SortedPair {
     modified: Revision,
     /// The sort key. For values it holds only their first 16 bytes.
@@ -337,19 +347,37 @@ fn sort(
         SortTarget::Version | SortTarget::Create | SortTarget::Mod => {
             found.sort_by(|a, b| directed(a.rank.cmp(&b.rank)));
         }
-        SortTarget::Value => {
-            let mut failed = None;
-            found.sort_by(|a, b| {
-                let ordering = a.rank.cmp(&b.rank).then_with(|| {
-                    compare_values(view, a, b).unwrap_or_else(|error| {
-                        failed = Some(error);
-                        Ordering::Equal
-                    })
-                });
-                directed(ordering)
-            });
-            return failed.map_or(Ok(()), |error| Err(error.into()));
+        SortTarget::Value => try_sort(found, &|a, b| match a.rank.cmp(&b.rank) {
+            Ordering::Equal => compare_values(view, a, b).map(directed),
+            ordering => Ok(directed(ordering)),
+        })?,
+    }
+    Ok(())
+}
+
+/// A stable merge sort that stops at the first failed comparison, such as a cache miss. The standard sort cannot stop,
+/// and may panic if comparisons contradict each other.
+fn try_sort(
+    pairs: &mut [SortedPair],
+    compare: &impl Fn(&SortedPair, &SortedPair) -> Result<Ordering, StoreError>,
+) -> Result<(), StoreError> {
+    let middle = pairs.len() / 2;
+    if middle == 0 {
+        return Ok(());
+    }
+    try_sort(&mut pairs[..middle], compare)?;
+    try_sort(&mut pairs[middle..], compare)?;
+    if compare(&pairs[middle - 1], &pairs[middle])?.is_le() {
+        return Ok(());
+    }
+    let (first_half, mut right, mut merged) = (pairs[..middle].to_vec(), middle, 0);
+    for left in first_half {
+        while right < pairs.len() && compare(&pairs[right], &left)?.is_lt() {
+            pairs[merged] = pairs[right];
+            (merged, right) = (merged + 1, right + 1);
         }
+        pairs[merged] = left;
+        merged += 1;
     }
     Ok(())
 }

@@ -14,6 +14,7 @@ use trilith_proto::etcdserverpb::{
 
 use super::key_set::KeySet;
 use super::range::{self, Budget, ReadError, key_range};
+use crate::cold::ReadFailure;
 use crate::metrics::Ops;
 use crate::reply::{check_len, embedded_len, put_bool, put_embedded, put_int64, put_message};
 use crate::status::{self, Status};
@@ -48,6 +49,15 @@ pub enum TxnError {
 impl From<StoreError> for TxnError {
     fn from(error: StoreError) -> TxnError {
         TxnError::Read(ReadError::Store(error))
+    }
+}
+
+impl ReadFailure for TxnError {
+    fn into_store_error(self) -> Result<StoreError, Self> {
+        match self {
+            TxnError::Read(ReadError::Store(error)) => Ok(error),
+            other => Err(other),
+        }
     }
 }
 

@@ -14,6 +14,7 @@
 //! - `handle`, `shared`, `inbox` and `facts` are the boundary to other tasks.
 
 mod alarm;
+mod apply_queue;
 mod facts;
 mod followers;
 mod group;

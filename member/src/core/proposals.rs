@@ -150,6 +150,11 @@ impl Proposals {
         Ok(dropped)
     }
 
+    /// Whether the request with this id came from a client of this member.
+    pub(super) fn is_from_client(&self, id: u64) -> bool {
+        matches!(self.waiters.get(&id), Some((Waiter::Client(_), _)))
+    }
+
     pub(super) fn take(&mut self, id: u64) -> Option<(Waiter, Timing)> {
         self.waiters.remove(&id)
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use trilith_engine::Root;
+use trilith_engine::{Root, View};
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{
@@ -21,7 +21,7 @@ use crate::metrics::Stopwatch;
 use crate::reply::{Body, Reply, put_embedded};
 use crate::runtime::Runtime;
 use crate::status::{self, Status};
-use crate::{blocking, slow, trace};
+use crate::{blocking, cold, slow, trace};
 
 /// The step of a read trace in which the store is read.
 const READ_STORE: &str = "range keys from the store";
@@ -57,12 +57,13 @@ async fn read(handle: &Handle, request: &RangeRequest) -> Result<Body, Status> {
     let root = handle.root();
     permit::range(&handle.guard(&root)?, request)?;
     let header = header(handle, &root);
-    let mut budget = Budget::INLINE;
-    let small =
-        Reply::try_build(REPLY_BYTES, |buf| range::range(root.view(), request, header, &mut budget, buf));
-    match small {
-        Err(ReadError::OverBudget) => {}
-        done => return Ok(done?.into()),
+    let small = |view: View<'_>| {
+        let mut budget = Budget::INLINE;
+        Reply::try_build(REPLY_BYTES, |buf| range::range(view, request, header, &mut budget, buf))
+    };
+    match cold::try_read(handle.runtime(), &root, small).await {
+        None | Some(Err(ReadError::OverBudget)) => {}
+        Some(done) => return Ok(done?.into()),
     }
     let request = request.clone();
     blocking::read(handle.runtime(), move || Ok(list::answer(root, request, header)?)).await
@@ -122,27 +123,27 @@ async fn serve_read_only_txn(handle: &Handle, request: &TxnRequest) -> Result<Re
     permit::txn(root.view(), &handle.guard(&root)?, request)?;
     let header = header(handle, &root);
     let metrics = Arc::clone(handle.metrics());
-    let run = move |request: &TxnRequest, budget: Budget| -> Result<Reply, TxnError> {
+    let run = move |view: View<'_>, request: &TxnRequest, budget: Budget| -> Result<Reply, TxnError> {
         let mut execution = Execution::new(budget, true);
-        let reply = read_txn(&root, request, header, &mut execution)?;
+        let reply = read_txn(view, request, header, &mut execution)?;
         metrics.count_ops(&execution.ops);
         Ok(reply)
     };
-    match run(request, Budget::INLINE) {
-        Err(TxnError::Read(ReadError::OverBudget)) => {}
-        done => return Ok(done?),
+    match cold::try_read(handle.runtime(), &root, |view| run(view, request, Budget::INLINE)).await {
+        None | Some(Err(TxnError::Read(ReadError::OverBudget))) => {}
+        Some(done) => return Ok(done?),
     }
     let request = request.clone();
-    blocking::read(handle.runtime(), move || Ok(run(&request, Budget::UNLIMITED)?)).await
+    blocking::read(handle.runtime(), move || Ok(run(root.view().scanning(), &request, Budget::UNLIMITED)?))
+        .await
 }
 
 fn read_txn(
-    root: &Root,
+    view: View<'_>,
     request: &TxnRequest,
     header: ResponseHeader,
     execution: &mut Execution,
 ) -> Result<Reply, TxnError> {
-    let view = root.view();
     let path = txn::decide(view, request, &mut execution.budget)?;
     txn::check(view, request, &path)?;
     Reply::try_build(REPLY_BYTES, |buf| {
@@ -160,8 +161,8 @@ enum Submission<Proposal, Alarm> {
     Refused(Status),
 }
 
-/// Proposes a command at the call, before the future is first polled. As in etcd, an exceeded quota takes precedence
-/// over an error in `checked`.
+/// Proposes a command at the call, before the future is first polled, unless it needs pages from the disk. As in etcd,
+/// an exceeded quota takes precedence over an error in `checked`.
 fn propose(
     handle: &Handle,
     checked: Result<(), Status>,
@@ -306,7 +307,7 @@ impl RangeStream {
     }
 
     fn chunk(&mut self, start: &[u8]) -> Result<Reply, ReadError> {
-        let view = self.root.view();
+        let view = self.root.view().scanning();
         if self.request.count_only {
             let count = range::count_from(view, &self.request, start, self.revision)?;
             return Ok(stream_reply(&range::last_chunk(&self.header, &[], false, count)));
@@ -347,7 +348,7 @@ impl RangeStream {
         let mut kvs = BytesMut::with_capacity(REPLY_BYTES);
         let keys = self.chunk_keys;
         for pair in found.by_ref().take(keys) {
-            range::put_sorted_pair(self.root.view(), &self.request, &pair, &mut kvs)?;
+            range::put_sorted_pair(self.root.view().scanning(), &self.request, &pair, &mut kvs)?;
             if kvs.len() >= self.chunk_bytes.saturating_mul(2) {
                 break;
             }

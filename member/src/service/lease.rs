@@ -9,6 +9,7 @@ use trilith_proto::etcdserverpb::{
 
 use crate::apply::command::Command;
 use crate::apply::quota;
+use crate::cold;
 use crate::core::Handle;
 use crate::reply::Reply;
 use crate::status::Status;
@@ -43,7 +44,8 @@ pub async fn keep_alive(handle: &Handle, request: LeaseKeepAliveRequest) -> Resu
     handle.require_user()?;
     if handle.auth_enabled() {
         let root = handle.root();
-        handle.guard(&root)?.write_attached(root.view(), request.id)?;
+        let guard = handle.guard(&root)?;
+        cold::read(handle.runtime(), root, move |view| guard.write_attached(view, request.id)).await?;
     }
     let ttl = handle.keep_alive(request.id).await?;
     Ok(Reply::of(&LeaseKeepAliveResponse { header, id: request.id, ttl }))
@@ -75,7 +77,11 @@ pub async fn leases(handle: &Handle, _: LeaseLeasesRequest) -> Result<Reply, Sta
         handle.require_user()?;
         let root = handle.root();
         let guard = handle.guard(&root)?;
-        leases.iter().try_for_each(|lease| guard.read_attached(root.view(), *lease))?;
+        let ids = leases.clone();
+        cold::read(handle.runtime(), root, move |view| {
+            ids.iter().try_for_each(|id| guard.read_attached(view, *id))
+        })
+        .await?;
     }
     let leases = leases.into_iter().map(|id| LeaseStatus { id }).collect();
     Ok(Reply::of(&LeaseLeasesResponse { header: header(handle), leases }))

@@ -76,7 +76,7 @@ pub async fn hash(handle: &Handle, _: HashRequest) -> Result<Reply, Status> {
     let root = handle.root();
     let header = Some(handle.header(root.view().revision(), root.applied().1));
     let _timer = handle.metrics().hashes.start_timer();
-    let hash = blocking::run(handle.runtime(), move || Ok(root.view().hash()?)).await?;
+    let hash = blocking::run(handle.runtime(), move || Ok(root.view().scanning().hash()?)).await?;
     Ok(Reply::of(&HashResponse { header, hash }))
 }
 
@@ -87,6 +87,7 @@ pub async fn hash_kv(handle: &Handle, request: HashKvRequest) -> Result<Reply, S
     let header = Some(handle.header(root.view().revision(), root.applied().1));
     let _timer = handle.metrics().revision_hashes.start_timer();
     let (hash, compact_revision, hash_revision) =
-        blocking::run(handle.runtime(), move || Ok(root.view().hash_kv(request.revision)?)).await?;
+        blocking::run(handle.runtime(), move || Ok(root.view().scanning().hash_kv(request.revision)?))
+            .await?;
     Ok(Reply::of(&HashKvResponse { header, hash, compact_revision, hash_revision }))
 }

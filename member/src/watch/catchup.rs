@@ -85,12 +85,12 @@ impl Round {
     }
 
     /// Runs the round, from the oldest revision that a watcher needs.
-    pub(super) fn run(self, history: &impl History) -> Result<RoundResult, StoreError> {
+    pub(super) fn run(&self, history: &impl History) -> Result<RoundResult, StoreError> {
         trilith_failpoint::hit("beforeSyncWatchers");
         let mut result = RoundResult::default();
         let compact_revision = history.compact_revision();
         let (compacted, watchers): (Vec<_>, Vec<_>) =
-            self.watchers.into_iter().partition(|watcher| watcher.next < compact_revision);
+            self.watchers.iter().partition(|watcher| watcher.next < compact_revision);
         for watcher in compacted {
             result.advances.push(watcher.advance(None, Some(Payload::Compacted { compact_revision })));
         }
@@ -118,7 +118,7 @@ fn payload(revision: i64, changes: Vec<Change>) -> Option<Payload> {
 /// Returns the changes for each watcher, and the last revision that was read completely.
 fn read(
     history: &impl History,
-    watchers: &[RoundWatcher],
+    watchers: &[&RoundWatcher],
     from: i64,
     to: i64,
 ) -> Result<(Vec<Vec<Change>>, i64), StoreError> {

@@ -6,7 +6,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
-use trilith_engine::{Change, KeyRange, Root, StoreError};
+use trilith_engine::{Change, KeyRange, Root, StoreError, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use trilith_proto::mvccpb::KeyValue;
 
@@ -60,8 +60,16 @@ impl Encoder {
         Reply::of(&WatchResponse { canceled: true, ..self.response(watch_id, revision) })
     }
 
-    /// Encodes a delivery as one response, or as several fragments.
+    /// Encodes a delivery as one response, or as several fragments. Blocks while it reads previous pairs.
     pub fn delivery(&self, delivery: &Delivery, root: &Root) -> Result<Vec<Reply>, StoreError> {
+        self.delivery_from(delivery, root.view())
+    }
+
+    pub(super) fn delivery_from(
+        &self,
+        delivery: &Delivery,
+        view: View<'_>,
+    ) -> Result<Vec<Reply>, StoreError> {
         let id = delivery.watch_id;
         let response = match &delivery.payload {
             Payload::Progress { revision } => self.response(id, *revision),
@@ -71,7 +79,7 @@ impl Encoder {
             Payload::Changes { revision, changes } => {
                 let mut events = Vec::with_capacity(changes.len());
                 for change in changes {
-                    let prev_kv = if delivery.prev_kv { previous(root, change)? } else { None };
+                    let prev_kv = if delivery.prev_kv { previous(view, change)? } else { None };
                     events.push(Event { change, prev_kv });
                 }
                 let head = self.response(id, *revision);
@@ -176,14 +184,13 @@ fn bytes_field_len(len: usize) -> usize {
 }
 
 /// The previous pair of a changed key. None if the change created the key, or if the previous revision was compacted.
-fn previous(root: &Root, change: &Change) -> Result<Option<Bytes>, StoreError> {
+pub(super) fn previous(view: View<'_>, change: &Change) -> Result<Option<Bytes>, StoreError> {
     if !change.deleted {
         let created = KeyValue::decode(&change.kv[..]).is_ok_and(|kv| kv.create_revision == kv.mod_revision);
         if created {
             return Ok(None);
         }
     }
-    let view = root.view();
     let range = KeyRange { start: &change.key, end: None };
     let before = match view.keys(range, change.revision.main - 1) {
         Ok(mut keys) => keys.next().transpose()?,

@@ -25,6 +25,8 @@ use trilith_engine::{Change, Reader, Root, StoreError};
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 
 use crate::blocking;
+use crate::cold::{self, Misses};
+use crate::reply::Reply;
 use crate::runtime::Runtime;
 use catchup::{Round, RoundResult};
 use state::{State, Work};
@@ -71,6 +73,41 @@ impl Hub {
         Stream { hub: self.clone(), key, long_round: None, owes_progress: false }
     }
 
+    /// Loads the previous pairs that these deliveries need concurrently. [`Hub::encode`] would load one at a time.
+    pub async fn load_previous(&self, deliveries: &[Delivery], root: &Root) -> Result<(), StoreError> {
+        if !root.view().may_be_cold() {
+            return Ok(());
+        }
+        let mut pending: Vec<&Change> = Vec::new();
+        for delivery in deliveries {
+            if let Delivery { prev_kv: true, payload: Payload::Changes { changes, .. }, .. } = delivery {
+                pending.extend(changes);
+            }
+        }
+        let find = |misses: &mut Misses| {
+            let view = root.view().nonblocking();
+            pending
+                .retain(|change| misses.is_full() || misses.record(encode::previous(view, change)).is_none());
+        };
+        Misses::default().load(self.runtime, find).await
+    }
+
+    /// Like [`Encoder::delivery`], but never blocks the thread.
+    pub async fn encode(
+        &self,
+        encoder: &Encoder,
+        delivery: &Delivery,
+        root: &Root,
+    ) -> Result<Vec<Reply>, StoreError> {
+        if let Some(replies) =
+            cold::try_read(self.runtime, root, |view| encoder.delivery_from(delivery, view)).await
+        {
+            return replies;
+        }
+        let (encoder, delivery, root) = (encoder.clone(), delivery.clone(), root.clone());
+        read_blocking(self.runtime, move || encoder.delivery(&delivery, &root)).await
+    }
+
     /// The numbers of streams, watchers and queued changes.
     pub fn counts(&self) -> Counts {
         self.lock().counts()
@@ -86,7 +123,7 @@ impl Hub {
 pub struct Stream {
     hub: Arc<Hub>,
     key: u64,
-    /// A long round of catching up, which runs on a thread that may block, so that it does not delay other streams.
+    /// A round of catching up that waits for the disk or runs on another thread, so that it delays no other stream.
     long_round: Option<LongRound>,
     /// A progress response for the whole stream is queued.
     owes_progress: bool,
@@ -94,9 +131,21 @@ pub struct Stream {
 
 type LongRound = Pin<Box<dyn Future<Output = Result<RoundResult, StoreError>> + Send>>;
 
-/// Runs a round of catching up on a thread that may block.
+/// Runs a round of catching up that is long or needs pages from the disk.
 async fn run_long_round(runtime: &dyn Runtime, round: Round, root: Root) -> Result<RoundResult, StoreError> {
-    blocking::read(runtime, move || Ok(round.run(&root.view())))
+    if round.is_short(root.view().revision())
+        && let Some(result) = cold::try_read(runtime, &root, |view| round.run(&view)).await
+    {
+        return result;
+    }
+    read_blocking(runtime, move || round.run(&root.view().scanning())).await
+}
+
+async fn read_blocking<T: Send + 'static>(
+    runtime: &dyn Runtime,
+    read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, StoreError> {
+    blocking::read(runtime, move || Ok(read()))
         .await
         .map_err(|error| StoreError::Inconsistent(error.to_string()))?
 }
@@ -152,8 +201,10 @@ impl Stream {
             };
             let root = self.hub.reader.root();
             if round.is_short(root.view().revision()) {
-                let result = round.run(&root.view())?;
-                return Poll::Ready(Ok(self.hub.lock().finish_round(self.key, result)));
+                match round.run(&root.view().nonblocking()) {
+                    Err(StoreError::NotCached(_)) => {}
+                    result => return Poll::Ready(Ok(self.hub.lock().finish_round(self.key, result?))),
+                }
             }
             self.long_round = Some(Box::pin(run_long_round(self.hub.runtime, round, root)));
         }

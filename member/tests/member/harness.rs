@@ -52,7 +52,6 @@ impl Runtime for EnteredRuntime {
 
 pub(crate) fn config(disk: &SimDisk) -> Config {
     Config {
-        map: false,
         wal_segment_bytes: 256 << 10,
         checkpoint_log_bytes: 256 << 10,
         checkpoint_interval: Duration::from_secs(5),

@@ -10,6 +10,7 @@ mod messages;
 
 mod alarms;
 mod auth;
+mod cold;
 mod compaction;
 mod crash;
 mod damage;

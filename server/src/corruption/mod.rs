@@ -149,7 +149,8 @@ async fn check_all(handle: &Handle, dialer: &Connector) -> Result<usize, Status>
 async fn check_compactions(handle: &Handle, dialer: &Connector, checked: &mut i64) -> Result<(), Status> {
     let own = handle.facts().member_id;
     let root = handle.root();
-    let newer: Vec<i64> = root.view().hashed_compactions().into_iter().filter(|at| at > checked).collect();
+    let newer: Vec<i64> =
+        root.view().scanning().hashed_compactions().into_iter().filter(|at| at > checked).collect();
     for revision in newer {
         let kv_hash = hash_at(root.clone(), revision).await?;
         let answers = fetch_peer_hashes(handle, dialer, revision).await?;
@@ -210,7 +211,7 @@ async fn local_state(handle: &Handle) -> Result<LocalState, Status> {
 async fn hash_at(root: Root, revision: i64) -> Result<KvHash, Status> {
     blocking::run(&Tokio, move || {
         let newest = root.view().revision();
-        let (hash, compacted, _) = root.view().hash_kv(revision)?;
+        let (hash, compacted, _) = root.view().scanning().hash_kv(revision)?;
         Ok(KvHash { hash, compacted, newest })
     })
     .await

@@ -58,7 +58,7 @@ impl Sink for Handle {
         let root = self.root();
         let header = Some(self.header(root.view().revision(), root.applied().1));
         Box::pin(blocking::run(&Tokio, move || {
-            let (hash, compact_revision, hash_revision) = root.view().hash_kv(revision)?;
+            let (hash, compact_revision, hash_revision) = root.view().scanning().hash_kv(revision)?;
             Ok(HashKvResponse { header, hash, compact_revision, hash_revision })
         }))
     }

@@ -292,7 +292,7 @@ fn unary_calls_on_one_and_on_several_threads() {
 /// Blocking reads stall the thread that serves calls, and the core never runs.
 #[test]
 fn health_and_metrics_wait_neither_for_calls_nor_for_the_core() {
-    let config = Config { map: false, ..Config::new("data".into(), Arc::new(SimDisk::new()), &Tokio) };
+    let config = Config::new("data".into(), Arc::new(SimDisk::new()), &Tokio);
     let (_core, handle) = Core::open(config).unwrap();
     let pages = Pages::for_monitoring(handle, Arc::default());
     with_routes(pages, OPTIONS, async |address, _| {

@@ -78,9 +78,10 @@ impl Watches {
                     let deliveries = deliveries.map_err(read_failed)?;
                     let encoder = self.encoder(core);
                     let root = stream.root();
+                    self.hub.load_previous(&deliveries, &root).await.map_err(read_failed)?;
                     for delivery in &deliveries {
                         let mut stopwatch = Stopwatch::start();
-                        for reply in encoder.delivery(delivery, &root).map_err(read_failed)? {
+                        for reply in self.hub.encode(&encoder, delivery, &root).await.map_err(read_failed)? {
                             blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
                             if replies.send(reply).await.is_err() {
                                 return Ok(());

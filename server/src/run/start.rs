@@ -12,7 +12,7 @@ use tokio::task::LocalSet;
 use trilith_member::config::{Config as MemberConfig, Join, Peer};
 use trilith_member::core::Core;
 use trilith_member::url::Url;
-use trilith_wal::Wal;
+use trilith_wal::{IoChoice, Wal};
 
 use super::serve::serve;
 use super::signals::{log_shutdown, shutdown_signal};
@@ -23,7 +23,7 @@ use crate::peer::{self, Transport};
 use crate::ports::Ports;
 use crate::runtime::lower_thread_priority;
 use crate::tracing::Exporter;
-use crate::{auth, corruption, debug, tls};
+use crate::{auth, corruption, debug, page_loads, tls};
 
 /// How long the process waits for its threads at the end.
 const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,6 +43,9 @@ pub(super) fn run_member(mut config: Config) -> Result<Option<Signal>, String> {
     data_dir::create(&config.member.data_dir)?;
     if let Some(dir) = &config.member.wal_dir {
         data_dir::create(dir)?;
+    }
+    if config.member.wal_io == IoChoice::Sync {
+        page_loads::disable_io_uring();
     }
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()

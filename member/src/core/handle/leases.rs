@@ -10,10 +10,10 @@ use trilith_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
 use super::Handle;
 use crate::answers::respond;
 use crate::apply::command::Command;
-use crate::blocking;
 use crate::core::leases::{LeaseCall, LeaseTtl};
 use crate::lease::Renewal;
 use crate::status::{self, Status};
+use crate::{blocking, cold};
 
 impl Handle {
     /// A positive id for a lease whose client did not choose one.
@@ -88,7 +88,10 @@ impl Handle {
         if !self.is_primary() {
             return Err(status::LEADER_CHANGED);
         }
-        let keys = if keys { self.root().view().lease_keys(id)? } else { Vec::new() };
+        let keys = match keys {
+            true => cold::read(self.runtime(), self.root(), move |view| view.lease_keys(id)).await?,
+            false => Vec::new(),
+        };
         Ok(Some(LeaseTtl { header: None, id, ttl, granted_ttl, keys }))
     }
 

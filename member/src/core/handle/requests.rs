@@ -10,6 +10,7 @@ use trilith_proto::raftpb;
 use super::Handle;
 use crate::apply::Answer;
 use crate::apply::command::{self, Command};
+use crate::apply::prefetch::Prefetch;
 use crate::auth::Identity;
 use crate::blocking;
 use crate::core::alarm;
@@ -18,6 +19,7 @@ use crate::core::peers::PeerEvent;
 use crate::core::reads::ReadRequest;
 use crate::core::transfers::Transfer;
 use crate::metrics::Stopwatch;
+use crate::runtime::timeout;
 use crate::status::{self, Code, Status};
 use crate::upkeep::install::ReceivedSnapshot;
 use crate::upkeep::pressure::needs_space;
@@ -28,8 +30,18 @@ const MAX_UNAPPLIED_ENTRIES: u64 = 5000;
 /// The rejection of a request that exceeds the quota. It completes once the NOSPACE alarm is raised.
 pub type OverQuota = Pin<Box<dyn Future<Output = Status> + Send>>;
 
+/// A proposal that has passed the checks.
+enum Submitted {
+    /// The core has it.
+    Queued(oneshot::Receiver<Answer>),
+    /// The future loads its pages, passes it to the core, and yields the response.
+    Cold(Pin<Box<dyn Future<Output = Answer> + Send>>),
+}
+
 impl Handle {
     /// Proposes a command and waits until this member has applied it. Returns the encoded response with its header.
+    ///
+    /// Pages that the command needs are loaded first. Once in the log, it would delay all later entries.
     ///
     /// Dropping the future cancels the request, unless it is already in the log.
     pub fn propose(&self, command: &Command) -> impl Future<Output = Answer> + Send + use<> {
@@ -38,7 +50,8 @@ impl Handle {
         async move {
             let answer = match submitted {
                 // The core drops a responder only when it stops.
-                Ok(response) => response.await.unwrap_or(Err(status::STOPPED)),
+                Ok(Submitted::Queued(response)) => response.await.unwrap_or(Err(status::STOPPED)),
+                Ok(Submitted::Cold(response)) => response.await,
                 Err(rejection) => Err(rejection),
             };
             metrics.observe_proposal(kind, &answer, stopwatch.lap());
@@ -46,7 +59,7 @@ impl Handle {
         }
     }
 
-    fn submit(&self, command: &Command, stopwatch: Stopwatch) -> Result<oneshot::Receiver<Answer>, Status> {
+    fn submit(&self, command: &Command, stopwatch: Stopwatch) -> Result<Submitted, Status> {
         if self.shared.facts.unapplied_entries() > MAX_UNAPPLIED_ENTRIES {
             return Err(status::TOO_MANY_REQUESTS);
         }
@@ -65,8 +78,23 @@ impl Handle {
         }
         let (responder, response) = oneshot::channel();
         let proposal = Proposal { id, data, started: self.now(), stopwatch, responder };
-        self.shared.inbox.push(|input| input.proposals.push(proposal))?;
-        Ok(response)
+        let (root, mut prefetch) = (self.root(), Prefetch::with_responses());
+        if root.view().may_be_cold() {
+            prefetch.add(root.view(), command);
+        }
+        if prefetch.misses().is_empty() {
+            self.shared.inbox.push(|input| input.proposals.push(proposal))?;
+            return Ok(Submitted::Queued(response));
+        }
+        let shared = Arc::clone(&self.shared);
+        Ok(Submitted::Cold(Box::pin(async move {
+            let loaded = prefetch.load(shared.runtime, shared.reader.clone());
+            let loaded = timeout(shared.runtime, shared.limits.request_timeout, loaded).await;
+            // Applying the command to a damaged page would stop the member. The core logs the damage.
+            loaded.ok_or(status::TIMEOUT)?.map_err(|_| status::CORRUPT)?;
+            shared.inbox.push(|input| input.proposals.push(proposal))?;
+            response.await.unwrap_or(Err(status::STOPPED))
+        })))
     }
 
     /// Proposes a conf change under a new request id, and waits until it is applied or rejected.
@@ -189,7 +217,7 @@ mod tests {
     #[test]
     fn z2_requests_are_refused_while_too_many_entries_wait_to_be_applied() {
         let disk = Arc::new(trilith_disk::sim::SimDisk::new());
-        let config = Config { map: false, ..Config::new("data".into(), disk, &crate::runtime::Inline) };
+        let config = Config::new("data".into(), disk, &crate::runtime::Inline);
         let (_core, handle) = Core::open(config).unwrap();
         let put = Command::Put(trilith_proto::etcdserverpb::PutRequest::default());
         for (commit, refused) in [(5001, None), (5002, Some(status::TOO_MANY_REQUESTS))] {

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use trilith_engine::{Change, Store, StoreError};
 use trilith_proto::etcdserverpb::{AlarmType, EmptyResponse};
-use trilith_proto::raftpb::ConfChange;
+use trilith_proto::raftpb::{ConfChange, Message, MessageType};
 use trilith_raft::{Body, Committed};
 
 use super::Core;
@@ -17,6 +17,7 @@ use crate::apply::conf_change::conf_change;
 use crate::apply::{self, Applied, ApplyError, Context, members};
 use crate::auth::Identity;
 use crate::config::Config;
+use crate::core::apply_queue::ApplyQueue;
 use crate::core::peers::Membership;
 use crate::core::proposals::Waiter;
 use crate::error::Fatal;
@@ -53,9 +54,20 @@ impl AppliedState {
 }
 
 impl Core {
-    /// Whether the last step has left committed entries to the next one.
+    /// Whether the last step has left committed entries to the next one, other than those that wait for the disk.
     pub fn has_more_to_apply(&self) -> bool {
-        !self.raft_output.committed.is_empty() && !self.upkeep.installer.is_replacing()
+        (self.apply_queue.has_work() || !self.raft_output.committed.is_empty())
+            && !self.upkeep.installer.is_replacing()
+    }
+
+    /// Whether the entries that wait for the disk hold too much memory.
+    fn is_apply_queue_full(&self) -> bool {
+        self.apply_queue.is_loading() && self.apply_queue.bytes() > self.config.raft_tail_bytes
+    }
+
+    /// Whether to drop a message because entries arrive faster than their pages. The leader sends them again.
+    pub(super) fn has_no_room_for(&self, message: &Message) -> bool {
+        self.is_apply_queue_full() && message.r#type() == MessageType::MsgApp && !message.entries.is_empty()
     }
 
     fn has_answered_enough(&self) -> bool {
@@ -66,23 +78,33 @@ impl Core {
         if self.upkeep.installer.is_replacing() || self.has_answered_enough() {
             return Ok(());
         }
-        if !self.raft_output.committed.is_empty() {
-            let mut committed = std::mem::take(&mut self.raft_output.committed);
-            let mut entries = committed.drain(..);
-            self.apply_batch(&mut entries)?;
-            let remaining: Vec<_> = entries.collect();
-            committed.extend(remaining);
-            self.raft_output.committed = committed;
+        self.apply_queue.append(&mut self.raft_output.committed);
+        while self.release_entries() && !self.has_answered_enough() {
+            self.apply_batch()?;
         }
         self.answers.send_all();
         Ok(())
     }
 
-    /// Applies and publishes entries until they run out or the step has answered enough.
-    fn apply_batch(&mut self, entries: impl Iterator<Item = Committed>) -> Result<(), Fatal> {
+    /// Decides which entries may be applied now. Returns whether there are any.
+    fn release_entries(&mut self) -> bool {
+        let view = self.store.view();
+        // Forwarded proposals are not sent again, so a leader bounds its queue by blocking instead of dropping them.
+        let must_block = self.is_closing || (self.is_apply_queue_full() && self.leadership.is_primary());
+        if !must_block && (view.may_be_cold() || self.apply_queue.is_loading()) {
+            self.apply_queue.release_cached(view, &self.proposals, &self.shared);
+        } else {
+            self.apply_queue.release_all();
+        }
+        self.apply_queue.has_released()
+    }
+
+    /// Applies and publishes released entries until they run out or the step has answered enough.
+    fn apply_batch(&mut self) -> Result<(), Fatal> {
         self.latency.begin_batch();
         let (mut unpublished_index, mut unpublished_bytes) = (None, 0);
-        for entry in entries {
+        let was_cold = self.store.view().may_be_cold();
+        while let Some(entry) = self.apply_queue.pop() {
             let (applied, _) = self.store.applied();
             let (index, term) = (entry.index, entry.term);
             if index <= applied {
@@ -97,6 +119,9 @@ impl Core {
             if unpublished_bytes >= MAX_UNPUBLISHED_BYTES {
                 (unpublished_index, unpublished_bytes) = (None, 0);
                 self.publish_applied(index);
+            }
+            if !was_cold && self.store.view().may_be_cold() {
+                self.apply_queue.hold_all();
             }
             if self.has_answered_enough() {
                 break;
@@ -241,7 +266,13 @@ impl Core {
     pub(super) fn advance_installation(&mut self) -> Result<bool, Fatal> {
         let store_is_busy = self.upkeep.has_store_job();
         let installer = &mut self.upkeep.installer;
-        match installer.advance(&mut self.node, &mut self.raft_output, store_is_busy, &self.config)? {
+        let progress =
+            installer.advance(&mut self.node, &mut self.raft_output, store_is_busy, &self.config)?;
+        if installer.is_replacing() {
+            // The snapshot covers these entries. Later ones stay in raft's output until the store is replaced.
+            self.apply_queue = ApplyQueue::default();
+        }
+        match progress {
             Progress::Waiting => return Ok(false),
             Progress::Advanced => {}
             Progress::Ready { index, store } => self.replace_store(index, *store)?,
@@ -336,7 +367,7 @@ mod tests {
     fn i3_an_unknown_entry_stops_the_member_with_its_index() {
         for (data, cause) in [(&[0xe2, 0xea, 0x04, 0x00][..], "[9900]"), (&[0x22, 0x7f], "does not decode")] {
             let disk = Arc::new(SimDisk::new());
-            let config = Config { map: false, ..Config::new("data".into(), disk, &crate::runtime::Inline) };
+            let config = Config::new("data".into(), disk, &crate::runtime::Inline);
             let (mut core, handle) = Core::open(config).unwrap();
             core.step(Duration::ZERO).unwrap();
             let applied = handle.facts().applied;

@@ -20,6 +20,7 @@ use trilith_wal::WalError;
 
 use self::commit::{AppliedState, load_leases};
 use super::alarm::PendingAlarms;
+use super::apply_queue::ApplyQueue;
 use super::facts::Facts;
 use super::followers::FollowerLag;
 use super::group::Group;
@@ -56,6 +57,7 @@ pub struct Core {
     shared: Arc<Shared>,
     config: Config,
     now: Duration,
+    is_closing: bool,
 
     // Derived from the store, and reloaded when a snapshot replaces it.
     state: AppliedState,
@@ -64,6 +66,7 @@ pub struct Core {
 
     // Requests in progress.
     proposals: Proposals,
+    apply_queue: ApplyQueue,
     reads: Reads,
     transfers: Transfers,
     lease_calls: LeaseCalls,
@@ -101,10 +104,12 @@ impl Core {
         shared.set_auth(auth.switch());
         let mut core = Core {
             now: Duration::ZERO,
+            is_closing: false,
             group: Group { own_id: ids.member_id, conf_state: members::conf_state(store.view())? },
             version: ClusterVersion::load(store.view(), config.downgrade_check_interval)?,
             state: AppliedState { auth, alarms: Alarms::restore(store.view())?, unpublished: Vec::new() },
             proposals: Proposals::default(),
+            apply_queue: ApplyQueue::default(),
             reads: Reads::default(),
             transfers: Transfers::default(),
             lease_calls: LeaseCalls::default(),
@@ -210,6 +215,7 @@ impl Core {
     fn handle_peer_event(&mut self, event: PeerEvent) -> Result<(), Fatal> {
         match event {
             PeerEvent::Message(message) if self.upkeep.installer.is_premature(&message, &self.node) => {}
+            PeerEvent::Message(message) if self.has_no_room_for(&message) => {}
             PeerEvent::Message(message) => self.peers.deliver(self.now, message, &mut self.node)?,
             PeerEvent::Unreachable(id) => self.node.report_unreachable(id),
             PeerEvent::SnapshotSent { to, delivered } => {
@@ -361,6 +367,7 @@ impl Core {
     /// on a full disk are never acknowledged.
     pub fn close(&mut self, now: Duration) -> Result<(), Fatal> {
         self.shared.close();
+        self.is_closing = true;
         self.step(now)?;
         self.flush()?;
         self.step(now)?;

@@ -1,0 +1,151 @@
+//! Loads the pages that commands will read when they are applied, so that the writer does not wait for the disk.
+//!
+//! This is only a prediction, and changes no result: the writer itself reads any page that is still missing.
+
+use trilith_engine::{KeyRange, Reader, StoreError, TreeId, View};
+use trilith_proto::etcdserverpb::compare::CompareTarget;
+use trilith_proto::etcdserverpb::request_op::Request as Op;
+use trilith_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
+
+use super::command::Command;
+use super::range::key_range;
+use crate::cold::Misses;
+use crate::runtime::Runtime;
+
+/// The keys of intervals and leases that are visited for one command. It bounds the time of a search.
+const MAX_LISTED_KEYS: usize = 512;
+
+/// Commands that need pages from the disk.
+#[derive(Debug)]
+pub(crate) struct Prefetch {
+    commands: Vec<Command>,
+    misses: Misses,
+    /// Whether this member builds the responses. If not, it skips the ranges of transactions.
+    needs_response: bool,
+}
+
+impl Prefetch {
+    /// For commands of this member's clients.
+    pub(crate) fn with_responses() -> Prefetch {
+        Prefetch { commands: Vec::new(), misses: Misses::default(), needs_response: true }
+    }
+
+    /// For commands for which no client of this member waits.
+    pub(crate) fn without_responses() -> Prefetch {
+        Prefetch { needs_response: false, ..Prefetch::with_responses() }
+    }
+
+    /// Adds a command, unless its pages are all cached.
+    pub(crate) fn add(&mut self, view: View<'_>, command: &Command) {
+        if find_misses(view, command, self.needs_response, &mut self.misses) {
+            self.commands.push(command.clone());
+        }
+    }
+
+    pub(crate) fn misses(&self) -> &Misses {
+        &self.misses
+    }
+
+    /// Loads the pages concurrently, one level of the trees at a time. Fails if a page is damaged.
+    pub(crate) async fn load(self, runtime: &dyn Runtime, reader: Reader) -> Result<(), StoreError> {
+        let Prefetch { mut commands, misses, needs_response } = self;
+        let find_more = |misses: &mut Misses| {
+            let root = reader.root();
+            commands.retain(|command| {
+                misses.is_full() || find_misses(root.view(), command, needs_response, misses)
+            });
+        };
+        misses.load(runtime, find_more).await
+    }
+}
+
+/// Records the first missing page for each key of a command. Returns whether there was any.
+fn find_misses(view: View<'_>, command: &Command, needs_response: bool, misses: &mut Misses) -> bool {
+    let before = misses.pages();
+    let mut search = Search { view: view.nonblocking(), needs_response, keys_left: MAX_LISTED_KEYS, misses };
+    match command {
+        Command::Put(put) => search.put(put),
+        Command::DeleteRange(delete) => search.delete(delete),
+        Command::Txn(txn) => search.txn(txn),
+        Command::LeaseGrant(grant) => search.lease(grant.id),
+        Command::LeaseRevoke(revoke) => {
+            search.lease(revoke.id);
+            search.lease_keys(revoke.id);
+        }
+        _ => {}
+    }
+    misses.pages() > before
+}
+
+struct Search<'a> {
+    view: View<'a>,
+    needs_response: bool,
+    keys_left: usize,
+    misses: &'a mut Misses,
+}
+
+impl Search<'_> {
+    fn put(&mut self, put: &PutRequest) {
+        if put.lease != 0 {
+            self.lease(put.lease);
+        }
+        self.key(&put.key, put.lease, put.prev_kv || put.ignore_value || put.ignore_lease);
+    }
+
+    fn delete(&mut self, delete: &DeleteRangeRequest) {
+        self.interval(key_range(&delete.key, &delete.range_end), usize::MAX, delete.prev_kv);
+    }
+
+    /// Visits both branches, because earlier entries may still change the outcome. The decoder bounds the recursion.
+    fn txn(&mut self, txn: &TxnRequest) {
+        for compare in &txn.compare {
+            let by_value = compare.target == CompareTarget::Value as i32;
+            self.interval(key_range(&compare.key, &compare.range_end), usize::MAX, by_value);
+        }
+        for op in txn.success.iter().chain(&txn.failure) {
+            match &op.request {
+                Some(Op::RequestPut(put)) => self.put(put),
+                Some(Op::RequestDeleteRange(delete)) => self.delete(delete),
+                Some(Op::RequestTxn(nested)) => self.txn(nested),
+                Some(Op::RequestRange(range)) if self.needs_response => {
+                    let limit = if range.count_only { 1 } else { super::range::limit_of(range) };
+                    let with_values = !range.count_only && !range.keys_only;
+                    self.interval(key_range(&range.key, &range.range_end), limit, with_values);
+                }
+                Some(Op::RequestRange(_)) | None => {}
+            }
+        }
+    }
+
+    fn key(&mut self, key: &[u8], lease: i64, with_value: bool) {
+        self.misses.record(self.view.prepare_write(key, lease, with_value));
+    }
+
+    fn interval(&mut self, range: KeyRange<'_>, limit: usize, with_values: bool) {
+        if range.end.is_none() {
+            return self.key(range.start, 0, with_values);
+        }
+        let Some(keys) = self.misses.record(self.view.keys(range, 0)) else { return };
+        for meta in keys.take(limit.min(self.keys_left)) {
+            let Some(meta) = self.misses.record(meta) else { return };
+            self.keys_left -= 1;
+            self.key(&meta.key, 0, with_values);
+        }
+    }
+
+    fn lease(&mut self, id: i64) {
+        self.misses.record(self.view.get(TreeId::Lease, &id.to_be_bytes()));
+    }
+
+    fn lease_keys(&mut self, id: i64) {
+        let prefix = id.to_be_bytes();
+        let Some(mut cursor) = self.misses.record(self.view.seek(TreeId::LeaseKey, &prefix)) else { return };
+        for _ in 0..self.keys_left {
+            let Some(key) = cursor.key().and_then(|entry| entry.strip_prefix(&prefix)) else { return };
+            self.key(key, 0, false);
+            if self.misses.record(cursor.next()).is_none() {
+                return;
+            }
+        }
+    }
+}

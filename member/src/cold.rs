@@ -1,0 +1,115 @@
+//! Reads the store without blocking the thread on the disk.
+//!
+//! A read runs on a non-blocking view, which reports the first page that is not cached. The caller awaits that page
+//! and starts over. Attempts are bounded, because each repeats the work of the last, and a small cache may evict a
+//! page before it is used.
+
+use trilith_engine::{Miss, Root, StoreError, View};
+
+use crate::blocking;
+use crate::runtime::{PageLoad, Runtime};
+use crate::status::Status;
+
+/// Enough for a key whose paths in the index and in the history are both entirely cold.
+const MAX_ATTEMPTS: usize = 16;
+/// A search for pages to load concurrently ends after this many.
+const MAX_CONCURRENT_MISSES: usize = 256;
+
+/// An error that may wrap one of the store.
+pub(crate) trait ReadFailure: From<StoreError> {
+    fn into_store_error(self) -> Result<StoreError, Self>;
+}
+
+impl ReadFailure for StoreError {
+    fn into_store_error(self) -> Result<StoreError, Self> {
+        Ok(self)
+    }
+}
+
+/// Runs a read on this thread, and awaits the pages that it misses. None if it misses too many: the caller then
+/// repeats it on a thread that may block.
+pub(crate) async fn try_read<T, E: ReadFailure>(
+    runtime: &dyn Runtime,
+    root: &Root,
+    read: impl Fn(View<'_>) -> Result<T, E>,
+) -> Option<Result<T, E>> {
+    for _ in 0..MAX_ATTEMPTS {
+        let loaded = match read(root.view().nonblocking()).map_err(E::into_store_error) {
+            Ok(output) => return Some(Ok(output)),
+            Err(Ok(StoreError::NotCached(miss))) => PageLoad::start(runtime, *miss),
+            Err(Ok(error)) => return Some(Err(error.into())),
+            Err(Err(error)) => return Some(Err(error)),
+        };
+        if let Err(error) = loaded.await.ok()? {
+            return Some(Err(error.into()));
+        }
+    }
+    None
+}
+
+/// Like [`try_read`], but moves the read to a thread that may block if it misses too many pages.
+pub(crate) async fn read<T: Send + 'static, E: ReadFailure + Into<Status>>(
+    runtime: &dyn Runtime,
+    root: Root,
+    read: impl Fn(View<'_>) -> Result<T, E> + Send + Sync + 'static,
+) -> Result<T, Status> {
+    if let Some(result) = try_read(runtime, &root, &read).await {
+        return result.map_err(E::into);
+    }
+    blocking::read(runtime, move || read(root.view().scanning()).map_err(E::into)).await
+}
+
+/// The pages that independent reads have missed, to be loaded concurrently before the reads are needed.
+#[derive(Debug, Default)]
+pub(crate) struct Misses {
+    pages: Vec<Miss>,
+    damage: Option<StoreError>,
+}
+
+impl Misses {
+    /// Returns the output of a read, or records its miss or the damage that it found. Other errors are left for the
+    /// real read to report.
+    pub(crate) fn record<T>(&mut self, result: Result<T, StoreError>) -> Option<T> {
+        match result {
+            Ok(output) => return Some(output),
+            Err(StoreError::NotCached(miss)) => self.pages.push(*miss),
+            Err(error) if error.damaged_page().is_some() => self.damage = Some(error),
+            Err(_) => {}
+        }
+        None
+    }
+
+    pub(crate) fn pages(&self) -> usize {
+        self.pages.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pages.is_empty() && self.damage.is_none()
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.pages.len() >= MAX_CONCURRENT_MISSES
+    }
+
+    /// Loads the pages, and then those that `find_more` records, until it finds none or the attempts run out. Fails
+    /// if a page is damaged.
+    pub(crate) async fn load(
+        mut self,
+        runtime: &dyn Runtime,
+        mut find_more: impl FnMut(&mut Misses),
+    ) -> Result<(), StoreError> {
+        for _ in 0..MAX_ATTEMPTS {
+            self.pages.sort_unstable_by_key(Miss::offset);
+            self.pages.dedup_by_key(|miss| miss.offset());
+            let loads: Vec<_> = self.pages.drain(..).map(|miss| PageLoad::start(runtime, miss)).collect();
+            for loaded in loads {
+                loaded.await.unwrap_or(Ok(()))?;
+            }
+            find_more(&mut self);
+            if self.pages.is_empty() {
+                break;
+            }
+        }
+        self.damage.map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,287 @@
+//! Requests that need pages from the disk, on real files and with a runtime that holds the reads back.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use trilith_disk::{ReadRequest, RealDisk};
+use trilith_member::config::Config;
+use trilith_member::core::{Core, Handle};
+use trilith_member::runtime::{Inline, PageLoad, Runtime, Task};
+use trilith_member::service::{kv, maintenance};
+use trilith_member::status;
+use trilith_member::watch::Encoder;
+use trilith_proto::etcdserverpb as pb;
+use trilith_testkit::TempDir;
+
+use crate::messages::{decode, get, get_range, inner_range, op_get, op_put, put, text, txn, whole};
+
+const KEYS: usize = 5000;
+const EIO: i32 = 5;
+
+#[derive(Debug, Default)]
+struct HeldLoads(Mutex<Vec<PageLoad>>);
+
+impl Runtime for HeldLoads {
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
+
+    fn spawn(&self, _: Task) {}
+
+    fn timer(&self, after: Duration) -> Task {
+        Inline.timer(after)
+    }
+
+    fn load(&self, load: PageLoad) {
+        self.0.lock().unwrap().push(load);
+    }
+}
+
+struct Member {
+    core: Core,
+    runtime: &'static HeldLoads,
+    dir: TempDir,
+}
+
+fn key(n: usize) -> String {
+    format!("{n:05}{}", "k".repeat(60))
+}
+
+fn value(n: usize) -> String {
+    format!("{n:0300}")
+}
+
+fn poll<F: Future>(call: Pin<&mut F>) -> Poll<F::Output> {
+    call.poll(&mut Context::from_waker(Waker::noop()))
+}
+
+async fn read(handle: &Handle, n: usize) -> Result<String, status::Status> {
+    let response: pb::RangeResponse = decode(whole(kv::range(handle, get(&key(n))).await?));
+    Ok(text(&response.kvs[0].value))
+}
+
+impl Member {
+    fn open(dir: TempDir) -> Member {
+        let runtime: &HeldLoads = Box::leak(Box::default());
+        let base = Config::new(dir.join("data"), Arc::new(RealDisk), runtime);
+        let config = Config { os_cache_bytes: 0, fsync: false, wal_segment_bytes: 4 << 20, ..base };
+        Member { core: Core::open(config).unwrap().0, runtime, dir }
+    }
+
+    /// A ready member whose keys are only on the disk.
+    fn cold() -> (Member, Handle) {
+        let mut member = Member::open(TempDir::new("cold"));
+        let handle = member.ready();
+        let puts: Vec<_> = (0..KEYS).map(|n| kv::put(&handle, put(&key(n), &value(n)))).collect();
+        for call in puts {
+            member.run(call).unwrap();
+        }
+        drop(handle);
+        let checkpoint = member.core.begin_last_checkpoint().unwrap();
+        member.core.finish_job(checkpoint.run()).unwrap();
+        let mut member = member.reopen();
+        let handle = member.ready();
+        (member, handle)
+    }
+
+    /// A member that has begun to replay puts to cold keys, and the revision of the last put.
+    fn replaying() -> (Member, i64) {
+        let (mut member, handle) = Member::cold();
+        for n in (0..KEYS).step_by(10) {
+            member.run(kv::put(&handle, put(&key(n), "new"))).unwrap();
+        }
+        drop(handle);
+        let revision = member.revision();
+        let mut member = member.reopen();
+        member.step();
+        assert!(member.revision() < revision && !member.core.has_more_to_apply());
+        (member, revision)
+    }
+
+    fn reopen(mut self) -> Member {
+        self.core.close(Duration::ZERO).unwrap();
+        drop(self.core);
+        Member::open(self.dir)
+    }
+
+    fn ready(&mut self) -> Handle {
+        let handle = self.core.handle();
+        assert!(self.run(handle.ready()));
+        handle
+    }
+
+    fn revision(&self) -> i64 {
+        self.core.handle().root().view().revision()
+    }
+
+    fn step(&mut self) {
+        self.core.step(Duration::ZERO).unwrap();
+        self.core.flush().unwrap();
+        self.core.step(Duration::ZERO).unwrap();
+    }
+
+    fn take_loads(&self) -> Vec<PageLoad> {
+        std::mem::take(&mut self.runtime.0.lock().unwrap())
+    }
+
+    /// Starts a call that must wait for the disk, and returns its reads.
+    fn hold<F: Future>(&mut self, mut call: Pin<&mut F>) -> Vec<PageLoad> {
+        for _ in 0..2 {
+            assert!(poll(call.as_mut()).is_pending());
+            self.step();
+        }
+        let loads = self.take_loads();
+        assert!(!loads.is_empty());
+        loads
+    }
+
+    /// Runs a call and the reads that it starts.
+    fn run<F: Future>(&mut self, call: F) -> F::Output {
+        let mut call = pin!(call);
+        for _ in 0..1000 {
+            if let Poll::Ready(output) = poll(call.as_mut()) {
+                return output;
+            }
+            self.take_loads().into_iter().for_each(PageLoad::run);
+            self.step();
+        }
+        panic!("the call does not end");
+    }
+
+    /// Runs a call that must wait for the disk, and checks that other requests complete meanwhile.
+    fn overtake<F: Future>(&mut self, call: F) -> F::Output {
+        let (mut call, handle, revision) = (pin!(call), self.core.handle(), self.revision());
+        let held = self.hold(call.as_mut());
+        self.run(kv::put(&handle, put(&key(0), "other"))).unwrap();
+        assert_eq!(self.run(read(&handle, 0)).unwrap(), "other");
+        assert!(poll(call.as_mut()).is_pending());
+        assert_eq!(self.revision(), revision + 1);
+        held.into_iter().for_each(PageLoad::run);
+        self.run(call)
+    }
+
+    fn assert_corrupt(&mut self) {
+        self.step();
+        let reply = self.run(maintenance::alarm(&self.core.handle(), pb::AlarmRequest::default())).unwrap();
+        assert_eq!(decode::<pb::AlarmResponse>(reply).alarms[0].alarm(), pb::AlarmType::Corrupt);
+    }
+}
+
+#[test]
+fn a_read_that_waits_for_the_disk_delays_no_other_request() {
+    let (mut member, handle) = Member::cold();
+    assert_eq!(member.overtake(read(&handle, 1000)).unwrap(), value(1000));
+    assert_eq!(poll(pin!(read(&handle, 1000))), Poll::Ready(Ok(value(1000))), "the pages are cached now");
+
+    // This transaction misses too many pages, and ends on a thread that may block.
+    let gets = (0..40).map(|n| op_get(&key(3000 + n * 50))).collect();
+    let response = decode(member.overtake(kv::txn(&handle, txn(gets, vec![]))).unwrap());
+    for n in 0..40 {
+        assert_eq!(inner_range(&response, n).kvs[0].value, value(3000 + n * 50));
+    }
+
+    let mut request = get_range(&key(2000), &key(2050));
+    request.set_sort_target(pb::range_request::SortTarget::Value);
+    request.set_sort_order(pb::range_request::SortOrder::Descend);
+    let sorted: pb::RangeResponse = decode(whole(member.overtake(kv::range(&handle, request)).unwrap()));
+    assert!(sorted.kvs.iter().map(|kv| text(&kv.value)).eq((2000..2050).rev().map(value)));
+}
+
+#[test]
+fn a_write_that_waits_for_the_disk_delays_no_other_request() {
+    let (mut member, handle) = Member::cold();
+    let request = pb::PutRequest { prev_kv: true, ..put(&key(1000), "new") };
+    let response: pb::PutResponse = decode(member.overtake(kv::put(&handle, request)).unwrap());
+    assert_eq!(response.prev_kv.unwrap().value, value(1000));
+
+    let request = crate::messages::delete(&key(2000), &key(2200));
+    let response: pb::DeleteRangeResponse =
+        decode(member.overtake(kv::delete_range(&handle, request)).unwrap());
+    assert_eq!(response.deleted, 200);
+
+    member.overtake(kv::txn(&handle, txn(vec![op_put(&key(3000), "new")], vec![]))).unwrap();
+    assert_eq!(member.run(read(&handle, 3000)).unwrap(), "new");
+}
+
+#[test]
+fn a_cancelled_write_is_not_proposed() {
+    let (mut member, handle) = Member::cold();
+    let held = member.hold(pin!(kv::put(&handle, put(&key(1000), "new"))));
+    held.into_iter().for_each(PageLoad::run);
+    member.step();
+    assert_eq!(member.run(read(&handle, 1000)).unwrap(), value(1000));
+}
+
+#[test]
+fn a_watcher_that_waits_for_the_disk_delays_no_other_request() {
+    let (mut member, handle) = Member::cold();
+    member.run(kv::put(&handle, put(&key(1000), "new"))).unwrap();
+    let (hub, start_revision) = (handle.hub(), member.revision() - 100);
+    let request =
+        pb::WatchCreateRequest { key: key(1000).into(), start_revision, prev_kv: true, ..Default::default() };
+    let mut stream = hub.open();
+    stream.create(&request).unwrap();
+    let deliveries = member.overtake(poll_fn(|cx| stream.poll_deliveries(cx))).unwrap();
+
+    let (encoder, root) = (Encoder { header: Default::default(), fragment_bytes: 0 }, handle.root());
+    member.hold(pin!(hub.encode(&encoder, &deliveries[0], &root)));
+    member.overtake(hub.load_previous(&deliveries, &root)).unwrap();
+    let Poll::Ready(replies) = poll(pin!(hub.encode(&encoder, &deliveries[0], &root))) else {
+        panic!("the previous pair is not cached");
+    };
+    let response: pb::WatchResponse = decode(replies.unwrap().remove(0));
+    assert_eq!(response.events[0].prev_kv.as_ref().unwrap().value, value(1000));
+}
+
+#[test]
+fn a_read_error_raises_corrupt_and_names_the_place() {
+    let (mut member, handle) = Member::cold();
+    let mut call = pin!(read(&handle, 1000));
+    let load = member.hold(call.as_mut()).remove(0);
+    let (offset, page_bytes) = load.range();
+    load.complete(Err(io::Error::from_raw_os_error(EIO)));
+    let message = member.run(call).unwrap_err().message;
+    for part in ["member/snap/db", &format!("page {}", offset / page_bytes as u64), "os error 5"] {
+        assert!(message.contains(part), "{message}");
+    }
+    member.assert_corrupt();
+}
+
+#[test]
+fn a_write_to_an_unreadable_page_is_refused() {
+    let (mut member, handle) = Member::cold();
+    let mut call = pin!(kv::put(&handle, put(&key(1000), "new")));
+    member.hold(call.as_mut()).remove(0).complete(Err(io::Error::from_raw_os_error(EIO)));
+    assert_eq!(member.run(call).unwrap_err(), status::CORRUPT);
+    member.assert_corrupt();
+}
+
+#[test]
+fn committed_entries_load_their_pages_concurrently() {
+    let (mut member, revision) = Member::replaying();
+    let (handle, mut most_loads) = (member.core.handle(), 0);
+    while member.revision() < revision {
+        let loads = member.take_loads();
+        most_loads = most_loads.max(loads.len());
+        assert!(poll(pin!(handle.woken())).is_pending());
+        loads.into_iter().for_each(PageLoad::run);
+        assert!(poll(pin!(handle.woken())).is_ready());
+        member.step();
+    }
+    assert!(most_loads >= 10, "{most_loads}");
+    assert_eq!(member.run(read(&handle, KEYS - 10)).unwrap(), "new");
+}
+
+#[test]
+fn committed_entries_stop_waiting_after_a_timeout_and_at_shutdown() {
+    let (mut member, revision) = Member::replaying();
+    let (before, later) = (member.revision(), member.core.handle().request_timeout());
+    member.core.step(later).unwrap();
+    assert!((before + 1..revision).contains(&member.revision()), "one window is applied");
+    member.core.close(later).unwrap();
+    assert_eq!(member.revision(), revision);
+}

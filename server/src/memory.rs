@@ -1,20 +1,51 @@
-//! The default of `--trilith-memory-budget`: a quarter of the available memory, within bounds.
+//! Finds out how much memory the process may use: that of the machine, or the smallest limit of its control groups.
 
-/// Bounds of the default budget, in bytes.
-const BUDGET_BYTES_MIN: u64 = 256 << 20;
-const BUDGET_BYTES_MAX: u64 = 2 << 30;
+use std::fs::read_to_string;
+use std::path::{Component, Path};
 
-/// The budget in bytes. Available memory is that of the machine, or the limit of the control group if that is less.
-pub fn default_budget() -> u64 {
-    // The limit is "max" if there is none. Outside of control groups, the file does not exist.
-    let limit = read("/sys/fs/cgroup/memory.max").and_then(|text| text.trim().parse().ok());
-    let machine = read("/proc/meminfo").and_then(|text| total_bytes(&text));
-    let available = limit.into_iter().chain(machine).min();
-    (available.unwrap_or(4 * BUDGET_BYTES_MIN) / 4).clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_MAX)
+/// The memory in bytes. None if /proc does not tell.
+pub(crate) fn limit() -> Option<u64> {
+    limit_under(Path::new("/"))
 }
 
-fn read(path: &str) -> Option<String> {
-    std::fs::read_to_string(path).ok()
+fn limit_under(root: &Path) -> Option<u64> {
+    // The path of an unrelated mount need not be UTF-8.
+    let read =
+        |path| String::from_utf8_lossy(&std::fs::read(root.join(path)).unwrap_or_default()).into_owned();
+    let (groups, mounts) = (read("proc/self/cgroup"), read("proc/self/mountinfo"));
+    let limits = mounts.lines().filter_map(|mount| group_limit(root, mount, &groups));
+    limits.chain(total_bytes(&read("proc/meminfo"))).min()
+}
+
+/// The smallest limit of the process's group and its ancestors, as far as one line of mountinfo makes them visible.
+fn group_limit(root: &Path, mount: &str, groups: &str) -> Option<u64> {
+    let contains = |list: &str, name| list.split(',').any(|item| item == name);
+    let (location, file_system) = mount.split_once(" - ")?;
+    let mut fields = file_system.split(' ');
+    let (controller, files): (_, &[&str]) = match (fields.next()?, fields.nth(1)?) {
+        ("cgroup2", _) => ("", &["memory.max", "memory.high"]),
+        ("cgroup", options) if contains(options, "memory") => ("memory", &["memory.limit_in_bytes"]),
+        _ => return None,
+    };
+    let mut groups = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+    let (_, group) = groups.find(|(controllers, _)| contains(controllers, controller))?;
+
+    let mut paths = location.split(' ').skip(3).map(unescape);
+    let (mounted_group, mount_point) = (paths.next()?, paths.next()?);
+    let group = Path::new(group).strip_prefix(mounted_group).ok()?;
+    // The group is outside of the process's cgroup namespace, so the mounted groups are not its ancestors.
+    if group.components().any(|part| part == Component::ParentDir) {
+        return None;
+    }
+    let top = &root.join(mount_point.trim_start_matches('/'));
+    let files = group.ancestors().flat_map(|group| files.iter().map(move |file| top.join(group).join(file)));
+    // Without a limit, a file is missing, says "max", or has a huge number.
+    files.filter_map(|file| read_to_string(file).ok()?.trim().parse().ok()).min()
+}
+
+/// Decodes a path in mountinfo.
+fn unescape(path: &str) -> String {
+    path.replace(r"\040", " ").replace(r"\011", "\t").replace(r"\012", "\n").replace(r"\134", r"\")
 }
 
 fn total_bytes(meminfo: &str) -> Option<u64> {
@@ -25,12 +56,65 @@ fn total_bytes(meminfo: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use trilith_testkit::TempDir;
+
     use super::*;
 
+    const V2: &str = "30 24 0:26 / /cg rw shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
+    const MACHINE_BYTES: u64 = 8192;
+
+    fn limit_of(groups: &str, mounts: &str, files: &[(&str, &str)]) -> u64 {
+        let root = TempDir::new("cgroup");
+        let meminfo = "MemTotal:       8 kB\nMemFree: 1 kB";
+        let proc = [("proc/self/cgroup", groups), ("proc/self/mountinfo", mounts), ("proc/meminfo", meminfo)];
+        for (path, text) in proc.iter().chain(files) {
+            std::fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
+            std::fs::write(root.join(path), format!("{text}\n")).unwrap();
+        }
+        limit_under(&root).unwrap()
+    }
+
     #[test]
-    fn the_default_is_a_quarter_of_the_memory_within_bounds() {
-        assert_eq!(total_bytes("MemTotal:       24689764 kB\nMemFree: 1 kB\n"), Some(24_689_764 * 1024));
+    fn the_smallest_limit_of_a_group_and_its_ancestors_applies() {
+        let files = [
+            ("memory.max", "1"),
+            ("cg/memory.max", "900"),
+            ("cg/a/memory.max", "500"),
+            ("cg/a/b/memory.max", "max"),
+            ("cg/a/b/memory.high", "700"),
+            ("cg/a/c:d/memory.high", "300"),
+        ];
+        for (group, expected) in [("/", 900), ("/a/b", 500), ("/a/c:d", 300), ("/../x", MACHINE_BYTES)] {
+            assert_eq!(limit_of(&format!("1:cpu:/a\n0::{group}"), V2, &files), expected, "{group}");
+        }
+    }
+
+    #[test]
+    fn version_1_is_found_under_the_root_of_its_mount() {
+        let mounts = format!(
+            "{V2}37 36 0:33 / /cpu rw - cgroup cgroup rw,cpu\n\
+             40 36 0:36 /pod\\134x2d1 /v\\0401 rw - cgroup cgroup rw,blkio,memory"
+        );
+        let files = [
+            ("cpu/memory.limit_in_bytes", "1"),
+            ("v 1/memory.limit_in_bytes", "9223372036854771712"),
+            ("v 1/a/memory.limit_in_bytes", "600"),
+        ];
+        for (group, expected) in
+            [(r"/pod\x2d1/a/b", 600), (r"/pod\x2d1", MACHINE_BYTES), ("/a", MACHINE_BYTES)]
+        {
+            assert_eq!(
+                limit_of(&format!("4:blkio,memory:{group}\n0::/"), &mounts, &files),
+                expected,
+                "{group}"
+            );
+        }
+    }
+
+    #[test]
+    fn missing_and_malformed_files_are_ignored() {
+        assert_eq!(limit_of("x\n0::/", "x\n - \n1 - cgroup2 a b", &[]), MACHINE_BYTES);
         assert_eq!(total_bytes("MemFree: 1 kB\n"), None);
-        assert!((BUDGET_BYTES_MIN..=BUDGET_BYTES_MAX).contains(&default_budget()));
+        assert_eq!(limit_under(&TempDir::new("cgroup")), None);
     }
 }

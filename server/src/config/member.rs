@@ -11,16 +11,12 @@ use trilith_wal::IoChoice;
 
 use super::parse::Flags;
 use super::{duration, flag_is_true, uint, value};
-use crate::memory;
 use crate::runtime::Tokio;
 
 /// The value that --snapshot-count=0 selects.
 const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;
 /// The value that --snapshot-catchup-entries=0 selects.
 const CATCHUP_ENTRIES_DEFAULT: u64 = 5000;
-/// Smallest --trilith-memory-budget, in bytes. Unwritten changes that fill a quarter of the budget start a checkpoint,
-/// and a quarter of this one still holds two requests of the default size limit.
-const MEMORY_BUDGET_BYTES_MIN: usize = 16 << 20;
 /// The value that --compaction-batch-limit=0 selects in etcd.
 const COMPACTION_BATCH_DEFAULT: usize = 1000;
 
@@ -57,7 +53,6 @@ pub(super) fn read(flags: &Flags) -> Result<Config, String> {
         compaction_pause,
         lease_checkpoints: flags.gate("LeaseCheckpoint"),
         lease_checkpoint_persist: lease_checkpoint_persist(flags)?,
-        memory_budget: memory_budget(flags)?,
         ..Config::new(data_dir, Arc::new(RealDisk), &Tokio)
     })
 }
@@ -83,15 +78,6 @@ fn wal_io(flags: &Flags) -> IoChoice {
         "uring" => IoChoice::Uring,
         "sync" => IoChoice::Sync,
         _ => IoChoice::Auto,
-    }
-}
-
-fn memory_budget(flags: &Flags) -> Result<usize, String> {
-    let text = flags.text("trilith-memory-budget");
-    match value::parse_size(text).and_then(|bytes| usize::try_from(bytes).ok()) {
-        Some(0) => Ok(memory::default_budget() as usize),
-        Some(bytes) if bytes >= MEMORY_BUDGET_BYTES_MIN => Ok(bytes),
-        _ => Err(format!("--trilith-memory-budget={text} is less than 16MiB, or too large for this machine")),
     }
 }
 

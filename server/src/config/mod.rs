@@ -4,6 +4,7 @@
 //! This module writes nothing, and does not open the certificates, keys and directories that flags name.
 
 mod advertise;
+mod budget;
 pub mod discovery;
 mod encoding;
 mod file;
@@ -185,13 +186,14 @@ impl Config {
             );
         }
         let (discovery, initial_cluster) = discovery::read(&flags, &name, &advertise_peer_urls)?;
-        let member = MemberConfig {
+        let mut member = MemberConfig {
             client_urls: advertise_client_urls.iter().map(Url::to_string).collect(),
             initial_cluster_token: discovery.token(&flags),
             heartbeat,
             election,
             ..member::read(&flags)?
         };
+        budget::apply(&mut flags, &mut member)?;
         let defrag_threshold_mib: u64 = uint(&flags, "bootstrap-defrag-threshold-megabytes")?;
         Ok(Config {
             member,

@@ -25,6 +25,8 @@ pub enum Note {
     NoEffect { name: &'static str, reason: &'static str },
     /// A value is below the minimum, which is used instead.
     Raised { name: &'static str, to: &'static str },
+    /// The memory budget exceeds the memory that the process may use. Both are in bytes.
+    BudgetAboveLimit { budget: usize, limit: u64 },
     /// The flag's default was replaced by the machine's address.
     DefaultHost { flag: &'static str, host: String },
     /// The flag's default is used, because the machine has no address to advertise.

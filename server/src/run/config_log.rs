@@ -41,6 +41,11 @@ pub(super) fn log_config(config: &Config) {
                 log::info!(flag = name, reason = reason; "this flag has no effect in Trilith");
             }
             Note::Raised { name, to } => log::info!("{name} increased to minimum value: {to}"),
+            Note::BudgetAboveLimit { budget, limit } => {
+                log::warn!("budget-bytes" = budget, "limit-bytes" = limit;
+                    "--trilith-memory-budget exceeds the memory limit, so the process may be killed; \
+                     set it to at most half of the limit");
+            }
             Note::DefaultHost { flag, host } => {
                 log::info!(flag, host = host.as_str(); "detected default host for advertise");
             }

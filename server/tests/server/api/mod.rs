@@ -1,5 +1,6 @@
 //! The gRPC client API of a single member.
 
+mod cold;
 mod errors;
 mod jwt;
 mod limits;

@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 mod error;
+mod flow;
 mod inbound;
 mod logger;
 mod node;

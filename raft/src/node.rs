@@ -4,10 +4,11 @@
 //! durable, and only then do the leader's own entries count towards a quorum. A leader's messages are sent at once, as
 //! are a follower's that do not depend on its log.
 //!
-//! Each committed entry is returned once, in order, and only when it is durable locally. The node is deterministic:
-//! the same calls, seed and log give the same results.
+//! Each committed entry is returned once and in order, possibly before it is durable locally. The node is
+//! deterministic: the same calls, seed and log give the same results.
 
 mod catch_up;
+mod committed;
 mod forwarded;
 
 use std::collections::VecDeque;
@@ -16,25 +17,20 @@ use std::os::fd::BorrowedFd;
 
 use bytes::Bytes;
 use prost::Message as _;
-use raft::eraftpb::{Entry, EntryType, Message, MessageType, SnapshotMetadata};
+use raft::eraftpb::{Entry, Message, MessageType, SnapshotMetadata};
 use raft::{RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
 use trilith_proto::{raftpb, walpb};
 use trilith_wal::{Replay, Stats, Ticket, Wal, WalError};
 
+use self::committed::ApplyCursor;
 use self::forwarded::DeferredChanges;
 use crate::error::RaftError;
+use crate::flow::{MAX_MESSAGE_BYTES, WINDOW_SLOTS, Windows};
 use crate::storage::{self, LogStorage};
-use crate::types::{Body, Committed, Config, Output, Status};
+use crate::types::{Config, Output, Status};
 use crate::write_log::Log;
 use crate::{inbound, logger, start, transcode};
 
-/// The size limit of an append message. With `MAX_INFLIGHT_MESSAGES`, at most 4 MiB are in flight to one peer.
-///
-/// etcd allows 512 messages of 1 MiB. With those limits the leader would send a returning follower its whole backlog
-/// in one step, the follower would write it at once, and both would stall clients.
-const MAX_MESSAGE_BYTES: u64 = 128 << 10;
-/// The maximum number of append messages in flight to one peer.
-const MAX_INFLIGHT_MESSAGES: usize = 32;
 /// The maximum number of reads that wait for a term's first commit. Further ones are dropped and retried by callers.
 const MAX_DEFERRED_READS: usize = 1024;
 
@@ -47,6 +43,8 @@ pub struct Node<L: Log = Wal> {
     log: L,
     jitter: Jitter,
     tail_bytes: usize,
+    cursor: ApplyCursor,
+    windows: Windows,
     /// Buffered proposals, which raft receives as one message.
     proposals: Vec<Entry>,
     proposal_bytes: usize,
@@ -124,7 +122,7 @@ impl<L: Log> Node<L> {
             heartbeat_tick: config.heartbeat_ticks,
             applied,
             max_size_per_msg: MAX_MESSAGE_BYTES,
-            max_inflight_msgs: MAX_INFLIGHT_MESSAGES,
+            max_inflight_msgs: WINDOW_SLOTS,
             check_quorum: true,
             pre_vote: config.pre_vote,
             min_election_tick: config.election_ticks,
@@ -137,6 +135,8 @@ impl<L: Log> Node<L> {
         let raw = RawNode::new(&raft_config, storage, &logger::logger())
             .map_err(|error| RaftError::Config(error.to_string()))?;
         let mut node = Node {
+            cursor: ApplyCursor::new(applied, raw.raft.raft_log.committed, raw.raft.term),
+            windows: Windows::default(),
             raw,
             log,
             jitter: Jitter { state: config.seed, ticks: config.election_ticks },
@@ -275,8 +275,8 @@ impl<L: Log> Node<L> {
         self.retry_full_log();
     }
 
-    /// Steps down if a log write has stalled for an election timeout. This leader cannot apply what the followers
-    /// commit, but one of them can.
+    /// Steps down if a log write has stalled for an election timeout. A leader can run ahead of its disk only so far,
+    /// and would then block the cluster's clients.
     fn step_down_if_stalled(&mut self) {
         let oldest = self.in_flight.front().map_or(self.durable, |batch| batch.ticket);
         if oldest <= self.durable {
@@ -457,7 +457,11 @@ impl<L: Log> Node<L> {
             self.release_deferred_reads();
             self.release_deferred_changes();
             while self.raw.has_ready() {
-                self.handle_ready(out)?;
+                self.handle_ready(out);
+            }
+            self.windows.reopen(&mut self.raw.raft);
+            if !self.raw.raft.msgs.is_empty() {
+                continue;
             }
             self.durable = self.poll_log()?;
             if !self.confirm_durable(out) {
@@ -468,6 +472,8 @@ impl<L: Log> Node<L> {
                 return Ok(true);
             }
         }
+        self.release_applied();
+        self.return_committed(out)?;
         Ok(out.count() > before)
     }
 
@@ -493,7 +499,7 @@ impl<L: Log> Node<L> {
         self.pending_snapshot.is_some()
     }
 
-    fn handle_ready(&mut self, out: &mut Output) -> Result<(), RaftError> {
+    fn handle_ready(&mut self, out: &mut Output) {
         let mut ready = self.raw.ready();
         if self.raw.raft.state == StateRole::Leader {
             trilith_failpoint::hit("raftBeforeLeaderSend");
@@ -508,11 +514,13 @@ impl<L: Log> Node<L> {
             let ticket = self.log.append(entries, hard_state.as_ref(), ready.must_sync());
             if ready.must_sync() {
                 self.barrier = ticket;
+                self.cursor.term_logged(self.raw.raft.term, ticket);
             }
         }
         // From now on raft reads the entries from storage. It tracks separately that they are not durable yet.
         let entries = ready.take_entries();
         self.raw.mut_store().append(entries);
+        ready.messages().iter().for_each(|message| self.windows.record(message));
         out.messages.extend(ready.take_messages().into_iter().map(transcode::message_out));
         let mut messages = ready.take_persisted_messages();
         messages.retain_mut(|message| {
@@ -528,15 +536,10 @@ impl<L: Log> Node<L> {
                 Err(_) => log::warn!("ignoring a read index response with an unknown context"),
             }
         }
-        out.committed.reserve(ready.committed_entries().len());
-        for entry in ready.take_committed_entries() {
-            out.committed.push(committed(entry)?);
-        }
         self.in_flight.push_back(InFlight { number: ready.number(), ticket: self.barrier, messages });
         trilith_failpoint::hit("raftBeforeAdvance");
         self.raw.advance_append_async(ready);
         self.confirm_durable(out);
-        Ok(())
     }
 
     /// Logs the marker of an accepted snapshot and resets the storage to its index.
@@ -555,6 +558,7 @@ impl<L: Log> Node<L> {
         trilith_failpoint::hit("raftBeforeApplySnap");
         storage.reset(metadata.index, metadata.term);
         storage.conf_state = metadata.get_conf_state().clone();
+        self.cursor.skip_to(metadata.index);
         trilith_failpoint::hit("raftAfterApplySnap");
         self.pending_snapshot =
             Some(PendingSnapshot { metadata: converted, ticket: self.barrier, reported: false });
@@ -566,7 +570,11 @@ impl<L: Log> Node<L> {
         let mut newest = None;
         for ready in self.in_flight.drain(..count) {
             newest = Some(ready.number);
-            out.messages.extend(ready.messages.into_iter().map(transcode::message_out));
+            for message in ready.messages.into_iter().map(transcode::message_out) {
+                // A slow sync releases many acknowledgements at once, and the leader needs only the last.
+                out.messages.pop_if(|earlier| acknowledges_more(&message, earlier));
+                out.messages.push(message);
+            }
         }
         let Some(number) = newest else { return false };
         trilith_failpoint::hit("raftAfterSave");
@@ -575,28 +583,6 @@ impl<L: Log> Node<L> {
         }
         self.raw.on_persist_ready(number);
         true
-    }
-
-    /// Reports that the owner has applied all entries up to `index`, or installed the snapshot at that index.
-    pub fn applied(&mut self, index: u64) {
-        let log = &self.raw.raft.raft_log;
-        assert!(
-            log.applied <= index && index <= log.committed.min(log.persisted),
-            "applied index {index} is outside the returned range {}..={}",
-            log.applied,
-            log.committed.min(log.persisted)
-        );
-        self.raw.advance_apply_to(index);
-        if self.pending_snapshot.as_ref().is_some_and(|pending| pending.metadata.index() <= index) {
-            self.pending_snapshot = None;
-        }
-        let is_leader = self.raw.raft.state == StateRole::Leader;
-        let storage = self.raw.mut_store();
-        storage.set_applied(index);
-        storage.trim(index, self.tail_bytes);
-        if !is_leader {
-            storage.clear_fetched();
-        }
     }
 
     /// Applies a committed membership change and returns the resulting configuration. Pass None for a rejected change.
@@ -638,7 +624,7 @@ impl<L: Log> Node<L> {
         let applied = self.raw.raft.raft_log.applied;
         assert!(
             previous <= index && index <= applied,
-            "checkpoint {previous}..={index} with {applied} applied"
+            "checkpoint {previous}..={index} with {applied} applied and durable"
         );
         let marker = walpb::Snapshot { index: Some(index), term: Some(term), conf_state: Some(conf_state) };
         trilith_failpoint::hit("raftBeforeWALSaveSnaphot");
@@ -657,7 +643,7 @@ impl<L: Log> Node<L> {
             leader: raft.leader_id,
             is_leader: raft.state == StateRole::Leader,
             commit: raft.raft_log.committed,
-            applied: raft.raft_log.applied,
+            applied: self.cursor.applied,
             persisted: raft.raft_log.persisted,
             last: raft.raft_log.last_index(),
         }
@@ -706,19 +692,14 @@ fn requires_sync(kind: MessageType) -> bool {
     )
 }
 
-fn committed(entry: Entry) -> Result<Committed, RaftError> {
-    let (index, term) = (entry.index, entry.term);
-    let body = match entry.entry_type {
-        EntryType::EntryNormal => Body::Normal(entry.data),
-        EntryType::EntryConfChange => Body::ConfChange(
-            transcode::conf_change(transcode::payload(&entry))
-                .map_err(|reason| RaftError::Entry { index, reason })?,
-        ),
-        EntryType::EntryConfChangeV2 => {
-            return Err(RaftError::Entry { index, reason: "its type is not supported".to_owned() });
-        }
-    };
-    Ok(Committed { index, term, body })
+/// Whether both messages acknowledge entries to the same leader, and `later` makes `earlier` redundant.
+fn acknowledges_more(later: &raftpb::Message, earlier: &raftpb::Message) -> bool {
+    let is_ack =
+        |message: &raftpb::Message| message.r#type() == raftpb::MessageType::MsgAppResp && !message.reject();
+    is_ack(later)
+        && is_ack(earlier)
+        && (later.to, later.term) == (earlier.to, earlier.term)
+        && later.index() >= earlier.index()
 }
 
 /// Draws election timeouts in `ticks..2 * ticks` from a seed.

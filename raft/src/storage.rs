@@ -4,7 +4,7 @@
 //! term is known, including that of the compacted index.
 //!
 //! The tail may contain entries that are not durable yet; the node tells raft which are. An entry is evicted only
-//! after it is applied, and only when the tail exceeds its memory limit.
+//! after it is applied and durable, and only when the tail exceeds its memory limit.
 //!
 //! This module never reads the disk. It reports evicted entries as temporarily unavailable until the owner has fetched
 //! them. Fetched ranges are cached, because a lagging follower needs the following entries next.
@@ -193,7 +193,8 @@ impl LogStorage {
         }
     }
 
-    fn get(&self, index: u64) -> Option<&Entry> {
+    /// An entry of the tail.
+    pub(crate) fn get(&self, index: u64) -> Option<&Entry> {
         let at = index.checked_sub(self.tail_first())?;
         self.tail.get(usize::try_from(at).ok()?)
     }

@@ -16,7 +16,8 @@ pub struct Config {
     pub pre_vote: bool,
     /// Seeds the election jitter.
     pub seed: u64,
-    /// The memory limit for applied entries at the tail of the log, in bytes.
+    /// The memory limit for applied entries at the tail of the log, in bytes. It also bounds the entries that
+    /// are applied before they are durable here.
     pub tail_bytes: usize,
 }
 
@@ -43,7 +44,7 @@ pub enum Body {
 /// The results of `Node::poll`. The owner clears and reuses it to avoid allocations.
 #[derive(Debug, Default, PartialEq)]
 pub struct Output {
-    /// Entries to apply, in index order.
+    /// Entries to apply, in index order. They are durable on a majority, but maybe not here: see `Node::is_durable`.
     pub committed: Vec<Committed>,
     /// Confirmed reads: the context given to `read_index`, and the index to wait for.
     pub reads: Vec<(u64, u64)>,

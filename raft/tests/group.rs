@@ -96,10 +96,10 @@ fn entries_are_acknowledged_only_when_durable() {
     sim.node(leader).read_index(77);
     sim.settle();
     assert_eq!(sim.members[&leader].reads, [(77, 4)]);
-    // The followers now form a quorum. The leader commits, but applies only after its own sync.
+    // The followers now form a quorum. The leader commits and applies before its own sync.
     sim.log(slow).sync(1);
     sim.settle();
-    assert_eq!((sim.node(leader).status().commit, sim.normal(leader).len()), (5, 0));
+    assert_eq!((sim.node(leader).status().commit, sim.normal(leader).len()), (5, 1));
     assert_eq!(sim.normal(fast), ["a"]);
     sim.log(leader).sync(1);
     sim.settle();
@@ -287,7 +287,7 @@ fn a_leader_with_a_stalled_disk_steps_down() {
         assert!(ticks < 100, "no other member became leader");
     }
     assert!(ticks > 10, "a disk may be slow for an election timeout");
-    assert_eq!(sim.normal(first), [""; 0], "it is not durable there");
+    assert_eq!(sim.normal(first), ["a"], "the followers have committed it");
     let second = sim.leader().unwrap();
     sim.propose(second, "b");
     sim.settle();

@@ -6,6 +6,9 @@
 //! etcd drops entries beyond its stored commit index. Here the stored index may lag, so those entries could include
 //! acknowledged writes. Keeping an unacknowledged one is harmless: its client must expect either outcome.
 //!
+//! A write is acknowledged once a majority has it. After a crash, this member's log may lack the last ones, even if it
+//! has acknowledged them itself.
+//!
 //! No other member of the old cluster may still be running, or the two histories would diverge.
 
 use std::collections::BTreeSet;

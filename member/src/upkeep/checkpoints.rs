@@ -2,11 +2,16 @@
 //!
 //! One checkpoint runs at a time, concurrently with the core. It bounds both the age of unwritten changes and the
 //! amount of log that a restart has to replay. Once it is durable, the log may release older entries.
+//!
+//! The store may have applied entries that the local log is still writing, and a restart refuses a store that is ahead
+//! of its log. So a checkpoint first freezes the store, and its job is held until the log has caught up with that
+//! state. Waiting before the freeze would starve a busy member whose disk always lags.
 
 use std::time::Duration;
 
 use trilith_engine::{CheckpointJob, Store};
 use trilith_proto::raftpb::ConfState;
+use trilith_raft::Node;
 
 /// Warn when old readers pin at least this much of the file.
 const PINNED_WARNING_BYTES: u64 = 64 << 20;
@@ -24,6 +29,8 @@ pub(crate) struct Checkpoints {
     max_replay_bytes: u64,
     /// The conf state as of the running checkpoint.
     running: Option<ConfState>,
+    /// The applied index and the job of the running checkpoint, while it waits for the log.
+    held: Option<(u64, Box<CheckpointJob>)>,
     /// When the latest checkpoint began, and how many bytes the log had written by then.
     began_at: Duration,
     log_bytes_at_begin: u64,
@@ -81,6 +88,7 @@ impl Checkpoints {
         self.applied_bytes.max(log_bytes - self.log_bytes_at_begin)
     }
 
+    /// Freezes the store for a checkpoint, if it allows one. [`Checkpoints::release`] returns the job.
     pub(crate) fn begin(
         &mut self,
         now: Duration,
@@ -88,17 +96,24 @@ impl Checkpoints {
         store: &mut Store,
         conf_state: &ConfState,
         log_bytes: u64,
-    ) -> Option<CheckpointJob> {
+    ) {
         let job = match kind {
-            CheckpointKind::Full => store.begin_checkpoint()?,
-            CheckpointKind::Light => store.begin_light_checkpoint()?,
+            CheckpointKind::Full => store.begin_checkpoint(),
+            CheckpointKind::Light => store.begin_light_checkpoint(),
         };
+        let Some(job) = job else { return };
+        self.held = Some((store.applied().0, Box::new(job)));
         self.running = Some(conf_state.clone());
         self.began_at = now;
         self.log_bytes_at_begin = log_bytes;
         self.applied_bytes = 0;
         self.dirty = kind == CheckpointKind::Light;
-        Some(job)
+    }
+
+    /// Returns the job of the running checkpoint, once all its entries are durable in the log.
+    pub(crate) fn release(&mut self, node: &Node) -> Option<Box<CheckpointJob>> {
+        trilith_failpoint::plant!("bugCheckpointAheadOfLog", self.held.take().map(|(_, job)| job));
+        self.held.take_if(|(index, _)| node.is_durable(*index)).map(|(_, job)| job)
     }
 
     /// Records that the running checkpoint is durable. Returns its conf state.

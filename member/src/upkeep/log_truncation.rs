@@ -63,8 +63,7 @@ impl LogTruncation {
         {
             return;
         }
-        node.compact(index);
-        (self.last_applied, self.truncated_index) = (applied, index);
+        (self.last_applied, self.truncated_index) = (applied, node.compact(index));
     }
 
     /// The newest entry that followers can no longer get.

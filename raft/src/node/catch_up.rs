@@ -38,10 +38,14 @@ impl<L: Log> Node<L> {
     }
 
     /// Stops serving entries up to `index` to lagging followers. They must have been applied.
-    pub fn compact(&mut self, index: u64) {
-        let applied = self.raw.raft.raft_log.applied;
+    ///
+    /// Entries that are not durable yet stay. Returns the last index that is no longer served.
+    pub fn compact(&mut self, index: u64) -> u64 {
+        let applied = self.cursor.applied;
         assert!(index <= applied, "compaction up to {index} with {applied} applied");
+        let index = index.min(self.raw.raft.raft_log.applied);
         self.raw.mut_store().compact(index);
+        index
     }
 
     /// Whether raft would install this snapshot, now or once a leader is known. If not, it needs only the message and

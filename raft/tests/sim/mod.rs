@@ -31,6 +31,7 @@ struct LogState {
     /// Batches that are durable.
     durable: usize,
     stalled: bool,
+    full: bool,
 }
 
 /// One member's log. Unless it is stalled, all batches become durable at the next poll.
@@ -40,6 +41,9 @@ pub struct SimLog(Rc<RefCell<LogState>>);
 impl SimLog {
     pub fn stall(&self, stalled: bool) {
         self.0.borrow_mut().stalled = stalled;
+    }
+    pub fn set_full(&self, full: bool) {
+        self.0.borrow_mut().full = full;
     }
     /// Makes up to `count` pending batches durable.
     pub fn sync(&self, count: usize) {
@@ -146,6 +150,10 @@ impl Log for SimLog {
     fn flush(&mut self) -> Result<Ticket, WalError> {
         self.sync(usize::MAX >> 1);
         self.poll()
+    }
+
+    fn is_full(&self) -> bool {
+        self.0.borrow().full
     }
 
     fn event_fd(&self) -> Option<BorrowedFd<'_>> {
@@ -388,6 +396,9 @@ impl Sim {
     pub fn checkpoint(&mut self, id: u64) {
         let member = self.members.get_mut(&id).unwrap();
         let Some(node) = member.node.as_mut() else { return };
+        if !node.is_durable(member.store.applied) {
+            return;
+        }
         let previous = std::mem::replace(&mut member.checkpoint, member.store.clone()).applied;
         let store = &member.store;
         node.checkpointed(store.applied, store.term, store.conf_state.clone(), previous).unwrap();

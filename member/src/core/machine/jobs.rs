@@ -20,14 +20,16 @@ impl Core {
         let Core { upkeep, store, node, shared, answers, config, .. } = self;
         let now = self.now;
         Ok(match kind {
-            JobKind::Checkpoint | JobKind::CompactionScan | JobKind::ShrinkScan
-                if upkeep.installer.blocks_store_jobs() =>
-            {
-                None
-            }
             JobKind::Checkpoint => {
-                upkeep.due_checkpoint(now, store, node).and_then(|kind| self.begin_checkpoint(kind))
+                if !upkeep.installer.blocks_store_jobs()
+                    && let Some(kind) = upkeep.due_checkpoint(now, store, node)
+                {
+                    self.begin_checkpoint(kind);
+                }
+                // An installation waits for a checkpoint that has begun, so it must not block the release.
+                self.release_checkpoint()
             }
+            JobKind::CompactionScan | JobKind::ShrinkScan if upkeep.installer.blocks_store_jobs() => None,
             JobKind::CompactionScan => {
                 let scan = upkeep.compactor.begin_scan(now, || shared.unix_seconds(), store, answers)?;
                 scan.map(Job::CompactionScan)
@@ -66,18 +68,34 @@ impl Core {
         Ok(())
     }
 
-    /// For a shutdown: returns a checkpoint of all remaining changes. No other checkpoint may be running.
+    /// For a shutdown: returns a checkpoint of all remaining changes, unless a full disk has kept some of them out of
+    /// the log. No other checkpoint job may be running. Blocks to complete one that was still waiting for the log.
     pub fn begin_last_checkpoint(&mut self) -> Option<Job> {
+        if let Some(held) = self.release_checkpoint()
+            && let Err(error) = self.finish_job(held.run())
+        {
+            log::error!(error:%; "failed to write a checkpoint at shutdown; the next start replays the log");
+            return None;
+        }
         if !self.upkeep.checkpoints.is_dirty() || self.upkeep.installer.is_replacing() {
             return None;
         }
-        self.begin_checkpoint(CheckpointKind::Full)
+        self.begin_checkpoint(CheckpointKind::Full);
+        self.release_checkpoint()
     }
 
-    fn begin_checkpoint(&mut self, kind: CheckpointKind) -> Option<Job> {
+    /// Whether the store has applied entries that are durable only on other members so far.
+    pub fn is_ahead_of_log(&self) -> bool {
+        !self.node.is_durable(self.store.applied().0)
+    }
+
+    fn begin_checkpoint(&mut self, kind: CheckpointKind) {
         let (conf_state, log_bytes) = (&self.group.conf_state, self.node.log_bytes());
-        let job = self.upkeep.checkpoints.begin(self.now, kind, &mut self.store, conf_state, log_bytes)?;
-        Some(Job::Checkpoint(Box::new(job)))
+        self.upkeep.checkpoints.begin(self.now, kind, &mut self.store, conf_state, log_bytes);
+    }
+
+    fn release_checkpoint(&mut self) -> Option<Job> {
+        self.upkeep.checkpoints.release(&self.node).map(Job::Checkpoint)
     }
 
     fn finish_checkpoint(&mut self, done: CheckpointDone) -> Result<(), Fatal> {

@@ -6,10 +6,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use trilith_disk::Disk;
-use trilith_disk::sim::SimDisk;
+use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_member::config::{Config, Peer};
 use trilith_member::core::{Core, Handle, Membership};
-use trilith_member::error::Fatal;
+use trilith_member::error::{Fatal, StartError};
 use trilith_member::reply::Reply;
 use trilith_member::runtime::Inline;
 use trilith_member::status::Status;
@@ -185,6 +185,21 @@ impl Member {
             busy_until: now,
         }));
         Ok(())
+    }
+
+    /// Checks that the durable checkpoint is not ahead of the durable log: a copy of the member must start after a
+    /// power failure that loses all unsynced writes. Only a busy or full disk can have a log that lags.
+    pub(crate) fn check_log_covers_checkpoint(&self) {
+        if self.damaged || (self.disk.busy_until().is_none() && !self.disk_faults.full) {
+            return;
+        }
+        let disk = Arc::new(self.disk.crash(self.disk.op_count(), Survivors::None));
+        match Core::open(Config { disk, ..self.config.clone() }) {
+            Ok(_) | Err(Fatal::Start(StartError::Removed)) => {}
+            Err(error) => {
+                panic!("member {} has a checkpoint that its durable log does not cover: {error}", self.number)
+            }
+        }
     }
 
     /// Applies the current faults to the disk.

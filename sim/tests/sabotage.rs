@@ -64,6 +64,12 @@ planted_bugs! {
     finds_an_ignored_sync_failure: "bugSwallowFailedSync" within 200;
 }
 
+#[test]
+fn finds_a_checkpoint_ahead_of_the_log() {
+    let message = find("bugCheckpointAheadOfLog", 50);
+    assert!(message.contains("has a checkpoint that its durable log does not cover"), "{message}");
+}
+
 /// A member votes, restarts, and gets a request for its vote from another candidate in the same term.
 fn ask_twice_for_one_vote(seed: u64) {
     let mut world = World::new(3, seed);

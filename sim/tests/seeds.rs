@@ -39,6 +39,7 @@ fn invariants_hold_under_random_faults() {
         ("leaders", sum(|r| r.terms_with_leader), 3),
         ("starts", sum(|r| r.member_starts), 5),
         ("watch events", sum(|r| r.counts.watch_events), 50),
+        ("steps ahead of the log", sum(|r| r.counts.steps_ahead_of_log), 10),
     ];
     for (label, count, min_per_run) in frequent {
         println!("{label}: {count}");
@@ -54,6 +55,8 @@ fn invariants_hold_under_random_faults() {
         ("locks and elections that were won", sum(|r| r.counts.locks_acquired)),
         ("members that joined", sum(|r| r.counts.members_joined)),
         ("members that were removed", sum(|r| r.counts.members_removed)),
+        ("learners that were promoted", sum(|r| r.counts.learners_promoted)),
+        ("power cuts ahead of the log", sum(|r| r.counts.power_cuts_ahead_of_log)),
     ];
     for (label, count) in rare {
         println!("{label}: {count}");

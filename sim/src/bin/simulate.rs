@@ -80,6 +80,7 @@ struct Totals {
     snapshots_installed: u64,
     faults: u64,
     joined: u64,
+    power_cuts_ahead: u64,
 }
 
 impl Totals {
@@ -92,13 +93,14 @@ impl Totals {
         self.snapshots_installed += report.snapshots_installed;
         self.faults += report.counts.faults_injected;
         self.joined += report.counts.members_joined;
+        self.power_cuts_ahead += report.counts.power_cuts_ahead_of_log;
     }
 
     fn print(&self, started_at: Instant, jobs: usize) {
         let (simulated, real) = (self.simulated.as_secs_f64(), started_at.elapsed().as_secs_f64());
         println!(
             "{} runs, {} failed; {simulated:.0} s simulated, {:.0} per second and thread; {} answers, {} revisions, \
-             {} faults, {} starts, {} snapshots installed, {} members joined",
+             {} faults, {} starts, {} snapshots installed, {} members joined, {} power cuts ahead of the log",
             self.runs,
             self.failed,
             simulated / real / jobs as f64,
@@ -108,6 +110,7 @@ impl Totals {
             self.starts,
             self.snapshots_installed,
             self.joined,
+            self.power_cuts_ahead,
         );
     }
 }

@@ -20,6 +20,13 @@ impl World {
         process.unwrap_or_else(|| panic!("member {number} is down")).handle.clone()
     }
 
+    /// Shuts a running member down cleanly. It stays down.
+    pub fn stop(&mut self, number: u64) {
+        let member = self.members.get_mut(&number).expect("the member exists");
+        let stopped = member.process.take().expect("the member is up").stop(member.clock.at(self.now));
+        assert!(stopped.is_ok(), "member {number} failed to shut down cleanly: {stopped:?}");
+    }
+
     /// The leader of the newest term among the members that are not cut off.
     pub fn leader(&self) -> Option<u64> {
         let leads = |member: &Member| {

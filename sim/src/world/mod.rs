@@ -363,6 +363,7 @@ impl World {
         let Some(member) = self.members.get_mut(&number) else { return };
         let damaged = member.damaged;
         self.checker.observe(now, number, &process.core, &process.handle, damaged);
+        self.play.counts.steps_ahead_of_log += u64::from(process.core.is_ahead_of_log());
         let facts = process.handle.facts();
         let state = [number, facts.applied, facts.commit, facts.term, facts.leader];
         self.trace.number(&state);
@@ -437,7 +438,8 @@ impl World {
     /// Ends a process. Its disk loses all operations after the first `ops`.
     fn terminate(&mut self, number: u64, end: Crash, ops: usize) {
         let Some(member) = self.members.get_mut(&number) else { return };
-        member.process = None;
+        let was_ahead = member.process.take().is_some_and(|process| process.core.is_ahead_of_log());
+        self.play.counts.power_cuts_ahead_of_log += u64::from(was_ahead && matches!(end, Crash::Power(_)));
         member.disk = match end {
             Crash::Killed => member.disk.killed(ops),
             Crash::Power(survivors) => member.disk.crash(ops, survivors),
@@ -468,9 +470,14 @@ impl World {
             return;
         }
         let ops_before = member.disk.op_count();
-        let Some(process) = member.process.as_mut() else { return };
-        let Some(job) = process.jobs[kind as usize].take() else { return };
+        let Some(job) = member.process.as_mut().and_then(|process| process.jobs[kind as usize].take()) else {
+            return;
+        };
         let result = job.run();
+        if kind == JobKind::Checkpoint {
+            member.check_log_covers_checkpoint();
+        }
+        let Some(process) = member.process.as_mut() else { return };
         self.log_reads += u64::from(kind == JobKind::LogRead);
         if let JobResult::Install(phase) = &result {
             self.snapshots_installed += u64::from(matches!(phase, InstallResult::Built(Ok(()))));

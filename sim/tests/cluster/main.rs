@@ -10,4 +10,5 @@ mod auth;
 mod conf_changes;
 mod members;
 mod membership;
+mod slow_disk;
 mod takeover;

@@ -7,13 +7,25 @@ use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_proto::raftpb;
 
 use super::PlayEvent;
+use crate::random::Random;
 use crate::script::{Action, Crash, CrashPoint, Damage, Fault, Misrouted};
 use crate::world::{Event, MAX_JOB_TIME, World};
 
 /// How long a sync of a healthy disk takes.
-pub(crate) const SYNC_TIME: Duration = Duration::from_micros(150);
+const SYNC_TIME: Duration = Duration::from_micros(150);
 
 impl World {
+    /// How long a member's syncs take between faults. In half of the runs, every third member has a slow disk
+    /// throughout. It is often ahead of its log, so all other faults meet that state.
+    pub(super) fn usual_sync_time(&self, number: u64) -> Duration {
+        let mut random = Random::new(self.seed, 17);
+        if random.one_in(2) && number.is_multiple_of(3) && !self.play.is_healed {
+            random.time(Duration::from_millis(40), Duration::from_millis(250))
+        } else {
+            SYNC_TIME
+        }
+    }
+
     pub(super) fn inject(&mut self, fault_number: usize, fault: Fault) {
         let numbers: Vec<u64> = self.members.keys().copied().collect();
         let both = |one: u64, other: u64| [(one, other), (other, one)];
@@ -132,9 +144,10 @@ impl World {
         let numbers = self.play.faulty_disks.remove(&fault).unwrap_or_default();
         let is_full_disk = matches!(self.play.steps[fault].action, Action::Fault(Fault::FullDisk { .. }));
         for number in numbers {
+            let sync_time = self.usual_sync_time(number);
             self.disk_faults(number, |disk_faults| match is_full_disk {
                 true => disk_faults.full = false,
-                false => disk_faults.sync_time = SYNC_TIME,
+                false => disk_faults.sync_time = sync_time,
             });
         }
     }

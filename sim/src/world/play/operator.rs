@@ -13,7 +13,6 @@ use trilith_proto::etcdserverpb::AlarmType;
 
 use super::PlayEvent;
 use super::calls::CallKind;
-use super::faults::SYNC_TIME;
 use crate::member::random_config;
 use crate::world::{Event, World};
 
@@ -35,6 +34,9 @@ pub(super) struct Operator {
     to_remove: Option<u64>,
     /// Ids of members whose removal was requested. It may take effect at any time, whatever the answer was.
     removing: Vec<u64>,
+    /// Ids of the members that were seen as learners, and of those among them that were later seen as voters.
+    learners: BTreeSet<u64>,
+    promoted: BTreeSet<u64>,
 }
 
 impl Operator {
@@ -77,6 +79,7 @@ impl World {
         let Some(cluster) = self.cluster_state() else { return };
         self.retire_removed(&cluster);
         self.start_new(&cluster);
+        self.count_promotions(&cluster);
         if self.play.operator.call.is_some_and(|call| self.play.calls.is_open(call)) {
             return;
         }
@@ -97,6 +100,17 @@ impl World {
                 self.play.operator.removing.push(id);
             }
             self.play.operator.call = Some(self.call(endpoint, kind, None));
+        }
+    }
+
+    fn count_promotions(&mut self, cluster: &ClusterState) {
+        let operator = &mut self.play.operator;
+        for member in &cluster.members {
+            if member.is_learner {
+                operator.learners.insert(member.id);
+            } else if operator.learners.contains(&member.id) && operator.promoted.insert(member.id) {
+                self.play.counts.learners_promoted += 1;
+            }
         }
     }
 
@@ -141,7 +155,7 @@ impl World {
     pub(crate) fn add_realistic(&mut self, number: u64, config: Config) {
         let drift_ppm = self.random.below(20_001) as i64 - 10_000;
         let mut member = crate::member::Member::new(number, config, self.now, drift_ppm);
-        member.disk_faults.sync_time = SYNC_TIME;
+        member.disk_faults.sync_time = self.usual_sync_time(number);
         self.members.insert(number, member);
         self.start(number);
     }

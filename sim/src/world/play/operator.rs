@@ -14,6 +14,7 @@ use trilith_proto::etcdserverpb::AlarmType;
 use super::PlayEvent;
 use super::calls::CallKind;
 use crate::member::random_config;
+use crate::script::Crash;
 use crate::world::{Event, World};
 
 /// How often the operator checks the cluster.
@@ -121,6 +122,14 @@ impl World {
                 self.play.counts.members_removed += 1;
             }
             member.retired = true;
+        }
+        // A member that was removed before it learned of any peer dials nobody, so nothing tells it to exit.
+        let is_orphan = |member: &&crate::member::Member| {
+            member.retired && member.process.is_some() && member.membership.members.is_empty()
+        };
+        let orphans: Vec<u64> = self.members.values().filter(is_orphan).map(|member| member.number).collect();
+        for number in orphans {
+            self.crash(number, Crash::Killed);
         }
         let has_exited = |member: &crate::member::Member| member.retired && member.process.is_none();
         self.members.retain(|_, member| !has_exited(member));

@@ -412,7 +412,7 @@ fn check_range(rng: &mut Rng, view: View<'_>, model: &Model, range: KeyRange<'_>
     let expected = model.live(range, revision);
     assert_eq!(keys.len(), expected.len(), "{range:?} at {revision}");
     for (key, kv) in keys.iter().zip(&expected) {
-        assert_eq!(key.key, &kv.key[..], "{range:?} at {revision}");
+        assert_eq!(&*key.key, &kv.key[..], "{range:?} at {revision}");
         assert_eq!(key.modified.main, kv.mod_revision);
         assert_eq!((key.create_revision, key.version), (kv.create_revision, kv.version));
         assert_eq!(key.lease, kv.lease);

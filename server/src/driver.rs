@@ -139,11 +139,11 @@ pub async fn run(
             () = ready(()), if has_more => {}
         }
     };
-    shut_down(core, jobs.take(JobKind::Checkpoint), start.elapsed()).await?;
+    shut_down(&mut core, jobs.take(JobKind::Checkpoint), start.elapsed()).await?;
     Ok(ended)
 }
 
-async fn shut_down(mut core: Core, checkpoint: Option<RunningJob>, now: Duration) -> Result<(), Fatal> {
+async fn shut_down(core: &mut Core, checkpoint: Option<RunningJob>, now: Duration) -> Result<(), Fatal> {
     core.close(now)?;
     if let Some(running) = checkpoint {
         core.finish_job(running.await?)?;

@@ -150,7 +150,8 @@ impl<'a> View<'a> {
         let mut sums = Sums::default();
         let part = Interval { from, to, holes };
         let (tree, root) = self.tree(tree);
-        tree.visit_sums(root, part, &mut usize::MAX.clone(), &mut |part| sums = sums.then(part))?;
+        let mut steps = usize::MAX;
+        tree.visit_sums(root, part, &mut steps, &mut |part| sums = sums.then(part))?;
         Ok(sums)
     }
 

@@ -1,8 +1,7 @@
 //! Computes the CRC-32C of a concatenation from the CRC-32C of its two parts.
 //!
-//! A checksum is a polynomial over GF(2). Appending n bytes multiplies it by x
-//! (8n) modulo the CRC-32C polynomial. A table has the powers for each byte of n, so combining takes one
-//! multiplication per byte of n.
+//! A checksum is a polynomial over GF(2). Appending n bytes multiplies it by x^(8n) modulo the CRC-32C polynomial.
+//! A table has the powers for each byte of n, so combining takes one multiplication per byte of n.
 
 /// The polynomial, lowest power in the highest bit.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
@@ -19,9 +18,7 @@ const POWERS: [u32; 64] = {
     powers
 };
 
-/// x
-/// (8 b 256
-/// k) for each byte b at position k of a length. Lengths fit 48 bits, as on disk.
+/// x^(8 b 256^k) for each byte b at position k of a length. Lengths fit 48 bits, as on disk.
 static SHIFTS: [[u32; 256]; 6] = {
     let mut shifts = [[ONE; 256]; 6];
     let mut k = 0;

@@ -12,7 +12,7 @@ use super::node::{Node, NodeRef};
 use super::search::{Tree, TreeRoot};
 use crate::error::StoreError;
 use crate::page::extent::LargeRef;
-use crate::page::{CellValue, Location, PageView, Sums, VALUE_INLINE_MAX};
+use crate::page::{CellValue, Location, PAGE, PageView, Sums, VALUE_INLINE_MAX};
 use crate::tree_id::TreeId;
 
 /// The first byte of a value in tree `Index` gives its *weight*: how it changes the number of live keys. A put of a
@@ -37,7 +37,8 @@ pub(crate) fn weight(value: &[u8]) -> i64 {
 /// The sums of a node and all below it.
 pub(crate) fn of_node(node: &Node) -> Sums {
     // Without a bound the walk cannot stop early.
-    of_node_within(node, &mut usize::MAX.clone()).unwrap_or_default()
+    let mut steps = usize::MAX;
+    of_node_within(node, &mut steps).unwrap_or_default()
 }
 
 /// Like [`of_node`], but returns None if it needs more than `steps` cells. Subtracts the steps taken. Subtotals stay
@@ -68,6 +69,8 @@ fn of_node_within(node: &Node, steps: &mut usize) -> Option<Sums> {
 fn cells(page: PageView<'_>, node: Option<&Node>, range: Range<usize>) -> Sums {
     let counts = page.tree() == TreeId::Index as u8;
     let mut sums = Sums::default();
+    // Inline cells are gathered first: one checksum of a page is several times as fast as two for each cell.
+    let mut gathered = Vec::with_capacity(PAGE);
     for i in range {
         let (key, large_key) = page.key(i);
         let value = page.value(i);
@@ -78,22 +81,23 @@ fn cells(page: PageView<'_>, node: Option<&Node>, range: Range<usize>) -> Sums {
             sums.live += weight(&page.0[range.clone()]);
         }
         if let (false, CellValue::Inline(range)) = (large_key, &value) {
-            let value = &page.0[range.clone()];
-            sums.bytes += (key.len() + value.len()) as u64;
-            sums.crc = crc32c::crc32c_append(crc32c::crc32c_append(sums.crc, key), value);
+            gathered.extend_from_slice(key);
+            gathered.extend_from_slice(&page.0[range.clone()]);
             continue;
         }
-        sums = sums.then(if large_key { large(node, page.large_key(i).0) } else { inline(key) });
-        sums = sums.then(match value {
-            CellValue::Inline(range) => inline(&page.0[range]),
-            CellValue::Large(location, _) => large(node, location),
-        });
+        sums = append(sums, &gathered);
+        gathered.clear();
+        sums = if large_key { sums.then(large(node, page.large_key(i).0)) } else { append(sums, key) };
+        sums = match value {
+            CellValue::Inline(range) => append(sums, &page.0[range]),
+            CellValue::Large(location, _) => sums.then(large(node, location)),
+        };
     }
-    sums
+    append(sums, &gathered)
 }
 
-fn inline(bytes: &[u8]) -> Sums {
-    Sums { bytes: bytes.len() as u64, crc: crc32c::crc32c(bytes), ..Sums::default() }
+fn append(sums: Sums, bytes: &[u8]) -> Sums {
+    Sums { bytes: sums.bytes + bytes.len() as u64, crc: crc32c::crc32c_append(sums.crc, bytes), ..sums }
 }
 
 fn large(node: Option<&Node>, location: Location<LargeRef>) -> Sums {

@@ -330,7 +330,9 @@ impl PageWriter<'_> {
         self.append(id, &bytes)?;
         // The writer needs most pages again soon. But of a tree that it only appends to, it needs just the last leaf.
         let is_appended = [TreeId::Key as u8, TreeId::IndexDelta as u8].contains(&node.page().tree());
-        if is_last || !is_appended || !node.page().is_leaf() {
+        // The writer has often replaced an index leaf by now. A copy is worth its memory only if it saves a disk read.
+        let is_cheap = node.page().tree() == TreeId::Index as u8 && self.source.fits_os_cache();
+        if is_last || !(is_appended || is_cheap) || !node.page().is_leaf() {
             self.source.cache_page(&link, &bytes);
         }
         node.written_at.set(self.checkpoint, link);

@@ -223,7 +223,9 @@ impl<'a> Access<'a> {
             return Ok(bytes);
         }
         source.os_cache.count_transit(item.blocks().1);
-        if is_branch || self.mode != ReadMode::SinglePass {
+        // Reading a value from the operating system's cache again costs less than a second copy of a whole list.
+        let is_cheap = matches!(item, Item::Large(_)) && source.fits_os_cache();
+        if is_branch || !(is_cheap || self.mode == ReadMode::SinglePass) {
             item.cache(source, bytes.clone(), Origin::Scan);
         }
         Ok(bytes)

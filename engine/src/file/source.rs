@@ -124,6 +124,11 @@ impl Source {
         self.os_cache.is_cold()
     }
 
+    /// Whether written pages stay in the operating system's cache.
+    pub(crate) fn fits_os_cache(&self) -> bool {
+        self.file.fd().is_some() && !self.os_cache.is_bypassed()
+    }
+
     /// Lets the cache yield to the dirty nodes of a batch.
     pub(crate) fn end_batch(&self) {
         self.cache.trim();

@@ -270,6 +270,17 @@ fn a_store_is_cold_only_while_reads_go_to_the_disk() {
 }
 
 #[test]
+fn checkpoints_and_scans_do_not_copy_what_the_operating_system_caches() {
+    let mut fixture = Fixture::new(64 * MIB);
+    fixture.options.os_cache_bytes = u64::MAX;
+    let mut store = fixture.open();
+    fill(&mut store, 0..10_000, 0);
+    assert!(store.cached_bytes() < MIB / 4, "{} bytes after a checkpoint", store.cached_bytes());
+    (0..10_000).for_each(|n| get(store.view().scanning(), n, 0).unwrap());
+    assert!(store.cached_bytes() < 2 * MIB, "{} bytes after a scan", store.cached_bytes());
+}
+
+#[test]
 fn completed_misses_survive_until_their_retry_in_a_cache_without_room() {
     let fixture = Fixture::new(0);
     let mut store = fixture.cold_store(10_000);

@@ -18,7 +18,8 @@ pub struct Options {
     /// While the file has at most this many bytes, the operating system's cache is a second tier. A longer file is
     /// read with O_DIRECT, and kept out of that cache.
     pub os_cache_bytes: u64,
-    /// A checkpoint is due when dirty nodes take this many bytes.
+    /// A checkpoint is due when dirty nodes take this many bytes. Those of the index may raise the total to a
+    /// quarter of `cache_bytes`.
     pub dirty_bytes_max: usize,
     /// Whether to compress large values where that saves space.
     pub compress: bool,

@@ -28,7 +28,7 @@ use crate::page::PAGE;
 use crate::page::value::{KEY_MAX, VALUE_MAX};
 use crate::root::{Reader, State, View};
 use crate::shrink::scan::{ShrinkPlan, ShrinkScan};
-use crate::shrink::schedule::{Shrink, ideal_pages};
+use crate::shrink::schedule::Shrink;
 use crate::tree::check::{check_pages, walk};
 use crate::tree::edit::bulk::{SortedKeys, Successor};
 use crate::tree::edit::{Edit, Garbage};
@@ -44,8 +44,13 @@ const NODES_FREED_PER_BATCH: usize = 64;
 /// Two meta pages, the list of free pages and the root of a bbolt file.
 const BOLT_EMPTY_BYTES: u64 = 4 * PAGE as u64;
 
-/// A light checkpoint requires that dirty index nodes take at most the dirty budget divided by this.
-const INDEX_DIRTY_DIVISOR: usize = 2;
+/// Dirty index nodes replace their pages in the cache. So they may exceed the limit for dirty nodes, up to the cache's
+/// budget divided by this.
+const INDEX_DIRTY_DIVISOR: usize = 4;
+/// The cache of newest revisions takes at most the budget divided by this, in addition to the budget.
+const NEWEST_CACHE_DIVISOR: usize = 8;
+/// A checkpoint is worth its two syncs if it frees this much memory.
+const FLUSH_BYTES_MIN: usize = 4 << 20;
 
 /// The single writer. Everything it does becomes visible to readers with `publish`.
 #[derive(Debug)]
@@ -71,6 +76,8 @@ pub struct Store {
     retired: Vec<Arc<Node>>,
     /// Whether the last checkpoint was abandoned for lack of space.
     no_space: bool,
+    /// Whether the latest checkpoint was requested as a light one, which means that write load caused it.
+    is_busy: bool,
     high_water: u64,
     used_pages: u64,
     /// Inserts into etcd's buckets, in bytes of a bbolt file: those since the last checkpoint began, and earlier ones
@@ -81,6 +88,8 @@ pub struct Store {
     /// The size of the dirty nodes of each tree.
     dirty_bytes: [usize; TREES],
     pub(crate) dirty_bytes_max: usize,
+    /// The limit for dirty nodes including those of the index.
+    total_dirty_bytes_max: usize,
     compress: bool,
     shrink: Shrink,
     pub(crate) mvcc: TxnBuffers,
@@ -136,16 +145,18 @@ impl Store {
             reclaimer,
             retired: Vec::new(),
             no_space: false,
+            is_busy: false,
             high_water,
             used_pages,
             inserted_bytes: [0; 2],
             memory_at_begin: 0,
             dirty_bytes,
             dirty_bytes_max: options.dirty_bytes_max,
+            total_dirty_bytes_max: options.dirty_bytes_max.max(options.cache_bytes / INDEX_DIRTY_DIVISOR),
             compress: options.compress,
             shrink: Shrink::default(),
             mvcc: Default::default(),
-            newest: Default::default(),
+            newest: NewestCacheWriter::new(options.cache_bytes / NEWEST_CACHE_DIVISOR),
             pending_delta: Default::default(),
             removal: Default::default(),
         })
@@ -378,7 +389,21 @@ impl Store {
 
     /// Whether dirty nodes hold as much as the options allow, and no checkpoint is running.
     pub fn checkpoint_due(&self) -> bool {
-        self.frozen.is_none() && self.dirty_bytes() >= self.dirty_bytes_max
+        self.frozen.is_none()
+            && (self.dirty_bytes() >= self.total_dirty_bytes_max
+                || self.flushable_bytes() >= self.dirty_bytes_max)
+    }
+
+    /// Whether a light checkpoint would free enough memory to be worth its cost. That cost grows with the dirty part
+    /// of the index, which the checkpoint has to sum up or write.
+    pub fn light_checkpoint_due(&self) -> bool {
+        let index_bytes = self.dirty_bytes[TreeId::Index as usize];
+        self.frozen.is_none() && self.flushable_bytes() >= FLUSH_BYTES_MIN.max(index_bytes / 2)
+    }
+
+    /// The size of the dirty nodes that every checkpoint writes: all but those of the index.
+    fn flushable_bytes(&self) -> usize {
+        self.dirty_bytes() - self.dirty_bytes[TreeId::Index as usize]
     }
 
     /// Freezes the published root for a checkpoint. The job may run on any thread while the writer continues. Its
@@ -388,17 +413,21 @@ impl Store {
     /// Returns None while a checkpoint is running, if nothing was published since the last one finished, or if the
     /// store has stopped.
     pub fn begin_checkpoint(&mut self) -> Option<CheckpointJob> {
+        self.is_busy = false;
         self.begin(false)
     }
 
     /// Like [`Store::begin_checkpoint`], but writes an index delta instead of the index if that is cheaper. The dirty
-    /// index nodes then stay in memory.
+    /// index nodes then stay in memory. For use under write load; a full checkpoint should follow when that ends.
     pub fn begin_light_checkpoint(&mut self) -> Option<CheckpointJob> {
         let index_bytes = self.dirty_bytes[TreeId::Index as usize];
-        let bounded = index_bytes <= self.dirty_bytes_max / INDEX_DIRTY_DIVISOR;
-        let may_stay = self.durable.index.is_some() && bounded && !self.shrink.is_active();
+        let leaves_room = index_bytes + self.dirty_bytes_max / 2 <= self.total_dirty_bytes_max;
+        let index = self.durable.index.filter(|_| leaves_room && !self.shrink.is_active());
         let delta = self.durable.delta.as_ref();
-        self.begin(may_stay && self.pending_delta.pays_off(delta, index_bytes))
+        self.is_busy = true;
+        self.begin(
+            index.is_some_and(|index| self.pending_delta.pays_off(delta, index_bytes, index.sums.count)),
+        )
     }
 
     fn begin(&mut self, light: bool) -> Option<CheckpointJob> {
@@ -463,7 +492,7 @@ impl Store {
         };
         (self.high_water, self.used_pages) = (done.space.high_water(), done.space.used_pages());
         self.garbage.extents.index.append(&mut done.freed.index);
-        self.shrink.checkpoint(done.space.occupancy(), ideal_pages(&done.state.trees));
+        self.shrink.checkpoint(done.space.occupancy(), &done.state.trees, self.is_busy);
         let generation = Generation::new(&self.state.source, done.space.in_use());
         self.space = Some(done.space);
         let mut orphans = HashMap::new();

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - The index on disk plus the delta equals the frozen index.
-//! - The delta is small enough not to delay a start, and much smaller than the index pages that it saves.
+//! - The delta is bounded, since a start replays it. It is much smaller than the index pages that it saves.
 //! - The delta holds only inserts and updates. After a removal, the next checkpoint writes the index.
 
 use crate::error::StoreError;
@@ -30,6 +30,10 @@ const DELTA_BYTES_MAX: u64 = 32 << 20;
 const CHUNK_BYTES: usize = 256 << 10;
 /// The most index pages that a delta may touch. A start with a cold page cache reads each of them from disk.
 const INDEX_PAGES_MAX: u64 = 32 << 10;
+/// The limits on entries, bytes and pages are multiplied by the index's entries divided by this, up to
+/// `LIMIT_FACTOR_MAX`. With fixed limits, random puts would rewrite most of a large index at every checkpoint.
+const ENTRIES_PER_LIMIT_FACTOR: u64 = 1 << 20;
+const LIMIT_FACTOR_MAX: u64 = 8;
 /// The delta may use one page per `PAGES_SAVED_PER_DELTA_PAGE` index pages that it saves, plus `DELTA_PAGES_FREE`.
 const PAGES_SAVED_PER_DELTA_PAGE: u64 = 4;
 const DELTA_PAGES_FREE: u64 = 8;
@@ -117,8 +121,13 @@ impl PendingDelta {
     }
 
     /// Whether appending the published entries to the delta `before` is cheaper than writing the `index_bytes` of
-    /// dirty index nodes, and stays within the limits.
-    pub(crate) fn pays_off(&self, before: Option<&StoredDelta>, index_bytes: usize) -> bool {
+    /// dirty index nodes, and stays within the limits for an index of `index_entries`.
+    pub(crate) fn pays_off(
+        &self,
+        before: Option<&StoredDelta>,
+        index_bytes: usize,
+        index_entries: u64,
+    ) -> bool {
         let Some(new) = &self.published else { return false };
         let (new_count, new_bytes) = new
             .iter()
@@ -129,10 +138,11 @@ impl PendingDelta {
         let count = sums.count.saturating_add(new_count as u64);
         let bytes = sums.bytes.saturating_add(new_bytes as u64);
         let pages = index_bytes.div_ceil(PAGE) as u64;
+        let factor = (index_entries / ENTRIES_PER_LIMIT_FACTOR).clamp(1, LIMIT_FACTOR_MAX);
         segments < u8::MAX
-            && count <= DELTA_ENTRIES_MAX
-            && bytes <= DELTA_BYTES_MAX
-            && pages <= INDEX_PAGES_MAX
+            && count <= factor * DELTA_ENTRIES_MAX
+            && bytes <= factor * DELTA_BYTES_MAX
+            && pages <= factor * INDEX_PAGES_MAX
             && (bytes + count * (SLOT_BYTES + LEAF_CELL_HEAD) as u64) / PAGE as u64
                 <= pages / PAGES_SAVED_PER_DELTA_PAGE + DELTA_PAGES_FREE
     }

@@ -121,17 +121,18 @@ pub(crate) struct NewestCacheWriter {
     batch: Vec<(Hash, Revision, bool)>,
     /// For each shard, the number of keys evicted since it last grew.
     evicted: [usize; SHARDS],
-}
-
-impl Default for NewestCacheWriter {
-    fn default() -> NewestCacheWriter {
-        let shard = || (0..1 << SHARD_BITS_MIN).map(|_| Bucket::default()).collect();
-        let table = Arc::new(NewestCache(std::array::from_fn(|_| shard())));
-        NewestCacheWriter { table, batch: Vec::new(), evicted: [0; SHARDS] }
-    }
+    shard_buckets_max: usize,
 }
 
 impl NewestCacheWriter {
+    /// Creates an empty cache that grows to at most `bytes_max`.
+    pub(crate) fn new(bytes_max: usize) -> NewestCacheWriter {
+        let shard = || (0..1 << SHARD_BITS_MIN).map(|_| Bucket::default()).collect();
+        let table = Arc::new(NewestCache(std::array::from_fn(|_| shard())));
+        let shard_buckets_max = (bytes_max / SHARDS / size_of::<Bucket>()).min(1 << SHARD_BITS_MAX);
+        NewestCacheWriter { table, batch: Vec::new(), evicted: [0; SHARDS], shard_buckets_max }
+    }
+
     /// Records a change to a key. `cacheable` says whether readers may find its new pair through the cache.
     pub(crate) fn record(&mut self, key: &[u8], revision: Revision, cacheable: bool) {
         let hash = Hash::of(key);
@@ -156,7 +157,10 @@ impl NewestCacheWriter {
         let mut grown = 0;
         for (i, evicted) in self.evicted.iter_mut().enumerate() {
             let buckets = self.table.0[i].len();
-            if *evicted > buckets / 8 && buckets < 1 << SHARD_BITS_MAX && grown < BUCKETS_GROWN_PER_BATCH {
+            if *evicted > buckets / 8
+                && 2 * buckets <= self.shard_buckets_max
+                && grown < BUCKETS_GROWN_PER_BATCH
+            {
                 let shard =
                     self.table.0[i].iter().enumerate().flat_map(|(i, bucket)| bucket.split(i, buckets));
                 let shard = shard.collect();
@@ -202,5 +206,20 @@ impl Bucket {
             }
         }
         halves
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cache_grows_to_its_limit_and_no_further() {
+        let mut writer = NewestCacheWriter::new(64 << 10);
+        for main in 1..50_000i64 {
+            writer.record(&main.to_be_bytes(), Revision { main, sub: 0 }, true);
+            writer.publish();
+        }
+        assert_eq!(writer.table.0.iter().map(|shard| size_of_val(&**shard)).sum::<usize>(), 64 << 10);
     }
 }

@@ -17,11 +17,15 @@ use crate::file::space::Occupancy;
 use crate::page::{LEAF_CELL_HEAD, PAGE, SLOT_BYTES, Sums};
 use crate::root::State;
 use crate::tree::search::TreeRoot;
+use crate::tree_id::TreeId;
 
 /// Any file may be this much larger than necessary: 2 MiB.
 const SLACK_PAGES: u64 = 512;
 /// It may also exceed the necessary size by that size divided by this.
 const SLACK_DIVISOR: u64 = 6;
+/// Under load, the file may hold this many packed copies of the index in addition. Random puts split packed leaves at
+/// once, and each full checkpoint needs room for a second index. Shrinking that space would only fight the writer.
+const BUSY_INDEX_COPIES: u64 = 3;
 /// Checkpoints until relocated pages can be truncated: the first frees them, the second makes them unnecessary for
 /// recovery, and the third reclaims them.
 const RECLAIM_CHECKPOINTS: u8 = 3;
@@ -88,7 +92,7 @@ pub(crate) struct Shrink {
 }
 
 /// Estimates the pages that the frozen trees would need if they were well packed.
-pub(crate) fn ideal_pages(trees: &[TreeRoot]) -> u64 {
+fn ideal_pages(trees: &[TreeRoot]) -> u64 {
     trees.iter().map(cached_sums).fold(0, |pages, sums| {
         // The sums of a damaged root can have any value.
         let bytes =
@@ -183,24 +187,24 @@ impl Shrink {
         self.occupancy.high_water.saturating_sub(self.ideal.min(self.occupancy.used) + self.occupancy.held)
     }
 
-    /// Whether the file is clearly larger than necessary. With `held`, held pages count as necessary.
-    fn is_oversized(&self, held: bool) -> bool {
-        let held = if held { 2 * self.occupancy.held } else { 0 };
-        let needed = self.ideal.min(self.occupancy.used) + held;
+    /// Whether the file is clearly larger than necessary. `spare_pages` count as necessary.
+    fn is_oversized(&self, spare_pages: u64) -> bool {
+        let needed = self.ideal.min(self.occupancy.used) + spare_pages;
         self.occupancy.high_water > needed + needed / SLACK_DIVISOR + SLACK_PAGES
     }
 
-    /// Advances the state after a durable checkpoint.
-    pub(crate) fn checkpoint(&mut self, occupancy: Occupancy, ideal: u64) {
-        (self.occupancy, self.ideal) = (occupancy, ideal);
-        if !self.is_oversized(false) {
+    /// Advances the state after a durable checkpoint of `trees`. `is_busy` says that write load caused it.
+    pub(crate) fn checkpoint(&mut self, occupancy: Occupancy, trees: &[TreeRoot], is_busy: bool) {
+        (self.occupancy, self.ideal) = (occupancy, ideal_pages(trees));
+        if !self.is_oversized(0) {
             self.stuck_excess = None;
         }
         match self.phase {
             Phase::Idle => {
                 let more =
                     self.stuck_excess.is_none_or(|excess| self.excess() > excess + occupancy.high_water / 10);
-                if self.is_oversized(false) && more {
+                let index = ideal_pages(&trees[TreeId::Index as usize..][..1]);
+                if self.is_oversized(if is_busy { BUSY_INDEX_COPIES * index } else { 0 }) && more {
                     self.phase = Phase::AwaitCheckpoints(RECLAIM_CHECKPOINTS - 1);
                 }
             }
@@ -226,7 +230,7 @@ impl Shrink {
     }
 
     fn begin_pass(&mut self) {
-        if !self.eager && !self.is_oversized(true) {
+        if !self.eager && !self.is_oversized(2 * self.occupancy.held) {
             return self.end_pass();
         }
         let (occupancy, from) = (self.occupancy, ScanPosition::default());
@@ -245,7 +249,7 @@ impl Shrink {
             (self.phase, self.pass) = (Phase::AwaitCheckpoints(RECLAIM_CHECKPOINTS), None);
             return self.work.clear();
         }
-        self.stuck_excess = self.is_oversized(false).then(|| self.excess());
+        self.stuck_excess = self.is_oversized(0).then(|| self.excess());
         (self.phase, self.eager, self.pass) = (Phase::Idle, false, None);
         self.work.clear();
     }
@@ -276,5 +280,31 @@ impl Shrink {
             (false, _, Phase::Scanning) => Phase::Ready,
             (false, ..) => Phase::AwaitCheckpoints(1 + running),
         };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::page::Link;
+    use crate::tree_id::TREES;
+
+    #[test]
+    fn room_for_rewriting_the_index_stays_only_under_load() {
+        let mut trees: [TreeRoot; TREES] = Default::default();
+        let sums = Sums { bytes: 10_000 * PACKED_BYTES as u64, ..Sums::default() };
+        trees[TreeId::Index as usize] = TreeRoot::Disk(Link { page: 9, check: 0, sums });
+        let shrinks = |high_water, is_busy| {
+            let mut shrink = Shrink::default();
+            shrink.checkpoint(
+                Occupancy { high_water, used: 15_000, ..Occupancy::default() },
+                &trees,
+                is_busy,
+            );
+            !shrink.is_idle()
+        };
+        assert!(!shrinks(30_000, true));
+        assert!(shrinks(30_000, false));
+        assert!(shrinks(60_000, true));
     }
 }

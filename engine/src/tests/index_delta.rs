@@ -5,6 +5,7 @@ use trilith_testkit::Rng;
 
 use super::durable::{begin_any, checkpoint};
 use super::model::*;
+use crate::checkpoint::index_delta::PendingDelta;
 use crate::page::PAGE;
 use crate::page::extent::Extent;
 use crate::{Store, StoreError, TreeId};
@@ -79,6 +80,38 @@ fn puts_all_over_the_index_take_few_pages() {
     store.set_applied(store.applied().0 + 1, 1);
     assert_eq!(light_checkpoint(&mut store), [], "nothing is new");
     reopened(&disk.fork(), &model);
+}
+
+#[test]
+fn the_limits_of_a_delta_grow_with_the_index() {
+    let pays_off = |pages: usize, entries| PendingDelta::default().pays_off(None, pages * PAGE, entries);
+    assert!(pays_off(30_000, 0) && !pays_off(40_000, 1_000_000));
+    assert!(pays_off(250_000, 10_000_000) && !pays_off(300_000, u64::MAX));
+}
+
+#[test]
+fn a_dirty_index_may_use_memory_of_the_cache() {
+    let disk = SimDisk::new();
+    let (_store, mut model) = filled(&disk);
+    let options =
+        crate::Options { dirty_bytes_max: 256 << 10, cache_bytes: 16 << 20, ..sim_options(&disk.fork()) };
+    let mut store = Store::open(options).unwrap();
+    (0..500).for_each(|n| put(&mut store, &mut model, &key(n * 37, 2), b"1234"));
+    assert!(store.dirty_bytes() > 512 << 10 && !store.checkpoint_due());
+    light_checkpoint(&mut store);
+    store.insert(TreeId::Key, b"history", &vec![1; 256 << 10]).unwrap();
+    assert!(store.checkpoint_due(), "the other trees keep their limit");
+}
+
+#[test]
+fn a_light_checkpoint_is_due_when_it_frees_4_mib() {
+    let (mut store, _) = filled(&SimDisk::new());
+    for n in 1..=4 {
+        store.insert(TreeId::Key, &[n], &vec![n; 1 << 20]).unwrap();
+        assert_eq!((store.light_checkpoint_due(), store.checkpoint_due()), (n == 4, false));
+    }
+    light_checkpoint(&mut store);
+    assert!(!store.light_checkpoint_due());
 }
 
 #[test]

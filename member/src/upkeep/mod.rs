@@ -86,12 +86,13 @@ impl Upkeep {
         let age = self.checkpoints.age(now);
         if self.checkpoints.is_stale(now)
             || self.shrinker.wants_checkpoint(store, age)
-            || store.checkpoint_due()
             || (node.log_full() && age >= FULL_LOG_CHECKPOINT_INTERVAL)
         {
             return Some(CheckpointKind::Full);
         }
-        self.checkpoints.nears_replay_limit(node.log_bytes()).then_some(CheckpointKind::Light)
+        let frees_memory = store.checkpoint_due() || store.light_checkpoint_due();
+        (frees_memory || self.checkpoints.nears_replay_limit(node.log_bytes()))
+            .then_some(CheckpointKind::Light)
     }
 
     /// Whether a job is running whose result belongs to the current store. The store cannot be replaced meanwhile.

@@ -32,7 +32,7 @@ struct Run {
 }
 
 fn small_config(disk: &SimDisk) -> Config {
-    Config { checkpoint_log_bytes: 40 << 10, wal_segment_bytes: 16 << 10, max_wals: 1, ..config(disk) }
+    Config { checkpoint_log_bytes: 12 << 10, wal_segment_bytes: 16 << 10, max_wals: 1, ..config(disk) }
 }
 
 fn open(disk: &SimDisk) -> TestNode {

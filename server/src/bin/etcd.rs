@@ -75,6 +75,10 @@ fn main() -> ExitCode {
     }
     // SAFETY: it may not be called while other threads allocate, and there are none yet.
     unsafe { mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MS) };
+    // Transparent huge pages add about 20 MB to the resident set, and requests are no faster with them.
+    // A kernel that refuses this only costs memory.
+    // SAFETY: the call takes only numbers.
+    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1 as c_long, 0 as c_long, 0 as c_long, 0 as c_long) };
     let purger = std::thread::Builder::new().name("memory".to_owned()).spawn(|| {
         trilith_server::runtime::lower_thread_priority();
         loop {

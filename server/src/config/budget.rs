@@ -9,7 +9,9 @@ use crate::memory;
 /// Smallest explicit budget, in bytes. Unwritten changes that fill a quarter of the budget start a checkpoint, and a
 /// quarter of this one still holds two requests of the default size limit.
 const BUDGET_BYTES_MIN: usize = 16 << 20;
-/// The default budget is half of the memory up to this size, and grows further only as a quarter of the memory.
+/// Memory for code, connections and the kernel's buffers, which the default budget leaves aside.
+const RESERVED_BYTES: usize = 80 << 20;
+/// The default budget is half of the rest up to this size, and grows further only as a quarter of the memory.
 const AMPLE_BUDGET_BYTES: usize = 2 << 30;
 /// The memory to assume if the system does not tell.
 const ASSUMED_MEMORY_BYTES: u64 = 1 << 30;
@@ -38,9 +40,10 @@ pub(super) fn apply(flags: &mut Flags, config: &mut Config) -> Result<(), String
 
 fn fit(config: &mut Config, budget: Option<usize>, memory: usize) {
     let quarter = memory / 4;
-    config.memory_budget = budget.unwrap_or(quarter.max(AMPLE_BUDGET_BYTES).min(memory / 2));
+    let half = (memory.saturating_sub(RESERVED_BYTES) / 2).max(BUDGET_BYTES_MIN);
+    config.memory_budget = budget.unwrap_or(quarter.max(AMPLE_BUDGET_BYTES).min(half));
     // The page cache is a useful second tier only if it can be much larger than our own cache, or hold the whole file.
-    let has_room = config.memory_budget <= quarter || config.lock_memory;
+    let has_room = (config.memory_budget <= quarter && quarter >= RESERVED_BYTES) || config.lock_memory;
     config.os_cache_bytes = if has_room { u64::MAX } else { quarter as u64 };
     config.raft_tail_bytes = config.raft_tail_bytes.min(memory / 32);
     // A restart holds the log since the last checkpoint in memory.
@@ -61,9 +64,10 @@ mod tests {
         const ALL: u64 = u64::MAX >> 20;
         // All sizes are in MiB.
         for (memory, budget, lock_memory, expected) in [
-            (128, None, false, (64, 32, 4, 16)),
-            (512, None, false, (256, 128, 16, 64)),
-            (512, None, true, (256, ALL, 16, 64)),
+            (64, None, false, (16, 16, 2, 8)),
+            (128, None, false, (24, 32, 4, 16)),
+            (512, None, false, (216, 128, 16, 64)),
+            (512, None, true, (216, ALL, 16, 64)),
             (512, Some(128), false, (128, ALL, 16, 64)),
             (6144, None, false, (2048, 1536, 16, 64)),
             (65536, None, false, (16384, ALL, 16, 64)),

@@ -5,7 +5,10 @@
 //! the core. A response that is read at the pace of a slow client consists of many short reads, so it never holds a
 //! slot while it waits.
 
-use tokio::sync::{Semaphore, oneshot};
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use crate::runtime::Runtime;
 use crate::status::Status;
@@ -13,7 +16,43 @@ use crate::status::Status;
 /// The maximum number of long reads that run at a time.
 const READS_MAX: usize = 4;
 
-static READS: Semaphore = Semaphore::const_new(READS_MAX);
+static READS: ReadQueue = ReadQueue::new();
+
+type Work = Box<dyn FnOnce() + Send>;
+
+/// Long reads that wait for a slot. A thread that has finished one read takes the next itself. If callers waited for
+/// the slots instead, one that is not being polled, such as the watch stream of a stalled client, would keep its slot.
+struct ReadQueue {
+    slots: Semaphore,
+    waiting: Mutex<VecDeque<Work>>,
+}
+
+impl ReadQueue {
+    const fn new() -> ReadQueue {
+        ReadQueue { slots: Semaphore::const_new(READS_MAX), waiting: Mutex::new(VecDeque::new()) }
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, VecDeque<Work>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn push(&'static self, runtime: &dyn Runtime, work: Work) {
+        let mut waiting = self.waiting();
+        let Ok(slot) = self.slots.try_acquire() else { return waiting.push_back(work) };
+        drop(waiting);
+        runtime.spawn_blocking(Box::new(move || self.drain(slot, work)));
+    }
+
+    fn drain(&self, slot: SemaphorePermit<'_>, mut work: Work) {
+        loop {
+            work();
+            let mut waiting = self.waiting();
+            // Frees the slot under the lock, so that no read is queued in between.
+            let Some(next) = waiting.pop_front() else { return drop(slot) };
+            work = next;
+        }
+    }
+}
 
 /// Starts work on a thread that may block. The receiver fails if the work panics, or if the runtime shuts down first.
 pub(crate) fn start<T: Send + 'static>(
@@ -40,12 +79,14 @@ pub async fn read<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    let permit = READS.acquire().await.map_err(Status::internal)?;
-    run(runtime, move || {
-        let _permit = permit;
-        work()
-    })
-    .await
+    let (done, outcome) = oneshot::channel();
+    let unless_cancelled = move || {
+        if !done.is_closed() {
+            drop(done.send(work()));
+        }
+    };
+    READS.push(runtime, Box::new(unless_cancelled));
+    outcome.await.map_err(Status::internal)?
 }
 
 /// Triggers a failpoint. If it sleeps, only this call is delayed, like one goroutine in etcd.
@@ -54,4 +95,29 @@ pub async fn failpoint(runtime: &dyn Runtime, name: &'static str) -> Option<Stri
         return None;
     }
     start(runtime, move || trilith_failpoint::hit(name)).await.ok().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use super::*;
+    use crate::runtime::Inline;
+
+    #[test]
+    fn queued_reads_run_in_order_without_their_callers() {
+        static QUEUE: ReadQueue = ReadQueue::new();
+        let _others = QUEUE.slots.try_acquire_many(READS_MAX as u32 - 1).unwrap();
+        let (sender, finished) = channel();
+        let first = move || {
+            for n in 1..=3 {
+                let sender = sender.clone();
+                QUEUE.push(&Inline, Box::new(move || sender.send(n).unwrap()));
+            }
+            sender.send(0).unwrap();
+        };
+        QUEUE.push(&Inline, Box::new(first));
+        assert_eq!(Vec::from_iter(finished.try_iter()), [0, 1, 2, 3]);
+        assert_eq!(QUEUE.slots.available_permits(), 1);
+    }
 }

@@ -14,6 +14,8 @@ use crate::status::Status;
 const MAX_ATTEMPTS: usize = 16;
 /// A search for pages to load concurrently ends after this many.
 const MAX_CONCURRENT_MISSES: usize = 256;
+/// The most that is loaded in advance for one request. More could evict itself from the cache before it is used.
+const MAX_LOAD_BYTES: usize = 16 << 20;
 
 /// An error that may wrap one of the store.
 pub(crate) trait ReadFailure: From<StoreError> {
@@ -91,22 +93,32 @@ impl Misses {
         self.pages.len() >= MAX_CONCURRENT_MISSES
     }
 
-    /// Loads the pages, and then those that `find_more` records, until it finds none or the attempts run out. Fails
+    /// Loads the pages, and then those that `find_more` records, until it finds none or a limit is reached. Fails
     /// if a page is damaged.
     pub(crate) async fn load(
         mut self,
         runtime: &dyn Runtime,
         mut find_more: impl FnMut(&mut Misses),
     ) -> Result<(), StoreError> {
+        let mut bytes = 0;
         for _ in 0..MAX_ATTEMPTS {
             self.pages.sort_unstable_by_key(Miss::offset);
             self.pages.dedup_by_key(|miss| miss.offset());
+            self.pages.retain(|miss| {
+                bytes += miss.len();
+                bytes <= MAX_LOAD_BYTES
+            });
             let loads: Vec<_> = self.pages.drain(..).map(|miss| PageLoad::start(runtime, miss)).collect();
             for loaded in loads {
-                loaded.await.unwrap_or(Ok(()))?;
+                // After a transient error, the next round tries again.
+                if let Ok(Err(error)) = loaded.await
+                    && error.damaged_page().is_some()
+                {
+                    return Err(error);
+                }
             }
             find_more(&mut self);
-            if self.pages.is_empty() {
+            if self.pages.is_empty() || bytes > MAX_LOAD_BYTES {
                 break;
             }
         }

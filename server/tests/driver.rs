@@ -94,7 +94,7 @@ fn puts_survive(name: &str, io: IoChoice) {
     });
 }
 
-/// Defragmentation shrinks the mapped file, but only once no old root pins its pages.
+/// Defragmentation shrinks the file, but only once no old root pins its pages.
 #[test]
 fn defragment_shrinks_the_file_after_readers_finish() {
     let dir = TempDir::new("defragment");

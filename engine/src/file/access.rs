@@ -237,7 +237,10 @@ impl<'a> Access<'a> {
             return item.read(self.source, false);
         }
         // The writer skips `prepare_write` on a warm store, so its own reads must notice when that ends.
-        if !os_cache.is_cold() && os_cache.try_read(&mut [0], item.span().0) == Attempt::WouldBlock {
+        if !os_cache.is_cold()
+            && self.source.file.fd().is_some()
+            && os_cache.try_read(&mut [0], item.span().0) != Attempt::Done
+        {
             os_cache.mark_cold();
         }
         item.read(self.source, os_cache.is_bypassed())

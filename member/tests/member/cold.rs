@@ -15,7 +15,7 @@ use trilith_member::service::{kv, maintenance};
 use trilith_member::status;
 use trilith_member::watch::Encoder;
 use trilith_proto::etcdserverpb as pb;
-use trilith_testkit::TempDir;
+use trilith_testkit::{Rng, TempDir};
 
 use crate::messages::{decode, get, get_range, inner_range, op_get, op_put, put, text, txn, whole};
 
@@ -258,6 +258,36 @@ fn a_write_to_an_unreadable_page_is_refused() {
     member.hold(call.as_mut()).remove(0).complete(Err(io::Error::from_raw_os_error(EIO)));
     assert_eq!(member.run(call).unwrap_err(), status::CORRUPT);
     member.assert_corrupt();
+}
+
+#[test]
+fn a_write_survives_a_transient_read_error() {
+    let (mut member, handle) = Member::cold();
+    let mut call = pin!(kv::put(&handle, put(&key(1000), "new")));
+    member.hold(call.as_mut()).remove(0).complete(Err(io::ErrorKind::OutOfMemory.into()));
+    member.run(call).unwrap();
+    assert_eq!(member.run(read(&handle, 1000)).unwrap(), "new");
+}
+
+#[test]
+fn a_write_loads_at_most_16_mib_in_advance() {
+    let mut member = Member::open(TempDir::new("cold"));
+    let (handle, value) = (member.ready(), Rng::new(1).bytes(1 << 20));
+    for n in 0..24 {
+        member
+            .run(kv::put(&handle, pb::PutRequest { value: value.clone().into(), ..put(&key(n), "") }))
+            .unwrap();
+    }
+    let checkpoint = member.core.begin_last_checkpoint().unwrap();
+    member.core.finish_job(checkpoint.run()).unwrap();
+
+    let request = pb::DeleteRangeRequest { prev_kv: true, ..crate::messages::delete(&key(0), &key(24)) };
+    let (mut call, mut bytes) = (pin!(kv::delete_range(&handle, request)), 0);
+    while poll(call.as_mut()).is_pending() {
+        member.take_loads().into_iter().inspect(|load| bytes += load.range().1).for_each(PageLoad::run);
+        member.step();
+    }
+    assert_eq!((bytes >> 20, member.revision()), (15, 26));
 }
 
 #[test]

@@ -35,6 +35,10 @@ pub trait Log {
     fn is_full(&self) -> bool {
         false
     }
+    /// See [`Wal::has_room`].
+    fn has_room(&self) -> bool {
+        !self.is_full()
+    }
     /// See [`Wal::retry`].
     fn retry(&mut self) -> Result<(), WalError> {
         Ok(())
@@ -81,6 +85,10 @@ impl Log for Wal {
 
     fn is_full(&self) -> bool {
         Wal::is_full(self)
+    }
+
+    fn has_room(&self) -> bool {
+        Wal::has_room(self)
     }
 
     fn retry(&mut self) -> Result<(), WalError> {

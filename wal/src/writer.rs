@@ -557,6 +557,11 @@ impl Wal {
         self.preparer.is_full() && self.released.is_empty() || self.lacks_space || !self.refused.is_empty()
     }
 
+    /// Whether every appended record has its space on the disk. That is unknown while records wait for a new segment.
+    pub fn has_room(&self) -> bool {
+        !self.is_full() && self.retained.back().is_some_and(|newest| newest.name.seq == self.seq)
+    }
+
     /// Checks whether a full disk has space again. The owner calls this periodically. Releasing segments has the same
     /// effect, because their blocks are reused first.
     pub fn retry(&mut self) -> Result<(), WalError> {

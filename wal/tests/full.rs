@@ -37,6 +37,18 @@ fn assert_entries(options: &Options, after: u64, last: u64) {
 }
 
 #[test]
+fn records_that_wait_for_a_new_segment_have_no_room_yet() {
+    let mut wal = Wal::create(sim_options(&SimDisk::new(), SEGMENT_BYTES), OWNER).unwrap();
+    for (index, fits) in [(1, true), (2, false)] {
+        let data = vec![1; SEGMENT_BYTES as usize * 2 / 3];
+        wal.append([entry(1, index, &data)], None, true);
+        assert_eq!((wal.has_room(), wal.is_full()), (fits, false));
+    }
+    wal.flush().unwrap();
+    assert!(wal.has_room());
+}
+
+#[test]
 fn a_full_disk_is_reported_early_and_loses_nothing() {
     let disk = SimDisk::new();
     let options = sim_options(&disk, SEGMENT_BYTES);

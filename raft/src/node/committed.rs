@@ -71,7 +71,7 @@ impl<L: Log> Node<L> {
         }
         cursor.forget_durable(log.persisted);
         // A full log needs checkpoints to free segments, and a checkpoint ahead of the log would wait for it.
-        let may_run_ahead = cursor.commit > log.persisted && !self.log.is_full();
+        let may_run_ahead = cursor.commit > log.persisted && self.log.has_room();
         for index in cursor.returned + 1..=cursor.commit {
             let entry = log.store.get(index).expect("an entry stays in the tail until it is applied");
             if index > log.persisted {

@@ -135,7 +135,9 @@ fn a_failed_snapshot_installation_frees_old_segments() {
         sim.add(number, Config { max_wals: 0, ..small_config(number, 3, 26) });
     }
     let leader = sim.elect();
-    write_past_log(&mut sim, leader, "for all");
+    for _ in 0..8 {
+        write_past_log(&mut sim, leader, "for all");
+    }
     sim.agree();
     let lagging = other(&sim, &[leader]);
     let segments = |sim: &Sim| {

@@ -17,6 +17,7 @@ mod alarm;
 mod apply_queue;
 mod facts;
 mod followers;
+mod forwarded;
 mod group;
 mod handle;
 mod inbox;

@@ -5,7 +5,8 @@
 //! watches, keep-alives, deletes and compactions are still served. No other I/O error is treated this way.
 //!
 //! *Memory.* Changes stay in memory until a checkpoint has written them. If they arrive faster than that, proposals
-//! wait for the running checkpoint: latency grows, memory does not.
+//! wait for the running checkpoint: latency grows, memory does not. A leader also holds forwarded proposals, and a
+//! follower drops appends, which the leader sends again.
 
 use std::time::Duration;
 
@@ -30,6 +31,10 @@ impl DiskPressure {
     /// When to retry the checkpoint that found the disk full. None while the store has space.
     pub(super) fn retry_at(&self) -> Option<Duration> {
         self.retry_at
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_full
     }
 
     pub(crate) fn store_is_full(&mut self, now: Duration, error: &StoreError) {

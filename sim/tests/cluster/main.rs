@@ -10,5 +10,6 @@ mod auth;
 mod conf_changes;
 mod members;
 mod membership;
+mod memory;
 mod slow_disk;
 mod takeover;

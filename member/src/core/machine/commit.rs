@@ -65,9 +65,12 @@ impl Core {
         self.apply_queue.is_loading() && self.apply_queue.bytes() > self.config.raft_tail_bytes
     }
 
-    /// Whether to drop a message because entries arrive faster than their pages. The leader sends them again.
-    pub(super) fn has_no_room_for(&self, message: &Message) -> bool {
-        self.is_apply_queue_full() && message.r#type() == MessageType::MsgApp && !message.entries.is_empty()
+    /// Whether to drop a message because entries arrive faster than their pages, or than a checkpoint frees memory.
+    /// The leader sends them again.
+    pub(super) fn has_no_room_for(&mut self, message: &Message) -> bool {
+        message.r#type() == MessageType::MsgApp
+            && !message.entries.is_empty()
+            && (self.is_apply_queue_full() || self.stalls_peers())
     }
 
     fn has_answered_enough(&self) -> bool {

@@ -23,6 +23,7 @@ use super::alarm::PendingAlarms;
 use super::apply_queue::ApplyQueue;
 use super::facts::Facts;
 use super::followers::FollowerLag;
+use super::forwarded::Forwarded;
 use super::group::Group;
 use super::handle::Handle;
 use super::inbox::{ConfProposal, Input, Proposal};
@@ -66,6 +67,7 @@ pub struct Core {
 
     // Requests in progress.
     proposals: Proposals,
+    forwarded: Forwarded,
     apply_queue: ApplyQueue,
     reads: Reads,
     transfers: Transfers,
@@ -109,6 +111,7 @@ impl Core {
             version: ClusterVersion::load(store.view(), config.downgrade_check_interval)?,
             state: AppliedState { auth, alarms: Alarms::restore(store.view())?, unpublished: Vec::new() },
             proposals: Proposals::default(),
+            forwarded: Forwarded::new(config.memory_budget),
             apply_queue: ApplyQueue::default(),
             reads: Reads::default(),
             transfers: Transfers::default(),
@@ -185,6 +188,7 @@ impl Core {
         let mut input = std::mem::take(&mut self.input);
         self.shared.inbox.swap(&mut input);
         self.upkeep.shrinker.defragment(&mut self.store, &mut input.defragments);
+        self.release_forwarded()?;
         for event in input.peer_events.drain(..) {
             self.handle_peer_event(event)?;
         }
@@ -216,6 +220,7 @@ impl Core {
         match event {
             PeerEvent::Message(message) if self.upkeep.installer.is_premature(&message, &self.node) => {}
             PeerEvent::Message(message) if self.has_no_room_for(&message) => {}
+            PeerEvent::Message(message) if self.must_hold(&message) => self.forwarded.hold(self.now, message),
             PeerEvent::Message(message) => self.peers.deliver(self.now, message, &mut self.node)?,
             PeerEvent::Unreachable(id) => self.node.report_unreachable(id),
             PeerEvent::SnapshotSent { to, delivered } => {

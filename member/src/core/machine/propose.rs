@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use trilith_proto::etcdserverpb::{AlarmType, CompactionRequest, LeaseRevokeRequest};
 use trilith_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+use trilith_proto::raftpb::{Message, MessageType};
 
 use super::Core;
 use crate::apply::command::{self, Command};
@@ -34,7 +35,30 @@ impl Core {
         Ok(())
     }
 
+    /// Whether writes from peers must wait for the running checkpoint. On a full disk the wait might never end, and
+    /// would block the deletes and compactions that free space.
+    pub(super) fn stalls_peers(&mut self) -> bool {
+        self.upkeep.memory.stalls_writes(&self.store) && !self.upkeep.disk.is_full()
+    }
+
+    /// Whether the message is a forwarded proposal that must wait for memory.
+    pub(super) fn must_hold(&mut self, message: &Message) -> bool {
+        message.r#type() == MessageType::MsgProp && self.stalls_peers() && self.is_leader()
+    }
+
+    /// Passes held proposals to raft once there is memory, or another leader to forward them to.
+    pub(super) fn release_forwarded(&mut self) -> Result<(), Fatal> {
+        if self.forwarded.is_empty() || !self.has_leader() || (self.is_leader() && self.stalls_peers()) {
+            return Ok(());
+        }
+        while let Some(message) = self.forwarded.pop() {
+            self.peers.deliver(self.now, message, &mut self.node)?;
+        }
+        Ok(())
+    }
+
     pub(super) fn expire_proposals(&mut self, cutoff: Duration) {
+        self.forwarded.expire(cutoff);
         for (waiter, timing) in self.proposals.take_expired(cutoff) {
             self.shared.metrics.proposals_failed.inc();
             self.complete_proposal(waiter, Err(self.timeout_status(timing)));

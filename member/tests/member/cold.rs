@@ -284,7 +284,10 @@ fn a_write_loads_at_most_16_mib_in_advance() {
     let request = pb::DeleteRangeRequest { prev_kv: true, ..crate::messages::delete(&key(0), &key(24)) };
     let (mut call, mut bytes) = (pin!(kv::delete_range(&handle, request)), 0);
     while poll(call.as_mut()).is_pending() {
-        member.take_loads().into_iter().inspect(|load| bytes += load.range().1).for_each(PageLoad::run);
+        for load in member.take_loads() {
+            bytes += load.range().1;
+            load.run();
+        }
         member.step();
     }
     assert_eq!((bytes >> 20, member.revision()), (15, 26));

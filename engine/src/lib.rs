@@ -43,7 +43,7 @@ pub use checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob};
 pub use error::{Miss, StoreError};
 pub use file::damage::Damage;
 pub use file::meta::COUNTERS;
-pub use mvcc::{BUCKETS, Change, Changes, CompactionJob, KeyMeta, KeyRange, Keys, Txn};
+pub use mvcc::{BUCKETS, Change, Changes, CompactionJob, KeyMeta, KeyRange, Keys, Pairs, Txn};
 pub use mvcc_state::Revision;
 pub use mvcc_state::compaction::ObsoleteRevisions;
 pub use options::Options;

@@ -11,6 +11,7 @@ use super::cache::{Key, Origin};
 use super::os_cache::Attempt;
 use super::source::Source;
 use super::space::InUse;
+use super::window::Window;
 use crate::error::{Miss, PendingRead, StoreError};
 use crate::page::extent::LargeRef;
 use crate::page::value::Value;
@@ -195,7 +196,31 @@ impl<'a> Access<'a> {
 
     /// Reads a large key or value.
     pub(crate) fn large(&self, large: &LargeRef) -> Result<Value<'a>, StoreError> {
-        let stored = self.stored(large)?;
+        self.decode(large, self.stored(large)?)
+    }
+
+    /// Like [`Access::large`], but a scan also reads the following values into `window`.
+    pub(crate) fn large_in_run(
+        &self,
+        large: &LargeRef,
+        window: &mut Window,
+    ) -> Result<Value<'a>, StoreError> {
+        self.decode(large, self.stored_in_run(large, window)?)
+    }
+
+    /// Like [`Access::large_in_run`], without decompressing.
+    pub(crate) fn stored_in_run(&self, large: &LargeRef, window: &mut Window) -> Result<Bytes, StoreError> {
+        if self.mode.is_scan()
+            && self.source.fits_os_cache()
+            && let Some(stored) = window.read(&self.source.os_cache, large)
+        {
+            self.source.verify_large(large, &stored)?;
+            return Ok(stored);
+        }
+        self.stored(large)
+    }
+
+    fn decode(&self, large: &LargeRef, stored: Bytes) -> Result<Value<'a>, StoreError> {
         if large.is_compressed() { self.source.decompress(large, &stored) } else { Ok(Value::Shared(stored)) }
     }
 

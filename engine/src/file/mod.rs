@@ -12,3 +12,4 @@ pub(crate) mod meta;
 mod os_cache;
 pub(crate) mod source;
 pub(crate) mod space;
+pub(crate) mod window;

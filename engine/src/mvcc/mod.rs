@@ -17,6 +17,7 @@ mod codec;
 mod compact;
 mod hash;
 mod obsolete;
+mod pairs;
 mod prefetch;
 mod read;
 mod rebuild;
@@ -24,6 +25,7 @@ mod txn;
 
 pub use hash::BUCKETS;
 pub use obsolete::CompactionJob;
+pub use pairs::Pairs;
 pub use read::{Changes, Keys};
 pub use txn::Txn;
 

@@ -99,16 +99,6 @@ impl<'a> View<'a> {
         Ok(codec::key_of_pair(&pair).map(|key| (pair.clone().narrow(key), (modified, live, Some(pair)))))
     }
 
-    /// The stored mvccpb.KeyValue of a key returned by `keys`.
-    pub fn pair(&self, meta: &KeyMeta<'a>) -> Result<Value<'a>, StoreError> {
-        meta.pair.clone().map_or_else(|| self.read_listed(meta, View::kv), Ok)
-    }
-
-    /// The length of [`View::pair`] in bytes. Does not read large values.
-    pub fn pair_len(&self, meta: &KeyMeta<'_>) -> Result<usize, StoreError> {
-        meta.pair.as_ref().map_or_else(|| self.read_listed(meta, View::kv_len), |pair| Ok(pair.len()))
-    }
-
     /// The stored mvccpb.KeyValue of a revision returned by `keys`.
     pub fn kv(&self, revision: Revision) -> Result<Value<'a>, StoreError> {
         let key = RevisionKey::new(revision, false);

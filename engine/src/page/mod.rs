@@ -314,6 +314,15 @@ impl<'p> PageView<'p> {
         CellValue::Inline(start..start + get_u16(self.0, at + 3))
     }
 
+    /// The length of a leaf's value, large or not.
+    #[inline]
+    pub(crate) fn value_len(self, i: usize) -> usize {
+        match self.value(i) {
+            CellValue::Inline(range) => range.len(),
+            CellValue::Large(_, len) => len as usize,
+        }
+    }
+
     /// A branch's child.
     pub(crate) fn child(self, i: usize) -> Location<Link> {
         let at = self.cell(i) + 3;

@@ -160,17 +160,48 @@ fn blocks(miss: &Miss) -> AlignedBuf {
 /// The miss for the value of a key, after its tree pages have been loaded.
 fn value_miss(view: View<'_>, n: usize) -> Miss {
     let meta = view.keys(KeyRange { start: &key(n), end: None }, 0).unwrap().next().unwrap().unwrap();
-    view.pair_len(&meta).unwrap();
+    view.pairs().len_of(&meta).unwrap();
     miss_of(view.nonblocking().pair(&meta).map(drop))
 }
 
 fn list(view: View<'_>, keys: usize) {
-    let mut listed = 0;
+    let (mut pairs, mut listed) = (view.pairs(), 0);
     for meta in view.keys(KeyRange { start: b"", end: Some(b"") }, 0).unwrap() {
-        assert!(view.pair(&meta.unwrap()).unwrap().ends_with(&value(listed, 0)));
+        assert!(pairs.get(&meta.unwrap()).unwrap().ends_with(&value(listed, 0)));
         listed += 1;
     }
     assert_eq!(listed, keys);
+}
+
+/// The read calls of this thread so far.
+fn read_calls() -> usize {
+    let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+    counters.lines().find_map(|line| line.strip_prefix("syscr: ")).unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_list_reads_neighbouring_values_together_and_verifies_each() {
+    let (mut fixture, keys) = (Fixture::new(4 * MIB), 5000);
+    fixture.options.os_cache_bytes = u64::MAX;
+    let store = fixture.cold_store(keys);
+    let mut file = std::fs::read(&fixture.options.path).unwrap();
+    let before = read_calls();
+    list(store.view().scanning(), keys);
+    let (calls, pages) = (read_calls() - before, store.state.source.pages_read.load(Relaxed));
+    assert!(pages < keys as u64 / 4, "{pages} pages");
+    // Some file systems cannot tell what they have cached. Their reads go through the observer.
+    assert!(calls < keys / 4 || fixture.reads.count.load(Relaxed) >= keys, "{calls} calls");
+
+    let damaged = value(1234, 0);
+    let at = file.windows(damaged.len()).position(|bytes| bytes == damaged).unwrap();
+    file[at] ^= 1;
+    drop(store);
+    std::fs::write(&fixture.options.path, file).unwrap();
+    let store = fixture.open();
+    let view = store.view().scanning();
+    let (mut pairs, listed) = (view.pairs(), view.keys(KeyRange { start: b"", end: Some(b"") }, 0).unwrap());
+    let unreadable = listed.map(Result::unwrap).filter(|meta| pairs.get(meta).is_err());
+    assert_eq!(unreadable.map(|meta| meta.key.to_vec()).collect::<Vec<_>>(), [key(1234)]);
 }
 
 /// A hundredth of 3 million keys with 400 MB of cache.

@@ -22,7 +22,7 @@ fn read(root: &Root, key: &[u8], revision: i64) -> (String, bool) {
     let Some(meta) = found.transpose().unwrap() else { return (String::new(), false) };
     let (pair, key) = (view.pair(&meta).unwrap(), meta.key.escape_ascii());
     assert_eq!(pair[..], view.kv(meta.modified).unwrap()[..]);
-    assert_eq!(pair.len(), view.pair_len(&meta).unwrap());
+    assert_eq!(pair.len(), view.pairs().len_of(&meta).unwrap());
     let numbers = (meta.modified, meta.create_revision, meta.version, meta.lease);
     (format!("{key} {numbers:?} {}", pair.escape_ascii()), meta.pair.is_some())
 }

@@ -1,8 +1,11 @@
 //! A cursor that iterates over a tree in both directions.
 
+use std::cell::RefCell;
+
 use super::node::NodeRef;
 use super::search::{Bounds, KEY_ORDER, Tree, TreeRoot};
 use crate::error::StoreError;
+use crate::file::window::Window;
 use crate::page::CellValue;
 use crate::page::value::Value;
 
@@ -24,9 +27,20 @@ pub struct Cursor<'a> {
     position: Position,
     /// The current key, if it is large and so not complete in the leaf.
     large_key: Option<Value<'a>>,
+    window: RefCell<Window>,
 }
 
 impl<'a> Cursor<'a> {
+    fn new(tree: Tree<'a>) -> Cursor<'a> {
+        Cursor {
+            tree,
+            path: Vec::new(),
+            position: Position::After,
+            large_key: None,
+            window: RefCell::default(),
+        }
+    }
+
     /// At the first entry with a key >= `key`, or past the end.
     pub(crate) fn at_or_after(
         tree: Tree<'a>,
@@ -63,7 +77,7 @@ impl<'a> Cursor<'a> {
 
     /// At the last entry of the tree.
     pub(crate) fn last(tree: Tree<'a>, root: &'a TreeRoot) -> Result<Cursor<'a>, StoreError> {
-        let mut cursor = Cursor { tree, path: Vec::new(), position: Position::After, large_key: None };
+        let mut cursor = Cursor::new(tree);
         if let Some(top) = tree.top(root)? {
             cursor.push_edge(top, false)?;
             cursor.position = Position::At;
@@ -73,7 +87,7 @@ impl<'a> Cursor<'a> {
     }
 
     fn descend(tree: Tree<'a>, root: &'a TreeRoot, key: &[u8]) -> Result<Cursor<'a>, StoreError> {
-        let mut cursor = Cursor { tree, path: Vec::new(), position: Position::After, large_key: None };
+        let mut cursor = Cursor::new(tree);
         let Some(mut node) = tree.top(root)? else { return Ok(cursor) };
         cursor.path.reserve_exact(usize::from(node.page().level()) + 1);
         while !node.page().is_leaf() {
@@ -138,16 +152,13 @@ impl<'a> Cursor<'a> {
             return Ok(Some(Value::Page(&leaf.page().0[range])));
         }
         self.tree.before_value(leaf, *i);
-        self.tree.value(leaf, *i).map(Some)
+        self.tree.value_in_run(leaf, *i, &mut self.window.borrow_mut()).map(Some)
     }
 
     /// The length of the entry's value, without reading it; None past an end.
     pub(crate) fn value_len(&self) -> Option<usize> {
         match self.path.last() {
-            Some((leaf, i)) if self.position == Position::At => Some(match leaf.page().value(*i) {
-                CellValue::Inline(range) => range.len(),
-                CellValue::Large(_, len) => len as usize,
-            }),
+            Some((leaf, i)) if self.position == Position::At => Some(leaf.page().value_len(*i)),
             _ => None,
         }
     }

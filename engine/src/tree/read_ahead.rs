@@ -3,6 +3,7 @@
 use super::node::NodeRef;
 use super::search::Tree;
 use crate::error::StoreError;
+use crate::file::window::Window;
 use crate::page::extent::LargeRef;
 use crate::page::{CellValue, Location};
 
@@ -29,11 +30,12 @@ impl Tree<'_> {
 
     /// Loads keys and values of one extent into the cache, with one read of the disk.
     pub(crate) fn load_extent(&self, parts: impl Iterator<Item = LargeRef>) -> Result<(), StoreError> {
+        let mut window = Window::default();
         for (n, large) in parts.enumerate() {
             if n == 0 {
                 self.access().read_extent_ahead(&large, 0);
             }
-            self.record_damage(self.access().stored(&large))?;
+            self.record_damage(self.access().stored_in_run(&large, &mut window))?;
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ use super::node::{Node, NodeRef};
 use crate::error::StoreError;
 use crate::file::access::{Access, Generation, ReadMode};
 use crate::file::source::Source;
+use crate::file::window::Window;
 use crate::page::extent::LargeRef;
 use crate::page::order::Order;
 use crate::page::value::Value;
@@ -240,6 +241,23 @@ impl<'a> Tree<'a> {
         }
     }
 
+    /// Like [`Tree::value`], for a reader that may go on to the neighbouring values.
+    #[inline]
+    pub(crate) fn value_in_run(
+        &self,
+        node: &NodeRef<'a>,
+        i: usize,
+        window: &mut Window,
+    ) -> Result<Value<'a>, StoreError> {
+        match node.page().value(i) {
+            CellValue::Inline(range) => Ok(node.slice(range)),
+            CellValue::Large(Location::Disk(large), _) => {
+                self.record_damage(self.access().large_in_run(&large, window))
+            }
+            CellValue::Large(location, _) => self.large(node, location),
+        }
+    }
+
     /// How a cell's key compares with `key`.
     #[inline]
     pub(crate) fn compare(&self, node: &NodeRef<'a>, i: usize, key: &[u8]) -> Result<Ordering, StoreError> {
@@ -297,10 +315,7 @@ impl<'a> Tree<'a> {
     /// The length of a key's value, without reading a large one.
     pub(crate) fn value_len(&self, root: &'a TreeRoot, key: &[u8]) -> Result<Option<usize>, StoreError> {
         let found = self.find(root, key)?;
-        Ok(found.map(|(leaf, i)| match leaf.page().value(i) {
-            CellValue::Inline(range) => range.len(),
-            CellValue::Large(_, len) => len as usize,
-        }))
+        Ok(found.map(|(leaf, i)| leaf.page().value_len(i)))
     }
 
     /// The leaf and the cell that hold a key.
@@ -309,6 +324,25 @@ impl<'a> Tree<'a> {
         let Some(leaf) = self.leaf(root, key)? else { return Ok(None) };
         let (i, found) = self.lower_bound(&leaf, key)?;
         Ok(found.then_some((leaf, i)))
+    }
+
+    /// The leaf and the cell that hold a key. Saves the descent if that is the leaf of an `earlier` result.
+    #[inline]
+    pub(crate) fn find_near(
+        &self,
+        root: &'a TreeRoot,
+        key: &[u8],
+        earlier: Option<(NodeRef<'a>, usize)>,
+    ) -> Result<Option<(NodeRef<'a>, usize)>, StoreError> {
+        if let Some((leaf, i)) = earlier {
+            if i + 1 < leaf.page().count() && leaf.page().key(i + 1) == (key, false) {
+                return Ok(Some((leaf, i + 1)));
+            }
+            if let (i, true) = self.lower_bound(&leaf, key)? {
+                return Ok(Some((leaf, i)));
+            }
+        }
+        self.find(root, key)
     }
 
     /// The leaf and the cell of the last entry before a key, if that entry is in the leaf that covers the key.

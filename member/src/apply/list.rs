@@ -55,9 +55,10 @@ impl Plan {
             }
             return Ok(Plan { pairs: found.len(), pairs_len, more, count, sorted: Some(found) });
         }
+        let mut stored = view.pairs();
         let (more, count) = range::in_key_order(view, request, &mut budget, &mut |meta, _| {
             pairs += 1;
-            pairs_len += range::pair_len(view, request, meta)?;
+            pairs_len += range::pair_len(&mut stored, request, meta)?;
             Ok(())
         })?;
         Ok(Plan { pairs, pairs_len, more, count, sorted: None })
@@ -139,7 +140,7 @@ impl List {
         if *done == plan.pairs {
             return Ok(());
         }
-        let mut budget = Budget::UNLIMITED;
+        let (mut pairs, mut budget) = (view.pairs(), Budget::UNLIMITED);
         for meta in view.keys(range::bounds_from(request, key), request.revision)? {
             let meta = meta?;
             if !range::passes_filters(request, &meta) {
@@ -149,7 +150,7 @@ impl List {
                 *key = Bytes::copy_from_slice(&meta.key);
                 return Ok(());
             }
-            range::put_pair(view, request, &meta, &mut budget, buf)?;
+            range::put_pair(&mut pairs, request, &meta, &mut budget, buf)?;
             *done += 1;
             if *done == plan.pairs {
                 return Ok(());

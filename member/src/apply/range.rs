@@ -9,7 +9,7 @@ use std::cmp::Ordering;
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use trilith_engine::{KeyMeta, KeyRange, Keys, Revision, StoreError, View};
+use trilith_engine::{KeyMeta, KeyRange, Keys, Pairs, Revision, StoreError, View};
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use trilith_proto::mvccpb;
@@ -163,7 +163,10 @@ pub fn range(
         }
         (more, count)
     } else {
-        in_key_order(view, request, budget, &mut |meta, budget| put_pair(view, request, meta, budget, buf))?
+        let mut pairs = view.pairs();
+        in_key_order(view, request, budget, &mut |meta, budget| {
+            put_pair(&mut pairs, request, meta, budget, buf)
+        })?
     };
     put_tail(buf, more, count);
     Ok(())
@@ -426,10 +429,10 @@ fn without_value<'p>(request: &RangeRequest, stored: &'p [u8]) -> Result<[&'p [u
 }
 
 /// Appends a pair to `kvs`.
-pub(super) fn put_pair(
-    view: View<'_>,
+pub(super) fn put_pair<'v>(
+    pairs: &mut Pairs<'v>,
     request: &RangeRequest,
-    meta: &KeyMeta<'_>,
+    meta: &KeyMeta<'v>,
     budget: &mut Budget,
     buf: &mut BytesMut,
 ) -> Result<(), ReadError> {
@@ -437,7 +440,7 @@ pub(super) fn put_pair(
         put_message(buf, FIELD_KVS, &key_only(meta));
         return Ok(());
     }
-    let stored = view.pair(meta)?;
+    let stored = pairs.get(meta)?;
     budget.spend(stored.len())?;
     put_embedded(buf, FIELD_KVS, &stored);
     Ok(())
@@ -445,11 +448,11 @@ pub(super) fn put_pair(
 
 /// The number of bytes that `put_pair` appends.
 pub(super) fn pair_len(
-    view: View<'_>,
+    pairs: &mut Pairs<'_>,
     request: &RangeRequest,
     meta: &KeyMeta<'_>,
 ) -> Result<usize, ReadError> {
-    let len = if request.keys_only { key_only(meta).encoded_len() } else { view.pair_len(meta)? };
+    let len = if request.keys_only { key_only(meta).encoded_len() } else { pairs.len_of(meta)? };
     Ok(embedded_len(FIELD_KVS, len))
 }
 
@@ -477,13 +480,13 @@ pub fn chunk(
     buf: &mut BytesMut,
 ) -> Result<(usize, Option<Bytes>), ReadError> {
     let mut budget = Budget::UNLIMITED;
-    let mut written = 0;
+    let (mut pairs, mut written) = (view.pairs(), 0);
     for meta in view.keys(bounds_from(request, start), revision)? {
         let meta = meta?;
         if written == limit || buf.len() >= bytes_max {
             return Ok((written, Some(Bytes::copy_from_slice(&meta.key))));
         }
-        put_pair(view, request, &meta, &mut budget, buf)?;
+        put_pair(&mut pairs, request, &meta, &mut budget, buf)?;
         written += 1;
     }
     Ok((written, None))

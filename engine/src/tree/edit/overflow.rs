@@ -11,6 +11,7 @@ use std::sync::Arc;
 use super::Edit;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
+use crate::file::window::Window;
 use crate::page::extent::{CellPart, Extent, Usage, add_usage};
 use crate::tree::node::{Blob, Node};
 
@@ -36,14 +37,14 @@ impl Edit<'_> {
         node: &mut Node,
         wanted: impl Fn(usize, Extent) -> bool,
     ) -> Result<(), StoreError> {
-        let tree = self.tree().with_mode(ReadMode::SinglePass);
+        let (tree, mut window) = (self.tree().with_mode(ReadMode::SinglePass), Window::default());
         let mut loaded: Vec<(usize, CellPart, Extent, Arc<[u8]>)> = Vec::new();
         for (i, part, large) in node.page().large_refs().filter(|(i, _, large)| wanted(*i, large.extent)) {
             // If no job has loaded the extent, the writer waits for one read instead of one per value.
             if loaded.last().is_none_or(|(_, _, extent, _)| *extent != large.extent) {
                 tree.access().read_extent_ahead(&large, 0);
             }
-            let bytes = tree.record_damage(tree.access().large(&large))?[..].into();
+            let bytes = tree.record_damage(tree.access().large_in_run(&large, &mut window))?[..].into();
             loaded.push((i, part, large.extent, bytes));
         }
         let mut extents = Vec::new();

@@ -1,0 +1,115 @@
+//! Reads the pairs of listed keys from the history.
+//!
+//! Keys that were written together have neighbouring revisions, so a list looks into its last leaf before it descends
+//! again. The pairs of other keys are scattered. So when a scan has to wait for one, it requests those of the following
+//! keys, too.
+
+use super::codec::{RevisionKey, inconsistent};
+use super::{KeyMeta, KeyRange};
+use crate::error::StoreError;
+use crate::file::access::ReadMode;
+use crate::file::window::Window;
+use crate::mvcc_state::Revision;
+use crate::page::value::Value;
+use crate::root::View;
+use crate::tree::node::NodeRef;
+use crate::tree::search::Tree;
+use crate::tree_id::TreeId;
+
+/// A list requests the pairs of this many keys at once, up to [`LOOKAHEAD_BYTES`].
+const LOOKAHEAD_KEYS: usize = 128;
+const LOOKAHEAD_BYTES: usize = 1 << 20;
+/// A pair may need a branch, a leaf and a value, each of which names the next.
+const LOOKAHEAD_ROUNDS: usize = 3;
+
+/// Reads the pairs of the keys that [`View::keys`] returns.
+#[derive(Debug)]
+pub struct Pairs<'a> {
+    view: View<'a>,
+    /// The leaf and the cell of the last pair.
+    last: Option<(NodeRef<'a>, usize)>,
+    window: Window,
+}
+
+/// Reads something from a cell of the history.
+trait ReadCell<'a, T>: Fn(&Tree<'a>, &NodeRef<'a>, usize, &mut Window) -> Result<T, StoreError> {}
+
+impl<'a, T, F: Fn(&Tree<'a>, &NodeRef<'a>, usize, &mut Window) -> Result<T, StoreError>> ReadCell<'a, T>
+    for F
+{
+}
+
+impl<'a> Pairs<'a> {
+    /// The stored mvccpb.KeyValue of a key.
+    pub fn get(&mut self, meta: &KeyMeta<'a>) -> Result<Value<'a>, StoreError> {
+        meta.pair.clone().map_or_else(|| self.read(meta, &Tree::value_in_run), Ok)
+    }
+
+    /// The length of [`Pairs::get`] in bytes. Does not read large values.
+    pub fn len_of(&mut self, meta: &KeyMeta<'_>) -> Result<usize, StoreError> {
+        match &meta.pair {
+            Some(pair) => Ok(pair.len()),
+            None => self.read(meta, &|_, leaf, i, _| Ok(leaf.page().value_len(i))),
+        }
+    }
+
+    #[inline]
+    fn read<T>(&mut self, meta: &KeyMeta<'_>, read: &impl ReadCell<'a, T>) -> Result<T, StoreError> {
+        let view = self.view;
+        if view.mode == ReadMode::Scan && meta.in_range {
+            let mut request = |revision| self.read_at(ReadMode::Lookahead, revision, read);
+            match request(meta.modified) {
+                Err(StoreError::NotCached(_)) => view.look_ahead(&meta.key, &mut |at| request(at).map(drop)),
+                done => return done,
+            }
+        }
+        self.read_at(view.mode, meta.modified, read)
+    }
+
+    #[inline]
+    fn read_at<T>(
+        &mut self,
+        mode: ReadMode,
+        at: Revision,
+        read: &impl ReadCell<'a, T>,
+    ) -> Result<T, StoreError> {
+        let ((tree, root), key) = (self.view.with_mode(mode).tree(TreeId::Key), RevisionKey::new(at, false));
+        self.last = tree.find_near(root, &key, self.last.take())?;
+        let missing = || inconsistent(TreeId::Key, "no entry for an index entry", &key);
+        let (leaf, i) = self.last.as_ref().ok_or_else(missing)?;
+        read(&tree, leaf, *i, &mut self.window)
+    }
+}
+
+impl<'a> View<'a> {
+    /// A reader for the pairs of one list.
+    pub fn pairs(&self) -> Pairs<'a> {
+        Pairs { view: *self, last: None, window: Window::default() }
+    }
+
+    /// The stored mvccpb.KeyValue of a single key returned by `keys`.
+    pub fn pair(&self, meta: &KeyMeta<'a>) -> Result<Value<'a>, StoreError> {
+        self.pairs().get(meta)
+    }
+
+    /// Loads the pairs of the keys from `start` on. Ignores errors: the list meets them again if it gets that far.
+    #[cold]
+    fn look_ahead(&self, start: &[u8], request: &mut dyn FnMut(Revision) -> Result<(), StoreError>) {
+        let Ok(keys) = self.keys(KeyRange { start, end: Some(b"") }, 0) else { return };
+        let mut wanted: Vec<_> = keys.take(LOOKAHEAD_KEYS).flatten().map(|key| key.modified).collect();
+        for _ in 0..LOOKAHEAD_ROUNDS {
+            let (mut misses, mut bytes) = (Vec::new(), 0);
+            for revision in std::mem::take(&mut wanted) {
+                if bytes < LOOKAHEAD_BYTES
+                    && let Err(StoreError::NotCached(miss)) = request(revision)
+                {
+                    bytes += miss.len();
+                    misses.push(miss);
+                    wanted.push(revision);
+                }
+            }
+            misses.dedup_by_key(|miss| (miss.offset(), miss.len()));
+            misses.into_iter().for_each(|miss| drop(miss.read()));
+        }
+    }
+}

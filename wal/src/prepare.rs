@@ -25,8 +25,10 @@ use crate::record::BLOCK_BYTES;
 use crate::segment::{NO_FRONTIER, Segment};
 
 const MAX_ZEROING_STEP_BYTES: u64 = 4 << 20;
+/// Zeros are synced in pieces of this size. The writer's syncs may have to wait for one piece.
+const ZEROS_PER_SYNC_BYTES: u64 = 1 << 20;
 
-/// The bytes zeroed between two syncs. The writer may also use this much of a segment before zeroing begins.
+/// The bytes zeroed without a pause. The writer may also use this much of a segment before zeroing begins.
 pub(crate) fn zeroing_step(segment_bytes: u64) -> u64 {
     MAX_ZEROING_STEP_BYTES.min((segment_bytes / 4).next_multiple_of(BLOCK_BYTES as u64)).min(segment_bytes)
 }
@@ -209,10 +211,13 @@ impl Worker {
 
     /// Writes zeros and makes them durable by syncing `file`, a descriptor of the segment.
     fn zero(&self, segment: &Segment, file: &dyn File, from: u64, to: u64) -> Result<(), WalError> {
-        segment.zero(from, to, &self.stop)?;
-        if self.fsync {
-            segment.sync_through(file)?;
-            segment.evict(from, to);
+        for start in (from..to).step_by(ZEROS_PER_SYNC_BYTES as usize) {
+            let end = to.min(start + ZEROS_PER_SYNC_BYTES);
+            segment.zero(start, end, &self.stop)?;
+            if self.fsync {
+                segment.sync_through(file)?;
+                segment.evict(start, end);
+            }
         }
         Ok(())
     }

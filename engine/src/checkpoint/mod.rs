@@ -5,7 +5,7 @@
 //! file. A checkpoint never writes to a page that a root or another checkpoint refers to. A *light* checkpoint writes
 //! an index delta instead of the index (`index_delta.rs`).
 //!
-//! The first phase also syncs every [`SYNC_BYTES`]. One large sync would fill the disk's queue and delay the syncs of
+//! The first phase also syncs every few MiB. One large sync would fill the disk's queue and delay the syncs of
 //! the log, which clients wait for.
 //!
 //! On a full disk the checkpoint is abandoned. It has written only to free pages, so rolling back the space manager
@@ -43,8 +43,12 @@ use crate::tree_id::{TREES, TreeId};
 
 /// Writes to adjacent pages are combined up to this size.
 pub(crate) const WRITE_BYTES: usize = 1 << 20;
-/// A checkpoint syncs after this many bytes, which take a disk a few milliseconds.
-pub(crate) const SYNC_BYTES: usize = if cfg!(test) { 16 * PAGE } else { 4 << 20 };
+/// A checkpoint syncs after at most this many bytes, which take a disk a few milliseconds.
+pub(crate) const SYNC_BYTES_MAX: usize = if cfg!(test) { 16 * PAGE } else { 4 << 20 };
+/// It begins with shorter steps, which delay the log less. They grow to what it has written divided by
+/// [`SYNC_STEP_DIVISOR`], so that a disk with slow syncs keeps up.
+const SYNC_BYTES_MIN: usize = SYNC_BYTES_MAX / 4;
+const SYNC_STEP_DIVISOR: usize = 8;
 
 /// What the writer remembers about the newest durable checkpoint.
 #[derive(Debug, Clone)]
@@ -198,6 +202,7 @@ impl CheckpointJob {
             checkpoint: self.checkpoint,
             buffer: Vec::new(),
             buffer_page: 0,
+            synced: 0,
             unsynced: 0,
             allocated: Vec::new(),
             packer: Packer::new(self.compress),
@@ -284,7 +289,8 @@ struct PageWriter<'o> {
     /// Bytes not written yet, for the pages from `buffer_page` on.
     buffer: Vec<u8>,
     buffer_page: u64,
-    /// Bytes written since the last sync.
+    /// Bytes written before and since the last sync.
+    synced: usize,
     unsynced: usize,
     /// The extents allocated since the caller last cleared the list.
     allocated: Vec<Extent>,
@@ -387,8 +393,8 @@ impl PageWriter<'_> {
             self.unsynced += self.buffer.len();
             self.buffer.clear();
         }
-        if self.unsynced >= SYNC_BYTES {
-            self.unsynced = 0;
+        if self.unsynced >= (self.synced / SYNC_STEP_DIVISOR).clamp(SYNC_BYTES_MIN, SYNC_BYTES_MAX) {
+            self.synced += std::mem::take(&mut self.unsynced);
             self.source.sync()?;
         }
         Ok(())

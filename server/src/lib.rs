@@ -12,6 +12,7 @@ mod idle_thread;
 // The fields of its enum variants are self-explanatory.
 #[allow(missing_docs)]
 pub mod config;
+mod cork;
 pub mod corruption;
 pub mod debug;
 mod default_host;

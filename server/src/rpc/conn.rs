@@ -16,6 +16,7 @@ use super::frame_filter::FrameFilter;
 use super::pings::PingPolicy;
 use super::server::{Options, Stop};
 use super::{Call, PlainRequest, Routes};
+use crate::cork::with_corked;
 use crate::tls::Stream;
 use crate::tracing;
 
@@ -42,8 +43,11 @@ pub(super) async fn serve<R: Routes>(mut stream: Stream, routes: R, options: Opt
         ..Connection::local(&options, stop)
     };
     let shared = Rc::new(shared);
-    let stream = FrameFilter::new(stream, PingPolicy::new(options.ping_interval_min, Rc::clone(&shared)));
-    drive(stream, routes, plain_handler, &options, shared).await;
+    let policy = PingPolicy::new(options.ping_interval_min, Rc::clone(&shared));
+    let serve = |stream| drive(FrameFilter::new(stream, policy), routes, plain_handler, &options, shared);
+    if let Err(error) = with_corked(stream, serve).await {
+        log::debug!(error:% = error; "failed to write to a client connection");
+    }
 }
 
 /// Serves in-process calls over a pipe such as `tokio::io::duplex`. `remote` is the client on whose behalf they are

@@ -1,0 +1,153 @@
+//! Combines what a task writes to a socket in one poll into one system call.
+//!
+//! h2 flushes after every DATA frame of 256 bytes or more. So each such reply would cost a packet, and its trailers
+//! another. Here a flush only takes effect when the task has nothing more to do. There is no timer.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// At most this much output is held back.
+const PENDING_BYTES_MAX: usize = 64 << 10;
+/// The initial size of the buffer. An idle connection has none.
+const PENDING_BYTES_MIN: usize = 4 << 10;
+
+/// Runs `task` on a socket, and sends its output whenever it waits. A task that needs its last bytes delivered must
+/// shut the socket down before it ends.
+///
+/// # Errors
+/// The socket cannot be written.
+pub(crate) async fn with_corked<S: AsyncWrite + Unpin, F: Future>(
+    socket: S,
+    task: impl FnOnce(Corked<S>) -> F,
+) -> io::Result<F::Output> {
+    let output = Rc::new(RefCell::new(Output { socket, pending: BytesMut::new() }));
+    let mut task = pin!(task(Corked(Rc::clone(&output))));
+    poll_fn(|context| match (task.as_mut().poll(context), output.borrow_mut().poll_flush(context)) {
+        (Poll::Pending, Poll::Ready(Err(error))) => Poll::Ready(Err(error)),
+        (polled, _) => polled.map(Ok),
+    })
+    .await
+}
+
+struct Output<S> {
+    socket: S,
+    pending: BytesMut,
+}
+
+impl<S: AsyncWrite + Unpin> Output<S> {
+    fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.pending.is_empty() {
+            match ready!(Pin::new(&mut self.socket).poll_write(context, &self.pending))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.pending.advance(written),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_drain(context))?;
+        self.pending = BytesMut::new();
+        Pin::new(&mut self.socket).poll_flush(context)
+    }
+}
+
+/// The socket of [`with_corked`]. It must stay within that task.
+pub(crate) struct Corked<S>(Rc<RefCell<Output<S>>>);
+
+impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.borrow_mut().socket).poll_read(context, buffer)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let output = &mut *self.0.borrow_mut();
+        let len: usize = parts.iter().map(|part| part.len()).sum();
+        if output.pending.len() + len > PENDING_BYTES_MAX {
+            ready!(output.poll_drain(context))?;
+        }
+        if len > PENDING_BYTES_MAX {
+            return Pin::new(&mut output.socket).poll_write_vectored(context, parts);
+        }
+        output.pending.reserve(if output.pending.is_empty() { len.max(PENDING_BYTES_MIN) } else { len });
+        parts.iter().for_each(|part| output.pending.extend_from_slice(part));
+        Poll::Ready(Ok(len))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let output = &mut *self.0.borrow_mut();
+        ready!(output.poll_flush(context))?;
+        Pin::new(&mut output.socket).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn output_leaves_when_the_task_waits_and_not_before() {
+        let (near, mut far) = duplex(100);
+        let task = with_corked(near, async |mut socket: Corked<_>| {
+            for part in ["one ", "two"] {
+                socket.write_all(part.as_bytes()).await.unwrap();
+                socket.flush().await.unwrap();
+            }
+            assert!(pin!(far.read_u8()).poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            let mut received = Vec::with_capacity(100);
+            far.read_buf(&mut received).await.unwrap();
+            received
+        });
+        assert_eq!(task.await.unwrap(), b"one two");
+    }
+
+    #[tokio::test]
+    async fn a_slow_reader_gets_everything_in_order_from_a_bounded_buffer() {
+        let (near, mut far) = duplex(1000);
+        let lens = [1, 40_000, 40_000, 40_000, PENDING_BYTES_MAX + 1, 7];
+        let parts: Vec<_> = lens.into_iter().zip(0..).map(|(len, byte)| vec![byte; len]).collect();
+        let task = with_corked(near, async |mut socket: Corked<_>| {
+            for part in &parts {
+                socket.write_all(part).await.unwrap();
+                assert!(socket.0.borrow().pending.len() <= PENDING_BYTES_MAX);
+            }
+            socket.shutdown().await.unwrap();
+        });
+        let mut received = Vec::new();
+        tokio::try_join!(task, far.read_to_end(&mut received)).unwrap();
+        assert!(received == parts.concat());
+    }
+}

@@ -113,6 +113,25 @@ pub fn run(mut args: Vec<Vec<u8>>) -> Result<(), Failure> {
     runtime.block_on(Box::pin(measure(&flags, config, generator)))
 }
 
+/// Puts 8-byte keys with 256-byte values for `time`, as `benchmark put` does. Returns the puts per second.
+pub(crate) async fn put_rate(
+    endpoint: &str,
+    clients: usize,
+    connections: usize,
+    time: Duration,
+) -> Result<f64, Failure> {
+    let mut flags = Flags::new(&[PUT_FLAGS, GLOBAL_FLAGS]);
+    flags.parse(&[format!("--endpoints={endpoint}").into_bytes(), b"--val-size=256".to_vec()])?;
+    let config = config(&flags)?;
+    let mut open = Vec::new();
+    for _ in 0..connections.max(1) {
+        open.push(connect(&config).await?);
+    }
+    let (load, bar) = (Load { clients, total: u64::MAX, rate: 0 }, indicatif::ProgressBar::hidden());
+    let _ = tokio::time::timeout(time, load::drive(&load, &open, put(&flags)?, &bar)).await;
+    Ok(bar.position() as f64 / time.as_secs_f64())
+}
+
 fn help() -> String {
     let commands: String = COMMANDS.iter().map(|command| format!("  {}\n", command.1)).collect();
     format!(

@@ -1,8 +1,8 @@
 //! Finds the command of a command line, like Cobra, the library of etcd's tools: its words may be mixed with flags and
-//! abbreviated. For unknown commands, it suggests similar ones.
+//! abbreviated. For unknown commands, it suggests similar ones. Also renders usage texts in Cobra's layout.
 
 use crate::exit::Failure;
-use crate::flags::{Flag, first_positional};
+use crate::flags::{Flag, describe, describe_with_help, first_positional};
 
 /// The words of a command, such as `["snapshot", "save"]`.
 pub(crate) type Path = &'static [&'static str];
@@ -49,6 +49,52 @@ pub(crate) fn find(
             None => return Ok((path, rest)),
         }
         rest.remove(at);
+    }
+}
+
+/// The usage text of a tool, a group of commands or a command. Empty parts are left out.
+#[derive(Default)]
+pub(crate) struct Usage<'a> {
+    pub(crate) tool: &'a str,
+    pub(crate) path: &'a [&'a str],
+    /// The words and arguments of a command, such as `snapshot save <filename>`. None for a group or the tool.
+    pub(crate) synopsis: Option<&'a str>,
+    /// Indented lines.
+    pub(crate) examples: &'a str,
+    /// The commands below `path`: titles, such as `Available Commands:`, each with a [`listing`].
+    pub(crate) sections: Vec<(&'a str, String)>,
+    /// The flags besides `--help`. None hides `--help` too.
+    pub(crate) flags: Option<Vec<&'a Flag>>,
+    /// The flags inherited from the group or the tool.
+    pub(crate) global_flags: &'a [Flag],
+}
+
+impl Usage<'_> {
+    pub(crate) fn render(&self) -> String {
+        let words = [&[self.tool], self.path].concat().join(" ");
+        let mut out = match self.synopsis {
+            Some(synopsis) if self.path == ["completion"] => format!("Usage:\n  {} {synopsis}\n", self.tool),
+            Some(synopsis) => format!("Usage:\n  {} {synopsis} [flags]\n", self.tool),
+            None => format!("Usage:\n  {words} [command]\n"),
+        };
+        let mut part = |title: &str, lines: &str| {
+            if !lines.is_empty() {
+                out += &format!("\n{title}\n{lines}");
+            }
+        };
+        part("Examples:", self.examples);
+        for (title, lines) in &self.sections {
+            part(title, lines);
+        }
+        if let Some(flags) = &self.flags {
+            let name = self.path.last().copied().unwrap_or(self.tool);
+            part("Flags:", &describe_with_help(name, flags.iter().copied()));
+        }
+        part("Global Flags:", &describe(self.global_flags));
+        if self.synopsis.is_none() {
+            out += &format!("\nUse \"{words} [command] --help\" for more information about a command.\n");
+        }
+        out
     }
 }
 

@@ -46,6 +46,15 @@ impl Failure {
         Failure::new(6, text)
     }
 
+    /// A failed write to standard output: code 6. A closed pipe has no text and code 141, which is what a shell
+    /// reports when SIGPIPE ends one of etcd's tools.
+    pub fn output(error: &std::io::Error) -> Failure {
+        match error.kind() {
+            std::io::ErrorKind::BrokenPipe => Failure::silent(141),
+            _ => Failure::io(format_args!("standard output: {error}")),
+        }
+    }
+
     /// Code 128: wrong arguments.
     pub fn bad_args(text: impl Display) -> Failure {
         Failure::new(128, text)

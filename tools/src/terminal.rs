@@ -2,9 +2,10 @@
 //! standard output, and ignored for standard error.
 
 use std::fmt::Arguments;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use indicatif::{ProgressBar, ProgressDrawTarget};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use crate::exit::Failure;
@@ -14,11 +15,20 @@ use crate::gotext::timestamp;
 /// Writes to standard output, and flushes it.
 ///
 /// # Errors
-/// Code 6: standard output is closed.
+/// See [`Failure::output`].
 pub(crate) fn print_out(text: &[u8]) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     let outcome = out.write_all(text).and_then(|()| out.flush());
-    outcome.map_err(|error| Failure::io(format_args!("standard output: {error}")))
+    outcome.map_err(|error| Failure::output(&error))
+}
+
+/// Creates a progress bar of `len` steps on standard error. It is hidden unless that is a terminal, and with
+/// `NO_COLOR` or `TERM=dumb`.
+pub(crate) fn progress_bar(len: u64) -> ProgressBar {
+    let variable = |name| std::env::var_os(name).unwrap_or_default();
+    let visible = io::stderr().is_terminal() && variable("NO_COLOR").is_empty() && variable("TERM") != "dumb";
+    let target = if visible { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
+    ProgressBar::with_draw_target(Some(len), target)
 }
 
 /// Prompts for a password, and reads it without echo. If standard input is not a terminal, reads its next line.

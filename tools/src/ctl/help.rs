@@ -1,8 +1,8 @@
 //! The help texts of `etcdctl`, in the layout of etcd's tool: usage, examples and flags.
 
 use super::table::{COMMANDS, Command, ENDPOINT_FLAGS};
-use crate::commands::listing;
-use crate::flags::{Flag, describe_with_help};
+use crate::commands::{Usage, listing};
+use crate::flags::Flag;
 use crate::global_flags::GLOBAL_FLAGS;
 
 /// The last line of each help text. It explains where the global flags are listed.
@@ -74,35 +74,21 @@ pub(super) fn help(path: &[&str]) -> String {
 /// The part of the help that also follows an error in the command line.
 pub(super) fn usage(path: &[&str]) -> String {
     let examples = match path {
-        [SNAPSHOT, ..] => format!("\nExamples:\n{}", include_str!("help/snapshot-examples.txt")),
-        _ => String::new(),
+        [SNAPSHOT, ..] => include_str!("help/snapshot-examples.txt"),
+        _ => "",
     };
-    let name = path.last().copied().unwrap_or_default();
     let shared = group_of(path).map_or(&[][..], |group| group.flags);
-    let Some(command) = find(path) else {
-        let tool = [&["etcdctl"], path].concat().join(" ");
-        let flags = match path {
-            [] => String::new(),
-            _ => format!("\nFlags:\n{}", describe_with_help(name, shared.iter())),
-        };
-        return format!(
-            "Usage:\n  {tool} [command]\n{examples}{}{flags}\n\
-             Use \"{tool} [command] --help\" for more information about a command.\n",
-            commands(path)
-        );
-    };
-    let is_shared = |flag: &&Flag| shared.iter().any(|shared| shared.name == flag.name);
-    let own = command.flags.iter().filter(|flag| !is_shared(flag));
-    let flags = if path == ["completion"] { "" } else { " [flags]" };
-    let mut out = format!(
-        "Usage:\n  etcdctl {}{flags}\n{examples}\nFlags:\n{}",
-        command.usage,
-        describe_with_help(name, own)
-    );
-    if !shared.is_empty() {
-        out += &format!("\nGlobal Flags:\n{}", crate::flags::describe(shared));
+    let mut usage = Usage { tool: "etcdctl", path, examples, ..Usage::default() };
+    if let Some(command) = find(path) {
+        let is_own = |flag: &&Flag| shared.iter().all(|shared| shared.name != flag.name);
+        usage.synopsis = Some(command.usage);
+        usage.flags = Some(command.flags.iter().filter(is_own).collect());
+        usage.global_flags = shared;
+    } else {
+        usage.sections = sections(path);
+        usage.flags = (!path.is_empty()).then(|| shared.iter().collect());
     }
-    out
+    usage.render()
 }
 
 /// The output of `etcdctl options`.
@@ -120,11 +106,11 @@ fn group_of(path: &[&str]) -> Option<&'static Group> {
 }
 
 /// Lists the commands of a group, or all commands of the tool in sections.
-fn commands(path: &[&str]) -> String {
+fn sections(path: &[&str]) -> Vec<(&'static str, String)> {
     if let [group] = path {
         let below = COMMANDS.iter().filter(|command| command.path[0] == *group);
         let lines: Vec<_> = below.map(|command| (command.path[1], command.help.to_owned())).collect();
-        return format!("\nAvailable Commands:\n{}", listing(&lines));
+        return vec![("Available Commands:", listing(&lines))];
     }
     let line = |name: &&'static str| {
         let help = match group_of(&[name]) {
@@ -134,10 +120,10 @@ fn commands(path: &[&str]) -> String {
         };
         (*name, help)
     };
-    let section = |(title, names): &(&str, &[&'static str])| {
-        format!("\n{title}\n{}", listing(&names.iter().map(line).collect::<Vec<_>>()))
-    };
-    SECTIONS.iter().map(section).collect()
+    SECTIONS
+        .iter()
+        .map(|(title, names)| (*title, listing(&names.iter().map(line).collect::<Vec<_>>())))
+        .collect()
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use indicatif::{ProgressBar, ProgressDrawTarget};
 use tonic::Streaming;
 use trilith_proto::etcdserverpb as pb;
 
@@ -187,10 +186,7 @@ async fn receive(
     stream: &mut Streaming<pb::SnapshotResponse>,
     target: &Target,
 ) -> Result<(u64, String), Failure> {
-    let bar = ProgressBar::new(0);
-    if !std::io::stderr().is_terminal() {
-        bar.set_draw_target(ProgressDrawTarget::hidden());
-    }
+    let bar = crate::terminal::progress_bar(0);
     let (mut size, mut version) = (0, String::new());
     let received = loop {
         match stream.message().await {

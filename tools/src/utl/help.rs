@@ -1,6 +1,6 @@
 //! The help texts of `etcdutl`, in the layout of etcd's tool.
 
-use super::table::{COMMANDS, GLOBAL_FLAGS, GROUP};
+use super::table::{COMMANDS, GLOBAL_FLAGS, GROUPS};
 use crate::commands::listing;
 use crate::exit::Failure;
 use crate::flags::{describe, describe_with_help};
@@ -31,9 +31,9 @@ fn commands(path: &[&str]) -> String {
     let mut lines: Vec<(&str, String)> = Vec::new();
     for command in COMMANDS.iter().filter(|command| command.path.starts_with(path)) {
         let name = command.path[path.len()];
-        let is_group = command.path.len() > path.len() + 1;
+        let group = GROUPS.iter().find(|group| path.is_empty() && group.0 == name);
         if lines.last().is_none_or(|last| last.0 != name) {
-            lines.push((name, if is_group { GROUP.1 } else { command.help }.to_owned()));
+            lines.push((name, group.map_or(command.help, |group| group.1).to_owned()));
         }
     }
     listing(&lines)
@@ -55,9 +55,10 @@ mod tests {
         for command in COMMANDS {
             assert!(command.usage.starts_with(&command.path.join(" ")), "{:?}", command.path);
             assert!(help(command.path).starts_with(&format!("Usage:\n  etcdutl {}", command.usage)));
-            assert_eq!(command.path.len() > 1, command.path[0] == GROUP.0, "{:?}", command.path);
+            let in_group = GROUPS.iter().any(|group| group.0 == command.path[0]);
+            assert_eq!(command.path.len() > 1, in_group, "{:?}", command.path);
         }
         assert!(help(&["snapshot"]).contains("\n  restore     Restores an etcd member snapshot"));
-        assert!(help(&[]).contains("\n  snapshot    Manages etcd node snapshots\n  version "));
+        assert!(help(&[]).contains("\n  snapshot    Manages etcd node snapshots\n"));
     }
 }

@@ -28,8 +28,8 @@ pub(super) struct Command {
     pub(super) verb: Verb,
 }
 
-/// The only group of commands, with its description.
-pub(super) const GROUP: (&str, &str) = ("snapshot", "Manages etcd node snapshots");
+/// The groups of commands, each with its description.
+pub(super) static GROUPS: &[(&str, &str)] = &[("snapshot", "Manages etcd node snapshots")];
 
 pub(super) static GLOBAL_FLAGS: &[Flag] = &[
     flag(

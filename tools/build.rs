@@ -5,7 +5,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(["rpc.proto", "health.proto"], [protos])?;
     let mut config = tonic_prost_build::Config::new();
     config.bytes(["."]);
-    let mut builder = tonic_prost_build::configure().build_server(false).build_transport(true);
+    let mut builder = tonic_prost_build::configure().build_server(false).build_transport(false);
     for (package, module) in [
         (".etcdserverpb", "etcdserverpb"),
         (".mvccpb", "mvccpb"),

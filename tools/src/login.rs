@@ -1,8 +1,6 @@
 //! Authentication: a user with a password, or a JWT token. All requests carry the resulting token.
 
-use tonic::metadata::{Ascii, MetadataValue};
-use tonic::service::Interceptor;
-use tonic::{Request, Status};
+use http::HeaderValue;
 
 use crate::exit::Failure;
 use crate::flags::Flags;
@@ -17,7 +15,7 @@ pub(crate) enum Login {
         name: String,
         password: String,
     },
-    Token(Token),
+    Token(HeaderValue),
 }
 
 impl Login {
@@ -30,15 +28,23 @@ impl Login {
         let text = |name: &str| if flags.has(name) { flags.text(name) } else { "" };
         let (user, password, token) = (text("user"), text("password"), text("auth-jwt-token"));
         if !token.is_empty() {
-            return Token::new(token).map(Login::Token).map_err(Failure::bad_args);
+            return token_header(token).map(Login::Token).map_err(Failure::bad_args);
         }
+        Login::user(user, password, "Password: ")
+    }
+
+    /// Reads `name[:password]`, or a name and a separate password. Shows `prompt` if the password is missing.
+    ///
+    /// # Errors
+    /// Code 1: the password cannot be read.
+    pub(crate) fn user(user: &str, password: &str, prompt: &str) -> Result<Login, Failure> {
         if user.is_empty() {
             return Ok(Login::Anonymous);
         }
         let (name, password) = match user.split_once(':') {
             _ if !password.is_empty() => (user, password.to_owned()),
             Some((name, password)) => (name, password.to_owned()),
-            None => (user, prompt_password("Password: ").map_err(Failure::error)?),
+            None => (user, prompt_password(prompt).map_err(Failure::error)?),
         };
         // As in etcd, an empty name or password means no authentication.
         if name.is_empty() || password.is_empty() {
@@ -48,26 +54,12 @@ impl Login {
     }
 }
 
-/// Adds a token to the metadata of each request. The default adds nothing.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Token(Option<MetadataValue<Ascii>>);
-
-impl Token {
-    /// # Errors
-    /// The token contains characters that gRPC metadata cannot have.
-    pub(crate) fn new(token: &str) -> Result<Token, String> {
-        let value = token.parse().map_err(|error| format!("the token cannot be sent: {error}"));
-        Ok(Token(Some(value?)))
-    }
-}
-
-impl Interceptor for Token {
-    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(token) = &self.0 {
-            request.metadata_mut().insert("token", token.clone());
-        }
-        Ok(request)
-    }
+/// Converts a token to gRPC metadata.
+///
+/// # Errors
+/// The token contains characters that metadata cannot have.
+pub(crate) fn token_header(token: &str) -> Result<HeaderValue, String> {
+    token.parse().map_err(|error| format!("the token cannot be sent: {error}"))
 }
 
 #[cfg(test)]

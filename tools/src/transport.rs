@@ -7,18 +7,20 @@
 use std::io;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use hyper_util::rt::TokioIo;
+use http::Uri;
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::body::Body;
 use trilith_tls::{Settings, Source, error_text};
 
 use crate::exit::Failure;
@@ -45,21 +47,29 @@ impl Tls {
     /// # Errors
     /// Code 128: a file cannot be used.
     pub(crate) fn from_flags(flags: &Flags) -> Result<Tls, Failure> {
-        let path = |name: &str| PathBuf::from(flags.text(name));
-        let is_true = |name: &str| flags.has(name) && flags.bool(name);
+        Tls::from_prefixed_flags(flags, "")
+    }
+
+    /// Like [`Tls::from_flags`], for flags whose names begin with `prefix`.
+    pub(crate) fn from_prefixed_flags(flags: &Flags, prefix: &str) -> Result<Tls, Failure> {
+        let path = |name: &str| PathBuf::from(flags.text(&format!("{prefix}{name}")));
+        let is = |name: &str, value: bool| {
+            let name = format!("{prefix}{name}");
+            flags.has(&name) && flags.bool(&name) == value
+        };
         let settings = Settings {
             cert_file: path("cert"),
             key_file: path("key"),
             trusted_ca_file: path("cacert"),
-            insecure_skip_verify: is_true("insecure-skip-tls-verify"),
+            insecure_skip_verify: is("insecure-skip-tls-verify", true),
             alpn: vec![b"h2".to_vec()],
             ..Settings::default()
         };
         let has_files = !settings.is_empty() || !settings.trusted_ca_file.as_os_str().is_empty();
-        let secure_transport = flags.has("insecure-transport") && !flags.bool("insecure-transport");
+        let secure_transport = is("insecure-transport", false);
         // Endpoints from DNS must have a certificate for the queried domain, unless insecure discovery is allowed. DNS
         // answers could be forged.
-        let secure_discovery = flags.has("discovery-srv") && !flags.bool("insecure-discovery");
+        let secure_discovery = is("insecure-discovery", false);
         let server_name =
             if secure_discovery { flags.text("discovery-srv").to_owned() } else { String::new() };
         let by_default =
@@ -79,15 +89,11 @@ impl Tls {
         Ok(self.config.get_or_init(|| source.current(Instant::now()).client).clone())
     }
 
-    /// Parses an endpoint of the command line. `configure` sets the connection's options.
+    /// Parses an endpoint of the command line.
     ///
     /// # Errors
     /// Code 128: the endpoint is invalid, or a TLS file cannot be used.
-    pub(crate) fn target(
-        &self,
-        endpoint: &str,
-        configure: impl FnOnce(Endpoint) -> Endpoint,
-    ) -> Result<Target, Failure> {
+    pub(crate) fn target(&self, endpoint: &str, keep_alive: KeepAlive) -> Result<Target, Failure> {
         let refuse = |reason: &str| Failure::bad_args(format_args!("endpoint {endpoint:?}: {reason}"));
         let (secure, address) = match endpoint.split_once("://") {
             Some(("http", rest)) => (false, Address::tcp(rest)),
@@ -107,9 +113,9 @@ impl Tls {
             Address::Tcp(authority) => authority,
             Address::Unix(_) => "localhost",
         };
-        let inner = Endpoint::from_shared(format!("{scheme}://{authority}"));
-        let inner = inner.map_err(|error| refuse(&error.to_string()))?;
-        let Some(host) = inner.uri().host().filter(|host| !host.is_empty()) else {
+        let origin = Uri::try_from(format!("{scheme}://{authority}"));
+        let origin = origin.map_err(|error| refuse(&error.to_string()))?;
+        let Some(host) = origin.host().filter(|host| !host.is_empty()) else {
             return Err(refuse("no host"));
         };
         let tls = match secure {
@@ -124,7 +130,7 @@ impl Tls {
             }
             false => None,
         };
-        Ok(Target { dialer: Dialer { address, tls }, endpoint: configure(inner) })
+        Ok(Target { name: endpoint.to_owned(), origin, keep_alive, dialer: Dialer { address, tls } })
     }
 }
 
@@ -157,10 +163,21 @@ impl Address {
     }
 }
 
+/// The HTTP/2 pings that detect a dead connection while a request is open.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct KeepAlive {
+    pub(crate) interval: Duration,
+    pub(crate) timeout: Duration,
+}
+
 /// A parsed endpoint that can be connected to.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
-    endpoint: Endpoint,
+    /// The endpoint as the user wrote it.
+    pub(crate) name: String,
+    /// The scheme and authority of requests.
+    pub(crate) origin: Uri,
+    keep_alive: KeepAlive,
     dialer: Dialer,
 }
 
@@ -168,40 +185,43 @@ impl Target {
     #[cfg(test)]
     pub(crate) fn uri(&self) -> String {
         match &self.dialer.address {
-            Address::Tcp(_) => self.endpoint.uri().to_string(),
-            Address::Unix(path) => format!("{}{}", self.endpoint.uri(), path.display()),
+            Address::Tcp(_) => self.origin.to_string(),
+            Address::Unix(path) => format!("{}{}", self.origin, path.display()),
         }
     }
 
     /// Connects, and waits for the server's first bytes: a load balancer without a backend also accepts connections,
     /// but then closes them. The error says why there is no connection.
-    pub(crate) async fn connect(&self) -> Result<Channel, String> {
+    pub(crate) async fn connect(&self) -> Result<SendRequest<Body>, String> {
         let (report, preface) = oneshot::channel();
-        // Only the first connection reports its first bytes. The channel may reconnect later.
-        let report = Arc::new(Mutex::new(Some(report)));
-        let dialer = self.dialer.clone();
-        let connector = tower::service_fn(move |uri: Uri| {
-            let (dialer, report) = (dialer.clone(), report.clone());
-            async move {
-                let stream = dialer.connect(&uri).await?;
-                let report = report.lock().unwrap_or_else(PoisonError::into_inner).take();
-                io::Result::Ok(TokioIo::new(PrefaceCheck { stream, report }))
-            }
-        });
-        let channel = self.endpoint.connect_with_connector(connector).await.map_err(|error| {
-            // Only the innermost error says why the connection failed.
-            let mut inner: &dyn std::error::Error = &error;
-            while let Some(source) = inner.source() {
-                inner = source;
-            }
-            inner.to_string()
-        })?;
+        let stream = self.dialer.clone().connect(&self.origin).await.map_err(|error| root_cause(&error))?;
+        let mut builder = Builder::new(TokioExecutor::new());
+        builder
+            .timer(TokioTimer::new())
+            .keep_alive_interval(self.keep_alive.interval)
+            .keep_alive_timeout(self.keep_alive.timeout);
+        let stream = TokioIo::new(PrefaceCheck { stream, report: Some(report) });
+        let (sender, connection) = builder.handshake(stream).await.map_err(|error| root_cause(&error))?;
+        tokio::spawn(connection);
         let preface_error = |reason: &str| format!("error reading server preface: {reason}");
         match preface.await {
-            Ok(Ok(())) => Ok(channel),
+            Ok(Ok(())) => Ok(sender),
             Ok(Err(reason)) => Err(preface_error(&reason)),
             Err(_) => Err(preface_error("the connection ended")),
         }
+    }
+}
+
+/// The text of the innermost error: only that one says why a connection failed.
+pub(crate) fn root_cause(mut error: &(dyn std::error::Error + 'static)) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    match error.downcast_ref::<io::Error>() {
+        // Scripts search for Go's spelling, such as `connection refused`.
+        Some(error) if error.raw_os_error().is_some() => error.to_string().to_lowercase(),
+        Some(error) => error_text(error),
+        None => error.to_string(),
     }
 }
 
@@ -211,6 +231,14 @@ struct PrefaceCheck {
     report: Option<oneshot::Sender<Result<(), String>>>,
 }
 
+impl PrefaceCheck {
+    /// Hides write errors before the first read. With TLS 1.3, a server rejects a certificate after the handshake: a
+    /// write then sees only a broken pipe, while the read gets the alert with the cause.
+    fn defer_error<T>(&self, written: io::Result<T>, success: T) -> Poll<io::Result<T>> {
+        Poll::Ready(if self.report.is_some() { written.or(Ok(success)) } else { written })
+    }
+}
+
 impl AsyncRead for PrefaceCheck {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
@@ -218,7 +246,7 @@ impl AsyncRead for PrefaceCheck {
         let read = ready!(Pin::new(&mut this.stream).poll_read(cx, buf));
         if let Some(report) = this.report.take() {
             let outcome = match (&read, &buf.filled()[before..]) {
-                (Err(error), _) => Err(error.to_string()),
+                (Err(error), _) => Err(root_cause(error)),
                 (Ok(()), []) => Err("EOF".to_owned()),
                 // The fourth byte of a frame is its type. A server must send SETTINGS first.
                 (Ok(()), [_, _, _, kind, ..]) if *kind != SETTINGS_FRAME => {
@@ -235,11 +263,13 @@ impl AsyncRead for PrefaceCheck {
 
 impl AsyncWrite for PrefaceCheck {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, data)
+        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, data));
+        self.defer_error(written, data.len())
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        let flushed = ready!(Pin::new(&mut self.stream).poll_flush(cx));
+        self.defer_error(flushed, ())
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -304,7 +334,9 @@ mod tests {
                 socket.write_all(preface).await.unwrap();
             }
         };
-        let target = Tls::default().target(&endpoint, |inner| inner).unwrap();
+        let minute = Duration::from_secs(60);
+        let target =
+            Tls::default().target(&endpoint, KeepAlive { interval: minute, timeout: minute }).unwrap();
         tokio::join!(server, target.connect()).1.map(drop)
     }
 

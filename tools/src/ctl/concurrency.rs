@@ -12,34 +12,25 @@ use std::io::ErrorKind;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
-use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::Instant;
-use tokio_stream::StreamExt;
-use tonic::{Code, Response, Status, Streaming};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::watch_create_request::FilterType;
-use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::mvccpb::KeyValue;
 use trilith_proto::mvccpb::event::EventType;
 
 use super::snapshot::os_error_text;
 use super::{Session, lease};
-use crate::client::{Client, status_text};
+use crate::client::{Client, Watcher, status_failure};
 use crate::exit::Failure;
 use crate::key_range::prefix_range;
 use crate::print::Answer;
 
 /// The lease's TTL in seconds, unless `--ttl` is set: how long the key outlives a killed process.
 const SESSION_TTL_SECONDS: i64 = 60;
-/// The deadline of a single attempt to reconnect. Attempts are repeated without a limit.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The pause before a request is repeated because the cluster was unavailable.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) async fn lock(session: &Session) -> Result<(), Failure> {
     let Some((name, command)) = session.args().split_first() else {
@@ -111,6 +102,7 @@ impl Signals {
 /// This process's key below the name of a lock or an election.
 struct Contender<'a> {
     session: &'a Session,
+    client: Client,
     signals: Signals,
     name: Bytes,
     lease: i64,
@@ -134,13 +126,21 @@ impl<'a> Contender<'a> {
         let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
         let put = client.call(client.kv().put(put)).await.map_err(Failure::error)?;
         let revision = put.header.map_or(0, |header| header.revision);
-        Ok(Contender { session, signals, name: Bytes::copy_from_slice(name), lease, key, revision })
+        Ok(Contender {
+            session,
+            client: client.retry_forever(),
+            signals,
+            name: Bytes::copy_from_slice(name),
+            lease,
+            key,
+            revision,
+        })
     }
 
     /// Waits until this key is the oldest one. Returns the key.
     async fn acquire(&mut self, expired: &str) -> Result<pb::RangeResponse, Failure> {
         let session = self.session;
-        let waiting = wait_for_older_keys(session, &self.name, self.revision);
+        let waiting = wait_for_older_keys(&self.client, &self.name, self.revision);
         let outcome = tokio::select! {
             outcome = waiting => outcome,
             _ = lease::keep_renewing(session, self.lease, &|_| Ok(())) => Err(Failure::error(expired)),
@@ -152,7 +152,7 @@ impl<'a> Contender<'a> {
             return Err(failure);
         }
         let own = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
-        let own = call_with_retry(session, async |client| client.kv().range(own.clone()).await).await?;
+        let own = read(&self.client, &own).await?;
         if own.kvs.is_empty() { Err(Failure::error(expired)) } else { Ok(own) }
     }
 
@@ -194,7 +194,7 @@ fn first_key_request(name: &[u8]) -> pb::RangeRequest {
 }
 
 /// Waits until no key below a name is older than a create revision.
-async fn wait_for_older_keys(session: &Session, name: &[u8], revision: i64) -> Result<(), Failure> {
+async fn wait_for_older_keys(client: &Client, name: &[u8], revision: i64) -> Result<(), Failure> {
     let older = pb::RangeRequest {
         sort_order: SortOrder::Descend.into(),
         max_create_revision: revision - 1,
@@ -202,18 +202,15 @@ async fn wait_for_older_keys(session: &Session, name: &[u8], revision: i64) -> R
         ..first_key_request(name)
     };
     loop {
-        let found = call_with_retry(session, async |client| client.kv().range(older.clone()).await).await?;
+        let found = read(client, &older).await?;
         let Some(next) = found.kvs.first() else { return Ok(()) };
         let deletion = pb::WatchCreateRequest {
             key: next.key.clone(),
             filters: vec![FilterType::Noput.into()],
             ..watch_after(&found.header)
         };
-        let mut events = watch(session, deletion).await?;
-        // Reads the keys again after a deletion, and also after the end of the watch or a broken stream.
-        while matches!(events.message().await, Ok(Some(answer)) if answer.events.is_empty() && !answer.canceled)
-        {
-        }
+        // Reads the keys again after a deletion, and also if a compaction has cancelled the watch.
+        watch(client, deletion).next().await.map_err(status_failure)?;
     }
 }
 
@@ -221,14 +218,14 @@ async fn wait_for_older_keys(session: &Session, name: &[u8], revision: i64) -> R
 async fn observe(session: &Session, name: &[u8]) -> Result<(), Failure> {
     let mut signals = Signals::new()?;
     // Fails after the usual timeout if there is no cluster. Later requests are repeated without a limit.
-    session.connect().await?;
+    let client = session.connect().await?.retry_forever();
     tokio::select! {
-        outcome = follow(session, name) => outcome,
+        outcome = follow(session, &client, name) => outcome,
         () = signals.recv() => Ok(()),
     }
 }
 
-async fn follow(session: &Session, name: &[u8]) -> Result<(), Failure> {
+async fn follow(session: &Session, client: &Client, name: &[u8]) -> Result<(), Failure> {
     let mut printed_revision = 0;
     let mut show = |header: Option<pb::ResponseHeader>, kv: KeyValue| {
         if kv.mod_revision <= printed_revision {
@@ -239,7 +236,7 @@ async fn follow(session: &Session, name: &[u8]) -> Result<(), Failure> {
     };
     let oldest = pb::RangeRequest { sort_order: SortOrder::Ascend.into(), ..first_key_request(name) };
     loop {
-        let found = call_with_retry(session, async |client| client.kv().range(oldest.clone()).await).await?;
+        let found = read(client, &oldest).await?;
         let Some(leader) = found.kvs.into_iter().next() else {
             let first = pb::WatchCreateRequest {
                 key: oldest.key.clone(),
@@ -247,16 +244,13 @@ async fn follow(session: &Session, name: &[u8]) -> Result<(), Failure> {
                 filters: vec![FilterType::Nodelete.into()],
                 ..watch_after(&found.header)
             };
-            let mut events = watch(session, first).await?;
-            while matches!(events.message().await, Ok(Some(answer)) if answer.events.is_empty() && !answer.canceled)
-            {
-            }
+            watch(client, first).next().await.map_err(status_failure)?;
             continue;
         };
         let leader_changes = pb::WatchCreateRequest { key: leader.key.clone(), ..watch_after(&found.header) };
         show(found.header, leader)?;
-        let mut events = watch(session, leader_changes).await?;
-        'leader: while let Ok(Some(answer)) = events.message().await
+        let mut events = watch(client, leader_changes);
+        'leader: while let (answer, _) = events.next().await.map_err(status_failure)?
             && !answer.canceled
         {
             for event in answer.events {
@@ -275,32 +269,14 @@ fn watch_after(header: &Option<pb::ResponseHeader>) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { start_revision, ..Default::default() }
 }
 
-async fn watch(
-    session: &Session,
-    create: pb::WatchCreateRequest,
-) -> Result<Streaming<pb::WatchResponse>, Failure> {
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    call_with_retry(session, async |client| {
-        // `pending` keeps the client's side of the stream open.
-        let requests = tokio_stream::once(request.clone()).chain(tokio_stream::pending());
-        client.watch().watch(requests).await
-    })
-    .await
+fn watch(client: &Client, request: pb::WatchCreateRequest) -> Watcher {
+    let mut watcher = Watcher::new(client.clone());
+    watcher.add(request);
+    watcher
 }
 
-/// Sends a request. Reconnects and repeats it while the cluster is unavailable.
-async fn call_with_retry<T>(
-    session: &Session,
-    request: impl AsyncFn(Client) -> Result<Response<T>, Status>,
-) -> Result<T, Failure> {
-    loop {
-        let client = session.config.connect(Instant::now() + RECONNECT_TIMEOUT).await?;
-        match request(client).await {
-            Ok(answer) => return Ok(answer.into_inner()),
-            Err(status) if status.code() == Code::Unavailable => tokio::time::sleep(RETRY_PAUSE).await,
-            Err(status) => return Err(Failure::error(status_text(&status))),
-        }
-    }
+async fn read(client: &Client, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Failure> {
+    Ok(client.kv().range(request.clone()).await.map_err(status_failure)?.into_inner())
 }
 
 /// Runs the command that the lock protects. Environment variables tell it the key and revision of the lock. Returns

@@ -3,20 +3,18 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::{Response, Status};
 use trilith_proto::etcdserverpb as pb;
 
 use super::Session;
-use crate::client::{Client, status_text};
+use crate::client::Client;
 use crate::exit::Failure;
 use crate::gotext::parse_int;
 use crate::print::{Answer, Format};
-use crate::terminal::print_out;
+use crate::terminal::{print_out, warn};
 
 /// The limit for the first answer to a keep-alive request. Afterwards, the lease's TTL is the limit.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before a broken stream is opened again.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) async fn grant(session: &Session) -> Result<(), Failure> {
     if session.args().len() != 1 {
@@ -66,11 +64,7 @@ pub(super) async fn keep_alive(session: &Session) -> Result<(), Failure> {
     let id = lease_id(session, "lease keep-alive command needs lease ID as argument")?;
     if session.flags.bool("once") {
         let client = connect(session).await?;
-        let mut answers = client.call(client.lease().lease_keep_alive(tokio_stream::once(renewal(id)))).await;
-        let answers = answers.as_mut().map_err(|text| Failure::bad_connection(&*text))?;
-        let answer = tokio::time::timeout_at(session.deadline(), answers.message()).await;
-        let answer = answer.map_err(|_| Failure::bad_connection(crate::client::DEADLINE_EXCEEDED))?;
-        return match answer.map_err(|status| Failure::bad_connection(status_text(&status)))? {
+        return match client.call(renew_once(&client, id)).await.map_err(Failure::bad_connection)? {
             Some(answer) if answer.ttl > 0 => session.print(&Answer::KeepAlive(&answer)),
             _ => Err(Failure::bad_connection("etcdserver: requested lease not found")),
         };
@@ -82,6 +76,27 @@ pub(super) async fn keep_alive(session: &Session) -> Result<(), Failure> {
     Ok(())
 }
 
+async fn renew_once(
+    client: &Client,
+    id: i64,
+) -> Result<Response<Option<pb::LeaseKeepAliveResponse>>, Status> {
+    loop {
+        let attempt = async {
+            client
+                .lease()
+                .lease_keep_alive(tokio_stream::once(renewal(id)))
+                .await?
+                .into_inner()
+                .message()
+                .await
+        };
+        match attempt.await {
+            Ok(answer) => return Ok(Response::new(answer)),
+            Err(status) => client.fail_over(status).await?,
+        }
+    }
+}
+
 /// Renews a lease until it has expired or was revoked. Also ends if the cluster has not answered for the lease's TTL.
 /// Calls `on_renewal` with each answer, and ends if it fails.
 pub(super) async fn keep_renewing(
@@ -90,16 +105,26 @@ pub(super) async fn keep_renewing(
     on_renewal: &OnRenewal<'_>,
 ) -> Result<(), Failure> {
     let mut expiry = Instant::now() + FIRST_ANSWER_TIMEOUT;
+    let client = match session.config.connect(expiry).await {
+        Ok(client) => client,
+        Err(failure) if failure.code == 1 => {
+            // etcd's tool reports an unreachable cluster as an expired lease.
+            warn("ctl/lease.rs", "cannot renew the lease", |line| {
+                line.text("error", &failure.text);
+            });
+            return Ok(());
+        }
+        Err(failure) => return Err(failure),
+    };
     while Instant::now() < expiry {
-        match renew(session, id, &mut expiry, on_renewal).await {
+        match renew(&client, id, &mut expiry, on_renewal).await {
             Ok(()) => break,
             Err(RenewError::Output(failure)) => return Err(failure),
-            Err(RenewError::Stream(status))
-                if !matches!(status.code(), Code::Unavailable | Code::Internal | Code::Unknown) =>
-            {
-                break;
+            Err(RenewError::Stream(status)) => {
+                if client.fail_over(status).await.is_err() {
+                    break;
+                }
             }
-            Err(RenewError::Stream(_)) => tokio::time::sleep(RETRY_PAUSE).await,
         }
     }
     Ok(())
@@ -117,13 +142,12 @@ enum RenewError {
 /// Renews a lease over a single stream, three times per TTL, until the lease is gone. `expiry` is the time when the
 /// lease expires without a further renewal.
 async fn renew(
-    session: &Session,
+    client: &Client,
     id: i64,
     expiry: &mut Instant,
     on_renewal: &OnRenewal<'_>,
 ) -> Result<(), RenewError> {
     let no_answer = || RenewError::Stream(Status::unavailable("no answer"));
-    let client = session.config.connect(*expiry).await.map_err(|_| no_answer())?;
     let (requests, queue) = tokio::sync::mpsc::channel(1);
     let queue = tokio_stream::wrappers::ReceiverStream::new(queue);
     let mut service = client.lease();
@@ -131,13 +155,17 @@ async fn renew(
     requests.send(renewal(id)).await.map_err(|_| no_answer())?;
     let answers = tokio::time::timeout_at(*expiry, service.lease_keep_alive(queue)).await;
     let mut answers = answers.map_err(|_| no_answer())?.map_err(RenewError::Stream)?.into_inner();
+    let mut deadline = *expiry;
     loop {
-        let answer = tokio::time::timeout_at(*expiry, answers.message()).await.map_err(|_| no_answer())?;
+        let answer = tokio::time::timeout_at(deadline, answers.message()).await.map_err(|_| no_answer())?;
         let answer = answer.map_err(RenewError::Stream)?.ok_or_else(no_answer)?;
         let Some(ttl) = u64::try_from(answer.ttl).ok().filter(|ttl| *ttl > 0) else { return Ok(()) };
         on_renewal(&answer).map_err(RenewError::Output)?;
         *expiry = Instant::now() + Duration::from_secs(ttl);
-        tokio::time::sleep(Duration::from_secs(ttl) / 3).await;
+        let interval = Duration::from_secs(ttl) / 3;
+        // If this endpoint falls silent, the last third of the TTL remains for another one.
+        deadline = *expiry - interval;
+        tokio::time::sleep(interval).await;
         requests.send(renewal(id)).await.map_err(|_| no_answer())?;
     }
 }

@@ -12,6 +12,7 @@ mod help;
 mod kv;
 mod lease;
 mod member;
+mod mirror;
 mod snapshot;
 mod table;
 mod txn;
@@ -135,6 +136,7 @@ async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
         Verb::EndpointHashKv => endpoint::hash_kv(&session).await,
         Verb::AlarmDisarm => alarm::disarm(&session).await,
         Verb::AlarmList => alarm::list(&session).await,
+        Verb::MakeMirror => mirror::make_mirror(&session).await,
         Verb::MemberAdd => member::add(&session).await,
         Verb::MemberPromote => member::promote(&session).await,
         Verb::MemberRemove => member::remove(&session).await,

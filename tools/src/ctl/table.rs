@@ -26,6 +26,7 @@ pub(super) enum Verb {
     EndpointStatus,
     EndpointHealth,
     EndpointHashKv,
+    MakeMirror,
     MemberAdd,
     MemberList,
     MemberPromote,
@@ -318,7 +319,13 @@ pub(super) static COMMANDS: &[Command] = &[
         LOCK_FLAGS,
         Verb::Lock,
     ),
-    unsupported(&["make-mirror"], "make-mirror [options] <destination>"),
+    command(
+        &["make-mirror"],
+        "make-mirror [options] <destination>",
+        "Makes a mirror at the destination etcd cluster",
+        super::mirror::FLAGS,
+        Verb::MakeMirror,
+    ),
     command(
         &["member", "add"],
         "member add <memberName> [options]",

@@ -1,26 +1,16 @@
-//! `watch`: prints events as they arrive. All watches of the process share a single stream.
-//!
-//! After a broken connection, the stream is opened again, and each watch continues after its last printed event. So no
-//! event is printed twice, and none is lost. If the next events have been compacted meanwhile, the watch ends with an
-//! error.
+//! `watch`: prints events as they arrive.
 
-use std::collections::VecDeque;
 use std::io::BufRead;
 use std::os::unix::ffi::OsStrExt;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
-use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::metadata::MetadataValue;
-use tonic::{Code, Request, Status, Streaming};
+use tonic::Status;
 use trilith_proto::etcdserverpb as pb;
-use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::mvccpb::Event;
 
 use super::{Session, table, txn};
-use crate::client::status_text;
+use crate::client::{Watcher, cancel_text, status_text};
 use crate::exit::Failure;
 use crate::flags::{Flags, Positional};
 use crate::gotext::quote;
@@ -28,25 +18,11 @@ use crate::key_range::prefix_range;
 use crate::print::{Answer, event_type};
 use crate::terminal::{print_err, print_out};
 
-/// The deadline of a single attempt to reconnect. Attempts are repeated without a limit.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The pause before the stream is opened again because the cluster was unavailable.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
-const COMPACTED_ERROR: &str = "etcdserver: mvcc: required revision has been compacted";
-const FUTURE_REVISION_ERROR: &str = "etcdserver: mvcc: required revision is a future revision";
-
 /// What to watch, and the command to run for each event.
 #[derive(Clone, Debug, PartialEq)]
 struct Plan {
     request: pb::WatchCreateRequest,
     exec: Vec<Vec<u8>>,
-}
-
-/// A watch.
-struct Watch {
-    plan: Plan,
-    /// The server's id for it. None until the server has created the watch on the current stream.
-    id: Option<i64>,
 }
 
 pub(super) async fn watch(session: &Session) -> Result<(), Failure> {
@@ -58,7 +34,7 @@ pub(super) async fn watch(session: &Session) -> Result<(), Failure> {
     }
     let plan = plan(&session.flags, &session.rest, &environment).map_err(Failure::bad_args)?;
     let mut watches = Watches::new(session, environment);
-    watches.all.push(Watch { plan, id: None });
+    watches.add(plan).await?;
     watches.run(None).await
 }
 
@@ -141,99 +117,61 @@ type Lines = mpsc::UnboundedReceiver<Result<Vec<u8>, String>>;
 struct Watches<'a> {
     session: &'a Session,
     environment: Environment,
-    all: Vec<Watch>,
-    /// The watches that the server has not confirmed yet, in the order of the requests: indexes into `all`.
-    unconfirmed: VecDeque<usize>,
-}
-
-/// An open stream.
-struct Stream {
-    requests: mpsc::UnboundedSender<pb::WatchRequest>,
-    answers: Streaming<pb::WatchResponse>,
+    /// Connects with the first watch.
+    watcher: Option<Watcher>,
+    /// The command to run for the events of each watch, by its number.
+    commands: Vec<Vec<Vec<u8>>>,
 }
 
 impl<'a> Watches<'a> {
     fn new(session: &'a Session, environment: Environment) -> Watches<'a> {
-        Watches { session, environment, all: Vec::new(), unconfirmed: VecDeque::new() }
+        Watches { session, environment, watcher: None, commands: Vec::new() }
     }
 
     /// Prints events until the server ends the only watch, or, in interactive mode, until standard input ends.
     async fn run(&mut self, mut lines: Option<Lines>) -> Result<(), Failure> {
         let interactive = lines.is_some();
-        let mut stream = None;
-        if !interactive {
-            let first = self.session.started + self.session.config.dial_timeout;
-            stream = Some(self.open(first).await.map_err(|failure| Failure { code: 2, ..failure })?);
-        }
         loop {
             tokio::select! {
                 line = next_line(&mut lines) => match line {
-                    Ok(line) => self.handle_line(&line, &mut stream).await?,
+                    Ok(line) => self.handle_line(&line).await?,
                     Err(reason) => {
                         let text = format_args!("error reading watch request line: {reason}");
                         return Err(Failure::invalid_input(text));
                     }
                 },
-                answer = next_answer(&mut stream) => match answer {
-                    Ok(Some(answer)) => self.handle_answer(answer).await?,
-                    Ok(None) => stream = Some(self.reopen().await?),
-                    Err(status) if is_transient(&status) => stream = Some(self.reopen().await?),
-                    Err(status) => {
-                        print_err(format_args!("watch was canceled ({})", status_text(&status)));
-                        self.all.clear();
-                        stream = None;
+                answer = next_answer(&mut self.watcher) => match answer {
+                    Ok((answer, numbers)) => {
+                        for number in numbers {
+                            self.show(number, &answer).await?;
+                        }
                     }
+                    Err(status) => print_err(format_args!("watch was canceled ({})", status_text(&status))),
                 },
             }
-            if self.all.is_empty() && !interactive {
+            if self.watcher.as_ref().is_none_or(Watcher::is_empty) && !interactive {
                 return Err(Failure::interrupted("watch is canceled by the server"));
             }
         }
     }
 
-    async fn reopen(&mut self) -> Result<Stream, Failure> {
-        loop {
-            match self.open(Instant::now() + RECONNECT_TIMEOUT).await {
-                Err(failure) if failure.code == 1 => continue,
-                outcome => return outcome,
+    async fn add(&mut self, plan: Plan) -> Result<(), Failure> {
+        let config = &self.session.config;
+        let watcher = match &mut self.watcher {
+            Some(watcher) => watcher,
+            none => {
+                let client =
+                    config.connect(config.deadline().max(self.session.started + config.dial_timeout)).await;
+                none.insert(Watcher::new(client.map_err(|failure| Failure::bad_connection(failure.text))?))
             }
-        }
-    }
-
-    /// Opens a stream and requests all watches on it. There must be at least one, because the server does not answer
-    /// before the first request.
-    async fn open(&mut self, deadline: Instant) -> Result<Stream, Failure> {
-        loop {
-            let client = self.session.config.connect(deadline).await?;
-            let (requests, queue) = mpsc::unbounded_channel();
-            let mut request = Request::new(UnboundedReceiverStream::new(queue));
-            // With this field, the server ends the stream when it loses the leader, because it could not send new
-            // events.
-            request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-            self.unconfirmed.clear();
-            for at in 0..self.all.len() {
-                self.all[at].id = None;
-                self.send_create(at, &requests);
-            }
-            match client.watch().watch(request).await {
-                Ok(answers) => return Ok(Stream { requests, answers: answers.into_inner() }),
-                Err(status) if is_transient(&status) && Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
-                Err(status) => return Err(Failure::bad_connection(status_text(&status))),
-            }
-        }
-    }
-
-    /// Requests a watch. Errors are ignored: they mean that the stream is broken, which the next read reports.
-    fn send_create(&mut self, at: usize, requests: &mpsc::UnboundedSender<pb::WatchRequest>) {
-        let create = RequestUnion::CreateRequest(self.all[at].plan.request.clone());
-        let _ = requests.send(pb::WatchRequest { request_union: Some(create) });
-        self.unconfirmed.push_back(at);
+        };
+        watcher.add(plan.request);
+        self.commands.push(plan.exec);
+        Ok(())
     }
 
     /// Runs a line of standard input.
-    async fn handle_line(&mut self, line: &[u8], stream: &mut Option<Stream>) -> Result<(), Failure> {
+    async fn handle_line(&mut self, line: &[u8]) -> Result<(), Failure> {
         let shown = String::from_utf8_lossy(line);
         let words = txn::split(line).map_err(Failure::invalid_input)?;
         match words.first().map(Vec::as_slice) {
@@ -244,13 +182,7 @@ impl<'a> Watches<'a> {
                 let mut flags = Flags::new(&[table::WATCH_FLAGS]);
                 let rest = flags.parse(&words[1..]).map_err(|failure| Failure::bad_args(failure.text))?;
                 match plan(&flags, &rest, &self.environment) {
-                    Ok(plan) => {
-                        self.all.push(Watch { plan, id: None });
-                        match stream {
-                            Some(stream) => self.send_create(self.all.len() - 1, &stream.requests),
-                            None => *stream = Some(self.reopen().await?),
-                        }
-                    }
+                    Ok(plan) => self.add(plan).await?,
                     Err(reason) if reason.starts_with('`') => {
                         print_err(format_args!("Invalid command {shown} ({reason})"))
                     }
@@ -258,9 +190,8 @@ impl<'a> Watches<'a> {
                 }
             }
             Some(b"progress") => {
-                let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                if let Some(stream) = stream {
-                    let _ = stream.requests.send(pb::WatchRequest { request_union: Some(request) });
+                if let Some(watcher) = &mut self.watcher {
+                    watcher.request_progress();
                 }
             }
             Some(_) => print_err(format_args!("Invalid command {shown} (only support watch)")),
@@ -269,41 +200,7 @@ impl<'a> Watches<'a> {
         Ok(())
     }
 
-    /// Handles an answer: updates the watches that it belongs to, and prints its events.
-    async fn handle_answer(&mut self, answer: pb::WatchResponse) -> Result<(), Failure> {
-        if answer.created
-            && let Some(at) = self.unconfirmed.pop_front()
-        {
-            self.all[at].id = Some(answer.watch_id);
-            let request = &mut self.all[at].plan.request;
-            let now = answer.header.map_or(0, |header| header.revision);
-            if request.start_revision == 0 {
-                request.start_revision = now + 1;
-            }
-            if !answer.canceled {
-                return Ok(());
-            }
-        }
-        let is_broadcast = answer.watch_id == -1;
-        let is_addressed =
-            |watch: &Watch| watch.id.is_some() && (is_broadcast || watch.id == Some(answer.watch_id));
-        for at in 0..self.all.len() {
-            if is_addressed(&self.all[at]) {
-                self.show(at, &answer).await?;
-            }
-        }
-        if answer.canceled {
-            // Removing a watch shifts the indexes of the later ones.
-            let removed = self.all.iter().position(|watch| watch.id == Some(answer.watch_id));
-            if let Some(removed) = removed {
-                self.all.remove(removed);
-                self.unconfirmed.iter_mut().filter(|at| **at > removed).for_each(|at| *at -= 1);
-            }
-        }
-        Ok(())
-    }
-
-    async fn show(&mut self, at: usize, answer: &pb::WatchResponse) -> Result<(), Failure> {
+    async fn show(&self, number: usize, answer: &pb::WatchResponse) -> Result<(), Failure> {
         let revision = answer.header.map_or(0, |header| header.revision);
         if answer.canceled {
             print_err(format_args!("watch was canceled ({})", cancel_text(answer)));
@@ -311,14 +208,8 @@ impl<'a> Watches<'a> {
             print_out(format!("progress notify: {revision}\n").as_bytes())?;
         }
         self.session.print(&Answer::Watch(answer))?;
-        let plan = &mut self.all[at].plan;
-        if let Some(last) = answer.events.last() {
-            plan.request.start_revision = last.kv.as_ref().map_or(revision, |kv| kv.mod_revision) + 1;
-        }
-        if !plan.exec.is_empty() {
-            for event in &answer.events {
-                execute(plan.exec.clone(), revision, event).await?;
-            }
+        for event in &answer.events {
+            execute(self.commands[number].clone(), revision, event).await?;
         }
         Ok(())
     }
@@ -331,25 +222,10 @@ async fn next_line(lines: &mut Option<Lines>) -> Result<Vec<u8>, String> {
     }
 }
 
-async fn next_answer(stream: &mut Option<Stream>) -> Result<Option<pb::WatchResponse>, Status> {
-    match stream {
-        Some(stream) => stream.answers.message().await,
-        None => std::future::pending().await,
-    }
-}
-
-/// Whether an error is temporary, so that the stream can be opened again.
-fn is_transient(status: &Status) -> bool {
-    matches!(status.code(), Code::Unavailable | Code::Internal | Code::Unknown)
-}
-
-fn cancel_text(answer: &pb::WatchResponse) -> String {
-    if answer.compact_revision != 0 {
-        COMPACTED_ERROR.to_owned()
-    } else if answer.cancel_reason.is_empty() {
-        FUTURE_REVISION_ERROR.to_owned()
-    } else {
-        status_text(&Status::failed_precondition(&answer.cancel_reason))
+async fn next_answer(watcher: &mut Option<Watcher>) -> Result<(pb::WatchResponse, Vec<usize>), Status> {
+    match watcher {
+        Some(watcher) if !watcher.is_empty() => watcher.next().await,
+        _ => std::future::pending().await,
     }
 }
 
@@ -428,20 +304,5 @@ mod tests {
         ] {
             assert_eq!(planned(line, environment), Err(text), "{line}");
         }
-    }
-
-    #[test]
-    fn a_canceled_watch_reports_the_reason() {
-        let answer = |compact_revision, reason: &str| pb::WatchResponse {
-            compact_revision,
-            cancel_reason: reason.into(),
-            canceled: true,
-            ..Default::default()
-        };
-        assert_eq!(cancel_text(&answer(5, "")), COMPACTED_ERROR);
-        assert_eq!(cancel_text(&answer(0, "")), FUTURE_REVISION_ERROR);
-        assert_eq!(cancel_text(&answer(0, "etcdserver: permission denied")), "etcdserver: permission denied");
-        let text = "rpc error: code = FailedPrecondition desc = mvcc: watcher range is empty";
-        assert_eq!(cancel_text(&answer(0, "mvcc: watcher range is empty")), text);
     }
 }

@@ -1,37 +1,34 @@
-//! Connects to a cluster: to the first endpoint that answers before the deadline. Errors have etcd's texts.
-//!
-//! A [`Client`] uses a single connection. It sends each request only once: repeating a write that has already reached
-//! the server could apply it twice.
+//! The client of a cluster. It fails over between endpoints, and its errors have etcd's texts.
+
+mod connection;
+mod endpoints;
+mod retry;
+mod stubs;
+mod watcher;
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 use trilith_dns::Resolver;
-use trilith_proto::etcdserverpb::AuthenticateRequest;
 
 use crate::exit::Failure;
 use crate::flags::Flags;
-use crate::login::{Login, Token};
+use crate::login::Login;
 use crate::srv;
-use crate::terminal::warn;
-use crate::transport::{Target, Tls};
+use crate::transport::{KeepAlive, Target, Tls};
 
-mod stubs {
-    //! The generated client stubs.
-    #![allow(missing_docs, unreachable_pub, clippy::all)]
-    tonic::include_proto!("etcdserverpb");
-}
-
+use endpoints::Endpoints;
+use retry::{MAX_RESPONSE_BYTES, RETRY_PAUSE, Retry};
 use stubs::auth_client::AuthClient;
 use stubs::cluster_client::ClusterClient;
 use stubs::kv_client::KvClient;
 use stubs::lease_client::LeaseClient;
 use stubs::maintenance_client::MaintenanceClient;
 use stubs::watch_client::WatchClient;
+pub(crate) use watcher::{Watcher, cancel_text};
 
 /// etcd's error text for a request that exceeded its deadline.
 pub(crate) const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
@@ -39,10 +36,6 @@ pub(crate) const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
 /// The minimum time between two pings, regardless of `--keepalive-time`: servers close connections with more frequent
 /// pings.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
-/// The `caller` field of log lines.
-const CALLER: &str = "client/client.rs";
-/// The pause before all endpoints are tried again.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The maximum size of a request in bytes, unless `--max-request-bytes` is set.
 const DEFAULT_MAX_REQUEST_BYTES: usize = 2 << 20;
 /// Error texts of etcd that its client does not know. It shows the whole gRPC status for them.
@@ -116,12 +109,8 @@ impl Config {
     }
 
     fn target(&self, endpoint: &str) -> Result<Target, Failure> {
-        self.tls.target(endpoint, |target| {
-            target
-                .tcp_nodelay(true)
-                .http2_keep_alive_interval(self.keepalive_time.max(MIN_PING_INTERVAL))
-                .keep_alive_timeout(self.keepalive_timeout)
-        })
+        let interval = self.keepalive_time.max(MIN_PING_INTERVAL);
+        self.tls.target(endpoint, KeepAlive { interval, timeout: self.keepalive_timeout })
     }
 
     /// The deadline of a command that starts now.
@@ -135,59 +124,27 @@ impl Config {
     /// Code 1 with [`DEADLINE_EXCEEDED`]: no endpoint was reachable. Code 2: the login failed. Code 128: an endpoint
     /// is invalid.
     pub(crate) async fn connect(&self, deadline: Instant) -> Result<Client, Failure> {
-        let mut targets = Vec::with_capacity(self.endpoints.len());
-        for endpoint in &self.endpoints {
-            targets.push(self.target(endpoint)?);
-        }
-        let mut reason = DEADLINE_EXCEEDED.to_owned();
-        let mut failed_endpoint = "";
-        loop {
-            for (target, endpoint) in targets.iter().zip(&self.endpoints) {
-                let until = deadline.min(Instant::now() + self.dial_timeout);
-                match tokio::time::timeout_at(until, target.connect()).await {
-                    Ok(Ok(channel)) => return self.log_in(self.client(channel, deadline)).await,
-                    Ok(Err(error)) => (reason, failed_endpoint) = (error, endpoint),
-                    Err(_) => {}
-                }
-            }
-            if Instant::now() + RETRY_PAUSE >= deadline {
-                tokio::time::sleep_until(deadline).await;
-                warn(CALLER, "no endpoint could be reached", |line| {
-                    line.text("endpoint", failed_endpoint);
-                    line.text("error", &reason);
-                });
-                return Err(Failure::error(DEADLINE_EXCEEDED));
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
-    }
-
-    /// Obtains a token for the user. If authentication is disabled, any name and password are accepted.
-    async fn log_in(&self, client: Client) -> Result<Client, Failure> {
-        let token = match &self.login {
-            Login::Anonymous => return Ok(client),
-            Login::Token(token) => token.clone(),
-            Login::User { name, password } => {
-                let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
-                match client.call(client.auth().authenticate(request)).await {
-                    Ok(answer) => Token::new(&answer.token).map_err(Failure::bad_connection)?,
-                    Err(text) if text == "etcdserver: authentication is not enabled" => return Ok(client),
-                    Err(text) => return Err(Failure::bad_connection(text)),
-                }
-            }
-        };
-        Ok(Client { token, ..client })
-    }
-
-    fn client(&self, channel: Channel, deadline: Instant) -> Client {
+        let targets =
+            self.endpoints.iter().map(|endpoint| self.target(endpoint)).collect::<Result<_, _>>()?;
+        let dial_timeout = if self.dial_timeout.is_zero() { Duration::MAX } else { self.dial_timeout };
+        let endpoints = Arc::new(Endpoints::new(targets, self.login.clone(), dial_timeout));
         let or = |size: usize, default: usize| if size == 0 { default } else { size };
-        Client {
-            channel,
-            token: Token::default(),
+        let client = Client {
+            service: Retry { endpoints: endpoints.clone(), max_outage: self.command_timeout },
             deadline,
             max_request_bytes: or(self.max_request_bytes, DEFAULT_MAX_REQUEST_BYTES),
-            max_response_bytes: or(self.max_response_bytes, i32::MAX as usize),
+            max_response_bytes: or(self.max_response_bytes, MAX_RESPONSE_BYTES),
+        };
+        loop {
+            match tokio::time::timeout_at(deadline, endpoints.choose()).await {
+                Ok(Ok(_)) => break,
+                Ok(Err(status)) if endpoints.is_transient(&status) => tokio::time::sleep(RETRY_PAUSE).await,
+                Ok(Err(status)) => return Err(Failure::bad_connection(status_text(&status))),
+                Err(_) => return Err(Failure::error(client.timeout_text())),
+            }
         }
+        endpoints.end_outage();
+        Ok(client)
     }
 }
 
@@ -203,11 +160,10 @@ fn endpoints(flags: &Flags) -> Result<Vec<String>, Failure> {
     if found.is_empty() { Ok(flags.list("endpoints").to_vec()) } else { Ok(found) }
 }
 
-/// A connection with the deadline of its command.
+/// A client with the deadline of its command. Clones share the connection.
 #[derive(Clone)]
 pub(crate) struct Client {
-    channel: Channel,
-    token: Token,
+    service: Retry,
     deadline: Instant,
     max_request_bytes: usize,
     max_response_bytes: usize,
@@ -216,9 +172,8 @@ pub(crate) struct Client {
 /// Defines a method that returns the client of one of etcd's gRPC services.
 macro_rules! service {
     ($name:ident, $client:ident) => {
-        pub(crate) fn $name(&self) -> $client<InterceptedService<Channel, Token>> {
-            $client::with_interceptor(self.channel.clone(), self.token.clone())
-                .max_decoding_message_size(self.max_response_bytes)
+        pub(crate) fn $name(&self) -> $client<Retry> {
+            $client::new(self.service.clone()).max_decoding_message_size(self.max_response_bytes)
         }
     };
 }
@@ -230,6 +185,35 @@ impl Client {
     service!(watch, WatchClient);
     service!(cluster, ClusterClient);
     service!(maintenance, MaintenanceClient);
+
+    /// Lets requests outside [`Client::call`] wait for the cluster beyond `--command-timeout`.
+    pub(crate) fn retry_forever(mut self) -> Client {
+        self.service.max_outage = Duration::MAX;
+        self
+    }
+
+    /// Moves on to the next endpoint after a stream has failed. The caller then opens the stream again.
+    ///
+    /// # Errors
+    /// `status`, if a new stream would fail in the same way.
+    pub(crate) async fn fail_over(&self, status: Status) -> Result<(), Status> {
+        let endpoints = &self.service.endpoints;
+        // A server that shuts down can end its streams with any of these codes.
+        let is_broken = matches!(status.code(), Code::Internal | Code::Unknown | Code::Cancelled);
+        if !is_broken && !endpoints.is_transient(&status) && !endpoints.needs_login(status.message()) {
+            return Err(status);
+        }
+        endpoints.abandon_current(&status).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
+        Ok(())
+    }
+
+    fn timeout_text(&self) -> String {
+        match self.service.endpoints.causes().as_str() {
+            "" => DEADLINE_EXCEEDED.to_owned(),
+            causes => format!("{DEADLINE_EXCEEDED}: {causes}"),
+        }
+    }
 
     /// Checks that a request is not larger than `--max-request-bytes`.
     ///
@@ -255,9 +239,14 @@ impl Client {
         match tokio::time::timeout_at(self.deadline, request).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) => Err(status_text(&status)),
-            Err(_) => Err(DEADLINE_EXCEEDED.to_owned()),
+            Err(_) => Err(self.timeout_text()),
         }
     }
+}
+
+/// Code 1 with the text of a status.
+pub(crate) fn status_failure(status: Status) -> Failure {
+    Failure::error(status_text(&status))
 }
 
 /// Formats a gRPC status like etcd's client: etcd's own errors by their text alone, all others as

@@ -1,0 +1,4 @@
+//! The generated client stubs.
+#![allow(missing_docs, unreachable_pub, clippy::all)]
+
+tonic::include_proto!("etcdserverpb");

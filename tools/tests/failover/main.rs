@@ -1,0 +1,160 @@
+//! Which requests `etcdctl` repeats, against scripted endpoints. `tests/foreign/maintenance.sh` uses real members.
+#![cfg(test)]
+
+mod mock;
+
+use std::net::TcpListener;
+use std::process::Command;
+
+use prost::Message;
+use tonic::Code;
+use trilith_proto::etcdserverpb as pb;
+use trilith_proto::etcdserverpb::watch_request::RequestUnion;
+use trilith_proto::mvccpb::{Event, KeyValue};
+use trilith_testkit::free_address;
+
+use mock::{Mock, Step};
+
+const LEARNER: Step = Step::Refuse(Code::FailedPrecondition, "etcdserver: rpc not supported for learner");
+const STALE_TOKEN: Step = Step::Refuse(Code::Unauthenticated, "etcdserver: invalid auth token");
+/// Failures that leave open whether the server has applied the request.
+const AMBIGUOUS: [Step; 5] = [
+    Step::Disconnect,
+    Step::Reset,
+    Step::FailLate,
+    Step::Http(503),
+    Step::Refuse(Code::Unavailable, "etcdserver: request timed out"),
+];
+
+/// Returns the exit code, and standard output followed by standard error.
+fn ctl(endpoints: &[String], line: &str) -> (i32, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_etcdctl"));
+    command.env_clear().args([
+        "--endpoints",
+        &endpoints.join(","),
+        "--dial-timeout=60s",
+        "--command-timeout=30s",
+    ]);
+    let output = command.args(line.split(' ')).output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+fn answer(message: impl Message) -> Step {
+    Step::Answer(vec![message.encode_to_vec()])
+}
+
+fn kv(mod_revision: i64) -> KeyValue {
+    KeyValue { key: "k".into(), value: mod_revision.to_string().into(), mod_revision, ..Default::default() }
+}
+
+fn token(token: &str) -> Step {
+    answer(pb::AuthenticateResponse { header: None, token: token.into() })
+}
+
+#[test]
+fn a_write_that_may_have_arrived_is_never_repeated() {
+    for line in ["put k v", "del k", "lease grant 5", "compaction 3", "member remove 1", "role add r"] {
+        for failure in AMBIGUOUS {
+            let mock = Mock::start(&[failure.clone(), answer(())]);
+            let (code, text) = ctl(&mock.endpoints, line);
+            assert_eq!((code, mock.received().len()), (1, 1), "{line}, {failure:?}: {text}");
+        }
+    }
+}
+
+#[test]
+fn a_read_is_repeated_until_it_succeeds() {
+    let found = answer(pb::RangeResponse { kvs: vec![kv(7)], ..Default::default() });
+    let mock = Mock::start(&[&AMBIGUOUS[..], &[LEARNER, found]].concat());
+    assert_eq!(ctl(&mock.endpoints, "get k"), (0, "k\n7\n".into()));
+    assert_eq!(mock.received().len(), 7);
+}
+
+#[test]
+fn a_learner_is_skipped_only_if_there_is_another_endpoint() {
+    let mock = Mock::start(&[LEARNER, LEARNER, answer(())]);
+    let refused = "Error: etcdserver: rpc not supported for learner\n";
+    assert_eq!(ctl(&mock.endpoints[..1], "put k v"), (1, refused.into()));
+    assert_eq!(ctl(&mock.endpoints, "put k v"), (0, "OK\n".into()));
+}
+
+#[test]
+fn silent_refusing_and_closing_endpoints_are_skipped() {
+    let [silent, closing] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let bad = [silent.local_addr().unwrap(), free_address(), closing.local_addr().unwrap()];
+    std::thread::spawn(move || closing.incoming().for_each(drop));
+    let mock = Mock::start(&[answer(())]);
+    let endpoints = [&bad.map(|address| address.to_string())[..], &mock.endpoints].concat();
+    assert_eq!(ctl(&endpoints, "put k v"), (0, "OK\n".into()));
+
+    let (code, text) = ctl(&endpoints[..3], "get k --command-timeout=3s");
+    assert!(code == 1 && text.starts_with("Error: context deadline exceeded: "), "{text}");
+    for (address, cause) in
+        bad.iter().zip(["no answer", "connection refused", "error reading server preface"])
+    {
+        assert!(text.contains(&format!("{address}: {cause}")), "{text}");
+    }
+}
+
+#[test]
+fn a_stale_token_is_replaced_unless_the_user_supplied_it() {
+    let mock = Mock::start(&[token("old"), STALE_TOKEN, token("new"), answer(()), STALE_TOKEN]);
+    assert_eq!(ctl(&mock.endpoints[..1], "put k v --user=u:p"), (0, "OK\n".into()));
+    let refused = "Error: etcdserver: invalid auth token\n";
+    assert_eq!(ctl(&mock.endpoints[..1], "put k v --auth-jwt-token=own"), (1, refused.into()));
+    let puts = mock.received().into_iter().filter(|call| call.method == "Put");
+    assert_eq!(puts.map(|call| call.token).collect::<Vec<_>>(), ["old", "new", "own"]);
+}
+
+#[test]
+fn a_watch_resumes_after_its_creation_its_last_event_and_its_last_progress() {
+    let response = |revision, created, events| {
+        let header = Some(pb::ResponseHeader { revision, ..Default::default() });
+        pb::WatchResponse { header, created, events, ..Default::default() }.encode_to_vec()
+    };
+    let event = Event { kv: Some(kv(7)), ..Default::default() };
+    let mock = Mock::start(&[
+        Step::Answer(vec![response(4, true, vec![])]),
+        LEARNER,
+        Step::Answer(vec![response(9, true, vec![]), response(9, false, vec![event])]),
+        Step::Disconnect,
+        Step::Answer(vec![response(20, true, vec![]), response(20, false, vec![])]),
+    ]);
+    let (code, text) = ctl(&mock.endpoints, "watch k");
+    assert!(code == 5 && text.starts_with("PUT\nk\n7\nprogress notify: 20\nwatch was canceled"), "{text}");
+    let starts = mock.received().into_iter().map(|call| {
+        match pb::WatchRequest::decode(call.message).unwrap().request_union {
+            Some(RequestUnion::CreateRequest(create)) => create.start_revision,
+            other => panic!("{other:?}"),
+        }
+    });
+    assert_eq!(starts.collect::<Vec<_>>(), [0, 5, 5, 8, 8, 21]);
+}
+
+#[test]
+fn a_single_renewal_fails_over() {
+    let renewed = answer(pb::LeaseKeepAliveResponse { header: None, id: 1, ttl: 9 });
+    let mock = Mock::start(&[LEARNER, Step::Disconnect, renewed]);
+    let text = "lease 0000000000000001 keepalived with TTL(9)\n";
+    assert_eq!(ctl(&mock.endpoints, "lease keep-alive --once 1"), (0, text.into()));
+}
+
+#[test]
+fn a_mirror_reads_all_pages_at_one_revision_and_never_repeats_a_transaction() {
+    let page = |revision, more| {
+        let header = Some(pb::ResponseHeader { revision, ..Default::default() });
+        answer(pb::RangeResponse { header, more, kvs: vec![kv(2)], count: 2 })
+    };
+    let events = vec![Event { kv: Some(kv(6)), ..Default::default() }];
+    let created = pb::WatchResponse { created: true, ..Default::default() }.encode_to_vec();
+    let changed = pb::WatchResponse { events, ..Default::default() }.encode_to_vec();
+    let source =
+        Mock::start(&[page(5, true), Step::Disconnect, page(8, false), Step::Answer(vec![created, changed])]);
+    let destination = Mock::start(&[answer(()), answer(()), Step::Disconnect]);
+    let (code, text) = ctl(&source.endpoints, &format!("make-mirror {}", destination.endpoints[0]));
+    assert!(code == 1 && text.contains("connection lost"), "{text}");
+    let second = pb::RangeRequest::decode(&source.received()[2].message[..]).unwrap();
+    assert_eq!((&second.key[..], second.revision), (&b"k\0"[..], 5));
+    let methods: Vec<_> = destination.received().into_iter().map(|call| call.method).collect();
+    assert_eq!(methods, ["Put", "Put", "Txn"]);
+}

@@ -13,7 +13,7 @@ use trilith_member::core::Handle;
 use trilith_member::url::Url;
 
 use crate::config::Config;
-use crate::metrics::{CallMetrics, ServerMetrics};
+use crate::metrics::{CallMetrics, ServerMetrics, disk_check};
 use crate::peer::Transport;
 use crate::rpc::{Api, Options, Server, Stop};
 use crate::tls;
@@ -59,6 +59,7 @@ impl Ports {
                 calls: Arc::new(CallMetrics::new(config.web.extensive_metrics)),
                 features: config.gates.clone(),
                 certificates: tls.certificates(),
+                disk_check: disk_check::find(&config.wal_dir(), &config.member.data_dir).unwrap_or_default(),
             }),
         })
     }

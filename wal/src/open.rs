@@ -132,6 +132,11 @@ impl Wal {
             segment.evict(0, zeroed);
         }
         let parent = dir.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        // The rename below replaces only an empty directory.
+        for name in crate::disk_check::FILES.into_iter().filter(|name| disk.exists(&dir.join(name))) {
+            let saved = dir.join(name);
+            disk.rename(&saved, &staging.join(name)).map_err(io_error("rename", &saved))?;
+        }
         disk.sync_dir(&staging).map_err(io_error("sync directory", &staging))?;
         disk.rename(&staging, dir).map_err(io_error("rename", &staging))?;
         disk.sync_dir(parent).map_err(io_error("sync directory", parent))?;

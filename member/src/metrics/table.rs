@@ -15,7 +15,14 @@ const ETCD_METRICS: &str = include_str!("../../../reference/metrics.tsv");
 /// Our own metrics, in the same format: name, type, labels, stability, description.
 const OWN_METRICS: &str = "\
 trilith_certificate_expiry_timestamp_seconds\tgauge\tport\t\tunix time at which the port's certificate expires
+trilith_disk_check_puts_per_second\tgauge\tclients\t\tputs per second that the saved disk check predicted
+trilith_disk_check_read_seconds\tgauge\tquantile\t\tlatency of random reads in the saved disk check
+trilith_disk_check_stalls\tgauge\t\t\tstalled log writes in the saved disk check
+trilith_disk_check_sync_seconds\tgauge\tquantile\t\tlatency of log syncs in the saved disk check
+trilith_disk_check_syncs_per_second\tgauge\t\t\tlog syncs per second in the saved disk check
+trilith_disk_check_timestamp_seconds\tgauge\t\t\tunix time of the saved disk check
 trilith_disk_full\tgauge\t\t\twrites are refused for lack of disk space: 1/0
+trilith_disk_sync_seconds\thistogram\t\t\tlatency of this member's log syncs, in the log's own finer buckets
 ";
 
 /// The definition of a metric.

@@ -15,7 +15,8 @@ use trilith_member::metrics::table::row;
 use trilith_member::status::Status;
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::AlarmType;
-use trilith_wal::SYNC_BUCKETS_MICROS;
+use trilith_wal::disk_check::{CLIENTS, DiskCheck, QUANTILES};
+use trilith_wal::{SYNC_BUCKETS_MICROS, SyncTimes};
 
 use crate::metrics::{ServerMetrics, process};
 
@@ -27,6 +28,7 @@ pub(super) fn page(core: &Handle, server: &ServerMetrics) -> Result<String, Stat
     page.member(core);
     page.store(core)?;
     page.log(core);
+    page.disk_check(&server.disk_check);
     page.watchers(core);
     page.process(server);
     page.0.retain(|family| !family.get_metric().is_empty());
@@ -116,6 +118,7 @@ impl Page {
         let (pending, stats) = core.stats();
         self.one("etcd_server_proposals_pending", pending as f64);
         self.one("etcd_disk_wal_write_bytes_total", stats.bytes_written as f64);
+        self.syncs(&stats.sync_times);
         let row = row("etcd_disk_wal_fsync_duration_seconds");
         let micros = |seconds: &f64| (seconds * 1e6).round() as u64;
         let mut counts = vec![0; row.buckets.len() + 1];
@@ -126,6 +129,31 @@ impl Page {
         let mut metric = Metric::default();
         metric.set_histogram(histogram(&row.buckets, &counts, stats.sync_times.sum_micros as f64 / 1e6));
         self.0.push(family(row, vec![metric]));
+    }
+
+    /// Adds the log's histogram unmerged. etcd's begins at 1 ms, which is too coarse to compare with a disk check.
+    fn syncs(&mut self, times: &SyncTimes) {
+        let bounds = SYNC_BUCKETS_MICROS.map(|micros| micros as f64 / 1e6);
+        let mut metric = Metric::default();
+        metric.set_histogram(histogram(&bounds, &times.counts, times.sum_micros as f64 / 1e6));
+        self.0.push(family(row("trilith_disk_sync_seconds"), vec![metric]));
+    }
+
+    fn disk_check(&mut self, saved: &DiskCheck) {
+        fn by(labels: &[impl ToString], values: &[Option<f64>]) -> Vec<([String; 1], f64)> {
+            labels
+                .iter()
+                .zip(values)
+                .filter_map(|(label, value)| Some(([label.to_string()], (*value)?)))
+                .collect()
+        }
+        let plain = |value: Option<f64>| value.map(|value| ([], value));
+        self.all("trilith_disk_check_timestamp_seconds", plain(saved.timestamp_seconds));
+        self.all("trilith_disk_check_syncs_per_second", plain(saved.syncs_per_second));
+        self.all("trilith_disk_check_stalls", plain(saved.stalls));
+        self.all("trilith_disk_check_sync_seconds", by(&QUANTILES, &saved.sync_seconds));
+        self.all("trilith_disk_check_read_seconds", by(&QUANTILES, &saved.read_seconds));
+        self.all("trilith_disk_check_puts_per_second", by(&CLIENTS, &saved.puts_per_second));
     }
 
     fn watchers(&mut self, core: &Handle) {

@@ -6,6 +6,7 @@
 //! - New files get their final name only when they are complete and durable.
 
 mod cluster;
+mod disk;
 mod export;
 mod files;
 mod help;
@@ -84,6 +85,9 @@ fn dispatch(verb: Verb, flags: &Flags, rest: &Positional) -> Result<(), Failure>
         Verb::Defrag => maintenance::defrag(flags.text("data-dir")),
         Verb::Migrate => {
             maintenance::migrate(flags.text("data-dir"), flags.text("target-version"), flags.bool("force"))
+        }
+        Verb::DiskCheck => {
+            disk::check(&one_argument(rest, "disk check requires exactly one directory")?, flags)
         }
         Verb::Status => {
             let file = one_argument(rest, "snapshot status requires exactly one argument")?;

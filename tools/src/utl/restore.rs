@@ -87,7 +87,9 @@ pub(super) fn restore(snapshot: &Path, flags: &Flags) -> Result<(), Failure> {
 }
 
 fn is_empty(dir: &Path) -> bool {
-    std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none())
+    let from_disk_check =
+        |path: &PathBuf| trilith_wal::disk_check::FILES.iter().any(|name| path.ends_with(name));
+    disk().list(dir).is_ok_and(|paths| paths.iter().all(from_disk_check))
 }
 
 /// Creates the store from a snapshot. A copy of a Trilith store is first converted to a snapshot. Like a copy of

@@ -11,6 +11,7 @@ pub(super) enum Verb {
     HashKv,
     Export,
     Defrag,
+    DiskCheck,
     Migrate,
     Completion,
     Version,
@@ -29,7 +30,8 @@ pub(super) struct Command {
 }
 
 /// The groups of commands, each with its description.
-pub(super) static GROUPS: &[(&str, &str)] = &[("snapshot", "Manages etcd node snapshots")];
+pub(super) static GROUPS: &[(&str, &str)] =
+    &[("disk", "Measures disks"), ("snapshot", "Manages etcd node snapshots")];
 
 pub(super) static GLOBAL_FLAGS: &[Flag] = &[
     flag(
@@ -128,6 +130,11 @@ pub(super) static COMMANDS: &[Command] = &[
         flags: DEFRAG_FLAGS,
         required: &["data-dir"],
         ..command(&["defrag"], "Defragments the storage of the etcd", Verb::Defrag)
+    },
+    Command {
+        usage: "disk check <directory>",
+        flags: super::disk::FLAGS,
+        ..command(&["disk", "check"], "Checks whether a disk is fast enough for a member", Verb::DiskCheck)
     },
     Command {
         usage: "export (<filename> | --in-place) --data-dir {data dir}",

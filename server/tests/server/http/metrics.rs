@@ -8,7 +8,8 @@ use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use trilith_proto::etcdserverpb as pb;
-use trilith_testkit::free_address;
+use trilith_testkit::{TempDir, free_address};
+use trilith_wal::disk_check::RESULT_FILE;
 
 use crate::authority::{Authority, Files};
 use crate::support::{Client, block_on, frame, new_data_dir, spawn, start};
@@ -501,5 +502,38 @@ fn certificate_expiry_is_reported() {
             pause().await;
         }
     });
+    member.stop();
+}
+
+#[test]
+fn the_nearest_valid_disk_check_is_exported_beside_the_members_syncs() {
+    let dir = TempDir::new("metrics-disk-check");
+    let (data, wal) = (dir.join("data"), dir.join("wal"));
+    std::fs::create_dir(&wal).unwrap();
+    let nearest =
+        "\u{feff}timestamp_seconds 7\r\nSync_Seconds/0.99 0.002\r\nputs_per_second/10 900\r\nnewer 1\r\n";
+    std::fs::write(wal.join(RESULT_FILE), nearest).unwrap();
+    std::fs::write(dir.join(RESULT_FILE), "timestamp_seconds 5\n").unwrap();
+    let flag = format!("--wal-dir={}", wal.display());
+
+    let member = start(&data, &[&flag]);
+    let scrape = block_on(Scrape::fetch(member.address));
+    member.stop();
+    assert_eq!(scrape.value("trilith_disk_check_timestamp_seconds"), 7.0);
+    assert_eq!(scrape.value("trilith_disk_check_sync_seconds{quantile=\"0.99\"}"), 0.002);
+    assert_eq!(scrape.value("trilith_disk_check_puts_per_second{clients=\"10\"}"), 900.0);
+    assert_eq!(scrape.samples.keys().filter(|name| name.starts_with("trilith_disk_check")).count(), 3);
+    assert!(scrape.samples.contains_key("trilith_disk_sync_seconds_bucket{le=\"0.000128\"}"));
+    for part in ["count", "sum", "bucket{le=\"0.001\"}"] {
+        let etcds = scrape.value(&format!("etcd_disk_wal_fsync_duration_seconds_{part}"));
+        assert_eq!(scrape.value(&format!("trilith_disk_sync_seconds_{part}")), etcds);
+    }
+    assert_eq!(std::fs::read_to_string(wal.join(RESULT_FILE)).unwrap(), nearest);
+
+    std::fs::write(wal.join(RESULT_FILE), "timestamp_seconds 7\nstalls NaN\n").unwrap();
+    let member = spawn(&data, &[&flag]);
+    member.wait_for("line 2 is not a name and a non-negative number");
+    member.wait_for("ready to serve client requests");
+    assert_eq!(block_on(Scrape::fetch(member.address)).value("trilith_disk_check_timestamp_seconds"), 5.0);
     member.stop();
 }

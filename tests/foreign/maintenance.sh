@@ -85,8 +85,10 @@ backup_and_restore() {
     at plain endpoint health >/dev/null
     "$CTL" snapshot save backup.db --endpoints "${URL[plain]}" >/dev/null 2>&1 || fail "snapshot save"
     expect "revision of the backup" 4 "$("$UTL" --write-out=json snapshot status backup.db | field revision)"
-    # A copy of etcd's member/snap/db is a snapshot without the final hash.
-    head -c -32 backup.db >copied.db
+    kill "${PID[plain]}"
+    wait "${PID[plain]}" || true
+    cp plain/member/snap/db copied.db
+    start plain
     ! "$UTL" snapshot restore copied.db --data-dir refused 2>/dev/null || fail "restored a file without a hash"
     CLUSTER=m1=${PEER[m1]},m2=${PEER[m2]},m3=${PEER[m3]}
     for name in m1 m2 m3; do
@@ -96,7 +98,7 @@ backup_and_restore() {
             --initial-cluster-token restored --initial-advertise-peer-urls "${PEER[$name]}" 2>err || fail "$(cat err)"
         start $name
     done
-    ready m1 m2 m3
+    ready plain m1 m2 m3
     for name in m1 m2 m3; do expect "keys of $name" "$(at plain get --prefix '')" "$(at $name get --prefix '')"; done
     status=$(at "plain m1 m2 m3" endpoint status -w json)
     expect "distinct cluster ids" 2 "$(field cluster_id <<<"$status" | wc -l)"

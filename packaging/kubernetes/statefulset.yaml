@@ -1,0 +1,114 @@
+# Three members without TLS. Clients connect to trilith-client:2379.
+apiVersion: v1
+kind: Service
+metadata:
+  name: trilith
+spec:
+  clusterIP: None
+  # Members must find each other before any of them is ready.
+  publishNotReadyAddresses: true
+  selector: {app: trilith}
+  ports:
+    - {name: peer, port: 2380}
+    - {name: metrics, port: 2381}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: trilith-client
+spec:
+  selector: {app: trilith}
+  ports:
+    - {name: client, port: 2379}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: trilith
+spec:
+  maxUnavailable: 1
+  selector: {matchLabels: {app: trilith}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: trilith
+spec:
+  serviceName: trilith
+  # Must match --initial-cluster. Changing it does not add or remove members.
+  replicas: 3
+  # The first member is not ready until a second one runs.
+  podManagementPolicy: Parallel
+  selector: {matchLabels: {app: trilith}}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: 10Gi}}
+  template:
+    metadata:
+      labels: {app: trilith}
+    spec:
+      automountServiceAccountToken: false
+      # A service named etcd would otherwise set ETCD_ variables.
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app: trilith}}
+      containers:
+        - name: etcd
+          image: localhost/trilith:0.1.0
+          env:
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: DOMAIN
+              value: trilith.$(NAMESPACE).svc
+          command:
+            - etcd
+            - --name=$(POD)
+            - --data-dir=/var/lib/etcd/data
+            - --listen-client-urls=http://0.0.0.0:2379
+            - --advertise-client-urls=http://$(POD).$(DOMAIN):2379
+            - --listen-peer-urls=http://0.0.0.0:2380
+            - --initial-advertise-peer-urls=http://$(POD).$(DOMAIN):2380
+            - "--initial-cluster=trilith-0=http://trilith-0.$(DOMAIN):2380,\
+              trilith-1=http://trilith-1.$(DOMAIN):2380,\
+              trilith-2=http://trilith-2.$(DOMAIN):2380"
+            - --listen-metrics-urls=http://0.0.0.0:2381
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/etcd}
+          resources:
+            requests: {cpu: 250m, memory: 1Gi}
+            # A member sizes its cache to fit this limit.
+            limits: {memory: 1Gi}
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            timeoutSeconds: 10
+            failureThreshold: 180
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            timeoutSeconds: 10
+            failureThreshold: 8
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 10
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}

@@ -1,0 +1,67 @@
+# Alert rules for Prometheus. They expect one job for each cluster, with any name.
+groups:
+  - name: trilith
+    rules:
+      - alert: TrilithMemberDown
+        expr: up == 0 and on (job) last_over_time(etcd_server_has_leader[1d])
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: The member does not answer. Start or replace it.
+      - alert: TrilithNoLeader
+        expr: etcd_server_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The member has no leader and cannot write. Check its peers and the network.
+      - alert: TrilithFrequentElections
+        expr: increase(etcd_server_leader_changes_seen_total[15m]) > 4
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The leader changes often. Check the latency of disks and network.
+      - alert: TrilithAlarm
+        expr: etcd_debugging_server_alarms > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: An alarm blocks writes. Remove its cause, then run etcdctl alarm disarm.
+      - alert: TrilithDiskFull
+        expr: trilith_disk_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The member refuses writes. Free space on its disk.
+      - alert: TrilithQuotaNearlyUsed
+        expr: etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The store exceeds 80 % of its quota. Compact and defragment it, or raise the quota.
+      - alert: TrilithSlowDisk
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Over 1 % of log syncs take more than 100 ms. Give the log a faster disk.
+      - alert: TrilithRequestsFail
+        expr: |
+          sum by (job, instance) (rate(grpc_server_handled_total{
+            grpc_service="etcdserverpb.KV", grpc_code=~"Unavailable|DeadlineExceeded|Internal|DataLoss"}[5m]))
+          / sum by (job, instance) (rate(grpc_server_handled_total{grpc_service="etcdserverpb.KV"}[5m])) > 0.02
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Over 2 % of key-value requests fail in the server. Read the member's log.
+      - alert: TrilithFileLimitNearlyReached
+        expr: os_fd_used / os_fd_limit > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Over 80 % of the file descriptors are in use. Raise the limit.
+      - alert: TrilithCertificateExpires
+        expr: trilith_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A certificate expires within two weeks. Replace it.

@@ -1,0 +1,99 @@
+# For `promtool test rules`: each alert fires for the instance `bad`, and not for `good`.
+rule_files: [../../packaging/monitoring/alerts.yaml]
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'up{instance="bad"}', values: '0x30'}
+      - {series: 'etcd_server_has_leader{instance="bad"}', values: '1'}
+      - {series: 'up{instance="good"}', values: '1x30'}
+      - {series: 'etcd_server_has_leader{instance="good"}', values: '1'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithMemberDown",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{instance="bad"}', values: '0x30'}
+      - {series: 'etcd_server_has_leader{instance="good"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithNoLeader",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_leader_changes_seen_total{instance="bad"}', values: '0+1x30'}
+      - {series: 'etcd_server_leader_changes_seen_total{instance="good"}', values: '1x10 2x20'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithFrequentElections",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_debugging_server_alarms{instance="bad"}', values: '1x30'}
+      - {series: 'etcd_debugging_server_alarms{instance="good"}', values: '0x30'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithAlarm",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'trilith_disk_full{instance="bad"}', values: '1x30'}
+      - {series: 'trilith_disk_full{instance="good"}', values: '0x30'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithDiskFull",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{instance="bad"}', values: '81x30'}
+      - {series: 'etcd_server_quota_backend_bytes{instance="bad"}', values: '100x30'}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{instance="good"}', values: '79x30'}
+      - {series: 'etcd_server_quota_backend_bytes{instance="good"}', values: '100x30'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithQuotaNearlyUsed",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="bad",le="0.064"}', values: '0x30'}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="bad",le="0.128"}', values: '0+60x30'}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="bad",le="+Inf"}', values: '0+60x30'}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="good",le="0.064"}', values: '0+60x30'}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="good",le="0.128"}', values: '0+60x30'}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="good",le="+Inf"}', values: '0+60x30'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithSlowDisk",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - series: 'grpc_server_handled_total{instance="bad",grpc_service="etcdserverpb.KV",grpc_code="Internal"}'
+        values: '0+3x30'
+      - series: 'grpc_server_handled_total{instance="bad",grpc_service="etcdserverpb.KV",grpc_code="OK"}'
+        values: '0+100x30'
+      - series: 'grpc_server_handled_total{instance="good",grpc_service="etcdserverpb.KV",grpc_code="Internal"}'
+        values: '0+1x30'
+      - series: 'grpc_server_handled_total{instance="good",grpc_service="etcdserverpb.KV",grpc_code="OK"}'
+        values: '0+100x30'
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithRequestsFail",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'os_fd_used{instance="bad"}', values: '81x30'}
+      - {series: 'os_fd_limit{instance="bad"}', values: '100x30'}
+      - {series: 'os_fd_used{instance="good"}', values: '79x30'}
+      - {series: 'os_fd_limit{instance="good"}', values: '100x30'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithFileLimitNearlyReached",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'trilith_certificate_expiry_timestamp_seconds{instance="bad"}', values: '1200000x30'}
+      - {series: 'trilith_certificate_expiry_timestamp_seconds{instance="good"}', values: '1300000x30'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithCertificateExpires",instance="bad"}', value: 1}]

@@ -18,7 +18,8 @@ pub enum Note {
     /// A variable has set a flag.
     UsedVariable { name: String, value: String },
     /// A variable begins with `ETCD_` but belongs to no flag.
-    UnknownVariable { name: String, value: String },
+    /// Its value is not kept: it may be a secret, like the `ETCD_ROOT_PASSWORD` of container images.
+    UnknownVariable { name: String },
     /// A flag is ignored, as in etcd: always, or because there is a configuration file.
     Ignored { name: &'static str },
     /// A flag or feature gate has no effect in Trilith, for this reason.
@@ -173,10 +174,7 @@ fn read_env(flags: &mut Flags, env: impl IntoIterator<Item = (OsString, OsString
                 flags.set(row, value);
             }
             None if known => {}
-            None => {
-                let value = value.to_string_lossy().into_owned();
-                flags.notes.push(Note::UnknownVariable { name: name.to_owned(), value });
-            }
+            None => flags.notes.push(Note::UnknownVariable { name: name.to_owned() }),
         }
     }
     Ok(())

@@ -57,7 +57,7 @@ fn every_flag_is_handled_according_to_its_support() {
                     }
                 }
                 let config = read(&[], &[(row.env, "x")]).unwrap();
-                let expected = Note::UnknownVariable { name: row.env.to_owned(), value: "x".to_owned() };
+                let expected = Note::UnknownVariable { name: row.env.to_owned() };
                 assert!(config.notes.contains(&expected), "{}", row.env);
             }
             Support::Ignored => {
@@ -294,7 +294,7 @@ fn variables() {
     assert_eq!((&*config.member.name, config.member.data_dir), ("x", PathBuf::from("x.etcd")));
     let expected = [
         Note::UsedVariable { name: "ETCD_NAME".to_owned(), value: "x".to_owned() },
-        Note::UnknownVariable { name: "ETCD_NOPE".to_owned(), value: "1".to_owned() },
+        Note::UnknownVariable { name: "ETCD_NOPE".to_owned() },
     ];
     assert_eq!(config.notes, expected);
     assert!(read(&[], &[("ETCD_VERIFY", "all"), ("ETCD_UNSUPPORTED_ARCH", "arm")]).unwrap().notes.is_empty());

@@ -25,8 +25,8 @@ pub(super) fn log_config(config: &Config) {
                 log::info!("variable-name" = name.as_str(), "variable-value" = value.as_str();
                     "recognized and used environment variable");
             }
-            Note::UnknownVariable { name, value } => {
-                let variable = format!("{name}={value}");
+            Note::UnknownVariable { name } => {
+                let variable = format!("{name}=***");
                 match suggest::for_variable(name) {
                     Some(hint) => {
                         log::warn!("environment-variable" = variable.as_str(), hint = hint.as_str();

@@ -74,6 +74,14 @@ fn a_misspelt_name_gets_a_suggestion() {
     assert!(lines.last().unwrap().contains("did you mean ETCD_DATA_DIR?"), "{lines:?}");
 }
 
+#[test]
+fn values_of_unknown_variables_are_not_logged() {
+    let dir = new_data_dir("secrets");
+    let member = spawn_with(&dir, &[], &[("ETCD_ROOT_PASSWORD", "hunter2")]);
+    let log = member.wait_for("ready to serve client requests").join("\n");
+    assert!(log.contains("ETCD_ROOT_PASSWORD=***") && !log.contains("hunter2"), "{log}");
+}
+
 /// A flag, arguments with a valid non-default value, and arguments with an invalid value if one exists.
 type Case = (&'static str, Vec<String>, Option<Vec<String>>);
 

@@ -105,7 +105,7 @@ pub(crate) fn listing(commands: &[(&str, String)]) -> String {
 }
 
 /// The text that suggests commands similar to an unknown one. Empty if there are none.
-fn suggestions(names: &[&str], word: &str) -> String {
+pub(crate) fn suggestions(names: &[&str], word: &str) -> String {
     let word = word.to_lowercase();
     let mut similar: Vec<&str> = names.to_vec();
     similar.retain(|name| name.starts_with(&word) || distance(name, &word) <= MAX_EDIT_DISTANCE);

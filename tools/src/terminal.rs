@@ -2,11 +2,14 @@
 //! standard output, and ignored for standard error.
 
 use std::fmt::Arguments;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, BufRead, IsTerminal, Write};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use indicatif::{ProgressBar, ProgressDrawTarget};
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use rustix::process::{Signal, kill_current_process_group};
+use rustix::termios::{
+    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
+};
 
 use crate::exit::Failure;
 use crate::gojson::{Object, object};
@@ -31,27 +34,58 @@ pub(crate) fn progress_bar(len: u64) -> ProgressBar {
     ProgressBar::with_draw_target(Some(len), target)
 }
 
+/// The width of the terminal on standard output. None if there is no terminal, or if it has no size.
+pub(crate) fn columns() -> Option<usize> {
+    tcgetwinsize(io::stdout()).ok().map(|size| usize::from(size.ws_col)).filter(|columns| *columns > 0)
+}
+
 /// Prompts for a password, and reads it without echo. If standard input is not a terminal, reads its next line.
 ///
 /// # Errors
 /// The terminal or standard input fails.
 pub(crate) fn prompt_password(prompt: &str) -> io::Result<String> {
-    let stdin = io::stdin();
-    let mut out = io::stdout().lock();
-    out.write_all(prompt.as_bytes())?;
-    out.flush()?;
-    let original = tcgetattr(&stdin).ok();
-    if let Some(original) = &original {
-        let mut hidden = original.clone();
-        hidden.local_modes.remove(LocalModes::ECHO);
-        tcsetattr(&stdin, OptionalActions::Flush, &hidden)?;
+    let show = |text: &str| io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush());
+    let line = match tcgetattr(io::stdin()) {
+        Ok(settings) => read_hidden(&settings, || show(prompt)),
+        Err(_) => show(prompt).and_then(|()| read_line()),
+    };
+    show("\n")?;
+    line
+}
+
+/// Turns the echo off, calls `prompt`, reads a line, and restores the terminal's `original` settings.
+///
+/// Ctrl-C and Ctrl-\ would end the process with the echo off. So they only end the line, and their signal is sent
+/// after the settings are restored.
+fn read_hidden(original: &Termios, prompt: impl FnOnce() -> io::Result<()>) -> io::Result<String> {
+    const DISABLED: u8 = 0;
+    let keys = [
+        (SpecialCodeIndex::VINTR, SpecialCodeIndex::VEOL, Signal::INT),
+        (SpecialCodeIndex::VQUIT, SpecialCodeIndex::VEOL2, Signal::QUIT),
+    ];
+    let mut hidden = original.clone();
+    hidden.local_modes.remove(LocalModes::ECHO);
+    hidden.local_modes.insert(LocalModes::ICANON | LocalModes::IEXTEN);
+    for (key, end_of_line, _) in keys {
+        hidden.special_codes[end_of_line] = original.special_codes[key];
+        hidden.special_codes[key] = DISABLED;
     }
-    let line = read_line();
-    if let Some(original) = &original {
-        tcsetattr(&stdin, OptionalActions::Now, original)?;
+    tcsetattr(io::stdin(), OptionalActions::Now, &hidden)?;
+    // A terminal delivers one line for each read.
+    let last_byte = prompt().and_then(|()| Ok(io::stdin().lock().fill_buf()?.last().copied()));
+    let mut signal = None;
+    let line = last_byte.and_then(|last_byte| {
+        signal = keys.iter().find(|key| Some(original.special_codes[key.0]) == last_byte).map(|key| key.2);
+        match (last_byte, signal) {
+            (None, _) => Ok(String::new()),
+            (_, Some(_)) => Err(io::ErrorKind::Interrupted.into()),
+            _ => read_line(),
+        }
+    });
+    tcsetattr(io::stdin(), OptionalActions::Now, original)?;
+    if let Some(signal) = signal {
+        kill_current_process_group(signal)?;
     }
-    out.write_all(b"\n")?;
-    out.flush()?;
     line
 }
 

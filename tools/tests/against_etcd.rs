@@ -274,6 +274,48 @@ fn passwords_may_have_spaces_and_snapshots_may_go_to_pipes() {
     }
 }
 
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_closed_pipe_ends_a_command_quietly() {
+    let etcd = Etcd::start("pipe");
+    etcd.prepare(&["put", "k", "v"]);
+    for args in ["--help", "get k", "watch k --rev=2", "snapshot save /dev/fd/1"] {
+        let (_, closed) = std::io::pipe().expect("a pipe");
+        let mut command = Command::new(OURS);
+        command.arg(format!("--endpoints={}", etcd.endpoint)).args(args.split(' ')).env_clear();
+        let output = command.stdout(closed).output().expect("the program starts");
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(errors.lines().all(|line| line.starts_with("{\"level\":\"info\"")), "{args}: {errors}");
+        assert_eq!(output.status.code(), Some(141), "{args}");
+    }
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn scripts_may_be_slow_and_use_file_descriptors() {
+    let etcd = Etcd::start_with("script", &["--unsafe-no-fsync"], Vec::new());
+    let script = "(sleep 6; echo late) | \"$0\" put k && \"$0\" snapshot save /dev/fd/3 3>saved";
+    let mut command = Command::new("sh");
+    command.args(["-c", script, OURS]).env("ETCDCTL_ENDPOINTS", etcd.endpoint.to_string());
+    let output = command.current_dir(&*etcd.dir).output().expect("the shell starts");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(etcd.prepare(&["get", "k"]), "k\nlate\n\n");
+    assert_eq!(etcd.dir.join("saved").metadata().expect("a file").len() % 4096, 32);
+}
+
+#[test]
+fn secrets_in_variables_are_not_printed() {
+    let secrets = ["ETCDCTL_PASSWORD", "ETCDCTL_AUTH_JWT_TOKEN", "ETCDCTL_PASWORD", "ETCD_ROOT_PASSWORD"];
+    let mut command = Command::new(OURS);
+    command.env_clear().envs(secrets.map(|name| (name, "hunter2")));
+    // Without a key, the command ends before it connects.
+    let output =
+        command.args(["get", "--debug", "--user=root:hunter2"]).output().expect("the program starts");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(errors.contains("ETCDCTL_USER=root:***\n") && errors.contains("ETCDCTL_PASWORD=***"), "{errors}");
+    assert!(!errors.contains("hunter2"), "{errors}");
+}
+
 /// Watches past revisions. Our tool is killed once it has printed as many bytes as etcd's.
 #[test]
 #[ignore = "needs a real etcd"]

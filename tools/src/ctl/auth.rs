@@ -212,11 +212,10 @@ pub(super) async fn role_revoke_permission(session: &Session) -> Result<(), Fail
     }
     let role = session.text(0);
     let (key, range_end) = range(session, &session.args()[1..])?;
-    let shown = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     let what = match &*range_end {
-        [] => format!("key {}", shown(&key)),
-        ZERO_KEY => format!("range [{}, <open ended>", shown(&key)),
-        _ => format!("range [{}, {})", shown(&key), shown(&range_end)),
+        [] => format!("key {}", session.text(1)),
+        ZERO_KEY => format!("range [{}, <open ended>", session.text(1)),
+        _ => format!("range [{}, {})", session.text(1), String::from_utf8_lossy(&range_end)),
     };
     let request = pb::AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end };
     call_and_report!(
@@ -231,6 +230,9 @@ pub(super) async fn role_revoke_permission(session: &Session) -> Result<(), Fail
 fn range(session: &Session, args: &[Vec<u8>]) -> Result<(Bytes, Bytes), Failure> {
     let (prefix, from_key) = (session.flags.bool("prefix"), session.flags.bool("from-key"));
     let key = Bytes::copy_from_slice(&args[0]);
+    if prefix && from_key && (key.is_empty() || args.len() == 1) {
+        return Err(Failure::bad_args("--from-key and --prefix flags are mutually exclusive"));
+    }
     if key.is_empty() {
         let end = if prefix || from_key { ZERO_KEY } else { &[] };
         return Ok((Bytes::from_static(ZERO_KEY), Bytes::from_static(end)));
@@ -239,9 +241,6 @@ fn range(session: &Session, args: &[Vec<u8>]) -> Result<(Bytes, Bytes), Failure>
         Some(_) if prefix => Err(Failure::bad_args("unexpected endkey argument with --prefix flag")),
         Some(_) if from_key => Err(Failure::bad_args("unexpected endkey argument with --from-key flag")),
         Some(end) => Ok((key, Bytes::copy_from_slice(end))),
-        None if prefix && from_key => {
-            Err(Failure::bad_args("--from-key and --prefix flags are mutually exclusive"))
-        }
         None if prefix => Ok(prefix_range(key)),
         None if from_key => Ok((key, Bytes::from_static(ZERO_KEY))),
         None => Ok((key, Bytes::new())),

@@ -8,9 +8,7 @@
 
 use bytes::Bytes;
 use std::ffi::{OsStr, OsString};
-use std::io::ErrorKind;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -22,8 +20,7 @@ use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 use trilith_proto::mvccpb::KeyValue;
 use trilith_proto::mvccpb::event::EventType;
 
-use super::snapshot::os_error_text;
-use super::{Session, lease};
+use super::{Session, exec, lease};
 use crate::client::{Client, Watcher, status_failure};
 use crate::exit::Failure;
 use crate::key_range::prefix_range;
@@ -290,26 +287,5 @@ async fn execute(command: &[Vec<u8>], key: &[u8], revision: i64) -> Result<(), F
         .stdin(Stdio::null())
         .env("ETCD_LOCK_KEY", OsStr::from_bytes(key))
         .env("ETCD_LOCK_REV", revision.to_string());
-    let ended = tokio::task::spawn_blocking(move || command.status()).await;
-    match ended {
-        Ok(Ok(status)) if status.success() => Ok(()),
-        Ok(Ok(status)) => match status.signal() {
-            // Go reports the exit code -1 for a signal.
-            Some(number) => Err(Failure { code: u8::MAX, text: format!("signal: {number}") }),
-            None => {
-                let code = status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1);
-                Err(Failure { code, text: format!("exit status {code}") })
-            }
-        },
-        Ok(Err(error)) => {
-            let name = program.to_string_lossy();
-            Err(match error.kind() {
-                ErrorKind::NotFound if !name.contains('/') => {
-                    Failure::error(format_args!("exec: {name:?}: executable file not found in $PATH"))
-                }
-                _ => Failure::error(format_args!("fork/exec {name}: {}", os_error_text(&error))),
-            })
-        }
-        Err(error) => Err(Failure::error(error)),
-    }
+    exec::run(command).await
 }

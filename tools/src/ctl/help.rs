@@ -1,9 +1,10 @@
 //! The help texts of `etcdctl`, in the layout of etcd's tool: usage, examples and flags.
 
 use super::table::{COMMANDS, Command, ENDPOINT_FLAGS};
-use crate::commands::{Usage, listing};
+use crate::commands::{Usage, listing, suggestions};
 use crate::flags::Flag;
 use crate::global_flags::GLOBAL_FLAGS;
+use crate::terminal::print_err;
 
 /// The last line of each help text. It explains where the global flags are listed.
 const OPTIONS_HINT: &str =
@@ -77,7 +78,7 @@ pub(super) fn usage(path: &[&str]) -> String {
         [SNAPSHOT, ..] => include_str!("help/snapshot-examples.txt"),
         _ => "",
     };
-    let shared = group_of(path).map_or(&[][..], |group| group.flags);
+    let shared = group_flags(path);
     let mut usage = Usage { tool: "etcdctl", path, examples, ..Usage::default() };
     if let Some(command) = find(path) {
         let is_own = |flag: &&Flag| shared.iter().all(|shared| shared.name != flag.name);
@@ -91,6 +92,16 @@ pub(super) fn usage(path: &[&str]) -> String {
     usage.render()
 }
 
+/// Prints the commands below `path` that resemble `word`, if there are any.
+pub(super) fn suggest(path: &[&str], word: &str) {
+    let below = COMMANDS.iter().filter(|command| command.path.starts_with(path));
+    let names: Vec<_> = below.filter_map(|command| command.path.get(path.len()).copied()).collect();
+    let text = suggestions(&names, word);
+    if !text.is_empty() {
+        print_err(format_args!("\nUnknown command {word:?}.{}", text.trim_end()));
+    }
+}
+
 /// The output of `etcdctl options`.
 pub(super) fn options() -> String {
     let list = crate::flags::describe(GLOBAL_FLAGS);
@@ -99,6 +110,11 @@ pub(super) fn options() -> String {
 
 fn find(path: &[&str]) -> Option<&'static Command> {
     COMMANDS.iter().find(|command| command.path == path)
+}
+
+/// The flags that all commands in the group of `path` have.
+pub(super) fn group_flags(path: &[&str]) -> &'static [Flag] {
+    group_of(path).map_or(&[], |group| group.flags)
 }
 
 fn group_of(path: &[&str]) -> Option<&'static Group> {

@@ -8,6 +8,7 @@ mod concurrency;
 mod defrag;
 mod downgrade;
 mod endpoint;
+mod exec;
 mod help;
 mod kv;
 mod lease;
@@ -17,6 +18,8 @@ mod snapshot;
 mod table;
 mod txn;
 mod watch;
+
+use std::io::IsTerminal;
 
 use tokio::time::Instant;
 use trilith_proto::{ETCD_VERSION, api_version};
@@ -28,7 +31,7 @@ use crate::exit::Failure;
 use crate::flags::{Flags, Positional};
 use crate::global_flags::GLOBAL_FLAGS;
 use crate::print::{Answer, Printer};
-use crate::terminal::{print_err, print_out};
+use crate::terminal::{columns, print_err, print_out, warn};
 
 use table::{COMMANDS, Command, Verb};
 
@@ -58,8 +61,9 @@ impl Session {
         self.started + self.config.command_timeout
     }
 
+    /// Connects. The timeout begins now, so that typing a password or reading a value does not count.
     async fn connect(&self) -> Result<Client, Failure> {
-        self.config.connect(self.deadline()).await
+        self.config.connect(self.config.deadline()).await
     }
 
     fn print(&self, answer: &Answer<'_>) -> Result<(), Failure> {
@@ -74,11 +78,16 @@ impl Session {
 pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     let (path, args) = find(&args)?;
     let command = COMMANDS.iter().find(|command| command.path == path.as_slice());
-    let own = command.map_or(table::ENDPOINT_FLAGS, |command| command.flags);
+    let own = command.map_or(help::group_flags(&path), |command| command.flags);
     let mut flags = Flags::new(&[own, GLOBAL_FLAGS, table::HELP_FLAG]);
     let rest = flags.parse(&args).map_err(|failure| with_usage(failure, &path))?;
     let Some(command) = command.filter(|_| !flags.bool("help")) else {
-        return print_out(help::help(&path).as_bytes());
+        print_out(help::help(&path).as_bytes())?;
+        // etcd's tool answers a misspelt subcommand with the help alone. Scripts see the same here.
+        if let Some(word) = rest.args.first().filter(|_| std::io::stderr().is_terminal()) {
+            help::suggest(&path, &String::from_utf8_lossy(word));
+        }
+        return Ok(());
     };
     match command.verb {
         Verb::Version => {
@@ -99,6 +108,7 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     }
     read_environment(&mut flags, command)?;
     let printer = Printer::new(flags.text("write-out"), flags.bool("hex"))?;
+    let printer = Printer { columns: columns(), ..printer };
     let config = Config::from_flags(&flags)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =
@@ -182,18 +192,27 @@ fn read_environment(flags: &mut Flags, command: &Command) -> Result<(), Failure>
             command.verb == Verb::Watch && ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"].contains(&name);
         let is_legacy_api = name == "ETCDCTL_API" && value == "3";
         if !known(name) && !is_watch_variable && !is_legacy_api {
-            print_err(format_args!(
-                "warning: unrecognized environment variable {name}={}",
-                value.to_string_lossy()
-            ));
+            // The value may be a secret under a misspelt name.
+            warn("flags/flag.go", "unrecognized environment variable", |line| {
+                line.text("environment-variable", &format!("{name}=***"));
+            });
         }
     }
     if flags.bool("debug") {
         for (name, value) in flags.listing(ENV_PREFIX).into_iter().filter(|(name, _)| known(name)) {
-            print_err(format_args!("{name}={value}"));
+            print_err(format_args!("{name}={}", without_secret(&name, &value)));
         }
     }
     Ok(())
+}
+
+/// The value of a variable as `--debug` prints it.
+fn without_secret(name: &str, value: &str) -> String {
+    match (name, value.split_once(':')) {
+        ("ETCDCTL_PASSWORD" | "ETCDCTL_AUTH_JWT_TOKEN", _) if !value.is_empty() => "***".to_owned(),
+        ("ETCDCTL_USER", Some((user, _))) => format!("{user}:***"),
+        _ => value.to_owned(),
+    }
 }
 
 fn completion(rest: &Positional) -> Result<(), Failure> {
@@ -257,6 +276,45 @@ mod tests {
         let text = "unknown command \"bogus\" for \"etcdctl\"\nRun 'etcdctl --help' for usage.";
         assert_eq!(find(&words("bogus")), Err(Failure::error(text)));
         assert_eq!(find(&words("comp")).unwrap_err().code, 1, "compaction and completion");
+    }
+
+    /// A flag in the notation of the reference.
+    fn notation(flag: &crate::flags::Flag) -> String {
+        let short = flag.short.map(|letter| format!(",-{letter}")).unwrap_or_default();
+        let kind = format!("{:?}", flag.kind).to_lowercase();
+        let value = match (kind.as_str(), flag.default) {
+            ("text", "") => "string:\"\"".to_owned(),
+            ("text", default) => format!("string:{default}"),
+            ("list", default) => format!("stringSlice:[{default}]"),
+            (kind, default) => format!("{kind}:{default}"),
+        };
+        format!("--{}{short}:{value}", flag.name)
+    }
+
+    #[test]
+    fn every_row_of_the_reference_is_covered() {
+        let globals: Vec<_> = GLOBAL_FLAGS.iter().chain(table::HELP_FLAG).map(notation).collect();
+        let mut commands = 0;
+        for line in include_str!("../../../reference/etcdctl.tsv").lines().skip(1) {
+            let row: Vec<_> = line.split('\t').collect();
+            let path: Vec<_> = row[0].split(' ').skip(1).collect();
+            let flags = row[3].replace(":int64:", ":int:");
+            match row[1] {
+                "global-flag" => assert!(globals.contains(&flags), "{line}"),
+                "group" => assert!(help::help(&path).contains("Available Commands:"), "{line}"),
+                "command" => {
+                    let command = COMMANDS.iter().find(|command| command.path == path).expect(line);
+                    let mut own: Vec<_> = command.flags.iter().map(notation).collect();
+                    own.sort();
+                    assert_eq!(own.join(" "), flags, "{line}");
+                    assert_eq!(command.usage, format!("{} {}", path.join(" "), row[2]).trim_end());
+                    commands += 1;
+                }
+                // tests/parity compares these, and the output formats, with etcd's tool.
+                kind => assert!(["env", "exit-codes"].contains(&kind), "{line}"),
+            }
+        }
+        assert_eq!(commands, COMMANDS.len());
     }
 
     #[test]

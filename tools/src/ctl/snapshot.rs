@@ -7,20 +7,20 @@
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::future::pending;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 use trilith_proto::etcdserverpb as pb;
 
 use super::Session;
-use crate::client::{DEADLINE_EXCEEDED, status_text};
+use crate::client::DEADLINE_EXCEEDED;
 use crate::exit::Failure;
 use crate::gotext::{duration, human_bytes};
-use crate::terminal::{info, print_err, print_out};
+use crate::terminal::{info, print_err, print_out, progress_bar, warn};
 
 /// A database consists of whole sectors. A snapshot also ends with a hash, so its size modulo `SECTOR_BYTES` is
 /// `HASH_BYTES`.
@@ -64,6 +64,13 @@ fn is_stdout(found: &Metadata) -> bool {
     stdout.is_ok_and(|stdout| (stdout.st_dev, stdout.st_ino) == (found.dev(), found.ino()))
 }
 
+/// Whether a path names an open file, like `/dev/stderr` or `/dev/fd/3`. A rename would replace the link.
+fn is_descriptor(path: &Path) -> bool {
+    let in_system_dir = |dir: &Path| dir == Path::new("/dev") || dir.starts_with("/proc");
+    path.is_symlink()
+        && path.parent().and_then(|dir| dir.canonicalize().ok()).is_some_and(|dir| in_system_dir(&dir))
+}
+
 /// The destination of a snapshot.
 struct Target {
     path: PathBuf,
@@ -75,9 +82,9 @@ struct Target {
 
 impl Target {
     async fn open(name: &str) -> Result<Target, Failure> {
-        let stream = std::fs::metadata(name)
-            .ok()
-            .filter(|found| is_stdout(found) || !found.is_file() && !found.is_dir());
+        let stream = std::fs::metadata(name).ok().filter(|found| {
+            is_stdout(found) || is_descriptor(Path::new(name)) || !found.is_file() && !found.is_dir()
+        });
         let mut options = OpenOptions::new();
         let path = match &stream {
             // If the shell redirected the output with `>>`, the file's content must be kept.
@@ -102,6 +109,9 @@ impl Target {
     async fn write(&self, part: Bytes) -> Result<(), Failure> {
         let file = self.file.clone();
         run_blocking(move || (&*file).write_all(&part)).await.map_err(|error| {
+            if error.kind() == io::ErrorKind::BrokenPipe {
+                return Failure::output(&error);
+            }
             let (path, reason) = (self.path.display(), os_error_text(&error));
             Failure::interrupted(format_args!("could not write snapshot: write {path}: {reason}"))
         })
@@ -163,10 +173,12 @@ async fn fetch(session: &Session, name: &str) -> Result<String, Failure> {
     let interrupted = |failure: Failure| Failure::interrupted(failure.text);
     let client = session.config.connect(session.deadline()).await.map_err(interrupted)?;
     let started = tokio::time::Instant::now();
+    info(CALLER, "opened snapshot stream; downloading", |_| {});
     let answer = client.maintenance().snapshot(pb::SnapshotRequest {}).await;
-    let mut stream = answer.map_err(|status| Failure::interrupted(status_text(&status)))?.into_inner();
+    let mut stream = answer.map_err(|status| Failure::interrupted(report_broken(&status)))?.into_inner();
     info(CALLER, "fetching snapshot", |line| line.text("endpoint", endpoint));
     let (size, version) = receive(&mut stream, &target).await?;
+    info(CALLER, "completed snapshot read; closing", |_| {});
     if size % SECTOR_BYTES != HASH_BYTES {
         return Err(Failure::interrupted(format_args!("sha256 checksum not found [bytes: {size}]")));
     }
@@ -181,12 +193,19 @@ async fn fetch(session: &Session, name: &str) -> Result<String, Failure> {
     Ok(version)
 }
 
+/// Logs the error that ended the stream, and returns its text.
+fn report_broken(status: &Status) -> String {
+    let text = format!("rpc error: code = {:?} desc = {}", status.code(), status.message());
+    warn(CALLER, "failed to receive from snapshot stream; closing", |line| line.text("error", &text));
+    text
+}
+
 /// Writes the stream to the target. Returns the number of bytes and the server's version.
 async fn receive(
     stream: &mut Streaming<pb::SnapshotResponse>,
     target: &Target,
 ) -> Result<(u64, String), Failure> {
-    let bar = crate::terminal::progress_bar(0);
+    let bar = progress_bar(0);
     let (mut size, mut version) = (0, String::new());
     let received = loop {
         match stream.message().await {
@@ -200,7 +219,12 @@ async fn receive(
                 version = message.version;
             }
             Ok(None) => break Ok((size, version)),
-            Err(status) => break Err(Failure::interrupted(status_text(&status))),
+            Err(status) => {
+                break Err(Failure::interrupted(format_args!(
+                    "could not write snapshot: {}",
+                    report_broken(&status)
+                )));
+            }
         }
     };
     bar.finish_and_clear();

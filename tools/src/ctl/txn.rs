@@ -21,8 +21,7 @@ pub(super) async fn txn(session: &Session) -> Result<(), Failure> {
     let interactive = session.flags.bool("interactive");
     let prompt = |text: &str| if interactive { print_out(format!("{text}\n").as_bytes()) } else { Ok(()) };
     let request = read_request(&mut std::io::stdin().lock(), prompt)?;
-    // The timeout begins now, so that reading standard input does not count.
-    let client = session.config.connect(session.config.deadline()).await?;
+    let client = session.connect().await?;
     client.check_size(&request)?;
     let answer = client.call(client.kv().txn(request)).await.map_err(Failure::error)?;
     session.print(&Answer::Txn(&answer))
@@ -66,20 +65,27 @@ fn compare(line: &[u8]) -> Result<pb::Compare, String> {
     let malformed = || format!("malformed comparison: {shown}");
     let at = line.iter().position(|byte| *byte == b'(').ok_or_else(malformed)?;
     let (target, rest) = (String::from_utf8_lossy(&line[..at]), &line[at + 1..]);
-    let (key, length) = unquote_prefix(rest.trim_ascii_start()).ok_or_else(malformed)?;
-    let rest = rest.trim_ascii_start()[length..].strip_prefix(b")").ok_or_else(malformed)?.trim_ascii_start();
-    let end = rest.iter().position(u8::is_ascii_whitespace).ok_or_else(malformed)?;
-    let result = match &rest[..end] {
+    let incomplete = |key: &[u8], operator: &[u8]| {
+        format!("{}; got {target}({}) {} \"\"", malformed(), quote(key), String::from_utf8_lossy(operator))
+    };
+    let rest = rest.trim_ascii_start();
+    let (key, length) = unquote_prefix(rest).ok_or_else(|| incomplete(b"", b""))?;
+    let rest = rest[length..].strip_prefix(b")").ok_or_else(|| incomplete(&key, b""))?;
+    let is_spaced = rest.first().is_some_and(u8::is_ascii_whitespace);
+    let rest = rest.trim_ascii_start();
+    let (operator, rest) = rest.split_at(rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len()));
+    let (value, _) = unquote_prefix(rest.trim_ascii_start())
+        .ok_or_else(|| incomplete(&key, if is_spaced { operator } else { b"" }))?;
+    let result = match operator {
         b"=" => CompareResult::Equal,
         b"!=" => CompareResult::NotEqual,
         b">" => CompareResult::Greater,
         b"<" => CompareResult::Less,
         _ => return Err(malformed()),
     };
-    let (value, _) = unquote_prefix(rest[end..].trim_ascii_start()).ok_or_else(malformed)?;
     let number = |radix| {
         let text = String::from_utf8_lossy(&value);
-        parse_int(&text, radix).map_err(|reason| format!("invalid txn compare request: {shown} ({reason})"))
+        parse_int(&text, radix).map_err(|_| format!("invalid txn compare request: {shown}"))
     };
     let (target, operand) = match &*target {
         "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
@@ -210,13 +216,10 @@ mod tests {
         for (line, text) in [
             ("bla", "malformed comparison: bla"),
             (r#"mod("a") ~ "1""#, r#"malformed comparison: mod("a") ~ "1""#),
-            (r#"mod("a")>"1""#, r#"malformed comparison: mod("a")>"1""#),
-            (r#"mod(a) > "1""#, r#"malformed comparison: mod(a) > "1""#),
+            (r#"mod("a")>"1""#, r#"malformed comparison: mod("a")>"1"; got mod("a")  """#),
+            (r#"mod(a) > "1""#, r#"malformed comparison: mod(a) > "1"; got mod("")  """#),
             (r#"foo("a") > "1""#, r#"malformed comparison: foo("a") > "1" (unknown target foo)"#),
-            (
-                r#"ver("a") > "x""#,
-                r#"invalid txn compare request: ver("a") > "x" (strconv.ParseInt: parsing "x": invalid syntax)"#,
-            ),
+            (r#"ver("a") > "x""#, r#"invalid txn compare request: ver("a") > "x""#),
         ] {
             assert_eq!(compare(line.as_bytes()), Err(text.into()));
         }

@@ -9,7 +9,7 @@ use tonic::Status;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::Event;
 
-use super::{Session, table, txn};
+use super::{Session, exec, table, txn};
 use crate::client::{Watcher, cancel_text, status_text};
 use crate::exit::Failure;
 use crate::flags::{Flags, Positional};
@@ -202,6 +202,15 @@ impl<'a> Watches<'a> {
 
     async fn show(&self, number: usize, answer: &pb::WatchResponse) -> Result<(), Failure> {
         let revision = answer.header.map_or(0, |header| header.revision);
+        if answer.created && answer.canceled {
+            // Of a refusal, etcd's client keeps only the reason.
+            print_err(format_args!("watch was canceled ({})", answer.cancel_reason));
+            return self.session.print(&Answer::Watch(&pb::WatchResponse {
+                canceled: true,
+                header: Some(pb::ResponseHeader::default()),
+                ..Default::default()
+            }));
+        }
         if answer.canceled {
             print_err(format_args!("watch was canceled ({})", cancel_text(answer)));
         } else if answer.events.is_empty() {
@@ -242,13 +251,7 @@ async fn execute(exec: Vec<Vec<u8>>, revision: i64, event: &Event) -> Result<(),
         .env("ETCD_WATCH_EVENT_TYPE", quote(event_type(event.r#type).as_bytes()))
         .env("ETCD_WATCH_KEY", quote(&kv.key))
         .env("ETCD_WATCH_VALUE", quote(&kv.value));
-    let outcome = tokio::task::spawn_blocking(move || command.status()).await;
-    let reason = match outcome {
-        Ok(Ok(status)) if status.success() => return Ok(()),
-        Ok(Ok(status)) => status.to_string().replace("exit status: ", "exit status "),
-        Ok(Err(error)) => error.to_string(),
-        Err(error) => error.to_string(),
-    };
+    let Err(Failure { text: reason, .. }) = exec::run(command).await else { return Ok(()) };
     let shown: Vec<_> = words.iter().map(|word| quote(word.as_bytes())).collect();
     print_err(format_args!("command [{}] error ({reason})", shown.join(" ")));
     Err(Failure::silent(1))

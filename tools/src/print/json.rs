@@ -39,24 +39,15 @@ pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
             header_set(o, &answer.header);
             o.text_set("version", &answer.version);
         }),
-        Answer::MemberList(answer) if hex => member_list_hex(out, answer),
-        Answer::MemberList(answer) => object(out, |o| {
-            header_set(o, &answer.header);
-            array_set(o, "members", &answer.members, member);
-        }),
-        Answer::MemberAdd(answer) => object(out, |o| {
-            header_set(o, &answer.header);
-            if let Some(added) = &answer.member {
-                member(o.name("member"), added);
-            }
-            array_set(o, "members", &answer.members, member);
-        }),
-        Answer::MemberRemove(_, pb::MemberRemoveResponse { header, members })
+        Answer::MemberAdd(answer) => {
+            membership(out, &answer.header, answer.member.as_ref(), &answer.members, hex)
+        }
+        Answer::MemberList(pb::MemberListResponse { header, members })
+        | Answer::MemberRemove(_, pb::MemberRemoveResponse { header, members })
         | Answer::MemberUpdate(_, pb::MemberUpdateResponse { header, members })
-        | Answer::MemberPromote(_, pb::MemberPromoteResponse { header, members }) => object(out, |o| {
-            header_set(o, header);
-            array_set(o, "members", members, member);
-        }),
+        | Answer::MemberPromote(_, pb::MemberPromoteResponse { header, members }) => {
+            membership(out, header, None, members, hex)
+        }
         Answer::MoveLeader(_, _, answer) => object(out, |o| header_set(o, &answer.header)),
         Answer::Done(_, header) => object(out, |o| header_set(o, header)),
         Answer::AuthStatus(answer) => object(out, |o| {
@@ -242,36 +233,42 @@ fn role(out: &mut String, answer: &pb::AuthRoleGetResponse) {
     });
 }
 
-fn member(out: &mut String, member: &pb::Member) {
+fn member(out: &mut String, member: &pb::Member, hex: bool) {
     object(out, |o| {
-        o.plain_set("ID", member.id);
-        member_names(o, member);
+        if hex {
+            o.text("ID", &format!("{:x}", member.id));
+        } else {
+            o.plain_set("ID", member.id);
+        }
+        o.text_set("name", &member.name);
+        o.texts_set("peerURLs", &member.peer_ur_ls);
+        o.texts_set("clientURLs", &member.client_ur_ls);
+        o.plain_set("isLearner", member.is_learner);
     });
 }
 
-fn member_names(o: &mut Object<'_>, member: &pb::Member) {
-    o.text_set("name", &member.name);
-    o.texts_set("peerURLs", &member.peer_ur_ls);
-    o.texts_set("clientURLs", &member.client_ur_ls);
-    o.plain_set("isLearner", member.is_learner);
-}
-
-/// Writes the member list with `--hex`. The JSON of all other answers ignores this flag.
-fn member_list_hex(out: &mut String, answer: &pb::MemberListResponse) {
+/// Writes the answer to a `member` command. The JSON of all other answers ignores `--hex`.
+fn membership(
+    out: &mut String,
+    header: &Option<pb::ResponseHeader>,
+    added: Option<&pb::Member>,
+    members: &[pb::Member],
+    hex: bool,
+) {
     object(out, |o| {
-        let header = answer.header.unwrap_or_default();
-        object(o.name("header"), |o| {
-            o.text("cluster_id", &format!("{:x}", header.cluster_id));
-            o.text("member_id", &format!("{:x}", header.member_id));
-            o.plain_set("revision", header.revision);
-            o.plain_set("raft_term", header.raft_term);
-        });
-        array(o.name("members"), &answer.members, |out, member| {
-            object(out, |o| {
-                o.text("ID", &format!("{:x}", member.id));
-                member_names(o, member);
-            });
-        });
+        match header {
+            Some(header) if hex => object(o.name("header"), |o| {
+                o.text("cluster_id", &format!("{:x}", header.cluster_id));
+                o.text("member_id", &format!("{:x}", header.member_id));
+                o.plain_set("revision", header.revision);
+                o.plain_set("raft_term", header.raft_term);
+            }),
+            _ => header_set(o, header),
+        }
+        if let Some(added) = added {
+            member(o.name("member"), added, hex);
+        }
+        array_set(o, "members", members, |out, each| member(out, each, hex));
     });
 }
 

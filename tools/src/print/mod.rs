@@ -119,6 +119,8 @@ pub(crate) struct Printer {
     pub(crate) hex: bool,
     /// Whether the simple format omits the keys.
     pub(crate) value_only: bool,
+    /// The width of the terminal, if the output goes to one.
+    pub(crate) columns: Option<usize>,
 }
 
 impl Printer {
@@ -133,13 +135,13 @@ impl Printer {
             "protobuf" => Format::Protobuf,
             _ => return Err(Failure::bad_feature("unsupported output format")),
         };
-        Ok(Printer { format, hex, value_only: false })
+        Ok(Printer { format, hex, value_only: false, columns: None })
     }
 
     /// Writes an answer to standard output.
     ///
     /// # Errors
-    /// Code 4: the format does not support this answer. Code 6: standard output is closed.
+    /// Code 4: the format does not support this answer. See also [`Failure::output`].
     pub(crate) fn print(&self, answer: &Answer<'_>) -> Result<(), Failure> {
         print_out(&self.render(answer)?)
     }
@@ -154,7 +156,12 @@ impl Printer {
             Format::Fields => fields::render(answer, self.hex).into_bytes(),
             Format::Table => {
                 let unsupported = || Failure::bad_feature("table not supported as output format");
-                table::render(answer).ok_or_else(unsupported)?.into_bytes()
+                table::render(answer, self.columns).ok_or_else(unsupported)?.into_bytes()
+            }
+            Format::Protobuf if matches!(answer, Answer::Revoke(..)) => {
+                return Err(Failure::bad_feature(
+                    "marshal unsupported for type *clientv3.LeaseRevokeResponse",
+                ));
             }
             Format::Protobuf => {
                 let unsupported = || Failure::bad_feature("protobuf not supported as output format");

@@ -99,6 +99,10 @@ fn role(out: &mut Vec<u8>, name: &str, permissions: &[Permission]) {
     line!(out, "Role {name}");
     for (title, kind) in [("KV Read:", Type::Read), ("KV Write:", Type::Write)] {
         line!(out, "{title}");
+        // Older servers list no permissions for root, which has all of them.
+        if name == "root" && permissions.is_empty() {
+            line!(out, "\t[, <open ended>");
+        }
         let kinds = [kind as i32, Type::Readwrite as i32];
         for Permission { key, range_end, .. } in permissions.iter().filter(|it| kinds.contains(&it.perm_type))
         {
@@ -111,7 +115,7 @@ fn role(out: &mut Vec<u8>, name: &str, permissions: &[Permission]) {
                 if **range_end != [0] {
                     out.push(b')');
                 }
-                if prefix_range(key.clone()).1 == range_end {
+                if !key.is_empty() && prefix_range(key.clone()).1 == range_end {
                     out.extend_from_slice(&[b" (prefix ", &key[..], b")"].concat());
                 }
             }

@@ -9,7 +9,9 @@ use crate::gotext::human_bytes;
 type Table = (&'static [&'static str], Vec<Vec<String>>);
 
 /// Formats an answer as a table. None if etcd's tool has no table for it.
-pub(super) fn render(answer: &Answer<'_>) -> Option<String> {
+///
+/// A table wider than the terminal's `columns` would wrap and be unreadable, so it becomes a list of records.
+pub(super) fn render(answer: &Answer<'_>, columns: Option<usize>) -> Option<String> {
     let (titles, rows) = match answer {
         Answer::MemberList(answer) => member_list(answer),
         Answer::Health(endpoints) => health(endpoints),
@@ -17,7 +19,18 @@ pub(super) fn render(answer: &Answer<'_>) -> Option<String> {
         Answer::HashKv(endpoints) => hash_kv(endpoints),
         _ => return None,
     };
-    Some(draw(titles, &rows))
+    let table = draw(titles, &rows);
+    let fits = columns.is_none_or(|columns| table.lines().all(|line| line.chars().count() <= columns));
+    Some(if fits { table } else { records(titles, &rows) })
+}
+
+/// Formats each row as a paragraph, with a title and its cell on each line.
+fn records(titles: &[&str], rows: &[Vec<String>]) -> String {
+    let width = titles.iter().map(|title| title.len()).max().unwrap_or(0);
+    let record = |row: &Vec<String>| {
+        titles.iter().zip(row).map(|(title, cell)| format!("{title:width$} │ {cell}\n")).collect()
+    };
+    rows.iter().map(record).collect::<Vec<String>>().join("\n")
 }
 
 pub(super) fn member_list(answer: &pb::MemberListResponse) -> Table {

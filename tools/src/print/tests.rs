@@ -63,7 +63,7 @@ fn a_range_in_every_format() {
     let refused = Printer::new("table", false).unwrap().render(&get());
     assert_eq!(refused, Err(Failure::bad_feature("table not supported as output format")));
     assert_eq!(Printer::new("xml", false).unwrap_err(), Failure::bad_feature("unsupported output format"));
-    let values = Printer { format: Format::Simple, hex: false, value_only: true };
+    let values = Printer { format: Format::Simple, hex: false, value_only: true, columns: None };
     assert_eq!(values.render(&get()).unwrap(), b"b<a>\0\n");
     let binary = pb::RangeResponse { kvs: vec![pair(b"\xff", b"\xfe\n")], ..Default::default() };
     assert_eq!(

@@ -96,7 +96,7 @@ pub enum WalError {
 fn corruption_message(path: &Path, offset: u64, case: char, what: &str) -> String {
     let path = path.display();
     let rejoin = "remove this member from its cluster, move its data directory away, add it as a new member and \
-                  start it with an empty directory; for a cluster from_proto one, restore a snapshot";
+                  start it with an empty directory; for a cluster of one, restore a snapshot";
     if case == 'X' {
         return format!(
             "{path} cannot be read at offset {offset} (case X): {what}. Nothing was changed. If a later version wrote \

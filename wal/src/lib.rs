@@ -20,6 +20,7 @@
 
 pub mod disk_check;
 mod error;
+pub mod inspect;
 mod io;
 mod names;
 mod open;

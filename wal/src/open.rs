@@ -174,15 +174,12 @@ impl Wal {
         let options = align_segment_size(&options);
         let (disk, dir) = (&*options.disk, options.dir.as_path());
         let mut all = names::list(disk, dir)?;
-        let start_at = find_start(dir, &all, after_index.saturating_sub(history))
-            .or_else(|_| find_start(dir, &all, after_index))?;
-        let names = all.split_off(start_at);
+        let names = all.split_off(find_history_start(dir, &all, after_index, history)?);
         let mut reader = Reader::new(after_index, &names[0]);
         let mut retained = VecDeque::new();
         let mut end = None;
         for (i, name) in names.iter().enumerate() {
             let segment = Segment::open(disk, &name.path, Open::Existing, false)?;
-            reader.last_index = reader.last_index.max(name.index.saturating_sub(1));
             let last = i + 1 == names.len();
             end = Some(reader.read(name, last, &segment)?);
             if !last {
@@ -239,6 +236,16 @@ impl Wal {
 
 /// The highest sequence number accepted at startup. It leaves enough room that later ones cannot overflow.
 const MAX_SEQ: u64 = u64::MAX - (1 << 32);
+
+/// Like [`find_start`], but starts `history` entries earlier if the log still has them.
+pub(crate) fn find_history_start(
+    dir: &Path,
+    names: &[SegmentName],
+    after: u64,
+    history: u64,
+) -> Result<usize, WalError> {
+    find_start(dir, names, after.saturating_sub(history)).or_else(|_| find_start(dir, names, after))
+}
 
 /// Finds the segment at which replay starts, and checks that no later one is missing.
 fn find_start(dir: &Path, names: &[SegmentName], after: u64) -> Result<usize, WalError> {

@@ -24,6 +24,11 @@ impl ReadBuffer<'_> {
         Ok(ReadBuffer { segment, file_len, start: 0, bytes: Vec::new() })
     }
 
+    /// Makes a new buffer skip the blocks before `at`.
+    pub(crate) fn starting_at(self, at: usize) -> Self {
+        ReadBuffer { start: at / BLOCK_BYTES * BLOCK_BYTES, ..self }
+    }
+
     /// The offset of the buffered bytes, and those bytes.
     pub(crate) fn contents(&self) -> (usize, &[u8]) {
         (self.start, &self.bytes)

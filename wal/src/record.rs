@@ -325,9 +325,16 @@ pub(crate) struct Checksums {
     /// The rolling checksum; None before the first crc record.
     crc: Option<u32>,
     types: u32,
+    /// Reading began within the current batch, so `types` is incomplete.
+    mid_batch: bool,
 }
 
 impl Checksums {
+    /// Continues after a record whose predecessors are unknown.
+    pub(crate) fn after(record: &Record<'_>) -> Checksums {
+        Checksums { crc: Some(record.crc), types: 0, mid_batch: true }
+    }
+
     /// Verifies a record's checksum, and advances the rolling checksum if it matches.
     pub(crate) fn verify_crc(&mut self, record: &Record<'_>) -> bool {
         let next = match (self.crc, record.kind) {
@@ -349,7 +356,8 @@ impl Checksums {
             self.types = add_type(self.types, record.kind);
             return Ok(());
         }
-        if !record.data.is_empty() && !record.data.starts_with(&self.types.to_le_bytes()) {
+        let complete = !std::mem::take(&mut self.mid_batch);
+        if complete && !record.data.is_empty() && !record.data.starts_with(&self.types.to_le_bytes()) {
             let what = "the checksum of a batch's record types is wrong";
             return Err(ParseError { what, at: record.data_at + size_of::<u32>() - 1 });
         }

@@ -159,6 +159,80 @@ enum StopReason<'a> {
     Checksum(Record<'a>),
 }
 
+/// A [`SegmentEnd`] before the verdict.
+pub(crate) struct Scanned {
+    pub(crate) at: usize,
+    /// Describes the invalid record at `at`.
+    pub(crate) what: &'static str,
+    /// The evidence in the segment. The caller adds that of the store.
+    pub(crate) findings: Findings,
+    pub(crate) data_end: usize,
+    tail: Vec<u8>,
+}
+
+/// Calls `each` with every record from the offset `from` on, up to the first invalid one.
+pub(crate) fn scan<E: From<WalError>>(
+    segment: &Segment,
+    from: usize,
+    last: bool,
+    checksums: &mut Checksums,
+    mut each: impl FnMut(usize, &Record<'_>) -> Result<(), E>,
+) -> Result<Scanned, E> {
+    let mut buffer = ReadBuffer::new(segment)?.starting_at(from);
+    let mut at = from;
+    let mut count = if from == 0 { 0 } else { HEADER_TYPES.len() };
+    let mut batches = VecDeque::from([from]);
+    let stop = loop {
+        buffer.load_frame(if last { batches[0] } else { at }, at)?;
+        let (start, bytes) = buffer.contents();
+        match record::parse(bytes, at - start) {
+            Frame::End => break StopReason::Zero,
+            Frame::Bad(error) => break StopReason::ParseError(error),
+            Frame::Record(record) => {
+                if !checksums.verify_crc(&record) {
+                    break StopReason::Checksum(record);
+                }
+                if let Err(error) = checksums.verify_types(&record) {
+                    break StopReason::ParseError(error);
+                }
+                if HEADER_TYPES.get(count).is_some_and(|kind| *kind != record.kind) {
+                    let what = "the segment does not begin with a crc record and metadata";
+                    break StopReason::ParseError(ParseError { what, at: at - start });
+                }
+                count += 1;
+                each(at, &record)?;
+                at = start + record.end;
+                if record.kind == record::CRC && at.is_multiple_of(SECTOR_BYTES) {
+                    batches.push_back(at);
+                    batches.drain(..batches.len().saturating_sub(MAX_IN_FLIGHT + 1));
+                }
+            }
+        }
+    };
+    let (start, bytes) = buffer.contents();
+    let data_end = buffer.end_of_data(at)?;
+    let clean = matches!(stop, StopReason::Zero) && data_end == at;
+    let lost_sector = lost_sector(bytes, at - start, &stop);
+    let (what, after) = match stop {
+        StopReason::Zero => ("a record is missing", at),
+        StopReason::ParseError(error) => (error.what, at),
+        StopReason::Checksum(record) => ("a record's checksum is wrong", start + record.end),
+    };
+    let tail_start = if last { batches[0] } else { at } / BLOCK_BYTES * BLOCK_BYTES;
+    // The padding of the last batch is zeros.
+    buffer.load(tail_start..data_end + MAX_PADDING_BYTES)?;
+    let (start, bytes) = buffer.contents();
+    let findings = Findings {
+        header: count >= HEADER_TYPES.len(),
+        clean,
+        last,
+        lost_sector,
+        beyond_window: whole_batches_after(bytes, after - start) > MAX_IN_FLIGHT,
+        store_is_ahead: false,
+    };
+    Ok(Scanned { at, what, findings, data_end, tail: buffer.into_vec(tail_start..at) })
+}
+
 /// Replays consecutive segments.
 #[derive(Debug)]
 pub(crate) struct Reader {
@@ -175,6 +249,8 @@ pub(crate) struct Reader {
     pub(crate) last_index: u64,
     /// The highest index of a snapshot marker. Entries up to it are committed and never overwritten.
     snapshot_index: u64,
+    /// Whether the replayed entries have their data.
+    pub(crate) keeps_data: bool,
 }
 
 impl Reader {
@@ -189,6 +265,7 @@ impl Reader {
             snapshots: Vec::new(),
             last_index: first.index.saturating_sub(1),
             snapshot_index: 0,
+            keeps_data: true,
         }
     }
 
@@ -222,60 +299,13 @@ impl Reader {
         last: bool,
         segment: &Segment,
     ) -> Result<SegmentEnd, WalError> {
-        let mut buffer = ReadBuffer::new(segment)?;
-        let mut at = 0;
-        let mut count = 0;
-        let mut batches = VecDeque::from([0]);
-        let stop = loop {
-            buffer.load_frame(if last { batches[0] } else { at }, at)?;
-            let (start, bytes) = buffer.contents();
-            match record::parse(bytes, at - start) {
-                Frame::End => break StopReason::Zero,
-                Frame::Bad(error) => break StopReason::ParseError(error),
-                Frame::Record(record) => {
-                    if !self.checksums.verify_crc(&record) {
-                        break StopReason::Checksum(record);
-                    }
-                    if let Err(error) = self.checksums.verify_types(&record) {
-                        break StopReason::ParseError(error);
-                    }
-                    if HEADER_TYPES.get(count).is_some_and(|kind| *kind != record.kind) {
-                        let what = "the segment does not begin with a crc record and metadata";
-                        break StopReason::ParseError(ParseError { what, at: at - start });
-                    }
-                    count += 1;
-                    self.replay_record(name, at, &record)?;
-                    at = start + record.end;
-                    if record.kind == record::CRC && at.is_multiple_of(SECTOR_BYTES) {
-                        batches.push_back(at);
-                        batches.drain(..batches.len().saturating_sub(MAX_IN_FLIGHT + 1));
-                    }
-                }
-            }
-        };
-        let (start, bytes) = buffer.contents();
-        let data_end = buffer.end_of_data(at)?;
-        let clean = matches!(stop, StopReason::Zero) && data_end == at;
-        let lost_sector = lost_sector(bytes, at - start, &stop);
-        let (what, after) = match stop {
-            StopReason::Zero => ("a record is missing", at),
-            StopReason::ParseError(error) => (error.what, at),
-            StopReason::Checksum(record) => ("a record's checksum is wrong", start + record.end),
-        };
-        let tail_start = if last { batches[0] } else { at } / BLOCK_BYTES * BLOCK_BYTES;
-        // The padding of the last batch is zeros.
-        buffer.load(tail_start..data_end + MAX_PADDING_BYTES)?;
-        let (start, bytes) = buffer.contents();
-        let case = classify(&Findings {
-            header: count >= HEADER_TYPES.len(),
-            clean,
-            last,
-            lost_sector,
-            beyond_window: whole_batches_after(bytes, after - start) > MAX_IN_FLIGHT,
-            store_is_ahead: self.after > self.last_index,
-        });
-        let verdict = case.report(&name.path, at, what)?;
-        Ok(SegmentEnd { at, verdict, data_end, tail: buffer.into_vec(tail_start..at) })
+        self.last_index = self.last_index.max(name.index.saturating_sub(1));
+        let mut checksums = std::mem::take(&mut self.checksums);
+        let Scanned { at, what, findings, data_end, tail } =
+            scan(segment, 0, last, &mut checksums, |at, record| self.replay_record(name, at, record))?;
+        self.checksums = checksums;
+        let case = classify(&Findings { store_is_ahead: self.after > self.last_index, ..findings });
+        Ok(SegmentEnd { at, verdict: case.report(&name.path, at, what)?, data_end, tail })
     }
 
     /// Replays a record with a valid checksum. The checksum does not cover the type, so the message is validated
@@ -313,7 +343,7 @@ impl Reader {
                     return Err(malformed("an entry has no term, or a membership change is empty"));
                 }
                 // For entries that the store has applied, only index and term are needed.
-                let data = data.filter(|_| index > self.after).map(Bytes::copy_from_slice);
+                let data = data.filter(|_| self.keeps_data && index > self.after).map(Bytes::copy_from_slice);
                 let (r#type, term, index) = (Some(kind.into()), Some(term), Some(index));
                 if !self.replay_entry(name, at, raftpb::Entry { r#type, term, index, data })? {
                     return Err(malformed("an entry has a lower term than the entry before it"));

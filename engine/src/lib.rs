@@ -20,6 +20,7 @@
 //! - `store`: the writer.
 //! - `mvcc`: etcd's revisions.
 //! - `bolt`: etcd's file format.
+//! - `verify`: the offline check of a file.
 
 pub mod bolt;
 mod checkpoint;
@@ -35,6 +36,7 @@ mod shrink;
 mod store;
 mod tree;
 mod tree_id;
+mod verify;
 
 #[cfg(test)]
 mod tests;
@@ -43,14 +45,17 @@ pub use checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob};
 pub use error::{Miss, StoreError};
 pub use file::damage::Damage;
 pub use file::meta::COUNTERS;
-pub use mvcc::{BUCKETS, Change, Changes, CompactionJob, KeyMeta, KeyRange, Keys, Pairs, Txn};
+pub use mvcc::{
+    BUCKETS, Change, Changes, CompactionJob, KeyMeta, KeyRange, Keys, Pairs, Txn, parse_revision_key,
+};
 pub use mvcc_state::Revision;
 pub use mvcc_state::compaction::ObsoleteRevisions;
 pub use options::Options;
 pub use page::value::{KEY_MAX, VALUE_MAX, Value};
 pub use root::{Reader, Root, View};
-pub use scrub::{Scrub, ScrubPiece};
+pub use scrub::{KeySpan, Scrub, ScrubPiece};
 pub use shrink::scan::{ShrinkPlan, ShrinkScan};
 pub use store::Store;
 pub use tree::cursor::Cursor;
 pub use tree_id::TreeId;
+pub use verify::{Fault, FilePart, Verification, verify};

@@ -38,7 +38,34 @@ pub struct ScrubPiece {
     pub ended_pass: bool,
 }
 
+/// A range of a tree's keys. None is unbounded. A bound may be a prefix of a key.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KeySpan {
+    /// The inclusive start.
+    pub from: Option<Vec<u8>>,
+    /// The exclusive end.
+    pub to: Option<Vec<u8>>,
+}
+
+impl KeySpan {
+    /// Whether it contains a key of a tree in byte order.
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.from.as_deref().is_none_or(|from| from <= key) && self.to.as_deref().is_none_or(|to| key < to)
+    }
+}
+
+/// Receives a page that cannot be verified, and the keys that depend on it.
+type Report<'a> = &'a mut dyn FnMut(u64, KeySpan, &StoreError);
+
+/// Scrubs a whole tree at once. Returns the bytes read.
+pub(crate) fn scrub_tree<'a>(tree: Tree<'a>, root: &'a TreeRoot, report: Report<'a>) -> u64 {
+    let mut scrubber = Scrubber::new(tree, u64::MAX, report);
+    scrubber.tree(root, b"");
+    scrubber.read
+}
+
 struct Scrubber<'a> {
+    report: Report<'a>,
     tree: Tree<'a>,
     read: u64,
     cost: u64,
@@ -61,8 +88,11 @@ impl Scrub {
         while cost < bytes {
             let id = TreeId::ALL[self.tree];
             let tree = Tree::new(&state.source, id);
-            let mut scrubber =
-                Scrubber { tree, read: 0, cost: 0, cost_max: bytes - cost, path: Vec::new(), next: None };
+            let mut report = |page, _, error: &StoreError| match error.damaged_page() {
+                Some(_) => state.source.damage_log().add(id, page, error),
+                None => log::warn!("the scrub skips page {page} until its next pass: {error}"),
+            };
+            let mut scrubber = Scrubber::new(tree, bytes - cost, &mut report);
             scrubber.tree(&state.trees[self.tree], &self.from);
             (read, cost) = (read + scrubber.read, cost + scrubber.cost);
             if let Some(next) = scrubber.next {
@@ -80,6 +110,10 @@ impl Scrub {
 }
 
 impl<'a> Scrubber<'a> {
+    fn new(tree: Tree<'a>, cost_max: u64, report: Report<'a>) -> Scrubber<'a> {
+        Scrubber { report, tree, read: 0, cost: 0, cost_max, path: Vec::new(), next: None }
+    }
+
     fn tree(&mut self, root: &'a TreeRoot, from: &[u8]) {
         match root {
             TreeRoot::Empty => {}
@@ -101,11 +135,11 @@ impl<'a> Scrubber<'a> {
                             && let Err(error) =
                                 self.tree.fits(&node, parent, i, || Some(Bounds::of(&self.path)))
                         {
-                            self.damaged(Extent::single(link.page), &error);
+                            self.damaged(link.page, self.span(Some((parent, i))), &error);
                         }
                         self.below(&node, parent, from);
                     }
-                    Err(error) => self.damaged(Extent::single(link.page), &error),
+                    Err(error) => self.damaged(link.page, self.span(parent), &error),
                 }
             }
             (Location::Memory(location), Some((NodeRef::Dirty(node), _))) => {
@@ -156,14 +190,32 @@ impl<'a> Scrubber<'a> {
     fn extent(&mut self, node: &NodeRef<'a>, extent: Extent) {
         self.count(extent.bytes());
         let source = self.tree.source;
-        let checked = source.read_medium(extent.page, extent.bytes() as usize).and_then(|bytes| {
-            for (_, _, large) in node.page().large_refs().filter(|(_, _, large)| large.extent == extent) {
-                source.verify_large(&large, &bytes[large.at as usize..][..large.stored as usize])?;
+        let read = source.read_medium(extent.page, extent.bytes() as usize);
+        for (i, _, large) in node.page().large_refs().filter(|(_, _, large)| large.extent == extent) {
+            let checked = read.as_ref().map(|bytes| {
+                source.verify_large(&large, &bytes[large.at as usize..][..large.stored as usize])
+            });
+            if let Err(&error) | Ok(Err(error)) = checked.as_ref() {
+                self.damaged(extent.page, self.span_of_cell(node, i), error);
             }
-            Ok(())
-        });
-        if let Err(error) = checked {
-            self.damaged(extent, &error);
+        }
+    }
+
+    /// The keys of the current node, or of one of its children. An unreadable bound counts as none.
+    fn span(&self, child: Option<(&NodeRef<'a>, usize)>) -> KeySpan {
+        let bounds =
+            child.into_iter().fold(Bounds::of(&self.path), |bounds, (node, i)| bounds.of_child(node, i));
+        let key = |(node, i)| self.tree.key(&node, i).ok().map(|key| key.to_vec());
+        KeySpan { from: bounds.from.and_then(key), to: bounds.to.and_then(key) }
+    }
+
+    /// The keys that depend on a cell of the current node. Any search in the node may need an unreadable key.
+    fn span_of_cell(&self, node: &NodeRef<'a>, i: usize) -> KeySpan {
+        match self.tree.key(node, i) {
+            Ok(key) if node.page().is_leaf() => {
+                KeySpan { from: Some(key.to_vec()), to: Some([&key[..], &[0]].concat()) }
+            }
+            _ => self.span(None),
         }
     }
 
@@ -172,10 +224,7 @@ impl<'a> Scrubber<'a> {
         self.cost += bytes;
     }
 
-    fn damaged(&mut self, extent: Extent, error: &StoreError) {
-        match error.damaged_page() {
-            Some(_) => self.tree.source.damage_log().add(self.tree.id, extent.page, error),
-            None => log::warn!("the scrub skips page {} until its next pass: {error}", extent.page),
-        }
+    fn damaged(&mut self, page: u64, span: KeySpan, error: &StoreError) {
+        (self.report)(page, span, error);
     }
 }

@@ -135,14 +135,34 @@ fn data_directory_commands_match_etcd() {
     }
 }
 
+#[test]
+#[ignore = "needs a real etcd"]
+fn restore_prints_the_texts_that_scripts_wait_for() {
+    let dirs = WorkDirs::new("texts");
+    let mut file = std::fs::read(OLD_SNAPSHOT).expect("a stored snapshot");
+    dirs.put("intact", &file);
+    *file.last_mut().expect("a hash") ^= 1;
+    dirs.put("damaged", &file);
+    for (name, text) in [("intact", "\tadded member\t"), ("damaged", "Error: expected sha256 ")] {
+        let rest_of_line = |program: &str, dir: &Path| {
+            let output =
+                run(program, dir, &["snapshot", "restore", name, "--data-dir", &format!("{name}.etcd")]);
+            let errors = String::from_utf8_lossy(&output.stderr);
+            errors.lines().find_map(|line| line.split_once(text)).expect(text).1.to_owned()
+        };
+        let (theirs, ours) = (rest_of_line(&binary("etcdutl"), &dirs.0[0]), rest_of_line(OURS, &dirs.0[1]));
+        assert!(ours.starts_with(&theirs), "{ours}\n{theirs}");
+    }
+}
+
 /// Compares the help of each command, and the output for invalid command lines.
 #[test]
 #[ignore = "needs a real etcd"]
 fn help_texts_and_usage_errors_match_etcd() {
     let dirs = WorkDirs::new("help");
     let theirs = binary("etcdutl");
-    // etcd's tool has no `export` command.
-    let is_compared = |line: &&str| !line.starts_with("  export ");
+    let only_ours = ["db", "disk", "export", "verify", "wal"];
+    let is_compared = |line: &&str| !only_ours.iter().any(|name| line.starts_with(&format!("  {name} ")));
     let assert_same = |args: &[&str]| {
         let [theirs, ours] = [theirs.as_str(), OURS].map(|program| {
             let output = run(program, &dirs.0[0], args);

@@ -83,12 +83,13 @@ impl BoltFile {
         match self.verify(progress)? {
             Trailer::Right => Ok(()),
             Trailer::Missing => Err(BoltError::HashMissing { path: self.path().to_owned(), len: self.len }),
-            Trailer::Wrong => {
+            Trailer::Wrong { stored, computed } => {
                 let place = match self.check() {
                     Ok(()) => "no page is malformed, so keys or values have changed".to_owned(),
                     Err(broken) => broken.to_string(),
                 };
-                Err(BoltError::HashMismatch { path: self.path().to_owned(), place })
+                let [stored, computed] = [stored, computed].map(|hash| format!("{hash:?}").replace(',', ""));
+                Err(BoltError::HashMismatch { path: self.path().to_owned(), stored, computed, place })
             }
         }
     }

@@ -51,10 +51,14 @@ pub enum BoltError {
         len: u64,
     },
     /// The content does not match the hash at the end. `place` is the first page that is visibly damaged.
-    #[error("{path}: the SHA-256 at the end does not match: {place}", path = path.display())]
+    #[error("expected sha256 {stored}, got {computed}: {path} is damaged: {place}", path = path.display())]
     HashMismatch {
         /// The file.
         path: PathBuf,
+        /// The hash at the end of the file, formatted as etcd does.
+        stored: String,
+        /// The hash of the content, in the same format.
+        computed: String,
         /// The result of a structural check.
         place: String,
     },

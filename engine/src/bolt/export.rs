@@ -183,6 +183,27 @@ fn from_root(root: &Root, tree: TreeId) -> Vec<(&'static [u8], [u8; 8])> {
     present.map(|(key, number)| (key, number.to_be_bytes())).collect()
 }
 
+/// Calls `each` with the key and value of every entry that a bucket has in an export, from the key `from` on.
+pub fn exported_entries<E: From<StoreError>>(
+    root: &Root,
+    tree: TreeId,
+    from: &[u8],
+    mut each: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+) -> Result<(), E> {
+    let mut numbers = from_root(root, tree).into_iter().filter(|(key, _)| *key >= from).peekable();
+    let mut cursor = root.view().with_mode(ReadMode::SinglePass).seek(tree, from)?;
+    while let (Some(key), Some(value)) = (cursor.key(), cursor.value()?) {
+        while let Some((name, number)) = numbers.next_if(|(name, _)| *name <= key) {
+            each(name, &number)?;
+        }
+        if tree != TreeId::Meta || ![CONSISTENT_INDEX, TERM].contains(&key) {
+            each(key, &value)?;
+        }
+        cursor.next()?;
+    }
+    numbers.try_for_each(|(name, number)| each(name, &number))
+}
+
 impl Position {
     /// Adds entries until a chunk is complete or a bucket ends. After the last bucket, returns the root bucket's
     /// page.

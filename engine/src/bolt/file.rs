@@ -24,7 +24,12 @@ pub enum Trailer {
     /// The length of the file says that it has no hash.
     Missing,
     /// The hash does not match.
-    Wrong,
+    Wrong {
+        /// The hash at the end of the file.
+        stored: [u8; 32],
+        /// The hash of the content.
+        computed: [u8; 32],
+    },
 }
 
 /// An open bbolt file.
@@ -150,7 +155,8 @@ impl BoltFile {
         }
         let mut stored = [0; TRAILER as usize];
         self.read(&mut stored, end)?;
-        Ok(if hash.finalize()[..] == stored { Trailer::Right } else { Trailer::Wrong })
+        let computed: [u8; 32] = hash.finalize().into();
+        Ok(if computed == stored { Trailer::Right } else { Trailer::Wrong { stored, computed } })
     }
 }
 

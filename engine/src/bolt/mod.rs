@@ -27,11 +27,11 @@ mod tests;
 pub use buckets::Bucket;
 pub use entries::{Entries, Entry};
 pub use error::BoltError;
-pub use export::{CHUNK_BYTES, Export};
+pub use export::{CHUNK_BYTES, Export, exported_entries};
 pub use file::{BoltFile, Trailer};
 pub use import::{Import, Imported, import};
 pub use kind::{Kind, kind_of};
-pub use status::{Summary, summarize};
+pub use status::{Summary, summarize, summarize_root};
 
 /// Entries of bucket `meta` that our stores keep in the root instead of a tree: index and term of the last applied
 /// entry, 8 bytes each, big endian.

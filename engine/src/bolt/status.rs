@@ -1,20 +1,22 @@
-//! Summarizes a bbolt file in one pass, with the numbers that etcd's tools print.
+//! Summarizes a bbolt file, or the export of a store, with the numbers that etcd's tools print.
 //!
-//! Memory is bounded, whatever the size of the file: user keys are sorted in temporary files if they do not fit.
+//! Nothing is written. Memory is bounded: if the live keys do not fit, they are counted in several passes.
 
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
-use trilith_disk::Disk;
-
+use super::buckets::Bucket;
 use super::error::BoltError;
+use super::export::{Export, exported_entries};
 use super::file::BoltFile;
-use super::sort::Sorter;
-use crate::mvcc::{index_record, indexed};
-use crate::page::order::Order;
+use crate::error::StoreError;
+use crate::mvcc::{BUCKETS, index_record, indexed, parse_revision_key};
+use crate::root::Root;
+
+/// The memory that a key in a set takes besides its bytes.
+const KEY_OVERHEAD_BYTES: usize = 64;
 
 /// The summary of a file.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Summary {
     /// CRC-32C over the name of each bucket and the keys and values of its entries, without exceptions.
     pub hash: u32,
@@ -28,64 +30,86 @@ pub struct Summary {
     pub version: String,
 }
 
-/// Summarizes a file. `scratch` is the prefix of the temporary files' paths, and `memory` the memory for sorting in
-/// bytes. `progress` is called with the number of bytes read. Errors: Io, Damaged, Entry.
+impl Summary {
+    fn add(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) {
+        self.hash = crc32c::crc32c_append(crc32c::crc32c_append(self.hash, key), value);
+        match (bucket, key) {
+            (b"meta", b"storageVersion") => self.version = String::from_utf8_lossy(value).into_owned(),
+            (b"key", _) => self.revision = parse_revision_key(key).map_or(0, |(revision, _)| revision.main),
+            _ => {}
+        }
+    }
+}
+
+/// Summarizes a file. `memory` is the memory for counting keys, in bytes. `progress` is called with the number of
+/// bytes read. Errors: Io, Damaged, Entry.
 pub fn summarize(
     file: &BoltFile,
-    disk: &Arc<dyn Disk>,
-    scratch: PathBuf,
     memory: usize,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Summary, BoltError> {
-    let mut sorter = Sorter::new(disk.clone(), scratch, Order::KeyThenRevision, memory);
-    let mut summary =
-        Summary { hash: 0, revision: 0, live_keys: 0, bytes: file.size(), version: String::new() };
-    let (mut record, mut index_value, mut done) = (Vec::new(), Vec::new(), 0);
+    let (mut summary, mut done) = (Summary { bytes: file.size(), ..Summary::default() }, 0);
     for bucket in file.buckets()? {
         summary.hash = crc32c::crc32c_append(summary.hash, &bucket.name);
         let mut entries = file.entries(&bucket)?;
-        let mut count = 0u64;
         while let Some(entry) = entries.next()? {
-            let (key, value) = (entry.key, entry.value);
-            summary.hash = crc32c::crc32c_append(crc32c::crc32c_append(summary.hash, key), value);
-            if bucket.name == b"meta" && key == b"storageVersion" {
-                summary.version = String::from_utf8_lossy(value).into_owned();
-            }
-            if bucket.name == b"key" {
-                let bad = |problem| {
-                    let key = key.escape_ascii().to_string();
-                    BoltError::Entry { path: file.path().to_owned(), bucket: "key", key, problem }
-                };
-                summary.revision = index_record(key, value, &mut record, &mut index_value).map_err(bad)?;
-                // An entry without a pair belongs to no key. It only raises the revision.
-                if !value.is_empty() {
-                    sorter.push(&record, &index_value)?;
-                }
-            }
-            count += 1;
-            done += (key.len() + value.len()) as u64;
-            if count.is_multiple_of(4096) {
-                progress(done.min(summary.bytes));
-            }
+            summary.add(&bucket.name, entry.key, entry.value);
+            done += (entry.key.len() + entry.value.len()) as u64;
+            progress(done);
+        }
+        let mut next = (bucket.name == b"key").then(Vec::new);
+        while let Some(from) = next {
+            let (count, end) = live_keys(file, &bucket, &from, memory)?;
+            summary.live_keys += count;
+            next = end;
         }
     }
-    summary.live_keys = live_keys(sorter)?;
-    progress(summary.bytes);
     Ok(summary)
 }
 
-/// Counts the keys whose last record is a put.
-fn live_keys(sorter: Sorter) -> Result<u64, BoltError> {
-    let (mut count, mut last, mut live) = (0, Vec::new(), false);
-    sorter.drain(|record, index_value| {
-        let (key, is_live) = indexed(record, index_value);
-        if key != last.as_slice() {
-            count += u64::from(live);
-            last.clear();
-            last.extend_from_slice(key);
+/// Returns the summary that an export of the root would have. Errors: Io, Corrupt, Inconsistent.
+pub fn summarize_root(root: &Root) -> Result<Summary, StoreError> {
+    let mut summary = Summary { bytes: Export::new(root.clone())?.total_bytes(), ..Summary::default() };
+    for (name, tree) in BUCKETS {
+        summary.hash = crc32c::crc32c_append(summary.hash, name.as_bytes());
+        exported_entries::<StoreError>(root, tree, b"", |key, value| {
+            summary.add(name.as_bytes(), key, value);
+            Ok(())
+        })?;
+    }
+    let mut steps = usize::MAX;
+    summary.live_keys = root.view().live(None, None, &mut steps)?.unwrap_or(0).unsigned_abs();
+    Ok(summary)
+}
+
+/// Counts as many live keys from `from` on as fit in `memory`. Also returns the key at which to continue, if any.
+fn live_keys(
+    file: &BoltFile,
+    bucket: &Bucket,
+    from: &[u8],
+    memory: usize,
+) -> Result<(u64, Option<Vec<u8>>), BoltError> {
+    let (mut live, mut bytes, mut end) = (BTreeSet::new(), 0, None::<Vec<u8>>);
+    let (mut record, mut index_value) = (Vec::new(), Vec::new());
+    let mut entries = file.entries(bucket)?;
+    while let Some(entry) = entries.next()? {
+        index_record(entry.key, entry.value, &mut record, &mut index_value).map_err(|problem| {
+            let key = entry.key.escape_ascii().to_string();
+            BoltError::Entry { path: file.path().to_owned(), bucket: "key", key, problem }
+        })?;
+        let (key, is_put) = indexed(&record, &index_value);
+        // An entry without a pair belongs to no key. It only raises the revision.
+        if entry.value.is_empty() || key < from || end.as_deref().is_some_and(|end| key >= end) {
+            continue;
         }
-        live = is_live;
-        Ok(())
-    })?;
-    Ok(count + u64::from(live))
+        if is_put && live.insert(key.to_vec()) {
+            bytes += key.len() + KEY_OVERHEAD_BYTES;
+        } else if !is_put && live.remove(key) {
+            bytes -= key.len() + KEY_OVERHEAD_BYTES;
+        }
+        while bytes > memory && live.len() > 1 {
+            end = live.pop_last().inspect(|last| bytes -= last.len() + KEY_OVERHEAD_BYTES);
+        }
+    }
+    Ok((live.len() as u64, end))
 }

@@ -134,7 +134,7 @@ fn create(options: &Options) -> Result<Arc<dyn File>, StoreError> {
     Ok(file)
 }
 
-fn read_meta(source: &Source, slot: u64) -> Result<Meta, StoreError> {
+pub(crate) fn read_meta(source: &Source, slot: u64) -> Result<Meta, StoreError> {
     let bytes = source.read(slot, PAGE)?;
     let page = bytes[..].try_into().expect("a page was read");
     Meta::decode(page).map_err(|error| match error {
@@ -146,7 +146,7 @@ fn read_meta(source: &Source, slot: u64) -> Result<Meta, StoreError> {
 }
 
 /// Loads a checkpoint: verifies its root pages, reads its bitmaps, and replays its index delta.
-fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, RestoredIndex), StoreError> {
+pub(crate) fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, RestoredIndex), StoreError> {
     if meta.high_water > source.file_pages() {
         return Err(source.corrupt(
             slot,
@@ -198,7 +198,7 @@ fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, RestoredIndex
     Ok((space, index))
 }
 
-fn read_bitmap(source: &Source, region: usize, bitmap_slot: usize, newest: u64) -> Option<Bitmap> {
+pub(crate) fn read_bitmap(source: &Source, region: usize, bitmap_slot: usize, newest: u64) -> Option<Bitmap> {
     let bytes = source.read(bitmap_page(region, bitmap_slot), BITMAP_BYTES);
     bytes.ok().and_then(|bytes| decode_bitmap(&bytes, region, newest))
 }

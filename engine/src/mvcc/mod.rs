@@ -16,6 +16,7 @@
 mod codec;
 mod compact;
 mod hash;
+mod inspect;
 mod obsolete;
 mod pairs;
 mod prefetch;
@@ -24,11 +25,13 @@ mod rebuild;
 mod txn;
 
 pub use hash::BUCKETS;
+pub use inspect::parse_revision_key;
 pub use obsolete::CompactionJob;
 pub use pairs::Pairs;
 pub use read::{Changes, Keys};
 pub use txn::Txn;
 
+pub(crate) use inspect::current_revisions;
 pub(crate) use rebuild::{Indexer, bump_revision, index_record, indexed};
 
 use bytes::Bytes;

@@ -83,6 +83,23 @@ fn puts_all_over_the_index_take_few_pages() {
 }
 
 #[test]
+fn verify_checks_the_delta() {
+    let disk = SimDisk::new();
+    let (mut store, mut model) = filled(&disk);
+    (0..500).for_each(|n| put(&mut store, &mut model, &key(n * 37, 2), b"1234"));
+    let page = light_checkpoint(&mut store)[0].page;
+    let options = sim_options(&disk);
+    let faults = || {
+        let faults = crate::verify(&options, &mut |_| {}).unwrap().faults;
+        faults.into_iter().map(|fault| (fault.part, fault.page)).collect::<Vec<_>>()
+    };
+    assert_eq!(faults(), []);
+    let file = options.disk.open(&options.path, trilith_disk::Open::Existing).unwrap();
+    file.write_all_at(b"damage", page * PAGE as u64).unwrap();
+    assert_eq!(faults(), [(crate::FilePart::Checkpoint(store.checkpoint_number()), Some(page))]);
+}
+
+#[test]
 fn the_limits_of_a_delta_grow_with_the_index() {
     let pays_off = |pages: usize, entries| PendingDelta::default().pays_off(None, pages * PAGE, entries);
     assert!(pays_off(30_000, 0) && !pays_off(40_000, 1_000_000));

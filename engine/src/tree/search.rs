@@ -40,8 +40,8 @@ impl From<Option<Link>> for TreeRoot {
 /// The key range of a subtree, as two separator cells: `from` is inclusive, `to` exclusive. None is unbounded.
 #[derive(Debug, Default)]
 pub(crate) struct Bounds<'a> {
-    from: Option<(NodeRef<'a>, usize)>,
-    to: Option<(NodeRef<'a>, usize)>,
+    pub(crate) from: Option<(NodeRef<'a>, usize)>,
+    pub(crate) to: Option<(NodeRef<'a>, usize)>,
 }
 
 impl<'a> Bounds<'a> {
@@ -51,7 +51,7 @@ impl<'a> Bounds<'a> {
     }
 
     /// Narrows the bounds of a branch to those of child `i`.
-    fn of_child(mut self, branch: &NodeRef<'a>, i: usize) -> Bounds<'a> {
+    pub(crate) fn of_child(mut self, branch: &NodeRef<'a>, i: usize) -> Bounds<'a> {
         if i > 0 {
             self.from = Some((branch.clone(), i));
         }

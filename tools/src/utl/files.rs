@@ -1,16 +1,16 @@
-//! File access for the commands: stores and databases, temporary files, locks and a progress bar.
+//! File access for the commands: stores and databases, temporary files and locks.
 
-use std::io::{Error, ErrorKind, IsTerminal};
+use std::io::{Error, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressDrawTarget};
 use trilith_disk::{Disk, File, Layer, Layered, Open, RealDisk};
 use trilith_engine::bolt::{Export, Kind, kind_of};
-use trilith_engine::{Options, Store};
+use trilith_engine::{Options, Store, StoreError};
 
 use crate::exit::Failure;
+use crate::terminal::progress_bar;
 
 /// The memory that a command may use for sorting and for unwritten data, in bytes.
 pub(super) const MEMORY_BYTES: usize = 256 << 20;
@@ -31,14 +31,26 @@ pub(super) fn path_error(operation: &str, path: &Path, error: &Error) -> Failure
     Failure::error(format_args!("{operation} {}: {rest}", path.display()))
 }
 
-/// Waits until no other process has a file locked. A `timeout` of zero means no limit. Reports no errors: the command
-/// opens the file next, and then gets the same error.
-pub(super) fn wait_until_unlocked(path: &Path, timeout: Duration) {
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Failure {
+        Failure::error(error)
+    }
+}
+
+/// Locks a file as soon as no other process has it locked. A `timeout` of zero means no limit. Returns None if the
+/// file cannot be opened or locked at all: the command opens it next, and reports the cause.
+pub(super) fn lock(path: &Path, timeout: Duration) -> Result<Option<Arc<dyn File>>, Failure> {
     let started = Instant::now();
-    while timeout.is_zero() || started.elapsed() < timeout {
-        let lock = disk().open(path, Open::ReadOnly).and_then(|file| file.lock());
-        if !lock.is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
-            return;
+    loop {
+        match disk().open(path, Open::ReadOnly).and_then(|file| file.lock().map(|()| file)) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            locked => return Ok(locked.ok()),
+        }
+        if !timeout.is_zero() && started.elapsed() >= timeout {
+            return Err(Failure::error(format_args!(
+                "{}: another process has this store open; if the member is running, stop it first",
+                path.display()
+            )));
         }
         std::thread::sleep(LOCK_RETRY_PAUSE);
     }
@@ -111,15 +123,18 @@ fn open_on(disk: Arc<dyn Disk>, path: &Path) -> Result<Store, Failure> {
     if let Err(error) = std::fs::metadata(path) {
         return Err(path_error("stat", path, &error));
     }
-    Store::open(Options {
+    Store::open(store_options(disk, path)).map_err(Failure::error)
+}
+
+pub(super) fn store_options(disk: Arc<dyn Disk>, path: &Path) -> Options {
+    Options {
         path: path.to_owned(),
         disk,
         cache_bytes: MEMORY_BYTES,
         os_cache_bytes: u64::MAX,
         dirty_bytes_max: MEMORY_BYTES,
         compress: true,
-    })
-    .map_err(Failure::error)
+    }
 }
 
 /// Whether a file is a database of etcd or a store of Trilith.
@@ -144,7 +159,10 @@ pub(super) struct ScratchDir(PathBuf);
 impl ScratchDir {
     pub(super) fn new() -> Result<ScratchDir, Failure> {
         let path = std::env::temp_dir().join(format!("etcdutl-{}", std::process::id()));
-        disk().create_dir_all(&path).map_err(|error| path_error("mkdir", &path, &error))?;
+        disk().create_dir_all(&path).map_err(|error| {
+            let cause = path_error("mkdir", &path, &error).text;
+            Failure::error(format_args!("{cause}; set TMPDIR to a writable directory"))
+        })?;
         Ok(ScratchDir(path))
     }
 
@@ -163,17 +181,8 @@ impl Drop for ScratchDir {
 /// Writes a store as a bbolt file, the format of etcd's databases and snapshots.
 pub(super) fn save_as_bolt(store: &Store, to: &Path) -> Result<(), Failure> {
     let export = Export::new(store.reader().root()).map_err(Failure::error)?;
-    let bar = bar(export.total_bytes());
+    let bar = progress_bar(export.total_bytes());
     let saved = export.save(&RealDisk, to, &mut |done| bar.set_position(done));
     bar.finish_and_clear();
     saved.map_err(Failure::error)
-}
-
-/// Creates a progress bar. It is only visible if standard error is a terminal.
-pub(super) fn bar(total: u64) -> ProgressBar {
-    let bar = ProgressBar::new(total);
-    if !std::io::stderr().is_terminal() {
-        bar.set_draw_target(ProgressDrawTarget::hidden());
-    }
-    bar
 }

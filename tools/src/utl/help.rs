@@ -1,29 +1,28 @@
 //! The help texts of `etcdutl`, in the layout of etcd's tool.
 
 use super::table::{COMMANDS, GLOBAL_FLAGS, GROUPS};
-use crate::commands::listing;
+use crate::commands::{Usage, listing};
 use crate::exit::Failure;
-use crate::flags::{describe, describe_with_help};
 
 /// The help text for a command, for a group of commands, or (with an empty path) for the tool.
 pub(super) fn help(path: &[&str]) -> String {
-    let tool = [&["etcdutl"], path].concat().join(" ");
-    let name = path.last().copied().unwrap_or("etcdutl");
-    let global = format!("\nGlobal Flags:\n{}", describe(GLOBAL_FLAGS));
-    if let Some(command) = COMMANDS.iter().find(|command| command.path == path) {
-        let flags = if path == ["completion"] { "" } else { " [flags]" };
-        let own = describe_with_help(name, command.flags.iter());
-        return format!("Usage:\n  etcdutl {}{flags}\n\nFlags:\n{own}{global}", command.usage);
-    }
-    let flags = match path {
-        [] => describe_with_help(name, GLOBAL_FLAGS.iter()),
-        _ => describe_with_help(name, [].iter()) + &global,
+    let command = COMMANDS.iter().find(|command| command.path == path);
+    let (flags, global_flags) = match path {
+        [] => (GLOBAL_FLAGS, &[][..]),
+        _ => (command.map_or(&[][..], |command| command.flags), GLOBAL_FLAGS),
     };
-    format!(
-        "Usage:\n  {tool} [command]\n\nAvailable Commands:\n{}\nFlags:\n{flags}\n\
-         Use \"{tool} [command] --help\" for more information about a command.\n",
-        commands(path)
-    )
+    let mut usage = Usage {
+        tool: "etcdutl",
+        path,
+        flags: Some(flags.iter().collect()),
+        global_flags,
+        ..Usage::default()
+    };
+    match command {
+        Some(command) => usage.synopsis = Some(command.usage),
+        None => usage.sections.push(("Available Commands:", commands(path))),
+    }
+    usage.render()
 }
 
 /// Lists the commands and groups below `path`.

@@ -6,7 +6,9 @@
 //! - New files get their final name only when they are complete and durable.
 
 mod cluster;
+mod data_dir;
 mod disk;
+mod dump;
 mod export;
 mod files;
 mod help;
@@ -16,6 +18,7 @@ mod print;
 mod restore;
 mod status;
 mod table;
+mod verify;
 mod wal;
 
 use trilith_proto::{ETCD_VERSION, api_version};
@@ -25,7 +28,7 @@ use crate::completion::{self, Entry};
 use crate::exit::Failure;
 use crate::flags::{Flags, Positional};
 use crate::terminal::{print_err, print_out};
-use files::wait_until_unlocked;
+use files::lock;
 use help::{help, with_usage};
 use print::Printer;
 use table::{COMMANDS, Command, GLOBAL_FLAGS, HELP_FLAG, Verb};
@@ -71,9 +74,10 @@ fn dispatch(verb: Verb, flags: &Flags, rest: &Positional) -> Result<(), Failure>
     // As in etcd's tool, commands that open a database wait until no other process has it locked.
     match verb {
         Verb::Defrag | Verb::Migrate | Verb::Export => {
-            wait_until_unlocked(&maintenance::store_file(flags.text("data-dir")), flags.duration("timeout"));
+            // The command reports a lock that remains, in its own words.
+            let _ = lock(&maintenance::store_file(flags.text("data-dir")), flags.duration("timeout"));
         }
-        Verb::HashKv => wait_until_unlocked(&one_argument(rest, "")?, flags.duration("timeout")),
+        Verb::HashKv => drop(lock(&one_argument(rest, "")?, flags.duration("timeout"))?),
         _ => {}
     }
     match verb {
@@ -96,6 +100,11 @@ fn dispatch(verb: Verb, flags: &Flags, rest: &Positional) -> Result<(), Failure>
         Verb::HashKv => {
             let file = one_argument(rest, "")?;
             status::hash_kv(&file, flags.int("rev"), Printer::new(flags.text("write-out"))?)
+        }
+        Verb::Verify => verify::verify(&one_argument(rest, "verify requires one data directory")?, flags),
+        Verb::WalDump => dump::wal::dump(&one_argument(rest, "wal dump requires one data directory")?, flags),
+        Verb::DbDump => {
+            dump::db::dump(&one_argument(rest, "db dump requires one file or data directory")?, flags)
         }
         Verb::Restore => {
             let file = one_argument(rest, "snapshot restore requires exactly one argument")?;
@@ -175,6 +184,29 @@ mod tests {
         for command in COMMANDS {
             let flags = Flags::new(&[command.flags, GLOBAL_FLAGS, HELP_FLAG]);
             assert!(!flags.bool("help") && command.required.iter().all(|name| flags.has(name)));
+        }
+    }
+
+    #[test]
+    fn every_command_and_flag_of_the_reference_exists_with_its_default() {
+        for row in include_str!("../../../reference/etcdutl.tsv").lines().skip(1) {
+            let columns: Vec<&str> = row.split('\t').collect();
+            let path: Vec<&str> = columns[0].split(' ').skip(1).collect();
+            let flags: Vec<_> = match columns[1] {
+                "global-flag" => GLOBAL_FLAGS.iter().chain(HELP_FLAG).collect(),
+                "command" => {
+                    COMMANDS.iter().find(|command| command.path == path).expect(row).flags.iter().collect()
+                }
+                _ => continue,
+            };
+            for wanted in columns[3].split_whitespace() {
+                let parts: Vec<&str> = wanted.splitn(3, ':').collect();
+                let found = flags.iter().find(|flag| {
+                    let short = flag.short.map(|short| format!(",-{short}")).unwrap_or_default();
+                    format!("--{}{short}", flag.name) == parts[0]
+                });
+                assert_eq!(found.map(|flag| flag.default), Some(parts[2].trim_matches('"')), "{wanted}");
+            }
         }
     }
 

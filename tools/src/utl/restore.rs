@@ -15,12 +15,12 @@ use trilith_proto::{raftpb, walpb};
 use trilith_wal::{EntryRef, Metadata, Wal};
 
 use super::cluster::Cluster;
-use super::files::{MEMORY_BYTES, bar, disk, kind, open_store, path_error, read_store, save_as_bolt};
+use super::files::{MEMORY_BYTES, disk, kind, open_store, path_error, read_store, save_as_bolt};
 use super::wal::log_options;
 use crate::exit::Failure;
 use crate::flags::Flags;
 use crate::gotext::quote;
-use crate::terminal::column_info as info;
+use crate::terminal::{column_info as info, progress_bar};
 
 const CALLER: &str = "snapshot/v3_snapshot.go";
 /// etcd's error text for a snapshot without a hash.
@@ -81,9 +81,23 @@ pub(super) fn restore(snapshot: &Path, flags: &Flags) -> Result<(), Failure> {
     let mut store = open_store(&db)?;
     replace_membership(&mut store, &cluster).map_err(Failure::error)?;
     drop(store);
+    log_members(&cluster);
     create_log(wal_dir.clone(), &cluster)?;
     log_step("restored snapshot");
     Ok(())
+}
+
+/// Logs the new members with etcd's message, which scripts wait for.
+fn log_members(cluster: &Cluster) {
+    for member in &cluster.members {
+        info("membership/cluster.go", "added member", |line| {
+            line.text("cluster-id", &format!("{:x}", cluster.id));
+            line.text("local-member-id", "0");
+            line.text("added-peer-id", &format!("{:x}", member.id));
+            line.texts_set("added-peer-peer-urls", &member.peer_urls);
+            line.plain("added-peer-is-learner", false);
+        });
+    }
 }
 
 fn is_empty(dir: &Path) -> bool {
@@ -125,7 +139,7 @@ fn import_bolt(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failure>
         bump_revision: if flags.bool("mark-compacted") { bump } else { 0 },
         memory: MEMORY_BYTES,
     };
-    let bar = bar(0);
+    let bar = progress_bar(0);
     let imported = import(&options, &mut |done, total| {
         bar.set_length(total);
         bar.set_position(done);

@@ -1,40 +1,42 @@
 //! `snapshot status` and `hashkv`: print the size, revision and hash of a file.
 //!
-//! `snapshot status` first checks the whole file, including its SHA-256 if it has one. A Trilith store is converted to
-//! a snapshot first, and that snapshot's status is printed.
+//! `snapshot status` first checks the whole file, including its SHA-256 if it has one. For a Trilith store, it
+//! prints the status that its snapshot would have. It writes no file.
 
 use std::path::Path;
 
 use trilith_disk::RealDisk;
-use trilith_engine::bolt::{BoltFile, Import, Kind, import, summarize};
+use trilith_engine::bolt::{BoltFile, Import, Kind, Summary, import, summarize, summarize_root};
 
-use super::files::{MEMORY_BYTES, ScratchDir, bar, disk, kind, read_store, save_as_bolt};
+use super::files::{MEMORY_BYTES, ScratchDir, disk, kind, read_store};
 use super::print::{Column, Printer, Value};
 use crate::exit::Failure;
 use crate::gotext::human_bytes;
+use crate::terminal::progress_bar;
 
-pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
-    let kind = kind(path)?;
-    let printer = Printer::new(format)?;
-    let scratch = ScratchDir::new()?;
-    let exported = scratch.path("store");
-    if kind == Kind::Store {
-        save_as_bolt(&read_store(path)?, &exported)?;
-    }
-    let path = if kind == Kind::Store { &exported } else { path };
+fn summarize_bolt(path: &Path) -> Result<Summary, Failure> {
     let file = BoltFile::open(&RealDisk, path).map_err(Failure::error)?;
-    let bar = bar(file.size() * 2);
+    let bar = progress_bar(file.size() * 2);
     if file.has_hash() {
         file.require_hash(&mut |done| bar.set_position(done)).map_err(Failure::error)?;
     }
     file.check().map_err(|error| {
         Failure::error(format_args!("snapshot file integrity check failed. 1 errors found.\n{error}"))
     })?;
-    let summary = summarize(&file, &disk(), scratch.path("keys"), MEMORY_BYTES, &mut |done| {
+    let summary = summarize(&file, MEMORY_BYTES, &mut |done| {
         bar.set_position(file.size() + done);
     });
     bar.finish_and_clear();
-    let summary = summary.map_err(Failure::error)?;
+    summary.map_err(Failure::error)
+}
+
+pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
+    let kind = kind(path)?;
+    let printer = Printer::new(format)?;
+    let summary = match kind {
+        Kind::Store => summarize_root(&read_store(path)?.reader().root())?,
+        _ => summarize_bolt(path)?,
+    };
     let number = |title, field, json, value: i64| Column {
         title,
         field,
@@ -61,10 +63,9 @@ pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
 
 /// Runs `hashkv`. A bbolt file is imported into a temporary store first, because the hash needs the store's index.
 pub(super) fn hash_kv(path: &Path, revision: i64, printer: Printer) -> Result<(), Failure> {
-    let kind = kind(path)?;
-    let scratch = ScratchDir::new()?;
-    let imported = scratch.path("db");
-    if kind == Kind::Bolt {
+    let scratch = (kind(path)? == Kind::Bolt).then(ScratchDir::new).transpose()?;
+    let imported = scratch.as_ref().map(|scratch| scratch.path("db"));
+    if let Some(imported) = &imported {
         let options = Import {
             disk: disk(),
             from: path.to_owned(),
@@ -73,7 +74,7 @@ pub(super) fn hash_kv(path: &Path, revision: i64, printer: Printer) -> Result<()
             bump_revision: 0,
             memory: MEMORY_BYTES,
         };
-        let bar = bar(0);
+        let bar = progress_bar(0);
         let outcome = import(&options, &mut |done, total| {
             bar.set_length(total);
             bar.set_position(done);
@@ -81,7 +82,7 @@ pub(super) fn hash_kv(path: &Path, revision: i64, printer: Printer) -> Result<()
         bar.finish_and_clear();
         outcome.map_err(Failure::error)?;
     }
-    let store = read_store(if kind == Kind::Bolt { &imported } else { path })?;
+    let store = read_store(imported.as_deref().unwrap_or(path))?;
     let (hash, compacted, revision) = store.view().hash_kv(revision).map_err(Failure::error)?;
     let number = |title, field, json, value: i64| Column {
         title,

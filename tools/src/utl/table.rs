@@ -1,4 +1,4 @@
-//! The tables of `etcdutl`'s commands and their flags. The texts are etcd's, except those of `export`.
+//! The tables of `etcdutl`'s commands and their flags. Commands that etcd has use its texts.
 
 use crate::flags::Kind::{Bool, Duration, Int, Text, Uint};
 use crate::flags::{Flag, flag};
@@ -16,6 +16,9 @@ pub(super) enum Verb {
     Completion,
     Version,
     Help,
+    Verify,
+    WalDump,
+    DbDump,
 }
 
 #[derive(Debug)]
@@ -30,8 +33,12 @@ pub(super) struct Command {
 }
 
 /// The groups of commands, each with its description.
-pub(super) static GROUPS: &[(&str, &str)] =
-    &[("disk", "Measures disks"), ("snapshot", "Manages etcd node snapshots")];
+pub(super) static GROUPS: &[(&str, &str)] = &[
+    ("db", "Inspects stores, databases and snapshots"),
+    ("disk", "Measures disks"),
+    ("snapshot", "Manages etcd node snapshots"),
+    ("wal", "Inspects write-ahead logs"),
+];
 
 pub(super) static GLOBAL_FLAGS: &[Flag] = &[
     flag(
@@ -117,6 +124,25 @@ static MIGRATE_FLAGS: &[Flag] = &[
     ),
 ];
 
+const WAL_DIR: Flag =
+    flag("wal-dir", Text, "", "Path to the WAL directory, if it is not in the data directory");
+const KEYS_ONLY: Flag = flag("keys-only", Bool, "false", "Omit the values");
+const PREFIX: Flag = flag("prefix", Text, "", "Print only records that name a key with this prefix");
+static WAL_DUMP_FLAGS: &[Flag] = &[
+    flag("end-index", Uint, "0", "Print only entries up to this index"),
+    KEYS_ONLY,
+    PREFIX,
+    flag("start-index", Uint, "0", "Print only entries from this index on"),
+    WAL_DIR,
+];
+static DB_DUMP_FLAGS: &[Flag] = &[
+    flag("bucket", Text, "", "Print only this bucket, such as key, lease, members or meta"),
+    flag("end-rev", Uint, "0", "Print only changes up to this revision"),
+    KEYS_ONLY,
+    PREFIX,
+    flag("start-rev", Uint, "0", "Print only changes from this revision on"),
+];
+
 const fn command(path: &'static [&'static str], help: &'static str, verb: Verb) -> Command {
     Command { path, usage: path[0], help, flags: &[], required: &[], verb }
 }
@@ -125,6 +151,15 @@ pub(super) static COMMANDS: &[Command] = &[
     Command {
         usage: "completion [bash|zsh|fish|powershell]",
         ..command(&["completion"], "Generate completion script", Verb::Completion)
+    },
+    Command {
+        usage: "db dump (<filename> | <data dir>)",
+        flags: DB_DUMP_FLAGS,
+        ..command(
+            &["db", "dump"],
+            "Prints the decoded entries of a store, database or snapshot",
+            Verb::DbDump,
+        )
     },
     Command {
         flags: DEFRAG_FLAGS,
@@ -174,5 +209,15 @@ pub(super) static COMMANDS: &[Command] = &[
         usage: "snapshot status <filename>",
         ..command(&["snapshot", "status"], "Gets backend snapshot status of a given file", Verb::Status)
     },
+    Command {
+        usage: "verify <data dir>",
+        flags: &[WAL_DIR],
+        ..command(&["verify"], "Checks every page and log record of a stopped member", Verb::Verify)
+    },
     command(&["version"], "Prints the version of etcdutl", Verb::Version),
+    Command {
+        usage: "wal dump <data dir>",
+        flags: WAL_DUMP_FLAGS,
+        ..command(&["wal", "dump"], "Prints the decoded log records of a stopped member", Verb::WalDump)
+    },
 ];

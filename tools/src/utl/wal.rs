@@ -22,12 +22,24 @@ pub(super) fn log_options(dir: PathBuf) -> trilith_wal::Options {
     }
 }
 
-/// Opens the log at the last entry that the store contains, or after it if the log no longer has this entry.
+impl From<WalError> for Failure {
+    fn from(error: WalError) -> Failure {
+        Failure::error(error)
+    }
+}
+
+/// Opens the log that continues a store.
 pub(super) fn open_log(dir: &Path, applied: u64) -> Result<(Wal, Replay), Failure> {
-    let options = log_options(dir.to_owned());
-    let opened = match Wal::open(options.clone(), applied.saturating_sub(1)) {
-        Err(WalError::Missing { .. }) if applied > 0 => Wal::open(options, applied),
-        opened => opened,
-    };
-    opened.map_err(Failure::error)
+    Ok(at_applied(applied, |after| Wal::open(log_options(dir.to_owned()), after))?)
+}
+
+/// Replays from the last entry that the store contains, or after it if the log no longer has this entry.
+pub(super) fn at_applied<T>(
+    applied: u64,
+    replay_after: impl Fn(u64) -> Result<T, WalError>,
+) -> Result<T, WalError> {
+    match replay_after(applied.saturating_sub(1)) {
+        Err(WalError::Missing { .. }) if applied > 0 => replay_after(applied),
+        replayed => replayed,
+    }
 }

@@ -1,12 +1,16 @@
 //! Runs `etcdutl` as a process: on a snapshot from a real etcd 3.4.23, and on the data directories that it creates.
 #![allow(clippy::unwrap_used)]
 
+mod dump;
+mod fixture;
+mod verify;
+
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Arc, Mutex};
 
 use trilith_disk::{Disk, Open, RealDisk};
-use trilith_engine::bolt::{Kind, kind_of};
+use trilith_engine::bolt::{BoltFile, Kind, kind_of, summarize};
 use trilith_engine::{Options, Store, TreeId};
 use trilith_proto::raftpb::{EntryType, HardState};
 use trilith_testkit::TempDir;
@@ -21,16 +25,17 @@ fn path_in(dir: &Path, name: &str) -> String {
     dir.join(name).display().to_string()
 }
 
-/// Runs the tool. Only one process is spawned at a time: between fork and exec, a child still holds file locks that
-/// another test has already released.
+/// Only one process is spawned at a time: between fork and exec, a child still holds file locks that another test has
+/// already released.
+static STARTING: Mutex<()> = Mutex::new(());
+
+fn spawn(command: &mut Command) -> Child {
+    let _guard = STARTING.lock().unwrap();
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
+
 fn run(args: &[&str]) -> Output {
-    static STARTING: Mutex<()> = Mutex::new(());
-    let mut command = Command::new(ETCDUTL);
-    command.args(args).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let guard = STARTING.lock().unwrap();
-    let started = command.spawn();
-    drop(guard);
-    started.unwrap().wait_with_output().unwrap()
+    spawn(Command::new(ETCDUTL).args(args)).wait_with_output().unwrap()
 }
 
 /// The standard output of a command that must succeed.
@@ -88,6 +93,35 @@ fn errors_say_where_a_snapshot_is_damaged() {
     assert!(!Path::new(&path_in(&dir, "data")).exists(), "a failed restore leaves nothing");
 }
 
+#[test]
+fn a_store_and_its_export_look_the_same_without_a_writable_directory() {
+    let dir = TempDir::new("utl-read-only");
+    let [data, db, exported] = ["data", "data/member/snap/db", "exported"].map(|name| path_in(&dir, name));
+    stdout_of(&["snapshot", "restore", SNAPSHOT, "--data-dir", &data]);
+    stdout_of(&["export", &exported, "--data-dir", &data]);
+    let read_only = |args: &[&str]| {
+        let output =
+            spawn(Command::new(ETCDUTL).args(args).env("TMPDIR", &exported)).wait_with_output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    for [group, verb] in [["snapshot", "status"], ["db", "dump"]] {
+        assert_eq!(
+            read_only(&[group, verb, &db, "-w", "json"]),
+            read_only(&[group, verb, &exported, "-w", "json"])
+        );
+    }
+    assert_eq!(read_only(&["hashkv", &db]), "3767851565, 285, 100\n");
+}
+
+#[test]
+fn the_number_of_keys_does_not_depend_on_memory() {
+    let file = BoltFile::open(&RealDisk, SNAPSHOT.as_ref()).unwrap();
+    for memory in [0, 500, 10_000] {
+        assert_eq!(summarize(&file, memory, &mut |_| {}).unwrap().live_keys, 203);
+    }
+}
+
 /// Extracts an archive into a directory.
 fn unpack(archive: &[u8], dir: &Path) {
     for (name, content) in trilith_testkit::unpack(archive) {
@@ -101,7 +135,7 @@ fn unpack(archive: &[u8], dir: &Path) {
 #[test]
 fn a_directory_that_was_taken_over_from_etcd_3_7_is_exported() {
     let dir = TempDir::new("utl-taken-over");
-    unpack(include_bytes!("../../tests/stores/etcd-3.7.4-taken-over.tar.zst"), &dir);
+    unpack(include_bytes!("../../../tests/stores/etcd-3.7.4-taken-over.tar.zst"), &dir);
     let (exported, data) = (path_in(&dir, "exported"), path_in(&dir, ""));
     assert_eq!(
         stdout_of(&["export", &exported, "--data-dir", &data]),
@@ -113,7 +147,7 @@ fn a_directory_that_was_taken_over_from_etcd_3_7_is_exported() {
 #[test]
 fn export_recognizes_an_etcd_data_directory() {
     let dir = TempDir::new("utl-of-etcd");
-    unpack(include_bytes!("../../tests/stores/etcd-3.7.4-killed.tar.zst"), &dir);
+    unpack(include_bytes!("../../../tests/stores/etcd-3.7.4-killed.tar.zst"), &dir);
     let data = path_in(&dir, "");
     let (code, text) = error_of(&["export", &path_in(&dir, "exported"), "--data-dir", &data]);
     assert!(code == 1 && text.starts_with(&format!("{data} is a data directory of etcd")), "{text}");

@@ -1,0 +1,90 @@
+//! `db dump`: prints etcd's buckets. A store and its export give the same lines. The dump ends at a damaged page.
+
+use std::path::Path;
+
+use trilith_disk::RealDisk;
+use trilith_engine::bolt::{BoltFile, Kind, exported_entries};
+use trilith_engine::{BUCKETS, TreeId, parse_revision_key};
+
+use super::fields::{Fields, decode, plain, text, word};
+use super::output::{Output, range};
+use crate::exit::Failure;
+use crate::flags::Flags;
+use crate::utl::files::{kind, lock, read_store};
+
+pub(in crate::utl) fn dump(path: &Path, flags: &Flags) -> Result<(), Failure> {
+    let mut output = Output::new(flags)?;
+    let revisions = range(flags, "start-rev", "end-rev")?;
+    let trees = selected_buckets(flags.text("bucket"), revisions.is_some())?;
+    let path = if path.is_dir() { &path.join("member/snap/db") } else { path };
+    let lock = lock(path, flags.duration("timeout"))?;
+    let mut print = |tree: TreeId, key: &[u8], value: &[u8]| {
+        let revision = || parse_revision_key(key).map_or(0, |(revision, _)| revision.main.unsigned_abs());
+        if revisions.as_ref().is_some_and(|range| !range.contains(&revision())) {
+            return Ok(());
+        }
+        output.line([word("bucket", tree.name())].into_iter().chain(entry_fields(tree, key, value)).collect())
+    };
+    if kind(path)? == Kind::Store {
+        // The store takes the lock itself.
+        drop(lock);
+        let store = read_store(path)?;
+        let from = revisions.as_ref().map(|range| range.start().to_be_bytes().to_vec()).unwrap_or_default();
+        for tree in trees {
+            exported_entries(&store.reader().root(), tree, &from, |key, value| print(tree, key, value))?;
+        }
+    } else {
+        let file = BoltFile::open(&RealDisk, path).map_err(Failure::error)?;
+        for tree in trees {
+            let Some(bucket) = file.bucket(tree.name().as_bytes()).map_err(Failure::error)? else { continue };
+            let mut entries = file.entries(&bucket).map_err(Failure::error)?;
+            while let Some(entry) = entries.next().map_err(Failure::error)? {
+                print(tree, entry.key, entry.value)?;
+            }
+        }
+    }
+    output.flush()
+}
+
+fn selected_buckets(name: &str, by_revision: bool) -> Result<Vec<TreeId>, Failure> {
+    let named = BUCKETS.iter().find(|bucket| bucket.0.eq_ignore_ascii_case(name)).map(|bucket| bucket.1);
+    match named {
+        None if !name.is_empty() => {
+            let known = BUCKETS.map(|bucket| bucket.0).join(", ");
+            Err(Failure::bad_args(format_args!("unknown bucket {name:?}; use one of {known}")))
+        }
+        None | Some(TreeId::Key) if by_revision => Ok(vec![TreeId::Key]),
+        Some(_) if by_revision => Err(Failure::bad_args("--start-rev and --end-rev need --bucket key")),
+        Some(tree) => Ok(vec![tree]),
+        None => Ok(BUCKETS.map(|bucket| bucket.1).to_vec()),
+    }
+}
+
+fn entry_fields(tree: TreeId, key: &[u8], value: &[u8]) -> Fields {
+    match tree {
+        TreeId::Key => {
+            let mut fields = Vec::new();
+            if let Some((revision, tombstone)) = parse_revision_key(key) {
+                fields.extend([plain("revision", revision.main), plain("sub", revision.sub)]);
+                fields.push(word("type", if tombstone { "DELETE" } else { "PUT" }));
+            }
+            fields.extend(decode("mvccpb.KeyValue", value));
+            fields
+        }
+        TreeId::Lease => decode("leasepb.Lease", value),
+        TreeId::Alarm => decode("etcdserverpb.AlarmMember", key),
+        TreeId::AuthUsers => decode("authpb.User", value),
+        TreeId::AuthRoles => decode("authpb.Role", value),
+        _ => {
+            let value = match (key, value.first_chunk()) {
+                (b"consistent_index" | b"term" | b"authRevision", Some(number))
+                | (b"scheduledCompactRev" | b"finishedCompactRev", Some(number)) => {
+                    plain("value", u64::from_be_bytes(*number))
+                }
+                (b"authEnabled", _) => plain("value", value == [1]),
+                _ => text("value", value),
+            };
+            vec![text("name", key), value]
+        }
+    }
+}

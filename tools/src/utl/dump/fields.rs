@@ -1,0 +1,142 @@
+//! Decodes protobuf messages into named fields without their secrets, and formats those as text or JSON.
+
+use std::fmt::Display;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Value};
+
+use crate::gojson::{Object, array, bytes, object};
+use crate::gotext::quote;
+
+/// Strings and bytes are secret if their field's name contains one of these words.
+const SECRET_WORDS: [&str; 2] = ["password", "token"];
+
+static MESSAGES: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(trilith_proto::DESCRIPTORS).expect("the build has checked them"));
+
+pub(super) type Fields = Vec<(String, Field)>;
+
+#[derive(Debug)]
+pub(super) enum Field {
+    /// A number or a boolean.
+    Plain(String),
+    /// A name that is not from a user, and needs no quotes in text.
+    Word(String),
+    Text(String),
+    Bytes(Bytes),
+    List(Vec<Field>),
+    Message(Fields),
+}
+
+pub(super) fn plain(name: &str, value: impl Display) -> (String, Field) {
+    (name.to_owned(), Field::Plain(value.to_string()))
+}
+
+pub(super) fn word(name: &str, value: impl Display) -> (String, Field) {
+    (name.to_owned(), Field::Word(value.to_string()))
+}
+
+pub(super) fn text(name: &str, value: &[u8]) -> (String, Field) {
+    (name.to_owned(), Field::Text(String::from_utf8_lossy(value).into_owned()))
+}
+
+/// Decodes the message with this full name. Fields with default values are omitted.
+pub(super) fn decode(name: &str, data: &[u8]) -> Fields {
+    match MESSAGES.get_message_by_name(name).map(|message| DynamicMessage::decode(message, data)) {
+        Some(Ok(message)) => fields_of(&message),
+        _ => vec![plain("undecoded_bytes", data.len())],
+    }
+}
+
+fn fields_of(message: &DynamicMessage) -> Fields {
+    message.fields().map(|(field, value)| (field.name().to_owned(), convert(&field, value))).collect()
+}
+
+fn convert(field: &FieldDescriptor, value: &Value) -> Field {
+    let is_secret = || SECRET_WORDS.iter().any(|word| field.name().to_ascii_lowercase().contains(word));
+    match value {
+        Value::String(_) | Value::Bytes(_) if is_secret() => Field::Word("REDACTED".to_owned()),
+        Value::String(text) => Field::Text(text.clone()),
+        Value::Bytes(bytes) => Field::Bytes(bytes.clone()),
+        Value::Message(message) => Field::Message(fields_of(message)),
+        Value::List(items) => Field::List(items.iter().map(|item| convert(field, item)).collect()),
+        Value::EnumNumber(number) => match field.kind().as_enum().and_then(|kind| kind.get_value(*number)) {
+            Some(known) => Field::Word(known.name().to_owned()),
+            None => Field::Plain(number.to_string()),
+        },
+        number => Field::Plain(number.to_string()),
+    }
+}
+
+impl Field {
+    /// Whether a field `key` at any depth begins with the prefix.
+    pub(super) fn has_key(&self, prefix: &[u8]) -> bool {
+        match self {
+            Field::List(items) => items.iter().any(|item| item.has_key(prefix)),
+            Field::Message(fields) => fields.iter().any(|(name, field)| match field {
+                Field::Bytes(key) => name == "key" && key.starts_with(prefix),
+                _ => field.has_key(prefix),
+            }),
+            _ => false,
+        }
+    }
+
+    /// Removes the fields `value` at any depth.
+    pub(super) fn remove_values(&mut self) {
+        match self {
+            Field::List(items) => items.iter_mut().for_each(Field::remove_values),
+            Field::Message(fields) => {
+                fields.retain(|(name, _)| name != "value");
+                fields.iter_mut().for_each(|(_, field)| field.remove_values());
+            }
+            _ => {}
+        }
+    }
+
+    /// The text without the brackets around a list or a message.
+    pub(super) fn simple(&self) -> String {
+        let nested = |field: &Field| match field {
+            Field::List(_) => format!("[{}]", field.simple()),
+            Field::Message(_) => format!("{{{}}}", field.simple()),
+            _ => field.simple(),
+        };
+        match self {
+            Field::Plain(text) | Field::Word(text) => text.clone(),
+            Field::Text(text) => quote(text.as_bytes()),
+            Field::Bytes(bytes) => quote(bytes),
+            Field::List(items) => items.iter().map(nested).collect::<Vec<_>>().join(" "),
+            Field::Message(fields) => fields
+                .iter()
+                .map(|(name, field)| format!("{name}={}", nested(field)))
+                .collect::<Vec<_>>()
+                .join(" "),
+        }
+    }
+
+    /// Writes a message, a number or bytes. Strings are written with their names, by `json_in`.
+    pub(super) fn json(&self, out: &mut String) {
+        match self {
+            Field::Bytes(value) => bytes(out, value),
+            Field::Message(fields) => {
+                object(out, |out| fields.iter().for_each(|(name, field)| field.json_in(out, name)))
+            }
+            _ => out.push_str(&self.simple()),
+        }
+    }
+
+    fn json_in(&self, out: &mut Object<'_>, name: &str) {
+        let as_text = |field: &Field| match field {
+            Field::Word(text) | Field::Text(text) => Some(text.clone()),
+            _ => None,
+        };
+        match self {
+            Field::Word(text) | Field::Text(text) => out.text(name, text),
+            Field::List(items) => match items.iter().map(as_text).collect::<Option<Vec<_>>>() {
+                Some(texts) => out.texts_set(name, &texts),
+                None => array(out.name(name), items, |out, item| item.json(out)),
+            },
+            _ => self.json(out.name(name)),
+        }
+    }
+}

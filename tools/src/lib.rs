@@ -15,6 +15,7 @@ mod global_flags;
 mod gojson;
 mod gotext;
 mod key_range;
+mod load;
 mod login;
 mod print;
 mod srv;

@@ -26,6 +26,7 @@ use stubs::auth_client::AuthClient;
 use stubs::cluster_client::ClusterClient;
 use stubs::kv_client::KvClient;
 use stubs::lease_client::LeaseClient;
+use stubs::lock_client::LockClient;
 use stubs::maintenance_client::MaintenanceClient;
 use stubs::watch_client::WatchClient;
 pub(crate) use watcher::{Watcher, cancel_text};
@@ -182,6 +183,7 @@ impl Client {
     service!(auth, AuthClient);
     service!(kv, KvClient);
     service!(lease, LeaseClient);
+    service!(lock, LockClient);
     service!(watch, WatchClient);
     service!(cluster, ClusterClient);
     service!(maintenance, MaintenanceClient);

@@ -2,3 +2,4 @@
 #![allow(missing_docs, unreachable_pub, clippy::all)]
 
 tonic::include_proto!("etcdserverpb");
+tonic::include_proto!("v3lockpb");

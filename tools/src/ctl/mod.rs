@@ -4,6 +4,7 @@
 
 mod alarm;
 mod auth;
+mod check;
 mod concurrency;
 mod defrag;
 mod downgrade;
@@ -98,12 +99,6 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
         Verb::Options => return print_out(help::options().as_bytes()),
         Verb::Help => return help_topic(&rest.args),
         Verb::Completion => return completion(&rest).map_err(|failure| with_usage(failure, &path)),
-        Verb::Unsupported => {
-            return Err(Failure::bad_feature(format_args!(
-                "{} is not supported yet",
-                command.path.join(" ")
-            )));
-        }
         _ => {}
     }
     read_environment(&mut flags, command)?;
@@ -127,6 +122,8 @@ async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
         Verb::Get => kv::get(session).await,
         Verb::Put => kv::put(&session).await,
         Verb::Del => kv::delete(&session).await,
+        Verb::CheckDatascale => check::datascale(&session.flags, &session.config).await,
+        Verb::CheckPerf => check::perf(&session.flags, &session.config).await,
         Verb::Compaction => kv::compaction(&session).await,
         Verb::Txn => txn::txn(&session).await,
         Verb::Watch => watch::watch(&session).await,
@@ -170,7 +167,7 @@ async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
         Verb::RoleGrantPermission => auth::role_grant_permission(&session).await,
         Verb::RoleList => auth::role_list(&session).await,
         Verb::RoleRevokePermission => auth::role_revoke_permission(&session).await,
-        Verb::Completion | Verb::Version | Verb::Options | Verb::Help | Verb::Unsupported => Ok(()),
+        Verb::Completion | Verb::Version | Verb::Options | Verb::Help => Ok(()),
     }
 }
 

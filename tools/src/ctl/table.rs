@@ -11,6 +11,8 @@ pub(super) enum Verb {
     Del,
     Txn,
     Watch,
+    CheckDatascale,
+    CheckPerf,
     Compaction,
     Elect,
     Lock,
@@ -56,8 +58,6 @@ pub(super) enum Verb {
     Version,
     Options,
     Help,
-    /// A command of etcd's tool that is not supported yet.
-    Unsupported,
 }
 
 /// A command.
@@ -197,10 +197,6 @@ const fn command(
     Command { path, usage, help, flags, verb }
 }
 
-const fn unsupported(path: &'static [&'static str], usage: &'static str) -> Command {
-    Command { path, usage, help: "(not supported yet)", flags: NO_FLAGS, verb: Verb::Unsupported }
-}
-
 /// All commands, in the order of the help texts. The commands of a group are adjacent.
 pub(super) static COMMANDS: &[Command] = &[
     command(&["alarm", "disarm"], "alarm disarm", "Disarms all alarms", NO_FLAGS, Verb::AlarmDisarm),
@@ -208,8 +204,20 @@ pub(super) static COMMANDS: &[Command] = &[
     command(&["auth", "disable"], "auth disable", "Disables authentication", NO_FLAGS, Verb::AuthDisable),
     command(&["auth", "enable"], "auth enable", "Enables authentication", NO_FLAGS, Verb::AuthEnable),
     command(&["auth", "status"], "auth status", "Returns authentication status", NO_FLAGS, Verb::AuthStatus),
-    unsupported(&["check", "datascale"], "check datascale [options]"),
-    unsupported(&["check", "perf"], "check perf [options]"),
+    command(
+        &["check", "datascale"],
+        "check datascale [options]",
+        "Measures the memory that the first endpoint needs for a workload",
+        super::check::DATASCALE_FLAGS,
+        Verb::CheckDatascale,
+    ),
+    command(
+        &["check", "perf"],
+        "check perf [options]",
+        "Checks the write performance of the cluster",
+        super::check::PERF_FLAGS,
+        Verb::CheckPerf,
+    ),
     command(
         &["compaction"],
         "compaction [options] <revision>",

@@ -59,7 +59,9 @@ def convert(text):
 def describe(program, words, parent_help=None):
     # `etcdctl options` prints the global flags.
     arguments = words if words == ["options"] else [*words, "--help"]
-    text = subprocess.check_output([program, *arguments], stderr=subprocess.STDOUT, env={}, encoding="utf-8")
+    # An unsupported command fails with an explanation, which serves as its help.
+    result = subprocess.run([program, *arguments], capture_output=True, check=not words, env={}, encoding="utf-8")
+    text = result.stdout + result.stderr
     if text == parent_help:
         return
     roff, commands = convert(text)

@@ -1,8 +1,8 @@
 //! Reads the pairs of listed keys from the history.
 //!
 //! Keys that were written together have neighbouring revisions, so a list looks into its last leaf before it descends
-//! again. The pairs of other keys are scattered. So when a scan has to wait for one, it requests those of the following
-//! keys, too.
+//! again. The pairs of other keys are scattered. So when a scan has to wait for one, it requests those of the
+//! following keys, too.
 
 use super::codec::{RevisionKey, inconsistent};
 use super::{KeyMeta, KeyRange};

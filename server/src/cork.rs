@@ -3,11 +3,10 @@
 //! h2 flushes after every DATA frame of 256 bytes or more. So each such reply would cost a packet, and its trailers
 //! another. Here a flush only takes effect when the task has nothing more to do. There is no timer.
 
-use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
-use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
@@ -27,13 +26,18 @@ pub(crate) async fn with_corked<S: AsyncWrite + Unpin, F: Future>(
     socket: S,
     task: impl FnOnce(Corked<S>) -> F,
 ) -> io::Result<F::Output> {
-    let output = Rc::new(RefCell::new(Output { socket, pending: BytesMut::new() }));
-    let mut task = pin!(task(Corked(Rc::clone(&output))));
-    poll_fn(|context| match (task.as_mut().poll(context), output.borrow_mut().poll_flush(context)) {
+    let output = Arc::new(Mutex::new(Output { socket, pending: BytesMut::new() }));
+    let mut task = pin!(task(Corked(Arc::clone(&output))));
+    poll_fn(|context| match (task.as_mut().poll(context), lock(&output).poll_flush(context)) {
         (Poll::Pending, Poll::Ready(Err(error))) => Poll::Ready(Err(error)),
         (polled, _) => polled.map(Ok),
     })
     .await
+}
+
+/// Only one task takes the lock. It exists so that the task is `Send`.
+fn lock<S>(output: &Mutex<Output<S>>) -> MutexGuard<'_, Output<S>> {
+    output.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 struct Output<S> {
@@ -60,7 +64,7 @@ impl<S: AsyncWrite + Unpin> Output<S> {
 }
 
 /// The socket of [`with_corked`]. It must stay within that task.
-pub(crate) struct Corked<S>(Rc<RefCell<Output<S>>>);
+pub(crate) struct Corked<S>(Arc<Mutex<Output<S>>>);
 
 impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
     fn poll_read(
@@ -68,7 +72,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0.borrow_mut().socket).poll_read(context, buffer)
+        Pin::new(&mut lock(&self.0).socket).poll_read(context, buffer)
     }
 }
 
@@ -82,7 +86,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let output = &mut *self.0.borrow_mut();
+        let output = &mut *lock(&self.0);
         let len: usize = parts.iter().map(|part| part.len()).sum();
         if output.pending.len() + len > PENDING_BYTES_MAX {
             ready!(output.poll_drain(context))?;
@@ -104,7 +108,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let output = &mut *self.0.borrow_mut();
+        let output = &mut *lock(&self.0);
         ready!(output.poll_flush(context))?;
         Pin::new(&mut output.socket).poll_shutdown(context)
     }
@@ -142,7 +146,7 @@ mod tests {
         let task = with_corked(near, async |mut socket: Corked<_>| {
             for part in &parts {
                 socket.write_all(part).await.unwrap();
-                assert!(socket.0.borrow().pending.len() <= PENDING_BYTES_MAX);
+                assert!(lock(&socket.0).pending.len() <= PENDING_BYTES_MAX);
             }
             socket.shutdown().await.unwrap();
         });

@@ -70,7 +70,8 @@ impl Frames {
         self.partial.extend_from_slice(&self.chunk.split_to(missing));
     }
 
-    fn check_header(&self, header: &[u8]) -> Result<usize, Status> {
+    /// Validates a frame header, and returns the length of its message.
+    pub(crate) fn check_header(&self, header: &[u8]) -> Result<usize, Status> {
         let len = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
         match header[0] {
             0 => {}

@@ -112,7 +112,7 @@ impl Requests {
     }
 
     /// Reads the request of a call without client streaming.
-    async fn single(&mut self) -> Result<Bytes, Status> {
+    pub(crate) async fn single(&mut self) -> Result<Bytes, Status> {
         let missing = || Status::new(Code::Internal, "no request message before the end of the stream");
         self.next_bytes().await?.ok_or_else(missing)
     }
@@ -143,11 +143,13 @@ struct Outgoing {
     stream: Option<SendStream<Bytes>>,
     /// The unsent part of the current message.
     rest: Bytes,
+    /// Another server's trailers, which replace the status.
+    trailers: Option<HeaderMap>,
 }
 
 impl Outgoing {
     fn new(respond: SendResponse<Bytes>) -> Outgoing {
-        Outgoing { respond, stream: None, rest: Bytes::new() }
+        Outgoing { respond, stream: None, rest: Bytes::new(), trailers: None }
     }
 
     fn stream(&mut self) -> Result<&mut SendStream<Bytes>, ClientGone> {
@@ -177,6 +179,13 @@ impl Outgoing {
 
     /// Sends the status. Errors are ignored: they mean that the client is gone.
     fn finish(&mut self, outcome: Result<(), Status>) {
+        if let Some(trailers) = self.trailers.take() {
+            let _ = match &mut self.stream {
+                Some(stream) => stream.send_trailers(trailers),
+                None => self.respond.send_response(wire::relayed(trailers), true).map(|_| ()),
+            };
+            return;
+        }
         let _ = match (self.stream.as_mut(), outcome) {
             (None, Err(status)) => {
                 self.respond.send_response(wire::trailers_only(StatusCode::OK, &status), true).map(|_| ())
@@ -222,6 +231,29 @@ impl Replies {
     pub async fn send(&mut self, reply: Reply) -> Result<(), ClientGone> {
         self.1.sent(reply.0.len() - HEADER_BYTES);
         send(&self.0, reply.0).await
+    }
+
+    /// Like [`Replies::open`], with another server's headers.
+    pub(crate) fn open_with(&mut self, headers: HeaderMap) -> Result<(), ClientGone> {
+        let outgoing = &mut *self.0.borrow_mut();
+        let stream = outgoing.respond.send_response(wire::relayed(headers), false);
+        outgoing.stream = Some(stream.map_err(|_| ClientGone)?);
+        Ok(())
+    }
+
+    /// Records a message that is sent with [`Replies::send_part`] in the metrics.
+    pub(crate) fn count(&self, message_bytes: usize) {
+        self.1.sent(message_bytes);
+    }
+
+    /// Like [`Replies::send`], for a part of a frame.
+    pub(crate) async fn send_part(&mut self, part: Bytes) -> Result<(), ClientGone> {
+        send(&self.0, part).await
+    }
+
+    /// Sends another server's trailers when the handler returns, instead of the handler's status.
+    pub(crate) fn end_with(&mut self, trailers: HeaderMap) {
+        self.0.borrow_mut().trailers = Some(trailers);
     }
 }
 
@@ -372,7 +404,7 @@ impl Call {
     }
 
     /// Starts metrics and tracing for the call.
-    pub(super) fn count(&mut self, calls: &Arc<CallMetrics>, path: &str) {
+    pub(crate) fn count(&mut self, calls: &Arc<CallMetrics>, path: &str) {
         self.requests.counting = CallRecorder::begin(calls, path);
         if tracing::is_on() {
             self.requests.counting.trace(&self.headers, self.requests.connection.local_addr);
@@ -387,6 +419,17 @@ impl Call {
     /// The client's metadata.
     pub fn headers(&self) -> &HeaderMap {
         &self.headers
+    }
+
+    /// Takes the client's metadata out of the call.
+    pub(crate) fn take_headers(&mut self) -> HeaderMap {
+        std::mem::take(&mut self.headers)
+    }
+
+    /// Logs the call.
+    pub(crate) fn log(&mut self) {
+        let (method, remote) = (self.requests.counting.method(), self.requests.connection.remote);
+        log::info!(method:? = method, remote:? = remote; "received a gRPC call");
     }
 
     /// Returns the client's credentials: its token, and its certificate's common name with `--client-cert-auth`. The
@@ -485,7 +528,8 @@ impl Call {
         });
     }
 
-    /// Starts a task for a bidirectional stream. At shutdown it ends with etcd's "server stopped" error.
+    /// Starts a task for a bidirectional stream. At shutdown it ends with etcd's "server stopped" error, unless
+    /// the method is unary.
     pub fn streaming(
         self,
         handler: impl AsyncFnOnce(&mut Requests, &mut Replies) -> Result<(), Status> + 'static,
@@ -495,11 +539,15 @@ impl Call {
             let outgoing = Rc::new(RefCell::new(Outgoing::new(respond)));
             let mut replies = Replies(outgoing.clone(), requests.counting.sending());
             let outcome = {
+                let is_unary = requests.counting.is_unary();
                 let mut stopped = pin!(requests.connection.stop.wait_owned());
                 let mut answer = pin!(handler(&mut requests, &mut replies));
                 let answer_or_stop = pin!(poll_fn(|cx| {
                     if let Poll::Ready(outcome) = answer.as_mut().poll(cx) {
                         return Poll::Ready(outcome);
+                    }
+                    if is_unary {
+                        return Poll::Pending;
                     }
                     stopped.as_mut().poll(cx).map(|()| Err(status::STOPPED))
                 }));

@@ -90,6 +90,13 @@ pub(super) fn head() -> Response<()> {
     response
 }
 
+/// A response with another server's headers.
+pub(super) fn relayed(headers: HeaderMap) -> Response<()> {
+    let mut response = Response::new(());
+    *response.headers_mut() = headers;
+    response
+}
+
 /// A Trailers-Only response: headers and status in one frame.
 pub(super) fn trailers_only(http: StatusCode, status: &Status) -> Response<()> {
     let mut response = head();

@@ -1,0 +1,172 @@
+//! One HTTP/2 connection and its task. It closes when all its handles and calls are dropped.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use h2::client::{Builder, SendRequest};
+use h2::{Ping, PingPong};
+use http::header::{CONTENT_TYPE, TE};
+use http::uri::{Authority, Scheme};
+use http::{HeaderMap, HeaderValue, Method, Request, Uri};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::oneshot;
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+use trilith_member::status::{Code, Status};
+use trilith_member::url::Url;
+
+use super::call::{Calls, Receiver, Sender};
+use crate::cork::with_corked;
+
+/// Limits the unread replies of one call.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// The largest window, since the streams' own windows bound memory.
+const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
+/// This many calls can neither fill the connection's window nor, if all are canceled, reach a member's reset limit.
+const CALLS_MAX: usize = 1000;
+/// Limits consecutive calls that are canceled before their answer. A busy server reads them in one burst, and takes
+/// a larger one for a rapid reset attack.
+const ABANDONED_CALLS_MAX: usize = 1000;
+/// Servers close the connections of clients that ping more often.
+const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
+
+/// The limits of a connection.
+#[derive(Debug, Clone)]
+pub(crate) struct Settings {
+    pub(crate) keepalive: Option<Keepalive>,
+    /// Largest request message, in bytes.
+    pub(crate) send_limit: usize,
+    /// Largest reply message, in bytes.
+    pub(crate) receive_limit: usize,
+    /// The status of calls that the connection's failure interrupts.
+    pub(crate) lost: Status,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        let lost = Status::new(Code::Unavailable, "the connection to the server was lost");
+        Settings { keepalive: None, send_limit: i32::MAX as usize, receive_limit: i32::MAX as usize, lost }
+    }
+}
+
+/// When to ping the server, and how long it has to answer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Keepalive {
+    pub(crate) interval: Duration,
+    pub(crate) timeout: Duration,
+    pub(crate) without_calls: bool,
+}
+
+/// A handle to a connection.
+#[derive(Debug, Clone)]
+pub(crate) struct Connection {
+    requests: SendRequest<Bytes>,
+    scheme: Scheme,
+    authority: Authority,
+    send_limit: usize,
+    calls: Arc<Calls>,
+    task: AbortHandle,
+}
+
+impl Connection {
+    /// Starts HTTP/2 on a socket that is connected to `url`, or on a pipe. Does not wait for the server.
+    pub(crate) async fn start(
+        socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        url: Option<&Url>,
+        settings: Settings,
+    ) -> Result<Connection, Status> {
+        let Settings { keepalive, send_limit, receive_limit, lost } = settings;
+        let calls = Arc::new(Calls::new(receive_limit, lost));
+        let (started, requests) = oneshot::channel();
+        let counted = Arc::clone(&calls);
+        // The calls report the task's errors.
+        let task =
+            tokio::spawn(with_corked(socket, move |socket| drive(socket, started, keepalive, counted)));
+        let authority = url.filter(|url| url.host_port().is_some()).and_then(|url| url.address.parse().ok());
+        Ok(Connection {
+            requests: requests.await.map_err(|_| calls.lost.clone())?,
+            scheme: if url.is_some_and(Url::is_tls) { Scheme::HTTPS } else { Scheme::HTTP },
+            authority: authority.unwrap_or(Authority::from_static("localhost")),
+            send_limit,
+            calls,
+            task: task.abort_handle(),
+        })
+    }
+
+    /// Starts a call. Beyond the server's stream limit it waits in a queue. After an error nothing has been sent.
+    pub(crate) fn open(&self, path: &str, mut metadata: HeaderMap) -> Result<(Sender, Receiver), Status> {
+        let uri = Uri::builder().scheme(self.scheme.clone()).authority(self.authority.clone());
+        for (name, value) in [(CONTENT_TYPE, "application/grpc"), (TE, "trailers")] {
+            metadata.try_insert(name, HeaderValue::from_static(value)).map_err(Status::internal)?;
+        }
+        let mut head = Request::new(());
+        *head.method_mut() = Method::POST;
+        *head.uri_mut() = uri.path_and_query(path).build().map_err(Status::internal)?;
+        *head.headers_mut() = metadata;
+        match self.requests.clone().send_request(head, false) {
+            Ok((response, stream)) => {
+                Ok((Sender::new(stream, self.send_limit), Receiver::new(response, Arc::clone(&self.calls))))
+            }
+            Err(error) if self.is_usable() => Err(Status::internal(error)),
+            Err(error) => Err(self.calls.interrupted(&error)),
+        }
+    }
+
+    /// Whether the connection takes new calls. One that does not may still complete its open calls.
+    pub(crate) fn is_usable(&self) -> bool {
+        // A new handle is ready unless the connection has failed, got a GOAWAY or run out of stream ids.
+        let ready = self.requests.clone().poll_ready(&mut Context::from_waker(Waker::noop()));
+        matches!(ready, Poll::Ready(Ok(()))) && self.calls.abandoned.load(Relaxed) < ABANDONED_CALLS_MAX
+    }
+
+    /// Whether another call would start at once, without endangering the open ones.
+    pub(crate) fn has_room(&self) -> bool {
+        self.open_calls() < self.requests.current_max_send_streams().min(CALLS_MAX) && self.is_usable()
+    }
+
+    pub(crate) fn open_calls(&self) -> usize {
+        self.calls.open.load(Relaxed)
+    }
+
+    /// Closes the connection. Its calls fail.
+    pub(crate) fn abort(&self) {
+        self.task.abort();
+    }
+}
+
+async fn drive(
+    socket: impl AsyncRead + AsyncWrite + Unpin,
+    started: oneshot::Sender<SendRequest<Bytes>>,
+    keepalive: Option<Keepalive>,
+    calls: Arc<Calls>,
+) -> Result<(), h2::Error> {
+    let (requests, mut connection) = Builder::new()
+        .enable_push(false)
+        .initial_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        // Neither late replies to canceled calls nor many small unread replies may close the connection.
+        .max_local_error_reset_streams(None)
+        .data_frame_budget(usize::MAX / 2)
+        .handshake(socket)
+        .await?;
+    drop(started.send(requests));
+    let Some((keepalive, pings)) = keepalive.zip(connection.ping_pong()) else { return connection.await };
+    tokio::select! {
+        biased;
+        ended = connection => ended,
+        () = ping_until_timeout(keepalive, pings, &calls) => Ok(()),
+    }
+}
+
+async fn ping_until_timeout(keepalive: Keepalive, mut pings: PingPong, calls: &Calls) {
+    loop {
+        sleep(keepalive.interval.max(PING_INTERVAL_MIN)).await;
+        let wanted = keepalive.without_calls || calls.open.load(Relaxed) > 0;
+        if wanted && timeout(keepalive.timeout, pings.ping(Ping::opaque())).await.is_err() {
+            return log::warn!("keepalive ping failed to receive ACK within timeout; closing the connection");
+        }
+    }
+}

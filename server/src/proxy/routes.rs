@@ -1,0 +1,52 @@
+//! Routes the proxy's calls. Those without a handler of their own pass through to the cluster.
+
+use std::sync::Arc;
+
+use super::forward::forward;
+use super::seen::Seen;
+use super::upstream::Upstream;
+use crate::metrics::CallMetrics;
+use crate::rpc::{Call, PlainHttp, Routes};
+
+/// All services of the proxy's port. Clones share them.
+#[derive(Debug, Clone)]
+pub struct Proxy {
+    upstream: Upstream,
+    seen: Seen,
+    calls: Arc<CallMetrics>,
+    pages: Option<Arc<dyn PlainHttp>>,
+    logs_calls: bool,
+}
+
+impl Proxy {
+    /// Creates the services.
+    pub fn new(upstream: Upstream, calls: Arc<CallMetrics>) -> Proxy {
+        Proxy { upstream, seen: Seen::default(), calls, pages: None, logs_calls: false }
+    }
+
+    /// Also serves plain HTTP on the same port.
+    #[must_use]
+    pub fn with_pages(self, pages: Arc<dyn PlainHttp>) -> Proxy {
+        Proxy { pages: Some(pages), ..self }
+    }
+
+    /// Logs every call, without its metadata and the contents of its messages, which may be secret.
+    #[must_use]
+    pub fn with_call_logging(self) -> Proxy {
+        Proxy { logs_calls: true, ..self }
+    }
+}
+
+impl Routes for Proxy {
+    fn route(&self, path: &str, mut call: Call) {
+        call.count(&self.calls, path);
+        if self.logs_calls {
+            call.log();
+        }
+        forward(&self.upstream, &self.seen, path, call);
+    }
+
+    fn pages(&self) -> Option<&dyn PlainHttp> {
+        self.pages.as_deref()
+    }
+}

@@ -1,0 +1,322 @@
+//! The proxy's connections to the cluster.
+//!
+//! All calls go to one endpoint, over as many connections as its stream limit requires. One task dials and probes, so
+//! failover does not depend on any caller's deadline. The task leaves an endpoint that is unreachable, silent, without
+//! a leader or a learner as soon as another is better. No request is ever sent twice.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use prost::Message;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use trilith_member::status::{self, Code, Status};
+use trilith_member::url::Url;
+
+use crate::grpc_client::{Connection, Keepalive, Receiver, Sender, Settings, unavailable};
+use crate::tls::{Connector, Handshakes};
+
+/// Time between probes of the current endpoint, if there are others.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit for connecting to an endpoint and getting its answer to a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A connection fails when it cannot be written for this long.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// Calls wait while this many connections are full.
+const CONNECTIONS_MAX: usize = 256;
+
+/// How to connect to the cluster.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// URLs, or `host:port`, which uses TLS if `tls` has a certificate or a CA or skips verification.
+    pub endpoints: Vec<String>,
+    /// The proxy's certificate, and the CAs of the cluster.
+    pub tls: trilith_tls::Settings,
+    /// Time between keepalive pings; zero disables them.
+    pub keepalive_time: Duration,
+    /// Time limit for the answer to a ping; zero means 20 seconds.
+    pub keepalive_timeout: Duration,
+    /// Whether to ping while no call is open.
+    pub permit_without_stream: bool,
+    /// Largest request message; zero means 2 MiB, as in etcd's client.
+    pub max_send_bytes: usize,
+    /// Largest reply message; zero means gRPC's maximum.
+    pub max_recv_bytes: usize,
+}
+
+impl Options {
+    fn settings(&self) -> Settings {
+        let timeout = Some(self.keepalive_timeout).filter(|timeout| !timeout.is_zero());
+        let limit = |bytes: usize, default| if bytes == 0 { default } else { bytes.min(i32::MAX as usize) };
+        Settings {
+            keepalive: (!self.keepalive_time.is_zero()).then_some(Keepalive {
+                interval: self.keepalive_time,
+                timeout: timeout.unwrap_or(Duration::from_secs(20)),
+                without_calls: self.permit_without_stream,
+            }),
+            send_limit: limit(self.max_send_bytes, 2 << 20),
+            receive_limit: limit(self.max_recv_bytes, i32::MAX as usize),
+            lost: Status::new(Code::Unavailable, "grpc-proxy: the connection to the cluster was lost"),
+        }
+    }
+}
+
+/// Returns the headers that identify a caller. A member ignores the proxy's certificate if a call has any of them.
+pub fn credentials(headers: &HeaderMap) -> HeaderMap {
+    let names = ["token", "authorization", "grpcgateway-accept"].into_iter();
+    names.filter_map(|name| Some((HeaderName::from_static(name), headers.get(name)?.clone()))).collect()
+}
+
+/// Makes calls to the cluster. Clones share the connections.
+#[derive(Debug, Clone)]
+pub struct Upstream {
+    shared: Arc<Shared>,
+    /// Ends the task with the last clone.
+    _task: Arc<JoinSet<()>>,
+}
+
+impl Upstream {
+    /// Begins to connect. The connections run on the current runtime, which should be the one that serves gRPC.
+    ///
+    /// # Errors
+    /// An endpoint or a TLS file is invalid.
+    pub fn new(options: Options) -> Result<Upstream, String> {
+        let settings = options.settings();
+        let Options { endpoints, tls, .. } = options;
+        let files = [&tls.cert_file, &tls.client_cert_file, &tls.trusted_ca_file];
+        let secure = tls.insecure_skip_verify || files.iter().any(|file| !file.as_os_str().is_empty());
+        let tls = trilith_tls::Settings { alpn: vec![b"h2".to_vec()], ..tls };
+        let connector = Connector::new(tls, Handshakes::default());
+        if secure {
+            connector.check().map_err(|error| error.to_string())?;
+        }
+        endpoints.iter().try_for_each(|endpoint| parse_endpoint(endpoint, secure).map(drop))?;
+        let current = endpoints.first().ok_or("no endpoints are given; set --endpoints")?.clone();
+        let pool = Mutex::new(Pool { endpoints, current, connections: Vec::new() });
+        let (wanted, ready) = (Notify::new(), Notify::new());
+        let shared = Arc::new(Shared { connector, secure, settings, pool, wanted, ready });
+        let mut task = JoinSet::new();
+        task.spawn(Arc::clone(&shared).maintain());
+        Ok(Upstream { shared, _task: Arc::new(task) })
+    }
+
+    /// Starts a call. Waits without a time limit for an endpoint that answers. Cancel safe.
+    pub async fn open(&self, path: &str, metadata: &HeaderMap) -> Result<(Sender, Receiver), Status> {
+        loop {
+            let ready = self.shared.ready.notified();
+            let opened = self.shared.pool().with_room().map(|free| free.open(path, metadata.clone()));
+            match opened {
+                None | Some(Err(Status { code: Code::Unavailable, .. })) => self.shared.wanted.notify_one(),
+                Some(opened) => return opened,
+            }
+            ready.await;
+        }
+    }
+
+    /// Makes a unary call. After `Unavailable` the request may or may not have been applied.
+    pub async fn unary<A: Message + Default>(
+        &self,
+        path: &str,
+        metadata: &HeaderMap,
+        request: &impl Message,
+    ) -> Result<A, Status> {
+        let (sender, receiver) = self.open(path, metadata).await?;
+        sender.send_only(request.encode_to_vec().into())?;
+        receiver.single().await
+    }
+
+    /// Sends new calls to the next endpoint that works. Open calls continue.
+    pub fn switch_endpoint(&self) {
+        let mut pool = self.shared.pool();
+        if let Some(next) = pool.others().into_iter().next() {
+            pool.switch_to(next);
+        }
+    }
+
+    /// Replaces the endpoints. Invalid ones are ignored, and so is an empty list.
+    pub fn set_endpoints(&self, mut endpoints: Vec<String>) {
+        endpoints.retain(|endpoint| self.url(endpoint).is_ok());
+        let Some(first) = endpoints.first() else { return };
+        let mut pool = self.shared.pool();
+        if !endpoints.contains(&pool.current) {
+            pool.switch_to(first.clone());
+        }
+        pool.endpoints = endpoints;
+    }
+
+    /// The endpoints, as they were given.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.shared.pool().endpoints.clone()
+    }
+
+    /// The URL of an endpoint.
+    pub fn url(&self, endpoint: &str) -> Result<Url, String> {
+        parse_endpoint(endpoint, self.shared.secure)
+    }
+}
+
+fn parse_endpoint(endpoint: &str, secure: bool) -> Result<Url, String> {
+    let endpoint = endpoint.trim();
+    let mut url = match endpoint.split_once(':') {
+        _ if endpoint.contains("://") => Url::parse(endpoint.trim_end_matches('/')),
+        Some((scheme @ ("unix" | "unixs"), path)) => Url::parse(&format!("{scheme}://{path}")),
+        _ => Url::parse(&format!("{}://{endpoint}", if secure { "https" } else { "http" })),
+    }?;
+    // As in etcd's client, only `http` turns configured TLS off.
+    if secure && url.scheme == "unix" {
+        url.scheme.push('s');
+    }
+    Ok(url)
+}
+
+#[derive(Debug)]
+struct Pool {
+    endpoints: Vec<String>,
+    current: String,
+    /// The connections to `current`.
+    connections: Vec<Connection>,
+}
+
+impl Pool {
+    fn with_room(&self) -> Option<&Connection> {
+        self.connections.iter().find(|connection| connection.has_room())
+    }
+
+    /// The other endpoints, beginning after the current one.
+    fn others(&self) -> Vec<String> {
+        self.endpoints.rsplit(|endpoint| *endpoint == self.current).flatten().cloned().collect()
+    }
+
+    fn switch_to(&mut self, endpoint: String) {
+        log::info!(from:% = self.current, to:% = endpoint; "switching to another endpoint");
+        self.current = endpoint;
+        self.connections.clear();
+    }
+
+    /// Closes all idle connections but one.
+    fn prune(&mut self) {
+        let mut needs_spare = true;
+        self.connections
+            .retain(|each| each.open_calls() > 0 || (each.is_usable() && std::mem::take(&mut needs_spare)));
+    }
+}
+
+/// An endpoint's answer to a probe.
+struct Answer {
+    /// The connection, if the probe opened it.
+    dialed: Option<Connection>,
+    /// Whether the endpoint is a voter with a leader. Other members still serve some calls.
+    healthy: bool,
+}
+
+#[derive(Debug)]
+struct Shared {
+    connector: Connector,
+    secure: bool,
+    settings: Settings,
+    pool: Mutex<Pool>,
+    /// A call waits for a connection.
+    wanted: Notify,
+    /// The waiting calls should try again.
+    ready: Notify,
+}
+
+impl Shared {
+    fn pool(&self) -> MutexGuard<'_, Pool> {
+        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn maintain(self: Arc<Self>) {
+        let mut backoff = BACKOFF_MIN;
+        loop {
+            if let Err(status) = self.choose_endpoint().await {
+                if backoff == BACKOFF_MIN {
+                    log::warn!(error:% = status.message; "no endpoint is available; calls wait until one is");
+                }
+                sleep(backoff).await;
+                backoff = (backoff * 2).min(BACKOFF_MAX);
+                continue;
+            }
+            backoff = BACKOFF_MIN;
+            self.ready.notify_waiters();
+            let _ = timeout(PROBE_INTERVAL, self.wanted.notified()).await;
+        }
+    }
+
+    /// Provides a connection with room to the best endpoint.
+    async fn choose_endpoint(&self) -> Result<(), Status> {
+        let (current, others, free, count) = {
+            let mut pool = self.pool();
+            pool.prune();
+            (pool.current.clone(), pool.others(), pool.with_room().cloned(), pool.connections.len())
+        };
+        if free.is_some() && others.is_empty() {
+            return Ok(());
+        }
+        let mut best = (&current, self.probe(&current, free).await);
+        let silent = best.1.as_ref().is_err_and(|status| status.code == Code::DeadlineExceeded);
+        let rank = |answer: &Result<Answer, Status>| answer.as_ref().ok().map(|answer| answer.healthy);
+        for other in &others {
+            if rank(&best.1) == Some(true) {
+                break;
+            }
+            let answer = self.probe(other, None).await;
+            if rank(&answer) > rank(&best.1) {
+                best = (other, answer);
+            }
+        }
+        let (endpoint, answer) = (best.0, best.1?);
+        let mut pool = self.pool();
+        if pool.current != current || !pool.endpoints.contains(endpoint) {
+            return Ok(());
+        }
+        if *endpoint != current {
+            if silent {
+                pool.connections.iter().for_each(Connection::abort);
+            }
+            pool.switch_to(endpoint.clone());
+        } else if answer.dialed.is_some() && count >= CONNECTIONS_MAX {
+            return Err(unavailable("all connections are full; raise the members' --max-concurrent-streams"));
+        }
+        pool.connections.extend(answer.dialed);
+        Ok(())
+    }
+
+    /// Makes a call that needs no credentials, and that learners and members without a leader refuse.
+    async fn probe(&self, endpoint: &str, existing: Option<Connection>) -> Result<Answer, Status> {
+        let probe = async {
+            let is_new = existing.is_none();
+            let connection = match existing {
+                Some(connection) => connection,
+                None => self.dial(endpoint).await?,
+            };
+            let mut metadata = HeaderMap::new();
+            metadata.insert("hasleader", HeaderValue::from_static("true"));
+            let (sender, receiver) = connection.open("/grpc.health.v1.Health/Check", metadata)?;
+            sender.send_only(Bytes::new())?;
+            let refusals = [status::NO_LEADER, status::NOT_SUPPORTED_FOR_LEARNER];
+            let healthy = match receiver.single::<()>().await {
+                // The code of the learner's refusal differs between versions of etcd.
+                Err(status) if refusals.iter().any(|refusal| refusal.message == status.message) => false,
+                Err(status) if status.code == Code::Unavailable => return Err(status),
+                _ => true,
+            };
+            Ok(Answer { dialed: is_new.then_some(connection), healthy })
+        };
+        let answer = timeout(PROBE_TIMEOUT, probe).await.unwrap_or(Err(status::DEADLINE_EXCEEDED));
+        answer
+            .map_err(|status| Status { message: format!("{endpoint}: {}", status.message).into(), ..status })
+    }
+
+    async fn dial(&self, endpoint: &str) -> Result<Connection, Status> {
+        let url = parse_endpoint(endpoint, self.secure).map_err(unavailable)?;
+        // The probe's own time limit ends a slow attempt.
+        let socket = self.connector.dial(&url, WRITE_TIMEOUT, WRITE_TIMEOUT).await.map_err(unavailable)?;
+        Connection::start(socket, Some(&url), self.settings.clone()).await
+    }
+}

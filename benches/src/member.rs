@@ -44,7 +44,7 @@ pub struct Launch {
     pub command_prefix: Vec<String>,
 }
 
-/// A running server. It is killed when the value is dropped.
+/// A running server or gRPC proxy. It is killed when the value is dropped.
 #[derive(Debug)]
 pub struct Member {
     process: Process,
@@ -112,6 +112,20 @@ impl Launch {
         let mut member = self.spawn()?;
         member.ready().await?;
         Ok(member)
+    }
+
+    /// Starts the gRPC proxy of `binary` in front of the running server, and waits until it answers a read.
+    pub async fn start_proxy(&self, binary: &Path) -> Result<Member> {
+        let (client, log, started) = (free_address(), self.dir.join("proxy.log"), Instant::now());
+        let mut command = Command::new(binary);
+        // Without an advertised URL, the proxy passes the cluster's member list on.
+        command.env_clear().args(["grpc-proxy", "start", "--advertise-client-url="]);
+        command.arg(format!("--endpoints={}", self.client)).arg(format!("--listen-addr={client}"));
+        let process = Process::spawn_with_log(command, &log)
+            .map_err(|e| format!("cannot start the proxy of {}: {e}", binary.display()))?;
+        let mut proxy = Member { process, client, log, started };
+        proxy.ready().await?;
+        Ok(proxy)
     }
 }
 

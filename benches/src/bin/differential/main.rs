@@ -62,6 +62,9 @@ struct Args {
     /// Additional flag for Trilith; can be repeated.
     #[arg(long, allow_hyphen_values = true)]
     ours_flag: Vec<String>,
+    /// Call Trilith through its gRPC proxy.
+    #[arg(long)]
+    proxy: bool,
     /// How many times Trilith is killed and started again during the run.
     #[arg(long, default_value_t = 5)]
     restarts: usize,
@@ -97,6 +100,7 @@ async fn differential(args: &Args, seed: u64, temp_dir: &Path) -> Result<()> {
         etcd: args.etcd.clone().map_or_else(|| real_etcd("etcd"), Ok)?,
         ours: args.ours.clone().unwrap_or_else(trilith_binary),
         ours_flags: args.ours_flag.clone(),
+        proxy: args.proxy,
         dir: temp_dir.to_path_buf(),
     };
     if args.json_ops > 0 {

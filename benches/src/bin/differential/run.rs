@@ -1,6 +1,7 @@
 //! Sends requests to both servers and compares the answers. After a difference, finds a short list of requests that
 //! reproduces it.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -22,17 +23,23 @@ const TTL_SLACK_SECONDS: i64 = 2;
 pub(crate) struct Side {
     launch: Launch,
     member: Option<Member>,
+    /// It keeps running while the member restarts.
+    proxy: Option<Member>,
+    /// The address of the proxy, if there is one, or of the member.
+    address: SocketAddr,
     pub(crate) client: Client,
     json: GatewayClient,
     keep_alive: Option<Stream>,
 }
 
 impl Side {
-    async fn start(launch: Launch) -> Result<Side> {
+    async fn start(launch: Launch, proxied: bool) -> Result<Side> {
         let member = Some(launch.start().await?);
-        let client = Client::connect(launch.client).await?;
-        let json = GatewayClient::new(launch.client);
-        Ok(Side { launch, member, client, json, keep_alive: None })
+        let proxy = if proxied { Some(launch.start_proxy(&launch.binary).await?) } else { None };
+        let address = proxy.as_ref().map_or(launch.client, |proxy| proxy.client);
+        let client = Client::connect(address).await?;
+        let json = GatewayClient::new(address);
+        Ok(Side { launch, member, proxy, address, client, json, keep_alive: None })
     }
 
     async fn restart(&mut self) -> Result<()> {
@@ -41,13 +48,16 @@ impl Side {
             member.kill()?;
         }
         self.member = Some(self.launch.start().await?);
-        self.client = Client::connect(self.launch.client).await?;
+        if let Some(proxy) = &mut self.proxy {
+            proxy.ready().await?;
+        }
+        self.client = self.connect().await?;
         Ok(())
     }
 
     /// Opens another connection. Unread data on one connection would block all its streams.
     pub(crate) async fn connect(&self) -> Result<Client> {
-        Client::connect(self.launch.client).await
+        Client::connect(self.address).await
     }
 
     /// Adds the end of the server's log to the error of a failed call.
@@ -72,6 +82,8 @@ pub(crate) struct Setup {
     pub(crate) etcd: PathBuf,
     pub(crate) ours: PathBuf,
     pub(crate) ours_flags: Vec<String>,
+    /// Whether Trilith is called through its gRPC proxy.
+    pub(crate) proxy: bool,
     pub(crate) dir: PathBuf,
 }
 
@@ -103,7 +115,7 @@ impl Pair {
                 std::fs::remove_dir_all(dir)?;
             }
         }
-        let (etcd, ours) = (Side::start(etcd).await?, Side::start(ours).await?);
+        let (etcd, ours) = (Side::start(etcd, false).await?, Side::start(ours, setup.proxy).await?);
         Ok(Pair { etcd, ours, started: Instant::now() })
     }
 

@@ -12,6 +12,7 @@ mod lag;
 mod latency;
 mod lease;
 mod list;
+mod proxy;
 mod resync;
 mod rounds;
 mod scale;
@@ -83,6 +84,8 @@ enum Mode {
     Lag(lag::Args),
     /// Puts per second to random keys, with one million and with ten million keys.
     Scale(scale::Args),
+    /// Events to thousands of watchers of one prefix, and puts per second, through the gRPC proxy.
+    Proxy(proxy::Args),
 }
 
 fn main() -> Result<()> {
@@ -108,6 +111,7 @@ fn main() -> Result<()> {
             Mode::SlowDisk(mode) => slow_disk::run(mode, &targets, &temp_dir).await,
             Mode::Lag(mode) => lag::run(mode, &targets, &temp_dir).await,
             Mode::Scale(mode) => scale::run(mode, &targets, &temp_dir).await,
+            Mode::Proxy(mode) => proxy::run(mode, &targets, &temp_dir).await,
             Mode::Resync(mode) => resync::run(mode, &targets, &temp_dir).await,
         }
     })

@@ -6,16 +6,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::Request;
-use trilith_benches::http::Http;
 use trilith_benches::load::{self, Dataset, Measurement, RequestKind};
 use trilith_benches::{Result, host};
 
 use crate::rounds::{Rounds, describe, medians};
 use crate::target::{MANY_CLIENTS, Running, Target};
 
-const SYNCS_METRIC: &str = "etcd_disk_backend_commit_duration_seconds_count ";
+const SYNCS_METRIC: &str = "etcd_disk_backend_commit_duration_seconds_count";
 /// A checkpoint syncs its pages and then its meta page.
 const MIN_SYNCS_PER_ROUND: u64 = 2;
 /// Twice the interval of periodic checkpoints. A round of this length is never repeated.
@@ -69,9 +66,9 @@ async fn measure(args: &Args, running: &Running, data: Dataset) -> Result<Measur
     let mut rounds = Vec::new();
     for number in args.rounds.numbers() {
         loop {
-            let before = store_syncs(running).await?;
+            let before = running.metric(SYNCS_METRIC).await? as u64;
             let round = puts(time).await?;
-            let syncs = store_syncs(running).await? - before;
+            let syncs = running.metric(SYNCS_METRIC).await? as u64 - before;
             println!("    round {number}: {}; {syncs} store syncs in {time:?}", describe(&round));
             if syncs >= MIN_SYNCS_PER_ROUND || args.quick || time >= LONG_ROUND {
                 rounds.push(round);
@@ -82,11 +79,4 @@ async fn measure(args: &Args, running: &Running, data: Dataset) -> Result<Measur
         }
     }
     Ok(medians(&rounds))
-}
-
-async fn store_syncs(running: &Running) -> Result<u64> {
-    let page = Http::new(running.launch.client).send(Request::get("/metrics").body(Bytes::new())?).await?;
-    let text = String::from_utf8_lossy(page.body());
-    let count = text.lines().find_map(|line| line.strip_prefix(SYNCS_METRIC)?.parse::<f64>().ok());
-    Ok(count.ok_or_else(|| format!("{SYNCS_METRIC}is missing from /metrics"))? as u64)
 }

@@ -2,9 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
+use http::Request;
 use trilith_benches::Result;
 use trilith_benches::client::{Client, path};
 use trilith_benches::cluster::{Cluster, Network};
+use trilith_benches::http::Http;
 use trilith_benches::load::{Concurrency, Dataset, Server};
 use trilith_benches::member::{Launch, Member, cleared_path};
 use trilith_proto::etcdserverpb::{
@@ -75,6 +78,14 @@ impl Running {
 
     pub(crate) async fn client(&self) -> Result<Client> {
         Client::connect(self.launch.client).await
+    }
+
+    /// The value of a metric without labels.
+    pub(crate) async fn metric(&self, name: &str) -> Result<f64> {
+        let page = Http::new(self.launch.client).send(Request::get("/metrics").body(Bytes::new())?).await?;
+        let text = String::from_utf8_lossy(page.body());
+        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+        value.ok_or_else(|| format!("{name} is missing from /metrics").into())
     }
 
     pub(crate) async fn status(&self) -> Result<StatusResponse> {

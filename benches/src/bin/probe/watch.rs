@@ -58,7 +58,8 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
     Ok(())
 }
 
-async fn watch(client: &mut Client, requests: Vec<WatchCreateRequest>) -> Result<Stream> {
+/// Opens a stream, and waits until its watchers are created.
+pub(crate) async fn watch(client: &mut Client, requests: Vec<WatchCreateRequest>) -> Result<Stream> {
     let mut stream = client.stream(path::WATCH).await?;
     let count = requests.len();
     for request in requests {
@@ -73,16 +74,35 @@ async fn watch(client: &mut Client, requests: Vec<WatchCreateRequest>) -> Result
     Ok(stream)
 }
 
-/// The state that all tasks of the first part share.
-struct Received {
+/// The events that all streams have received.
+pub(crate) struct Received {
     begin: Instant,
     events: Cell<u64>,
     /// The time from sending a put to its event, in microseconds.
-    latency: RefCell<Histogram<u64>>,
+    pub(crate) latency: RefCell<Histogram<u64>>,
 }
 
 impl Received {
-    async fn listen(self: Rc<Received>, mut stream: Stream) -> Result<()> {
+    pub(crate) fn new() -> Result<Rc<Received>> {
+        let latency = RefCell::new(Histogram::new_with_bounds(1, 60_000_000, 3)?);
+        Ok(Rc::new(Received { begin: Instant::now(), events: Cell::new(0), latency }))
+    }
+
+    /// The value for a put that is sent now.
+    pub(crate) fn timestamp(&self) -> Bytes {
+        Bytes::copy_from_slice(&(self.begin.elapsed().as_micros() as u64).to_be_bytes())
+    }
+
+    /// Waits for a total of `events`. Returns the number received.
+    pub(crate) async fn wait_for(&self, events: u64, timeout: Duration) -> u64 {
+        let begin = Instant::now();
+        while self.events.get() < events && begin.elapsed() < timeout {
+            tokio::time::sleep(BURST_INTERVAL).await;
+        }
+        self.events.get()
+    }
+
+    pub(crate) async fn listen(self: Rc<Received>, mut stream: Stream) -> Result<()> {
         while let Ok(Some(response)) = stream.next::<WatchResponse>().await? {
             let now = self.begin.elapsed().as_micros() as u64;
             for event in response.events {
@@ -101,8 +121,7 @@ async fn deliveries(args: &Args, name: &str, running: &Running) -> Result<()> {
     for _ in 0..CONNECTIONS {
         clients.push(running.client().await?);
     }
-    let latency = RefCell::new(Histogram::new_with_bounds(1, 60_000_000, 3)?);
-    let received = Rc::new(Received { begin: Instant::now(), events: Cell::new(0), latency });
+    let received = Received::new()?;
     for stream in 0..args.streams {
         let numbers = (0..args.watchers).filter(|number| number % args.streams == stream);
         let request = |number| WatchCreateRequest { key: load::key(number), ..Default::default() };
@@ -118,7 +137,7 @@ async fn deliveries(args: &Args, name: &str, running: &Running) -> Result<()> {
     while sent < args.rate * args.seconds {
         bursts.tick().await;
         for _ in 0..puts_per_burst {
-            let value = Bytes::copy_from_slice(&(received.begin.elapsed().as_micros() as u64).to_be_bytes());
+            let value = received.timestamp();
             let request =
                 PutRequest { key: load::key(rng.below_u64(args.watchers)), value, ..Default::default() };
             let mut client = clients[sent as usize % CONNECTIONS].clone();
@@ -132,10 +151,7 @@ async fn deliveries(args: &Args, name: &str, running: &Running) -> Result<()> {
     for put in puts {
         put.await??;
     }
-    let last = Instant::now();
-    while received.events.get() < sent && last.elapsed() < DELIVERY_TIMEOUT {
-        tokio::time::sleep(BURST_INTERVAL).await;
-    }
+    received.wait_for(sent, DELIVERY_TIMEOUT).await;
     let latency = received.latency.borrow();
     println!(
         "{name}: {} watchers on {} streams, {:.0} puts/s: {} of {sent} events; \

@@ -37,6 +37,7 @@ pub mod proxy;
 pub mod rpc;
 pub mod run;
 pub mod runtime;
+mod signals;
 pub mod socket;
 mod systemd;
 pub mod tls;

@@ -17,11 +17,11 @@ use crate::metrics::{CallMetrics, ServerMetrics, disk_check};
 use crate::peer::Transport;
 use crate::rpc::{Api, Options, Server, Stop};
 use crate::tls;
-use crate::web::Pages;
+use crate::web::{MemberSite, Pages};
 
 /// File descriptors kept from clients, including those for monitoring connections.
 const RESERVED_FILES: u64 = 150;
-const MONITORING_CONNECTIONS_MAX: usize = 50;
+pub(crate) const MONITORING_CONNECTIONS_MAX: usize = 50;
 /// HTTP-only ports get the connection limit divided by this.
 const HTTP_SHARE_DIVISOR: usize = 8;
 
@@ -76,7 +76,7 @@ impl Ports {
             log::info!(address = address.as_str(); "serving metrics");
         }
         let options = Options { io_threads: 0, ..options(config, MONITORING_CONNECTIONS_MAX) };
-        let pages = Pages::for_monitoring(core.clone(), Arc::clone(&self.metrics));
+        let pages = Pages::for_monitoring(MemberSite::new(core.clone(), Arc::clone(&self.metrics)));
         Ok(Some(spawn_local(server.run(pages, options, stop.clone()))))
     }
 
@@ -103,7 +103,8 @@ impl Ports {
         let (peers, calls) = (Arc::new(peers.clone()), Arc::clone(&self.metrics.calls));
         let api = Api::new(core.clone(), peers, calls, config.grpc_message_bytes(), interval);
         let gateway = config.web.gateway.then(|| api.clone());
-        let pages = Pages::for_clients(core, self.metrics, config.web.access.clone(), gateway);
+        let pages =
+            Pages::for_clients(MemberSite::new(core, self.metrics), config.web.access.clone(), gateway);
         let api = if separate_http { api } else { api.with_pages(Arc::new(pages.clone())) };
         let all = max_connections();
         let for_http = if separate_http { (all / HTTP_SHARE_DIVISOR).max(1) } else { 0 };
@@ -128,7 +129,7 @@ fn options(config: &Config, max_connections: usize) -> Options {
 }
 
 /// Returns the open file limit minus [`RESERVED_FILES`]. Like Go, first raises the soft limit to the hard limit.
-fn max_connections() -> usize {
+pub(crate) fn max_connections() -> usize {
     let mut limit = rustix::process::getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
     if rustix::process::setrlimit(Resource::Nofile, raised).is_ok() {

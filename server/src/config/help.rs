@@ -23,15 +23,6 @@ Each flag is shown with its default, and in brackets the environment variable th
 Setting both is an error. Durations are written as 100ms, 5s, 10m or 1h30m.
 ";
 
-/// The text of `etcd grpc-proxy --help`.
-pub(crate) const GRPC_PROXY: &str = "\
-etcd grpc-proxy combines the watches and lease renewals of many clients, and so takes load off a
-cluster.
-
-This version of Trilith does not have it yet. The grpc-proxy of an etcd 3.7 release works with
-Trilith members. To give clients a single address, use 'etcd gateway'.
-";
-
 /// The text of `etcd --help`.
 pub(crate) fn text() -> String {
     let mut text = USAGE.to_owned();
@@ -68,7 +59,7 @@ fn describe(text: &mut String, row: &Row) {
 }
 
 /// Appends words as lines of at most [`WIDTH`] columns, indented by `indent`.
-fn paragraph(text: &mut String, indent: usize, words: &str) {
+pub(super) fn paragraph(text: &mut String, indent: usize, words: &str) {
     let mut line = String::new();
     for word in words.split(' ') {
         if !line.is_empty() && indent + line.len() + 1 + word.len() > WIDTH {

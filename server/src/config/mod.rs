@@ -12,6 +12,7 @@ mod gates;
 pub(crate) mod help;
 mod member;
 mod parse;
+pub(crate) mod subcommand;
 pub(crate) mod suggest;
 pub mod system;
 mod table;

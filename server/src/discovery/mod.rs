@@ -4,6 +4,7 @@
 //! cluster. Data from the service or DNS is validated like the value of a flag.
 
 pub(crate) mod client;
+pub(crate) mod endpoints;
 mod registry;
 mod srv;
 

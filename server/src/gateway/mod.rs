@@ -10,14 +10,14 @@ use std::ffi::OsString;
 use std::net::IpAddr;
 use std::process::ExitCode;
 
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::task::LocalSet;
-use trilith_dns::{Endpoint, Resolver, Srv};
+use trilith_dns::{Resolver, Srv};
 
-use crate::config::help::show;
+use crate::discovery::endpoints::discover;
 use crate::socket::raise_backlog;
 use crate::{logging, systemd};
-use flags::{Flags, Refusal};
+use flags::Flags;
 
 const CLIENT_PORT: u16 = 2379;
 
@@ -31,14 +31,7 @@ enum Failure {
 pub(crate) fn main(args: &[OsString]) -> ExitCode {
     let flags = match Flags::read(args) {
         Ok(flags) => flags,
-        Err(Refusal::Help(text)) => {
-            show(&text);
-            return ExitCode::SUCCESS;
-        }
-        Err(Refusal::Usage(text)) => {
-            eprint!("{text}");
-            return ExitCode::FAILURE;
-        }
+        Err(refusal) => return refusal.report(),
     };
     match start(&flags) {
         Ok(()) => {}
@@ -54,7 +47,8 @@ fn start(flags: &Flags) -> Result<(), Failure> {
     let runtime =
         runtime.map_err(|error| Failure::Stderr(format!("failed to start the runtime: {error}")))?;
     let resolver = Resolver::system();
-    let mut endpoints = runtime.block_on(discover(flags, &resolver))?;
+    let found = runtime.block_on(discover(&flags.lookup, &resolver)).map_err(Failure::Stderr)?;
+    let mut endpoints: Vec<Srv> = found.into_iter().map(|endpoint| endpoint.srv).collect();
     if endpoints.is_empty() {
         endpoints =
             flags.endpoints.iter().map(|endpoint| parse_endpoint(endpoint)).collect::<Result<_, _>>()?;
@@ -77,46 +71,6 @@ async fn listen(address: &str) -> std::io::Result<TcpListener> {
     let listener = TcpListener::bind(address).await?;
     raise_backlog(&listener)?;
     Ok(listener)
-}
-
-/// Looks up the endpoints in DNS if --discovery-srv is set. Without --insecure-discovery, keeps only the TLS
-/// endpoints that accept a connection.
-async fn discover(flags: &Flags, resolver: &Resolver) -> Result<Vec<Srv>, Failure> {
-    let domain = flags.discovery_srv.as_str();
-    if domain.is_empty() {
-        return Ok(Vec::new());
-    }
-    let found = resolver.endpoints(domain, &flags.discovery_srv_name);
-    let found = found.map_err(|error| Failure::Stderr(error.to_string()))?;
-    log::info!("srv-server" = domain, endpoints = list(&found).as_str(); "discovered cluster from SRV");
-    if flags.insecure_discovery {
-        return Ok(found.into_iter().map(|endpoint| endpoint.srv).collect());
-    }
-    if !flags.trusted_ca_file.is_empty()
-        && let Err(error) = std::fs::File::open(&flags.trusted_ca_file)
-    {
-        log::warn!("srv-server" = domain, error:%; "failed to validate discovered endpoints");
-        return Ok(Vec::new());
-    }
-    let mut valid = Vec::new();
-    for endpoint in found {
-        let reason = match endpoint.secure {
-            true => TcpStream::connect((endpoint.srv.target.as_str(), endpoint.srv.port)).await.err(),
-            false => Some(std::io::Error::other("it is insecure")),
-        };
-        match reason {
-            None => valid.push(endpoint),
-            Some(error) => log::warn!("srv-server" = domain, endpoint:%, error:%;
-                "failed to validate discovered endpoints"),
-        }
-    }
-    log::info!("srv-server" = domain, endpoints = list(&valid).as_str();
-        "using validated discovered SRV endpoints");
-    Ok(valid.into_iter().map(|endpoint| endpoint.srv).collect())
-}
-
-fn list(endpoints: &[Endpoint]) -> String {
-    endpoints.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
 /// Parses an endpoint: a URL, or an address with or without a port.

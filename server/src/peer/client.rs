@@ -176,7 +176,7 @@ pub(super) async fn read_response(
 }
 
 /// Sends one request on a new connection.
-pub(super) async fn call(
+pub(crate) async fn call(
     dialer: &Connector,
     url: &str,
     request: Builder,

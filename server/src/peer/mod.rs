@@ -14,7 +14,7 @@
 //! retransmits. Heartbeats and votes never queue behind entries or snapshots. A stalled or misbehaving peer affects
 //! only its own connection. The core interprets the messages ([`Sink`]).
 
-mod client;
+pub(crate) mod client;
 pub mod codec;
 mod dial;
 mod export;

@@ -3,8 +3,12 @@
 //! `routes` picks the handler of a call, `forward` passes calls through, and `upstream` connects to the cluster.
 //! Callers keep their own credentials: nothing is shared or cached across different tokens.
 
+mod flags;
 pub mod forward;
 pub mod metrics;
+mod pages;
+mod registry;
 pub mod routes;
+pub(crate) mod run;
 pub mod seen;
 pub mod upstream;

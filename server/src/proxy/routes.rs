@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 
+use trilith_member::reply::Reply;
+use trilith_proto::etcdserverpb::MemberListRequest;
+
 use super::forward::forward;
+use super::registry::Registry;
 use super::seen::Seen;
 use super::upstream::Upstream;
 use crate::metrics::CallMetrics;
@@ -15,19 +19,25 @@ pub struct Proxy {
     seen: Seen,
     calls: Arc<CallMetrics>,
     pages: Option<Arc<dyn PlainHttp>>,
+    registry: Option<Arc<Registry>>,
     logs_calls: bool,
 }
 
 impl Proxy {
     /// Creates the services.
     pub fn new(upstream: Upstream, calls: Arc<CallMetrics>) -> Proxy {
-        Proxy { upstream, seen: Seen::default(), calls, pages: None, logs_calls: false }
+        Proxy { upstream, seen: Seen::default(), calls, pages: None, registry: None, logs_calls: false }
     }
 
     /// Also serves plain HTTP on the same port.
     #[must_use]
     pub fn with_pages(self, pages: Arc<dyn PlainHttp>) -> Proxy {
         Proxy { pages: Some(pages), ..self }
+    }
+
+    /// Answers MemberList with the proxies instead of the cluster's members.
+    pub(super) fn with_registry(self, registry: Arc<Registry>) -> Proxy {
+        Proxy { registry: Some(registry), ..self }
     }
 
     /// Logs every call, without its metadata and the contents of its messages, which may be secret.
@@ -42,6 +52,12 @@ impl Routes for Proxy {
         call.count(&self.calls, path);
         if self.logs_calls {
             call.log();
+        }
+        if path == "/etcdserverpb.Cluster/MemberList"
+            && let Some(registry) = self.registry.clone()
+        {
+            return call
+                .unary(async move |_: MemberListRequest| Ok(Reply::of(&registry.member_list().await)));
         }
         forward(&self.upstream, &self.seen, path, call);
     }

@@ -28,7 +28,7 @@ use trilith_proto::mvccpb::KeyValue;
 use super::server::Stop;
 use super::{Call, Options, Replies, Requests, Routes, Server, health, router, serve_local};
 use crate::runtime::Tokio;
-use crate::web::Pages;
+use crate::web::{MemberSite, Pages};
 
 const LIMIT: usize = 100_000;
 
@@ -294,7 +294,7 @@ fn unary_calls_on_one_and_on_several_threads() {
 fn health_and_metrics_wait_neither_for_calls_nor_for_the_core() {
     let config = Config::new("data".into(), Arc::new(SimDisk::new()), &Tokio);
     let (_core, handle) = Core::open(config).unwrap();
-    let pages = Pages::for_monitoring(handle, Arc::default());
+    let pages = Pages::for_monitoring(MemberSite::new(handle, Arc::default()));
     with_routes(pages, OPTIONS, async |address, _| {
         // Lets the server's task start its threads.
         tokio::task::yield_now().await;

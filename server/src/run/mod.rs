@@ -6,7 +6,6 @@ mod cluster;
 mod config_log;
 mod data_dir;
 mod serve;
-mod signals;
 mod start;
 
 use std::ffi::OsString;
@@ -16,7 +15,7 @@ use rustix::process::Signal;
 
 use crate::config::{Config, Refusal, help};
 use crate::default_host::default_host;
-use crate::{gateway, logging};
+use crate::{gateway, logging, proxy};
 
 /// How the process ends.
 #[derive(Debug)]
@@ -55,7 +54,7 @@ fn run(
     }
     match args.first().and_then(|arg| arg.to_str()) {
         Some("gateway") => return Err(gateway::main(&args[1..])),
-        Some("grpc-proxy") => return grpc_proxy(&args[1..]),
+        Some("grpc-proxy") => return proxy::run::main(&args[1..]).map(Some),
         Some("help") => {
             help::show(&help::text());
             return Ok(None);
@@ -96,16 +95,6 @@ fn config_error(error: &str) -> ExitCode {
     let _ = logging::init(&logging::Options::default());
     log::error!(error; "failed to verify flags");
     ExitCode::from(1)
-}
-
-/// Runs `etcd grpc-proxy`, which only has a help text.
-fn grpc_proxy(args: &[OsString]) -> Result<Option<Signal>, ExitCode> {
-    if args.is_empty() || args.iter().any(|arg| arg == "-h" || arg == "--help") {
-        help::show(help::GRPC_PROXY);
-        return Ok(None);
-    }
-    eprintln!("etcd grpc-proxy is not in this version of Trilith: see 'etcd grpc-proxy --help'");
-    Err(ExitCode::from(1))
 }
 
 /// Sets the failpoints that the environment asks for, in builds that have failpoints.

@@ -8,12 +8,12 @@ use rustix::process::Signal;
 use tokio::sync::oneshot;
 use trilith_member::core::{Core, Handle};
 
-use super::signals::log_shutdown;
 use crate::config::Config;
 use crate::driver::{self, Ended};
 use crate::peer::Transport;
 use crate::ports::Ports;
 use crate::rpc::Stop;
+use crate::signals::log_shutdown;
 use crate::tls::Connector;
 use crate::{corruption, disk_space, dispatch, systemd};
 

@@ -15,13 +15,13 @@ use trilith_member::url::Url;
 use trilith_wal::{IoChoice, Wal};
 
 use super::serve::serve;
-use super::signals::{log_shutdown, shutdown_signal};
 use super::{cluster, data_dir};
 use crate::config::Config;
 use crate::config::discovery::Discovery;
 use crate::peer::{self, Transport};
 use crate::ports::Ports;
 use crate::runtime::lower_thread_priority;
+use crate::signals::{log_shutdown, shutdown_signal};
 use crate::tracing::Exporter;
 use crate::{auth, corruption, debug, page_loads, tls};
 

@@ -22,6 +22,11 @@ pub(super) async fn health(core: &Handle, query: &Query) -> Response<String> {
     let outcome = check_overall(core, &excluded, serializable).await;
     let metrics = core.metrics();
     if outcome.is_ok() { &metrics.healthy } else { &metrics.unhealthy }.inc();
+    report(outcome)
+}
+
+/// The response for the outcome of a health check, whose error is the reason.
+pub(crate) fn report(outcome: Result<(), String>) -> Response<String> {
     let (healthy, reason) = (outcome.is_ok(), outcome.err().unwrap_or_default());
     let json = serde_json::json!({ "health": healthy.to_string(), "reason": reason }).to_string();
     if healthy {

@@ -20,6 +20,16 @@ use trilith_wal::{SYNC_BUCKETS_MICROS, SyncTimes};
 
 use crate::metrics::{ServerMetrics, process};
 
+pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
+
+/// Renders `families` with the metrics of a process that runs no member.
+pub(crate) fn without_member(families: Vec<MetricFamily>, server: &ServerMetrics) -> Result<String, Status> {
+    let mut page = Page(families);
+    page.0.extend(server.calls.families());
+    page.process(server);
+    page.encode()
+}
+
 /// Renders the page. May block while a few pages of the store are read.
 pub(super) fn page(core: &Handle, server: &ServerMetrics) -> Result<String, Status> {
     let metrics = core.metrics();
@@ -31,9 +41,7 @@ pub(super) fn page(core: &Handle, server: &ServerMetrics) -> Result<String, Stat
     page.disk_check(&server.disk_check);
     page.watchers(core);
     page.process(server);
-    page.0.retain(|family| !family.get_metric().is_empty());
-    page.0.sort_by(|a, b| a.name().cmp(b.name()));
-    let text = TextEncoder::new().encode_to_string(&page.0).map_err(Status::internal)?;
+    let text = page.encode()?;
     metrics.scraped();
     Ok(text)
 }
@@ -41,6 +49,12 @@ pub(super) fn page(core: &Handle, server: &ServerMetrics) -> Result<String, Stat
 struct Page(Vec<MetricFamily>);
 
 impl Page {
+    fn encode(mut self) -> Result<String, Status> {
+        self.0.retain(|family| !family.get_metric().is_empty());
+        self.0.sort_by(|a, b| a.name().cmp(b.name()));
+        TextEncoder::new().encode_to_string(&self.0).map_err(Status::internal)
+    }
+
     /// Adds a gauge or counter that has several values with different labels.
     fn all<const N: usize>(&mut self, name: &str, values: impl IntoIterator<Item = ([String; N], f64)>) {
         let row = row(name);

@@ -9,28 +9,40 @@ mod body;
 mod connection;
 mod gateway;
 mod health;
-mod metrics;
+mod member;
+pub(crate) mod metrics;
 
 use std::cell::RefCell;
+use std::fmt::Debug;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
-use tokio::sync::Semaphore;
-use trilith_member::blocking;
-use trilith_member::core::Handle;
 
 use crate::config::web::Access;
-use crate::http_text::{Query, error, with_type};
-use crate::metrics::ServerMetrics;
-use crate::rpc::{Api, Options, Stop};
-use crate::runtime::Tokio;
+use crate::http_text::{error, with_type};
+use crate::rpc::{Options, Routes, Stop};
 use crate::tls::Stream;
-use crate::versions::Versions;
 use crate::{debug, json};
 use body::{RequestBody, ResponseBody};
-use gateway::{Gateway, WebSocket};
+use gateway::{Gateway, Services, WebSocket};
+
+pub(crate) use health::report as health_report;
+pub use member::MemberSite;
+
+/// A page that is rendered when it is awaited.
+pub type Page<'a> = Pin<Box<dyn Future<Output = Response<String>> + 'a>>;
+
+/// The pages in which a member and the gRPC proxy differ.
+pub trait Site: Debug + Send + Sync + 'static {
+    /// Returns the page at the request's path, if the port has one.
+    fn page<'a>(&'a self, head: &'a Parts, at_client_port: bool) -> Option<Page<'a>>;
+
+    /// Whether the common name of a client certificate identifies the user of a gRPC call.
+    fn authenticates_by_certificate(&self) -> bool;
+}
 
 /// The pages of a port. Clones share them.
 #[derive(Debug, Clone)]
@@ -38,59 +50,42 @@ pub struct Pages(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    core: Handle,
-    metrics: Arc<ServerMetrics>,
+    site: Box<dyn Site>,
     /// Host and origin restrictions. `None` on a monitoring port, which has fewer pages and no restrictions.
     access: Option<Access>,
     /// The services behind the JSON gateway; None without `--enable-grpc-gateway`.
-    gateway: Option<Api>,
+    gateway: Option<Services>,
 }
 
 impl Pages {
     /// The pages of a client port. `gateway` enables the JSON gateway.
-    pub fn for_clients(
-        core: Handle,
-        metrics: Arc<ServerMetrics>,
-        access: Access,
-        gateway: Option<Api>,
-    ) -> Pages {
-        Pages(Arc::new(Shared { core, metrics, access: Some(access), gateway }))
+    pub fn for_clients(site: impl Site, access: Access, gateway: Option<impl Routes + Sync>) -> Pages {
+        let gateway = gateway.map(Services::new);
+        Pages(Arc::new(Shared { site: Box::new(site), access: Some(access), gateway }))
     }
 
     /// The pages of a monitoring port.
-    pub fn for_monitoring(core: Handle, metrics: Arc<ServerMetrics>) -> Pages {
-        Pages(Arc::new(Shared { core, metrics, access: None, gateway: None }))
+    pub fn for_monitoring(site: impl Site) -> Pages {
+        Pages(Arc::new(Shared { site: Box::new(site), access: None, gateway: None }))
     }
 
     /// Answers a request for a page.
     pub async fn page(&self, head: &Parts) -> Response<String> {
-        let (core, at_client_port) = (&self.0.core, self.0.access.is_some());
         let path = head.uri.path();
-        if path == "/metrics" {
-            return metrics_page(Arc::clone(&self.0)).await;
-        }
-        let checks = health::checks_of(path);
-        let exists = match path {
-            "/health" => true,
-            "/version" | "/debug/vars" => at_client_port,
-            "/openapi.json" => self.0.gateway.is_some(),
-            _ => checks.is_some(),
+        let page: Option<Page<'_>> = match path {
+            "/openapi.json" if self.0.gateway.is_some() => {
+                Some(Box::pin(async { with_type("application/json", json::openapi().to_owned()) }))
+            }
+            _ => self.0.site.page(head, self.0.access.is_some()),
         };
-        if !exists {
-            return error(StatusCode::NOT_FOUND, "404 page not found");
-        }
-        if head.method != Method::GET {
+        let Some(page) = page else { return error(StatusCode::NOT_FOUND, "404 page not found") };
+        // etcd serves metrics for every method.
+        if head.method != Method::GET && !path.ends_with("/metrics") {
             let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
             response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
             return response;
         }
-        match (checks, path) {
-            (Some(checks), _) => checks.run(core, &Query::of(head)).await,
-            (None, "/health") => health::health(core, &Query::of(head)).await,
-            (None, "/openapi.json") => with_type("application/json", json::openapi().to_owned()),
-            (None, "/debug/vars") => with_type("application/json; charset=utf-8", debug::vars(core)),
-            (None, _) => version(core),
-        }
+        page.await
     }
 }
 
@@ -129,7 +124,7 @@ impl Client {
             return refusal.map(ResponseBody::from);
         }
         let call = self.gateway.as_ref().zip(gateway::path_of(&head));
-        if call.is_some() && self.has_common_name && shared.core.auth_enabled() {
+        if call.is_some() && self.has_common_name && shared.site.authenticates_by_certificate() {
             let text = "CommonName of client sending a request against gateway will be ignored \
                         and not used as expected";
             return error(StatusCode::BAD_REQUEST, text).map(ResponseBody::from);
@@ -198,24 +193,4 @@ fn redirect(head: &Parts) -> Response<ResponseBody> {
         response.headers_mut().insert(header::LOCATION, location);
     }
     response
-}
-
-/// Renders one page at a time on a blocking thread, so frequent scrapes delay only other scrapes.
-async fn metrics_page(shared: Arc<Shared>) -> Response<String> {
-    static RENDERING: Semaphore = Semaphore::const_new(1);
-    let _permit = RENDERING.acquire().await;
-    match blocking::run(&Tokio, move || metrics::page(&shared.core, &shared.metrics)).await {
-        Ok(text) => with_type("text/plain; version=0.0.4; charset=utf-8; escaping=underscores", text),
-        Err(status) => error(StatusCode::INTERNAL_SERVER_ERROR, &status.message),
-    }
-}
-
-fn version(core: &Handle) -> Response<String> {
-    match Versions::of(core) {
-        Ok(versions) => {
-            let json = serde_json::to_string(&versions).expect("a struct of strings always encodes");
-            with_type("application/json", json)
-        }
-        Err(status) => error(StatusCode::INTERNAL_SERVER_ERROR, &status.message),
-    }
 }

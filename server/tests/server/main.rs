@@ -14,4 +14,5 @@ mod cluster;
 mod http;
 mod peer;
 mod process;
+mod proxy;
 mod support;

@@ -7,6 +7,7 @@
 //! to the gRPC services.
 
 mod errors;
+mod services;
 mod streams;
 mod transport;
 mod websocket;
@@ -23,8 +24,9 @@ use tokio::time::timeout;
 use trilith_member::status::{Code, Status};
 
 use super::body::{RequestBody, ResponseBody};
-use crate::rpc::{Api, Options, Stop};
+use crate::rpc::{Options, Stop};
 use crate::{json, percent};
+pub(super) use services::Services;
 
 pub(crate) use streams::Lines;
 pub(super) use websocket::{WebSocket, accept, is_requested as is_websocket};
@@ -60,7 +62,7 @@ pub(super) struct Gateway {
 }
 
 impl Gateway {
-    pub(super) fn new(api: Api, remote: Option<SocketAddr>, options: Options, stop: Stop) -> Gateway {
+    pub(super) fn new(api: Services, remote: Option<SocketAddr>, options: Options, stop: Stop) -> Gateway {
         let json_bytes_max = options.receive_limit.saturating_mul(JSON_SIZE_FACTOR);
         let channel = transport::Channel { api, remote, options, stop, pipe: RefCell::default() };
         Gateway { channel, json_bytes_max }

@@ -17,9 +17,10 @@ use http::{Method, Request, Uri};
 use trilith_member::reply::Reply;
 use trilith_member::status::{self, Code, Status};
 
+use super::services::Services;
 use crate::grpc_frame::Frames;
 use crate::percent;
-use crate::rpc::{self, Api, Options, Stop};
+use crate::rpc::{self, Options, Stop};
 
 /// Capacity of the pipe in each direction.
 const PIPE_BYTES: usize = 64 << 10;
@@ -52,7 +53,7 @@ const RESERVED: [&str; 15] = [
 /// The calls of one client's connection. The pipe is opened with the first one.
 #[derive(Debug)]
 pub(super) struct Channel {
-    pub(super) api: Api,
+    pub(super) api: Services,
     /// The client's address, for the log.
     pub(super) remote: Option<SocketAddr>,
     pub(super) options: Options,

@@ -34,14 +34,15 @@ fn help_is_printed_when_it_is_asked_for() {
     for (args, part) in [
         (&["gateway", "--help"][..], "etcd gateway start"),
         (&["gateway", "start", "--help"], "--endpoints"),
-        (&["grpc-proxy", "--help"], "does not have it yet"),
-        (&["grpc-proxy"], "does not have it yet"),
+        (&["grpc-proxy", "--help"], "etcd grpc-proxy start"),
+        (&["grpc-proxy"], "etcd grpc-proxy start"),
+        (&["grpc-proxy", "start", "--help"], "--namespace"),
     ] {
         let (code, out, err) = etcd(args);
         assert!((code, &*err) == (0, "") && out.contains(part), "{args:?}: {out}{err}");
     }
-    let (code, out, err) = etcd(&["grpc-proxy", "start"]);
-    assert!((code, &*out) == (1, "") && err.contains("see 'etcd grpc-proxy --help'"), "{err}");
+    let (code, out, err) = etcd(&["grpc-proxy", "start", "--namespac=a"]);
+    assert!((code, &*out) == (1, "") && err.contains("Did you mean --namespace?"), "{err}");
 }
 
 #[test]

@@ -1,10 +1,10 @@
-//! Waits for the signals that stop a member.
+//! Waits for the signals that stop the process.
 
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Returns a future that waits for SIGTERM or SIGINT.
-pub(super) fn shutdown_signal() -> Result<impl Future<Output = Signal>, String> {
+pub(crate) fn shutdown_signal() -> Result<impl Future<Output = Signal>, String> {
     let listen = |kind| signal(kind).map_err(|error| format!("failed to listen for signals: {error}"));
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     Ok(async move {
@@ -15,8 +15,8 @@ pub(super) fn shutdown_signal() -> Result<impl Future<Output = Signal>, String> 
     })
 }
 
-/// Logs the signal that stops the member, with its name in Go.
-pub(super) fn log_shutdown(signal: Signal) -> Signal {
+/// Logs the signal that stops the process, with its name in Go.
+pub(crate) fn log_shutdown(signal: Signal) -> Signal {
     let name = if signal == Signal::INT { "interrupt" } else { "terminated" };
     log::info!(signal = name; "received signal; shutting down");
     signal

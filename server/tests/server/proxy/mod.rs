@@ -1,0 +1,4 @@
+//! `etcd grpc-proxy` in front of running members.
+
+mod process;
+mod support;

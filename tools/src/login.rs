@@ -1,5 +1,7 @@
 //! Authentication: a user with a password, or a JWT token. All requests carry the resulting token.
 
+use std::io::Write;
+
 use http::HeaderValue;
 
 use crate::exit::Failure;
@@ -20,31 +22,36 @@ pub(crate) enum Login {
 
 impl Login {
     /// Reads `--user`, `--password` and `--auth-jwt-token`, as far as the tool has these flags. A token takes
-    /// precedence over a user. Prompts for a missing password.
+    /// precedence over a user. Prompts on `screen` for a missing password.
     ///
     /// # Errors
     /// Code 128: the token is malformed. Code 1: the password cannot be read.
-    pub(crate) fn from_flags(flags: &Flags) -> Result<Login, Failure> {
+    pub(crate) fn from_flags(flags: &Flags, screen: &mut dyn Write) -> Result<Login, Failure> {
         let text = |name: &str| if flags.has(name) { flags.text(name) } else { "" };
         let (user, password, token) = (text("user"), text("password"), text("auth-jwt-token"));
         if !token.is_empty() {
             return token_header(token).map(Login::Token).map_err(Failure::bad_args);
         }
-        Login::user(user, password, "Password: ")
+        Login::user(user, password, screen, "Password: ")
     }
 
     /// Reads `name[:password]`, or a name and a separate password. Shows `prompt` if the password is missing.
     ///
     /// # Errors
     /// Code 1: the password cannot be read.
-    pub(crate) fn user(user: &str, password: &str, prompt: &str) -> Result<Login, Failure> {
+    pub(crate) fn user(
+        user: &str,
+        password: &str,
+        screen: &mut dyn Write,
+        prompt: &str,
+    ) -> Result<Login, Failure> {
         if user.is_empty() {
             return Ok(Login::Anonymous);
         }
         let (name, password) = match user.split_once(':') {
             _ if !password.is_empty() => (user, password.to_owned()),
             Some((name, password)) => (name, password.to_owned()),
-            None => (user, prompt_password(prompt).map_err(Failure::error)?),
+            None => (user, prompt_password(screen, prompt).map_err(Failure::error)?),
         };
         // As in etcd, an empty name or password means no authentication.
         if name.is_empty() || password.is_empty() {
@@ -71,7 +78,7 @@ mod tests {
         let mut flags = Flags::new(&[GLOBAL_FLAGS]);
         let args: Vec<_> = args.iter().map(|arg| arg.as_bytes().to_vec()).collect();
         flags.parse(&args).unwrap();
-        Login::from_flags(&flags)
+        Login::from_flags(&flags, &mut std::io::sink())
     }
 
     #[test]

@@ -39,12 +39,13 @@ pub(crate) fn columns() -> Option<usize> {
     tcgetwinsize(io::stdout()).ok().map(|size| usize::from(size.ws_col)).filter(|columns| *columns > 0)
 }
 
-/// Prompts for a password, and reads it without echo. If standard input is not a terminal, reads its next line.
+/// Prompts for a password on `screen`, and reads it without echo. If standard input is not a terminal, reads its next
+/// line.
 ///
 /// # Errors
 /// The terminal or standard input fails.
-pub(crate) fn prompt_password(prompt: &str) -> io::Result<String> {
-    let show = |text: &str| io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush());
+pub(crate) fn prompt_password(screen: &mut dyn Write, prompt: &str) -> io::Result<String> {
+    let mut show = |text: &str| screen.write_all(text.as_bytes()).and_then(|()| screen.flush());
     let line = match tcgetattr(io::stdin()) {
         Ok(settings) => read_hidden(&settings, || show(prompt)),
         Err(_) => show(prompt).and_then(|()| read_line()),

@@ -53,7 +53,8 @@ pub(super) fn histogram_log(results: &[(&'static str, &Measurements)]) -> String
     out
 }
 
-/// The library's encoder would add a second version of `nom` to the build.
+/// The library's encoder needs its `serialization` feature, which would add a second version of `nom` to the build
+/// and turn on the default features of `flate2`.
 fn encode(histogram: &Histogram<u64>) -> String {
     let mut counts = Vec::new();
     for bucket in histogram.iter_all() {

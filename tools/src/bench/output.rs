@@ -13,6 +13,7 @@ use crate::exit::Failure;
 use crate::flags::Flags;
 use crate::gotext::timestamp;
 use crate::load::Measurements;
+use crate::stream::{is_stream, open_stream};
 use crate::terminal::print_out;
 
 type Format = fn(&[(&'static str, &Measurements)]) -> String;
@@ -45,10 +46,15 @@ impl Output {
         let (mut files, mut inodes) = (Vec::new(), Vec::new());
         for (flag, format) in FORMATS.into_iter().filter(|(flag, _)| !flags.text(flag).is_empty()) {
             let path = PathBuf::from(flags.text(flag));
+            if is_stream(&path) {
+                let file = open_stream(&path).map_err(cannot_write(&path))?;
+                files.push((path, file, format));
+                continue;
+            }
             let file = File::options().create(true).append(true).open(&path).map_err(cannot_write(&path))?;
             let metadata = file.metadata().map_err(cannot_write(&path))?;
             let inode = (metadata.dev(), metadata.ino());
-            if metadata.is_file() && inodes.contains(&inode) {
+            if inodes.contains(&inode) {
                 return Err(Failure::error(format_args!(
                     "{path:?} is used twice; give --{flag} its own file"
                 )));
@@ -69,7 +75,7 @@ impl Output {
         let results: Vec<_> = sections.iter().map(|section| (section.operation, &section.measured)).collect();
         let mut outcome = Ok(());
         for (path, file, format) in &self.files {
-            outcome = outcome.and(replace(file, &format(&results)).map_err(cannot_write(path)));
+            outcome = outcome.and(write_result(path, file, &format(&results)).map_err(cannot_write(path)));
         }
         for section in sections {
             if let Some(dir) = &self.perfdash_dir {
@@ -82,8 +88,8 @@ impl Output {
     }
 }
 
-fn replace(mut file: &File, text: &str) -> io::Result<()> {
-    if file.metadata()?.is_file() {
+fn write_result(path: &Path, mut file: &File, text: &str) -> io::Result<()> {
+    if !is_stream(path) {
         file.set_len(0)?;
     }
     file.write_all(text.as_bytes())

@@ -147,7 +147,7 @@ pub(super) fn config(flags: &Flags) -> Result<Config, Failure> {
     let config = Config {
         endpoints: flags.list("endpoints").to_vec(),
         tls: Tls::from_flags(flags)?,
-        login: Login::from_flags(flags)?,
+        login: Login::from_flags(flags, &mut std::io::stdout())?,
         dial_timeout,
         command_timeout: dial_timeout,
         keepalive_time: Duration::from_secs(30),

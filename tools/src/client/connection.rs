@@ -17,6 +17,8 @@ use super::stubs::cluster_client::ClusterClient;
 use crate::login::{Login, token_header};
 use crate::transport::{Target, root_cause};
 
+pub(super) const NO_LEADER_ERROR: &str = "etcdserver: no leader";
+
 /// Why an attempt failed.
 pub(super) enum SendError {
     /// The request has not left this process.
@@ -68,7 +70,7 @@ impl Connection {
     pub(super) async fn lacks_leader(&self) -> bool {
         let request = require_leader(MemberListRequest { linearizable: false });
         let answer = ClusterClient::new(self.clone()).member_list(request).await;
-        answer.is_err_and(|status| status.message() == "etcdserver: no leader")
+        answer.is_err_and(|status| status.message() == NO_LEADER_ERROR)
     }
 
     /// Sends a request and waits for the headers of the response. Transport errors have the code `Unavailable`.

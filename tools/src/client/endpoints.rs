@@ -2,7 +2,7 @@
 //!
 //! All requests share one connection until it fails. The search for the next one begins after the failed endpoint.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -49,7 +49,7 @@ impl Endpoints {
         Endpoints { targets, login, dial_timeout, chosen: Default::default(), outage: Default::default() }
     }
 
-    /// The current connection. If there is none, tries each endpoint once.
+    /// The current connection. If there is none, searches until each endpoint has failed at least once.
     pub(super) async fn choose(self: &Arc<Self>) -> Result<Arc<Chosen>, Status> {
         let mut chosen = self.chosen.lock().await;
         let first = match &*chosen {
@@ -64,32 +64,49 @@ impl Endpoints {
 
     async fn search(self: &Arc<Self>, first: usize) -> Result<Chosen, Status> {
         let count = self.targets.len();
-        let mut untried = (first..first + count).map(|index| index % count);
+        let mut queue: VecDeque<_> = (first..first + count).map(|index| index % count).collect();
+        let mut failed = BTreeSet::new();
         let mut dials = JoinSet::new();
-        loop {
-            if let Some(index) = untried.next() {
+        while failed.len() < count {
+            if let Some(index) = queue.pop_front() {
                 self.outage().causes.entry(index).or_insert_with(|| NO_ANSWER.to_owned());
-                let endpoints = self.clone();
-                dials.spawn(async move { (index, endpoints.dial(index).await) });
+                let (endpoints, is_redial) = (self.clone(), failed.contains(&index));
+                dials.spawn(async move {
+                    if is_redial {
+                        sleep(HEAD_START).await;
+                    }
+                    (index, endpoints.dial(index).await)
+                });
             }
             let Ok(finished) = timeout(HEAD_START, dials.join_next()).await else { continue };
             match finished {
                 Some(Ok((index, Ok(connection)))) => {
                     return Ok(Chosen { connection, index, abandoned: AtomicBool::new(false) });
                 }
-                Some(Ok((index, Err(status)))) if self.is_transient(&status) => self.record(index, &status),
+                Some(Ok((index, Err(status)))) if self.is_transient(&status) => {
+                    self.record(index, &status);
+                    failed.insert(index);
+                    // The endpoint may come back while another one hangs.
+                    queue.push_back(index);
+                }
                 Some(Ok((_, Err(status)))) => return Err(status),
                 Some(Err(error)) => return Err(Status::internal(error.to_string())),
-                None => return Err(Status::unavailable(self.causes())),
+                None => break,
             }
         }
+        Err(Status::unavailable(self.causes()))
     }
 
     async fn dial(&self, index: usize) -> Result<Connection, Status> {
-        let opened = timeout(self.dial_timeout, Connection::open(&self.targets[index])).await;
-        let mut connection = opened.map_err(|_| Status::unavailable(NO_ANSWER))??;
+        let probe = async {
+            let connection = Connection::open(&self.targets[index]).await?;
+            let lacks_leader = self.targets.len() > 1 && connection.lacks_leader().await;
+            Ok::<_, Status>((connection, lacks_leader))
+        };
+        let probed = timeout(self.dial_timeout, probe).await;
+        let (mut connection, lacks_leader) = probed.map_err(|_| Status::unavailable(NO_ANSWER))??;
         // A member without a leader is the last resort: it serves serializable reads, but lets writes time out.
-        if self.targets.len() > 1 && connection.lacks_leader().await {
+        if lacks_leader {
             sleep(HEAD_START * (self.targets.len() as u32 + 1)).await;
         }
         connection.log_in(&self.login).await?;

@@ -7,6 +7,7 @@ mod stubs;
 mod watcher;
 
 use std::future::Future;
+use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -68,11 +69,11 @@ pub(crate) struct Config {
 }
 
 impl Config {
-    /// Reads the connection flags of `etcdctl`.
+    /// Reads the connection flags of `etcdctl`. Prompts on `screen` for a missing password.
     ///
     /// # Errors
     /// Code 128: a flag is invalid, or a file cannot be used. Code 1: the domain of `--discovery-srv` has no records.
-    pub(crate) fn from_flags(flags: &Flags) -> Result<Config, Failure> {
+    pub(crate) fn from_flags(flags: &Flags, screen: &mut dyn Write) -> Result<Config, Failure> {
         for name in ["cert", "key", "cacert"] {
             if flags.changed(name) && flags.text(name).is_empty() {
                 return Err(Failure::bad_args(format_args!("empty string is passed to --{name} option")));
@@ -81,7 +82,7 @@ impl Config {
         let config = Config {
             endpoints: endpoints(flags)?,
             tls: Tls::from_flags(flags)?,
-            login: Login::from_flags(flags)?,
+            login: Login::from_flags(flags, screen)?,
             dial_timeout: flags.duration("dial-timeout"),
             command_timeout: flags.duration("command-timeout"),
             keepalive_time: flags.duration("keepalive-time"),
@@ -258,6 +259,20 @@ pub(crate) fn status_text(status: &Status) -> String {
     if message.starts_with("etcdserver: ") && !ERRORS_UNKNOWN_TO_CLIENT.contains(&message) {
         return message.to_owned();
     }
+    rpc_error_text(status)
+}
+
+/// Formats a status like Go's gRPC library.
+pub(crate) fn rpc_error_text(status: &Status) -> String {
+    let message = status.message();
+    // tonic reports the sizes only in its text.
+    let sizes = message
+        .strip_prefix("Error, decoded message length too large: found ")
+        .and_then(|rest| rest.strip_suffix(" bytes")?.split_once(" bytes, the limit is: "));
+    if let Some((size, max)) = sizes {
+        let text = format!("grpc: received message larger than max ({size} vs. {max})");
+        return rpc_error_text(&Status::resource_exhausted(text));
+    }
     let code = match status.code() {
         Code::Cancelled => "Canceled".to_owned(),
         code => format!("{code:?}"),
@@ -270,28 +285,27 @@ mod tests {
     use super::*;
     use crate::global_flags::GLOBAL_FLAGS;
 
-    fn flags(args: &[&str]) -> Flags {
+    fn parse(args: &[&str]) -> Result<Config, Failure> {
         let mut flags = Flags::new(&[GLOBAL_FLAGS]);
         let args: Vec<_> = args.iter().map(|arg| arg.as_bytes().to_vec()).collect();
         flags.parse(&args).unwrap();
-        flags
+        Config::from_flags(&flags, &mut std::io::sink())
     }
 
     #[test]
     fn the_scheme_of_an_endpoint_is_optional() {
-        let config =
-            Config::from_flags(&flags(&["--endpoints=127.0.0.1:1,http://localhost:2,[::1]:3"])).unwrap();
+        let config = parse(&["--endpoints=127.0.0.1:1,http://localhost:2,[::1]:3"]).unwrap();
         let uri = |config: &Config| -> Vec<_> {
             config.endpoints.iter().map(|endpoint| config.target(endpoint).unwrap().uri()).collect()
         };
         assert_eq!(uri(&config), ["http://127.0.0.1:1/", "http://localhost:2/", "http://[::1]:3/"]);
         let endpoints = "--endpoints=a:1,http://b:2,https://[::1]:3,unix:///tmp/c,unix:d,unixs://e:1";
-        let config = Config::from_flags(&flags(&[endpoints])).unwrap();
+        let config = parse(&[endpoints]).unwrap();
         let unix = ["http://localhost//tmp/c", "http://localhost/d", "https://localhost/e:1"];
         assert_eq!(uri(&config)[..3], ["http://a:1/", "http://b:2/", "https://[::1]:3/"]);
         assert_eq!(uri(&config)[3..], unix);
         for flag in ["--insecure-transport=false", "--insecure-skip-tls-verify"] {
-            let config = Config::from_flags(&flags(&[endpoints, flag])).unwrap();
+            let config = parse(&[endpoints, flag]).unwrap();
             let unix = ["https://localhost//tmp/c", "https://localhost/d", "https://localhost/e:1"];
             assert_eq!(uri(&config)[..3], ["https://a:1/", "http://b:2/", "https://[::1]:3/"]);
             assert_eq!(uri(&config)[3..], unix);
@@ -309,13 +323,10 @@ mod tests {
             (&["--endpoints=a b"], "\"a b\""),
             (&["--endpoints="], "no endpoints"),
         ] {
-            let failure = Config::from_flags(&flags(args)).unwrap_err();
+            let failure = parse(args).unwrap_err();
             assert!(failure.code == 128 && failure.text.contains(part), "{args:?}: {failure:?}");
         }
-        assert!(
-            Config::from_flags(&flags(&["--insecure-transport=true", "--insecure-skip-tls-verify=false"]))
-                .is_ok()
-        );
+        assert!(parse(&["--insecure-transport=true", "--insecure-skip-tls-verify=false"]).is_ok());
     }
 
     #[test]

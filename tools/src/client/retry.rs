@@ -33,6 +33,10 @@ pub(crate) struct Retry {
 }
 
 impl Retry {
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.endpoints.outage_duration() > self.max_outage
+    }
+
     async fn send(self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let endpoints = &self.endpoints;
         let (head, body) = request.into_parts();
@@ -68,7 +72,7 @@ impl Retry {
                     (status, may_repeat)
                 }
             };
-            if !may_repeat || endpoints.outage_duration() > self.max_outage {
+            if !may_repeat || self.is_exhausted() {
                 return Err(status);
             }
             tokio::time::sleep(RETRY_PAUSE).await;

@@ -12,7 +12,7 @@ use tonic::{Status, Streaming};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 
-use super::connection::require_leader;
+use super::connection::{NO_LEADER_ERROR, require_leader};
 use super::{Client, status_text};
 
 /// The watch id of a progress notification for all watches.
@@ -58,7 +58,7 @@ impl Watcher {
     /// that the answer is for. Dropping the future loses no answer.
     ///
     /// # Errors
-    /// The server refused the stream. All watches have ended.
+    /// The server refused the stream, or still has no leader at the outage limit. All watches have ended.
     pub(crate) async fn next(&mut self) -> Result<(pb::WatchResponse, Vec<usize>), Status> {
         loop {
             let status = match self.stream().receive().await {
@@ -76,6 +76,10 @@ impl Watcher {
                 Err(status) => status,
             };
             self.stream = None;
+            if status.message() == NO_LEADER_ERROR && self.client.service.is_exhausted() {
+                self.watches.clear();
+                return Err(status);
+            }
             self.client.fail_over(status).await.inspect_err(|_| self.watches.clear())?;
         }
     }

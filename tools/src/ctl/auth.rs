@@ -98,7 +98,7 @@ fn new_password(session: &Session, name: &str) -> Result<String, Failure> {
     if !session.flags.bool("interactive") {
         return read_line().map_err(failed);
     }
-    let ask = |prompt: String| prompt_password(&prompt).map_err(failed);
+    let ask = |prompt: String| prompt_password(&mut std::io::stdout(), &prompt).map_err(failed);
     let password = ask(format!("Password of {name}: "))?;
     if password.is_empty() {
         return Err(Failure::bad_args("empty password"));

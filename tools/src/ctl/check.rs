@@ -1,5 +1,6 @@
 //! `check perf` and `check datascale`: write keys below an unused prefix, judge the result, and delete the keys.
 
+use std::cell::Cell;
 use std::error::Error;
 use std::fmt::Display;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::body::Body;
 use trilith_proto::etcdserverpb as pb;
@@ -20,6 +21,7 @@ use crate::flags::{Flag, Flags, flag};
 use crate::gotext::quote;
 use crate::key_range::prefix_range;
 use crate::load::{Load, Measurements, Pace, Pool, Recorder, Turn, alongside, key_of, random};
+use crate::signals::Signals;
 use crate::terminal::{print_out, progress_bar};
 use crate::transport::KeepAlive;
 
@@ -32,8 +34,8 @@ const MAX_DEVIATION_SECONDS: f64 = 0.1;
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const MEMORY_METRIC: &str = "process_resident_memory_bytes";
 const MAX_METRICS_BYTES: usize = 64 << 20;
-/// What a shell reports for a process that SIGINT has ended.
-const INTERRUPTED_EXIT_CODE: u8 = 130;
+/// A shell reports this plus the number of the signal that has ended a process.
+const SIGNAL_EXIT_BASE: u8 = 128;
 
 const AUTO_COMPACT: Flag = flag("auto-compact", Bool, "false", "Compact the whole history after the check");
 const AUTO_DEFRAG: Flag = flag("auto-defrag", Bool, "false", "Defragment each endpoint after the check");
@@ -63,9 +65,13 @@ fn workload(flags: &Flags) -> Result<Workload, Failure> {
 
 pub(super) async fn perf(flags: &Flags, config: &Config) -> Result<(), Failure> {
     let Workload { clients, rate, .. } = workload(flags)?;
-    let check = Check { flags, config, pool: Pool::open(config, clients).await? };
+    let check = Check::open(flags, config, clients).await?;
     check.require_unused_prefix("'").await?;
     let load = Load::new(clients, u64::MAX, Pace::Closed(Duration::from_secs(1) / rate));
+    check.handle_signals(&load, Box::pin(perf_steps(&check, &load, rate))).await
+}
+
+async fn perf_steps(check: &Check<'_>, load: &Load, rate: u32) -> Result<(), Failure> {
     let timer = async {
         let bar = progress_bar(PERF_SECONDS);
         for _ in 0..PERF_SECONDS {
@@ -74,10 +80,14 @@ pub(super) async fn perf(flags: &Flags, config: &Config) -> Result<(), Failure> 
         }
         load.stop();
     };
-    let measured = alongside(check.write(&load, 256, 1024, || ()), timer).await?;
-    match check.delete().await {
-        Ok(revision) => check.compact(revision).await?,
-        Err(failure) => say(format!("FAIL: Cleanup failed during key deletion: ERROR({})", failure.text))?,
+    let measured = alongside(check.write(load, 256, 1024, || ()), timer).await;
+    let deleted = check.delete().await;
+    if let Err(failure) = &deleted {
+        say(format!("FAIL: Cleanup failed during key deletion: ERROR({})", failure.text))?;
+    }
+    check.end_cleanup()?;
+    if let Ok(revision) = deleted {
+        check.compact(revision).await?;
     }
     check.defragment().await?;
     let (text, passed) = verdict(&measured, rate);
@@ -87,21 +97,27 @@ pub(super) async fn perf(flags: &Flags, config: &Config) -> Result<(), Failure> 
 
 pub(super) async fn datascale(flags: &Flags, config: &Config) -> Result<(), Failure> {
     let Workload { clients, keys, .. } = workload(flags)?;
-    let check = Check { flags, config, pool: Pool::open(config, clients).await? };
+    let check = Check::open(flags, config, clients).await?;
     check.require_unused_prefix("").await?;
     let before = resident_bytes(config, "before").await?;
     say(format!(
         "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, \
          {clients} concurrent clients]."
     ))?;
+    let load = Load::new(clients, keys, Pace::Unlimited);
+    check.handle_signals(&load, Box::pin(datascale_steps(&check, &load, keys, before))).await
+}
+
+async fn datascale_steps(check: &Check<'_>, load: &Load, keys: u64, before: f64) -> Result<(), Failure> {
     let bar = progress_bar(keys);
-    let measured = check.write(&Load::new(clients, keys, Pace::Unlimited), 512, 512, || bar.inc(1)).await?;
+    let measured = check.write(load, 512, 512, || bar.inc(1)).await;
     bar.finish_and_clear();
-    let after = match measured.requests() == keys {
-        true => resident_bytes(config, "after").await,
-        false => Err(Failure::silent(INTERRUPTED_EXIT_CODE)),
+    let after = match check.phase.get() {
+        Phase::Interrupted(code) => Err(Failure::silent(code)),
+        _ => resident_bytes(check.config, "after").await,
     };
     let revision = check.delete().await?;
+    check.end_cleanup()?;
     let megabytes = (after? - before) / f64::from(1 << 20);
     check.compact(revision).await?;
     check.defragment().await?;
@@ -111,13 +127,65 @@ pub(super) async fn datascale(flags: &Flags, config: &Config) -> Result<(), Fail
     say(format!("PASS: Approximate system memory used : {megabytes:.2} MB."))
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Phase {
+    BeforeCleanup,
+    /// The check exits with this code after the cleanup.
+    Interrupted(u8),
+    AfterCleanup,
+}
+
 struct Check<'a> {
     flags: &'a Flags,
     config: &'a Config,
     pool: Pool,
+    phase: Cell<Phase>,
 }
 
-impl Check<'_> {
+impl<'a> Check<'a> {
+    async fn open(flags: &'a Flags, config: &'a Config, clients: usize) -> Result<Self, Failure> {
+        Ok(Check {
+            flags,
+            config,
+            pool: Pool::open(config, clients).await?,
+            phase: Cell::new(Phase::BeforeCleanup),
+        })
+    }
+
+    /// Runs `steps`. A signal stops the load and lets them clean up. A second signal, or one after the
+    /// cleanup, ends them at once.
+    async fn handle_signals(
+        &self,
+        load: &Load,
+        steps: impl Future<Output = Result<(), Failure>>,
+    ) -> Result<(), Failure> {
+        let mut signals = Signals::new()?.with_hangup()?;
+        let aborted = async {
+            let code = SIGNAL_EXIT_BASE + signals.recv().await.as_raw_value() as u8;
+            if self.phase.replace(Phase::Interrupted(code)) == Phase::AfterCleanup {
+                return Failure::silent(code);
+            }
+            load.stop();
+            // When a terminal closes, both the shell and the kernel send SIGHUP.
+            while signals.recv().await == SignalKind::hangup() {}
+            let prefix = quote(self.flags.text("prefix").as_bytes());
+            Failure { code, text: format!("interrupted; keys with the prefix {prefix} may remain") }
+        };
+        tokio::select! {
+            biased;
+            failure = aborted => Err(failure),
+            outcome = steps => outcome,
+        }
+    }
+
+    /// Fails if a signal has arrived: a partial check must neither compact nor give a verdict.
+    fn end_cleanup(&self) -> Result<(), Failure> {
+        match self.phase.replace(Phase::AfterCleanup) {
+            Phase::Interrupted(code) => Err(Failure::silent(code)),
+            _ => Ok(()),
+        }
+    }
+
     fn range(&self) -> (Bytes, Bytes) {
         prefix_range(self.flags.text("prefix").to_owned().into())
     }
@@ -136,15 +204,14 @@ impl Check<'_> {
         )))
     }
 
-    /// Puts random keys until the load ends or Ctrl-C stops it.
+    /// Puts random keys until the load ends.
     async fn write(
         &self,
         load: &Load,
         key_bytes: usize,
         value_bytes: usize,
         progress: impl Fn(),
-    ) -> Result<Measurements, Failure> {
-        let mut interrupts = signal(SignalKind::interrupt()).map_err(Failure::error)?;
+    ) -> Measurements {
         let (prefix, value) = (self.flags.text("prefix").as_bytes(), Bytes::from(vec![0; value_bytes]));
         let recorder = Recorder::start();
         let send = async |turn: Turn| {
@@ -154,19 +221,8 @@ impl Check<'_> {
             progress();
         };
         // Waits for the puts in flight, which could otherwise arrive after the cleanup.
-        let interrupted_twice = async {
-            interrupts.recv().await;
-            load.stop();
-            interrupts.recv().await;
-        };
-        tokio::select! {
-            () = load.drive(send) => {}
-            () = interrupted_twice => {
-                let text = format!("interrupted; keys with the prefix {} remain", quote(prefix));
-                return Err(Failure { code: INTERRUPTED_EXIT_CODE, text });
-            }
-        }
-        Ok(recorder.finish())
+        load.drive(send).await;
+        recorder.finish()
     }
 
     /// Returns the revision after the deletion.

@@ -11,7 +11,6 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::process::Stdio;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -25,6 +24,7 @@ use crate::client::{Client, Watcher, status_failure};
 use crate::exit::Failure;
 use crate::key_range::prefix_range;
 use crate::print::Answer;
+use crate::signals::Signals;
 
 /// The lease's TTL in seconds, unless `--ttl` is set: how long the key outlives a killed process.
 const SESSION_TTL_SECONDS: i64 = 60;
@@ -76,26 +76,6 @@ pub(super) async fn elect(session: &Session) -> Result<(), Failure> {
     }
 }
 
-/// Listens for SIGINT and SIGTERM. Signals that arrive before `recv` is called are not lost.
-struct Signals([Signal; 2]);
-
-impl Signals {
-    fn new() -> Result<Signals, Failure> {
-        let listen = |kind| {
-            signal(kind).map_err(|error| Failure::error(format_args!("cannot listen for signals: {error}")))
-        };
-        Ok(Signals([listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?]))
-    }
-
-    async fn recv(&mut self) {
-        let [interrupt, terminate] = &mut self.0;
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-    }
-}
-
 /// This process's key below the name of a lock or an election.
 struct Contender<'a> {
     session: &'a Session,
@@ -141,7 +121,7 @@ impl<'a> Contender<'a> {
         let outcome = tokio::select! {
             outcome = waiting => outcome,
             _ = lease::keep_renewing(session, self.lease, &|_| Ok(())) => Err(Failure::error(expired)),
-            () = self.signals.recv() => Err(Failure::error("context canceled")),
+            _ = self.signals.recv() => Err(Failure::error("context canceled")),
         };
         if let Err(failure) = outcome {
             // Can be ignored if it fails: the key also disappears when the lease expires.
@@ -156,7 +136,7 @@ impl<'a> Contender<'a> {
     /// Keeps the key until a signal arrives, then deletes it.
     async fn hold(mut self, expired: &str) -> Result<(), Failure> {
         tokio::select! {
-            () = self.signals.recv() => {}
+            _ = self.signals.recv() => {}
             _ = lease::keep_renewing(self.session, self.lease, &|_| Ok(())) => return Err(Failure::error(expired)),
         }
         self.release().await
@@ -218,7 +198,7 @@ async fn observe(session: &Session, name: &[u8]) -> Result<(), Failure> {
     let client = session.connect().await?.retry_forever();
     tokio::select! {
         outcome = follow(session, &client, name) => outcome,
-        () = signals.recv() => Ok(()),
+        _ = signals.recv() => Ok(()),
     }
 }
 

@@ -18,7 +18,7 @@ use crate::flags::Kind::{Bool, Int, Text, Uint};
 use crate::flags::{Flag, flag};
 use crate::key_range::prefix_range;
 use crate::login::Login;
-use crate::terminal::print_out;
+use crate::terminal::{print_err, print_out};
 use crate::transport::Tls;
 
 pub(super) const FLAGS: &[Flag] = &[
@@ -57,7 +57,12 @@ pub(super) async fn make_mirror(session: &Session) -> Result<(), Failure> {
     let destination = Config {
         endpoints: vec![session.text(0)],
         tls: Tls::from_prefixed_flags(flags, "dest-")?,
-        login: Login::user(flags.text("dest-user"), flags.text("dest-password"), "Destination Password: ")?,
+        login: Login::user(
+            flags.text("dest-user"),
+            flags.text("dest-password"),
+            &mut std::io::stdout(),
+            "Destination Password: ",
+        )?,
         ..session.config.clone()
     };
     let mirror = Mirror {
@@ -67,11 +72,16 @@ pub(super) async fn make_mirror(session: &Session) -> Result<(), Failure> {
         destination_prefix: destination_prefix.as_bytes(),
         max_txn_ops: Some(flags.size("max-txn-ops")).filter(|max| *max > 0).unwrap_or(usize::MAX),
         mirrored: Cell::new(0),
+        resume_revision: Cell::new(None),
     };
-    tokio::select! {
+    let outcome = tokio::select! {
         outcome = mirror.run(flags.int("rev")) => outcome,
         outcome = mirror.report() => outcome,
+    };
+    if let Some(revision) = mirror.resume_revision.get() {
+        print_err(format_args!("To resume, run make-mirror again with --rev={revision}"));
     }
+    outcome
 }
 
 struct Mirror<'a> {
@@ -82,6 +92,8 @@ struct Mirror<'a> {
     max_txn_ops: usize,
     /// The number of puts and deletions so far.
     mirrored: Cell<usize>,
+    /// The first revision that may be incomplete at the destination. None if only a new copy can complete it.
+    resume_revision: Cell<Option<i64>>,
 }
 
 impl Mirror<'_> {
@@ -95,22 +107,30 @@ impl Mirror<'_> {
     async fn run(&self, from: i64) -> Result<(), Failure> {
         // Revision 1 is the empty store. As in etcd, it asks for the initial copy.
         let start_revision = if from > 1 { from } else { self.copy().await?.saturating_add(1) };
+        self.resume_revision.set(Some(start_revision));
         let (key, range_end) = prefix_range(self.prefix.clone());
         let mut watcher = Watcher::new(self.source.clone());
         watcher.add(pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() });
         let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
         loop {
             let (answer, _) = watcher.next().await.map_err(status_failure)?;
+            if answer.compact_revision != 0 {
+                self.resume_revision.set(None);
+            }
             if answer.canceled {
                 return Err(Failure::error(cancel_text(&answer)));
             }
             let revisions = answer.events.chunk_by(|one, next| revision(one) == revision(next));
             for events in revisions.flat_map(|events| events.chunks(self.max_txn_ops)) {
+                self.resume_revision.set(events.first().and_then(revision));
                 let success = events.iter().filter_map(|event| self.operation(event)).collect();
                 let txn = pb::TxnRequest { success, ..Default::default() };
                 self.destination.check_size(&txn)?;
                 self.destination.kv().txn(txn).await.map_err(status_failure)?;
                 self.mirrored.set(self.mirrored.get() + events.len());
+            }
+            if let Some(last) = answer.events.last().and_then(revision) {
+                self.resume_revision.set(Some(last.saturating_add(1)));
             }
         }
     }

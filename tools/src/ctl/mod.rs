@@ -104,7 +104,12 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     read_environment(&mut flags, command)?;
     let printer = Printer::new(flags.text("write-out"), flags.bool("hex"))?;
     let printer = Printer { columns: columns(), ..printer };
-    let config = Config::from_flags(&flags)?;
+    // A password prompt must not become part of the snapshot.
+    let config = if matches!(command.verb, Verb::SnapshotSave) && snapshot::goes_to_stdout(&rest.args) {
+        Config::from_flags(&flags, &mut std::io::stderr())?
+    } else {
+        Config::from_flags(&flags, &mut std::io::stdout())?
+    };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =
         runtime.map_err(|error| Failure::error(format_args!("cannot start the runtime: {error}")))?;

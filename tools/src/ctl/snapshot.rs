@@ -5,10 +5,10 @@
 //!
 //! Progress messages go to standard error in the format of etcd's tool. A terminal also shows a progress bar.
 
-use std::fs::{File, Metadata, OpenOptions};
+use std::fs::File;
 use std::future::pending;
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -17,9 +17,10 @@ use tonic::{Status, Streaming};
 use trilith_proto::etcdserverpb as pb;
 
 use super::Session;
-use crate::client::DEADLINE_EXCEEDED;
+use crate::client::{DEADLINE_EXCEEDED, rpc_error_text};
 use crate::exit::Failure;
 use crate::gotext::{duration, human_bytes};
+use crate::stream::{is_stdout, is_stream, open_stream};
 use crate::terminal::{info, print_err, print_out, progress_bar, warn};
 
 /// A database consists of whole sectors. A snapshot also ends with a hash, so its size modulo `SECTOR_BYTES` is
@@ -52,23 +53,15 @@ pub(super) async fn save(session: &Session) -> Result<(), Failure> {
         text += &format!("\nServer version {version}");
     }
     // If the snapshot itself went to standard output, the text would damage it.
-    if std::fs::metadata(&name).is_ok_and(|found| is_stdout(&found)) {
+    if goes_to_stdout(session.args()) {
         print_err(format_args!("{text}"));
         return Ok(());
     }
     print_out((text + "\n").as_bytes())
 }
 
-fn is_stdout(found: &Metadata) -> bool {
-    let stdout = rustix::fs::fstat(io::stdout());
-    stdout.is_ok_and(|stdout| (stdout.st_dev, stdout.st_ino) == (found.dev(), found.ino()))
-}
-
-/// Whether a path names an open file, like `/dev/stderr` or `/dev/fd/3`. A rename would replace the link.
-fn is_descriptor(path: &Path) -> bool {
-    let in_system_dir = |dir: &Path| dir == Path::new("/dev") || dir.starts_with("/proc");
-    path.is_symlink()
-        && path.parent().and_then(|dir| dir.canonicalize().ok()).is_some_and(|dir| in_system_dir(&dir))
+pub(super) fn goes_to_stdout(args: &[Vec<u8>]) -> bool {
+    matches!(args, [name] if is_stdout(Path::new(&*String::from_utf8_lossy(name))))
 }
 
 /// The destination of a snapshot.
@@ -82,28 +75,18 @@ struct Target {
 
 impl Target {
     async fn open(name: &str) -> Result<Target, Failure> {
-        let stream = std::fs::metadata(name).ok().filter(|found| {
-            is_stdout(found) || is_descriptor(Path::new(name)) || !found.is_file() && !found.is_dir()
-        });
-        let mut options = OpenOptions::new();
-        let path = match &stream {
-            // If the shell redirected the output with `>>`, the file's content must be kept.
-            Some(found) => {
-                options.write(true).append(found.is_file());
-                PathBuf::from(name)
-            }
-            None => {
-                options.write(true).create(true).truncate(true).mode(0o600);
-                PathBuf::from(format!("{name}.part"))
-            }
-        };
+        let is_stream = is_stream(Path::new(name));
+        let path = PathBuf::from(if is_stream { name.to_owned() } else { format!("{name}.part") });
         let opened = path.clone();
-        // Opening a named pipe blocks until it has a reader.
-        let file = run_blocking(move || options.open(opened)).await.map_err(|error| {
+        let open = move || match is_stream {
+            true => open_stream(&opened),
+            false => File::options().write(true).create(true).truncate(true).mode(0o600).open(opened),
+        };
+        let file = run_blocking(open).await.map_err(|error| {
             let (path, reason) = (path.display(), os_error_text(&error));
             Failure::interrupted(format_args!("could not open {path} (open {path}: {reason})"))
         })?;
-        Ok(Target { path, file: Arc::new(file), is_stream: stream.is_some() })
+        Ok(Target { path, file: Arc::new(file), is_stream })
     }
 
     async fn write(&self, part: Bytes) -> Result<(), Failure> {
@@ -195,7 +178,7 @@ async fn fetch(session: &Session, name: &str) -> Result<String, Failure> {
 
 /// Logs the error that ended the stream, and returns its text.
 fn report_broken(status: &Status) -> String {
-    let text = format!("rpc error: code = {:?} desc = {}", status.code(), status.message());
+    let text = rpc_error_text(status);
     warn(CALLER, "failed to receive from snapshot stream; closing", |line| line.text("error", &text));
     text
 }

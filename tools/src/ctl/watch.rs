@@ -146,7 +146,7 @@ impl<'a> Watches<'a> {
                             self.show(number, &answer).await?;
                         }
                     }
-                    Err(status) => print_err(format_args!("watch was canceled ({})", status_text(&status))),
+                    Err(status) => self.show_refusal(&status_text(&status))?,
                 },
             }
             if self.watcher.as_ref().is_none_or(Watcher::is_empty) && !interactive {
@@ -200,16 +200,21 @@ impl<'a> Watches<'a> {
         Ok(())
     }
 
+    /// Of a refusal, etcd's client keeps only the reason.
+    fn show_refusal(&self, reason: &str) -> Result<(), Failure> {
+        print_err(format_args!("watch was canceled ({reason})"));
+        let header = Some(pb::ResponseHeader::default());
+        self.session.print(&Answer::Watch(&pb::WatchResponse {
+            canceled: true,
+            header,
+            ..Default::default()
+        }))
+    }
+
     async fn show(&self, number: usize, answer: &pb::WatchResponse) -> Result<(), Failure> {
         let revision = answer.header.map_or(0, |header| header.revision);
         if answer.created && answer.canceled {
-            // Of a refusal, etcd's client keeps only the reason.
-            print_err(format_args!("watch was canceled ({})", answer.cancel_reason));
-            return self.session.print(&Answer::Watch(&pb::WatchResponse {
-                canceled: true,
-                header: Some(pb::ResponseHeader::default()),
-                ..Default::default()
-            }));
+            return self.show_refusal(&answer.cancel_reason);
         }
         if answer.canceled {
             print_err(format_args!("watch was canceled ({})", cancel_text(answer)));

@@ -1,9 +1,10 @@
 //! `etcdctl check`. No assertion depends on the machine's speed.
 
+use std::io::{BufRead, BufReader};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
-use trilith_testkit::real_etcd;
+use trilith_testkit::{free_address, real_etcd};
 
 use crate::{ETCDCTL, Server, finish, wait_until};
 
@@ -39,14 +40,21 @@ fn datascale_reads_metrics_over_tls() {
 
 #[test]
 #[ignore = "needs real etcd"]
-fn ctrl_c_deletes_the_keys() {
+fn a_signal_deletes_the_keys_and_skips_the_rest() {
     let server = Server::start();
-    for (line, codes) in [("check perf", 0..=1), ("check datascale --load=m", 130..=130)] {
-        let (before, check) = (server.puts(), server.spawn(ETCDCTL, line));
+    let signals = [(Signal::INT, 130), (Signal::TERM, 143), (Signal::HUP, 129)];
+    let lines = ["check perf --auto-compact", "check datascale --load=m --auto-compact"];
+    for (line, (signal, expected)) in lines.into_iter().flat_map(|line| signals.map(|signal| (line, signal)))
+    {
+        // The tests themselves may run under nohup.
+        let line = &format!("--default-signal=HUP {ETCDCTL} {line}");
+        let (before, check) = (server.puts(), server.spawn("/usr/bin/env", line));
         wait_until(|| server.puts() > before);
-        kill_process(Pid::from_child(&check), Signal::INT).unwrap();
+        kill_process(Pid::from_child(&check), signal).unwrap();
         let (code, out, err) = finish(check);
-        assert!(codes.contains(&code) && err.is_empty(), "{line}: {code} {out}{err}");
+        assert!(code == expected && err.is_empty(), "{line}: {code} {out}{err}");
+        assert!(out.lines().all(|line| line.starts_with("Start data scale check")), "{out}");
+        assert_eq!(server.calls("Compact"), 0);
         assert_eq!(server.run(ETCDCTL, "get / --prefix"), "");
     }
 }
@@ -64,4 +72,18 @@ fn perf_writes_for_a_minute_and_gives_a_verdict() {
     let rate: u64 = rate.unwrap().parse().unwrap();
     assert!(rate <= 151 && (puts / (took.as_secs() + 1)..=puts / 60 + 1).contains(&rate), "{puts}: {out}");
     assert_eq!(server.run(ETCDCTL, "get / --prefix"), "");
+}
+
+#[test]
+#[ignore = "needs real etcd"]
+fn ctrl_c_ends_a_step_after_the_cleanup() {
+    let server = Server::start();
+    let line = format!("check datascale --auto-defrag --endpoints={},{}", server.plain, free_address());
+    let mut check = server.spawn(ETCDCTL, &line);
+    // The second endpoint is down, so this step cannot finish.
+    let mut lines = BufReader::new(check.stdout.as_mut().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap().starts_with("Defragmenting")));
+    kill_process(Pid::from_child(&check), Signal::INT).unwrap();
+    let (code, out, err) = finish(check);
+    assert!(code == 130 && !err.contains("Error:") && !out.contains("PASS"), "{code} {out}{err}");
 }

@@ -160,3 +160,26 @@ fn an_open_loop_counts_a_pause_for_every_request_that_was_due() {
     let p90 = out.lines().find_map(|line| line.strip_prefix("  90% in ")?.strip_suffix(" secs."));
     assert!(p90.unwrap().parse::<f64>().unwrap() > 1.0 && counts(&out) == [300], "{out}");
 }
+
+#[test]
+#[ignore = "needs real etcd"]
+fn redirected_output_is_neither_truncated_nor_overwritten() {
+    let server = Server::start();
+    let log = server.dir.join("log");
+    for (target, kept) in
+        [("/dev/stdout >>log", "old\n"), ("/dev/fd/3 3>>log", "old\n"), ("/dev/stdout >log", "")]
+    {
+        fs::write(&log, "old\n").unwrap();
+        let line = format!("\"$0\" put --total=1 --endpoints={} --csv-file={target}", server.plain);
+        let output = std::process::Command::new("sh")
+            .args(["-c", &line, BENCHMARK])
+            .current_dir(&*server.dir)
+            .output()
+            .unwrap();
+        let text = fs::read_to_string(&log).unwrap();
+        assert!(
+            output.status.success() && text.starts_with(&format!("{kept}operation,second,")),
+            "{target}: {text}"
+        );
+    }
+}

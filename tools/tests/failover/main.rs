@@ -3,7 +3,8 @@
 
 mod mock;
 
-use std::net::TcpListener;
+use std::io::Write;
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
 use prost::Message;
@@ -145,7 +146,7 @@ fn a_mirror_reads_all_pages_at_one_revision_and_never_repeats_a_transaction() {
         let header = Some(pb::ResponseHeader { revision, ..Default::default() });
         answer(pb::RangeResponse { header, more, kvs: vec![kv(2)], count: 2 })
     };
-    let events = vec![Event { kv: Some(kv(6)), ..Default::default() }];
+    let events = vec![Event { kv: Some(kv(7)), ..Default::default() }];
     let created = pb::WatchResponse { created: true, ..Default::default() }.encode_to_vec();
     let changed = pb::WatchResponse { events, ..Default::default() }.encode_to_vec();
     let source =
@@ -153,8 +154,55 @@ fn a_mirror_reads_all_pages_at_one_revision_and_never_repeats_a_transaction() {
     let destination = Mock::start(&[answer(()), answer(()), Step::Disconnect]);
     let (code, text) = ctl(&source.endpoints, &format!("make-mirror {}", destination.endpoints[0]));
     assert!(code == 1 && text.contains("connection lost"), "{text}");
+    assert!(text.starts_with("To resume, run make-mirror again with --rev=7\nError: "), "{text}");
     let second = pb::RangeRequest::decode(&source.received()[2].message[..]).unwrap();
     assert_eq!((&second.key[..], second.revision), (&b"k\0"[..], 5));
     let methods: Vec<_> = destination.received().into_iter().map(|call| call.method).collect();
     assert_eq!(methods, ["Put", "Put", "Txn"]);
+}
+
+#[test]
+fn a_watch_outlasts_an_election_but_not_a_lost_quorum() {
+    let mock = Mock::start(&vec![Step::Refuse(Code::Unavailable, "etcdserver: no leader"); 50]);
+    let text = "watch was canceled (etcdserver: no leader)\nError: watch is canceled by the server\n";
+    assert_eq!(ctl(&mock.endpoints, "watch k --command-timeout=1s"), (5, text.into()));
+    assert!(mock.received().len() > 1);
+}
+
+/// Accepts a connection and sends HTTP/2's SETTINGS frame, but answers no request.
+fn accept_and_hang(listener: &TcpListener) -> TcpStream {
+    let (mut socket, _) = listener.accept().unwrap();
+    // Fails if the client has already given up.
+    let _ = socket.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]);
+    socket
+}
+
+#[test]
+fn a_hanging_endpoint_does_not_stop_redials_of_the_others() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mock = Mock::start(&[Step::Disconnect, token("t"), answer(())]);
+    let endpoints = [listener.local_addr().unwrap().to_string(), mock.endpoints[0].clone()];
+    let _socket = std::thread::spawn(move || accept_and_hang(&listener));
+    assert_eq!(ctl(&endpoints, "put k v --user=u:p --keepalive-time=60s"), (0, "OK\n".into()));
+}
+
+#[test]
+fn the_dial_timeout_covers_the_check_for_a_leader() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoints = [listener.local_addr().unwrap(), free_address()].map(|address| address.to_string());
+    let dialled_twice = std::thread::spawn(move || [(); 2].map(|()| accept_and_hang(&listener)));
+    assert_eq!(ctl(&endpoints, "get k --dial-timeout=200ms --command-timeout=4s").0, 1);
+    assert!(dialled_twice.is_finished());
+}
+
+#[test]
+fn the_password_prompt_stays_out_of_a_snapshot() {
+    let blob = "s".repeat(512 + 32);
+    let mock = Mock::start(&[
+        answer(pb::SnapshotResponse { blob: blob.clone().into(), ..Default::default() }),
+        answer(()),
+    ]);
+    let (code, text) = ctl(&mock.endpoints[..1], "--user=root snapshot save /dev/stdout");
+    assert!(code == 0 && text.starts_with(&format!("{blob}Password: \n")), "{text}");
+    assert_eq!(ctl(&mock.endpoints[..1], "--user=root put k v"), (0, "Password: \nOK\n".into()));
 }

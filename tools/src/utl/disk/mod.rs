@@ -15,12 +15,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use tokio::signal::unix::{SignalKind, signal};
 use trilith_wal::disk_check::{FIO_JOB_FILE, RESULT_FILE};
 use trilith_wal::{IoChoice, WalError};
 
 use crate::exit::Failure;
 use crate::flags::{Flag, Flags, Kind, flag};
+use crate::signals::Signals;
 use crate::terminal::{print_err, print_out, progress_bar};
 use report::Report;
 use scratch::Scratch;
@@ -50,12 +50,10 @@ pub(super) fn check(dir: &Path, flags: &Flags) -> Result<(), Failure> {
         runtime.map_err(|error| Failure::error(format_args!("cannot start the runtime: {error}")))?;
     let bar = progress_bar(u64::from(DISK_STEPS + predict::ROUNDS));
     let report = runtime.block_on(async {
+        let mut signals = Signals::new()?.with_hangup()?;
         tokio::select! {
-            // The handlers must be installed before the first file is created.
             biased;
-            failure = interruption(SignalKind::interrupt()) => Err(failure),
-            failure = interruption(SignalKind::terminate()) => Err(failure),
-            failure = interruption(SignalKind::hangup()) => Err(failure),
+            _ = signals.recv() => Err(Failure::interrupted("the disk check was interrupted; nothing was saved")),
             report = Box::pin(measure(dir, duration, &bar)) => report,
         }
     });
@@ -65,16 +63,6 @@ pub(super) fn check(dir: &Path, flags: &Flags) -> Result<(), Failure> {
     match report.verdict().exit_code {
         0 => Ok(()),
         code => Err(Failure::silent(code)),
-    }
-}
-
-async fn interruption(kind: SignalKind) -> Failure {
-    match signal(kind) {
-        Ok(mut signals) => {
-            signals.recv().await;
-            Failure::interrupted("the disk check was interrupted; nothing was saved")
-        }
-        Err(error) => Failure::error(format_args!("cannot handle signals: {error}")),
     }
 }
 

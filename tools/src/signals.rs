@@ -1,0 +1,44 @@
+//! Catches signals, so that a command can clean up. A caught signal never again ends the process by itself.
+
+use std::future::poll_fn;
+use std::task::Poll;
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::exit::Failure;
+
+/// Signals that arrive before `recv` is called are not lost.
+pub(crate) struct Signals(Vec<(SignalKind, Signal)>);
+
+impl Signals {
+    /// Listens for SIGINT and SIGTERM.
+    pub(crate) fn new() -> Result<Signals, Failure> {
+        Signals(Vec::new()).with(SignalKind::interrupt())?.with(SignalKind::terminate())
+    }
+
+    /// Also listens for SIGHUP, unless the process ignores it, as it does under `nohup`.
+    pub(crate) fn with_hangup(self) -> Result<Signals, Failure> {
+        const HANGUP_BIT: u64 = 1;
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let ignored =
+            status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:\t")?, 16).ok());
+        if ignored.unwrap_or(0) & HANGUP_BIT == 0 { self.with(SignalKind::hangup()) } else { Ok(self) }
+    }
+
+    fn with(mut self, kind: SignalKind) -> Result<Signals, Failure> {
+        let failed = |error| Failure::error(format_args!("cannot listen for signals: {error}"));
+        self.0.push((kind, signal(kind).map_err(failed)?));
+        Ok(self)
+    }
+
+    pub(crate) async fn recv(&mut self) -> SignalKind {
+        poll_fn(|context| {
+            let arrived = self
+                .0
+                .iter_mut()
+                .find_map(|(kind, signal)| signal.poll_recv(context).is_ready().then_some(*kind));
+            arrived.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}

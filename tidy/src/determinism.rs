@@ -45,6 +45,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/peer/", CLOCK, "timeouts and heartbeats of connections"),
     ("server/src/peer/route.rs", WALL_CLOCK, "the answer to a probe contains the time"),
     ("server/src/proxy/", SLEEP, "backoff and intervals"),
+    ("server/src/proxy/kv/", CLOCK, "the age of cached replies and leasing sessions"),
     ("server/src/rpc/", CLOCK, "deadlines and keepalive"),
     ("server/src/rpc/", SLEEP, "deadlines and keepalive"),
     ("server/src/rpc/server.rs", THREAD, "threads that serve connections"),

@@ -16,7 +16,7 @@ use crate::grpc_frame::HEADER_BYTES;
 use crate::rpc::{Call, Replies, Requests};
 
 /// A response header ends within this many bytes of its message.
-const PREFIX_BYTES: usize = 64;
+pub(super) const PREFIX_BYTES: usize = 64;
 /// The protobuf tag of a message in field 1.
 const FIRST_FIELD_TAG: u8 = 0x0a;
 /// The methods that take more than one request.
@@ -48,7 +48,7 @@ pub fn forward(upstream: &Upstream, seen: &Seen, path: &str, mut call: Call) {
 }
 
 /// Records a change to authentication when dropped, since a canceled call may be applied too.
-struct AuthChange<'a>(&'a Seen);
+pub(super) struct AuthChange<'a>(&'a Seen);
 
 impl Drop for AuthChange<'_> {
     fn drop(&mut self) {
@@ -68,7 +68,7 @@ async fn relay_requests(requests: &mut Requests, mut sender: Sender) -> Result<(
     Ok(())
 }
 
-async fn relay_replies(
+pub(super) async fn relay_replies(
     mut receiver: Receiver,
     seen: &Seen,
     replies: &mut Replies,
@@ -112,7 +112,7 @@ async fn relay_messages(receiver: &mut Receiver, seen: &Seen, replies: &mut Repl
 
 /// Reads the revision from the start of a reply. The response header is its first field, or, in a RangeStream, the
 /// first field of that.
-fn revision(prefix: &[u8]) -> Option<i64> {
+pub(super) fn revision(prefix: &[u8]) -> Option<i64> {
     let mut field = prefix.strip_prefix(&[FIRST_FIELD_TAG])?;
     let len = prost::decode_length_delimiter(&mut field).ok()?;
     revision(field).or_else(|| Some(ResponseHeader::decode(field.get(..len)?).ok()?.revision))

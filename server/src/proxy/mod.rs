@@ -5,7 +5,9 @@
 
 mod flags;
 pub mod forward;
+mod kv;
 pub mod metrics;
+mod namespace;
 mod pages;
 mod registry;
 pub mod routes;

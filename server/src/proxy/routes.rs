@@ -6,6 +6,8 @@ use trilith_member::reply::Reply;
 use trilith_proto::etcdserverpb::MemberListRequest;
 
 use super::forward::forward;
+use super::kv::{self, Kv};
+use super::metrics::ProxyMetrics;
 use super::registry::Registry;
 use super::seen::Seen;
 use super::upstream::Upstream;
@@ -17,6 +19,7 @@ use crate::rpc::{Call, PlainHttp, Routes};
 pub struct Proxy {
     upstream: Upstream,
     seen: Seen,
+    kv: Option<Arc<Kv>>,
     calls: Arc<CallMetrics>,
     pages: Option<Arc<dyn PlainHttp>>,
     registry: Option<Arc<Registry>>,
@@ -26,13 +29,27 @@ pub struct Proxy {
 impl Proxy {
     /// Creates the services.
     pub fn new(upstream: Upstream, calls: Arc<CallMetrics>) -> Proxy {
-        Proxy { upstream, seen: Seen::default(), calls, pages: None, registry: None, logs_calls: false }
+        Proxy {
+            upstream,
+            seen: Seen::default(),
+            kv: None,
+            calls,
+            pages: None,
+            registry: None,
+            logs_calls: false,
+        }
     }
 
     /// Also serves plain HTTP on the same port.
     #[must_use]
     pub fn with_pages(self, pages: Arc<dyn PlainHttp>) -> Proxy {
         Proxy { pages: Some(pages), ..self }
+    }
+
+    /// Adds the cache, and what the flags about keys ask for.
+    pub(super) fn with_kv(self, metrics: Arc<ProxyMetrics>, options: kv::Options) -> Proxy {
+        let kv = Kv::new(self.upstream.clone(), self.seen.clone(), metrics, options);
+        Proxy { kv: Some(Arc::new(kv)), ..self }
     }
 
     /// Answers MemberList with the proxies instead of the cluster's members.
@@ -59,7 +76,10 @@ impl Routes for Proxy {
             return call
                 .unary(async move |_: MemberListRequest| Ok(Reply::of(&registry.member_list().await)));
         }
-        forward(&self.upstream, &self.seen, path, call);
+        match &self.kv {
+            Some(kv) => kv.route(path, call),
+            None => forward(&self.upstream, &self.seen, path, call),
+        }
     }
 
     fn pages(&self) -> Option<&dyn PlainHttp> {

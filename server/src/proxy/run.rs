@@ -20,7 +20,9 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_tls::{CertificateInfo, Settings, Source, pem};
 
 use super::flags::{self, Flags};
+use super::kv;
 use super::metrics::ProxyMetrics;
+use super::namespace::Namespace;
 use super::pages::ProxySite;
 use super::registry::Registry;
 use super::routes::Proxy;
@@ -111,6 +113,12 @@ fn services(flags: &Flags, site: &ProxySite, registry: &Arc<Registry>) -> Proxy 
     if !flags.advertise.is_empty() {
         proxy = proxy.with_registry(Arc::clone(registry));
     }
+    let keys = kv::Options {
+        namespace: Namespace::new(&flags.namespace),
+        ordering: flags.serializable_ordering,
+        leasing_prefix: Namespace::new(&flags.leasing_prefix),
+    };
+    proxy = proxy.with_kv(Arc::clone(&site.proxy_metrics), keys);
     if flags.grpc_logging {
         proxy = proxy.with_call_logging();
     }

@@ -1,0 +1,140 @@
+//! The cache of serializable ranges.
+//!
+//! A reply is served only while no client has seen a later revision than the reply's. The check happens at lookup, so
+//! neither a write that races with a fill nor a lagging member needs special handling. Changes that bypass the proxy
+//! show after [`MAX_AGE`] at the latest.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::HeaderMap;
+use prost::Message;
+use trilith_member::reply::Reply;
+use trilith_proto::etcdserverpb::RangeRequest;
+
+use crate::proxy::seen::Seen;
+use crate::proxy::upstream::credentials;
+
+/// How long a reply is served, counted from its request.
+const MAX_AGE: Duration = Duration::from_secs(1);
+const MAX_BYTES: usize = 32 << 20;
+pub(super) const MAX_REPLY_BYTES: usize = 1 << 20;
+/// What an entry costs besides its key and reply.
+const ENTRY_OVERHEAD_BYTES: usize = 256;
+
+#[derive(Debug)]
+pub(super) struct Cache {
+    seen: Seen,
+    entries: Mutex<Entries>,
+}
+
+#[derive(Debug, Default)]
+struct Entries {
+    by_request: HashMap<Vec<u8>, Entry>,
+    /// Bytes added since the cache was last emptied.
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Entry {
+    reply: Reply,
+    revision: i64,
+    requested: Instant,
+    auth_epoch: u64,
+}
+
+/// A failed lookup. It dates the entry that fills it, because permissions may change while the cluster answers.
+#[derive(Debug)]
+pub(super) struct Miss {
+    key: Vec<u8>,
+    requested: Instant,
+    auth_epoch: u64,
+}
+
+impl Cache {
+    pub(super) fn new(seen: Seen) -> Cache {
+        Cache { seen, entries: Mutex::default() }
+    }
+
+    fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn get(
+        &self,
+        metadata: &HeaderMap,
+        request: &RangeRequest,
+        now: Instant,
+    ) -> Result<Reply, Miss> {
+        let mut key = request.encode_length_delimited_to_vec();
+        let needs_leader = metadata.get("hasleader").is_some();
+        key.push(needs_leader.into());
+        for (name, value) in &credentials(metadata) {
+            key.extend([name.as_str().as_bytes(), b":", value.as_bytes(), b"\n"].concat());
+        }
+        let auth_epoch = self.seen.auth_epoch();
+        let entries = self.entries();
+        let current = entries.by_request.get(&key).filter(|entry| {
+            entry.revision >= self.seen.revision()
+                && entry.auth_epoch == auth_epoch
+                && now < entry.requested + MAX_AGE
+        });
+        current.map(|entry| entry.reply.clone()).ok_or(Miss { key, requested: now, auth_epoch })
+    }
+
+    /// Stores a reply that the cluster gave at `revision`. Returns the number of entries.
+    pub(super) fn fill(&self, miss: Miss, reply: &Reply, revision: i64) -> usize {
+        let Miss { key, requested, auth_epoch } = miss;
+        let mut entries = self.entries();
+        if reply.0.len() + key.len() <= MAX_REPLY_BYTES && revision >= self.seen.revision() {
+            let bytes = key.capacity() + reply.0.len() + ENTRY_OVERHEAD_BYTES;
+            // Entries are too short-lived for an eviction order to pay.
+            if entries.bytes + bytes > MAX_BYTES {
+                *entries = Entries::default();
+            }
+            entries.bytes += bytes;
+            // The reply may share a larger buffer.
+            let reply = Reply(Bytes::copy_from_slice(&reply.0));
+            entries.by_request.insert(key, Entry { reply, revision, requested, auth_epoch });
+        }
+        entries.by_request.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_ends_with_a_later_revision_an_auth_change_or_its_age() {
+        let (seen, start) = (Seen::default(), Instant::now());
+        let cache = Cache::new(seen.clone());
+        let get = |now| cache.get(&HeaderMap::new(), &RangeRequest::default(), now);
+        let reply = Reply::of(&());
+        cache.fill(get(start).unwrap_err(), &reply, 5);
+        seen.observe(5);
+        assert!(get(start).is_ok());
+
+        let overtaken = get(start + MAX_AGE).unwrap_err();
+        seen.observe(6);
+        cache.fill(overtaken, &reply, 5);
+        let overtaken = get(start).unwrap_err();
+        seen.auth_changed();
+        cache.fill(overtaken, &reply, 6);
+        assert!(get(start).is_err());
+    }
+
+    #[test]
+    fn the_size_is_bounded() {
+        let cache = Cache::new(Seen::default());
+        let fill = |limit, bytes| {
+            let request = RangeRequest { limit, ..RangeRequest::default() };
+            let miss = cache.get(&HeaderMap::new(), &request, Instant::now()).unwrap_err();
+            cache.fill(miss, &Reply(vec![0; bytes].into()), 1)
+        };
+        assert_eq!(fill(0, MAX_REPLY_BYTES + 1), 0);
+        assert_eq!((0..200).map(|limit| fill(limit, MAX_BYTES / 64)).max(), Some(63));
+    }
+}

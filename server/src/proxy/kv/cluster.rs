@@ -1,0 +1,53 @@
+//! The cluster as a client of the proxy sees it: requests and replies have keys without the namespace's prefix.
+
+use http::HeaderMap;
+use trilith_member::status::Status;
+use trilith_proto::etcdserverpb::ResponseHeader;
+
+use super::keys::Keyed;
+use crate::grpc_client::Receiver;
+use crate::proxy::namespace::Namespace;
+use crate::proxy::seen::Seen;
+use crate::proxy::upstream::Upstream;
+
+pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
+pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
+
+#[derive(Debug, Clone)]
+pub(super) struct Cluster {
+    pub(super) upstream: Upstream,
+    pub(super) seen: Seen,
+    pub(super) namespace: Namespace,
+}
+
+impl Cluster {
+    /// Sends the only request of a call. The replies still have the cluster's keys.
+    pub(super) async fn open(
+        &self,
+        path: &str,
+        metadata: &HeaderMap,
+        mut request: impl Keyed,
+    ) -> Result<Receiver, Status> {
+        request.prefix(&self.namespace);
+        let (sender, receiver) = self.upstream.open(path, metadata).await?;
+        sender.send_only(request.encode_to_vec().into())?;
+        Ok(receiver)
+    }
+
+    /// Makes a unary call. Returns the reply and its revision, which now counts as seen.
+    pub(super) async fn call<R: Keyed>(
+        &self,
+        path: &str,
+        metadata: &HeaderMap,
+        request: R,
+    ) -> Result<(R::Response, i64), Status> {
+        let mut response: R::Response = self.open(path, metadata, request).await?.single().await?;
+        let revision = revision_of(R::strip(&mut response, &self.namespace));
+        self.seen.observe(revision);
+        Ok((response, revision))
+    }
+}
+
+pub(super) fn revision_of(header: Option<ResponseHeader>) -> i64 {
+    header.map_or(0, |header| header.revision)
+}

@@ -1,0 +1,14 @@
+//! `--experimental-leasing-prefix`: answers linearizable reads of single keys without asking the cluster.
+//!
+//! The protocol is that of etcd's `clientv3/leasing`, so both can share a prefix. A proxy owns a key while its marker,
+//! the key below the prefix, exists on the proxy's lease. A writer changes a key only in a transaction that finds no
+//! marker. Otherwise it sets the marker to `REVOKE`, and the owner forgets the value and then deletes the marker. So
+//! an owned key does not change, provided that all writers follow the protocol.
+//!
+//! The proxy revokes its own markers like any others. No write, whether canceled or timed out, needs more care.
+
+mod marker;
+mod owner;
+mod writer;
+
+pub(super) use owner::Leasing;

@@ -1,0 +1,72 @@
+//! `--experimental-serializable-ordering`: a serializable read never returns an earlier revision than one that a
+//! client has already seen.
+//!
+//! A read that a lagging member answers is repeated on the other endpoints, and at last as a linearizable read. That
+//! reply is current even if its revision is lower, which happens after the cluster is restored from a snapshot.
+
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicI64};
+
+use http::HeaderMap;
+use trilith_member::status::Status;
+use trilith_proto::etcdserverpb::request_op::Request;
+use trilith_proto::etcdserverpb::{RangeRequest, TxnRequest};
+
+use super::cluster::Cluster;
+use super::keys::Keyed;
+
+#[derive(Debug, Default)]
+pub(super) struct Ordering {
+    /// Whether a linearizable read has covered what clients saw before the proxy started.
+    recovered: AtomicBool,
+    /// A seen revision that the cluster has lost. It is pointless to look for a member that has it.
+    lost_revision: AtomicI64,
+}
+
+impl Ordering {
+    /// Like [`Cluster::call`], for a serializable read. `linearize` makes the request linearizable.
+    pub(super) async fn read<R: Keyed + Clone>(
+        &self,
+        cluster: &Cluster,
+        path: &str,
+        metadata: &HeaderMap,
+        mut request: R,
+        linearize: fn(&mut R),
+    ) -> Result<(R::Response, i64), Status> {
+        let recovered = self.recovered.load(SeqCst);
+        let floor = cluster.seen.revision();
+        if recovered && floor != self.lost_revision.load(SeqCst) {
+            for attempt in 0..cluster.upstream.endpoints().len() {
+                if attempt > 0 {
+                    cluster.upstream.switch_endpoint();
+                }
+                let (response, revision) = cluster.call(path, metadata, request.clone()).await?;
+                if revision >= floor {
+                    return Ok((response, revision));
+                }
+            }
+        }
+        linearize(&mut request);
+        let (response, revision) = cluster.call(path, metadata, request).await?;
+        self.recovered.store(true, SeqCst);
+        if revision < floor && self.lost_revision.swap(floor, SeqCst) != floor {
+            log::warn!(
+                "the cluster went back from revision {floor} to {revision}; \
+                 all reads are linearizable until it catches up or the proxy restarts"
+            );
+        }
+        Ok((response, revision))
+    }
+}
+
+pub(super) fn linearize_range(range: &mut RangeRequest) {
+    range.serializable = false;
+}
+
+pub(super) fn linearize_txn(txn: &mut TxnRequest) {
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        if let Some(Request::RequestRange(range)) = &mut op.request {
+            linearize_range(range);
+        }
+    }
+}

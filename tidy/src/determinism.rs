@@ -46,6 +46,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/peer/route.rs", WALL_CLOCK, "the answer to a probe contains the time"),
     ("server/src/proxy/", SLEEP, "backoff and intervals"),
     ("server/src/proxy/kv/", CLOCK, "the age of cached replies and leasing sessions"),
+    ("server/src/proxy/watch/", CLOCK, "timing of progress requests"),
     ("server/src/rpc/", CLOCK, "deadlines and keepalive"),
     ("server/src/rpc/", SLEEP, "deadlines and keepalive"),
     ("server/src/rpc/server.rs", THREAD, "threads that serve connections"),

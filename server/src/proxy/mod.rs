@@ -5,7 +5,10 @@
 
 mod flags;
 pub mod forward;
+mod identity;
+mod keep_alive;
 mod kv;
+mod leader;
 pub mod metrics;
 mod namespace;
 mod pages;
@@ -14,3 +17,4 @@ pub mod routes;
 pub(crate) mod run;
 pub mod seen;
 pub mod upstream;
+mod watch;

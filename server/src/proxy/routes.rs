@@ -6,11 +6,15 @@ use trilith_member::reply::Reply;
 use trilith_proto::etcdserverpb::MemberListRequest;
 
 use super::forward::forward;
+use super::keep_alive::KeepAlives;
 use super::kv::{self, Kv};
+use super::leader::Leader;
 use super::metrics::ProxyMetrics;
+use super::namespace::Namespace;
 use super::registry::Registry;
 use super::seen::Seen;
 use super::upstream::Upstream;
+use super::watch::{Context, Watches};
 use crate::metrics::CallMetrics;
 use crate::rpc::{Call, PlainHttp, Routes};
 
@@ -23,6 +27,7 @@ pub struct Proxy {
     calls: Arc<CallMetrics>,
     pages: Option<Arc<dyn PlainHttp>>,
     registry: Option<Arc<Registry>>,
+    sharing: Option<(Watches, KeepAlives)>,
     logs_calls: bool,
 }
 
@@ -36,6 +41,7 @@ impl Proxy {
             calls,
             pages: None,
             registry: None,
+            sharing: None,
             logs_calls: false,
         }
     }
@@ -57,6 +63,15 @@ impl Proxy {
         Proxy { registry: Some(registry), ..self }
     }
 
+    /// Shares watches and lease renewals between clients.
+    pub(super) fn with_sharing(self, namespace: Namespace, metrics: Arc<ProxyMetrics>) -> Proxy {
+        let (upstream, seen) = (self.upstream.clone(), self.seen.clone());
+        let leader = Leader::new(upstream.clone());
+        let keep_alives = KeepAlives::new(upstream.clone(), seen.clone(), leader.clone());
+        let watches = Watches::new(Context { upstream, seen, leader, namespace, metrics });
+        Proxy { sharing: Some((watches, keep_alives)), ..self }
+    }
+
     /// Logs every call, without its metadata and the contents of its messages, which may be secret.
     #[must_use]
     pub fn with_call_logging(self) -> Proxy {
@@ -69,6 +84,11 @@ impl Routes for Proxy {
         call.count(&self.calls, path);
         if self.logs_calls {
             call.log();
+        }
+        match (path, &self.sharing) {
+            ("/etcdserverpb.Watch/Watch", Some((watches, _))) => return watches.serve(call),
+            ("/etcdserverpb.Lease/LeaseKeepAlive", Some((_, keep_alives))) => return keep_alives.serve(call),
+            _ => {}
         }
         if path == "/etcdserverpb.Cluster/MemberList"
             && let Some(registry) = self.registry.clone()

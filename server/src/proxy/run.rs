@@ -110,6 +110,7 @@ async fn serve(flags: &Flags) -> Result<Signal, String> {
 /// Builds the gRPC services.
 fn services(flags: &Flags, site: &ProxySite, registry: &Arc<Registry>) -> Proxy {
     let mut proxy = Proxy::new(site.cluster.clone(), Arc::clone(&site.server_metrics.calls));
+    proxy = proxy.with_sharing(Namespace::new(&flags.namespace), Arc::clone(&site.proxy_metrics));
     if !flags.advertise.is_empty() {
         proxy = proxy.with_registry(Arc::clone(registry));
     }

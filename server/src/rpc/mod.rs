@@ -32,7 +32,7 @@ pub(crate) use call::poll_send;
 pub use call::{Call, ClientGone, PlainRequest, Replies, Requests};
 pub use conn::serve_local;
 pub use router::Api;
-pub(crate) use router::no_such_method;
+pub(crate) use router::{no_such_method, requires_leader};
 pub use server::{Options, Server, Stop};
 
 /// Maps calls to handlers. Each thread and connection gets a clone.

@@ -323,7 +323,7 @@ fn admit(core: &Handle, path: &str, call: &Call) -> Result<(), Status> {
     Ok(())
 }
 
-fn requires_leader(headers: &HeaderMap) -> bool {
+pub(crate) fn requires_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
 

@@ -1,0 +1,169 @@
+//! LeaseKeepAlive: renewals of one lease with the same credentials share one stream to the cluster.
+//!
+//! One renewal answers all requests that arrived before it was sent, and no later ones. A client can therefore count
+//! on the whole TTL from the time of its request. Each client receives its answers in request order.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use http::HeaderMap;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
+use trilith_member::reply::Reply;
+use trilith_member::status::{self, Code, Status};
+use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+
+use super::identity::Identity;
+use super::leader::Leader;
+use super::seen::Seen;
+use super::upstream::Upstream;
+use crate::grpc_client::{Receiver, Sender};
+use crate::rpc::{Call, Replies, Requests};
+
+/// The maximum number of unanswered requests on a client's stream.
+const PENDING_REQUESTS_MAX: usize = 128;
+/// An unused stream to the cluster is closed after the lease's TTL, or at the latest after this time.
+const IDLE_SECONDS_MAX: i64 = 60;
+
+type Key = (Identity, i64);
+type Answer = Result<Reply, Status>;
+
+/// The requests that wait for the next renewal of a lease.
+#[derive(Debug, Default)]
+struct Waiting {
+    requests: Vec<oneshot::Sender<Answer>>,
+    arrived: Arc<Notify>,
+}
+
+/// State shared by all keep-alive streams.
+#[derive(Debug, Clone)]
+pub(super) struct KeepAlives {
+    upstream: Upstream,
+    seen: Seen,
+    leader: Leader,
+    /// Each entry has a task, which removes it.
+    leases: Arc<Mutex<HashMap<Key, Waiting>>>,
+}
+
+impl KeepAlives {
+    pub(super) fn new(upstream: Upstream, seen: Seen, leader: Leader) -> KeepAlives {
+        KeepAlives { upstream, seen, leader, leases: Arc::default() }
+    }
+
+    /// Starts the handler of a LeaseKeepAlive call.
+    pub(super) fn serve(&self, call: Call) {
+        let (this, metadata) = (self.clone(), call.headers().clone());
+        call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
+            this.leader.guard(&metadata, this.answer(&metadata, requests, replies)).await
+        });
+    }
+
+    async fn answer(
+        &self,
+        metadata: &HeaderMap,
+        requests: &mut Requests,
+        replies: &mut Replies,
+    ) -> Result<(), Status> {
+        let identity = Identity::of(metadata);
+        let mut pending = VecDeque::<oneshot::Receiver<Answer>>::new();
+        let mut reading = true;
+        while reading || !pending.is_empty() {
+            let has_room = pending.len() < PENDING_REQUESTS_MAX;
+            tokio::select! {
+                request = requests.next::<LeaseKeepAliveRequest>(), if reading && has_room => match request? {
+                    Some(request) => pending.push_back(self.enqueue((identity.clone(), request.id))),
+                    None => reading = false,
+                },
+                Some(answer) = async { Some(pending.front_mut()?.await) } => {
+                    pending.pop_front();
+                    if replies.send(answer.unwrap_or(Err(status::STOPPED))?).await.is_err() {
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn leases(&self) -> MutexGuard<'_, HashMap<Key, Waiting>> {
+        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn enqueue(&self, key: Key) -> oneshot::Receiver<Answer> {
+        let (sender, receiver) = oneshot::channel();
+        let mut leases = self.leases();
+        let waiting = leases.entry(key).or_insert_with_key(|key| {
+            let waiting = Waiting::default();
+            tokio::spawn(self.clone().run(key.clone(), waiting.arrived.clone()));
+            waiting
+        });
+        waiting.requests.push(sender);
+        waiting.arrived.notify_one();
+        receiver
+    }
+
+    /// Renews one lease on request, until it is idle.
+    async fn run(self, key: Key, arrived: Arc<Notify>) {
+        let mut stream = None;
+        let mut ttl = 0_i64;
+        loop {
+            let limit = Duration::from_secs(ttl.clamp(0, IDLE_SECONDS_MAX).unsigned_abs());
+            let idle = timeout(limit, arrived.notified()).await.is_err();
+            let mut requests = {
+                let mut leases = self.leases();
+                let Some(waiting) = leases.get_mut(&key) else { return };
+                if idle && waiting.requests.is_empty() {
+                    leases.remove(&key);
+                    return;
+                }
+                std::mem::take(&mut waiting.requests)
+            };
+            let abandoned = async {
+                for request in &mut requests {
+                    request.closed().await;
+                }
+            };
+            let outcome = tokio::select! {
+                biased;
+                // A late renewal would extend the lease of a client that is gone.
+                () = abandoned => continue,
+                outcome = self.renew(&key, &mut stream) => outcome,
+            };
+            ttl = outcome.as_ref().map_or(0, |response| response.ttl);
+            let answer = outcome.map(|response| Reply::of(&response));
+            for request in requests {
+                let _ = request.send(answer.clone());
+            }
+        }
+    }
+
+    /// Renews a lease once. The stream is kept only after an answer, so that no answer is ever left over on it.
+    async fn renew(
+        &self,
+        (identity, id): &Key,
+        stream: &mut Option<(Sender, Receiver)>,
+    ) -> Result<LeaseKeepAliveResponse, Status> {
+        loop {
+            let reused = stream.is_some();
+            let (mut sender, mut receiver) = match stream.take() {
+                Some(stream) => stream,
+                None => {
+                    self.upstream.open("/etcdserverpb.Lease/LeaseKeepAlive", &identity.metadata()).await?
+                }
+            };
+            // If sending fails, the receiver has the reason.
+            let _ = sender.send(&LeaseKeepAliveRequest { id: *id }).await;
+            match receiver.next::<LeaseKeepAliveResponse>().await.and_then(|next| next.ok_or(status::STOPPED))
+            {
+                Ok(response) => {
+                    self.seen.observe(response.header.unwrap_or_default().revision);
+                    *stream = Some((sender, receiver));
+                    return Ok(response);
+                }
+                Err(status) if reused && status.code == Code::Unavailable => {}
+                Err(status) => return Err(status),
+            }
+        }
+    }
+}

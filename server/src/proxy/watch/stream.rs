@@ -1,0 +1,248 @@
+//! A client's Watch stream: answers its requests in order, and runs its groups of watchers.
+//!
+//! A progress response follows all events up to its revision and precedes all later ones, for every watcher of the
+//! stream. Clients resume from that revision, so any other order would lose or repeat events.
+
+use std::collections::{HashMap, HashSet};
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::time::{Instant, timeout, timeout_at};
+use trilith_member::reply::Reply;
+use trilith_member::status::{self, Status};
+use trilith_proto::etcdserverpb::watch_request::RequestUnion;
+use trilith_proto::etcdserverpb::{
+    RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+
+use super::batch::{Format, head};
+use super::feed::Feeds;
+use super::group::{Group, Output};
+use super::queue::Queue;
+use super::source::{Admission, DUPLICATE_ID, NO_WATCHER, Topic};
+use crate::proxy::identity::Identity;
+use crate::rpc::{Replies, Requests};
+
+/// The maximum number of pipelined requests that are answered together.
+const REQUESTS_PER_ROUND_MAX: usize = 64;
+/// A progress request stays unanswered if a watcher still lags after this time. A member does not wait at all.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The limit on reading the cluster's revision, which needs a quorum.
+const REVISION_TIMEOUT: Duration = Duration::from_secs(1);
+
+struct Stream<'r> {
+    feeds: Arc<Feeds>,
+    identity: Identity,
+    output: Output<'r>,
+    groups: HashMap<Arc<Topic>, Group>,
+    /// The ids in use. As on a member, that of a compacted watcher stays in use until the client cancels it.
+    ids: HashMap<i64, Arc<Topic>>,
+    next_id: i64,
+    /// The header of the latest admission.
+    header: ResponseHeader,
+    /// The admissions of the current round. All its requests arrived before they were obtained.
+    admissions: HashMap<Arc<Topic>, Admission>,
+    schedule: UnboundedSender<Arc<Topic>>,
+    scheduled: UnboundedReceiver<Arc<Topic>>,
+}
+
+/// Serves one stream until the client is gone. Events continue after a half-close.
+pub(super) async fn serve(
+    feeds: Arc<Feeds>,
+    identity: Identity,
+    requests: &mut Requests,
+    replies: &mut Replies,
+) -> Result<(), Status> {
+    if replies.open().is_err() {
+        return Ok(());
+    }
+    let (schedule, scheduled) = unbounded_channel();
+    let mut stream = Stream {
+        feeds,
+        identity,
+        output: Output { replies, hold_from: i64::MAX },
+        groups: HashMap::new(),
+        ids: HashMap::new(),
+        next_id: 0,
+        header: ResponseHeader::default(),
+        admissions: HashMap::new(),
+        schedule,
+        scheduled,
+    };
+    let mut reading = true;
+    loop {
+        tokio::select! {
+            round = next_round(requests), if reading => {
+                let round = round?;
+                reading = !round.is_empty();
+                // Boxed, so that idle streams stay small.
+                Box::pin(stream.answer(round)).await?;
+            }
+            Some(topic) = stream.scheduled.recv() => stream.run(&topic).await?,
+        }
+    }
+}
+
+/// Waits for a request, and adds those that have already arrived. Empty after a half-close. Cancel safe.
+async fn next_round(requests: &mut Requests) -> Result<Vec<WatchRequest>, Status> {
+    let mut round = Vec::new();
+    while round.len() < REQUESTS_PER_ROUND_MAX {
+        let request = tokio::select! {
+            biased;
+            request = requests.next() => request?,
+            () = ready(()), if !round.is_empty() => None,
+        };
+        let Some(request) = request else { break };
+        round.push(request);
+    }
+    Ok(round)
+}
+
+impl Stream<'_> {
+    async fn answer(&mut self, round: Vec<WatchRequest>) -> Result<(), Status> {
+        for request in round.into_iter().filter_map(|request| request.request_union) {
+            match request {
+                RequestUnion::CreateRequest(create) => self.create(&create).await?,
+                RequestUnion::CancelRequest(cancel) => self.cancel(cancel.watch_id).await?,
+                RequestUnion::ProgressRequest(_) => self.report_progress().await?,
+            }
+        }
+        self.admissions.clear();
+        // Drain the schedule, or a client that keeps creating and canceling groups could make it grow.
+        for _ in 0..self.scheduled.len() {
+            let Ok(topic) = self.scheduled.try_recv() else { break };
+            self.run(&topic).await?;
+        }
+        Ok(())
+    }
+
+    async fn run(&mut self, topic: &Topic) -> Result<(), Status> {
+        let Some(group) = self.groups.get_mut(topic) else { return Ok(()) };
+        group.run(&mut self.output).await?;
+        if group.watchers() == 0 {
+            self.groups.remove(topic);
+        }
+        Ok(())
+    }
+
+    fn topic(&self, request: &WatchCreateRequest) -> Topic {
+        let (key, range_end) = self.feeds.context.namespace.interval(&request.key, &request.range_end);
+        // The cluster sends progress notifications only to a quiet watcher, so it must know that watcher's filters.
+        let filters = if request.progress_notify { Format::of(request).filters() } else { Vec::new() };
+        Topic { identity: self.identity.clone(), key, range_end, filters }
+    }
+
+    async fn create(&mut self, request: &WatchCreateRequest) -> Result<(), Status> {
+        let topic = Arc::new(self.topic(request));
+        // Subscribe first, so that the queue has all events after the revision of the admission.
+        let subscribe = || Group::new(&self.feeds, Queue::new(topic.clone(), self.schedule.clone()));
+        let mut group = self.groups.remove(&topic).unwrap_or_else(subscribe);
+        let topic = group.queue.topic.clone();
+        let admission = match self.admissions.get(&topic) {
+            Some(admission) => admission.clone(),
+            None => self.admit(&group).await?,
+        };
+        self.admissions.insert(topic.clone(), admission.clone());
+        self.header = admission.header;
+        let id = match admission.refusal {
+            _ if request.start_revision < 0 => Err(status::COMPACTED.to_string()),
+            Some(reason) => Err(reason),
+            None => self.choose_id(request.watch_id),
+        };
+        let created = WatchResponse { created: true, ..head(self.header, self.header.revision, NO_WATCHER) };
+        let response = match id {
+            Ok(watch_id) => {
+                group.add(watch_id, request, self.header.revision);
+                self.ids.insert(watch_id, topic.clone());
+                WatchResponse { watch_id, ..created }
+            }
+            Err(cancel_reason) => WatchResponse { canceled: true, cancel_reason, ..created },
+        };
+        if group.watchers() > 0 {
+            self.groups.insert(topic, group);
+        }
+        self.output.send(Reply::of(&response)).await
+    }
+
+    fn choose_id(&mut self, requested: i64) -> Result<i64, String> {
+        if requested != 0 {
+            return if self.ids.contains_key(&requested) { Err(DUPLICATE_ID.into()) } else { Ok(requested) };
+        }
+        while self.ids.contains_key(&self.next_id) {
+            self.next_id += 1;
+        }
+        self.next_id += 1;
+        Ok(self.next_id - 1)
+    }
+
+    /// Obtains an admission whose revision includes every write that a client of the proxy has seen.
+    async fn admit(&self, group: &Group) -> Result<Admission, Status> {
+        let context = &self.feeds.context;
+        let seen = context.seen.revision();
+        let mut admission = group.subscription.admit().await?;
+        if admission.header.revision < seen {
+            // The member lags, or the cluster was restored from a snapshot. A linearizable read is right either way.
+            let key = group.queue.topic.key.clone().max(Bytes::from_static(&[0]));
+            let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
+            let metadata = self.identity.metadata();
+            let read = context.upstream.unary("/etcdserverpb.KV/Range", &metadata, &request);
+            admission.header.revision = match timeout(REVISION_TIMEOUT, Box::pin(read)).await {
+                Ok(Ok(RangeResponse { header: Some(header), .. })) => header.revision,
+                _ => seen,
+            };
+            context.seen.observe(admission.header.revision);
+        }
+        Ok(admission)
+    }
+
+    async fn cancel(&mut self, id: i64) -> Result<(), Status> {
+        let Some(topic) = self.ids.remove(&id) else { return Ok(()) };
+        if let Some(group) = self.groups.get_mut(&topic) {
+            group.remove(id);
+            if group.watchers() == 0 {
+                self.groups.remove(&topic);
+            }
+        }
+        let revision = self.feeds.context.seen.revision();
+        self.output
+            .send(Reply::of(&WatchResponse { canceled: true, ..head(self.header, revision, id) }))
+            .await
+    }
+
+    /// Brings all watchers to the current revision and reports it. Like a member, gives no answer if the stream has no
+    /// watcher, a compacted one, or one that starts in the future.
+    async fn report_progress(&mut self) -> Result<(), Status> {
+        let Some(group) = self.groups.values().next() else { return Ok(()) };
+        let header = self.admit(group).await?.header;
+        let revision = header.revision;
+        // Later watchers must not begin before the reported revision.
+        self.admissions.clear();
+        if self.groups.values().any(|group| group.starts_after(revision)) {
+            return Ok(());
+        }
+        let mut behind = HashSet::new();
+        for (topic, group) in self.groups.iter().filter(|(_, group)| !group.has_reached(revision)) {
+            group.subscription.want(revision);
+            behind.insert(topic.clone());
+        }
+        self.output.hold_from = revision.saturating_add(1);
+        let deadline = Instant::now() + PROGRESS_TIMEOUT;
+        while !behind.is_empty()
+            && let Ok(Some(topic)) = timeout_at(deadline, self.scheduled.recv()).await
+        {
+            self.run(&topic).await?;
+            if self.groups.get(&topic).is_none_or(|group| group.has_reached(revision)) {
+                behind.remove(&topic);
+            }
+        }
+        self.output.hold_from = i64::MAX;
+        self.groups.values().for_each(|group| group.queue.schedule());
+        if behind.is_empty() && self.groups.values().map(Group::watchers).sum::<usize>() == self.ids.len() {
+            self.output.send(Reply::of(&head(header, revision, NO_WATCHER))).await?;
+        }
+        Ok(())
+    }
+}

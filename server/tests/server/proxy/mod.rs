@@ -1,6 +1,10 @@
 //! `etcd grpc-proxy` in front of running members.
 
+mod keep_alive;
 mod kv;
 mod kv_leasing;
 mod process;
 mod support;
+mod watch;
+mod watch_history;
+mod watch_support;

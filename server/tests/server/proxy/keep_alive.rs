@@ -1,0 +1,66 @@
+//! Lease renewals through the proxy.
+
+use trilith_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
+};
+
+use super::watch_support::{metric, pair};
+use crate::support::{Client, Stream, block_on};
+
+const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+
+async fn grant(client: &Client, id: i64, ttl: i64) {
+    client.call::<_, ()>("/etcdserverpb.Lease/LeaseGrant", &LeaseGrantRequest { id, ttl }).await;
+}
+
+async fn answer(stream: &mut Stream) -> Result<(i64, i64), String> {
+    stream.next().await.map(|response: LeaseKeepAliveResponse| (response.id, response.ttl))
+}
+
+#[test]
+fn renewals_share_a_stream_survive_a_restart_and_are_never_stale() {
+    let (mut cluster, proxy) = pair("proxy-keep-alive-shared", &[]);
+    block_on(async {
+        let client = Client::connect(proxy.address()).await;
+        grant(&client, 1, 100).await;
+        let request = LeaseKeepAliveRequest { id: 1 };
+        let mut streams = Vec::new();
+        for _ in 0..20 {
+            let mut stream = client.open(KEEP_ALIVE, &request, false).await;
+            assert_eq!(answer(&mut stream).await, Ok((1, 100)));
+            streams.push(stream);
+        }
+        assert_eq!(metric(cluster.client(0), "grpc_server_started_total{grpc_method=\"LeaseKeepAlive\""), 1);
+        let mut renew_all = async |ttl| {
+            streams.iter_mut().for_each(|stream| stream.send(&request));
+            for stream in &mut streams {
+                assert_eq!(answer(stream).await, Ok((1, ttl)));
+            }
+        };
+        cluster.kill(0);
+        cluster.restart(0, &[]);
+        renew_all(100).await;
+        let direct = Client::connect(cluster.client(0)).await;
+        direct.call::<_, ()>("/etcdserverpb.Lease/LeaseRevoke", &LeaseRevokeRequest { id: 1 }).await;
+        renew_all(0).await;
+    });
+}
+
+#[test]
+fn each_request_is_answered_in_order_before_the_stream_ends() {
+    let (_cluster, proxy) = pair("proxy-keep-alive-order", &[]);
+    block_on(async {
+        let client = Client::connect(proxy.address()).await;
+        grant(&client, 1, 100).await;
+        grant(&client, 2, 200).await;
+        let mut stream = client.open(KEEP_ALIVE, &LeaseKeepAliveRequest { id: 0 }, false).await;
+        for n in 1..300 {
+            stream.send(&LeaseKeepAliveRequest { id: n % 3 });
+        }
+        stream.send.send_data("".into(), true).unwrap();
+        for n in 0..300 {
+            assert_eq!(answer(&mut stream).await, Ok((n % 3, n % 3 * 100)));
+        }
+        assert_eq!(answer(&mut stream).await, Err("0 ".into()));
+    });
+}

@@ -211,6 +211,7 @@ async fn secure_page(address: SocketAddr, settings: &Settings, path: &str) -> Op
         (Connector::new(settings.clone(), Handshakes::default()), TcpStream::connect(address));
     let mut stream = dialer.connect(&address.ip().to_string(), socket.await.unwrap()).await.ok()?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.ok()?;
+    stream.flush().await.ok()?;
     let mut read = Vec::new();
     let _ = stream.read_to_end(&mut read).await;
     (!read.is_empty()).then(|| parse(&read).text())

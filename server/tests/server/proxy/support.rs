@@ -11,10 +11,10 @@ use crate::support::peers::{HttpResponse, parse};
 use crate::support::{Member, WAIT_TIMEOUT, spawn_command};
 
 /// A running proxy. Dropping it kills the process.
-pub struct ProxyProcess(Member);
+pub(super) struct ProxyProcess(Member);
 
 /// The command of a proxy that listens at `address` and advertises it.
-pub fn command(address: SocketAddr, endpoints: &[String], flags: &[&str]) -> Command {
+pub(super) fn command(address: SocketAddr, endpoints: &[String], flags: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
     command.env_clear().args(["grpc-proxy", "start", "--endpoints", &endpoints.join(",")]);
     command.arg(format!("--listen-addr={address}")).arg(format!("--advertise-client-url={address}"));
@@ -24,26 +24,26 @@ pub fn command(address: SocketAddr, endpoints: &[String], flags: &[&str]) -> Com
 
 impl ProxyProcess {
     /// Starts a proxy and waits until it serves.
-    pub fn start(endpoints: &[String], flags: &[&str]) -> ProxyProcess {
+    pub(super) fn start(endpoints: &[String], flags: &[&str]) -> ProxyProcess {
         let address = free_address();
         let process = spawn_command(command(address, endpoints, flags), address);
         process.wait_for("started gRPC proxy");
         ProxyProcess(process)
     }
 
-    pub fn address(&self) -> SocketAddr {
+    pub(super) fn address(&self) -> SocketAddr {
         self.0.address
     }
 
     /// A value at `/proxy/metrics`. `name` includes the labels, if there are any.
-    pub fn metric(&self, name: &str) -> f64 {
+    pub(super) fn metric(&self, name: &str) -> f64 {
         let text = page(self.address(), "/proxy/metrics").text();
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         value.unwrap_or_else(|| panic!("no {name} in {text}")).parse().unwrap()
     }
 
     /// Shuts the proxy down gracefully.
-    pub fn stop(self) {
+    pub(super) fn stop(self) {
         self.0.stop();
     }
 }
@@ -57,7 +57,7 @@ impl Deref for ProxyProcess {
 }
 
 /// Fetches a page of a proxy or a member. Blocks the thread.
-pub fn page(address: SocketAddr, path: &str) -> HttpResponse {
+pub(super) fn page(address: SocketAddr, path: &str) -> HttpResponse {
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).unwrap();

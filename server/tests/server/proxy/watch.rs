@@ -279,6 +279,21 @@ fn only_streams_that_require_a_leader_end_without_one() {
     });
 }
 
+/// A separate member stands for the majority on the other side of a partition.
+#[test]
+fn watchers_leave_a_member_that_has_no_leader() {
+    let mut minority = Cluster::start("proxy-watch-minority", 2, &[]);
+    let mut majority = Cluster::start("proxy-watch-majority", 1, &[]);
+    majority.kill(0);
+    let proxy = ProxyProcess::start(&[minority.client(0).to_string(), majority.client(0).to_string()], &[]);
+    block_on(async {
+        let (mut stream, _) = watch(&connect(proxy.address()).await, prefix(b'a', 0)).await;
+        minority.kill(1);
+        majority.restart(0, &[]);
+        expect(&mut stream, [put(majority.client(0), "a", "").await.unwrap()]).await;
+    });
+}
+
 async fn auth<R: Message + Default>(client: &Client, method: &str, request: impl Message) -> R {
     client.call(&format!("/etcdserverpb.Auth/{method}"), &request).await
 }

@@ -16,7 +16,7 @@ use super::watch_support::{
     PROGRESS, WATCH, compact, connect, create, next, prefix, proxy_for, revisions, watch,
 };
 use crate::support::block_on;
-use crate::support::cluster::{Cluster, MemberSpec, call, put, until};
+use crate::support::cluster::{Cluster, MemberSpec, call, until};
 
 const ROUNDS: usize = 8;
 /// Each stream has a watcher for each of these prefixes. Its id is the index.
@@ -109,6 +109,7 @@ fn run(specs: Vec<MemberSpec>) {
     block_on(async {
         let (mut history, mut records) = (Vec::new(), Vec::new());
         let (mut acknowledged, mut compacted) = (1, 0);
+        let writer = connect(proxy.address()).await;
         let rounds = Sender::new(0);
         for round in 0..ROUNDS {
             let mut killed = None;
@@ -137,12 +138,17 @@ fn run(specs: Vec<MemberSpec>) {
                     let _ = call::<_, ()>(leader, "/etcdserverpb.Maintenance/MoveLeader", &request).await;
                 }
                 if step == 7 {
+                    // A write during the election would wait for the whole request timeout.
                     cluster.leader().await;
                 }
                 let (key, value) =
                     (rng.pick(&["a1", "a1", "a2", "b", "c"]), "v".repeat(rng.pick(&[1, 10, 300_000])));
-                acknowledged = until(async || put(proxy.address(), key, &value).await.ok()).await;
+                let request = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+                let response: pb::PutResponse =
+                    until(async || writer.try_call("/etcdserverpb.KV/Put", &request).await.ok()).await;
+                acknowledged = response.header.unwrap().revision;
             }
+            println!("round {round}: revision {acknowledged}, killed {killed:?}, compacted {compacted}");
             let leader = cluster.client(cluster.leader().await);
             read_history(leader, &mut history, acknowledged).await;
             if rng.one_in(3) {

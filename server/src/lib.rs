@@ -21,6 +21,7 @@ mod disk_space;
 mod dispatch;
 pub mod driver;
 mod event_fd;
+mod flow_control;
 mod gateway;
 pub mod grpc_client;
 mod grpc_frame;

@@ -32,7 +32,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/debug/", CLOCK, "the duration of a profile"),
     ("server/src/debug/", SLEEP, "the collector waits for samples"),
     ("server/src/debug/", WALL_CLOCK, "the timestamp of a profile"),
-    ("server/src/discovery/", SLEEP, "backoff, and probes of an idle connection"),
+    ("server/src/discovery/", SLEEP, "backoff"),
     ("server/src/disk_space.rs", SLEEP, "the interval between checks"),
     ("server/src/dispatch.rs", CLOCK, "backoff when the leader does not answer"),
     ("server/src/driver.rs", CLOCK, "passes the time to the core"),

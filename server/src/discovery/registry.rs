@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::sleep;
-use trilith_member::status::Status;
+use trilith_member::status::{Status, WATCH_CANCELED};
 use trilith_member::url::Url;
 use trilith_proto::mvccpb::{Event, KeyValue};
 use trilith_proto::{etcdserverpb as pb, ids};
@@ -309,7 +309,7 @@ impl Registry<'_> {
             pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
         let mut stream = self.client.open("/etcdserverpb.Watch/Watch", &request).await?;
         while state.found.0.len() < state.size {
-            let response: pb::WatchResponse = self.client.next(&mut stream).await?;
+            let response: pb::WatchResponse = stream.next().await?.ok_or(WATCH_CANCELED)?;
             if response.canceled {
                 return Err(Status { message: response.cancel_reason.into(), ..Status::internal("") });
             }

@@ -16,9 +16,9 @@ use trilith_member::reply::Reply;
 use trilith_member::status::{Code, Status};
 
 use super::unavailable;
+use crate::flow_control::poll_send;
 use crate::grpc_frame::Frames;
 use crate::percent;
-use crate::rpc::poll_send;
 
 /// Copying this much of a message is cheaper than a separate DATA frame for its length.
 const COPY_BYTES_MAX: usize = 4 << 10;

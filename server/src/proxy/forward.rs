@@ -117,3 +117,23 @@ pub(super) fn revision(prefix: &[u8]) -> Option<i64> {
     let len = prost::decode_length_delimiter(&mut field).ok()?;
     revision(field).or_else(|| Some(ResponseHeader::decode(field.get(..len)?).ok()?.revision))
 }
+
+#[cfg(test)]
+mod tests {
+    use trilith_proto::etcdserverpb::{RangeResponse, RangeStreamResponse};
+
+    use super::*;
+
+    #[test]
+    fn the_revision_is_within_the_prefix() {
+        let header = ResponseHeader { cluster_id: !0, member_id: !0, revision: i64::MAX, raft_term: !0 };
+        let range =
+            RangeResponse { header: Some(header), kvs: vec![Default::default(); 99], ..Default::default() };
+        for reply in
+            [range.encode_to_vec(), RangeStreamResponse { range_response: Some(range) }.encode_to_vec()]
+        {
+            assert_eq!(revision(&reply[..PREFIX_BYTES]), Some(i64::MAX));
+            assert_eq!(revision(&reply[..9]), None);
+        }
+    }
+}

@@ -29,6 +29,10 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// Calls wait while this many connections are full.
 const CONNECTIONS_MAX: usize = 256;
+/// Members close the whole connection over much larger metadata.
+const METADATA_BYTES_MAX: usize = 64 << 10;
+/// What HTTP/2 adds to the size of each header.
+const HEADER_OVERHEAD_BYTES: usize = 32;
 
 /// How to connect to the cluster.
 #[derive(Debug, Clone, Default)]
@@ -107,6 +111,11 @@ impl Upstream {
 
     /// Starts a call. Waits without a time limit for an endpoint that answers. Cancel safe.
     pub async fn open(&self, path: &str, metadata: &HeaderMap) -> Result<(Sender, Receiver), Status> {
+        let sizes =
+            metadata.iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD_BYTES);
+        if path.len() + sizes.sum::<usize>() > METADATA_BYTES_MAX {
+            return Err(Status::new(Code::ResourceExhausted, "grpc-proxy: metadata is larger than 64 KiB"));
+        }
         loop {
             let ready = self.shared.ready.notified();
             let opened = self.shared.pool().with_room().map(|free| free.open(path, metadata.clone()));
@@ -318,5 +327,28 @@ impl Shared {
         // The probe's own time limit ends a slow attempt.
         let socket = self.connector.dial(&url, WRITE_TIMEOUT, WRITE_TIMEOUT).await.map_err(unavailable)?;
         Connection::start(socket, Some(&url), self.settings.clone()).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_use_configured_tls_unless_their_scheme_decides() {
+        for (endpoint, plain, secure) in [
+            (" a:1", "http://a:1", "https://a:1"),
+            ("[::1]:1", "http://[::1]:1", "https://[::1]:1"),
+            ("HTTP://a:1/", "http://a:1", "http://a:1"),
+            ("https://a:1", "https://a:1", "https://a:1"),
+            ("unix:a", "unix://a", "unixs://a"),
+            ("unixs:///a", "unixs:///a", "unixs:///a"),
+        ] {
+            assert_eq!(
+                [false, true].map(|tls| parse_endpoint(endpoint, tls).unwrap().to_string()),
+                [plain, secure]
+            );
+        }
+        assert!(["", "a", "ftp://a:1"].iter().all(|endpoint| parse_endpoint(endpoint, false).is_err()));
     }
 }

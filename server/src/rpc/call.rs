@@ -11,10 +11,10 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use h2::server::SendResponse;
 use h2::{RecvStream, SendStream};
 use http::uri::PathAndQuery;
@@ -27,8 +27,10 @@ use trilith_member::reply::{Body, Parts, Reply};
 use trilith_member::status::{self, Code, Status};
 use trilith_member::{blocking, slow};
 
+use super::call_log::CallLog;
 use super::server::{Options, Stop};
 use super::wire::{self, Refusal};
+use crate::flow_control::poll_send;
 use crate::grpc_frame::{Frames, HEADER_BYTES};
 use crate::metrics::{CallMetrics, CallRecorder, SendRecorder};
 use crate::runtime::Tokio;
@@ -78,6 +80,7 @@ pub struct Requests {
     frames: Frames,
     connection: Rc<Connection>,
     counting: CallRecorder,
+    call_log: Option<Box<CallLog>>,
 }
 
 impl Requests {
@@ -115,6 +118,12 @@ impl Requests {
     pub(crate) async fn single(&mut self) -> Result<Bytes, Status> {
         let missing = || Status::new(Code::Internal, "no request message before the end of the stream");
         self.next_bytes().await?.ok_or_else(missing)
+    }
+
+    fn log_outcome(&mut self, status: &Status) {
+        if let Some(mut log) = self.call_log.take() {
+            log.code = status.code;
+        }
     }
 
     /// Records a unary call in its trace span, and logs it if it was slow.
@@ -172,7 +181,7 @@ impl Outgoing {
             return Poll::Ready(Ok(()));
         }
         let mut rest = std::mem::take(&mut self.rest);
-        let sent = self.stream().map(|stream| poll_send(stream, &mut rest, cx));
+        let sent = self.stream().map(|stream| poll_send(stream, &mut rest, cx).map_err(|_| ClientGone));
         self.rest = rest;
         sent.unwrap_or_else(|gone| Poll::Ready(Err(gone)))
     }
@@ -198,23 +207,6 @@ impl Outgoing {
             (Some(stream), Err(status)) => stream.send_trailers(wire::trailers(&status)),
         };
     }
-}
-
-/// Hands over as much of `rest` as the client's window has room for; ready when nothing is left.
-pub(crate) fn poll_send(
-    stream: &mut SendStream<Bytes>,
-    rest: &mut Bytes,
-    cx: &mut Context<'_>,
-) -> Poll<Result<(), ClientGone>> {
-    while rest.has_remaining() {
-        stream.reserve_capacity(rest.len());
-        let granted = match ready!(stream.poll_capacity(cx)) {
-            Some(Ok(granted)) => granted.min(rest.len()),
-            Some(Err(_)) | None => return Poll::Ready(Err(ClientGone)),
-        };
-        stream.send_data(rest.split_to(granted), false).map_err(|_| ClientGone)?;
-    }
-    Poll::Ready(Ok(()))
 }
 
 /// The reply messages of a streaming call.
@@ -399,6 +391,7 @@ impl Call {
             frames: Frames::new(connection.receive_limit),
             connection: Rc::clone(connection),
             counting: CallRecorder::default(),
+            call_log: None,
         };
         Ok((path, Call { headers: head.headers, requests, respond, timeout }))
     }
@@ -426,10 +419,10 @@ impl Call {
         std::mem::take(&mut self.headers)
     }
 
-    /// Logs the call.
+    /// Logs the call's start and end. Call this after [`Call::count`].
     pub(crate) fn log(&mut self) {
         let (method, remote) = (self.requests.counting.method(), self.requests.connection.remote);
-        log::info!(method:? = method, remote:? = remote; "received a gRPC call");
+        self.requests.call_log = Some(Box::new(CallLog::begin(method, remote)));
     }
 
     /// Returns the client's credentials: its token, and its certificate's common name with `--client-cert-auth`. The
@@ -448,6 +441,7 @@ impl Call {
         if self.requests.counting.is_unary() {
             return self.unary(async move |()| Err(status));
         }
+        self.requests.log_outcome(&status);
         self.requests.counting.end(&status);
         let _ = self.respond.send_response(wire::trailers_only(StatusCode::OK, &status), true);
     }
@@ -495,6 +489,7 @@ impl Call {
                 requests.log(request, stopwatch.lap(), answer);
             }
             let Some(outcome) = outcome else { return };
+            requests.log_outcome(status_of(&outcome));
             let mut counting = std::mem::take(&mut requests.counting);
             // Fails only if the client is gone.
             let _ = match outcome {
@@ -555,6 +550,7 @@ impl Call {
                 run_cancelable(answer_or_stop, &mut deadline, |cx| outgoing.borrow_mut().poll_gone(cx)).await
             };
             if let Some(outcome) = outcome {
+                requests.log_outcome(status_of(&outcome));
                 requests.counting.end(status_of(&outcome));
                 finish(&outgoing, outcome).await;
             }

@@ -11,6 +11,7 @@
 mod accept;
 mod authority;
 mod call;
+mod call_log;
 mod conn;
 mod frame_filter;
 mod health;
@@ -28,7 +29,6 @@ use std::pin::Pin;
 
 use crate::tls::Stream;
 
-pub(crate) use call::poll_send;
 pub use call::{Call, ClientGone, PlainRequest, Replies, Requests};
 pub use conn::serve_local;
 pub use router::Api;

@@ -24,9 +24,8 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::{Client, Pages, RequestBody, ResponseBody};
-use crate::rpc::{
-    Call, ClientGone, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method, poll_send,
-};
+use crate::flow_control::poll_send;
+use crate::rpc::{Call, ClientGone, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method};
 use crate::tls::Stream;
 
 /// Time limit for the next request's headers, from the connect or the last response.
@@ -147,7 +146,7 @@ async fn send(
         return Ok(());
     }
     while let Some(mut part) = poll_fn(|cx| poll_part(&mut stream, &mut body, cx)).await? {
-        poll_fn(|cx| poll_send(&mut stream, &mut part, cx)).await?;
+        poll_fn(|cx| poll_send(&mut stream, &mut part, cx)).await.map_err(|_| ClientGone)?;
     }
     // If the body is too long or too slow, h2 resets the stream anyway.
     let _ = timeout(BODY_TIMEOUT, drain(request)).await;

@@ -88,9 +88,9 @@ impl Gateway {
         if head.method != Method::POST {
             return Err(errors::METHOD_NOT_ALLOWED);
         }
-        let call = transport::head(&method.path, &head.headers)?;
+        let metadata = transport::metadata(&head.headers)?;
         if method.client_streams {
-            let (requests, replies) = self.channel.open(call).await?;
+            let (requests, replies) = self.channel.open(&method.path, metadata).await?;
             let requests =
                 streams::send_requests(method, std::mem::take(body), requests, self.json_bytes_max);
             return Ok(Lines::new(method, Some(Box::pin(requests)), replies).answer().await);
@@ -98,14 +98,13 @@ impl Gateway {
         let json = self.read(body).await?;
         let request = method.request(&json).map_err(invalid)?;
         drop(json);
-        let (mut requests, mut replies) = self.channel.open(call).await?;
-        // Fails only if the call has ended, which `replies` reports.
-        let _ = requests.send_data(transport::frame(&request), true);
+        let (requests, mut replies) = self.channel.open(&method.path, metadata).await?;
+        requests.send_only(request.into())?;
         if method.server_streams {
             return Ok(Lines::new(method, None, replies).answer().await);
         }
-        let reply = replies.next().await?.unwrap_or_default();
-        replies.next().await?;
+        let reply = replies.next_bytes().await?.unwrap_or_default();
+        replies.next_bytes().await?;
         let mut json = Vec::with_capacity(2 * reply.len());
         method.response(&reply, &mut json).map_err(Status::internal)?;
         Ok(success(ResponseBody::Whole(json.into())))

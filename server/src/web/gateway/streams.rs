@@ -9,14 +9,12 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
-use h2::SendStream;
 use http::Response;
 use trilith_member::status::Status;
 
-use super::transport::{Replies, frame};
 use super::{errors, success};
+use crate::grpc_client::{Receiver, Sender};
 use crate::json::{Method, Values};
-use crate::rpc::poll_send;
 use crate::web::body::{RequestBody, ResponseBody};
 
 /// A response body with one JSON line per reply.
@@ -24,7 +22,7 @@ pub(crate) struct Lines {
     method: &'static Method,
     /// Forwards the client's requests; `None` after the last one.
     requests: Option<Pin<Box<dyn Future<Output = ()>>>>,
-    replies: Replies,
+    replies: Receiver,
     /// The first line, read ahead to determine the HTTP status.
     first: Option<Bytes>,
     ended: bool,
@@ -40,7 +38,7 @@ impl Lines {
     pub(super) fn new(
         method: &'static Method,
         requests: Option<Pin<Box<dyn Future<Output = ()>>>>,
-        replies: Replies,
+        replies: Receiver,
     ) -> Lines {
         Lines { method, requests, replies, first: None, ended: false }
     }
@@ -99,7 +97,7 @@ fn error_line(status: &Status) -> Bytes {
 pub(super) async fn send_requests(
     method: &'static Method,
     mut body: RequestBody,
-    mut requests: SendStream<Bytes>,
+    mut requests: Sender,
     json_bytes_max: usize,
 ) {
     let (mut values, mut json) = (Values::default(), BytesMut::new());
@@ -107,10 +105,9 @@ pub(super) async fn send_requests(
         json.extend_from_slice(&part);
         while let Some(value) = values.next(&mut json, false).transpose() {
             let Ok(message) = value.and_then(|value| method.request(&value)) else {
-                return half_close(requests);
+                return requests.close();
             };
-            let mut message = frame(&message);
-            if poll_fn(|cx| poll_send(&mut requests, &mut message, cx)).await.is_err() {
+            if requests.send_bytes(&message).await.is_err() {
                 return;
             }
         }
@@ -118,10 +115,5 @@ pub(super) async fn send_requests(
             break;
         }
     }
-    half_close(requests);
-}
-
-fn half_close(mut requests: SendStream<Bytes>) {
-    // Fails only when the call is over.
-    let _ = requests.send_data(Bytes::new(), true);
+    requests.close();
 }

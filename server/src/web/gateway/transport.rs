@@ -4,30 +4,17 @@
 //! slow-call logging need no second implementation.
 
 use std::cell::RefCell;
-use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
 
-use bytes::{BufMut, Bytes};
-use h2::client::{self, ResponseFuture, SendRequest};
-use h2::{RecvStream, SendStream};
-use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
-use http::{Method, Request, Uri};
-use trilith_member::reply::Reply;
+use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use trilith_member::status::{self, Code, Status};
 
 use super::services::Services;
-use crate::grpc_frame::Frames;
-use crate::percent;
+use crate::grpc_client::{Connection, Receiver, Sender, Settings};
 use crate::rpc::{self, Options, Stop};
 
 /// Capacity of the pipe in each direction.
 const PIPE_BYTES: usize = 64 << 10;
-/// Limits the unread replies of one call.
-const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-/// Unlimited, since the streams' own windows bound memory: one slow reader must not block the other calls.
-const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 
 /// The prefix of headers that become metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
@@ -58,130 +45,38 @@ pub(super) struct Channel {
     pub(super) remote: Option<SocketAddr>,
     pub(super) options: Options,
     pub(super) stop: Stop,
-    pub(super) pipe: RefCell<Option<SendRequest<Bytes>>>,
+    pub(super) pipe: RefCell<Option<Connection>>,
 }
 
 impl Channel {
     /// Starts a call and returns its two halves. Dropping both cancels it.
-    pub(super) async fn open(&self, head: Request<()>) -> Result<(SendStream<Bytes>, Replies), Status> {
-        let pipe = self.pipe.borrow().clone();
+    pub(super) async fn open(&self, path: &str, metadata: HeaderMap) -> Result<(Sender, Receiver), Status> {
         // Reconnect when the pipe has run out of stream ids.
-        let ready = match pipe {
-            Some(pipe) => pipe.ready().await.ok(),
-            None => None,
-        };
-        let mut ready = match ready {
-            Some(ready) => ready,
-            None => self.connect().await?.ready().await.map_err(broken)?,
-        };
-        let (response, requests) = ready.send_request(head, false).map_err(broken)?;
-        Ok((requests, Replies { state: State::Head(response), frames: Frames::new(i32::MAX as usize) }))
+        let pipe = self.pipe.borrow().clone().filter(Connection::is_usable);
+        match pipe {
+            Some(pipe) => pipe.open(path, metadata),
+            None => self.connect().await?.open(path, metadata),
+        }
     }
 
-    async fn connect(&self) -> Result<SendRequest<Bytes>, Status> {
+    async fn connect(&self) -> Result<Connection, Status> {
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
         let serving =
             rpc::serve_local(theirs, self.api.clone(), self.remote, self.options, self.stop.clone());
         tokio::task::spawn_local(serving);
-        let mut builder = client::Builder::new();
-        builder
-            .initial_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        let (pipe, connection) = builder.handshake(ours).await.map_err(broken)?;
-        // The task ends when the last handle is dropped. Errors surface in the calls.
-        tokio::task::spawn_local(async { drop(connection.await) });
+        // The pipe breaks only when the server stops.
+        let pipe =
+            Connection::start(ours, None, Settings { lost: status::STOPPED, ..Settings::default() }).await?;
         *self.pipe.borrow_mut() = Some(pipe.clone());
         Ok(pipe)
     }
 }
 
-/// The pipe breaks only when the member stops serving.
-fn broken(error: h2::Error) -> Status {
-    log::debug!(error:% = error; "JSON gateway call was interrupted");
-    status::STOPPED
-}
-
-/// The reply messages of a call.
-#[derive(Debug)]
-pub(super) struct Replies {
-    state: State,
-    frames: Frames,
-}
-
-#[derive(Debug)]
-enum State {
-    Head(ResponseFuture),
-    Messages(RecvStream),
-    Ended,
-}
-
-impl Replies {
-    /// Returns the next message, or `None` once the call has succeeded.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        poll_fn(|cx| self.poll_next(cx)).await
-    }
-
-    /// The polling form of [`Replies::next`].
-    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
-        loop {
-            match &mut self.state {
-                State::Head(response) => {
-                    let response = ready!(Pin::new(response).poll(cx)).map_err(broken)?;
-                    let (head, body) = response.into_parts();
-                    if let Some(outcome) = outcome(&head.headers) {
-                        self.state = State::Ended;
-                        return Poll::Ready(outcome.map(|()| None));
-                    }
-                    self.state = State::Messages(body);
-                }
-                State::Messages(body) => {
-                    if let Some(message) = self.frames.take()? {
-                        return Poll::Ready(Ok(Some(message)));
-                    }
-                    match ready!(body.poll_data(cx)) {
-                        Some(part) => {
-                            let part = part.map_err(broken)?;
-                            // Fails only on a closed stream, which the next read reports.
-                            let _ = body.flow_control().release_capacity(part.len());
-                            self.frames.push(part);
-                        }
-                        None => {
-                            let trailers = ready!(body.poll_trailers(cx)).map_err(broken)?;
-                            self.state = State::Ended;
-                            let outcome = trailers.and_then(|trailers| outcome(&trailers));
-                            return Poll::Ready(outcome.unwrap_or(Err(status::STOPPED)).map(|()| None));
-                        }
-                    }
-                }
-                State::Ended => return Poll::Ready(Ok(None)),
-            }
-        }
-    }
-}
-
-/// Parses the gRPC status, if the headers contain one.
-fn outcome(headers: &HeaderMap) -> Option<Result<(), Status>> {
-    let code = headers.get("grpc-status")?.to_str().ok().and_then(|code| code.parse().ok());
-    let code = code.and_then(Code::from_number).unwrap_or(Code::Unknown);
-    if code == Code::Ok {
-        return Some(Ok(()));
-    }
-    let message = headers.get("grpc-message").map(|message| percent::decode(message.as_bytes()));
-    Some(Err(Status { code, message: message.unwrap_or_default().into() }))
-}
-
-/// Wraps a message in a gRPC frame.
-pub(super) fn frame(message: &[u8]) -> Bytes {
-    Reply::build(message.len(), |frame| frame.put_slice(message)).0
-}
-
 /// Builds the gRPC request headers from those HTTP headers that grpc-gateway forwards and the member uses.
-pub(super) fn head(path: &'static str, headers: &HeaderMap) -> Result<Request<()>, Status> {
-    let mut call = Request::new(());
-    *call.method_mut() = Method::POST;
-    *call.uri_mut() = Uri::from_static(path);
-    let metadata = call.headers_mut();
-    metadata.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+pub(super) fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
+    let mut metadata = HeaderMap::new();
+    // Makes a member behind the gRPC proxy ignore the name in the proxy's certificate.
+    metadata.insert("grpcgateway-accept", HeaderValue::from_static("*/*"));
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA_PREFIX) {
             Some(name) if !RESERVED.contains(&name) => HeaderName::from_bytes(name.as_bytes()).ok(),
@@ -205,7 +100,7 @@ pub(super) fn head(path: &'static str, headers: &HeaderMap) -> Result<Request<()
             1.. => drop(metadata.insert("grpc-timeout", timeout_of(nanoseconds))),
         }
     }
-    Ok(call)
+    Ok(metadata)
 }
 
 /// gRPC's units of time in nanoseconds, the smallest first.
@@ -244,10 +139,10 @@ mod tests {
             .iter()
             .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)))
             .collect();
-        let call = head("/etcdserverpb.KV/Range", &headers)?;
+        let metadata = super::metadata(&headers)?;
         let text =
             |(name, value): (&HeaderName, &HeaderValue)| format!("{name}: {}", value.to_str().unwrap());
-        Ok(call.headers().iter().map(text).skip(1).collect())
+        Ok(metadata.iter().map(text).skip(1).collect())
     }
 
     #[test]

@@ -3,6 +3,7 @@
 mod keep_alive;
 mod kv;
 mod kv_leasing;
+mod forward;
 mod process;
 mod support;
 mod watch;

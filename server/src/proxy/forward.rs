@@ -6,12 +6,12 @@
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, HOST};
 use prost::Message;
-use trilith_member::status::{self, Code, Status};
+use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb::ResponseHeader;
 
 use super::seen::Seen;
 use super::upstream::Upstream;
-use crate::grpc_client::{Receiver, Sender};
+use crate::grpc_client::Receiver;
 use crate::grpc_frame::HEADER_BYTES;
 use crate::rpc::{Call, Replies, Requests};
 
@@ -19,12 +19,10 @@ use crate::rpc::{Call, Replies, Requests};
 pub(super) const PREFIX_BYTES: usize = 64;
 /// The protobuf tag of a message in field 1.
 const FIRST_FIELD_TAG: u8 = 0x0a;
-/// The methods that take more than one request.
-const CLIENT_STREAMS: [&str; 2] = ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"];
 /// The methods of the Auth service that change no permission.
 const AUTH_READS: [&str; 6] = ["Authenticate", "AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList"];
 
-/// Starts a task that passes a call through.
+/// Starts a task that passes a call with one request through. Watches and keep-alives have their own handlers.
 pub fn forward(upstream: &Upstream, seen: &Seen, path: &str, mut call: Call) {
     let (upstream, seen, path) = (upstream.clone(), seen.clone(), path.to_owned());
     let mut metadata = call.take_headers();
@@ -32,13 +30,6 @@ pub fn forward(upstream: &Upstream, seen: &Seen, path: &str, mut call: Call) {
     metadata.remove(CONTENT_LENGTH);
     metadata.remove(HOST);
     call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
-        if CLIENT_STREAMS.contains(&&*path) {
-            let (sender, receiver) = upstream.open(&path, &metadata).await?;
-            return tokio::select! {
-                outcome = Box::pin(relay_replies(receiver, &seen, replies, None)) => outcome,
-                Err(status) = Box::pin(relay_requests(requests, sender)) => Err(status),
-            };
-        }
         let request = requests.single().await?;
         let (sender, receiver) = upstream.open(&path, &metadata).await?;
         sender.send_only(request)?;
@@ -54,18 +45,6 @@ impl Drop for AuthChange<'_> {
     fn drop(&mut self) {
         self.0.auth_changed();
     }
-}
-
-async fn relay_requests(requests: &mut Requests, mut sender: Sender) -> Result<(), Status> {
-    while let Some(request) = requests.next_bytes().await? {
-        match sender.send_bytes(&request).await {
-            // The replies end with the cause.
-            Err(status) if status.code == Code::Unavailable => break,
-            sent => sent?,
-        }
-    }
-    sender.close();
-    Ok(())
 }
 
 pub(super) async fn relay_replies(

@@ -1,9 +1,9 @@
 //! `etcd grpc-proxy` in front of running members.
 
+mod forward;
 mod keep_alive;
 mod kv;
 mod kv_leasing;
-mod forward;
 mod process;
 mod support;
 mod watch;

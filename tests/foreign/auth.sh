@@ -183,7 +183,8 @@ for CTL in "$@"; do
     PORT=$(free_port)
     CHECKS=0
     jwt_tokens
-    common_names
+    # TLS ends at a proxy, so the member never sees the client's certificate.
+    [ -n "$PROXY" ] || common_names
     start_server "$PORT"
     users_and_roles
     permissions

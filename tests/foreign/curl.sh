@@ -138,7 +138,7 @@ answers() {
 }
 
 PORT=$(free_port)
-answers "$(command -v etcd)" "$WORK/etcd"
+PROXY='' answers "$(command -v etcd)" "$WORK/etcd"
 stop_server
 answers "$SERVER" "$WORK/ours"
 diff "$WORK/etcd" "$WORK/ours" >"$WORK/difference" || fail "$(lines "etcd <, > ours:" "$(cat "$WORK/difference")")"

@@ -34,14 +34,17 @@ printf '\n[workspace]\n' >>"$WORK/etcd-client/Cargo.toml"
 cd "$WORK/etcd-client"
 export CARGO_TARGET_DIR=$TARGET/foreign
 cargo build --quiet --locked --tests
-start_server 2379
-# test_auth enables authentication, which requires the root user.
-etcdctl --endpoints=127.0.0.1:2379 user add root:rootpwd >/dev/null
-etcdctl --endpoints=127.0.0.1:2379 user grant-role root root >/dev/null
-# The tests run serially, because a compaction would remove revisions that another test has just written.
-cargo test --quiet --locked --test client -- --exact --test-threads=1 "${TESTS[@]}" | tee "$WORK/client.txt"
-cargo test --quiet --locked --test client -- --exact --ignored test_auth | tee "$WORK/auth.txt"
-cargo test --quiet --locked --test namespace -- --test-threads=1 | tee "$WORK/namespace.txt"
-grep -q "test result: ok. ${#TESTS[@]} passed" "$WORK/client.txt" || fail "not all of the ${#TESTS[@]} tests ran"
-grep -q "test result: ok. 1 passed" "$WORK/auth.txt" || fail "the test of authentication did not run"
-grep -q "test result: ok. 1 passed" "$WORK/namespace.txt" || fail "the test of namespaces did not run"
+
+run_tests() {
+    # test_auth enables authentication, which requires the root user.
+    etcdctl --endpoints=127.0.0.1:2379 user add root:rootpwd >/dev/null
+    etcdctl --endpoints=127.0.0.1:2379 user grant-role root root >/dev/null
+    # The tests run serially, because a compaction would remove revisions that another test has just written.
+    cargo test --quiet --locked --test client -- --exact --test-threads=1 "${TESTS[@]}" | tee "$WORK/client.txt"
+    cargo test --quiet --locked --test client -- --exact --ignored test_auth | tee "$WORK/auth.txt"
+    cargo test --quiet --locked --test namespace -- --test-threads=1 | tee "$WORK/namespace.txt"
+    grep -q "test result: ok. ${#TESTS[@]} passed" "$WORK/client.txt" || fail "not all of the ${#TESTS[@]} tests ran"
+    grep -q "test result: ok. 1 passed" "$WORK/auth.txt" || fail "the test of authentication did not run"
+    grep -q "test result: ok. 1 passed" "$WORK/namespace.txt" || fail "the test of namespaces did not run"
+}
+directly_and_through_proxy run_tests

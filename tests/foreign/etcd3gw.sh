@@ -11,7 +11,10 @@ python3 -m venv "$WORK/venv"
 (cd "$WORK" && "$WORK/venv/bin/pip" download --quiet --disable-pip-version-check --no-deps --no-binary etcd3gw \
     etcd3gw==$VERSION && tar xzf "etcd3gw-$VERSION.tar.gz")
 
-start_server 2379
 cd "$WORK/etcd3gw-$VERSION"
-"$WORK/venv/bin/python" -m pytest -q -W ignore -p no:cacheprovider etcd3gw/tests | tee "$WORK/pytest.txt"
-grep -q "^$PASSED passed" "$WORK/pytest.txt" || fail "not all of the $PASSED tests ran"
+
+run_tests() {
+    "$WORK/venv/bin/python" -m pytest -q -W ignore -p no:cacheprovider etcd3gw/tests | tee "$WORK/pytest.txt"
+    grep -q "^$PASSED passed" "$WORK/pytest.txt" || fail "not all of the $PASSED tests ran"
+}
+directly_and_through_proxy run_tests

@@ -223,7 +223,9 @@ tls_rejected() {
 secure_sessions() {
     SCHEME=https
     start_server "$PORT" --auto-tls
-    SECURE=(--cacert "$WORK/data/fixtures/client/cert.pem")
+    SECURE=(--cacert "$WORK"/data/fixtures/*/cert.pem)
+    # The self-signed certificate of etcd's proxy names no host.
+    ! [ "$PROXY" -ef "$ETCD37/etcd" ] || SECURE=(--insecure-skip-tls-verify)
     tls_rejected "a client that trusts no CA"
     keys_and_revisions
     watches
@@ -269,6 +271,7 @@ for CTL in "$@"; do
     done
     stop_server
     secure_sessions
-    unix_socket
+    # The --listen-addr of a proxy is a TCP address.
+    [ -n "$PROXY" ] || unix_socket
     echo "etcdctl session with $CTL: $CHECKS checks passed"
 done

@@ -47,6 +47,8 @@ restapi:
   connect_address: 127.0.0.1:${REST[$name]}
 etcd3:
   host: 127.0.0.1:$PORT
+  # Otherwise Patroni would connect to the addresses in the member list.
+  use_proxies: $([ -n "$PROXY" ] && echo true || echo false)
 bootstrap:
   dcs:
     ttl: $TTL

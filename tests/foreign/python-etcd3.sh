@@ -30,12 +30,15 @@ exec "$(command -v etcdctl)" "\$@"
 EOF
 chmod +x "$WORK/bin/etcdctl"
 
-start_server 2379
 export PATH=$WORK/bin:$PATH
 cd "$WORK/etcd3-$VERSION"
 export PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION=python TEST_ETCD_VERSION=v3.4.23
 export PYTHON_ETCD_HTTP_URL=http://127.0.0.1:2379
-# With this seed, hypothesis generates no value that begins with a dash, which etcdctl would parse as a flag.
-"$WORK/venv/bin/python" -m pytest -q -W ignore -p no:cacheprovider --hypothesis-seed=0 -k "${FILTER//$'\n'/ }" tests |
-    tee "$WORK/pytest.txt"
-grep -q "^$PASSED passed" "$WORK/pytest.txt" || fail "not all of the $PASSED tests ran"
+
+run_tests() {
+    # With this seed, hypothesis generates no value that begins with a dash, which etcdctl would parse as a flag.
+    "$WORK/venv/bin/python" -m pytest -q -W ignore -p no:cacheprovider --hypothesis-seed=0 \
+        -k "${FILTER//$'\n'/ }" tests | tee "$WORK/pytest.txt"
+    grep -q "^$PASSED passed" "$WORK/pytest.txt" || fail "not all of the $PASSED tests ran"
+}
+directly_and_through_proxy run_tests

@@ -23,7 +23,7 @@ use crate::web::{self, Page, Site, health_report};
 const HEALTH_KEY: &str = "a";
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Limits for fetching the metrics of one member.
+/// Limits for fetching a page of one member.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 const RELAY_BYTES_MAX: usize = 16 << 20;
 
@@ -45,7 +45,9 @@ impl Site for ProxySite {
     fn page<'a>(&'a self, head: &'a Parts, _at_client_port: bool) -> Option<Page<'a>> {
         Some(match head.uri.path() {
             "/health" => Box::pin(async { health_report(check_read(&self.cluster).await) }),
-            "/metrics" => Box::pin(self.member_metrics()),
+            "/metrics" => Box::pin(self.relay("/metrics", "text/plain; version=0.0.4")),
+            // Clients of the JSON gateway choose their path prefix by the version.
+            "/version" => Box::pin(self.relay("/version", "application/json")),
             "/proxy/health" => Box::pin(async { health_report(self.check_own_address().await) }),
             "/proxy/metrics" => Box::pin(async { self.own_metrics() }),
             _ => return None,
@@ -67,9 +69,9 @@ impl ProxySite {
     }
 
     /// Relays the first member that answers. The order is fixed, so that counters do not jump between scrapes.
-    async fn member_metrics(&self) -> Response<String> {
+    async fn relay(&self, path: &str, content_type: &'static str) -> Response<String> {
         for url in self.cluster.endpoints().iter().filter_map(|endpoint| self.cluster.url(endpoint).ok()) {
-            let (url, request) = (url.to_string(), Request::get("/metrics"));
+            let (url, request) = (url.to_string(), Request::get(path));
             match peer::client::call(
                 &self.dialer,
                 &url,
@@ -81,12 +83,9 @@ impl ProxySite {
             .await
             {
                 Ok((_, page)) => {
-                    return with_type(
-                        "text/plain; version=0.0.4",
-                        String::from_utf8_lossy(&page).into_owned(),
-                    );
+                    return with_type(content_type, String::from_utf8_lossy(&page).into_owned());
                 }
-                Err(error) => log::warn!(error:%; "failed to fetch the metrics of a member"),
+                Err(error) => log::warn!(error:%; "failed to fetch a page of a member"),
             }
         }
         error(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error")

@@ -34,7 +34,7 @@ mod page_loads;
 pub mod peer;
 mod percent;
 mod ports;
-pub mod proxy;
+mod proxy;
 pub mod rpc;
 pub mod run;
 pub mod runtime;

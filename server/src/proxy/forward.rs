@@ -4,7 +4,7 @@
 //! decoded. A request is sent at most once.
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, HOST};
+use http::header::{CONTENT_LENGTH, HOST, HeaderMap};
 use prost::Message;
 use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb::ResponseHeader;
@@ -23,12 +23,9 @@ const FIRST_FIELD_TAG: u8 = 0x0a;
 const AUTH_READS: [&str; 6] = ["Authenticate", "AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList"];
 
 /// Starts a task that passes a call with one request through. Watches and keep-alives have their own handlers.
-pub fn forward(upstream: &Upstream, seen: &Seen, path: &str, mut call: Call) {
+pub(crate) fn forward(upstream: &Upstream, seen: &Seen, path: &str, mut call: Call) {
     let (upstream, seen, path) = (upstream.clone(), seen.clone(), path.to_owned());
-    let mut metadata = call.take_headers();
-    // These describe the client's own request. A wrong length would be a protocol error on the shared connection.
-    metadata.remove(CONTENT_LENGTH);
-    metadata.remove(HOST);
+    let metadata = take_metadata(&mut call);
     call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
         let request = requests.single().await?;
         let (sender, receiver) = upstream.open(&path, &metadata).await?;
@@ -36,6 +33,15 @@ pub fn forward(upstream: &Upstream, seen: &Seen, path: &str, mut call: Call) {
         let change = path.strip_prefix("/etcdserverpb.Auth/").filter(|method| !AUTH_READS.contains(method));
         relay_replies(receiver, &seen, replies, change.map(|_| AuthChange(&seen))).await
     });
+}
+
+/// The headers of a call that pass to the cluster.
+pub(super) fn take_metadata(call: &mut Call) -> HeaderMap {
+    let mut metadata = call.take_headers();
+    // These describe the client's own request. A wrong length would be a protocol error on the shared connection.
+    metadata.remove(CONTENT_LENGTH);
+    metadata.remove(HOST);
+    metadata
 }
 
 /// Records a change to authentication when dropped, since a canceled call may be applied too.
@@ -58,7 +64,7 @@ pub(super) async fn relay_replies(
     if let Some(headers) = headers {
         replies.open_with(headers).map_err(|_| status::CANCELED)?;
     }
-    let outcome = relay_messages(&mut receiver, seen, replies).await;
+    let outcome = relay_messages(&mut receiver, seen, replies).await.inspect_err(|_| seen.observe_error());
     if let Some(trailers) = receiver.take_trailers() {
         replies.end_with(trailers);
     }

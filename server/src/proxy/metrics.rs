@@ -6,17 +6,17 @@ use prometheus::{IntCounter, IntGauge, Opts};
 
 /// The `etcd_grpc_proxy_*` metrics.
 #[derive(Debug)]
-pub struct ProxyMetrics {
+pub(crate) struct ProxyMetrics {
     /// Watchers that share another watcher's watch on the cluster.
-    pub watchers_coalescing: IntGauge,
+    pub(crate) watchers_coalescing: IntGauge,
     /// Deliveries that the cluster was spared by shared watches.
-    pub events_coalescing: IntCounter,
+    pub(crate) events_coalescing: IntCounter,
     /// Ranges in the cache.
-    pub cache_keys: IntGauge,
+    pub(crate) cache_keys: IntGauge,
     /// Ranges answered from the cache.
-    pub cache_hits: IntGauge,
+    pub(crate) cache_hits: IntGauge,
     /// Serializable ranges that the cluster had to answer.
-    pub cache_misses: IntGauge,
+    pub(crate) cache_misses: IntGauge,
 }
 
 impl Default for ProxyMetrics {
@@ -36,7 +36,7 @@ impl Default for ProxyMetrics {
 
 impl ProxyMetrics {
     /// The current values.
-    pub fn families(&self) -> Vec<MetricFamily> {
+    pub(crate) fn families(&self) -> Vec<MetricFamily> {
         let gauges = [&self.cache_hits, &self.cache_keys, &self.cache_misses, &self.watchers_coalescing];
         gauges.into_iter().flat_map(Collector::collect).chain(self.events_coalescing.collect()).collect()
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use trilith_member::reply::Reply;
 use trilith_proto::etcdserverpb::MemberListRequest;
 
-use super::forward::forward;
+use super::flags::Flags;
 use super::keep_alive::KeepAlives;
 use super::kv::{self, Kv};
 use super::leader::Leader;
@@ -20,62 +20,46 @@ use crate::rpc::{Call, PlainHttp, Routes};
 
 /// All services of the proxy's port. Clones share them.
 #[derive(Debug, Clone)]
-pub struct Proxy {
-    upstream: Upstream,
-    seen: Seen,
-    kv: Option<Arc<Kv>>,
-    calls: Arc<CallMetrics>,
-    pages: Option<Arc<dyn PlainHttp>>,
+pub(super) struct Proxy {
+    kv: Arc<Kv>,
+    watches: Watches,
+    keep_alives: KeepAlives,
+    /// Answers MemberList with the proxies. Without it, clients get the cluster's members.
     registry: Option<Arc<Registry>>,
-    sharing: Option<(Watches, KeepAlives)>,
+    calls: Arc<CallMetrics>,
     logs_calls: bool,
+    pages: Option<Arc<dyn PlainHttp>>,
 }
 
 impl Proxy {
-    /// Creates the services.
-    pub fn new(upstream: Upstream, calls: Arc<CallMetrics>) -> Proxy {
+    pub(super) fn new(
+        flags: &Flags,
+        upstream: Upstream,
+        registry: &Arc<Registry>,
+        calls: Arc<CallMetrics>,
+        metrics: Arc<ProxyMetrics>,
+    ) -> Proxy {
+        let (seen, leader) = (Seen::default(), Leader::new(upstream.clone()));
+        let namespace = Namespace::new(&flags.namespace);
+        let keys = kv::Options {
+            namespace: namespace.clone(),
+            ordering: flags.serializable_ordering,
+            leasing_prefix: Namespace::new(&flags.leasing_prefix),
+        };
         Proxy {
-            upstream,
-            seen: Seen::default(),
-            kv: None,
+            kv: Arc::new(Kv::new(upstream.clone(), seen.clone(), Arc::clone(&metrics), keys)),
+            keep_alives: KeepAlives::new(upstream.clone(), seen.clone(), leader.clone()),
+            watches: Watches::new(Context { upstream, seen, leader, namespace, metrics }),
+            registry: (!flags.advertise.is_empty()).then(|| Arc::clone(registry)),
             calls,
+            logs_calls: flags.grpc_logging,
             pages: None,
-            registry: None,
-            sharing: None,
-            logs_calls: false,
         }
     }
 
     /// Also serves plain HTTP on the same port.
-    #[must_use]
-    pub fn with_pages(self, pages: Arc<dyn PlainHttp>) -> Proxy {
+    pub(super) fn with_pages(self, pages: Arc<dyn PlainHttp>) -> Proxy {
         Proxy { pages: Some(pages), ..self }
-    }
-
-    /// Adds the cache, and what the flags about keys ask for.
-    pub(super) fn with_kv(self, metrics: Arc<ProxyMetrics>, options: kv::Options) -> Proxy {
-        let kv = Kv::new(self.upstream.clone(), self.seen.clone(), metrics, options);
-        Proxy { kv: Some(Arc::new(kv)), ..self }
-    }
-
-    /// Answers MemberList with the proxies instead of the cluster's members.
-    pub(super) fn with_registry(self, registry: Arc<Registry>) -> Proxy {
-        Proxy { registry: Some(registry), ..self }
-    }
-
-    /// Shares watches and lease renewals between clients.
-    pub(super) fn with_sharing(self, namespace: Namespace, metrics: Arc<ProxyMetrics>) -> Proxy {
-        let (upstream, seen) = (self.upstream.clone(), self.seen.clone());
-        let leader = Leader::new(upstream.clone());
-        let keep_alives = KeepAlives::new(upstream.clone(), seen.clone(), leader.clone());
-        let watches = Watches::new(Context { upstream, seen, leader, namespace, metrics });
-        Proxy { sharing: Some((watches, keep_alives)), ..self }
-    }
-
-    /// Logs every call, without its metadata and the contents of its messages, which may be secret.
-    #[must_use]
-    pub fn with_call_logging(self) -> Proxy {
-        Proxy { logs_calls: true, ..self }
     }
 }
 
@@ -85,20 +69,14 @@ impl Routes for Proxy {
         if self.logs_calls {
             call.log();
         }
-        match (path, &self.sharing) {
-            ("/etcdserverpb.Watch/Watch", Some((watches, _))) => return watches.serve(call),
-            ("/etcdserverpb.Lease/LeaseKeepAlive", Some((_, keep_alives))) => return keep_alives.serve(call),
-            _ => {}
-        }
-        if path == "/etcdserverpb.Cluster/MemberList"
-            && let Some(registry) = self.registry.clone()
-        {
-            return call
-                .unary(async move |_: MemberListRequest| Ok(Reply::of(&registry.member_list().await)));
-        }
-        match &self.kv {
-            Some(kv) => kv.route(path, call),
-            None => forward(&self.upstream, &self.seen, path, call),
+        match (path, &self.registry) {
+            ("/etcdserverpb.Watch/Watch", _) => self.watches.serve(call),
+            ("/etcdserverpb.Lease/LeaseKeepAlive", _) => self.keep_alives.serve(call),
+            ("/etcdserverpb.Cluster/MemberList", Some(registry)) => {
+                let registry = Arc::clone(registry);
+                call.unary(async move |_: MemberListRequest| Ok(Reply::of(&registry.member_list().await)));
+            }
+            _ => self.kv.route(path, call),
         }
     }
 

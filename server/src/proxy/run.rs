@@ -20,9 +20,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_tls::{CertificateInfo, Settings, Source, pem};
 
 use super::flags::{self, Flags};
-use super::kv;
 use super::metrics::ProxyMetrics;
-use super::namespace::Namespace;
 use super::pages::ProxySite;
 use super::registry::Registry;
 use super::routes::Proxy;
@@ -85,7 +83,8 @@ async fn serve(flags: &Flags) -> Result<Signal, String> {
     let prefix =
         (!flags.resolver_prefix.is_empty()).then(|| flags.namespace.clone() + &flags.resolver_prefix);
     let registry = Arc::new(Registry::new(site.cluster.clone(), flags.advertise.clone(), prefix));
-    let proxy = services(flags, &site, &registry);
+    let (calls, metrics) = (Arc::clone(&site.server_metrics.calls), Arc::clone(&site.proxy_metrics));
+    let proxy = Proxy::new(flags, site.cluster.clone(), &registry, calls, metrics);
     let pages = Pages::for_clients(site.clone(), Access::default(), Some(proxy.clone()));
     let (stop, stopped) = Stop::new();
     let options = Options { io_threads: 0, max_connections: MONITORING_CONNECTIONS_MAX, ..flags.server };
@@ -105,25 +104,6 @@ async fn serve(flags: &Flags) -> Result<Signal, String> {
         },
     );
     ended.map(|(.., signal)| signal).map_err(|error| format!("failed to serve clients: {error}"))
-}
-
-/// Builds the gRPC services.
-fn services(flags: &Flags, site: &ProxySite, registry: &Arc<Registry>) -> Proxy {
-    let mut proxy = Proxy::new(site.cluster.clone(), Arc::clone(&site.server_metrics.calls));
-    proxy = proxy.with_sharing(Namespace::new(&flags.namespace), Arc::clone(&site.proxy_metrics));
-    if !flags.advertise.is_empty() {
-        proxy = proxy.with_registry(Arc::clone(registry));
-    }
-    let keys = kv::Options {
-        namespace: Namespace::new(&flags.namespace),
-        ordering: flags.serializable_ordering,
-        leasing_prefix: Namespace::new(&flags.leasing_prefix),
-    };
-    proxy = proxy.with_kv(Arc::clone(&site.proxy_metrics), keys);
-    if flags.grpc_logging {
-        proxy = proxy.with_call_logging();
-    }
-    proxy
 }
 
 fn site(flags: &Flags, cluster: Upstream, certificate: Option<Arc<Source>>) -> ProxySite {

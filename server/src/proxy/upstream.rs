@@ -36,21 +36,21 @@ const HEADER_OVERHEAD_BYTES: usize = 32;
 
 /// How to connect to the cluster.
 #[derive(Debug, Clone, Default)]
-pub struct Options {
+pub(crate) struct Options {
     /// URLs, or `host:port`, which uses TLS if `tls` has a certificate or a CA or skips verification.
-    pub endpoints: Vec<String>,
+    pub(crate) endpoints: Vec<String>,
     /// The proxy's certificate, and the CAs of the cluster.
-    pub tls: trilith_tls::Settings,
+    pub(crate) tls: trilith_tls::Settings,
     /// Time between keepalive pings; zero disables them.
-    pub keepalive_time: Duration,
+    pub(crate) keepalive_time: Duration,
     /// Time limit for the answer to a ping; zero means 20 seconds.
-    pub keepalive_timeout: Duration,
+    pub(crate) keepalive_timeout: Duration,
     /// Whether to ping while no call is open.
-    pub permit_without_stream: bool,
+    pub(crate) permit_without_stream: bool,
     /// Largest request message; zero means 2 MiB, as in etcd's client.
-    pub max_send_bytes: usize,
+    pub(crate) max_send_bytes: usize,
     /// Largest reply message; zero means gRPC's maximum.
-    pub max_recv_bytes: usize,
+    pub(crate) max_recv_bytes: usize,
 }
 
 impl Options {
@@ -71,14 +71,14 @@ impl Options {
 }
 
 /// Returns the headers that identify a caller. A member ignores the proxy's certificate if a call has any of them.
-pub fn credentials(headers: &HeaderMap) -> HeaderMap {
+pub(crate) fn credentials(headers: &HeaderMap) -> HeaderMap {
     let names = ["token", "authorization", "grpcgateway-accept"].into_iter();
     names.filter_map(|name| Some((HeaderName::from_static(name), headers.get(name)?.clone()))).collect()
 }
 
 /// Makes calls to the cluster. Clones share the connections.
 #[derive(Debug, Clone)]
-pub struct Upstream {
+pub(crate) struct Upstream {
     shared: Arc<Shared>,
     /// Ends the task with the last clone.
     _task: Arc<JoinSet<()>>,
@@ -89,7 +89,7 @@ impl Upstream {
     ///
     /// # Errors
     /// An endpoint or a TLS file is invalid.
-    pub fn new(options: Options) -> Result<Upstream, String> {
+    pub(crate) fn new(options: Options) -> Result<Upstream, String> {
         let settings = options.settings();
         let Options { endpoints, tls, .. } = options;
         let files = [&tls.cert_file, &tls.client_cert_file, &tls.trusted_ca_file];
@@ -110,7 +110,7 @@ impl Upstream {
     }
 
     /// Starts a call. Waits without a time limit for an endpoint that answers. Cancel safe.
-    pub async fn open(&self, path: &str, metadata: &HeaderMap) -> Result<(Sender, Receiver), Status> {
+    pub(crate) async fn open(&self, path: &str, metadata: &HeaderMap) -> Result<(Sender, Receiver), Status> {
         let sizes =
             metadata.iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD_BYTES);
         if path.len() + sizes.sum::<usize>() > METADATA_BYTES_MAX {
@@ -128,7 +128,7 @@ impl Upstream {
     }
 
     /// Makes a unary call. After `Unavailable` the request may or may not have been applied.
-    pub async fn unary<A: Message + Default>(
+    pub(crate) async fn unary<A: Message + Default>(
         &self,
         path: &str,
         metadata: &HeaderMap,
@@ -140,7 +140,7 @@ impl Upstream {
     }
 
     /// Sends new calls to the next endpoint that works. Open calls continue.
-    pub fn switch_endpoint(&self) {
+    pub(crate) fn switch_endpoint(&self) {
         let mut pool = self.shared.pool();
         if let Some(next) = pool.others().into_iter().next() {
             pool.switch_to(next);
@@ -148,7 +148,7 @@ impl Upstream {
     }
 
     /// Replaces the endpoints. Invalid ones are ignored, and so is an empty list.
-    pub fn set_endpoints(&self, mut endpoints: Vec<String>) {
+    pub(crate) fn set_endpoints(&self, mut endpoints: Vec<String>) {
         endpoints.retain(|endpoint| self.url(endpoint).is_ok());
         let Some(first) = endpoints.first() else { return };
         let mut pool = self.shared.pool();
@@ -159,12 +159,12 @@ impl Upstream {
     }
 
     /// The endpoints, as they were given.
-    pub fn endpoints(&self) -> Vec<String> {
+    pub(crate) fn endpoints(&self) -> Vec<String> {
         self.shared.pool().endpoints.clone()
     }
 
     /// The URL of an endpoint.
-    pub fn url(&self, endpoint: &str) -> Result<Url, String> {
+    pub(crate) fn url(&self, endpoint: &str) -> Result<Url, String> {
         parse_endpoint(endpoint, self.shared.secure)
     }
 }

@@ -42,7 +42,7 @@ struct Entry {
     reply: Reply,
     revision: i64,
     requested: Instant,
-    auth_epoch: u64,
+    epoch: u64,
 }
 
 /// A failed lookup. It dates the entry that fills it, because permissions may change while the cluster answers.
@@ -50,7 +50,7 @@ struct Entry {
 pub(super) struct Miss {
     key: Vec<u8>,
     requested: Instant,
-    auth_epoch: u64,
+    epoch: u64,
 }
 
 impl Cache {
@@ -74,19 +74,17 @@ impl Cache {
         for (name, value) in &credentials(metadata) {
             key.extend([name.as_str().as_bytes(), b":", value.as_bytes(), b"\n"].concat());
         }
-        let auth_epoch = self.seen.auth_epoch();
+        let epoch = self.seen.epoch();
         let entries = self.entries();
         let current = entries.by_request.get(&key).filter(|entry| {
-            entry.revision >= self.seen.revision()
-                && entry.auth_epoch == auth_epoch
-                && now < entry.requested + MAX_AGE
+            entry.revision >= self.seen.revision() && entry.epoch == epoch && now < entry.requested + MAX_AGE
         });
-        current.map(|entry| entry.reply.clone()).ok_or(Miss { key, requested: now, auth_epoch })
+        current.map(|entry| entry.reply.clone()).ok_or(Miss { key, requested: now, epoch })
     }
 
     /// Stores a reply that the cluster gave at `revision`. Returns the number of entries.
     pub(super) fn fill(&self, miss: Miss, reply: &Reply, revision: i64) -> usize {
-        let Miss { key, requested, auth_epoch } = miss;
+        let Miss { key, requested, epoch } = miss;
         let mut entries = self.entries();
         if reply.0.len() + key.len() <= MAX_REPLY_BYTES && revision >= self.seen.revision() {
             let bytes = key.capacity() + reply.0.len() + ENTRY_OVERHEAD_BYTES;
@@ -97,7 +95,7 @@ impl Cache {
             entries.bytes += bytes;
             // The reply may share a larger buffer.
             let reply = Reply(Bytes::copy_from_slice(&reply.0));
-            entries.by_request.insert(key, Entry { reply, revision, requested, auth_epoch });
+            entries.by_request.insert(key, Entry { reply, revision, requested, epoch });
         }
         entries.by_request.len()
     }

@@ -41,7 +41,8 @@ impl Cluster {
         metadata: &HeaderMap,
         request: R,
     ) -> Result<(R::Response, i64), Status> {
-        let mut response: R::Response = self.open(path, metadata, request).await?.single().await?;
+        let response = self.open(path, metadata, request).await?.single::<R::Response>().await;
+        let mut response = response.inspect_err(|_| self.seen.observe_error())?;
         let revision = revision_of(R::strip(&mut response, &self.namespace));
         self.seen.observe(revision);
         Ok((response, revision))

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use http::HeaderMap;
-use http::header::{CONTENT_LENGTH, HOST};
 use prost::Message;
 use trilith_member::apply::txn::{is_read_only, is_serializable};
 use trilith_member::reply::Reply;
@@ -27,7 +26,7 @@ use self::cluster::{Cluster, RANGE, TXN, revision_of};
 use self::keys::Keyed;
 use self::leasing::Leasing;
 use self::ordering::{Ordering, linearize_range, linearize_txn};
-use super::forward::{self, forward};
+use super::forward::{self, forward, take_metadata};
 use super::metrics::ProxyMetrics;
 use super::namespace::Namespace;
 use super::seen::Seen;
@@ -236,14 +235,6 @@ impl Kv {
 fn write<R: Keyed>(leasing: &Arc<Leasing>, mut call: Call, op: fn(R) -> Request) {
     let (leasing, metadata) = (Arc::clone(leasing), take_metadata(&mut call));
     call.unary(async move |request| leasing.write(&metadata, op(request)).await);
-}
-
-/// The client's metadata, without the headers that describe its own HTTP request.
-fn take_metadata(call: &mut Call) -> HeaderMap {
-    let mut metadata = call.take_headers();
-    metadata.remove(CONTENT_LENGTH);
-    metadata.remove(HOST);
-    metadata
 }
 
 async fn send(replies: &mut Replies, reply: Reply) -> Result<(), Status> {

@@ -242,6 +242,23 @@ fn a_cached_reply_is_only_for_the_same_credentials() {
     });
 }
 
+#[test]
+fn an_error_that_reveals_a_write_ends_cached_replies() {
+    block_on(async {
+        let (cluster, direct) = member("proxy-cache-error").await;
+        let (_proxy, client) = proxy(&[&cluster], &[]).await;
+        direct.put("k", "old").await;
+        assert_eq!(value(&client, serializable("k")).await, "old");
+        let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
+        let () = direct.call("/etcdserverpb.KV/DeleteRange", &delete).await;
+        let touch = pb::PutRequest { key: "k".into(), ignore_value: true, ..Default::default() };
+        let refused = client.try_call::<_, ()>("/etcdserverpb.KV/Put", &touch).await;
+        assert_eq!(refused.unwrap_err(), "3 etcdserver: key not found");
+        let reply: pb::RangeResponse = client.call(RANGE, &serializable("k")).await;
+        assert_eq!(reply.kvs, []);
+    });
+}
+
 /// Separate clusters stand in for members at different revisions.
 #[test]
 fn ordering_skips_a_lagging_member_and_survives_a_restore() {

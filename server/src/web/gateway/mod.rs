@@ -99,7 +99,7 @@ impl Gateway {
         let request = method.request(&json).map_err(invalid)?;
         drop(json);
         let (requests, mut replies) = self.channel.open(&method.path, metadata).await?;
-        requests.send_only(request.into())?;
+        requests.send_only(request)?;
         if method.server_streams {
             return Ok(Lines::new(method, None, replies).answer().await);
         }

@@ -126,6 +126,13 @@ session() {
         [ "$found" = 3 ] || fail "$scheme: $ctl: $found members"
     done
     gateway "$scheme" "${trust[@]}"
+    # A gRPC proxy uses the same records, of which one now names a stopped member.
+    "$SERVER" grpc-proxy start --discovery-srv=example.com --insecure-discovery "${trust[@]}" \
+        --listen-addr=127.0.0.1:23791 2>"$WORK/proxy.log" &
+    PIDS+=($!)
+    found=$("${CTLS[0]}" --endpoints=127.0.0.1:23791 --dial-timeout=30s --command-timeout=30s \
+        get by --print-value-only) || cat "$WORK/proxy.log" >&2
+    [ "$found" = "${CTLS[-1]}" ] || fail "$scheme: through the gRPC proxy: found $found"
     stop_members
     echo "DNS SRV, $scheme: ok"
 }

@@ -106,6 +106,7 @@ impl KeepAlives {
     /// Renews one lease on request, until it is idle.
     async fn run(self, key: Key, arrived: Arc<Notify>) {
         let mut stream = None;
+        let mut switches = self.upstream.switches();
         let mut ttl = 0_i64;
         loop {
             let limit = Duration::from_secs(ttl.clamp(0, IDLE_SECONDS_MAX).unsigned_abs());
@@ -124,11 +125,20 @@ impl KeepAlives {
                     request.closed().await;
                 }
             };
+            let renewal = async {
+                loop {
+                    tokio::select! {
+                        biased;
+                        Ok(()) = switches.changed() => stream = None,
+                        outcome = self.renew(&key, &mut stream) => break outcome,
+                    }
+                }
+            };
             let outcome = tokio::select! {
                 biased;
                 // A late renewal would extend the lease of a client that is gone.
                 () = abandoned => continue,
-                outcome = self.renew(&key, &mut stream) => outcome,
+                outcome = renewal => outcome,
             };
             ttl = outcome.as_ref().map_or(0, |response| response.ttl);
             let answer = outcome.map(|response| Reply::of(&response));

@@ -1,4 +1,4 @@
-//! Detects that the proxy's member has lost its leader, and then moves to another endpoint.
+//! Detects that the proxy's member has lost its leader.
 //!
 //! Shared streams cannot require a leader, because only some of their clients do. Instead, one Watch stream without
 //! watchers requires it for all of them. It is opened on first use.
@@ -59,22 +59,17 @@ impl Leader {
             outcome = serve => outcome,
         }
     }
-
-    /// Waits until a leader was lost and found again. Older streams may then lead to a partitioned member.
-    pub(super) async fn regained(&self) {
-        let mut present = self.subscribe();
-        present.mark_unchanged();
-        while present.changed().await.is_ok() && *present.borrow() {}
-        let _ = present.wait_for(|present| *present).await;
-    }
 }
 
 async fn monitor(upstream: Upstream, present: watch::Sender<bool>) {
     while !present.is_closed() {
-        let Err(status) = hold_stream(&upstream, &present).await;
+        let mut switches = upstream.switches();
+        let Err(status) = tokio::select! {
+            outcome = hold_stream(&upstream, &present) => outcome,
+            _ = switches.changed() => continue,
+        };
         if status == status::NO_LEADER {
             present.send_replace(false);
-            upstream.switch_endpoint();
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

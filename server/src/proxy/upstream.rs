@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use prost::Message;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use trilith_member::status::{self, Code, Status};
@@ -101,7 +101,12 @@ impl Upstream {
         }
         endpoints.iter().try_for_each(|endpoint| parse_endpoint(endpoint, secure).map(drop))?;
         let current = endpoints.first().ok_or("no endpoints are given; set --endpoints")?.clone();
-        let pool = Mutex::new(Pool { endpoints, current, connections: Vec::new() });
+        let pool = Mutex::new(Pool {
+            endpoints,
+            current,
+            connections: Vec::new(),
+            switches: watch::Sender::new(()),
+        });
         let (wanted, ready) = (Notify::new(), Notify::new());
         let shared = Arc::new(Shared { connector, secure, settings, pool, wanted, ready });
         let mut task = JoinSet::new();
@@ -147,6 +152,11 @@ impl Upstream {
         }
     }
 
+    /// Changes with each later switch. Lasting streams must then reopen, because the former endpoint is not probed.
+    pub(super) fn switches(&self) -> watch::Receiver<()> {
+        self.shared.pool().switches.subscribe()
+    }
+
     /// Replaces the endpoints. Invalid ones are ignored, and so is an empty list.
     pub(crate) fn set_endpoints(&self, mut endpoints: Vec<String>) {
         endpoints.retain(|endpoint| self.url(endpoint).is_ok());
@@ -189,6 +199,7 @@ struct Pool {
     current: String,
     /// The connections to `current`.
     connections: Vec<Connection>,
+    switches: watch::Sender<()>,
 }
 
 impl Pool {
@@ -205,6 +216,7 @@ impl Pool {
         log::info!(from:% = self.current, to:% = endpoint; "switching to another endpoint");
         self.current = endpoint;
         self.connections.clear();
+        self.switches.send_replace(());
     }
 
     /// Closes all idle connections but one.

@@ -52,9 +52,10 @@ struct Reader {
 impl Reader {
     async fn run(mut self, context: Arc<Context>) {
         loop {
+            let mut switches = context.upstream.switches();
             let Err(end) = tokio::select! {
                 outcome = self.read(&context) => outcome,
-                () = context.leader.regained() => Err(End::Interrupted),
+                _ = switches.changed() => Err(End::Interrupted),
             };
             match end {
                 End::Interrupted => sleep(RETRY_DELAY).await,
@@ -68,7 +69,7 @@ impl Reader {
         loop {
             let Ok(update) = timeout(PROGRESS_RETRY_DELAY, source.next()).await else {
                 // Only a progress response shows that the history has no more events.
-                source.request_progress().await;
+                source.request_progress().await?;
                 continue;
             };
             if let Update::Batch(batch) = update? {

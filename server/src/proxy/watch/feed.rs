@@ -84,9 +84,10 @@ impl Feed {
     async fn run(self: Arc<Self>, context: Arc<Context>, topic: Arc<Topic>) {
         let mut compacted = 0;
         let end = loop {
+            let mut switches = context.upstream.switches();
             let Err(end) = tokio::select! {
                 outcome = self.follow(&context, &topic, compacted) => outcome,
-                () = context.leader.regained() => Err(End::Interrupted),
+                _ = switches.changed() => Err(End::Interrupted),
             };
             match end {
                 End::Interrupted => sleep(RETRY_DELAY).await,
@@ -119,12 +120,12 @@ impl Feed {
         loop {
             if !admitting && self.begin_admission() {
                 admitting = true;
-                source.request_admission().await;
+                source.request_admission().await?;
             }
             let wanted = self.wanted();
             if progress.is_elapsed() || wanted.is_some_and(|wanted| wanted > requested) {
                 requested = wanted.unwrap_or(requested);
-                source.request_progress().await;
+                source.request_progress().await?;
                 let delay = if wanted.is_some() { PROGRESS_RETRY_DELAY } else { PROGRESS_INTERVAL };
                 progress.as_mut().reset(Instant::now() + delay);
             }

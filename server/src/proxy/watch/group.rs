@@ -53,7 +53,7 @@ pub(super) struct Group {
     watchers: BTreeMap<i64, Watcher>,
     /// The first revision that the feed can still deliver.
     feed_next: i64,
-    /// A batch of the feed that was delivered only in part.
+    /// A batch of the feed that is not yet delivered in full.
     unfinished: Option<Arc<Batch>>,
     catch_up: Option<CatchUp>,
 }
@@ -83,7 +83,7 @@ impl Group {
             progress_notify: request.progress_notify,
             format: Format::of(request),
         };
-        if watcher.lags(self.feed_next) {
+        if watcher.lags(self.feed_next) || self.unfinished.is_some() {
             self.queue.schedule();
         }
         self.watchers.insert(id, watcher);
@@ -97,6 +97,10 @@ impl Group {
 
     pub(super) fn watchers(&self) -> usize {
         self.watchers.len()
+    }
+
+    pub(super) fn is_catching_up(&self) -> bool {
+        self.oldest_missing().is_some()
     }
 
     /// Whether a watcher starts after a revision.
@@ -117,7 +121,9 @@ impl Group {
         for _ in 0..queued {
             let Some(batch) = self.unfinished.take().or_else(|| self.queue.pop()) else { break };
             self.deliver(&batch, false, output).await?;
-            if batch.revisions.end > output.hold_from {
+            // Keep the queue for lagging watchers, or under steady writes the feed would always be ahead of them.
+            let all_lag = self.watchers.values().all(|watcher| watcher.lags(batch.revisions.start));
+            if all_lag || batch.revisions.end > output.hold_from {
                 self.feed_next = batch.revisions.start;
                 self.unfinished = Some(batch);
                 break;

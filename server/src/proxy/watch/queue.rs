@@ -12,6 +12,10 @@ use super::source::Topic;
 
 /// All queues of a feed refer to the same newest batches, so this also limits their sum.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
+/// Limits the references to batches, which each queue has for itself.
+const QUEUE_BATCHES_MAX: usize = 4096;
+/// The capacity that an empty queue keeps.
+const IDLE_CAPACITY: usize = 16;
 
 #[derive(Debug, Default)]
 struct State {
@@ -22,7 +26,12 @@ struct State {
 
 impl State {
     fn pop(&mut self) -> Option<Arc<Batch>> {
-        self.batches.pop_front().inspect(|batch| self.bytes -= batch.bytes)
+        let batch = self.batches.pop_front()?;
+        self.bytes -= batch.bytes;
+        if self.batches.is_empty() {
+            self.batches.shrink_to(IDLE_CAPACITY);
+        }
+        Some(batch)
     }
 }
 
@@ -45,7 +54,9 @@ impl Queue {
 
     pub(super) fn push(&self, batch: Arc<Batch>) {
         let mut state = self.state();
-        while state.bytes + batch.bytes > QUEUE_BYTES_MAX && state.pop().is_some() {}
+        while (state.bytes + batch.bytes > QUEUE_BYTES_MAX || state.batches.len() >= QUEUE_BATCHES_MAX)
+            && state.pop().is_some()
+        {}
         state.bytes += batch.bytes;
         state.batches.push_back(batch);
         drop(state);

@@ -131,7 +131,7 @@ impl<'c> Source<'c> {
             fragment: true,
         };
         let mut source = Source { context, create, sender, receiver, next, events: Vec::new() };
-        source.request_admission().await;
+        source.request_admission().await?;
         let Update::Admission(admission) = source.next().await? else { return Err(End::Interrupted) };
         if admission.refusal.is_some() {
             return Err(End::Refused(admission));
@@ -145,17 +145,20 @@ impl<'c> Source<'c> {
 
     /// Sends the create request. If it is repeated, the member checks token and permission, reports its revision and
     /// only then refuses the duplicate id. This needs no second watcher, no read and no quorum.
-    pub(super) async fn request_admission(&mut self) {
-        self.send(RequestUnion::CreateRequest(self.create.clone())).await;
+    pub(super) async fn request_admission(&mut self) -> Result<(), Status> {
+        self.send(RequestUnion::CreateRequest(self.create.clone())).await
     }
 
-    pub(super) async fn request_progress(&mut self) {
-        self.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
+    pub(super) async fn request_progress(&mut self) -> Result<(), Status> {
+        self.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await
     }
 
-    async fn send(&mut self, request: RequestUnion) {
-        // If sending fails, the receiver has the reason.
-        let _ = self.sender.send(&WatchRequest { request_union: Some(request) }).await;
+    async fn send(&mut self, request: RequestUnion) -> Result<(), Status> {
+        match self.sender.send(&WatchRequest { request_union: Some(request) }).await {
+            // The call has ended, and the receiver has the reason.
+            Err(Status { code: Code::Unavailable, .. }) => Ok(()),
+            outcome => outcome,
+        }
     }
 
     /// Waits for the next update. Cancel safe.

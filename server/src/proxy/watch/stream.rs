@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use trilith_member::reply::Reply;
-use trilith_member::status::{self, Status};
+use trilith_member::status::{self, Code, Status};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
@@ -22,7 +22,7 @@ use super::batch::{Format, head};
 use super::feed::Feeds;
 use super::group::{Group, Output};
 use super::queue::Queue;
-use super::source::{Admission, DUPLICATE_ID, NO_WATCHER, Topic};
+use super::source::{Admission, DUPLICATE_ID, NO_WATCHER, RETRY_DELAY, Topic};
 use crate::proxy::identity::Identity;
 use crate::rpc::{Replies, Requests};
 
@@ -30,8 +30,12 @@ use crate::rpc::{Replies, Requests};
 const REQUESTS_PER_ROUND_MAX: usize = 64;
 /// A progress request stays unanswered if a watcher still lags after this time. A member does not wait at all.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same limit while a watcher reads history, which may take long and must not stall the others.
+const CATCH_UP_PROGRESS_TIMEOUT: Duration = Duration::from_millis(250);
 /// The limit on reading the cluster's revision, which needs a quorum.
-const REVISION_TIMEOUT: Duration = Duration::from_secs(1);
+const REVISION_TIMEOUT: Duration = Duration::from_secs(7);
+const REVISION_UNKNOWN: Status =
+    Status::new(Code::Unavailable, "grpc-proxy: cannot read the cluster's revision; open a new stream");
 
 struct Stream<'r> {
     feeds: Arc<Feeds>,
@@ -102,7 +106,8 @@ async fn next_round(requests: &mut Requests) -> Result<Vec<WatchRequest>, Status
 }
 
 impl Stream<'_> {
-    async fn answer(&mut self, round: Vec<WatchRequest>) -> Result<(), Status> {
+    async fn answer(&mut self, mut round: Vec<WatchRequest>) -> Result<(), Status> {
+        round.dedup_by(|a, b| matches!(a.request_union, Some(RequestUnion::ProgressRequest(_))) && a == b);
         for request in round.into_iter().filter_map(|request| request.request_union) {
             match request {
                 RequestUnion::CreateRequest(create) => self.create(&create).await?,
@@ -178,21 +183,26 @@ impl Stream<'_> {
         Ok(self.next_id - 1)
     }
 
-    /// Obtains an admission whose revision includes every write that a client of the proxy has seen.
+    /// Obtains a refusal, or an admission whose revision includes every write that a client of the proxy has seen.
     async fn admit(&self, group: &Group) -> Result<Admission, Status> {
         let context = &self.feeds.context;
         let seen = context.seen.revision();
         let mut admission = group.subscription.admit().await?;
-        if admission.header.revision < seen {
+        if admission.refusal.is_none() && admission.header.revision < seen {
             // The member lags, or the cluster was restored from a snapshot. A linearizable read is right either way.
             let key = group.queue.topic.key.clone().max(Bytes::from_static(&[0]));
             let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
             let metadata = self.identity.metadata();
-            let read = context.upstream.unary("/etcdserverpb.KV/Range", &metadata, &request);
-            admission.header.revision = match timeout(REVISION_TIMEOUT, Box::pin(read)).await {
-                Ok(Ok(RangeResponse { header: Some(header), .. })) => header.revision,
-                _ => seen,
+            let read = async {
+                loop {
+                    match context.upstream.unary("/etcdserverpb.KV/Range", &metadata, &request).await {
+                        Ok(RangeResponse { header: Some(header), .. }) => break header.revision,
+                        _ => sleep(RETRY_DELAY).await,
+                    }
+                }
             };
+            admission.header.revision =
+                timeout(REVISION_TIMEOUT, Box::pin(read)).await.map_err(|_| REVISION_UNKNOWN)?;
             context.seen.observe(admission.header.revision);
         }
         Ok(admission)
@@ -216,7 +226,12 @@ impl Stream<'_> {
     /// watcher, a compacted one, or one that starts in the future.
     async fn report_progress(&mut self) -> Result<(), Status> {
         let Some(group) = self.groups.values().next() else { return Ok(()) };
-        let header = self.admit(group).await?.header;
+        let seen = self.feeds.context.seen.revision();
+        let Admission { header, refusal } = self.admit(group).await?;
+        // Without permission to read, a revision that may precede delivered events cannot be checked.
+        if refusal.is_some() && header.revision < seen {
+            return Ok(());
+        }
         let revision = header.revision;
         // Later watchers must not begin before the reported revision.
         self.admissions.clear();
@@ -229,7 +244,9 @@ impl Stream<'_> {
             behind.insert(topic.clone());
         }
         self.output.hold_from = revision.saturating_add(1);
-        let deadline = Instant::now() + PROGRESS_TIMEOUT;
+        let catching_up = self.groups.values().any(Group::is_catching_up);
+        let deadline =
+            Instant::now() + if catching_up { CATCH_UP_PROGRESS_TIMEOUT } else { PROGRESS_TIMEOUT };
         while !behind.is_empty()
             && let Ok(Some(topic)) = timeout_at(deadline, self.scheduled.recv()).await
         {

@@ -4,7 +4,9 @@ use trilith_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
 };
 
+use super::support::ProxyProcess;
 use super::watch_support::{metric, pair};
+use crate::support::cluster::Cluster;
 use crate::support::{Client, Stream, block_on};
 
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -62,5 +64,24 @@ fn each_request_is_answered_in_order_before_the_stream_ends() {
             assert_eq!(answer(&mut stream).await, Ok((n % 3, n % 3 * 100)));
         }
         assert_eq!(answer(&mut stream).await, Err("0 ".into()));
+    });
+}
+
+/// The TTL shows which of two clusters has answered.
+#[test]
+fn renewals_follow_a_switch_of_endpoint() {
+    let mut former = Cluster::start("proxy-keep-alive-former", 2, &[]);
+    let other = Cluster::start("proxy-keep-alive-other", 1, &[]);
+    block_on(async {
+        grant(&Client::connect(other.client(0)).await, 1, 200).await;
+        grant(&Client::connect(former.client(0)).await, 1, 100).await;
+        let proxy = ProxyProcess::start(&[former.client(0).to_string(), other.client(0).to_string()], &[]);
+        let request = LeaseKeepAliveRequest { id: 1 };
+        let mut stream = Client::connect(proxy.address()).await.open(KEEP_ALIVE, &request, false).await;
+        assert_eq!(answer(&mut stream).await, Ok((1, 100)));
+        former.kill(1);
+        proxy.wait_for("switching to another endpoint");
+        stream.send(&request);
+        assert_eq!(answer(&mut stream).await, Ok((1, 200)));
     });
 }

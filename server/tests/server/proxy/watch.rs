@@ -333,3 +333,53 @@ fn sharing_skips_no_token_check_and_a_watch_that_cannot_resume_ends_its_stream()
         assert!(status.starts_with("14 ") && status.contains("invalid auth token"), "{status}");
     });
 }
+
+#[test]
+fn a_key_above_the_send_limit_is_an_error() {
+    let cluster = Cluster::start("proxy-watch-limit", 1, &[]);
+    let proxy = ProxyProcess::start(&[cluster.client(0).to_string()], &["--max-send-bytes=1000"]);
+    block_on(async {
+        let request = create(WatchCreateRequest { key: vec![b'a'; 2000].into(), ..Default::default() });
+        let mut stream = connect(proxy.address()).await.open(WATCH, &request, false).await;
+        let error = stream.next::<WatchResponse>().await.unwrap_err();
+        assert!(error.starts_with("8 trying to send message larger than max"), "{error}");
+    });
+}
+
+/// A second cluster stands for one that was restored to a lower revision.
+#[test]
+fn no_watcher_starts_at_a_revision_that_the_cluster_cannot_confirm() {
+    let mut original = Cluster::start("proxy-watch-original", 1, &[]);
+    let mut restored = Cluster::start("proxy-watch-restored", 2, &[]);
+    restored.kill(1);
+    let proxy = ProxyProcess::start(&[original.client(0).to_string(), restored.client(0).to_string()], &[]);
+    block_on(async {
+        let client = connect(proxy.address()).await;
+        client.put("a", "").await;
+        original.kill(0);
+        let mut stream = client.open(WATCH, &create(prefix(b'a', 0)), false).await;
+        let error = stream.next::<WatchResponse>().await.unwrap_err();
+        assert!(error.starts_with("14 grpc-proxy: cannot read the cluster's revision"), "{error}");
+    });
+}
+
+#[test]
+fn a_late_watcher_rejoins_while_writes_continue() {
+    let (cluster, proxy) = pair("proxy-watch-rejoin", &[]);
+    block_on(async {
+        let direct = connect(cluster.client(0)).await;
+        direct.put("a", "").await;
+        tokio::task::spawn_local(async move {
+            loop {
+                direct.put("a", "").await;
+            }
+        });
+        let (mut stream, created) = watch(&connect(proxy.address()).await, prefix(b'a', 2)).await;
+        let mut received = Vec::new();
+        while received.last() < Some(&(created + 100)) {
+            received.extend(revisions(&next(&mut stream).await));
+        }
+        assert_eq!(received, Vec::from_iter((2_i64..).take(received.len())));
+        wait_for_watchers(cluster.client(0), 1).await;
+    });
+}

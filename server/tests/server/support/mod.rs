@@ -156,7 +156,9 @@ impl Client {
 
     /// Uses an established connection.
     pub async fn over(io: impl AsyncRead + AsyncWrite + Unpin + 'static) -> Result<Client, h2::Error> {
-        let (send, connection) = h2::client::handshake(io).await?;
+        // By default, h2 closes a connection with about a hundred small replies that are not read yet.
+        let (send, connection) =
+            h2::client::Builder::new().data_frame_budget(usize::MAX / 2).handshake(io).await?;
         tokio::task::spawn_local(async move {
             let _ = connection.await;
         });

@@ -191,11 +191,7 @@ impl Client {
 
     pub async fn try_connect(address: SocketAddr) -> Result<Client, String> {
         let socket = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
-        let (send, connection) = h2::client::handshake(socket).await.map_err(|error| error.to_string())?;
-        tokio::task::spawn_local(async move {
-            let _ = connection.await;
-        });
-        Ok(Client(send, Vec::new()))
+        Client::over(socket).await.map_err(|error| error.to_string())
     }
 
     /// A unary call. The error is the gRPC code and message, or the transport error.

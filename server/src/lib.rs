@@ -28,7 +28,7 @@ mod grpc_frame;
 mod http_text;
 mod json;
 pub mod logging;
-mod memory;
+pub mod memory;
 pub mod metrics;
 mod page_loads;
 pub mod peer;

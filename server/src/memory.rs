@@ -1,10 +1,23 @@
-//! Finds out how much memory the process may use: that of the machine, or the smallest limit of its control groups.
+//! Finds out how much memory the process uses, and how much it may use.
 
 use std::fs::read_to_string;
 use std::path::{Component, Path};
 
-/// The memory in bytes. None if /proc does not tell.
-pub(crate) fn limit() -> Option<u64> {
+/// Huge pages add 15 to 35 MB to the resident set, which is too much for a smaller process.
+const HUGE_PAGES_RESIDENT_MIN: u64 = 128 << 20;
+
+/// Whether a process of this size gains from transparent huge pages, and has room for what they waste.
+pub fn wants_huge_pages(resident: u64, limit: u64) -> bool {
+    (HUGE_PAGES_RESIDENT_MIN..=limit / 4).contains(&resident)
+}
+
+/// The resident set in bytes. None if /proc does not tell.
+pub fn resident() -> Option<u64> {
+    size_field(&read_to_string("/proc/self/status").ok()?, "VmRSS:")
+}
+
+/// The machine's memory or the smallest limit of the process's control groups, in bytes. None if /proc does not tell.
+pub fn limit() -> Option<u64> {
     limit_under(Path::new("/"))
 }
 
@@ -14,7 +27,7 @@ fn limit_under(root: &Path) -> Option<u64> {
         |path| String::from_utf8_lossy(&std::fs::read(root.join(path)).unwrap_or_default()).into_owned();
     let (groups, mounts) = (read("proc/self/cgroup"), read("proc/self/mountinfo"));
     let limits = mounts.lines().filter_map(|mount| group_limit(root, mount, &groups));
-    limits.chain(total_bytes(&read("proc/meminfo"))).min()
+    limits.chain(size_field(&read("proc/meminfo"), "MemTotal:")).min()
 }
 
 /// The smallest limit of the process's group and its ancestors, as far as one line of mountinfo makes them visible.
@@ -48,8 +61,8 @@ fn unescape(path: &str) -> String {
     path.replace(r"\040", " ").replace(r"\011", "\t").replace(r"\012", "\n").replace(r"\134", r"\")
 }
 
-fn total_bytes(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+fn size_field(text: &str, name: &str) -> Option<u64> {
+    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     kib.checked_mul(1024)
 }
@@ -62,6 +75,14 @@ mod tests {
 
     const V2: &str = "30 24 0:26 / /cg rw shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
     const MACHINE_BYTES: u64 = 8192;
+
+    #[test]
+    fn only_a_large_process_far_below_its_limit_gets_huge_pages() {
+        assert_eq!(size_field("VmHWM:\t 9 kB\nVmRSS:\t 2 kB\n", "VmRSS:"), Some(2048));
+        let wanted = [100, 200, 1024, 1025].map(|mib| wants_huge_pages(mib << 20, 4 << 30));
+        assert_eq!(wanted, [false, true, true, false]);
+        assert!(!wants_huge_pages(200 << 20, 512 << 20));
+    }
 
     fn limit_of(groups: &str, mounts: &str, files: &[(&str, &str)]) -> u64 {
         let root = TempDir::new("cgroup");
@@ -114,7 +135,7 @@ mod tests {
     #[test]
     fn missing_and_malformed_files_are_ignored() {
         assert_eq!(limit_of("x\n0::/", "x\n - \n1 - cgroup2 a b", &[]), MACHINE_BYTES);
-        assert_eq!(total_bytes("MemFree: 1 kB\n"), None);
+        assert_eq!(size_field("MemFree: 1 kB\n", "MemTotal:"), None);
         assert_eq!(limit_under(&TempDir::new("cgroup")), None);
     }
 }

@@ -22,6 +22,7 @@ use std::time::Duration;
 use mimalloc::MiMalloc;
 use rustix::process::{Signal, getpid, kill_process};
 use trilith_server::debug::{self, CallStack, Signals};
+use trilith_server::memory;
 use trilith_server::run::End;
 
 #[global_allocator]
@@ -33,6 +34,8 @@ const PURGE_DELAY_OPTION: c_int = 15;
 const PURGE_DELAY_MS: c_long = 86_400_000;
 /// How often that thread returns memory.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
+/// `prctl` demands zeros for the arguments that an operation does not take.
+const UNUSED: c_long = 0;
 
 /// Signals that end a process by default, but not a Go program.
 const IGNORED_SIGNALS: [Signal; 9] = [
@@ -75,18 +78,13 @@ fn main() -> ExitCode {
     }
     // SAFETY: it may not be called while other threads allocate, and there are none yet.
     unsafe { mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MS) };
-    // Transparent huge pages add about 20 MB to the resident set, and requests are no faster with them.
-    // A kernel that refuses this only costs memory.
     // SAFETY: the call takes only numbers.
-    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1 as c_long, 0 as c_long, 0 as c_long, 0 as c_long) };
-    let purger = std::thread::Builder::new().name("memory".to_owned()).spawn(|| {
-        trilith_server::runtime::lower_thread_priority();
-        loop {
-            std::thread::sleep(PURGE_INTERVAL);
-            // SAFETY: any thread may call it at any time.
-            unsafe { mi_collect(true) };
-        }
-    });
+    let may_use_huge_pages =
+        unsafe { libc::prctl(libc::PR_GET_THP_DISABLE, UNUSED, UNUSED, UNUSED, UNUSED) } == 0;
+    set_huge_pages(false);
+    let purger = std::thread::Builder::new()
+        .name("memory".to_owned())
+        .spawn(move || manage_memory(may_use_huge_pages));
     if let Err(error) = purger {
         eprintln!("failed to start a thread: {error}");
         return ExitCode::FAILURE;
@@ -96,6 +94,26 @@ fn main() -> ExitCode {
         End::Exit(code) => code,
         End::Signal(cause) => exit_by_signal(cause),
     }
+}
+
+/// Returns free memory to the system, and enables huge pages while they pay off.
+fn manage_memory(may_use_huge_pages: bool) {
+    trilith_server::runtime::lower_thread_priority();
+    let limit = memory::limit().filter(|_| may_use_huge_pages);
+    loop {
+        std::thread::sleep(PURGE_INTERVAL);
+        // SAFETY: any thread may call it at any time.
+        unsafe { mi_collect(true) };
+        if let Some((resident, limit)) = memory::resident().zip(limit) {
+            set_huge_pages(memory::wants_huge_pages(resident, limit));
+        }
+    }
+}
+
+/// A kernel that refuses this only costs memory or speed.
+fn set_huge_pages(enabled: bool) {
+    // SAFETY: the call takes only numbers.
+    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, c_long::from(!enabled), UNUSED, UNUSED, UNUSED) };
 }
 
 /// Ends the process by a signal. The first process of a container ignores its own signals, so it exits instead.

@@ -24,7 +24,7 @@ pub(crate) fn all() -> Vec<(&'static str, f64)> {
     add("process_cpu_seconds_total", stat.as_ref().and_then(Stat::cpu_seconds));
     add("process_start_time_seconds", stat.as_ref().and_then(Stat::start));
     add("process_virtual_memory_bytes", stat.as_ref().and_then(|stat| stat.field(23)));
-    add("process_resident_memory_bytes", read("/proc/self/status").as_deref().and_then(resident));
+    add("process_resident_memory_bytes", crate::memory::resident().map(|bytes| bytes as f64));
     let netstat = read("/proc/self/net/netstat");
     let octets = |name| netstat.as_deref().and_then(|text| ip_octets(text, name));
     add("process_network_receive_bytes_total", octets("InOctets"));
@@ -63,11 +63,6 @@ impl Stat<'_> {
     }
 }
 
-fn resident(status: &str) -> Option<f64> {
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.trim().strip_suffix("kB")?;
-    Some(kib.trim().parse::<f64>().ok()? * 1024.0)
-}
-
 /// Reads a counter. The first line with `IpExt:` has the names, the second the values.
 fn ip_octets(netstat: &str, name: &str) -> Option<f64> {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt:"));
@@ -86,7 +81,6 @@ mod tests {
             (stat.cpu_seconds(), stat.field(22), stat.field(23)),
             (Some(3.0), Some(1000.0), Some(4096.0))
         );
-        assert_eq!(resident("VmHWM:\t 9 kB\nVmRSS:\t 2 kB\n"), Some(2048.0));
         let netstat = "TcpExt: A\nTcpExt: 1\nIpExt: InNoRoutes InOctets OutOctets\nIpExt: 0 17 4\n";
         assert_eq!(ip_octets(netstat, "OutOctets"), Some(4.0));
         assert!(all().len() >= 10, "{:?}", all());

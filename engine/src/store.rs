@@ -51,6 +51,10 @@ const INDEX_DIRTY_DIVISOR: usize = 4;
 const NEWEST_CACHE_DIVISOR: usize = 8;
 /// A checkpoint is worth its two syncs if it frees this much memory.
 const FLUSH_BYTES_MIN: usize = 4 << 20;
+/// A larger store waits for half its size, up to this much: fewer checkpoints write its index less often.
+const FLUSH_BYTES_MAX: usize = 32 << 20;
+/// The share of a server CPU's last cache that the index can expect.
+const CPU_CACHE_BYTES: usize = 8 << 20;
 
 /// The single writer. Everything it does becomes visible to readers with `publish`.
 #[derive(Debug)]
@@ -335,6 +339,7 @@ impl Store {
         if !self.changed || self.state.source.check_running().is_err() {
             return;
         }
+        let changes = self.newest.unpublished();
         let newest = Some(self.newest.publish());
         self.pending_delta.publish();
         self.published.store(Arc::new(State { newest, ..self.state.clone() }));
@@ -342,7 +347,7 @@ impl Store {
         self.free_retired();
         // Recycled last and so reused first: the nodes that this batch replaced are still in the CPU cache.
         self.garbage.publish(&mut self.batch_garbage, self.frozen);
-        self.state.source.end_batch();
+        self.state.source.end_batch(changes);
         self.state.batch += 1;
         self.changed = false;
     }
@@ -367,6 +372,11 @@ impl Store {
     /// Bytes of nodes that no checkpoint has written.
     pub fn dirty_bytes(&self) -> usize {
         self.dirty_bytes.iter().sum()
+    }
+
+    /// Whether the writer's part of the index is too large for the CPU cache, so that [`View::warm_index`] pays off.
+    pub fn index_needs_warming(&self) -> bool {
+        self.dirty_bytes[TreeId::Index as usize] >= CPU_CACHE_BYTES
     }
 
     /// The memory of all nodes and their large keys and values: dirty ones, written ones that are not freed yet, and
@@ -398,7 +408,8 @@ impl Store {
     /// of the index, which the checkpoint has to sum up or write.
     pub fn light_checkpoint_due(&self) -> bool {
         let index_bytes = self.dirty_bytes[TreeId::Index as usize];
-        self.frozen.is_none() && self.flushable_bytes() >= FLUSH_BYTES_MIN.max(index_bytes / 2)
+        let worthwhile = (self.size_in_use_bytes() as usize / 2).clamp(FLUSH_BYTES_MIN, FLUSH_BYTES_MAX);
+        self.frozen.is_none() && self.flushable_bytes() >= worthwhile.max(index_bytes / 2)
     }
 
     /// The size of the dirty nodes that every checkpoint writes: all but those of the index.

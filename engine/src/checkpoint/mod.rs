@@ -49,6 +49,9 @@ pub(crate) const SYNC_BYTES_MAX: usize = if cfg!(test) { 16 * PAGE } else { 4 <<
 /// [`SYNC_STEP_DIVISOR`], so that a disk with slow syncs keeps up.
 const SYNC_BYTES_MIN: usize = SYNC_BYTES_MAX / 4;
 const SYNC_STEP_DIVISOR: usize = 8;
+/// The writer replaces most leaves of a smaller index while they are being written, so cached copies would waste
+/// memory. It returns to the leaves of a larger one much later, when the operating system may have evicted them.
+const CACHED_INDEX_ENTRIES_MIN: u64 = 2 << 20;
 
 /// What the writer remembers about the newest durable checkpoint.
 #[derive(Debug, Clone)]
@@ -206,6 +209,8 @@ impl CheckpointJob {
             unsynced: 0,
             allocated: Vec::new(),
             packer: Packer::new(self.compress),
+            caches_index: !source.fits_os_cache()
+                || self.durable.index.is_some_and(|index| index.sums.count >= CACHED_INDEX_ENTRIES_MIN),
         };
         for (tree, link) in written.roots.iter_mut().enumerate() {
             *link = match tree == TreeId::Index as usize && self.light {
@@ -295,6 +300,8 @@ struct PageWriter<'o> {
     /// The extents allocated since the caller last cleared the list.
     allocated: Vec<Extent>,
     packer: Packer,
+    /// Whether leaves of the index go to the cache.
+    caches_index: bool,
 }
 
 impl PageWriter<'_> {
@@ -336,8 +343,7 @@ impl PageWriter<'_> {
         self.append(id, &bytes)?;
         // The writer needs most pages again soon. But of a tree that it only appends to, it needs just the last leaf.
         let is_appended = [TreeId::Key as u8, TreeId::IndexDelta as u8].contains(&node.page().tree());
-        // The writer has often replaced an index leaf by now. A copy is worth its memory only if it saves a disk read.
-        let is_cheap = node.page().tree() == TreeId::Index as u8 && self.source.fits_os_cache();
+        let is_cheap = node.page().tree() == TreeId::Index as u8 && !self.caches_index;
         if is_last || !(is_appended || is_cheap) || !node.page().is_leaf() {
             self.source.cache_page(&link, &bytes);
         }

@@ -11,7 +11,7 @@ use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use rustix::fs::{Advice, Mode, OFlags, fadvise};
@@ -25,8 +25,9 @@ use crate::page::PAGE;
 const TRANSIT_BYTES_MAX: usize = 16 << 20;
 /// The kernel cuts a request to read ahead to the device's limit, which is 128 KiB by default.
 const ADVICE_PAGES_MAX: u64 = 32;
-/// The store counts as cold for this many batches after a read has gone to the disk.
-const COLD_BATCHES: u32 = 1024;
+/// The store counts as cold for this many writes after a read has gone to the disk. Looking for misses in that many
+/// writes takes longer than waiting for one more read.
+const COLD_WRITES: usize = 1024;
 
 /// The outcome of a read that must not wait for the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +50,7 @@ pub(super) struct OsCache {
     /// Some file systems accept O_DIRECT at open but reject the reads.
     direct_rejected: AtomicBool,
     transit_bytes: AtomicUsize,
-    cold_batches: AtomicU32,
+    cold_writes: AtomicUsize,
     locked: Mutex<Option<LockedMap>>,
 }
 
@@ -62,7 +63,7 @@ impl OsCache {
             direct: OnceLock::new(),
             direct_rejected: false.into(),
             transit_bytes: 0.into(),
-            cold_batches: 0.into(),
+            cold_writes: 0.into(),
             locked: Mutex::new(None),
         };
         cache.advise(0, 0, Advice::Random);
@@ -160,14 +161,39 @@ impl OsCache {
     /// Whether reads are likely to go to the disk.
     #[inline]
     pub(super) fn is_cold(&self) -> bool {
-        self.is_bypassed() || self.cold_batches.load(Relaxed) > 0
+        self.is_bypassed() || self.cold_writes.load(Relaxed) > 0
     }
 
     pub(super) fn mark_cold(&self) {
-        self.cold_batches.store(COLD_BATCHES, Relaxed);
+        self.cold_writes.store(COLD_WRITES, Relaxed);
     }
 
-    pub(super) fn count_batch(&self) {
-        let _ = self.cold_batches.fetch_update(Relaxed, Relaxed, |batches| batches.checked_sub(1));
+    /// One batch alone never ends the cold state: its own writes may have been the ones that missed.
+    pub(super) fn count_batch(&self, writes: usize) {
+        let writes = writes.clamp(1, COLD_WRITES / 8);
+        let _ = self.cold_writes.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(writes)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trilith_disk::sim::SimDisk;
+
+    use crate::Store;
+    use crate::tests::model_options;
+
+    #[test]
+    fn large_batches_end_the_cold_state_sooner() {
+        let mut store = Store::open(model_options(&SimDisk::new())).unwrap();
+        for (writes, expected) in [(1, 1024), (32, 32), (2000, 8)] {
+            store.state().source.os_cache.mark_cold();
+            let mut batches = 0;
+            while store.view().may_be_cold() {
+                (0..writes).for_each(|_| store.txn().put(b"key", b"", 0).unwrap());
+                store.publish();
+                batches += 1;
+            }
+            assert_eq!(batches, expected, "with {writes} writes each");
+        }
     }
 }

@@ -130,9 +130,9 @@ impl Source {
     }
 
     /// Lets the cache yield to the dirty nodes of a batch.
-    pub(crate) fn end_batch(&self) {
+    pub(crate) fn end_batch(&self, changes: usize) {
         self.cache.trim();
-        self.os_cache.count_batch();
+        self.os_cache.count_batch(changes);
     }
 
     /// Drops the written pages from the operating system's cache, if the file does not fit there.

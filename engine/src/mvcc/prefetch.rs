@@ -6,6 +6,17 @@ use crate::root::View;
 use crate::tree_id::TreeId;
 
 impl View<'_> {
+    /// Brings the index nodes for puts of a few keys into the CPU cache. Never waits for the disk.
+    pub fn warm_index(&self, keys: impl Iterator<Item = impl AsRef<[u8]>>) {
+        let probes = keys.map(|key| {
+            let mut probe = Vec::with_capacity(key.as_ref().len() + codec::INDEX_SUFFIX);
+            codec::index_key_after(&mut probe, key.as_ref());
+            probe
+        });
+        let (tree, root) = self.nonblocking().tree(TreeId::Index);
+        tree.warm(root, &probes.collect::<Vec<_>>());
+    }
+
     /// Loads the pages that a put, delete or compare of one key will read. `lease` is the lease of a put, or 0.
     /// `with_value` also loads the key's current pair. Errors: NotCached, Io, Corrupt.
     pub fn prepare_write(&self, key: &[u8], lease: i64, with_value: bool) -> Result<(), StoreError> {

@@ -140,6 +140,11 @@ impl NewestCacheWriter {
         self.batch.push((hash, revision, cacheable && revision.sub < 1 << SUB_BITS));
     }
 
+    /// The number of changes recorded since the last root.
+    pub(crate) fn unpublished(&self) -> usize {
+        self.batch.len()
+    }
+
     /// Applies the recorded changes. Returns the cache for the root that is about to be published.
     pub(crate) fn publish(&mut self) -> Arc<NewestCache> {
         for (hash, revision, cacheable) in self.batch.drain(..) {

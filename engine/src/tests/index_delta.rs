@@ -132,6 +132,18 @@ fn a_light_checkpoint_is_due_when_it_frees_4_mib() {
 }
 
 #[test]
+fn a_larger_store_waits_until_a_light_checkpoint_frees_half_its_size() {
+    let options = crate::Options { compress: false, ..sim_options(&SimDisk::new()) };
+    let mut store = Store::open(options).unwrap();
+    store.insert(TreeId::Key, &[0], &vec![0; 13 << 20]).unwrap();
+    checkpoint(&mut store);
+    for n in 1..=7 {
+        store.insert(TreeId::Key, &[n], &vec![n; 1 << 20]).unwrap();
+        assert_eq!(store.light_checkpoint_due(), n == 7);
+    }
+}
+
+#[test]
 fn the_last_value_of_an_entry_wins() {
     let disk = SimDisk::new();
     let (mut store, mut model) = filled(&disk);

@@ -11,4 +11,5 @@ mod page_buffer;
 mod read_ahead;
 pub(crate) mod search;
 pub(crate) mod sums;
+mod warm;
 mod written_at;

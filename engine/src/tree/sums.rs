@@ -11,6 +11,7 @@ use std::ops::{Deref, Range};
 use super::node::{Node, NodeRef};
 use super::search::{Tree, TreeRoot};
 use crate::error::StoreError;
+use crate::file::map::prefetch;
 use crate::page::extent::LargeRef;
 use crate::page::{CellValue, Location, PAGE, PageView, Sums, VALUE_INLINE_MAX};
 use crate::tree_id::TreeId;
@@ -51,8 +52,11 @@ fn of_node_within(node: &Node, steps: &mut usize) -> Option<Sums> {
     *steps = steps.checked_sub(count)?;
     let mut sums = Sums::default();
     if node.page().is_leaf() {
+        // Cells are in no order, so the CPU cannot predict their addresses.
+        prefetch(node.bytes());
         sums = cells(node.page(), Some(node), 0..count);
     } else {
+        node.children().for_each(|child| prefetch(&**child));
         for i in 0..count {
             sums = sums.then(match node.child(i) {
                 Location::Disk(link) => link.sums,

@@ -14,12 +14,14 @@ use trilith_raft::{Body, Committed};
 
 use super::proposals::Proposals;
 use super::shared::Shared;
-use crate::apply::command::{self, Request};
+use crate::apply::command::{self, Command, Request};
 use crate::apply::prefetch::Prefetch;
 use crate::runtime::Task;
 
 /// The most commands in a window. Their pages fit into the smallest cache.
 const MAX_WINDOW_COMMANDS: usize = 256;
+/// The index is warmed for this many entries at once. Their nodes fit into the CPU's second cache.
+const WARM_ENTRIES: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct ApplyQueue {
@@ -80,6 +82,22 @@ impl ApplyQueue {
     pub(super) fn pop(&mut self) -> Option<Committed> {
         self.released = self.released.checked_sub(1)?;
         self.entries.pop_front().inspect(|entry| self.bytes -= memory_bytes(entry))
+    }
+
+    /// Brings the index nodes for the next entries into the CPU cache, once for each group of them.
+    pub(super) fn warm_next(&self, view: View<'_>) {
+        if !self.has_released() || !self.released.is_multiple_of(WARM_ENTRIES) {
+            return;
+        }
+        view.warm_index(self.entries.iter().take(WARM_ENTRIES).filter_map(|entry| {
+            let Body::Normal(data) = &entry.body else { return None };
+            match command::decode(data.clone()).ok()?.command? {
+                Command::Put(put) => Some(put.key),
+                // Most transactions write the key that they compare.
+                Command::Txn(txn) => txn.compare.into_iter().next().map(|compare| compare.key),
+                _ => None,
+            }
+        }));
     }
 
     /// Releases all entries, whether or not their pages are cached.

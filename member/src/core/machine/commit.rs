@@ -129,6 +129,9 @@ impl Core {
             if self.has_answered_enough() {
                 break;
             }
+            if self.store.index_needs_warming() {
+                self.apply_queue.warm_next(self.store.view());
+            }
         }
         if let Some(index) = unpublished_index {
             self.publish_applied(index);

@@ -152,6 +152,11 @@ fn help_texts_match_etcd() {
     // Skips unsupported commands, and flags whose help text in etcd is wrong or has a typo.
     let is_compared =
         |line: &&str| !["make-mirror", "--interactive  ", "--once  "].iter().any(|part| line.contains(part));
+    // Only Trilith has --verify.
+    let save_flags = concat!(
+        "  -h, --help     help for save\n",
+        "      --verify   Check the file, and print its revision, keys and HashKV",
+    );
     let mut paths = vec![Vec::new()];
     let mut seen = 0;
     while let Some(path) = paths.pop() {
@@ -163,7 +168,8 @@ fn help_texts_match_etcd() {
                 (output.status.code(), text)
             });
             let lines = |text: &str| text.lines().filter(is_compared).map(str::to_owned).collect::<Vec<_>>();
-            assert_eq!((ours.0, lines(&ours.1)), (theirs.0, lines(&theirs.1)), "{args:?}");
+            let expected = theirs.1.replace("  -h, --help   help for save", save_flags);
+            assert_eq!((ours.0, lines(&ours.1)), (theirs.0, lines(&expected)), "{args:?}");
             let command = |line: &str| {
                 let name = line.strip_prefix("  ")?.split_once(' ')?.0;
                 let is_command = name.starts_with(char::is_alphabetic)

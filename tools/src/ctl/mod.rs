@@ -308,6 +308,9 @@ mod tests {
                     let command = COMMANDS.iter().find(|command| command.path == path).expect(line);
                     let mut own: Vec<_> = command.flags.iter().map(notation).collect();
                     own.sort();
+                    if command.verb == Verb::SnapshotSave {
+                        assert!(own.pop().is_some_and(|added| added.contains("verify")));
+                    }
                     assert_eq!(own.join(" "), flags, "{line}");
                     assert_eq!(command.usage, format!("{} {}", path.join(" "), row[2]).trim_end());
                     commands += 1;

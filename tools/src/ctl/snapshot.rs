@@ -1,7 +1,7 @@
 //! `snapshot save`: downloads a snapshot of a member's store into a file.
 //!
-//! The file gets its final name only when it is complete and synced to disk. If the name belongs to a pipe or a
-//! device, the snapshot is written to it. etcd's tool would replace it with a file.
+//! The file gets its final name only when it is complete, synced to disk and, with `--verify`, checked. If the name
+//! belongs to a pipe or a device, the snapshot is written to it. etcd's tool would replace it with a file.
 //!
 //! Progress messages go to standard error in the format of etcd's tool. A terminal also shows a progress bar.
 
@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use rustix::fs::{Advice, fadvise};
 use tonic::{Status, Streaming};
 use trilith_proto::etcdserverpb as pb;
 
@@ -22,6 +23,7 @@ use crate::exit::Failure;
 use crate::gotext::{duration, human_bytes};
 use crate::stream::{is_stdout, is_stream, open_stream};
 use crate::terminal::{info, print_err, print_out, progress_bar, warn};
+use crate::utl::trial::{Verified, verify_snapshot};
 
 /// A database consists of whole sectors. A snapshot also ends with a hash, so its size modulo `SECTOR_BYTES` is
 /// `HASH_BYTES`.
@@ -35,6 +37,11 @@ pub(super) async fn save(session: &Session) -> Result<(), Failure> {
         return Err(Failure::bad_args("snapshot save expects one argument <filename>"));
     }
     let name = session.text(0);
+    if session.flags.bool("verify") && is_stream(Path::new(&name)) {
+        return Err(Failure::bad_args(format_args!(
+            "--verify cannot read {name} back; save the snapshot to a regular file"
+        )));
+    }
     // There is no default limit, because a snapshot may be large.
     let limit = session.flags.changed("command-timeout").then(|| session.deadline());
     let limit = async {
@@ -43,7 +50,7 @@ pub(super) async fn save(session: &Session) -> Result<(), Failure> {
             None => pending().await,
         }
     };
-    let version = tokio::select! {
+    let (version, verified) = tokio::select! {
         saved = fetch(session, &name) => saved?,
         () = limit => return Err(Failure::interrupted(DEADLINE_EXCEEDED)),
         _ = tokio::signal::ctrl_c() => return Err(Failure::interrupted("context canceled")),
@@ -51,6 +58,11 @@ pub(super) async fn save(session: &Session) -> Result<(), Failure> {
     let mut text = format!("Snapshot saved at {name}");
     if !version.is_empty() {
         text += &format!("\nServer version {version}");
+    }
+    if let Some(Verified { revision, compact_revision, keys, hash_kv }) = verified {
+        text += &format!(
+            "\nVerified revision={revision} keys={keys} hashkv={hash_kv} compact-revision={compact_revision}"
+        );
     }
     // If the snapshot itself went to standard output, the text would damage it.
     if goes_to_stdout(session.args()) {
@@ -100,6 +112,18 @@ impl Target {
         })
     }
 
+    /// Reads the temporary file back from the disk, and checks it.
+    async fn verify(&self, name: &str) -> Result<Verified, Failure> {
+        let failed = |cause: String| {
+            Failure::error(format_args!("could not verify the snapshot, so {name} was not written: {cause}"))
+        };
+        let file = self.file.clone();
+        run_blocking(move || file.sync_all()).await.map_err(|error| failed(os_error_text(&error)))?;
+        // Where the system ignores this advice, the check reads its cache instead.
+        let _ = fadvise(&*self.file, 0, None, Advice::DontNeed);
+        verify_snapshot(&self.path).await.map_err(|failure| failed(failure.text))
+    }
+
     /// Syncs the temporary file, and gives it its final name.
     fn finish(self, name: &str) -> Result<(), Failure> {
         if self.is_stream {
@@ -141,7 +165,8 @@ pub(super) fn os_error_text(error: &std::io::Error) -> String {
     text[..1].to_lowercase() + &text[1..]
 }
 
-async fn fetch(session: &Session, name: &str) -> Result<String, Failure> {
+/// Returns the server's version, and the result of `--verify`.
+async fn fetch(session: &Session, name: &str) -> Result<(String, Option<Verified>), Failure> {
     let [endpoint] = session.config.endpoints.as_slice() else {
         let all = session.config.endpoints.join(" ");
         return Err(Failure::interrupted(format_args!(
@@ -171,9 +196,10 @@ async fn fetch(session: &Session, name: &str) -> Result<String, Failure> {
         line.text("took", &duration(started.elapsed()));
         line.text("etcd-version", &version);
     });
+    let verified = if session.flags.bool("verify") { Some(target.verify(name).await?) } else { None };
     target.finish(name)?;
     info(CALLER, "saved", |line| line.text("path", name));
-    Ok(version)
+    Ok((version, verified))
 }
 
 /// Logs the error that ended the stream, and returns its text.

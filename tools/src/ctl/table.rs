@@ -124,6 +124,10 @@ pub(super) static WATCH_FLAGS: &[Flag] = &[
     flag("rev", Int, "0", "Revision to start watching"),
 ];
 
+/// Only Trilith has these.
+static SAVE_FLAGS: &[Flag] =
+    &[flag("verify", Bool, "false", "Check the file, and print its revision, keys and HashKV")];
+
 static TXN_FLAGS: &[Flag] =
     &[short('i', flag("interactive", Bool, "false", "Input transaction in interactive mode"))];
 static COMPACTION_FLAGS: &[Flag] = &[flag(
@@ -412,7 +416,7 @@ pub(super) static COMMANDS: &[Command] = &[
         &["snapshot", "save"],
         "snapshot save <filename>",
         "Stores an etcd node backend snapshot to a given file",
-        NO_FLAGS,
+        SAVE_FLAGS,
         Verb::SnapshotSave,
     ),
     command(

@@ -18,6 +18,7 @@ mod print;
 mod restore;
 mod status;
 mod table;
+pub(crate) mod trial;
 mod verify;
 mod wal;
 

@@ -6,10 +6,11 @@
 use std::path::Path;
 
 use trilith_disk::RealDisk;
-use trilith_engine::bolt::{BoltFile, Import, Kind, Summary, import, summarize, summarize_root};
+use trilith_engine::bolt::{BoltFile, Kind, Summary, summarize, summarize_root};
 
-use super::files::{MEMORY_BYTES, ScratchDir, disk, kind, read_store};
+use super::files::{MEMORY_BYTES, ScratchDir, kind, read_store};
 use super::print::{Column, Printer, Value};
+use super::trial;
 use crate::exit::Failure;
 use crate::gotext::human_bytes;
 use crate::terminal::progress_bar;
@@ -64,25 +65,10 @@ pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
 /// Runs `hashkv`. A bbolt file is imported into a temporary store first, because the hash needs the store's index.
 pub(super) fn hash_kv(path: &Path, revision: i64, printer: Printer) -> Result<(), Failure> {
     let scratch = (kind(path)? == Kind::Bolt).then(ScratchDir::new).transpose()?;
-    let imported = scratch.as_ref().map(|scratch| scratch.path("db"));
-    if let Some(imported) = &imported {
-        let options = Import {
-            disk: disk(),
-            from: path.to_owned(),
-            to: imported.clone(),
-            skip_hash_check: true,
-            bump_revision: 0,
-            memory: MEMORY_BYTES,
-        };
-        let bar = progress_bar(0);
-        let outcome = import(&options, &mut |done, total| {
-            bar.set_length(total);
-            bar.set_position(done);
-        });
-        bar.finish_and_clear();
-        outcome.map_err(Failure::error)?;
-    }
-    let store = read_store(imported.as_deref().unwrap_or(path))?;
+    let store = match &scratch {
+        Some(scratch) => trial::restore(path, &scratch.path("db"))?,
+        None => read_store(path)?,
+    };
     let (hash, compacted, revision) = store.view().hash_kv(revision).map_err(Failure::error)?;
     let number = |title, field, json, value: i64| Column {
         title,

@@ -2,6 +2,7 @@
 #![cfg(test)]
 
 mod mock;
+mod snapshot;
 
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};

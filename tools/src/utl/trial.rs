@@ -1,0 +1,56 @@
+//! Restores a snapshot into a temporary store, to prove it or to compute what needs the store's index.
+
+use std::path::Path;
+
+use trilith_disk::RealDisk;
+use trilith_engine::bolt::{BoltFile, Import, import};
+use trilith_engine::{KeyRange, Store};
+
+use super::files::{MEMORY_BYTES, ScratchDir, disk, read_store};
+use crate::exit::Failure;
+use crate::terminal::progress_bar;
+
+/// What a restore of a snapshot contains.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Verified {
+    pub(crate) revision: i64,
+    pub(crate) compact_revision: i64,
+    /// The keys that are live at the revision.
+    pub(crate) keys: u64,
+    pub(crate) hash_kv: u32,
+}
+
+/// Checks the SHA-256, the structure and the entries of a snapshot. Dropping the future removes the temporary store.
+pub(crate) async fn verify_snapshot(path: &Path) -> Result<Verified, Failure> {
+    let scratch = ScratchDir::new()?;
+    let (from, to) = (path.to_owned(), scratch.path("db"));
+    let verify = move || {
+        let file = BoltFile::open(&RealDisk, &from).map_err(Failure::error)?;
+        file.require_hash(&mut |_| {}).map_err(Failure::error)?;
+        let store = restore(&from, &to)?;
+        let (hash_kv, compact_revision, revision) = store.view().hash_kv(0)?;
+        let keys = store.view().keys(KeyRange { start: b"", end: Some(b"") }, 0)?.remaining()?;
+        Ok(Verified { revision, compact_revision, keys, hash_kv })
+    };
+    tokio::task::spawn_blocking(verify).await.map_err(Failure::error)?
+}
+
+/// Checks the structure of a bbolt file, and imports it. The file needs no SHA-256.
+pub(super) fn restore(from: &Path, to: &Path) -> Result<Store, Failure> {
+    let options = Import {
+        disk: disk(),
+        from: from.to_owned(),
+        to: to.to_owned(),
+        skip_hash_check: true,
+        bump_revision: 0,
+        memory: MEMORY_BYTES,
+    };
+    let bar = progress_bar(0);
+    let outcome = import(&options, &mut |done, total| {
+        bar.set_length(total);
+        bar.set_position(done);
+    });
+    bar.finish_and_clear();
+    outcome.map_err(Failure::error)?;
+    read_store(to)
+}

@@ -1,0 +1,51 @@
+//! `snapshot save --verify`, against an endpoint that sends intact and damaged snapshots.
+
+use std::fs;
+
+use trilith_proto::etcdserverpb as pb;
+use trilith_testkit::TempDir;
+
+use super::{Mock, answer, ctl};
+
+const SNAPSHOT: &[u8] = include_bytes!("../../../engine/tests/bolt/small.snapshot");
+
+fn save(snapshot: &[u8], name: &str) -> (i32, String) {
+    let mock =
+        Mock::start(&[answer(pb::SnapshotResponse { blob: snapshot.to_vec().into(), ..Default::default() })]);
+    ctl(&mock.endpoints[..1], &format!("snapshot save --verify {name}"))
+}
+
+#[test]
+fn a_verified_snapshot_has_the_figures_that_etcd_computes() {
+    let dir = TempDir::new("verified");
+    let name = dir.join("saved").display().to_string();
+    let (code, text) = save(SNAPSHOT, &name);
+    // From `snapshot status` and `hashkv` of etcdutl 3.7.4.
+    let figures = "revision=285 keys=203 hashkv=3767851565 compact-revision=100";
+    assert!(
+        code == 0 && text.starts_with(&format!("Snapshot saved at {name}\nVerified {figures}\n")),
+        "{text}"
+    );
+    assert_eq!(fs::read(name).unwrap(), SNAPSHOT);
+}
+
+#[test]
+fn a_damaged_snapshot_does_not_replace_the_previous_one() {
+    let dir = TempDir::new("unverified");
+    let name = dir.join("saved").display().to_string();
+    fs::write(&name, "previous").unwrap();
+    for at in [16, SNAPSHOT.len() / 2, SNAPSHOT.len() - 1] {
+        let mut damaged = SNAPSHOT.to_vec();
+        damaged[at] ^= 1;
+        let (code, text) = save(&damaged, &name);
+        assert!(code == 1 && text.contains("could not verify the snapshot"), "{text}");
+        assert_eq!(fs::read_to_string(&name).unwrap(), "previous");
+        assert_eq!(fs::read_dir(&*dir).unwrap().count(), 1);
+    }
+}
+
+#[test]
+fn a_pipe_cannot_be_verified() {
+    let expected = "Error: --verify cannot read /dev/stdout back; save the snapshot to a regular file\n";
+    assert_eq!(save(SNAPSHOT, "/dev/stdout"), (128, expected.into()));
+}

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use trilith_disk::{Disk, File, Layer, Layered, Open, RealDisk};
-use trilith_engine::bolt::{Export, Kind, kind_of};
+use trilith_engine::bolt::{BoltError, Export, Import, Imported, Kind, import, kind_of};
 use trilith_engine::{Options, Store, StoreError};
 
 use crate::exit::Failure;
@@ -176,6 +176,17 @@ impl Drop for ScratchDir {
         // Leftovers in the system's temporary directory do no harm.
         let _ = std::fs::remove_dir_all(&self.0);
     }
+}
+
+/// Creates a store from a bbolt file. A terminal shows a progress bar.
+pub(super) fn import_with_progress(options: &Import) -> Result<Imported, BoltError> {
+    let bar = progress_bar(0);
+    let imported = import(options, &mut |done, total| {
+        bar.set_length(total);
+        bar.set_position(done);
+    });
+    bar.finish_and_clear();
+    imported
 }
 
 /// Writes a store as a bbolt file, the format of etcd's databases and snapshots.

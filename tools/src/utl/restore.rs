@@ -9,18 +9,20 @@
 use std::path::{Path, PathBuf};
 
 use prost::Message;
-use trilith_engine::bolt::{BoltError, Import, Kind, import};
+use trilith_engine::bolt::{BoltError, Import, Kind};
 use trilith_engine::{Store, StoreError, TreeId};
 use trilith_proto::{raftpb, walpb};
 use trilith_wal::{EntryRef, Metadata, Wal};
 
 use super::cluster::Cluster;
-use super::files::{MEMORY_BYTES, disk, kind, open_store, path_error, read_store, save_as_bolt};
+use super::files::{
+    MEMORY_BYTES, disk, import_with_progress, kind, open_store, path_error, read_store, save_as_bolt,
+};
 use super::wal::log_options;
 use crate::exit::Failure;
 use crate::flags::Flags;
 use crate::gotext::quote;
-use crate::terminal::{column_info as info, progress_bar};
+use crate::terminal::column_info as info;
 
 const CALLER: &str = "snapshot/v3_snapshot.go";
 /// etcd's error text for a snapshot without a hash.
@@ -139,13 +141,7 @@ fn import_bolt(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failure>
         bump_revision: if flags.bool("mark-compacted") { bump } else { 0 },
         memory: MEMORY_BYTES,
     };
-    let bar = progress_bar(0);
-    let imported = import(&options, &mut |done, total| {
-        bar.set_length(total);
-        bar.set_position(done);
-    });
-    bar.finish_and_clear();
-    let imported = imported.map_err(|error| match error {
+    let imported = import_with_progress(&options).map_err(|error| match error {
         BoltError::HashMissing { .. } => Failure::error(HASH_MISSING),
         error => Failure::error(error),
     })?;

@@ -1,14 +1,13 @@
-//! Restores a snapshot into a temporary store, to prove it or to compute what needs the store's index.
+//! Restores a snapshot into a temporary store, to verify it or to compute its HashKV.
 
 use std::path::Path;
 
 use trilith_disk::RealDisk;
-use trilith_engine::bolt::{BoltFile, Import, import};
+use trilith_engine::bolt::{BoltFile, Import};
 use trilith_engine::{KeyRange, Store};
 
-use super::files::{MEMORY_BYTES, ScratchDir, disk, read_store};
+use super::files::{MEMORY_BYTES, ScratchDir, disk, import_with_progress, read_store};
 use crate::exit::Failure;
-use crate::terminal::progress_bar;
 
 /// What a restore of a snapshot contains.
 #[derive(Debug, Clone, Copy)]
@@ -45,12 +44,6 @@ pub(super) fn restore(from: &Path, to: &Path) -> Result<Store, Failure> {
         bump_revision: 0,
         memory: MEMORY_BYTES,
     };
-    let bar = progress_bar(0);
-    let outcome = import(&options, &mut |done, total| {
-        bar.set_length(total);
-        bar.set_position(done);
-    });
-    bar.finish_and_clear();
-    outcome.map_err(Failure::error)?;
+    import_with_progress(&options).map_err(Failure::error)?;
     read_store(to)
 }

@@ -1,0 +1,40 @@
+//! What a backup needs from its storage.
+
+use std::fmt::Debug;
+use std::io::{self, Read};
+
+/// A place that stores objects. A name is a relative path with `/` between its parts.
+///
+/// All calls block. Errors name the object and never contain credentials.
+pub trait Target: Debug + Send + Sync {
+    /// Stores or replaces an object, durably and in bounded memory. It appears whole or not at all, also if reading
+    /// `content` fails. After an error it may still have been stored.
+    fn put(&self, name: &str, content: &mut dyn Read) -> io::Result<()>;
+
+    /// Streams an object. Fails with [`io::ErrorKind::NotFound`] if there is none.
+    fn get(&self, name: &str) -> io::Result<Box<dyn Read + Send>>;
+
+    /// Lists what is directly in a folder; `""` is the top. A folder below the top that does not exist is empty.
+    fn list(&self, folder: &str) -> io::Result<Listing>;
+
+    /// Deletes objects, in no particular order. Missing ones are ignored.
+    fn delete(&self, names: &[String]) -> io::Result<()>;
+}
+
+/// The content of a folder. Names are relative to it, and sorted.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Listing {
+    /// Its subfolders. Some may be empty.
+    pub folders: Vec<String>,
+    /// Its complete objects.
+    pub objects: Vec<Object>,
+}
+
+/// An object in a [`Listing`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Object {
+    /// The last part of its name.
+    pub name: String,
+    /// Its length.
+    pub bytes: u64,
+}

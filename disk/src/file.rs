@@ -1,5 +1,7 @@
 //! The [`Disk`] and [`File`] traits: the operations of a file system and their durability guarantees.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
@@ -20,6 +22,15 @@ pub enum Open {
     OpenOrCreate,
 }
 
+/// What a name in a directory refers to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Entry {
+    /// A subdirectory.
+    Directory,
+    /// A regular file, with its length in bytes.
+    File(u64),
+}
+
 /// A file system: operations on paths and directories.
 pub trait Disk: Send + Sync + std::fmt::Debug {
     /// Opens or creates a file.
@@ -30,6 +41,10 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Lists the full paths of the files in a directory, sorted by name.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
+    /// Describes the regular files and subdirectories of a directory. Follows symbolic links.
+    fn entries(&self, dir: &Path) -> io::Result<BTreeMap<OsString, Entry>>;
+    /// Removes a directory. Fails unless it is empty.
+    fn remove_dir(&self, dir: &Path) -> io::Result<()>;
     /// Creates a directory and its missing parents with mode 0700. They are durable on return.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
     /// Makes the entries of a directory durable.

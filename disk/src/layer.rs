@@ -2,6 +2,8 @@
 //!
 //! Operations that a [`Layer`] does not override go straight to the underlying disk.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fmt;
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -9,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::aligned::AlignedBuf;
-use crate::file::{Disk, File, Open};
+use crate::file::{Disk, Entry, File, Open};
 
 /// The operations that a wrapper can override. Each receives the underlying file or disk.
 #[allow(missing_docs, reason = "each method overrides the one of the same name in `File` or `Disk`")]
@@ -72,6 +74,14 @@ impl<L: Layer> Disk for Layered<L> {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         self.0.list(dir)
+    }
+
+    fn entries(&self, dir: &Path) -> io::Result<BTreeMap<OsString, Entry>> {
+        self.0.entries(dir)
+    }
+
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        self.0.remove_dir(dir)
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {

@@ -16,7 +16,7 @@ pub mod sim;
 mod throttled;
 
 pub use aligned::{ALIGNMENT, AlignedBuf};
-pub use file::{Disk, File, Open, is_no_space};
+pub use file::{Disk, Entry, File, Open, is_no_space};
 pub use layer::{Layer, Layered};
 pub use reads::{ReadRequest, RingReader, ThreadReader};
 pub use real::RealDisk;

@@ -1,5 +1,7 @@
 //! [`Disk`] and [`File`] on the operating system's file system.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -10,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use rustix::fs::{FallocateFlags, OFlags};
 
 use crate::aligned::AlignedBuf;
-use crate::file::{Disk, File, Open};
+use crate::file::{Disk, Entry, File, Open};
 
 /// The unit of `st_blocks`, which is independent of the file system's block size.
 const STAT_BLOCK_BYTES: u64 = 512;
@@ -84,6 +86,25 @@ impl Disk for RealDisk {
         }
         paths.sort();
         Ok(paths)
+    }
+
+    fn entries(&self, dir: &Path) -> io::Result<BTreeMap<OsString, Entry>> {
+        let mut entries = BTreeMap::new();
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            let kind = match fs::metadata(entry.path()) {
+                Ok(found) if found.is_dir() => Entry::Directory,
+                Ok(found) if found.is_file() => Entry::File(found.len()),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => continue,
+            };
+            entries.insert(entry.file_name(), kind);
+        }
+        Ok(entries)
+    }
+
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        fs::remove_dir(dir)
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {

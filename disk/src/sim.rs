@@ -14,6 +14,7 @@
 //! Long simulations call [`SimDisk::settle`] to bound the memory of the recording.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
@@ -21,7 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use self::contents::{BLOCK_BYTES, Contents};
-use crate::file::{Disk, File, Open};
+use crate::file::{Disk, Entry, File, Open};
 
 mod contents;
 
@@ -514,6 +515,20 @@ impl Disk for SimDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         Ok(self.inner().now.names.keys().filter(|p| p.parent() == Some(dir)).cloned().collect())
+    }
+
+    fn entries(&self, dir: &Path) -> io::Result<BTreeMap<OsString, Entry>> {
+        let inner = self.inner();
+        let entries = inner.now.names.iter().filter_map(|(path, &id)| {
+            let mut parts = path.strip_prefix(dir).ok()?.iter();
+            let name = parts.next()?.to_owned();
+            Some((name, parts.next().map_or(Entry::File(inner.now.files[id].len()), |_| Entry::Directory)))
+        });
+        Ok(entries.collect())
+    }
+
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        if self.exists(dir) { Err(io::ErrorKind::DirectoryNotEmpty.into()) } else { Ok(()) }
     }
 
     fn create_dir_all(&self, _: &Path) -> io::Result<()> {

@@ -1,5 +1,9 @@
 //! Named objects in a folder or an S3 bucket.
 
+mod folder;
+mod location;
 mod target;
 
+pub use folder::Folder;
+pub use location::{Location, UrlError, open};
 pub use target::{Listing, Object, Target};

@@ -38,3 +38,19 @@ pub struct Object {
     /// Its length.
     pub bytes: u64,
 }
+
+/// Refuses a name that leads out of the target, or to a hidden file.
+pub(crate) fn check_name(name: &str) -> io::Result<()> {
+    if name.split('/').any(|part| part.is_empty() || part.starts_with('.')) {
+        let problem = "a part of the name is empty or begins with a dot";
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
+    }
+    Ok(())
+}
+
+/// Reads `bytes` bytes, or fewer at the end of the content.
+pub(crate) fn read_chunk(content: &mut dyn Read, bytes: u64) -> io::Result<Vec<u8>> {
+    let mut chunk = Vec::new();
+    content.take(bytes).read_to_end(&mut chunk)?;
+    Ok(chunk)
+}

@@ -1,11 +1,13 @@
 //! File access for the commands: stores and databases, temporary files and locks.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io::{Error, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use trilith_disk::{Disk, File, Layer, Layered, Open, RealDisk};
+use trilith_disk::{Disk, Entry, File, Layer, Layered, Open, RealDisk};
 use trilith_engine::bolt::{BoltError, Export, Import, Imported, Kind, import, kind_of};
 use trilith_engine::{Options, Store, StoreError};
 
@@ -85,6 +87,14 @@ impl Disk for ReadOnlyDisk {
 
     fn list(&self, dir: &Path) -> Result<Vec<PathBuf>, Error> {
         RealDisk.list(dir)
+    }
+
+    fn entries(&self, dir: &Path) -> Result<BTreeMap<OsString, Entry>, Error> {
+        RealDisk.entries(dir)
+    }
+
+    fn remove_dir(&self, dir: &Path) -> Result<(), Error> {
+        self.remove(dir)
     }
 
     fn create_dir_all(&self, dir: &Path) -> Result<(), Error> {

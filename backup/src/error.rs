@@ -1,0 +1,35 @@
+//! Why a piece of an archive cannot be used.
+
+use std::fmt::Display;
+use std::io;
+
+/// A base or segment cannot be used. `name` is its path in the archive.
+#[allow(missing_docs)]
+#[derive(Debug, thiserror::Error)]
+pub enum PieceError {
+    /// The target does not have it.
+    #[error("{name} is missing")]
+    Missing { name: String },
+    /// Its content is wrong.
+    #[error("{name} is damaged: {problem}")]
+    Damaged { name: String, problem: String },
+    /// A newer release wrote it.
+    #[error("{name} has format {version}, which needs a newer release of Trilith")]
+    Unsupported { name: String, version: u32 },
+    /// The target failed. Another attempt may succeed.
+    #[error("cannot read {name}: {source}")]
+    Unreadable { name: String, source: io::Error },
+}
+
+impl PieceError {
+    pub(crate) fn damaged(name: impl Display, problem: impl Display) -> PieceError {
+        PieceError::Damaged { name: name.to_string(), problem: problem.to_string() }
+    }
+
+    pub(crate) fn from_target(name: &str, source: io::Error) -> PieceError {
+        match source.kind() {
+            io::ErrorKind::NotFound => PieceError::Missing { name: name.to_owned() },
+            _ => PieceError::Unreadable { name: name.to_owned(), source },
+        }
+    }
+}

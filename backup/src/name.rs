@@ -1,0 +1,120 @@
+//! The names of an archive's objects. A name says what its object holds, so a listing describes the whole archive.
+//!
+//! Only the exact text that `Display` writes is parsed. Any other object is foreign, and is never read or deleted.
+
+use std::fmt;
+
+/// Segments in one folder: what S3 lists with one request.
+const SEGMENTS_PER_GROUP: u64 = 1000;
+
+/// One history of one cluster. It displays as the name of its folder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ChainId {
+    /// The cluster's id.
+    pub cluster: u64,
+    /// Tells apart histories with the same cluster id, as before and after a restore.
+    pub id: u64,
+}
+
+/// A state of the live store.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Point {
+    /// The raft index of the last applied entry.
+    pub index: u64,
+    /// The store's revision.
+    pub revision: i64,
+    /// The wall clock after that entry was applied, in microseconds since 1970.
+    pub micros: u64,
+}
+
+/// The name of a base.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BaseName {
+    /// Its chain.
+    pub chain: ChainId,
+    /// The state that it holds.
+    pub point: Point,
+}
+
+/// The name of a segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SegmentName {
+    /// Its chain.
+    pub chain: ChainId,
+    /// The index of its first entry.
+    pub first: u64,
+    /// The index of its last entry.
+    pub last: u64,
+    /// One more than the number of its predecessor. It only selects the folder, and need not be unique.
+    pub number: u64,
+    /// The newest mark at or before `last`. It may belong to an earlier piece.
+    pub point: Point,
+}
+
+impl ChainId {
+    pub(crate) fn parse(folder: &str) -> Option<ChainId> {
+        let (cluster, id) = folder.strip_prefix("chain-")?.split_once('-')?;
+        let hex = |text| u64::from_str_radix(text, 16).ok();
+        Some(ChainId { cluster: hex(cluster)?, id: hex(id)? }).filter(|chain| chain.to_string() == folder)
+    }
+
+    /// The folder of a group of segments.
+    pub(crate) fn folder(self, group: u64) -> String {
+        format!("{self}/{group:06}")
+    }
+
+    pub(crate) fn parse_group(self, path: &str) -> Option<u64> {
+        let [group] = numbers(path, "")?;
+        (self.folder(group) == path).then_some(group)
+    }
+}
+
+impl BaseName {
+    pub(crate) fn parse(chain: ChainId, path: &str) -> Option<BaseName> {
+        let [index, revision, micros] = numbers(path, ".base")?;
+        let name = BaseName { chain, point: Point { index, revision: revision as i64, micros } };
+        (name.to_string() == path).then_some(name)
+    }
+}
+
+impl SegmentName {
+    /// The number of its folder.
+    pub fn group(&self) -> u64 {
+        self.number / SEGMENTS_PER_GROUP
+    }
+
+    pub(crate) fn parse(chain: ChainId, path: &str) -> Option<SegmentName> {
+        let [number, first, last, index, revision, micros] = numbers(path, ".segment")?;
+        let point = Point { index, revision: revision as i64, micros };
+        let name = SegmentName { chain, first, last, number, point };
+        ((1..=last).contains(&first) && index <= last && name.to_string() == path).then_some(name)
+    }
+}
+
+/// The numbers in the last part of a path. They are below 2^63, so adding to them cannot overflow.
+fn numbers<const N: usize>(path: &str, extension: &str) -> Option<[u64; N]> {
+    let fields = path.rsplit('/').next()?.strip_suffix(extension)?.split('-');
+    let numbers = fields.map(|field| field.parse().ok().map(i64::unsigned_abs));
+    numbers.collect::<Option<Vec<u64>>>()?.try_into().ok()
+}
+
+impl fmt::Display for ChainId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "chain-{:x}-{:x}", self.cluster, self.id)
+    }
+}
+
+impl fmt::Display for BaseName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Point { index, revision, micros } = self.point;
+        write!(f, "{}/{index:012}-{revision}-{micros}.base", self.chain)
+    }
+}
+
+impl fmt::Display for SegmentName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let SegmentName { chain, first, last, number, point: Point { index, revision, micros } } = self;
+        let folder = chain.folder(self.group());
+        write!(f, "{folder}/{number:09}-{first}-{last}-{index}-{revision}-{micros}.segment")
+    }
+}

@@ -1,0 +1,283 @@
+//! The content of bases and segments: a protobuf header, followed by a snapshot or by log entries.
+//!
+//! A segment is validated as a whole when it is read, so a caller never applies part of a damaged one.
+
+use std::io::{self, Read};
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+use prost::encoding::{decode_varint, encode_varint};
+use trilith_engine::bolt::{CHUNK_BYTES, Export};
+use trilith_engine::{Root, StoreError, View};
+use trilith_objects::Target;
+
+use crate::blocks::{BLOCK_BYTES, Decoder, Encoder};
+use crate::error::PieceError;
+use crate::name::{BaseName, Point, SegmentName};
+use crate::secrets::without_secrets;
+
+/// The most content in a segment. It bounds a reader's memory, and leaves room for very large requests.
+const SEGMENT_BYTES_MAX: usize = 1 << 30;
+/// The longest header of a segment: room for half a million marks.
+const HEADER_BYTES_MAX: usize = 16 << 20;
+/// Every put pays for the compression of its segment, so this level skips entropy coding.
+const SEGMENT_ZSTD_LEVEL: i32 = -1;
+const BASE_ZSTD_LEVEL: i32 = 1;
+
+/// The result of HashKV at a store's current revision.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Hash {
+    /// The hash.
+    #[prost(fixed32, tag = "1")]
+    pub hash: u32,
+    /// The compact revision, on which the hash depends; -1 for none.
+    #[prost(sint64, tag = "2")]
+    pub compact_revision: i64,
+}
+
+impl Hash {
+    /// Hashes a view. Errors: Io, Corrupt.
+    pub fn of(view: View<'_>) -> Result<Hash, StoreError> {
+        view.hash_kv(0).map(|(hash, compact_revision, _)| Hash { hash, compact_revision })
+    }
+}
+
+/// An observation of the live store, which a replay must reproduce.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mark {
+    /// Index, revision and time.
+    pub point: Point,
+    /// The hash at that index, if it was computed.
+    pub hash: Option<Hash>,
+}
+
+/// The configuration of a member that influences what an entry stores.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Settings {
+    /// Shorter TTLs are raised to this many seconds.
+    #[prost(int64, tag = "1")]
+    pub min_lease_ttl: i64,
+    /// The feature gate LeaseCheckpointPersist.
+    #[prost(bool, tag = "2")]
+    pub persist_lease_checkpoints: bool,
+}
+
+#[derive(Message)]
+struct BaseHeader {
+    #[prost(uint64, tag = "1")]
+    term: u64,
+    #[prost(message, required, tag = "2")]
+    hash: Hash,
+}
+
+#[derive(Message)]
+struct SegmentHeader {
+    #[prost(message, required, tag = "1")]
+    settings: Settings,
+    #[prost(message, repeated, tag = "2")]
+    marks: Vec<StoredMark>,
+}
+
+#[derive(Message)]
+struct StoredMark {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+    #[prost(int64, tag = "2")]
+    revision: i64,
+    #[prost(uint64, tag = "3")]
+    micros: u64,
+    #[prost(message, optional, tag = "4")]
+    hash: Option<Hash>,
+}
+
+/// Encodes a segment from the term and data of each entry. A membership change is passed with empty data, since a
+/// restore replaces the membership. `marks` are ascending, and refer to these entries.
+///
+/// # Errors
+/// The arguments do not match the name, or the segment is too large.
+pub fn encode_segment<'a>(
+    name: &SegmentName,
+    settings: Settings,
+    marks: &[Mark],
+    entries: impl IntoIterator<Item = (u64, &'a [u8])>,
+) -> io::Result<Vec<u8>> {
+    let store = |&Mark { point: Point { index, revision, micros }, hash }| StoredMark {
+        index,
+        revision,
+        micros,
+        hash,
+    };
+    let header = SegmentHeader { settings, marks: marks.iter().map(store).collect() };
+    let mut encoder = Encoder::new(&name.to_string(), SEGMENT_ZSTD_LEVEL)?;
+    let mut block = header.encode_length_delimited_to_vec();
+    let (header_bytes, mut written, mut next) = (block.len(), 0, name.first);
+    for (term, data) in entries {
+        let data = without_secrets(next, data);
+        encode_varint(term, &mut block);
+        encode_varint(data.len() as u64, &mut block);
+        block.extend_from_slice(&data);
+        next += 1;
+        // A small buffer stays in the processor's cache.
+        if block.len() >= BLOCK_BYTES / 4 {
+            encoder.write(&block)?;
+            written += block.len();
+            block.clear();
+        }
+    }
+    if header_bytes > HEADER_BYTES_MAX || written + block.len() > SEGMENT_BYTES_MAX {
+        return Err(io::Error::other(format!("{name} is too large")));
+    }
+    if next != name.last + 1 || !marks_fit(name, marks) {
+        return Err(io::Error::other(format!("the entries or marks of {name} do not match its name")));
+    }
+    encoder.write(&block)?;
+    encoder.finish();
+    Ok(encoder.out)
+}
+
+fn marks_fit(name: &SegmentName, marks: &[Mark]) -> bool {
+    marks.is_sorted_by_key(|mark| mark.point.index)
+        && marks.iter().all(|mark| (name.first..=name.last).contains(&mark.point.index))
+}
+
+/// A committed log entry in a segment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    /// Its raft index.
+    pub index: u64,
+    /// Its raft term.
+    pub term: u64,
+    /// Its request. Empty if a restore does not need it.
+    pub data: Bytes,
+}
+
+impl Entry {
+    /// Whether [`encode_segment`] would make this entry from `term` and `data`.
+    pub fn matches(&self, term: u64, data: &[u8]) -> bool {
+        self.term == term && *self.data == *without_secrets(self.index, data)
+    }
+}
+
+/// A verified segment.
+#[derive(Debug, Clone)]
+pub struct Segment {
+    /// Its name.
+    pub name: SegmentName,
+    /// The settings of the member that wrote it.
+    pub settings: Settings,
+    /// Its marks, in ascending order. There may be none.
+    pub marks: Vec<Mark>,
+    entries: Bytes,
+}
+
+impl Segment {
+    /// Downloads and verifies a segment.
+    pub fn read(target: &dyn Target, name: &SegmentName) -> Result<Segment, PieceError> {
+        let mut decoder = Decoder::open(target, name.to_string())?;
+        let mut content = Vec::new();
+        while let Some(block) = decoder.next_block()? {
+            if content.len() + block.len() > SEGMENT_BYTES_MAX {
+                return Err(PieceError::damaged(name, "it is too large"));
+            }
+            content.extend_from_slice(&block);
+        }
+        Segment::parse(*name, content.into())
+            .ok_or_else(|| PieceError::damaged(name, "its content is malformed"))
+    }
+
+    fn parse(name: SegmentName, mut content: Bytes) -> Option<Segment> {
+        let header = take_delimited(&mut content).filter(|header| header.len() <= HEADER_BYTES_MAX)?;
+        let SegmentHeader { settings, marks } = SegmentHeader::decode(header).ok()?;
+        let load = |StoredMark { index, revision, micros, hash }| Mark {
+            point: Point { index, revision, micros },
+            hash,
+        };
+        let marks: Vec<Mark> = marks.into_iter().map(load).collect();
+        let entries = content.clone();
+        for index in name.first..=name.last {
+            take_entry(&mut content, index)?;
+        }
+        (content.is_empty() && marks_fit(&name, &marks)).then_some(Segment { name, settings, marks, entries })
+    }
+
+    /// Its entries, from `name.first` to `name.last`.
+    pub fn entries(&self) -> impl Iterator<Item = Entry> + use<> {
+        let mut rest = self.entries.clone();
+        (self.name.first..=self.name.last).map_while(move |index| take_entry(&mut rest, index))
+    }
+}
+
+fn take_entry(rest: &mut Bytes, index: u64) -> Option<Entry> {
+    Some(Entry { index, term: decode_varint(rest).ok()?, data: take_delimited(rest)? })
+}
+
+fn take_delimited(rest: &mut Bytes) -> Option<Bytes> {
+    let len = usize::try_from(decode_varint(rest).ok()?).ok()?;
+    (len <= rest.len()).then(|| rest.split_to(len))
+}
+
+/// Hashes and measures a root, and returns a reader that encodes it as a base, one block at a time.
+///
+/// # Errors
+/// The store cannot be read; the error wraps a [`StoreError`].
+pub fn encode_base(name: &BaseName, root: Root) -> io::Result<impl Read + Send + use<>> {
+    let header =
+        BaseHeader { term: root.applied().1, hash: Hash::of(root.view()).map_err(io::Error::other)? };
+    let mut encoder = Encoder::new(&name.to_string(), BASE_ZSTD_LEVEL)?;
+    encoder.write(&header.encode_to_vec())?;
+    let export = Export::new(root).map_err(io::Error::other)?;
+    Ok(BaseStream { export: Some(export), encoder, unread: Bytes::new() })
+}
+
+struct BaseStream {
+    /// None after the last block or an error, which releases the root.
+    export: Option<Export>,
+    encoder: Encoder,
+    unread: Bytes,
+}
+
+impl Read for BaseStream {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        if let Some(mut export) = self.export.take_if(|_| self.unread.is_empty()) {
+            let mut block = Vec::with_capacity(BLOCK_BYTES);
+            while block.len() + CHUNK_BYTES <= BLOCK_BYTES
+                && let Some(chunk) = export.next_chunk().map_err(io::Error::other)?
+            {
+                block.extend_from_slice(&chunk);
+            }
+            if block.is_empty() {
+                self.encoder.finish();
+            } else {
+                self.encoder.write(&block)?;
+                self.export = Some(export);
+            }
+            self.unread = std::mem::take(&mut self.encoder.out).into();
+        }
+        (&mut self.unread).reader().read(buf)
+    }
+}
+
+/// A base that is being downloaded.
+pub struct Base {
+    /// The term of its last applied entry.
+    pub term: u64,
+    /// The hash of the live store.
+    pub hash: Hash,
+    decoder: Decoder,
+}
+
+impl Base {
+    /// Reads the header of a base.
+    pub fn open(target: &dyn Target, name: &BaseName) -> Result<Base, PieceError> {
+        let mut decoder = Decoder::open(target, name.to_string())?;
+        let header = decoder.next_block()?.and_then(|block| BaseHeader::decode(&*block).ok());
+        let BaseHeader { term, hash } =
+            header.ok_or_else(|| PieceError::damaged(name, "its header is malformed"))?;
+        Ok(Base { term, hash, decoder })
+    }
+
+    /// The next part of the snapshot, or None at its end.
+    pub fn next_block(&mut self) -> Result<Option<Vec<u8>>, PieceError> {
+        self.decoder.next_block()
+    }
+}

@@ -1,5 +1,6 @@
 //! A cluster of server processes, and a network between them with faults.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use trilith_proto::ids;
 
 use crate::Result;
 use crate::client::{Client, path};
+use crate::http::Http;
 use crate::member::{Launch, Member};
 use crate::namespaces::Namespaces;
 use crate::proxy::Links;
@@ -203,6 +205,16 @@ impl Cluster {
     pub async fn status(&self, index: usize) -> Result<StatusResponse> {
         let mut client = Client::connect(self.launches[index].client).await?;
         client.call(path::STATUS, &StatusRequest {}).await
+    }
+
+    /// A metric of a member, summed over its labels.
+    pub async fn metric(&self, index: usize, name: &str) -> Result<f64> {
+        Http::new(self.launches[index].client).metric(name).await
+    }
+
+    /// The client addresses of all members.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        self.launches.iter().map(|launch| launch.client).collect()
     }
 
     /// Waits until a running member knows the leader. Returns the leader's number.

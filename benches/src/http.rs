@@ -40,6 +40,17 @@ impl Http {
         Ok(Response::from_parts(head, body.unread.freeze()))
     }
 
+    /// The sum of a metric over all its labels.
+    pub async fn metric(&mut self, name: &str) -> Result<f64> {
+        let page = self.send(Request::get("/metrics").body(Bytes::new())?).await?;
+        let text = String::from_utf8_lossy(page.body());
+        let lines = text.lines().filter(|line| line.split([' ', '{']).next() == Some(name));
+        let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+        values
+            .reduce(|sum, value| sum + value)
+            .ok_or_else(|| format!("{name} is missing from /metrics").into())
+    }
+
     /// Sends a request and reads only the head of the answer.
     pub async fn open(&mut self, request: Request<Bytes>) -> Result<Response<ResponseBody>> {
         let (mut head, body) = request.into_parts();

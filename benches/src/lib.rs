@@ -12,11 +12,17 @@ pub mod cluster;
 pub mod cluster_load;
 pub mod host;
 pub mod http;
+pub mod latency;
 pub mod load;
 pub mod member;
 pub mod namespaces;
 pub mod proxy;
 pub mod stats;
+
+use std::time::{Duration, Instant};
+
+/// How long [`eventually`] waits.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An error that ends a harness. It is printed.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -28,4 +34,27 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     tokio::task::LocalSet::new().block_on(&runtime, work)
+}
+
+/// Runs a client on its own thread, so that its latencies exclude the queue of the load generator.
+pub async fn on_own_thread<T: Send + 'static>(
+    work: impl AsyncFnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    tokio::task::spawn_blocking(move || block_on(work())).await?
+}
+
+/// Waits until a condition holds, with a timeout.
+pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        let outcome = holds().await;
+        if matches!(outcome, Ok(true)) {
+            return Ok(());
+        }
+        if started.elapsed() > TIMEOUT {
+            let why = outcome.err().map_or_else(String::new, |error| format!(": {error}"));
+            return Err(Error::from(format!("timed out after {TIMEOUT:?} waiting until {what}{why}")));
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
 }

@@ -20,6 +20,8 @@ use crate::{Error, Result};
 
 /// The size of each value. With keys of 8 bytes, etcd's own benchmark calls this a small record.
 pub const VALUE_BYTES: usize = 256;
+/// Values repeat after this many bytes, beyond the window of the compressor that a backup uses.
+const VALUE_CYCLE_BYTES: usize = 4 << 20;
 /// Latencies are recorded in tenths of a microsecond.
 const TICKS_PER_MICROSECOND: u64 = 10;
 const NANOSECONDS_PER_TICK: u64 = 100;
@@ -110,12 +112,10 @@ pub fn key(number: u64) -> Bytes {
     Bytes::from(format!("{number:08}"))
 }
 
-fn request(kind: RequestKind, number: u64, value: &Bytes) -> (&'static str, Bytes) {
+fn request(kind: RequestKind, number: u64, value: Bytes) -> (&'static str, Bytes) {
     let key = key(number);
     match kind {
-        RequestKind::Put => {
-            (path::PUT, frame(&PutRequest { key, value: value.clone(), ..Default::default() }))
-        }
+        RequestKind::Put => (path::PUT, frame(&PutRequest { key, value, ..Default::default() })),
         RequestKind::Range => (path::RANGE, frame(&RangeRequest { key, ..Default::default() })),
         RequestKind::RangeSerializable => {
             (path::RANGE, frame(&RangeRequest { key, serializable: true, ..Default::default() }))
@@ -127,7 +127,10 @@ fn request(kind: RequestKind, number: u64, value: &Bytes) -> (&'static str, Byte
 struct Run {
     kind: RequestKind,
     keys: u64,
-    value: Bytes,
+    /// Random bytes, of which each value is the next slice.
+    values: Bytes,
+    value_bytes: usize,
+    value_offset: Cell<usize>,
     /// The next key, if each key is written once. Otherwise keys are random until `stop`.
     sequence: Option<Cell<u64>>,
     /// The pause of each loop after an answer.
@@ -144,7 +147,9 @@ impl Run {
         Ok(Rc::new(Run {
             kind,
             keys: data.keys,
-            value: rng.bytes(data.value_bytes).into(),
+            values: rng.bytes(VALUE_CYCLE_BYTES + data.value_bytes).into(),
+            value_bytes: data.value_bytes,
+            value_offset: Cell::new(0),
             sequence: sequence.then(|| Cell::new(0)),
             pause,
             stop: Cell::new(false),
@@ -163,11 +168,17 @@ impl Run {
         }
     }
 
+    fn next_value(&self) -> Bytes {
+        let start = self.value_offset.get();
+        self.value_offset.set((start + self.value_bytes) % VALUE_CYCLE_BYTES);
+        self.values.slice(start..start + self.value_bytes)
+    }
+
     /// Sends one request after another.
     async fn drive(self: Rc<Run>, mut client: Client) -> Result<()> {
         let mut rng = Rng::new(NEXT_SEED.fetch_add(1, Ordering::Relaxed));
         while let Some(number) = self.next_key(&mut rng) {
-            let (path, body) = request(self.kind, number, &self.value);
+            let (path, body) = request(self.kind, number, self.next_value());
             let sent = Instant::now();
             let answer = client.unary_frame(path, body).await?;
             match self.kind {

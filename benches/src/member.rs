@@ -74,6 +74,11 @@ impl Launch {
         })
     }
 
+    /// The data directory.
+    pub fn data_dir(&self) -> PathBuf {
+        self.dir.join("data")
+    }
+
     /// The log file of all its starts.
     pub fn log_path(&self) -> PathBuf {
         self.dir.join("log")
@@ -94,7 +99,7 @@ impl Launch {
             .args(words)
             .env_clear()
             .env("PATH", std::env::var_os("PATH").unwrap_or_default())
-            .args(member_flags(&self.name, &self.dir.join("data"), self.client, self.peer));
+            .args(member_flags(&self.name, &self.data_dir(), self.client, self.peer));
         if self.peer_advertised != self.peer {
             // The last occurrence of a flag wins.
             command.arg(format!("--initial-advertise-peer-urls={advertised}"));

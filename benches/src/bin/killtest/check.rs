@@ -118,7 +118,7 @@ fn first_difference(stored: &[KeyValue], model: &BTreeMap<Bytes, KeyValue>) -> S
 }
 
 /// Reads all events from revision `from` to `to`.
-async fn history(client: &mut Client, from: i64, to: i64) -> Result<BTreeMap<i64, Vec<Event>>> {
+pub(crate) async fn history(client: &mut Client, from: i64, to: i64) -> Result<BTreeMap<i64, Vec<Event>>> {
     let mut history: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
     if from > to {
         return Ok(history);

@@ -85,14 +85,13 @@ pub(crate) fn run(plan: &Plan<'_>) -> Result<()> {
         let flags: &[&str] = if plan.steady { &STEADY_FLAGS } else { &[] };
         let mut cluster = Cluster::new(plan.server, plan.dir, plan.members, flags, network).await?;
         cluster.ready().await?;
-        let addresses = cluster.launches.iter().map(|launch| launch.client).collect();
         let options = LoadOptions {
             clients: plan.clients,
             seed: plan.seed,
             retrying: plan.rolling,
             steady: plan.steady,
         };
-        let load = Load::start(addresses, options);
+        let load = Load::start(cluster.addresses(), options);
         let started = Instant::now();
         let mut rng = Rng::new(plan.seed);
         let mut checked = 0;

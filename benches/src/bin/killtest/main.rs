@@ -6,9 +6,16 @@
 //!
 //! `killtest --members 3` injects more kinds of faults into a cluster: see `cluster.rs`. With `--rolling`, it restarts
 //! the members in turn instead. `killtest --million` measures the start with a million keys.
+//!
+//! `killtest backup` tests the continuous backup, and `killtest repair` the repair of damaged files.
 
+mod backup;
 mod check;
 mod cluster;
+mod etcdutl;
+mod flips;
+mod owners;
+mod repair;
 mod writes;
 
 use std::net::SocketAddr;
@@ -16,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use clap::Parser;
+use clap::{Parser, Subcommand};
 use trilith_benches::client::{Client, path};
 use trilith_benches::member::{Launch, Member, trilith_binary};
 use trilith_benches::{Result, block_on, host, load};
@@ -32,18 +39,21 @@ const LEASE_SECONDS: i64 = 100_000;
 
 #[derive(Debug, Parser)]
 #[command(about = "Kills a server under load and checks that no acknowledged write is lost")]
+#[command(args_conflicts_with_subcommands = true)]
 struct Args {
+    #[command(subcommand)]
+    mode: Option<Mode>,
     /// Number of rounds.
     #[arg(long, default_value_t = 200)]
     rounds: usize,
     /// Seed of the run. Default: a new one. The exact times of the kills depend on the machine.
-    #[arg(long)]
+    #[arg(long, global = true)]
     seed: Option<u64>,
     /// Number of concurrent clients.
     #[arg(long, default_value_t = 64)]
     clients: usize,
     /// Server binary. Default: Trilith, beside this program.
-    #[arg(long)]
+    #[arg(long, global = true)]
     server: Option<PathBuf>,
     /// Values of --trilith-wal-io that take turns, separated by commas. Empty: omit the flag.
     #[arg(long, default_value = "uring,sync")]
@@ -52,7 +62,7 @@ struct Args {
     #[arg(long, default_value_t = 250)]
     load_ms_max: u64,
     /// Directory for the data.
-    #[arg(long = "folder", default_value_os_t = std::env::temp_dir())]
+    #[arg(long = "folder", default_value_os_t = std::env::temp_dir(), global = true)]
     dir: PathBuf,
     /// Number of members; 1 is a single server.
     #[arg(long, default_value_t = 1)]
@@ -73,6 +83,14 @@ struct Args {
     /// Load a million keys, kill the server, and measure its next starts.
     #[arg(long)]
     million: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum Mode {
+    /// Kills members and cuts off the backup's target, then restores random revisions.
+    Backup(backup::Args),
+    /// Flips bits in the files of one member, which must repair them.
+    Repair(repair::Args),
 }
 
 impl Args {
@@ -97,9 +115,11 @@ fn main() -> Result<()> {
     let mut temp_dir = TempDir::try_below(&args.dir, "killtest")?;
     println!("killtest: seed {seed}; {}", host::describe(&temp_dir));
     let server = args.server.clone().unwrap_or_else(trilith_binary);
-    let outcome = match args.million {
-        true => block_on(million(&args, &temp_dir)),
-        false if args.members > 1 => cluster::run(&cluster::Plan {
+    let outcome = match &args.mode {
+        Some(Mode::Backup(mode)) => block_on(backup::run(mode, &server, &temp_dir, seed)),
+        Some(Mode::Repair(mode)) => block_on(repair::run(mode, &server, &temp_dir, seed)),
+        None if args.million => block_on(million(&args, &temp_dir)),
+        None if args.members > 1 => cluster::run(&cluster::Plan {
             server: &server,
             dir: args.disks.as_deref().unwrap_or(&temp_dir),
             may_fill: args.disks.is_some(),
@@ -111,7 +131,7 @@ fn main() -> Result<()> {
             rolling: args.rolling,
             steady: args.steady,
         }),
-        false => block_on(rounds(&args, seed, &temp_dir)),
+        None => block_on(rounds(&args, seed, &temp_dir)),
     };
     if outcome.is_err() {
         temp_dir.keep();

@@ -1,15 +1,14 @@
 //! A cluster of etcd and Trilith members under load.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 use trilith_benches::agreement;
 use trilith_benches::client::{Client, path};
 use trilith_benches::cluster::{Cluster, Network};
 use trilith_benches::cluster_load::{Load, LoadOptions};
-use trilith_benches::{Error, Result};
+use trilith_benches::{Result, eventually};
 use trilith_proto::etcdserverpb::*;
 use trilith_testkit::Rng;
 
@@ -26,8 +25,6 @@ const FLAGS: [&str; 6] = [
 const CLIENTS: usize = 8;
 /// The number of acknowledged writes between two steps, so that each step has data to lose.
 const WRITES_PER_STEP: usize = 300;
-/// The timeout of all conditions.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The server that a member runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,33 +152,8 @@ impl<'s> Group<'s> {
         self.cluster.replace(index, leader).await?;
         self.set_kind(index, kind);
         self.cluster.ready().await?;
-        let received = async || Ok(self.metric(index, "etcd_network_snapshot_receive_success").await? > 0.0);
+        let received =
+            async || Ok(self.cluster.metric(index, "etcd_network_snapshot_receive_success").await? > 0.0);
         eventually("the new member got a snapshot", received).await
-    }
-
-    /// The sum of a metric over all labels.
-    async fn metric(&self, index: usize, name: &str) -> Result<f64> {
-        let mut socket = tokio::net::TcpStream::connect(self.cluster.launches[index].client).await?;
-        socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
-        let mut page = String::new();
-        socket.read_to_string(&mut page).await?;
-        let lines = page.lines().filter(|line| line.starts_with(name));
-        Ok(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum())
-    }
-}
-
-/// Waits until a condition holds, with a timeout.
-pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
-    let started = Instant::now();
-    loop {
-        let outcome = holds().await;
-        if matches!(outcome, Ok(true)) {
-            return Ok(());
-        }
-        if started.elapsed() > TIMEOUT {
-            let why = outcome.err().map_or_else(String::new, |error| format!(": {error}"));
-            return Err(Error::from(format!("timed out after {TIMEOUT:?} waiting until {what}{why}")));
-        }
-        sleep(Duration::from_millis(20)).await;
     }
 }

@@ -1,10 +1,10 @@
 //! Checks that members of both kinds agree on leases, tokens, alarms and downgrades.
 
-use trilith_benches::Result;
 use trilith_benches::client::{Answer, Client, path};
+use trilith_benches::{Result, eventually};
 use trilith_proto::etcdserverpb::*;
 
-use crate::group::{Group, eventually};
+use crate::group::Group;
 
 const LEASE: i64 = 4711;
 const LEASE_SECONDS: i64 = 3600;

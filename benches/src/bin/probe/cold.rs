@@ -12,9 +12,9 @@ use trilith_benches::cgroup::MemoryCgroup;
 use trilith_benches::load::{self, Concurrency, Dataset, Measurement, RequestKind, Server};
 use trilith_benches::member::Launch;
 use trilith_benches::stats::median;
-use trilith_benches::{Result, host};
+use trilith_benches::{Result, host, on_own_thread};
 
-use crate::rounds::{Rounds, describe, medians, on_own_thread, parse_seconds};
+use crate::rounds::{Rounds, describe, medians, parse_seconds};
 use crate::target::{ONE_CLIENT, Running, Target};
 
 const VALUE_BYTES: usize = 1024;

@@ -11,8 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use trilith_benches::Result;
-
-use crate::latency::Latencies;
+use trilith_benches::latency::Latencies;
 
 const BLOCK_BYTES: usize = 4096;
 const BLOCKS: u64 = 1024;

@@ -9,14 +9,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tokio::time::{interval, sleep};
-use trilith_benches::Result;
 use trilith_benches::client::{Client, path};
+use trilith_benches::latency::Latencies;
 use trilith_benches::load::{self, Dataset, RequestKind};
 use trilith_benches::stats::median;
+use trilith_benches::{Result, on_own_thread};
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
 
-use crate::latency::Latencies;
-use crate::rounds::{Rounds, on_own_thread};
+use crate::rounds::Rounds;
 use crate::target::{MANY_CLIENTS, Target, cluster_server, start_cluster};
 
 const DATA: Dataset = Dataset::small(100_000);

@@ -3,13 +3,13 @@
 //! `probe --help` lists the measurements. `--only etcd` or `--only ours` measures one of the two. Client and server
 //! share the machine, so results are comparable only within one run.
 
+mod backup;
 mod cold;
 mod compaction;
 mod disk;
 mod failover;
 mod gateway;
 mod lag;
-mod latency;
 mod lease;
 mod list;
 mod proxy;
@@ -86,6 +86,8 @@ enum Mode {
     Scale(scale::Args),
     /// Events to thousands of watchers of one prefix, and puts per second, through the gRPC proxy.
     Proxy(proxy::Args),
+    /// Puts with and without a continuous backup. Measures only Trilith.
+    Backup(backup::Args),
 }
 
 fn main() -> Result<()> {
@@ -112,6 +114,7 @@ fn main() -> Result<()> {
             Mode::Lag(mode) => lag::run(mode, &targets, &temp_dir).await,
             Mode::Scale(mode) => scale::run(mode, &targets, &temp_dir).await,
             Mode::Proxy(mode) => proxy::run(mode, &targets, &temp_dir).await,
+            Mode::Backup(mode) => backup::run(mode, &targets[0], &temp_dir).await,
             Mode::Resync(mode) => resync::run(mode, &targets, &temp_dir).await,
         }
     })
@@ -121,7 +124,8 @@ fn targets(args: &Args) -> Result<Vec<Target>> {
     // These modes add gigabytes of history to gigabytes of data, and never compact.
     let quota_gib: u64 = if matches!(args.mode, Mode::Cold(_) | Mode::Scale(_)) { 64 } else { 8 };
     let quota = format!("--quota-backend-bytes={}", quota_gib << 30);
-    let wanted = |name: &str| args.only.as_deref().is_none_or(|only| only == name);
+    let only = if matches!(args.mode, Mode::Backup(_)) { Some("ours") } else { args.only.as_deref() };
+    let wanted = |name: &str| only.is_none_or(|only| only == name);
     let mut all = Vec::new();
     if wanted("etcd") {
         all.push(Target {

@@ -4,9 +4,9 @@ use std::num::NonZeroUsize;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use trilith_benches::Result;
 use trilith_benches::load::Measurement;
 use trilith_benches::stats::median;
-use trilith_benches::{Result, block_on};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Rounds {
@@ -58,13 +58,6 @@ pub(crate) fn describe(measured: &Measurement) -> String {
         measured.read_per_1000 / 1000.0,
         measured.written_per_1000 / 1000.0,
     )
-}
-
-/// Runs a client on its own thread, so that its latencies exclude the queue of the load generator.
-pub(crate) async fn on_own_thread<T: Send + 'static>(
-    work: impl AsyncFnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    tokio::task::spawn_blocking(move || block_on(work())).await?
 }
 
 #[cfg(test)]

@@ -14,13 +14,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use trilith_benches::client::{Client, frame, path};
+use trilith_benches::latency::Latencies;
 use trilith_benches::load::{self, Dataset};
 use trilith_benches::{Result, block_on};
 use trilith_proto::etcdserverpb::*;
 use trilith_testkit::Rng;
 
 use crate::disk::Writer;
-use crate::latency::Latencies;
 use crate::target::Target;
 
 /// The number of clients of each kind.

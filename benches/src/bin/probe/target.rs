@@ -2,8 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
-use http::Request;
 use trilith_benches::Result;
 use trilith_benches::client::{Client, path};
 use trilith_benches::cluster::{Cluster, Network};
@@ -80,12 +78,8 @@ impl Running {
         Client::connect(self.launch.client).await
     }
 
-    /// The value of a metric without labels.
     pub(crate) async fn metric(&self, name: &str) -> Result<f64> {
-        let page = Http::new(self.launch.client).send(Request::get("/metrics").body(Bytes::new())?).await?;
-        let text = String::from_utf8_lossy(page.body());
-        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
-        value.ok_or_else(|| format!("{name} is missing from /metrics").into())
+        Http::new(self.launch.client).metric(name).await
     }
 
     pub(crate) async fn status(&self) -> Result<StatusResponse> {

@@ -20,6 +20,7 @@ mod writes;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -109,7 +110,7 @@ impl Args {
     }
 }
 
-fn main() -> Result<()> {
+fn main() -> Result<ExitCode> {
     let args = Args::parse();
     let seed = args.seed.unwrap_or_else(fresh_seed);
     let mut temp_dir = TempDir::try_below(&args.dir, "killtest")?;
@@ -133,11 +134,10 @@ fn main() -> Result<()> {
         }),
         None => block_on(rounds(&args, seed, &temp_dir)),
     };
-    if outcome.is_err() {
-        temp_dir.keep();
-        eprintln!("seed {seed} failed; data and log are in {}", temp_dir.display());
-    }
-    outcome
+    let Err(error) = outcome else { return Ok(ExitCode::SUCCESS) };
+    temp_dir.keep();
+    eprintln!("{error}\nseed {seed} failed; data and log are in {}", temp_dir.display());
+    Ok(ExitCode::FAILURE)
 }
 
 async fn rounds(args: &Args, seed: u64, temp_dir: &Path) -> Result<()> {

@@ -125,9 +125,8 @@ async fn run_case(args: &Args, case: Case, cluster: &mut Cluster, rng: &mut Rng)
 
     eventually("the running member's files are intact", async || verify_copy(cluster).await.map(|()| true))
         .await?;
-    let (pages, stores) = repairs(cluster).await?;
     println!("    all files are intact after {:.1?}", damaged_at.elapsed());
-    println!("    while it ran, the member replaced {pages} pages and {stores} whole stores");
+    report_method(case, cluster).await?;
     println!("    {}", owners.finish(cluster).await?);
     for index in 0..cluster.members.len() {
         eventually("no alarm is left", async || Ok(cluster.status(index).await?.errors.is_empty())).await?;
@@ -195,6 +194,21 @@ async fn await_repair(args: &Args, case: Case, cluster: &mut Cluster) -> Result<
 async fn repairs(cluster: &Cluster) -> Result<(f64, f64)> {
     let pages = cluster.metric(VICTIM, "trilith_repaired_pages_total").await?;
     Ok((pages, cluster.metric(VICTIM, "trilith_repaired_stores_total").await?))
+}
+
+/// Prints how the member was repaired. Without compactions, its peers have every page's content.
+async fn report_method(case: Case, cluster: &Cluster) -> Result<()> {
+    let log = std::fs::read_to_string(cluster.launches[VICTIM].log_path())?;
+    for line in log.lines().filter(|line| line.contains("repaired the data directory from a peer")) {
+        let line: serde_json::Value = serde_json::from_str(line)?;
+        println!("    at its start, the member fetched a peer's {}", line["source"]);
+    }
+    let (pages, stores) = repairs(cluster).await?;
+    println!("    while it ran, the member replaced {pages} pages and {stores} whole stores");
+    if stores > 0.0 && matches!(case, Case::Follower | Case::Leader) {
+        return Err("the member fetched a whole store instead of the damaged pages".into());
+    }
+    Ok(())
 }
 
 /// Verifies the files as a crash would leave them. A restart might repair what the running member has missed.

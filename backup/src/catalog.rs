@@ -96,6 +96,17 @@ impl Chain {
         self.segments.iter().max_by_key(|segment| (segment.last, segment.point))
     }
 
+    /// The highest index in the listed pieces; 0 if there are none.
+    pub fn last_index(&self) -> u64 {
+        let bases = self.bases.iter().map(|base| base.point.index);
+        bases.chain(self.segments.iter().map(|segment| segment.last)).max().unwrap_or(0)
+    }
+
+    /// The marks in the names of the listed pieces, in no particular order.
+    pub fn points(&self) -> impl Iterator<Item = Point> {
+        self.bases.iter().map(|base| base.point).chain(self.segments.iter().map(|segment| segment.point))
+    }
+
     /// The restorable stretches, oldest first. Between two of them, entries are missing.
     pub fn spans(&self) -> Vec<Span> {
         let mut spans: Vec<Span> = Vec::new();

@@ -11,9 +11,11 @@ mod catalog;
 mod error;
 mod name;
 mod piece;
+mod restore;
 mod secrets;
 
 pub use catalog::{Chain, Span, chains};
 pub use error::PieceError;
 pub use name::{BaseName, ChainId, Point, SegmentName};
 pub use piece::{Base, Entry, Hash, Mark, Segment, Settings, encode_base, encode_segment};
+pub use restore::{Goal, Problem, Restore, RestoreError, Restored, choose};

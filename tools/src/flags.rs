@@ -59,7 +59,7 @@ enum Value {
 }
 
 /// The flags of one command, with their values.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Flags {
     rows: Vec<(&'static Flag, Value, bool)>,
 }

@@ -59,10 +59,8 @@ pub(super) async fn save(session: &Session) -> Result<(), Failure> {
     if !version.is_empty() {
         text += &format!("\nServer version {version}");
     }
-    if let Some(Verified { revision, compact_revision, keys, hash_kv }) = verified {
-        text += &format!(
-            "\nVerified revision={revision} keys={keys} hashkv={hash_kv} compact-revision={compact_revision}"
-        );
+    if let Some(verified) = verified {
+        text += &format!("\nVerified {verified}");
     }
     // If the snapshot itself went to standard output, the text would damage it.
     if goes_to_stdout(session.args()) {

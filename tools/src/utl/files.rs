@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use trilith_disk::{Disk, Entry, File, Layer, Layered, Open, RealDisk};
 use trilith_engine::bolt::{BoltError, Export, Import, Imported, Kind, import, kind_of};
-use trilith_engine::{Options, Store, StoreError};
+use trilith_engine::{Options, Root, Store, StoreError};
 
 use crate::exit::Failure;
 use crate::terminal::progress_bar;
@@ -201,9 +201,19 @@ pub(super) fn import_with_progress(options: &Import) -> Result<Imported, BoltErr
 
 /// Writes a store as a bbolt file, the format of etcd's databases and snapshots.
 pub(super) fn save_as_bolt(store: &Store, to: &Path) -> Result<(), Failure> {
-    let export = Export::new(store.reader().root()).map_err(Failure::error)?;
+    save_root_as_bolt(store.reader().root(), to)
+}
+
+pub(super) fn save_root_as_bolt(root: Root, to: &Path) -> Result<(), Failure> {
+    let export = Export::new(root).map_err(Failure::error)?;
     let bar = progress_bar(export.total_bytes());
     let saved = export.save(&RealDisk, to, &mut |done| bar.set_position(done));
     bar.finish_and_clear();
+    if saved.is_err() {
+        let mut part = to.as_os_str().to_owned();
+        part.push(".part");
+        // The first error matters more than a leftover file.
+        let _ = disk().remove(part.as_ref());
+    }
     saved.map_err(Failure::error)
 }

@@ -5,6 +5,7 @@
 //! - Damaged files are refused, and the error says where the damage is.
 //! - New files get their final name only when they are complete and durable.
 
+mod backup;
 mod cluster;
 mod data_dir;
 mod disk;
@@ -87,6 +88,9 @@ fn dispatch(verb: Verb, flags: &Flags, rest: &Positional) -> Result<(), Failure>
         }
         Verb::Help => help_topic(&rest.args),
         Verb::Completion => completion(&rest.args[0]).map_err(|failure| with_usage(failure, &["completion"])),
+        Verb::BackupList => backup::list(rest, flags),
+        Verb::BackupRestore => backup::restore(rest, flags),
+        Verb::BackupVerify => backup::verify(rest, flags),
         Verb::Defrag => maintenance::defrag(flags.text("data-dir")),
         Verb::Migrate => {
             maintenance::migrate(flags.text("data-dir"), flags.text("target-version"), flags.bool("force"))

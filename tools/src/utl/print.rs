@@ -15,22 +15,31 @@ pub(super) fn wants_json(flags: &Flags) -> Result<bool, Failure> {
     }
 }
 
-/// The value of a column.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Value<'a> {
-    Number(i64),
-    Text(&'a str),
-}
-
 /// A column of a result. Each output format has its own name for it.
 #[derive(Debug)]
-pub(super) struct Column<'a> {
+pub(super) struct Column {
     pub(super) title: &'static str,
     pub(super) field: &'static str,
     pub(super) json: &'static str,
-    pub(super) value: Value<'a>,
+    /// None for a text.
+    pub(super) number: Option<i64>,
     /// The value as text, for the simple format and for tables.
     pub(super) shown: String,
+}
+
+impl Column {
+    pub(super) fn number(title: &'static str, field: &'static str, json: &'static str, value: i64) -> Column {
+        Column { title, field, json, number: Some(value), shown: value.to_string() }
+    }
+
+    pub(super) fn text(
+        title: &'static str,
+        field: &'static str,
+        json: &'static str,
+        shown: String,
+    ) -> Column {
+        Column { title, field, json, number: None, shown }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -61,31 +70,56 @@ impl Printer {
         }))
     }
 
+    /// Like [`Printer::new`], but refuses `protobuf` at once: for commands that work long before they print.
+    pub(super) fn supported(format: &str) -> Result<Printer, Failure> {
+        let printer = Printer::new(format).ok().filter(|printer| !matches!(printer.0, Format::Protobuf));
+        printer.ok_or_else(|| {
+            Failure::bad_feature("unsupported output format; use simple, json, fields or table")
+        })
+    }
+
+    pub(super) fn is_simple(self) -> bool {
+        matches!(self.0, Format::Simple)
+    }
+
+    /// Prints results with the same columns: as one table, as a JSON array, or one after another.
+    pub(super) fn print_rows(self, rows: &[Vec<Column>]) -> Result<(), Failure> {
+        let each = || rows.iter().map(|row| self.render(row)).collect::<Vec<_>>();
+        let out = match (self.0, rows) {
+            (Format::Json, _) => format!("[{}]\n", each().join(",").replace('\n', "")),
+            (Format::Table, [first, ..]) => {
+                let titles: Vec<_> = first.iter().map(|column| column.title).collect();
+                draw(&titles, &rows.iter().map(|row| shown(row)).collect::<Vec<_>>())
+            }
+            _ => each().join("\n"),
+        };
+        print_out(out.as_bytes())
+    }
+
     /// # Errors
     /// Code 4: the format is not supported. Code 6: standard output is closed.
-    pub(super) fn print(self, columns: &[Column<'_>]) -> Result<(), Failure> {
+    pub(super) fn print(self, columns: &[Column]) -> Result<(), Failure> {
         match self.0 {
             Format::Protobuf => Err(Failure::bad_feature("protobuf not supported as output format")),
             _ => print_out(self.render(columns).as_bytes()),
         }
     }
 
-    fn render(self, columns: &[Column<'_>]) -> String {
-        let shown = || columns.iter().map(|column| column.shown.clone()).collect::<Vec<_>>();
+    fn render(self, columns: &[Column]) -> String {
         let mut out = String::new();
         match self.0 {
-            Format::Simple => out = shown().join(", ") + "\n",
+            Format::Simple => out = shown(columns).join(", ") + "\n",
             Format::Protobuf => {}
             Format::Table => {
                 let titles: Vec<_> = columns.iter().map(|column| column.title).collect();
-                out = draw(&titles, &[shown()]);
+                out = draw(&titles, &[shown(columns)]);
             }
             Format::Json => {
                 object(&mut out, |line| {
                     for column in columns {
-                        match column.value {
-                            Value::Number(number) => line.plain(column.json, number),
-                            Value::Text(text) => line.text(column.json, text),
+                        match column.number {
+                            Some(number) => line.plain(column.json, number),
+                            None => line.text(column.json, &column.shown),
                         }
                     }
                 });
@@ -93,13 +127,17 @@ impl Printer {
             }
             Format::Fields => {
                 for column in columns {
-                    match column.value {
-                        Value::Number(number) => out += &format!("\"{}\" : {number}\n", column.field),
-                        Value::Text(text) => out += &format!("\"{}\" : {text}\n", column.field),
+                    match column.number {
+                        Some(number) => out += &format!("\"{}\" : {number}\n", column.field),
+                        None => out += &format!("\"{}\" : {}\n", column.field, column.shown),
                     }
                 }
             }
         }
         out
     }
+}
+
+fn shown(columns: &[Column]) -> Vec<String> {
+    columns.iter().map(|column| column.shown.clone()).collect()
 }

@@ -30,36 +30,60 @@ const HASH_MISSING: &str = "snapshot missing hash but --skip-hash-check=false";
 /// The Raft term of the log's first entries.
 const TERM: u64 = 1;
 
-pub(super) fn restore(snapshot: &Path, flags: &Flags) -> Result<(), Failure> {
+/// The member that a restore creates.
+pub(super) struct Destination {
+    cluster: Cluster,
+    data_dir: PathBuf,
+    wal_dir: PathBuf,
+}
+
+impl Destination {
+    /// Checks the flags, and that the directories are unused. Creates nothing.
+    pub(super) fn new(flags: &Flags) -> Result<Destination, Failure> {
+        check_bump(flags)?;
+        let advertised: Vec<String> =
+            flags.text("initial-advertise-peer-urls").split(',').map(str::to_owned).collect();
+        let cluster = Cluster::new(
+            flags.text("name"),
+            flags.text("initial-cluster"),
+            flags.text("initial-cluster-token"),
+            &advertised,
+        )?;
+        let data_dir = match flags.text("data-dir") {
+            "" => PathBuf::from(format!("{}.etcd", flags.text("name"))),
+            given => PathBuf::from(given),
+        };
+        let wal_dir = match flags.text("wal-dir") {
+            "" => data_dir.join("member/wal"),
+            given => PathBuf::from(given),
+        };
+        let quoted = |path: &Path| quote(path.as_os_str().as_encoded_bytes());
+        if data_dir.exists() && !is_empty(&data_dir) {
+            let path = quoted(&data_dir);
+            return Err(Failure::error(format_args!("data-dir {path} not empty or could not be read")));
+        }
+        if wal_dir.exists() {
+            return Err(Failure::error(format_args!("wal-dir {} exists", quoted(&wal_dir))));
+        }
+        Ok(Destination { cluster, data_dir, wal_dir })
+    }
+
+    pub(super) fn snap_dir(&self) -> PathBuf {
+        self.data_dir.join("member/snap")
+    }
+}
+
+pub(super) fn check_bump(flags: &Flags) -> Result<(), Failure> {
     if (flags.int("bump-revision") > 0) != flags.bool("mark-compacted") {
         return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
     }
-    let advertised: Vec<String> =
-        flags.text("initial-advertise-peer-urls").split(',').map(str::to_owned).collect();
-    let cluster = Cluster::new(
-        flags.text("name"),
-        flags.text("initial-cluster"),
-        flags.text("initial-cluster-token"),
-        &advertised,
-    )?;
-    let data_dir = match flags.text("data-dir") {
-        "" => PathBuf::from(format!("{}.etcd", flags.text("name"))),
-        given => PathBuf::from(given),
-    };
-    let member = data_dir.join("member");
-    let wal_dir = match flags.text("wal-dir") {
-        "" => member.join("wal"),
-        given => PathBuf::from(given),
-    };
-    let quoted = |path: &Path| quote(path.as_os_str().as_encoded_bytes());
-    if data_dir.exists() && !is_empty(&data_dir) {
-        let path = quoted(&data_dir);
-        return Err(Failure::error(format_args!("data-dir {path} not empty or could not be read")));
-    }
-    if wal_dir.exists() {
-        return Err(Failure::error(format_args!("wal-dir {} exists", quoted(&wal_dir))));
-    }
-    let snap_dir = member.join("snap");
+    Ok(())
+}
+
+pub(super) fn restore(snapshot: &Path, flags: &Flags) -> Result<(), Failure> {
+    let destination = Destination::new(flags)?;
+    let snap_dir = destination.snap_dir();
+    let Destination { cluster, data_dir, wal_dir } = destination;
     let log_step = |message| {
         info(CALLER, message, |line| {
             line.text("path", &snapshot.display().to_string());
@@ -75,7 +99,7 @@ pub(super) fn restore(snapshot: &Path, flags: &Flags) -> Result<(), Failure> {
     let db = snap_dir.join("db");
     if let Err(failure) = create_store(snapshot, &db, flags) {
         // Removes the new directories if they are empty: the next attempt refuses existing ones.
-        for dir in [&snap_dir, &member, &data_dir] {
+        for dir in [&snap_dir, &data_dir.join("member"), &data_dir] {
             let _ = std::fs::remove_dir(dir);
         }
         return Err(failure);
@@ -131,7 +155,7 @@ fn create_store(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failure
     created
 }
 
-fn import_bolt(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failure> {
+pub(super) fn import_bolt(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failure> {
     let bump = u64::try_from(flags.int("bump-revision")).expect("the flag is unsigned");
     let options = Import {
         disk: disk(),

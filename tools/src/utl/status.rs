@@ -9,7 +9,7 @@ use trilith_disk::RealDisk;
 use trilith_engine::bolt::{BoltFile, Kind, Summary, summarize, summarize_root};
 
 use super::files::{MEMORY_BYTES, ScratchDir, kind, read_store};
-use super::print::{Column, Printer, Value};
+use super::print::{Column, Printer};
 use super::trial;
 use crate::exit::Failure;
 use crate::gotext::human_bytes;
@@ -38,27 +38,14 @@ pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
         Kind::Store => summarize_root(&read_store(path)?.reader().root())?,
         _ => summarize_bolt(path)?,
     };
-    let number = |title, field, json, value: i64| Column {
-        title,
-        field,
-        json,
-        value: Value::Number(value),
-        shown: value.to_string(),
-    };
-    let hash = number("HASH", "Hash", "hash", i64::from(summary.hash));
-    let size = number("TOTAL SIZE", "Size", "totalSize", summary.bytes as i64);
+    let hash = Column::number("HASH", "Hash", "hash", i64::from(summary.hash));
+    let size = Column::number("TOTAL SIZE", "Size", "totalSize", summary.bytes as i64);
     printer.print(&[
         Column { shown: format!("{:x}", summary.hash), ..hash },
-        number("REVISION", "Revision", "revision", summary.revision),
-        number("TOTAL KEYS", "Keys", "totalKey", summary.live_keys as i64),
+        Column::number("REVISION", "Revision", "revision", summary.revision),
+        Column::number("TOTAL KEYS", "Keys", "totalKey", summary.live_keys as i64),
         Column { shown: human_bytes(summary.bytes), ..size },
-        Column {
-            title: "VERSION",
-            field: "Version",
-            json: "version",
-            value: Value::Text(&summary.version),
-            shown: summary.version.clone(),
-        },
+        Column::text("VERSION", "Version", "version", summary.version),
     ])
 }
 
@@ -70,16 +57,9 @@ pub(super) fn hash_kv(path: &Path, revision: i64, printer: Printer) -> Result<()
         None => read_store(path)?,
     };
     let (hash, compacted, revision) = store.view().hash_kv(revision).map_err(Failure::error)?;
-    let number = |title, field, json, value: i64| Column {
-        title,
-        field,
-        json,
-        value: Value::Number(value),
-        shown: value.to_string(),
-    };
     printer.print(&[
-        number("HASH", "Hash", "hash", i64::from(hash)),
-        number("HASH REVISION", "Hash revision", "hashRevision", revision),
-        number("COMPACT REVISION", "Compact revision", "compactRevision", compacted),
+        Column::number("HASH", "Hash", "hash", i64::from(hash)),
+        Column::number("HASH REVISION", "Hash revision", "hashRevision", revision),
+        Column::number("COMPACT REVISION", "Compact revision", "compactRevision", compacted),
     ])
 }

@@ -19,6 +19,9 @@ pub(super) enum Verb {
     Verify,
     WalDump,
     DbDump,
+    BackupList,
+    BackupRestore,
+    BackupVerify,
 }
 
 #[derive(Debug)]
@@ -34,6 +37,7 @@ pub(super) struct Command {
 
 /// The groups of commands, each with its description.
 pub(super) static GROUPS: &[(&str, &str)] = &[
+    ("backup", "Reads continuous backups"),
     ("db", "Inspects stores, databases and snapshots"),
     ("disk", "Measures disks"),
     ("snapshot", "Manages etcd node snapshots"),
@@ -56,49 +60,82 @@ pub(super) static GLOBAL_FLAGS: &[Flag] = &[
 pub(super) static HELP_FLAG: &[Flag] =
     &[Flag { short: Some('h'), ..flag("help", Bool, "false", "show this help") }];
 
-static RESTORE_FLAGS: &[Flag] = &[
-    flag("bump-revision", Uint, "0", "How much to increase the latest revision after restore"),
-    flag("data-dir", Text, "", "Path to the output data directory"),
-    flag(
-        "initial-advertise-peer-urls",
-        Text,
-        "http://localhost:2380",
-        "List of this member's peer URLs to advertise to the rest of the cluster",
-    ),
-    flag(
-        "initial-cluster",
-        Text,
-        "default=http://localhost:2380",
-        "Initial cluster configuration for restore bootstrap",
-    ),
-    flag(
-        "initial-cluster-token",
-        Text,
-        "etcd-cluster",
-        "Initial cluster token for the etcd cluster during restore bootstrap",
-    ),
-    flag(
-        "initial-memory-map-size",
-        Uint,
-        "10737418240",
-        "Initial memory map size of the database in bytes. It uses the default value if not defined or defined to 0",
-    ),
-    flag(
-        "mark-compacted",
-        Bool,
-        "false",
-        "Mark the latest revision after restore as the point of scheduled compaction \
+const BUMP_REVISION: Flag =
+    flag("bump-revision", Uint, "0", "How much to increase the latest revision after restore");
+const NEW_DATA_DIR: Flag = flag("data-dir", Text, "", "Path to the output data directory");
+const PEER_URLS: Flag = flag(
+    "initial-advertise-peer-urls",
+    Text,
+    "http://localhost:2380",
+    "List of this member's peer URLs to advertise to the rest of the cluster",
+);
+const CLUSTER: Flag = flag(
+    "initial-cluster",
+    Text,
+    "default=http://localhost:2380",
+    "Initial cluster configuration for restore bootstrap",
+);
+const CLUSTER_TOKEN: Flag = flag(
+    "initial-cluster-token",
+    Text,
+    "etcd-cluster",
+    "Initial cluster token for the etcd cluster during restore bootstrap",
+);
+const MAP_SIZE: Flag = flag(
+    "initial-memory-map-size",
+    Uint,
+    "10737418240",
+    "Initial memory map size of the database in bytes. It uses the default value if not defined or defined to 0",
+);
+const MARK_COMPACTED: Flag = flag(
+    "mark-compacted",
+    Bool,
+    "false",
+    "Mark the latest revision after restore as the point of scheduled compaction \
          (required if --bump-revision > 0, disallowed otherwise)",
-    ),
-    flag("name", Text, "default", "Human-readable name for this member"),
-    flag(
-        "skip-hash-check",
-        Bool,
-        "false",
-        "Ignore snapshot integrity hash value (required if copied from data directory)",
-    ),
-    flag("wal-dir", Text, "", "Path to the WAL directory (use --data-dir if none given)"),
+);
+const NAME: Flag = flag("name", Text, "default", "Human-readable name for this member");
+const SKIP_HASH_CHECK: Flag = flag(
+    "skip-hash-check",
+    Bool,
+    "false",
+    "Ignore snapshot integrity hash value (required if copied from data directory)",
+);
+const NEW_WAL_DIR: Flag =
+    flag("wal-dir", Text, "", "Path to the WAL directory (use --data-dir if none given)");
+static RESTORE_FLAGS: &[Flag] = &[
+    BUMP_REVISION,
+    NEW_DATA_DIR,
+    PEER_URLS,
+    CLUSTER,
+    CLUSTER_TOKEN,
+    MAP_SIZE,
+    MARK_COMPACTED,
+    NAME,
+    SKIP_HASH_CHECK,
+    NEW_WAL_DIR,
 ];
+
+const CHAIN: Flag = flag("chain", Text, "", "Use only this history of the backup, as named by 'backup list'");
+const TO_REVISION: Flag = flag("to-revision", Int, "0", "Stop at this revision (default: the newest)");
+const TO_TIME: Flag = flag("to-time", Text, "", "Stop at this time, such as 2026-03-01T12:30:00Z");
+static BACKUP_RESTORE_FLAGS: &[Flag] = &[
+    BUMP_REVISION,
+    CHAIN,
+    NEW_DATA_DIR,
+    PEER_URLS,
+    CLUSTER,
+    CLUSTER_TOKEN,
+    MAP_SIZE,
+    MARK_COMPACTED,
+    NAME,
+    Flag { help: "Has no effect: a backup is always checked", ..SKIP_HASH_CHECK },
+    flag("snapshot", Text, "", "Write this snapshot file instead of a data directory"),
+    TO_REVISION,
+    TO_TIME,
+    NEW_WAL_DIR,
+];
+
 static HASHKV_FLAGS: &[Flag] =
     &[flag("rev", Int, "0", "maximum revision to hash (default: latest revision)")];
 static EXPORT_FLAGS: &[Flag] = &[
@@ -148,6 +185,25 @@ const fn command(path: &'static [&'static str], help: &'static str, verb: Verb) 
 }
 
 pub(super) static COMMANDS: &[Command] = &[
+    Command {
+        usage: "backup list <url>",
+        flags: &[CHAIN],
+        ..command(&["backup", "list"], "Lists the revisions and times that a backup covers", Verb::BackupList)
+    },
+    Command {
+        usage: "backup restore <url> (--data-dir {output dir} | --snapshot {file}) [options]",
+        flags: BACKUP_RESTORE_FLAGS,
+        ..command(&["backup", "restore"], "Restores a revision or a time from a backup", Verb::BackupRestore)
+    },
+    Command {
+        usage: "backup verify <url>",
+        flags: &[CHAIN, TO_REVISION, TO_TIME],
+        ..command(
+            &["backup", "verify"],
+            "Checks every piece and recorded hash of a backup",
+            Verb::BackupVerify,
+        )
+    },
     Command {
         usage: "completion [bash|zsh|fish|powershell]",
         ..command(&["completion"], "Generate completion script", Verb::Completion)

@@ -1,22 +1,38 @@
 //! Restores a snapshot into a temporary store, to verify it or to compute its HashKV.
 
+use std::fmt;
 use std::path::Path;
 
 use trilith_disk::RealDisk;
 use trilith_engine::bolt::{BoltFile, Import};
-use trilith_engine::{KeyRange, Store};
+use trilith_engine::{KeyRange, Store, StoreError, View};
 
 use super::files::{MEMORY_BYTES, ScratchDir, disk, import_with_progress, read_store};
 use crate::exit::Failure;
 
 /// What a restore of a snapshot contains.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Verified {
     pub(crate) revision: i64,
     pub(crate) compact_revision: i64,
     /// The keys that are live at the revision.
     pub(crate) keys: u64,
     pub(crate) hash_kv: u32,
+}
+
+impl Verified {
+    pub(super) fn of(view: View<'_>) -> Result<Verified, StoreError> {
+        let (hash_kv, compact_revision, revision) = view.hash_kv(0)?;
+        let keys = view.keys(KeyRange { start: b"", end: Some(b"") }, 0)?.remaining()?;
+        Ok(Verified { revision, compact_revision, keys, hash_kv })
+    }
+}
+
+impl fmt::Display for Verified {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Verified { revision, compact_revision, keys, hash_kv } = self;
+        write!(f, "revision={revision} keys={keys} hashkv={hash_kv} compact-revision={compact_revision}")
+    }
 }
 
 /// Checks the SHA-256, the structure and the entries of a snapshot. Dropping the future removes the temporary store.
@@ -26,10 +42,7 @@ pub(crate) async fn verify_snapshot(path: &Path) -> Result<Verified, Failure> {
     let verify = move || {
         let file = BoltFile::open(&RealDisk, &from).map_err(Failure::error)?;
         file.require_hash(&mut |_| {}).map_err(Failure::error)?;
-        let store = restore(&from, &to)?;
-        let (hash_kv, compact_revision, revision) = store.view().hash_kv(0)?;
-        let keys = store.view().keys(KeyRange { start: b"", end: Some(b"") }, 0)?.remaining()?;
-        Ok(Verified { revision, compact_revision, keys, hash_kv })
+        Ok(Verified::of(restore(&from, &to)?.view())?)
     };
     tokio::task::spawn_blocking(verify).await.map_err(Failure::error)?
 }

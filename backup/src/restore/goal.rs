@@ -1,0 +1,98 @@
+//! Finds a requested revision or time in an archive. It never guesses between histories.
+
+use super::error::{Problem, RestoreError};
+use super::segments::Segments;
+use crate::catalog::Chain;
+use crate::name::Point;
+
+/// The state to restore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Goal {
+    /// The state after the last archived entry.
+    Newest,
+    /// The state right after the entry that made this revision.
+    Revision(i64),
+    /// The last mark at or before this time, in microseconds since 1970.
+    Time(u64),
+}
+
+/// A chain with its oldest and newest mark.
+struct Extent<'c> {
+    chain: &'c Chain,
+    from: Point,
+    to: Point,
+}
+
+impl Extent<'_> {
+    fn of(chain: &Chain) -> Option<Extent<'_>> {
+        let from = chain.bases.first().map(|base| base.point).or_else(|| chain.points().min())?;
+        Some(Extent { chain, from, to: chain.points().max()? })
+    }
+
+    /// Time alone does not decide: a cluster that has lost its data begins a newer, but empty chain.
+    fn supersedes(&self, other: &Extent<'_>) -> bool {
+        self.chain.id.cluster == other.chain.id.cluster
+            && self.to.micros > other.to.micros
+            && self.to.revision >= other.to.revision
+    }
+
+    fn covers(&self, goal: Goal, all: &[Extent<'_>]) -> bool {
+        let Extent { from, to, .. } = self;
+        let is_newest = !all.iter().any(|other| other.supersedes(self));
+        match goal {
+            Goal::Newest => is_newest,
+            Goal::Revision(revision) => {
+                // Each entry after the last mark may have made a revision.
+                let unmarked = self.chain.last_index() - to.index;
+                (from.revision..=to.revision.saturating_add_unsigned(unmarked)).contains(&revision)
+            }
+            // An idle cluster writes nothing, so its chain stays valid until it writes to another one.
+            Goal::Time(micros) => {
+                let mut own = all.iter().filter(|other| other.chain.id.cluster == self.chain.id.cluster);
+                from.micros <= micros
+                    && (micros <= to.micros || own.all(|other| other.to.micros <= to.micros))
+            }
+        }
+    }
+}
+
+/// The one chain that covers a goal. Errors: Outside, Ambiguous.
+pub fn choose(chains: &[Chain], goal: Goal) -> Result<&Chain, RestoreError> {
+    let all: Vec<_> = chains.iter().filter_map(Extent::of).collect();
+    let covering: Vec<_> = all.iter().filter(|extent| extent.covers(goal, &all)).collect();
+    match covering[..] {
+        [] => Err(RestoreError::Outside),
+        [only] => Ok(only.chain),
+        _ => Err(RestoreError::Ambiguous(covering.iter().map(|extent| extent.chain.id).collect())),
+    }
+}
+
+/// The last mark before the first one that is later than `micros`, and that later one, if there is any. So a clock
+/// that was set back does not bring in later changes. A problem instead of the later mark means that the time falls
+/// into a lost part of the chain. None if the chain begins after `micros`.
+pub(super) fn marks_around(
+    mut segments: Segments<'_>,
+    micros: u64,
+) -> Option<(Point, Result<Option<Point>, Problem>)> {
+    let chain = segments.chain;
+    let Some(after) = chain.points().filter(|point| point.micros > micros).min() else {
+        return Some((chain.points().max()?, Ok(None)));
+    };
+    let mut before = chain.points().filter(|point| *point < after).max()?;
+    let mut next = before.index + 1;
+    while next <= after.index {
+        let segment = match segments.read_at(next) {
+            Ok(segment) => segment?,
+            Err(problem) => return Some((before, Err(problem))),
+        };
+        let points = segment.marks.iter().map(|mark| mark.point);
+        for point in points.filter(|point| point.index >= next && *point < after) {
+            if point.micros > micros {
+                return Some((before, Ok(Some(point))));
+            }
+            before = point;
+        }
+        next = segment.name.last + 1;
+    }
+    Some((before, Ok(Some(after))))
+}

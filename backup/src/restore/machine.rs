@@ -1,0 +1,154 @@
+//! A member's state machine without the member: a temporary store, to which the member's own code applies entries.
+//!
+//! Checkpoints and compactions run between entries, so memory and disk space are bounded as in a member.
+
+use std::path::Path;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use trilith_disk::{Disk, Open};
+use trilith_engine::bolt::{BoltError, Import, import};
+use trilith_engine::{Options, Root, Store, StoreError, TreeId};
+use trilith_member::apply::alarm::Alarms;
+use trilith_member::apply::auth::Auth;
+use trilith_member::apply::command::{self, Command, Request};
+use trilith_member::apply::quota::Quota;
+use trilith_member::apply::{self, ApplyError, Context};
+use trilith_member::auth::Logins;
+use trilith_member::lease::Lessor;
+use trilith_member::metrics::Metrics;
+use trilith_member::runtime::Inline;
+
+use super::error::RestoreError;
+use crate::error::PieceError;
+use crate::name::BaseName;
+use crate::piece::{Base, Entry, Settings};
+
+/// Obsolete revisions to remove between two checks of the memory.
+const COMPACTION_STEP_ENTRIES: usize = 10_000;
+
+pub(super) struct Machine {
+    pub(super) store: Store,
+    /// The settings with which `lessor` was loaded.
+    settings: Option<Settings>,
+    lessor: Mutex<Lessor>,
+    alarms: Alarms,
+    auth: Auth,
+    logins: Logins,
+    metrics: Metrics,
+}
+
+impl Machine {
+    /// Replaces the store at `scratch` with the content of a base.
+    pub(super) fn load(name: &BaseName, base: Base, scratch: &Options) -> Result<Machine, RestoreError> {
+        let options = Import {
+            disk: scratch.disk.clone(),
+            from: scratch.path.with_extension("base"),
+            to: scratch.path.clone(),
+            skip_hash_check: false,
+            bump_revision: 0,
+            memory: scratch.cache_bytes,
+        };
+        remove(&*scratch.disk, &options.to)?;
+        let machine = download(base, &*scratch.disk, &options.from).and_then(|()| {
+            let opened = import(&options, &mut |_, _| {}).and_then(|_| Ok(Machine::open(scratch)?));
+            opened.map_err(|error| match error {
+                BoltError::Io { .. } | BoltError::Store(StoreError::Io { .. }) => error.into(),
+                _ => PieceError::damaged(name, error).into(),
+            })
+        });
+        remove(&*scratch.disk, &options.from)?;
+        machine
+    }
+
+    fn open(scratch: &Options) -> Result<Machine, StoreError> {
+        let mut store = Store::open(scratch.clone())?;
+        finish_compaction(&mut store)?;
+        Ok(Machine {
+            settings: None,
+            lessor: Mutex::new(Lessor::new(0)),
+            alarms: Alarms::restore(store.view())?,
+            auth: Auth::restore(&mut store)?,
+            logins: Logins::new(Default::default(), &Inline),
+            metrics: Metrics::new(command::KINDS),
+            store,
+        })
+    }
+
+    pub(super) fn apply(&mut self, entry: Entry, settings: Settings) -> Result<(), ApplyError> {
+        if self.settings != Some(settings) {
+            let mut lessor = Lessor::new(settings.min_lease_ttl);
+            apply::restore_leases(&self.store, &mut lessor)?;
+            (self.lessor, self.settings) = (Mutex::new(lessor), Some(settings));
+        }
+        if !entry.data.is_empty()
+            && let Request { identity, command: Some(command), .. } = command::decode(entry.data)?
+        {
+            let compacts = matches!(command, Command::Compaction(_));
+            let mut context = Context {
+                header: Default::default(),
+                now: Duration::ZERO,
+                index: entry.index,
+                identity,
+                needs_response: false,
+                lessor: &self.lessor,
+                alarms: &mut self.alarms,
+                auth: &mut self.auth,
+                logins: &self.logins,
+                // The quota acts only through the alarm, which has its own entry.
+                quota: Quota::new(-1),
+                persist_lease_checkpoints: settings.persist_lease_checkpoints,
+                metrics: &self.metrics,
+                changes: &mut Vec::new(),
+            };
+            apply::apply(&mut self.store, command, &mut context)?;
+            if compacts {
+                finish_compaction(&mut self.store)?;
+            }
+        }
+        self.store.set_applied(entry.index, entry.term);
+        Ok(checkpoint_if_due(&mut self.store)?)
+    }
+
+    /// The current state without its alarms: they concern the disks of the old members, and would stop the new
+    /// cluster. Later entries still see the alarms, which are also kept in memory.
+    pub(super) fn root(&mut self) -> Result<Root, StoreError> {
+        self.store.clear(TreeId::Alarm)?;
+        self.store.publish();
+        Ok(self.store.reader().root())
+    }
+}
+
+fn download(mut base: Base, disk: &dyn Disk, path: &Path) -> Result<(), RestoreError> {
+    let failed = |source| BoltError::Io { path: path.to_owned(), action: "write", source };
+    remove(disk, path)?;
+    let file = disk.open(path, Open::OpenOrCreate).map_err(failed)?;
+    let mut offset = 0;
+    while let Some(block) = base.next_block()? {
+        file.write_all_at(&block, offset).map_err(failed)?;
+        offset += block.len() as u64;
+    }
+    Ok(())
+}
+
+fn remove(disk: &dyn Disk, path: &Path) -> Result<(), BoltError> {
+    let removed = if disk.exists(path) { disk.remove(path) } else { Ok(()) };
+    removed.map_err(|source| BoltError::Io { path: path.to_owned(), action: "remove", source })
+}
+
+fn finish_compaction(store: &mut Store) -> Result<(), StoreError> {
+    while !store.compact_step(COMPACTION_STEP_ENTRIES)? {
+        checkpoint_if_due(store)?;
+    }
+    Ok(())
+}
+
+fn checkpoint_if_due(store: &mut Store) -> Result<(), StoreError> {
+    if store.checkpoint_due() {
+        store.publish();
+        if let Some(job) = store.begin_checkpoint() {
+            store.finish_checkpoint(job.run()?)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,126 @@
+//! Replays a chain from a base, and compares the store with every mark and base that it passes.
+
+use std::fmt::Display;
+use std::iter::Peekable;
+
+use trilith_engine::{Options, StoreError};
+use trilith_member::apply::ApplyError;
+
+use super::error::{Problem, RestoreError};
+use super::machine::Machine;
+use super::segments::Segments;
+use crate::name::{BaseName, Point, SegmentName};
+use crate::piece::{Base, Entry, Hash, Mark, Settings};
+
+/// The unapplied rest of a segment.
+struct Pending {
+    name: SegmentName,
+    settings: Settings,
+    entries: Box<dyn Iterator<Item = Entry>>,
+    marks: Peekable<std::vec::IntoIter<Mark>>,
+}
+
+/// A replay. It cannot continue after an error.
+pub(super) struct Replay<'a> {
+    pub(super) machine: Machine,
+    /// The newest state whose hash has matched the recorded one.
+    pub(super) checked: Option<Point>,
+    /// The segments that have been read.
+    pub(super) intact: Vec<SegmentName>,
+    segments: Segments<'a>,
+    pending: Option<Pending>,
+}
+
+impl<'a> Replay<'a> {
+    pub(super) fn start(
+        name: &BaseName,
+        segments: Segments<'a>,
+        scratch: &Options,
+    ) -> Result<Replay<'a>, RestoreError> {
+        let base = Base::open(segments.target, name)?;
+        let (term, mark) = (base.term, Mark { point: name.point, hash: Some(base.hash) });
+        let mut machine = Machine::load(name, base, scratch)?;
+        machine.store.set_applied(name.point.index, term);
+        let mut replay = Replay { machine, checked: None, intact: Vec::new(), segments, pending: None };
+        replay.check(name, mark)?;
+        Ok(replay)
+    }
+
+    pub(super) fn index(&self) -> u64 {
+        self.machine.store.applied().0
+    }
+
+    pub(super) fn revision(&self) -> i64 {
+        self.machine.store.view().revision()
+    }
+
+    /// Applies entries until `reached` holds or the chain ends.
+    pub(super) fn run_until(&mut self, reached: impl Fn(&Replay<'_>) -> bool) -> Result<(), RestoreError> {
+        while !reached(self) {
+            let Some(mut pending) = self.take_pending()? else { break };
+            let Some(entry) = pending.entries.next() else { continue };
+            let index = entry.index;
+            self.machine.apply(entry, pending.settings).map_err(|error| match error {
+                ApplyError::Store(error @ StoreError::Io { .. }) => error.into(),
+                error => self.mismatch(pending.name, index, format!("cannot apply it: {error}")),
+            })?;
+            while let Some(mark) = pending.marks.next_if(|mark| mark.point.index == index) {
+                self.check(pending.name, mark)?;
+            }
+            self.check_base(index)?;
+            self.pending = Some(pending);
+        }
+        Ok(())
+    }
+
+    fn take_pending(&mut self) -> Result<Option<Pending>, RestoreError> {
+        if self.pending.is_some() {
+            return Ok(self.pending.take());
+        }
+        let next = self.index() + 1;
+        let segment = self.segments.read_at(next).map_err(|problem| problem.after(Some(self.revision())))?;
+        let Some(mut segment) = segment else { return Ok(None) };
+        self.intact.push(segment.name);
+        segment.marks.retain(|mark| mark.point.index >= next);
+        Ok(Some(Pending {
+            name: segment.name,
+            settings: segment.settings,
+            entries: Box::new(segment.entries().skip_while(move |entry| entry.index < next)),
+            marks: segment.marks.into_iter().peekable(),
+        }))
+    }
+
+    /// Compares the store with a base at `index`. The replay does not need that base, so it may be unreadable.
+    fn check_base(&mut self, index: u64) -> Result<(), RestoreError> {
+        let bases = &self.segments.chain.bases;
+        let Ok(found) = bases.binary_search_by_key(&index, |base| base.point.index) else { return Ok(()) };
+        let name = bases[found];
+        let Ok(Base { hash, .. }) = Base::open(self.segments.target, &name) else { return Ok(()) };
+        self.check(name, Mark { point: name.point, hash: Some(hash) })
+    }
+
+    fn check(&mut self, name: impl Display, Mark { point, hash }: Mark) -> Result<(), RestoreError> {
+        if point.revision != self.revision() {
+            let difference =
+                format!("it records revision {}, but the replay gives {}", point.revision, self.revision());
+            return Err(self.mismatch(name, point.index, difference));
+        }
+        let Some(recorded) = hash else { return Ok(()) };
+        let found = Hash::of(self.machine.store.view())?;
+        if found != recorded {
+            let text =
+                |Hash { hash, compact_revision }| format!("{hash} (compact revision {compact_revision})");
+            let difference =
+                format!("it records HashKV {}, but the replay gives {}", text(recorded), text(found));
+            return Err(self.mismatch(name, point.index, difference));
+        }
+        self.checked = Some(point);
+        Ok(())
+    }
+
+    /// Any entry since the last matching hash may be the cause, so only that revision is known to be complete.
+    fn mismatch(&self, name: impl Display, index: u64, difference: String) -> RestoreError {
+        Problem::Mismatch { name: name.to_string(), index, difference }
+            .after(self.checked.map(|point| point.revision))
+    }
+}

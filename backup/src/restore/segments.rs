@@ -1,0 +1,44 @@
+//! Reads the segments of a chain in order. Where two writers overlapped, one intact copy of an entry is enough.
+
+use trilith_objects::Target;
+
+use super::error::Problem;
+use crate::catalog::Chain;
+use crate::name::SegmentName;
+use crate::piece::Segment;
+
+/// A position in a chain's segments.
+pub(super) struct Segments<'a> {
+    pub(super) target: &'a dyn Target,
+    pub(super) chain: &'a Chain,
+    pub(super) upcoming: &'a dyn Fn(&[SegmentName]),
+    pub(super) rest: &'a [SegmentName],
+}
+
+impl Segments<'_> {
+    /// Reads a segment with the entry `index`, which is beyond the previous segment. None at the end of the chain.
+    pub(super) fn read_at(&mut self, index: u64) -> Result<Option<Segment>, Problem> {
+        let mut failure = None;
+        while let [name, later @ ..] = self.rest
+            && name.first <= index
+        {
+            let from_here = std::mem::replace(&mut self.rest, later);
+            if name.last >= index {
+                (self.upcoming)(from_here);
+                match Segment::read(self.target, name) {
+                    Ok(segment) => return Ok(Some(segment)),
+                    Err(error) => failure = Some(error.into()),
+                }
+            }
+        }
+        failure.or_else(|| self.gap_at(index)).map_or(Ok(None), Err)
+    }
+
+    fn gap_at(&self, first: u64) -> Option<Problem> {
+        let segment = self.rest.first().map(|name| (name.first - 1, name.to_string()));
+        let base = self.chain.bases.iter().find(|base| base.point.index >= first);
+        let (last, next) =
+            segment.into_iter().chain(base.map(|base| (base.point.index, base.to_string()))).min()?;
+        Some(Problem::Gap { first, last, next })
+    }
+}

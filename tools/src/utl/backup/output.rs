@@ -1,0 +1,76 @@
+//! Writes a restored state as a snapshot, or passes that snapshot on to `snapshot restore`.
+
+use std::path::{Path, PathBuf};
+
+use trilith_engine::Root;
+
+use crate::exit::Failure;
+use crate::flags::Flags;
+use crate::utl::files::{read_store, save_root_as_bolt};
+use crate::utl::restore::{self, Destination, check_bump, import_bolt};
+use crate::utl::trial::Verified;
+
+const DATA_DIR_FLAGS: [&str; 6] = [
+    "data-dir",
+    "wal-dir",
+    "name",
+    "initial-cluster",
+    "initial-cluster-token",
+    "initial-advertise-peer-urls",
+];
+
+pub(super) enum Output {
+    Snapshot(PathBuf),
+    /// A data directory, with the path of its store.
+    DataDir(PathBuf),
+}
+
+impl Output {
+    /// Checks the flags and the destination, so that a mistake shows before the long replay.
+    pub(super) fn new(flags: &Flags) -> Result<Output, Failure> {
+        if !flags.changed("snapshot") {
+            return Ok(Output::DataDir(Destination::new(flags)?.snap_dir().join("db")));
+        }
+        check_bump(flags)?;
+        if let Some(flag) = DATA_DIR_FLAGS.iter().find(|flag| flags.changed(flag)) {
+            return Err(Failure::bad_args(format_args!(
+                "--snapshot creates no data directory; omit it or --{flag}"
+            )));
+        }
+        let path = PathBuf::from(flags.text("snapshot"));
+        if path.symlink_metadata().is_ok() || path.file_name().is_none() || !path.with_file_name(".").is_dir()
+        {
+            return Err(Failure::error(format_args!(
+                "--snapshot {path:?} must be a new file in an existing directory"
+            )));
+        }
+        Ok(Output::Snapshot(path))
+    }
+
+    /// Returns what the output holds. That differs from `root` only by `--bump-revision`.
+    pub(super) fn write(&self, root: Root, flags: &Flags, scratch: &Path) -> Result<Verified, Failure> {
+        let (state, bumps) = (Verified::of(root.view())?, flags.bool("mark-compacted"));
+        let (snapshot, bumped) = (scratch.with_extension("snapshot"), scratch.with_extension("bumped"));
+        match self {
+            Output::Snapshot(path) if !bumps => save_root_as_bolt(root, path).map(|()| state),
+            Output::Snapshot(path) => {
+                save_root_as_bolt(root, &snapshot)?;
+                import_bolt(&snapshot, &bumped, flags)?;
+                let store = read_store(&bumped)?;
+                save_root_as_bolt(store.reader().root(), path)?;
+                Ok(Verified::of(store.view())?)
+            }
+            Output::DataDir(db) => {
+                save_root_as_bolt(root, &snapshot)?;
+                restore::restore(&snapshot, flags)?;
+                let written = Verified::of(read_store(db)?.view())?;
+                if !bumps && written != state {
+                    return Err(Failure::error(format_args!(
+                        "{db:?} has {written} instead of {state}; do not use it"
+                    )));
+                }
+                Ok(written)
+            }
+        }
+    }
+}

@@ -76,7 +76,8 @@ impl Folder {
         let dir = path.parent().unwrap_or(&self.root);
         self.disk.create_dir_all(dir)?;
         self.disk.rename(partial, path)?;
-        self.sync_dir(dir)
+        self.sync_dir(dir)?;
+        self.sync_dir(&self.root.join(PARTIAL))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

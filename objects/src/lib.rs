@@ -2,8 +2,10 @@
 
 mod folder;
 mod location;
+mod s3;
 mod target;
 
 pub use folder::Folder;
 pub use location::{Location, UrlError, open};
+pub use s3::Bucket;
 pub use target::{Listing, Object, Target};

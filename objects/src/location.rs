@@ -7,12 +7,17 @@ use std::io;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use reqwest::Url;
 use trilith_disk::RealDisk;
 
 use crate::folder::Folder;
+use crate::s3::Bucket;
 use crate::target::Target;
+
+/// How long a request to S3 may make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Where a target is. It contains no credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,7 +63,11 @@ impl Location {
     pub fn open(&self) -> io::Result<Arc<dyn Target>> {
         Ok(match self {
             Location::Folder(path) => Arc::new(Folder::new(Arc::new(RealDisk), path)),
-            Location::S3 { .. } => return Err(io::ErrorKind::Unsupported.into()),
+            Location::S3 { bucket, prefix } => {
+                let variables = std::env::vars_os()
+                    .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+                Arc::new(Bucket::open(bucket, prefix, variables.collect(), STALL_TIMEOUT)?)
+            }
         })
     }
 }
@@ -74,7 +83,7 @@ impl FromStr for Location {
         match (scheme.to_ascii_lowercase().as_str(), rest.strip_prefix("//")) {
             ("file" | "s3", _) if rest.contains(['?', '#']) => Err(UrlError::Options),
             ("file", _) => {
-                let url = Url::parse(url).ok().filter(|_| rest.starts_with('/'));
+                let url = Url::parse(url).ok().filter(|_| rest.starts_with('/') && rest != "//");
                 url.and_then(|url| url.to_file_path().ok()).map(Location::Folder).ok_or(UrlError::File)
             }
             ("s3", Some(rest)) => parse_s3(rest),

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 
 /// A place that stores objects. A name is a relative path with `/` between its parts.
 ///
-/// All calls block. Errors name the object and never contain credentials.
+/// All calls block, so none may be made in a task. Errors name the object and never contain credentials.
 pub trait Target: Debug + Send + Sync {
     /// Stores or replaces an object, durably and in bounded memory. It appears whole or not at all, also if reading
     /// `content` fails. After an error it may still have been stored.

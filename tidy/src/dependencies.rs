@@ -18,7 +18,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("engine", &["disk", "failpoint", "proto"]),
     ("raft", &["disk", "failpoint", "proto", "wal"]),
     ("member", &["disk", "engine", "failpoint", "proto", "raft", "wal"]),
-    ("objects", &["disk"]),
+    ("objects", &["disk", "tls"]),
     ("backup", &["disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
     ("server", &["backup", "disk", "dns", "engine", "failpoint", "member", "objects", "proto", "tls", "wal"]),
     ("sim", &["backup", "disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),

@@ -30,6 +30,7 @@ pub(crate) const NAMES: [&str; 63] = [
     "beforeWritebackBuf",
     "bugAckBeforeSync",
     "bugApplyTwice",
+    "bugBackupIgnoresGap",
     "bugCheckpointAheadOfLog",
     "bugCompactElsewhere",
     "bugCutDurableTail",

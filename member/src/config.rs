@@ -228,7 +228,7 @@ impl Config {
     }
 
     /// The minimum TTL of a lease in seconds: one and a half election timeouts, as in etcd.
-    pub(crate) fn min_lease_ttl(&self) -> i64 {
+    pub fn min_lease_ttl(&self) -> i64 {
         let ticks = (3 * self.election_ticks()) / 2;
         let minimum = self.heartbeat * ticks as u32;
         minimum.as_millis().div_ceil(1000) as i64

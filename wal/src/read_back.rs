@@ -7,10 +7,12 @@
 //! The caller must request only durable entries: the reader does not check where the durable part ends. The writer
 //! may rewrite their block meanwhile, but it does not change their bytes.
 
-use std::path::PathBuf;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use trilith_disk::Disk;
 use trilith_proto::raftpb;
 
 use crate::error::WalError;
@@ -19,6 +21,9 @@ use crate::read_buffer::ReadBuffer;
 use crate::record::{self, Checksums, Frame, fields};
 use crate::segment::Segment;
 use crate::writer::Wal;
+
+/// The most files that a reader opens itself.
+const MAX_OPENED_SEGMENTS: usize = 8;
 
 /// A range of entries to be read back.
 #[derive(Debug)]
@@ -50,6 +55,26 @@ impl Wal {
 }
 
 impl EntryReader {
+    /// Like [`Wal::entry_reader`], but opens the files itself, and so also finds the released segments that still
+    /// exist.
+    ///
+    /// # Errors
+    /// `Io` if a file cannot be opened.
+    pub fn open(
+        disk: &dyn Disk,
+        dir: &Path,
+        range: Range<u64>,
+        terms: Vec<(u64, u64)>,
+        max_bytes: usize,
+    ) -> Result<EntryReader, WalError> {
+        let names = names::list(disk, dir)?;
+        let start = names::replay_start(names.iter().map(|name| name.index), range.start);
+        let needed = names.iter().skip(start.unwrap_or(names.len())).take(MAX_OPENED_SEGMENTS);
+        let segments = needed.map(|name| Segment::open_unlocked(disk, &name.path).map(Arc::new));
+        let segments = segments.collect::<Result<_, _>>()?;
+        Ok(EntryReader { dir: dir.to_owned(), segments, from: range.start, to: range.end, terms, max_bytes })
+    }
+
     /// Reads the entries, starting at `from`.
     ///
     /// # Errors

@@ -44,6 +44,12 @@ impl Segment {
         Ok(Segment { path: path.to_owned(), file, direct, frontier: AtomicU64::new(NO_FRONTIER) })
     }
 
+    /// Opens a segment for reading beside its writer.
+    pub(crate) fn open_unlocked(disk: &dyn Disk, path: &Path) -> Result<Segment, WalError> {
+        let file = disk.open(path, Open::ReadOnly).map_err(io_error("open", path))?;
+        Ok(Segment { path: path.to_owned(), file, direct: None, frontier: AtomicU64::new(NO_FRONTIER) })
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }

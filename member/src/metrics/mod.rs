@@ -7,10 +7,12 @@
 //! Counting takes no lock on the request path, and no decision depends on a metric. Labels with values from clients
 //! have a bounded number of values.
 
+mod backup;
 pub mod cells;
 mod peers;
 pub mod table;
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use prometheus::proto::MetricFamily;
@@ -19,6 +21,7 @@ use prometheus::{Histogram, HistogramTimer, IntCounter, IntCounterVec, IntGauge,
 use crate::status::{self, Code, Status};
 use table::Factory;
 
+pub use backup::BackupMetrics;
 pub use cells::{DurationHistograms, Stopwatch};
 pub use peers::{PeerMetrics, Transfer};
 
@@ -80,6 +83,7 @@ pub struct Metrics {
     pub(crate) checks_done: IntCounterVec,
     scrapes: IntCounterVec,
     peers: peers::Peers,
+    backup: OnceLock<BackupMetrics>,
 }
 
 /// How long it takes to hand responses of watch streams to the transport.
@@ -170,6 +174,7 @@ impl Metrics {
             checks: factory.gauges("etcd_server_healthcheck"),
             checks_done: factory.counters("etcd_server_healthchecks_total"),
             peers: peers::Peers::new(&factory),
+            backup: OnceLock::new(),
             scrapes,
             registry,
         }
@@ -204,6 +209,11 @@ impl Metrics {
         families.extend([&self.requests, &self.applies, &self.ranges].map(|times| times.family(false)));
         families.extend(self.watch_sends.all().map(|times| times.family(true)));
         families
+    }
+
+    /// The metrics of the backup. The first call adds them to the page.
+    pub fn backup(&self) -> &BackupMetrics {
+        self.backup.get_or_init(|| BackupMetrics::new(&Factory(&self.registry)))
     }
 
     /// Counts a successful request for the metrics.

@@ -21,6 +21,11 @@ impl<L: Log> Node<L> {
         &self.log
     }
 
+    /// The term of an entry, unless it is compacted.
+    pub fn term_of(&self, index: u64) -> Option<u64> {
+        self.raw.store().term_of(index)
+    }
+
     /// Returns the next range to read from the log, unless a read is running. Pass the result to `fetched`.
     pub fn begin_fetch(&mut self) -> Option<Fetch> {
         self.raw.mut_store().begin_fetch()

@@ -81,6 +81,9 @@ impl Core {
         if self.upkeep.installer.is_replacing() || self.has_answered_enough() {
             return Ok(());
         }
+        if let Some(tap) = &self.tap {
+            tap.committed(&self.raft_output.committed);
+        }
         self.apply_queue.append(&mut self.raft_output.committed);
         while self.release_entries() && !self.has_answered_enough() {
             self.apply_batch()?;

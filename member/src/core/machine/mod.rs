@@ -34,6 +34,7 @@ use super::peers::{Outgoing, PeerEvent, Peers};
 use super::proposals::{Announcement, Payload, Proposals, Waiter};
 use super::reads::Reads;
 use super::shared::{Shared, lock};
+use super::tap::{Tap, WallClock};
 use super::timer::Timer;
 use super::transfers::{self, Transfers};
 use super::version::ClusterVersion;
@@ -82,6 +83,7 @@ pub struct Core {
     lease_expiry: LeaseExpiry,
     upkeep: Upkeep,
     housekeeping: Timer,
+    tap: Option<Arc<Tap>>,
 
     // Diagnostics, which influence no decision.
     latency: Latency,
@@ -124,6 +126,7 @@ impl Core {
             lease_expiry: LeaseExpiry::default(),
             upkeep: Upkeep::new(&config),
             housekeeping: Timer::default(),
+            tap: None,
             latency: Latency::new(),
             follower_lag: FollowerLag::default(),
             input: Input::default(),
@@ -320,6 +323,9 @@ impl Core {
         if !self.group.is_sole_member() {
             *lock(&self.shared.progress) = self.node.progress();
         }
+        if let Some(tap) = &self.tap {
+            tap.published(&self.store, status.persisted);
+        }
         let reads_are_local = leadership::reads_are_local(&status, applied_term, &self.group);
         let leader_is_lost = status.leader == 0 && self.leadership.is_leader_lost(self.now);
         self.shared.publish_facts(&facts, reads_are_local, leader_is_lost);
@@ -328,6 +334,11 @@ impl Core {
     /// An anonymous handle to this core.
     pub fn handle(&self) -> Handle {
         Handle::new(Arc::clone(&self.shared))
+    }
+
+    /// Starts to keep applied entries for a backup. Call it before the first step.
+    pub fn tap(&mut self, clock: Arc<dyn WallClock>) -> Arc<Tap> {
+        Arc::clone(self.tap.insert(Arc::new(Tap::new(&self.config, &self.store, &self.node, clock))))
     }
 
     /// A descriptor that becomes readable when the log needs a step. None if steps do the log's I/O themselves.

@@ -13,6 +13,7 @@ mod name;
 mod piece;
 mod restore;
 mod secrets;
+pub mod writer;
 
 pub use catalog::{Chain, Span, chains};
 pub use error::PieceError;

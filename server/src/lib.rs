@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod auth;
+mod backup;
 mod bootstrap;
 mod idle_thread;
 // The fields of its enum variants are self-explanatory.

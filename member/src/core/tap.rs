@@ -314,8 +314,13 @@ impl Tap {
             return Ok(None);
         }
         let mut chunk = Chunk { first, ..Chunk::default() };
-        for entry in EntryReader::open(&*self.disk, &self.log_dir, first..last + 1, terms, max_bytes)?.run()? {
-            chunk.push(entry.term(), if entry.r#type() == EntryType::EntryNormal { entry.data() } else { &[] });
+        for entry in
+            EntryReader::open(&*self.disk, &self.log_dir, first..last + 1, terms, max_bytes)?.run()?
+        {
+            chunk.push(
+                entry.term(),
+                if entry.r#type() == EntryType::EntryNormal { entry.data() } else { &[] },
+            );
         }
         Ok(Some(Entries { first, last: chunk.next_index() - 1, chunks: vec![Arc::new(chunk)] }))
     }

@@ -4,6 +4,7 @@
 //! This module writes nothing, and does not open the certificates, keys and directories that flags name.
 
 mod advertise;
+pub mod backup;
 mod budget;
 pub mod discovery;
 mod encoding;
@@ -135,6 +136,8 @@ pub struct Config {
     pub pprof: bool,
     /// The collector for traces of calls, if tracing is enabled.
     pub tracing: Option<tracing::Options>,
+    /// The continuous backup, if it is enabled.
+    pub backup: Option<backup::Options>,
     /// Level, format and outputs of the log.
     pub logging: logging::Options,
     /// Every flag with its effective value, for the log.
@@ -222,6 +225,7 @@ impl Config {
             tls,
             pprof: flag_is_true(&flags, "enable-pprof") || flags.text("log-level") == "debug",
             tracing: tracing::read(&flags)?,
+            backup: backup::read(&flags)?,
             web,
             logging: logging_options(&flags)?,
             effective: effective(&flags),

@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use tokio::sync::oneshot;
 use trilith_member::core::{Core, Handle};
 
+use crate::backup::Backup;
 use crate::config::Config;
 use crate::driver::{self, Ended};
 use crate::peer::Transport;
@@ -20,13 +21,14 @@ use crate::{corruption, disk_space, dispatch, systemd};
 /// Runs the core until a signal arrives, and the client ports once the member is ready. Then stops them in order.
 pub(super) async fn serve(
     config: &Config,
-    core: Core,
+    mut core: Core,
     handle: Handle,
     mut ports: Ports,
     transport: &Transport,
     dialer: Connector,
     mut shutdown: impl Future<Output = Signal> + Unpin,
 ) -> Result<Option<Signal>, String> {
+    let backup = Backup::start(config, &mut core)?;
     let contact = transport.clone();
     handle.set_peer_uptime(move |id| contact.active_since(id));
     let (stop_core, stop_requested) = oneshot::channel::<()>();
@@ -79,6 +81,9 @@ pub(super) async fn serve(
     for port in [Some(clients), Some(http), monitoring].into_iter().flatten() {
         let ended = port.await.map_err(|panic| format!("a client port panicked: {panic}"))?;
         served = served.and(ended);
+    }
+    if let Some(backup) = backup {
+        backup.stop().await;
     }
     drop(stop_core);
     match core_ended.await? {

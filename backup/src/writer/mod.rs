@@ -1,0 +1,338 @@
+//! Writes a member's changes to an archive, continuously.
+//!
+//! [`Writer`] is a state machine beside the core, and never blocks. It hands out jobs in three lanes, so that neither
+//! a base nor retention delays the segments. It stores no state of its own: after a start, an election or a failure it
+//! looks at the archive, and continues where that ends.
+
+mod base;
+mod context;
+mod lane;
+mod position;
+mod report;
+mod retention;
+mod role;
+mod search;
+mod segment;
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{self, Poll, Waker};
+use std::time::Duration;
+
+use trilith_member::config::Config;
+use trilith_member::core::Core;
+use trilith_objects::Target;
+
+use self::base::Upload;
+use self::context::Context;
+pub use self::context::{Clock, Policy};
+use self::lane::Lane;
+use self::position::Position;
+use self::report::Report;
+use self::role::Role;
+use self::search::Found;
+use self::segment::{Shipment, Shipped};
+use crate::name::ChainId;
+use crate::piece::Settings;
+
+/// How often [`Writer::step`] should be called.
+pub const STEP_INTERVAL: Duration = Duration::from_millis(100);
+const SEGMENT_INTERVAL: Duration = Duration::from_secs(1);
+/// Retention runs this often, and after each base.
+const RETENTION_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_SEGMENT_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_BASE_BACKOFF: Duration = Duration::from_secs(60);
+/// After a compaction a hash can need a scan of the index. So the next one waits this many times as long as it took.
+const PAUSE_PER_HASH_TIME: u32 = 500;
+const MAX_HASH_INTERVAL: Duration = Duration::from_secs(3600);
+/// The last segment before a shutdown gets a hash unless the previous one took longer.
+const MAX_FINAL_HASH_TIME: Duration = Duration::from_secs(1);
+/// A base is written early once the entries since the last one exceed this multiple of the store's size, and
+/// `MIN_REPLAY_BYTES`. That bounds the duration of a restore.
+const REPLAY_BYTES_PER_STORE_BYTE: u64 = 8;
+const MIN_REPLAY_BYTES: u64 = 1 << 30;
+
+/// Work that may block. Its result goes to [`Writer::finish`].
+pub type Job = Box<dyn FnOnce() -> JobResult + Send>;
+
+/// The result of a [`Job`].
+#[derive(Debug)]
+#[must_use = "the writer waits for this result"]
+pub struct JobResult(Outcome);
+
+#[derive(Debug)]
+enum Outcome {
+    Look(io::Result<Found>),
+    Segment(io::Result<Shipped>),
+    Base(io::Result<()>),
+    Retention(io::Result<()>),
+}
+
+/// Waits for a linearizable read point. Yields a chain if that proves it to be another history.
+type Barrier = Pin<Box<dyn Future<Output = Option<ChainId>>>>;
+
+/// The backup of one member. All calls must come from the core's thread.
+pub struct Writer {
+    context: Arc<Context>,
+    role: Role,
+    report: Report,
+    /// The last entry to be stored before a shutdown.
+    closing_at: Option<u64>,
+
+    // What is known about the archive.
+    position: Option<Position>,
+    foreign: Vec<ChainId>,
+    barrier: Option<Barrier>,
+    /// The time of the last look. None if the position may be out of date.
+    looked_at: Option<Duration>,
+
+    /// Runs looks and segments, which both move the position.
+    changes: Lane,
+    segment_due: Duration,
+    hash_due: Duration,
+    /// The last segment was stored, so a base is worth trying.
+    is_writable: bool,
+
+    bases: Lane,
+    upload: Upload,
+    /// The size of the entries that this member has stored since the newest base.
+    replay_bytes: u64,
+
+    retention: Lane,
+    retention_due: Duration,
+}
+
+impl Writer {
+    /// Creates the writer of a core that has not been stepped yet.
+    pub fn new(
+        core: &mut Core,
+        config: &Config,
+        target: Arc<dyn Target>,
+        policy: Policy,
+        clock: Arc<dyn Clock>,
+    ) -> Writer {
+        let (tap, member, is_fork) = (core.tap(clock.clone()), core.handle(), config.force_new_cluster);
+        let settings = Settings {
+            min_lease_ttl: config.min_lease_ttl(),
+            persist_lease_checkpoints: config.lease_checkpoint_persist,
+        };
+        Writer {
+            role: Role::new(member.facts().member_id),
+            context: Arc::new(Context { target, clock, tap, member, settings, policy, is_fork }),
+            report: Report::default(),
+            closing_at: None,
+            position: None,
+            foreign: Vec::new(),
+            barrier: None,
+            looked_at: None,
+            changes: Lane::new(MAX_SEGMENT_BACKOFF),
+            segment_due: Duration::ZERO,
+            hash_due: Duration::ZERO,
+            is_writable: false,
+            bases: Lane::new(MAX_BASE_BACKOFF),
+            upload: Upload::default(),
+            replay_bytes: 0,
+            retention: Lane::new(RETENTION_INTERVAL),
+            retention_due: Duration::ZERO,
+        }
+    }
+
+    /// Returns the jobs that are due. They may run concurrently. `now` must never decrease.
+    pub fn step(&mut self, now: Duration) -> Vec<Job> {
+        let (facts, is_ready) = (self.context.member.facts(), self.context.member.is_ready());
+        let is_leader = is_ready && facts.leader == facts.member_id;
+        if (is_leader || self.closing_at.is_none()) && self.role.observe_leadership(is_leader) {
+            self.looked_at = None;
+        }
+        self.upload.abandon_if_stalled(now);
+        self.poll_barrier();
+        let restorable = self.position.and_then(|position| position.restorable).map(|end| end.point);
+        self.report.update(&self.context, now, restorable, self.role.writes());
+        if !is_ready || self.barrier.is_some() || !self.changes.is_free(now) {
+            return Vec::new();
+        }
+        let mut jobs = Vec::new();
+        match self.position.filter(|_| self.role.writes()) {
+            _ if self.is_look_due(now) => jobs.push(self.begin_look(now)),
+            Some(position) => {
+                jobs.extend(self.begin_segment(now, position));
+                jobs.extend(self.begin_base(now, position));
+                jobs.extend(self.begin_retention(now, position));
+            }
+            None => {}
+        }
+        jobs
+    }
+
+    /// Handles the result of a job. The writer should be stepped afterwards.
+    pub fn finish(&mut self, now: Duration, JobResult(outcome): JobResult) {
+        let (lane, action, error) = match outcome {
+            Outcome::Look(Ok(found)) => return self.finish_look(now, found),
+            Outcome::Segment(Ok(shipped)) => return self.finish_segment(now, shipped),
+            Outcome::Base(Ok(())) => {
+                self.looked_at = None;
+                return self.bases.succeeded();
+            }
+            Outcome::Retention(Ok(())) => return self.retention.succeeded(),
+            Outcome::Look(Err(error)) => {
+                self.role.stand_by();
+                (&mut self.changes, "read the archive", error)
+            }
+            Outcome::Segment(Err(error)) => {
+                self.is_writable = false;
+                (&mut self.changes, "store changes", error)
+            }
+            Outcome::Base(Err(error)) => (&mut self.bases, "store a base", error),
+            Outcome::Retention(Err(error)) => {
+                self.retention_due = now;
+                (&mut self.retention, "delete expired pieces", error)
+            }
+        };
+        lane.failed(now);
+        self.report.failure(&self.context, now, action, &error);
+        // A failed request may have had an effect.
+        self.looked_at = None;
+    }
+
+    /// Prepares a shutdown: the next steps store all entries so far without delay.
+    pub fn close(&mut self) {
+        self.closing_at = Some(self.context.tap.newest().index);
+        self.segment_due = Duration::ZERO;
+        self.hash_due = self.hash_due.saturating_sub(MAX_FINAL_HASH_TIME * PAUSE_PER_HASH_TIME);
+    }
+
+    /// Whether the entries before [`Writer::close`] are restorable, or another member is responsible for them.
+    pub fn is_flushed(&self) -> bool {
+        let restorable = self.position.and_then(|position| position.restorable);
+        self.closing_at
+            .is_some_and(|last| !self.role.writes() || restorable.is_some_and(|end| end.last >= last))
+    }
+
+    fn job(&self, work: impl FnOnce(&Context) -> Outcome + Send + 'static) -> Job {
+        let context = Arc::clone(&self.context);
+        Box::new(move || JobResult(work(&context)))
+    }
+
+    fn is_behind(&self) -> bool {
+        self.position.is_none_or(|position| position.last() < self.context.tap.newest().index)
+    }
+
+    /// A writer looks just before its next segment, when those of a second writer reach further than its own.
+    fn is_look_due(&self, now: Duration) -> bool {
+        let interval = self.role.look_interval(self.is_behind());
+        self.looked_at.is_none_or(|at| now >= self.segment_due.clamp(at + interval, at + 2 * interval))
+    }
+
+    fn begin_look(&mut self, now: Duration) -> Job {
+        self.changes.is_busy = true;
+        self.looked_at = Some(now);
+        let (known, foreign) = (self.position, self.foreign.clone());
+        self.job(move |context| Outcome::Look(search::run(context, known, &foreign)))
+    }
+
+    fn finish_look(&mut self, now: Duration, found: Found) {
+        // The backoff stays, since a target that lists may still refuse to store.
+        self.changes.is_busy = false;
+        // Counting from the end leaves time for segments even if looks are slow.
+        self.looked_at = self.looked_at.and(Some(now));
+        match found {
+            Found::Chain(position) => {
+                let known = self.position.replace(position).filter(|known| known.chain == position.chain);
+                match known.is_some_and(|known| known.written.last == position.written.last) {
+                    true => self.role.observe_no_progress(now, self.is_behind()),
+                    false => self.role.stand_by(),
+                }
+                if known.is_none_or(|known| known.base != position.base) {
+                    (self.replay_bytes, self.retention_due) = (0, now);
+                }
+            }
+            Found::Ahead { chain, last } => {
+                let member = self.context.member.clone();
+                self.barrier = Some(Box::pin(async move {
+                    (member.read_point().await.is_ok() && member.facts().applied < last).then_some(chain)
+                }));
+                self.changes.failed(now);
+                self.looked_at = None;
+            }
+            Found::Nothing(chain) => {
+                self.role.observe_no_progress(now, true);
+                if self.role.writes() {
+                    log::info!(chain:%; "the backup has no chain that this member's log continues; starting one");
+                    self.position = Some(Position::of_new_chain(chain, &self.context.tap));
+                }
+            }
+        }
+    }
+
+    fn poll_barrier(&mut self) {
+        if let Some(barrier) = &mut self.barrier
+            && let Poll::Ready(foreign) = barrier.as_mut().poll(&mut task::Context::from_waker(Waker::noop()))
+        {
+            self.foreign.extend(foreign);
+            self.barrier = None;
+        }
+    }
+
+    fn begin_segment(&mut self, now: Duration, position: Position) -> Option<Job> {
+        let (tap, first) = (&self.context.tap, position.written.last + 1);
+        if tap.newest().index < first || (now < self.segment_due && !tap.is_filling(first)) {
+            return None;
+        }
+        self.changes.is_busy = true;
+        self.segment_due = now + SEGMENT_INTERVAL;
+        let shipment = Shipment::new(&self.context, position, now >= self.hash_due);
+        Some(self.job(move |context| Outcome::Segment(shipment.run(context))))
+    }
+
+    fn finish_segment(&mut self, now: Duration, shipped: Shipped) {
+        self.changes.succeeded();
+        let position = self.position.as_mut().expect("segments are written only to a known chain");
+        match shipped {
+            Shipped::Stored { name, entry_bytes, hash_time } => {
+                position.add(&name);
+                self.is_writable = true;
+                self.replay_bytes += entry_bytes;
+                if let Some(took) = hash_time {
+                    self.hash_due = now + took.saturating_mul(PAUSE_PER_HASH_TIME).min(MAX_HASH_INTERVAL);
+                }
+            }
+            Shipped::Postponed => self.changes.failed(now),
+            Shipped::Lost(cause) => {
+                report::gap(&self.context, position.written.point, &cause);
+                position.skip_gap(&self.context.tap);
+                self.segment_due = now;
+            }
+        }
+    }
+
+    fn begin_base(&mut self, now: Duration, position: Position) -> Option<Job> {
+        let (context, facts) = (&self.context, self.context.member.facts());
+        let max_replay_bytes = MIN_REPLAY_BYTES.max(facts.db_size_in_use * REPLAY_BYTES_PER_STORE_BYTE);
+        let is_outdated = position.base.is_some_and(|base| {
+            // A base from a clock that was far ahead must not postpone the next one.
+            let age = Duration::from_micros(context.clock.micros().abs_diff(base.point.micros));
+            base.point.index < facts.applied
+                && (age >= context.policy.base_interval || self.replay_bytes > max_replay_bytes)
+        });
+        let is_due = position.lacks_base() || (is_outdated && self.closing_at.is_none());
+        // A base must not end before the segments begin, and should not pin a root for a target that fails.
+        let may_begin = position.written.last == facts.applied
+            || (position.written.last < facts.applied && self.is_writable);
+        if !(is_due && may_begin && self.bases.is_free(now)) {
+            return None;
+        }
+        self.bases.is_busy = true;
+        let upload = self.upload.clone();
+        Some(self.job(move |context| Outcome::Base(upload.run(context, position.chain))))
+    }
+
+    fn begin_retention(&mut self, now: Duration, position: Position) -> Option<Job> {
+        if now < self.retention_due || !self.retention.is_free(now) || self.closing_at.is_some() {
+            return None;
+        }
+        self.retention.is_busy = true;
+        self.retention_due = now + RETENTION_INTERVAL;
+        Some(self.job(move |context| Outcome::Retention(retention::run(context, position.chain))))
+    }
+}

@@ -1,0 +1,118 @@
+//! How far a chain is written, and how far it can be restored.
+//!
+//! The two differ after a gap and in a new chain, where segments are stored before their base is complete. A listing
+//! shows that too, so a successor writes the base if the writer stops before.
+
+use std::io;
+
+use trilith_member::core::{Stamp, Tap};
+use trilith_objects::Target;
+
+use crate::catalog::Chain;
+use crate::name::{BaseName, ChainId, Point, SegmentName};
+
+pub(super) fn point_of(Stamp { index, revision, micros }: Stamp) -> Point {
+    Point { index, revision, micros }
+}
+
+/// The end of a run of entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct End {
+    /// The last entry.
+    pub(super) last: u64,
+    /// The newest mark up to that entry.
+    pub(super) point: Point,
+}
+
+impl End {
+    fn at(point: Point) -> End {
+        End { last: point.index, point }
+    }
+
+    fn of(segment: &SegmentName) -> End {
+        End { last: segment.last, point: segment.point }
+    }
+
+    /// Where segments begin without a predecessor. They include a request, by whose unique id other members recognise
+    /// the chain even if the cluster stays idle.
+    fn fresh(tap: &Tap) -> End {
+        End::at(point_of(tap.stamp_before_request().unwrap_or_else(|| tap.newest())))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Position {
+    pub(super) chain: ChainId,
+    /// The next segment follows this end.
+    pub(super) written: End,
+    pub(super) next_number: u64,
+    /// The newest base.
+    pub(super) base: Option<BaseName>,
+    /// How far consecutive segments lead from that base.
+    pub(super) restorable: Option<End>,
+}
+
+impl Position {
+    pub(super) fn of_new_chain(chain: ChainId, tap: &Tap) -> Position {
+        Position { chain, written: End::fresh(tap), next_number: 0, base: None, restorable: None }
+    }
+
+    /// Lists a chain backwards, to its newest base or to what is `known` to be restorable. None if the chain is
+    /// empty and unknown.
+    pub(super) fn list(
+        target: &dyn Target,
+        id: ChainId,
+        known: Option<Position>,
+    ) -> io::Result<Option<Position>> {
+        let mut chain = Chain::list_bases(target, id)?;
+        let base = chain.bases.last().copied();
+        let at_base = base.map(|base| End::at(base.point));
+        let vouched = known.filter(|known| known.base == base).and_then(|known| known.restorable);
+        let mut restorable = at_base;
+        while let Some(group) = chain.groups.pop() {
+            chain.list_group(target, group)?;
+            let (Some(first), Some(last)) = (chain.segments.first(), chain.last_segment()) else { continue };
+            restorable = at_base.max(vouched.filter(|end| end.last <= last.last));
+            if restorable.is_none_or(|end| first.first <= end.last + 1) {
+                break;
+            }
+        }
+        let written = known.map(|known| known.written).or(chain.last_segment().map(End::of)).or(at_base);
+        let next_number = known.map_or(0, |known| known.next_number);
+        Ok(written.map(|written| {
+            let mut position = Position { chain: id, written, next_number, base, restorable };
+            chain.segments.iter().for_each(|segment| position.add(segment));
+            position
+        }))
+    }
+
+    /// Accounts for a stored segment.
+    pub(super) fn add(&mut self, segment: &SegmentName) {
+        self.written = self.written.max(End::of(segment));
+        self.next_number = self.next_number.max(segment.number.saturating_add(1));
+        if let Some(end) = self.restorable.as_mut().filter(|end| continues(segment, end.last)) {
+            *end = End { last: end.last.max(segment.last), point: end.point.max(segment.point) };
+        }
+    }
+
+    /// Gives up the entries after `written`. Continues at a base beyond them, or else at the present.
+    pub(super) fn skip_gap(&mut self, tap: &Tap) {
+        let beyond = self.restorable.filter(|end| end.last > self.written.last);
+        self.written = beyond.unwrap_or_else(|| End::fresh(tap));
+    }
+
+    /// The newest entry that any piece covers.
+    pub(super) fn last(&self) -> u64 {
+        self.written.last.max(self.restorable.map_or(0, |end| end.last))
+    }
+
+    /// Whether the newest segments are useless without another base.
+    pub(super) fn lacks_base(&self) -> bool {
+        self.restorable.is_none_or(|end| end.last < self.written.last)
+    }
+}
+
+fn continues(segment: &SegmentName, last: u64) -> bool {
+    trilith_failpoint::plant!("bugBackupIgnoresGap", true);
+    segment.first <= last + 1
+}

@@ -1,0 +1,67 @@
+//! Reports the age of the newest restorable revision, in the metrics and in one log line a minute.
+//!
+//! A revision begins to age when the member applies the next entry. So the backup of an idle cluster has age zero.
+
+use std::io;
+use std::time::Duration;
+
+use super::context::Context;
+use crate::name::Point;
+
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct Report {
+    logged_at: Duration,
+    has_been_restorable: bool,
+    /// Until then, failures are only counted.
+    quiet_until: Duration,
+}
+
+impl Report {
+    pub(super) fn update(
+        &mut self,
+        context: &Context,
+        now: Duration,
+        restorable: Option<Point>,
+        writing: bool,
+    ) {
+        let (age, revision) =
+            (age(context, restorable).as_secs(), restorable.map_or(0, |point| point.revision));
+        let metrics = context.metrics();
+        metrics.age_seconds.set(age as i64);
+        metrics.revision.set(revision);
+        metrics.writing.set(i64::from(writing));
+        let is_first = restorable.is_some() && !std::mem::replace(&mut self.has_been_restorable, true);
+        if is_first || now >= self.logged_at + LOG_INTERVAL {
+            self.logged_at = now;
+            log::info!("restorable-revision" = revision, "age-seconds" = age, writing; "backup status");
+        }
+    }
+
+    pub(super) fn failure(&mut self, context: &Context, now: Duration, action: &str, error: &io::Error) {
+        context.metrics().failures.inc();
+        if now >= self.quiet_until {
+            self.quiet_until = now + LOG_INTERVAL;
+            log::warn!(error:%; "the backup failed to {action}, and keeps trying; check --trilith-backup-url");
+        }
+    }
+}
+
+/// Reports that the entries after a point will never reach the archive.
+pub(super) fn gap(context: &Context, after: Point, cause: &str) {
+    context.metrics().gaps.inc();
+    log::warn!("after-revision" = after.revision, cause;
+        "the backup has a gap: changes left the log before they were stored; it continues from a new base");
+}
+
+fn age(context: &Context, restorable: Option<Point>) -> Duration {
+    let at_start = context.tap.stamp_from(0).unwrap_or_default();
+    let outdated_at = match restorable {
+        None => Some(at_start.micros),
+        // An earlier process has applied the next entry, at an unknown time.
+        Some(point) if point.index < at_start.index => Some(point.micros),
+        Some(point) => context.tap.stamp_from(point.index + 1).map(|stamp| stamp.micros),
+    };
+    outdated_at.map_or(Duration::ZERO, |micros| context.since(micros))
+}

@@ -1,0 +1,101 @@
+//! Deletes the pieces that the policy no longer needs.
+//!
+//! Only recognised names in chains of this cluster id are deleted. No base is deleted before the newest one has been
+//! read back intact. Bases go before their segments, so an interrupted run leaves nothing that only looks restorable.
+
+use std::io;
+use std::time::Duration;
+
+use trilith_objects::Target;
+
+use super::context::{Context, Policy};
+use super::search::chains_of_cluster;
+use crate::catalog::Chain;
+use crate::error::PieceError;
+use crate::name::{BaseName, ChainId};
+use crate::piece::Base;
+
+/// Applies the policy to the member's chain and to its predecessors.
+pub(super) fn run(context: &Context, id: ChainId) -> io::Result<()> {
+    let (target, policy) = (&*context.target, &context.policy);
+    let chain = Chain::list_bases(target, id)?;
+    let Some(newest) = chain.bases.last() else { return Ok(()) };
+    let ages: Vec<Duration> = chain.bases.iter().map(|base| context.since(base.point.micros)).collect();
+    let expired = expired_bases(policy, &ages);
+    let predecessors = expired_predecessors(context, id)?;
+    if expired > 0 || !predecessors.is_empty() {
+        read_back(target, newest).map_err(io::Error::other)?;
+        log::info!(bases = expired, chains = predecessors.len(); "deleting expired backups");
+    }
+    predecessors.into_iter().try_for_each(|chain| delete_before(target, chain, u64::MAX))?;
+    let oldest_kept = chain.bases[expired].point.index;
+    delete_before(target, chain, oldest_kept)
+}
+
+fn is_too_old(policy: &Policy, age: Duration) -> bool {
+    !policy.max_age.is_zero() && age >= policy.max_age
+}
+
+/// How many bases have expired, given their ages from the oldest on. A base serves restores until the next one.
+fn expired_bases(policy: &Policy, ages: &[Duration]) -> usize {
+    let by_age = ages.iter().skip(1).take_while(|age| is_too_old(policy, **age)).count();
+    let by_count = if policy.max_bases == 0 { 0 } else { ages.len().saturating_sub(policy.max_bases) };
+    by_age.max(by_count)
+}
+
+/// Earlier chains expire only by age, counted from the start of their successor. Otherwise a cluster that has lost its
+/// data and starts empty would delete the backup that its operator needs.
+fn expired_predecessors(context: &Context, own: ChainId) -> io::Result<Vec<Chain>> {
+    let is_old = |micros| is_too_old(&context.policy, context.since(micros));
+    let mut expired = Vec::new();
+    for pair in chains_of_cluster(context)?.windows(2).filter(|pair| pair[0] < own && is_old(pair[1].id)) {
+        let chain = Chain::list_end(&*context.target, pair[0])?;
+        let points =
+            chain.bases.iter().map(|base| base.point).chain(chain.segments.iter().map(|name| name.point));
+        if points.map(|point| point.micros).max().is_some_and(is_old) {
+            expired.push(chain);
+        }
+    }
+    Ok(expired)
+}
+
+fn read_back(target: &dyn Target, name: &BaseName) -> Result<(), PieceError> {
+    let mut base = Base::open(target, name)?;
+    while base.next_block()?.is_some() {}
+    Ok(())
+}
+
+/// Deletes the pieces that end before an entry.
+fn delete_before(target: &dyn Target, mut chain: Chain, index: u64) -> io::Result<()> {
+    delete(target, chain.bases.iter().filter(|base| base.point.index < index))?;
+    for group in std::mem::take(&mut chain.groups) {
+        chain.segments.clear();
+        chain.list_group(target, group)?;
+        delete(target, chain.segments.iter().filter(|segment| segment.last < index))?;
+        if chain.last_segment().is_some_and(|segment| segment.last >= index) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn delete(target: &dyn Target, names: impl Iterator<Item = impl ToString>) -> io::Result<()> {
+    let names: Vec<String> = names.map(|name| name.to_string()).collect();
+    if names.is_empty() { Ok(()) } else { target.delete(&names) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stricter_limit_wins_and_the_newest_base_stays() {
+        let expired = |(max_age, max_bases)| {
+            let policy =
+                Policy { base_interval: Duration::MAX, max_age: Duration::from_secs(max_age), max_bases };
+            expired_bases(&policy, &[40, 30, 20, 10].map(Duration::from_secs))
+        };
+        let limits = [(0, 0), (35, 0), (25, 0), (1, 0), (0, 9), (0, 1), (25, 2), (15, 3)];
+        assert_eq!(limits.map(expired), [0, 0, 1, 3, 0, 3, 2, 2]);
+    }
+}

@@ -1,0 +1,37 @@
+//! Flags for the continuous backup.
+
+use trilith_backup::writer::Policy;
+use trilith_objects::Location;
+
+use super::parse::Flags;
+use super::{duration, uint};
+
+/// The settings of the flags that begin with `--trilith-backup-`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Options {
+    /// The target.
+    pub location: Location,
+    /// When bases are written and deleted.
+    pub policy: Policy,
+}
+
+/// Parses the flags; None without a URL. No error repeats the URL, which may contain a password.
+pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {
+    let url = flags.text("trilith-backup-url");
+    if url.is_empty() {
+        return Ok(None);
+    }
+    let location = url.parse().map_err(|error| format!("--trilith-backup-url is invalid: {error}"))?;
+    let policy = Policy {
+        base_interval: duration(flags, "trilith-backup-base-interval"),
+        max_age: duration(flags, "trilith-backup-max-age"),
+        max_bases: uint(flags, "trilith-backup-max-bases")?,
+    };
+    if policy.base_interval.as_secs() == 0 {
+        return Err("--trilith-backup-base-interval must be at least 1s".to_owned());
+    }
+    if flags.text("trilith-backup-max-age").starts_with('-') {
+        return Err("--trilith-backup-max-age must not be negative; 0 means no limit".to_owned());
+    }
+    Ok(Some(Options { location, policy }))
+}

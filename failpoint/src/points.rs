@@ -44,6 +44,7 @@ pub(crate) const NAMES: [&str; 64] = [
     "bugSkipReadIndex",
     "bugStaleLeaseRead",
     "bugSwallowFailedSync",
+    "bugTruncateAtDamage",
     "commitAfterPreCommitHook",
     "commitBeforePreCommitHook",
     "compactAfterAcquiredBatchTxLock",

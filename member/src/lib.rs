@@ -31,3 +31,5 @@ mod trace;
 pub mod upkeep;
 pub mod url;
 pub mod watch;
+
+pub use start::rescue;

@@ -19,6 +19,6 @@ mod types;
 mod write_log;
 
 pub use error::RaftError;
-pub use node::Node;
+pub use node::{AppliedEntries, Node};
 pub use types::{Body, Committed, Config, Fetch, Output, Status};
 pub use write_log::Log;

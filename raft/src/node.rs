@@ -9,6 +9,7 @@
 
 mod catch_up;
 mod committed;
+mod damaged_log;
 mod forwarded;
 
 use std::collections::VecDeque;
@@ -23,6 +24,7 @@ use trilith_proto::{raftpb, walpb};
 use trilith_wal::{Replay, Stats, Ticket, Wal, WalError};
 
 use self::committed::ApplyCursor;
+pub use self::damaged_log::AppliedEntries;
 use self::forwarded::DeferredChanges;
 use crate::error::RaftError;
 use crate::flow::{MAX_MESSAGE_BYTES, WINDOW_SLOTS, Windows};

@@ -201,14 +201,18 @@ impl LogStorage {
 
     /// Returns the next range to read from disk. Pass the result to `fetched`.
     pub(crate) fn begin_fetch(&mut self) -> Option<Fetch> {
-        let to = self.tail_first();
         let fetches = self.fetches.get_mut();
         if fetches.running {
             return None;
         }
         let from = fetches.requests.front()?.low;
         fetches.running = true;
-        Some(Fetch { from, to, terms: self.terms.iter().copied().collect() })
+        Some(self.evicted_from(from))
+    }
+
+    /// The range from an evicted entry to the tail.
+    pub(crate) fn evicted_from(&self, from: u64) -> Fetch {
+        Fetch { from, to: self.tail_first(), terms: self.terms.iter().copied().collect() }
     }
 
     /// Caches the result of a fetch. If it failed, all entries before the tail are compacted. Returns the context with

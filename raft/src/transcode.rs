@@ -124,7 +124,7 @@ pub(crate) fn payload(entry: &eraftpb::Entry) -> &Bytes {
     }
 }
 
-fn entry_out(entry: eraftpb::Entry) -> raftpb::Entry {
+pub(crate) fn entry_out(entry: eraftpb::Entry) -> raftpb::Entry {
     raftpb::Entry {
         r#type: Some(entry_kind(&entry) as i32),
         term: Some(entry.term),

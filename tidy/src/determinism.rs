@@ -57,6 +57,8 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/rpc/", SLEEP, "deadlines and keepalive"),
     ("server/src/rpc/server.rs", THREAD, "threads that serve connections"),
     ("server/src/run/data_dir.rs", SLEEP, "waits for a data directory that is in use"),
+    ("server/src/run/rescue.rs", CLOCK, "bounds the wait for a peer that can repair the member"),
+    ("server/src/run/rescue.rs", SLEEP, "the pause between attempts"),
     ("server/src/run/start.rs", WALL_CLOCK, "request ids begin at the start time"),
     ("server/src/runtime.rs", SLEEP, "the member's timers"),
     ("server/src/socket.rs", CLOCK, "write timeouts"),

@@ -111,6 +111,11 @@ fn corruption_message(path: &Path, offset: u64, case: char, what: &str) -> Strin
 }
 
 impl WalError {
+    /// Whether the disk could not return bytes of a segment, which is damage like a wrong checksum.
+    pub fn is_unreadable(&self) -> bool {
+        matches!(self, WalError::Io { what: "read", source, .. } if is_unreadable(source))
+    }
+
     /// Whether the cause is a full disk or an exhausted quota.
     pub(crate) fn is_full(&self) -> bool {
         matches!(self, WalError::Io { source, .. } if trilith_disk::is_no_space(source))
@@ -122,6 +127,11 @@ impl From<io::Error> for WalError {
     fn from(error: io::Error) -> WalError {
         WalError::Stopped(error.to_string())
     }
+}
+
+/// Whether a read has failed because of a bad sector.
+pub(crate) fn is_unreadable(error: &io::Error) -> bool {
+    rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::IO)
 }
 
 /// Adds the operation and the path to an I/O error.

@@ -98,7 +98,7 @@ pub fn items<E: From<WalError>>(
     Ok(())
 }
 
-fn decode(record: &Record<'_>) -> Option<Item> {
+pub(crate) fn decode(record: &Record<'_>) -> Option<Item> {
     match record.kind {
         record::METADATA => fields(record.data)
             .map(|([node_id, cluster_id], _)| Item::Metadata(Metadata { node_id, cluster_id })),

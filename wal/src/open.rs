@@ -228,7 +228,7 @@ impl Wal {
             partial_block,
             retained: retained.collect(),
             newest,
-            released: all.into_iter().map(|n| n.path).collect(),
+            released: all.into(),
         };
         Ok((start(options, io_path, segment, initial)?, replay))
     }

@@ -86,7 +86,7 @@ impl ReadBuffer<'_> {
 }
 
 /// The length without trailing zeros, or None if there are only zeros.
-fn nonzero_len(bytes: &[u8]) -> Option<usize> {
+pub(crate) fn nonzero_len(bytes: &[u8]) -> Option<usize> {
     // Compare whole blocks for speed: the unwritten part of a segment is long.
     let (number, block) =
         bytes.chunks(BLOCK_BYTES).enumerate().rfind(|(_, b)| **b != [0; BLOCK_BYTES][..b.len()])?;

@@ -9,11 +9,11 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use prost::Message;
-use trilith_disk::AlignedBuf;
+use trilith_disk::{AlignedBuf, Disk};
 use trilith_proto::{raftpb, walpb};
 
 use crate::error::{WalError, io_error};
@@ -93,7 +93,7 @@ pub(crate) struct InitialState {
     pub(crate) partial_block: Vec<u8>,
     pub(crate) retained: VecDeque<RetainedSegment>,
     pub(crate) newest: SegmentName,
-    pub(crate) released: VecDeque<PathBuf>,
+    pub(crate) released: VecDeque<SegmentName>,
 }
 
 /// Work that waits to be submitted, in log order.
@@ -160,13 +160,15 @@ pub struct Wal {
     retry_now: bool,
     /// The offset at which the next submitted batch must begin.
     submitted_end: u64,
+    /// The offsets of the batches in flight, by their tickets modulo the size of the window.
+    batch_starts: [u64; MAX_IN_FLIGHT],
     completions: Vec<Completion>,
     spare_buffers: Vec<AlignedBuf>,
 
     /// Segments that may still be needed, oldest first.
     retained: VecDeque<RetainedSegment>,
     /// Segments that are no longer needed, oldest first.
-    released: VecDeque<PathBuf>,
+    released: VecDeque<SegmentName>,
     stats: Stats,
     failed: Option<String>,
 }
@@ -227,6 +229,7 @@ impl Wal {
             lacks_space: false,
             retry_now: false,
             submitted_end: position,
+            batch_starts: [0; MAX_IN_FLIGHT],
             completions: Vec::new(),
             spare_buffers: Vec::new(),
             retained,
@@ -497,6 +500,7 @@ impl Wal {
                     let (offset, new_bytes) = (block_start(range.start), range.end - range.start);
                     self.preparer.record_batch(new_bytes);
                     self.in_flight.submit(ticket);
+                    self.batch_starts[ticket as usize % MAX_IN_FLIGHT] = range.start;
                     self.submitted_end = range.end;
                     let segment = self.segment.clone();
                     self.io.submit(Batch { ticket, segment, offset, buf, new_bytes })?;
@@ -619,7 +623,7 @@ impl Wal {
     pub fn release_to(&mut self, index: u64) -> Result<(), WalError> {
         self.check_not_failed()?;
         let needed = names::replay_start(self.retained.iter().map(|h| h.name.index), index).unwrap_or(0);
-        self.released.extend(self.retained.drain(..needed).map(|h| h.name.path));
+        self.released.extend(self.retained.drain(..needed).map(|h| h.name));
         assert!(!self.retained.is_empty(), "the current segment was released");
         let result = self.recycle_surplus();
         self.stop_on_error(result)
@@ -647,8 +651,37 @@ impl Wal {
 
     fn recycle_oldest(&mut self) -> Result<bool, WalError> {
         let Some(oldest) = self.released.pop_front() else { return Ok(false) };
-        self.preparer.recycle(oldest)?;
+        self.preparer.recycle(oldest.path)?;
         Ok(true)
+    }
+
+    /// Ensures that no further record goes into the segment `seq`. Returns an index from which replay does not need
+    /// that segment.
+    pub fn leave_segment(&mut self, seq: u64) -> u64 {
+        if seq == self.seq && self.failed.is_none() {
+            // A deferred hard state has a ticket, which only a batch can acknowledge.
+            self.close_batch();
+            self.rotate(0);
+        }
+        let next = self.segment_names().find(|name| name.seq > seq);
+        next.map_or(self.last_index.saturating_add(1), |name| name.index)
+    }
+
+    /// The installed segments, oldest first.
+    pub(crate) fn segment_names(&self) -> impl Iterator<Item = &SegmentName> {
+        self.released.iter().chain(self.retained.iter().map(|retained| &retained.name))
+    }
+
+    /// The bytes of a segment that are submitted but not acknowledged. None if the writer has left the segment.
+    pub(crate) fn range_in_flight(&self, seq: u64) -> Option<Range<u64>> {
+        self.retained.back().filter(|newest| newest.name.seq == seq && self.installing.is_none())?;
+        let oldest = (self.in_flight.durable() + 1) as usize % MAX_IN_FLIGHT;
+        let start = if self.in_flight.is_empty() { self.submitted_end } else { self.batch_starts[oldest] };
+        Some(start..self.submitted_end)
+    }
+
+    pub(crate) fn disk(&self) -> &Arc<dyn Disk> {
+        &self.options.disk
     }
 
     pub(crate) fn retained(&self) -> &VecDeque<RetainedSegment> {

@@ -81,6 +81,14 @@ pub enum Command {
     DowngradeInfoSet(membershippb::DowngradeInfoSetRequest),
 }
 
+impl Command {
+    /// A command that changes nothing, and that no alarm or permission rejects: it lists the alarms. An empty entry
+    /// would not do, because an etcd leader renews all leases when it applies one.
+    pub(crate) fn no_op() -> Command {
+        Command::Alarm(pb::AlarmRequest::default())
+    }
+}
+
 /// Generates the list of command names. In metrics, these names are the labels that etcd has for the same requests.
 macro_rules! kinds {
     ($($name:ident)*) => {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 use trilith_proto::raftpb::{ConfChange, MessageType};
+use trilith_raft::Node;
 
 use super::leases::LeaseCall;
 use super::peers::PeerEvent;
@@ -45,12 +46,22 @@ pub(super) struct ConfProposal {
     pub(super) responder: Responder,
 }
 
+/// Reads raft's state on the core's task.
+pub(super) struct NodeQuery(pub(super) Box<dyn FnOnce(&Node) + Send>);
+
+impl std::fmt::Debug for NodeQuery {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("NodeQuery")
+    }
+}
+
 /// Everything that has arrived since the last step.
 #[derive(Debug, Default)]
 pub(super) struct Input {
     pub(super) proposals: Vec<Proposal>,
     pub(super) conf_changes: Vec<ConfProposal>,
     pub(super) reads: Vec<ReadRequest>,
+    pub(super) node_queries: Vec<NodeQuery>,
     pub(super) defragments: Vec<oneshot::Sender<()>>,
     pub(super) transfers: Vec<Transfer>,
     pub(super) snapshots: Vec<ReceivedSnapshot>,

@@ -128,7 +128,7 @@ fn initial_members(config: &Config) -> Vec<Member> {
 }
 
 /// The ids for the first start: derived from --initial-cluster, or assigned by the cluster that the member joins.
-fn initial_ids(config: &Config) -> Result<Ids, StartError> {
+pub(super) fn initial_ids(config: &Config) -> Result<Ids, StartError> {
     if config.existing {
         let join = config.join.ok_or(StartError::UnknownMemberId)?;
         return Ok(Ids { member_id: join.member_id, cluster_id: join.cluster_id });

@@ -1,8 +1,9 @@
-//! Starts a member: opens or creates its log and store, takes over a data directory of etcd, or forces a new cluster.
+//! Starts a member: opens, creates or repairs its files, takes over a data directory of etcd, or forces a new cluster.
 
 mod boot;
 mod force_new;
 mod old_members;
+pub mod rescue;
 mod takeover;
 
 pub(crate) use boot::{Ids, Opened, open};

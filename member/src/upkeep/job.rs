@@ -8,7 +8,7 @@ use trilith_engine::{
     CheckpointDone, CheckpointJob, CompactionJob, ObsoleteRevisions, ShrinkPlan, ShrinkScan, StoreError,
 };
 use trilith_proto::raftpb;
-use trilith_wal::{EntryReader, WalError};
+use trilith_wal::{EntryReader, ScrubStep, WalError};
 
 use super::install::{InstallJob, InstallResult};
 use super::scrub::{ScrubJob, ScrubProgress};
@@ -26,14 +26,23 @@ pub enum JobKind {
     ShrinkScan,
     /// Reads old entries from the log for a lagging follower.
     LogRead,
+    /// Verifies the checksums of the next part of the log.
+    LogScrub,
     /// Runs one phase of a snapshot installation.
     Install,
 }
 
 impl JobKind {
     /// All kinds, in the order in which to begin them. `kind as usize` is the position in this list.
-    pub const ALL: [JobKind; 6] =
-        [Self::Checkpoint, Self::CompactionScan, Self::Scrub, Self::ShrinkScan, Self::LogRead, Self::Install];
+    pub const ALL: [JobKind; 7] = [
+        Self::Checkpoint,
+        Self::CompactionScan,
+        Self::Scrub,
+        Self::ShrinkScan,
+        Self::LogRead,
+        Self::LogScrub,
+        Self::Install,
+    ];
 }
 
 /// Work that may block. It owns its inputs, so the core keeps running meanwhile.
@@ -46,6 +55,7 @@ pub enum Job {
     ShrinkScan(ShrinkScan),
     /// None if the log no longer has the entries.
     LogRead(Option<EntryReader>),
+    LogScrub(ScrubStep),
     Install(Box<InstallJob>),
 }
 
@@ -59,6 +69,7 @@ pub enum JobResult {
     Scrub(ScrubProgress),
     ShrinkScan(Result<ShrinkPlan, StoreError>),
     LogRead(Result<Option<Vec<raftpb::Entry>>, WalError>),
+    LogScrub(ScrubStep),
     Install(InstallResult),
 }
 
@@ -71,6 +82,7 @@ impl Job {
             Job::Scrub(job) => JobResult::Scrub(job.run()),
             Job::ShrinkScan(job) => JobResult::ShrinkScan(job.run()),
             Job::LogRead(reader) => JobResult::LogRead(reader.map(EntryReader::run).transpose()),
+            Job::LogScrub(step) => JobResult::LogScrub(step.run()),
             Job::Install(job) => JobResult::Install(job.run()),
         }
     }

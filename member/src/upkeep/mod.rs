@@ -9,6 +9,7 @@ pub(crate) mod checkpoints;
 mod compaction;
 pub(crate) mod install;
 mod job;
+mod log_scrub;
 pub(crate) mod log_truncation;
 pub(crate) mod pressure;
 mod scrub;
@@ -26,6 +27,7 @@ use self::compaction::Compactor;
 use self::install::Installer;
 pub use self::install::{InstallJob, InstallResult};
 pub use self::job::{Job, JobKind, JobResult};
+use self::log_scrub::LogScrubber;
 use self::log_truncation::LogTruncation;
 use self::pressure::{DiskPressure, MemoryPressure};
 use self::scrub::Scrubber;
@@ -46,6 +48,7 @@ pub(crate) struct Upkeep {
     pub(crate) shrinker: Shrinker,
     pub(crate) scrubber: Scrubber,
     pub(crate) truncation: LogTruncation,
+    pub(crate) log_scrubber: LogScrubber,
     pub(crate) installer: Installer,
     pub(crate) disk: DiskPressure,
     pub(crate) memory: MemoryPressure,
@@ -64,6 +67,7 @@ impl Upkeep {
             shrinker: Shrinker::default(),
             scrubber: Scrubber::new(),
             truncation: LogTruncation::new(config.snapshot_count, config.catchup_entries),
+            log_scrubber: LogScrubber::new(),
             installer: Installer::default(),
             disk: DiskPressure::default(),
             memory: MemoryPressure::new(config.memory_budget),
@@ -72,7 +76,12 @@ impl Upkeep {
 
     /// When the next slice of work on the writer's thread is due, if there is any.
     pub(crate) fn deadline(&self, store: &Store) -> Option<Duration> {
-        self.shrinker.deadline(store).into_iter().chain(self.compactor.deadline()).min()
+        self.shrinker
+            .deadline(store)
+            .into_iter()
+            .chain(self.compactor.deadline())
+            .chain(self.log_scrubber.deadline())
+            .min()
     }
 
     /// The kind of checkpoint that should begin now, if any.
@@ -86,6 +95,7 @@ impl Upkeep {
         let age = self.checkpoints.age(now);
         if self.checkpoints.is_stale(now)
             || self.shrinker.wants_checkpoint(store, age)
+            || self.log_scrubber.wants_checkpoint(store.applied().0, age)
             || (node.log_full() && age >= FULL_LOG_CHECKPOINT_INTERVAL)
         {
             return Some(CheckpointKind::Full);

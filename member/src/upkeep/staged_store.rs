@@ -24,7 +24,7 @@ fn staged_path(config: &Config) -> PathBuf {
 }
 
 /// Builds a durable staged store from a received database, and deletes that database.
-pub(super) fn build(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallError> {
+pub(crate) fn build(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallError> {
     let disk = config.background_disk();
     let result = convert(config, snapshot);
     if result.is_err() {
@@ -55,7 +55,7 @@ fn open_imported(config: &Config) -> Result<Store, StoreError> {
 }
 
 /// Renames the staged store over the current one, and opens it.
-pub(super) fn activate(config: &Config) -> Result<Store, InstallError> {
+pub(crate) fn activate(config: &Config) -> Result<Store, InstallError> {
     trilith_failpoint::hit("applyBeforeOpenSnapshot");
     storage::rename(config, &staged_path(config), &config.store_path())?;
     let store = storage::open_store(config, &config.store_path())?;
@@ -69,7 +69,7 @@ pub(super) fn activate(config: &Config) -> Result<Store, InstallError> {
 }
 
 /// Deletes the staged store, if there is one.
-pub(super) fn discard(config: &Config) -> Result<(), FileError> {
+pub(crate) fn discard(config: &Config) -> Result<(), FileError> {
     storage::remove_if_exists(config.disk.as_ref(), &staged_path(config))
 }
 

@@ -32,6 +32,10 @@ impl Sink for Handle {
         self.logins().tokens.set_older_build(member, older);
     }
 
+    fn local_member(&self) -> Option<&Handle> {
+        Some(self)
+    }
+
     fn members(&self) -> Result<Vec<Member>, Status> {
         Ok(members::list(self.root().view())?)
     }

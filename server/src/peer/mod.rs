@@ -27,6 +27,7 @@ mod probe;
 mod queue;
 mod receive;
 mod reply;
+pub(crate) mod rescue;
 mod route;
 mod snapshot;
 mod stream;
@@ -42,7 +43,7 @@ use std::time::Duration;
 use trilith_disk::{Disk, RealDisk};
 use trilith_member::apply::command::KINDS;
 use trilith_member::apply::members::Member;
-use trilith_member::core::{PeerEvent, QueueFull};
+use trilith_member::core::{Handle, PeerEvent, QueueFull};
 use trilith_member::metrics::Metrics;
 use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse};
@@ -126,6 +127,10 @@ pub trait Sink: Send + Sync + 'static {
     fn install_snapshot(&self, message: Message) -> BoxFuture<Result<(), Status>>;
     /// Records whether a member that opens a stream runs an older Trilith build.
     fn older_build(&self, member: u64, older: bool);
+    /// The member itself, which serves the repair of a damaged peer.
+    fn local_member(&self) -> Option<&Handle> {
+        None
+    }
     /// All members.
     fn members(&self) -> Result<Vec<Member>, Status>;
     /// The versions of this member and its cluster.

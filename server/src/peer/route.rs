@@ -29,7 +29,7 @@ use super::reply::{Refusal, add, no_content, with_type};
 use super::snapshot::OFFSET_HEADER;
 use super::stream::{Reply, StreamBody};
 use super::transport::Shared;
-use super::{CLUSTER_ID, Remote, receive};
+use super::{CLUSTER_ID, Remote, receive, rescue};
 use crate::runtime::Tokio;
 
 /// etcd's size limit for lease requests. Also used for hash requests.
@@ -57,6 +57,7 @@ pub(super) async fn answer(shared: Arc<Shared>, request: Request<Incoming>) -> R
         "/leases" => renew(&shared, request).await,
         "/leases/internal" => lease(&shared, request).await,
         "/downgrade/enabled" => downgrade_enabled(&shared, &request).await,
+        _ if path.starts_with(rescue::PATH_PREFIX) => rescue_peer(&shared, &request).await,
         _ => match (path.strip_prefix("/raft/stream/"), path.strip_prefix("/members/promote/")) {
             (Some(rest), _) => stream(&shared, &request, rest),
             (_, Some(id)) => promote(&shared, &request, id).await,
@@ -232,6 +233,12 @@ fn stream(shared: &Arc<Shared>, request: &Request<Incoming>, rest: &str) -> Outc
     shared.link.sink.older_build(id, is_older_build(request.headers()));
     let body = StreamBody::attach(shared.link.clone(), peer, kind);
     Ok(Response::new(Reply::Stream(Box::new(body))))
+}
+
+async fn rescue_peer(shared: &Shared, request: &Request<Incoming>) -> Outcome {
+    require_method(request, Method::POST)?;
+    check_cluster(shared, request.headers())?;
+    rescue::answer(&shared.link, request).await
 }
 
 fn probing() -> Response<Reply> {

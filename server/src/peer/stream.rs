@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame, SizeHint};
+use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::codec::{Encoder, Kind};
@@ -25,6 +26,7 @@ const BATCH_BYTES: usize = 64 << 10;
 /// A response body of the peer port.
 pub(super) enum Reply {
     Whole(Bytes),
+    Chunks(mpsc::Receiver<Bytes>),
     Stream(Box<StreamBody>),
 }
 
@@ -105,6 +107,7 @@ impl Body for Reply {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let batch = match &mut *self {
             Reply::Whole(bytes) => Poll::Ready(Some(std::mem::take(bytes)).filter(|bytes| !bytes.is_empty())),
+            Reply::Chunks(chunks) => chunks.poll_recv(context),
             Reply::Stream(stream) => stream.poll_batch(context),
         };
         batch.map(|batch| batch.map(|bytes| Ok(Frame::data(bytes))))
@@ -117,7 +120,7 @@ impl Body for Reply {
     fn size_hint(&self) -> SizeHint {
         match self {
             Reply::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Reply::Stream(_) => SizeHint::new(),
+            Reply::Chunks(_) | Reply::Stream(_) => SizeHint::new(),
         }
     }
 }

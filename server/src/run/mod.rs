@@ -5,6 +5,7 @@
 mod cluster;
 mod config_log;
 mod data_dir;
+mod rescue;
 mod serve;
 mod start;
 

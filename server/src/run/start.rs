@@ -10,12 +10,11 @@ use rustix::process::Signal;
 use tokio::runtime;
 use tokio::task::LocalSet;
 use trilith_member::config::{Config as MemberConfig, Join, Peer};
-use trilith_member::core::Core;
 use trilith_member::url::Url;
 use trilith_wal::{IoChoice, Wal};
 
 use super::serve::serve;
-use super::{cluster, data_dir};
+use super::{cluster, data_dir, rescue};
 use crate::config::Config;
 use crate::config::discovery::Discovery;
 use crate::peer::{self, Transport};
@@ -85,7 +84,11 @@ async fn open_and_serve(mut config: Config) -> Result<Option<Signal>, String> {
         signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
     };
     let (join, remotes) = joined.unzip();
-    let (core, handle) = Core::open(member_config(&config, join)).map_err(|error| error.to_string())?;
+    let (core, handle) = tokio::select! {
+        biased;
+        opened = Box::pin(rescue::open_core(member_config(&config, join), &tls.dialer)) => opened?,
+        signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
+    };
     let facts = handle.facts();
     log::info!(
         "member-id" = format!("{:x}", facts.member_id).as_str(),

@@ -6,6 +6,7 @@
 mod access;
 mod leases;
 mod requests;
+mod rescue;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,6 +6,7 @@ use trilith_engine::CheckpointDone;
 use trilith_proto::etcdserverpb::AlarmType;
 
 use super::Core;
+use crate::apply::command::{self, Command};
 use crate::error::Fatal;
 use crate::upkeep::checkpoints::CheckpointKind;
 use crate::upkeep::{Job, JobKind, JobResult};
@@ -36,6 +37,7 @@ impl Core {
             }
             JobKind::Scrub => upkeep.scrubber.begin(now, store).map(Job::Scrub),
             JobKind::ShrinkScan => upkeep.shrinker.begin_scan(store).map(Job::ShrinkScan),
+            JobKind::LogScrub => upkeep.log_scrubber.begin(now, node).map(Job::LogScrub),
             JobKind::LogRead => node.begin_fetch().map(|fetch| {
                 Job::LogRead(node.log().entry_reader(fetch.from, fetch.to, fetch.terms, LOG_READ_BYTES))
             }),
@@ -57,6 +59,7 @@ impl Core {
                 self.report_damage();
             }
             JobResult::ShrinkScan(plan) => self.upkeep.shrinker.finish_scan(&mut self.store, plan),
+            JobResult::LogScrub(step) => self.upkeep.log_scrubber.finish(self.now, step, &mut self.node),
             JobResult::LogRead(Ok(entries)) => self.node.fetched(entries),
             JobResult::LogRead(Err(error)) => {
                 log::warn!(error:%;
@@ -119,8 +122,18 @@ impl Core {
                 release = release.min(self.upkeep.truncation.truncated_index());
             }
             self.node.checkpointed(info.applied_index, info.applied_term, conf_state, release)?;
+            self.upkeep.log_scrubber.checkpointed(info.previous_applied_index, &mut self.node)?;
         }
         Ok(())
+    }
+
+    /// Proposes an entry if a damaged segment of the log cannot be dropped without one.
+    pub(super) fn advance_past_damaged_log(&mut self) {
+        if self.upkeep.log_scrubber.take_due_proposal(self.now, &self.node) {
+            let (id, identity) = (self.shared.next_request_id(), self.state.internal_identity());
+            // A dropped proposal is soon due again.
+            let _ = self.node.propose(command::encode(id, identity, &Command::no_op()));
+        }
     }
 
     /// Removes a slice of compacted revisions if one is due. If it returns true, the caller must report the duration
@@ -152,6 +165,7 @@ impl Core {
     /// Logs the damage that readers and jobs have found, and raises CORRUPT for it.
     pub(super) fn report_damage(&mut self) {
         for damage in self.store.take_damage() {
+            self.upkeep.log_scrubber.hurry();
             let (tree, page, error) = (damage.tree.name(), damage.page, damage.message.as_str());
             log::error!(tree, page, error; "found damaged data in the database file: replace this member");
             self.raise_alarm(AlarmType::Corrupt);

@@ -215,6 +215,7 @@ impl Core {
         }
         self.lease_calls.enqueue(&mut input.lease_calls);
         self.reads.enqueue(&mut input.reads);
+        input.node_queries.drain(..).for_each(|query| query.0(&self.node));
         self.input = input;
         Ok(())
     }
@@ -263,6 +264,7 @@ impl Core {
         *lock(&self.shared.stats) = (self.proposals.len(), self.node.log_stats());
         self.shared.metrics.installing.set(i64::from(self.upkeep.installer.is_replacing()));
         self.propose_auto_compaction();
+        self.advance_past_damaged_log();
         self.follower_lag.report(self.now, &self.node);
     }
 

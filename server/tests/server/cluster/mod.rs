@@ -9,4 +9,5 @@ mod lifecycle;
 mod log_lines;
 mod partition;
 mod reconfigure;
+mod rescue;
 mod tls;

@@ -1,0 +1,213 @@
+//! Repairs a data directory that is too damaged to open, with entries or a whole store from a peer.
+//!
+//! # Why raft stays safe
+//!
+//! A damaged log may have lost entries that this member acknowledged, and a vote that it cast. So while the member is
+//! down, the others commit a new entry, the *barrier*, in that entry's own term T. The member returns with all entries
+//! up to the barrier, and counts its vote in T as cast.
+//!
+//! - No leader of a term above T existed before the barrier: one of its voters would have refused the barrier. So the
+//!   member has acknowledged entries only to leaders of terms up to T.
+//! - The leader of T has all of those entries that can ever commit, and appended the barrier after them. So the new
+//!   log keeps every promise of the old one.
+//! - The member never votes again in a term up to T.
+//! - A lost vote in a later term went to a candidate whose log lacks the barrier. The quorum that stored the barrier
+//!   had not voted in that term, and now refuses this candidate. So a second vote cannot produce a second leader.
+//!
+//! # Crashes
+//!
+//! The store and the log change only when everything has arrived. The log is then replaced atomically, and a new store
+//! follows as in a snapshot installation. A directory that is still damaged after a crash is simply repaired again.
+
+mod remains;
+
+use trilith_proto::raftpb::{Entry, HardState, SnapshotMetadata};
+use trilith_proto::walpb;
+use trilith_wal::salvage::{self, NewLog};
+use trilith_wal::{Metadata, WalError};
+
+use self::remains::Remains;
+use crate::apply::members::Member;
+use crate::config::{Config, Join};
+use crate::error::{Fatal, FileError, InstallError};
+use crate::upkeep::staged_store;
+use crate::{blocking, storage};
+
+/// The name under which a replaced store is kept.
+const OLD_STORE_NAME: &str = "db.broken";
+
+/// Committed entries from a peer's log.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Entries {
+    /// The term of the entry that they follow.
+    #[prost(uint64, tag = "1")]
+    pub previous_term: u64,
+    /// Consecutive entries. Empty if the peer no longer has them.
+    #[prost(message, repeated, tag = "2")]
+    pub entries: Vec<Entry>,
+}
+
+/// Requests to the member at a peer URL. It must refuse `ids` unless they name another member of its own cluster.
+#[allow(async_fn_in_trait, reason = "a repair stays on one thread")]
+pub trait Peers {
+    /// Returns the id of the peer's cluster, and its members.
+    async fn members(&self, url: &str) -> Result<(u64, Vec<Member>), String>;
+    /// Has the peer commit a barrier, and returns its index.
+    async fn barrier(&self, url: &str, ids: Join) -> Result<u64, String>;
+    /// Returns some entries from `after + 1` on.
+    async fn entries(&self, url: &str, ids: Join, after: u64) -> Result<Entries, String>;
+    /// Saves the peer's store as the database of a received snapshot, and returns its position.
+    async fn store(&self, url: &str, ids: Join) -> Result<SnapshotMetadata, String>;
+}
+
+/// What a repair has fetched.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fetched {
+    /// Only entries. The member keeps its store.
+    Entries,
+    /// A whole store.
+    Store,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error("{0}")]
+    Peer(String),
+    #[error("its cluster has no member with this member's name and URLs")]
+    Stranger,
+    #[error("its history differs from this member's at entry {0}")]
+    OtherHistory(u64),
+    #[error(transparent)]
+    Install(#[from] InstallError),
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error(transparent)]
+    Wal(#[from] WalError),
+}
+
+/// A pending repair. The member must stay down until it is complete or dropped.
+#[derive(Debug)]
+pub struct Rescue {
+    config: Config,
+    remains: Remains,
+}
+
+impl Rescue {
+    /// Plans a repair after `Core::open` has failed. None if the error is not damage, or the member has no peers.
+    pub fn after(error: &Fatal, config: &Config) -> Option<Rescue> {
+        if config.force_new_cluster {
+            return None;
+        }
+        let remains = Remains::read(config, error).filter(|remains| !remains.peer_urls.is_empty())?;
+        log::warn!(error:%; "the data directory is damaged; repairing it from a peer");
+        Some(Rescue { config: config.clone(), remains })
+    }
+
+    /// Tries each peer once. The error says why each of them could not help.
+    pub async fn attempt(&self, peers: &impl Peers) -> Result<Fetched, String> {
+        let mut reasons = Vec::new();
+        for url in &self.remains.peer_urls {
+            match self.repair_from(peers, url).await {
+                Ok(fetched) => {
+                    let source = if fetched == Fetched::Store { "store" } else { "entries" };
+                    log::info!(peer = url.as_str(), source; "repaired the data directory from a peer");
+                    return Ok(fetched);
+                }
+                Err(Failure::Peer(reason)) if reason.starts_with(url) => reasons.push(reason),
+                Err(failure) => reasons.push(format!("{url}: {failure}")),
+            }
+        }
+        Err(reasons.join("; "))
+    }
+
+    async fn repair_from(&self, peers: &impl Peers, url: &str) -> Result<Fetched, Failure> {
+        let ids = match self.remains.ids {
+            Some(ids) => ids,
+            None => {
+                let (cluster_id, members) = peers.members(url).await.map_err(Failure::Peer)?;
+                self.remains.identify(&self.config, cluster_id, &members).ok_or(Failure::Stranger)?
+            }
+        };
+        let barrier = peers.barrier(url, ids).await.map_err(Failure::Peer)?;
+        if barrier <= self.remains.committed {
+            return Err(Failure::OtherHistory(barrier));
+        }
+        if let Some(store) = &self.remains.usable_store
+            && let Some(entries) = self.fetch_entries(peers, url, ids, store, barrier).await?
+        {
+            self.replace_log(ids, store, entries)?;
+            return Ok(Fetched::Entries);
+        }
+        let store = peers.store(url, ids).await.map_err(Failure::Peer)?;
+        let (config, position) = (self.config.clone(), store.clone());
+        let build =
+            move || staged_store::build(&Config { throttle_background_io: false, ..config }, &position);
+        let built = blocking::start(self.config.runtime, build).await;
+        built.map_err(|_| Failure::Peer("the import of its store was aborted".into()))??;
+        if store.index() < barrier {
+            staged_store::discard(&self.config)?;
+            return Err(Failure::Peer("it has restarted and is catching up".into()));
+        }
+        self.replace_log(ids, &store, Vec::new())?;
+        let path = self.config.store_path();
+        storage::rename(&self.config, &path, &path.with_file_name(OLD_STORE_NAME))?;
+        staged_store::activate(&self.config)?;
+        Ok(Fetched::Store)
+    }
+
+    /// Returns the entries from the store's position to at least the barrier. None if the peer no longer has them, or
+    /// they exceed a quarter of the memory budget.
+    async fn fetch_entries(
+        &self,
+        peers: &impl Peers,
+        url: &str,
+        ids: Join,
+        store: &SnapshotMetadata,
+        barrier: u64,
+    ) -> Result<Option<Vec<Entry>>, Failure> {
+        let own = salvage::committed_entries(&*self.config.disk, &self.config.log_dir(), store.index());
+        let (mut entries, mut bytes) = (own.unwrap_or_default(), 0);
+        loop {
+            let (index, term) = end_of(store, &entries);
+            if keeps_all_promises(index, barrier) {
+                return Ok(Some(entries));
+            }
+            let mut more = peers.entries(url, ids, index).await.map_err(Failure::Peer)?;
+            bytes += more.entries.iter().map(|entry| size_of::<Entry>() + entry.data().len()).sum::<usize>();
+            if more.entries.is_empty() {
+                return Ok(None);
+            }
+            let is_consecutive = more.entries.iter().zip(index + 1..).all(|(entry, at)| entry.index() == at);
+            if more.previous_term != term || !is_consecutive {
+                return Err(Failure::OtherHistory(index));
+            }
+            if bytes > self.config.memory_budget / 4 {
+                return Ok(None);
+            }
+            entries.append(&mut more.entries);
+        }
+    }
+
+    fn replace_log(&self, ids: Join, store: &SnapshotMetadata, entries: Vec<Entry>) -> Result<(), WalError> {
+        let (commit, term) = end_of(store, &entries);
+        let SnapshotMetadata { index, term: store_term, conf_state } = store.clone();
+        let log = NewLog {
+            metadata: Metadata { node_id: ids.member_id, cluster_id: ids.cluster_id },
+            marker: walpb::Snapshot { index, term: store_term, conf_state },
+            entries,
+            hard_state: HardState { term: Some(term), vote: Some(ids.member_id), commit: Some(commit) },
+        };
+        log.replace(&*self.config.disk, &self.config.log_dir(), self.remains.log_is_damaged)
+    }
+}
+
+/// Whether a log that ends at `index` has every entry that this member may have acknowledged.
+fn keeps_all_promises(index: u64, barrier: u64) -> bool {
+    trilith_failpoint::plant!("bugTruncateAtDamage", index > 0);
+    index >= barrier
+}
+
+/// The index and term at which a log with these entries ends.
+fn end_of(store: &SnapshotMetadata, entries: &[Entry]) -> (u64, u64) {
+    entries.last().map_or((store.index(), store.term()), |last| (last.index(), last.term()))
+}

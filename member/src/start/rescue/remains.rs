@@ -1,0 +1,156 @@
+//! Decides whether a failed start means damage, and collects what the intact parts of the data directory say about
+//! the member and its cluster. The flags fill the gaps.
+
+use std::collections::BTreeSet;
+
+use prost::Message;
+use trilith_engine::StoreError;
+use trilith_proto::raftpb::{ConfChange, ConfChangeType, Entry, EntryType, SnapshotMetadata};
+use trilith_raft::RaftError;
+use trilith_wal::inspect::Item;
+use trilith_wal::{Wal, WalError, salvage};
+
+use crate::apply::ApplyError;
+use crate::apply::members::{self, Member};
+use crate::config::{Config, Join};
+use crate::error::Fatal;
+use crate::start::boot::initial_ids;
+use crate::storage;
+
+#[derive(Debug, Default)]
+pub(super) struct Remains {
+    /// None if the header of every segment is damaged.
+    pub(super) ids: Option<Join>,
+    /// The position of the store, if the member can keep it.
+    pub(super) usable_store: Option<SnapshotMetadata>,
+    pub(super) log_is_damaged: bool,
+    /// The highest index that is known to be committed.
+    pub(super) committed: u64,
+    /// Empty for the sole member of a cluster.
+    pub(super) peer_urls: Vec<String>,
+    /// All members that the store or the log names.
+    members: Vec<Member>,
+    /// The ids in the newest known membership.
+    group: BTreeSet<u64>,
+}
+
+/// The file that has caused a failed start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Culprit {
+    Store,
+    Log,
+    /// A record makes no sense. Only a wrong checksum tells a damaged record type from a later version's log.
+    LogOrVersion,
+}
+
+fn culprit(error: &Fatal) -> Option<Culprit> {
+    let store = |error: &StoreError| error.damaged_page().map(|_| Culprit::Store);
+    match error {
+        Fatal::Store(error) => store(error),
+        Fatal::Leases { error, .. } => match &**error {
+            ApplyError::Store(error) => store(error),
+            _ => None,
+        },
+        // The store has fallen back to a checkpoint from before the start of the log. At 0 its file was missing.
+        Fatal::Raft(RaftError::Gap { applied: 1.., .. }) => Some(Culprit::Store),
+        Fatal::Wal(WalError::Corrupt { case: 'X', .. } | WalError::Gap { .. })
+        | Fatal::Wal(WalError::MetadataConflict { .. }) => Some(Culprit::LogOrVersion),
+        Fatal::Wal(WalError::Corrupt { .. }) => Some(Culprit::Log),
+        Fatal::Wal(error) if error.is_unreadable() => Some(Culprit::Log),
+        _ => None,
+    }
+}
+
+impl Remains {
+    /// Returns None unless the error is due to damage.
+    pub(super) fn read(config: &Config, error: &Fatal) -> Option<Remains> {
+        let (disk, log_dir) = (&*config.disk, config.log_dir());
+        let culprit = culprit(error).filter(|_| Wal::exists(disk, &log_dir))?;
+        let (store, members) = read_store(config).ok().unzip();
+        let members: Vec<Member> = members.unwrap_or_default();
+        let applied = store.as_ref().map_or(0, SnapshotMetadata::index);
+        let mut remains = Remains {
+            usable_store: store.filter(|_| culprit != Culprit::Store),
+            committed: applied,
+            group: members.iter().map(|member| member.id).collect(),
+            members,
+            ..Remains::default()
+        };
+        let has_wrong_checksum = salvage::survey(disk, &log_dir, |item| remains.note(item, applied)).ok()?;
+        if culprit == Culprit::LogOrVersion && !has_wrong_checksum {
+            return None;
+        }
+        remains.log_is_damaged = has_wrong_checksum || culprit == Culprit::Log;
+        // After --force-new-cluster, the flags may still name the former cluster, which has the same id.
+        let is_alone = remains.group.len() == 1 && (applied > 0 || !remains.log_is_damaged);
+        if !is_alone {
+            remains.peer_urls = remains.urls_of_others(config);
+        }
+        Some(remains)
+    }
+
+    fn note(&mut self, item: Item, applied: u64) {
+        match item {
+            Item::Metadata(owner) if owner.node_id != 0 && self.ids.is_none() => {
+                self.ids = Some(Join { cluster_id: owner.cluster_id, member_id: owner.node_id });
+            }
+            // An entry with a damaged type reads as a hard state without a term.
+            Item::HardState(state) if state.term() > 0 => self.committed = self.committed.max(state.commit()),
+            Item::Snapshot(marker) if marker.index() > applied => {
+                if let Some(group) = marker.conf_state {
+                    self.group = group.voters.into_iter().chain(group.learners).collect();
+                }
+            }
+            Item::Entry(entry) if entry.index() > applied && entry.r#type() == EntryType::EntryConfChange => {
+                self.note_conf_change(&entry);
+            }
+            _ => {}
+        }
+    }
+
+    fn note_conf_change(&mut self, entry: &Entry) {
+        let Ok(change) = ConfChange::decode(entry.data()) else { return };
+        match change.r#type() {
+            ConfChangeType::ConfChangeRemoveNode => self.group.remove(&change.node_id()),
+            _ => self.group.insert(change.node_id()),
+        };
+        self.members.extend(members::decode(change.context()));
+    }
+
+    fn urls_of_others(&self, config: &Config) -> Vec<String> {
+        let is_own =
+            |member: &Member| self.ids.map_or(member.name == config.name, |ids| ids.member_id == member.id);
+        let stored = self.members.iter().filter(|member| self.group.contains(&member.id) && !is_own(member));
+        let flagged = config.initial_cluster.iter().filter(|peer| peer.name != config.name);
+        let urls =
+            stored.flat_map(|member| &member.peer_urls).chain(flagged.flat_map(|peer| &peer.peer_urls));
+        let mut seen = BTreeSet::new();
+        urls.filter(|url| seen.insert(*url)).cloned().collect()
+    }
+
+    /// Finds this member among a peer's members, when the log has lost the ids. Its name and client URLs must match,
+    /// and the store or else the flags must confirm the id.
+    pub(super) fn identify(&self, config: &Config, cluster_id: u64, members: &[Member]) -> Option<Join> {
+        let same = |one: &[String], other: &[String]| BTreeSet::from_iter(one) == BTreeSet::from_iter(other);
+        let mut matching = members
+            .iter()
+            .filter(|member| member.name == config.name && same(&member.client_urls, &config.client_urls));
+        let (Some(own), None) = (matching.next(), matching.next()) else { return None };
+        let is_confirmed = if !self.group.is_empty() {
+            self.group.contains(&own.id)
+        } else if config.existing {
+            let mut flagged = config.initial_cluster.iter();
+            flagged.any(|peer| peer.name == config.name && same(&peer.peer_urls, &own.peer_urls))
+        } else {
+            initial_ids(config).is_ok_and(|ids| ids.member_id == own.id)
+        };
+        is_confirmed.then_some(Join { cluster_id, member_id: own.id })
+    }
+}
+
+fn read_store(config: &Config) -> Result<(SnapshotMetadata, Vec<Member>), StoreError> {
+    let store = storage::open_store(config, &config.store_path())?;
+    let (index, term) = store.applied();
+    let conf_state = Some(members::conf_state(store.view())?);
+    Ok((SnapshotMetadata { index: Some(index), term: Some(term), conf_state }, members::list(store.view())?))
+}

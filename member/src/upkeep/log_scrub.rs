@@ -1,0 +1,103 @@
+//! Verifies the log of a running member in the background, and gets rid of damaged segments.
+//!
+//! A running member has every entry in its store or in memory, so it needs no peer. The log moves on to a new segment.
+//! Once both checkpoints of the store are past the damaged one, it is dropped with all earlier segments. An idle
+//! cluster does not get there by itself, so the member proposes entries that change nothing.
+
+use std::time::Duration;
+
+use trilith_raft::{Node, RaftError};
+use trilith_wal::{ScrubPosition, ScrubStep};
+
+/// The pause after each step, which reads 1 MiB.
+const PAUSE: Duration = Duration::from_secs(1);
+const HURRIED_PAUSE: Duration = Duration::from_millis(20);
+/// The interval between the proposals and checkpoints that move the store past a damaged segment.
+const ADVANCE_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Default)]
+pub(crate) struct LogScrubber {
+    position: ScrubPosition,
+    /// None while a step is running.
+    next_at: Option<Duration>,
+    /// The number of passes that are still to end at the faster pace.
+    hurried_passes: u8,
+    damaged: Option<Damaged>,
+    next_proposal_at: Duration,
+}
+
+/// The newest damaged segment.
+#[derive(Debug, Clone, Copy)]
+struct Damaged {
+    seq: u64,
+    /// Replay for a checkpoint after this index no longer reads the segment.
+    needed_until: u64,
+}
+
+impl LogScrubber {
+    pub(super) fn new() -> LogScrubber {
+        LogScrubber { next_at: Some(PAUSE), ..LogScrubber::default() }
+    }
+
+    /// Speeds up this pass and the next. A disk that has damaged one place has often damaged others.
+    pub(crate) fn hurry(&mut self) {
+        self.hurried_passes = 2;
+    }
+
+    /// When the next step is due, if it should not wait for the core's other timers.
+    pub(super) fn deadline(&self) -> Option<Duration> {
+        self.next_at.filter(|_| self.hurried_passes > 0)
+    }
+
+    /// Returns the next step if it is due.
+    pub(crate) fn begin(&mut self, now: Duration, node: &Node) -> Option<ScrubStep> {
+        self.next_at.take_if(|at| now >= *at)?;
+        let step = node.log().begin_scrub(std::mem::take(&mut self.position));
+        if step.is_none() {
+            self.hurried_passes = self.hurried_passes.saturating_sub(1);
+            self.pause(now);
+        }
+        step
+    }
+
+    pub(crate) fn finish(&mut self, now: Duration, step: ScrubStep, node: &mut Node) {
+        let (position, damage) = node.log().finish_scrub(step);
+        self.position = position;
+        if let Some(damage) = damage.filter(|damage| self.damaged.is_none_or(|known| known.seq < damage.seq))
+        {
+            log::warn!(path:% = damage.path.display(), offset = damage.offset, error = damage.what;
+                "found damage in the write-ahead log; the segment is dropped when the database file covers it");
+            self.damaged = Some(Damaged { seq: damage.seq, needed_until: node.leave_segment(damage.seq) });
+            self.hurry();
+        }
+        self.pause(now);
+    }
+
+    fn pause(&mut self, now: Duration) {
+        self.next_at = Some(now + if self.hurried_passes > 0 { HURRIED_PAUSE } else { PAUSE });
+    }
+
+    /// Whether the caller should propose an entry now.
+    pub(crate) fn take_due_proposal(&mut self, now: Duration, node: &Node) -> bool {
+        let lacks_entries = self.damaged.is_some_and(|damaged| node.status().last <= damaged.needed_until);
+        let is_due = lacks_entries && now >= self.next_proposal_at;
+        if is_due {
+            self.next_proposal_at = now + ADVANCE_INTERVAL;
+        }
+        is_due
+    }
+
+    /// Whether a checkpoint should begin, given the applied index and the age of the latest one.
+    pub(super) fn wants_checkpoint(&self, applied: u64, age: Duration) -> bool {
+        age >= ADVANCE_INTERVAL && self.damaged.is_some_and(|damaged| applied > damaged.needed_until)
+    }
+
+    /// Drops the damaged segments if the older of the store's two checkpoints, at `previous`, is past them.
+    pub(crate) fn checkpointed(&mut self, previous: u64, node: &mut Node) -> Result<(), RaftError> {
+        if let Some(damaged) = self.damaged.take_if(|damaged| previous > damaged.needed_until) {
+            node.drop_segments_before(damaged.needed_until)?;
+            log::info!("dropped the damaged part of the write-ahead log");
+        }
+        Ok(())
+    }
+}

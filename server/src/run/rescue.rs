@@ -1,0 +1,36 @@
+//! Opens the core. If damage prevents that, first repairs the data directory from a peer, within a bounded wait.
+
+use tokio::time::{Instant, sleep};
+use trilith_member::config::Config;
+use trilith_member::core::{Core, Handle};
+use trilith_member::rescue::Rescue;
+
+use crate::peer::rescue::Client;
+use crate::tls::Connector;
+
+/// No attempt begins after this many election timeouts. The peers may be starting too, or electing a leader.
+const WAIT_ELECTION_TIMEOUTS: u32 = 30;
+/// A repair of the log can uncover damage in the store, which takes a second repair.
+const REPAIRS_MAX: usize = 2;
+
+pub(super) async fn open_core(config: Config, dialer: &Connector) -> Result<(Core, Handle), String> {
+    for _ in 0..REPAIRS_MAX {
+        let error = match Core::open(config.clone()) {
+            Ok(opened) => return Ok(opened),
+            Err(error) => error,
+        };
+        let rescue = Rescue::after(&error, &config).ok_or_else(|| error.to_string())?;
+        let deadline = Instant::now() + config.election * WAIT_ELECTION_TIMEOUTS;
+        while let Err(reasons) = rescue.attempt(&Client { config: &config, dialer }).await {
+            if Instant::now() >= deadline {
+                return Err(format!(
+                    "{error}. No peer could repair this member ({reasons}). It repairs itself if it is started \
+                     while the other members have a quorum"
+                ));
+            }
+            log::warn!(error = reasons.as_str(); "no peer can repair the data directory yet; retrying");
+            sleep(config.election).await;
+        }
+    }
+    Core::open(config).map_err(|error| error.to_string())
+}

@@ -1,0 +1,116 @@
+//! A member whose files are too damaged to open repairs them from its peers, over the peer port.
+
+use std::io::{Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use crate::support::block_on;
+use crate::support::cluster::{Cluster, alarms, get, hash, put, until};
+
+fn flip(path: &Path, offset: u64) {
+    let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 4], offset).unwrap();
+}
+
+fn segment(cluster: &Cluster, seq: u64) -> PathBuf {
+    cluster.specs[0].dir.join(format!("member/wal/{seq:016x}-0000000000000000.wal"))
+}
+
+/// Flips a bit of the log entry that has this value.
+fn damage_entry(segment: &Path, value: &str) {
+    let bytes = std::fs::read(segment).unwrap();
+    flip(segment, bytes.windows(value.len()).position(|found| found == value.as_bytes()).unwrap() as u64);
+}
+
+fn write(cluster: &Cluster, at: usize, value: &str) -> i64 {
+    block_on(until(async || put(cluster.client(at), "key", value).await.ok()))
+}
+
+fn assert_repaired(cluster: &mut Cluster, source: &str) {
+    let revision = write(cluster, 1, source);
+    let member = cluster.specs[0].spawn(&cluster.initial_cluster, &[]);
+    let line = member.wait_for("repaired the data directory from a peer").pop().unwrap();
+    assert!(line.contains(&format!(r#""source":"{source}""#)), "{line}");
+    member.wait_for("ready to serve client requests");
+    cluster.members[0] = Some(member);
+    block_on(async {
+        assert_eq!(until(async || get(cluster.client(0), "key").await.ok()).await.unwrap(), source);
+        assert_eq!(hash(cluster.client(0), revision).await, hash(cluster.client(1), revision).await);
+        assert!(alarms(cluster.client(0)).await.is_empty());
+    });
+}
+
+#[test]
+fn a_damaged_log_and_a_damaged_store_are_repaired_at_startup() {
+    let mut cluster = Cluster::start("rescue", 3, &[]);
+    write(&cluster, 0, "precious");
+    cluster.members[0].take().unwrap().stop();
+    damage_entry(&segment(&cluster, 0), "precious");
+    assert_repaired(&mut cluster, "entries");
+    assert!(segment(&cluster, 0).with_extension("wal.broken").exists());
+
+    // Both meta pages, and the log's only copy of the ids.
+    cluster.kill(0);
+    let store = cluster.specs[0].dir.join("member/snap/db");
+    (100..40_000).step_by(1000).for_each(|offset| flip(&store, offset));
+    flip(&segment(&cluster, 1), 40);
+    assert_repaired(&mut cluster, "store");
+    assert!(store.with_extension("broken").exists());
+    assert!(!segment(&cluster, 0).with_extension("wal.broken").exists());
+}
+
+#[test]
+fn without_peers_the_member_exits_and_leaves_its_log_unchanged() {
+    let mut cluster = Cluster::start("rescue-alone", 3, &[]);
+    write(&cluster, 0, "precious");
+    cluster.members[0].take().unwrap().stop();
+    (1..3).for_each(|at| cluster.kill(at));
+    damage_entry(&segment(&cluster, 0), "precious");
+    let before = std::fs::read(segment(&cluster, 0)).unwrap();
+    let flags = ["--heartbeat-interval=5", "--election-timeout=25"];
+    let (code, lines) = cluster.specs[0].spawn(&cluster.initial_cluster, &flags).wait();
+    assert_eq!(code, Some(1));
+    for part in ["is damaged at offset", "No peer could repair this member", &cluster.specs[2].peer_url()] {
+        assert!(lines.last().unwrap().contains(part), "{part}: {lines:#?}");
+    }
+    assert!(std::fs::read(segment(&cluster, 0)).unwrap() == before);
+}
+
+#[test]
+fn only_other_members_of_the_cluster_are_served() {
+    let cluster = Cluster::start("rescue-strangers", 2, &[]);
+    let [own, other] = [0, 1].map(|at| block_on(cluster.status(at)).header.unwrap());
+    let status = |what: &str, cluster_id: u64, from: u64| {
+        let mut stream = std::net::TcpStream::connect(cluster.specs[0].peer).unwrap();
+        let request = format!(
+            "POST /raft/rescue/{what} HTTP/1.1\r\nHost: peer\r\nX-Server-Version: 3.7.0\r\n\
+             X-Etcd-Cluster-Id: {cluster_id:x}\r\nX-Server-From: {from:x}\r\n\r\n"
+        );
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut line = [0; 12];
+        stream.read_exact(&mut line).unwrap();
+        String::from_utf8_lossy(&line[9..]).into_owned()
+    };
+    for what in ["store", "entries?after=1", "entries?after=18446744073709551615"] {
+        assert_eq!(status(what, own.cluster_id, other.member_id), "200");
+        assert_eq!(status(what, own.cluster_id ^ 1, other.member_id), "412");
+        assert_eq!(status(what, own.cluster_id, other.member_id ^ 1), "410");
+        assert_eq!(status(what, own.cluster_id, own.member_id), "410");
+    }
+    assert_eq!(status("entries?after=x", own.cluster_id, other.member_id), "400");
+}
+
+#[test]
+fn a_running_member_drops_a_damaged_segment() {
+    let mut cluster = Cluster::start("rescue-running", 1, &[]);
+    write(&cluster, 0, "precious");
+    // The writer may still rewrite the last block.
+    write(&cluster, 0, &"x".repeat(10_000));
+    damage_entry(&segment(&cluster, 0), "precious");
+    cluster.members[0].as_ref().unwrap().wait_for("dropped the damaged part of the write-ahead log");
+    cluster.kill(0);
+    cluster.restart(0, &[]);
+    assert_eq!(block_on(get(cluster.client(0), "key")).unwrap().unwrap().len(), 10_000);
+}

@@ -18,11 +18,6 @@ pub enum AppliedEntries {
 }
 
 impl Node {
-    /// The term of an entry in the log, or of the last compacted one.
-    pub fn term_of(&self, index: u64) -> Option<u64> {
-        self.raw.store().term_of(index)
-    }
-
     /// About `max_bytes` of the applied entries from `after + 1` on. None if there are none, or they are compacted.
     pub fn applied_after(&self, after: u64, max_bytes: usize) -> Option<AppliedEntries> {
         let (storage, applied) = (self.raw.store(), self.cursor.applied);

@@ -19,6 +19,7 @@
 //! - `checkpoint`, `shrink`, `scrub`: background work.
 //! - `store`: the writer.
 //! - `mvcc`: etcd's revisions.
+//! - `repair`: replaces damaged pages with content from a peer.
 //! - `bolt`: etcd's file format.
 //! - `verify`: the offline check of a file.
 
@@ -30,6 +31,7 @@ mod mvcc;
 mod mvcc_state;
 mod options;
 mod page;
+mod repair;
 mod root;
 mod scrub;
 mod shrink;
@@ -52,6 +54,9 @@ pub use mvcc_state::Revision;
 pub use mvcc_state::compaction::ObsoleteRevisions;
 pub use options::Options;
 pub use page::value::{KEY_MAX, VALUE_MAX, Value};
+pub use repair::{
+    Loss, MalformedMessage, Patch, REPAIR_MESSAGE_BYTES_MAX, Repair, Sweep, Unresolved, answer_repair,
+};
 pub use root::{Reader, Root, View};
 pub use scrub::{KeySpan, Scrub, ScrubPiece};
 pub use shrink::scan::{ShrinkPlan, ShrinkScan};

@@ -10,8 +10,9 @@
 //! Meta pages and bitmaps are skipped. Checkpoints overwrite them during a pass, they have their own checksums, and
 //! opening can recover without the newest ones.
 
-use crate::error::StoreError;
+use crate::error::{Clue, StoreError};
 use crate::page::extent::Extent;
+use crate::page::order::Order;
 use crate::page::{Link, Location, PAGE};
 use crate::root::Root;
 use crate::tree::node::NodeRef;
@@ -48,14 +49,24 @@ pub struct KeySpan {
 }
 
 impl KeySpan {
-    /// Whether it contains a key of a tree in byte order.
-    pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        self.from.as_deref().is_none_or(|from| from <= key) && self.to.as_deref().is_none_or(|to| key < to)
+    /// The span of one key of a tree in byte order.
+    pub(crate) fn single(key: &[u8]) -> KeySpan {
+        KeySpan { from: Some(key.to_vec()), to: Some([key, &[0]].concat()) }
+    }
+
+    /// The least key that it can contain.
+    pub(crate) fn start(&self) -> &[u8] {
+        self.from.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) fn contains(&self, order: Order, key: &[u8]) -> bool {
+        order.compare(self.start(), key).is_le()
+            && self.to.as_deref().is_none_or(|to| order.compare(key, to).is_lt())
     }
 }
 
 /// Receives a page that cannot be verified, and the keys that depend on it.
-type Report<'a> = &'a mut dyn FnMut(u64, KeySpan, &StoreError);
+type Report<'a> = &'a mut dyn FnMut(u64, KeySpan, &StoreError, Clue);
 
 /// Scrubs a whole tree at once. Returns the bytes read.
 pub(crate) fn scrub_tree<'a>(tree: Tree<'a>, root: &'a TreeRoot, report: Report<'a>) -> u64 {
@@ -88,8 +99,8 @@ impl Scrub {
         while cost < bytes {
             let id = TreeId::ALL[self.tree];
             let tree = Tree::new(&state.source, id);
-            let mut report = |page, _, error: &StoreError| match error.damaged_page() {
-                Some(_) => state.source.damage_log().add(id, page, error),
+            let mut report = |page, _, error: &StoreError, clue| match error.damaged_page() {
+                Some(_) => state.source.damage_log().record(id, error, clue),
                 None => log::warn!("the scrub skips page {page} until its next pass: {error}"),
             };
             let mut scrubber = Scrubber::new(tree, bytes - cost, &mut report);
@@ -135,11 +146,19 @@ impl<'a> Scrubber<'a> {
                             && let Err(error) =
                                 self.tree.fits(&node, parent, i, || Some(Bounds::of(&self.path)))
                         {
-                            self.damaged(link.page, self.span(Some((parent, i))), &error);
+                            self.damaged(
+                                link.page,
+                                self.span(Some((parent, i))),
+                                &error,
+                                Clue::Contradiction,
+                            );
                         }
                         self.below(&node, parent, from);
                     }
-                    Err(error) => self.damaged(link.page, self.span(parent), &error),
+                    Err(error) => {
+                        let clue = parent.map_or(Clue::ROOT, |(parent, i)| parent.clue(i));
+                        self.damaged(link.page, self.span(parent), &error, clue);
+                    }
                 }
             }
             (Location::Memory(location), Some((NodeRef::Dirty(node), _))) => {
@@ -196,7 +215,7 @@ impl<'a> Scrubber<'a> {
                 source.verify_large(&large, &bytes[large.at as usize..][..large.stored as usize])
             });
             if let Err(&error) | Ok(Err(error)) = checked.as_ref() {
-                self.damaged(extent.page, self.span_of_cell(node, i), error);
+                self.damaged(extent.page, self.span_of_cell(node, i), error, node.clue(i));
             }
         }
     }
@@ -212,9 +231,7 @@ impl<'a> Scrubber<'a> {
     /// The keys that depend on a cell of the current node. Any search in the node may need an unreadable key.
     fn span_of_cell(&self, node: &NodeRef<'a>, i: usize) -> KeySpan {
         match self.tree.key(node, i) {
-            Ok(key) if node.page().is_leaf() => {
-                KeySpan { from: Some(key.to_vec()), to: Some([&key[..], &[0]].concat()) }
-            }
+            Ok(key) if node.page().is_leaf() => KeySpan::single(&key),
             _ => self.span(None),
         }
     }
@@ -224,7 +241,7 @@ impl<'a> Scrubber<'a> {
         self.cost += bytes;
     }
 
-    fn damaged(&mut self, page: u64, span: KeySpan, error: &StoreError) {
-        (self.report)(page, span, error);
+    fn damaged(&mut self, page: u64, span: KeySpan, error: &StoreError, clue: Clue) {
+        (self.report)(page, span, error, clue);
     }
 }

@@ -14,6 +14,7 @@ use crate::checkpoint::index_delta::PendingDelta;
 use crate::checkpoint::open::open;
 use crate::checkpoint::reclaim::Reclaimer;
 use crate::checkpoint::relink::Relink;
+use crate::checkpoint::rewrite::Rewrite;
 use crate::checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob, Durable};
 use crate::error::StoreError;
 use crate::file::access::Generation;
@@ -73,7 +74,10 @@ pub struct Store {
     frozen: Option<u64>,
     /// The space manager. None while a checkpoint has it.
     space: Option<Space>,
-    durable: Durable,
+    pub(crate) durable: Durable,
+    pub(crate) rewrite: Rewrite,
+    /// The first checkpoint that the next sweep may walk. None while a sweep is running.
+    pub(crate) sweep_from: Option<u64>,
     next_checkpoint: u64,
     reclaimer: Reclaimer,
     /// Nodes that the last checkpoint wrote: freed a few at a time, since there may be very many.
@@ -91,6 +95,8 @@ pub struct Store {
     memory_at_begin: usize,
     /// The size of the dirty nodes of each tree.
     dirty_bytes: [usize; TREES],
+    /// `dirty_bytes` and `inserted_bytes[0]` when the current batch began.
+    sizes_before_batch: ([usize; TREES], u64),
     pub(crate) dirty_bytes_max: usize,
     /// The limit for dirty nodes including those of the index.
     total_dirty_bytes_max: usize,
@@ -146,6 +152,8 @@ impl Store {
             space: Some(opened.space),
             next_checkpoint: opened.next_checkpoint,
             durable: opened.durable,
+            rewrite: Rewrite::default(),
+            sweep_from: Some(0),
             reclaimer,
             retired: Vec::new(),
             no_space: false,
@@ -155,6 +163,7 @@ impl Store {
             inserted_bytes: [0; 2],
             memory_at_begin: 0,
             dirty_bytes,
+            sizes_before_batch: (dirty_bytes, 0),
             dirty_bytes_max: options.dirty_bytes_max,
             total_dirty_bytes_max: options.dirty_bytes_max.max(options.cache_bytes / INDEX_DIRTY_DIVISOR),
             compress: options.compress,
@@ -350,6 +359,29 @@ impl Store {
         self.state.source.end_batch(changes);
         self.state.batch += 1;
         self.changed = false;
+        self.sizes_before_batch = (self.dirty_bytes, self.inserted_bytes[0]);
+    }
+
+    /// Discards everything since the last [`Store::publish`], including a change that met damage halfway.
+    ///
+    /// Errors: Stopped; also if a checkpoint finished during the batch, which cannot be undone.
+    pub fn rollback(&mut self) -> Result<(), StoreError> {
+        let source = &self.state.source;
+        if self.relinked {
+            source.stop(&StoreError::Inconsistent("cannot roll back the end of a checkpoint".to_owned()));
+        }
+        source.check_not_stopped()?;
+        source.resume_batch();
+        if self.removal.batch == self.state.batch {
+            self.removal.restart();
+        }
+        self.state = State { batch: self.state.batch, newest: None, ..State::clone(&self.published()) };
+        (self.dirty_bytes, self.inserted_bytes[0]) = self.sizes_before_batch;
+        self.batch_garbage = Garbage::default();
+        self.newest.rollback();
+        self.pending_delta.rollback();
+        self.changed = false;
+        Ok(())
     }
 
     /// Frees some nodes that a checkpoint wrote, and at least enough to refill the pool for the next batch.
@@ -433,7 +465,7 @@ impl Store {
     pub fn begin_light_checkpoint(&mut self) -> Option<CheckpointJob> {
         let index_bytes = self.dirty_bytes[TreeId::Index as usize];
         let leaves_room = index_bytes + self.dirty_bytes_max / 2 <= self.total_dirty_bytes_max;
-        let index = self.durable.index.filter(|_| leaves_room && !self.shrink.is_active());
+        let index = self.durable.index().filter(|_| leaves_room && !self.shrink.is_active());
         let delta = self.durable.delta.as_ref();
         self.is_busy = true;
         self.begin(
@@ -441,9 +473,13 @@ impl Store {
         )
     }
 
-    fn begin(&mut self, light: bool) -> Option<CheckpointJob> {
+    fn begin(&mut self, mut light: bool) -> Option<CheckpointJob> {
         self.state.source.check_running().ok().filter(|()| !self.relinked)?;
         let mut space = self.space.take()?;
+        if self.rewrite.begin() {
+            light = false;
+            space.touch_all();
+        }
         for extent in self.reclaimer.take_reusable(self.durable.checkpoint) {
             space.release(extent);
         }
@@ -464,6 +500,7 @@ impl Store {
             (self.durable.clone(), self.pending_delta.freeze(), self.compress);
         let spent = self.removal.take_spent();
         self.inserted_bytes = [0, self.inserted_bytes.iter().sum()];
+        self.sizes_before_batch.1 = 0;
         Some(CheckpointJob {
             state,
             space,
@@ -489,6 +526,7 @@ impl Store {
         self.durable = match done.durable {
             Ok(durable) => {
                 self.inserted_bytes[1] = 0;
+                self.rewrite.finish();
                 durable
             }
             Err(error) => {

@@ -9,7 +9,7 @@ use trilith_disk::Open;
 
 use crate::checkpoint::open::{load, read_bitmap, read_meta};
 use crate::error::StoreError;
-use crate::file::meta::Meta;
+use crate::file::meta::{Meta, UNSWEPT_REPAIRS};
 use crate::file::source::Source;
 use crate::file::space::{Space, bitmap_page};
 use crate::mvcc::current_revisions;
@@ -144,7 +144,7 @@ impl Verification {
         }
         for (id, root) in stored_trees(meta) {
             let stem = |key: Vec<u8>| Order::of(id).stem(&key).to_vec();
-            self.bytes += scrub_tree(Tree::new(source, id), &root, &mut |page, span, error| {
+            self.bytes += scrub_tree(Tree::new(source, id), &root, &mut |page, span, error, _| {
                 let span = KeySpan { from: span.from.map(stem), to: span.to.map(stem) };
                 self.add(FilePart::Tree(id, span), Some(page), error.to_string());
             });
@@ -160,6 +160,12 @@ impl Verification {
             complete &= self.attempt(FilePart::Tree(id, KeySpan::default()), walked)?.is_some();
         }
         self.lost_keys_unknown = !complete;
+        if complete && meta.counters[UNSWEPT_REPAIRS] > 0 {
+            // The member will free the pages that a repair has leaked.
+            let mut leaked = space.in_use();
+            extents.iter().for_each(|extent| leaked.remove(*extent));
+            extents.extend(leaked.data_pages());
+        }
         if complete {
             self.attempt(FilePart::Allocation, check_pages(source, space, &extents))?;
         }
@@ -169,7 +175,7 @@ impl Verification {
     fn find_lost_keys(&mut self, source: &Source, index: &TreeRoot) {
         let scanned = current_revisions(source, index, &mut |key, revision| {
             let holds = |fault: &&mut Fault| match &fault.part {
-                FilePart::Tree(TreeId::Key, span) => span.contains(revision),
+                FilePart::Tree(TreeId::Key, span) => span.contains(Order::Bytes, revision),
                 _ => false,
             };
             if let Some(fault) = self.faults.iter_mut().find(holds) {

@@ -107,6 +107,10 @@ impl PendingDelta {
         self.batch = None;
     }
 
+    pub(crate) fn rollback(&mut self) {
+        self.batch = Some(Entries::default());
+    }
+
     pub(crate) fn publish(&mut self) {
         let chunks_max = DELTA_BYTES_MAX as usize / CHUNK_BYTES;
         let published = self.published.as_mut().filter(|chunks| chunks.len() <= chunks_max);

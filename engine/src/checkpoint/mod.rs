@@ -21,6 +21,7 @@ pub(crate) mod open;
 mod pack;
 pub(crate) mod reclaim;
 pub(crate) mod relink;
+pub(crate) mod rewrite;
 
 use std::sync::Arc;
 
@@ -61,8 +62,8 @@ pub(crate) struct Durable {
     pub(crate) checkpoint: u64,
     pub(crate) applied: (u64, u64),
     pub(crate) previous_applied_index: u64,
-    /// The root of the index in the file.
-    pub(crate) index: Option<Link>,
+    /// The roots in the file.
+    pub(crate) roots: [Option<Link>; TREES],
     /// The entries that the index in the file lacks.
     pub(crate) delta: Option<StoredDelta>,
     /// See [`Meta::bolt_bytes`].
@@ -70,6 +71,11 @@ pub(crate) struct Durable {
 }
 
 impl Durable {
+    /// The root of the index in the file.
+    pub(crate) fn index(&self) -> Option<Link> {
+        self.roots[TreeId::Index as usize]
+    }
+
     pub(crate) fn info(&self) -> CheckpointInfo {
         CheckpointInfo {
             applied_index: self.applied.0,
@@ -154,7 +160,7 @@ impl CheckpointJob {
         });
         let durable = match durable {
             // A sync that failed for lack of space has stopped the store, and cannot be retried.
-            Err(error) if error.is_no_space() && self.state.source.check_running().is_ok() => {
+            Err(error) if error.is_no_space() && self.state.source.check_not_stopped().is_ok() => {
                 self.abandon();
                 Err(error)
             }
@@ -210,11 +216,11 @@ impl CheckpointJob {
             allocated: Vec::new(),
             packer: Packer::new(self.compress),
             caches_index: !source.fits_os_cache()
-                || self.durable.index.is_some_and(|index| index.sums.count >= CACHED_INDEX_ENTRIES_MIN),
+                || self.durable.index().is_some_and(|index| index.sums.count >= CACHED_INDEX_ENTRIES_MIN),
         };
         for (tree, link) in written.roots.iter_mut().enumerate() {
             *link = match tree == TreeId::Index as usize && self.light {
-                true => self.durable.index,
+                true => self.durable.index(),
                 false => out.root(&self.state.trees[tree])?,
             };
         }
@@ -268,7 +274,7 @@ impl CheckpointJob {
             checkpoint: self.checkpoint,
             applied: self.state.applied,
             previous_applied_index: self.durable.applied.0,
-            index: roots[TreeId::Index as usize],
+            roots,
             delta,
             bolt_bytes: meta.bolt_bytes(),
         })

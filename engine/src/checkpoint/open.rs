@@ -78,7 +78,7 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
                     checkpoint: meta.checkpoint,
                     applied: meta.applied,
                     previous_applied_index: older.unwrap_or(meta).applied.0,
-                    index: meta.roots[TreeId::Index as usize],
+                    roots: meta.roots,
                     delta: index.delta.take(),
                     bolt_bytes: meta.bolt_bytes(),
                 };

@@ -1,10 +1,12 @@
 //! Errors of the store. Each one names the file, page or entry where it occurred.
 
+mod clue;
 mod miss;
 
 use std::io;
 use std::path::PathBuf;
 
+pub(crate) use clue::Clue;
 pub use miss::Miss;
 pub(crate) use miss::PendingRead;
 
@@ -93,7 +95,8 @@ pub enum StoreError {
         /// The limit, in bytes.
         max: u64,
     },
-    /// A checkpoint failed earlier; the store takes no more changes until it is opened again.
+    /// The store takes no more changes: after a failed checkpoint until it is opened again, and after a change that
+    /// met damage halfway until it is rolled back.
     #[error("{path}: the store stopped after an error: {reason}", path = path.display())]
     Stopped {
         /// The store's file.

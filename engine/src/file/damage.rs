@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-use crate::error::StoreError;
+use crate::error::{Clue, StoreError};
 use crate::tree_id::TreeId;
 
-/// The most damaged pages that are recorded. More would tell an operator nothing new.
-const PAGES_MAX: usize = 1000;
+/// The most damaged pages that are recorded. Each repair makes room, and the next scrub pass finds the rest.
+const PAGES_MAX: usize = 16 << 10;
 
 /// A page or an extent that does not hold what was written there, or cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +22,14 @@ pub struct Damage {
     pub page: u64,
     /// The error text, which names file, page and field.
     pub message: String,
+    pub(crate) clue: Clue,
+}
+
+impl Damage {
+    /// None if the error does not mean damage.
+    pub(crate) fn of(tree: TreeId, error: &StoreError, clue: Clue) -> Option<Damage> {
+        Some(Damage { tree, page: error.damaged_page()?, message: error.to_string(), clue })
+    }
 }
 
 #[derive(Debug, Default)]
@@ -44,19 +52,18 @@ impl DamageLog {
 
     /// Records an error if it means corruption. Readers have no other way to notify the writer.
     #[cold]
-    pub(crate) fn record(&self, tree: TreeId, error: &StoreError) {
-        if let Some(page) = error.damaged_page() {
-            self.add(tree, page, error);
+    pub(crate) fn record(&self, tree: TreeId, error: &StoreError, clue: Clue) {
+        let Some(damage) = Damage::of(tree, error, clue) else { return };
+        let mut found = self.found();
+        if found.pages.len() < PAGES_MAX && found.pages.insert(damage.page) {
+            found.unreported.push(damage);
+            self.any.store(true, Ordering::Release);
         }
     }
 
-    /// Records damage, unless the page is already known.
-    pub(crate) fn add(&self, tree: TreeId, page: u64, error: &StoreError) {
-        let mut found = self.found();
-        if found.pages.len() < PAGES_MAX && found.pages.insert(page) {
-            found.unreported.push(Damage { tree, page, message: error.to_string() });
-            self.any.store(true, Ordering::Release);
-        }
+    /// Forgets a page that a repair has dealt with, so that new damage there is reported.
+    pub(crate) fn forget_page(&self, page: u64) {
+        self.found().pages.remove(&page);
     }
 
     /// Returns the findings since the last call.

@@ -9,6 +9,8 @@ use crate::tree_id::{TREES, TreeId};
 
 /// The number of counters that a root has in addition to its trees (`View::counter`).
 pub const COUNTERS: usize = 16;
+/// The counter of repairs whose leaked pages no sweep has freed yet.
+pub(crate) const UNSWEPT_REPAIRS: usize = 2;
 /// The version of the file format.
 pub(crate) const FORMAT: u32 = 2;
 /// The highest valid checkpoint number. No store reaches it, and counting on from it cannot overflow.

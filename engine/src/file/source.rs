@@ -7,7 +7,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -61,6 +61,8 @@ pub(crate) struct Source {
     pub(super) os_cache: OsCache,
     /// The first fatal error. The store refuses changes after it.
     stopped: OnceLock<String>,
+    /// Whether the current batch holds half a change. The store refuses changes until it is rolled back.
+    torn: AtomicBool,
     memory: Memory,
     damage_log: DamageLog,
     /// The number of page reads.
@@ -82,6 +84,7 @@ impl Source {
             file,
             file_pages: AtomicU64::new(0),
             stopped: OnceLock::new(),
+            torn: AtomicBool::new(false),
             memory,
             damage_log: DamageLog::default(),
             #[cfg(test)]
@@ -265,8 +268,30 @@ impl Source {
         let _ = self.stopped.set(error.to_string());
     }
 
-    /// An error if a checkpoint has failed.
+    /// Keeps a half-written change from being published. If damage interrupted it, a rollback lifts the stop.
+    pub(crate) fn stop_batch(&self, error: &StoreError) {
+        match error.damaged_page() {
+            Some(_) => self.torn.store(true, Ordering::Relaxed),
+            None => self.stop(error),
+        }
+    }
+
+    /// Accepts changes again after a rollback.
+    pub(crate) fn resume_batch(&self) {
+        self.torn.store(false, Ordering::Relaxed);
+    }
+
+    /// An error if the store or the current batch has stopped.
     pub(crate) fn check_running(&self) -> Result<(), StoreError> {
+        if self.torn.load(Ordering::Relaxed) {
+            let reason = "a change is incomplete, because the file is corrupt".to_owned();
+            return Err(StoreError::Stopped { path: self.path.clone(), reason });
+        }
+        self.check_not_stopped()
+    }
+
+    /// An error if the store has stopped until it is opened again.
+    pub(crate) fn check_not_stopped(&self) -> Result<(), StoreError> {
         match self.stopped.get() {
             None => Ok(()),
             Some(reason) => Err(StoreError::Stopped { path: self.path.clone(), reason: reason.clone() }),

@@ -65,10 +65,26 @@ struct Region {
 }
 
 /// The pages of one checkpoint.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct InUse(Vec<SharedBits>);
 
 impl InUse {
+    pub(crate) fn remove(&mut self, extent: Extent) {
+        for page in extent.range() {
+            let (word, mask) = bit(page);
+            if let Some(used) = self.0.get_mut((page / REGION_PAGES) as usize) {
+                Arc::make_mut(used)[word] &= !mask;
+            }
+        }
+    }
+
+    /// Its pages that are not reserved, one by one.
+    pub(crate) fn data_pages(&self) -> impl Iterator<Item = Extent> {
+        let words = (0u64..).zip(self.0.iter().flat_map(|used| used.iter())).filter(|(_, word)| **word != 0);
+        let pages = words.flat_map(|(i, _)| i * 64..(i + 1) * 64);
+        pages.filter(|page| page % REGION_PAGES >= RESERVED_PAGES && self.has(*page)).map(Extent::single)
+    }
+
     pub(crate) fn has(&self, page: u64) -> bool {
         let (word, mask) = bit(page);
         self.0.get((page / REGION_PAGES) as usize).is_some_and(|used| used[word] & mask != 0)
@@ -249,6 +265,11 @@ impl Space {
         }
         region.touched = true;
         region
+    }
+
+    /// Makes the next checkpoint write every bitmap.
+    pub(crate) fn touch_all(&mut self) {
+        self.regions.iter_mut().for_each(|region| region.touched = true);
     }
 
     /// Begins a checkpoint. It ends with `commit` or `abandon`.

@@ -113,20 +113,26 @@ impl Store {
             }
         };
         let (target, position, rest) = (running.target, running.position.clone(), running.rest.take());
-        Ok(Some(CompactionJob { state, target, position, limit, hash, rest, spent: removal.take_spent() }))
+        let (restarts, spent) = (removal.restarts, removal.take_spent());
+        Ok(Some(CompactionJob { state, target, restarts, position, limit, hash, rest, spent }))
     }
 
     /// Removes the revisions that a job has found, up to `work` units: an entry counts as 1, and a touched leaf as
     /// 16. Returns the work done; `ObsoleteRevisions::is_done` says whether anything is left. After the last piece of
-    /// a compaction this writes meta/finishedCompactRev. Errors: Io, Corrupt, Stopped.
+    /// a compaction this writes meta/finishedCompactRev. Errors: Io, Corrupt, Stopped; the caller must then call
+    /// [`Store::rollback`], or stop writing.
     pub fn remove_obsolete(
         &mut self,
         obsolete: &mut ObsoleteRevisions,
         work: usize,
     ) -> Result<usize, StoreError> {
+        if obsolete.restarts != self.removal.restarts {
+            obsolete.take();
+        }
         if obsolete.is_done() {
             return Ok(0);
         }
+        self.removal.batch = self.state.batch;
         let mut left = work.max(1);
         let lists = [
             (TreeId::Key, None, &mut obsolete.history),

@@ -11,7 +11,7 @@
 //! - `Key` holds exactly the entries that etcd would hold after the same requests, so hashes and snapshots are equal.
 //!
 //! This layer uses no clock and knows nothing about raft. A lease is just a number here. An error from the trees can
-//! leave a transaction half written, so the caller must stop writing to the store after one.
+//! leave a transaction half written, so the caller must roll the batch back after one, or stop writing.
 
 mod codec;
 mod compact;
@@ -22,6 +22,7 @@ mod pairs;
 mod prefetch;
 mod read;
 mod rebuild;
+pub(crate) mod reconstruct;
 mod txn;
 
 pub use hash::BUCKETS;

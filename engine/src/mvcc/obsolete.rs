@@ -61,6 +61,7 @@ impl Limit {
 pub struct CompactionJob {
     pub(super) state: Arc<State>,
     pub(super) target: i64,
+    pub(super) restarts: u64,
     pub(super) position: Position,
     pub(super) limit: Limit,
     /// The compactions whose hash is computed first; see `Removal`.
@@ -125,6 +126,7 @@ impl CompactionJob {
         history.iter().for_each(|(revision, tombstone)| keys.push(&RevisionKey::new(*revision, *tombstone)));
         Ok(ObsoleteRevisions {
             target: self.target,
+            restarts: self.restarts,
             from: self.position.clone(),
             next: next.map(Position::Index),
             history: RemovalList::new(keys),

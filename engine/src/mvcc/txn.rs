@@ -98,10 +98,10 @@ impl Txn<'_> {
         written.inspect_err(|error| self.stop_if(!self.changes.is_empty(), error))
     }
 
-    /// Stops the store after an error if a part of the transaction is written: that part must not be published.
+    /// Stops the batch after an error if a part of the transaction is written: that part must not be published.
     fn stop_if(&self, part_is_written: bool, error: &StoreError) {
         if part_is_written {
-            self.store.state().source.stop(error);
+            self.store.state().source.stop_batch(error);
         }
     }
 

@@ -23,9 +23,19 @@ pub(crate) struct Removal {
     /// The lists of finished pieces. Freeing them may take milliseconds, so the next job or checkpoint does it on its
     /// own thread.
     pub(crate) spent: Vec<SortedKeys>,
+    /// The last batch in which the removal made progress.
+    pub(crate) batch: u64,
+    /// Counts the restarts. Pieces from before a restart are ignored.
+    pub(crate) restarts: u64,
 }
 
 impl Removal {
+    /// Forgets all progress, as after a crash. The next job scans the whole index.
+    pub(crate) fn restart(&mut self) {
+        (self.running, self.settled, self.piece, self.hash) = (None, false, None, None);
+        self.restarts += 1;
+    }
+
     pub(crate) fn take_spent(&mut self) -> Vec<SortedKeys> {
         std::mem::take(&mut self.spent)
     }
@@ -76,6 +86,7 @@ impl RemovalList {
 #[derive(Debug)]
 pub struct ObsoleteRevisions {
     pub(crate) target: i64,
+    pub(crate) restarts: u64,
     pub(crate) from: Position,
     /// The position where the next piece begins; None after the last piece.
     pub(crate) next: Option<Position>,

@@ -145,6 +145,11 @@ impl NewestCacheWriter {
         self.batch.len()
     }
 
+    /// Forgets the changes recorded since the last root.
+    pub(crate) fn rollback(&mut self) {
+        self.batch.clear();
+    }
+
     /// Applies the recorded changes. Returns the cache for the root that is about to be published.
     pub(crate) fn publish(&mut self) -> Arc<NewestCache> {
         for (hash, revision, cacheable) in self.batch.drain(..) {

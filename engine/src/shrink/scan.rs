@@ -200,7 +200,8 @@ impl<'a> Scanner<'_, 'a> {
         let children = children.map(|i| tree.child(branch, i)).collect::<Result<Vec<_>, _>>()?;
         let used: usize = children.iter().map(|child| child.page().used_bytes()).sum();
         let (packs, mut filled) = (used.div_ceil(PACKED_BYTES) < children.len(), 0);
-        for page in children.iter().map(NodeRef::page) {
+        for node in &children {
+            let page = node.page();
             let mut extents = extents_to_rewrite(page, self.scan.target_end);
             if packs {
                 extents.extend(extents_split_by_packing(page, &mut filled));
@@ -209,7 +210,7 @@ impl<'a> Scanner<'_, 'a> {
             extents.dedup();
             for extent in extents {
                 let parts = page.large_refs().map(|(.., large)| large);
-                tree.load_extent(parts.filter(|large| large.extent == extent))?;
+                tree.load_extent(node, parts.filter(|large| large.extent == extent))?;
                 self.budget.loads = self.budget.loads.saturating_sub(extent.pages as usize);
             }
         }

@@ -451,10 +451,11 @@ fn a_failed_read_is_damage_unless_its_cause_is_transient() {
         assert!(
             message.contains(&format!("db: page {page}: cannot be read")) && message.contains("os error 5")
         );
-        let damage = [crate::Damage { tree, page, message }];
-        assert_eq!(store.take_damage(), damage);
+        let damage = [(tree, page, message)];
+        let found = || Vec::from_iter(store.take_damage().into_iter().map(|d| (d.tree, d.page, d.message)));
+        assert_eq!(found(), damage);
         scrub();
-        assert_eq!(store.take_damage(), damage);
+        assert_eq!(found(), damage);
     }
 }
 

@@ -18,6 +18,8 @@ mod model;
 mod newest;
 mod node_pool;
 mod page;
+mod repair;
+mod repair_model;
 mod scrub;
 mod shrink;
 mod space;

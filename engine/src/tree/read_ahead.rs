@@ -29,13 +29,17 @@ impl Tree<'_> {
     }
 
     /// Loads keys and values of one extent into the cache, with one read of the disk.
-    pub(crate) fn load_extent(&self, parts: impl Iterator<Item = LargeRef>) -> Result<(), StoreError> {
+    pub(crate) fn load_extent(
+        &self,
+        node: &NodeRef<'_>,
+        parts: impl Iterator<Item = LargeRef>,
+    ) -> Result<(), StoreError> {
         let mut window = Window::default();
         for (n, large) in parts.enumerate() {
             if n == 0 {
                 self.access().read_extent_ahead(&large, 0);
             }
-            self.record_damage(self.access().stored_in_run(&large, &mut window))?;
+            self.record_damage(self.access().stored_in_run(&large, &mut window), || node.clue(0))?;
         }
         Ok(())
     }

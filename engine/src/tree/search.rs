@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use super::node::{Node, NodeRef};
-use crate::error::StoreError;
+use crate::error::{Clue, StoreError};
 use crate::file::access::{Access, Generation, ReadMode};
 use crate::file::source::Source;
 use crate::file::window::Window;
@@ -93,8 +93,22 @@ impl<'a> Tree<'a> {
 
     /// Records corruption in the damage log, even if the caller ignores the error.
     #[inline]
-    pub(crate) fn record_damage<T>(&self, read: Result<T, StoreError>) -> Result<T, StoreError> {
-        read.inspect_err(|error| self.source.damage_log().record(self.id, error))
+    pub(crate) fn record_damage<T>(
+        &self,
+        read: Result<T, StoreError>,
+        clue: impl FnOnce() -> Clue,
+    ) -> Result<T, StoreError> {
+        read.map_err(|error| self.failed(error, clue))
+    }
+
+    #[cold]
+    fn failed(&self, mut error: StoreError, clue: impl FnOnce() -> Clue) -> StoreError {
+        match &mut error {
+            // The read that completes the miss may find damage.
+            StoreError::NotCached(miss) => miss.clue = clue(),
+            error => self.source.damage_log().record(self.id, error, clue()),
+        }
+        error
     }
 
     /// The root's node; None for an empty tree.
@@ -114,13 +128,12 @@ impl<'a> Tree<'a> {
         level: Option<u8>,
         fits: impl FnOnce(&NodeRef<'a>) -> Result<bool, StoreError>,
     ) -> Result<NodeRef<'a>, StoreError> {
-        let page = self.access().page(link, level, |page| fits(&page.into()));
-        self.record_damage(page.map(NodeRef::from))
+        self.access().page(link, level, |page| fits(&page.into())).map(NodeRef::from)
     }
 
     /// A root on disk.
     pub(crate) fn root_page(&self, link: &Link) -> Result<NodeRef<'a>, StoreError> {
-        self.page(link, None, |_| Ok(true))
+        self.record_damage(self.page(link, None, |_| Ok(true)), || Clue::ROOT)
     }
 
     /// Reads a child of a branch. Checks only the key bounds that the branch itself knows.
@@ -141,7 +154,7 @@ impl<'a> Tree<'a> {
             (Location::Memory(location), NodeRef::Dirty(node)) => Ok(NodeRef::Dirty(node.child_at(location))),
             (Location::Disk(link), _) => {
                 let fits = |page: &NodeRef<'a>| self.fits(page, node, i, bounds);
-                self.page(&link, Some(node.page().level() - 1), fits)
+                self.record_damage(self.page(&link, Some(node.page().level() - 1), fits), || node.clue(i))
             }
             (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
         }
@@ -178,10 +191,16 @@ impl<'a> Tree<'a> {
         Ok(known)
     }
 
-    fn large(&self, node: &NodeRef<'a>, location: Location<LargeRef>) -> Result<Value<'a>, StoreError> {
+    /// Reads the large key or value of cell `i`.
+    pub(crate) fn large(
+        &self,
+        node: &NodeRef<'a>,
+        i: usize,
+        location: Location<LargeRef>,
+    ) -> Result<Value<'a>, StoreError> {
         match (location, node) {
             (Location::Memory(location), NodeRef::Dirty(node)) => Ok(Value::Page(&node.blob(location).bytes)),
-            (Location::Disk(large), _) => self.record_damage(self.access().large(&large)),
+            (Location::Disk(large), _) => self.record_damage(self.access().large(&large), || node.clue(i)),
             (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
         }
     }
@@ -191,7 +210,7 @@ impl<'a> Tree<'a> {
         match node.page().key_range(i) {
             (range, false) => Ok(node.slice(range)),
             (range, true) => {
-                let key = self.large(node, node.page().large_key(i).0)?;
+                let key = self.large(node, i, node.page().large_key(i).0)?;
                 let begins = key.starts_with(&node.page().0[range]);
                 if begins { Ok(key) } else { Err(self.malformed(node, "prefix of a large key", i)) }
             }
@@ -202,7 +221,7 @@ impl<'a> Tree<'a> {
     #[cold]
     pub(crate) fn malformed(&self, node: &NodeRef<'_>, field: &'static str, found: usize) -> StoreError {
         let error = self.source.corrupt(node.page().id(), field, 0, found as u64);
-        self.source.damage_log().record(self.id, &error);
+        self.source.damage_log().record(self.id, &error, Clue::Contradiction);
         error
     }
 
@@ -237,7 +256,7 @@ impl<'a> Tree<'a> {
     pub(crate) fn value(&self, node: &NodeRef<'a>, i: usize) -> Result<Value<'a>, StoreError> {
         match node.page().value(i) {
             CellValue::Inline(range) => Ok(node.slice(range)),
-            CellValue::Large(location, _) => self.large(node, location),
+            CellValue::Large(location, _) => self.large(node, i, location),
         }
     }
 
@@ -252,9 +271,9 @@ impl<'a> Tree<'a> {
         match node.page().value(i) {
             CellValue::Inline(range) => Ok(node.slice(range)),
             CellValue::Large(Location::Disk(large), _) => {
-                self.record_damage(self.access().large_in_run(&large, window))
+                self.record_damage(self.access().large_in_run(&large, window), || node.clue(i))
             }
-            CellValue::Large(location, _) => self.large(node, location),
+            CellValue::Large(location, _) => self.large(node, i, location),
         }
     }
 

@@ -3,8 +3,8 @@
 //! Each leaf is visited once and loses all its keys together. A leaf that loses every key is freed without being
 //! copied. The work is counted, so that the writer can stop in time and continue later.
 //!
-//! Keys that the tree does not have are skipped. An error leaves a valid tree that has lost some of the listed keys
-//! and nothing else.
+//! Keys that the tree does not have are skipped. After an error the batch must be rolled back: some keys are gone,
+//! and their successors may not be updated.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -207,7 +207,7 @@ impl<'a> Preload<'a> {
         let mut usages = Vec::new();
         kept().for_each(|large| add_usage(&mut usages, &large));
         for usage in usages.iter().filter(|usage| usage.extent.is_sparse(usage.live)) {
-            self.tree.load_extent(kept().filter(|large| large.extent == usage.extent))?;
+            self.tree.load_extent(leaf, kept().filter(|large| large.extent == usage.extent))?;
             *self.budget = self.budget.saturating_sub(usage.live as usize);
         }
         let removed: usize = cells.iter().map(|i| page.cell_bytes(*i) + SLOT_BYTES).sum();

@@ -163,7 +163,7 @@ impl<'s> Edit<'s> {
         Ok(node.child_at_mut(location))
     }
 
-    fn new_node(&mut self, level: u8) -> Node {
+    pub(crate) fn new_node(&mut self, level: u8) -> Node {
         *self.dirty_bytes += PAGE;
         self.bare_node(level)
     }
@@ -225,7 +225,7 @@ impl<'s> Edit<'s> {
             None => Ok(None),
             // The child has been split: failing now would lose its right half.
             Some(split) => {
-                self.insert_branch(branch, i + 1, split, edge).inspect_err(|e| self.source.stop(e))
+                self.insert_branch(branch, i + 1, split, edge).inspect_err(|e| self.source.stop_batch(e))
             }
         }
     }

@@ -13,7 +13,7 @@ use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::file::window::Window;
 use crate::page::extent::{CellPart, Extent, Usage, add_usage};
-use crate::tree::node::{Blob, Node};
+use crate::tree::node::{Blob, Node, NodeRef};
 
 /// An extent of up to this many pages is rewritten together with new values, if more than an eighth of it is empty.
 /// Otherwise a leaf that gets one large value per checkpoint would own an extent for each.
@@ -44,7 +44,8 @@ impl Edit<'_> {
             if loaded.last().is_none_or(|(_, _, extent, _)| *extent != large.extent) {
                 tree.access().read_extent_ahead(&large, 0);
             }
-            let bytes = tree.record_damage(tree.access().large_in_run(&large, &mut window))?[..].into();
+            let read = tree.access().large_in_run(&large, &mut window);
+            let bytes = tree.record_damage(read, || NodeRef::Dirty(node).clue(i))?[..].into();
             loaded.push((i, part, large.extent, bytes));
         }
         let mut extents = Vec::new();
@@ -58,7 +59,7 @@ impl Edit<'_> {
     }
 
     /// Frees the listed extents that the node no longer refers to. The others stay in the list, without duplicates.
-    fn free_unused(&mut self, node: &Node, extents: &mut Vec<Extent>) {
+    pub(crate) fn free_unused(&mut self, node: &Node, extents: &mut Vec<Extent>) {
         if extents.is_empty() {
             return;
         }

@@ -1,0 +1,19 @@
+//! What a failed read knows about the position of its page in the tree. Pages have no links to their parents.
+
+/// Tells a repair where to look for the reference to a damaged page.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Clue {
+    /// On the path from the root to this key.
+    Key(Vec<u8>),
+    /// In any branch.
+    Branch,
+    /// In any leaf.
+    Leaf,
+    /// Nowhere: the checksums are valid, but the content contradicts itself.
+    Contradiction,
+}
+
+impl Clue {
+    /// Every path passes the root.
+    pub(crate) const ROOT: Clue = Clue::Key(Vec::new());
+}

@@ -1,0 +1,62 @@
+//! The peer's side of a repair: reads the requested spans. It keeps no state, and each answer is bounded work.
+
+use super::wire::{Decoder, Encoder, MalformedMessage, PIECE_BYTES, Record};
+use crate::error::StoreError;
+use crate::mvcc::reconstruct::main_revision;
+use crate::page::PAGE;
+use crate::page::order::Order;
+use crate::root::{Root, View};
+use crate::tree_id::TreeId;
+
+/// Answers a request of [`Repair`](super::Repair). Blocks, so it must not run on the writer's thread.
+pub fn answer_repair(root: &Root, request: &[u8]) -> Result<Vec<u8>, MalformedMessage> {
+    let (revision, mut spans) = Decoder::new(request, b"")?;
+    let view = root.view().scanning();
+    let mut answer = Answer { view, revision, response: Encoder::new(view.revision()), unsent_bytes: 0 };
+    while !spans.is_empty() && !answer.is_full() {
+        let Record::Span(tree, from, to) = spans.record()? else {
+            return Err(MalformedMessage("it is not a request"));
+        };
+        // The read has recorded the damage, for this member's own repair.
+        if answer.span(tree, from, to).is_err() {
+            answer.response.push(Record::Unreadable);
+        }
+        answer.unsent_bytes += PAGE;
+    }
+    Ok(answer.response.finish(request))
+}
+
+struct Answer<'a> {
+    view: View<'a>,
+    /// The revision of the damaged member. It lacks later entries.
+    revision: i64,
+    response: Encoder,
+    /// Work that the size of the response does not show: descents and skipped entries.
+    unsent_bytes: usize,
+}
+
+impl Answer<'_> {
+    fn is_full(&self) -> bool {
+        self.response.is_full() || self.unsent_bytes >= PIECE_BYTES
+    }
+
+    fn span(&mut self, tree: TreeId, from: &[u8], to: &[u8]) -> Result<(), StoreError> {
+        let mut cursor = self.view.seek(tree, from)?;
+        while let Some(key) =
+            cursor.key().filter(|key| to.is_empty() || Order::of(tree).compare(key, to).is_lt())
+        {
+            if self.is_full() {
+                self.response.push(Record::Resume(key));
+                return Ok(());
+            }
+            match main_revision(tree, key).is_some_and(|main| main > self.revision) {
+                true if tree == TreeId::Key => break,
+                true => self.unsent_bytes += key.len(),
+                false => self.response.push(Record::Entry(key, &cursor.value()?.unwrap_or_default())),
+            }
+            cursor.next()?;
+        }
+        self.response.push(Record::End);
+        Ok(())
+    }
+}

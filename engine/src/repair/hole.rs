@@ -1,0 +1,64 @@
+//! Holes: the parts of a tree that cannot be read, and what their parents still know about them.
+
+use crate::file::damage::Damage;
+use crate::mvcc::reconstruct::Entry;
+use crate::page::extent::LargeRef;
+use crate::page::{Link, PAGE, Sums};
+use crate::scrub::KeySpan;
+use crate::tree::sums::weight;
+use crate::tree_id::TreeId;
+
+/// The memory that a fetched entry takes beside its bytes.
+const ENTRY_OVERHEAD_BYTES: u64 = 64;
+
+/// What a repair replaces. The writer recognizes it in its own, newer tree.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Target {
+    /// A page with all below it. The level of a root is unknown.
+    Page { link: Link, level: Option<u8> },
+    /// A node, dirty or clean, with an unreadable large key, and all below it.
+    Node { level: u8 },
+    /// A large key or value.
+    Large(LargeRef),
+}
+
+/// A damaged part of a tree. It holds all entries of its span.
+#[derive(Debug, Clone)]
+pub(super) struct Hole {
+    pub(super) damage: Damage,
+    pub(super) target: Target,
+    pub(super) span: KeySpan,
+    pub(super) sums: Sums,
+}
+
+impl Hole {
+    /// The memory for its entries, in bytes.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        let overhead = self.sums.count.saturating_mul(ENTRY_OVERHEAD_BYTES);
+        self.sums.bytes.saturating_add(overhead).max(PAGE as u64)
+    }
+
+    /// Whether these are exactly the lost entries.
+    pub(super) fn matches(&self, entries: &[Entry]) -> bool {
+        let sums = entries.iter().fold(Sums::default(), |sums, (key, value)| Sums {
+            count: sums.count + 1,
+            bytes: sums.bytes + (key.len() + value.len()) as u64,
+            crc: crc32c::crc32c_append(crc32c::crc32c_append(sums.crc, key), value),
+            live: sums.live + if self.damage.tree == TreeId::Index { weight(value) } else { 0 },
+        });
+        sums == self.sums
+    }
+}
+
+/// Why damage is not repaired.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unresolved {
+    /// This repair had no memory left for it. The next one can begin at once.
+    Deferred,
+    /// No peer has answered, or could read the entries.
+    Unavailable,
+    /// The peers have other entries there. That passes if they are only behind.
+    Mismatch,
+    /// The entries do not fit in memory, or pages with valid checksums contradict each other.
+    NeedsWholeStore,
+}

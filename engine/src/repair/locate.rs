@@ -1,0 +1,235 @@
+//! Finds damaged pages in a root, by the clues of the reads that met them.
+//!
+//! A finding may come from an older root. It is stale if this root does not refer to the page, or if the page is
+//! intact now. Only what fails again here is repaired.
+
+use std::collections::BTreeSet;
+
+use super::hole::{Hole, Target, Unresolved};
+use super::patch::Patch;
+use crate::error::{Clue, StoreError};
+use crate::file::access::ReadMode;
+use crate::file::damage::Damage;
+use crate::page::extent::{CellPart, Extent};
+use crate::page::{Link, Location, PAGE, Sums, crc};
+use crate::root::State;
+use crate::scrub::KeySpan;
+use crate::tree::node::NodeRef;
+use crate::tree::search::{Tree, TreeRoot};
+use crate::tree::sums;
+
+/// The findings that are not stale.
+#[derive(Debug, Default)]
+pub(super) struct Located {
+    pub(super) holes: Vec<Hole>,
+    /// Made from verified copies in a cache.
+    pub(super) patches: Vec<Patch>,
+    pub(super) too_large: Vec<Hole>,
+    pub(super) skipped: Vec<(Damage, Unresolved)>,
+    /// The pages of all the above.
+    pages: BTreeSet<u64>,
+    bytes: u64,
+}
+
+/// Locates findings in order, until holes and patches need `bytes_max` of memory.
+pub(super) fn locate(state: &State, findings: &[Damage], bytes_max: u64) -> Located {
+    let mut found = Located::default();
+    let wanted = findings.iter().map(|damage| damage.page).collect();
+    let mut walked = Vec::new();
+    for damage in findings {
+        let walk = (damage.tree, &damage.clue);
+        // The index delta is in no root. The next full checkpoint drops it.
+        let Some(root) = state.trees.get(damage.tree as usize) else { continue };
+        if found.pages.contains(&damage.page) || walked.contains(&walk) {
+            continue;
+        }
+        if damage.clue == Clue::Contradiction {
+            found.skipped.push((damage.clone(), Unresolved::NeedsWholeStore));
+            found.pages.insert(damage.page);
+            continue;
+        }
+        let tree = state.tree(damage.tree).0.with_mode(ReadMode::SinglePass);
+        let mut search =
+            Search { state, tree, clue: &damage.clue, wanted: &wanted, found: &mut found, bytes_max };
+        match search.root(root) {
+            Ok(()) if matches!(damage.clue, Clue::Key(_)) => {}
+            Ok(()) => walked.push(walk),
+            Err(error) => {
+                log::warn!("cannot locate damaged page {}; trying again later: {error}", damage.page);
+                found.skipped.push((damage.clone(), Unresolved::Unavailable));
+            }
+        }
+    }
+    wanted.difference(&found.pages).for_each(|page| state.source.damage_log().forget_page(*page));
+    found
+}
+
+/// A walk over the nodes that a clue names. Its errors are those that say nothing about the medium.
+struct Search<'a> {
+    state: &'a State,
+    tree: Tree<'a>,
+    clue: &'a Clue,
+    wanted: &'a BTreeSet<u64>,
+    found: &'a mut Located,
+    bytes_max: u64,
+}
+
+impl<'a> Search<'a> {
+    fn root(&mut self, root: &'a TreeRoot) -> Result<(), StoreError> {
+        match root {
+            TreeRoot::Empty => Ok(()),
+            TreeRoot::Memory(node) => {
+                self.node(&NodeRef::Dirty(node), &KeySpan::default(), &|| sums::of_node(node))
+            }
+            TreeRoot::Disk(link) => self.page(self.tree.root_page(link), *link, None, KeySpan::default()),
+        }
+    }
+
+    fn is_wanted(&self, page: u64) -> bool {
+        self.wanted.contains(&page) && !self.found.pages.contains(&page)
+    }
+
+    fn page(
+        &mut self,
+        read: Result<NodeRef<'a>, StoreError>,
+        link: Link,
+        level: Option<u8>,
+        span: KeySpan,
+    ) -> Result<(), StoreError> {
+        let target = Target::Page { link, level };
+        let node = match read {
+            Ok(node) => node,
+            Err(error) => return self.lost_subtree(error, target, span, link.sums),
+        };
+        if self.is_wanted(link.page)
+            && let Err(error) = self.tree.source.page_on_disk(&link, self.tree.id as u8, level)
+        {
+            let hole =
+                Hole { damage: self.damage(error, &span)?, target, span: span.clone(), sums: link.sums };
+            if self.reserve(&hole.damage, PAGE as u64) {
+                self.found.patches.push(Patch::of_page(self.state, hole, node.page()));
+            }
+        }
+        self.node(&node, &span, &|| link.sums)
+    }
+
+    fn node(
+        &mut self,
+        node: &NodeRef<'a>,
+        span: &KeySpan,
+        sums: &dyn Fn() -> Sums,
+    ) -> Result<(), StoreError> {
+        let page = node.page();
+        let mut large_keys = page.large_refs().filter(|(_, part, _)| *part == CellPart::Key);
+        if let Some(error) = large_keys.find_map(|(i, ..)| self.tree.key(node, i).err()) {
+            return self.lost_subtree(error, Target::Node { level: page.level() }, span.clone(), sums());
+        }
+        for usage in page.usages() {
+            if self.is_wanted(usage.extent.page) {
+                self.extent(node, usage.extent)?;
+            }
+        }
+        if page.is_leaf() {
+            return Ok(());
+        }
+        let on_path = match self.clue {
+            Clue::Key(key) => self.tree.covering(node, key).map(|i| i..i + 1)?,
+            Clue::Branch if page.level() == 1 => 0..0,
+            _ => 0..page.count(),
+        };
+        for i in 0..page.count() {
+            if on_path.contains(&i)
+                || matches!(page.child(i), Location::Disk(link) if self.is_wanted(link.page))
+            {
+                self.child(node, i, span)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn child(&mut self, branch: &NodeRef<'a>, i: usize, outer: &KeySpan) -> Result<(), StoreError> {
+        let (tree, page) = (self.tree, branch.page());
+        let bound = |i, outer: &Option<Vec<u8>>| match (1..page.count()).contains(&i) {
+            true => tree.key(branch, i).map(|key| Some(key.to_vec())),
+            false => Ok(outer.clone()),
+        };
+        let span = KeySpan { from: bound(i, &outer.from)?, to: bound(i + 1, &outer.to)? };
+        match (page.child(i), tree.child(branch, i)) {
+            (Location::Disk(link), read) => self.page(read, link, Some(page.level() - 1), span),
+            (_, Ok(NodeRef::Dirty(node))) => self.node(&NodeRef::Dirty(node), &span, &|| sums::of_node(node)),
+            _ => unreachable!("a child in memory is a dirty node"),
+        }
+    }
+
+    /// Replaces every key and value of a damaged extent, so that the extent is freed.
+    fn extent(&mut self, node: &NodeRef<'a>, extent: Extent) -> Result<(), StoreError> {
+        let (tree, source) = (self.tree, self.tree.source);
+        let parts = || node.page().large_refs().filter(|(.., large)| large.extent == extent);
+        let checked = source.read_medium(extent.page, extent.bytes() as usize).and_then(|bytes| {
+            parts().try_for_each(|(i, _, large)| {
+                source.verify_large(&large, &bytes[large.at as usize..][..large.stored as usize])?;
+                tree.large(node, i, Location::Disk(large)).map(drop)
+            })
+        });
+        let Err(error) = checked else { return Ok(()) };
+        let damage = Damage::of(tree.id, &error, node.clue(0)).ok_or(error)?;
+        for (i, _, large) in parts() {
+            let (key, len) = (tree.key(node, i)?, u64::from(large.len));
+            let crc = crc::combine(crc32c::crc32c(&key), large.crc, len);
+            let sums = Sums { count: 1, bytes: key.len() as u64 + len, crc, live: 0 };
+            let hole = Hole {
+                damage: damage.clone(),
+                target: Target::Large(large),
+                span: KeySpan::single(&key),
+                sums,
+            };
+            match tree.large(node, i, Location::Disk(large)) {
+                Ok(bytes) if self.reserve(&damage, len) => {
+                    self.found.patches.push(Patch::of_large(self.state, hole, &bytes))
+                }
+                Ok(_) => {}
+                Err(_) => self.add(hole),
+            }
+        }
+        Ok(())
+    }
+
+    fn damage(&self, error: StoreError, span: &KeySpan) -> Result<Damage, StoreError> {
+        Damage::of(self.tree.id, &error, Clue::Key(span.start().to_vec())).ok_or(error)
+    }
+
+    fn lost_subtree(
+        &mut self,
+        error: StoreError,
+        target: Target,
+        span: KeySpan,
+        sums: Sums,
+    ) -> Result<(), StoreError> {
+        let hole = Hole { damage: self.damage(error, &span)?, target, span, sums };
+        if self.found.pages.insert(hole.damage.page) {
+            match hole.memory_bytes() > self.bytes_max {
+                true => self.found.too_large.push(hole),
+                false => self.add(hole),
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, hole: Hole) {
+        if self.reserve(&hole.damage, hole.memory_bytes()) {
+            self.found.holes.push(hole);
+        }
+    }
+
+    /// Reserves memory, or defers the damage. The first reservation succeeds, so that every repair makes progress.
+    fn reserve(&mut self, damage: &Damage, bytes: u64) -> bool {
+        self.found.pages.insert(damage.page);
+        let total = self.found.bytes.saturating_add(bytes);
+        let fits = self.found.bytes == 0 || total <= self.bytes_max;
+        match fits {
+            true => self.found.bytes = total,
+            false => self.found.skipped.push((damage.clone(), Unresolved::Deferred)),
+        }
+        fits
+    }
+}

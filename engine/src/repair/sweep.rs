@@ -1,0 +1,128 @@
+//! The sweep: frees the pages that only a lost page referred to.
+//!
+//! A repair cannot free them, since it does not know them. It raises a counter instead, which is durable together
+//! with the repair. The sweep walks a later checkpoint. Pages that are in use there, but not reached, are leaked. No
+//! tree can refer to them again, so the result stays true however long the walk takes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::error::StoreError;
+use crate::file::access::{Generation, ReadMode};
+use crate::file::meta::UNSWEPT_REPAIRS;
+use crate::file::source::Source;
+use crate::file::space::InUse;
+use crate::page::extent::Extent;
+use crate::page::{Link, PAGE};
+use crate::store::Store;
+use crate::tree::node::NodeRef;
+use crate::tree::search::Tree;
+use crate::tree_id::TreeId;
+
+/// A walk over the tree pages of one checkpoint. It goes back to [`Store::finish_sweep`].
+#[derive(Debug)]
+pub struct Sweep {
+    source: Arc<Source>,
+    /// Keeps the checkpoint's pages from being overwritten.
+    _generation: Arc<Generation>,
+    checkpoint: u64,
+    /// The number of repairs whose leaks the checkpoint has.
+    repairs: u64,
+    /// The trees that the walk has not entered.
+    roots: Vec<(TreeId, Link)>,
+    /// The branches with children left, each with the next one.
+    path: Vec<(TreeId, Bytes, usize)>,
+    unreached: InUse,
+    /// The leaked pages, once the walk has ended.
+    outcome: Option<Result<Vec<Extent>, StoreError>>,
+}
+
+impl Sweep {
+    /// Reads about `bytes` bytes. Returns whether the walk has ended; an unreadable page ends it, too. Blocks, so it
+    /// must not run on the writer's thread.
+    pub fn run(&mut self, bytes: u64) -> bool {
+        for _ in 0..=bytes / PAGE as u64 {
+            if self.outcome.is_some() {
+                break;
+            }
+            self.outcome = self.step().transpose();
+        }
+        self.outcome.is_some()
+    }
+
+    /// Visits one page. Returns the leaked pages if none is left.
+    fn step(&mut self) -> Result<Option<Vec<Extent>>, StoreError> {
+        let tree = |id| Tree::new(&self.source, id).with_mode(ReadMode::SinglePass);
+        let (id, node) = if let Some((id, bytes, i)) = self.path.pop() {
+            let branch = NodeRef::Cached(bytes.clone());
+            if i + 1 < branch.page().count() {
+                self.path.push((id, bytes, i + 1));
+            }
+            tree(id).before_child(&branch, i);
+            (id, tree(id).child(&branch, i)?)
+        } else if let Some((id, link)) = self.roots.pop() {
+            (id, tree(id).root_page(&link)?)
+        } else {
+            return Ok(Some(self.unreached.data_pages().collect()));
+        };
+        let page = node.page();
+        self.unreached.remove(Extent::single(page.id()));
+        page.usages().iter().for_each(|usage| self.unreached.remove(usage.extent));
+        if !page.is_leaf() {
+            self.path.push((id, Bytes::copy_from_slice(page.0), 0));
+        }
+        Ok(None)
+    }
+}
+
+impl Store {
+    /// Creates a sweep, if repairs have leaked pages and no other sweep is running.
+    pub fn begin_sweep(&mut self) -> Option<Sweep> {
+        let (repairs, checkpoint) = (self.view().counter(UNSWEPT_REPAIRS), self.durable.checkpoint);
+        // After the rewrite, the checkpoint has all repairs, and has freed what the last sweep found.
+        if repairs == 0 || self.rewrite.is_pending() {
+            return None;
+        }
+        self.sweep_from.take_if(|from| *from <= checkpoint)?;
+        let mut unreached = self.state.generation.in_use.clone();
+        let delta = self.durable.delta.iter().flat_map(|delta| &delta.extents);
+        delta.for_each(|extent| unreached.remove(*extent));
+        let roots = TreeId::ALL.into_iter().zip(self.durable.roots);
+        Some(Sweep {
+            source: self.state.source.clone(),
+            _generation: self.state.generation.clone(),
+            checkpoint,
+            repairs,
+            roots: roots.filter_map(|(id, link)| Some((id, link?))).collect(),
+            path: Vec::new(),
+            unreached,
+            outcome: None,
+        })
+    }
+
+    /// Frees the leaked pages, and publishes that. A sweep that failed is repeated after the next checkpoint.
+    pub fn finish_sweep(&mut self, sweep: Sweep) {
+        if !Arc::ptr_eq(&sweep.source, &self.state.source) {
+            return;
+        }
+        self.sweep_from = Some(sweep.checkpoint + u64::from(sweep.outcome.is_some()));
+        match sweep.outcome {
+            None => {}
+            Some(Err(error)) => {
+                log::warn!("cannot free the pages that a repair has replaced; trying again later: {error}")
+            }
+            Some(Ok(leaked)) => {
+                self.edit(TreeId::Key).0.freed().extend(leaked);
+                self.set_counter(UNSWEPT_REPAIRS, self.view().counter(UNSWEPT_REPAIRS) - sweep.repairs);
+                self.publish();
+                self.rewrite_checkpoints();
+            }
+        }
+    }
+
+    /// Whether all repairs are in both checkpoints, and no page is leaked.
+    pub fn repair_is_settled(&self) -> bool {
+        !self.rewrite.is_pending() && self.view().counter(UNSWEPT_REPAIRS) == 0
+    }
+}

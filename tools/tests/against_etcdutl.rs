@@ -161,7 +161,7 @@ fn restore_prints_the_texts_that_scripts_wait_for() {
 fn help_texts_and_usage_errors_match_etcd() {
     let dirs = WorkDirs::new("help");
     let theirs = binary("etcdutl");
-    let only_ours = ["db", "disk", "export", "verify", "wal"];
+    let only_ours = ["backup", "db", "disk", "export", "verify", "wal"];
     let is_compared = |line: &&str| !only_ours.iter().any(|name| line.starts_with(&format!("  {name} ")));
     let assert_same = |args: &[&str]| {
         let [theirs, ours] = [theirs.as_str(), OURS].map(|program| {

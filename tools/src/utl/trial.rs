@@ -23,7 +23,8 @@ pub(crate) struct Verified {
 impl Verified {
     pub(super) fn of(view: View<'_>) -> Result<Verified, StoreError> {
         let (hash_kv, compact_revision, revision) = view.hash_kv(0)?;
-        let keys = view.keys(KeyRange { start: b"", end: Some(b"") }, 0)?.remaining()?;
+        // Skips the empty key that `--bump-revision` adds, which no client can read.
+        let keys = view.keys(KeyRange { start: b"\0", end: Some(b"") }, 0)?.remaining()?;
         Ok(Verified { revision, compact_revision, keys, hash_kv })
     }
 }

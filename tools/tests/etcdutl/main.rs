@@ -1,6 +1,7 @@
 //! Runs `etcdutl` as a process: on a snapshot from a real etcd 3.4.23, and on the data directories that it creates.
 #![allow(clippy::unwrap_used)]
 
+mod backup;
 mod dump;
 mod fixture;
 mod verify;

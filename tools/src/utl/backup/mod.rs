@@ -10,7 +10,7 @@ mod time;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use trilith_backup::{Chain, Goal, Restore, RestoreError, Restored, SegmentName, chains, choose};
+use trilith_backup::{Chain, Goal, Problem, Restore, RestoreError, Restored, SegmentName, chains, choose};
 use trilith_engine::Options;
 use trilith_objects::Location;
 
@@ -26,6 +26,8 @@ use crate::terminal::{print_err, progress_bar};
 
 /// How far the clock of a member may be ahead of the local one.
 const CLOCK_SKEW_SECONDS: u64 = 300;
+/// The exit code of `verify` for an archive whose only problems are past gaps.
+const EXIT_ONLY_GAPS: u8 = 2;
 
 pub(super) fn list(rest: &Positional, flags: &Flags) -> Result<(), Failure> {
     let printer = Printer::supported(flags.text("write-out"))?;
@@ -42,15 +44,28 @@ pub(super) fn verify(rest: &Positional, flags: &Flags) -> Result<(), Failure> {
         if goal != Goal::Newest {
             return archive.restore(goal, scratch).and_then(|(chain, restored)| print(chain, restored));
         }
-        let mut failures = Vec::new();
+        let (mut failures, mut code) = (Vec::new(), EXIT_ONLY_GAPS);
         for chain in archive.selected() {
-            match archive.replay(chain, scratch, |restore| restore.verify(chain)) {
+            match archive.replay(scratch, |restore| restore.verify(chain)) {
                 Ok(restored) => print(chain, restored)?,
-                Err(failure) => failures.push(failure.text),
+                Err(error) => {
+                    let failure = report::failure(&error, Some(chain), &archive.chains);
+                    if !has_only_past_gaps(chain, &error) {
+                        code = failure.code;
+                    }
+                    failures.push(failure.text);
+                }
             }
         }
-        if failures.is_empty() { Ok(()) } else { Err(Failure::error(failures.join("\n"))) }
+        if failures.is_empty() { Ok(()) } else { Err(Failure { code, text: failures.join("\n") }) }
     })
+}
+
+/// Whether all pieces are intact, and a base follows each gap. A long outage of the target leaves a chain like that.
+fn has_only_past_gaps(chain: &Chain, error: &RestoreError) -> bool {
+    let RestoreError::Incomplete { problems, .. } = error else { return false };
+    problems.iter().all(|problem| matches!(problem, Problem::Gap { .. }))
+        && chain.spans().last().is_some_and(|span| span.last == chain.last_index())
 }
 
 pub(super) fn restore(rest: &Positional, flags: &Flags) -> Result<(), Failure> {
@@ -72,16 +87,11 @@ fn goal(flags: &Flags) -> Result<Goal, Failure> {
         },
         (false, true) => {
             let text = flags.text("to-time");
-            let refuse = |why| Failure::bad_args(format_args!("--to-time {text:?} {why}"));
-            let micros = time::parse(text)
-                .ok_or_else(|| refuse("is invalid or ambiguous; write it like 2026-03-01T12:30:00Z"))?;
-            // A mistaken zone would restore the very changes that the user wants to undo.
-            if UNIX_EPOCH.elapsed().is_ok_and(|now| micros / 1_000_000 > now.as_secs() + CLOCK_SKEW_SECONDS) {
-                return Err(refuse(
-                    "is in the future; check its time zone, or omit it for the newest revision",
-                ));
-            }
-            Ok(Goal::Time(micros))
+            time::parse(text).map(Goal::Time).ok_or_else(|| {
+                Failure::bad_args(format_args!(
+                    "--to-time {text:?} is invalid or ambiguous; write it like 2026-03-01T12:30:00Z"
+                ))
+            })
         }
     }
 }
@@ -147,7 +157,18 @@ impl Archive {
         self.named.map_or(&self.chains, |position| &self.chains[position..=position])
     }
 
+    fn is_in_future(&self, micros: u64) -> bool {
+        UNIX_EPOCH.elapsed().is_ok_and(|now| micros / 1_000_000 > now.as_secs() + CLOCK_SKEW_SECONDS)
+            && self.chains.iter().flat_map(Chain::points).all(|point| point.micros < micros)
+    }
+
     fn restore(&self, goal: Goal, scratch: &Path) -> Result<(&Chain, Restored), Failure> {
+        // A mistaken zone would restore the very changes that the user wants to undo.
+        if matches!(goal, Goal::Time(micros) if self.is_in_future(micros)) {
+            return Err(Failure::bad_args(
+                "--to-time is in the future; check its time zone, or omit it for the newest revision",
+            ));
+        }
         let chain =
             choose(self.selected(), goal).map_err(|error| report::failure(&error, None, self.selected()))?;
         if self.selected().len() > 1 {
@@ -157,7 +178,8 @@ impl Archive {
                 self.chains.len()
             ));
         }
-        let restored = self.replay(chain, scratch, |restore| restore.run(chain, goal))?;
+        let restored = self.replay(scratch, |restore| restore.run(chain, goal));
+        let restored = restored.map_err(|error| report::failure(&error, Some(chain), &self.chains))?;
         if let Goal::Time(micros) = goal {
             report::selected_time(&restored, micros);
         }
@@ -166,10 +188,9 @@ impl Archive {
 
     fn replay(
         &self,
-        chain: &Chain,
         scratch: &Path,
         run: impl FnOnce(Restore<'_>) -> Result<Restored, RestoreError>,
-    ) -> Result<Restored, Failure> {
+    ) -> Result<Restored, RestoreError> {
         let bar = progress_bar(0);
         let upcoming = |segments: &[SegmentName]| {
             self.target.prefetch(segments);
@@ -179,6 +200,6 @@ impl Archive {
         let scratch = Options { dirty_bytes_max: MEMORY_BYTES / 4, ..store_options(disk(), scratch) };
         let outcome = run(Restore { target: &self.target, scratch, upcoming: &upcoming });
         bar.finish_and_clear();
-        outcome.inspect(report::warnings).map_err(|error| report::failure(&error, Some(chain), &self.chains))
+        outcome.inspect(report::warnings)
     }
 }

@@ -1,0 +1,185 @@
+//! Which state a restore returns, and what it says if the archive does not have it.
+
+use prost::Message;
+use trilith_backup::*;
+use trilith_engine::TreeId;
+use trilith_member::apply::command::Command;
+use trilith_proto::{etcdserverpb as pb, leasepb};
+use trilith_testkit::{Rng, fresh_seed};
+
+use crate::fixture::{CHAIN, Fixture, SETTINGS, assert_incomplete};
+
+#[test]
+fn every_revision_and_time_of_a_random_history_is_restored() {
+    let seed = fresh_seed();
+    println!("seed {seed}");
+    let (mut rng, mut fixture, mut written) = (Rng::new(seed), Fixture::new(), 1);
+    for index in 2..=120 {
+        let (key, len) = (format!("key-{}", rng.below(6)), rng.pick(&[0, 10, 900, 20_000]));
+        match rng.below(10) {
+            0 => fixture.compact(fixture.newest().revision + rng.between(-3, 1)),
+            1..=3 => fixture.delete(&key),
+            _ => fixture.put(&key, &rng.bytes(len)),
+        }
+        if rng.one_in(20) {
+            fixture.base();
+        }
+        if rng.one_in(6) || index == 120 {
+            // Most segments overlap their predecessor.
+            fixture.segment(written + 1 - rng.below_u64(written.min(4))..=index);
+            written = index;
+        }
+    }
+    for same_revision in fixture.log[1..].chunk_by(|a, b| a.1.point.revision == b.1.point.revision) {
+        let (first, any) = (same_revision[0].1.point, rng.pick_ref(same_revision).1.point);
+        assert!(
+            fixture.assert_restores(Goal::Revision(first.revision), first.index).checked_revision
+                >= first.revision
+        );
+        fixture.assert_restores(Goal::Time(any.micros + rng.pick(&[0, 9])), any.index);
+    }
+    fixture.assert_restores(Goal::Newest, 120);
+    assert_eq!(fixture.verify().unwrap().checked_revision, fixture.newest().revision);
+    for goal in [Goal::Time(9), Goal::Revision(0), Goal::Revision(fixture.newest().revision + 1)] {
+        assert!(matches!(fixture.restore(goal), Err(RestoreError::Outside)), "{goal:?}");
+    }
+}
+
+#[test]
+fn pieces_of_several_blocks_are_restored() {
+    let mut fixture = Fixture::new();
+    fixture.put("large", &Rng::new(1).bytes(2_500_000));
+    fixture.segment(2..=2);
+    fixture.base();
+    assert_eq!(fixture.verify().unwrap().checked_revision, 2);
+}
+
+#[test]
+fn a_damaged_or_missing_segment_is_named_and_the_revision_before_it_offered() {
+    let (fixture, chain) = Fixture::of_puts();
+    let assert_lost = |text: &str| {
+        assert_incomplete(fixture.verify(), &[text], Some(10));
+        for goal in [Goal::Revision(11), Goal::Revision(24), Goal::Time(150), Goal::Time(240)] {
+            assert_incomplete(fixture.restore(goal), &[text], Some(10));
+        }
+        for revision in [10, 25, 40] {
+            fixture.assert_restores(Goal::Revision(revision), revision as u64);
+        }
+    };
+    fixture.damage(chain.segments[1]);
+    assert_lost(&format!("{} is damaged", chain.segments[1]));
+    fixture.remove(chain.segments[1]);
+    assert_lost(&format!("the segments with log entries 11 to 20 are missing, before {}", chain.segments[2]));
+    let spans: Vec<_> =
+        fixture.chain().spans().iter().map(|span| (span.from.revision, span.to.revision)).collect();
+    assert_eq!(spans, [(1, 10), (25, 40)]);
+    fixture.damage(chain.segments[3]);
+    let last = chain.segments[3].to_string();
+    assert_incomplete(fixture.restore(Goal::Newest), &[&last], Some(30));
+    assert_incomplete(fixture.verify(), &["the segments", &last], Some(10));
+}
+
+#[test]
+fn a_second_copy_replaces_a_damaged_segment_but_verify_reports_it() {
+    let (fixture, chain) = Fixture::of_puts();
+    fixture.segment(31..=35);
+    fixture.segment(33..=40);
+    fixture.damage(chain.segments[3]);
+    fixture.assert_restores(Goal::Newest, 40);
+    assert_incomplete(fixture.verify(), &[&chain.segments[3].to_string()], Some(40));
+}
+
+#[test]
+fn a_damaged_base_is_bridged_from_the_one_before() {
+    let (fixture, chain) = Fixture::of_puts();
+    let [older, newer] = [0, 1].map(|n| format!("{} is damaged", chain.bases[n]));
+    fixture.damage(chain.bases[1]);
+    assert!(fixture.assert_restores(Goal::Newest, 40).problems[0].to_string().starts_with(&newer));
+    assert_incomplete(fixture.verify(), &[&newer], Some(25));
+    fixture.damage(chain.bases[0]);
+    assert_incomplete(fixture.restore(Goal::Newest), &[&newer, &older], None);
+    chain.bases.iter().for_each(|base| fixture.remove(base));
+    assert_incomplete(fixture.restore(Goal::Newest), &["the base of chain-c1-7 is missing"], None);
+}
+
+#[test]
+fn a_wrong_entry_with_valid_checksums_is_found_by_the_next_hash() {
+    let (mut fixture, chain) = Fixture::of_puts();
+    for index in [22, 32] {
+        fixture.log[index].0 = fixture.log[2].0.clone();
+    }
+    fixture.segment(21..=30);
+    fixture.segment(31..=40);
+    let text = format!("{} does not match the history at log entry 40: it records HashKV", chain.segments[3]);
+    assert_incomplete(fixture.restore(Goal::Revision(33)), &[&text], Some(30));
+    assert_incomplete(fixture.verify(), &[&format!("{} does not match", chain.bases[1]), &text], Some(20));
+    fixture.assert_restores(Goal::Revision(30), 30);
+}
+
+#[test]
+fn entries_without_marks_are_restored_by_revision_but_not_by_time() {
+    let (mut fixture, chain) = Fixture::of_puts();
+    fixture.put("late", b"");
+    let name = SegmentName { first: 41, last: 41, ..chain.segments[3] };
+    fixture.write(name, &encode_segment(&name, SETTINGS, &[], [(1, &*fixture.log[41].0)]).unwrap());
+    assert_eq!(fixture.assert_restores(Goal::Revision(41), 41).checked_revision, 40);
+    fixture.assert_restores(Goal::Newest, 41);
+    assert_eq!(fixture.assert_restores(Goal::Time(999), 40).marks, Some((name.point, None)));
+}
+
+#[test]
+fn a_clock_that_is_set_back_brings_in_no_later_change() {
+    let (mut fixture, _) = Fixture::of_puts();
+    fixture.put("late", b"");
+    fixture.log[41].1.point.micros = 345;
+    fixture.segment(41..=41);
+    fixture.assert_restores(Goal::Time(355), 35);
+}
+
+#[test]
+fn alarms_act_during_the_replay_but_are_not_restored() {
+    let mut fixture = Fixture::new();
+    let alarm = |action| Command::Alarm(pb::AlarmRequest { action, member_id: 1, alarm: 1 });
+    fixture.request(Command::LeaseGrant(pb::LeaseGrantRequest { id: 9, ttl: 1 }));
+    fixture.request(alarm(1));
+    fixture.request(Command::Put(pb::PutRequest { key: "refused".into(), ..Default::default() }));
+    fixture.request(alarm(2));
+    fixture.put("accepted", b"");
+    fixture.segment(2..=6);
+    let Restored { root, checked_revision, .. } = fixture.assert_restores(Goal::Time(30), 3);
+    assert_eq!((root.view().seek(TreeId::Alarm, b"").unwrap().key(), checked_revision), (None, 2));
+    let lease = root.view().get(TreeId::Lease, &9_i64.to_be_bytes()).unwrap().unwrap();
+    assert_eq!(leasepb::Lease::decode(&*lease).unwrap().ttl, SETTINGS.min_lease_ttl);
+}
+
+#[test]
+fn a_chain_is_chosen_only_if_no_other_history_matches() {
+    let chain = |cluster, id, points: [(i64, u64); 2]| {
+        let id = ChainId { cluster, id };
+        let base =
+            |(revision, micros)| BaseName { chain: id, point: Point { index: micros, revision, micros } };
+        Chain { id, bases: points.map(base).into(), segments: Vec::new(), groups: Vec::new(), bytes: 0 }
+    };
+    let goals = [
+        Goal::Newest,
+        Goal::Revision(15),
+        Goal::Revision(55),
+        Goal::Time(150),
+        Goal::Time(250),
+        Goal::Time(500),
+    ];
+    // `?` is ambiguous, and `-` is outside.
+    for (case, second, expected) in [
+        ("continued", chain(CHAIN.cluster, 2, [(60, 300), (70, 400)]), "21-1-2"),
+        ("wiped", chain(CHAIN.cluster, 2, [(1, 300), (20, 400)]), "??-1-2"),
+        ("another cluster", chain(0xff, 2, [(51, 120), (70, 400)]), "?12???"),
+    ] {
+        let chains = [chain(CHAIN.cluster, 1, [(10, 100), (50, 200)]), second];
+        let chosen = goals.map(|goal| match choose(&chains, goal) {
+            Ok(chain) => chain.id.id.to_string(),
+            Err(RestoreError::Ambiguous(_)) => "?".to_owned(),
+            Err(_) => "-".to_owned(),
+        });
+        assert_eq!(chosen.concat(), expected, "{case}");
+    }
+}

@@ -11,6 +11,7 @@
 //! opening can recover without the newest ones.
 
 use crate::error::{Clue, StoreError};
+use crate::file::damage::Damage;
 use crate::page::extent::Extent;
 use crate::page::order::Order;
 use crate::page::{Link, Location, PAGE};
@@ -99,8 +100,8 @@ impl Scrub {
         while cost < bytes {
             let id = TreeId::ALL[self.tree];
             let tree = Tree::new(&state.source, id);
-            let mut report = |page, _, error: &StoreError, clue| match error.damaged_page() {
-                Some(_) => state.source.damage_log().record(id, error, clue),
+            let mut report = |page, _, error: &StoreError, clue| match Damage::of(id, error, clue) {
+                Some(damage) => state.source.damage_log().add(damage, true),
                 None => log::warn!("the scrub skips page {page} until its next pass: {error}"),
             };
             let mut scrubber = Scrubber::new(tree, bytes - cost, &mut report);

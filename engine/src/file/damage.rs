@@ -1,9 +1,9 @@
 //! Collects the damage that readers and the scrub find in the file, until the writer reports it.
 //!
-//! Each page is reported once per scrub pass, and the number of findings is bounded. Polling an empty log costs one
-//! atomic operation.
+//! During a scrub pass, a page is reported at most once for readers and once for the scrub. The number of findings is
+//! bounded. Polling an empty log costs one atomic operation.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
@@ -34,7 +34,8 @@ impl Damage {
 
 #[derive(Debug, Default)]
 struct Findings {
-    pages: BTreeSet<u64>,
+    /// The known pages, each with whether the scrub has found it.
+    pages: BTreeMap<u64, bool>,
     unreported: Vec<Damage>,
 }
 
@@ -53,12 +54,23 @@ impl DamageLog {
     /// Records an error if it means corruption. Readers have no other way to notify the writer.
     #[cold]
     pub(crate) fn record(&self, tree: TreeId, error: &StoreError, clue: Clue) {
-        let Some(damage) = Damage::of(tree, error, clue) else { return };
-        let mut found = self.found();
-        if found.pages.len() < PAGES_MAX && found.pages.insert(damage.page) {
-            found.unreported.push(damage);
-            self.any.store(true, Ordering::Release);
+        if let Some(damage) = Damage::of(tree, error, clue) {
+            self.add(damage, false);
         }
+    }
+
+    /// Records damage, unless the page is already known. The scrub overrides an earlier finding of a reader or the
+    /// writer, whose clue may describe a batch that was rolled back.
+    pub(crate) fn add(&self, damage: Damage, by_scrub: bool) {
+        let mut found = self.found();
+        match found.pages.get(&damage.page) {
+            None if found.pages.len() < PAGES_MAX => {}
+            Some(false) if by_scrub => found.unreported.retain(|earlier| earlier.page != damage.page),
+            _ => return,
+        }
+        found.pages.insert(damage.page, by_scrub);
+        found.unreported.push(damage);
+        self.any.store(true, Ordering::Release);
     }
 
     /// Forgets a page that a repair has dealt with, so that new damage there is reported.
@@ -77,7 +89,6 @@ impl DamageLog {
     /// Forgets the pages that were reported, so that remaining damage is reported again.
     pub(crate) fn forget(&self) {
         let mut found = self.found();
-        let unreported: BTreeSet<u64> = found.unreported.iter().map(|damage| damage.page).collect();
-        found.pages = unreported;
+        found.pages = found.unreported.iter().map(|damage| (damage.page, false)).collect();
     }
 }

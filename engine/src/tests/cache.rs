@@ -460,6 +460,23 @@ fn a_failed_read_is_damage_unless_its_cause_is_transient() {
 }
 
 #[test]
+fn an_unreadable_sector_that_a_miss_meets_is_repaired() {
+    let (fixture, other) = (Fixture::new(MIB), Fixture::new(MIB));
+    let (mut store, peer) = (fixture.cold_store(1000), other.cold_store(1000));
+    let leaf = miss_of(get(store.view().nonblocking(), 900, 0));
+    for (n, miss) in [(900, leaf), (0, value_miss(store.view(), 0))] {
+        fixture.fail(miss.offset() / PAGE as u64, Errno::IO);
+        miss.read().unwrap_err();
+        let damage = store.take_damage();
+        assert!(matches!(damage[0].clue, crate::error::Clue::Key(_)));
+        let mut repair = super::repair::fetch(&store, damage, &peer);
+        super::repair::install(&mut store, &mut repair);
+        get(store.view(), n, 0).unwrap();
+        assert_eq!(super::repair::scrub(&store), []);
+    }
+}
+
+#[test]
 fn a_completion_is_verified() {
     let fixture = Fixture::new(MIB);
     let store = fixture.cold_store(1000);

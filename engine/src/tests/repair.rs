@@ -42,7 +42,7 @@ pub(super) fn fetch(store: &Store, damage: Vec<Damage>, peer: &Store) -> Repair 
     repair
 }
 
-fn install(store: &mut Store, repair: &mut Repair) {
+pub(super) fn install(store: &mut Store, repair: &mut Repair) {
     let patches = repair.take_patches();
     assert!(!patches.is_empty(), "{:?}", repair.unresolved());
     patches.into_iter().for_each(|patch| assert!(store.install_patch(patch).unwrap()));
@@ -178,6 +178,18 @@ fn locating_reads_one_path() {
     let before = reads();
     assert!(!Repair::locate(&pair.store.reader().root(), damage, BYTES_MAX).is_complete());
     assert_eq!(reads() - before, 3);
+}
+
+#[test]
+fn the_scrub_reports_a_page_that_a_reader_has_found_first() {
+    let pair = Pair::new();
+    let page = pair.damage(TreeId::Index, 0, b"");
+    let (root, mut scrub) = (pair.store.reader().root(), Scrub::default());
+    scrub.run(&root, 1);
+    assert!(root.view().seek(TreeId::Index, b"").is_err());
+    assert_eq!(pair.store.take_damage()[0].page, page);
+    scrub.run(&root, u64::MAX);
+    assert_eq!(pair.store.take_damage()[0].page, page);
 }
 
 #[test]

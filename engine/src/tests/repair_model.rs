@@ -51,14 +51,19 @@ impl Run {
         }
     }
 
-    /// Makes a change in both stores. The damaged one gets by without a scrub.
+    /// Makes a change in both stores. The clue to a large key can be wrong after a rollback; the scrub then finds it.
     fn apply(&mut self, change: impl Fn(&mut Store) -> Result<(), StoreError>) {
         for attempt in 0.. {
             let Err(error) = change(&mut self.store) else { break };
-            assert!(error.damaged_page().is_some() && attempt < 500, "{error}");
+            assert!(error.damaged_page().is_some(), "{error}");
             self.store.rollback().unwrap();
+            assert!(
+                attempt < 500,
+                "{error}: {:?}",
+                fetch(&self.store, scrub(&self.store), &self.peer).unresolved()
+            );
             self.rollbacks += 1;
-            self.fetch(self.store.take_damage());
+            self.fetch(if attempt % 20 == 19 { scrub(&self.store) } else { self.store.take_damage() });
             self.install();
         }
         self.store.publish();
@@ -125,7 +130,7 @@ impl Run {
 
 #[test]
 fn random_damage_heals() {
-    let (rng, disk) = (Rng::new(seed(60)), SimDisk::new());
+    let (rng, disk) = (Rng::new(seed(2)), SimDisk::new());
     let (store, peer) = (open_uncached(&disk), open_uncached(&SimDisk::new()));
     let mut run = Run {
         rng,

@@ -10,7 +10,7 @@ use crate::term::{Action, Terms};
 
 /// All failpoints, sorted. They have etcd's names where etcd has an equivalent. Names that begin with `bug` are
 /// planted bugs.
-pub(crate) const NAMES: [&str; 64] = [
+pub(crate) const NAMES: [&str; 65] = [
     "afterCommit",
     "afterWritebackBuf",
     "applyAfterOpenSnapshot",

@@ -202,6 +202,11 @@ pub enum Misrouted {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "see Fault::Damage")]
 pub enum Damage {
+    /// Cuts the power, and flips this many bits in each of the two newest segments and in the store.
+    AtRest {
+        in_log: u64,
+        in_store: u64,
+    },
     /// Flips a bit in the store's file, or in the log's older segments. `at` is the position in millionths of the
     /// file.
     FlipInStore {
@@ -258,6 +263,7 @@ pub fn generate(seed: u64, seconds: u64) -> Vec<Step> {
         steps.push(Step { at, action: Action::Fault(fault(&mut random, kind)) });
         at += Duration::from_millis(random.below(2 * pause));
     }
+    steps.extend(damage_at_rest(seed, end));
     // Misrouting has its own random stream, so that it does not affect the other steps of a seed.
     let mut random = Random::new(seed, 8);
     let mut at = Duration::from_secs(3);
@@ -308,6 +314,19 @@ fn op(random: &mut Random) -> Op {
         985..997 => Op::MoveLeader { to: random.below(64) },
         _ => Op::Remove { nth: random.below(64) },
     }
+}
+
+/// In every third run, members often restart with damaged files.
+fn damage_at_rest(seed: u64, end: Duration) -> Vec<Step> {
+    let (mut random, mut steps) = (Random::new(seed, 60), Vec::new());
+    let mut at = if random.one_in(3) { Duration::from_secs(4) } else { end };
+    while at < end {
+        let in_store = if random.one_in(3) { random.below(500) } else { 0 };
+        let how = Damage::AtRest { in_log: (1 << random.below(10)) / 2, in_store };
+        steps.push(Step { at, action: Action::Fault(Fault::Damage { nth: random.below(64), how }) });
+        at += random.time(ms(1), ms(5000));
+    }
+    steps
 }
 
 fn ms(count: u64) -> Duration {

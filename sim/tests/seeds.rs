@@ -48,6 +48,8 @@ fn invariants_hold_under_random_faults() {
     let rare = [
         ("snapshots installed", sum(|r| r.snapshots_installed)),
         ("entries read back", sum(|r| r.log_reads)),
+        ("logs repaired at startup", sum(|r| r.counts.rescues_with_entries)),
+        ("stores replaced at startup", sum(|r| r.counts.rescues_with_store)),
         ("misdelivered messages", sum(|r| r.messages_misdelivered)),
         ("resumed watchers", sum(|r| r.counts.watchers_resumed)),
         ("backups restored", sum(|r| r.counts.backups_restored)),

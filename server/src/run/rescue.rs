@@ -19,7 +19,7 @@ pub(super) async fn open_core(config: Config, dialer: &Connector) -> Result<(Cor
             Ok(opened) => return Ok(opened),
             Err(error) => error,
         };
-        let rescue = Rescue::after(&error, &config).ok_or_else(|| error.to_string())?;
+        let mut rescue = Rescue::after(&error, &config).ok_or_else(|| error.to_string())?;
         let deadline = Instant::now() + config.election * WAIT_ELECTION_TIMEOUTS;
         while let Err(reasons) = rescue.attempt(&Client { config: &config, dialer }).await {
             if Instant::now() >= deadline {

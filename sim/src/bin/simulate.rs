@@ -80,6 +80,7 @@ struct Totals {
     snapshots_installed: u64,
     faults: u64,
     joined: u64,
+    rescues: u64,
     power_cuts_ahead: u64,
 }
 
@@ -93,6 +94,7 @@ impl Totals {
         self.snapshots_installed += report.snapshots_installed;
         self.faults += report.counts.faults_injected;
         self.joined += report.counts.members_joined;
+        self.rescues += report.counts.rescues_with_entries + report.counts.rescues_with_store;
         self.power_cuts_ahead += report.counts.power_cuts_ahead_of_log;
     }
 
@@ -100,7 +102,8 @@ impl Totals {
         let (simulated, real) = (self.simulated.as_secs_f64(), started_at.elapsed().as_secs_f64());
         println!(
             "{} runs, {} failed; {simulated:.0} s simulated, {:.0} per second and thread; {} answers, {} revisions, \
-             {} faults, {} starts, {} snapshots installed, {} members joined, {} power cuts ahead of the log",
+             {} faults, {} starts, {} snapshots installed, {} members joined, {} power cuts ahead of the log, \
+             {} repairs at startup",
             self.runs,
             self.failed,
             simulated / real / jobs as f64,
@@ -111,6 +114,7 @@ impl Totals {
             self.snapshots_installed,
             self.joined,
             self.power_cuts_ahead,
+            self.rescues,
         );
     }
 }

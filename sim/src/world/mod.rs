@@ -6,6 +6,7 @@
 
 mod manual;
 pub(crate) mod play;
+mod rescue;
 mod transport;
 
 use std::collections::{BTreeMap, BinaryHeap};
@@ -47,6 +48,8 @@ pub(crate) enum Event {
     /// A lease request could not be delivered. The follower is told.
     DropLeaseCall(u64, LeaseCall),
     Start(u64),
+    /// The repair of a member that cannot start continues: member, start.
+    Rescue(u64, u64),
     /// There may be new input for a member.
     Wake(u64),
     /// An event of the script's player.
@@ -119,6 +122,10 @@ pub struct World {
     order: u64,
     /// Members that are to end in the middle of a step or job: when, how, and how long they stay down.
     pub(crate) pending_crashes: BTreeMap<u64, (CrashPoint, Crash, Duration)>,
+    /// Members that are repairing their files in order to start.
+    pub(crate) rescues: BTreeMap<u64, rescue::RunningRescue>,
+    /// The member whose damage such a repair removes completely.
+    damaged_at_rest: Option<u64>,
     pub(crate) play: play::Play,
 }
 
@@ -143,6 +150,8 @@ impl World {
             queue: BinaryHeap::new(),
             order: 0,
             pending_crashes: BTreeMap::new(),
+            rescues: BTreeMap::new(),
+            damaged_at_rest: None,
             play: play::Play::default(),
         }
     }
@@ -224,6 +233,7 @@ impl World {
                     self.start(number);
                 }
             }
+            Event::Rescue(number, start) => self.continue_rescue(number, start),
             Event::Wake(number) => self.wake(number),
             Event::Play(event) => self.play(event),
         }
@@ -246,6 +256,7 @@ impl World {
     pub fn start(&mut self, number: u64) {
         let now = self.now;
         let wall_ms = self.wall_clock(number);
+        self.rescues.remove(&number);
         let Some(member) = self.members.get_mut(&number) else { return };
         member.apply_disk_faults();
         if let Err(error) = member.start(now, wall_ms) {
@@ -262,7 +273,7 @@ impl World {
             if !member.damaged && !member.retired {
                 self.schedule(retry_at, Event::Start(number));
             }
-            return;
+            return self.begin_rescue(number, &error);
         }
         self.checker.forget(number);
         let applied = self.members[&number].process.as_ref().map_or(0, |p| p.handle.root().applied().0);
@@ -437,6 +448,7 @@ impl World {
 
     /// Ends a process. Its disk loses all operations after the first `ops`.
     fn terminate(&mut self, number: u64, end: Crash, ops: usize) {
+        self.rescues.remove(&number);
         let Some(member) = self.members.get_mut(&number) else { return };
         let was_ahead = member.process.take().is_some_and(|process| process.core.is_ahead_of_log());
         self.play.counts.power_cuts_ahead_of_log += u64::from(was_ahead && matches!(end, Crash::Power(_)));

@@ -11,5 +11,6 @@ mod conf_changes;
 mod members;
 mod membership;
 mod memory;
+mod rescue;
 mod slow_disk;
 mod takeover;

@@ -90,6 +90,8 @@ enum Failure {
 pub struct Rescue {
     config: Config,
     remains: Remains,
+    /// Set once the cluster has shown another history. Further barriers would only hide the evidence.
+    refusal: Option<String>,
 }
 
 impl Rescue {
@@ -100,11 +102,14 @@ impl Rescue {
         }
         let remains = Remains::read(config, error).filter(|remains| !remains.peer_urls.is_empty())?;
         log::warn!(error:%; "the data directory is damaged; repairing it from a peer");
-        Some(Rescue { config: config.clone(), remains })
+        Some(Rescue { config: config.clone(), remains, refusal: None })
     }
 
     /// Tries each peer once. The error says why each of them could not help.
-    pub async fn attempt(&self, peers: &impl Peers) -> Result<Fetched, String> {
+    pub async fn attempt(&mut self, peers: &impl Peers) -> Result<Fetched, String> {
+        if let Some(reason) = &self.refusal {
+            return Err(reason.clone());
+        }
         let mut reasons = Vec::new();
         for url in &self.remains.peer_urls {
             match self.repair_from(peers, url).await {
@@ -112,6 +117,9 @@ impl Rescue {
                     let source = if fetched == Fetched::Store { "store" } else { "entries" };
                     log::info!(peer = url.as_str(), source; "repaired the data directory from a peer");
                     return Ok(fetched);
+                }
+                Err(failure @ Failure::OtherHistory(_)) => {
+                    return Err(self.refusal.insert(format!("{url}: {failure}")).clone());
                 }
                 Err(Failure::Peer(reason)) if reason.starts_with(url) => reasons.push(reason),
                 Err(failure) => reasons.push(format!("{url}: {failure}")),

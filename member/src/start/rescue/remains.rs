@@ -55,7 +55,7 @@ fn culprit(error: &Fatal) -> Option<Culprit> {
         Fatal::Raft(RaftError::Gap { applied: 1.., .. }) => Some(Culprit::Store),
         Fatal::Wal(WalError::Corrupt { case: 'X', .. } | WalError::Gap { .. })
         | Fatal::Wal(WalError::MetadataConflict { .. }) => Some(Culprit::LogOrVersion),
-        Fatal::Wal(WalError::Corrupt { .. }) => Some(Culprit::Log),
+        Fatal::Wal(WalError::Corrupt { .. }) | Fatal::Raft(RaftError::Missing { .. }) => Some(Culprit::Log),
         Fatal::Wal(error) if error.is_unreadable() => Some(Culprit::Log),
         _ => None,
     }

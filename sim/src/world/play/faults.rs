@@ -218,6 +218,10 @@ impl World {
                 segments.first().is_some_and(|path| flip(path, at, bit))
             }
             Damage::Misdirected => member.disk.misdirect_next_write(&store, 8192).is_ok(),
+            Damage::AtRest { in_log, in_store } => {
+                self.damage_at_rest(number, in_log, in_store);
+                return self.start(number);
+            }
             Damage::Wiped => {
                 member.lost = true;
                 true

@@ -82,6 +82,9 @@ pub struct Counts {
     pub leases_granted: u64,
     pub locks_acquired: u64,
     pub faults_injected: u64,
+    /// Repairs at startup.
+    pub rescues_with_entries: u64,
+    pub rescues_with_store: u64,
     /// Steps after which a member had applied entries that its own log was still writing.
     pub steps_ahead_of_log: u64,
     pub power_cuts_ahead_of_log: u64,

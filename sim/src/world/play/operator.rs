@@ -170,6 +170,9 @@ impl World {
     }
 
     fn next_call(&mut self, cluster: &ClusterState) -> Option<CallKind> {
+        if !self.rescues.is_empty() {
+            return None;
+        }
         let is_listed = |id: u64| cluster.members.iter().any(|member| member.id == id);
         let damaged = self.members.values().find(|member| member.damaged && is_listed(member.id));
         if let Some(member) = damaged {

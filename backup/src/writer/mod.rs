@@ -33,7 +33,8 @@ use self::report::Report;
 use self::role::Role;
 use self::search::Found;
 use self::segment::{Shipment, Shipped};
-use crate::name::ChainId;
+use crate::error::PieceError;
+use crate::name::{BaseName, ChainId};
 use crate::piece::Settings;
 
 /// How often [`Writer::step`] should be called.
@@ -45,7 +46,7 @@ const MAX_SEGMENT_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_BASE_BACKOFF: Duration = Duration::from_secs(60);
 /// After a compaction a hash can need a scan of the index. So the next one waits this many times as long as it took.
 const PAUSE_PER_HASH_TIME: u32 = 500;
-const MAX_HASH_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_HASH_INTERVAL: Duration = Duration::from_secs(600);
 /// The last segment before a shutdown gets a hash unless the previous one took longer.
 const MAX_FINAL_HASH_TIME: Duration = Duration::from_secs(1);
 /// A base is written early once the entries since the last one exceed this multiple of the store's size, and
@@ -66,7 +67,7 @@ enum Outcome {
     Look(io::Result<Found>),
     Segment(io::Result<Shipped>),
     Base(io::Result<()>),
-    Retention(io::Result<()>),
+    Retention(Result<(), retention::Failure>),
 }
 
 /// Waits for a linearizable read point. Yields a chain if that proves it to be another history.
@@ -91,11 +92,14 @@ pub struct Writer {
     changes: Lane,
     segment_due: Duration,
     hash_due: Duration,
+    hash_interval: Duration,
     /// The last segment was stored, so a base is worth trying.
     is_writable: bool,
 
     bases: Lane,
     upload: Upload,
+    /// A base that retention could not read back.
+    damaged_base: Option<BaseName>,
     /// The size of the entries that this member has stored since the newest base.
     replay_bytes: u64,
 
@@ -129,9 +133,11 @@ impl Writer {
             changes: Lane::new(MAX_SEGMENT_BACKOFF),
             segment_due: Duration::ZERO,
             hash_due: Duration::ZERO,
+            hash_interval: Duration::ZERO,
             is_writable: false,
             bases: Lane::new(MAX_BASE_BACKOFF),
             upload: Upload::default(),
+            damaged_base: None,
             replay_bytes: 0,
             retention: Lane::new(RETENTION_INTERVAL),
             retention_due: Duration::ZERO,
@@ -184,9 +190,12 @@ impl Writer {
                 (&mut self.changes, "store changes", error)
             }
             Outcome::Base(Err(error)) => (&mut self.bases, "store a base", error),
-            Outcome::Retention(Err(error)) => {
+            Outcome::Retention(Err(failure)) => {
+                if let retention::Failure::ReadBack(base, PieceError::Damaged { .. }) = failure {
+                    self.damaged_base = Some(base);
+                }
                 self.retention_due = now;
-                (&mut self.retention, "delete expired pieces", error)
+                (&mut self.retention, "delete expired pieces", io::Error::other(failure))
             }
         };
         lane.failed(now);
@@ -221,7 +230,12 @@ impl Writer {
     /// A writer looks just before its next segment, when those of a second writer reach further than its own.
     fn is_look_due(&self, now: Duration) -> bool {
         let interval = self.role.look_interval(self.is_behind());
-        self.looked_at.is_none_or(|at| now >= self.segment_due.clamp(at + interval, at + 2 * interval))
+        self.looked_at.is_none_or(|at| now >= at + interval && self.is_segment_due(now))
+    }
+
+    fn is_segment_due(&self, now: Duration) -> bool {
+        now >= self.segment_due
+            || self.position.is_some_and(|position| self.context.tap.is_filling(position.written.last + 1))
     }
 
     fn begin_look(&mut self, now: Duration) -> Job {
@@ -275,8 +289,7 @@ impl Writer {
     }
 
     fn begin_segment(&mut self, now: Duration, position: Position) -> Option<Job> {
-        let (tap, first) = (&self.context.tap, position.written.last + 1);
-        if tap.newest().index < first || (now < self.segment_due && !tap.is_filling(first)) {
+        if self.context.tap.newest().index <= position.written.last || !self.is_segment_due(now) {
             return None;
         }
         self.changes.is_busy = true;
@@ -294,7 +307,10 @@ impl Writer {
                 self.is_writable = true;
                 self.replay_bytes += entry_bytes;
                 if let Some(took) = hash_time {
-                    self.hash_due = now + took.saturating_mul(PAUSE_PER_HASH_TIME).min(MAX_HASH_INTERVAL);
+                    // The interval grows in steps, since a single slow hash may only have waited for a processor.
+                    let limit = (self.hash_interval * 4).clamp(2 * SEGMENT_INTERVAL, MAX_HASH_INTERVAL);
+                    self.hash_interval = took.saturating_mul(PAUSE_PER_HASH_TIME).min(limit);
+                    self.hash_due = now + self.hash_interval;
                 }
             }
             Shipped::Postponed => self.changes.failed(now),
@@ -312,8 +328,8 @@ impl Writer {
         let is_outdated = position.base.is_some_and(|base| {
             // A base from a clock that was far ahead must not postpone the next one.
             let age = Duration::from_micros(context.clock.micros().abs_diff(base.point.micros));
-            base.point.index < facts.applied
-                && (age >= context.policy.base_interval || self.replay_bytes > max_replay_bytes)
+            let is_old = age >= context.policy.base_interval || self.replay_bytes > max_replay_bytes;
+            (is_old && base.point.index < facts.applied) || self.damaged_base == Some(base)
         });
         let is_due = position.lacks_base() || (is_outdated && self.closing_at.is_none());
         // A base must not end before the segments begin, and should not pin a root for a target that fails.

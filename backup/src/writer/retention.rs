@@ -15,8 +15,16 @@ use crate::error::PieceError;
 use crate::name::{BaseName, ChainId};
 use crate::piece::Base;
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Failure {
+    #[error(transparent)]
+    Target(#[from] io::Error),
+    #[error("{1}")]
+    ReadBack(BaseName, PieceError),
+}
+
 /// Applies the policy to the member's chain and to its predecessors.
-pub(super) fn run(context: &Context, id: ChainId) -> io::Result<()> {
+pub(super) fn run(context: &Context, id: ChainId) -> Result<(), Failure> {
     let (target, policy) = (&*context.target, &context.policy);
     let chain = Chain::list_bases(target, id)?;
     let Some(newest) = chain.bases.last() else { return Ok(()) };
@@ -24,12 +32,16 @@ pub(super) fn run(context: &Context, id: ChainId) -> io::Result<()> {
     let expired = expired_bases(policy, &ages);
     let predecessors = expired_predecessors(context, id)?;
     if expired > 0 || !predecessors.is_empty() {
-        read_back(target, newest).map_err(io::Error::other)?;
+        read_back(target, newest).map_err(|error| Failure::ReadBack(*newest, error))?;
         log::info!(bases = expired, chains = predecessors.len(); "deleting expired backups");
     }
-    predecessors.into_iter().try_for_each(|chain| delete_before(target, chain, u64::MAX))?;
+    for chain in predecessors {
+        delete(target, chain.bases.iter())?;
+        delete_segments(target, chain, u64::MAX)?;
+    }
+    delete(target, chain.bases[..expired].iter())?;
     let oldest_kept = chain.bases[expired].point.index;
-    delete_before(target, chain, oldest_kept)
+    Ok(delete_segments(target, chain, oldest_kept)?)
 }
 
 fn is_too_old(policy: &Policy, age: Duration) -> bool {
@@ -65,9 +77,8 @@ fn read_back(target: &dyn Target, name: &BaseName) -> Result<(), PieceError> {
     Ok(())
 }
 
-/// Deletes the pieces that end before an entry.
-fn delete_before(target: &dyn Target, mut chain: Chain, index: u64) -> io::Result<()> {
-    delete(target, chain.bases.iter().filter(|base| base.point.index < index))?;
+/// Deletes the segments that end before an entry.
+fn delete_segments(target: &dyn Target, mut chain: Chain, index: u64) -> io::Result<()> {
     for group in std::mem::take(&mut chain.groups) {
         chain.segments.clear();
         chain.list_group(target, group)?;

@@ -35,4 +35,5 @@ pub use run::{Case, Report, run, try_run};
 pub use script::{Crash, CrashPoint};
 pub use trace::Trace;
 pub use world::World;
+pub use world::archive::{Archive, SimTarget};
 pub use world::play::Counts;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use trilith_backup::writer::{self, Writer};
 use trilith_disk::Disk;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_member::config::{Config, Peer};
@@ -81,6 +82,8 @@ pub struct Process {
     /// Lease requests that this leader is serving, each with the number of the follower that sent it.
     pub(crate) lease_calls: Vec<(u64, PendingLeaseCall)>,
     pub(crate) jobs: [Option<Job>; JobKind::ALL.len()],
+    /// The backup's writer, and its jobs with the times at which they run.
+    pub(crate) backup: Option<(Writer, Vec<(Duration, writer::Job)>)>,
     /// When the next step is due, and its order among events at the same time.
     pub(crate) wake: Option<(Duration, u64)>,
     /// The process is busy or paused until this time.
@@ -181,6 +184,7 @@ impl Member {
             calls: Vec::new(),
             lease_calls: Vec::new(),
             jobs: Default::default(),
+            backup: None,
             wake: None,
             busy_until: now,
         }));

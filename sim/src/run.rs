@@ -81,6 +81,7 @@ pub struct Report {
 /// If a check fails.
 pub fn run(case: &Case, verbose: bool) -> Report {
     let mut world = World::empty(case.seed, verbose);
+    world.enable_random_backup();
     for number in 1..=case.members {
         world.add_realistic(number, random_config(number, case.members, case.seed));
     }
@@ -89,6 +90,7 @@ pub fn run(case: &Case, verbose: bool) -> Report {
     world.begin(steps, plays, case.members);
     world.run_until(Duration::from_secs(case.seconds));
     world.converge();
+    world.complete_backup();
     let starts = world.members.values().map(|member| member.starts).sum();
     world.stop_all();
     Report {

@@ -51,6 +51,7 @@ macro_rules! planted_bugs {
 planted_bugs! {
     finds_an_ack_before_the_sync: "bugAckBeforeSync" within 100;
     finds_an_entry_applied_twice: "bugApplyTwice" within 5;
+    finds_a_gap_in_the_backup: "bugBackupIgnoresGap" within 100;
     finds_a_compaction_at_the_wrong_revision: "bugCompactElsewhere" within 20;
     finds_a_truncated_durable_tail: "bugCutDurableTail" within 50;
     finds_a_log_truncated_at_its_damage: "bugTruncateAtDamage" within 50;

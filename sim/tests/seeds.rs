@@ -53,6 +53,8 @@ fn invariants_hold_under_random_faults() {
         ("misdelivered messages", sum(|r| r.messages_misdelivered)),
         ("resumed watchers", sum(|r| r.counts.watchers_resumed)),
         ("backups restored", sum(|r| r.counts.backups_restored)),
+        ("points in time restored", sum(|r| r.counts.points_in_time_restored)),
+        ("gaps in the backup", sum(|r| r.counts.backup_gaps)),
         ("leases", sum(|r| r.counts.leases_granted)),
         ("locks and elections that were won", sum(|r| r.counts.locks_acquired)),
         ("members that joined", sum(|r| r.counts.members_joined)),

@@ -4,6 +4,7 @@
 //! determines its run. A member's core takes a step when there is input for it or its deadline has come, as with the
 //! real driver. Its background jobs take time. Its process can be killed in the middle of a step or of a job.
 
+pub(crate) mod archive;
 mod manual;
 pub(crate) mod play;
 mod rescue;
@@ -52,6 +53,8 @@ pub(crate) enum Event {
     Rescue(u64, u64),
     /// There may be new input for a member.
     Wake(u64),
+    /// The writers of the continuous backup take a step.
+    StepBackups,
     /// An event of the script's player.
     Play(play::PlayEvent),
 }
@@ -102,6 +105,8 @@ pub struct World {
     pub isolated: Vec<u64>,
     /// Redirected addresses: the number in an address, and the member that listens there (0 for none).
     pub misrouted: BTreeMap<u64, u64>,
+    /// The continuous backup.
+    pub archive: archive::Archive,
     /// Checks every step and every answer.
     pub checker: Checker,
     /// The record of the run.
@@ -139,6 +144,7 @@ impl World {
             net: Net::new(Random::new(seed, 2)),
             isolated: Vec::new(),
             misrouted: BTreeMap::new(),
+            archive: archive::Archive::default(),
             checker: Checker::default(),
             trace: Trace::new(verbose),
             snapshots_installed: 0,
@@ -235,6 +241,7 @@ impl World {
             }
             Event::Rescue(number, start) => self.continue_rescue(number, start),
             Event::Wake(number) => self.wake(number),
+            Event::StepBackups => self.step_backups(),
             Event::Play(event) => self.play(event),
         }
     }
@@ -275,6 +282,7 @@ impl World {
             }
             return self.begin_rescue(number, &error);
         }
+        self.start_backup(number);
         self.checker.forget(number);
         let applied = self.members[&number].process.as_ref().map_or(0, |p| p.handle.root().applied().0);
         self.trace.event(now, &[2, number, applied], format_args!("m{number} starts at entry {applied}"));
@@ -332,6 +340,7 @@ impl World {
             member.disk.settle();
         }
         member.disk.set_now(now);
+        self.archive.set_now(now);
         let ops_before = member.disk.op_count();
         // A runtime may poll its tasks in any order.
         let mut answers = if self.random.one_in(2) { process.answers() } else { Vec::new() };

@@ -7,6 +7,7 @@ mod etcd_dir;
 mod messages;
 
 mod auth;
+mod backup;
 mod conf_changes;
 mod members;
 mod membership;

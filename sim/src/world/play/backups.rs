@@ -8,7 +8,7 @@ use prost::Message;
 use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
 use trilith_engine::bolt::{Import, import};
-use trilith_engine::{KeyRange, Options, Root, Store};
+use trilith_engine::{KeyRange, Options, Root, Store, View};
 use trilith_proto::mvccpb::KeyValue;
 
 use super::PlayEvent;
@@ -70,6 +70,18 @@ impl World {
             (revision, hash),
             "the restored backup differs from its source"
         );
+        self.check_restored(view);
+        self.play.counts.backups_restored += 1;
+        self.trace.event(
+            self.now,
+            &[32, revision as u64],
+            format_args!("restored a backup of revision {revision}"),
+        );
+    }
+
+    /// Panics unless a restored store has the keys that the history has at its revision.
+    pub(crate) fn check_restored(&self, view: View<'_>) {
+        let revision = view.revision();
         let everything = KeyRange { start: b"\0", end: Some(b"") };
         let pairs = view.keys(everything, 0).expect("the store is readable").map(|meta| {
             let kv = view.kv(meta.expect("the store is readable").modified).expect("the store is readable");
@@ -79,12 +91,6 @@ impl World {
         assert!(
             pairs.eq(known.into_iter().cloned()),
             "the backup of revision {revision} differs from the history"
-        );
-        self.play.counts.backups_restored += 1;
-        self.trace.event(
-            self.now,
-            &[32, revision as u64],
-            format_args!("restored a backup of revision {revision}"),
         );
     }
 }

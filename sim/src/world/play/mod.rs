@@ -76,6 +76,8 @@ pub struct Counts {
     pub watch_events: u64,
     pub watchers_resumed: u64,
     pub backups_restored: u64,
+    pub points_in_time_restored: u64,
+    pub backup_gaps: u64,
     pub members_joined: u64,
     pub members_removed: u64,
     pub learners_promoted: u64,

@@ -59,6 +59,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Over 80 % of the file descriptors are in use. Raise the limit.
+      - alert: TrilithBackupBehind
+        expr: trilith_backup_age_seconds > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Changes do not reach the backup, or this member cannot read it. Read the member's log.
       - alert: TrilithCertificateExpires
         expr: trilith_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 10m

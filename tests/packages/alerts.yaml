@@ -97,3 +97,11 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples: [{labels: '{alertname="TrilithCertificateExpires",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'trilith_backup_age_seconds{instance="bad"}', values: '0+60x30'}
+      - {series: 'trilith_backup_age_seconds{instance="good"}', values: '6x30'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithBackupBehind",instance="bad"}', value: 1}]

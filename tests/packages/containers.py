@@ -91,6 +91,8 @@ def save_metrics(member, port):
 
 def test_image():
     member = Container("single", "localhost/trilith", ["/var/lib/etcd"])
+    # The metrics of the backup exist only with a target.
+    member.env["ETCD_TRILITH_BACKUP_URL"] = "/var/lib/etcd/backup"
     member.start(member.config["Cmd"])
     check_cluster("the image", [member])
     assert os.stat(f"{member.root}/var/lib/etcd/default.etcd").st_uid == 65532

@@ -30,8 +30,5 @@ pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {
     if policy.base_interval.as_secs() == 0 {
         return Err("--trilith-backup-base-interval must be at least 1s".to_owned());
     }
-    if flags.text("trilith-backup-max-age").starts_with('-') {
-        return Err("--trilith-backup-max-age must not be negative; 0 means no limit".to_owned());
-    }
     Ok(Some(Options { location, policy }))
 }

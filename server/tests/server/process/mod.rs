@@ -1,5 +1,6 @@
 //! The `etcd` process as an operator sees it: flags, signals, logs and traces.
 
+mod backup;
 mod config_file;
 mod help;
 mod lifecycle;

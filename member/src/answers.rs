@@ -6,6 +6,7 @@
 use tokio::sync::oneshot;
 
 use crate::apply::Answer;
+use crate::status::Status;
 
 /// The channel on which a request handler awaits its response.
 pub(crate) type Responder = oneshot::Sender<Answer>;
@@ -29,6 +30,16 @@ impl AnswerQueue {
     pub(crate) fn push(&mut self, responder: Responder, answer: Answer) {
         self.bytes_in_step += answer.as_ref().map_or(0, |reply| reply.0.len());
         self.queue.push((responder, answer));
+    }
+
+    /// Takes all responses from another queue.
+    pub(crate) fn append(&mut self, other: &mut AnswerQueue) {
+        self.queue.append(&mut other.queue);
+    }
+
+    /// Sends an error in place of each response.
+    pub(crate) fn fail_all(&mut self, error: &Status) {
+        self.queue.drain(..).for_each(|(responder, _)| respond(responder, Err(error.clone())));
     }
 
     pub(crate) fn send_all(&mut self) {

@@ -28,7 +28,7 @@ const EXPIRIES_PER_SECOND: usize = 750;
 /// A promotion spreads the expiries if there are at least this many leases.
 const SPREAD_LEASES_MIN: usize = 1000;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Lease {
     ttl: i64,
     /// Seconds left at the last checkpoint; 0 for the whole TTL.
@@ -41,6 +41,10 @@ struct Lease {
     /// When the next checkpoint is due.
     checkpoint_at: Option<Duration>,
 }
+
+/// A lease, or its absence, before a grant or revocation.
+#[derive(Debug)]
+pub(crate) struct SavedLease(i64, Option<Lease>);
 
 /// The outcome of a renewal.
 #[derive(Debug)]
@@ -92,6 +96,16 @@ impl Lessor {
     pub fn restore(&mut self, id: i64, ttl: i64, remaining_ttl: i64) {
         let ttl = ttl.max(self.min_ttl);
         self.leases.insert(id, Lease { ttl, remaining_ttl, expiry: None, queued: None, checkpoint_at: None });
+    }
+
+    pub(crate) fn save(&self, id: i64) -> SavedLease {
+        SavedLease(id, self.leases.get(&id).cloned())
+    }
+
+    /// Undoes a grant or revocation that will be applied again. So a revoked lease needs no place in the queues.
+    pub(crate) fn reset(&mut self, SavedLease(id, saved): SavedLease) {
+        let Some(lease) = saved else { return self.revoke(id) };
+        self.leases.entry(id).or_insert(Lease { queued: None, checkpoint_at: None, ..lease });
     }
 
     /// Removes all leases, because another store replaces theirs.

@@ -85,6 +85,10 @@ impl From<StoreError> for Status {
         match error {
             StoreError::Compacted => COMPACTED,
             StoreError::Future => FUTURE_REV,
+            // Another member can answer, and so can this one after its repair.
+            damage if damage.damaged_page().is_some() => {
+                Status { code: Code::Unavailable, ..Status::internal(damage) }
+            }
             other => Status::internal(other),
         }
     }

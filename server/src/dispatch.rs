@@ -40,6 +40,9 @@ pub(crate) fn to_peers(transport: &Transport, handle: &Handle, outgoing: Outgoin
     for request in outgoing.leases {
         spawn_local(forward_lease_request(transport.clone(), handle.clone(), request));
     }
+    for call in outgoing.repairs {
+        transport.send_repair(call);
+    }
     if outgoing.asks_versions {
         spawn_local(report_versions(transport.clone(), handle.clone()));
     }

@@ -9,7 +9,7 @@ use trilith_backup::writer::{self, Writer};
 use trilith_disk::Disk;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_member::config::{Config, Peer};
-use trilith_member::core::{Core, Handle, Membership};
+use trilith_member::core::{Core, Handle, Membership, PeerEvent};
 use trilith_member::error::{Fatal, StartError};
 use trilith_member::reply::Reply;
 use trilith_member::runtime::Inline;
@@ -27,6 +27,13 @@ pub(crate) type PendingCall = Pin<Box<dyn Future<Output = Result<Reply, Status>>
 
 /// A follower's lease request that the leader is serving.
 pub(crate) type PendingLeaseCall = Pin<Box<dyn Future<Output = ()>>>;
+
+/// A repair request that a peer is serving, with the number and the start of its sender.
+pub(crate) struct PendingRepairCall {
+    pub(crate) from: u64,
+    pub(crate) start: u64,
+    pub(crate) response: Pin<Box<dyn Future<Output = PeerEvent>>>,
+}
 
 /// The disk faults that currently affect a member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -62,6 +69,8 @@ pub struct Member {
     pub disk_faults: DiskFaults,
     /// Its files were damaged. It may refuse to work from now on, and the operator will replace it.
     pub damaged: bool,
+    /// Set if it must repair the damage without the operator: when it was last seen damaged.
+    pub(crate) repairing_since: Option<Duration>,
     /// It was removed from the cluster.
     pub retired: bool,
     /// Its disk is lost. It never starts again.
@@ -81,6 +90,9 @@ pub struct Process {
     pub(crate) calls: Vec<(usize, PendingCall)>,
     /// Lease requests that this leader is serving, each with the number of the follower that sent it.
     pub(crate) lease_calls: Vec<(u64, PendingLeaseCall)>,
+    pub(crate) repair_calls: Vec<PendingRepairCall>,
+    /// The repaired pages and stores that the run has counted.
+    pub(crate) repaired: (u64, u64),
     pub(crate) jobs: [Option<Job>; JobKind::ALL.len()],
     /// The backup's writer, and its jobs with the times at which they run.
     pub(crate) backup: Option<(Writer, Vec<(Duration, writer::Job)>)>,
@@ -157,6 +169,7 @@ impl Member {
             starts: 0,
             disk_faults: DiskFaults::default(),
             damaged: false,
+            repairing_since: None,
             retired: false,
             lost: false,
             wall_ms: 0,
@@ -183,6 +196,8 @@ impl Member {
             started_at: self.clock.at(now),
             calls: Vec::new(),
             lease_calls: Vec::new(),
+            repair_calls: Vec::new(),
+            repaired: (0, 0),
             jobs: Default::default(),
             backup: None,
             wake: None,

@@ -207,12 +207,12 @@ pub enum Damage {
         in_log: u64,
         in_store: u64,
     },
-    /// Flips a bit in the store's file, or in the log's older segments. `at` is the position in millionths of the
-    /// file.
-    FlipInStore {
-        at: u64,
-        bit: u32,
+    /// Flips bits in the store's file. With `is_cold`, the member has just restarted and has no cached copies.
+    FlipsInStore {
+        count: u64,
+        is_cold: bool,
     },
+    /// Flips a bit in the log's older segments. `at` is the position in millionths of the file.
     FlipInLog {
         at: u64,
         bit: u32,
@@ -272,6 +272,13 @@ pub fn generate(seed: u64, seconds: u64) -> Vec<Step> {
         let (one, other, time) = (random.below(64), random.below(64), random.time(ms(500), ms(10_000)));
         let how = *random.pick(&[Misrouted::Swapped, Misrouted::Wrong, Misrouted::Stale]);
         steps.push(Step { at, action: Action::Fault(Fault::Misrouted { one, other, how, time }) });
+    }
+    // So has damage that a running member repairs.
+    let mut random = Random::new(seed, 70);
+    while random.one_in(2) {
+        let how = Damage::FlipsInStore { count: 1 << random.below(7), is_cold: !random.one_in(4) };
+        let action = Action::Fault(Fault::Damage { nth: random.below(64), how });
+        steps.push(Step { at: ms(random.below(1000 * seconds + 1)), action });
     }
     steps.sort_by_key(|step| step.at);
     steps
@@ -383,7 +390,7 @@ fn fault(random: &mut Random, kind: u64) -> Fault {
         _ => {
             let (at, bit) = (random.below(1_000_000), random.below(8) as u32);
             let how = match random.below(4) {
-                0 => Damage::FlipInStore { at, bit },
+                0 => Damage::FlipsInStore { count: 1, is_cold: bit < 4 },
                 1 => Damage::FlipInLog { at, bit },
                 2 => Damage::Misdirected,
                 _ => Damage::Wiped,

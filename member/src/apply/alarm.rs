@@ -15,7 +15,7 @@ use super::quota;
 use crate::status::{self, Status};
 
 /// The active alarms.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Alarms {
     /// Alarm type and member id.
     active: BTreeSet<(i32, u64)>,

@@ -42,6 +42,11 @@ impl PendingAlarms {
     }
 }
 
+/// The command that disarms a member's alarm.
+pub(super) fn deactivate(member_id: u64, alarm: AlarmType) -> Command {
+    Command::Alarm(AlarmRequest { action: AlarmAction::Deactivate as i32, member_id, alarm: alarm as i32 })
+}
+
 /// The command that raises an alarm for a member.
 pub(super) fn activate(member_id: u64, alarm: AlarmType) -> Command {
     Command::Alarm(AlarmRequest { action: AlarmAction::Activate as i32, member_id, alarm: alarm as i32 })

@@ -59,6 +59,19 @@ impl ApplyQueue {
         }
     }
 
+    /// Returns entries to the front after a rollback.
+    pub(super) fn put_back(&mut self, entries: Vec<Committed>) {
+        self.hold_all();
+        for entry in entries.into_iter().rev() {
+            self.bytes += memory_bytes(&entry);
+            self.entries.push_front(entry);
+        }
+    }
+
+    pub(super) fn last_index(&self) -> Option<u64> {
+        self.entries.back().map(|entry| entry.index)
+    }
+
     /// The memory that the entries hold.
     pub(super) fn bytes(&self) -> usize {
         self.bytes

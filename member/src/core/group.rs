@@ -14,6 +14,14 @@ impl Group {
         self.conf_state.voters.len() + self.conf_state.learners.len()
     }
 
+    /// The other voters and learners that pass a filter, ordered by id.
+    pub(super) fn peers(&self, filter: impl Fn(u64) -> bool) -> Vec<u64> {
+        let members = self.conf_state.voters.iter().chain(&self.conf_state.learners).copied();
+        let mut peers: Vec<u64> = members.filter(|&id| id != self.own_id && filter(id)).collect();
+        peers.sort_unstable();
+        peers
+    }
+
     pub(super) fn has_voter(&self, id: u64) -> bool {
         self.conf_state.voters.contains(&id)
     }

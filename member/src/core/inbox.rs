@@ -11,6 +11,7 @@ use tokio::sync::{Notify, oneshot};
 use trilith_proto::raftpb::{ConfChange, MessageType};
 use trilith_raft::Node;
 
+use super::damage::{RepairWait, StoreRequest};
 use super::leases::LeaseCall;
 use super::peers::PeerEvent;
 use super::reads::ReadRequest;
@@ -65,6 +66,8 @@ pub(super) struct Input {
     pub(super) defragments: Vec<oneshot::Sender<()>>,
     pub(super) transfers: Vec<Transfer>,
     pub(super) snapshots: Vec<ReceivedSnapshot>,
+    pub(super) repair_waits: Vec<RepairWait>,
+    pub(super) store_requests: Vec<StoreRequest>,
     pub(super) lease_calls: Vec<LeaseCall>,
     pub(super) peer_events: Vec<PeerEvent>,
     /// How many of `peer_events` are forwarded proposals.

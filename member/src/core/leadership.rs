@@ -120,6 +120,10 @@ impl Leadership {
         self.tick.due_at
     }
 
+    pub(super) fn skip_tick(&mut self, now: Duration) {
+        self.tick.fire(now, self.heartbeat_interval);
+    }
+
     pub(super) fn tick_if_due(&mut self, now: Duration, node: &mut Node, group: &Group, metrics: &Metrics) {
         let (due_at, interval) = (self.tick.due_at, self.heartbeat_interval);
         if !self.tick.fire(now, interval) {

@@ -15,6 +15,7 @@
 
 mod alarm;
 mod apply_queue;
+mod damage;
 mod facts;
 mod followers;
 mod forwarded;

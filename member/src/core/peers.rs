@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use trilith_engine::{Root, Store, StoreError};
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_raft::{Node, RaftError};
@@ -14,6 +15,7 @@ use super::timer::Timer;
 use crate::apply::members::Member;
 use crate::apply::v2_store;
 use crate::error::StartError;
+use crate::upkeep::RepairCall;
 use crate::upkeep::log_truncation::LogTruncation;
 
 /// A member keeps running for this long after applying its own removal, so that its peers learn of the commit.
@@ -41,6 +43,13 @@ pub enum PeerEvent {
         /// The lowest server version (`X.Y.Z`) of all members, including this one. None if a member was unreachable.
         lowest: Option<String>,
     },
+    /// The end of one of [`Outgoing::repairs`].
+    RepairResponse {
+        /// The call's id.
+        id: u64,
+        /// None if the call failed.
+        body: Option<Bytes>,
+    },
     /// All members run the target version of the current downgrade.
     Downgraded,
     /// A peer reports that this member was removed from the cluster.
@@ -58,6 +67,8 @@ pub struct Outgoing {
     pub membership: Option<Membership>,
     /// Lease calls for the leader.
     pub leases: Vec<LeaseCall>,
+    /// Requests for the content of damaged pages.
+    pub repairs: Vec<RepairCall>,
     /// The leader needs the server versions of its peers.
     pub asks_versions: bool,
 }
@@ -81,11 +92,12 @@ pub(super) struct Peers {
 
 impl Peers {
     pub(super) fn take_outgoing(&mut self) -> Option<Outgoing> {
-        let Outgoing { messages, snapshots, membership, leases, asks_versions } = &self.outgoing;
+        let Outgoing { messages, snapshots, membership, leases, repairs, asks_versions } = &self.outgoing;
         let is_empty = messages.is_empty()
             && snapshots.is_empty()
             && membership.is_none()
             && leases.is_empty()
+            && repairs.is_empty()
             && !asks_versions;
         if is_empty { None } else { Some(std::mem::take(&mut self.outgoing)) }
     }

@@ -37,6 +37,8 @@ pub(super) enum Waiter {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Alarm(AlarmType),
+    /// Disarms CORRUPT after a repair.
+    Disarm,
     /// Compacts up to this revision.
     AutoCompaction(i64),
     /// Publishes the member's name and client URLs.
@@ -153,6 +155,11 @@ impl Proposals {
     /// Whether the request with this id came from a client of this member.
     pub(super) fn is_from_client(&self, id: u64) -> bool {
         matches!(self.waiters.get(&id), Some((Waiter::Client(_), _)))
+    }
+
+    /// Undoes [`Proposals::take`] for an entry that will be applied again.
+    pub(super) fn put_back(&mut self, id: u64, taken: Option<(Waiter, Timing)>) {
+        self.waiters.extend(taken.map(|taken| (id, taken)));
     }
 
     pub(super) fn take(&mut self, id: u64) -> Option<(Waiter, Timing)> {

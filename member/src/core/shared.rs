@@ -53,6 +53,7 @@ pub(super) struct Shared {
     pub(super) leader_is_lost: watch::Sender<bool>,
     reads_are_local: AtomicBool,
     disk_full: AtomicBool,
+    damaged: AtomicBool,
     now_nanos: AtomicU64,
     auth_revision: AtomicU64,
 }
@@ -102,6 +103,7 @@ impl Shared {
             leader_is_lost: watch::Sender::new(false),
             reads_are_local: AtomicBool::new(false),
             disk_full: AtomicBool::new(false),
+            damaged: AtomicBool::new(false),
             now_nanos: AtomicU64::new(0),
             auth_revision: AtomicU64::new(0),
         }
@@ -168,6 +170,14 @@ impl Shared {
 
     pub(super) fn is_disk_full(&self) -> bool {
         self.disk_full.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_damaged(&self, is_damaged: bool) {
+        self.damaged.store(is_damaged, Ordering::Release);
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        self.damaged.load(Ordering::Acquire)
     }
 
     pub(super) fn is_ready(&self) -> bool {

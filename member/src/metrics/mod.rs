@@ -66,6 +66,10 @@ pub struct Metrics {
     pub(crate) defragmentations: Histogram,
     pub(crate) defragmenting: IntGauge,
     pub(crate) installing: IntGauge,
+    /// Damaged pages that were rebuilt.
+    pub repaired_pages: IntCounter,
+    /// Damaged stores that a snapshot replaced.
+    pub repaired_stores: IntCounter,
     pub(crate) store_syncs: Histogram,
     /// How long it takes to store a received snapshot.
     pub received_snapshots: Histogram,
@@ -161,6 +165,8 @@ impl Metrics {
             defragmentations: factory.histogram("etcd_disk_backend_defrag_duration_seconds"),
             defragmenting: factory.gauge("etcd_disk_defrag_inflight"),
             installing: factory.gauge("etcd_server_snapshot_apply_in_progress_total"),
+            repaired_pages: factory.counter("trilith_repaired_pages_total"),
+            repaired_stores: factory.counter("trilith_repaired_stores_total"),
             store_syncs: factory.histogram("etcd_disk_backend_commit_duration_seconds"),
             received_snapshots: factory.histogram("etcd_snap_db_save_total_duration_seconds"),
             received_snapshot_syncs: factory.histogram("etcd_snap_db_fsync_duration_seconds"),

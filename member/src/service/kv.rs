@@ -42,7 +42,7 @@ pub async fn range(handle: &Handle, request: RangeRequest) -> Result<Body, Statu
     let ready = if request.serializable { Ok(()) } else { handle.read_point().await };
     let waited = stopwatch.lap();
     let answer = match ready {
-        Ok(()) => read(handle, &request).await,
+        Ok(()) => handle.with_repair(|| read(handle, &request)).await,
         Err(error) => Err(error),
     };
     let took = stopwatch.lap();
@@ -110,7 +110,7 @@ pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Reply, Status> 
         handle.read_point().await?;
     }
     let waited = stopwatch.lap();
-    let answer = serve_read_only_txn(handle, &request).await;
+    let answer = handle.with_repair(|| serve_read_only_txn(handle, &request)).await;
     let took = stopwatch.lap();
     handle.metrics().read_txn(answer.is_ok(), took);
     slow::read_only_txn(handle.metrics(), took, handle.slow_apply(), &request, &answer);

@@ -33,6 +33,7 @@ pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Reply, Status> 
     let no_leader = (facts.leader == 0).then(|| status::NO_LEADER.message.into_owned());
     let alarms: Vec<String> = Alarms::restore(root.view())?.list().map(|found| alarm::text(&found)).collect();
     let disk_full = handle.is_disk_full().then(|| "trilith: no space left on the disk".to_owned());
+    let damaged = handle.is_damaged().then(|| "trilith: the database file is damaged".to_owned());
     let downgrade = downgrade::get(root.view())?;
     let downgrade_info =
         DowngradeInfo { enabled: downgrade.enabled, target_version: downgrade.target_version };
@@ -45,7 +46,7 @@ pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Reply, Status> 
         raft_index: facts.commit,
         raft_term: facts.term,
         raft_applied_index: facts.applied,
-        errors: no_leader.into_iter().chain(alarms).chain(disk_full).collect(),
+        errors: no_leader.into_iter().chain(alarms).chain(disk_full).chain(damaged).collect(),
         db_size_in_use: facts.db_size_in_use as i64,
         is_learner: this.is_some_and(|member| member.is_learner),
         storage_version: members::storage_version(root.view())?.unwrap_or_default(),
@@ -83,11 +84,14 @@ pub async fn hash(handle: &Handle, _: HashRequest) -> Result<Reply, Status> {
 /// Returns the hash of the history up to a revision.
 pub async fn hash_kv(handle: &Handle, request: HashKvRequest) -> Result<Reply, Status> {
     handle.require_root()?;
+    handle.with_repair(|| hash_history(handle, request.revision)).await
+}
+
+async fn hash_history(handle: &Handle, revision: i64) -> Result<Reply, Status> {
     let root = handle.root();
     let header = Some(handle.header(root.view().revision(), root.applied().1));
     let _timer = handle.metrics().revision_hashes.start_timer();
     let (hash, compact_revision, hash_revision) =
-        blocking::run(handle.runtime(), move || Ok(root.view().scanning().hash_kv(request.revision)?))
-            .await?;
+        blocking::run(handle.runtime(), move || Ok(root.view().scanning().hash_kv(revision)?)).await?;
     Ok(Reply::of(&HashKvResponse { header, hash, compact_revision, hash_revision }))
 }

@@ -33,6 +33,8 @@ enum Stage {
     ScanNeeded,
     Scanning,
     Removing(Box<ObsoleteRevisions>),
+    /// Waits for the repair of the damage that this error describes.
+    Blocked(Status),
 }
 
 #[derive(Debug)]
@@ -106,15 +108,36 @@ impl Compactor {
         self.stage = Stage::Removing(obsolete);
     }
 
+    pub(super) fn block(&mut self, damage: StoreError) {
+        log::warn!(error:% = damage; "compaction waits for the repair of the database file");
+        self.stage = Stage::Blocked(damage.into());
+    }
+
+    pub(crate) fn unblock(&mut self) {
+        if let Stage::Blocked(_) = self.stage {
+            self.stage = Stage::ScanNeeded;
+        }
+    }
+
+    /// Fails the physical compactions that wait for a repair which may never come.
+    pub(crate) fn fail_if_blocked(&mut self, answers: &mut AnswerQueue) {
+        if let Stage::Blocked(status) = &self.stage {
+            self.fail_waiting(&status.clone(), answers);
+        }
+    }
+
     /// Gives up until the next compaction. Leftover revisions are no reason to stop serving.
     pub(crate) fn scan_failed(&mut self, error: StoreError, answers: &mut AnswerQueue) {
         log::error!(error:%; "compaction scan failed; old revisions are kept until the next compaction");
-        let status = Status::from(error);
+        self.fail_waiting(&error.into(), answers);
+        self.stage = Stage::Idle;
+    }
+
+    fn fail_waiting(&mut self, status: &Status, answers: &mut AnswerQueue) {
         for (_, responder, _) in self.waiting.drain(..) {
             answers.push(responder, Err(status.clone()));
         }
         answers.send_all();
-        self.stage = Stage::Idle;
     }
 
     /// Removes a slice of obsolete revisions if one is due, and publishes the store. Returns whether it did.

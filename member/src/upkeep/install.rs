@@ -9,6 +9,9 @@
 //! etcd leader retains the following entries for just 30 seconds after the acknowledgement. Meanwhile the member votes
 //! and serves its old state. It applies nothing between `Accepted` and `Replaced`.
 //!
+//! A snapshot that repairs a damaged store may be one whose entries the log already has. It then needs no marker and
+//! skips `Accepted`: like a checkpoint, it only waits until those entries are committed and durable here.
+//!
 //! `staged_store.rs` has the file operations and crash recovery.
 
 use std::fmt;
@@ -42,7 +45,7 @@ enum Stage {
     Built(Box<Message>),
     /// Raft has accepted the snapshot, and is writing its marker to the log.
     Accepted,
-    /// The marker is durable.
+    /// The marker is durable, or all entries up to the snapshot are.
     Logged(u64),
     Activating(u64),
     Activated(u64, Result<Box<Store>, Box<InstallError>>),
@@ -65,6 +68,8 @@ pub(crate) enum Progress {
 #[derive(Debug, Default)]
 pub(crate) struct Installer {
     stage: Stage,
+    /// The snapshot replaces a damaged store, whether or not raft needs it.
+    is_repair: bool,
 }
 
 impl Installer {
@@ -72,12 +77,15 @@ impl Installer {
     pub(crate) fn receive(
         &mut self,
         snapshot: ReceivedSnapshot,
+        is_requested: bool,
         node: &mut Node,
         config: &Config,
     ) -> Result<(), RaftError> {
         let index = metadata(&snapshot.message).index();
+        let is_repair = is_requested && index >= node.status().applied;
         let result = match node.needs_snapshot(&snapshot.message) {
-            Ok(true) if matches!(self.stage, Stage::Idle) => {
+            Ok(is_needed) if (is_needed || is_repair) && self.is_idle() => {
+                self.is_repair = is_repair;
                 log::info!(index, from:% = format!("{:x}", snapshot.message.from()); "applying snapshot");
                 self.stage = Stage::Received(Box::new(snapshot));
                 return Ok(());
@@ -100,6 +108,20 @@ impl Installer {
         Ok(())
     }
 
+    pub(crate) fn is_idle(&self) -> bool {
+        matches!(self.stage, Stage::Idle)
+    }
+
+    /// Whether a damaged store is being replaced. It must apply no entries, so that it cannot overtake the snapshot.
+    pub(crate) fn is_repairing(&self) -> bool {
+        self.is_repair && self.pending().is_some()
+    }
+
+    /// Installs the pending snapshot only if raft needs it.
+    pub(crate) fn cancel_repair(&mut self) {
+        self.is_repair = false;
+    }
+
     /// The snapshot that is being installed but that raft has not seen yet.
     fn pending(&self) -> Option<&Message> {
         match &self.stage {
@@ -110,11 +132,13 @@ impl Installer {
     }
 
     /// Whether a message appends entries after the pending snapshot. Raft must not see it: its rejection would make
-    /// the leader send another snapshot.
+    /// the leader send another snapshot. A leadership transfer must wait for the new store too.
     pub(crate) fn is_premature(&self, message: &Message, node: &Node) -> bool {
-        self.pending().is_some()
-            && message.r#type() == MessageType::MsgApp
-            && message.index() > node.status().last
+        match message.r#type() {
+            MessageType::MsgApp => self.pending().is_some() && message.index() > node.status().last,
+            MessageType::MsgTimeoutNow => self.is_replacing(),
+            _ => false,
+        }
     }
 
     /// Whether the store is about to be replaced, so that no job may begin whose result belongs to it.
@@ -127,12 +151,13 @@ impl Installer {
         matches!(self.stage, Stage::Accepted | Stage::Logged(_) | Stage::Activating(_) | Stage::Activated(..))
     }
 
-    /// Makes the next transition that needs no job.
+    /// Makes the next transition that needs no job. `queued` is the last committed entry that raft has returned.
     pub(crate) fn advance(
         &mut self,
         node: &mut Node,
         output: &mut Output,
         store_is_busy: bool,
+        queued: u64,
         config: &Config,
     ) -> Result<Progress, Fatal> {
         if let Some(marker) = output.snapshot.take() {
@@ -142,12 +167,23 @@ impl Installer {
         match std::mem::take(&mut self.stage) {
             Stage::Built(message) if node.accepts_snapshots() && !store_is_busy => {
                 let index = metadata(&message).index();
-                offer(node, *message)?;
+                let is_in_log = |node: &Node| self.is_repair && index <= node.status().commit;
+                if is_in_log(node) {
+                    if index > queued || !node.is_durable(index) {
+                        self.stage = Stage::Built(message);
+                        return Ok(Progress::Waiting);
+                    }
+                    self.stage = Stage::Logged(index);
+                    return Ok(Progress::Advanced);
+                }
+                offer(node, (*message).clone())?;
                 node.poll(output)?;
                 if node.is_installing_snapshot() {
                     // The snapshot covers these entries.
                     output.committed.clear();
                     self.stage = Stage::Accepted;
+                } else if is_in_log(node) {
+                    self.stage = Stage::Built(message);
                 } else {
                     log::info!(index; "discarded a snapshot: the log has caught up without it");
                     staged_store::discard(config)?;

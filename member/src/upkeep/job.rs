@@ -11,6 +11,7 @@ use trilith_proto::raftpb;
 use trilith_wal::{EntryReader, ScrubStep, WalError};
 
 use super::install::{InstallJob, InstallResult};
+use super::repair::{RepairJob, RepairResult};
 use super::scrub::{ScrubJob, ScrubProgress};
 
 /// The kinds of jobs. At most one job of each kind may run at a time.
@@ -30,11 +31,13 @@ pub enum JobKind {
     LogScrub,
     /// Runs one phase of a snapshot installation.
     Install,
+    /// Locates damage, or checks the content that a peer has sent for it.
+    Repair,
 }
 
 impl JobKind {
     /// All kinds, in the order in which to begin them. `kind as usize` is the position in this list.
-    pub const ALL: [JobKind; 7] = [
+    pub const ALL: [JobKind; 8] = [
         Self::Checkpoint,
         Self::CompactionScan,
         Self::Scrub,
@@ -42,6 +45,7 @@ impl JobKind {
         Self::LogRead,
         Self::LogScrub,
         Self::Install,
+        Self::Repair,
     ];
 }
 
@@ -57,6 +61,7 @@ pub enum Job {
     LogRead(Option<EntryReader>),
     LogScrub(ScrubStep),
     Install(Box<InstallJob>),
+    Repair(RepairJob),
 }
 
 /// The result of a [`Job`]. The core decides which errors are fatal.
@@ -71,6 +76,7 @@ pub enum JobResult {
     LogRead(Result<Option<Vec<raftpb::Entry>>, WalError>),
     LogScrub(ScrubStep),
     Install(InstallResult),
+    Repair(RepairResult),
 }
 
 impl Job {
@@ -84,6 +90,7 @@ impl Job {
             Job::LogRead(reader) => JobResult::LogRead(reader.map(EntryReader::run).transpose()),
             Job::LogScrub(step) => JobResult::LogScrub(step.run()),
             Job::Install(job) => JobResult::Install(job.run()),
+            Job::Repair(job) => JobResult::Repair(job.run()),
         }
     }
 }

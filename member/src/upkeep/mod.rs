@@ -1,5 +1,5 @@
 //! Maintenance of the store and the log: checkpoints, compaction, shrinking, scrubbing, log truncation, snapshot
-//! installation, and backpressure when disk or memory runs out.
+//! installation, repair, and backpressure when disk or memory runs out.
 //!
 //! Each task is a small state machine that is given the time and the parts it works on. None knows the core or reads a
 //! clock. Work that blocks is handed out as a [`Job`]. This file has the few decisions that involve several tasks.
@@ -12,13 +12,14 @@ mod job;
 mod log_scrub;
 pub(crate) mod log_truncation;
 pub(crate) mod pressure;
+pub(crate) mod repair;
 mod scrub;
 mod shrink;
 pub(crate) mod staged_store;
 
 use std::time::Duration;
 
-use trilith_engine::Store;
+use trilith_engine::{Store, StoreError};
 use trilith_raft::Node;
 
 use self::auto_compaction::AutoCompaction;
@@ -30,6 +31,8 @@ pub use self::job::{Job, JobKind, JobResult};
 use self::log_scrub::LogScrubber;
 use self::log_truncation::LogTruncation;
 use self::pressure::{DiskPressure, MemoryPressure};
+use self::repair::Repairer;
+pub use self::repair::{RepairCall, RepairJob, RepairResult};
 use self::scrub::Scrubber;
 pub use self::scrub::{ScrubJob, ScrubProgress};
 use self::shrink::Shrinker;
@@ -39,6 +42,9 @@ use crate::config::Config;
 /// because the log retains the entries since the previous checkpoint.
 const FULL_LOG_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The interval between the checkpoints that make a repair durable.
+const REPAIR_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+
 /// All maintenance tasks of a member.
 #[derive(Debug)]
 pub(crate) struct Upkeep {
@@ -47,6 +53,7 @@ pub(crate) struct Upkeep {
     pub(crate) auto_compaction: AutoCompaction,
     pub(crate) shrinker: Shrinker,
     pub(crate) scrubber: Scrubber,
+    pub(crate) repairer: Repairer,
     pub(crate) truncation: LogTruncation,
     pub(crate) log_scrubber: LogScrubber,
     pub(crate) installer: Installer,
@@ -66,6 +73,7 @@ impl Upkeep {
             auto_compaction: AutoCompaction::new(config.retention),
             shrinker: Shrinker::default(),
             scrubber: Scrubber::new(),
+            repairer: Repairer::new(config),
             truncation: LogTruncation::new(config.snapshot_count, config.catchup_entries),
             log_scrubber: LogScrubber::new(),
             installer: Installer::default(),
@@ -81,6 +89,8 @@ impl Upkeep {
             .into_iter()
             .chain(self.compactor.deadline())
             .chain(self.log_scrubber.deadline())
+            .chain(self.repairer.deadline())
+            .chain(self.scrubber.deadline().filter(|_| !self.repairer.has_backlog()))
             .min()
     }
 
@@ -96,6 +106,7 @@ impl Upkeep {
         if self.checkpoints.is_stale(now)
             || self.shrinker.wants_checkpoint(store, age)
             || self.log_scrubber.wants_checkpoint(store.applied().0, age)
+            || (store.repair_wants_checkpoint() && age >= REPAIR_CHECKPOINT_INTERVAL)
             || (node.log_full() && age >= FULL_LOG_CHECKPOINT_INTERVAL)
         {
             return Some(CheckpointKind::Full);
@@ -110,9 +121,30 @@ impl Upkeep {
         self.checkpoints.is_running() || self.shrinker.is_scanning() || self.compactor.is_scanning()
     }
 
+    /// Counts the store as damaged until the scrub proves otherwise.
+    pub(crate) fn suspect_damage(&mut self) {
+        self.repairer.suspect(&mut self.scrubber);
+    }
+
+    /// Undoes the step of a compaction that met damage, and lets it wait for the repair. Returns any other error.
+    pub(crate) fn block_compaction(
+        &mut self,
+        error: StoreError,
+        store: &mut Store,
+    ) -> Result<(), StoreError> {
+        if error.damaged_page().is_none() {
+            return Err(error);
+        }
+        store.rollback()?;
+        self.compactor.block(error);
+        self.suspect_damage();
+        Ok(())
+    }
+
     /// Resets the tasks after a snapshot has replaced the store.
     pub(crate) fn store_replaced(&mut self) {
         self.compactor.store_replaced();
+        self.repairer.store_replaced();
         self.checkpoints.store_replaced();
         self.disk.store_has_space();
     }

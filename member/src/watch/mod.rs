@@ -187,7 +187,7 @@ impl Stream {
     }
 
     /// Waits for the next deliveries, in order. The result may be empty after a round of catching up that found
-    /// nothing; then the caller polls again. After an error of the store, the stream must end.
+    /// nothing; then the caller polls again. An error of the store changes nothing, so a later poll may succeed.
     pub fn poll_deliveries(&mut self, cx: &mut Context<'_>) -> Poll<Result<Vec<Delivery>, StoreError>> {
         if self.long_round.is_none() {
             let work = self.hub.lock().take_work(self.key, cx.waker());

@@ -1,5 +1,6 @@
 //! Implements [`Sink`] for the local member, which connects the peer port to the core.
 
+use bytes::Bytes;
 use trilith_member::apply::downgrade;
 use trilith_member::apply::members::{self, Member};
 use trilith_member::auth::Caller;
@@ -65,6 +66,11 @@ impl Sink for Handle {
             let (hash, compact_revision, hash_revision) = root.view().scanning().hash_kv(revision)?;
             Ok(HashKvResponse { header, hash, compact_revision, hash_revision })
         }))
+    }
+
+    fn repair(&self, from: u64, request: Bytes) -> BoxFuture<Result<Bytes, Status>> {
+        let handle = self.clone();
+        Box::pin(async move { handle.answer_repair(from, request).await })
     }
 
     fn promote(&self, id: u64, token: Option<String>) -> BoxFuture<Result<Vec<Member>, Status>> {

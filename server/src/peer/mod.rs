@@ -26,6 +26,7 @@ mod port;
 mod probe;
 mod queue;
 mod receive;
+mod repair;
 mod reply;
 pub(crate) mod rescue;
 mod route;
@@ -40,6 +41,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use trilith_disk::{Disk, RealDisk};
 use trilith_member::apply::command::KINDS;
 use trilith_member::apply::members::Member;
@@ -141,6 +143,8 @@ pub trait Sink: Send + Sync + 'static {
     fn lease(&self, id: i64, keys: bool) -> BoxFuture<Result<Option<LeaseTimeToLiveResponse>, Status>>;
     /// Hashes the key-value store at a revision, for a peer's corruption check.
     fn hash_kv(&self, revision: i64) -> BoxFuture<Result<HashKvResponse, Status>>;
+    /// Answers the request of a member that repairs its store.
+    fn repair(&self, from: u64, request: Bytes) -> BoxFuture<Result<Bytes, Status>>;
     /// Promotes a learner, as the leader, with the caller's `token`. Returns the new member list.
     fn promote(&self, id: u64, token: Option<String>) -> BoxFuture<Result<Vec<Member>, Status>>;
     /// Whether a downgrade is in progress. The read is linearizable.

@@ -12,7 +12,8 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 use trilith_member::apply::members::{self, Member};
 use trilith_member::core::PeerEvent;
-use trilith_member::status::{self, Status};
+use trilith_member::status::{self, Code, Status};
+use trilith_member::upkeep::RepairCall;
 use trilith_member::{blocking, log_value};
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
@@ -29,7 +30,7 @@ use super::reply::{Refusal, add, no_content, with_type};
 use super::snapshot::OFFSET_HEADER;
 use super::stream::{Reply, StreamBody};
 use super::transport::Shared;
-use super::{CLUSTER_ID, Remote, receive, rescue};
+use super::{CLUSTER_ID, Remote, receive, repair, rescue};
 use crate::runtime::Tokio;
 
 /// etcd's size limit for lease requests. Also used for hash requests.
@@ -50,6 +51,7 @@ pub(super) async fn answer(shared: Arc<Shared>, request: Request<Incoming>) -> R
     let outcome = match &*path {
         "/raft" => raft(&shared, request).await,
         "/raft/snapshot" => snapshot(&shared, request).await,
+        repair::PATH => answer_repair(&shared, request).await,
         "/raft/probing" => Ok(probing()),
         "/version" => versions(&shared, &request),
         "/members" => member_list(&shared, &request),
@@ -239,6 +241,23 @@ async fn rescue_peer(shared: &Shared, request: &Request<Incoming>) -> Outcome {
     require_method(request, Method::POST)?;
     check_cluster(shared, request.headers())?;
     rescue::answer(&shared.link, request).await
+}
+
+/// Answers a member that repairs its store. A Trilith extension.
+async fn answer_repair(shared: &Shared, request: Request<Incoming>) -> Outcome {
+    require_method(&request, Method::POST)?;
+    check_cluster(shared, request.headers())?;
+    let from =
+        request.headers().get(SERVER_FROM).and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
+    let from = from.filter(|&id| shared.peer(id).is_some());
+    let from = from.ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "error sender not found"))?;
+    let body = read_body(&shared.link, request.into_body(), RepairCall::MAX_BYTES as u64).await;
+    let body = body.map_err(|_| Refusal::new(StatusCode::BAD_REQUEST, "error reading body"))?;
+    match shared.link.sink.repair(from, body).await {
+        Ok(response) => Ok(with_type("application/octet-stream", response)),
+        Err(error) if error.code == Code::InvalidArgument => Err(unmarshal_error()),
+        Err(error) => Err(internal(error)),
+    }
 }
 
 fn probing() -> Response<Reply> {

@@ -9,6 +9,7 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinSet};
 use trilith_engine::Root;
 use trilith_member::apply::members::Member;
+use trilith_member::upkeep::RepairCall;
 use trilith_member::url::Url;
 use trilith_proto::leasepb::LeaseInternalResponse;
 use trilith_proto::raftpb::{Message, MessageType};
@@ -16,7 +17,7 @@ use trilith_proto::raftpb::{Message, MessageType};
 use super::codec::Kind;
 use super::link::{Link, Peer};
 use super::{
-    Listener, Options, PeerError, Remote, Sink, dial, fetch, pipeline, port, probe, receive, snapshot,
+    Listener, Options, PeerError, Remote, Sink, dial, fetch, pipeline, port, probe, receive, repair, snapshot,
 };
 use crate::versions::Versions;
 
@@ -199,6 +200,11 @@ impl Transport {
             drop(permit);
         };
         self.spawn(sending);
+    }
+
+    /// Sends a repair request. The core gets the outcome as `PeerEvent::RepairResponse`.
+    pub fn send_repair(&self, call: RepairCall) {
+        self.spawn(repair::send(self.0.link.clone(), self.0.peer_or_remote(call.to), call));
     }
 
     fn undelivered(&self, to: u64) {

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
-use trilith_engine::StoreError;
+use trilith_engine::Root;
 use trilith_member::blocking;
 use trilith_member::core::Handle;
 use trilith_member::metrics::Stopwatch;
+use trilith_member::reply::Reply;
 use trilith_member::service::watch::refusal;
 use trilith_member::status::{Code, Status};
-use trilith_member::watch::{Encoder, Hub, Refused, Stream};
+use trilith_member::watch::{Delivery, Encoder, Hub, Refused, Stream};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchRequest};
 
@@ -54,6 +55,7 @@ impl Watches {
         let mut progress = interval_at(Instant::now() + interval, interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut reading = true;
+        let mut damaged_since = None;
         // Sending fails only if the client is gone, so the status does not matter.
         if replies.open().is_err() {
             return Ok(());
@@ -75,13 +77,22 @@ impl Watches {
                     core.metrics().observe_watch_control(stopwatch.lap());
                 }
                 deliveries = poll_fn(|cx| stream.poll_deliveries(cx)) => {
-                    let deliveries = deliveries.map_err(read_failed)?;
+                    let deliveries = match deliveries {
+                        Ok(deliveries) => deliveries,
+                        Err(error) => {
+                            let since = *damaged_since.get_or_insert_with(|| core.now());
+                            core.wait_for_repair(since, error.into()).await.map_err(read_failed)?;
+                            continue;
+                        }
+                    };
+                    damaged_since = None;
                     let encoder = self.encoder(core);
                     let root = stream.root();
-                    self.hub.load_previous(&deliveries, &root).await.map_err(read_failed)?;
+                    // Encoding meets any damage again.
+                    let _ = self.hub.load_previous(&deliveries, &root).await;
                     for delivery in &deliveries {
                         let mut stopwatch = Stopwatch::start();
-                        for reply in self.hub.encode(&encoder, delivery, &root).await.map_err(read_failed)? {
+                        for reply in self.encode(core, &encoder, delivery, &root).await? {
                             blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
                             if replies.send(reply).await.is_err() {
                                 return Ok(());
@@ -97,12 +108,22 @@ impl Watches {
         }
     }
 
-    fn answer(
+    /// Encodes a delivery. If a previous pair is damaged, waits for its repair.
+    async fn encode(
         &self,
         core: &Handle,
-        stream: &mut Stream,
-        request: WatchRequest,
-    ) -> Option<trilith_member::reply::Reply> {
+        encoder: &Encoder,
+        delivery: &Delivery,
+        root: &Root,
+    ) -> Result<Vec<Reply>, Status> {
+        if let Ok(replies) = self.hub.encode(encoder, delivery, root).await {
+            return Ok(replies);
+        }
+        let again = || async { Ok(self.hub.encode(encoder, delivery, &core.root()).await?) };
+        Box::pin(core.with_repair(again)).await.map_err(read_failed)
+    }
+
+    fn answer(&self, core: &Handle, stream: &mut Stream, request: WatchRequest) -> Option<Reply> {
         match request.request_union? {
             RequestUnion::CreateRequest(create) => {
                 let created = match refusal(core, &create) {
@@ -124,8 +145,8 @@ impl Watches {
     }
 }
 
-/// Logs a failed store read and returns the status that ends the stream.
-fn read_failed(error: StoreError) -> Status {
+/// Logs a failed store read and returns the status that ends the stream. After Unavailable, clients resume elsewhere.
+fn read_failed(error: Status) -> Status {
     log::error!(error:% = error; "failed to read the history for a watch stream");
-    Status { code: Code::Unknown, message: error.to_string().into() }
+    if error.code == Code::Unavailable { error } else { Status { code: Code::Unknown, ..error } }
 }

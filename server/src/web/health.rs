@@ -60,8 +60,11 @@ fn alarms(core: &Handle) -> Result<Vec<Option<AlarmType>>, Status> {
 
 fn read(core: &Handle) -> Result<(), Status> {
     let all = KeyRange { start: b"", end: Some(b"") };
-    core.root().view().keys(all, 0)?.next().transpose()?;
-    Ok(())
+    match core.root().view().keys(all, 0).and_then(|mut keys| keys.next().transpose()) {
+        // A restart would only interrupt the repair. Damage beyond repair raises an alarm.
+        Err(error) if error.damaged_page().is_none() => Err(error.into()),
+        _ => Ok(()),
+    }
 }
 
 /// Performs a linearizable read through the core. Fails with `timeout_error` if that takes too long.

@@ -97,6 +97,7 @@ impl Page {
         self.one("etcd_mvcc_db_total_size_in_bytes", facts.db_size as f64);
         self.one("etcd_mvcc_db_total_size_in_use_in_bytes", facts.db_size_in_use as f64);
         self.one("trilith_disk_full", is(core.is_disk_full()));
+        self.one("trilith_store_damaged", is(core.is_damaged()));
     }
 
     fn store(&mut self, core: &Handle) -> Result<(), StoreError> {

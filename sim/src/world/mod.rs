@@ -7,6 +7,7 @@
 pub(crate) mod archive;
 mod manual;
 pub(crate) mod play;
+mod repair;
 mod rescue;
 mod transport;
 
@@ -19,7 +20,7 @@ use trilith_member::core::{LeaseCall, PeerEvent};
 use trilith_member::error::Fatal;
 use trilith_member::reply::Reply;
 use trilith_member::status::Status;
-use trilith_member::upkeep::{InstallResult, JobKind, JobResult};
+use trilith_member::upkeep::{InstallResult, JobKind, JobResult, RepairCall};
 
 use crate::checker::Checker;
 use crate::member::{Member, Process, poll, small_config};
@@ -48,6 +49,8 @@ pub(crate) enum Event {
     LeaseCall(u64, u64, LeaseCall),
     /// A lease request could not be delivered. The follower is told.
     DropLeaseCall(u64, LeaseCall),
+    /// A repair request arrives: sender, its start, receiver, request.
+    RepairCall(u64, u64, u64, RepairCall),
     Start(u64),
     /// The repair of a member that cannot start continues: member, start.
     Rescue(u64, u64),
@@ -103,6 +106,8 @@ pub struct World {
     pub net: Net,
     /// Members that a test has isolated.
     pub isolated: Vec<u64>,
+    /// Set by a test: all repair requests fail, as they do at etcd members.
+    pub drops_repair_calls: bool,
     /// Redirected addresses: the number in an address, and the member that listens there (0 for none).
     pub misrouted: BTreeMap<u64, u64>,
     /// The continuous backup.
@@ -143,6 +148,7 @@ impl World {
             members: BTreeMap::new(),
             net: Net::new(Random::new(seed, 2)),
             isolated: Vec::new(),
+            drops_repair_calls: false,
             misrouted: BTreeMap::new(),
             archive: archive::Archive::default(),
             checker: Checker::default(),
@@ -234,6 +240,7 @@ impl World {
                 drop(request);
                 self.wake(number);
             }
+            Event::RepairCall(from, start, to, call) => self.deliver_repair_call(from, start, to, call),
             Event::Start(number) => {
                 if self.members.get(&number).is_some_and(|member| member.process.is_none() && !member.lost) {
                     self.start(number);
@@ -272,6 +279,7 @@ impl World {
             let removed = self.members.values().any(|other| other.membership.removed.contains(&id));
             let Some(member) = self.members.get_mut(&number) else { return };
             member.retired |= removed;
+            member.repairing_since = None;
             let is_expected = damaged || member.retired || full;
             assert!(is_expected, "member {number} failed to start: {error}");
             let retry_at = now + Duration::from_secs(1);
@@ -364,6 +372,7 @@ impl World {
         {
             self.schedule(now + LATENCY, Event::Wake(follower));
         }
+        self.poll_repairs(number, &mut process);
         let outgoing = process.core.take_outgoing();
         self.after_step(number, process, &begun, answers);
         if let Some(outgoing) = outgoing {
@@ -427,12 +436,13 @@ impl World {
     /// Handles a fatal error of a member. Panics unless an injected fault explains it. The member is started again.
     fn fatal(&mut self, number: u64, error: &Fatal) {
         let member = &self.members[&number];
-        let is_expected = member.damaged || member.disk_faults.lost_sync;
+        let is_beyond_repair = member.damaged && member.repairing_since.is_none();
+        let is_expected = is_beyond_repair || member.disk_faults.lost_sync;
         assert!(is_expected, "member {number} exited without an injected fault: {error}");
         let ops = member.disk.op_count();
         self.trace.event(self.now, &[4, number], format_args!("m{number} exits: {error}"));
         self.terminate(number, Crash::Killed, ops);
-        if !self.members[&number].damaged {
+        if !is_beyond_repair {
             self.schedule(self.now + Duration::from_secs(1), Event::Start(number));
         }
     }

@@ -68,7 +68,7 @@ impl World {
 
     /// The member that gets a message from `from` to the member `id`. If that member has dialed the sender, the
     /// message goes through its stream. Otherwise it goes to the address that the sender knows.
-    fn receiver(&self, from: u64, id: u64) -> Option<u64> {
+    pub(super) fn receiver(&self, from: u64, id: u64) -> Option<u64> {
         let dials = |member: &Member, id: u64| {
             let listed = member.membership.members.iter().find(|listed| listed.id == id)?;
             self.listener(&listed.peer_urls)
@@ -96,6 +96,9 @@ impl World {
             let leader = self.members[&number].facts().map_or(0, |facts| facts.leader);
             let leader = self.number_of(leader).unwrap_or(0);
             self.schedule(now + LATENCY, Event::LeaseCall(number, leader, request));
+        }
+        for call in outgoing.repairs {
+            self.post_repair_call(number, call);
         }
         if outgoing.asks_versions {
             let all = self.members.keys().all(|other| self.is_up(*other) && self.connects(number, *other));

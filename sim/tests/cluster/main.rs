@@ -12,6 +12,7 @@ mod conf_changes;
 mod members;
 mod membership;
 mod memory;
+mod repair;
 mod rescue;
 mod slow_disk;
 mod takeover;

@@ -40,7 +40,11 @@ impl Auth {
             switch.revision = 1;
             switch.write_revision(store)?;
         }
-        Ok(Auth { switch, rights: PermissionCache::default() })
+        Ok(Auth::new(switch))
+    }
+
+    pub(crate) fn new(switch: AuthStatus) -> Auth {
+        Auth { switch, rights: PermissionCache::default() }
     }
 
     /// Whether authentication is enabled, and the auth revision.

@@ -5,6 +5,7 @@
 
 mod access;
 mod leases;
+mod repair;
 mod requests;
 mod rescue;
 

@@ -86,15 +86,27 @@ impl Handle {
             self.shared.inbox.push(|input| input.proposals.push(proposal))?;
             return Ok(Submitted::Queued(response));
         }
-        let shared = Arc::clone(&self.shared);
+        let (handle, command) = (self.clone(), command.clone());
         Ok(Submitted::Cold(Box::pin(async move {
-            let loaded = prefetch.load(shared.runtime, shared.reader.clone());
+            let shared = &handle.shared;
+            let loaded = handle.load_pages(prefetch, &command);
             let loaded = timeout(shared.runtime, shared.limits.request_timeout, loaded).await;
-            // Applying the command to a damaged page would stop the member. The core logs the damage.
-            loaded.ok_or(status::TIMEOUT)?.map_err(|_| status::CORRUPT)?;
+            loaded.ok_or(status::TIMEOUT)??;
             shared.inbox.push(|input| input.proposals.push(proposal))?;
             response.await.unwrap_or(Err(status::STOPPED))
         })))
+    }
+
+    /// Loads the pages of a command, and waits for the repair of damaged ones.
+    async fn load_pages(&self, mut prefetch: Prefetch, command: &Command) -> Result<(), Status> {
+        let since = self.now();
+        while let Err(damage) = prefetch.load(self.runtime(), self.reader()).await {
+            let repaired = self.wait_for_repair(since, damage.into()).await;
+            repaired.map_err(|error| if error.code == Code::Internal { status::CORRUPT } else { error })?;
+            prefetch = Prefetch::with_responses();
+            prefetch.add(self.root().view(), command);
+        }
+        Ok(())
     }
 
     /// Proposes a conf change under a new request id, and waits until it is applied or rejected.

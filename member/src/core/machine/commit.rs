@@ -58,6 +58,7 @@ impl Core {
     pub fn has_more_to_apply(&self) -> bool {
         (self.apply_queue.has_work() || !self.raft_output.committed.is_empty())
             && !self.upkeep.installer.is_replacing()
+            && !self.is_apply_paused()
     }
 
     /// Whether the entries that wait for the disk hold too much memory.
@@ -65,12 +66,22 @@ impl Core {
         self.apply_queue.is_loading() && self.apply_queue.bytes() > self.config.raft_tail_bytes
     }
 
+    /// Whether the entries that wait for a repair hold too much memory.
+    pub(super) fn is_paused_and_full(&self) -> bool {
+        self.apply_queue.bytes() > self.config.raft_tail_bytes
+            && (self.stall.is_some() || self.is_apply_paused())
+    }
+
     /// Whether to drop a message because entries arrive faster than their pages, or than a checkpoint frees memory.
-    /// The leader sends them again.
+    /// The leader sends them again. Forwarded proposals are lost, so only a leader that cannot apply drops them.
     pub(super) fn has_no_room_for(&mut self, message: &Message) -> bool {
-        message.r#type() == MessageType::MsgApp
-            && !message.entries.is_empty()
-            && (self.is_apply_queue_full() || self.stalls_peers())
+        match message.r#type() {
+            MessageType::MsgApp if !message.entries.is_empty() => {
+                self.is_apply_queue_full() || self.is_paused_and_full() || self.stalls_peers()
+            }
+            MessageType::MsgProp => self.is_paused_and_full() && self.is_leader(),
+            _ => false,
+        }
     }
 
     fn has_answered_enough(&self) -> bool {
@@ -85,7 +96,7 @@ impl Core {
             tap.committed(&self.raft_output.committed);
         }
         self.apply_queue.append(&mut self.raft_output.committed);
-        while self.release_entries() && !self.has_answered_enough() {
+        while !self.is_apply_paused() && self.release_entries() && !self.has_answered_enough() {
             self.apply_batch()?;
         }
         self.answers.send_all();
@@ -108,6 +119,8 @@ impl Core {
     /// Applies and publishes released entries until they run out or the step has answered enough.
     fn apply_batch(&mut self) -> Result<(), Fatal> {
         self.latency.begin_batch();
+        // A rollback must undo nothing but entries.
+        self.store.publish();
         let (mut unpublished_index, mut unpublished_bytes) = (None, 0);
         let was_cold = self.store.view().may_be_cold();
         while let Some(entry) = self.apply_queue.pop() {
@@ -119,10 +132,20 @@ impl Core {
             if let Body::Normal(data) = &entry.body {
                 unpublished_bytes += data.len();
             }
-            self.apply_entry(entry, applied).map_err(|error| Fatal::Entry { index, term, error })?;
+            match self.apply_entry(&entry, applied) {
+                Err(ApplyError::Store(error))
+                    if error.damaged_page().is_some() && !self.group.is_sole_member() =>
+                {
+                    return Ok(self.roll_back(entry)?);
+                }
+                result => result.map_err(|error| Fatal::Entry { index, term, error })?,
+            }
+            let ends_batch = matches!(entry.body, Body::ConfChange(_))
+                || self.stall.as_ref().is_some_and(|stall| stall.index == index + 1);
+            self.batch.entries.push(entry);
             self.store.set_applied(index, term);
             unpublished_index = Some(index);
-            if unpublished_bytes >= MAX_UNPUBLISHED_BYTES {
+            if ends_batch || unpublished_bytes >= MAX_UNPUBLISHED_BYTES {
                 (unpublished_index, unpublished_bytes) = (None, 0);
                 self.publish_applied(index);
             }
@@ -155,19 +178,20 @@ impl Core {
         if !self.state.unpublished.is_empty() {
             self.shared.hub.publish(std::mem::take(&mut self.state.unpublished));
         }
+        self.end_batch(index);
         trilith_failpoint::hit("trilithBeforeAnswers");
     }
 
-    fn apply_entry(&mut self, entry: Committed, applied: u64) -> Result<(), ApplyError> {
+    fn apply_entry(&mut self, entry: &Committed, applied: u64) -> Result<(), ApplyError> {
         if entry.index != applied + 1 {
             return Err(ApplyError::Invariant(format!(
                 "gap in the log: the last applied entry is {applied}"
             )));
         }
-        match entry.body {
-            Body::Normal(data) if self.is_noop(&data) => Ok(()),
+        match &entry.body {
+            Body::Normal(data) if self.is_noop(data) => Ok(()),
             Body::Normal(data) => self.apply_request(data, entry.index, entry.term),
-            Body::ConfChange(change) => self.apply_conf_change(&change),
+            Body::ConfChange(change) => self.apply_conf_change(change),
         }
     }
 
@@ -180,11 +204,12 @@ impl Core {
         data.is_empty()
     }
 
-    fn apply_request(&mut self, data: Bytes, index: u64, term: u64) -> Result<(), ApplyError> {
+    fn apply_request(&mut self, data: &Bytes, index: u64, term: u64) -> Result<(), ApplyError> {
         trilith_failpoint::hit("beforeApplyOneEntryNormal");
         self.upkeep.checkpoints.entry_applied(data.len());
         let request = command::decode(data.clone())?;
         let Some(command) = request.command else { return Ok(()) };
+        self.save_for_rollback(&command);
         let (waiter, timing) = self.proposals.take(request.id).unzip();
         let context = Context {
             header: self.shared.header(0, term),
@@ -207,13 +232,22 @@ impl Core {
         if compacts {
             trilith_failpoint::hit("compactBeforeCommitScheduledCompact");
         }
-        let outcome = execute(&mut self.store, command, waiter.as_ref(), context)?;
+        let outcome = execute(&mut self.store, command, waiter.as_ref(), context).and_then(|outcome| {
+            if sets_version {
+                self.version.reload(self.now, self.store.view())?;
+            }
+            Ok(outcome)
+        });
+        let outcome = match outcome {
+            Ok(outcome) => outcome,
+            Err(error) => {
+                self.proposals.put_back(request.id, waiter.zip(timing));
+                return Err(error);
+            }
+        };
         if compacts {
             trilith_failpoint::hit("compactAfterCommitScheduledCompact");
             self.upkeep.compactor.request_scan();
-        }
-        if sets_version {
-            self.version.reload(self.now, self.store.view())?;
         }
 
         let rejected = matches!(outcome, Applied::Done(Err(_)) | Applied::AfterCompaction(Err(_)));
@@ -223,7 +257,7 @@ impl Core {
             trace::entry(&steps, data.clone(), self.store.view().revision());
         }
         if took > self.config.slow_apply {
-            slow::entry(&self.shared.metrics, took, self.config.slow_apply, data, &outcome);
+            slow::entry(&self.shared.metrics, took, self.config.slow_apply, data.clone(), &outcome);
         }
         self.route_outcome(outcome, waiter);
         Ok(())
@@ -252,11 +286,13 @@ impl Core {
     fn apply_conf_change(&mut self, change: &ConfChange) -> Result<(), ApplyError> {
         trilith_failpoint::hit("beforeApplyOneConfChange");
         let outcome = conf_change(&mut self.store, change, self.config.max_learners)?;
-        self.group.conf_state = self.node.apply_conf_change(change_for_raft(change, &outcome));
+        // Raft cannot roll back, so any damage must show before it sees the change. This write loads the page.
         members::put_conf_state(&mut self.store, &self.group.conf_state)?;
         if outcome.is_ok() {
             self.reload_membership()?;
         }
+        self.group.conf_state = self.node.apply_conf_change(change_for_raft(change, &outcome));
+        members::put_conf_state(&mut self.store, &self.group.conf_state)?;
         if let Some((waiter, _)) = change.id.and_then(|id| self.proposals.take(id)) {
             self.complete_proposal(waiter, outcome.map(|()| Reply::of(&EmptyResponse {})));
         }
@@ -274,10 +310,11 @@ impl Core {
     /// Returns whether a snapshot installation made progress.
     pub(super) fn advance_installation(&mut self) -> Result<bool, Fatal> {
         let store_is_busy = self.upkeep.has_store_job();
+        let queued = self.apply_queue.last_index().unwrap_or(self.store.applied().0);
         let installer = &mut self.upkeep.installer;
         let progress =
-            installer.advance(&mut self.node, &mut self.raft_output, store_is_busy, &self.config)?;
-        if installer.is_replacing() {
+            installer.advance(&mut self.node, &mut self.raft_output, store_is_busy, queued, &self.config)?;
+        if self.node.is_installing_snapshot() {
             // The snapshot covers these entries. Later ones stay in raft's output until the store is replaced.
             self.apply_queue = ApplyQueue::default();
         }
@@ -296,8 +333,13 @@ impl Core {
         self.shared.logins.tokens.clear();
         store.publish_to(&self.store.reader());
         self.upkeep.installer.retire(std::mem::replace(&mut self.store, store));
+        let old_conf_state = self.group.conf_state.clone();
         self.reload_from_store()?;
+        if !self.node.is_installing_snapshot() {
+            self.catch_up_conf_state(&old_conf_state);
+        }
         self.node.applied(index);
+        self.end_batch(index);
         // The skipped entries may include internal proposals. Those that are still needed are proposed again.
         for waiter in self.proposals.take_internal_in_flight() {
             self.complete_proposal(waiter, Err(status::TIMEOUT));

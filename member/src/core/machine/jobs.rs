@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use trilith_engine::CheckpointDone;
-use trilith_proto::etcdserverpb::AlarmType;
 
 use super::Core;
 use crate::apply::command::{self, Command};
@@ -32,9 +31,12 @@ impl Core {
             }
             JobKind::CompactionScan | JobKind::ShrinkScan if upkeep.installer.blocks_store_jobs() => None,
             JobKind::CompactionScan => {
-                let scan = upkeep.compactor.begin_scan(now, || shared.unix_seconds(), store, answers)?;
-                scan.map(Job::CompactionScan)
+                let scan = upkeep.compactor.begin_scan(now, || shared.unix_seconds(), store, answers);
+                scan.or_else(|error| upkeep.block_compaction(error, store).map(|()| None))?
+                    .map(Job::CompactionScan)
             }
+            JobKind::Repair => upkeep.repairer.begin_job(now, store, &upkeep.scrubber).map(Job::Repair),
+            JobKind::Scrub if upkeep.repairer.has_backlog() => None,
             JobKind::Scrub => upkeep.scrubber.begin(now, store).map(Job::Scrub),
             JobKind::ShrinkScan => upkeep.shrinker.begin_scan(store).map(Job::ShrinkScan),
             JobKind::LogScrub => upkeep.log_scrubber.begin(now, node).map(Job::LogScrub),
@@ -50,8 +52,11 @@ impl Core {
         match result {
             JobResult::Checkpoint(done) => self.finish_checkpoint(*done?)?,
             JobResult::CompactionScan(Ok(obsolete)) => self.upkeep.compactor.scan_finished(obsolete),
+            JobResult::Repair(result) => self.upkeep.repairer.finish_job(self.now, result, &mut self.store),
             JobResult::CompactionScan(Err(error)) => {
-                self.upkeep.compactor.scan_failed(error, &mut self.answers);
+                if let Err(error) = self.upkeep.block_compaction(error, &mut self.store) {
+                    self.upkeep.compactor.scan_failed(error, &mut self.answers);
+                }
                 self.report_damage();
             }
             JobResult::Scrub(progress) => {
@@ -80,7 +85,8 @@ impl Core {
             log::error!(error:%; "failed to write a checkpoint at shutdown; the next start replays the log");
             return None;
         }
-        if !self.upkeep.checkpoints.is_dirty() || self.upkeep.installer.is_replacing() {
+        let is_dirty = self.upkeep.checkpoints.is_dirty() || self.store.repair_wants_checkpoint();
+        if !is_dirty || self.upkeep.installer.is_replacing() {
             return None;
         }
         self.begin_checkpoint(CheckpointKind::Full);
@@ -139,7 +145,9 @@ impl Core {
     /// Removes a slice of compacted revisions if one is due. If it returns true, the caller must report the duration
     /// of the call to [`Core::record_slice_time`].
     pub fn run_compaction_slice(&mut self) -> Result<bool, Fatal> {
-        let removed = self.upkeep.compactor.remove_slice(self.now, &mut self.store, &mut self.answers)?;
+        let removed = self.upkeep.compactor.remove_slice(self.now, &mut self.store, &mut self.answers);
+        let removed =
+            removed.or_else(|error| self.upkeep.block_compaction(error, &mut self.store).map(|()| false))?;
         if removed {
             self.upkeep.checkpoints.mark_dirty();
         }
@@ -160,15 +168,5 @@ impl Core {
 
     pub(super) fn check_disk_space(&mut self) {
         self.upkeep.disk.update(self.node.log_full(), |is_full| self.shared.set_disk_full(is_full));
-    }
-
-    /// Logs the damage that readers and jobs have found, and raises CORRUPT for it.
-    pub(super) fn report_damage(&mut self) {
-        for damage in self.store.take_damage() {
-            self.upkeep.log_scrubber.hurry();
-            let (tree, page, error) = (damage.tree.name(), damage.page, damage.message.as_str());
-            log::error!(tree, page, error; "found damaged data in the database file: replace this member");
-            self.raise_alarm(AlarmType::Corrupt);
-        }
     }
 }

@@ -4,10 +4,13 @@
 //! never blocks and draws no random numbers. It is told the time, and reads a clock only for metrics and traces.
 //!
 //! `propose` has the path into the log, `commit` the path from the log into the store, and `jobs` the background work.
+//! `repair` and `rollback` handle damage in the store.
 
 mod commit;
 mod jobs;
 mod propose;
+mod repair;
+mod rollback;
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -15,12 +18,15 @@ use std::time::Duration;
 
 use trilith_engine::Store;
 use trilith_proto::etcdserverpb::AlarmType;
+use trilith_proto::raftpb::MessageType;
 use trilith_raft::{Node, Output, RaftError};
 use trilith_wal::WalError;
 
 use self::commit::{AppliedState, load_leases};
+use self::rollback::Batch;
 use super::alarm::PendingAlarms;
 use super::apply_queue::ApplyQueue;
+use super::damage::{DamageAlarm, RepairWait, Stall, StoreRequest};
 use super::facts::Facts;
 use super::followers::FollowerLag;
 use super::forwarded::Forwarded;
@@ -38,7 +44,7 @@ use super::tap::{Tap, WallClock};
 use super::timer::Timer;
 use super::transfers::{self, Transfers};
 use super::version::ClusterVersion;
-use crate::answers::AnswerQueue;
+use crate::answers::{AnswerQueue, respond};
 use crate::apply::alarm::Alarms;
 use crate::apply::auth::Auth;
 use crate::apply::{members, quota};
@@ -70,6 +76,7 @@ pub struct Core {
     proposals: Proposals,
     forwarded: Forwarded,
     apply_queue: ApplyQueue,
+    batch: Batch,
     reads: Reads,
     transfers: Transfers,
     lease_calls: LeaseCalls,
@@ -84,6 +91,13 @@ pub struct Core {
     upkeep: Upkeep,
     housekeeping: Timer,
     tap: Option<Arc<Tap>>,
+
+    // Used while the store is damaged.
+    stall: Option<Stall>,
+    repair_waits: Vec<RepairWait>,
+    damage_alarm: DamageAlarm,
+    hand_over_timer: Timer,
+    last_successor: u64,
 
     // Diagnostics, which influence no decision.
     latency: Latency,
@@ -115,6 +129,7 @@ impl Core {
             proposals: Proposals::default(),
             forwarded: Forwarded::new(config.memory_budget),
             apply_queue: ApplyQueue::default(),
+            batch: Batch::default(),
             reads: Reads::default(),
             transfers: Transfers::default(),
             lease_calls: LeaseCalls::default(),
@@ -127,6 +142,11 @@ impl Core {
             upkeep: Upkeep::new(&config),
             housekeeping: Timer::default(),
             tap: None,
+            stall: None,
+            repair_waits: Vec::new(),
+            damage_alarm: DamageAlarm::load(&config),
+            hand_over_timer: Timer::default(),
+            last_successor: 0,
             latency: Latency::new(),
             follower_lag: FollowerLag::default(),
             input: Input::default(),
@@ -136,6 +156,9 @@ impl Core {
             shared,
             config,
         };
+        if core.damage_alarm.is_raised() {
+            core.upkeep.suspect_damage();
+        }
         core.reload_membership()?;
         core.publish_facts();
         core.state.alarms.log();
@@ -156,9 +179,10 @@ impl Core {
             &mut self.peers.outgoing.leases,
         );
         self.check_disk_space();
-        self.report_damage();
+        self.repair_step()?;
         while self.run_round()? {}
         self.shrink_step()?;
+        self.report_damage();
         self.publish_facts();
         Ok(())
     }
@@ -170,11 +194,7 @@ impl Core {
         let polled = self.node.poll(&mut self.raft_output)?;
 
         self.latency.syncs.record(self.node.status().persisted, self.now);
-        self.peers.queue_snapshots(
-            &mut self.raft_output.messages,
-            &self.store,
-            &mut self.upkeep.truncation,
-        )?;
+        self.queue_snapshots()?;
         self.apply_committed()?;
         self.observe_leadership();
         self.release_reads();
@@ -187,6 +207,21 @@ impl Core {
         Ok(polled || campaigned || proposed || installed)
     }
 
+    /// Passes raft's snapshots to the transport. If damage prevents that, they count as undelivered.
+    fn queue_snapshots(&mut self) -> Result<(), Fatal> {
+        let messages = &mut self.raft_output.messages;
+        match self.peers.queue_snapshots(messages, &self.store, &mut self.upkeep.truncation) {
+            Err(error) if error.damaged_page().is_some() => {}
+            result => return Ok(result?),
+        }
+        let failed: Vec<_> =
+            messages.extract_if(.., |message| message.r#type() == MessageType::MsgSnap).collect();
+        for message in failed {
+            self.handle_peer_event(PeerEvent::SnapshotSent { to: message.to(), delivered: false })?;
+        }
+        Ok(())
+    }
+
     fn take_input(&mut self) -> Result<(), Fatal> {
         let mut input = std::mem::take(&mut self.input);
         self.shared.inbox.swap(&mut input);
@@ -196,8 +231,13 @@ impl Core {
             self.handle_peer_event(event)?;
         }
         for snapshot in input.snapshots.drain(..) {
-            self.upkeep.installer.receive(snapshot, &mut self.node, &self.config)?;
+            let is_requested = self.upkeep.repairer.is_failing();
+            self.upkeep.installer.receive(snapshot, is_requested, &mut self.node, &self.config)?;
         }
+        for StoreRequest { from, min_index, responder } in input.store_requests.drain(..) {
+            respond(responder, self.send_store(from, min_index));
+        }
+        self.repair_waits.append(&mut input.repair_waits);
         for Proposal { id, data, started, stopwatch, responder } in input.proposals.drain(..) {
             self.proposals.add(
                 id,
@@ -230,8 +270,10 @@ impl Core {
             PeerEvent::SnapshotSent { to, delivered } => {
                 self.node.report_snapshot(to, delivered);
                 self.upkeep.truncation.snapshot_sent(to, delivered, self.now);
+                self.upkeep.repairer.transfers.ended(self.now, to);
             }
             PeerEvent::Versions { lowest } => self.propose_version(lowest.as_deref()),
+            PeerEvent::RepairResponse { id, body } => self.upkeep.repairer.receive(self.now, id, body),
             PeerEvent::Downgraded => self.propose_end_of_downgrade(),
             PeerEvent::Removed => self.peers.stop_as_removed(self.now),
         }
@@ -239,7 +281,11 @@ impl Core {
     }
 
     fn run_timers(&mut self) {
-        self.leadership.tick_if_due(self.now, &mut self.node, &self.group, &self.shared.metrics);
+        // A member must not become the leader while its store is being replaced.
+        match self.upkeep.installer.is_replacing() && !self.node.is_installing_snapshot() {
+            true => self.leadership.skip_tick(self.now),
+            false => self.leadership.tick_if_due(self.now, &mut self.node, &self.group, &self.shared.metrics),
+        }
         if self.housekeeping.fire(self.now, HOUSEKEEPING_INTERVAL) {
             self.run_housekeeping();
         }
@@ -264,6 +310,7 @@ impl Core {
         *lock(&self.shared.stats) = (self.proposals.len(), self.node.log_stats());
         self.shared.metrics.installing.set(i64::from(self.upkeep.installer.is_replacing()));
         self.propose_auto_compaction();
+        self.repair_housekeeping();
         self.advance_past_damaged_log();
         self.follower_lag.report(self.now, &self.node);
     }

@@ -24,6 +24,7 @@ impl Core {
         if !self.proposals.has_backlog()
             || !self.has_leader()
             || self.upkeep.memory.stalls_writes(&self.store)
+            || self.is_paused_and_full()
         {
             return Ok(());
         }
@@ -98,6 +99,12 @@ impl Core {
             Purpose::AutoCompaction(revision) => {
                 self.upkeep.auto_compaction.finish(self.now, revision, &answer)
             }
+            Purpose::Disarm => {
+                self.damage_alarm.disarm = Announcement::Done;
+                if answer.is_ok() && !self.upkeep.repairer.is_damaged() {
+                    self.damage_alarm.set_raised(false, &self.config);
+                }
+            }
             Purpose::Attributes => self.attributes.finish(answer.is_ok()),
             Purpose::ClusterVersion => self.version.proposal_finished(),
             Purpose::Revoke(lease) => {
@@ -127,11 +134,12 @@ impl Core {
         let pending_before = self.proposals.len();
         self.propose_attributes();
         self.check_version();
-        if self.attributes == Announcement::Done && self.version.is_known() {
+        if self.attributes == Announcement::Done && self.version.is_known() && self.stall.is_none() {
             self.shared.ready.send_replace(true);
         }
         self.propose_revocations();
         self.propose_alarms();
+        self.propose_disarm();
         self.proposals.len() > pending_before
     }
 
@@ -209,6 +217,18 @@ impl Core {
     pub fn raise_alarm(&mut self, alarm: AlarmType) {
         if alarm != AlarmType::None && !self.state.alarms.is_raised_by(self.group.own_id, alarm) {
             self.pending_alarms.of(alarm).request();
+        }
+    }
+
+    /// Disarms the alarm for damage once the store is intact, and after any proposal that raises it.
+    fn propose_disarm(&mut self) {
+        if self.damage_alarm.is_raised()
+            && !self.upkeep.repairer.is_damaged()
+            && self.damage_alarm.disarm == Announcement::Done
+            && *self.pending_alarms.of(AlarmType::Corrupt) == Announcement::Done
+        {
+            self.damage_alarm.disarm = Announcement::InFlight;
+            self.propose(Purpose::Disarm, &alarm::deactivate(self.group.own_id, AlarmType::Corrupt));
         }
     }
 

@@ -9,5 +9,6 @@ mod lifecycle;
 mod log_lines;
 mod partition;
 mod reconfigure;
+mod repair;
 mod rescue;
 mod tls;

@@ -396,3 +396,19 @@ fn l7_l8_peer_o2_leases() {
         );
     });
 }
+
+#[test]
+fn only_members_of_the_cluster_get_content_for_a_repair() {
+    block_on(async {
+        let node = node().await;
+        for (headers, code, body) in [
+            (VALID.to_vec(), 200, "echo"),
+            (headers_with(ID.0, Some("c2")), 412, "cluster ID mismatch\n"),
+            (headers_with(FROM.0, Some("3")), 404, "error sender not found\n"),
+            (headers_with(FROM.0, None), 404, "error sender not found\n"),
+        ] {
+            let response = fetch(node.address, "POST", "/raft/repair", &headers, b"echo").await;
+            assert_response(&response, code, body, &format!("{headers:?}"));
+        }
+    });
+}

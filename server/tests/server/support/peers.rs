@@ -55,6 +55,10 @@ impl Sink for FakeCore {
         Ok(())
     }
 
+    fn repair(&self, _: u64, request: Bytes) -> BoxFuture<Result<Bytes, Status>> {
+        Box::pin(async { Ok(request) })
+    }
+
     fn serves(&self) -> bool {
         false
     }

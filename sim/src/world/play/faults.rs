@@ -192,7 +192,8 @@ impl World {
         }
     }
 
-    /// Damages a member's files, if the cluster can lose this member. No other member is damaged until it is replaced.
+    /// Damages a member's files, if the cluster can lose this member. No other member is damaged until it has
+    /// healed or is replaced.
     fn damage(&mut self, number: u64, how: Damage) {
         let is_intact = |member: &crate::member::Member| !member.damaged && !member.retired;
         if !self.members.values().all(is_intact) || !self.may_lose(number) {
@@ -208,7 +209,14 @@ impl World {
             len > 0 && member.disk.corrupt(path, at * len / 1_000_000, 1 << bit).is_ok()
         };
         let is_damaged = match how {
-            Damage::FlipInStore { at, bit } => flip(&store, at, bit),
+            Damage::FlipsInStore { count, is_cold } => {
+                if is_cold {
+                    self.crash(number, Crash::Killed);
+                    self.start(number);
+                }
+                let offsets: Vec<u64> = (0..count).map(|_| self.random.draw()).collect();
+                return self.flip_in_store(number, &offsets);
+            }
             Damage::FlipInLog { at, bit } => {
                 // Damage at the end of the newest segment cannot be told from a torn write: see format-wal.md.
                 let log = member.config.data_dir.join("member").join("wal");

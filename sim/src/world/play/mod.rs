@@ -83,6 +83,8 @@ pub struct Counts {
     pub learners_promoted: u64,
     pub leases_granted: u64,
     pub locks_acquired: u64,
+    pub pages_repaired: u64,
+    pub stores_repaired: u64,
     pub faults_injected: u64,
     /// Repairs at startup.
     pub rescues_with_entries: u64,
@@ -152,6 +154,7 @@ impl World {
             PlayEvent::CutPower(number) => self.cut_power(number),
             PlayEvent::Sample => {
                 self.sample();
+                self.check_repairs();
                 self.schedule(self.now + SAMPLE_INTERVAL, Event::Play(PlayEvent::Sample));
             }
             PlayEvent::Operate => self.operate(),

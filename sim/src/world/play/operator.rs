@@ -174,11 +174,15 @@ impl World {
             return None;
         }
         let is_listed = |id: u64| cluster.members.iter().any(|member| member.id == id);
-        let damaged = self.members.values().find(|member| member.damaged && is_listed(member.id));
+        let damaged = self
+            .members
+            .values()
+            .find(|member| member.damaged && member.repairing_since.is_none() && is_listed(member.id));
         if let Some(member) = damaged {
             return Some(CallKind::Remove(member.id));
         }
-        if let Some(id) = cluster.corrupt.first() {
+        // A member that stays must disarm its own alarm.
+        if let Some(id) = cluster.corrupt.iter().find(|id| !is_listed(**id)) {
             return Some(CallKind::Disarm(*id));
         }
         let operator = &mut self.play.operator;
@@ -218,7 +222,9 @@ impl World {
     /// Whether the cluster has the intended members, all of them healthy voters, and no alarm.
     pub(crate) fn is_healthy(&self) -> bool {
         self.cluster_state().is_some_and(|cluster| {
-            let known = |member: &Member| self.members.values().any(|m| m.id == member.id && !m.damaged);
+            let known = |member: &Member| {
+                self.members.values().any(|m| m.id == member.id && (!m.damaged || m.has_healed()))
+            };
             let all_healthy_voters = cluster.members.iter().all(|member| !member.is_learner && known(member));
             all_healthy_voters
                 && cluster.members.len() >= self.play.operator.target_size

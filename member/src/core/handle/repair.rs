@@ -1,0 +1,65 @@
+//! Lets requests wait for the repair of this member's store, and answers the repair requests of peers.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Handle;
+use crate::blocking;
+use crate::core::damage::{RepairWait, StoreRequest};
+use crate::status::{Code, Status};
+use crate::upkeep::repair::Request;
+
+impl Handle {
+    /// Whether the store has damage that is not repaired and verified yet.
+    pub fn is_damaged(&self) -> bool {
+        self.shared.is_damaged()
+    }
+
+    /// Takes the error of a read of the store. If it means damage, waits until the read is worth repeating on a new
+    /// root. Otherwise, or once the repair has taken too long from `since` on, returns the error for the client.
+    pub async fn wait_for_repair(&self, since: Duration, error: Status) -> Result<(), Status> {
+        if error.code != Code::Unavailable {
+            return Err(error);
+        }
+        let wait = self
+            .shared
+            .inbox
+            .call(|input, responder| input.repair_waits.push(RepairWait { since, responder }));
+        wait.await?.map_err(|code| Status { code, ..error })
+    }
+
+    /// Runs a read of the store, and repeats it as the damage that it meets is repaired. It must take its own root.
+    pub async fn with_repair<T, F>(&self, read: impl Fn() -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let mut since = None;
+        loop {
+            let error = match read().await {
+                Ok(output) => return Ok(output),
+                Err(error) => error,
+            };
+            self.wait_for_repair(*since.get_or_insert_with(|| self.now()), error).await?;
+        }
+    }
+
+    /// Answers the body of a `RepairCall`. The transport must have checked that `from` is a member.
+    pub async fn answer_repair(&self, from: u64, body: Bytes) -> Result<Bytes, Status> {
+        const MALFORMED: Status = Status::new(Code::InvalidArgument, "malformed repair request");
+        match Request::decode(&body).ok_or(MALFORMED)? {
+            Request::Entries(spans) => {
+                let reader = self.reader();
+                let read =
+                    move || trilith_engine::answer_repair(&reader.root(), &spans).map_err(|_| MALFORMED);
+                blocking::read(self.runtime(), read).await.map(Bytes::from)
+            }
+            Request::Store(min_index) => {
+                let sending = self.shared.inbox.call(|input, responder| {
+                    input.store_requests.push(StoreRequest { from, min_index, responder });
+                });
+                sending.await?.map(|()| Bytes::new())
+            }
+        }
+    }
+}

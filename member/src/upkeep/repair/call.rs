@@ -1,0 +1,75 @@
+//! The requests of a damaged member to its peers. The transport carries them as opaque bytes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use trilith_engine::REPAIR_MESSAGE_BYTES_MAX;
+
+/// The first byte of each kind of request.
+const ENTRIES: u8 = 1;
+const STORE: u8 = 2;
+
+/// A request for the transport. The peer passes `body` to `Handle::answer_repair`.
+#[derive(Debug)]
+pub struct RepairCall {
+    /// The peer's id.
+    pub to: u64,
+    /// Identifies the response.
+    pub id: u64,
+    /// The encoded request.
+    pub body: Bytes,
+}
+
+impl RepairCall {
+    /// How long the core waits for a response.
+    pub const TIMEOUT: Duration = Duration::from_secs(3);
+    /// The maximum size of a request or response.
+    pub const MAX_BYTES: usize = REPAIR_MESSAGE_BYTES_MAX + 1;
+}
+
+#[derive(Debug)]
+pub(crate) enum Request {
+    /// The content of damaged pages, in the engine's encoding.
+    Entries(Bytes),
+    /// A snapshot at this index or later.
+    Store(u64),
+}
+
+impl Request {
+    fn encode(&self) -> Bytes {
+        match self {
+            Request::Entries(spans) => [&[ENTRIES], &spans[..]].concat().into(),
+            Request::Store(index) => [&[STORE], &index.to_be_bytes()[..]].concat().into(),
+        }
+    }
+
+    pub(crate) fn decode(body: &Bytes) -> Option<Request> {
+        match body.split_first()? {
+            (&ENTRIES, _) => Some(Request::Entries(body.slice(1..))),
+            (&STORE, index) => Some(Request::Store(u64::from_be_bytes(index.try_into().ok()?))),
+            _ => None,
+        }
+    }
+}
+
+/// A call whose response is outstanding.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PendingCall {
+    pub(super) id: u64,
+    pub(super) deadline: Duration,
+}
+
+/// Calls that the transport has not taken yet.
+#[derive(Debug, Default)]
+pub(crate) struct Outbox {
+    pub(crate) calls: Vec<RepairCall>,
+    last_id: u64,
+}
+
+impl Outbox {
+    pub(super) fn send(&mut self, now: Duration, to: u64, request: &Request) -> PendingCall {
+        self.last_id += 1;
+        self.calls.push(RepairCall { to, id: self.last_id, body: request.encode() });
+        PendingCall { id: self.last_id, deadline: now + RepairCall::TIMEOUT }
+    }
+}

@@ -1,0 +1,67 @@
+//! The steps of a repair that read the disk or check large messages.
+
+use bytes::Bytes;
+use trilith_engine::{Damage, Repair, Root, Sweep};
+
+/// How much of the store one job reads in search of leaked pages.
+const SWEEP_CHUNK_BYTES: u64 = 256 << 10;
+
+#[derive(Debug)]
+pub(super) enum Task {
+    Locate(Vec<Damage>),
+    /// Checks a peer's response.
+    Accept(Box<Repair>, Bytes),
+    ReportLosses(Vec<Damage>),
+    Sweep(Box<Sweep>),
+}
+
+/// A blocking step of a repair.
+#[derive(Debug)]
+pub struct RepairJob {
+    pub(super) task: Task,
+    pub(super) root: Root,
+    pub(super) max_bytes: usize,
+}
+
+/// The result of a [`RepairJob`].
+#[derive(Debug)]
+pub enum RepairResult {
+    /// The damage is located, or a response is checked.
+    Advanced(Box<Repair>),
+    /// The peer's response is unusable.
+    Rejected(Box<Repair>),
+    /// The losses are logged.
+    Reported,
+    /// The sweep for leaked pages, and whether it has ended.
+    Swept(Box<Sweep>, bool),
+}
+
+impl RepairJob {
+    pub(in crate::upkeep) fn run(self) -> RepairResult {
+        let RepairJob { task, root, max_bytes } = self;
+        match task {
+            Task::Locate(damage) => {
+                RepairResult::Advanced(Box::new(Repair::locate(&root, damage, max_bytes)))
+            }
+            Task::Accept(mut repair, response) => match repair.accept(&root, &response) {
+                Ok(()) => RepairResult::Advanced(repair),
+                Err(error) => {
+                    log::warn!(error:%; "dropped an invalid response to a repair request");
+                    RepairResult::Rejected(repair)
+                }
+            },
+            Task::ReportLosses(damage) => {
+                for lost in Repair::locate(&root, damage, max_bytes).losses(&root) {
+                    log::error!(lost:%;
+                        "no peer can supply the damaged data; start a member that has it, replace this member, or \
+                         restore a backup");
+                }
+                RepairResult::Reported
+            }
+            Task::Sweep(mut sweep) => {
+                let has_ended = sweep.run(SWEEP_CHUNK_BYTES);
+                RepairResult::Swept(sweep, has_ended)
+            }
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! Repairs a damaged store while the member runs: see docs/repair.md.
+//!
+//! The store counts as damaged from the first finding until a pass of the scrub finds nothing and all patches are
+//! durable. `pages` rebuilds single pages, and `whole_store` fetches a snapshot if that fails. This file decides when
+//! to move from one to the other, and when to report data as lost. The attempts never end.
+
+mod call;
+mod job;
+mod pages;
+mod whole_store;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use trilith_engine::{Damage, Store, StoreError, Sweep};
+
+use self::call::Outbox;
+pub use self::call::RepairCall;
+pub(crate) use self::call::Request;
+use self::job::Task;
+pub use self::job::{RepairJob, RepairResult};
+use self::pages::PageRepair;
+use self::whole_store::{StoreFetch, StoreTransfers};
+use super::scrub::Scrubber;
+use crate::config::Config;
+use crate::metrics::Metrics;
+
+/// A round holds at most the memory budget divided by this.
+const ROUND_MEMORY_DIVISOR: usize = 8;
+const PATCHES_PER_STEP: usize = 8;
+const SWEEP_PAUSE: Duration = Duration::from_millis(10);
+/// How long pages are retried before the whole store is fetched. A peer may only be lagging or compacting. A member
+/// that cannot apply entries has less to gain from waiting.
+const STORE_FETCH_DELAY: Duration = Duration::from_secs(10);
+const STALLED_STORE_FETCH_DELAY: Duration = Duration::from_secs(1);
+/// How long attempts must fail, with a leader and without a transfer, before the data counts as lost.
+const LOSS_DELAY: Duration = Duration::from_secs(20);
+
+#[derive(Debug)]
+pub(crate) struct Repairer {
+    /// None while the store is intact.
+    episode: Option<Episode>,
+    pages: PageRepair,
+    pub(crate) fetch: StoreFetch,
+    pub(crate) transfers: StoreTransfers,
+    pub(crate) outbox: Outbox,
+    /// The sweep for leaked pages between two of its jobs, and when it continues.
+    sweep: Option<(Box<Sweep>, Duration)>,
+    round_bytes: usize,
+    metrics: Arc<Metrics>,
+}
+
+/// The time from the first finding until the store is intact again.
+#[derive(Debug, Default)]
+struct Episode {
+    /// Damage was found since the last fast pass of the scrub began.
+    needs_pass: bool,
+    repaired_pages: u64,
+    last_page: u64,
+    /// Failures before this time do not show that data is lost.
+    excused_until: Duration,
+    is_lost: bool,
+    must_report_loss: bool,
+}
+
+impl Repairer {
+    pub(super) fn new(config: &Config) -> Repairer {
+        Repairer {
+            episode: None,
+            pages: PageRepair::default(),
+            fetch: StoreFetch::default(),
+            transfers: StoreTransfers::default(),
+            outbox: Outbox::default(),
+            sweep: None,
+            round_bytes: config.memory_budget / ROUND_MEMORY_DIVISOR,
+            metrics: Arc::clone(&config.metrics),
+        }
+    }
+
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.episode.is_some()
+    }
+
+    /// Whether a page has resisted at least one attempt.
+    pub(crate) fn is_failing(&self) -> bool {
+        self.pages.failing_since().is_some()
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        self.episode.as_ref().is_some_and(|episode| episode.is_lost)
+    }
+
+    /// Whether the scrub should wait for the repair.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.pages.has_backlog()
+    }
+
+    /// Counts the store as damaged until the scrub proves otherwise.
+    pub(crate) fn suspect(&mut self, scrubber: &mut Scrubber) {
+        if !self.is_damaged() {
+            scrubber.begin_fast_pass();
+        }
+        self.episode.get_or_insert_default().needs_pass = true;
+    }
+
+    pub(crate) fn add(&mut self, damage: Damage, scrubber: &mut Scrubber) {
+        let (tree, page, error) = (damage.tree.name(), damage.page, damage.message.as_str());
+        log::error!(tree, page, error; "found damaged data in the database file; check the disk");
+        self.suspect(scrubber);
+        self.pages.add(damage);
+    }
+
+    /// Handles the end of a call. `response` is None if it failed.
+    pub(crate) fn receive(&mut self, now: Duration, id: u64, response: Option<Bytes>) {
+        self.fetch.receive(now, id, response.is_some());
+        self.pages.receive(id, response);
+    }
+
+    /// Sends requests, and installs a few patches. Returns whether reads that met damage should try again.
+    pub(crate) fn step(
+        &mut self,
+        now: Duration,
+        store: &mut Store,
+        peers: impl FnOnce() -> Vec<u64>,
+    ) -> Result<bool, StoreError> {
+        let Some(episode) = &mut self.episode else { return Ok(false) };
+        let round_ended = self.pages.step(now, peers, &mut self.outbox);
+        let patches = self.pages.patches.len().min(PATCHES_PER_STEP);
+        for patch in self.pages.patches.drain(..patches) {
+            let page = patch.page();
+            match store.install_patch(patch) {
+                // An extent has one patch for each of its values.
+                Ok(true) if std::mem::replace(&mut episode.last_page, page) == page => {}
+                Ok(true) => {
+                    episode.repaired_pages += 1;
+                    self.metrics.repaired_pages.inc();
+                }
+                Err(error) if error.damaged_page().is_none() => return Err(error),
+                // The page is reported again if it still matters.
+                Ok(false) | Err(_) => {}
+            }
+        }
+        if !self.pages.needs_store() {
+            self.fetch = StoreFetch::default();
+        }
+        Ok(round_ended || patches > 0)
+    }
+
+    pub(crate) fn wants_store(&self, now: Duration, is_stalled: bool) -> bool {
+        let delay = if is_stalled { STALLED_STORE_FETCH_DELAY } else { STORE_FETCH_DELAY };
+        self.pages.needs_store()
+            && (self.fetch.is_waiting()
+                || self.pages.failing_since().is_some_and(|since| now >= since + delay))
+    }
+
+    /// Returns whether data has just come to count as lost. While `is_excused`, failures prove nothing.
+    pub(crate) fn check_loss(&mut self, now: Duration, has_peers: bool, is_excused: bool) -> bool {
+        let Some(episode) = &mut self.episode else { return false };
+        if is_excused {
+            episode.excused_until = now;
+        }
+        let Some(since) = self.pages.failing_since() else {
+            episode.is_lost = false;
+            return false;
+        };
+        if episode.is_lost || (has_peers && now < since.max(episode.excused_until) + LOSS_DELAY) {
+            return false;
+        }
+        (episode.is_lost, episode.must_report_loss) = (true, true);
+        true
+    }
+
+    /// Whether a pass of the scrub has ended, and all findings are resolved.
+    pub(crate) fn has_caught_up(&self, scrubber: &Scrubber) -> bool {
+        self.pages.is_done() && !scrubber.is_fast()
+    }
+
+    /// Starts a pass that must find nothing, or ends the episode after one. The repair must have caught up.
+    pub(crate) fn verify(&mut self, store: &mut Store, scrubber: &mut Scrubber) {
+        let Some(episode) = &mut self.episode else { return };
+        if std::mem::take(&mut episode.needs_pass) {
+            store.rewrite_checkpoints();
+            scrubber.begin_fast_pass();
+        } else if store.repair_is_settled() {
+            log::info!(pages = episode.repaired_pages; "the database file is intact again");
+            self.episode = None;
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Duration> {
+        if !self.pages.patches.is_empty() {
+            return Some(Duration::ZERO);
+        }
+        self.sweep.as_ref().filter(|_| self.pages.is_done()).map(|(_, at)| *at)
+    }
+
+    pub(crate) fn begin_job(
+        &mut self,
+        now: Duration,
+        store: &mut Store,
+        scrubber: &Scrubber,
+    ) -> Option<RepairJob> {
+        let task = if self.pages.is_done() {
+            Task::Sweep(match self.sweep.take_if(|(_, at)| now >= *at) {
+                Some((sweep, _)) => sweep,
+                None if scrubber.is_fast() => return None,
+                None => Box::new(store.begin_sweep()?),
+            })
+        } else if let Some(task) = self.pages.begin_task(now) {
+            task
+        // The report waits for the scrub, so that it is complete.
+        } else if !scrubber.is_fast() && std::mem::take(&mut self.episode.as_mut()?.must_report_loss) {
+            Task::ReportLosses(self.pages.failed())
+        } else {
+            return None;
+        };
+        Some(RepairJob { task, root: store.reader().root(), max_bytes: self.round_bytes })
+    }
+
+    pub(crate) fn finish_job(&mut self, now: Duration, result: RepairResult, store: &mut Store) {
+        match result {
+            RepairResult::Advanced(repair) => self.pages.finish_task(repair, false),
+            RepairResult::Rejected(repair) => self.pages.finish_task(repair, true),
+            RepairResult::Reported => {}
+            RepairResult::Swept(sweep, true) => store.finish_sweep(*sweep),
+            RepairResult::Swept(sweep, false) => self.sweep = Some((sweep, now + SWEEP_PAUSE)),
+        }
+    }
+
+    /// Forgets the findings. The new store is on the same disk, so it is verified too.
+    pub(super) fn store_replaced(&mut self) {
+        (self.pages, self.fetch, self.sweep) = Default::default();
+        if let Some(episode) = &mut self.episode {
+            episode.needs_pass = true;
+            self.metrics.repaired_stores.inc();
+        }
+    }
+}

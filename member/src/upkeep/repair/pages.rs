@@ -1,0 +1,188 @@
+//! Rebuilds damaged pages from the entries of peers.
+//!
+//! A round takes a batch of findings, locates them, and asks one peer after another for what is still missing. The
+//! engine checks each response against this member's own tree, so any peer will do, however far ahead or behind it is.
+//! Findings that a round leaves unresolved are tried again, with a growing delay.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use trilith_engine::{Damage, Patch, Repair, Unresolved};
+
+use super::call::{Outbox, PendingCall, Request};
+use super::job::Task;
+
+/// Keeps a round short, since a request may be waiting for the next one.
+const MAX_ROUND_FINDINGS: usize = 32;
+/// Further unresolved findings are dropped. A later pass of the scrub finds them again.
+const MAX_FAILED_FINDINGS: usize = 1024;
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+enum Stage {
+    #[default]
+    Idle,
+    /// A job has the repair.
+    Working,
+    /// The repair needs its next request, or ends.
+    Ready(Box<Repair>),
+    Asking(Box<Repair>, PendingCall),
+    Answered(Box<Repair>, Bytes),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct PageRepair {
+    stage: Stage,
+    /// Findings for the next rounds, the most urgent first.
+    queue: VecDeque<Damage>,
+    /// The pages of the current round, and the peers that it has finished with.
+    round_pages: Vec<u64>,
+    asked: Vec<u64>,
+    /// The peer that is asked. It stays the same across rounds for as long as it supplies everything.
+    peer: u64,
+    /// Unresolved findings by page, and since when there have been any.
+    failed: BTreeMap<u64, (Damage, Unresolved)>,
+    failing_since: Option<Duration>,
+    needs_store: bool,
+    retry_at: Duration,
+    /// Verified content that the writer has not installed yet.
+    pub(super) patches: VecDeque<Patch>,
+}
+
+impl PageRepair {
+    /// The newest finding goes first: the scrub pauses while there is a backlog, so it comes from a request.
+    pub(super) fn add(&mut self, damage: Damage) {
+        self.queue.push_front(damage);
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        self.queue.len() >= MAX_ROUND_FINDINGS
+    }
+
+    /// Whether all findings are resolved.
+    pub(super) fn is_done(&self) -> bool {
+        matches!(self.stage, Stage::Idle)
+            && self.queue.is_empty()
+            && self.failed.is_empty()
+            && self.patches.is_empty()
+    }
+
+    pub(super) fn failing_since(&self) -> Option<Duration> {
+        self.failing_since
+    }
+
+    /// Whether peers respond, but their entries cannot rebuild some page.
+    pub(super) fn needs_store(&self) -> bool {
+        self.needs_store
+    }
+
+    pub(super) fn failed(&self) -> Vec<Damage> {
+        self.failed.values().map(|(damage, _)| damage.clone()).collect()
+    }
+
+    pub(super) fn begin_task(&mut self, now: Duration) -> Option<Task> {
+        match std::mem::replace(&mut self.stage, Stage::Working) {
+            Stage::Answered(repair, response) => return Some(Task::Accept(repair, response)),
+            unchanged => self.stage = unchanged,
+        }
+        if !matches!(self.stage, Stage::Idle) || !self.patches.is_empty() {
+            return None;
+        }
+        if self.queue.is_empty() && now >= self.retry_at {
+            self.queue = self.failed().into();
+        }
+        if self.queue.is_empty() {
+            return None;
+        }
+        let batch: Vec<Damage> = self.queue.drain(..self.queue.len().min(MAX_ROUND_FINDINGS)).collect();
+        self.round_pages = batch.iter().map(|damage| damage.page).collect();
+        self.asked.clear();
+        self.stage = Stage::Working;
+        Some(Task::Locate(batch))
+    }
+
+    /// Takes the repair back from a job. It is dropped if the store was replaced meanwhile.
+    pub(super) fn finish_task(&mut self, mut repair: Box<Repair>, peer_failed: bool) {
+        if matches!(self.stage, Stage::Working) {
+            self.patches.extend(repair.take_patches());
+            if peer_failed {
+                self.leave_peer(&mut repair);
+            }
+            self.stage = Stage::Ready(repair);
+        }
+    }
+
+    /// Handles the end of a call. `response` is None if it failed.
+    pub(super) fn receive(&mut self, id: u64, response: Option<Bytes>) {
+        self.stage = match (std::mem::take(&mut self.stage), response) {
+            (Stage::Asking(repair, call), Some(response)) if call.id == id => {
+                Stage::Answered(repair, response)
+            }
+            (Stage::Asking(mut repair, call), None) if call.id == id => {
+                self.leave_peer(&mut repair);
+                Stage::Ready(repair)
+            }
+            (unchanged, _) => unchanged,
+        };
+    }
+
+    /// Sends the next request, if one is due. Returns whether a round has ended.
+    pub(super) fn step(
+        &mut self,
+        now: Duration,
+        peers: impl FnOnce() -> Vec<u64>,
+        outbox: &mut Outbox,
+    ) -> bool {
+        if let Stage::Asking(_, call) = self.stage
+            && now >= call.deadline
+        {
+            self.receive(call.id, None);
+        }
+        let mut repair = match std::mem::take(&mut self.stage) {
+            Stage::Ready(repair) => repair,
+            unchanged => {
+                self.stage = unchanged;
+                return false;
+            }
+        };
+        let peers = peers();
+        while !repair.is_complete() {
+            if self.asked.contains(&self.peer) || !peers.contains(&self.peer) {
+                let Some(next) = peers.iter().find(|peer| !self.asked.contains(peer)) else { break };
+                self.peer = *next;
+            }
+            if let Some(spans) = repair.request() {
+                self.stage =
+                    Stage::Asking(repair, outbox.send(now, self.peer, &Request::Entries(spans.into())));
+                return false;
+            }
+            self.leave_peer(&mut repair);
+        }
+        self.end_round(now, &repair);
+        true
+    }
+
+    fn leave_peer(&mut self, repair: &mut Repair) {
+        self.asked.push(self.peer);
+        repair.next_peer();
+    }
+
+    fn end_round(&mut self, now: Duration, repair: &Repair) {
+        for page in self.round_pages.drain(..) {
+            self.failed.remove(&page);
+        }
+        for (damage, reason) in repair.unresolved() {
+            if matches!(reason, Unresolved::Deferred) {
+                self.queue.push_back(damage);
+            } else if self.failed.len() < MAX_FAILED_FINDINGS {
+                let failing_for = now - *self.failing_since.get_or_insert(now);
+                self.retry_at = now + (failing_for / 4).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+                self.failed.insert(damage.page, (damage, reason));
+            }
+        }
+        self.failing_since.take_if(|_| self.failed.is_empty());
+        self.needs_store = self.failed.values().any(|(_, reason)| !matches!(reason, Unresolved::Unavailable));
+    }
+}

@@ -95,7 +95,12 @@ pub(crate) async fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Re
     if let Some(lost) = (2..=run.saved).find(|revision| !restorable(revision) && !outage.contains(revision)) {
         return Err(format!("the backup lacks revision {lost}").into());
     }
-    etcdutl(server, &["backup", "verify"], &backup).await?;
+    let newest = format!("--to-revision={}", run.saved);
+    etcdutl(server, &["backup", "verify", &newest], &backup).await?;
+    // Without a revision, the command checks every piece, and fails for a gap.
+    if spans.len() == 1 {
+        etcdutl(server, &["backup", "verify"], &backup).await?;
+    }
     let mut hashes: Vec<Hash> = run.candidates().filter(|hash| restorable(&hash.revision)).collect();
     for _ in 0..args.restores {
         check_restore(server, dir, &backup, hashes.swap_remove(run.rng.below(hashes.len()))).await?;

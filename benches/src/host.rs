@@ -1,6 +1,5 @@
 //! Statistics of the machine and of processes, from /proc and /sys.
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -30,31 +29,23 @@ pub fn usage(pid: u32) -> Result<Usage> {
     };
     let status = read("status")?;
     Ok(Usage {
-        cpu_seconds: name_and_cpu_seconds(&read("stat")?).1,
+        cpu_seconds: cpu_seconds(&read("stat")?),
         rss_bytes: field(&status, "VmRSS:") * 1024,
         peak_rss_bytes: field(&status, "VmHWM:") * 1024,
         anonymous_bytes: field(&status, "RssAnon:") * 1024,
     })
 }
 
-/// User and system time of a process in seconds, by the names of its running threads.
-pub fn cpu_seconds_by_thread(pid: u32) -> Result<BTreeMap<String, f64>> {
-    let mut threads = BTreeMap::new();
-    for task in std::fs::read_dir(format!("/proc/{pid}/task"))? {
-        // The thread may have ended since the listing.
-        if let Ok(stat) = std::fs::read_to_string(task?.path().join("stat")) {
-            let (name, seconds) = name_and_cpu_seconds(&stat);
-            *threads.entry(name.to_owned()).or_default() += seconds;
-        }
-    }
-    Ok(threads)
+/// User and system time of the main thread of a process, in seconds.
+pub fn main_thread_cpu_seconds(pid: u32) -> Result<f64> {
+    Ok(cpu_seconds(&std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/stat"))?))
 }
 
-fn name_and_cpu_seconds(stat: &str) -> (&str, f64) {
-    // The name in parentheses may contain spaces. User and system time are fields 12 and 13 after it.
-    let (name, after) = stat.split_once('(').and_then(|(_, rest)| rest.rsplit_once(')')).unwrap_or_default();
+fn cpu_seconds(stat: &str) -> f64 {
+    // The process name in parentheses may contain spaces. User and system time are fields 12 and 13 after it.
+    let after = &stat[stat.rfind(')').map_or(0, |at| at + 1)..];
     let ticks = after.split_whitespace().skip(11).take(2).filter_map(|field| field.parse::<f64>().ok());
-    (name, ticks.sum::<f64>() / TICKS_PER_SECOND)
+    ticks.sum::<f64>() / TICKS_PER_SECOND
 }
 
 /// The sum over several processes.

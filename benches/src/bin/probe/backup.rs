@@ -4,7 +4,6 @@
 //! backup and one without take short turns, and each round has a new pair. A server is suspended between its turns,
 //! so that its background work never runs at the expense of the other.
 
-use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,18 +14,19 @@ use trilith_benches::stats::mean_and_error;
 use trilith_benches::{Result, eventually, host};
 use trilith_testkit::TempDir;
 
-use crate::rounds::{Rounds, describe, medians};
+use crate::rounds::Rounds;
 use crate::target::{MANY_CLIENTS, Running, Target};
 
 const DATA: Dataset = Dataset::small(10_000);
 
-type Figure = fn(&Measurement) -> f64;
+type Figure = fn(&Turn) -> f64;
 
-const FIGURES: [(&str, Figure); 4] = [
-    ("puts per second", |turn| turn.rate),
-    ("p50", |turn| turn.p50_us),
-    ("p99", |turn| turn.p99_us),
-    ("CPU per put", |turn| turn.cpu_per_1000),
+const FIGURES: [(&str, Figure); 5] = [
+    ("puts per second", |turn| turn.puts.rate),
+    ("p50 in us", |turn| turn.puts.p50_us),
+    ("p99 in us", |turn| turn.puts.p99_us),
+    ("CPU per put in us, all threads", |turn| turn.puts.cpu_per_1000 * 1e3),
+    ("CPU per put in us, main thread", |turn| turn.main_thread_seconds * 1e6 / turn.puts.requests as f64),
 ];
 
 #[derive(Debug, Clone, clap::Args)]
@@ -46,18 +46,17 @@ pub(crate) struct Args {
     backup_folder: Option<PathBuf>,
 }
 
-/// The results of the servers with a backup, or of those without.
-#[derive(Default)]
-struct Side {
-    turns: Vec<Measurement>,
-    cpu_seconds_by_thread: BTreeMap<String, f64>,
+struct Turn {
+    puts: Measurement,
+    /// CPU time of the thread that runs the core.
+    main_thread_seconds: f64,
 }
 
 pub(crate) async fn run(args: &Args, target: &Target, dir: &Path) -> Result<()> {
     for in_flight in args.clients.iter().map(|clients| clients.get()) {
         println!("\n{in_flight} in flight:");
         let concurrency = Concurrency { connections: in_flight.min(MANY_CLIENTS.connections), in_flight };
-        let mut sides = [Side::default(), Side::default()];
+        let mut sides = [Vec::new(), Vec::new()];
         for number in args.rounds.numbers() {
             let backups = TempDir::try_below(args.backup_folder.as_deref().unwrap_or(dir), "backup")?;
             let mut with_backup = target.clone();
@@ -67,7 +66,7 @@ pub(crate) async fn run(args: &Args, target: &Target, dir: &Path) -> Result<()> 
             for turn in 0..args.turns.get() {
                 let first = (number + turn) % 2;
                 for side in [first, 1 - first] {
-                    sides[side].take_turn(&servers[side], concurrency, args.rounds.time).await?;
+                    sides[side].push(take_turn(&servers[side], concurrency, args.rounds.time).await?);
                 }
             }
             println!("  round {number}: {}", finish_backup(&servers[1]).await?);
@@ -100,37 +99,30 @@ async fn finish_backup(running: &Running) -> Result<String> {
     ))
 }
 
-impl Side {
-    async fn take_turn(&mut self, running: &Running, concurrency: Concurrency, time: Duration) -> Result<()> {
-        let before = host::cpu_seconds_by_thread(running.member.pid())?;
-        // A turn has no warm-up, and the server resumes only once the load is prepared: otherwise the work that
-        // became due during the suspension would go unmeasured.
-        let puts = load::run(running.server(), RequestKind::Put, concurrency, DATA, Duration::ZERO, time);
-        let (turn, ()) = tokio::join!(puts, async { running.member.signal(Signal::CONT) });
-        running.member.signal(Signal::STOP);
-        self.turns.push(turn?);
-        for (name, seconds) in host::cpu_seconds_by_thread(running.member.pid())? {
-            let used = seconds - before.get(&name).unwrap_or(&0.0);
-            *self.cpu_seconds_by_thread.entry(name).or_default() += used.max(0.0);
-        }
-        Ok(())
-    }
+async fn take_turn(running: &Running, concurrency: Concurrency, time: Duration) -> Result<Turn> {
+    let before = host::main_thread_cpu_seconds(running.member.pid())?;
+    // A turn has no warm-up, and the server resumes only once the load is prepared: otherwise the work that became due
+    // during the suspension would go unmeasured.
+    let puts = load::run(running.server(), RequestKind::Put, concurrency, DATA, Duration::ZERO, time);
+    let (puts, ()) = tokio::join!(puts, async { running.member.signal(Signal::CONT) });
+    running.member.signal(Signal::STOP);
+    Ok(Turn {
+        puts: puts?,
+        main_thread_seconds: host::main_thread_cpu_seconds(running.member.pid())? - before,
+    })
 }
 
-fn report([without, with]: &[Side; 2], turns: usize) {
-    for (name, side) in [("without", without), ("with", with)] {
-        println!("  {name} a backup: {}", describe(&medians(&side.turns)));
-        let puts: u64 = side.turns.iter().map(|turn| turn.requests).sum();
-        for (thread, seconds) in side.cpu_seconds_by_thread.iter().filter(|(_, seconds)| **seconds > 0.0) {
-            println!("    {:8.2} us CPU per put in {thread}", seconds * 1e6 / puts as f64);
-        }
-    }
+fn report([without, with]: &[Vec<Turn>; 2], turns_per_round: usize) {
     for (name, figure) in FIGURES {
-        let sum = |round: &[Measurement]| round.iter().map(figure).sum::<f64>();
-        let rounds = with.turns.chunks(turns).zip(without.turns.chunks(turns));
+        let mean = |turns: &[Turn]| turns.iter().map(figure).sum::<f64>() / turns.len() as f64;
+        let rounds = with.chunks(turns_per_round).zip(without.chunks(turns_per_round));
         let changes: Vec<f64> =
-            rounds.map(|(with, without)| (sum(with) / sum(without) - 1.0) * 100.0).collect();
-        let (mean, error) = mean_and_error(&changes);
-        println!("  {name}: {mean:+.1} % with a backup, standard error {error:.1} %");
+            rounds.map(|(with, without)| (mean(with) / mean(without) - 1.0) * 100.0).collect();
+        let (change, error) = mean_and_error(&changes);
+        println!(
+            "  {name}: {:.2} without a backup, {:.2} with one; {change:+.1} %, standard error {error:.1} %",
+            mean(without),
+            mean(with)
+        );
     }
 }

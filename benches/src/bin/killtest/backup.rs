@@ -13,12 +13,14 @@ use trilith_benches::client::{Client, path};
 use trilith_benches::cluster::{Cluster, Network};
 use trilith_benches::member::{Launch, cleared_path};
 use trilith_benches::{Result, eventually};
-use trilith_proto::etcdserverpb::{HashKvRequest, HashKvResponse};
+use trilith_proto::etcdserverpb::{HashKvRequest, HashKvResponse, PutRequest, PutResponse};
 use trilith_testkit::Rng;
 
 use crate::etcdutl::etcdutl;
 use crate::owners::Owners;
 
+const SHORT_LOG: [&str; 3] = ["--max-wals=1", "--snapshot-count=100", "--snapshot-catchup-entries=100"];
+const FIRST_SEGMENT: &str = "member/wal/0000000000000000-0000000000000000.wal";
 const KEYS: usize = 2_000;
 const SAMPLE_PAUSE: Duration = Duration::from_millis(30);
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,6 +36,9 @@ pub(crate) struct Args {
     /// Seconds for which the target is unreachable. The leader is killed in the middle.
     #[arg(long, default_value_t = 180)]
     outage_seconds: u64,
+    /// Write so much during the outage that the members truncate their logs. They must report the gap.
+    #[arg(long)]
+    gap: bool,
     /// Value of --trilith-backup-base-interval.
     #[arg(long, default_value = "30s")]
     base_interval: String,
@@ -71,7 +76,11 @@ pub(crate) async fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Re
     let (link, backup) = (dir.join("link"), dir.join("link/backup"));
     let url = format!("--trilith-backup-url={}", backup.display());
     let interval = format!("--trilith-backup-base-interval={}", args.base_interval);
-    let cluster = Cluster::new(server, dir, 3, &[&url, &interval], Network::Loopback).await?;
+    let mut flags = vec![url.as_str(), &interval];
+    if args.gap {
+        flags.extend(SHORT_LOG);
+    }
+    let cluster = Cluster::new(server, dir, 3, &flags, Network::Loopback).await?;
     let mut run =
         Run { cluster, rng: Rng::new(seed), link, samples: Vec::new(), saved: 0, lag: Duration::ZERO };
     run.set_reachable(true)?;
@@ -135,6 +144,9 @@ impl Run {
         self.set_reachable(false)?;
         self.observe(half).await;
         self.kill(0, false).await?;
+        if args.gap {
+            self.outgrow_log().await?;
+        }
         self.observe(half).await;
         for name in ["trilith_backup_failures_total", "trilith_backup_age_seconds"] {
             let reported = async || Ok(self.cluster.metric(self.cluster.leader().await?, name).await? > 0.0);
@@ -144,6 +156,11 @@ impl Run {
         let ended = Instant::now();
         self.catch_up().await?;
         println!("  after the outage, it caught up in {:.1?}", ended.elapsed());
+        if args.gap {
+            let reported =
+                async || Ok(self.cluster.metric(self.rng.below(3), "trilith_backup_gaps_total").await? > 0.0);
+            eventually("a member reports the gap", reported).await?;
+        }
         let outage = first..=self.saved - 1;
         self.observe(Duration::from_secs(args.calm_seconds)).await;
         Ok(outage)
@@ -167,6 +184,18 @@ impl Run {
             self.catch_up().await?;
         }
         self.cluster.ready().await
+    }
+
+    /// Writes large values until every member has dropped the start of its log.
+    async fn outgrow_log(&self) -> Result<()> {
+        let request =
+            PutRequest { key: "large".into(), value: vec![b'.'; 1 << 20].into(), ..Default::default() };
+        let truncated = async || {
+            let mut client = Client::connect(self.cluster.launches[0].client).await?;
+            client.call::<_, PutResponse>(path::PUT, &request).await?;
+            Ok(self.cluster.launches.iter().all(|launch| !launch.data_dir().join(FIRST_SEGMENT).exists()))
+        };
+        eventually("the members truncate their logs despite the outage", truncated).await
     }
 
     fn set_reachable(&self, reachable: bool) -> Result<()> {

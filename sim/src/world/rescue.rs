@@ -106,7 +106,7 @@ impl Peers for Network {
 }
 
 impl World {
-    /// Cuts a member's power, and flips bits in its log and its store, if any then in both meta pages. It stays down.
+    /// Cuts a member's power, and flips bits in its log and store. Damage to the store includes both meta pages.
     ///
     /// Flips that would not prevent the next start are undone, because they may look like a torn write.
     pub fn damage_at_rest(&mut self, number: u64, in_log: u64, in_store: u64) {

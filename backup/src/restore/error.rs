@@ -19,6 +19,9 @@ pub enum Problem {
     /// A chain has only segments.
     #[error("the base of {0} is missing, or is still being written")]
     NoBase(ChainId),
+    /// Two segments have different entries at one index.
+    #[error("{one} and {other} differ at log entry {index}: two copies of the cluster wrote to this chain")]
+    Fork { one: String, other: String, index: u64 },
     /// The pieces are intact, but replaying them does not give what the cluster had.
     #[error("{name} does not match the history at log entry {index}: {difference}")]
     Mismatch { name: String, index: u64, difference: String },

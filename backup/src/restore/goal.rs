@@ -29,11 +29,12 @@ impl Extent<'_> {
         Some(Extent { chain, from, to: chain.points().max()? })
     }
 
-    /// Time alone does not decide: a cluster that has lost its data begins a newer, but empty chain.
+    /// Whether this chain begins after the other one's end. Time alone does not decide, and neither do the ends: a
+    /// cluster that has lost its data begins a newer, but empty chain, whose revision may overtake the old one.
     fn supersedes(&self, other: &Extent<'_>) -> bool {
         self.chain.id.cluster == other.chain.id.cluster
-            && self.to.micros > other.to.micros
-            && self.to.revision >= other.to.revision
+            && self.from.micros.min(self.to.micros) > other.to.micros
+            && self.from.revision >= other.to.revision
     }
 
     fn covers(&self, goal: Goal, all: &[Extent<'_>]) -> bool {

@@ -1,4 +1,5 @@
-//! Reads the segments of a chain in order. Where two writers overlapped, one intact copy of an entry is enough.
+//! Reads the segments of a chain in order. Where two writers overlapped, one intact copy of an entry is enough,
+//! but all intact copies must agree.
 
 use trilith_objects::Target;
 
@@ -26,12 +27,22 @@ impl Segments<'_> {
             if name.last >= index {
                 (self.upcoming)(from_here);
                 match Segment::read(self.target, name) {
-                    Ok(segment) => return Ok(Some(segment)),
+                    Ok(segment) => return self.fork_in(&segment).map_or(Ok(Some(segment)), Err),
                     Err(error) => failure = Some(error.into()),
                 }
             }
         }
         failure.or_else(|| self.gap_at(index)).map_or(Ok(None), Err)
+    }
+
+    /// Compares a segment with those that overlap it. Hashes cannot reveal a fork, since each branch has its own.
+    fn fork_in(&self, segment: &Segment) -> Option<Problem> {
+        self.rest.iter().take_while(|name| name.first <= segment.name.last).find_map(|name| {
+            let copies = Segment::read(self.target, name).ok()?.entries();
+            let shared = segment.entries().skip_while(|entry| entry.index < name.first);
+            let (entry, _) = shared.zip(copies).find(|(entry, copy)| entry != copy)?;
+            Some(Problem::Fork { one: segment.name.to_string(), other: name.to_string(), index: entry.index })
+        })
     }
 
     fn gap_at(&self, first: u64) -> Option<Problem> {

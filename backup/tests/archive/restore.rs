@@ -90,6 +90,22 @@ fn a_second_copy_replaces_a_damaged_segment_but_verify_reports_it() {
 }
 
 #[test]
+fn two_histories_in_one_chain_are_reported() {
+    let [(mut original, _), (mut copy, _)] = [Fixture::of_puts(), Fixture::of_puts()];
+    original.put("key", b"original");
+    original.put("key", b"original");
+    copy.put("key", b"copy");
+    let (own, foreign) = (original.segment(41..=42), copy.segment(41..=41));
+    original.write(foreign, &copy.read(foreign));
+    let text = format!("{foreign} and {own} differ at log entry 41");
+    for goal in [Goal::Revision(41), Goal::Time(410), Goal::Newest] {
+        assert_incomplete(original.restore(goal), &[&text], Some(40));
+    }
+    assert_incomplete(original.verify(), &[&text], Some(40));
+    original.assert_restores(Goal::Revision(40), 40);
+}
+
+#[test]
 fn a_damaged_base_is_bridged_from_the_one_before() {
     let (fixture, chain) = Fixture::of_puts();
     let [older, newer] = [0, 1].map(|n| format!("{} is damaged", chain.bases[n]));
@@ -172,6 +188,8 @@ fn a_chain_is_chosen_only_if_no_other_history_matches() {
     for (case, second, expected) in [
         ("continued", chain(CHAIN.cluster, 2, [(60, 300), (70, 400)]), "21-1-2"),
         ("wiped", chain(CHAIN.cluster, 2, [(1, 300), (20, 400)]), "??-1-2"),
+        ("wiped and busy", chain(CHAIN.cluster, 2, [(1, 300), (70, 400)]), "??21-2"),
+        ("a running copy", chain(CHAIN.cluster, 2, [(51, 120), (70, 400)]), "?12?22"),
         ("another cluster", chain(0xff, 2, [(51, 120), (70, 400)]), "?12???"),
     ] {
         let chains = [chain(CHAIN.cluster, 1, [(10, 100), (50, 200)]), second];

@@ -34,14 +34,21 @@ impl Backup {
         path_in(&self.0, &format!("backup/{CHAIN}/{name}"))
     }
 
-    /// Returns standard output if `code` is 0, and otherwise standard error.
+    /// Returns standard output and standard error.
     #[track_caller]
-    fn run_with(&self, program: &Path, line: &str, code: i32) -> String {
+    fn outputs(&self, program: &Path, line: &str, code: i32) -> [String; 2] {
         let mut command = Command::new(program);
         command.args(line.split(' ')).current_dir(&self.0).env("TMPDIR", &*self.0).env("TZ", "EET-2");
         let output = spawn(&mut command).wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
-        String::from_utf8(if code == 0 { output.stdout } else { output.stderr }).unwrap()
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap())
+    }
+
+    /// Returns standard output if `code` is 0, and otherwise standard error.
+    #[track_caller]
+    fn run_with(&self, program: &Path, line: &str, code: i32) -> String {
+        let [out, err] = self.outputs(program, line, code);
+        if code == 0 { out } else { err }
     }
 
     #[track_caller]
@@ -115,7 +122,7 @@ fn damage_and_gaps_are_named_with_the_revision_before_them() {
     let (backup, offer) = (Backup::new(), "restore it with --to-revision 3\n");
     flip(&backup.piece(SEGMENT), 50, 0);
     for line in ["backup verify backup", "backup restore backup --to-revision 4"] {
-        backup.assert_fails(line, 1, &[SEGMENT, "is damaged", offer]);
+        backup.assert_fails(line, 1, &[SEGMENT, "is damaged", offer, "Revisions from 5 on"]);
     }
     std::fs::remove_file(backup.piece(SEGMENT)).unwrap();
     let gap = ["log entries 7 to 9 are missing", offer];
@@ -124,8 +131,21 @@ fn damage_and_gaps_are_named_with_the_revision_before_them() {
     let listing = backup.run("backup list backup");
     assert!(listing.contains("gap: changes after revision 3 are missing\n  revisions 5 to 8"), "{listing}");
     flip(&backup.piece(BASE), 500, 0);
-    backup.assert_fails("backup verify backup", 1, &[BASE, gap[0], offer]);
+    backup.assert_fails("backup verify backup", 1, &[BASE, gap[0], offer, "Revisions from 8 on"]);
     assert_eq!(backup.run("backup restore backup --to-revision 3"), format!("Restored {AT_3}"));
+}
+
+#[test]
+fn a_state_that_may_be_older_than_expected_is_pointed_out() {
+    let backup = Backup::new();
+    let notes = |line| backup.outputs(ETCDUTL.as_ref(), line, 0)[1].clone();
+    for line in ["backup verify backup", "backup restore backup --snapshot s"] {
+        assert!(notes(line).contains(&format!("{CHAIN} is from 2026-12-25T10:51:59.466656Z")), "{line}");
+    }
+    let line = "backup verify backup --to-time @1798195912";
+    assert!(!notes(line).contains("go backwards"));
+    std::fs::write(backup.piece("000000000099-20-1798195911000000.base"), "").unwrap();
+    assert!(notes(line).contains("go backwards: revision 20 is from 2026-12-25T10:51:51"));
 }
 
 #[test]
@@ -134,6 +154,7 @@ fn several_histories_need_a_choice() {
     std::fs::create_dir(backup.piece("../chain-1-1")).unwrap();
     std::fs::copy(backup.piece(BASE), backup.piece(&format!("../chain-1-1/{BASE}"))).unwrap();
     backup.assert_fails("backup restore backup", 1, &["choose one with --chain", CHAIN, "chain-1-1"]);
+    backup.assert_fails("backup restore backup --to-revision 99", 1, &["give only --chain"]);
     backup.assert_fails("backup restore backup --chain chain-1-1", 1, &["is damaged"]);
     assert_eq!(backup.run(&format!("backup restore backup --chain {CHAIN}")), format!("Restored {NEWEST}"));
 }

@@ -46,6 +46,7 @@ pub(super) fn verify(rest: &Positional, flags: &Flags) -> Result<(), Failure> {
         }
         let (mut failures, mut code) = (Vec::new(), EXIT_ONLY_GAPS);
         for chain in archive.selected() {
+            report::end(chain);
             match archive.replay(scratch, |restore| restore.verify(chain)) {
                 Ok(restored) => print(chain, restored)?,
                 Err(error) => {
@@ -139,7 +140,7 @@ impl Archive {
         chains.sort_by_cached_key(|chain| chain.points().max().map(|point| point.micros));
         if chains.is_empty() {
             return Err(Failure::error(format_args!(
-                "{location} holds no backup; give the members' --trilith-backup-url"
+                "{location} holds no backup: it has no folder chain-* with pieces; use the URL in --trilith-backup-url"
             )));
         }
         let name = flags.text("chain").trim_end_matches('/');
@@ -180,8 +181,10 @@ impl Archive {
         }
         let restored = self.replay(scratch, |restore| restore.run(chain, goal));
         let restored = restored.map_err(|error| report::failure(&error, Some(chain), &self.chains))?;
-        if let Goal::Time(micros) = goal {
-            report::selected_time(&restored, micros);
+        match goal {
+            Goal::Newest => report::end(chain),
+            Goal::Time(micros) => report::selected_time(chain, &restored, micros),
+            Goal::Revision(_) => {}
         }
         Ok((chain, restored))
     }

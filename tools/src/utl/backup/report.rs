@@ -1,6 +1,6 @@
 //! What the backup commands print: results on standard output, and warnings and advice on standard error.
 
-use trilith_backup::{Chain, RestoreError, Restored, Span};
+use trilith_backup::{BaseName, Chain, PieceError, Point, Problem, RestoreError, Restored, Span};
 
 use super::time;
 use crate::exit::Failure;
@@ -88,8 +88,15 @@ pub(super) fn warnings(restored: &Restored) {
     }
 }
 
+/// Says when a chain was last written. A backup that stopped weeks ago is intact too.
+pub(super) fn end(chain: &Chain) {
+    if let Some(end) = chain.points().max() {
+        print_err(format_args!("The last record of {} is from {}", chain.id, time::text(end.micros)));
+    }
+}
+
 /// Says which state a time has selected, and warns if changes before that time may be absent.
-pub(super) fn selected_time(restored: &Restored, micros: u64) {
+pub(super) fn selected_time(chain: &Chain, restored: &Restored, micros: u64) {
     let Some((before, after)) = restored.marks else { return };
     let (wanted, found, revision) = (time::text(micros), time::text(before.micros), before.revision);
     print_err(format_args!("The last state recorded by {wanted} is revision {revision}, from {found}"));
@@ -106,15 +113,43 @@ pub(super) fn selected_time(restored: &Restored, micros: u64) {
         }
         _ => {}
     }
+    let is_left_out = |point: &Point| point.revision > revision && point.micros <= micros;
+    if let Some(Point { revision, micros, .. }) = chain.points().filter(is_left_out).max() {
+        print_err(format_args!(
+            "Warning: the recorded times go backwards: revision {revision} is from {}, but needs --to-revision",
+            time::text(micros)
+        ));
+    }
+}
+
+/// Points to a base beyond the last `complete` revision, so that nobody gives up more changes than necessary.
+fn later_base(chain: &Chain, problems: &[Problem], complete: i64) -> Option<String> {
+    let is_damaged = |base: &BaseName| {
+        problems.iter().any(|problem| {
+            matches!(problem, Problem::Piece(PieceError::Damaged { name, .. }) if *name == base.to_string())
+        })
+    };
+    let base = chain.bases.iter().find(|base| base.point.revision > complete && !is_damaged(base))?;
+    Some(format!("\nRevisions from {} on have a later base, and may be complete too", base.point.revision))
 }
 
 /// An error with what the user can do about it. `chain` is the one of `chains` that was being read.
 pub(super) fn failure(error: &RestoreError, chain: Option<&Chain>, chains: &[Chain]) -> Failure {
+    let is_unread = |problem: &Problem| matches!(problem, Problem::Piece(PieceError::Unreadable { .. }));
+    let retry = match error {
+        RestoreError::Incomplete { problems, .. } if problems.iter().any(is_unread) => {
+            "\nA piece that cannot be read may be intact: check the access to the backup, and try again first"
+        }
+        _ => "",
+    };
     let advice = match error {
-        RestoreError::Incomplete { complete: Some(revision), .. } => {
+        RestoreError::Incomplete { problems, complete: Some(revision) } => {
+            let later = chain.and_then(|chain| later_base(chain, problems, *revision)).unwrap_or_default();
             let chain = chain.filter(|_| chains.len() > 1).map(|chain| format!(" --chain {}", chain.id));
             let flags = format!("--to-revision {revision}{}", chain.unwrap_or_default());
-            format!("\nThe newest complete revision before that is {revision}; restore it with {flags}")
+            format!(
+                "\nThe newest complete revision before that is {revision}; restore it with {flags}{later}"
+            )
         }
         RestoreError::Incomplete { complete: None, .. } => {
             format!(
@@ -122,9 +157,25 @@ pub(super) fn failure(error: &RestoreError, chain: Option<&Chain>, chains: &[Cha
                 contents(chains)
             )
         }
+        RestoreError::Outside if chain.is_none() && chains.len() > 1 => {
+            format!("; it has:\n{}\nFor the last state of a chain, give only --chain", contents(chains))
+        }
         RestoreError::Outside => format!("; it has:\n{}", contents(chains)),
         RestoreError::Ambiguous(_) => format!("; choose one with --chain:\n{}", contents(chains)),
         RestoreError::Scratch(_) => "; set TMPDIR to a directory with enough space".to_owned(),
     };
-    Failure::error(format_args!("{error}{advice}"))
+    Failure::error(format_args!("{error}{retry}{advice}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timeout_is_not_presented_as_a_loss() {
+        let unread =
+            PieceError::Unreadable { name: "piece".into(), source: std::io::ErrorKind::TimedOut.into() };
+        let error = RestoreError::Incomplete { problems: vec![unread.into()], complete: Some(3) };
+        assert!(failure(&error, None, &[]).text.contains("try again first\nThe newest complete revision"));
+    }
 }

@@ -49,6 +49,8 @@ pub struct Mark {
     pub point: Point,
     /// The hash at that index, if it was computed.
     pub hash: Option<Hash>,
+    /// [`View::hash_uncompacted`] at that index, if it was computed.
+    pub uncompacted_hash: Option<u32>,
 }
 
 /// The configuration of a member that influences what an entry stores.
@@ -88,6 +90,8 @@ struct StoredMark {
     micros: u64,
     #[prost(message, optional, tag = "4")]
     hash: Option<Hash>,
+    #[prost(fixed32, optional, tag = "5")]
+    uncompacted_hash: Option<u32>,
 }
 
 /// Encodes a segment from the term and data of each entry. A membership change is passed with empty data, since a
@@ -101,11 +105,12 @@ pub fn encode_segment<'a>(
     marks: &[Mark],
     entries: impl IntoIterator<Item = (u64, &'a [u8])>,
 ) -> io::Result<Vec<u8>> {
-    let store = |&Mark { point: Point { index, revision, micros }, hash }| StoredMark {
+    let store = |&Mark { point: Point { index, revision, micros }, hash, uncompacted_hash }| StoredMark {
         index,
         revision,
         micros,
         hash,
+        uncompacted_hash,
     };
     let header = SegmentHeader { settings, marks: marks.iter().map(store).collect() };
     let mut encoder = Encoder::new(&name.to_string(), SEGMENT_ZSTD_LEVEL)?;
@@ -188,9 +193,10 @@ impl Segment {
     fn parse(name: SegmentName, mut content: Bytes) -> Option<Segment> {
         let header = take_delimited(&mut content).filter(|header| header.len() <= HEADER_BYTES_MAX)?;
         let SegmentHeader { settings, marks } = SegmentHeader::decode(header).ok()?;
-        let load = |StoredMark { index, revision, micros, hash }| Mark {
+        let load = |StoredMark { index, revision, micros, hash, uncompacted_hash }| Mark {
             point: Point { index, revision, micros },
             hash,
+            uncompacted_hash,
         };
         let marks: Vec<Mark> = marks.into_iter().map(load).collect();
         let entries = content.clone();

@@ -38,7 +38,8 @@ impl<'a> Replay<'a> {
         scratch: &Options,
     ) -> Result<Replay<'a>, RestoreError> {
         let base = Base::open(segments.target, name)?;
-        let (term, mark) = (base.term, Mark { point: name.point, hash: Some(base.hash) });
+        let (term, mark) =
+            (base.term, Mark { point: name.point, hash: Some(base.hash), uncompacted_hash: None });
         let mut machine = Machine::load(name, base, scratch)?;
         machine.store.set_applied(name.point.index, term);
         let mut replay = Replay { machine, checked: None, intact: Vec::new(), segments, pending: None };
@@ -96,16 +97,26 @@ impl<'a> Replay<'a> {
         let Ok(found) = bases.binary_search_by_key(&index, |base| base.point.index) else { return Ok(()) };
         let name = bases[found];
         let Ok(Base { hash, .. }) = Base::open(self.segments.target, &name) else { return Ok(()) };
-        self.check(name, Mark { point: name.point, hash: Some(hash) })
+        self.check(name, Mark { point: name.point, hash: Some(hash), uncompacted_hash: None })
     }
 
-    fn check(&mut self, name: impl Display, Mark { point, hash }: Mark) -> Result<(), RestoreError> {
+    fn check(&mut self, name: impl Display, mark: Mark) -> Result<(), RestoreError> {
+        let Mark { point, hash, uncompacted_hash } = mark;
         if point.revision != self.revision() {
             let difference =
                 format!("it records revision {}, but the replay gives {}", point.revision, self.revision());
             return Err(self.mismatch(name, point.index, difference));
         }
-        let Some(recorded) = hash else { return Ok(()) };
+        hash.map_or(Ok(()), |recorded| self.check_hash_kv(&name, point, recorded))?;
+        uncompacted_hash.map_or(Ok(()), |recorded| self.check_uncompacted(name, point, recorded))
+    }
+
+    fn check_hash_kv(
+        &mut self,
+        name: impl Display,
+        point: Point,
+        recorded: Hash,
+    ) -> Result<(), RestoreError> {
         let found = Hash::of(self.machine.store.view())?;
         if found != recorded {
             let text =
@@ -115,6 +126,25 @@ impl<'a> Replay<'a> {
             return Err(self.mismatch(name, point.index, difference));
         }
         self.checked = Some(point);
+        Ok(())
+    }
+
+    fn check_uncompacted(
+        &mut self,
+        name: impl Display,
+        point: Point,
+        recorded: u32,
+    ) -> Result<(), RestoreError> {
+        let view = self.machine.store.view();
+        let found = view.hash_uncompacted()?;
+        if found != recorded {
+            let difference = format!("it records history hash {recorded}, but the replay gives {found}");
+            return Err(self.mismatch(name, point.index, difference));
+        }
+        // This hash says nothing about compacted revisions, so an earlier one must have covered them.
+        if self.checked.is_some_and(|checked| checked.revision >= view.compact_revision()) {
+            self.checked = Some(point);
+        }
         Ok(())
     }
 

@@ -42,6 +42,10 @@ pub const STEP_INTERVAL: Duration = Duration::from_millis(100);
 const SEGMENT_INTERVAL: Duration = Duration::from_secs(1);
 /// Retention runs this often, and after each base.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(3600);
+/// This often, a look lists all segments since the newest base, and so finds deleted ones.
+const FULL_LOOK_INTERVAL: Duration = Duration::from_secs(3600);
+/// Entries are given up after this many failed reads in a row.
+const MAX_FAILED_READS: u32 = 3;
 const MAX_SEGMENT_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_BASE_BACKOFF: Duration = Duration::from_secs(60);
 /// After a compaction a hash can need a scan of the index. So the next one waits this many times as long as it took.
@@ -87,10 +91,12 @@ pub struct Writer {
     barrier: Option<Barrier>,
     /// The time of the last look. None if the position may be out of date.
     looked_at: Option<Duration>,
+    full_look_due: Duration,
 
     /// Runs looks and segments, which both move the position.
     changes: Lane,
     segment_due: Duration,
+    failed_reads: u32,
     hash_due: Duration,
     hash_interval: Duration,
     /// The last segment was stored, so a base is worth trying.
@@ -130,8 +136,10 @@ impl Writer {
             foreign: Vec::new(),
             barrier: None,
             looked_at: None,
+            full_look_due: Duration::ZERO,
             changes: Lane::new(MAX_SEGMENT_BACKOFF),
             segment_due: Duration::ZERO,
+            failed_reads: 0,
             hash_due: Duration::ZERO,
             hash_interval: Duration::ZERO,
             is_writable: false,
@@ -241,8 +249,11 @@ impl Writer {
     fn begin_look(&mut self, now: Duration) -> Job {
         self.changes.is_busy = true;
         self.looked_at = Some(now);
-        let (known, foreign) = (self.position, self.foreign.clone());
-        self.job(move |context| Outcome::Look(search::run(context, known, &foreign)))
+        let (mut known, foreign, writes) = (self.position, self.foreign.clone(), self.role.writes());
+        if let Some(known) = known.as_mut().filter(|_| now >= self.full_look_due) {
+            (known.restorable, self.full_look_due) = (None, now + FULL_LOOK_INTERVAL);
+        }
+        self.job(move |context| Outcome::Look(search::run(context, known, &foreign, writes)))
     }
 
     fn finish_look(&mut self, now: Duration, found: Found) {
@@ -257,11 +268,17 @@ impl Writer {
                     true => self.role.observe_no_progress(now, self.is_behind()),
                     false => self.role.stand_by(),
                 }
+                if let Some(end) = position.restorable.filter(|_| position.lacks_base())
+                    && known.is_none_or(|known| !known.lacks_base())
+                {
+                    report::gap(&self.context, end.point, "the target lacks the next segment");
+                }
                 if known.is_none_or(|known| known.base != position.base) {
                     (self.replay_bytes, self.retention_due) = (0, now);
                 }
             }
             Found::Ahead { chain, last } => {
+                self.role.stand_by();
                 let member = self.context.member.clone();
                 self.barrier = Some(Box::pin(async move {
                     (member.read_point().await.is_ok() && member.facts().applied < last).then_some(chain)
@@ -269,9 +286,13 @@ impl Writer {
                 self.changes.failed(now);
                 self.looked_at = None;
             }
-            Found::Nothing(chain) => {
+            Found::Mixed(chain) => self.avoid(chain),
+            Found::Nothing { chain, gap_after } => {
                 self.role.observe_no_progress(now, true);
                 if self.role.writes() {
+                    if let Some(point) = gap_after {
+                        report::gap(&self.context, point, "the log no longer reaches back to the last chain");
+                    }
                     log::info!(chain:%; "the backup has no chain that this member's log continues; starting one");
                     self.position = Some(Position::of_new_chain(chain, &self.context.tap));
                 }
@@ -279,12 +300,23 @@ impl Writer {
         }
     }
 
+    /// Stays away from a chain that holds another history.
+    fn avoid(&mut self, chain: ChainId) {
+        if self.position.take_if(|position| position.chain == chain).is_some() {
+            log::error!(chain:%; "a copy of this cluster writes to its backup; give the copy another target");
+        }
+        self.foreign.push(chain);
+        self.looked_at = None;
+    }
+
     fn poll_barrier(&mut self) {
         if let Some(barrier) = &mut self.barrier
             && let Poll::Ready(foreign) = barrier.as_mut().poll(&mut task::Context::from_waker(Waker::noop()))
         {
-            self.foreign.extend(foreign);
             self.barrier = None;
+            if let Some(chain) = foreign {
+                self.avoid(chain);
+            }
         }
     }
 
@@ -300,6 +332,7 @@ impl Writer {
 
     fn finish_segment(&mut self, now: Duration, shipped: Shipped) {
         self.changes.succeeded();
+        let failed_reads = std::mem::take(&mut self.failed_reads) + 1;
         let position = self.position.as_mut().expect("segments are written only to a known chain");
         match shipped {
             Shipped::Stored { name, entry_bytes, hash_time } => {
@@ -314,6 +347,10 @@ impl Writer {
                 }
             }
             Shipped::Postponed => self.changes.failed(now),
+            Shipped::Lost(_) if failed_reads < MAX_FAILED_READS => {
+                self.failed_reads = failed_reads;
+                self.changes.failed(now);
+            }
             Shipped::Lost(cause) => {
                 report::gap(&self.context, position.written.point, &cause);
                 position.skip_gap(&self.context.tap);

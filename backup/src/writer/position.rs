@@ -72,7 +72,9 @@ impl Position {
         while let Some(group) = chain.groups.pop() {
             chain.list_group(target, group)?;
             let (Some(first), Some(last)) = (chain.segments.first(), chain.last_segment()) else { continue };
-            restorable = at_base.max(vouched.filter(|end| end.last <= last.last));
+            // Earlier looks vouch only for the groups that this one does not list.
+            let vouched = vouched.filter(|end| !chain.groups.is_empty() && end.last <= last.last);
+            restorable = at_base.max(vouched.map(|end| end.min(End::of(first))));
             if restorable.is_none_or(|end| first.first <= end.last + 1) {
                 break;
             }

@@ -52,7 +52,7 @@ impl Report {
 pub(super) fn gap(context: &Context, after: Point, cause: &str) {
     context.metrics().gaps.inc();
     log::warn!("after-revision" = after.revision, cause;
-        "the backup has a gap: changes left the log before they were stored; it continues from a new base");
+        "the backup has a gap: some revisions cannot be restored; it continues from a new base");
 }
 
 fn age(context: &Context, restorable: Option<Point>) -> Duration {

@@ -15,6 +15,9 @@ use crate::error::PieceError;
 use crate::name::{BaseName, ChainId};
 use crate::piece::Base;
 
+/// The most bases that one run deletes for their age. It limits the harm of a clock that jumps ahead.
+const MAX_AGED_BASES_PER_RUN: usize = 2;
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
     #[error(transparent)]
@@ -30,7 +33,7 @@ pub(super) fn run(context: &Context, id: ChainId) -> Result<(), Failure> {
     let Some(newest) = chain.bases.last() else { return Ok(()) };
     let ages: Vec<Duration> = chain.bases.iter().map(|base| context.since(base.point.micros)).collect();
     let expired = expired_bases(policy, &ages);
-    let predecessors = expired_predecessors(context, id)?;
+    let predecessors = expired_predecessors(context, newest)?;
     if expired > 0 || !predecessors.is_empty() {
         read_back(target, newest).map_err(|error| Failure::ReadBack(*newest, error))?;
         log::info!(bases = expired, chains = predecessors.len(); "deleting expired backups");
@@ -52,19 +55,21 @@ fn is_too_old(policy: &Policy, age: Duration) -> bool {
 fn expired_bases(policy: &Policy, ages: &[Duration]) -> usize {
     let by_age = ages.iter().skip(1).take_while(|age| is_too_old(policy, **age)).count();
     let by_count = if policy.max_bases == 0 { 0 } else { ages.len().saturating_sub(policy.max_bases) };
-    by_age.max(by_count)
+    by_age.min(MAX_AGED_BASES_PER_RUN).max(by_count)
 }
 
-/// Earlier chains expire only by age, counted from the start of their successor. Otherwise a cluster that has lost its
-/// data and starts empty would delete the backup that its operator needs.
-fn expired_predecessors(context: &Context, own: ChainId) -> io::Result<Vec<Chain>> {
+/// Earlier chains expire only by age, counted from the start of their successor, and once the own base has reached
+/// their revision. Otherwise a cluster that has lost its data would delete the backup that its operator needs.
+fn expired_predecessors(context: &Context, own: &BaseName) -> io::Result<Vec<Chain>> {
     let is_old = |micros| is_too_old(&context.policy, context.since(micros));
     let mut expired = Vec::new();
-    for pair in chains_of_cluster(context)?.windows(2).filter(|pair| pair[0] < own && is_old(pair[1].id)) {
+    for pair in
+        chains_of_cluster(context)?.windows(2).filter(|pair| pair[0] < own.chain && is_old(pair[1].id))
+    {
         let chain = Chain::list_end(&*context.target, pair[0])?;
         let points =
             chain.bases.iter().map(|base| base.point).chain(chain.segments.iter().map(|name| name.point));
-        if points.map(|point| point.micros).max().is_some_and(is_old) {
+        if points.max().is_some_and(|end| is_old(end.micros) && end.revision <= own.point.revision) {
             expired.push(chain);
         }
     }
@@ -107,6 +112,6 @@ mod tests {
             expired_bases(&policy, &[40, 30, 20, 10].map(Duration::from_secs))
         };
         let limits = [(0, 0), (35, 0), (25, 0), (1, 0), (0, 9), (0, 1), (25, 2), (15, 3)];
-        assert_eq!(limits.map(expired), [0, 0, 1, 3, 0, 3, 2, 2]);
+        assert_eq!(limits.map(expired), [0, 0, 1, 2, 0, 3, 2, 2]);
     }
 }

@@ -1,8 +1,8 @@
 //! Finds the chain that holds this member's history.
 //!
 //! A restored cluster can have the id, indexes and terms of its predecessor. So a member joins a chain only if the
-//! chain's end matches its own data. Every writer does so, which keeps the chain valid for as long as the process
-//! runs. If two members begin a chain each, all move to the newer one.
+//! chain's end matches its own data. A copy of a member can pass that test and then diverge, so writers keep
+//! comparing. If two members begin a chain each, all move to the newer one.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use super::context::Context;
 use super::position::Position;
 use crate::catalog::{self, Chain};
 use crate::error::PieceError;
-use crate::name::{ChainId, Point};
+use crate::name::{ChainId, Point, SegmentName};
 use crate::piece::{Base, Entry, Hash, Segment};
 
 /// How many of the newest chains are compared with the member.
@@ -26,8 +26,15 @@ pub(super) enum Found {
         chain: ChainId,
         last: u64,
     },
-    /// No chain matches. A new one can have this id.
-    Nothing(ChainId),
+    /// Another history has been written to the known chain.
+    Mixed(ChainId),
+    /// No chain matches.
+    Nothing {
+        /// An id for a new chain.
+        chain: ChainId,
+        /// The end of the newest chain, if the log no longer reaches back to it.
+        gap_after: Option<Point>,
+    },
 }
 
 /// The chains with this member's cluster id, oldest first.
@@ -41,11 +48,17 @@ pub(super) fn chains_of_cluster(context: &Context) -> io::Result<Vec<ChainId>> {
 }
 
 /// Looks at the archive. `known` is the member's chain so far, and the `foreign` ones hold other histories.
-pub(super) fn run(context: &Context, known: Option<Position>, foreign: &[ChainId]) -> io::Result<Found> {
+pub(super) fn run(
+    context: &Context,
+    known: Option<Position>,
+    foreign: &[ChainId],
+    writes: bool,
+) -> io::Result<Found> {
     let target = &*context.target;
     let chains = chains_of_cluster(context)?;
     let is_candidate =
         |id: &&ChainId| !foreign.contains(id) && known.map_or(!context.is_fork, |known| known.chain < **id);
+    let mut newest_end = None;
     for &id in chains.iter().rev().take(MAX_CANDIDATES).filter(is_candidate) {
         let chain = Chain::list_end(target, id)?;
         let last_base = chain.bases.last().map(|base| base.point.index);
@@ -53,6 +66,9 @@ pub(super) fn run(context: &Context, known: Option<Position>, foreign: &[ChainId
         if last > context.tap.newest().index {
             return Ok(Found::Ahead { chain: id, last });
         }
+        let points =
+            chain.last_segment().map(|name| name.point).max(chain.bases.last().map(|name| name.point));
+        newest_end = newest_end.or(points.map(|point| (last, point)));
         let is_own = match is_own_history(context, &chain) {
             Err(error @ PieceError::Unreadable { .. }) => return Err(io::Error::other(error)),
             // A chain with a damaged end is not worth continuing.
@@ -62,13 +78,42 @@ pub(super) fn run(context: &Context, known: Option<Position>, foreign: &[ChainId
             return Ok(Found::Chain(position));
         }
     }
+    if let Some(known) = known.filter(|_| writes) {
+        let chain = Chain::list_end(target, known.chain)?;
+        if let Some(name) = chain.last_segment().filter(|name| name.last > context.tap.newest().index) {
+            return Ok(Found::Ahead { chain: chain.id, last: name.last });
+        }
+        if is_mixed(context, &chain) {
+            return Ok(Found::Mixed(chain.id));
+        }
+    }
     if let Some(Position { chain, .. }) = known
         && let Some(position) = Position::list(target, chain, known)?
     {
         return Ok(Found::Chain(position));
     }
     let id = context.clock.micros().max(chains.last().map_or(0, |newest| newest.id.saturating_add(1)));
-    Ok(Found::Nothing(ChainId { cluster: context.member.facts().cluster_id, id }))
+    let gap_after =
+        newest_end.filter(|(last, _)| context.tap.read(last + 1).is_err()).map(|(_, point)| point);
+    Ok(Found::Nothing { chain: ChainId { cluster: context.member.facts().cluster_id, id }, gap_after })
+}
+
+/// Whether the chain's last request contradicts the log, or its last two overlapping segments each other.
+fn is_mixed(context: &Context, chain: &Chain) -> bool {
+    let read = |name: &SegmentName| Segment::read(&*context.target, name).ok();
+    let request = chain.last_segment().and_then(read).and_then(|segment| last_request(&segment));
+    if request.is_some_and(|request| compare_entry(context, &request) == Some(false)) {
+        return true;
+    }
+    let overlap = chain.segments.windows(2).rfind(|pair| pair[1].first <= pair[0].last);
+    overlap.and_then(|pair| read(&pair[0]).zip(read(&pair[1]))).is_some_and(|(one, other)| {
+        let shared = one.entries().skip_while(|entry| entry.index < other.name.first);
+        shared.zip(other.entries()).any(|(one, other)| one != other)
+    })
+}
+
+fn last_request(segment: &Segment) -> Option<Entry> {
+    segment.entries().filter(|entry| !entry.data.is_empty()).last()
 }
 
 /// Compares the chain's last request with the log. If the log no longer has it, the hash at the chain's end decides.
@@ -94,7 +139,7 @@ fn is_own_history(context: &Context, chain: &Chain) -> Result<bool, PieceError> 
             }
             final_mark = segment.marks.last().copied().filter(|mark| mark.point.index == name.last);
         }
-        if let Some(request) = segment.entries().filter(|entry| !entry.data.is_empty()).last() {
+        if let Some(request) = last_request(&segment) {
             match compare_entry(context, &request) {
                 Some(matches) => return Ok(matches),
                 None => break,

@@ -20,7 +20,7 @@ pub(super) enum Shipped {
     },
     /// The entries have left memory, but are not in the log's files yet.
     Postponed,
-    /// The next entry is gone, for this reason.
+    /// The next entry cannot be read, for this reason.
     Lost(String),
 }
 
@@ -29,8 +29,10 @@ pub(super) struct Shipment {
     position: Position,
     /// The entries if they are in memory, and their marks.
     recent: Option<(Entries, Vec<Mark>)>,
-    /// The state after those entries, if it is to be hashed.
+    /// The state after those entries.
     root: Option<Root>,
+    /// Whether to record HashKV, which can be expensive.
+    with_hash: bool,
 }
 
 impl Shipment {
@@ -38,8 +40,8 @@ impl Shipment {
     pub(super) fn new(context: &Context, position: Position, with_hash: bool) -> Shipment {
         let first = position.written.last + 1;
         let recent = context.tap.recent(first).map(|entries| with_marks(context, first, entries));
-        let root = (with_hash && recent.is_some()).then(|| context.member.root());
-        Shipment { position, recent, root }
+        let root = recent.is_some().then(|| context.member.root());
+        Shipment { position, recent, root, with_hash }
     }
 
     pub(super) fn run(self, context: &Context) -> io::Result<Shipped> {
@@ -56,10 +58,13 @@ impl Shipment {
         // This drops the root before the target can hang.
         let hash_time = self.root.and_then(|root| {
             let mark = marks.last_mut().filter(|mark| mark.point.index == root.applied().0)?;
-            let started = context.clock.micros();
             // The store reports its own damage, and the entries are valid without a hash.
-            mark.hash = Hash::of(root.view()).ok();
-            Some(context.since(started))
+            mark.uncompacted_hash = root.view().hash_uncompacted().ok();
+            self.with_hash.then(|| {
+                let started = context.clock.micros();
+                mark.hash = Hash::of(root.view()).ok();
+                context.since(started)
+            })
         });
         let point = marks.last().map_or(written.point, |mark| mark.point);
         let name = SegmentName { chain, first, last: entries.last(), number, point };
@@ -74,5 +79,11 @@ impl Shipment {
 
 fn with_marks(context: &Context, first: u64, entries: Entries) -> (Entries, Vec<Mark>) {
     let stamps = context.tap.stamps(first..=entries.last());
-    (entries, stamps.into_iter().map(|stamp| Mark { point: point_of(stamp), hash: None }).collect())
+    (
+        entries,
+        stamps
+            .into_iter()
+            .map(|stamp| Mark { point: point_of(stamp), hash: None, uncompacted_hash: None })
+            .collect(),
+    )
 }

@@ -65,7 +65,7 @@ impl Fixture {
     fn append(&mut self, data: Bytes) {
         let (index, view) = (self.log.len() as u64, self.store.view());
         let point = Point { index, revision: view.revision(), micros: 10 * index };
-        self.log.push((data, Mark { point, hash: Some(Hash::of(view).unwrap()) }));
+        self.log.push((data, Mark { point, hash: Some(Hash::of(view).unwrap()), uncompacted_hash: None }));
         self.store.set_applied(index, 1);
     }
 

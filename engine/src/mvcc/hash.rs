@@ -97,6 +97,11 @@ impl<'a> View<'a> {
         Ok((self.scanning().hash_between(compacted, revision, false)?, compacted, revision))
     }
 
+    /// CRC-32C of the history above the compacted revision. Unlike [`View::hash_kv`], it always takes one descent.
+    pub fn hash_uncompacted(&self) -> Result<u32, StoreError> {
+        Ok(self.sums(TreeId::Key, Some(&first_of(self.compact_revision() + 1)), None)?.crc)
+    }
+
     /// The revisions of the compactions whose hashes [`View::hash_kv`] returns, newest first.
     pub fn hashed_compactions(&self) -> Vec<i64> {
         let kept = self.state.hashes.iter().rev().map(|kept| kept.revision);

@@ -1,9 +1,10 @@
 //! The continuous backup: takeovers, outages, gaps, retention, and clusters that inherit a target.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use trilith_backup::writer::Policy;
-use trilith_backup::{Chain, Goal};
+use trilith_backup::{Chain, Goal, Segment, encode_segment};
 use trilith_member::config::Config;
 use trilith_member::metrics::BackupMetrics;
 use trilith_member::service;
@@ -216,7 +217,8 @@ fn another_history_with_the_same_ids_gets_its_own_chain() {
         world.run_for(policy.max_age);
         world.start(1);
         world.run_for(5 * SECOND);
-        assert_eq!(only_chain(&world).id, new.id);
+        let left: Vec<_> = world.chains().iter().map(|chain| chain.id).collect();
+        assert_eq!(left, [old.id, new.id][usize::from(seconds >= 2)..]);
     }
 }
 
@@ -230,4 +232,64 @@ fn force_new_cluster_starts_a_chain() {
     write(&mut world, 1);
     world.complete_backup();
     assert_eq!(world.chains()[0], old);
+}
+
+#[test]
+fn a_gap_is_reported_after_a_restart_too() {
+    let mut world = cluster(1, 1, KEEP_ALL);
+    world.archive.cut_off = vec![1];
+    for _ in 0..2 {
+        world.crash(1, Crash::Killed);
+        world.start(1);
+        write(&mut world, 120);
+    }
+    world.stop(1);
+    world.start(1);
+    world.complete_backup();
+    assert_eq!((world.chains().len(), metrics(&world, 1).gaps.get()), (2, 1));
+}
+
+#[test]
+fn a_deleted_segment_is_reported_and_followed_by_a_base() {
+    let mut world = cluster(1, 0, KEEP_ALL);
+    write(&mut world, 5);
+    world.archive.target.delete(&[only_chain(&world).segments[2].to_string()]).unwrap();
+    world.run_for(60 * SECOND);
+    assert_eq!((world.restore(&only_chain(&world), Goal::Newest), metrics(&world, 1).gaps.get()), (26, 1));
+}
+
+#[test]
+fn a_writer_leaves_a_chain_that_a_copy_has_continued() {
+    for seconds in [0, 2] {
+        let mut world = cluster(1, 0, KEEP_ALL);
+        let last = Segment::read(&world.archive.target, only_chain(&world).last_segment().unwrap()).unwrap();
+        let mut name = last.name;
+        (name.first, name.last) = (name.last + 1, name.last + 1);
+        let foreign = encode_segment(&name, last.settings, &[], [(9, &[][..])]).unwrap();
+        world.archive.target.put(&name.to_string(), &mut &foreign[..]).unwrap();
+        write(&mut world, seconds);
+        world.run_for(65 * SECOND);
+        let [_, new] = world.chains().try_into().unwrap();
+        assert_eq!(world.restore(&new, Goal::Newest), 1 + 5 * i64::from(seconds));
+    }
+}
+
+#[test]
+fn without_hashkv_a_restore_checks_the_uncompacted_history() {
+    let mut world = cluster(1, 0, KEEP_ALL);
+    write(&mut world, 1);
+    world.complete_backup();
+    let chain = only_chain(&world);
+    let mut segment = Segment::read(&world.archive.target, chain.last_segment().unwrap()).unwrap();
+    let entries: Vec<_> = segment.entries().collect();
+    for flip in [0, 1] {
+        let mark = segment.marks.last_mut().unwrap();
+        (mark.hash, mark.uncompacted_hash) = (None, Some(mark.uncompacted_hash.unwrap() ^ flip));
+        let entries = entries.iter().map(|entry| (entry.term, &entry.data[..]));
+        let encoded = encode_segment(&segment.name, segment.settings, &segment.marks, entries).unwrap();
+        world.archive.target.put(&segment.name.to_string(), &mut &encoded[..]).unwrap();
+        let restored = catch_unwind(AssertUnwindSafe(|| world.restore(&chain, Goal::Newest)));
+        let outcome = restored.map_err(|panic| panic.downcast::<String>().unwrap().contains("history hash"));
+        assert_eq!(outcome, if flip == 0 { Ok(6) } else { Err(true) });
+    }
 }

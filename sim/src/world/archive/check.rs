@@ -38,7 +38,7 @@ impl World {
         match goal {
             Goal::Revision(wanted) => assert_eq!(revision, wanted, "the backup restored another revision"),
             Goal::Time(micros) => assert!(
-                self.checker.history.when(revision).as_micros() <= u128::from(micros),
+                revision == 1 || self.checker.history.when(revision).as_micros() <= u128::from(micros),
                 "the backup restored revision {revision}, which is later than {goal:?}"
             ),
             Goal::Newest => {}

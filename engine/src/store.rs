@@ -76,8 +76,8 @@ pub struct Store {
     space: Option<Space>,
     pub(crate) durable: Durable,
     pub(crate) rewrite: Rewrite,
-    /// The first checkpoint that the next sweep may walk. None while a sweep is running.
-    pub(crate) sweep_from: Option<u64>,
+    /// Whether a sweep is running. A second one would free the same pages.
+    pub(crate) is_sweeping: bool,
     next_checkpoint: u64,
     reclaimer: Reclaimer,
     /// Nodes that the last checkpoint wrote: freed a few at a time, since there may be very many.
@@ -153,7 +153,7 @@ impl Store {
             next_checkpoint: opened.next_checkpoint,
             durable: opened.durable,
             rewrite: Rewrite::default(),
-            sweep_from: Some(0),
+            is_sweeping: false,
             reclaimer,
             retired: Vec::new(),
             no_space: false,
@@ -374,6 +374,8 @@ impl Store {
         source.resume_batch();
         if self.removal.batch == self.state.batch {
             self.removal.restart();
+            // Its progress is undone, so patches from the published root stay valid.
+            self.removal.batch -= 1;
         }
         self.state = State { batch: self.state.batch, newest: None, ..State::clone(&self.published()) };
         (self.dirty_bytes, self.inserted_bytes[0]) = self.sizes_before_batch;

@@ -6,6 +6,7 @@
 //! A span of the history cannot have them once the peers have compacted it. Instead, the index proves that each
 //! revision which the peer lacks is obsolete, and that each one it has sent belongs there. Obsolete tombstones are
 //! put back: older puts of their keys may remain, and a snapshot without the tombstone would revive the key.
+//! Obsolete puts are left out even if the peer has them, since their tombstones may be gone here.
 
 use super::codec::{self, Live, RevisionKey, inconsistent};
 use super::read::parse_index_key;
@@ -83,10 +84,13 @@ impl Reconstruction {
         if let Ok(i) = self.supplied.binary_search_by(|(key, _)| key[..].cmp(revision)) {
             let pair = std::mem::take(&mut self.supplied[i].1);
             self.failed |= !entry.describes(&pair);
-            return self.add(revision, pair);
+            if !entry.is_obsolete(compacted) {
+                return self.add(revision, pair);
+            }
+        } else {
+            self.is_compacted = true;
+            self.failed |= !entry.is_obsolete(compacted);
         }
-        self.is_compacted = true;
-        self.failed |= !entry.is_obsolete(compacted);
         if entry.live.is_none() {
             self.add(revision, codec::encode_tombstone(&mut Chunks::default(), entry.key).0.to_vec());
         }

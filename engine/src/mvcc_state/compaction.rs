@@ -23,7 +23,7 @@ pub(crate) struct Removal {
     /// The lists of finished pieces. Freeing them may take milliseconds, so the next job or checkpoint does it on its
     /// own thread.
     pub(crate) spent: Vec<SortedKeys>,
-    /// The last batch in which the removal made progress.
+    /// The removal has made no progress after this batch.
     pub(crate) batch: u64,
     /// Counts the restarts. Pieces from before a restart are ignored.
     pub(crate) restarts: u64,

@@ -26,7 +26,6 @@ pub struct Sweep {
     source: Arc<Source>,
     /// Keeps the checkpoint's pages from being overwritten.
     _generation: Arc<Generation>,
-    checkpoint: u64,
     /// The number of repairs whose leaks the checkpoint has.
     repairs: u64,
     /// The trees that the walk has not entered.
@@ -79,12 +78,12 @@ impl Sweep {
 impl Store {
     /// Creates a sweep, if repairs have leaked pages and no other sweep is running.
     pub fn begin_sweep(&mut self) -> Option<Sweep> {
-        let (repairs, checkpoint) = (self.view().counter(UNSWEPT_REPAIRS), self.durable.checkpoint);
+        let repairs = self.view().counter(UNSWEPT_REPAIRS);
         // After the rewrite, the checkpoint has all repairs, and has freed what the last sweep found.
-        if repairs == 0 || self.rewrite.is_pending() {
+        if repairs == 0 || self.is_sweeping || self.rewrite.is_pending() {
             return None;
         }
-        self.sweep_from.take_if(|from| *from <= checkpoint)?;
+        self.is_sweeping = true;
         let mut unreached = self.state.generation.in_use.clone();
         let delta = self.durable.delta.iter().flat_map(|delta| &delta.extents);
         delta.for_each(|extent| unreached.remove(*extent));
@@ -92,7 +91,6 @@ impl Store {
         Some(Sweep {
             source: self.state.source.clone(),
             _generation: self.state.generation.clone(),
-            checkpoint,
             repairs,
             roots: roots.filter_map(|(id, link)| Some((id, link?))).collect(),
             path: Vec::new(),
@@ -101,12 +99,13 @@ impl Store {
         })
     }
 
-    /// Frees the leaked pages, and publishes that. A sweep that failed is repeated after the next checkpoint.
+    /// Frees the leaked pages, publishes that, and requests checkpoints. A sweep that failed is repeated after them.
     pub fn finish_sweep(&mut self, sweep: Sweep) {
         if !Arc::ptr_eq(&sweep.source, &self.state.source) {
             return;
         }
-        self.sweep_from = Some(sweep.checkpoint + u64::from(sweep.outcome.is_some()));
+        self.is_sweeping = false;
+        self.rewrite_checkpoints();
         match sweep.outcome {
             None => {}
             Some(Err(error)) => {
@@ -116,7 +115,6 @@ impl Store {
                 self.edit(TreeId::Key).0.freed().extend(leaked);
                 self.set_counter(UNSWEPT_REPAIRS, self.view().counter(UNSWEPT_REPAIRS) - sweep.repairs);
                 self.publish();
-                self.rewrite_checkpoints();
             }
         }
     }

@@ -290,6 +290,60 @@ fn a_removal_that_was_rolled_back_starts_again() {
 }
 
 #[test]
+fn a_removal_that_was_rolled_back_makes_no_patch_stale() {
+    let mut pair = Pair::new();
+    pair.store.compact(700).unwrap();
+    pair.store.publish();
+    let mut piece = pair.store.begin_compaction().unwrap().unwrap().run().unwrap();
+    pair.damage(TreeId::Key, 0, b"");
+    pair.compact_peer(700);
+    assert!(pair.store.remove_obsolete(&mut piece, 100).is_err());
+    pair.store.rollback().unwrap();
+    pair.repair(pair.store.take_damage());
+    while !pair.store.compact_step(1000).unwrap() {}
+    pair.assert_healed();
+}
+
+#[test]
+fn a_peer_that_compacts_later_brings_back_no_put_of_a_deleted_key() {
+    let mut pair = Pair::new();
+    let entry = |store: &Store, main: u64| {
+        store.view().seek(TreeId::Key, &main.to_be_bytes()).unwrap().key().unwrap().to_vec()
+    };
+    // The first piece has removed a put and its tombstone from the history, but not yet from the index.
+    pair.store.compact(700).unwrap();
+    let (put, tombstone) = (entry(&pair.store, 2), entry(&pair.store, 402));
+    for removed in [&put, &tombstone] {
+        assert!(pair.store.remove(TreeId::Key, removed).unwrap());
+    }
+    checkpoint(&mut pair.store);
+    let slow_peer = std::mem::replace(&mut pair.peer, open_uncached(&pair.disk.fork()));
+    pair.damage(TreeId::Key, 0, b"");
+    pair.peer = slow_peer;
+    pair.repair(scrub(&pair.store));
+    assert_ne!(entry(&pair.store, 2), put);
+    pair.compact_peer(700);
+    while !pair.store.compact_step(1000).unwrap() {}
+    pair.assert_healed();
+}
+
+#[test]
+fn an_idle_store_repeats_a_sweep_that_failed() {
+    let mut pair = Pair::new();
+    pair.damage(TreeId::Key, 1, b"");
+    pair.repair(scrub(&pair.store));
+    (0..2).for_each(|_| _ = checkpoint(&mut pair.store));
+    let mut sweep = pair.store.begin_sweep().unwrap();
+    pair.damage(TreeId::Index, 0, b"");
+    assert!(sweep.run(u64::MAX));
+    pair.store.finish_sweep(sweep);
+    assert!(!pair.store.repair_is_settled());
+    // Flips the bit back: the fault was transient.
+    pair.damage(TreeId::Index, 0, b"");
+    pair.assert_healed();
+}
+
+#[test]
 fn peers_with_damage_or_other_content_are_passed_over_and_the_loss_is_named() {
     let mut pair = Pair::new();
     pair.damage_extent(900);

@@ -1,10 +1,10 @@
 //! A store whose bits flip at random stays equal to an intact one, while writes, compactions, checkpoints, repairs
-//! and sweeps interleave.
+//! and sweeps interleave. The file also shrinks, and the disk is full at times.
 
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_testkit::Rng;
 
-use super::durable::{begin_any, checkpoint};
+use super::durable::{begin_any, checkpoint, shrink_a_little};
 use super::model::{model_ops, random_value, seed, sim_options};
 use super::repair::{assert_same, fetch, flip, open_uncached, scrub, settle};
 use crate::{CheckpointJob, Damage, KeyRange, Options, Patch, Store, StoreError, Sweep};
@@ -34,6 +34,8 @@ struct Run {
     patches: Vec<Patch>,
     installed: usize,
     rollbacks: usize,
+    abandoned: usize,
+    shrink_steps: usize,
 }
 
 impl Run {
@@ -73,13 +75,20 @@ impl Run {
 
     fn finish_checkpoint(&mut self) {
         if let Some(job) = self.checkpoint.take() {
-            self.store.finish_checkpoint(job.run().unwrap()).unwrap();
+            // A copy-on-write disk needs room for every write.
+            self.disk.set_copy_on_write(true);
+            self.disk.set_limit(self.rng.one_in(5).then(|| self.disk.used() + self.rng.below_u64(20_000)));
+            if let Err(error) = self.store.finish_checkpoint(job.run().unwrap()) {
+                assert!(error.is_no_space(), "{error}");
+                self.abandoned += 1;
+            }
+            self.disk.set_limit(None);
         }
     }
 
     fn step(&mut self) {
         let (seed, revision) = (self.rng.next(), self.store.view().revision() - 20);
-        match self.rng.below(100) {
+        match self.rng.below(115) {
             0..5 => (0..8).for_each(|_| flip(&self.disk, self.rng.below_u64(self.store.size_bytes()))),
             5..8 => self.fetch(scrub(&self.store)),
             8..12 => self.install(),
@@ -96,6 +105,11 @@ impl Run {
                 while !store.compact_step(200)? {}
                 Ok(())
             }),
+            46..50 => self.store.shrink_now(),
+            50..60 => {
+                self.shrink_steps += usize::from(shrink_a_little(&mut self.store, 64));
+                self.store.publish();
+            }
             _ => self.apply(|store| write(store, seed)),
         }
     }
@@ -142,11 +156,14 @@ fn random_damage_heals() {
         patches: Vec::new(),
         installed: 0,
         rollbacks: 0,
+        abandoned: 0,
+        shrink_steps: 0,
     };
     for _ in 0..model_ops(3000) / 200 {
         (0..200).for_each(|_| run.step());
         run.heal();
     }
     println!("{} patches, {} rollbacks", run.installed, run.rollbacks);
-    assert!(run.installed > 100 && run.rollbacks > 20);
+    println!("{} abandoned checkpoints, {} shrink steps", run.abandoned, run.shrink_steps);
+    assert!(run.installed > 100 && run.rollbacks > 20 && run.abandoned > 0 && run.shrink_steps > 0);
 }

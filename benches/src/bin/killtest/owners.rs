@@ -26,6 +26,7 @@ use trilith_testkit::Rng;
 
 const OWNERS: usize = 8;
 const PAUSE: Duration = Duration::from_millis(10);
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of keys per request while all keys are written or read.
 const KEYS_PER_BATCH: usize = 100;
@@ -125,25 +126,32 @@ impl Owner {
     }
 
     async fn run(mut self, compacting: bool) -> Result<Owner> {
+        let mut compacted_at = Instant::now();
         while !self.shared.stop.get() {
+            let outcome = if compacting && compacted_at.elapsed() > COMPACTION_INTERVAL {
+                compacted_at = Instant::now();
+                self.compact().await
+            } else {
+                self.step().await
+            };
             // A later step of the test may time out before it collects this error.
-            self.step(compacting).await.inspect_err(|error| eprintln!("client {}: {error}", self.number))?;
+            outcome.inspect_err(|error| eprintln!("client {}: {error}", self.number))?;
             sleep(PAUSE).await;
         }
         Ok(self)
     }
 
-    async fn step(&mut self, compacting: bool) -> Result<()> {
+    async fn compact(&mut self) -> Result<()> {
+        let revision = (self.revision - self.rng.between(1, 100)).max(1);
+        self.call_allowing(path::COMPACT, &CompactionRequest { revision, physical: false }, COMPACTED).await
+    }
+
+    async fn step(&mut self) -> Result<()> {
         let (first, count) = (self.rng.below(self.key_count), 1 + self.rng.below(4));
         match self.rng.below(100) {
-            0 if compacting => {
-                let revision = self.rng.between(self.revision * 3 / 4, self.revision - 1);
-                self.call_allowing(path::COMPACT, &CompactionRequest { revision, physical: false }, COMPACTED)
-                    .await
-            }
-            1 => self.replace_lease().await,
-            2 => self.put_expiring_key().await,
-            3..10 => self.repeat_earlier_read().await,
+            0 => self.replace_lease().await,
+            1 => self.put_expiring_key().await,
+            2..10 => self.repeat_earlier_read().await,
             10..20 => {
                 let (key, range_end) = (self.key(first + 1), self.key(first + 1 + count));
                 let delete =

@@ -12,13 +12,15 @@ use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 use tokio::task::{spawn_blocking, spawn_local};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
+use trilith_benches::agreement::RECOVERY_TIMEOUT;
 use trilith_benches::client::{Client, frame, path};
 use trilith_benches::cluster::{Cluster, Network};
 use trilith_benches::latency::Latencies;
 use trilith_benches::member::cleared_path;
 use trilith_benches::{Result, eventually, on_own_thread};
 use trilith_proto::etcdserverpb::*;
+use trilith_proto::mvccpb::Event;
 use trilith_testkit::Rng;
 
 use crate::check::history;
@@ -173,14 +175,10 @@ async fn await_repair(args: &Args, case: Case, cluster: &mut Cluster) -> Result<
     // The metrics do not count repairs before the start.
     let counted = cluster.members[VICTIM].is_some() && args.store_bits > 0;
     cluster.ready().await?;
-    if case != Case::Compacting {
-        let events = async |index: usize| {
-            history(&mut Client::connect(cluster.launches[index].client).await?, 2, WATCHED_REVISION).await
-        };
-        let (found, expected) = (events(VICTIM).await?, events(VICTIM + 1).await?);
-        if !found.range(..=WATCHED_REVISION).eq(expected.range(..=WATCHED_REVISION)) {
-            return Err("a watcher of the damaged member got wrong events".into());
-        }
+    if case != Case::Compacting
+        && first_events(cluster, VICTIM).await? != first_events(cluster, VICTIM + 1).await?
+    {
+        return Err("a watcher of the damaged member got wrong events".into());
     }
     let repaired = async || {
         sleep(POLL_PAUSE).await;
@@ -188,6 +186,20 @@ async fn await_repair(args: &Args, case: Case, cluster: &mut Cluster) -> Result<
             && (!counted || repairs(cluster).await? != (0.0, 0.0)))
     };
     eventually("the store is repaired", repaired).await
+}
+
+/// Watches the start of the history. Retries, since a watch fails if it waits too long for a repair.
+async fn first_events(cluster: &Cluster, index: usize) -> Result<Vec<Event>> {
+    let mut events = Vec::new();
+    let complete = async || {
+        let mut client = Client::connect(cluster.launches[index].client).await?;
+        let mut revisions = timeout(RECOVERY_TIMEOUT, history(&mut client, 2, WATCHED_REVISION)).await??;
+        revisions.retain(|revision, _| *revision <= WATCHED_REVISION);
+        events.extend(revisions.into_values().flatten());
+        Ok(true)
+    };
+    eventually("a watcher has read the history", complete).await?;
+    Ok(events)
 }
 
 /// The numbers of pages and of whole stores that the member has replaced.

@@ -63,6 +63,9 @@ pub(crate) async fn run(args: &Args, target: &Target, dir: &Path) -> Result<()> 
             with_backup.flags.push(format!("--trilith-backup-url={}", backups.display()));
             let servers =
                 [start(target, &dir.join("without")).await?, start(&with_backup, &dir.join("with")).await?];
+            // The backup of the initial keys is no cost of the first turn.
+            finish_backup(&servers[1]).await?;
+            servers.iter().for_each(|running| running.member.signal(Signal::STOP));
             for turn in 0..args.turns.get() {
                 let first = (number + turn) % 2;
                 for side in [first, 1 - first] {
@@ -80,11 +83,10 @@ pub(crate) async fn run(args: &Args, target: &Target, dir: &Path) -> Result<()> 
 async fn start(target: &Target, dir: &Path) -> Result<Running> {
     let running = target.start(dir).await?;
     load::fill(running.server(), DATA).await?;
-    running.member.signal(Signal::STOP);
     Ok(running)
 }
 
-/// Shows that the backup was not cheap by leaving its work undone.
+/// Waits for the backup. Returns a summary that shows whether it had kept up.
 async fn finish_backup(running: &Running) -> Result<String> {
     running.member.signal(Signal::CONT);
     let revision = running.status().await?.header.unwrap_or_default().revision as f64;

@@ -26,6 +26,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: An alarm blocks writes. Remove its cause, then run etcdctl alarm disarm.
+      - alert: TrilithDamageFound
+        expr: >-
+          trilith_store_damaged == 1
+          or increase(trilith_repaired_pages_total[1h]) > 0
+          or increase(trilith_repaired_stores_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The member has found damage in its database file. Check its disk and memory.
       - alert: TrilithDiskFull
         expr: trilith_disk_full == 1
         for: 1m

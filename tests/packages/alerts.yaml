@@ -105,3 +105,11 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples: [{labels: '{alertname="TrilithBackupBehind",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'trilith_repaired_pages_total{instance="bad"}', values: '0x10 1x20'}
+      - {series: 'trilith_repaired_pages_total{instance="good"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithDamageFound",instance="bad"}', value: 1}]

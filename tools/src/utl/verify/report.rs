@@ -125,8 +125,9 @@ impl Report {
             Severity::Fatal => Verdict {
                 code: 3,
                 name: "damaged",
-                advice: "Keep this directory, and check the disk. If the other members have a majority, remove this \
-                         member and add it again with an empty directory. Otherwise restore a snapshot.",
+                advice: "Keep a copy of this directory, and check the disk. If the other members have a majority, \
+                         start this member: it repairs itself. If that fails, remove it and add it again with an \
+                         empty directory. Without a majority, restore a backup.",
             },
         }
     }

@@ -10,7 +10,7 @@ use crate::term::{Action, Terms};
 
 /// All failpoints, sorted. They have etcd's names where etcd has an equivalent. Names that begin with `bug` are
 /// planted bugs.
-pub(crate) const NAMES: [&str; 65] = [
+pub(crate) const NAMES: [&str; 66] = [
     "afterCommit",
     "afterWritebackBuf",
     "applyAfterOpenSnapshot",
@@ -40,6 +40,7 @@ pub(crate) const NAMES: [&str; 65] = [
     "bugHalfSnapshot",
     "bugLoseConfChange",
     "bugReusePagesEarly",
+    "bugSkipDamagedEntry",
     "bugSkipOnReplay",
     "bugSkipReadIndex",
     "bugStaleLeaseRead",

@@ -37,6 +37,9 @@ fn spawn(job: Job) -> RunningJob {
         Job::Install(install) => {
             join(idle_thread::spawn_with_priority(install.is_throttled(), move || job.run()))
         }
+        Job::Repair(repair) if repair.is_urgent() => {
+            join(idle_thread::spawn_with_priority(false, move || job.run()))
+        }
         _ => join(spawn_blocking(move || job.run())),
     }
 }

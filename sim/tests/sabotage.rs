@@ -58,7 +58,7 @@ planted_bugs! {
     finds_a_dropped_watch_event: "bugDropEvent" within 20;
     finds_an_early_lease_expiry: "bugExpireEarly" within 20;
     finds_a_partial_snapshot: "bugHalfSnapshot" within 50;
-    finds_events_of_a_batch_that_was_rolled_back: "bugKeepEventsOnRollback" within 200;
+    finds_an_entry_skipped_at_a_damaged_page: "bugSkipDamagedEntry" within 200;
     finds_a_lost_conf_change: "bugLoseConfChange" within 50;
     finds_early_page_reuse: "bugReusePagesEarly" within 100;
     finds_an_entry_skipped_on_replay: "bugSkipOnReplay" within 20;

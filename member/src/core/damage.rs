@@ -46,8 +46,8 @@ pub(super) struct Stall {
     /// That entry. The ones before it are applied again, and published without it.
     pub(super) index: u64,
     pub(super) since: Duration,
-    /// No entry is applied until the repair makes progress.
-    pub(super) is_waiting: bool,
+    /// The damaged page. No entry is applied while this is set.
+    pub(super) awaited_page: Option<u64>,
     /// Responses to the entries up to `answered_index`. They stay correct, because applying is deterministic, but must
     /// wait until those entries are published.
     pub(super) answers: AnswerQueue,

@@ -207,8 +207,8 @@ pub(super) struct Peer {
     /// The queue of each stream that the peer has open, indexed by [`Kind`].
     streams: Mutex<[Option<Arc<Queue>>; 2]>,
     pub(super) pipeline: Queue,
-    /// Whether the last snapshot transfer to this peer failed.
-    pub(super) snapshot_failed: AtomicBool,
+    /// The next snapshot is sent at normal priority: the last attempt failed, or the peer is repairing its store.
+    pub(super) snapshot_is_urgent: AtomicBool,
     pub(super) metrics: PeerMetrics,
 }
 
@@ -224,7 +224,7 @@ impl Peer {
             active_since: Mutex::default(),
             streams: Mutex::default(),
             pipeline: Queue::new(PIPELINE_QUEUE_MESSAGES),
-            snapshot_failed: AtomicBool::new(false),
+            snapshot_is_urgent: AtomicBool::new(false),
             metrics,
         }
     }

@@ -21,7 +21,7 @@ impl Sink for Handle {
     }
 
     fn serves(&self) -> bool {
-        self.is_ready()
+        self.is_ready() && !self.is_damaged()
     }
 
     fn install_snapshot(&self, message: Message) -> BoxFuture<Result<(), Status>> {

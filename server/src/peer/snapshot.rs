@@ -65,7 +65,7 @@ pub(super) async fn send(link: Arc<Link>, peer: Arc<Peer>, message: Message, roo
         Ok(bytes) => {
             log::info!("remote-peer-id" = id.as_str(), "snapshot-index" = index, bytes; "sent database snapshot");
             transfer.arrived();
-            peer.snapshot_failed.store(false, Ordering::Relaxed);
+            peer.snapshot_is_urgent.store(false, Ordering::Relaxed);
             peer.activate();
             true
         }
@@ -119,18 +119,19 @@ impl Failure {
 
 /// Transfers the snapshot, resuming after interruptions. Returns the length of the database.
 async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Result<u64, Failure> {
-    let mut database = idle_thread::spawn(move || ResumableExport::new(root)).await??;
+    let is_idle = || !peer.snapshot_is_urgent.load(Ordering::Relaxed);
+    let mut database =
+        idle_thread::spawn_with_priority(is_idle(), move || ResumableExport::new(root)).await??;
     let (bytes, mut offset) = (database.len(), 0);
     let mut deadline = Instant::now() + RESUME_TIMEOUT;
     loop {
         let url = peer.url();
-        let idle_priority = !peer.snapshot_failed.load(Ordering::Relaxed);
-        let (outcome, returned) = post(link, &url, message, (database, offset), idle_priority).await;
+        let (outcome, returned) = post(link, &url, message, (database, offset), is_idle()).await;
         let error = match outcome {
             Ok(()) => return Ok(bytes),
             Err(error) => error,
         };
-        peer.snapshot_failed.store(true, Ordering::Relaxed);
+        peer.snapshot_is_urgent.store(true, Ordering::Relaxed);
         if matches!(error, Failure::Peer(_)) {
             peer.failed(&url);
         }

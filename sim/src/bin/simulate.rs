@@ -81,6 +81,8 @@ struct Totals {
     faults: u64,
     joined: u64,
     rescues: u64,
+    pages_repaired: u64,
+    stores_repaired: u64,
     power_cuts_ahead: u64,
 }
 
@@ -94,6 +96,8 @@ impl Totals {
         self.snapshots_installed += report.snapshots_installed;
         self.faults += report.counts.faults_injected;
         self.joined += report.counts.members_joined;
+        self.pages_repaired += report.counts.pages_repaired;
+        self.stores_repaired += report.counts.stores_repaired;
         self.rescues += report.counts.rescues_with_entries + report.counts.rescues_with_store;
         self.power_cuts_ahead += report.counts.power_cuts_ahead_of_log;
     }
@@ -103,7 +107,7 @@ impl Totals {
         println!(
             "{} runs, {} failed; {simulated:.0} s simulated, {:.0} per second and thread; {} answers, {} revisions, \
              {} faults, {} starts, {} snapshots installed, {} members joined, {} power cuts ahead of the log, \
-             {} repairs at startup",
+             {} repairs at startup, {} pages and {} stores repaired",
             self.runs,
             self.failed,
             simulated / real / jobs as f64,
@@ -115,6 +119,8 @@ impl Totals {
             self.joined,
             self.power_cuts_ahead,
             self.rescues,
+            self.pages_repaired,
+            self.stores_repaired,
         );
     }
 }

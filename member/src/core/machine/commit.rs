@@ -136,7 +136,7 @@ impl Core {
                 Err(ApplyError::Store(error))
                     if error.damaged_page().is_some() && !self.group.is_sole_member() =>
                 {
-                    return Ok(self.roll_back(entry)?);
+                    return Ok(self.roll_back(entry, error.damaged_page())?);
                 }
                 result => result.map_err(|error| Fatal::Entry { index, term, error })?,
             }
@@ -292,7 +292,9 @@ impl Core {
             self.reload_membership()?;
         }
         self.group.conf_state = self.node.apply_conf_change(change_for_raft(change, &outcome));
-        members::put_conf_state(&mut self.store, &self.group.conf_state)?;
+        members::put_conf_state(&mut self.store, &self.group.conf_state).map_err(|error| {
+            ApplyError::Invariant(format!("cannot store raft's new configuration: {error}"))
+        })?;
         if let Some((waiter, _)) = change.id.and_then(|id| self.proposals.take(id)) {
             self.complete_proposal(waiter, outcome.map(|()| Reply::of(&EmptyResponse {})));
         }

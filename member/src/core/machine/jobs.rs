@@ -35,7 +35,10 @@ impl Core {
                 scan.or_else(|error| upkeep.block_compaction(error, store).map(|()| None))?
                     .map(Job::CompactionScan)
             }
-            JobKind::Repair => upkeep.repairer.begin_job(now, store, &upkeep.scrubber).map(Job::Repair),
+            JobKind::Repair => {
+                let urgent_page = self.stall.as_ref().and_then(|stall| stall.awaited_page);
+                upkeep.repairer.begin_job(now, store, &upkeep.scrubber, urgent_page).map(Job::Repair)
+            }
             JobKind::Scrub if upkeep.repairer.has_backlog() => None,
             JobKind::Scrub => upkeep.scrubber.begin(now, store).map(Job::Scrub),
             JobKind::ShrinkScan => upkeep.shrinker.begin_scan(store).map(Job::ShrinkScan),
@@ -43,7 +46,10 @@ impl Core {
             JobKind::LogRead => node.begin_fetch().map(|fetch| {
                 Job::LogRead(node.log().entry_reader(fetch.from, fetch.to, fetch.terms, LOG_READ_BYTES))
             }),
-            JobKind::Install => upkeep.installer.begin_job(config, || shared.is_ready()).map(Job::Install),
+            JobKind::Install => upkeep
+                .installer
+                .begin_job(config, || shared.is_ready() && !shared.is_damaged())
+                .map(Job::Install),
         })
     }
 

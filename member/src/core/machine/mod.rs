@@ -97,6 +97,7 @@ pub struct Core {
     repair_waits: Vec<RepairWait>,
     damage_alarm: DamageAlarm,
     hand_over_timer: Timer,
+    compaction_retry: Timer,
     last_successor: u64,
 
     // Diagnostics, which influence no decision.
@@ -146,6 +147,7 @@ impl Core {
             repair_waits: Vec::new(),
             damage_alarm: DamageAlarm::load(&config),
             hand_over_timer: Timer::default(),
+            compaction_retry: Timer::default(),
             last_successor: 0,
             latency: Latency::new(),
             follower_lag: FollowerLag::default(),

@@ -16,6 +16,8 @@ use crate::status::{self, Code, Status};
 
 /// A leader that applies nothing tries to hand over once in this many election timeouts.
 const HAND_OVER_INTERVAL_TIMEOUTS: u32 = 3;
+/// How often a compaction that met damage starts over while the repair goes on.
+const COMPACTION_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Core {
     /// Passes the damage that readers, jobs and the writer have found to the repair.
@@ -70,7 +72,7 @@ impl Core {
         let refusal = self.repair_refusal();
         self.repair_waits.drain(..).for_each(|wait| wait.end(self.now, refusal));
         if let Some(stall) = &mut self.stall {
-            stall.is_waiting = false;
+            stall.awaited_page.take_if(|page| !self.upkeep.repairer.is_pending(*page));
         }
     }
 
@@ -86,6 +88,10 @@ impl Core {
         if is_stuck || self.awaits_store() {
             self.yield_leadership();
         }
+        if self.compaction_retry.fire(self.now, COMPACTION_RETRY_INTERVAL) && self.repair_refusal().is_none()
+        {
+            self.upkeep.compactor.unblock();
+        }
         // An election may need this member to apply a conf change.
         if self.leadership.is_leader_lost(self.now) {
             self.upkeep.installer.cancel_repair();
@@ -94,7 +100,7 @@ impl Core {
 
     /// Whether committed entries must wait for the repair.
     pub(super) fn is_apply_paused(&self) -> bool {
-        self.stall.as_ref().is_some_and(|stall| stall.is_waiting) || self.awaits_store()
+        self.stall.as_ref().is_some_and(|stall| stall.awaited_page.is_some()) || self.awaits_store()
     }
 
     fn awaits_store(&self) -> bool {
@@ -103,7 +109,7 @@ impl Core {
 
     fn fetch_store_if_needed(&mut self) {
         let repairer = &mut self.upkeep.repairer;
-        if !repairer.wants_store(self.now, self.stall.is_some()) {
+        if !repairer.wants_store(self.stall.is_some()) {
             return;
         }
         let status = self.node.status();

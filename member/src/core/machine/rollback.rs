@@ -48,10 +48,11 @@ impl Core {
         }
     }
 
-    /// Undoes the batch and the entry that failed, and puts them back into the queue.
-    pub(super) fn roll_back(&mut self, failed: Committed) -> Result<(), StoreError> {
+    /// Undoes the batch and the entry that failed at `page`, and puts them back into the queue.
+    pub(super) fn roll_back(&mut self, failed: Committed, page: Option<u64>) -> Result<(), StoreError> {
+        trilith_failpoint::plant!("bugSkipDamagedEntry", self.skip_batch(&failed));
         self.store.rollback()?;
-        self.discard_events();
+        self.state.unpublished.clear();
         let Batch { mut entries, leases, auth, alarms } = std::mem::take(&mut self.batch);
         leases.into_iter().rev().for_each(|saved| self.shared.lessor().reset(saved));
         if let Some(switch) = auth {
@@ -61,7 +62,7 @@ impl Core {
             self.state.alarms = alarms;
         }
         let stall = self.stall.get_or_insert_with(|| Stall { since: self.now, ..Stall::default() });
-        (stall.index, stall.is_waiting) = (failed.index, entries.is_empty());
+        (stall.index, stall.awaited_page) = (failed.index, page.filter(|_| entries.is_empty()));
         if let Some(last) = entries.last() {
             stall.answered_index = stall.answered_index.max(last.index);
             stall.answers.append(&mut self.answers);
@@ -72,8 +73,10 @@ impl Core {
         Ok(())
     }
 
-    fn discard_events(&mut self) {
-        trilith_failpoint::plant!("bugKeepEventsOnRollback", ());
-        self.state.unpublished.clear();
+    /// The planted bug of [`Core::roll_back`].
+    fn skip_batch(&mut self, failed: &Committed) -> Result<(), StoreError> {
+        self.store.rollback()?;
+        self.store.set_applied(failed.index, failed.term);
+        Ok(())
     }
 }

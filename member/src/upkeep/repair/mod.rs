@@ -34,7 +34,7 @@ const SWEEP_PAUSE: Duration = Duration::from_millis(10);
 /// that cannot apply entries has less to gain from waiting.
 const STORE_FETCH_DELAY: Duration = Duration::from_secs(10);
 const STALLED_STORE_FETCH_DELAY: Duration = Duration::from_secs(1);
-/// How long attempts must fail, with a leader and without a transfer, before the data counts as lost.
+/// How long attempts must fail, with a leader that offers no snapshot, before the data counts as lost.
 const LOSS_DELAY: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
@@ -84,7 +84,12 @@ impl Repairer {
 
     /// Whether a page has resisted at least one attempt.
     pub(crate) fn is_failing(&self) -> bool {
-        self.pages.failing_since().is_some()
+        self.pages.failing().is_some()
+    }
+
+    /// Whether a page is known to be damaged still.
+    pub(crate) fn is_pending(&self, page: u64) -> bool {
+        self.pages.is_pending(page)
     }
 
     pub(crate) fn is_lost(&self) -> bool {
@@ -144,27 +149,27 @@ impl Repairer {
         if !self.pages.needs_store() {
             self.fetch = StoreFetch::default();
         }
-        Ok(round_ended || patches > 0)
+        Ok((round_ended || patches > 0) && self.pages.patches.is_empty())
     }
 
-    pub(crate) fn wants_store(&self, now: Duration, is_stalled: bool) -> bool {
+    pub(crate) fn wants_store(&self, is_stalled: bool) -> bool {
         let delay = if is_stalled { STALLED_STORE_FETCH_DELAY } else { STORE_FETCH_DELAY };
         self.pages.needs_store()
             && (self.fetch.is_waiting()
-                || self.pages.failing_since().is_some_and(|since| now >= since + delay))
+                || self.pages.failing().is_some_and(|(first, last)| last >= first + delay))
     }
 
     /// Returns whether data has just come to count as lost. While `is_excused`, failures prove nothing.
     pub(crate) fn check_loss(&mut self, now: Duration, has_peers: bool, is_excused: bool) -> bool {
         let Some(episode) = &mut self.episode else { return false };
-        if is_excused {
+        if is_excused || self.fetch.is_offered() {
             episode.excused_until = now;
         }
-        let Some(since) = self.pages.failing_since() else {
+        let Some((first, last)) = self.pages.failing() else {
             episode.is_lost = false;
             return false;
         };
-        if episode.is_lost || (has_peers && now < since.max(episode.excused_until) + LOSS_DELAY) {
+        if episode.is_lost || (has_peers && last < first.max(episode.excused_until) + LOSS_DELAY) {
             return false;
         }
         (episode.is_lost, episode.must_report_loss) = (true, true);
@@ -195,11 +200,13 @@ impl Repairer {
         self.sweep.as_ref().filter(|_| self.pages.is_done()).map(|(_, at)| *at)
     }
 
+    /// `urgent_page` is the one that committed entries wait for.
     pub(crate) fn begin_job(
         &mut self,
         now: Duration,
         store: &mut Store,
         scrubber: &Scrubber,
+        urgent_page: Option<u64>,
     ) -> Option<RepairJob> {
         let task = if self.pages.is_done() {
             Task::Sweep(match self.sweep.take_if(|(_, at)| now >= *at) {
@@ -207,7 +214,7 @@ impl Repairer {
                 None if scrubber.is_fast() => return None,
                 None => Box::new(store.begin_sweep()?),
             })
-        } else if let Some(task) = self.pages.begin_task(now) {
+        } else if let Some(task) = self.pages.begin_task(now, urgent_page) {
             task
         // The report waits for the scrub, so that it is complete.
         } else if !scrubber.is_fast() && std::mem::take(&mut self.episode.as_mut()?.must_report_loss) {
@@ -215,7 +222,12 @@ impl Repairer {
         } else {
             return None;
         };
-        Some(RepairJob { task, root: store.reader().root(), max_bytes: self.round_bytes })
+        Some(RepairJob {
+            task,
+            root: store.reader().root(),
+            max_bytes: self.round_bytes,
+            is_urgent: urgent_page.is_some(),
+        })
     }
 
     pub(crate) fn finish_job(&mut self, now: Duration, result: RepairResult, store: &mut Store) {

@@ -32,6 +32,14 @@ enum Stage {
     Answered(Box<Repair>, Bytes),
 }
 
+#[derive(Debug)]
+struct Failure {
+    damage: Damage,
+    reason: Unresolved,
+    first_at: Duration,
+    last_at: Duration,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct PageRepair {
     stage: Stage,
@@ -42,9 +50,10 @@ pub(super) struct PageRepair {
     asked: Vec<u64>,
     /// The peer that is asked. It stays the same across rounds for as long as it supplies everything.
     peer: u64,
-    /// Unresolved findings by page, and since when there have been any.
-    failed: BTreeMap<u64, (Damage, Unresolved)>,
-    failing_since: Option<Duration>,
+    /// Unresolved findings by page.
+    failed: BTreeMap<u64, Failure>,
+    /// The first and the last attempt at the page that has failed for the longest time.
+    failing: Option<(Duration, Duration)>,
     needs_store: bool,
     retry_at: Duration,
     /// Verified content that the writer has not installed yet.
@@ -69,8 +78,15 @@ impl PageRepair {
             && self.patches.is_empty()
     }
 
-    pub(super) fn failing_since(&self) -> Option<Duration> {
-        self.failing_since
+    pub(super) fn failing(&self) -> Option<(Duration, Duration)> {
+        self.failing
+    }
+
+    /// Whether a page is known to be damaged still.
+    pub(super) fn is_pending(&self, page: u64) -> bool {
+        self.failed.contains_key(&page)
+            || self.round_pages.contains(&page)
+            || self.queue.iter().any(|damage| damage.page == page)
     }
 
     /// Whether peers respond, but their entries cannot rebuild some page.
@@ -79,10 +95,10 @@ impl PageRepair {
     }
 
     pub(super) fn failed(&self) -> Vec<Damage> {
-        self.failed.values().map(|(damage, _)| damage.clone()).collect()
+        self.failed.values().map(|failure| failure.damage.clone()).collect()
     }
 
-    pub(super) fn begin_task(&mut self, now: Duration) -> Option<Task> {
+    pub(super) fn begin_task(&mut self, now: Duration, urgent_page: Option<u64>) -> Option<Task> {
         match std::mem::replace(&mut self.stage, Stage::Working) {
             Stage::Answered(repair, response) => return Some(Task::Accept(repair, response)),
             unchanged => self.stage = unchanged,
@@ -90,13 +106,17 @@ impl PageRepair {
         if !matches!(self.stage, Stage::Idle) || !self.patches.is_empty() {
             return None;
         }
-        if self.queue.is_empty() && now >= self.retry_at {
-            self.queue = self.failed().into();
+        if now >= self.retry_at && !self.queue.iter().any(|damage| self.failed.contains_key(&damage.page)) {
+            self.queue.extend(self.failed());
         }
         if self.queue.is_empty() {
             return None;
         }
-        let batch: Vec<Damage> = self.queue.drain(..self.queue.len().min(MAX_ROUND_FINDINGS)).collect();
+        // An urgent page gets its first round to itself.
+        let urgent_page = urgent_page.filter(|page| !self.failed.contains_key(page));
+        let urgent = self.queue.iter().position(|damage| Some(damage.page) == urgent_page);
+        let round = urgent.map_or(0..self.queue.len().min(MAX_ROUND_FINDINGS), |at| at..at + 1);
+        let batch: Vec<Damage> = self.queue.drain(round).collect();
         self.round_pages = batch.iter().map(|damage| damage.page).collect();
         self.asked.clear();
         self.stage = Stage::Working;
@@ -170,19 +190,22 @@ impl PageRepair {
     }
 
     fn end_round(&mut self, now: Duration, repair: &Repair) {
-        for page in self.round_pages.drain(..) {
-            self.failed.remove(&page);
-        }
+        let mut resolved = std::mem::take(&mut self.round_pages);
         for (damage, reason) in repair.unresolved() {
+            resolved.retain(|&page| page != damage.page);
+            let first_at = self.failed.get(&damage.page).map(|failure| failure.first_at);
             if matches!(reason, Unresolved::Deferred) {
                 self.queue.push_back(damage);
-            } else if self.failed.len() < MAX_FAILED_FINDINGS {
-                let failing_for = now - *self.failing_since.get_or_insert(now);
-                self.retry_at = now + (failing_for / 4).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-                self.failed.insert(damage.page, (damage, reason));
+            } else if first_at.is_some() || self.failed.len() < MAX_FAILED_FINDINGS {
+                let first_at = first_at.unwrap_or(now);
+                self.retry_at = now + ((now - first_at) / 4).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+                self.failed.insert(damage.page, Failure { damage, reason, first_at, last_at: now });
             }
         }
-        self.failing_since.take_if(|_| self.failed.is_empty());
-        self.needs_store = self.failed.values().any(|(_, reason)| !matches!(reason, Unresolved::Unavailable));
+        self.failed.retain(|page, _| !resolved.contains(page));
+        let attempts = self.failed.values().map(|failure| (failure.first_at, failure.last_at));
+        self.failing = attempts.max_by_key(|&(first_at, last_at)| last_at - first_at);
+        self.needs_store =
+            self.failed.values().any(|failure| !matches!(failure.reason, Unresolved::Unavailable));
     }
 }

@@ -16,6 +16,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(crate) struct StoreFetch {
     is_waiting: bool,
+    is_offered: bool,
     call: Option<PendingCall>,
     next_at: Duration,
     retry_delay: Duration,
@@ -25,6 +26,11 @@ impl StoreFetch {
     /// Whether a snapshot may be on its way.
     pub(crate) fn is_waiting(&self) -> bool {
         self.is_waiting
+    }
+
+    /// Whether the leader agreed to the last attempt. Then no data is lost, even if the transfer failed.
+    pub(super) fn is_offered(&self) -> bool {
+        self.is_offered
     }
 
     /// Returns whether the caller must now either `ask` or `back_off`.
@@ -37,6 +43,7 @@ impl StoreFetch {
 
     pub(crate) fn ask(&mut self, now: Duration, leader: u64, applied: u64, outbox: &mut Outbox) {
         if !std::mem::replace(&mut self.is_waiting, true) {
+            self.is_offered = false;
             log::warn!("the damaged pages cannot be rebuilt; asking the leader for its whole database");
         }
         self.call = Some(outbox.send(now, leader, &Request::Store(applied)));
@@ -45,12 +52,16 @@ impl StoreFetch {
 
     pub(crate) fn back_off(&mut self, now: Duration) {
         let retry_delay = (2 * self.retry_delay).clamp(POLL_INTERVAL, MAX_RETRY_DELAY);
-        *self = StoreFetch { is_waiting: false, call: None, next_at: now + retry_delay, retry_delay };
+        *self =
+            StoreFetch { is_waiting: false, call: None, next_at: now + retry_delay, retry_delay, ..*self };
     }
 
     pub(super) fn receive(&mut self, now: Duration, id: u64, succeeded: bool) {
-        if self.call.take_if(|call| call.id == id).is_some() && !succeeded {
-            self.back_off(now);
+        if self.call.take_if(|call| call.id == id).is_some() {
+            match succeeded {
+                true => self.is_offered = true,
+                false => self.back_off(now),
+            }
         }
     }
 }

@@ -197,7 +197,7 @@ impl Member {
             calls: Vec::new(),
             lease_calls: Vec::new(),
             repair_calls: Vec::new(),
-            repaired: (0, 0),
+            repaired: (self.config.metrics.repaired_pages.get(), self.config.metrics.repaired_stores.get()),
             jobs: Default::default(),
             backup: None,
             wake: None,

@@ -275,8 +275,9 @@ pub fn generate(seed: u64, seconds: u64) -> Vec<Step> {
     }
     // So has damage that a running member repairs.
     let mut random = Random::new(seed, 70);
-    while random.one_in(2) {
-        let how = Damage::FlipsInStore { count: 1 << random.below(7), is_cold: !random.one_in(4) };
+    // Most of a small file is free, and the player skips damage while the cluster cannot afford it.
+    for _ in 0..random.below(2) * seconds / 5 {
+        let how = Damage::FlipsInStore { count: 32 << random.below(4), is_cold: !random.one_in(4) };
         let action = Action::Fault(Fault::Damage { nth: random.below(64), how });
         steps.push(Step { at: ms(random.below(1000 * seconds + 1)), action });
     }

@@ -282,5 +282,5 @@ fn replacing_the_whole_store_survives_a_power_cut_at_any_point() {
     assert!(applied.first() < applied.last(), "the cuts span the replacement: {applied:?}");
     sim.crash(follower, Crash::Killed);
     sim.start(follower);
-    assert_eq!(heal(&mut sim, follower), (0, 0));
+    assert_eq!(heal(&mut sim, follower), (0, 1), "the counters outlive the restart");
 }

@@ -194,7 +194,9 @@ impl World {
         if let Some(learner) = cluster.members.iter().find(|member| member.is_learner) {
             return Some(CallKind::Promote(learner.id));
         }
-        operator.to_remove.take().filter(|id| is_listed(*id)).map(CallKind::Remove)
+        // A damaged member may fail to restart, so the others must keep their majority.
+        let is_safe = self.members.values().all(|member| !member.damaged);
+        operator.to_remove.take().filter(|id| is_safe && is_listed(*id)).map(CallKind::Remove)
     }
 
     /// Requests the removal of a healthy member.

@@ -16,7 +16,7 @@ use crate::record::{self, BLOCK_BYTES, Checksums, Frame, frame_len};
 use crate::writer::Wal;
 
 /// How much one step reads, unless a single record is longer.
-const STEP_BYTES: usize = 1 << 20;
+const STEP_BYTES: usize = 256 << 10;
 
 /// Where a pass over the log continues. The default is its start.
 #[derive(Debug, Default)]

@@ -9,9 +9,9 @@ use std::time::Duration;
 use trilith_raft::{Node, RaftError};
 use trilith_wal::{ScrubPosition, ScrubStep};
 
-/// The pause after each step, which reads 1 MiB.
-const PAUSE: Duration = Duration::from_secs(1);
-const HURRIED_PAUSE: Duration = Duration::from_millis(20);
+/// The pause after each step, which reads 256 KiB.
+const PAUSE: Duration = Duration::from_millis(250);
+const HURRIED_PAUSE: Duration = Duration::from_millis(25);
 /// The interval between the proposals and checkpoints that move the store past a damaged segment.
 const ADVANCE_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -12,9 +12,9 @@ use trilith_engine::{Root, Scrub, Store};
 const CHUNK_BYTES: u64 = 1 << 20;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PASS_TIME: Duration = Duration::from_secs(24 * 60 * 60);
-/// A fast pass reads at most 25 MiB per second, in smaller chunks that delay requests less.
-const FAST_CHUNK_BYTES: u64 = 128 << 10;
-const FAST_PAUSE: Duration = Duration::from_millis(5);
+/// A fast pass reads at most 10 MiB per second. With chunks of 128 KiB, the p99 of requests doubled.
+const FAST_CHUNK_BYTES: u64 = 32 << 10;
+const FAST_PAUSE: Duration = Duration::from_millis(3);
 
 #[derive(Debug, PartialEq, Eq)]
 enum Pace {

@@ -120,7 +120,7 @@ async fn open_and_serve(mut config: Config) -> Result<Option<Signal>, String> {
     let exporter = config.tracing.take().map(Exporter::start);
     let transport = Transport::start(options, listener, handle.clone());
     transport.add_remotes(remotes.unwrap_or_default());
-    let outcome = serve(&config, core, handle, ports, &transport, tls.dialer, shutdown).await;
+    let outcome = Box::pin(serve(&config, core, handle, ports, &transport, tls.dialer, shutdown)).await;
     transport.stop().await;
     if let Some(exporter) = exporter {
         exporter.stop().await;

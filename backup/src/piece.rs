@@ -116,6 +116,9 @@ pub fn encode_segment<'a>(
     let mut encoder = Encoder::new(&name.to_string(), SEGMENT_ZSTD_LEVEL)?;
     let mut block = header.encode_length_delimited_to_vec();
     let (header_bytes, mut written, mut next) = (block.len(), 0, name.first);
+    // Growing the output in steps would cost as much as compressing it. Pages that stay unused cost nothing.
+    let entries = Vec::from_iter(entries);
+    encoder.out.reserve(header_bytes + entries.iter().map(|(_, data)| data.len()).sum::<usize>());
     for (term, data) in entries {
         let data = without_secrets(next, data);
         encode_varint(term, &mut block);

@@ -50,7 +50,7 @@ pub(crate) fn check_name(name: &str) -> io::Result<()> {
 
 /// Reads `bytes` bytes, or fewer at the end of the content.
 pub(crate) fn read_chunk(content: &mut dyn Read, bytes: u64) -> io::Result<Vec<u8>> {
-    let mut chunk = Vec::new();
+    let mut chunk = Vec::with_capacity(bytes as usize);
     content.take(bytes).read_to_end(&mut chunk)?;
     Ok(chunk)
 }

@@ -187,6 +187,21 @@ fn lost_data_raises_an_alarm_that_clears_by_itself_also_after_a_restart() {
 }
 
 #[test]
+fn the_alarm_ends_before_the_scrub_once_the_data_is_back() {
+    let (mut sim, [leader, follower, _]) = filled(5);
+    sim.drops_repair_calls = true;
+    damage_cold(&mut sim, follower, "value-070");
+    sim.run_for(35 * SECOND);
+    assert_eq!(alarms(&sim, leader), [sim.members[&follower].id]);
+    sim.drops_repair_calls = false;
+    while !alarms(&sim, leader).is_empty() {
+        assert!(sim.handle(follower).is_damaged() && sim.now < 120 * SECOND, "the alarm outlasts the repair");
+        sim.run_for(SECOND / 1000);
+    }
+    assert_eq!(heal(&mut sim, follower), (1, 0));
+}
+
+#[test]
 fn a_partition_raises_no_alarm_and_a_repair_keeps_one_with_another_cause() {
     let (mut sim, [leader, follower, _]) = filled(6);
     sim.isolated = vec![follower];

@@ -101,7 +101,7 @@ impl Core {
             }
             Purpose::Disarm => {
                 self.damage_alarm.disarm = Announcement::Done;
-                if answer.is_ok() && !self.upkeep.repairer.is_damaged() {
+                if answer.is_ok() && self.upkeep.repairer.may_disarm() {
                     self.damage_alarm.set_raised(false, &self.config);
                 }
             }
@@ -138,8 +138,8 @@ impl Core {
             self.shared.ready.send_replace(true);
         }
         self.propose_revocations();
-        self.propose_alarms();
         self.propose_disarm();
+        self.propose_alarms();
         self.proposals.len() > pending_before
     }
 
@@ -220,13 +220,14 @@ impl Core {
         }
     }
 
-    /// Disarms the alarm for damage once the store is intact, and after any proposal that raises it.
+    /// Disarms the alarm for damage once the data is back, and after any proposal that raises it.
     fn propose_disarm(&mut self) {
         if self.damage_alarm.is_raised()
-            && !self.upkeep.repairer.is_damaged()
+            && self.upkeep.repairer.may_disarm()
             && self.damage_alarm.disarm == Announcement::Done
-            && *self.pending_alarms.of(AlarmType::Corrupt) == Announcement::Done
+            && *self.pending_alarms.of(AlarmType::Corrupt) != Announcement::InFlight
         {
+            *self.pending_alarms.of(AlarmType::Corrupt) = Announcement::Done;
             self.damage_alarm.disarm = Announcement::InFlight;
             self.propose(Purpose::Disarm, &alarm::deactivate(self.group.own_id, AlarmType::Corrupt));
         }

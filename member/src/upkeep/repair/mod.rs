@@ -61,6 +61,8 @@ struct Episode {
     /// Failures before this time do not show that data is lost.
     excused_until: Duration,
     is_lost: bool,
+    /// Data counted as lost, and a peer has supplied it since.
+    is_recovered: bool,
     must_report_loss: bool,
 }
 
@@ -94,6 +96,12 @@ impl Repairer {
 
     pub(crate) fn is_lost(&self) -> bool {
         self.episode.as_ref().is_some_and(|episode| episode.is_lost)
+    }
+
+    /// Whether an alarm for lost data may end. That does not wait for the scrub, which can take hours. Only after a
+    /// restart, when the lost pages are unknown, must the whole store prove intact.
+    pub(crate) fn may_disarm(&self) -> bool {
+        self.episode.as_ref().is_none_or(|episode| episode.is_recovered)
     }
 
     /// Whether the scrub should wait for the repair.
@@ -166,13 +174,13 @@ impl Repairer {
             episode.excused_until = now;
         }
         let Some((first, last)) = self.pages.failing() else {
-            episode.is_lost = false;
+            episode.is_recovered |= std::mem::take(&mut episode.is_lost) && has_peers;
             return false;
         };
         if episode.is_lost || (has_peers && last < first.max(episode.excused_until) + LOSS_DELAY) {
             return false;
         }
-        (episode.is_lost, episode.must_report_loss) = (true, true);
+        (episode.is_lost, episode.is_recovered, episode.must_report_loss) = (true, false, true);
         true
     }
 

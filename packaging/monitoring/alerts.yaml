@@ -31,9 +31,11 @@ groups:
           trilith_store_damaged == 1
           or increase(trilith_repaired_pages_total[1h]) > 0
           or increase(trilith_repaired_stores_total[1h]) > 0
+          or (trilith_damaged_files_total > 0
+          unless trilith_damaged_files_total == trilith_damaged_files_total offset 1h)
         labels: {severity: warning}
         annotations:
-          summary: The member has found damage in its database file. Check its disk and memory.
+          summary: The member has found damage in its files. Check its disk and memory.
       - alert: TrilithDiskFull
         expr: trilith_disk_full == 1
         for: 1m

@@ -52,6 +52,7 @@ fn invariants_hold_under_random_faults() {
         ("stores replaced at startup", sum(|r| r.counts.rescues_with_store)),
         ("misdelivered messages", sum(|r| r.messages_misdelivered)),
         ("pages repaired", sum(|r| r.counts.pages_repaired)),
+        ("stores replaced while running", sum(|r| r.counts.stores_repaired)),
         ("resumed watchers", sum(|r| r.counts.watchers_resumed)),
         ("backups restored", sum(|r| r.counts.backups_restored)),
         ("points in time restored", sum(|r| r.counts.points_in_time_restored)),

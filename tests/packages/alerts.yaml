@@ -113,3 +113,11 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples: [{labels: '{alertname="TrilithDamageFound",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'trilith_damaged_files_total{instance="bad"}', values: '0x70 1x20'}
+      - {series: 'trilith_damaged_files_total{instance="good"}', values: '1x90'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 80m
+        exp_samples: [{labels: '{alertname="TrilithDamageFound",instance="bad"}', value: 1}]

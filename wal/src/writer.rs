@@ -631,8 +631,13 @@ impl Wal {
 
     /// Recycles all released segments regardless of `max_segments`, to free disk space.
     pub fn purge_released(&mut self) -> Result<(), WalError> {
+        self.purge_released_up_to(u64::MAX)
+    }
+
+    /// Recycles the released segments with a sequence number of at most `seq`.
+    pub fn purge_released_up_to(&mut self, seq: u64) -> Result<(), WalError> {
         self.check_not_failed()?;
-        while !self.released.is_empty() {
+        while self.released.front().is_some_and(|oldest| oldest.seq <= seq) {
             let result = self.recycle_oldest().map(drop);
             self.stop_on_error(result)?;
         }

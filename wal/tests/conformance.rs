@@ -197,6 +197,21 @@ fn released_segments_are_recycled() {
 }
 
 #[test]
+fn a_limited_purge_keeps_later_released_segments() {
+    on_every_path(64 << 10, |options| {
+        let options = Options { max_segments: 0, ..options };
+        let mut wal = Wal::create(options.clone(), OWNER).unwrap();
+        append_run(&mut wal, 1, 500, 1000);
+        wal.flush().unwrap();
+        let all = segments(&*options.disk, &options.dir).len();
+        wal.release_to(490).unwrap();
+        wal.purge_released_up_to(1).unwrap();
+        drop(wal);
+        assert_eq!(segments(&*options.disk, &options.dir).len(), all - 2);
+    });
+}
+
+#[test]
 fn released_segments_can_be_purged_on_demand() {
     on_every_path(64 << 10, |options| {
         let options = Options { max_segments: 0, ..options };

@@ -149,7 +149,7 @@ impl Peers {
             snapshot.data = Some(data.clone().into());
             truncation.snapshot_started(message.to(), index);
             log::info!(index, "remote-peer-id":% = format!("{:x}", message.to());
-                "follower needs a snapshot: it lacks entries that the log no longer has");
+                "follower needs a snapshot: it lacks entries that the log no longer has, or is damaged");
             self.outgoing.snapshots.push((message, root.clone()));
         }
         Ok(())

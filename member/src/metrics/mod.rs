@@ -70,6 +70,8 @@ pub struct Metrics {
     pub repaired_pages: IntCounter,
     /// Damaged stores that a snapshot replaced.
     pub repaired_stores: IntCounter,
+    /// Damaged log segments, and starts that damage has prevented.
+    pub damaged_files: IntCounter,
     pub(crate) store_syncs: Histogram,
     /// How long it takes to store a received snapshot.
     pub received_snapshots: Histogram,
@@ -165,6 +167,7 @@ impl Metrics {
             defragmentations: factory.histogram("etcd_disk_backend_defrag_duration_seconds"),
             defragmenting: factory.gauge("etcd_disk_defrag_inflight"),
             installing: factory.gauge("etcd_server_snapshot_apply_in_progress_total"),
+            damaged_files: factory.counter("trilith_damaged_files_total"),
             repaired_pages: factory.counter("trilith_repaired_pages_total"),
             repaired_stores: factory.counter("trilith_repaired_stores_total"),
             store_syncs: factory.histogram("etcd_disk_backend_commit_duration_seconds"),

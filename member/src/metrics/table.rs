@@ -30,6 +30,7 @@ trilith_disk_check_syncs_per_second\tgauge\t\t\tlog syncs per second in the save
 trilith_disk_check_timestamp_seconds\tgauge\t\t\tunix time of the saved disk check
 trilith_disk_full\tgauge\t\t\twrites are refused for lack of disk space: 1/0
 trilith_disk_sync_seconds\thistogram\t\t\tlatency of this member's log syncs, in the log's own finer buckets
+trilith_damaged_files_total\tcounter\t\t\tdamaged segments of the log, and files too damaged for a start
 trilith_repaired_pages_total\tcounter\t\t\tdamaged pages of the database file that were rebuilt
 trilith_repaired_stores_total\tcounter\t\t\tdamaged database files that a snapshot from the leader replaced
 trilith_store_damaged\tgauge\t\t\tthe database file has damage that is not repaired and verified yet: 1/0

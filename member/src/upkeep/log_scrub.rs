@@ -9,6 +9,8 @@ use std::time::Duration;
 use trilith_raft::{Node, RaftError};
 use trilith_wal::{ScrubPosition, ScrubStep};
 
+use crate::metrics::Metrics;
+
 /// The pause after each step, which reads 256 KiB.
 const PAUSE: Duration = Duration::from_millis(250);
 const HURRIED_PAUSE: Duration = Duration::from_millis(25);
@@ -60,7 +62,7 @@ impl LogScrubber {
         step
     }
 
-    pub(crate) fn finish(&mut self, now: Duration, step: ScrubStep, node: &mut Node) {
+    pub(crate) fn finish(&mut self, now: Duration, step: ScrubStep, node: &mut Node, metrics: &Metrics) {
         let (position, damage) = node.log().finish_scrub(step);
         self.position = position;
         if let Some(damage) = damage.filter(|damage| self.damaged.is_none_or(|known| known.seq < damage.seq))
@@ -68,6 +70,7 @@ impl LogScrubber {
             log::warn!(path:% = damage.path.display(), offset = damage.offset, error = damage.what;
                 "found damage in the write-ahead log; the segment is dropped when the database file covers it");
             self.damaged = Some(Damaged { seq: damage.seq, needed_until: node.leave_segment(damage.seq) });
+            metrics.damaged_files.inc();
             self.hurry();
         }
         self.pause(now);
@@ -95,7 +98,7 @@ impl LogScrubber {
     /// Drops the damaged segments if the older of the store's two checkpoints, at `previous`, is past them.
     pub(crate) fn checkpointed(&mut self, previous: u64, node: &mut Node) -> Result<(), RaftError> {
         if let Some(damaged) = self.damaged.take_if(|damaged| previous > damaged.needed_until) {
-            node.drop_segments_before(damaged.needed_until)?;
+            node.drop_segments_up_to(damaged.seq, damaged.needed_until)?;
             log::info!("dropped the damaged part of the write-ahead log");
         }
         Ok(())

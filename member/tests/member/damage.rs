@@ -1,5 +1,5 @@
-//! Damage in the store's file raises the alarm CORRUPT, whether the scrub or a reader finds it, and no wrong data is
-//! returned.
+//! A member without peers raises CORRUPT for damage in its store, whether the scrub or a reader finds it, and no wrong
+//! data is returned.
 
 use std::path::Path;
 use std::time::Duration;

@@ -36,12 +36,13 @@ impl Node {
         self.log.leave_segment(seq)
     }
 
-    /// Deletes the segments that replay from `index` does not read. A follower that needs them gets a snapshot.
+    /// Deletes the segments up to `seq`, which replay from `index` does not read. A follower that needs them gets a
+    /// snapshot. Later segments stay, since the backup may still need them.
     ///
     /// # Errors
     /// `Wal` if the log has failed.
-    pub fn drop_segments_before(&mut self, index: u64) -> Result<(), RaftError> {
+    pub fn drop_segments_up_to(&mut self, seq: u64, index: u64) -> Result<(), RaftError> {
         self.log.release_to(index)?;
-        self.purge_released_segments()
+        Ok(self.log.purge_released_up_to(seq)?)
     }
 }

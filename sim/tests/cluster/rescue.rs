@@ -70,6 +70,7 @@ fn a_whole_store_is_fetched_only_if_entries_do_not_suffice() {
         assert!(world.members[&number].damaged);
         write(&mut world, missed);
         assert!(comes_up(&mut world, number), "{in_log} and {in_store} flips");
+        assert_ne!(world.handle(number).metrics().damaged_files.get(), 0);
         assert_equal_hashes(&mut world);
         assert!(!log_is_damaged(&world, number));
         assert_eq!(world.members[&number].disk.exists(Path::new("data/member/snap/db.broken")), needs_store);

@@ -70,7 +70,9 @@ impl Core {
                 self.report_damage();
             }
             JobResult::ShrinkScan(plan) => self.upkeep.shrinker.finish_scan(&mut self.store, plan),
-            JobResult::LogScrub(step) => self.upkeep.log_scrubber.finish(self.now, step, &mut self.node),
+            JobResult::LogScrub(step) => {
+                self.upkeep.log_scrubber.finish(self.now, step, &mut self.node, &self.shared.metrics)
+            }
             JobResult::LogRead(Ok(entries)) => self.node.fetched(entries),
             JobResult::LogRead(Err(error)) => {
                 log::warn!(error:%;

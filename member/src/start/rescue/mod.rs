@@ -102,6 +102,7 @@ impl Rescue {
         }
         let remains = Remains::read(config, error).filter(|remains| !remains.peer_urls.is_empty())?;
         log::warn!(error:%; "the data directory is damaged; repairing it from a peer");
+        config.metrics.damaged_files.inc();
         Some(Rescue { config: config.clone(), remains, refusal: None })
     }
 

@@ -22,6 +22,7 @@ use crate::{Error, Result};
 pub const VALUE_BYTES: usize = 256;
 /// Values repeat after this many bytes, beyond the window of the compressor that a backup uses.
 const VALUE_CYCLE_BYTES: usize = 4 << 20;
+const VOCABULARY_WORDS: usize = 500;
 /// Latencies are recorded in tenths of a microsecond.
 const TICKS_PER_MICROSECOND: u64 = 10;
 const NANOSECONDS_PER_TICK: u64 = 100;
@@ -68,14 +69,32 @@ pub enum RequestKind {
 pub struct Dataset {
     /// The number of keys. Each key is its number in eight digits.
     pub keys: u64,
-    /// The size of each value in bytes. Values are random, so compression does not help.
+    /// The size of each value in bytes.
     pub value_bytes: usize,
+    /// Whether values are words, which compress to about a quarter. Otherwise they are random bytes.
+    pub is_text: bool,
 }
 
 impl Dataset {
     /// `keys` keys with values of [`VALUE_BYTES`].
     pub const fn small(keys: u64) -> Dataset {
-        Dataset { keys, value_bytes: VALUE_BYTES }
+        Dataset::random(keys, VALUE_BYTES)
+    }
+
+    /// Keys with values that do not compress.
+    pub const fn random(keys: u64, value_bytes: usize) -> Dataset {
+        Dataset { keys, value_bytes, is_text: false }
+    }
+
+    /// The bytes from which values are cut.
+    fn values(self) -> Vec<u8> {
+        let (mut rng, len) = (Rng::new(self.value_bytes as u64), VALUE_CYCLE_BYTES + self.value_bytes);
+        if !self.is_text {
+            return rng.bytes(len);
+        }
+        let words: Vec<String> =
+            (0..VOCABULARY_WORDS).map(|_| format!("{:x} ", rng.next() >> rng.below(48))).collect();
+        std::iter::repeat_with(|| words[rng.below(words.len())].bytes()).flatten().take(len).collect()
     }
 }
 
@@ -123,6 +142,19 @@ fn request(kind: RequestKind, number: u64, value: Bytes) -> (&'static str, Bytes
     }
 }
 
+/// A clock that stands still while the server is suspended.
+#[derive(Debug, Clone, Copy)]
+struct Clock {
+    earlier: Duration,
+    running_since: Option<Instant>,
+}
+
+impl Clock {
+    fn now(self) -> Duration {
+        self.earlier + self.running_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+}
+
 /// The state that all loops of a run share.
 struct Run {
     kind: RequestKind,
@@ -135,6 +167,7 @@ struct Run {
     sequence: Option<Cell<u64>>,
     /// The pause of each loop after an answer.
     pause: Duration,
+    clock: Cell<Clock>,
     stop: Cell<bool>,
     measuring: Cell<bool>,
     requests: Cell<u64>,
@@ -143,15 +176,15 @@ struct Run {
 
 impl Run {
     fn new(kind: RequestKind, data: Dataset, sequence: bool, pause: Duration) -> Result<Rc<Run>> {
-        let mut rng = Rng::new(data.value_bytes as u64);
         Ok(Rc::new(Run {
             kind,
             keys: data.keys,
-            values: rng.bytes(VALUE_CYCLE_BYTES + data.value_bytes).into(),
+            values: data.values().into(),
             value_bytes: data.value_bytes,
             value_offset: Cell::new(0),
             sequence: sequence.then(|| Cell::new(0)),
             pause,
+            clock: Cell::new(Clock { earlier: Duration::ZERO, running_since: Some(Instant::now()) }),
             stop: Cell::new(false),
             measuring: Cell::new(sequence),
             requests: Cell::new(0),
@@ -179,7 +212,7 @@ impl Run {
         let mut rng = Rng::new(NEXT_SEED.fetch_add(1, Ordering::Relaxed));
         while let Some(number) = self.next_key(&mut rng) {
             let (path, body) = request(self.kind, number, self.next_value());
-            let sent = Instant::now();
+            let sent = self.clock.get().now();
             let answer = client.unary_frame(path, body).await?;
             match self.kind {
                 RequestKind::Put => drop(answer.decode::<PutResponse>()?),
@@ -188,7 +221,7 @@ impl Run {
                 }
             }
             if self.measuring.get() {
-                let ticks = sent.elapsed().as_nanos() as u64 / NANOSECONDS_PER_TICK;
+                let ticks = (self.clock.get().now() - sent).as_nanos() as u64 / NANOSECONDS_PER_TICK;
                 self.latencies.borrow_mut().saturating_record(ticks);
                 self.requests.set(self.requests.get() + 1);
             }
@@ -265,19 +298,53 @@ pub async fn run_paced(
     time: Duration,
     pause: Duration,
 ) -> Result<Measurement> {
-    let run = Run::new(kind, data, false, pause)?;
-    let loops = run.start(&server.addresses, concurrency).await?;
-    tokio::time::sleep(warm_up).await;
-    let before = server.usage()?;
-    let begin = Instant::now();
-    run.measuring.set(true);
+    let load = Load::start(server, kind, concurrency, data, warm_up, pause).await?;
     tokio::time::sleep(time).await;
-    run.measuring.set(false);
-    let elapsed = begin.elapsed();
-    let after = server.usage()?;
-    run.stop.set(true);
-    finish(loops).await?;
-    run.measured(elapsed, before, after)
+    load.finish().await
+}
+
+/// A load that is being measured.
+pub struct Load<'s> {
+    server: Server<'s>,
+    run: Rc<Run>,
+    loops: Vec<Loop>,
+    began: Duration,
+    before: (Usage, Traffic),
+}
+
+impl<'s> Load<'s> {
+    /// Starts to send requests for random keys, and returns after the warm-up.
+    pub async fn start(
+        server: Server<'s>,
+        kind: RequestKind,
+        concurrency: Concurrency,
+        data: Dataset,
+        warm_up: Duration,
+        pause: Duration,
+    ) -> Result<Load<'s>> {
+        let run = Run::new(kind, data, false, pause)?;
+        let loops = run.start(&server.addresses, concurrency).await?;
+        tokio::time::sleep(warm_up).await;
+        let (before, began) = (server.usage()?, run.clock.get().now());
+        run.measuring.set(true);
+        Ok(Load { server, run, loops, began, before })
+    }
+
+    /// Excludes the time of a suspension from the rate and the latencies. The requests stay in flight.
+    pub fn set_suspended(&self, is_suspended: bool) {
+        let earlier = self.run.clock.get().now();
+        self.run.clock.set(Clock { earlier, running_since: (!is_suspended).then(Instant::now) });
+    }
+
+    /// Ends the measurement, and waits for the last answers.
+    pub async fn finish(self) -> Result<Measurement> {
+        self.run.measuring.set(false);
+        let elapsed = self.run.clock.get().now() - self.began;
+        let after = self.server.usage()?;
+        self.run.stop.set(true);
+        finish(self.loops).await?;
+        self.run.measured(elapsed, self.before, after)
+    }
 }
 
 /// Writes each key once, in order, with 1000 requests in flight over 100 connections.

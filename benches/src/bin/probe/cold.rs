@@ -20,7 +20,7 @@ use crate::target::{ONE_CLIENT, Running, Target};
 const VALUE_BYTES: usize = 1024;
 const RANDOM_CLIENTS: Concurrency = Concurrency { connections: 10, in_flight: 50 };
 /// The hot keys are the first keys of the data.
-const HOT_DATA: Dataset = Dataset { keys: 16, value_bytes: VALUE_BYTES };
+const HOT_DATA: Dataset = Dataset::random(16, VALUE_BYTES);
 /// The pause of a client of the hot keys after each answer.
 const HOT_PAUSE: Duration = Duration::from_millis(1);
 
@@ -45,7 +45,7 @@ pub(crate) struct Args {
 
 impl Args {
     fn data(&self) -> Dataset {
-        Dataset { keys: self.keys, value_bytes: VALUE_BYTES }
+        Dataset::random(self.keys, VALUE_BYTES)
     }
 
     fn limit_bytes(&self) -> u64 {

@@ -34,10 +34,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
-    let data = Dataset {
-        keys: args.megabytes * 1_000_000 / (8 + args.value_bytes as u64),
-        value_bytes: args.value_bytes,
-    };
+    let data = Dataset::random(args.megabytes * 1_000_000 / (8 + args.value_bytes as u64), args.value_bytes);
     for target in targets {
         let mut cluster = start_cluster(target, dir).await?;
         let leader = cluster.leader().await?;

@@ -27,7 +27,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
-    let data = Dataset { keys: args.keys, value_bytes: args.value_bytes };
+    let data = Dataset::random(args.keys, args.value_bytes);
     for target in targets {
         let running = target.start(dir).await?;
         load::fill(running.server(), data).await?;

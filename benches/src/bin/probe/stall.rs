@@ -55,10 +55,7 @@ const KINDS: [(Kind, &str); 3] =
     [(Kind::Put, "put"), (Kind::Linearizable, "linearizable get"), (Kind::Serializable, "serializable get")];
 
 pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
-    let data = Dataset {
-        keys: args.megabytes * 1_000_000 / (8 + args.value_bytes as u64),
-        value_bytes: args.value_bytes,
-    };
+    let data = Dataset::random(args.megabytes * 1_000_000 / (8 + args.value_bytes as u64), args.value_bytes);
     for target in targets {
         let running = target.start(dir).await?;
         load::fill(running.server(), data).await?;

@@ -26,7 +26,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
-    let data = Dataset { keys: args.keys, value_bytes: args.value_bytes };
+    let data = Dataset::random(args.keys, args.value_bytes);
     for round in 0..args.rounds {
         for turn in 0..targets.len() {
             let target = &targets[(turn + round) % targets.len()];

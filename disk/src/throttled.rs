@@ -43,19 +43,27 @@ struct Pace {
     step: u64,
     /// Bytes written since the last sync: always less than a step.
     unsynced: u64,
+    /// The time that the current step has taken so far.
+    elapsed: Duration,
 }
 
 impl Pace {
-    const INITIAL: Pace = Pace { step: MIN_STEP_BYTES, unsynced: 0 };
+    const INITIAL: Pace = Pace { step: MIN_STEP_BYTES, unsynced: 0, elapsed: Duration::ZERO };
 
-    /// Adapts the step size to the duration of the last sync.
-    fn synced(&mut self, took: Duration) {
+    fn wrote(&mut self, bytes: u64, took: Duration) {
+        self.unsynced += bytes;
+        self.elapsed += took;
+    }
+
+    /// Ends a step, and adapts the step size to its duration. Returns the pause.
+    fn synced(&mut self, took: Duration) -> Duration {
+        let took = std::mem::take(&mut self.elapsed) + took;
         if took > TARGET_STEP_TIME {
             self.step = (self.step / 2).max(MIN_STEP_BYTES);
         } else if took < TARGET_STEP_TIME / 2 && self.unsynced >= self.step {
             self.step = (self.step * 2).min(MAX_STEP_BYTES);
         }
-        self.unsynced = 0;
+        if std::mem::take(&mut self.unsynced) > 0 { took * PAUSE_FACTOR } else { Duration::ZERO }
     }
 }
 
@@ -66,13 +74,10 @@ impl FileThrottle {
 }
 
 /// Ends a step with a sync, then pauses.
-fn sync(file: &dyn File, pace: &mut Pace, started: Instant) -> io::Result<()> {
+fn sync(file: &dyn File, pace: &mut Pace) -> io::Result<()> {
+    let started = Instant::now();
     file.sync_data()?;
-    let took = started.elapsed();
-    if pace.unsynced > 0 {
-        sleep(took * PAUSE_FACTOR);
-    }
-    pace.synced(took);
+    sleep(pace.synced(started.elapsed()));
     Ok(())
 }
 
@@ -104,9 +109,9 @@ impl Layer for Throttled {
             let room = (pace.step - pace.unsynced).min(rest.len() as u64);
             let (chunk, later) = rest.split_at(room as usize);
             file.write_all_at(chunk, offset)?;
-            pace.unsynced += room;
+            pace.wrote(room, started.elapsed());
             if pace.unsynced == pace.step {
-                sync(file, &mut pace, started)?;
+                sync(file, &mut pace)?;
             }
             (rest, offset) = (later, offset + room);
         }
@@ -114,7 +119,7 @@ impl Layer for Throttled {
     }
 
     fn sync_data(throttle: &FileThrottle, file: &dyn File) -> io::Result<()> {
-        sync(file, &mut throttle.pace(), Instant::now())
+        sync(file, &mut throttle.pace())
     }
 }
 
@@ -158,6 +163,16 @@ mod tests {
     }
 
     #[test]
+    fn the_pause_covers_every_write_of_its_step() {
+        let (mut pace, millisecond) = (Pace::INITIAL, Duration::from_millis(1));
+        for _ in 0..2 {
+            (0..4).for_each(|_| pace.wrote(MIN_STEP_BYTES / 4, millisecond));
+            assert_eq!(pace.synced(millisecond), 5 * millisecond * PAUSE_FACTOR);
+        }
+        assert_eq!(pace.synced(millisecond), Duration::ZERO, "nothing was written");
+    }
+
+    #[test]
     fn the_step_size_adapts_to_sync_latency() {
         let mut pace = Pace::INITIAL;
         let step = |pace: &mut Pace, took: Duration| {
@@ -168,7 +183,7 @@ mod tests {
         for _ in 0..10 {
             step(&mut pace, TARGET_STEP_TIME / 4);
         }
-        assert_eq!(pace, Pace { step: MAX_STEP_BYTES, unsynced: 0 });
+        assert_eq!(pace, Pace { step: MAX_STEP_BYTES, ..Pace::INITIAL });
         assert_eq!(step(&mut pace, TARGET_STEP_TIME * 3 / 4), MAX_STEP_BYTES, "on target");
         assert_eq!(step(&mut pace, TARGET_STEP_TIME * 2), MAX_STEP_BYTES / 2);
         for _ in 0..10 {

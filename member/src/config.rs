@@ -194,7 +194,7 @@ impl Config {
     }
 
     /// The disk for bulk I/O that no client waits for.
-    pub(crate) fn background_disk(&self) -> Arc<dyn Disk> {
+    pub fn background_disk(&self) -> Arc<dyn Disk> {
         if self.throttle_background_io {
             Arc::new(Layered(self.disk.clone(), Throttled))
         } else {

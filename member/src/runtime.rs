@@ -20,6 +20,11 @@ pub trait Runtime: Debug + Send + Sync {
     /// Starts work on a thread that may block.
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>);
 
+    /// Starts long work on a thread that runs only while a processor is free.
+    fn spawn_idle(&self, work: Box<dyn FnOnce() + Send>) {
+        self.spawn_blocking(work);
+    }
+
     /// Continues a future whose caller is gone. A runtime that cannot run it drops it.
     fn spawn(&self, task: Task);
 

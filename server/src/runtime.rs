@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trilith_member::runtime::{PageLoad, Runtime, Task};
 
-use crate::page_loads;
+use crate::{idle_thread, page_loads};
 
 /// The nice value of blocking threads. Next to a busy thread that serves connections, such a thread gets a quarter of
 /// a processor.
@@ -17,6 +17,10 @@ pub struct Tokio;
 impl Runtime for Tokio {
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
         tokio::task::spawn_blocking(work);
+    }
+
+    fn spawn_idle(&self, work: Box<dyn FnOnce() + Send>) {
+        drop(idle_thread::spawn(work));
     }
 
     fn spawn(&self, task: Task) {

@@ -130,9 +130,10 @@ impl Client<'_> {
         M::decode(response.map_err(text)?.1).map_err(text)
     }
 
+    /// The throttled writes also slow down the sender, whose core shares a thread with this connection.
     async fn save(&self, mut body: Incoming, path: &Path) -> Result<(), String> {
         let failed = |error| format!("{}: {error}", path.display());
-        let file = self.config.disk.open(path, Open::OpenOrCreate).map_err(failed)?;
+        let file = self.config.background_disk().open(path, Open::OpenOrCreate).map_err(failed)?;
         file.set_len(0).map_err(failed)?;
         let mut offset = 0;
         while let Some(chunk) =

@@ -12,11 +12,18 @@ use trilith_testkit::Rng;
 const SPARED_BATCHES: usize = 5;
 /// The start of the record that ends a batch: field 1, the type, is 4.
 const CRC_RECORD: [u8; 2] = [0x08, 4];
+const STORE: &str = "member/snap/db";
+/// The two meta pages at the start of the store (docs/format.md).
+const META_BYTES: u64 = 2 * 4096;
 
 /// Flips bits anywhere in the store, including its meta pages and free pages.
 pub(crate) fn in_store(data_dir: &Path, bits: usize, rng: &mut Rng) -> Result<()> {
-    let path = data_dir.join("member/snap/db");
+    let path = data_dir.join(STORE);
     flip(&path, path.metadata()?.len(), bits, rng)
+}
+
+pub(crate) fn in_meta_pages(data_dir: &Path, bits: usize, rng: &mut Rng) -> Result<()> {
+    flip(&data_dir.join(STORE), META_BYTES, bits, rng)
 }
 
 /// Flips bits in the records of the log, equally many in each segment.

@@ -38,7 +38,7 @@ const POLL_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The cases, separated by commas. Each has a new cluster.
-    #[arg(long, value_delimiter = ',', default_value = "follower,leader,compacting,stopped,killed")]
+    #[arg(long, value_delimiter = ',', default_value = "follower,leader,compacting,stopped,killed,unusable")]
     cases: Vec<Case>,
     /// Number of keys, with about 600 bytes each.
     #[arg(long, default_value_t = 100_000)]
@@ -69,6 +69,8 @@ enum Case {
     Stopped,
     /// The leader after SIGKILL.
     Killed,
+    /// A stopped follower with all flips in the store's meta pages. It must fetch a whole store.
+    Unusable,
 }
 
 pub(crate) async fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<()> {
@@ -104,7 +106,7 @@ async fn run_case(args: &Args, case: Case, cluster: &mut Cluster, rng: &mut Rng)
     move_leader(cluster, if matches!(case, Case::Leader | Case::Killed) { VICTIM } else { VICTIM + 1 })
         .await?;
     let mut serving: Vec<_> = cluster.addresses().into_iter().enumerate().collect();
-    if matches!(case, Case::Stopped | Case::Killed) {
+    if matches!(case, Case::Stopped | Case::Killed | Case::Unusable) {
         serving.remove(VICTIM);
     }
     let calm = async {
@@ -153,7 +155,7 @@ async fn damage(args: &Args, case: Case, cluster: &mut Cluster, mut rng: Rng) ->
     match case {
         // A flip reads a byte and writes it back. The member must not write in between.
         Case::Follower | Case::Leader | Case::Compacting => cluster.suspend(VICTIM),
-        Case::Stopped => cluster.stop(VICTIM).await?,
+        Case::Stopped | Case::Unusable => cluster.stop(VICTIM).await?,
         Case::Killed => {
             cluster.kill(VICTIM)?;
             // The election is no cost of the repair.
@@ -163,7 +165,8 @@ async fn damage(args: &Args, case: Case, cluster: &mut Cluster, mut rng: Rng) ->
     let (data_dir, store_bits, log_bits) =
         (cluster.launches[VICTIM].data_dir(), args.store_bits, args.log_bits);
     let flip = move || {
-        flips::in_store(&data_dir, store_bits, &mut rng)?;
+        let in_store = if case == Case::Unusable { flips::in_meta_pages } else { flips::in_store };
+        in_store(&data_dir, store_bits, &mut rng)?;
         flips::in_log(&data_dir, log_bits, &mut rng)
     };
     spawn_blocking(flip).await??;

@@ -21,6 +21,7 @@
 
 mod remains;
 
+use tokio::sync::oneshot;
 use trilith_proto::raftpb::{Entry, HardState, SnapshotMetadata};
 use trilith_proto::walpb;
 use trilith_wal::salvage::{self, NewLog};
@@ -30,8 +31,8 @@ use self::remains::Remains;
 use crate::apply::members::Member;
 use crate::config::{Config, Join};
 use crate::error::{Fatal, FileError, InstallError};
+use crate::storage;
 use crate::upkeep::staged_store;
-use crate::{blocking, storage};
 
 /// The name under which a replaced store is kept.
 const OLD_STORE_NAME: &str = "db.broken";
@@ -149,10 +150,12 @@ impl Rescue {
         }
         let store = peers.store(url, ids).await.map_err(Failure::Peer)?;
         let (config, position) = (self.config.clone(), store.clone());
-        let build =
-            move || staged_store::build(&Config { throttle_background_io: false, ..config }, &position);
-        let built = blocking::start(self.config.runtime, build).await;
-        built.map_err(|_| Failure::Peer("the import of its store was aborted".into()))??;
+        // Peers may share this machine, and they are now the only members that serve clients.
+        let (done, built) = oneshot::channel();
+        self.config
+            .runtime
+            .spawn_idle(Box::new(move || drop(done.send(staged_store::build(&config, &position)))));
+        built.await.map_err(|_| Failure::Peer("the import of its store was aborted".into()))??;
         if store.index() < barrier {
             staged_store::discard(&self.config)?;
             return Err(Failure::Peer("it has restarted and is catching up".into()));

@@ -179,6 +179,31 @@ fn corruption_checks_work_over_tls() {
     });
 }
 
+#[test]
+fn repairs_work_over_tls() {
+    let fixture = Fixture::new("repair-tls", |spec| format!("https://{}", spec.peer));
+    let files = Certificates::new("repair-tls");
+    let mut members = fixture.start(|at| files.flags(at));
+    block_on(put(fixture.specs[2].client, "damaged", "precious")).unwrap();
+    let store = fixture.specs[2].dir.join("member/snap/db");
+    // A page is fetched while the member runs. Without its meta pages, the whole store is fetched at startup.
+    for (whole, done) in [(false, "the database file is intact again"), (true, "repaired the data directory")]
+    {
+        members.pop().unwrap().stop();
+        let mut bytes = std::fs::read(&store).unwrap();
+        for at in 0..bytes.len() {
+            if bytes[at..].starts_with(b"precious") || (whole && [100, 4196].contains(&at)) {
+                bytes[at] ^= 1;
+            }
+        }
+        std::fs::write(&store, bytes).unwrap();
+        members.push(fixture.spawn(2, &files.flags(2)));
+        members[2].wait_for(done);
+        let value = block_on(until(async || get(fixture.specs[2].client, "damaged").await.ok()));
+        assert_eq!(value.unwrap(), "precious");
+    }
+}
+
 /// Fetches `/members` from a peer port.
 async fn members_at(peer: SocketAddr, settings: &Settings) -> std::io::Result<Vec<u8>> {
     let source = Source::open(settings.clone()).unwrap();

@@ -28,6 +28,8 @@ use crate::tree_id::TreeId;
 pub const CHUNK_BYTES: usize = 32 << 10;
 
 const PAGE_SIZE: usize = 4096;
+/// Divides the first pass, which produces no chunks, into short steps.
+const MAX_PAGES_PER_ADVANCE: u64 = 256;
 /// The first pages are two meta pages and an empty freelist. Without the freelist, opening the file for writing would
 /// scan it.
 const FREELIST: u64 = 2;
@@ -67,16 +69,26 @@ impl Export {
     /// Creates an export, and does the first pass: this reads the trees, but no large values. Errors: Io, Corrupt,
     /// Inconsistent.
     pub fn new(root: Root) -> Result<Export, StoreError> {
-        Export::with_page_size(root, PAGE_SIZE)
+        Export::paced(root, &mut || ())
     }
 
-    pub(super) fn with_page_size(root: Root, page_size: usize) -> Result<Export, StoreError> {
+    /// Like [`Export::new`], but calls `pace` after each short step of the first pass. It may pause.
+    pub fn paced(root: Root, pace: &mut dyn FnMut()) -> Result<Export, StoreError> {
+        Export::with_page_size(root, PAGE_SIZE, pace)
+    }
+
+    pub(super) fn with_page_size(
+        root: Root,
+        page_size: usize,
+        pace: &mut dyn FnMut(),
+    ) -> Result<Export, StoreError> {
         let mut builder = Builder::new(page_size, FIRST, true);
         let mut position = Position::default();
         let page = loop {
             if let Some(page) = position.advance(&root, &mut builder, true)? {
                 break page;
             }
+            pace();
         };
         let measured = (page, builder.high_water());
         let mut builder = Builder::new(page_size, FIRST, false);
@@ -225,7 +237,8 @@ impl Position {
         let from_root = from_root(root, *tree);
         let view = root.view().with_mode(ReadMode::SinglePass);
         let mut cursor = view.seek(*tree, &self.next)?;
-        while builder.out.len() < CHUNK_BYTES {
+        let first_page = builder.high_water();
+        while builder.out.len() < CHUNK_BYTES && builder.high_water() < first_page + MAX_PAGES_PER_ADVANCE {
             let next = cursor.key();
             if let Some((key, value)) = from_root.get(self.from_root)
                 && next.is_none_or(|next| next >= *key)

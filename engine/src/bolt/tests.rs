@@ -203,6 +203,19 @@ fn fill(rng: &mut Rng, store: &mut Store, entries: usize) {
 }
 
 #[test]
+fn the_first_pass_of_a_large_bucket_can_pause_after_each_megabyte() {
+    let mut store = store_on(&SimDisk::new());
+    for number in 0..40_000u32 {
+        store.insert(TreeId::Key, &number.to_be_bytes(), &[7; 500]).unwrap();
+    }
+    store.publish();
+    let (root, mut pauses) = (store.reader().root(), 0);
+    let export = Export::paced(root.clone(), &mut || pauses += 1).unwrap();
+    assert_eq!(pauses, BUCKETS.len() as u64 + (export.total_bytes() >> 20));
+    assert!(content(&open(&bytes_of(export)).unwrap()).unwrap() == content_of(&root));
+}
+
+#[test]
 fn an_export_reads_back_at_every_page_size() {
     let mut rng = Rng::new(seed(11));
     for round in 0..rounds(8) {
@@ -217,7 +230,7 @@ fn an_export_reads_back_at_every_page_size() {
         let root = store.reader().root();
         let expected = content_of(&root);
         for page_size in [512, 1024, 4096, 16_384, 65_536] {
-            let bytes = bytes_of(Export::with_page_size(root.clone(), page_size).unwrap());
+            let bytes = bytes_of(Export::with_page_size(root.clone(), page_size, &mut || ()).unwrap());
             let file = open(&bytes).unwrap();
             assert_eq!(file.page_size(), page_size as u64);
             assert_eq!(file.verify(&mut |_| ()).unwrap(), Trailer::Right);
@@ -301,7 +314,7 @@ fn damage_never_panics_or_loops_and_the_hash_sees_all_of_it() {
     let mut store = store_on(&disk);
     fill(&mut rng, &mut store, 100);
     // Small pages make high trees.
-    let ours = bytes_of(Export::with_page_size(store.reader().root(), 512).unwrap());
+    let ours = bytes_of(Export::with_page_size(store.reader().root(), 512, &mut || ()).unwrap());
     for round in 0..rounds(1500) {
         let (whole, page_size) = if rng.one_in(2) { (SNAPSHOT, 4096) } else { (ours.as_slice(), 512) };
         let mut bytes = whole.to_vec();

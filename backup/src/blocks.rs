@@ -3,7 +3,7 @@
 //! Each checksum covers the object's name and all earlier blocks. So a renamed object, a moved block and a truncation
 //! are detected like a flipped bit. A block is verified before it is decompressed, and its size is bounded.
 
-use std::io::{self, Read};
+use std::io::{self, BufRead, Cursor, Read};
 
 use bytes::BufMut;
 use crc32c::{crc32c, crc32c_append};
@@ -19,41 +19,84 @@ pub(crate) const BLOCK_BYTES: usize = 1 << 20;
 /// Content that does not compress grows a little.
 const STORED_BYTES_MAX: usize = 2 * BLOCK_BYTES;
 
-/// Encodes one object.
-pub(crate) struct Encoder {
-    /// The encoded bytes. The caller may take them at any time.
-    pub(crate) out: Vec<u8>,
+/// Encodes one object while it is read. It holds one block at a time, and reuses its buffers.
+pub(crate) struct Encoder<S> {
+    /// Appends the content of the next block to an empty buffer, or nothing at the end. Content above [`BLOCK_BYTES`]
+    /// is split. The source is dropped after the end or an error, with everything that it pins.
+    source: Option<S>,
+    content: Vec<u8>,
+    blocks: Blocks,
+    /// How much of `blocks.out` has been read.
+    consumed: usize,
+}
+
+impl<S: FnMut(&mut Vec<u8>) -> io::Result<()>> Encoder<S> {
+    pub(crate) fn new(name: &str, zstd_level: i32, source: S) -> io::Result<Encoder<S>> {
+        let mut out = MAGIC.to_vec();
+        out.put_u32_le(VERSION);
+        out.put_u32_le(crc32c(&out));
+        let blocks = Blocks { out, compressor: Compressor::new(zstd_level)?, crc: crc32c(name.as_bytes()) };
+        Ok(Encoder { source: Some(source), content: Vec::new(), blocks, consumed: 0 })
+    }
+
+    fn encode_next(&mut self, mut source: S) -> io::Result<()> {
+        self.content.clear();
+        source(&mut self.content)?;
+        self.blocks.out.clear();
+        self.consumed = 0;
+        if self.content.is_empty() {
+            return self.blocks.append(&[]);
+        }
+        self.content.chunks(BLOCK_BYTES).try_for_each(|block| self.blocks.append(block))?;
+        self.source = Some(source);
+        Ok(())
+    }
+}
+
+impl<S: FnMut(&mut Vec<u8>) -> io::Result<()>> BufRead for Encoder<S> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if let Some(source) = self.source.take_if(|_| self.consumed == self.blocks.out.len()) {
+            self.encode_next(source)?;
+        }
+        Ok(&self.blocks.out[self.consumed..])
+    }
+
+    fn consume(&mut self, bytes: usize) {
+        self.consumed += bytes;
+    }
+}
+
+impl<S: FnMut(&mut Vec<u8>) -> io::Result<()>> Read for Encoder<S> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let read = self.fill_buf()?.read(buf)?;
+        self.consume(read);
+        Ok(read)
+    }
+}
+
+/// Appends blocks to a buffer.
+struct Blocks {
+    out: Vec<u8>,
     compressor: Compressor<'static>,
     crc: u32,
 }
 
-impl Encoder {
-    pub(crate) fn new(name: &str, zstd_level: i32) -> io::Result<Encoder> {
-        let mut out = MAGIC.to_vec();
-        out.put_u32_le(VERSION);
-        out.put_u32_le(crc32c(&out));
-        Ok(Encoder { out, compressor: Compressor::new(zstd_level)?, crc: crc32c(name.as_bytes()) })
-    }
-
-    /// Appends content, beginning a new block.
-    pub(crate) fn write(&mut self, content: &[u8]) -> io::Result<()> {
-        for block in content.chunks(BLOCK_BYTES) {
-            let stored = self.compressor.compress(block)?;
-            self.put_block(&stored);
+impl Blocks {
+    /// Empty content makes the last block.
+    fn append(&mut self, content: &[u8]) -> io::Result<()> {
+        self.out.reserve(zstd::compress_bound(content.len()) + 8);
+        self.out.put_u32_le(0);
+        let start = self.out.len();
+        if !content.is_empty() {
+            let mut end = Cursor::new(&mut self.out);
+            end.set_position(start as u64);
+            self.compressor.compress_to_buffer(content, &mut end)?;
         }
-        Ok(())
-    }
-
-    pub(crate) fn finish(&mut self) {
-        self.put_block(&[]);
-    }
-
-    fn put_block(&mut self, stored: &[u8]) {
+        let (head, stored) = self.out.split_at_mut(start);
+        head[start - 4..].copy_from_slice(&(stored.len() as u32).to_le_bytes());
         self.crc = continue_crc(self.crc, stored);
-        self.out.reserve(stored.len() + 16);
-        self.out.put_u32_le(stored.len() as u32);
-        self.out.put_slice(stored);
         self.out.put_u32_le(self.crc);
+        Ok(())
     }
 }
 

@@ -2,9 +2,9 @@
 //!
 //! A segment is validated as a whole when it is read, so a caller never applies part of a damaged one.
 
-use std::io::{self, Read};
+use std::io::{self, BufRead};
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
 use trilith_engine::bolt::{CHUNK_BYTES, Export};
@@ -20,9 +20,27 @@ use crate::secrets::without_secrets;
 const SEGMENT_BYTES_MAX: usize = 1 << 30;
 /// The longest header of a segment: room for half a million marks.
 const HEADER_BYTES_MAX: usize = 16 << 20;
-/// Every put pays for the compression of its segment, so this level skips entropy coding.
-const SEGMENT_ZSTD_LEVEL: i32 = -1;
+/// The usual content of a segment's block. Its buffers stay in the processor's cache.
+const SEGMENT_BLOCK_BYTES: usize = 256 << 10;
 const BASE_ZSTD_LEVEL: i32 = 1;
+
+/// How hard a segment is compressed. Every put pays for it, so neither level uses entropy coding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Compression {
+    /// Finds most repetitions.
+    Normal,
+    /// Finds only long repetitions, in less than half the time.
+    Fast,
+}
+
+impl Compression {
+    fn zstd_level(self) -> i32 {
+        match self {
+            Compression::Normal => -1,
+            Compression::Fast => -100,
+        }
+    }
+}
 
 /// The result of HashKV at a store's current revision.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -94,17 +112,18 @@ struct StoredMark {
     uncompacted_hash: Option<u32>,
 }
 
-/// Encodes a segment from the term and data of each entry. A membership change is passed with empty data, since a
-/// restore replaces the membership. `marks` are ascending, and refer to these entries.
+/// Returns a reader that encodes a segment, one block at a time, from the term and data of each entry. A membership
+/// change is passed with empty data, since a restore replaces the membership. `marks` are ascending, and refer to
+/// these entries.
 ///
-/// # Errors
-/// The arguments do not match the name, or the segment is too large.
+/// Reading fails before the end if the arguments do not match the name, or the segment is too large.
 pub fn encode_segment<'a>(
     name: &SegmentName,
     settings: Settings,
     marks: &[Mark],
     entries: impl IntoIterator<Item = (u64, &'a [u8])>,
-) -> io::Result<Vec<u8>> {
+    compression: Compression,
+) -> io::Result<impl BufRead> {
     let store = |&Mark { point: Point { index, revision, micros }, hash, uncompacted_hash }| StoredMark {
         index,
         revision,
@@ -113,34 +132,29 @@ pub fn encode_segment<'a>(
         uncompacted_hash,
     };
     let header = SegmentHeader { settings, marks: marks.iter().map(store).collect() };
-    let mut encoder = Encoder::new(&name.to_string(), SEGMENT_ZSTD_LEVEL)?;
-    let mut block = header.encode_length_delimited_to_vec();
-    let (header_bytes, mut written, mut next) = (block.len(), 0, name.first);
-    // Growing the output in steps would cost as much as compressing it. Pages that stay unused cost nothing.
-    let entries = Vec::from_iter(entries);
-    encoder.out.reserve(header_bytes + entries.iter().map(|(_, data)| data.len()).sum::<usize>());
-    for (term, data) in entries {
-        let data = without_secrets(next, data);
-        encode_varint(term, &mut block);
-        encode_varint(data.len() as u64, &mut block);
-        block.extend_from_slice(&data);
-        next += 1;
-        // A small buffer stays in the processor's cache.
-        if block.len() >= BLOCK_BYTES / 4 {
-            encoder.write(&block)?;
-            written += block.len();
-            block.clear();
+    let mut header = header.encode_length_delimited_to_vec();
+    let (mut entries, mut next, mut written) = (entries.into_iter().fuse(), name.first, 0);
+    Encoder::new(&name.to_string(), compression.zstd_level(), move |block: &mut Vec<u8>| {
+        let header_bytes = header.len();
+        block.append(&mut header);
+        while block.len() < SEGMENT_BLOCK_BYTES
+            && let Some((term, data)) = entries.next()
+        {
+            let data = without_secrets(next, data);
+            encode_varint(term, block);
+            encode_varint(data.len() as u64, block);
+            block.extend_from_slice(&data);
+            next += 1;
         }
-    }
-    if header_bytes > HEADER_BYTES_MAX || written + block.len() > SEGMENT_BYTES_MAX {
-        return Err(io::Error::other(format!("{name} is too large")));
-    }
-    if next != name.last + 1 || !marks_fit(name, marks) {
-        return Err(io::Error::other(format!("the entries or marks of {name} do not match its name")));
-    }
-    encoder.write(&block)?;
-    encoder.finish();
-    Ok(encoder.out)
+        written += block.len();
+        if header_bytes > HEADER_BYTES_MAX || written > SEGMENT_BYTES_MAX {
+            return Err(io::Error::other(format!("{name} is too large")));
+        }
+        if block.is_empty() && (next != name.last + 1 || !marks_fit(name, marks)) {
+            return Err(io::Error::other(format!("the entries or marks of {name} do not match its name")));
+        }
+        Ok(())
+    })
 }
 
 fn marks_fit(name: &SegmentName, marks: &[Mark]) -> bool {
@@ -226,44 +240,31 @@ fn take_delimited(rest: &mut Bytes) -> Option<Bytes> {
 }
 
 /// Hashes and measures a root, and returns a reader that encodes it as a base, one block at a time.
+/// `pace` is called often while the root is measured, and may pause.
 ///
 /// # Errors
 /// The store cannot be read; the error wraps a [`StoreError`].
-pub fn encode_base(name: &BaseName, root: Root) -> io::Result<impl Read + Send + use<>> {
+pub fn encode_base(
+    name: &BaseName,
+    root: Root,
+    pace: &mut dyn FnMut(),
+) -> io::Result<impl BufRead + Send + use<>> {
     let header =
         BaseHeader { term: root.applied().1, hash: Hash::of(root.view()).map_err(io::Error::other)? };
-    let mut encoder = Encoder::new(&name.to_string(), BASE_ZSTD_LEVEL)?;
-    encoder.write(&header.encode_to_vec())?;
-    let export = Export::new(root).map_err(io::Error::other)?;
-    Ok(BaseStream { export: Some(export), encoder, unread: Bytes::new() })
-}
-
-struct BaseStream {
-    /// None after the last block or an error, which releases the root.
-    export: Option<Export>,
-    encoder: Encoder,
-    unread: Bytes,
-}
-
-impl Read for BaseStream {
-    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        if let Some(mut export) = self.export.take_if(|_| self.unread.is_empty()) {
-            let mut block = Vec::with_capacity(BLOCK_BYTES);
-            while block.len() + CHUNK_BYTES <= BLOCK_BYTES
-                && let Some(chunk) = export.next_chunk().map_err(io::Error::other)?
-            {
-                block.extend_from_slice(&chunk);
-            }
-            if block.is_empty() {
-                self.encoder.finish();
-            } else {
-                self.encoder.write(&block)?;
-                self.export = Some(export);
-            }
-            self.unread = std::mem::take(&mut self.encoder.out).into();
+    let mut header = Some(header.encode_to_vec());
+    let mut export = Export::paced(root, pace).map_err(io::Error::other)?;
+    Encoder::new(&name.to_string(), BASE_ZSTD_LEVEL, move |block: &mut Vec<u8>| {
+        if let Some(header) = header.take() {
+            block.extend(header);
+            return Ok(());
         }
-        (&mut self.unread).reader().read(buf)
-    }
+        while block.len() + CHUNK_BYTES <= BLOCK_BYTES
+            && let Some(chunk) = export.next_chunk().map_err(io::Error::other)?
+        {
+            block.extend_from_slice(&chunk);
+        }
+        Ok(())
+    })
 }
 
 /// A base that is being downloaded.

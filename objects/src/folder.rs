@@ -6,14 +6,14 @@
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, BufRead, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use trilith_disk::{Disk, Entry, File, MAX_STEP_BYTES, Open};
 
-use crate::target::{Listing, Object, Target, check_name, read_chunk};
+use crate::target::{Listing, Object, Target, check_name};
 
 /// The directory of unfinished objects, and the suffix of their files.
 const PARTIAL: &str = ".partial";
@@ -87,7 +87,7 @@ impl Folder {
 }
 
 impl Target for Folder {
-    fn put(&self, name: &str, content: &mut dyn Read) -> io::Result<()> {
+    fn put(&self, name: &str, content: &mut dyn BufRead) -> io::Result<()> {
         self.at("write", name, |path| {
             let (partial, file) = self.create_partial()?;
             copy(content, &*file).and_then(|()| self.publish(&partial, path)).inspect_err(|_| {
@@ -142,16 +142,20 @@ impl Target for Folder {
 }
 
 /// Copies and syncs in small steps: one large sync would delay the member's log if it is on the same device.
-fn copy(content: &mut dyn Read, file: &dyn File) -> io::Result<()> {
+fn copy(content: &mut dyn BufRead, file: &dyn File) -> io::Result<()> {
     let mut offset = 0;
     loop {
-        let chunk = read_chunk(content, MAX_STEP_BYTES)?;
-        file.write_all_at(&chunk, offset)?;
-        file.sync_data()?;
-        if (chunk.len() as u64) < MAX_STEP_BYTES {
-            return Ok(());
+        let (available, room) = (content.fill_buf()?, MAX_STEP_BYTES - offset % MAX_STEP_BYTES);
+        let bytes = available.len().min(room as usize);
+        if bytes == 0 {
+            return file.sync_data();
         }
-        offset += MAX_STEP_BYTES;
+        file.write_all_at(&available[..bytes], offset)?;
+        content.consume(bytes);
+        offset += bytes as u64;
+        if bytes as u64 == room {
+            file.sync_data()?;
+        }
     }
 }
 

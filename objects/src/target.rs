@@ -1,7 +1,7 @@
 //! What a backup needs from its storage.
 
 use std::fmt::Debug;
-use std::io::{self, Read};
+use std::io::{self, BufRead, Read};
 
 /// A place that stores objects. A name is a relative path with `/` between its parts.
 ///
@@ -9,7 +9,7 @@ use std::io::{self, Read};
 pub trait Target: Debug + Send + Sync {
     /// Stores or replaces an object, durably and in bounded memory. It appears whole or not at all, also if reading
     /// `content` fails. After an error it may still have been stored.
-    fn put(&self, name: &str, content: &mut dyn Read) -> io::Result<()>;
+    fn put(&self, name: &str, content: &mut dyn BufRead) -> io::Result<()>;
 
     /// Streams an object. Fails with [`io::ErrorKind::NotFound`] if there is none.
     fn get(&self, name: &str) -> io::Result<Box<dyn Read + Send>>;

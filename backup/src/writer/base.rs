@@ -3,21 +3,18 @@
 //! The upload pins a root, and with it pages of the store. If the target stops reading, the writer takes the root away
 //! without waiting for the blocked job.
 
-use std::io::{self, Read};
+use std::io::{self, BufReader, Read};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use super::context::Context;
+use super::pace::{Pace, Pacer};
+use crate::blocks::BLOCK_BYTES;
 use crate::name::{BaseName, ChainId, Point};
 use crate::piece::encode_base;
 
 /// An upload that reads nothing for this time loses its root.
 const MAX_STALL: Duration = Duration::from_secs(60);
-/// While entries are applied, each slice of work is followed by a pause this many times as long.
-const PAUSE_PER_WORK: u32 = 9;
-const MIN_SLICE: Duration = Duration::from_millis(2);
-/// A longer slice has mostly waited for a processor or the disk.
-const MAX_SLICE: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 struct Source {
@@ -40,15 +37,15 @@ impl Upload {
         let root = context.member.root();
         let (index, revision) = (root.applied().0, root.view().revision());
         let name = BaseName { chain, point: Point { index, revision, micros: context.clock.micros() } };
-        let stream = Box::new(encode_base(&name, root)?);
+        let mut pacer = context.pacer();
+        let stream = Box::new(encode_base(&name, root, &mut || pacer.pause_if_due())?);
         *self.source() = Source { stream: Some(stream), unread_since: None };
-        let mut paced = Paced { upload: self, context, applied: index, worked: Duration::ZERO, bytes: 0 };
-        let stored = context.target.put(&name.to_string(), &mut paced);
+        let paced = BufReader::with_capacity(BLOCK_BYTES, Paced { upload: self, pacer });
+        let stored = context.store(&name.to_string(), paced);
         self.source().stream = None;
-        stored?;
-        context.metrics().written_bytes.inc_by(paced.bytes);
+        let bytes = stored?;
         context.metrics().bases.inc();
-        log::info!(name:%, revision, bytes = paced.bytes; "wrote a base backup");
+        log::info!(name:%, revision, bytes; "wrote a base backup");
         Ok(())
     }
 
@@ -60,33 +57,26 @@ impl Upload {
             source.stream = None;
         }
     }
-}
 
-struct Paced<'a> {
-    upload: &'a Upload,
-    context: &'a Context,
-    /// The member's applied index at the end of the last slice.
-    applied: u64,
-    worked: Duration,
-    bytes: u64,
-}
-
-impl Read for Paced<'_> {
-    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        if self.worked >= MIN_SLICE {
-            let (worked, applied) = (std::mem::take(&mut self.worked), self.context.member.facts().applied);
-            if std::mem::replace(&mut self.applied, applied) != applied {
-                self.context.clock.pause(worked.min(MAX_SLICE) * PAUSE_PER_WORK);
-            }
-        }
-        let started = self.context.clock.micros();
-        let mut source = self.upload.source();
+    fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
+        let mut source = self.source();
         source.unread_since = None;
         let stalled =
             || io::Error::other(format!("the target accepted nothing of the base for {MAX_STALL:?}"));
-        let read = source.stream.as_mut().ok_or_else(stalled)?.read(buf)?;
-        self.worked += self.context.since(started);
-        self.bytes += read as u64;
+        source.stream.as_mut().ok_or_else(stalled)?.read(buf)
+    }
+}
+
+struct Paced<'a, P> {
+    upload: &'a Upload,
+    pacer: Pacer<'a, P>,
+}
+
+impl<P: FnMut() -> Pace> Read for Paced<'_, P> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        self.pacer.resume();
+        let read = self.upload.read(buf)?;
+        self.pacer.pause_if_due();
         Ok(read)
     }
 }

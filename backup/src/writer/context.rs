@@ -1,12 +1,14 @@
-//! What the writer and all its jobs share. None of it changes.
+//! What the writer and all its jobs share. Only the pace changes.
 
-use std::sync::Arc;
+use std::io::{self, BufRead};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use trilith_member::core::{Handle, Tap, WallClock};
+use trilith_member::core::{Handle, Tap};
 use trilith_member::metrics::BackupMetrics;
 use trilith_objects::Target;
 
+use super::pace::{Clock, Pace, Pacer};
 use crate::piece::Settings;
 
 /// When bases are written and deleted.
@@ -20,12 +22,6 @@ pub struct Policy {
     pub max_bases: usize,
 }
 
-/// The time of the server or of the simulator.
-pub trait Clock: WallClock {
-    /// Blocks the calling job.
-    fn pause(&self, time: Duration);
-}
-
 #[derive(Debug)]
 pub(super) struct Context {
     pub(super) target: Arc<dyn Target>,
@@ -36,11 +32,35 @@ pub(super) struct Context {
     pub(super) policy: Policy,
     /// The member was started with `--force-new-cluster`, perhaps from a copy of one that still writes its chain.
     pub(super) is_fork: bool,
+    /// The pace of long jobs while entries are applied.
+    pub(super) pace: Mutex<Pace>,
 }
 
 impl Context {
     pub(super) fn metrics(&self) -> &BackupMetrics {
         self.member.metrics().backup()
+    }
+
+    pub(super) fn pace(&self) -> MutexGuard<'_, Pace> {
+        self.pace.lock().expect("no holder of this lock panics")
+    }
+
+    /// A pacer for a job that writes or reads a whole base. It does not pause while the member is idle.
+    pub(super) fn pacer(&self) -> Pacer<'_, impl FnMut() -> Pace> {
+        let mut applied = self.member.facts().applied;
+        Pacer::new(&*self.clock, move || {
+            let before = std::mem::replace(&mut applied, self.member.facts().applied);
+            if before == applied { Pace::Full } else { *self.pace() }
+        })
+    }
+
+    /// Stores a piece, and counts it in the metrics. Returns its size.
+    pub(super) fn store(&self, name: &str, content: impl BufRead) -> io::Result<u64> {
+        let mut counted = content.take(u64::MAX);
+        self.target.put(name, &mut counted)?;
+        let bytes = u64::MAX - counted.limit();
+        self.metrics().written_bytes.inc_by(bytes);
+        Ok(bytes)
     }
 
     /// The time since a reading of the wall clock.

@@ -7,6 +7,7 @@
 mod base;
 mod context;
 mod lane;
+mod pace;
 mod position;
 mod report;
 mod retention;
@@ -16,18 +17,21 @@ mod segment;
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
+use trilith_member::apply::quota::Quota;
 use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_objects::Target;
 
 use self::base::Upload;
 use self::context::Context;
-pub use self::context::{Clock, Policy};
+pub use self::context::Policy;
 use self::lane::Lane;
+pub use self::pace::Clock;
+use self::pace::Pace;
 use self::position::Position;
 use self::report::Report;
 use self::role::Role;
@@ -35,7 +39,7 @@ use self::search::Found;
 use self::segment::{Shipment, Shipped};
 use crate::error::PieceError;
 use crate::name::{BaseName, ChainId};
-use crate::piece::Settings;
+use crate::piece::{Compression, Settings};
 
 /// How often [`Writer::step`] should be called.
 pub const STEP_INTERVAL: Duration = Duration::from_millis(100);
@@ -101,9 +105,12 @@ pub struct Writer {
     hash_interval: Duration,
     /// The last segment was stored, so a base is worth trying.
     is_writable: bool,
+    /// The load counts as heavy until then, because the entries of one segment filled a quarter of the tap's ring.
+    heavy_load_until: Duration,
 
     bases: Lane,
     upload: Upload,
+    quota: Quota,
     /// A base that retention could not read back.
     damaged_base: Option<BaseName>,
     /// The size of the entries that this member has stored since the newest base.
@@ -127,9 +134,10 @@ impl Writer {
             min_lease_ttl: config.min_lease_ttl(),
             persist_lease_checkpoints: config.lease_checkpoint_persist,
         };
+        let pace = Mutex::new(Pace::Slow);
         Writer {
             role: Role::new(member.facts().member_id),
-            context: Arc::new(Context { target, clock, tap, member, settings, policy, is_fork }),
+            context: Arc::new(Context { target, clock, tap, member, settings, policy, is_fork, pace }),
             report: Report::default(),
             closing_at: None,
             position: None,
@@ -143,8 +151,10 @@ impl Writer {
             hash_due: Duration::ZERO,
             hash_interval: Duration::ZERO,
             is_writable: false,
+            heavy_load_until: Duration::ZERO,
             bases: Lane::new(MAX_BASE_BACKOFF),
             upload: Upload::default(),
+            quota: config.quota,
             damaged_base: None,
             replay_bytes: 0,
             retention: Lane::new(RETENTION_INTERVAL),
@@ -160,6 +170,7 @@ impl Writer {
             self.looked_at = None;
         }
         self.upload.abandon_if_stalled(now);
+        *self.context.pace() = self.base_pace(now, facts.db_size);
         self.poll_barrier();
         let restorable = self.position.and_then(|position| position.restorable).map(|end| end.point);
         self.report.update(&self.context, now, restorable, self.role.writes());
@@ -229,6 +240,15 @@ impl Writer {
     fn job(&self, work: impl FnOnce(&Context) -> Outcome + Send + 'static) -> Job {
         let context = Arc::clone(&self.context);
         Box::new(move || JobResult(work(&context)))
+    }
+
+    fn base_pace(&self, now: Duration, db_size: u64) -> Pace {
+        let is_missing = self.position.is_none_or(|position| position.lacks_base());
+        if now < self.heavy_load_until {
+            Pace::under_heavy_load(is_missing, db_size, self.quota)
+        } else {
+            Pace::Slow
+        }
     }
 
     fn is_behind(&self) -> bool {
@@ -326,7 +346,11 @@ impl Writer {
         }
         self.changes.is_busy = true;
         self.segment_due = now + SEGMENT_INTERVAL;
-        let shipment = Shipment::new(&self.context, position, now >= self.hash_due);
+        let mut compression = Compression::Normal;
+        if self.context.tap.is_filling(position.written.last + 1) {
+            (compression, self.heavy_load_until) = (Compression::Fast, now + 2 * SEGMENT_INTERVAL);
+        }
+        let shipment = Shipment::new(&self.context, position, now >= self.hash_due, compression);
         Some(self.job(move |context| Outcome::Segment(shipment.run(context))))
     }
 

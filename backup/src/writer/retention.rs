@@ -35,7 +35,7 @@ pub(super) fn run(context: &Context, id: ChainId) -> Result<(), Failure> {
     let expired = expired_bases(policy, &ages);
     let predecessors = expired_predecessors(context, newest)?;
     if expired > 0 || !predecessors.is_empty() {
-        read_back(target, newest).map_err(|error| Failure::ReadBack(*newest, error))?;
+        read_back(context, newest).map_err(|error| Failure::ReadBack(*newest, error))?;
         log::info!(bases = expired, chains = predecessors.len(); "deleting expired backups");
     }
     for chain in predecessors {
@@ -76,9 +76,12 @@ fn expired_predecessors(context: &Context, own: &BaseName) -> io::Result<Vec<Cha
     Ok(expired)
 }
 
-fn read_back(target: &dyn Target, name: &BaseName) -> Result<(), PieceError> {
-    let mut base = Base::open(target, name)?;
-    while base.next_block()?.is_some() {}
+fn read_back(context: &Context, name: &BaseName) -> Result<(), PieceError> {
+    let mut base = Base::open(&*context.target, name)?;
+    let mut pacer = context.pacer();
+    while base.next_block()?.is_some() {
+        pacer.pause_if_due();
+    }
     Ok(())
 }
 

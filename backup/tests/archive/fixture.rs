@@ -1,6 +1,6 @@
 //! Builds archives. The expected states come from direct changes to a store, not from applying entries.
 
-use std::io::Read;
+use std::io::{self, Read};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -101,7 +101,7 @@ impl Fixture {
         self.store.publish();
         let name = BaseName { chain: CHAIN, point: self.newest() };
         self.target
-            .put(&name.to_string(), &mut encode_base(&name, self.store.reader().root()).unwrap())
+            .put(&name.to_string(), &mut encode_base(&name, self.store.reader().root(), &mut || ()).unwrap())
             .unwrap();
     }
 
@@ -113,11 +113,19 @@ impl Fixture {
         marks.iter_mut().rev().skip(1).for_each(|mark| mark.hash = None);
         let name =
             SegmentName { chain: CHAIN, first, last, number: first * 50, point: marks.last().unwrap().point };
-        self.write(
-            name,
-            &encode_segment(&name, SETTINGS, &marks, entries.iter().map(|entry| (1, &*entry.0))).unwrap(),
-        );
+        self.write_segment(name, &marks, entries.iter().map(|entry| &*entry.0), Compression::Normal).unwrap();
         name
+    }
+
+    pub(crate) fn write_segment<'a>(
+        &self,
+        name: SegmentName,
+        marks: &[Mark],
+        entries: impl IntoIterator<Item = &'a [u8]>,
+        compression: Compression,
+    ) -> io::Result<()> {
+        let entries = entries.into_iter().map(|data| (1, data));
+        self.target.put(&name.to_string(), &mut encode_segment(&name, SETTINGS, marks, entries, compression)?)
     }
 
     pub(crate) fn read(&self, name: impl ToString) -> Vec<u8> {

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, BufRead, ErrorKind, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -146,7 +146,7 @@ impl Bucket {
 }
 
 impl Target for Bucket {
-    fn put(&self, name: &str, content: &mut dyn Read) -> io::Result<()> {
+    fn put(&self, name: &str, content: &mut dyn BufRead) -> io::Result<()> {
         self.at("write", name, |key| {
             let first = read_chunk(content, part_bytes(0))?;
             if (first.len() as u64) < part_bytes(0) {

@@ -1,6 +1,6 @@
 //! What every target must do.
 
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, BufReader, ErrorKind, Read};
 
 use trilith_objects::{Listing, Object, Target};
 
@@ -40,7 +40,7 @@ pub(crate) fn check(target: &dyn Target, step: usize) {
     }
     for (name, len) in [("a", 5), ("new", step + 1)] {
         let failing = End(|| Err(io::Error::other("cancelled")));
-        let error = target.put(name, &mut pattern(len).chain(failing)).unwrap_err();
+        let error = target.put(name, &mut BufReader::new(pattern(len).chain(failing))).unwrap_err();
         assert!(error.to_string().ends_with(": cancelled"), "{error}");
     }
     let missing = get(target, "new").unwrap_err();

@@ -1,7 +1,7 @@
 //! The folder target, on real and simulated disks.
 
 use std::fs;
-use std::io::{ErrorKind, Read};
+use std::io::{BufReader, ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
@@ -69,7 +69,7 @@ fn only_the_files_of_dead_writers_are_removed() {
         fs::write(dir.join(".partial/foreign"), "")?;
         second.put("a", &mut &b"second"[..])
     });
-    first.put("a", &mut b"first".chain(meanwhile)).unwrap();
+    first.put("a", &mut BufReader::new(b"first".chain(meanwhile))).unwrap();
     assert_eq!(get(&second, "a").unwrap(), b"first");
     assert_eq!(RealDisk.list(&dir.join(".partial")).unwrap(), [dir.join(".partial/foreign")]);
 }

@@ -1,7 +1,7 @@
 //! The S3 target against MinIO, which checks every signature, behind a proxy that injects faults.
 
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
@@ -213,7 +213,7 @@ fn a_partial_upload_is_finished_or_leaves_nothing() {
         assert_eq!((bucket.list("")?, minio.open_uploads()), (Listing::default(), 1));
         Ok(())
     });
-    minio.with(&faults, || bucket.put("a", &mut content.chain(end))).unwrap();
+    minio.with(&faults, || bucket.put("a", &mut BufReader::new(content.chain(end)))).unwrap();
     assert!(get(&bucket, "a").unwrap() == content);
 }
 

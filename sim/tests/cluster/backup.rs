@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use trilith_backup::writer::Policy;
-use trilith_backup::{Chain, Goal, Segment, encode_segment};
+use trilith_backup::{Chain, Compression, Goal, Segment, encode_segment};
 use trilith_member::config::Config;
 use trilith_member::metrics::BackupMetrics;
 use trilith_member::service;
@@ -265,8 +265,9 @@ fn a_writer_leaves_a_chain_that_a_copy_has_continued() {
         let last = Segment::read(&world.archive.target, only_chain(&world).last_segment().unwrap()).unwrap();
         let mut name = last.name;
         (name.first, name.last) = (name.last + 1, name.last + 1);
-        let foreign = encode_segment(&name, last.settings, &[], [(9, &[][..])]).unwrap();
-        world.archive.target.put(&name.to_string(), &mut &foreign[..]).unwrap();
+        let mut foreign =
+            encode_segment(&name, last.settings, &[], [(9, &[][..])], Compression::Normal).unwrap();
+        world.archive.target.put(&name.to_string(), &mut foreign).unwrap();
         write(&mut world, seconds);
         world.run_for(65 * SECOND);
         let [_, new] = world.chains().try_into().unwrap();
@@ -286,8 +287,10 @@ fn without_hashkv_a_restore_checks_the_uncompacted_history() {
         let mark = segment.marks.last_mut().unwrap();
         (mark.hash, mark.uncompacted_hash) = (None, Some(mark.uncompacted_hash.unwrap() ^ flip));
         let entries = entries.iter().map(|entry| (entry.term, &entry.data[..]));
-        let encoded = encode_segment(&segment.name, segment.settings, &segment.marks, entries).unwrap();
-        world.archive.target.put(&segment.name.to_string(), &mut &encoded[..]).unwrap();
+        let mut encoded =
+            encode_segment(&segment.name, segment.settings, &segment.marks, entries, Compression::Normal)
+                .unwrap();
+        world.archive.target.put(&segment.name.to_string(), &mut encoded).unwrap();
         let restored = catch_unwind(AssertUnwindSafe(|| world.restore(&chain, Goal::Newest)));
         let outcome = restored.map_err(|panic| panic.downcast::<String>().unwrap().contains("history hash"));
         assert_eq!(outcome, if flip == 0 { Ok(6) } else { Err(true) });

@@ -1,7 +1,7 @@
 //! The target of the continuous backup, and its faults.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io::{self, BufRead, Read};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Buf, Bytes};
@@ -42,7 +42,7 @@ impl SimTarget {
 }
 
 impl Target for SimTarget {
-    fn put(&self, name: &str, content: &mut dyn Read) -> io::Result<()> {
+    fn put(&self, name: &str, content: &mut dyn BufRead) -> io::Result<()> {
         let mut bytes = Vec::new();
         content.read_to_end(&mut bytes)?;
         let (mut state, object) = (self.reach()?, (name.to_owned(), bytes.into()));

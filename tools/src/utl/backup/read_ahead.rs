@@ -1,7 +1,7 @@
 //! Overlaps the requests to a target. A day has up to 86,400 small segments, so latency decides how long it takes.
 
 use std::collections::HashMap;
-use std::io::{self, Cursor, Read};
+use std::io::{self, BufRead, Cursor, Read};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 
@@ -64,7 +64,7 @@ impl Target for ReadAhead {
         self.target.list(folder)
     }
 
-    fn put(&self, _: &str, _: &mut dyn Read) -> io::Result<()> {
+    fn put(&self, _: &str, _: &mut dyn BufRead) -> io::Result<()> {
         Err(io::ErrorKind::ReadOnlyFilesystem.into())
     }
 

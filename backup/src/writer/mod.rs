@@ -21,7 +21,6 @@ use std::sync::{Arc, Mutex};
 use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
-use trilith_member::apply::quota::Quota;
 use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_objects::Target;
@@ -31,7 +30,7 @@ use self::context::Context;
 pub use self::context::Policy;
 use self::lane::Lane;
 pub use self::pace::Clock;
-use self::pace::Pace;
+use self::pace::{Load, Pace};
 use self::position::Position;
 use self::report::Report;
 use self::role::Role;
@@ -39,7 +38,7 @@ use self::search::Found;
 use self::segment::{Shipment, Shipped};
 use crate::error::PieceError;
 use crate::name::{BaseName, ChainId};
-use crate::piece::{Compression, Settings};
+use crate::piece::Settings;
 
 /// How often [`Writer::step`] should be called.
 pub const STEP_INTERVAL: Duration = Duration::from_millis(100);
@@ -86,6 +85,7 @@ pub struct Writer {
     context: Arc<Context>,
     role: Role,
     report: Report,
+    load: Load,
     /// The last entry to be stored before a shutdown.
     closing_at: Option<u64>,
 
@@ -105,12 +105,9 @@ pub struct Writer {
     hash_interval: Duration,
     /// The last segment was stored, so a base is worth trying.
     is_writable: bool,
-    /// The load counts as heavy until then, because the entries of one segment filled a quarter of the tap's ring.
-    heavy_load_until: Duration,
 
     bases: Lane,
     upload: Upload,
-    quota: Quota,
     /// A base that retention could not read back.
     damaged_base: Option<BaseName>,
     /// The size of the entries that this member has stored since the newest base.
@@ -139,6 +136,7 @@ impl Writer {
             role: Role::new(member.facts().member_id),
             context: Arc::new(Context { target, clock, tap, member, settings, policy, is_fork, pace }),
             report: Report::default(),
+            load: Load::new(config.quota),
             closing_at: None,
             position: None,
             foreign: Vec::new(),
@@ -151,10 +149,8 @@ impl Writer {
             hash_due: Duration::ZERO,
             hash_interval: Duration::ZERO,
             is_writable: false,
-            heavy_load_until: Duration::ZERO,
             bases: Lane::new(MAX_BASE_BACKOFF),
             upload: Upload::default(),
-            quota: config.quota,
             damaged_base: None,
             replay_bytes: 0,
             retention: Lane::new(RETENTION_INTERVAL),
@@ -170,7 +166,7 @@ impl Writer {
             self.looked_at = None;
         }
         self.upload.abandon_if_stalled(now);
-        *self.context.pace() = self.base_pace(now, facts.db_size);
+        *self.context.pace() = self.pace(now);
         self.poll_barrier();
         let restorable = self.position.and_then(|position| position.restorable).map(|end| end.point);
         self.report.update(&self.context, now, restorable, self.role.writes());
@@ -242,13 +238,9 @@ impl Writer {
         Box::new(move || JobResult(work(&context)))
     }
 
-    fn base_pace(&self, now: Duration, db_size: u64) -> Pace {
-        let is_missing = self.position.is_none_or(|position| position.lacks_base());
-        if now < self.heavy_load_until {
-            Pace::under_heavy_load(is_missing, db_size, self.quota)
-        } else {
-            Pace::Slow
-        }
+    fn pace(&self, now: Duration) -> Pace {
+        let lacks_base = self.position.is_none_or(|position| position.lacks_base());
+        self.load.pace(now, lacks_base, self.context.member.facts().db_size)
     }
 
     fn is_behind(&self) -> bool {
@@ -346,10 +338,7 @@ impl Writer {
         }
         self.changes.is_busy = true;
         self.segment_due = now + SEGMENT_INTERVAL;
-        let mut compression = Compression::Normal;
-        if self.context.tap.is_filling(position.written.last + 1) {
-            (compression, self.heavy_load_until) = (Compression::Fast, now + 2 * SEGMENT_INTERVAL);
-        }
+        let compression = self.load.observe(now, self.context.tap.bytes_from(position.written.last + 1));
         let shipment = Shipment::new(&self.context, position, now >= self.hash_due, compression);
         Some(self.job(move |context| Outcome::Segment(shipment.run(context))))
     }
@@ -396,7 +385,7 @@ impl Writer {
         // A base must not end before the segments begin, and should not pin a root for a target that fails.
         let may_begin = position.written.last == facts.applied
             || (position.written.last < facts.applied && self.is_writable);
-        if !(is_due && may_begin && self.bases.is_free(now)) {
+        if !(is_due && may_begin && self.bases.is_free(now)) || self.pace(now) == Pace::Yielding {
             return None;
         }
         self.bases.is_busy = true;

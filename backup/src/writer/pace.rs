@@ -1,10 +1,19 @@
-//! Limits the share of a processor that a base takes, so that it does not slow puts.
+//! Detects a heavy load, and limits the share of a processor that a base takes, so that it does not slow puts.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use trilith_member::apply::quota::Quota;
 use trilith_member::core::WallClock;
 
+use crate::piece::Compression;
+
+/// A segment of this size indicates a heavy load, since it holds the entries of at most a second.
+const HEAVY_SEGMENT_BYTES: usize = 2 << 20;
+/// A heavy load has ended after this time without such a segment.
+const HEAVY_LOAD_GAP: Duration = Duration::from_secs(2);
+/// Bases yield to a heavy load for at most this time. Restores would otherwise grow without bound.
+const MAX_YIELD_TIME: Duration = Duration::from_secs(600);
 const MIN_SLICE: Duration = Duration::from_millis(2);
 /// A longer slice has mostly waited for a processor or the disk.
 const MAX_SLICE: Duration = Duration::from_millis(20);
@@ -22,23 +31,49 @@ pub(super) enum Pace {
     Full,
     /// A tenth of a processor.
     Slow,
-    /// A hundredth of a processor. A tenth slowed puts by 5 % on a machine without an idle core.
-    Minimal,
+    /// Half a percent of a processor, and no new base begins. A tenth slowed puts by 5 % without an idle core.
+    Yielding,
 }
 
 impl Pace {
-    /// The pace under a heavy load of writes. A base is in a hurry while nothing newer can be restored without it, and
-    /// when the pages that it pins could fill the quota.
-    pub(super) fn under_heavy_load(is_missing: bool, db_size: u64, quota: Quota) -> Pace {
-        if is_missing || !quota.has_room(db_size, db_size / 3) { Pace::Slow } else { Pace::Minimal }
-    }
-
     fn pause_per_work(self) -> u32 {
         match self {
             Pace::Full => 0,
             Pace::Slow => 9,
-            Pace::Minimal => 99,
+            Pace::Yielding => 199,
         }
+    }
+}
+
+/// The load of writes, judged by the size of segments.
+#[derive(Debug)]
+pub(super) struct Load {
+    /// The latest period of heavy load.
+    heavy: Range<Duration>,
+    quota: Quota,
+}
+
+impl Load {
+    pub(super) fn new(quota: Quota) -> Load {
+        Load { heavy: Range::default(), quota }
+    }
+
+    /// Records the size of the next segment, and chooses its compression.
+    pub(super) fn observe(&mut self, now: Duration, segment_bytes: usize) -> Compression {
+        if segment_bytes < HEAVY_SEGMENT_BYTES {
+            return Compression::Normal;
+        }
+        let since = if self.heavy.contains(&now) { self.heavy.start } else { now };
+        self.heavy = since..now + HEAVY_LOAD_GAP;
+        Compression::Fast
+    }
+
+    /// A base never yields while new changes cannot be restored without it, or the pages that it pins could fill the
+    /// quota.
+    pub(super) fn pace(&self, now: Duration, lacks_base: bool, db_size: u64) -> Pace {
+        let is_urgent = lacks_base || !self.quota.has_room(db_size, db_size / 3);
+        let yields = self.heavy.contains(&now) && now < self.heavy.start + MAX_YIELD_TIME && !is_urgent;
+        if yields { Pace::Yielding } else { Pace::Slow }
     }
 }
 
@@ -96,7 +131,7 @@ mod tests {
     #[test]
     fn work_takes_its_share_of_the_time_and_waits_for_the_target_do_not_count() {
         let millisecond = Duration::from_millis(1);
-        for (pace, total_millis) in [(Pace::Full, 100), (Pace::Slow, 1000), (Pace::Minimal, 10_000)] {
+        for (pace, total_millis) in [(Pace::Full, 100), (Pace::Slow, 1000), (Pace::Yielding, 20_000)] {
             let clock = ManualClock::default();
             let mut pacer = Pacer::new(&clock, || pace);
             for _ in 0..100 {
@@ -110,11 +145,16 @@ mod tests {
     }
 
     #[test]
-    fn a_base_hurries_if_it_is_missing_or_the_quota_is_near() {
-        let pace = |is_missing, db_size| Pace::under_heavy_load(is_missing, db_size, Quota::new(1000));
-        assert_eq!(
-            [pace(false, 700), pace(false, 800), pace(true, 1)],
-            [Pace::Minimal, Pace::Slow, Pace::Slow]
-        );
+    fn a_base_yields_to_a_heavy_load_for_ten_minutes_unless_it_is_urgent() {
+        let (mut load, at) = (Load::new(Quota::new(1000)), Duration::from_secs);
+        assert_eq!(load.observe(at(5), HEAVY_SEGMENT_BYTES - 1), Compression::Normal);
+        assert_eq!(load.pace(at(5), false, 1), Pace::Slow);
+        for second in 10..700 {
+            assert_eq!(load.observe(at(second), HEAVY_SEGMENT_BYTES), Compression::Fast);
+            assert_eq!(load.pace(at(second), false, 700) == Pace::Yielding, second < 610, "{second}");
+            assert_eq!([load.pace(at(second), true, 1), load.pace(at(second), false, 800)], [Pace::Slow; 2]);
+        }
+        load.observe(at(800), HEAVY_SEGMENT_BYTES);
+        assert_eq!([801, 802].map(|second| load.pace(at(second), false, 1)), [Pace::Yielding, Pace::Slow]);
     }
 }

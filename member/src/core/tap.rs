@@ -205,6 +205,10 @@ impl Ring {
         self.sealed.range(self.sealed.partition_point(|chunk| chunk.next_index() <= index)..)
     }
 
+    fn bytes_from(&self, index: u64) -> usize {
+        self.chunks_from(index).map(|chunk| chunk.bytes()).sum()
+    }
+
     fn entries(&mut self, first: u64) -> Option<Entries> {
         self.seal();
         let last = self.newest().index;
@@ -288,8 +292,12 @@ impl Tap {
     /// Whether the entries from `first` on take so much of the ring that a reader should not wait for more.
     pub fn is_filling(&self, first: u64) -> bool {
         let ring = lock(&self.ring);
-        first < ring.first_index()
-            || ring.chunks_from(first).map(|chunk| chunk.bytes()).sum::<usize>() > ring.max_bytes / 4
+        first < ring.first_index() || ring.bytes_from(first) > ring.max_bytes / 4
+    }
+
+    /// The approximate size of the entries from `first` on that are in memory.
+    pub fn bytes_from(&self, first: u64) -> usize {
+        lock(&self.ring).bytes_from(first)
     }
 
     /// All applied entries from `first` on, if they are in memory.

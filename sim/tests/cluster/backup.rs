@@ -157,6 +157,27 @@ fn the_survivor_of_a_lost_majority_stores_the_last_changes() {
 }
 
 #[test]
+fn a_base_waits_for_the_end_of_a_heavy_load() {
+    let mut world = World::empty(1, false);
+    world.enable_backup(Policy { base_interval: 5 * SECOND, ..KEEP_ALL });
+    let small = small_config(1, 1, 1);
+    world.add(
+        1,
+        Config { raft_tail_bytes: 16 << 20, memory_budget: 256 << 20, wal_segment_bytes: 8 << 20, ..small },
+    );
+    let leader = world.elect();
+    let handle = world.handle(leader);
+    world.complete_backup();
+    for _ in 0..40 {
+        world.run(service::kv::put(&handle, put("large", &"x".repeat(700_000)))).unwrap();
+        world.run_for(SECOND / 5);
+    }
+    assert_eq!(only_chain(&world).bases.len(), 1);
+    world.run_for(4 * SECOND);
+    assert_eq!(only_chain(&world).bases.len(), 2);
+}
+
+#[test]
 fn a_deleted_base_is_replaced() {
     let mut world = cluster(1, 0, KEEP_ALL);
     world.archive.target.delete(&[only_chain(&world).bases[0].to_string()]).unwrap();

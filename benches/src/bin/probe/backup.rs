@@ -48,7 +48,7 @@ pub(crate) struct Args {
     /// Directory for the backups. Default: beside the data, where they compete with the log for the disk.
     #[arg(long)]
     backup_folder: Option<PathBuf>,
-    /// Value of --trilith-backup-base-interval. With 1s, a base is nearly always being written.
+    /// Value of --trilith-backup-base-interval. With 1s, a base is always due.
     #[arg(long, default_value = "6h")]
     base_interval: String,
     /// Use values that compress like text, instead of random ones.

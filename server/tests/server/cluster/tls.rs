@@ -185,6 +185,10 @@ fn repairs_work_over_tls() {
     let files = Certificates::new("repair-tls");
     let mut members = fixture.start(|at| files.flags(at));
     block_on(put(fixture.specs[2].client, "damaged", "precious")).unwrap();
+    // The damaged page must not be a root: the member would open its previous checkpoint instead.
+    for _ in 0..30 {
+        block_on(put(fixture.specs[2].client, "filler", &"x".repeat(300))).unwrap();
+    }
     let store = fixture.specs[2].dir.join("member/snap/db");
     // A page is fetched while the member runs. Without its meta pages, the whole store is fetched at startup.
     for (whole, done) in [(false, "the database file is intact again"), (true, "repaired the data directory")]

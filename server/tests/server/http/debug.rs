@@ -202,6 +202,8 @@ fn variables_are_served_by_default_and_profiles_are_not() {
 #[test]
 #[ignore = "needs Go"]
 fn go_reads_the_profiles() {
+    // Go compiles the tool at its first use, which can take longer than the waits below.
+    assert!(Command::new("go").args(["tool", "-n", "pprof"]).output().unwrap().status.success());
     let dir = new_data_dir("debug-go");
     let member = start(&dir, &["--enable-pprof"]);
     for (name, function) in

@@ -14,6 +14,8 @@ const HEAVY_SEGMENT_BYTES: usize = 2 << 20;
 const HEAVY_LOAD_GAP: Duration = Duration::from_secs(2);
 /// Bases yield to a heavy load for at most this time. Restores would otherwise grow without bound.
 const MAX_YIELD_TIME: Duration = Duration::from_secs(600);
+/// That time starts again only after this long without a heavy load. A slow target leaves shorter gaps.
+const MIN_CALM_TIME: Duration = Duration::from_secs(120);
 const MIN_SLICE: Duration = Duration::from_millis(2);
 /// A longer slice has mostly waited for a processor or the disk.
 const MAX_SLICE: Duration = Duration::from_millis(20);
@@ -63,7 +65,8 @@ impl Load {
         if segment_bytes < HEAVY_SEGMENT_BYTES {
             return Compression::Normal;
         }
-        let since = if self.heavy.contains(&now) { self.heavy.start } else { now };
+        let continues = !self.heavy.is_empty() && now < self.heavy.end + MIN_CALM_TIME;
+        let since = if continues { self.heavy.start } else { now };
         self.heavy = since..now + HEAVY_LOAD_GAP;
         Compression::Fast
     }
@@ -149,12 +152,13 @@ mod tests {
         let (mut load, at) = (Load::new(Quota::new(1000)), Duration::from_secs);
         assert_eq!(load.observe(at(5), HEAVY_SEGMENT_BYTES - 1), Compression::Normal);
         assert_eq!(load.pace(at(5), false, 1), Pace::Slow);
-        for second in 10..700 {
+        // The target is slow, so the segments are five seconds apart.
+        for second in (10..700).step_by(5) {
             assert_eq!(load.observe(at(second), HEAVY_SEGMENT_BYTES), Compression::Fast);
             assert_eq!(load.pace(at(second), false, 700) == Pace::Yielding, second < 610, "{second}");
             assert_eq!([load.pace(at(second), true, 1), load.pace(at(second), false, 800)], [Pace::Slow; 2]);
         }
-        load.observe(at(800), HEAVY_SEGMENT_BYTES);
-        assert_eq!([801, 802].map(|second| load.pace(at(second), false, 1)), [Pace::Yielding, Pace::Slow]);
+        load.observe(at(900), HEAVY_SEGMENT_BYTES);
+        assert_eq!([901, 902].map(|second| load.pace(at(second), false, 1)), [Pace::Yielding, Pace::Slow]);
     }
 }

@@ -21,12 +21,13 @@
 //! - `mvcc`: etcd's revisions.
 //! - `repair`: replaces damaged pages with content from a peer.
 //! - `bolt`: etcd's file format.
-//! - `verify`: the offline check of a file.
+//! - `header`, `verify`: the summary and the check of a file that is not open.
 
 pub mod bolt;
 mod checkpoint;
 mod error;
 mod file;
+mod header;
 mod mvcc;
 mod mvcc_state;
 mod options;
@@ -46,7 +47,8 @@ mod tests;
 pub use checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob};
 pub use error::{Miss, StoreError};
 pub use file::damage::Damage;
-pub use file::meta::COUNTERS;
+pub use file::meta::{COUNTERS, HISTORY_ID};
+pub use header::Header;
 pub use mvcc::{
     BUCKETS, Change, Changes, CompactionJob, KeyMeta, KeyRange, Keys, Pairs, Txn, parse_revision_key,
 };

@@ -8,6 +8,7 @@ use trilith_engine::StoreError;
 use trilith_engine::bolt::BoltError;
 use trilith_raft::RaftError;
 use trilith_wal::WalError;
+use trilith_wal::label::PREFIX;
 
 use crate::apply::ApplyError;
 
@@ -55,6 +56,27 @@ pub enum StartError {
     #[error("{store} has applied entry {applied}, but there is no log in {log_dir}; check --wal-dir")]
     MissingLog { store: PathBuf, applied: u64, log_dir: PathBuf },
     #[error(
+        "the log in {log_dir} belongs to another history than the data directory {data_dir}: {mismatch}. Nothing was \
+         changed. If this member's own log is elsewhere, name it with --wal-dir. If you have just restored or emptied \
+         {data_dir}, move all files out of {log_dir} and start again. To continue the history of that log instead, \
+         put back the data directory that was used with it"
+    )]
+    OtherHistory { data_dir: PathBuf, log_dir: PathBuf, mismatch: HistoryMismatch },
+    #[error(
+        "the log of {store} is in {found}, but --wal-dir is {log_dir}, which has no log or an older copy; start \
+         without --wal-dir, or empty {log_dir} and move all files of {found} there"
+    )]
+    LogLeftBehind { store: PathBuf, log_dir: PathBuf, found: PathBuf },
+    #[error(
+        "{data_dir} was restored, but the log of that restore is not in {log_dir}; start with the --wal-dir that the \
+         restore was given, or restore again"
+    )]
+    RestoredWithoutLog { data_dir: PathBuf, log_dir: PathBuf },
+    #[error(
+        "a restore into {0} is still running or was interrupted; if it has ended, empty {0} and restore again"
+    )]
+    InterruptedRestore(PathBuf),
+    #[error(
         "the log in {log_dir} belongs to member {found:x}, but this is member {expected:x}; \
          check --name and --initial-cluster"
     )]
@@ -75,6 +97,25 @@ pub enum StartError {
     LockMemory { store: PathBuf, error: io::Error },
     #[error("{database} cannot be taken over: {error}")]
     Takeover { database: PathBuf, error: Box<TakeoverError> },
+}
+
+/// The evidence that a store and a log belong to different histories.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum HistoryMismatch {
+    #[error("the store has history {store:016x}, and the log {log:016x}")]
+    Ids { store: u64, log: u64 },
+    #[error("the log directory lacks the file {PREFIX}{store:016x}-*, which moves with the log's segments")]
+    NoLabel { store: u64 },
+    #[error("the log directory has several files {PREFIX}*, so one log was copied over another")]
+    MergedLogs,
+    #[error("the data directory is empty, and the log is left from an earlier member")]
+    NewDataDir,
+    #[error("the store was restored, and the log does not come from that restore")]
+    RestoredStore,
+    #[error("the log comes from a restore, and the store of that restore is missing")]
+    RestoredLog,
+    #[error("the log was begun by a member with another store")]
+    OlderStore,
 }
 
 /// An etcd data directory cannot be converted. Its database is unchanged.
@@ -116,6 +157,8 @@ pub enum InstallError {
     Database(#[from] BoltError),
     #[error(transparent)]
     Store(#[from] StoreError),
+    #[error(transparent)]
+    Wal(#[from] WalError),
     #[error("the snapshot is at entry {snapshot}, but its database is at entry {database}")]
     IndexMismatch { snapshot: u64, database: u64 },
 }

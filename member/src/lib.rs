@@ -32,4 +32,4 @@ pub mod upkeep;
 pub mod url;
 pub mod watch;
 
-pub use start::rescue;
+pub use start::{history, rescue};

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use prometheus::Histogram;
 use trilith_disk::{Disk, File, Layer, Layered};
 use trilith_engine::bolt::Import;
-use trilith_engine::{Store, StoreError};
+use trilith_engine::{Header, Store, StoreError};
+use trilith_wal::label::Label;
 use trilith_wal::{Replay, Wal, WalError};
 
 use crate::config::Config;
@@ -75,6 +76,15 @@ pub(crate) fn seal_import(store: &mut Store, index: u64, term: u64) -> Result<()
     store.publish();
     let job = store.begin_checkpoint().expect("no other checkpoint is running, and none has failed");
     store.finish_checkpoint(job.run()?).map(drop)
+}
+
+/// The member's history id, for a store or a log that replaces a lost or outdated one; 0 if it has none.
+pub(crate) fn history_id(config: &Config) -> Result<u64, WalError> {
+    let disk = config.disk.as_ref();
+    match Header::read(disk, &config.store_path()) {
+        Ok(Some(header)) if header.history != 0 => Ok(header.history),
+        _ => Ok(Label::list(disk, &config.log_dir())?.first().map_or(0, |label| label.history)),
+    }
 }
 
 pub(crate) fn log_options(config: &Config) -> trilith_wal::Options {

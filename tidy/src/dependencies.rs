@@ -22,7 +22,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("backup", &["disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
     ("server", &["backup", "disk", "dns", "engine", "failpoint", "member", "objects", "proto", "tls", "wal"]),
     ("sim", &["backup", "disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
-    ("tools", &["backup", "disk", "dns", "engine", "objects", "proto", "tls", "wal"]),
+    ("tools", &["backup", "disk", "dns", "engine", "member", "objects", "proto", "tls", "wal"]),
     ("benches", &["proto", "testkit"]),
     ("benches/engine", &["disk", "engine", "testkit"]),
 ];

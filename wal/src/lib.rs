@@ -22,6 +22,7 @@ pub mod disk_check;
 mod error;
 pub mod inspect;
 mod io;
+pub mod label;
 mod names;
 mod open;
 mod options;

@@ -1,7 +1,6 @@
 //! Creates and opens logs: chooses the I/O path, replays the segments, repairs a torn tail and starts the writer.
 
 use std::collections::VecDeque;
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -63,13 +62,6 @@ fn align_segment_size(options: &Options) -> Options {
     Options { segment_bytes, ..options.clone() }
 }
 
-/// The sibling directory in which a new log is built.
-fn staging_dir(dir: &Path) -> PathBuf {
-    let mut name = dir.file_name().map(OsString::from).unwrap_or_default();
-    name.push(".tmp");
-    dir.with_file_name(name)
-}
-
 fn start(
     options: Options,
     io_path: IoPath,
@@ -100,22 +92,21 @@ impl Wal {
         names::list(disk, dir).is_ok_and(|names| !names.is_empty())
     }
 
-    /// Creates a log with a crc record, the metadata and an empty snapshot marker. It is durable on return. The log is
-    /// built in a sibling directory (`wal.tmp`) and then renamed, so creation is atomic.
+    /// Creates a log with a crc record, the metadata and an empty snapshot marker. It is durable on return. Its segment
+    /// is built under a temporary name, so creation is atomic. The directory is never renamed or replaced: it may be a
+    /// mount point or a symbolic link, and may hold other files.
     pub fn create(options: Options, metadata: Metadata) -> Result<Wal, WalError> {
         let options = align_segment_size(&options);
         let (disk, dir) = (&*options.disk, options.dir.as_path());
         if Wal::exists(disk, dir) {
             return Err(WalError::Exists { path: dir.to_owned() });
         }
-        let staging = staging_dir(dir);
-        disk.create_dir_all(&staging).map_err(io_error("create directory", &staging))?;
-        for left_over in disk.list(&staging).map_err(io_error("list", &staging))? {
-            disk.remove(&left_over).map_err(io_error("remove", &left_over))?;
-        }
-        let first = SegmentName::new(&staging, 0, 0);
-        let mut segment = Segment::open(disk, &first.path, Open::CreateNew, false)?;
-        let io_path = choose_io_path(&options, &staging, segment.file().fd().is_none())?;
+        disk.create_dir_all(dir).map_err(io_error("create directory", dir))?;
+        let staging = dir.join("0.tmp");
+        let mut segment = Segment::open(disk, &staging, Open::OpenOrCreate, false)?;
+        // An interrupted attempt or a deleted log may have left records in this file.
+        segment.truncate(0)?;
+        let io_path = choose_io_path(&options, dir, segment.file().fd().is_none())?;
         if io_path.direct {
             segment.make_direct()?;
         }
@@ -131,16 +122,9 @@ impl Wal {
             segment.sync()?;
             segment.evict(0, zeroed);
         }
-        let parent = dir.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        // The rename below replaces only an empty directory.
-        for name in crate::disk_check::FILES.into_iter().filter(|name| disk.exists(&dir.join(name))) {
-            let saved = dir.join(name);
-            disk.rename(&saved, &staging.join(name)).map_err(io_error("rename", &saved))?;
-        }
-        disk.sync_dir(&staging).map_err(io_error("sync directory", &staging))?;
-        disk.rename(&staging, dir).map_err(io_error("rename", &staging))?;
-        disk.sync_dir(parent).map_err(io_error("sync directory", parent))?;
         let newest = SegmentName::new(dir, 0, 0);
+        disk.rename(&staging, &newest.path).map_err(io_error("rename", &staging))?;
+        disk.sync_dir(dir).map_err(io_error("sync directory", dir))?;
         let segment = segment.renamed(&newest.path);
         let initial = InitialState {
             metadata,

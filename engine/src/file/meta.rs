@@ -11,6 +11,8 @@ use crate::tree_id::{TREES, TreeId};
 pub const COUNTERS: usize = 16;
 /// The counter of repairs whose leaked pages no sweep has freed yet.
 pub(crate) const UNSWEPT_REPAIRS: usize = 2;
+/// The counter that ties the store to its log. The engine only stores it; 0 means none.
+pub const HISTORY_ID: usize = 3;
 /// The version of the file format.
 pub(crate) const FORMAT: u32 = 2;
 /// The highest valid checkpoint number. No store reaches it, and counting on from it cannot overflow.

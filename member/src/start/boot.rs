@@ -9,6 +9,7 @@ use trilith_proto::{ids, raftpb};
 use trilith_raft::Node;
 use trilith_wal::{Metadata, Replay, Wal};
 
+use super::history::{self, Pairing, bind};
 use super::{force_new, takeover};
 use crate::apply::members::{self, Member};
 use crate::config::{Config, Peer};
@@ -31,12 +32,21 @@ pub(crate) struct Opened {
 }
 
 pub(crate) fn open(config: &Config) -> Result<Opened, Fatal> {
+    // Nothing is written before this check, so a refusal leaves both directories as they were.
+    if history::check(config.disk.as_ref(), &config.data_dir, &config.log_dir())?
+        == Pairing::AdoptsRestoredLog
+    {
+        bind::adopt_restored_log(config)?;
+    }
+
     let (snap_dir, path) = (config.snap_dir(), config.store_path());
     config.disk.create_dir_all(&snap_dir).map_err(FileError::at(&snap_dir))?;
     takeover::convert_if_needed(config)?;
     let store = storage::open_store(config, &path)?;
     let has_log = Wal::exists(config.disk.as_ref(), &config.log_dir());
-    let opened = if has_log { restart(config, store)? } else { create(config, store)? };
+    let mut opened = if has_log { restart(config, store)? } else { create(config, store)? };
+    bind::complete(config, &mut opened.store)?;
+
     if config.lock_memory {
         opened.store.lock_in_memory().map_err(|error| StartError::LockMemory { store: path, error })?;
     }
@@ -49,8 +59,9 @@ fn create(config: &Config, store: Store) -> Result<Opened, Fatal> {
         let (store, log_dir) = (config.store_path(), config.log_dir());
         return Err(StartError::MissingLog { store, applied, log_dir }.into());
     }
-    let store = staged_store::recover(config, store, &[])?;
+    let mut store = staged_store::recover(config, store, &[])?;
     let ids = initial_ids(config)?;
+    bind::begin(config, &mut store)?;
     let metadata = Metadata { node_id: ids.member_id, cluster_id: ids.cluster_id };
     let wal = Wal::create(storage::log_options(config), metadata)?;
     Ok(Opened { node: new_node(config, wal, Replay::default(), ids)?, store, ids })

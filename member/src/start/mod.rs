@@ -2,6 +2,7 @@
 
 mod boot;
 mod force_new;
+pub mod history;
 mod old_members;
 pub mod rescue;
 mod takeover;

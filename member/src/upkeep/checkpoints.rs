@@ -3,6 +3,8 @@
 //! One checkpoint runs at a time, concurrently with the core. It bounds both the age of unwritten changes and the
 //! amount of log that a restart has to replay. Once it is durable, the log may release older entries.
 //!
+//! A member that has been quiet for two seconds has all its entries in the file, because backup scripts copy it.
+//!
 //! The store may have applied entries that the local log is still writing, and a restart refuses a store that is ahead
 //! of its log. So a checkpoint first freezes the store, and its job is held until the log has caught up with that
 //! state. Waiting before the freeze would starve a busy member whose disk always lags.
@@ -15,6 +17,12 @@ use trilith_raft::Node;
 
 /// Warn when old readers pin at least this much of the file.
 const PINNED_WARNING_BYTES: u64 = 64 << 20;
+
+/// A checkpoint begins after this long without an entry, which leaves it 0.6 s of the promised two seconds, with timers
+/// of 0.1 s. A client that writes once a second causes none.
+const QUIET_TIME: Duration = Duration::from_millis(1300);
+/// With more unwritten bytes than this, that checkpoint is a light one: a full one might not finish in time.
+const QUIET_FULL_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CheckpointKind {
@@ -40,6 +48,8 @@ pub(crate) struct Checkpoints {
     overlap_bytes: u64,
     /// The store has changes that no full checkpoint covers.
     dirty: bool,
+    /// When the last entry was applied, unless a checkpoint has it.
+    unwritten_entry_at: Option<Duration>,
     /// The amount named in the last warning about old readers.
     reported_pinned_bytes: u64,
 }
@@ -51,6 +61,10 @@ impl Checkpoints {
 
     pub(crate) fn entry_applied(&mut self, bytes: usize) {
         self.applied_bytes += bytes as u64;
+    }
+
+    pub(crate) fn entries_published(&mut self, now: Duration) {
+        (self.dirty, self.unwritten_entry_at) = (true, Some(now));
     }
 
     pub(crate) fn mark_dirty(&mut self) {
@@ -73,6 +87,13 @@ impl Checkpoints {
     /// Whether the periodic checkpoint is due.
     pub(super) fn is_stale(&self, now: Duration) -> bool {
         self.dirty && self.age(now) >= self.interval
+    }
+
+    /// The checkpoint that is due because the member has become quiet, if any.
+    pub(super) fn due_when_quiet(&self, now: Duration, store: &Store) -> Option<CheckpointKind> {
+        self.unwritten_entry_at.filter(|at| now >= *at + QUIET_TIME)?;
+        let is_small = store.dirty_bytes() <= QUIET_FULL_BYTES_MAX;
+        Some(if is_small { CheckpointKind::Full } else { CheckpointKind::Light })
     }
 
     /// Whether a checkpoint must begin now to be durable before the replay limit is reached. Assumes that the log will
@@ -107,6 +128,7 @@ impl Checkpoints {
         self.began_at = now;
         self.log_bytes_at_begin = log_bytes;
         self.applied_bytes = 0;
+        self.unwritten_entry_at = None;
         self.dirty = kind == CheckpointKind::Light;
     }
 
@@ -131,6 +153,7 @@ impl Checkpoints {
     /// A store built from a snapshot is already durable.
     pub(super) fn store_replaced(&mut self) {
         (self.running, self.applied_bytes, self.dirty) = (None, 0, false);
+        self.unwritten_entry_at = None;
     }
 
     /// Warns once the pinned space is large, and again each time it doubles.

@@ -112,8 +112,10 @@ impl Upkeep {
             return Some(CheckpointKind::Full);
         }
         let frees_memory = store.checkpoint_due() || store.light_checkpoint_due();
-        (frees_memory || self.checkpoints.nears_replay_limit(node.log_bytes()))
-            .then_some(CheckpointKind::Light)
+        if frees_memory || self.checkpoints.nears_replay_limit(node.log_bytes()) {
+            return Some(CheckpointKind::Light);
+        }
+        self.checkpoints.due_when_quiet(now, store)
     }
 
     /// Whether a job is running whose result belongs to the current store. The store cannot be replaced meanwhile.

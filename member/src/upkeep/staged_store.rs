@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use trilith_disk::Disk;
 use trilith_engine::bolt::{Import, import};
-use trilith_engine::{Store, StoreError, TreeId};
+use trilith_engine::{HISTORY_ID, Store, StoreError, TreeId};
 use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_proto::walpb;
 
@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::error::{Fatal, FileError, InstallError};
 use crate::storage::{self, RECEIVED_DB_SUFFIX, stored_snapshot};
 
-const FILE_NAME: &str = "db.snap";
+pub(crate) const FILE_NAME: &str = "db.snap";
 
 fn staged_path(config: &Config) -> PathBuf {
     config.snap_dir().join(FILE_NAME)
@@ -45,6 +45,7 @@ fn convert(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallEr
     }
     // The database may lack the conf state and the term. This also leaves the store with two complete checkpoints.
     let mut store = open_imported(config)?;
+    store.set_counter(HISTORY_ID, storage::history_id(config)?);
     members::put_conf_state(&mut store, &snapshot.conf_state.clone().unwrap_or_default())?;
     Ok(storage::seal_import(&mut store, snapshot.index(), snapshot.term())?)
 }

@@ -18,6 +18,7 @@ mod downgrade;
 mod flips;
 mod full_disk;
 mod harness;
+mod history;
 mod instant_start;
 mod kv_range;
 mod kv_txn;

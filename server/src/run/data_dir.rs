@@ -28,6 +28,10 @@ pub(super) fn create(dir: &Path) -> Result<(), String> {
             }
             Ok(())
         }
+        Err(error) if error.kind() == io::ErrorKind::NotFound && dir.is_symlink() => Err(format!(
+            "cannot use directory {}: it is a symbolic link whose target is missing; mount or create the target",
+            dir.display()
+        )),
         Err(error) if error.kind() == io::ErrorKind::NotFound => RealDisk.create_dir_all(dir).map_err(failed),
         Err(error) => Err(failed(error)),
     }

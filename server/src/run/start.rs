@@ -129,7 +129,9 @@ async fn open_and_serve(mut config: Config) -> Result<Option<Signal>, String> {
 }
 
 fn is_first_start(config: &Config) -> bool {
-    !Wal::exists(config.member.disk.as_ref(), &config.wal_dir())
+    // A restore without --wal-dir leaves the log in the data directory.
+    let dirs = [config.wal_dir(), config.member.data_dir.join("member/wal")];
+    !dirs.iter().any(|dir| Wal::exists(config.member.disk.as_ref(), dir))
 }
 
 /// Completes the member's configuration with the values that are known only at startup.

@@ -36,7 +36,7 @@ pub(super) fn export(to: Option<&Path>, flags: &Flags) -> Result<(), Failure> {
     }
     let store = open_store(&db)?;
     let (applied, _) = store.applied();
-    let (log, replay) = open_log(&wal_dir, applied)?;
+    let (log, replay) = open_log(Path::new(data_dir), &wal_dir, applied)?;
     drop(log);
     // Entries without data do not change the store, so it need not contain them.
     let unapplied = replay.entries.iter().rev().find(|entry| {

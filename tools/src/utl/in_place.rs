@@ -20,6 +20,7 @@ use trilith_disk::{File, Open};
 use trilith_engine::bolt::Kind;
 use trilith_engine::{Store, StoreError, TreeId, View};
 use trilith_proto::{raftpb, walpb};
+use trilith_wal::label::Label;
 use trilith_wal::{Replay, snapshot_file};
 
 use super::files::{disk, kind, open_store, path_error, save_as_bolt};
@@ -40,7 +41,7 @@ pub(super) fn export_in_place(data_dir: &str, wal_dir: &Path) -> Result<(), Fail
     let db = snap_dir.join("db");
     let _lock = lock(Path::new(data_dir), data_dir)?;
     match kind(&db)? {
-        Kind::Store => convert(&snap_dir, &db, wal_dir)?,
+        Kind::Store => convert(Path::new(data_dir), &snap_dir, &db, wal_dir)?,
         // The directory has already been converted. An etcd member locks only the database.
         _ => drop(lock(&db, data_dir)?),
     }
@@ -60,9 +61,9 @@ fn lock(path: &Path, data_dir: &str) -> Result<Arc<dyn File>, Failure> {
     }
 }
 
-fn convert(snap_dir: &Path, db: &Path, wal_dir: &Path) -> Result<(), Failure> {
+fn convert(data_dir: &Path, snap_dir: &Path, db: &Path, wal_dir: &Path) -> Result<(), Failure> {
     let mut store = open_store(db)?;
-    let (mut log, replay) = open_log(wal_dir, store.applied().0)?;
+    let (mut log, replay) = open_log(data_dir, wal_dir, store.applied().0)?;
     if store.applied().0 < replay.after {
         store = open_received_store(snap_dir, &replay)?;
     }
@@ -84,8 +85,14 @@ fn convert(snap_dir: &Path, db: &Path, wal_dir: &Path) -> Result<(), Failure> {
     // etcd would reuse these files for its next log segments, and read their old content as log entries.
     remove(wal_dir, |name| name.ends_with(".tmp"))?;
     remove(snap_dir, |name| name.ends_with(ETCD_RECEIVED_SUFFIX))?;
+
+    // The database has no history id. A pending label fits both it and the store.
+    for label in Label::list(&*disk(), wal_dir)? {
+        Label { is_pending: true, ..label }.write(&*disk(), wal_dir)?;
+    }
     let renamed = disk().rename(&new, db).and_then(|()| disk().sync_dir(snap_dir));
-    renamed.map_err(|error| path_error("rename", &new, &error))
+    renamed.map_err(|error| path_error("rename", &new, &error))?;
+    Ok(Label::remove_all(&*disk(), wal_dir)?)
 }
 
 /// Opens the store that was received from the leader, if the log continues after it. The member was stopped before it

@@ -3,15 +3,18 @@
 //! Keys with their history, leases, alarms and users come from the snapshot. The membership and the log are new. The
 //! log has a committed entry for each member, and a snapshot record that says that the store contains these entries.
 //!
-//! The store is created first, and gets its new membership in a single checkpoint. An interrupted restore is harmless:
-//! no member starts with a store that has no log.
+//! The store gets its final name only with its new membership and history id, and the log is created last. So no member
+//! starts from an interrupted restore, whichever log it finds.
 
+use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 
 use prost::Message;
 use trilith_engine::bolt::{BoltError, Import, Kind};
 use trilith_engine::{Store, StoreError, TreeId};
+use trilith_member::history::{self, RESTORING_STORE_NAME};
 use trilith_proto::{raftpb, walpb};
+use trilith_wal::label::{Label, Origin};
 use trilith_wal::{EntryRef, Metadata, Wal};
 
 use super::cluster::Cluster;
@@ -22,11 +25,13 @@ use super::wal::log_options;
 use crate::exit::Failure;
 use crate::flags::Flags;
 use crate::gotext::quote;
-use crate::terminal::column_info as info;
+use crate::terminal::{column_info as info, print_err};
 
 const CALLER: &str = "snapshot/v3_snapshot.go";
 /// etcd's error text for a snapshot without a hash.
 const HASH_MISSING: &str = "snapshot missing hash but --skip-hash-check=false";
+/// The directory that a new file system has at its root.
+const LOST_AND_FOUND: &str = "lost+found";
 /// The Raft term of the log's first entries.
 const TERM: u64 = 1;
 
@@ -58,11 +63,17 @@ impl Destination {
             given => PathBuf::from(given),
         };
         let quoted = |path: &Path| quote(path.as_os_str().as_encoded_bytes());
-        if data_dir.exists() && !is_empty(&data_dir) {
+        if let Some(link) = [&data_dir, &wal_dir].into_iter().find(|dir| dir.is_symlink() && !dir.exists()) {
+            return Err(Failure::error(format_args!(
+                "{} is a symbolic link whose target is missing; mount or create the target",
+                quoted(link)
+            )));
+        }
+        if data_dir.exists() && !is_empty(&data_dir, &wal_dir) {
             let path = quoted(&data_dir);
             return Err(Failure::error(format_args!("data-dir {path} not empty or could not be read")));
         }
-        if wal_dir.exists() {
+        if wal_dir.exists() && !is_empty(&wal_dir, &wal_dir) {
             return Err(Failure::error(format_args!("wal-dir {} exists", quoted(&wal_dir))));
         }
         Ok(Destination { cluster, data_dir, wal_dir })
@@ -80,7 +91,22 @@ pub(super) fn check_bump(flags: &Flags) -> Result<(), Failure> {
     Ok(())
 }
 
+/// The value of `--bump-revision`.
+pub(super) fn requested_bump(flags: &Flags) -> u64 {
+    u64::try_from(flags.int("bump-revision")).expect("the flag is unsigned")
+}
+
+/// Runs `snapshot restore`. A snapshot cannot tell which revisions came after it, so the user has to compare.
 pub(super) fn restore(snapshot: &Path, flags: &Flags) -> Result<(), Failure> {
+    let revision = create_member(snapshot, flags, requested_bump(flags))?;
+    let message = "if clients have seen a higher revision than the restored one, restart them, or restore again with \
+                   --mark-compacted and a --bump-revision that exceeds the difference";
+    info(CALLER, message, |line| line.plain("revision", revision));
+    Ok(())
+}
+
+/// Creates the data directory and the log, with the revision raised by `bump`. Returns the revision.
+pub(super) fn create_member(snapshot: &Path, flags: &Flags, bump: u64) -> Result<i64, Failure> {
     let destination = Destination::new(flags)?;
     let snap_dir = destination.snap_dir();
     let Destination { cluster, data_dir, wal_dir } = destination;
@@ -96,21 +122,28 @@ pub(super) fn restore(snapshot: &Path, flags: &Flags) -> Result<(), Failure> {
     log_step("restoring snapshot");
     std::fs::File::open(snapshot).map_err(|error| path_error("open", snapshot, &error))?;
     disk().create_dir_all(&snap_dir).map_err(|error| path_error("mkdir", &snap_dir, &error))?;
-    let db = snap_dir.join("db");
-    if let Err(failure) = create_store(snapshot, &db, flags) {
+    let (staged, db) = (snap_dir.join(RESTORING_STORE_NAME), snap_dir.join("db"));
+    if let Err(failure) = create_store(snapshot, &staged, flags, bump) {
         // Removes the new directories if they are empty: the next attempt refuses existing ones.
         for dir in [&snap_dir, &data_dir.join("member"), &data_dir] {
             let _ = std::fs::remove_dir(dir);
         }
         return Err(failure);
     }
-    let mut store = open_store(&db)?;
-    replace_membership(&mut store, &cluster).map_err(Failure::error)?;
+
+    let history = RandomState::new().hash_one(std::process::id()).max(1);
+    let mut store = open_store(&staged)?;
+    replace_membership(&mut store, &cluster)?;
+    history::set_id(&mut store, history)?;
+    let revision = store.view().revision();
     drop(store);
+    let renamed = disk().rename(&staged, &db).and_then(|()| disk().sync_dir(&snap_dir));
+    renamed.map_err(|error| path_error("rename", &staged, &error))?;
+
     log_members(&cluster);
-    create_log(wal_dir.clone(), &cluster)?;
+    create_log(wal_dir.clone(), &cluster, history)?;
     log_step("restored snapshot");
-    Ok(())
+    Ok(revision)
 }
 
 /// Logs the new members with etcd's message, which scripts wait for.
@@ -126,43 +159,72 @@ fn log_members(cluster: &Cluster) {
     }
 }
 
-fn is_empty(dir: &Path) -> bool {
-    let from_disk_check =
-        |path: &PathBuf| trilith_wal::disk_check::FILES.iter().any(|name| path.ends_with(name));
-    disk().list(dir).is_ok_and(|paths| paths.iter().all(from_disk_check))
+/// Whether a directory holds no more than a new volume, the files of a disk check, and the way to the log directory,
+/// which may be mounted or linked there.
+fn is_empty(dir: &Path, wal_dir: &Path) -> bool {
+    let leads_to_log = |path: &Path| {
+        let resolve = [|path: &Path| std::path::absolute(path), |path: &Path| path.canonicalize()];
+        resolve.iter().any(|resolve| match (resolve(wal_dir), resolve(path), resolve(dir)) {
+            (Ok(wal_dir), Ok(path), Ok(dir)) => wal_dir.starts_with(&path) && !dir.starts_with(&path),
+            _ => false,
+        })
+    };
+    let is_expected = |path: &PathBuf| {
+        trilith_wal::disk_check::FILES.iter().any(|name| path.ends_with(name))
+            || path.ends_with(LOST_AND_FOUND)
+            || (leads_to_log(path) && is_empty(path, wal_dir))
+    };
+    disk().list(dir).is_ok_and(|paths| paths.iter().all(is_expected))
 }
 
 /// Creates the store from a snapshot. A copy of a Trilith store is first converted to a snapshot. Like a copy of
 /// etcd's database, it has no hash, so it needs `--skip-hash-check`.
-fn create_store(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failure> {
+fn create_store(snapshot: &Path, db: &Path, flags: &Flags, bump: u64) -> Result<(), Failure> {
     if kind(snapshot)? != Kind::Store {
-        return import_bolt(snapshot, db, flags);
+        return import_bolt(snapshot, db, flags, bump);
     }
     if !flags.bool("skip-hash-check") {
         return Err(Failure::error(HASH_MISSING));
     }
-    let store = read_store(snapshot)?;
+
+    // Each reference has the checksum of its page. So a copy that mixes two checkpoints fails here or in the export.
+    let with_advice = |failure: Failure| {
+        Failure::error(format_args!(
+            "{}\nIf this file was copied while its member was writing, copy it again, or use 'etcdctl snapshot save'",
+            failure.text
+        ))
+    };
+    let store = read_store(snapshot).map_err(with_advice)?;
     if store.applied().0 == 0 {
         return Err(Failure::error(format_args!(
             "{} is empty: its member stopped before the first checkpoint, so its data is only in its log, member/wal",
             snapshot.display()
         )));
     }
-    let exported = db.with_file_name("db.exported");
-    let created = save_as_bolt(&store, &exported).and_then(|()| import_bolt(&exported, db, flags));
+
+    let exported = db.with_extension("restore.exported");
+    let created = save_as_bolt(&store, &exported)
+        .map_err(with_advice)
+        .and_then(|()| import_bolt(&exported, db, flags, bump));
     // A leftover file does no harm: members ignore it.
     let _ = disk().remove(&exported);
-    created
+    created?;
+
+    print_err(format_args!(
+        "{} is a member's store at revision {}. If the member was writing or had crashed, later revisions are missing",
+        snapshot.display(),
+        store.view().revision()
+    ));
+    Ok(())
 }
 
-pub(super) fn import_bolt(snapshot: &Path, db: &Path, flags: &Flags) -> Result<(), Failure> {
-    let bump = u64::try_from(flags.int("bump-revision")).expect("the flag is unsigned");
+pub(super) fn import_bolt(snapshot: &Path, db: &Path, flags: &Flags, bump: u64) -> Result<(), Failure> {
     let options = Import {
         disk: disk(),
         from: snapshot.to_owned(),
         to: db.to_owned(),
         skip_hash_check: flags.bool("skip-hash-check"),
-        bump_revision: if flags.bool("mark-compacted") { bump } else { 0 },
+        bump_revision: bump,
         memory: MEMORY_BYTES,
     };
     let imported = import_with_progress(&options).map_err(|error| match error {
@@ -184,15 +246,14 @@ fn replace_membership(store: &mut Store, cluster: &Cluster) -> Result<(), StoreE
     }
     store.insert(TreeId::Meta, b"confState", &cluster.conf_state_json())?;
     store.set_applied(cluster.members.len() as u64, TERM);
-    store.publish();
-    let job = store.begin_checkpoint().expect("no other checkpoint is running, and none has failed");
-    store.finish_checkpoint(job.run()?).map(|_| ())
+    Ok(())
 }
 
 /// Creates the log: a committed entry for each member, and a snapshot record for the store.
-fn create_log(dir: PathBuf, cluster: &Cluster) -> Result<(), Failure> {
-    let parent = dir.parent().unwrap_or(Path::new("."));
-    disk().create_dir_all(parent).map_err(|error| path_error("mkdir", parent, &error))?;
+fn create_log(dir: PathBuf, cluster: &Cluster, history: u64) -> Result<(), Failure> {
+    disk().create_dir_all(&dir).map_err(|error| path_error("mkdir", &dir, &error))?;
+    Label { history, origin: Origin::Restored, is_pending: false }.write(&*disk(), &dir)?;
+
     let owner = Metadata { node_id: cluster.own, cluster_id: cluster.id };
     let mut log = Wal::create(log_options(dir), owner).map_err(Failure::error)?;
     let changes: Vec<Vec<u8>> = cluster

@@ -120,6 +120,12 @@ const CHAIN: Flag = flag("chain", Text, "", "Use only this history of the backup
 const TO_REVISION: Flag = flag("to-revision", Int, "0", "Stop at this revision (default: the newest)");
 const TO_TIME: Flag = flag("to-time", Text, "", "Stop at this time, such as 2026-03-01T12:30:00Z");
 static BACKUP_RESTORE_FLAGS: &[Flag] = &[
+    flag(
+        "bump-from-highest",
+        Bool,
+        "false",
+        "Count --bump-revision from the highest revision of all chains, instead of the restored one",
+    ),
     BUMP_REVISION,
     CHAIN,
     NEW_DATA_DIR,

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use trilith_member::history;
 use trilith_wal::{IoChoice, Replay, Wal, WalError};
 
 use super::files::disk;
@@ -28,8 +29,15 @@ impl From<WalError> for Failure {
     }
 }
 
-/// Opens the log that continues a store.
-pub(super) fn open_log(dir: &Path, applied: u64) -> Result<(Wal, Replay), Failure> {
+/// Opens the log that continues the store of a data directory. Refuses a log that the member would refuse.
+pub(super) fn open_log(data_dir: &Path, dir: &Path, applied: u64) -> Result<(Wal, Replay), Failure> {
+    if history::check(&*disk(), data_dir, dir).map_err(Failure::error)? == history::Pairing::AdoptsRestoredLog
+    {
+        return Err(Failure::error(format_args!(
+            "{} was restored without --wal-dir, and still holds its log; omit --wal-dir",
+            data_dir.display()
+        )));
+    }
     Ok(at_applied(applied, |after| Wal::open(log_options(dir.to_owned()), after))?)
 }
 

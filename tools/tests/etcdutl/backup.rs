@@ -118,6 +118,35 @@ fn the_revision_is_bumped_as_in_snapshot_restore() {
 }
 
 #[test]
+fn a_lower_revision_is_a_warning_and_the_bump_can_count_from_the_highest() {
+    let backup = Backup::new();
+    let restore = |name: &str, args: &str| {
+        let line = format!("backup restore backup --chain {CHAIN} --snapshot {name} {args}");
+        let [out, err] = backup.outputs(ETCDUTL.as_ref(), line.trim(), 0);
+        let warning = err.lines().find(|line| line.contains("the revision goes back")).map(str::to_owned);
+        (out.split(' ').nth(1).unwrap().to_owned(), warning)
+    };
+    assert_eq!(restore("a", ""), ("revision=8".into(), None));
+    assert!(
+        restore("b", "--to-revision 5")
+            .1
+            .unwrap()
+            .contains(&format!("from 8, which {CHAIN} has reached, to 5"))
+    );
+
+    // An earlier restore with the same bump has gone on to a higher revision. Two entries follow its last mark.
+    std::fs::create_dir_all(backup.piece("../chain-1-1/000000")).unwrap();
+    std::fs::write(backup.piece("../chain-1-1/000000/000000001-7-11-9-1500-1798195999000000.segment"), "")
+        .unwrap();
+    let bump = "--to-revision 5 --bump-revision 1000 --mark-compacted";
+    let (revision, warning) = restore("c", bump);
+    assert!(revision == "revision=1005" && warning.unwrap().contains("from 1500, which chain-1-1"));
+    assert_eq!(restore("d", &format!("{bump} --bump-from-highest")), ("revision=2502".into(), None));
+    backup.run(&format!("backup restore backup --chain {CHAIN} --data-dir data {bump} --bump-from-highest"));
+    assert!(backup.run("hashkv data/member/snap/db").ends_with(", 2502, 2502\n"));
+}
+
+#[test]
 fn damage_and_gaps_are_named_with_the_revision_before_them() {
     let (backup, offer) = (Backup::new(), "restore it with --to-revision 3\n");
     flip(&backup.piece(SEGMENT), 50, 0);
@@ -175,6 +204,7 @@ fn mistakes_are_explained() {
         ("backup --to-time=", 128, "write it like"),
         ("backup --snapshot s --data-dir d", 128, "omit it or --data-dir"),
         ("backup --snapshot s --bump-revision 1", 128, "--mark-compacted required"),
+        ("backup --snapshot s --bump-from-highest", 128, "needs --mark-compacted and a --bump-revision"),
         ("backup --snapshot backup", 1, "must be a new file"),
         ("backup --snapshot absent/s", 1, "an existing directory"),
         ("backup --data-dir backup", 1, "not empty"),

@@ -4,6 +4,7 @@
 mod backup;
 mod dump;
 mod fixture;
+mod restores;
 mod verify;
 
 use std::path::Path;

@@ -169,7 +169,7 @@ impl Core {
     fn publish_applied(&mut self, index: u64) {
         self.node.applied(index);
         self.upkeep.truncation.truncate_if_due(self.now, index, &mut self.node);
-        self.upkeep.checkpoints.mark_dirty();
+        self.upkeep.checkpoints.entries_published(self.now);
         self.shared.set_auth(self.state.auth.switch());
         trilith_failpoint::hit("beforeWritebackBuf");
         self.store.publish();

@@ -31,6 +31,7 @@ use self::remains::Remains;
 use crate::apply::members::Member;
 use crate::config::{Config, Join};
 use crate::error::{Fatal, FileError, InstallError};
+use crate::start::history::bind;
 use crate::storage;
 use crate::upkeep::staged_store;
 
@@ -209,6 +210,7 @@ impl Rescue {
             entries,
             hard_state: HardState { term: Some(term), vote: Some(ids.member_id), commit: Some(commit) },
         };
+        bind::label_lost_log(&self.config)?;
         log.replace(&*self.config.disk, &self.config.log_dir(), self.remains.log_is_damaged)
     }
 }

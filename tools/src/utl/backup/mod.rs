@@ -5,6 +5,7 @@
 mod output;
 mod read_ahead;
 mod report;
+mod revision;
 mod time;
 
 use std::path::Path;
@@ -74,7 +75,10 @@ pub(super) fn restore(rest: &Positional, flags: &Flags) -> Result<(), Failure> {
     let (output, archive, flags) = (Output::new(flags)?, Archive::open(rest, flags)?, flags.clone());
     with_scratch(move |scratch| {
         let (chain, restored) = archive.restore(goal, scratch)?;
-        report::state("Restored", chain, output.write(restored.root, &flags, scratch)?, printer)
+        let bump = revision::bump(&flags, &archive.chains, restored.root.view().revision());
+        let state = output.write(restored.root, &flags, bump, scratch)?;
+        revision::warn_if_lower(&archive.chains, state.revision);
+        report::state("Restored", chain, state, printer)
     })
 }
 

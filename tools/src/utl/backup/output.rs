@@ -28,6 +28,11 @@ pub(super) enum Output {
 impl Output {
     /// Checks the flags and the destination, so that a mistake shows before the long replay.
     pub(super) fn new(flags: &Flags) -> Result<Output, Failure> {
+        if flags.bool("bump-from-highest") && flags.int("bump-revision") == 0 {
+            return Err(Failure::bad_args(
+                "--bump-from-highest needs --mark-compacted and a --bump-revision, such as 1000000000",
+            ));
+        }
         if !flags.changed("snapshot") {
             return Ok(Output::DataDir(Destination::new(flags)?.snap_dir().join("db")));
         }
@@ -47,22 +52,28 @@ impl Output {
         Ok(Output::Snapshot(path))
     }
 
-    /// Returns what the output holds. That differs from `root` only by `--bump-revision`.
-    pub(super) fn write(&self, root: Root, flags: &Flags, scratch: &Path) -> Result<Verified, Failure> {
-        let (state, bumps) = (Verified::of(root.view())?, flags.bool("mark-compacted"));
+    /// Returns what the output holds. That differs from `root` only by `bump` revisions.
+    pub(super) fn write(
+        &self,
+        root: Root,
+        flags: &Flags,
+        bump: u64,
+        scratch: &Path,
+    ) -> Result<Verified, Failure> {
+        let (state, bumps) = (Verified::of(root.view())?, bump > 0);
         let (snapshot, bumped) = (scratch.with_extension("snapshot"), scratch.with_extension("bumped"));
         match self {
             Output::Snapshot(path) if !bumps => save_root_as_bolt(root, path).map(|()| state),
             Output::Snapshot(path) => {
                 save_root_as_bolt(root, &snapshot)?;
-                import_bolt(&snapshot, &bumped, flags)?;
+                import_bolt(&snapshot, &bumped, flags, bump)?;
                 let store = read_store(&bumped)?;
                 save_root_as_bolt(store.reader().root(), path)?;
                 Ok(Verified::of(store.view())?)
             }
             Output::DataDir(db) => {
                 save_root_as_bolt(root, &snapshot)?;
-                restore::restore(&snapshot, flags)?;
+                restore::create_member(&snapshot, flags, bump)?;
                 let written = Verified::of(read_store(db)?.view())?;
                 if !bumps && written != state {
                     return Err(Failure::error(format_args!(

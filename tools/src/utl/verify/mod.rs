@@ -9,6 +9,8 @@ mod store;
 use std::io::Read;
 use std::path::Path;
 
+use trilith_member::error::Fatal;
+use trilith_member::history::{self, Pairing};
 use trilith_wal::snapshot_file;
 
 use super::data_dir::DataDir;
@@ -24,10 +26,18 @@ const SNAP_FILE_BYTES_MAX: u64 = 256 << 20;
 
 pub(super) fn verify(dir: &Path, flags: &Flags) -> Result<(), Failure> {
     let json = wants_json(flags)?;
-    let dir = DataDir::open(dir, flags)?;
+    let (data_dir, mut dir) = (dir, DataDir::open(dir, flags)?);
     let mut report = Report::default();
     let store = store::check(&dir.db, &mut report)?;
-    log::check(&dir, store, &mut report)?;
+    match history::check(&*disk(), data_dir, &dir.wal) {
+        Err(Fatal::Start(refusal)) => report.refuse(&dir.wal, refusal),
+        pairing => {
+            if pairing.map_err(Failure::error)? == Pairing::AdoptsRestoredLog {
+                dir.wal = data_dir.join("member/wal");
+            }
+            log::check(&dir, store, &mut report)?;
+        }
+    }
     if dir.snap.exists() {
         check_snap_files(&dir.snap, &mut report)?;
     }

@@ -99,6 +99,8 @@ pub(super) struct Report {
     /// The number of further findings.
     pub(super) unlisted: u64,
     worst: Severity,
+    /// The directories do not belong together.
+    is_refused: bool,
 }
 
 impl Report {
@@ -114,8 +116,19 @@ impl Report {
         }
     }
 
+    /// Records why the member refuses its directories. No repair helps with that.
+    pub(super) fn refuse(&mut self, path: &Path, refusal: impl Display) {
+        self.is_refused = true;
+        self.add(Finding::new(Severity::Fatal, path, refusal, "the member, which refuses to start"));
+    }
+
     pub(super) fn verdict(&self) -> Verdict {
         match self.worst {
+            _ if self.is_refused => Verdict {
+                code: 3,
+                name: "mismatched",
+                advice: "The member refuses these directories, and does not repair itself. Follow the advice above.",
+            },
             Severity::Note => Verdict { code: 0, name: "intact", advice: "No damage was found." },
             Severity::Recoverable => Verdict {
                 code: 2,

@@ -1,0 +1,363 @@
+//! Restores as an operator runs them, with real members: which log a restored store accepts, and copies of a running
+//! member's store. `tests/operations` covers mount points, which need a namespace.
+
+use std::net::SocketAddr;
+use std::os::unix::fs::{FileExt, symlink};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use trilith_testkit::{Process, free_address, member_flags, real_etcd};
+
+use super::*;
+
+const ETCDCTL: &str = env!("CARGO_BIN_EXE_etcdctl");
+const BENCHMARK: &str = env!("CARGO_BIN_EXE_benchmark");
+
+/// A working directory, and the addresses of the one member that runs in it at a time.
+struct Host {
+    dir: TempDir,
+    client: SocketAddr,
+    peer: SocketAddr,
+    name: String,
+    cluster: String,
+}
+
+impl Host {
+    fn new() -> Host {
+        let (dir, client, peer) = (TempDir::new("utl-restores"), free_address(), free_address());
+        Host { dir, client, peer, name: "m".into(), cluster: format!("m=http://{peer}") }
+    }
+
+    /// A host whose member has saved `s.db` with the key `k`, deleted the key, and stopped. `dirs` are its flags.
+    fn after_accident(dirs: &str) -> Host {
+        let host = Host::new();
+        let member = host.start(dirs);
+        for line in ["put k saved", "snapshot save s.db", "del k"] {
+            host.ctl(line);
+        }
+        stop(member);
+        host
+    }
+
+    fn spawn_program(&self, program: &Path, dirs: &str) -> Process {
+        let mut command = Command::new(program);
+        command.current_dir(&*self.dir).env_clear();
+        command.args(member_flags(&self.name, "d".as_ref(), self.client, self.peer));
+        command.args(["--initial-cluster", &self.cluster]).args(dirs.split_whitespace());
+        let _guard = STARTING.lock().unwrap();
+        Process::spawn(command)
+    }
+
+    /// The data directory is `d`, unless `dirs` names another.
+    fn spawn(&self, dirs: &str) -> Process {
+        self.spawn_program(&Path::new(ETCDUTL).with_file_name("etcd"), dirs)
+    }
+
+    fn start(&self, dirs: &str) -> Process {
+        ready(self.spawn(dirs))
+    }
+
+    fn output(&self, program: impl AsRef<Path>, line: &str) -> Output {
+        let mut command = Command::new(program.as_ref());
+        spawn(command.args(line.split_whitespace()).current_dir(&*self.dir)).wait_with_output().unwrap()
+    }
+
+    /// Returns standard output, followed by standard error.
+    #[track_caller]
+    fn run(&self, program: impl AsRef<Path>, line: &str, code: i32) -> String {
+        let output = self.output(program, line);
+        assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    }
+
+    #[track_caller]
+    fn ctl(&self, line: &str) -> String {
+        self.run(ETCDCTL, &format!("{line} --endpoints {}", self.client), 0)
+    }
+
+    fn restore_line(&self, args: &str) -> String {
+        let Host { name, cluster, peer, .. } = self;
+        format!(
+            "{args} --name {name} --initial-cluster {cluster} --initial-advertise-peer-urls http://{peer}"
+        )
+    }
+
+    #[track_caller]
+    fn restore(&self, dirs: &str) {
+        self.run(ETCDUTL, &self.restore_line(&format!("snapshot restore s.db {dirs}")), 0);
+    }
+
+    fn rename(&self, from: &str, to: &str) {
+        std::fs::rename(self.dir.join(from), self.dir.join(to)).unwrap();
+    }
+
+    #[track_caller]
+    fn assert_value(&self, dirs: &str, value: &str) {
+        let member = self.start(dirs);
+        assert_eq!(self.ctl("get k --print-value-only").trim(), value);
+        stop(member);
+    }
+
+    /// The member refuses the directories and names both, and `verify` predicts that.
+    #[track_caller]
+    fn assert_refused(&self, data: &str, log: &str, reason: &str) {
+        let report = self.run(ETCDUTL, &format!("verify {data} --wal-dir {log}"), 3);
+        assert!(report.contains(reason) && report.contains("verdict: mismatched"), "{report}");
+
+        let member = self.spawn(&format!("--data-dir {data} --wal-dir {log}"));
+        let line = member.wait_for("etcd stopped because of an error").pop().unwrap();
+        assert!(
+            [reason, &format!(" {data}"), &format!(" {log}")].iter().all(|it| line.contains(it)),
+            "{line}"
+        );
+        assert_eq!(member.wait().0, Some(1));
+    }
+}
+
+fn ready(member: Process) -> Process {
+    member.wait_for("ready to serve client requests");
+    member
+}
+
+fn stop(member: Process) {
+    member.signal(Signal::TERM);
+    assert_eq!(member.wait().0, Some(143));
+}
+
+const OTHER_HISTORY: &str = "belongs to another history";
+
+#[test]
+fn a_store_accepts_only_the_log_of_its_own_history() {
+    let host = Host::after_accident("--wal-dir w");
+    host.rename("d", "old");
+    host.restore("--data-dir d");
+    host.assert_refused("d", "w", OTHER_HISTORY);
+    for line in ["export out", "export --in-place"] {
+        assert!(host.run(ETCDUTL, &format!("{line} --data-dir d --wal-dir w"), 1).contains(OTHER_HISTORY));
+    }
+
+    // A second restore of the same snapshot is a third history.
+    host.restore("--data-dir second --wal-dir w2");
+    host.assert_refused("d", "w2", OTHER_HISTORY);
+    host.assert_refused("old", "w2", OTHER_HISTORY);
+    host.assert_refused("second", "w", OTHER_HISTORY);
+    host.assert_refused("second", "nowhere", "the log of that restore is not in");
+
+    // No refusal has changed anything.
+    host.assert_value("--data-dir old --wal-dir w", "");
+    host.assert_value("--data-dir second --wal-dir w2", "saved");
+    host.run(ETCDUTL, "verify d --wal-dir empty", 0);
+    host.assert_value("--wal-dir empty", "saved");
+    assert!(!host.dir.join("d/member/wal").exists());
+    host.run(ETCDUTL, "defrag --data-dir d", 0);
+    host.assert_refused("d", "w2", OTHER_HISTORY);
+
+    // Only the store's file is replaced.
+    host.restore("--data-dir third");
+    host.rename("third/member/snap/db", "old/member/snap/db");
+    host.assert_refused("old", "w", OTHER_HISTORY);
+
+    // The way to etcd and back.
+    host.run(ETCDUTL, "export --in-place --data-dir d --wal-dir empty", 0);
+    host.assert_refused("d", "w2", OTHER_HISTORY);
+    host.assert_value("--wal-dir empty", "saved");
+    host.assert_refused("second", "empty", OTHER_HISTORY);
+}
+
+#[test]
+fn a_revision_from_the_backup_is_not_undone_by_the_old_log() {
+    let host = Host::new();
+    std::fs::create_dir_all(host.dir.join("backup/lost+found")).unwrap();
+    let member = host.start("--wal-dir w --trilith-backup-url backup");
+    let is_archived = |revision: u64| {
+        let listing = host.output(ETCDUTL, "backup list backup").stdout;
+        String::from_utf8(listing).unwrap().contains(&format!(" to {revision}, "))
+    };
+    host.ctl("put k saved");
+    wait_until(|| is_archived(2));
+    host.ctl("del k");
+    wait_until(|| is_archived(3));
+    stop(member);
+
+    host.rename("d", "old");
+    host.run(ETCDUTL, &host.restore_line("backup restore backup --to-revision 2 --data-dir d"), 0);
+    host.assert_refused("d", "w", OTHER_HISTORY);
+    host.rename("w", "w.old");
+    host.assert_value("--wal-dir w", "saved");
+}
+
+#[test]
+fn an_interrupted_restore_starts_no_member() {
+    let host = Host::new();
+    host.run(
+        ETCDUTL,
+        &host.restore_line(&format!("snapshot restore {SNAPSHOT} --data-dir d --wal-dir w")),
+        0,
+    );
+    host.rename("d/member/snap/db", "d/member/snap/db.restore.import");
+    let (code, lines) = host.spawn("").wait();
+    assert!(code == Some(1) && lines.last().unwrap().contains("empty d and restore again"), "{lines:#?}");
+}
+
+#[test]
+fn three_members_restored_without_a_log_directory_start_with_empty_ones() {
+    let mut hosts = [Host::new(), Host::new(), Host::new()];
+    let peers: Vec<_> = hosts.iter().zip(1..).map(|(host, n)| format!("m{n}=http://{}", host.peer)).collect();
+    for (host, n) in hosts.iter_mut().zip(1..) {
+        (host.name, host.cluster) = (format!("m{n}"), peers.join(","));
+        host.run(ETCDUTL, &host.restore_line(&format!("snapshot restore {SNAPSHOT} --data-dir d")), 0);
+    }
+
+    // The third member finds a running cluster that knows it.
+    let [first, second] = [&hosts[0], &hosts[1]].map(|host| host.spawn("--wal-dir w")).map(ready);
+    hosts[0].ctl("put k new");
+    hosts[2].assert_value("--wal-dir w", "new");
+    hosts[2].assert_value("--wal-dir w", "new");
+    drop((first, second));
+}
+
+#[test]
+fn directories_may_be_links_to_new_volumes() {
+    let host = Host::after_accident("--data-dir old");
+    let volume = |name: &str, link: &str| {
+        std::fs::create_dir_all(host.dir.join(name).join("lost+found")).unwrap();
+        symlink(host.dir.join(name), host.dir.join(link)).unwrap();
+    };
+    volume("a", "d");
+    volume("b", "w");
+    host.assert_value("--wal-dir w", "");
+    assert!(host.dir.join("w").is_symlink() && host.dir.join("b/lost+found").is_dir());
+
+    // The link to the log may be inside the data directory.
+    volume("c", "restored");
+    volume("e", "restored/log");
+    host.restore("--data-dir restored --wal-dir restored/log");
+    host.assert_value("--data-dir restored --wal-dir restored/log", "saved");
+    for line in ["verify", "wal dump", "export out --data-dir", "export --in-place --data-dir"] {
+        host.run(ETCDUTL, &format!("{line} restored --wal-dir restored/log"), 0);
+    }
+    host.assert_value("--data-dir restored --wal-dir restored/log", "saved");
+
+    std::fs::create_dir_all(host.dir.join("default/member")).unwrap();
+    volume("f", "default/member/wal");
+    host.restore("--data-dir default");
+    host.assert_value("--data-dir default", "saved");
+    assert!(Wal::exists(&RealDisk, &host.dir.join("f")));
+
+    symlink("unmounted", host.dir.join("dangling")).unwrap();
+    let restore = |dirs: &str| host.run(ETCDUTL, &format!("snapshot restore s.db {dirs}"), 1);
+    assert!(restore("--data-dir x --wal-dir dangling").contains("whose target is missing"));
+    assert!(restore("--data-dir x --wal-dir w").contains("wal-dir \"w\" exists"));
+    assert!(host.spawn("--wal-dir dangling").wait().1.last().unwrap().contains("whose target is missing"));
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn restores_and_logs_of_etcd_follow_the_same_rules() {
+    let (etcd, etcdutl) = (real_etcd("etcd").unwrap(), real_etcd("etcdutl").unwrap());
+    let host = Host::after_accident("--wal-dir w");
+    let restore =
+        |dirs: &str| host.run(&etcdutl, &host.restore_line(&format!("snapshot restore s.db {dirs}")), 0);
+    let run_etcd = |dirs: &str, line: &str| {
+        let _member = ready(host.spawn_program(&etcd, dirs));
+        host.ctl(line)
+    };
+    run_etcd("--data-dir theirs --wal-dir their-log", "put k theirs");
+    restore("--data-dir earlier --wal-dir earlier-log");
+    run_etcd("--data-dir earlier --wal-dir earlier-log", "del k");
+
+    restore("--data-dir r");
+    for log in ["w", "their-log", "earlier-log"] {
+        host.assert_refused("r", log, OTHER_HISTORY);
+    }
+    restore("--data-dir r2 --wal-dir r2-log");
+    host.assert_refused("r2", "their-log", OTHER_HISTORY);
+    host.assert_refused("d", "r2-log", OTHER_HISTORY);
+    host.assert_value("--data-dir r2 --wal-dir r2-log", "saved");
+    host.assert_value("--data-dir theirs --wal-dir their-log", "theirs");
+    host.assert_value("--data-dir r --wal-dir empty", "saved");
+
+    // etcd reads a moved log, and tolerates the label.
+    let label = file_names(&path_in(&host.dir, "empty")).pop().unwrap();
+    host.run(ETCDUTL, "export --in-place --data-dir r --wal-dir empty", 0);
+    std::fs::write(host.dir.join("empty").join(label), "").unwrap();
+    assert_eq!(run_etcd("--data-dir r --wal-dir empty", "get k --print-value-only"), "saved\n");
+}
+
+fn wait_until(done: impl Fn() -> bool) {
+    let started = Instant::now();
+    while !done() {
+        assert!(started.elapsed() < Duration::from_secs(60), "timed out");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Copies the store like a slow `cp`: calls `pause` after the first `pages`.
+fn copy_store(host: &Host, to: &str, pages: usize, pause: impl FnOnce()) {
+    let mut file = std::fs::File::open(host.dir.join("d/member/snap/db")).unwrap();
+    let mut start = vec![0; pages * 4096];
+    file.read_exact_at(&mut start, 0).unwrap();
+    pause();
+
+    let mut copy = std::fs::File::create(host.dir.join(to)).unwrap();
+    std::io::copy(&mut file, &mut copy).unwrap();
+    copy.write_all_at(&start, 0).unwrap();
+}
+
+/// Stops the writer even if the test fails.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn a_copy_under_load_is_refused_or_equals_the_revision_that_the_restore_names() {
+    let host = Host::new();
+    let _member = host.start("");
+    let (rounds, is_done) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let await_rounds = |count: usize| {
+        let end = rounds.load(Ordering::Relaxed) + count;
+        wait_until(|| rounds.load(Ordering::Relaxed) >= end);
+    };
+    let pauses = [(2, 0), (2, 1), (8, 1), (2, 2), (12, 2), (2, 4), (2, 0)];
+    std::thread::scope(|scope| {
+        let _stop = SetOnDrop(&is_done);
+        scope.spawn(|| {
+            // A defragmentation writes checkpoints, which reuse the pages of earlier ones.
+            let puts =
+                format!("put --total 100 --clients 10 --key-space-size 500 --endpoints {}", host.client);
+            while !is_done.load(Ordering::Relaxed) {
+                host.run(BENCHMARK, &puts, 0);
+                host.ctl("defrag");
+                rounds.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+        await_rounds(3);
+        for (n, (pages, count)) in pauses.into_iter().enumerate() {
+            copy_store(&host, &format!("copy{n}"), pages, || await_rounds(count));
+        }
+    });
+
+    let mut refused = 0;
+    for n in 0..pauses.len() {
+        let output =
+            host.output(ETCDUTL, &format!("snapshot restore copy{n} --skip-hash-check --data-dir r{n}"));
+        let notes = String::from_utf8(output.stderr).unwrap();
+        if !output.status.success() {
+            assert!(output.status.code() == Some(1) && notes.contains("copy it again"), "{notes}");
+            assert!(!host.dir.join(format!("r{n}")).exists());
+            refused += 1;
+            continue;
+        }
+        let revision = notes.split_once("store at revision ").unwrap().1.split_once('.').unwrap().0;
+        let live = host.ctl(&format!("endpoint hashkv --rev {revision}"));
+        let restored = host.run(ETCDUTL, &format!("hashkv r{n}/member/snap/db"), 0);
+        assert_eq!(restored, format!("{}, {revision}, -1\n", live.split(", ").nth(1).unwrap().trim()));
+        host.run(ETCDUTL, &format!("verify r{n}"), 0);
+    }
+    assert!((1..pauses.len()).contains(&refused), "{refused} copies were refused");
+}

@@ -68,8 +68,8 @@ pub enum StartError {
     )]
     LogLeftBehind { store: PathBuf, log_dir: PathBuf, found: PathBuf },
     #[error(
-        "{data_dir} was restored, but the log of that restore is not in {log_dir}; start with the --wal-dir that the \
-         restore was given, or restore again"
+        "the data directory {data_dir} was restored, but the log of that restore is not in {log_dir}; start with the \
+         --wal-dir that the restore was given, or restore again"
     )]
     RestoredWithoutLog { data_dir: PathBuf, log_dir: PathBuf },
     #[error(

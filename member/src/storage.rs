@@ -7,7 +7,7 @@ use std::sync::Arc;
 use prometheus::Histogram;
 use trilith_disk::{Disk, File, Layer, Layered};
 use trilith_engine::bolt::Import;
-use trilith_engine::{Header, Store, StoreError};
+use trilith_engine::{HISTORY_ID, Header, Store, StoreError};
 use trilith_wal::label::Label;
 use trilith_wal::{Replay, Wal, WalError};
 
@@ -70,12 +70,22 @@ pub(crate) fn import_options(config: &Config, from: &Path, to: &Path) -> Import 
     }
 }
 
-/// Records the last applied entry in a newly imported store, and writes a checkpoint on this thread.
-pub(crate) fn seal_import(store: &mut Store, index: u64, term: u64) -> Result<(), StoreError> {
+/// Records the last applied entry and the member's history id in a newly imported store, and makes it durable.
+pub(crate) fn seal_import(store: &mut Store, index: u64, term: u64, history: u64) -> Result<(), StoreError> {
     store.set_applied(index, term);
-    store.publish();
-    let job = store.begin_checkpoint().expect("no other checkpoint is running, and none has failed");
-    store.finish_checkpoint(job.run()?).map(drop)
+    set_history_id(store, history)
+}
+
+/// Sets a store's history id, and writes two checkpoints on this thread. Both meta pages then have the id, so the
+/// store keeps it if the newer one is damaged.
+pub fn set_history_id(store: &mut Store, history: u64) -> Result<(), StoreError> {
+    for _ in 0..2 {
+        store.set_counter(HISTORY_ID, history);
+        store.publish();
+        let job = store.begin_checkpoint().expect("no other checkpoint is running, and none has failed");
+        store.finish_checkpoint(job.run()?)?;
+    }
+    Ok(())
 }
 
 /// The member's history id, for a store or a log that replaces a lost or outdated one; 0 if it has none.

@@ -91,10 +91,20 @@ fn restart(config: &Config, store: Store) -> Result<Opened, Fatal> {
     if config.force_new_cluster {
         force_new::remove_other_members(config, &mut wal, &mut replay, store.view(), applied)?;
     }
+    hide_first_entry(&mut replay, applied);
     let conf_state = members::conf_state(store.view())?;
     let node =
         Node::restart(raft_config(config, ids.member_id), wal, replay, applied, applied_term, conf_state)?;
     Ok(Opened { node, store, ids })
+}
+
+/// Keeps raft from offering the whole log to a new member, which must get a snapshot instead: the data of a restored
+/// store is in no entry. Once a later entry is applied, raft never offers the first one anyway.
+fn hide_first_entry(replay: &mut Replay, applied: u64) {
+    if applied == 1 && replay.after == 0 {
+        replay.entries.retain(|entry| entry.index() > 1);
+        replay.after = 1;
+    }
 }
 
 /// Whether the member stopped between creating its log and writing the first batch.

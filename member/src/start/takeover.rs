@@ -101,7 +101,7 @@ fn build_store(config: &Config, path: &Path) -> Result<(u64, i64), TakeoverError
         return Err(TakeoverError::NoMembers);
     }
     derive_conf_state(&mut store)?;
-    storage::seal_import(&mut store, applied, term)?;
+    storage::seal_import(&mut store, applied, term, storage::history_id(config)?)?;
     Ok((applied, revision))
 }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use trilith_disk::Disk;
 use trilith_engine::bolt::{Import, import};
-use trilith_engine::{HISTORY_ID, Store, StoreError, TreeId};
+use trilith_engine::{Store, StoreError, TreeId};
 use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_proto::walpb;
 
@@ -45,9 +45,8 @@ fn convert(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallEr
     }
     // The database may lack the conf state and the term. This also leaves the store with two complete checkpoints.
     let mut store = open_imported(config)?;
-    store.set_counter(HISTORY_ID, storage::history_id(config)?);
     members::put_conf_state(&mut store, &snapshot.conf_state.clone().unwrap_or_default())?;
-    Ok(storage::seal_import(&mut store, snapshot.index(), snapshot.term())?)
+    Ok(storage::seal_import(&mut store, snapshot.index(), snapshot.term(), storage::history_id(config)?)?)
 }
 
 fn open_imported(config: &Config) -> Result<Store, StoreError> {

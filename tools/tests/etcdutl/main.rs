@@ -296,11 +296,14 @@ fn export_converts_a_data_directory_in_place() {
     drop(running);
 
     std::fs::copy(&db, &store).unwrap();
+    let label =
+        file_names(&wal).into_iter().find(|name| name.starts_with(trilith_wal::label::PREFIX)).unwrap();
     let done = format!("{data} is a data directory of etcd now\n");
     let files = ["0000000000000001-0000000000000001.snap", "db"];
     for interrupted in [false, true] {
         if interrupted {
             std::fs::copy(&store, &db).unwrap();
+            std::fs::write(format!("{wal}/{label}.pending"), "").unwrap();
         }
         std::fs::write(format!("{wal}/0.tmp"), "of a member").unwrap();
         std::fs::write(format!("{snap}/0000000000000009.snap.db"), "half").unwrap();

@@ -218,6 +218,22 @@ fn three_members_restored_without_a_log_directory_start_with_empty_ones() {
 }
 
 #[test]
+fn a_member_that_joins_a_restored_one_gets_the_restored_keys() {
+    let (first, mut second) = (Host::after_accident("--data-dir old"), Host::new());
+    first.restore("--data-dir d");
+    let _member = first.start("");
+    first.ctl(&format!("member add n --learner --peer-urls http://{}", second.peer));
+    (second.name, second.cluster) = ("n".into(), format!("{},n=http://{}", first.cluster, second.peer));
+
+    // The second start shows that the installed store still fits the log.
+    for _ in 0..2 {
+        let member = second.start("--wal-dir w --initial-cluster-state existing");
+        assert_eq!(second.ctl("get k --print-value-only --consistency s"), "saved\n");
+        stop(member);
+    }
+}
+
+#[test]
 fn directories_may_be_links_to_new_volumes() {
     let host = Host::after_accident("--data-dir old");
     let volume = |name: &str, link: &str| {

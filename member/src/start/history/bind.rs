@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use trilith_disk::{Disk, is_no_space};
-use trilith_engine::{HISTORY_ID, Store, StoreError};
+use trilith_engine::{HISTORY_ID, Store};
 use trilith_wal::label::{Label, Origin};
 use trilith_wal::salvage::NewLog;
 use trilith_wal::{Wal, WalError};
@@ -63,16 +63,8 @@ fn new_label(config: &Config, origin: Origin) -> Label {
 fn bind(config: &Config, store: &mut Store, label: Label) -> Result<(), Fatal> {
     let (disk, log_dir) = (config.disk.as_ref(), config.log_dir());
     label.write(disk, &log_dir)?;
-    set_id(store, label.history)?;
+    storage::set_history_id(store, label.history)?;
     Ok(Label { is_pending: false, ..label }.write(disk, &log_dir)?)
-}
-
-/// Writes a history id to both meta pages, so that the store keeps it if the newer one is damaged. Blocks.
-pub fn set_id(store: &mut Store, history: u64) -> Result<(), StoreError> {
-    let (index, term) = store.applied();
-    store.set_counter(HISTORY_ID, history);
-    storage::seal_import(store, index, term)?;
-    storage::seal_import(store, index, term)
 }
 
 /// Labels the log directory for the log that a repair is about to write there, if it has lost its log.

@@ -15,9 +15,9 @@ use trilith_disk::Disk;
 use trilith_wal::Wal;
 use trilith_wal::label::{Label, Origin};
 
-pub use self::bind::set_id;
 use self::inspect::{LogStart, StoreFile};
 use crate::error::{Fatal, FileError, HistoryMismatch, StartError};
+pub use crate::storage::set_history_id as set_id;
 
 /// The name of a store in `member/snap` until its restore is complete.
 pub const RESTORING_STORE_NAME: &str = "db.restore";

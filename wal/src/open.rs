@@ -92,9 +92,9 @@ impl Wal {
         names::list(disk, dir).is_ok_and(|names| !names.is_empty())
     }
 
-    /// Creates a log with a crc record, the metadata and an empty snapshot marker. It is durable on return. Its segment
-    /// is built under a temporary name, so creation is atomic. The directory is never renamed or replaced: it may be a
-    /// mount point or a symbolic link, and may hold other files.
+    /// Creates a log with a crc record, the metadata and an empty snapshot marker. It is durable on return. Its
+    /// segment is built under a temporary name, so creation is atomic. The directory is never renamed or replaced: it
+    /// may be a mount point or a symbolic link, and may hold other files.
     pub fn create(options: Options, metadata: Metadata) -> Result<Wal, WalError> {
         let options = align_segment_size(&options);
         let (disk, dir) = (&*options.disk, options.dir.as_path());

@@ -18,8 +18,8 @@ use trilith_raft::Node;
 /// Warn when old readers pin at least this much of the file.
 const PINNED_WARNING_BYTES: u64 = 64 << 20;
 
-/// A checkpoint begins after this long without an entry, which leaves it 0.6 s of the promised two seconds, with timers
-/// of 0.1 s. A client that writes once a second causes none.
+/// A checkpoint begins after this long without an entry. With timers of 0.1 s, that leaves it 0.6 s of the promised
+/// two seconds. A client that writes once a second causes none.
 const QUIET_TIME: Duration = Duration::from_millis(1300);
 /// With more unwritten bytes than this, that checkpoint is a light one: a full one might not finish in time.
 const QUIET_FULL_BYTES_MAX: usize = 8 << 20;

@@ -290,7 +290,9 @@ impl Campaign {
         drop(node);
         let (expected, fatal) = read_all(&disk.fork(), &revisions);
         assert!(fatal.is_none() && expected.values().all(Result::is_ok), "all reads succeed without damage");
-        let paths = disk.list(Path::new(LOG_DIR)).unwrap();
+        let mut paths = disk.list(Path::new(LOG_DIR)).unwrap();
+        // The log's label has no bits to flip.
+        paths.retain(|path| path.extension().is_some());
         let segments: Vec<_> =
             paths.into_iter().map(|path| (path.clone(), read_file(&disk, &path))).collect();
         let store = read_file(&disk, Path::new(STORE_PATH));

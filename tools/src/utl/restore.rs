@@ -3,8 +3,8 @@
 //! Keys with their history, leases, alarms and users come from the snapshot. The membership and the log are new. The
 //! log has a committed entry for each member, and a snapshot record that says that the store contains these entries.
 //!
-//! The store gets its final name only with its new membership and history id, and the log is created last. So no member
-//! starts from an interrupted restore, whichever log it finds.
+//! The store gets its final name only with its new membership and history id, and the log is created last. So no
+//! member starts from an interrupted restore, whichever log it finds.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};

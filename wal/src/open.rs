@@ -102,9 +102,9 @@ impl Wal {
             return Err(WalError::Exists { path: dir.to_owned() });
         }
         disk.create_dir_all(dir).map_err(io_error("create directory", dir))?;
-        let staging = dir.join("0.tmp");
+        let staging = dir.join("first.new");
         let mut segment = Segment::open(disk, &staging, Open::OpenOrCreate, false)?;
-        // An interrupted attempt or a deleted log may have left records in this file.
+        // An interrupted attempt may have left records in this file.
         segment.truncate(0)?;
         let io_path = choose_io_path(&options, dir, segment.file().fd().is_none())?;
         if io_path.direct {

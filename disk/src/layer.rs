@@ -1,4 +1,4 @@
-//! Wraps a disk to intercept some of its operations, for throttling or fault injection.
+//! Wraps a disk to intercept some of its operations, for metrics or fault injection.
 //!
 //! Operations that a [`Layer`] does not override go straight to the underlying disk.
 
@@ -13,18 +13,14 @@ use std::sync::Arc;
 use crate::aligned::AlignedBuf;
 use crate::file::{Disk, Entry, File, Open};
 
-/// The operations that a wrapper can override. Each receives the underlying file or disk.
-#[allow(missing_docs, reason = "each method overrides the one of the same name in `File` or `Disk`")]
+/// The operations that a wrapper can override. Each receives the underlying file.
+#[allow(missing_docs, reason = "each method overrides the one of the same name in `File`")]
 pub trait Layer: fmt::Debug + Send + Sync + 'static {
     /// The layer's state for one open file.
     type FileState: fmt::Debug + Send + Sync + 'static;
 
     /// Creates the state for a file that was just opened.
     fn opened(&self, path: &Path) -> Self::FileState;
-
-    fn remove(&self, disk: &dyn Disk, path: &Path) -> io::Result<()> {
-        disk.remove(path)
-    }
 
     fn read_exact_at(_: &Self::FileState, file: &dyn File, buf: &mut [u8], offset: u64) -> io::Result<()> {
         file.read_exact_at(buf, offset)
@@ -69,7 +65,7 @@ impl<L: Layer> Disk for Layered<L> {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.1.remove(&*self.0, path)
+        self.0.remove(path)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {

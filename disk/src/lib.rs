@@ -13,11 +13,9 @@ mod layer;
 mod reads;
 mod real;
 pub mod sim;
-mod throttled;
 
 pub use aligned::{ALIGNMENT, AlignedBuf};
 pub use file::{Disk, Entry, File, Open, is_no_space};
 pub use layer::{Layer, Layered};
 pub use reads::{ReadRequest, RingReader, ThreadReader};
 pub use real::RealDisk;
-pub use throttled::{MAX_STEP_BYTES, Throttled};

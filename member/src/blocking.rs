@@ -3,7 +3,7 @@
 //!
 //! At most [`READS_MAX`] long reads run at a time, in the order of their requests, so that they leave processors to
 //! the core. A response that is read at the pace of a slow client consists of many short reads, so it never holds a
-//! slot while it waits.
+//! slot while it waits. Reads for a peer's repair have their own slots, and keep the core's priority.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,20 +16,22 @@ use crate::status::Status;
 /// The maximum number of long reads that run at a time.
 const READS_MAX: usize = 4;
 
-static READS: ReadQueue = ReadQueue::new();
+static READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
+static REPAIR_READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_recovery(work));
 
 type Work = Box<dyn FnOnce() + Send>;
 
 /// Long reads that wait for a slot. A thread that has finished one read takes the next itself. If callers waited for
 /// the slots instead, one that is not being polled, such as the watch stream of a stalled client, would keep its slot.
 struct ReadQueue {
+    spawn: fn(&dyn Runtime, Work),
     slots: Semaphore,
     waiting: Mutex<VecDeque<Work>>,
 }
 
 impl ReadQueue {
-    const fn new() -> ReadQueue {
-        ReadQueue { slots: Semaphore::const_new(READS_MAX), waiting: Mutex::new(VecDeque::new()) }
+    const fn new(spawn: fn(&dyn Runtime, Work)) -> ReadQueue {
+        ReadQueue { spawn, slots: Semaphore::const_new(READS_MAX), waiting: Mutex::new(VecDeque::new()) }
     }
 
     fn waiting(&self) -> MutexGuard<'_, VecDeque<Work>> {
@@ -40,7 +42,7 @@ impl ReadQueue {
         let mut waiting = self.waiting();
         let Ok(slot) = self.slots.try_acquire() else { return waiting.push_back(work) };
         drop(waiting);
-        runtime.spawn_blocking(Box::new(move || self.drain(slot, work)));
+        (self.spawn)(runtime, Box::new(move || self.drain(slot, work)));
     }
 
     fn drain(&self, slot: SemaphorePermit<'_>, mut work: Work) {
@@ -79,13 +81,29 @@ pub async fn read<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
+    read_in(&READS, runtime, work).await
+}
+
+/// Like [`read`], for a peer that repairs itself. It never queues behind the reads of clients.
+pub(crate) async fn read_for_repair<T: Send + 'static>(
+    runtime: &dyn Runtime,
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    read_in(&REPAIR_READS, runtime, work).await
+}
+
+async fn read_in<T: Send + 'static>(
+    queue: &'static ReadQueue,
+    runtime: &dyn Runtime,
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
     let (done, outcome) = oneshot::channel();
     let unless_cancelled = move || {
         if !done.is_closed() {
             drop(done.send(work()));
         }
     };
-    READS.push(runtime, Box::new(unless_cancelled));
+    queue.push(runtime, Box::new(unless_cancelled));
     outcome.await.map_err(Status::internal)?
 }
 
@@ -106,7 +124,7 @@ mod tests {
 
     #[test]
     fn queued_reads_run_in_order_without_their_callers() {
-        static QUEUE: ReadQueue = ReadQueue::new();
+        static QUEUE: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
         let _others = QUEUE.slots.try_acquire_many(READS_MAX as u32 - 1).unwrap();
         let (sender, finished) = channel();
         let first = move || {

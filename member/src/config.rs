@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trilith_disk::{Disk, Layered, Throttled};
+use trilith_disk::Disk;
 use trilith_wal::IoChoice;
 
 use crate::apply::command::KINDS;
@@ -53,8 +53,6 @@ pub struct Config {
     pub disk: Arc<dyn Disk>,
     /// Runs the request handlers' blocking work, tasks and timers.
     pub runtime: &'static dyn Runtime,
-    /// Throttle background I/O to keep foreground syncs fast: see [`Throttled`]. Off for simulated disks.
-    pub throttle_background_io: bool,
     /// The log's I/O path.
     pub wal_io: IoChoice,
     /// Length of a segment of the log; 64,000,000 as in etcd.
@@ -146,7 +144,6 @@ impl Config {
             wal_dir: None,
             disk,
             runtime,
-            throttle_background_io: false,
             wal_io: IoChoice::Auto,
             wal_segment_bytes: 64_000_000,
             fsync: true,
@@ -190,15 +187,6 @@ impl Config {
             metrics: Arc::new(Metrics::new(KINDS)),
             seed: 0,
             unix_ms: 0,
-        }
-    }
-
-    /// The disk for bulk I/O that no client waits for.
-    pub fn background_disk(&self) -> Arc<dyn Disk> {
-        if self.throttle_background_io {
-            Arc::new(Layered(self.disk.clone(), Throttled))
-        } else {
-            self.disk.clone()
         }
     }
 

@@ -19,6 +19,7 @@ pub mod error;
 pub mod lease;
 pub mod log_value;
 pub mod metrics;
+pub mod pace;
 pub mod reply;
 mod request_text;
 pub mod runtime;

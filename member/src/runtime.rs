@@ -20,8 +20,8 @@ pub trait Runtime: Debug + Send + Sync {
     /// Starts work on a thread that may block.
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>);
 
-    /// Starts long work on a thread that runs only while a processor is free.
-    fn spawn_idle(&self, work: Box<dyn FnOnce() + Send>) {
+    /// Starts blocking work that a member's recovery waits for. Its thread has no lower priority than the core's.
+    fn spawn_recovery(&self, work: Box<dyn FnOnce() + Send>) {
         self.spawn_blocking(work);
     }
 

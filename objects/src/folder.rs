@@ -11,12 +11,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use trilith_disk::{Disk, Entry, File, MAX_STEP_BYTES, Open};
+use trilith_disk::{Disk, Entry, File, Open};
 
 use crate::target::{Listing, Object, Target, check_name};
 
 /// The directory of unfinished objects, and the suffix of their files.
 const PARTIAL: &str = ".partial";
+/// The most bytes in one read, or between two syncs. Even a slow network file system shows progress that way.
+const STEP_BYTES: u64 = 256 << 10;
 
 /// Objects as files below a directory. The first put creates the directory.
 #[derive(Debug)]
@@ -145,7 +147,7 @@ impl Target for Folder {
 fn copy(content: &mut dyn BufRead, file: &dyn File) -> io::Result<()> {
     let mut offset = 0;
     loop {
-        let (available, room) = (content.fill_buf()?, MAX_STEP_BYTES - offset % MAX_STEP_BYTES);
+        let (available, room) = (content.fill_buf()?, STEP_BYTES - offset % STEP_BYTES);
         let bytes = available.len().min(room as usize);
         if bytes == 0 {
             return file.sync_data();
@@ -176,7 +178,7 @@ struct Reader {
 
 impl Read for Reader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let bytes = (self.len - self.offset).min(buf.len() as u64) as usize;
+        let bytes = (self.len - self.offset).min(buf.len() as u64).min(STEP_BYTES) as usize;
         let read = self.file.read_exact_at(&mut buf[..bytes], self.offset);
         read.map_err(|error| failed("read", &self.path, &error))?;
         self.offset += bytes as u64;

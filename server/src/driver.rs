@@ -17,7 +17,7 @@ use trilith_member::core::{Core, Outgoing};
 use trilith_member::error::Fatal;
 use trilith_member::upkeep::{Job, JobKind, JobResult};
 
-use crate::{event_fd, idle_thread};
+use crate::{event_fd, worker};
 
 /// The reason for a clean shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,15 +32,9 @@ pub enum Ended {
 type RunningJob = Pin<Box<dyn Future<Output = Result<JobResult, Fatal>> + Send>>;
 
 fn spawn(job: Job) -> RunningJob {
-    match &job {
-        // An installation can take minutes, so it gets its own thread, whose priority can be lowered.
-        Job::Install(install) => {
-            join(idle_thread::spawn_with_priority(install.is_throttled(), move || job.run()))
-        }
-        Job::Repair(repair) if repair.is_urgent() => {
-            join(idle_thread::spawn_with_priority(false, move || job.run()))
-        }
-        _ => join(spawn_blocking(move || job.run())),
+    match job.is_recovery() {
+        true => join(worker::spawn(move || job.run())),
+        false => join(spawn_blocking(move || job.run())),
     }
 }
 
@@ -106,7 +100,7 @@ pub async fn run(
         core.step(start.elapsed())?;
         jobs.begin_due(&mut core)?;
         let before = Instant::now();
-        if core.run_compaction_slice()? {
+        if core.run_slice()? {
             core.record_slice_time(before.elapsed());
         }
         if let Some(outgoing) = core.take_outgoing() {
@@ -134,7 +128,11 @@ pub async fn run(
                 Some(timeout) => transfer_deadline = Some(start.elapsed() + timeout),
                 None => break Ended::Requested,
             },
-            result = jobs.next_result() => core.finish_job(result?)?,
+            result = jobs.next_result() => {
+                // The step tells the core the time, and so how long the job took.
+                core.step(start.elapsed())?;
+                core.finish_job(result?)?;
+            }
             () = handle.woken() => {}
             written = log_event(log.as_ref()) => written?,
             () = &mut timer => {}

@@ -9,7 +9,6 @@
 pub mod auth;
 mod backup;
 mod bootstrap;
-mod idle_thread;
 // The fields of its enum variants are self-explanatory.
 #[allow(missing_docs)]
 pub mod config;
@@ -46,3 +45,4 @@ pub mod tls;
 pub mod tracing;
 pub mod versions;
 pub mod web;
+mod worker;

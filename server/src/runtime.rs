@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trilith_member::runtime::{PageLoad, Runtime, Task};
 
-use crate::{idle_thread, page_loads};
+use crate::{page_loads, worker};
 
 /// The nice value of blocking threads. Next to a busy thread that serves connections, such a thread gets a quarter of
 /// a processor.
@@ -19,8 +19,8 @@ impl Runtime for Tokio {
         tokio::task::spawn_blocking(work);
     }
 
-    fn spawn_idle(&self, work: Box<dyn FnOnce() + Send>) {
-        drop(idle_thread::spawn(work));
+    fn spawn_recovery(&self, work: Box<dyn FnOnce() + Send>) {
+        drop(worker::spawn(work));
     }
 
     fn spawn(&self, task: Task) {

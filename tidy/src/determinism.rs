@@ -17,8 +17,6 @@ const EXEMPT: [&str; 4] = ["benches/", "testkit/", "tidy/", "tools/"];
 /// The exceptions: a file or directory, what it may use, and why.
 const ALLOWED: &[(&str, &str, &str)] = &[
     ("disk/src/reads/threads.rs", THREAD, "reads without io_uring"),
-    ("disk/src/throttled.rs", CLOCK, "the duration of a step decides the size of the next"),
-    ("disk/src/throttled.rs", SLEEP, "leaves the disk to foreground work"),
     ("dns/src/exchange.rs", CLOCK, "timeout of a query"),
     ("dns/src/testing.rs", UNNAMED_THREAD, "a name server for tests"),
     ("failpoint/src/", SLEEP, "a failpoint can sleep"),
@@ -44,7 +42,6 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/driver.rs", CLOCK, "passes the time to the core"),
     ("server/src/gateway/proxy.rs", SLEEP, "backoff when file descriptors run out"),
     ("server/src/grpc_client/", SLEEP, "the interval between keepalive pings"),
-    ("server/src/idle_thread.rs", THREAD, "work at idle priority"),
     ("server/src/logging/", WALL_CLOCK, "timestamps of lines and rotated files"),
     ("server/src/logging/mod.rs", THREAD, "writes the log lines"),
     ("server/src/page_loads.rs", SLEEP, "backoff when the kernel is busy"),
@@ -68,6 +65,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/tracing/", CLOCK, "the duration of a span"),
     ("server/src/tracing/", WALL_CLOCK, "the start of a span"),
     ("server/src/web/metrics.rs", CLOCK, "reads the current certificates"),
+    ("server/src/worker.rs", THREAD, "work that a recovery waits for"),
     ("sim/src/bin/", CLOCK, "reports the simulator's speed"),
     ("wal/src/io.rs", CLOCK, "the histogram of sync times"),
     ("wal/src/io.rs", THREAD, "writes and syncs without io_uring"),
@@ -81,9 +79,7 @@ fn clocks_threads_and_randomness_are_used_only_where_listed() {
     let mut unused: BTreeSet<_> = ALLOWED.iter().collect();
     for source in SOURCES.iter().filter(|source| !EXEMPT.iter().any(|name| source.path.starts_with(name))) {
         for call in [WALL_CLOCK, CLOCK, THREAD, UNNAMED_THREAD, SLEEP, RANDOM] {
-            let calls = |line: &str| {
-                line.replace("idle_thread::", "").contains(call) && !line.trim_start().starts_with("fn ")
-            };
+            let calls = |line: &str| line.contains(call) && !line.trim_start().starts_with("fn ");
             if !source.production_code().lines().any(calls) {
                 continue;
             }

@@ -2,7 +2,7 @@
 //!
 //! A background job scans for obsolete revisions. The writer removes them in slices between the core's steps. The
 //! embedding times each slice, and the next one is sized to last about [`TARGET_SLICE_TIME`] on this machine under
-//! this load. After each slice, the compactor pauses for a multiple of its duration.
+//! this load.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use trilith_engine::{CompactionJob, ObsoleteRevisions, Store, StoreError};
 use crate::answers::{AnswerQueue, Responder};
 use crate::apply::Answer;
 use crate::metrics::Metrics;
+use crate::pace::{Pacer, Urgency};
 use crate::status::Status;
 
 /// The intended duration of a slice, and so the delay that a compaction may add to a put.
@@ -20,11 +21,6 @@ const TARGET_SLICE_TIME: Duration = Duration::from_micros(250);
 const MIN_SLICE_WORK: usize = 64;
 const MAX_SLICE_WORK: usize = 64 << 10;
 const INITIAL_SLICE_WORK: usize = 1024;
-/// The pause after a slice, as a multiple of its duration: under load, under load while a client waits for a physical
-/// compaction, and without load.
-const BUSY_PAUSE_FACTOR: u32 = 12;
-const AWAITED_PAUSE_FACTOR: u32 = 4;
-const IDLE_PAUSE_FACTOR: u32 = 1;
 
 #[derive(Debug)]
 enum Stage {
@@ -41,6 +37,13 @@ enum Stage {
 pub(crate) struct Compactor {
     stage: Stage,
     pacer: Pacer,
+    /// The work that is estimated to take `TARGET_SLICE_TIME`, and the work of the last slice.
+    slice_work: usize,
+    last_work: usize,
+    /// --compaction-batch-limit and --compaction-sleep-interval.
+    batch_limit: usize,
+    batch_pause: Duration,
+    removed_in_batch: usize,
     /// When the first scan of the current compaction began.
     began_at: Option<Duration>,
     /// Responses to physical compactions, each withheld until the removal has reached its revision.
@@ -50,9 +53,19 @@ pub(crate) struct Compactor {
 
 impl Compactor {
     pub(super) fn new(batch_limit: usize, batch_pause: Duration, metrics: Arc<Metrics>) -> Compactor {
-        let pacer = Pacer { batch_limit, batch_pause, slice_work: INITIAL_SLICE_WORK, ..Pacer::default() };
-        // A restart may have interrupted a compaction.
-        Compactor { stage: Stage::ScanNeeded, pacer, began_at: None, waiting: Vec::new(), metrics }
+        Compactor {
+            // A restart may have interrupted a compaction.
+            stage: Stage::ScanNeeded,
+            pacer: Pacer::default(),
+            slice_work: INITIAL_SLICE_WORK,
+            last_work: 0,
+            batch_limit,
+            batch_pause,
+            removed_in_batch: 0,
+            began_at: None,
+            waiting: Vec::new(),
+            metrics,
+        }
     }
 
     /// Records that a compaction request was applied.
@@ -76,7 +89,7 @@ impl Compactor {
     }
 
     pub(super) fn deadline(&self) -> Option<Duration> {
-        matches!(self.stage, Stage::Removing(_)).then_some(self.pacer.resume_at)
+        self.pacer.deadline().filter(|_| matches!(self.stage, Stage::Removing(_)))
     }
 
     /// Returns the next scan if one is needed. If the store has nothing left to scan, the compaction is complete.
@@ -148,13 +161,14 @@ impl Compactor {
         answers: &mut AnswerQueue,
     ) -> Result<bool, StoreError> {
         let Stage::Removing(obsolete) = &mut self.stage else { return Ok(false) };
-        if now < self.pacer.resume_at {
+        if !self.pacer.is_due(now) {
             return Ok(false);
         }
         trilith_failpoint::hit("compactAfterAcquiredBatchTxLock");
         let (entries, removed_before) = (obsolete.entries() as u64, obsolete.removed());
-        self.pacer.last_work = store.remove_obsolete(obsolete, self.pacer.allowed_work())?;
-        self.pacer.removed_in_batch += obsolete.removed() - removed_before;
+        let allowed_work = self.slice_work.min(self.batch_limit.saturating_sub(self.removed_in_batch));
+        self.last_work = store.remove_obsolete(obsolete, allowed_work)?;
+        self.removed_in_batch += obsolete.removed() - removed_before;
         if obsolete.is_done() {
             self.metrics.compacted.inc_by(entries);
             self.stage = Stage::ScanNeeded;
@@ -163,14 +177,31 @@ impl Compactor {
         store.publish();
         trilith_failpoint::hit("compactAfterCommitBatch");
         self.answer_finished(store, answers)?;
+        self.pacer.begin(now);
         Ok(true)
     }
 
-    /// Sizes and schedules the next slice from the duration of the last one.
+    /// Sizes and schedules the next slice, if the last one was the compactor's. That one began at `now`.
     pub(crate) fn record_slice_time(&mut self, now: Duration, took: Duration, applied: u64) {
+        if self.pacer.deadline().is_some() {
+            return;
+        }
         self.metrics.compaction_pauses.observe(took.as_secs_f64() * 1e3);
-        self.pacer.resize(took);
-        self.pacer.pause(now, took, applied, !self.waiting.is_empty());
+
+        // A moving average, in which the last slice has half the weight.
+        let ideal = self.last_work as u128 * TARGET_SLICE_TIME.as_nanos() / took.as_nanos().max(1);
+        let ideal = usize::try_from(ideal).unwrap_or(MAX_SLICE_WORK);
+        self.slice_work = ((self.slice_work + ideal) / 2).clamp(MIN_SLICE_WORK, MAX_SLICE_WORK);
+
+        // A slice removes whole pages of revisions, so it may span several batches.
+        let limit = self.batch_limit.max(1);
+        let batches = u32::try_from(self.removed_in_batch / limit).unwrap_or(u32::MAX);
+        self.removed_in_batch %= limit;
+        let urgency = match self.batch_pause.saturating_mul(batches) {
+            Duration::ZERO if !self.waiting.is_empty() => Urgency::Awaited,
+            min_pause => Urgency::Spaced(min_pause),
+        };
+        self.pacer.end(now + took, applied, urgency);
     }
 
     fn answer_finished(&mut self, store: &Store, answers: &mut AnswerQueue) -> Result<(), StoreError> {
@@ -183,50 +214,5 @@ impl Compactor {
         }
         answers.send_all();
         Ok(())
-    }
-}
-
-/// Decides the size and the time of the next slice.
-#[derive(Debug, Default)]
-struct Pacer {
-    /// --compaction-batch-limit and --compaction-sleep-interval.
-    batch_limit: usize,
-    batch_pause: Duration,
-    removed_in_batch: usize,
-    /// The work that is estimated to take `TARGET_SLICE_TIME`.
-    slice_work: usize,
-    /// The work of the last slice, and the applied index at that time.
-    last_work: usize,
-    last_applied: u64,
-    resume_at: Duration,
-}
-
-impl Pacer {
-    fn allowed_work(&self) -> usize {
-        self.slice_work.min(self.batch_limit.saturating_sub(self.removed_in_batch))
-    }
-
-    /// Updates a moving average in which the last slice has half the weight.
-    fn resize(&mut self, took: Duration) {
-        let ideal = self.last_work as u128 * TARGET_SLICE_TIME.as_nanos() / took.as_nanos().max(1);
-        let ideal = usize::try_from(ideal).unwrap_or(MAX_SLICE_WORK);
-        self.slice_work = ((self.slice_work + ideal) / 2).clamp(MIN_SLICE_WORK, MAX_SLICE_WORK);
-    }
-
-    /// `now` is the time before the slice, so the slice itself is added to the pause.
-    fn pause(&mut self, now: Duration, took: Duration, applied: u64, is_awaited: bool) {
-        let factor = if applied == self.last_applied {
-            IDLE_PAUSE_FACTOR
-        } else if is_awaited {
-            AWAITED_PAUSE_FACTOR
-        } else {
-            BUSY_PAUSE_FACTOR
-        };
-        self.last_applied = applied;
-        // A slice removes whole pages of revisions, so it may span several batches.
-        let limit = self.batch_limit.max(1);
-        let batches = u32::try_from(self.removed_in_batch / limit).unwrap_or(u32::MAX);
-        self.removed_in_batch %= limit;
-        self.resume_at = now + (took * (1 + factor)).max(self.batch_pause.saturating_mul(batches));
     }
 }

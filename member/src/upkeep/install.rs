@@ -204,12 +204,8 @@ impl Installer {
         self.stage = Stage::Replaced(Box::new(old_store));
     }
 
-    /// Returns the job that the current stage needs, if any. It is throttled only if the member serves clients.
-    pub(crate) fn begin_job(
-        &mut self,
-        config: &Config,
-        is_serving: impl FnOnce() -> bool,
-    ) -> Option<Box<InstallJob>> {
+    /// Returns the job that the current stage needs, if any.
+    pub(crate) fn begin_job(&mut self, config: &Config) -> Option<Box<InstallJob>> {
         let (phase, next) = match std::mem::take(&mut self.stage) {
             Stage::Received(snapshot) => {
                 (Phase::Build(metadata(&snapshot.message)), Stage::Building(snapshot))
@@ -222,11 +218,7 @@ impl Installer {
             }
         };
         self.stage = next;
-        let config = Config {
-            throttle_background_io: config.throttle_background_io && is_serving(),
-            ..config.clone()
-        };
-        Some(Box::new(InstallJob { config, phase }))
+        Some(Box::new(InstallJob { config: config.clone(), phase }))
     }
 
     pub(crate) fn finish_job(&mut self, result: InstallResult, node: &mut Node) {
@@ -295,11 +287,6 @@ pub enum InstallResult {
 }
 
 impl InstallJob {
-    /// Whether the job should yield CPU and disk to client requests.
-    pub fn is_throttled(&self) -> bool {
-        self.config.throttle_background_io
-    }
-
     pub(super) fn run(self) -> InstallResult {
         match self.phase {
             Phase::Build(snapshot) => InstallResult::Built(staged_store::build(&self.config, &snapshot)),

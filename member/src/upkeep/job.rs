@@ -80,6 +80,15 @@ pub enum JobResult {
 }
 
 impl Job {
+    /// Whether the recovery of this member or of a peer waits for the job. It must not get a lower priority then.
+    pub fn is_recovery(&self) -> bool {
+        match self {
+            Job::LogRead(_) | Job::Install(_) | Job::Repair(_) => true,
+            Job::Scrub(job) => job.is_fast,
+            Job::Checkpoint(_) | Job::CompactionScan(_) | Job::ShrinkScan(_) | Job::LogScrub(_) => false,
+        }
+    }
+
     /// Runs the job on the calling thread.
     pub fn run(self) -> JobResult {
         match self {

@@ -10,6 +10,7 @@ use trilith_raft::{Node, RaftError};
 use trilith_wal::{ScrubPosition, ScrubStep};
 
 use crate::metrics::Metrics;
+use crate::pace::{Pacer, Urgency};
 
 /// The pause after each step, which reads 256 KiB.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -20,8 +21,7 @@ const ADVANCE_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub(crate) struct LogScrubber {
     position: ScrubPosition,
-    /// None while a step is running.
-    next_at: Option<Duration>,
+    pacer: Pacer,
     /// The number of passes that are still to end at the faster pace.
     hurried_passes: u8,
     damaged: Option<Damaged>,
@@ -38,7 +38,7 @@ struct Damaged {
 
 impl LogScrubber {
     pub(super) fn new() -> LogScrubber {
-        LogScrubber { next_at: Some(PAUSE), ..LogScrubber::default() }
+        LogScrubber::default()
     }
 
     /// Speeds up this pass and the next. A disk that has damaged one place has often damaged others.
@@ -48,16 +48,19 @@ impl LogScrubber {
 
     /// When the next step is due, if it should not wait for the core's other timers.
     pub(super) fn deadline(&self) -> Option<Duration> {
-        self.next_at.filter(|_| self.hurried_passes > 0)
+        self.pacer.deadline().filter(|_| self.hurried_passes > 0)
     }
 
     /// Returns the next step if it is due.
     pub(crate) fn begin(&mut self, now: Duration, node: &Node) -> Option<ScrubStep> {
-        self.next_at.take_if(|at| now >= *at)?;
+        if !self.pacer.is_due(now) {
+            return None;
+        }
+        self.pacer.begin(now);
         let step = node.log().begin_scrub(std::mem::take(&mut self.position));
         if step.is_none() {
             self.hurried_passes = self.hurried_passes.saturating_sub(1);
-            self.pause(now);
+            self.pause(now, node);
         }
         step
     }
@@ -73,11 +76,12 @@ impl LogScrubber {
             metrics.damaged_files.inc();
             self.hurry();
         }
-        self.pause(now);
+        self.pause(now, node);
     }
 
-    fn pause(&mut self, now: Duration) {
-        self.next_at = Some(now + if self.hurried_passes > 0 { HURRIED_PAUSE } else { PAUSE });
+    fn pause(&mut self, now: Duration, node: &Node) {
+        let pause = if self.hurried_passes > 0 { HURRIED_PAUSE } else { PAUSE };
+        self.pacer.end(now, node.status().applied, Urgency::Spaced(pause));
     }
 
     /// Whether the caller should propose an entry now.

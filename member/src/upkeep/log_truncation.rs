@@ -13,7 +13,7 @@ use crate::apply::members::Member;
 
 /// How long truncation waits for a follower that has installed its snapshot but makes no progress.
 const MAX_STALL_TIME: Duration = Duration::from_secs(30);
-/// How long a follower may take to catch up after the transfer. Installation is throttled, so gigabytes take minutes.
+/// How long a follower may take to catch up after the transfer. Installing gigabytes can take minutes.
 /// The limit keeps a follower that never catches up from filling the leader's disk.
 const MAX_CATCH_UP_TIME: Duration = Duration::from_secs(1800);
 

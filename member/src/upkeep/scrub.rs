@@ -2,22 +2,21 @@
 //!
 //! Each job reads one chunk; the core's thread reads nothing. The pace is a chunk per second, or faster if a pass
 //! would otherwise take more than a day. The store collects any damage. Damage rarely comes alone, so the repair
-//! asks for fast passes.
+//! asks for fast passes, which never pause.
 
 use std::time::Duration;
 
 use trilith_engine::{Root, Scrub, Store};
 
+use crate::pace::{Pacer, Urgency};
+
 /// How much one job reads. It pins a root for that long.
 const CHUNK_BYTES: u64 = 1 << 20;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PASS_TIME: Duration = Duration::from_secs(24 * 60 * 60);
-/// A fast pass reads at most 10 MiB per second. With chunks of 128 KiB, the p99 of requests doubled.
-const FAST_CHUNK_BYTES: u64 = 32 << 10;
-const FAST_PAUSE: Duration = Duration::from_millis(3);
 
 #[derive(Debug, PartialEq, Eq)]
-enum Pace {
+enum Pass {
     Slow,
     /// The next job begins a fast pass.
     Restart,
@@ -26,10 +25,10 @@ enum Pace {
 
 #[derive(Debug)]
 pub(crate) struct Scrubber {
-    /// None while a job has it.
-    position: Option<Scrub>,
-    next_at: Duration,
-    pace: Pace,
+    /// A running job has the real one.
+    position: Scrub,
+    pacer: Pacer,
+    pass: Pass,
 }
 
 /// Verifies the next chunk of the store.
@@ -37,7 +36,7 @@ pub(crate) struct Scrubber {
 pub struct ScrubJob {
     position: Scrub,
     root: Root,
-    bytes: u64,
+    pub(super) is_fast: bool,
 }
 
 /// The result of a [`ScrubJob`].
@@ -49,52 +48,55 @@ pub struct ScrubProgress {
 
 impl ScrubJob {
     pub(super) fn run(mut self) -> ScrubProgress {
-        let ended_pass = self.position.run(&self.root, self.bytes).ended_pass;
+        let ended_pass = self.position.run(&self.root, CHUNK_BYTES).ended_pass;
         ScrubProgress { job: self, ended_pass }
     }
 }
 
 impl Scrubber {
     pub(super) fn new() -> Scrubber {
-        Scrubber { position: Some(Scrub::default()), next_at: Duration::ZERO, pace: Pace::Slow }
+        Scrubber { position: Scrub::default(), pacer: Pacer::default(), pass: Pass::Slow }
     }
 
     /// Starts over, and keeps a high pace for one whole pass.
     pub(super) fn begin_fast_pass(&mut self) {
-        (self.pace, self.next_at) = (Pace::Restart, Duration::ZERO);
+        self.pass = Pass::Restart;
+        self.pacer.resume();
     }
 
     pub(super) fn is_fast(&self) -> bool {
-        self.pace != Pace::Slow
+        self.pass != Pass::Slow
     }
 
     /// When the next job of a fast pass is due. The core's other timers suffice for the slow pace.
     pub(super) fn deadline(&self) -> Option<Duration> {
-        (self.is_fast() && self.position.is_some()).then_some(self.next_at)
+        self.pacer.deadline().filter(|_| self.is_fast())
     }
 
     /// Returns the next job if it is due and none is running.
     pub(crate) fn begin(&mut self, now: Duration, store: &Store) -> Option<ScrubJob> {
-        if now < self.next_at {
+        if !self.pacer.is_due(now) {
             return None;
         }
-        let mut position = self.position.take()?;
-        if self.pace == Pace::Restart {
-            (self.pace, position) = (Pace::Fast, Scrub::default());
+        self.pacer.begin(now);
+        let mut position = std::mem::take(&mut self.position);
+        if self.pass == Pass::Restart {
+            (self.pass, position) = (Pass::Fast, Scrub::default());
         }
-        let bytes = if self.is_fast() { FAST_CHUNK_BYTES } else { CHUNK_BYTES };
-        Some(ScrubJob { position, root: store.reader().root(), bytes })
+        Some(ScrubJob { position, root: store.reader().root(), is_fast: self.is_fast() })
     }
 
-    pub(crate) fn finish(&mut self, now: Duration, progress: ScrubProgress, store_bytes: u64) {
+    pub(crate) fn finish(&mut self, now: Duration, progress: ScrubProgress, store: &Store) {
+        let store_bytes = store.size_in_use_bytes();
         if progress.ended_pass {
             log::debug!(bytes = store_bytes; "completed a scrub of the whole store");
-            if self.pace == Pace::Fast {
-                self.pace = Pace::Slow;
+            if self.pass == Pass::Fast {
+                self.pass = Pass::Slow;
             }
         }
-        self.position = Some(progress.job.position);
-        self.next_at = now + if self.is_fast() { FAST_PAUSE } else { pause(store_bytes) };
+        self.position = progress.job.position;
+        let urgency = if self.is_fast() { Urgency::Recovery } else { Urgency::Spaced(pause(store_bytes)) };
+        self.pacer.end(now, store.applied().0, urgency);
     }
 }
 

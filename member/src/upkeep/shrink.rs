@@ -10,24 +10,16 @@ use tokio::sync::oneshot;
 use trilith_engine::{ShrinkPlan, ShrinkScan, Store, StoreError};
 
 use crate::answers::respond;
+use crate::pace::{Pacer, Urgency};
 
 const PAGES_PER_STEP: usize = 16;
-
-struct Pace {
-    step_pause: Duration,
-    /// Between checkpoints that are written only for shrinking.
-    checkpoint_interval: Duration,
-}
-
-/// Relocates at most 32 MiB per second, in a twentieth of the core's time.
-const BACKGROUND_PACE: Pace =
-    Pace { step_pause: Duration::from_millis(2), checkpoint_interval: Duration::from_secs(1) };
-const DEFRAGMENT_PACE: Pace =
-    Pace { step_pause: Duration::from_micros(500), checkpoint_interval: Duration::from_millis(20) };
+/// The time between checkpoints that are written only for shrinking: normally, and while a client waits.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+const DEFRAGMENT_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Default)]
 pub(crate) struct Shrinker {
-    next_step_at: Duration,
+    pacer: Pacer,
     is_scanning: bool,
     /// Defragment requests, answered when the file cannot shrink further.
     waiting: Vec<oneshot::Sender<()>>,
@@ -56,33 +48,44 @@ impl Shrinker {
         self.is_scanning
     }
 
-    /// Relocates pages if a step is due, and answers requests when no work is left. Returns whether the store changed.
-    pub(crate) fn step(&mut self, now: Duration, store: &mut Store) -> Result<bool, StoreError> {
-        let mut changed = false;
-        if now >= self.next_step_at && store.shrink_has_work() {
-            changed = store.shrink_step(PAGES_PER_STEP)?;
-            if changed {
-                store.publish();
-            }
-            self.next_step_at = now + self.pace().step_pause;
+    /// Relocates pages if a step is due. Returns None if it is not, and otherwise whether the store changed.
+    pub(crate) fn step(&mut self, now: Duration, store: &mut Store) -> Result<Option<bool>, StoreError> {
+        if !self.pacer.is_due(now) || !store.shrink_has_work() {
+            return Ok(None);
         }
+        let changed = store.shrink_step(PAGES_PER_STEP)?;
+        if changed {
+            store.publish();
+        }
+        self.pacer.begin(now);
+        Ok(Some(changed))
+    }
+
+    /// Schedules the next step, if the last slice was one.
+    pub(crate) fn end_slice(&mut self, now: Duration, applied: u64) {
+        self.pacer.end(
+            now,
+            applied,
+            if self.waiting.is_empty() { Urgency::Background } else { Urgency::Awaited },
+        );
+    }
+
+    /// Answers the Defragment requests if no work is left.
+    pub(crate) fn answer_if_done(&mut self, store: &Store) {
         if !self.waiting.is_empty() && store.shrink_is_idle() {
             trilith_failpoint::hit("defragBeforeRename");
             self.waiting.drain(..).for_each(|responder| respond(responder, ()));
         }
-        Ok(changed)
     }
 
     pub(super) fn deadline(&self, store: &Store) -> Option<Duration> {
-        store.shrink_has_work().then_some(self.next_step_at)
+        self.pacer.deadline().filter(|_| store.shrink_has_work())
     }
 
     /// Whether shrinking is blocked on a checkpoint, and the last one is old enough.
     pub(super) fn wants_checkpoint(&self, store: &Store, checkpoint_age: Duration) -> bool {
-        store.shrink_wants_checkpoint() && checkpoint_age >= self.pace().checkpoint_interval
-    }
-
-    fn pace(&self) -> Pace {
-        if self.waiting.is_empty() { BACKGROUND_PACE } else { DEFRAGMENT_PACE }
+        let interval =
+            if self.waiting.is_empty() { CHECKPOINT_INTERVAL } else { DEFRAGMENT_CHECKPOINT_INTERVAL };
+        store.shrink_wants_checkpoint() && checkpoint_age >= interval
     }
 }

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use trilith_disk::Disk;
-use trilith_engine::bolt::{Import, import};
+use trilith_engine::bolt::import;
 use trilith_engine::{Store, StoreError, TreeId};
 use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_proto::walpb;
@@ -25,7 +25,7 @@ fn staged_path(config: &Config) -> PathBuf {
 
 /// Builds a durable staged store from a received database, and deletes that database.
 pub(crate) fn build(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallError> {
-    let disk = config.background_disk();
+    let disk = &config.disk;
     let result = convert(config, snapshot);
     if result.is_err() {
         // The first error is the one to report.
@@ -39,7 +39,7 @@ fn convert(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallEr
     discard(config)?;
     let received = stored_snapshot(&config.snap_dir(), snapshot.index());
     let options = storage::import_options(config, &received, &staged_path(config));
-    let (applied, _) = import(&Import { disk: config.background_disk(), ..options }, &mut |_, _| {})?.applied;
+    let (applied, _) = import(&options, &mut |_, _| {})?.applied;
     if applied != snapshot.index() {
         return Err(InstallError::IndexMismatch { snapshot: snapshot.index(), database: applied });
     }

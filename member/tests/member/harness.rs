@@ -113,7 +113,7 @@ impl TestNode {
                 self.core.finish_job(job.run())?;
             }
         }
-        if self.core.run_compaction_slice()? {
+        if self.core.run_slice()? {
             self.core.record_slice_time(self.slice_time);
         }
         Ok(())

@@ -6,11 +6,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
 use trilith_disk::sim::{SimDisk, Survivors};
-use trilith_disk::{Disk, MAX_STEP_BYTES, RealDisk};
+use trilith_disk::{Disk, RealDisk};
 use trilith_objects::{Folder, Target};
 use trilith_testkit::TempDir;
 
 use crate::contract::{End, check, get, pattern, put};
+
+/// A folder syncs after this many bytes.
+const STEP_BYTES: usize = 256 << 10;
 
 fn simulated(disk: &SimDisk) -> Folder {
     Folder::new(Arc::new(disk.clone()), "/backup")
@@ -19,9 +22,9 @@ fn simulated(disk: &SimDisk) -> Folder {
 #[test]
 fn a_folder_keeps_the_contract() {
     let dir = TempDir::new("folder");
-    check(&Folder::new(Arc::new(RealDisk), &*dir), MAX_STEP_BYTES as usize);
+    check(&Folder::new(Arc::new(RealDisk), &*dir), STEP_BYTES);
     assert!(RealDisk.list(&dir.join(".partial")).unwrap().is_empty());
-    check(&simulated(&SimDisk::new()), MAX_STEP_BYTES as usize);
+    check(&simulated(&SimDisk::new()), STEP_BYTES);
 }
 
 #[test]
@@ -36,7 +39,7 @@ fn the_first_put_creates_a_private_folder() {
 
 #[test]
 fn a_power_failure_leaves_the_old_or_the_new_object() {
-    let (disk, new) = (SimDisk::new(), pattern(MAX_STEP_BYTES as usize + 2000));
+    let (disk, new) = (SimDisk::new(), pattern(STEP_BYTES + 2000));
     put(&simulated(&disk), "a/b", b"old");
     let start = disk.op_count();
     put(&simulated(&disk), "a/b", &new);

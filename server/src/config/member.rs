@@ -43,7 +43,6 @@ pub(super) fn read(flags: &Flags) -> Result<Config, String> {
         wal_io: wal_io(flags),
         fsync: !flag_is_true(flags, "unsafe-no-fsync"),
         lock_memory: flag_is_true(flags, "memory-mlock"),
-        throttle_background_io: true,
         max_request_bytes: max_request_bytes(flags)?,
         max_txn_ops: uint(flags, "max-txn-ops")?,
         slow_apply: duration(flags, "warning-apply-duration"),

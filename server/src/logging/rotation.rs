@@ -21,7 +21,8 @@ use serde_json::error::Category;
 use trilith_member::log_value::Timestamp;
 
 use super::outputs::Output;
-use crate::idle_thread;
+use crate::runtime::lower_thread_priority;
+use crate::worker;
 
 const MEGABYTE: u64 = 1 << 20;
 /// Size of a full log file by default.
@@ -210,7 +211,8 @@ impl RotatingFile {
         }
         let (path, rotation, lock) = (self.path.clone(), self.rotation.clone(), Arc::clone(&self.cleaning));
         // Cleaning runs in the background; its result is not needed.
-        drop(idle_thread::spawn(move || {
+        drop(worker::spawn(move || {
+            lower_thread_priority();
             let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             if let Err(error) = clean(&path, &rotation, now) {

@@ -1,14 +1,12 @@
 //! State shared by the transport's tasks: [`Link`] for the whole transport, and a [`Peer`] for each other member.
 
 use std::collections::HashSet;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, Request};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
-use trilith_disk::{Disk, Layered, Throttled};
 use trilith_member::core::PeerEvent;
 use trilith_member::metrics::PeerMetrics;
 use trilith_proto::ETCD_VERSION;
@@ -103,12 +101,6 @@ impl Link {
             resumable: Arc::new(AsyncMutex::new(resumable)),
             pool: Pool::new(),
         }
-    }
-
-    /// The disk for snapshot files. It is throttled while clients are served, to keep their syncs fast.
-    pub(super) fn disk(&self) -> Arc<dyn Disk> {
-        let disk = self.options.disk.clone();
-        if self.sink.serves() { Arc::new(Layered(disk, Throttled)) } else { disk }
     }
 
     /// Replaces the set of removed members.
@@ -207,8 +199,6 @@ pub(super) struct Peer {
     /// The queue of each stream that the peer has open, indexed by [`Kind`].
     streams: Mutex<[Option<Arc<Queue>>; 2]>,
     pub(super) pipeline: Queue,
-    /// The next snapshot is sent at normal priority: the last attempt failed, or the peer is repairing its store.
-    pub(super) snapshot_is_urgent: AtomicBool,
     pub(super) metrics: PeerMetrics,
 }
 
@@ -224,7 +214,6 @@ impl Peer {
             active_since: Mutex::default(),
             streams: Mutex::default(),
             pipeline: Queue::new(PIPELINE_QUEUE_MESSAGES),
-            snapshot_is_urgent: AtomicBool::new(false),
             metrics,
         }
     }

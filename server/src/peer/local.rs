@@ -20,10 +20,6 @@ impl Sink for Handle {
         self.peer_event(event)
     }
 
-    fn serves(&self) -> bool {
-        self.is_ready() && !self.is_damaged()
-    }
-
     fn install_snapshot(&self, message: Message) -> BoxFuture<Result<(), Status>> {
         let handle = self.clone();
         Box::pin(async move { handle.install_snapshot(message).await })

@@ -123,8 +123,6 @@ pub trait Sink: Send + Sync + 'static {
     /// # Errors
     /// `QueueFull` if the inbox is full. The event is dropped.
     fn event(&self, event: PeerEvent) -> Result<(), QueueFull>;
-    /// Whether clients are being served. If so, snapshot I/O is throttled.
-    fn serves(&self) -> bool;
     /// Installs a snapshot whose database is on disk. Completes when the new store is built or is not needed.
     fn install_snapshot(&self, message: Message) -> BoxFuture<Result<(), Status>>;
     /// Records whether a member that opens a stream runs an older Trilith build.

@@ -17,7 +17,7 @@ use prometheus::Histogram;
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
-use trilith_disk::{Disk, MAX_STEP_BYTES, Open};
+use trilith_disk::{Disk, Open};
 use trilith_member::core::{RECEIVED_DB_SUFFIX, stored_snapshot};
 use trilith_proto::raftpb::{Message, MessageType};
 
@@ -26,7 +26,7 @@ use super::codec::decode_message;
 use super::link::Link;
 use super::reply::Refusal;
 use super::snapshot::{ResumePoint, metadata_index};
-use crate::idle_thread;
+use crate::worker;
 
 /// etcd's size limit for the raft message before the database.
 const MESSAGE_BYTES_MAX: u64 = 64 << 20;
@@ -35,8 +35,12 @@ const WRITE_QUEUE_CHUNKS: usize = 8;
 const PARTIAL_SUFFIX: &str = ".part";
 /// How long a partial file is kept. The sender gives up sooner.
 const PARTIAL_RETENTION: Duration = Duration::from_secs(120);
-/// A smaller partial file is not worth resuming, and may not have been synced.
-const RESUMABLE_BYTES_MIN: u64 = MAX_STEP_BYTES;
+/// A smaller partial file is not worth resuming.
+const RESUMABLE_BYTES_MIN: u64 = 512 << 10;
+/// The end of a partial file that a restart discards, since a power failure is most likely to have torn it.
+const DISCARDED_TAIL_BYTES: u64 = 512 << 10;
+/// The size of the reads that checksum a partial file.
+const READ_BYTES: u64 = 512 << 10;
 
 static NEXT_FILE_NUMBER: AtomicU64 = AtomicU64::new(0);
 
@@ -69,7 +73,7 @@ impl PartialFile {
         let number = |text| u64::from_str_radix(text, 16).ok();
         let (index, from) =
             (number(index)?, number(from.strip_prefix('.').filter(|from| from.len() == 16)?)?);
-        let bytes = disk.open(path, Open::Existing).ok()?.len().ok()?.saturating_sub(MAX_STEP_BYTES);
+        let bytes = disk.open(path, Open::Existing).ok()?.len().ok()?.saturating_sub(DISCARDED_TAIL_BYTES);
         let partial =
             PartialFile { index, from, path: path.to_owned(), bytes, crc: None, since: Instant::now() };
         Some(partial).filter(|partial| partial.bytes >= RESUMABLE_BYTES_MIN)
@@ -80,9 +84,9 @@ impl PartialFile {
         let (mut crc, mut at) = (0, 0);
         if self.crc.is_none() {
             let file = disk.open(&self.path, Open::Existing)?;
-            let mut bytes = vec![0; MAX_STEP_BYTES as usize];
+            let mut bytes = vec![0; READ_BYTES as usize];
             while at < self.bytes {
-                let len = (self.bytes - at).min(MAX_STEP_BYTES) as usize;
+                let len = (self.bytes - at).min(READ_BYTES) as usize;
                 file.read_exact_at(&mut bytes[..len], at)?;
                 crc = crc32c::crc32c_append(crc, &bytes[..len]);
                 at += len as u64;
@@ -117,7 +121,7 @@ pub(super) async fn expire_partial_file(link: Arc<Link>) {
         sleep_until(Instant::now() + PARTIAL_RETENTION / 4).await;
         let Ok(mut resumable) = link.resumable.clone().try_lock_owned() else { continue };
         if resumable.as_ref().is_some_and(|partial| partial.since.elapsed() >= PARTIAL_RETENTION) {
-            let disk = link.disk();
+            let disk = link.options.disk.clone();
             let removed =
                 spawn_blocking(move || resumable.take().map_or(Ok(()), |partial| disk.remove(&partial.path)));
             if let Ok(Err(error)) = removed.await {
@@ -134,8 +138,8 @@ fn busy() -> Refusal {
 /// Returns where member `from` can resume the snapshot at `index`.
 pub(super) async fn resume_point(link: &Link, index: u64, from: u64) -> Result<ResumePoint, Refusal> {
     let mut resumable = link.resumable.clone().try_lock_owned().map_err(|_| busy())?;
-    let disk = link.disk();
-    let read = idle_thread::spawn(move || {
+    let disk = link.options.disk.clone();
+    let read = worker::spawn(move || {
         let partial = resumable.as_mut().filter(|partial| (partial.index, partial.from) == (index, from));
         partial?.resume_point(disk.as_ref()).ok()
     });
@@ -237,10 +241,8 @@ async fn save(
     mut body: Incoming,
 ) -> io::Result<u64> {
     let (to_write, chunks) = mpsc::channel::<Chunk>(WRITE_QUEUE_CHUNKS);
-    let disk = link.disk();
-    let writing = idle_thread::spawn_with_priority(link.sink.serves(), move || {
-        receiving.write(disk.as_ref(), &path, chunks)
-    });
+    let disk = link.options.disk.clone();
+    let writing = worker::spawn(move || receiving.write(disk.as_ref(), &path, chunks));
     let mut read_error = None;
     let mut next = Some(first);
     // A failed send means that the writer has failed. Closing the channel without `None` signals an interruption.

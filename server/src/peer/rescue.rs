@@ -39,8 +39,8 @@ use super::link::{
 };
 use super::reply::{Refusal, add, with_type};
 use super::stream::Reply;
-use crate::idle_thread;
 use crate::tls::Connector;
+use crate::worker;
 
 pub(super) const PATH_PREFIX: &str = "/raft/rescue/";
 /// The position of a store: a raftpb.SnapshotMetadata in base64.
@@ -85,14 +85,14 @@ async fn send_store(link: &Link, handle: &Handle) -> Result<Response<Reply>, Ref
     let permit = link.sending.clone().try_acquire_owned();
     let permit = permit.map_err(|_| unavailable("too many snapshots are being sent"))?;
     let (root, position) = handle.store_for_peer().map_err(unavailable)?;
-    let measured = idle_thread::spawn(move || (ResumableExport::new(root), permit)).await;
+    let measured = worker::spawn(move || (ResumableExport::new(root), permit)).await;
     let (export, permit) = measured.map_err(unavailable)?;
     let mut export = export.map_err(unavailable)?;
     let (chunks, body) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let mut response = Response::new(Reply::Chunks(body));
     add(&mut response, "content-length", &export.len().to_string());
     add(&mut response, POSITION_HEADER, &BASE64_STANDARD.encode(position.encode_to_vec()));
-    drop(idle_thread::spawn(move || {
+    drop(worker::spawn(move || {
         let _permit = permit;
         while let Ok(Some(chunk)) = export.next()
             && chunks.blocking_send(chunk).is_ok()
@@ -130,10 +130,9 @@ impl Client<'_> {
         M::decode(response.map_err(text)?.1).map_err(text)
     }
 
-    /// The throttled writes also slow down the sender, whose core shares a thread with this connection.
     async fn save(&self, mut body: Incoming, path: &Path) -> Result<(), String> {
         let failed = |error| format!("{}: {error}", path.display());
-        let file = self.config.background_disk().open(path, Open::OpenOrCreate).map_err(failed)?;
+        let file = self.config.disk.open(path, Open::OpenOrCreate).map_err(failed)?;
         file.set_len(0).map_err(failed)?;
         let mut offset = 0;
         while let Some(chunk) =

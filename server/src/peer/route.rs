@@ -1,7 +1,6 @@
 //! The peer port's request handlers. They perform etcd's checks in etcd's order.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
@@ -252,7 +251,6 @@ async fn answer_repair(shared: &Shared, request: Request<Incoming>) -> Outcome {
         request.headers().get(SERVER_FROM).and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
     let peer = from.and_then(|id| shared.peer(id));
     let peer = peer.ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "error sender not found"))?;
-    peer.snapshot_is_urgent.store(true, Ordering::Relaxed);
     let body = read_body(&shared.link, request.into_body(), RepairCall::MAX_BYTES as u64).await;
     let body = body.map_err(|_| Refusal::new(StatusCode::BAD_REQUEST, "error reading body"))?;
     match shared.link.sink.repair(peer.id, body).await {

@@ -1,8 +1,7 @@
 //! Sends a snapshot (`POST /raft/snapshot`) to a member that is too far behind to catch up from the log.
 //!
-//! An idle-priority thread exports a published root, slightly ahead of the connection. A stalled receiver pins only
-//! that thread, the root and a few chunks. On a busy machine the thread can starve for longer than the receiver's read
-//! timeout of five seconds. So after a failure it runs at normal priority until a transfer succeeds.
+//! A thread exports a published root, slightly ahead of the connection. A stalled receiver pins only that thread, the
+//! root and a few chunks.
 //!
 //! If the connection breaks, the sender asks for the resume point (GET on the same path) and sends the rest, without
 //! involving raft. The root stays pinned while the transfer makes progress, plus [`RESUME_TIMEOUT`]. etcd refuses the
@@ -10,7 +9,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -27,7 +25,7 @@ use super::PeerError;
 use super::client::{Connection, Payload, call, read_response};
 use super::export::ResumableExport;
 use super::link::{Link, Peer};
-use crate::idle_thread;
+use crate::worker;
 
 /// A Trilith extension: the database offset at which the body continues. It also tells the receiver that the sender
 /// can resume.
@@ -60,12 +58,11 @@ pub(super) async fn send(link: Arc<Link>, peer: Arc<Peer>, message: Message, roo
     let transfer = link.options.metrics.sends_snapshot(peer.id);
     let outcome = deliver(&link, &peer, &message, root.clone()).await;
     // Dropping the last reference may free a lot of memory, which is slow.
-    drop(idle_thread::spawn(move || drop(root)));
+    drop(worker::spawn(move || drop(root)));
     let delivered = match outcome {
         Ok(bytes) => {
             log::info!("remote-peer-id" = id.as_str(), "snapshot-index" = index, bytes; "sent database snapshot");
             transfer.arrived();
-            peer.snapshot_is_urgent.store(false, Ordering::Relaxed);
             peer.activate();
             true
         }
@@ -119,19 +116,16 @@ impl Failure {
 
 /// Transfers the snapshot, resuming after interruptions. Returns the length of the database.
 async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Result<u64, Failure> {
-    let is_idle = || !peer.snapshot_is_urgent.load(Ordering::Relaxed);
-    let mut database =
-        idle_thread::spawn_with_priority(is_idle(), move || ResumableExport::new(root)).await??;
+    let mut database = worker::spawn(move || ResumableExport::new(root)).await??;
     let (bytes, mut offset) = (database.len(), 0);
     let mut deadline = Instant::now() + RESUME_TIMEOUT;
     loop {
         let url = peer.url();
-        let (outcome, returned) = post(link, &url, message, (database, offset), is_idle()).await;
+        let (outcome, returned) = post(link, &url, message, (database, offset)).await;
         let error = match outcome {
             Ok(()) => return Ok(bytes),
             Err(error) => error,
         };
-        peer.snapshot_is_urgent.store(true, Ordering::Relaxed);
         if matches!(error, Failure::Peer(_)) {
             peer.failed(&url);
         }
@@ -140,7 +134,7 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
         else {
             return Err(error);
         };
-        let (rest, same) = idle_thread::spawn(move || {
+        let (rest, same) = worker::spawn(move || {
             let mut rest = rest;
             let same = rest.seek(resume_point.bytes, resume_point.crc);
             (rest, same)
@@ -165,7 +159,6 @@ async fn post(
     url: &str,
     message: &Message,
     (database, offset): (ResumableExport, u64),
-    idle_priority: bool,
 ) -> (Result<(), Failure>, Option<ResumableExport>) {
     let mut head = BytesMut::with_capacity(8 + message.encoded_len());
     head.put_u64(message.encoded_len() as u64);
@@ -177,8 +170,7 @@ async fn post(
         Err(error) => return (Err(error.into()), Some(database)),
     };
     let (to_send, parts) = mpsc::channel(1);
-    let mut feeding =
-        idle_thread::spawn_with_priority(idle_priority, move || feed(database, head.freeze(), &to_send));
+    let mut feeding = worker::spawn(move || feed(database, head.freeze(), &to_send));
     let request = link
         .request(Method::POST, "/raft/snapshot")
         .header(header::CONTENT_TYPE, "application/octet-stream")

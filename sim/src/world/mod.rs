@@ -354,7 +354,7 @@ impl World {
         let mut answers = if self.random.one_in(2) { process.answers() } else { Vec::new() };
         let time = member.clock.at(now) - process.started_at;
         let stepped = process.core.step(time).and_then(|()| {
-            if process.core.run_compaction_slice()? {
+            if process.core.run_slice()? {
                 process.core.record_slice_time(Duration::from_micros(100));
             }
             process.begin_jobs()

@@ -52,7 +52,7 @@ impl Handle {
                 let reader = self.reader();
                 let read =
                     move || trilith_engine::answer_repair(&reader.root(), &spans).map_err(|_| MALFORMED);
-                blocking::read(self.runtime(), read).await.map(Bytes::from)
+                blocking::read_for_repair(self.runtime(), read).await.map(Bytes::from)
             }
             Request::Store(min_index) => {
                 let sending = self.shared.inbox.call(|input, responder| {

@@ -36,7 +36,8 @@ impl Handle {
         let entries = match entries {
             AppliedEntries::InMemory(entries) => entries,
             AppliedEntries::OnDisk(reader) => {
-                blocking::read(self.runtime(), move || Ok(reader.run().unwrap_or_default())).await?
+                blocking::read_for_repair(self.runtime(), move || Ok(reader.run().unwrap_or_default()))
+                    .await?
             }
         };
         Ok(Entries { previous_term, entries })

@@ -46,10 +46,7 @@ impl Core {
             JobKind::LogRead => node.begin_fetch().map(|fetch| {
                 Job::LogRead(node.log().entry_reader(fetch.from, fetch.to, fetch.terms, LOG_READ_BYTES))
             }),
-            JobKind::Install => upkeep
-                .installer
-                .begin_job(config, || shared.is_ready() && !shared.is_damaged())
-                .map(Job::Install),
+            JobKind::Install => upkeep.installer.begin_job(config).map(Job::Install),
         })
     }
 
@@ -58,7 +55,7 @@ impl Core {
         match result {
             JobResult::Checkpoint(done) => self.finish_checkpoint(*done?)?,
             JobResult::CompactionScan(Ok(obsolete)) => self.upkeep.compactor.scan_finished(obsolete),
-            JobResult::Repair(result) => self.upkeep.repairer.finish_job(self.now, result, &mut self.store),
+            JobResult::Repair(result) => self.upkeep.repairer.finish_job(result, &mut self.store),
             JobResult::CompactionScan(Err(error)) => {
                 if let Err(error) = self.upkeep.block_compaction(error, &mut self.store) {
                     self.upkeep.compactor.scan_failed(error, &mut self.answers);
@@ -66,7 +63,7 @@ impl Core {
                 self.report_damage();
             }
             JobResult::Scrub(progress) => {
-                self.upkeep.scrubber.finish(self.now, progress, self.store.size_in_use_bytes());
+                self.upkeep.scrubber.finish(self.now, progress, &self.store);
                 self.report_damage();
             }
             JobResult::ShrinkScan(plan) => self.upkeep.shrinker.finish_scan(&mut self.store, plan),
@@ -150,28 +147,25 @@ impl Core {
         }
     }
 
-    /// Removes a slice of compacted revisions if one is due. If it returns true, the caller must report the duration
-    /// of the call to [`Core::record_slice_time`].
-    pub fn run_compaction_slice(&mut self) -> Result<bool, Fatal> {
-        let removed = self.upkeep.compactor.remove_slice(self.now, &mut self.store, &mut self.answers);
-        let removed =
-            removed.or_else(|error| self.upkeep.block_compaction(error, &mut self.store).map(|()| false))?;
-        if removed {
-            self.upkeep.checkpoints.mark_dirty();
+    /// Runs a slice of the compaction or of shrinking, if one is due. If it returns true, the caller must report the
+    /// duration of the call to [`Core::record_slice_time`].
+    pub fn run_slice(&mut self) -> Result<bool, Fatal> {
+        let Core { upkeep, store, answers, .. } = self;
+        let removed = upkeep.compactor.remove_slice(self.now, store, answers);
+        let removed = removed.or_else(|error| upkeep.block_compaction(error, store).map(|()| false))?;
+        let changed = if removed { Some(true) } else { upkeep.shrinker.step(self.now, store)? };
+        if changed == Some(true) {
+            upkeep.checkpoints.mark_dirty();
         }
-        Ok(removed)
+        upkeep.shrinker.answer_if_done(store);
+        Ok(changed.is_some())
     }
 
-    /// Paces the compaction by the duration of its last slice.
+    /// Paces the next slice by the duration of the last one.
     pub fn record_slice_time(&mut self, took: Duration) {
-        self.upkeep.compactor.record_slice_time(self.now, took, self.store.applied().0);
-    }
-
-    pub(super) fn shrink_step(&mut self) -> Result<(), Fatal> {
-        if self.upkeep.shrinker.step(self.now, &mut self.store)? {
-            self.upkeep.checkpoints.mark_dirty();
-        }
-        Ok(())
+        let (applied, _) = self.store.applied();
+        self.upkeep.compactor.record_slice_time(self.now, took, applied);
+        self.upkeep.shrinker.end_slice(self.now + took, applied);
     }
 
     pub(super) fn check_disk_space(&mut self) {

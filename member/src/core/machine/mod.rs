@@ -183,7 +183,6 @@ impl Core {
         self.check_disk_space();
         self.repair_step()?;
         while self.run_round()? {}
-        self.shrink_step()?;
         self.report_damage();
         self.publish_facts();
         Ok(())

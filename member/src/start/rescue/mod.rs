@@ -151,11 +151,10 @@ impl Rescue {
         }
         let store = peers.store(url, ids).await.map_err(Failure::Peer)?;
         let (config, position) = (self.config.clone(), store.clone());
-        // Peers may share this machine, and they are now the only members that serve clients.
         let (done, built) = oneshot::channel();
         self.config
             .runtime
-            .spawn_idle(Box::new(move || drop(done.send(staged_store::build(&config, &position)))));
+            .spawn_recovery(Box::new(move || drop(done.send(staged_store::build(&config, &position)))));
         built.await.map_err(|_| Failure::Peer("the import of its store was aborted".into()))??;
         if store.index() < barrier {
             staged_store::discard(&self.config)?;

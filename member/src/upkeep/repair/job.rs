@@ -21,7 +21,6 @@ pub struct RepairJob {
     pub(super) task: Task,
     pub(super) root: Root,
     pub(super) max_bytes: usize,
-    pub(super) is_urgent: bool,
 }
 
 /// The result of a [`RepairJob`].
@@ -38,13 +37,8 @@ pub enum RepairResult {
 }
 
 impl RepairJob {
-    /// Whether committed entries wait for the job, so that it must not yield to other work.
-    pub fn is_urgent(&self) -> bool {
-        self.is_urgent
-    }
-
     pub(in crate::upkeep) fn run(self) -> RepairResult {
-        let RepairJob { task, root, max_bytes, .. } = self;
+        let RepairJob { task, root, max_bytes } = self;
         match task {
             Task::Locate(damage) => {
                 RepairResult::Advanced(Box::new(Repair::locate(&root, damage, max_bytes)))

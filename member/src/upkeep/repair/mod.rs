@@ -29,7 +29,6 @@ use crate::metrics::Metrics;
 /// A round holds at most the memory budget divided by this.
 const ROUND_MEMORY_DIVISOR: usize = 8;
 const PATCHES_PER_STEP: usize = 8;
-const SWEEP_PAUSE: Duration = Duration::from_millis(10);
 /// How long pages are retried before the whole store is fetched. A peer may only be lagging or compacting. A member
 /// that cannot apply entries has less to gain from waiting.
 const STORE_FETCH_DELAY: Duration = Duration::from_secs(10);
@@ -45,8 +44,8 @@ pub(crate) struct Repairer {
     pub(crate) fetch: StoreFetch,
     pub(crate) transfers: StoreTransfers,
     pub(crate) outbox: Outbox,
-    /// The sweep for leaked pages between two of its jobs, and when it continues.
-    sweep: Option<(Box<Sweep>, Duration)>,
+    /// The sweep for leaked pages between two of its jobs.
+    sweep: Option<Box<Sweep>>,
     round_bytes: usize,
     metrics: Arc<Metrics>,
 }
@@ -202,10 +201,7 @@ impl Repairer {
     }
 
     pub(super) fn deadline(&self) -> Option<Duration> {
-        if !self.pages.patches.is_empty() {
-            return Some(Duration::ZERO);
-        }
-        self.sweep.as_ref().filter(|_| self.pages.is_done()).map(|(_, at)| *at)
+        (!self.pages.patches.is_empty()).then_some(Duration::ZERO)
     }
 
     /// `urgent_page` is the one that committed entries wait for.
@@ -217,8 +213,8 @@ impl Repairer {
         urgent_page: Option<u64>,
     ) -> Option<RepairJob> {
         let task = if self.pages.is_done() {
-            Task::Sweep(match self.sweep.take_if(|(_, at)| now >= *at) {
-                Some((sweep, _)) => sweep,
+            Task::Sweep(match self.sweep.take() {
+                Some(sweep) => sweep,
                 None if scrubber.is_fast() => return None,
                 None => Box::new(store.begin_sweep()?),
             })
@@ -230,21 +226,16 @@ impl Repairer {
         } else {
             return None;
         };
-        Some(RepairJob {
-            task,
-            root: store.reader().root(),
-            max_bytes: self.round_bytes,
-            is_urgent: urgent_page.is_some(),
-        })
+        Some(RepairJob { task, root: store.reader().root(), max_bytes: self.round_bytes })
     }
 
-    pub(crate) fn finish_job(&mut self, now: Duration, result: RepairResult, store: &mut Store) {
+    pub(crate) fn finish_job(&mut self, result: RepairResult, store: &mut Store) {
         match result {
             RepairResult::Advanced(repair) => self.pages.finish_task(repair, false),
             RepairResult::Rejected(repair) => self.pages.finish_task(repair, true),
             RepairResult::Reported => {}
             RepairResult::Swept(sweep, true) => store.finish_sweep(*sweep),
-            RepairResult::Swept(sweep, false) => self.sweep = Some((sweep, now + SWEEP_PAUSE)),
+            RepairResult::Swept(sweep, false) => self.sweep = Some(sweep),
         }
     }
 

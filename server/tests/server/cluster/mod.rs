@@ -8,6 +8,7 @@ mod lagging;
 mod lifecycle;
 mod log_lines;
 mod partition;
+mod priority;
 mod reconfigure;
 mod repair;
 mod rescue;

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
-use trilith_disk::MAX_STEP_BYTES;
 use trilith_engine::Store;
 use trilith_engine::bolt::Export;
 use trilith_member::core::PeerEvent;
@@ -190,7 +189,7 @@ fn a_snapshot_interrupted_early_leaves_no_file() {
         let store = store(100);
         let (mut a, b, _to_a, to_b) = proxied_pair().await;
         // All of these are too short to be kept for resuming.
-        for cut in [30, 200, 500, 5_000, MAX_STEP_BYTES as usize / 2] {
+        for cut in [30, 200, 500, 5_000, 256 << 10] {
             to_b.faults.send_replace(Faults {
                 head: "POST /raft/snapshot",
                 cut_after: Some(cut),

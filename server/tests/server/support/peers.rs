@@ -59,10 +59,6 @@ impl Sink for FakeCore {
         Box::pin(async { Ok(request) })
     }
 
-    fn serves(&self) -> bool {
-        false
-    }
-
     fn install_snapshot(&self, message: Message) -> BoxFuture<Result<(), Status>> {
         let core = self.clone();
         Box::pin(async move {

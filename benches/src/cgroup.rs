@@ -1,4 +1,4 @@
-//! A memory limit for a server, with cgroup v1 or v2.
+//! A limit on memory or processor time for a server, with cgroup v1 or v2.
 //!
 //! The cgroup is a child of the harness's own, so all limits of the harness still apply. No other cgroup is changed.
 
@@ -7,58 +7,89 @@ use std::path::{Path, PathBuf};
 
 use crate::{Result, host};
 
+/// The period of a CPU quota in microseconds, as in Kubernetes.
+const CPU_PERIOD_MICROS: u64 = 100_000;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Version {
     V1,
     V2,
 }
 
-/// A memory cgroup without swap. It is removed when the value is dropped, so its processes must end first.
+/// A cgroup with one limit. It is removed when the value is dropped, so its processes must end first.
 #[derive(Debug)]
-pub struct MemoryCgroup {
+pub struct Cgroup {
     dir: PathBuf,
     version: Version,
 }
 
-impl MemoryCgroup {
-    /// Creates an empty cgroup. The limit includes the page cache. A harness can have one at a time.
-    pub fn new(limit_bytes: u64) -> Result<MemoryCgroup> {
-        let cgroups = read(Path::new("/proc/self/cgroup"))?;
-        let mounts = read(Path::new("/proc/self/mountinfo"))?;
-        let (parent, version) = locate(&cgroups, &mounts)
-            .ok_or("cannot limit memory: the cgroup of this process is not mounted; mount /sys/fs/cgroup")?;
-        MemoryCgroup::below(&parent, version, limit_bytes)
+impl Cgroup {
+    /// Creates an empty cgroup without swap. The limit includes the page cache. A harness can have one at a time.
+    pub fn memory(limit_bytes: u64) -> Result<Cgroup> {
+        Cgroup::new("memory", "memory")?.limit_memory(limit_bytes)
     }
 
-    fn below(parent: &Path, version: Version, limit_bytes: u64) -> Result<MemoryCgroup> {
+    /// Creates an empty cgroup that may use this many processors. The harness's cgroups need different names.
+    pub fn cpu(name: &str, processors: f64) -> Result<Cgroup> {
+        let (cgroup, quota) = (Cgroup::new("cpu", name)?, (processors * CPU_PERIOD_MICROS as f64) as u64);
+        match cgroup.version {
+            Version::V1 => {
+                cgroup.set("cpu.cfs_period_us", CPU_PERIOD_MICROS)?;
+                cgroup.set("cpu.cfs_quota_us", quota)?;
+            }
+            Version::V2 => cgroup.set("cpu.max", format!("{quota} {CPU_PERIOD_MICROS}"))?,
+        }
+        Ok(cgroup)
+    }
+
+    fn new(controller: &str, name: &str) -> Result<Cgroup> {
+        let cgroups = read(Path::new("/proc/self/cgroup"))?;
+        let mounts = read(Path::new("/proc/self/mountinfo"))?;
+        let (parent, version) = locate(controller, &cgroups, &mounts).ok_or_else(|| {
+            format!(
+                "cannot limit {controller}: the cgroup of this process is not mounted; mount /sys/fs/cgroup"
+            )
+        })?;
+        Cgroup::below(&parent, version, controller, name)
+    }
+
+    fn below(parent: &Path, version: Version, controller: &str, name: &str) -> Result<Cgroup> {
         let control = parent.join("cgroup.subtree_control");
-        if version == Version::V2 && !read(&control)?.split_whitespace().any(|name| name == "memory") {
+        if version == Version::V2 && !read(&control)?.split_whitespace().any(|name| name == controller) {
             return Err(format!(
-                "cannot limit memory: {} does not delegate the memory controller; run in the root cgroup, \
+                "cannot limit {controller}: {} does not delegate that controller; run in the root cgroup, \
                  the only one that cgroup v2 allows to both hold processes and delegate it",
                 control.display()
             )
             .into());
         }
-        let dir = parent.join(format!("trilith-bench-{}", std::process::id()));
+        let dir = parent.join(format!("trilith-bench-{}-{name}", std::process::id()));
         fs::create_dir(&dir).map_err(|e| {
             format!("cannot create the cgroup {}: {e}; run with write access to its parent", dir.display())
         })?;
-        let cgroup = MemoryCgroup { dir, version };
-        let (limit, swap) = match version {
+        Ok(Cgroup { dir, version })
+    }
+
+    fn limit_memory(self, limit_bytes: u64) -> Result<Cgroup> {
+        let (limit, swap) = match self.version {
             Version::V1 => ("memory.limit_in_bytes", "memory.swappiness"),
             Version::V2 => ("memory.max", "memory.swap.max"),
         };
-        cgroup.set(limit, limit_bytes)?;
-        if cgroup.dir.join(swap).exists() {
-            cgroup.set(swap, 0)?;
+        self.set(limit, limit_bytes)?;
+        if self.dir.join(swap).exists() {
+            self.set(swap, 0)?;
         }
-        Ok(cgroup)
+        Ok(self)
     }
 
-    fn set(&self, name: &str, value: u64) -> Result<()> {
+    fn set(&self, name: &str, value: impl ToString) -> Result<()> {
         let path = self.dir.join(name);
         fs::write(&path, value.to_string()).map_err(|e| format!("cannot set {}: {e}", path.display()).into())
+    }
+
+    /// Moves a running process into the cgroup.
+    pub fn add(&self, pid: u32) -> Result<()> {
+        self.set("cgroup.procs", pid)
     }
 
     /// A command prefix that enters the cgroup before exec, so that the server sees its limit at startup.
@@ -77,7 +108,7 @@ impl MemoryCgroup {
     }
 }
 
-impl Drop for MemoryCgroup {
+impl Drop for Cgroup {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir(&self.dir) {
             eprintln!("cannot remove the cgroup {}: {error}; remove it with rmdir", self.dir.display());
@@ -89,18 +120,18 @@ fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()).into())
 }
 
-/// Finds the memory cgroup of a process from its files `cgroup` and `mountinfo` in /proc.
-fn locate(cgroups: &str, mounts: &str) -> Option<(PathBuf, Version)> {
-    let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
+/// Finds a process's cgroup for a controller from its files `cgroup` and `mountinfo` in /proc.
+fn locate(controller: &str, cgroups: &str, mounts: &str) -> Option<(PathBuf, Version)> {
+    let has_controller = |list: &str| list.split(',').any(|name| name == controller);
     let entries = || cgroups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-    let (path, version) = match entries().find(|(controllers, _)| has_memory(controllers)) {
+    let (path, version) = match entries().find(|(controllers, _)| has_controller(controllers)) {
         Some((_, path)) => (path, Version::V1),
         None => (entries().find(|(controllers, _)| controllers.is_empty())?.1, Version::V2),
     };
     mounts.lines().find_map(|line| {
         let (mount, source) = line.split_once(" - ")?;
         let matches = match version {
-            Version::V1 => source.starts_with("cgroup ") && has_memory(source.rsplit(' ').next()?),
+            Version::V1 => source.starts_with("cgroup ") && has_controller(source.rsplit(' ').next()?),
             Version::V2 => source.starts_with("cgroup2 "),
         };
         let mut words = mount.split(' ').skip(3);
@@ -121,20 +152,26 @@ mod tests {
         let mounts = "1 0 0:1 / /cg/cpu rw - cgroup cgroup rw,cpu\n\
                       2 0 0:2 / /cg/unified rw shared:4 - cgroup2 cgroup2 rw\n\
                       3 0 0:3 /pod /cg/memory rw - cgroup cgroup rw,memory\n";
-        assert_eq!(locate("0::/b\n4:memory:/pod/a\n", mounts), Some(("/cg/memory/a".into(), Version::V1)));
-        assert_eq!(locate("1:cpu:/a\n0::/b\n", mounts), Some(("/cg/unified/b".into(), Version::V2)));
-        assert_eq!(locate("4:memory:/other\n", mounts), None);
+        assert_eq!(
+            locate("memory", "0::/b\n4:memory:/pod/a\n", mounts),
+            Some(("/cg/memory/a".into(), Version::V1))
+        );
+        assert_eq!(
+            locate("memory", "1:cpu:/a\n0::/b\n", mounts),
+            Some(("/cg/unified/b".into(), Version::V2))
+        );
+        assert_eq!(locate("memory", "4:memory:/other\n", mounts), None);
     }
 
     #[test]
     fn v2_needs_a_delegated_controller() {
         let parent = TempDir::new("cgroup");
         fs::write(parent.join("cgroup.subtree_control"), "cpu\n").unwrap();
-        let error = MemoryCgroup::below(&parent, Version::V2, 4096).unwrap_err();
+        let error = Cgroup::below(&parent, Version::V2, "memory", "a").unwrap_err();
         assert!(error.to_string().contains("does not delegate"), "{error}");
 
         fs::write(parent.join("cgroup.subtree_control"), "cpu memory\n").unwrap();
-        let cgroup = MemoryCgroup::below(&parent, Version::V2, 4096).unwrap();
+        let cgroup = Cgroup::below(&parent, Version::V2, "memory", "a").unwrap().limit_memory(4096).unwrap();
         assert_eq!(read(&cgroup.dir.join("memory.max")).unwrap(), "4096");
         fs::write(cgroup.dir.join("memory.events"), "oom 2\noom_kill 1\n").unwrap();
         assert!(cgroup.oom_killed().unwrap());

@@ -68,7 +68,7 @@ enum Mode {
     List(list::Args),
     /// Time without writes after the leader of a cluster of three was killed.
     Failover(failover::Args),
-    /// Latency of puts while a member of a cluster of three is replaced and gets the whole store.
+    /// Time until a replaced member of three has the whole store, and the latency of requests meanwhile.
     Resync(resync::Args),
     /// Latency of events to thousands of watchers, and the cost of a watcher that reads a long history.
     Watch(watch::Args),

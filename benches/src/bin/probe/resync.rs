@@ -1,12 +1,16 @@
 //! Measures the replacement of a member that has lost its data in a cluster of three: the latency of puts at the
 //! leader meanwhile, and the time until the new member has all keys. A control thread writes directly to the same
-//! disk.
+//! disk. The machine can be idle or busy, and the members can have a CPU quota.
 
+use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 use trilith_benches::Result;
+use trilith_benches::cgroup::Cgroup;
 use trilith_benches::client::{Client, path};
 use trilith_benches::load::{self, Dataset, Server};
 use trilith_benches::member::Member;
@@ -31,54 +35,119 @@ pub(crate) struct Args {
     /// Seconds to measure before the replacement.
     #[arg(long, default_value_t = 10)]
     quiet: u64,
+    /// Number of busy loops that run while the new member catches up.
+    #[arg(long, default_value_t = 0)]
+    busy: usize,
+    /// Processors that each member may use meanwhile, such as 0.25. Needs a writable cpu cgroup.
+    #[arg(long)]
+    cpu_quota: Option<f64>,
+    /// Send no requests meanwhile.
+    #[arg(long)]
+    without_clients: bool,
+    /// Fail if Trilith takes more than this many times as long as etcd.
+    #[arg(long)]
+    max_ratio: Option<f64>,
 }
 
 pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
-    let data = Dataset::random(args.megabytes * 1_000_000 / (8 + args.value_bytes as u64), args.value_bytes);
+    let mut times = Vec::new();
     for target in targets {
-        let mut cluster = start_cluster(target, dir).await?;
-        let leader = cluster.leader().await?;
-        let address = cluster.launches[leader].client;
-        let pids = cluster.members.iter().flatten().map(Member::pid).collect();
-        load::fill(Server { addresses: vec![address], pids, dir }, data).await?;
-        println!("\n{}: {} keys on three members", target.name, data.keys);
-        // Membership changes are refused until all connections are five seconds old.
-        let time = Duration::from_secs(args.quiet.max(6));
-        let control = Writer::start(dir)?;
-        let quiet = stall::measure_during(address, data, move || async move {
-            sleep(time).await;
-            Ok(())
-        })?;
-        stall::print("baseline", quiet);
-        stall::print_disk("baseline", control)?;
-        let wiped = (leader + 1) % cluster.members.len();
-        cluster.replace(wiped, leader).await?;
-        let started = Instant::now();
-        cluster.start(wiped)?;
-        let new_member = cluster.launches[wiped].client;
-        let control = Writer::start(dir)?;
-        let during = stall::measure_during(address, data, move || async move {
-            // The member refuses connections until it serves.
-            while count(new_member).await.unwrap_or(0) < data.keys as i64 {
-                if started.elapsed() > CATCH_UP_TIMEOUT {
-                    return Err("the new member did not catch up in time".into());
-                }
-                sleep(POLL_INTERVAL).await;
-            }
-            Ok(())
-        })?;
-        println!("  back in sync after {:.1} s", started.elapsed().as_secs_f64());
-        stall::print("during", during);
-        stall::print_disk("during", control)?;
-        if cluster.leader().await? != leader {
-            println!("  the leader changed");
+        times.push(measure(args, target, dir).await?);
+    }
+    if let [etcd, ours] = times[..] {
+        let ratio = ours.div_duration_f64(etcd);
+        println!("\nours takes {ratio:.2} times as long as etcd");
+        if args.max_ratio.is_some_and(|max| ratio > max) {
+            return Err(format!("a factor of {ratio:.2} exceeds --max-ratio").into());
         }
     }
     Ok(())
 }
 
+/// Returns the time from the start of the new member until it serves all keys.
+async fn measure(args: &Args, target: &Target, dir: &Path) -> Result<Duration> {
+    let data = Dataset::random(args.megabytes * 1_000_000 / (8 + args.value_bytes as u64), args.value_bytes);
+    // The cgroups must outlive the members.
+    let quotas = (0..3).filter_map(|index| Some(Cgroup::cpu(&format!("m{index}"), args.cpu_quota?)));
+    let quotas = quotas.collect::<Result<Vec<_>>>()?;
+    let mut cluster = start_cluster(target, dir).await?;
+    let leader = cluster.leader().await?;
+    let address = cluster.launches[leader].client;
+    let pids = cluster.members.iter().flatten().map(Member::pid).collect();
+    load::fill(Server { addresses: vec![address], pids, dir }, data).await?;
+    println!("\n{}: {} keys on three members", target.name, data.keys);
+
+    // Membership changes are refused until all connections are five seconds old.
+    let time = Duration::from_secs(args.quiet.max(6));
+    observe(args, "baseline", (address, data), dir, async move {
+        sleep(time).await;
+        Ok(())
+    })
+    .await?;
+    let wiped = (leader + 1) % cluster.members.len();
+    cluster.replace(wiped, leader).await?;
+    for (index, quota) in quotas.iter().enumerate() {
+        match &cluster.members[index] {
+            Some(member) => quota.add(member.pid())?,
+            None => cluster.launches[index].command_prefix = quota.command_prefix(),
+        }
+    }
+    let _busy = start_busy_loops(args.busy);
+
+    let started = Instant::now();
+    cluster.start(wiped)?;
+    let (new_member, (finish, finished)) = (cluster.launches[wiped].client, oneshot::channel());
+    observe(args, "during", (address, data), dir, async move {
+        // The member refuses connections until it serves.
+        while count(new_member).await.unwrap_or(0) < data.keys as i64 {
+            if started.elapsed() > CATCH_UP_TIMEOUT {
+                return Err("the new member did not catch up in time".into());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        finish.send(started.elapsed()).map_err(|_| "the measurement was cancelled".into())
+    })
+    .await?;
+    let took = finished.await?;
+    println!("  back in sync after {:.2} s", took.as_secs_f64());
+    if cluster.leader().await? != leader {
+        println!("  the leader changed");
+    }
+    Ok(took)
+}
+
+/// Runs `work`, and prints the latencies of requests and of the disk meanwhile.
+async fn observe(
+    args: &Args,
+    phase: &str,
+    (address, data): (SocketAddr, Dataset),
+    dir: &Path,
+    work: impl Future<Output = Result<()>> + Send + 'static,
+) -> Result<()> {
+    if args.without_clients {
+        return work.await;
+    }
+    let control = Writer::start(dir)?;
+    stall::print(phase, stall::measure_during(address, data, move || work)?);
+    stall::print_disk(phase, control)
+}
+
+/// The loops end when the result is dropped.
+fn start_busy_loops(count: usize) -> Arc<()> {
+    let running = Arc::new(());
+    for _ in 0..count {
+        let running = Arc::downgrade(&running);
+        std::thread::spawn(move || {
+            while running.strong_count() > 0 {
+                std::hint::spin_loop();
+            }
+        });
+    }
+    running
+}
+
 /// The number of keys in a member's local state.
-async fn count(address: std::net::SocketAddr) -> Result<i64> {
+async fn count(address: SocketAddr) -> Result<i64> {
     let request = RangeRequest {
         key: "\0".into(),
         range_end: "\0".into(),

@@ -23,24 +23,8 @@ const HEADER_BYTES_MAX: usize = 16 << 20;
 /// The usual content of a segment's block. Its buffers stay in the processor's cache.
 const SEGMENT_BLOCK_BYTES: usize = 256 << 10;
 const BASE_ZSTD_LEVEL: i32 = 1;
-
-/// How hard a segment is compressed. Every put pays for it, so neither level uses entropy coding.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Compression {
-    /// Finds most repetitions.
-    Normal,
-    /// Finds only long repetitions, in less than half the time.
-    Fast,
-}
-
-impl Compression {
-    fn zstd_level(self) -> i32 {
-        match self {
-            Compression::Normal => -1,
-            Compression::Fast => -100,
-        }
-    }
-}
+/// Every put pays for the compression of its segment, so this level finds repetitions but uses no entropy coding.
+const SEGMENT_ZSTD_LEVEL: i32 = -1;
 
 /// The result of HashKV at a store's current revision.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -122,7 +106,6 @@ pub fn encode_segment<'a>(
     settings: Settings,
     marks: &[Mark],
     entries: impl IntoIterator<Item = (u64, &'a [u8])>,
-    compression: Compression,
 ) -> io::Result<impl BufRead> {
     let store = |&Mark { point: Point { index, revision, micros }, hash, uncompacted_hash }| StoredMark {
         index,
@@ -134,7 +117,7 @@ pub fn encode_segment<'a>(
     let header = SegmentHeader { settings, marks: marks.iter().map(store).collect() };
     let mut header = header.encode_length_delimited_to_vec();
     let (mut entries, mut next, mut written) = (entries.into_iter().fuse(), name.first, 0);
-    Encoder::new(&name.to_string(), compression.zstd_level(), move |block: &mut Vec<u8>| {
+    Encoder::new(&name.to_string(), SEGMENT_ZSTD_LEVEL, move |block: &mut Vec<u8>| {
         let header_bytes = header.len();
         block.append(&mut header);
         while block.len() < SEGMENT_BLOCK_BYTES

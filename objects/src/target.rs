@@ -19,6 +19,11 @@ pub trait Target: Debug + Send + Sync {
 
     /// Deletes objects, in no particular order. Missing ones are ignored.
     fn delete(&self, names: &[String]) -> io::Result<()>;
+
+    /// Whether a put may be making progress although it reads no content, because it has buffered some. Never blocks.
+    fn is_sending(&self) -> bool {
+        false
+    }
 }
 
 /// The content of a folder. Names are relative to it, and sorted.

@@ -75,6 +75,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Changes do not reach the backup, or this member cannot read it. Read the member's log.
+      - alert: TrilithBackupFails
+        expr: increase(trilith_backup_failures_total[3m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The backup's target fails or hangs. Read the member's log.
+      - alert: TrilithBackupLostHistory
+        expr: trilith_backup_gaps_total > 0 unless trilith_backup_gaps_total == trilith_backup_gaps_total offset 1h
+        labels: {severity: critical}
+        annotations:
+          summary: The backup has a gap, or its target was emptied. Read the member's log, and run etcdutl backup list.
       - alert: TrilithCertificateExpires
         expr: trilith_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 10m

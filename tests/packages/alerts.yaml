@@ -121,3 +121,19 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 80m
         exp_samples: [{labels: '{alertname="TrilithDamageFound",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'trilith_backup_failures_total{instance="bad"}', values: '0x19 1x10'}
+      - {series: 'trilith_backup_failures_total{instance="good"}', values: '0x10 1x20'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithBackupFails",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'trilith_backup_gaps_total{instance="bad"}', values: '0x79 1x10'}
+      - {series: 'trilith_backup_gaps_total{instance="good"}', values: '1x90'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 80m
+        exp_samples: [{labels: '{alertname="TrilithBackupLostHistory",instance="bad"}', value: 1}]

@@ -1,15 +1,24 @@
-//! What the writer and all its jobs share. Only the pace changes.
+//! What the writer and all its jobs share.
+//!
+//! A job can block in the target for ever. So it holds nothing that keeps the store open, and with it locked.
 
 use std::io::{self, BufRead};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use trilith_member::core::{Handle, Tap};
-use trilith_member::metrics::BackupMetrics;
+use trilith_engine::Root;
+use trilith_member::core::{Handle, Tap, WallClock};
+use trilith_member::metrics::{BackupMetrics, Metrics};
+use trilith_member::pace::{Pacer, Urgency};
 use trilith_objects::Target;
 
-use super::pace::{Clock, Pace, Pacer};
 use crate::piece::Settings;
+
+/// The time of the server or of the simulator.
+pub trait Clock: WallClock {
+    /// Blocks the calling job.
+    fn pause(&self, time: Duration);
+}
 
 /// When bases are written and deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,36 +31,38 @@ pub struct Policy {
     pub max_bases: usize,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Context {
     pub(super) target: Arc<dyn Target>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) tap: Arc<Tap>,
-    pub(super) member: Handle,
+    pub(super) member: Weak<Handle>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) cluster_id: u64,
     pub(super) settings: Settings,
     pub(super) policy: Policy,
     /// The member was started with `--force-new-cluster`, perhaps from a copy of one that still writes its chain.
     pub(super) is_fork: bool,
-    /// The pace of long jobs while entries are applied.
-    pub(super) pace: Mutex<Pace>,
 }
 
 impl Context {
     pub(super) fn metrics(&self) -> &BackupMetrics {
-        self.member.metrics().backup()
+        self.metrics.backup()
     }
 
-    pub(super) fn pace(&self) -> MutexGuard<'_, Pace> {
-        self.pace.lock().expect("no holder of this lock panics")
+    /// The published root. None once the writer is gone.
+    pub(super) fn root(&self) -> Option<Root> {
+        self.member.upgrade().map(|member| member.root())
     }
 
-    /// A pacer for a job that writes or reads a whole base. It does not pause while the member is idle.
-    pub(super) fn pacer(&self) -> Pacer<'_, impl FnMut() -> Pace> {
-        let mut applied = self.member.facts().applied;
-        Pacer::new(&*self.clock, move || {
-            let before = std::mem::replace(&mut applied, self.member.facts().applied);
-            if before == applied { Pace::Full } else { *self.pace() }
-        })
+    pub(super) fn now(&self) -> Duration {
+        Duration::from_micros(self.clock.micros())
+    }
+
+    /// Pauses between two slices of a job that writes or reads a whole base.
+    pub(super) fn pause(&self, pacer: &mut Pacer) {
+        self.clock.pause(pacer.end(self.now(), self.tap.newest().index, Urgency::Background));
+        pacer.begin(self.now());
     }
 
     /// Stores a piece, and counts it in the metrics. Returns its size.

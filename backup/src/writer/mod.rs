@@ -1,41 +1,42 @@
 //! Writes a member's changes to an archive, continuously.
 //!
-//! [`Writer`] is a state machine beside the core, and never blocks. It hands out jobs in three lanes, so that neither
-//! a base nor retention delays the segments. It stores no state of its own: after a start, an election or a failure it
-//! looks at the archive, and continues where that ends.
+//! [`Writer`] is a state machine beside the core, and never blocks. It hands out jobs in separate lanes, so that
+//! no other work delays the segments. It stores no state of its own: after a start, an election or a failure it looks
+//! at the archive, and continues where that ends.
 
 mod base;
+mod check;
 mod context;
 mod lane;
-mod pace;
 mod position;
 mod report;
 mod retention;
 mod role;
 mod search;
 mod segment;
+mod watchdog;
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
 use trilith_member::config::Config;
-use trilith_member::core::Core;
+use trilith_member::core::{Core, Handle};
 use trilith_objects::Target;
 
 use self::base::Upload;
+use self::check::Checked;
 use self::context::Context;
-pub use self::context::Policy;
-use self::lane::Lane;
-pub use self::pace::Clock;
-use self::pace::{Load, Pace};
+pub use self::context::{Clock, Policy};
+use self::lane::{Lane, MAX_STALL};
 use self::position::Position;
 use self::report::Report;
 use self::role::Role;
 use self::search::Found;
 use self::segment::{Shipment, Shipped};
+use self::watchdog::WatchedTarget;
 use crate::error::PieceError;
 use crate::name::{BaseName, ChainId};
 use crate::piece::Settings;
@@ -67,7 +68,7 @@ pub type Job = Box<dyn FnOnce() -> JobResult + Send>;
 /// The result of a [`Job`].
 #[derive(Debug)]
 #[must_use = "the writer waits for this result"]
-pub struct JobResult(Outcome);
+pub struct JobResult(Outcome, WatchedTarget);
 
 #[derive(Debug)]
 enum Outcome {
@@ -75,6 +76,7 @@ enum Outcome {
     Segment(io::Result<Shipped>),
     Base(io::Result<()>),
     Retention(Result<(), retention::Failure>),
+    Check(io::Result<Checked>),
 }
 
 /// Waits for a linearizable read point. Yields a chain if that proves it to be another history.
@@ -82,10 +84,11 @@ type Barrier = Pin<Box<dyn Future<Output = Option<ChainId>>>>;
 
 /// The backup of one member. All calls must come from the core's thread.
 pub struct Writer {
-    context: Arc<Context>,
+    context: Context,
+    /// Jobs have only a weak reference to it.
+    member: Arc<Handle>,
     role: Role,
     report: Report,
-    load: Load,
     /// The last entry to be stored before a shutdown.
     closing_at: Option<u64>,
 
@@ -107,7 +110,7 @@ pub struct Writer {
     is_writable: bool,
 
     bases: Lane,
-    upload: Upload,
+    upload: Option<Upload>,
     /// A base that retention could not read back.
     damaged_base: Option<BaseName>,
     /// The size of the entries that this member has stored since the newest base.
@@ -115,6 +118,11 @@ pub struct Writer {
 
     retention: Lane,
     retention_due: Duration,
+
+    checks: Lane,
+    checked_at: Duration,
+    /// The base that the next check expects.
+    checked_base: Option<BaseName>,
 }
 
 impl Writer {
@@ -126,17 +134,26 @@ impl Writer {
         policy: Policy,
         clock: Arc<dyn Clock>,
     ) -> Writer {
-        let (tap, member, is_fork) = (core.tap(clock.clone()), core.handle(), config.force_new_cluster);
+        let (tap, member) = (core.tap(clock.clone()), Arc::new(core.handle()));
         let settings = Settings {
             min_lease_ttl: config.min_lease_ttl(),
             persist_lease_checkpoints: config.lease_checkpoint_persist,
         };
-        let pace = Mutex::new(Pace::Slow);
         Writer {
             role: Role::new(member.facts().member_id),
-            context: Arc::new(Context { target, clock, tap, member, settings, policy, is_fork, pace }),
+            context: Context {
+                target,
+                clock,
+                tap,
+                member: Arc::downgrade(&member),
+                metrics: member.metrics().clone(),
+                cluster_id: member.facts().cluster_id,
+                settings,
+                policy,
+                is_fork: config.force_new_cluster,
+            },
+            member,
             report: Report::default(),
-            load: Load::new(config.quota),
             closing_at: None,
             position: None,
             foreign: Vec::new(),
@@ -150,30 +167,33 @@ impl Writer {
             hash_interval: Duration::ZERO,
             is_writable: false,
             bases: Lane::new(MAX_BASE_BACKOFF),
-            upload: Upload::default(),
+            upload: None,
             damaged_base: None,
             replay_bytes: 0,
             retention: Lane::new(RETENTION_INTERVAL),
             retention_due: Duration::ZERO,
+            checks: Lane::new(MAX_SEGMENT_BACKOFF),
+            checked_at: Duration::ZERO,
+            checked_base: None,
         }
     }
 
     /// Returns the jobs that are due. They may run concurrently. `now` must never decrease.
     pub fn step(&mut self, now: Duration) -> Vec<Job> {
-        let (facts, is_ready) = (self.context.member.facts(), self.context.member.is_ready());
+        let (facts, is_ready) = (self.member.facts(), self.member.is_ready());
         let is_leader = is_ready && facts.leader == facts.member_id;
         if (is_leader || self.closing_at.is_none()) && self.role.observe_leadership(is_leader) {
             self.looked_at = None;
         }
-        self.upload.abandon_if_stalled(now);
-        *self.context.pace() = self.pace(now);
+        self.handle_stalls(now);
         self.poll_barrier();
         let restorable = self.position.and_then(|position| position.restorable).map(|end| end.point);
         self.report.update(&self.context, now, restorable, self.role.writes());
+
+        let mut jobs = Vec::from_iter(self.begin_check(now));
         if !is_ready || self.barrier.is_some() || !self.changes.is_free(now) {
-            return Vec::new();
+            return jobs;
         }
-        let mut jobs = Vec::new();
         match self.position.filter(|_| self.role.writes()) {
             _ if self.is_look_due(now) => jobs.push(self.begin_look(now)),
             Some(position) => {
@@ -187,7 +207,13 @@ impl Writer {
     }
 
     /// Handles the result of a job. The writer should be stepped afterwards.
-    pub fn finish(&mut self, now: Duration, JobResult(outcome): JobResult) {
+    pub fn finish(&mut self, now: Duration, JobResult(outcome, target): JobResult) {
+        if target.is_abandoned() {
+            return;
+        }
+        if matches!(outcome, Outcome::Base(_)) {
+            self.upload = None;
+        }
         let (lane, action, error) = match outcome {
             Outcome::Look(Ok(found)) => return self.finish_look(now, found),
             Outcome::Segment(Ok(shipped)) => return self.finish_segment(now, shipped),
@@ -196,6 +222,8 @@ impl Writer {
                 return self.bases.succeeded();
             }
             Outcome::Retention(Ok(())) => return self.retention.succeeded(),
+            Outcome::Check(Ok(checked)) => return self.finish_check(checked),
+            Outcome::Check(Err(error)) => (&mut self.checks, "read the archive", error),
             Outcome::Look(Err(error)) => {
                 self.role.stand_by();
                 (&mut self.changes, "read the archive", error)
@@ -233,14 +261,51 @@ impl Writer {
             .is_some_and(|last| !self.role.writes() || restorable.is_some_and(|end| end.last >= last))
     }
 
-    fn job(&self, work: impl FnOnce(&Context) -> Outcome + Send + 'static) -> Job {
-        let context = Arc::clone(&self.context);
-        Box::new(move || JobResult(work(&context)))
+    /// Reports the jobs that the target blocks, and releases what they hold up.
+    fn handle_stalls(&mut self, now: Duration) {
+        let lanes = [&mut self.changes, &mut self.bases, &mut self.retention, &mut self.checks];
+        let stalls = lanes.map(|lane| lane.poll_stall(now));
+        for stall in stalls.iter().flatten() {
+            let error =
+                io::Error::other(format!("the target has not responded for {} s", stall.time.as_secs()));
+            self.report.failure(&self.context, now, "reach its target", &error);
+            // An abandoned job may have had an effect.
+            self.looked_at.take_if(|_| stall.is_abandoned);
+        }
+
+        let [changes, base, retention, _] = stalls;
+        if changes.is_some_and(|stall| stall.is_abandoned) {
+            self.is_writable = false;
+            self.role.stand_by();
+        }
+        if base.is_some_and(|stall| stall.time >= MAX_STALL) {
+            self.upload = None;
+        }
+        if retention.is_some_and(|stall| stall.is_abandoned) {
+            self.retention_due = now;
+        }
     }
 
-    fn pace(&self, now: Duration) -> Pace {
-        let lacks_base = self.position.is_none_or(|position| position.lacks_base());
-        self.load.pace(now, lacks_base, self.context.member.facts().db_size)
+    fn begin_check(&mut self, now: Duration) -> Option<Job> {
+        let position = self.position?;
+        self.checked_base = self.checked_base.filter(|base| base.chain == position.chain).or(position.base);
+        let is_due = now >= self.checked_at + self.role.check_interval() && self.checks.is_free(now);
+        let base = self.checked_base.filter(|_| is_due)?;
+        self.checked_at = now;
+        Some(job(&self.context, &mut self.checks, move |context| Outcome::Check(check::run(context, base))))
+    }
+
+    fn finish_check(&mut self, Checked { lost, newest }: Checked) {
+        self.checks.succeeded();
+        self.checked_base = newest;
+        let Some(lost) = lost else { return };
+        report::lost_base(&self.context, lost);
+
+        // Nothing counts as restorable until a look has shown what is left.
+        if let Some(position) = self.position.as_mut().filter(|position| position.base > newest) {
+            (position.base, position.restorable) = (None, None);
+        }
+        (self.looked_at, self.full_look_due) = (None, Duration::ZERO);
     }
 
     fn is_behind(&self) -> bool {
@@ -259,18 +324,19 @@ impl Writer {
     }
 
     fn begin_look(&mut self, now: Duration) -> Job {
-        self.changes.is_busy = true;
         self.looked_at = Some(now);
         let (mut known, foreign, writes) = (self.position, self.foreign.clone(), self.role.writes());
         if let Some(known) = known.as_mut().filter(|_| now >= self.full_look_due) {
             (known.restorable, self.full_look_due) = (None, now + FULL_LOOK_INTERVAL);
         }
-        self.job(move |context| Outcome::Look(search::run(context, known, &foreign, writes)))
+        job(&self.context, &mut self.changes, move |context| {
+            Outcome::Look(search::run(context, known, &foreign, writes))
+        })
     }
 
     fn finish_look(&mut self, now: Duration, found: Found) {
         // The backoff stays, since a target that lists may still refuse to store.
-        self.changes.is_busy = false;
+        self.changes.ended();
         // Counting from the end leaves time for segments even if looks are slow.
         self.looked_at = self.looked_at.and(Some(now));
         match found {
@@ -291,7 +357,7 @@ impl Writer {
             }
             Found::Ahead { chain, last } => {
                 self.role.stand_by();
-                let member = self.context.member.clone();
+                let member = self.member.clone();
                 self.barrier = Some(Box::pin(async move {
                     (member.read_point().await.is_ok() && member.facts().applied < last).then_some(chain)
                 }));
@@ -336,11 +402,9 @@ impl Writer {
         if self.context.tap.newest().index <= position.written.last || !self.is_segment_due(now) {
             return None;
         }
-        self.changes.is_busy = true;
         self.segment_due = now + SEGMENT_INTERVAL;
-        let compression = self.load.observe(now, self.context.tap.bytes_from(position.written.last + 1));
-        let shipment = Shipment::new(&self.context, position, now >= self.hash_due, compression);
-        Some(self.job(move |context| Outcome::Segment(shipment.run(context))))
+        let shipment = Shipment::new(&self.context, position, now >= self.hash_due);
+        Some(job(&self.context, &mut self.changes, move |context| Outcome::Segment(shipment.run(context))))
     }
 
     fn finish_segment(&mut self, now: Duration, shipped: Shipped) {
@@ -373,7 +437,7 @@ impl Writer {
     }
 
     fn begin_base(&mut self, now: Duration, position: Position) -> Option<Job> {
-        let (context, facts) = (&self.context, self.context.member.facts());
+        let (context, facts) = (&self.context, self.member.facts());
         let max_replay_bytes = MIN_REPLAY_BYTES.max(facts.db_size_in_use * REPLAY_BYTES_PER_STORE_BYTE);
         let is_outdated = position.base.is_some_and(|base| {
             // A base from a clock that was far ahead must not postpone the next one.
@@ -385,20 +449,29 @@ impl Writer {
         // A base must not end before the segments begin, and should not pin a root for a target that fails.
         let may_begin = position.written.last == facts.applied
             || (position.written.last < facts.applied && self.is_writable);
-        if !(is_due && may_begin && self.bases.is_free(now)) || self.pace(now) == Pace::Yielding {
+        if !(is_due && may_begin && self.bases.is_free(now)) {
             return None;
         }
-        self.bases.is_busy = true;
-        let upload = self.upload.clone();
-        Some(self.job(move |context| Outcome::Base(upload.run(context, position.chain))))
+        let (upload, store) = Upload::new(position.chain);
+        self.upload = Some(upload);
+        Some(job(&self.context, &mut self.bases, move |context| Outcome::Base(store(context))))
     }
 
     fn begin_retention(&mut self, now: Duration, position: Position) -> Option<Job> {
         if now < self.retention_due || !self.retention.is_free(now) || self.closing_at.is_some() {
             return None;
         }
-        self.retention.is_busy = true;
         self.retention_due = now + RETENTION_INTERVAL;
-        Some(self.job(move |context| Outcome::Retention(retention::run(context, position.chain))))
+        Some(job(&self.context, &mut self.retention, move |context| {
+            Outcome::Retention(retention::run(context, position.chain))
+        }))
     }
+}
+
+/// Occupies a lane with a job, whose calls to the target the lane observes.
+fn job(context: &Context, lane: &mut Lane, work: impl FnOnce(&Context) -> Outcome + Send + 'static) -> Job {
+    let target = WatchedTarget::new(context.target.clone());
+    lane.begin(target.clone());
+    let context = Context { target: Arc::new(target.clone()), ..context.clone() };
+    Box::new(move || JobResult(work(&context), target))
 }

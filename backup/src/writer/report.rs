@@ -6,7 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use super::context::Context;
-use crate::name::Point;
+use crate::name::{BaseName, Point};
 
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -53,6 +53,15 @@ pub(super) fn gap(context: &Context, after: Point, cause: &str) {
     context.metrics().gaps.inc();
     log::warn!("after-revision" = after.revision, cause;
         "the backup has a gap: some revisions cannot be restored; it continues from a new base");
+}
+
+/// Reports a base that has disappeared from the target.
+pub(super) fn lost_base(context: &Context, base: BaseName) {
+    context.metrics().failures.inc();
+    context.metrics().gaps.inc();
+    log::warn!(base:%;
+        "the backup's target has lost its newest base, so earlier revisions may not be restorable; the backup \
+         continues from a new base; check what deletes files in the target, and that it is mounted");
 }
 
 fn age(context: &Context, restorable: Option<Point>) -> Duration {

@@ -6,6 +6,7 @@
 use std::io;
 use std::time::Duration;
 
+use trilith_member::pace::Pacer;
 use trilith_objects::Target;
 
 use super::context::{Context, Policy};
@@ -47,6 +48,13 @@ pub(super) fn run(context: &Context, id: ChainId) -> Result<(), Failure> {
     Ok(delete_segments(target, chain, oldest_kept)?)
 }
 
+/// Whether a base that is gone may have expired, given the bases that are left.
+pub(super) fn may_have_expired(context: &Context, gone: &BaseName, left: &[BaseName]) -> bool {
+    let bases = [gone].into_iter().chain(left.iter().filter(|base| *base > gone));
+    let ages: Vec<Duration> = bases.map(|base| context.since(base.point.micros)).collect();
+    expired_bases(&context.policy, &ages) > 0
+}
+
 fn is_too_old(policy: &Policy, age: Duration) -> bool {
     !policy.max_age.is_zero() && age >= policy.max_age
 }
@@ -78,9 +86,9 @@ fn expired_predecessors(context: &Context, own: &BaseName) -> io::Result<Vec<Cha
 
 fn read_back(context: &Context, name: &BaseName) -> Result<(), PieceError> {
     let mut base = Base::open(&*context.target, name)?;
-    let mut pacer = context.pacer();
+    let mut pacer = Pacer::default();
     while base.next_block()?.is_some() {
-        pacer.pause_if_due();
+        context.pause(&mut pacer);
     }
     Ok(())
 }

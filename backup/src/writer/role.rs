@@ -12,8 +12,10 @@ const MAX_STAGGER_MILLIS: u64 = 10_000;
 const STALLED_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between looks of a member that does not lead, while it has newer entries.
 const BUSY_LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// The time between all other looks. They notice a newer chain, or that the archive was deleted.
+/// The time between all other looks. They notice a newer chain, or deleted segments.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+/// The time between a writer's checks of the newest base.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Role {
@@ -54,6 +56,10 @@ impl Role {
     /// Leaves the backup to the others, because one of them writes or this member cannot reach the target.
     pub(super) fn stand_by(&mut self) {
         (self.is_substitute, self.stalled_since) = (false, None);
+    }
+
+    pub(super) fn check_interval(&self) -> Duration {
+        if self.writes() { CHECK_INTERVAL } else { LOOK_INTERVAL }
     }
 
     pub(super) fn look_interval(&self, is_behind: bool) -> Duration {

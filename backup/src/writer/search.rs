@@ -39,7 +39,7 @@ pub(super) enum Found {
 
 /// The chains with this member's cluster id, oldest first.
 pub(super) fn chains_of_cluster(context: &Context) -> io::Result<Vec<ChainId>> {
-    let cluster = context.member.facts().cluster_id;
+    let cluster = context.cluster_id;
     match catalog::chains(&*context.target) {
         // The first put creates the folder.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -95,7 +95,7 @@ pub(super) fn run(
     let id = context.clock.micros().max(chains.last().map_or(0, |newest| newest.id.saturating_add(1)));
     let gap_after =
         newest_end.filter(|(last, _)| context.tap.read(last + 1).is_err()).map(|(_, point)| point);
-    Ok(Found::Nothing { chain: ChainId { cluster: context.member.facts().cluster_id, id }, gap_after })
+    Ok(Found::Nothing { chain: ChainId { cluster: context.cluster_id, id }, gap_after })
 }
 
 /// Whether the chain's last request contradicts the log, or its last two overlapping segments each other.
@@ -157,7 +157,7 @@ fn compare_entry(context: &Context, archived: &Entry) -> Option<bool> {
 
 /// None if the store cannot compute the hash, as after a later compaction.
 fn compare_hash(context: &Context, point: Point, archived: Hash) -> Option<bool> {
-    let root = context.member.root();
+    let root = context.root()?;
     if point.revision > root.view().revision() {
         return Some(false);
     }

@@ -9,7 +9,7 @@ use trilith_member::core::Entries;
 use super::context::Context;
 use super::position::{Position, point_of};
 use crate::name::SegmentName;
-use crate::piece::{Compression, Hash, Mark, encode_segment};
+use crate::piece::{Hash, Mark, encode_segment};
 
 #[derive(Debug)]
 pub(super) enum Shipped {
@@ -33,21 +33,15 @@ pub(super) struct Shipment {
     root: Option<Root>,
     /// Whether to record HashKV, which can be expensive.
     with_hash: bool,
-    compression: Compression,
 }
 
 impl Shipment {
     /// Runs between two steps of the core, so entries, marks and root end at the same index.
-    pub(super) fn new(
-        context: &Context,
-        position: Position,
-        with_hash: bool,
-        compression: Compression,
-    ) -> Shipment {
+    pub(super) fn new(context: &Context, position: Position, with_hash: bool) -> Shipment {
         let first = position.written.last + 1;
         let recent = context.tap.recent(first).map(|entries| with_marks(context, first, entries));
-        let root = recent.is_some().then(|| context.member.root());
-        Shipment { position, recent, root, with_hash, compression }
+        let root = recent.as_ref().and_then(|_| context.root());
+        Shipment { position, recent, root, with_hash }
     }
 
     pub(super) fn run(self, context: &Context) -> io::Result<Shipped> {
@@ -74,7 +68,7 @@ impl Shipment {
         });
         let point = marks.last().map_or(written.point, |mark| mark.point);
         let name = SegmentName { chain, first, last: entries.last(), number, point };
-        let encoded = encode_segment(&name, context.settings, &marks, entries.iter(), self.compression)?;
+        let encoded = encode_segment(&name, context.settings, &marks, entries.iter())?;
         context.store(&name.to_string(), encoded)?;
         Ok(Shipped::Stored { name, entry_bytes: entries.bytes() as u64, hash_time })
     }

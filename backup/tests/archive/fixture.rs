@@ -113,7 +113,7 @@ impl Fixture {
         marks.iter_mut().rev().skip(1).for_each(|mark| mark.hash = None);
         let name =
             SegmentName { chain: CHAIN, first, last, number: first * 50, point: marks.last().unwrap().point };
-        self.write_segment(name, &marks, entries.iter().map(|entry| &*entry.0), Compression::Normal).unwrap();
+        self.write_segment(name, &marks, entries.iter().map(|entry| &*entry.0)).unwrap();
         name
     }
 
@@ -122,10 +122,9 @@ impl Fixture {
         name: SegmentName,
         marks: &[Mark],
         entries: impl IntoIterator<Item = &'a [u8]>,
-        compression: Compression,
     ) -> io::Result<()> {
         let entries = entries.into_iter().map(|data| (1, data));
-        self.target.put(&name.to_string(), &mut encode_segment(&name, SETTINGS, marks, entries, compression)?)
+        self.target.put(&name.to_string(), &mut encode_segment(&name, SETTINGS, marks, entries)?)
     }
 
     pub(crate) fn read(&self, name: impl ToString) -> Vec<u8> {

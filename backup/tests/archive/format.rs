@@ -54,28 +54,25 @@ fn every_flip_truncation_and_renaming_is_detected() {
 }
 
 #[test]
-fn segments_of_many_blocks_shrink_and_read_back_at_both_levels() {
+fn segments_of_many_blocks_shrink_and_read_back() {
     let (fixture, chain) = Fixture::of_puts();
     let name = SegmentName { last: 2001, ..chain.segments[0] };
     // The first byte makes each entry a put. One entry is larger than a block.
     let entry =
         |n: usize| format!("\x22entry {n:04}").repeat(if n == 900 { 200_000 } else { 90 }).into_bytes();
     let entries: Vec<_> = (0..2000).map(entry).collect();
-    let [normal, fast] = [Compression::Normal, Compression::Fast].map(|compression| {
-        fixture.write_segment(name, &[], entries.iter().map(Vec::as_slice), compression).unwrap();
-        let segment = Segment::read(&fixture.target, &name).unwrap();
-        assert!(segment.entries().map(|entry| entry.data).eq(entries.iter().map(Vec::as_slice)));
-        assert!(unpack(&fixture.read(name)).len() > 8);
-        fixture.read(name).len()
-    });
-    assert!(normal < fast && fast < entries.concat().len() / 2, "{normal} and {fast} bytes");
+    fixture.write_segment(name, &[], entries.iter().map(Vec::as_slice)).unwrap();
+    let segment = Segment::read(&fixture.target, &name).unwrap();
+    assert!(segment.entries().map(|entry| entry.data).eq(entries.iter().map(Vec::as_slice)));
+    assert!(unpack(&fixture.read(name)).len() > 8);
+    assert!(fixture.read(name).len() < entries.concat().len() / 2);
 }
 
 #[test]
 fn a_segment_that_does_not_match_its_name_is_not_stored() {
     let (fixture, chain) = Fixture::of_puts();
     let name = SegmentName { first: 41, last: 42, ..chain.segments[3] };
-    let error = fixture.write_segment(name, &[], [&[][..]], Compression::Normal).unwrap_err();
+    let error = fixture.write_segment(name, &[], [&[][..]]).unwrap_err();
     assert!(error.to_string().ends_with("do not match its name"), "{error}");
     assert_eq!(fixture.chain(), chain);
 }

@@ -4,3 +4,4 @@
 mod fixture;
 mod format;
 mod restore;
+mod stalls;

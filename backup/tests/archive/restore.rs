@@ -137,7 +137,7 @@ fn entries_without_marks_are_restored_by_revision_but_not_by_time() {
     let (mut fixture, chain) = Fixture::of_puts();
     fixture.put("late", b"");
     let name = SegmentName { first: 41, last: 41, ..chain.segments[3] };
-    fixture.write_segment(name, &[], [&*fixture.log[41].0], Compression::Normal).unwrap();
+    fixture.write_segment(name, &[], [&*fixture.log[41].0]).unwrap();
     assert_eq!(fixture.assert_restores(Goal::Revision(41), 41).checked_revision, 40);
     fixture.assert_restores(Goal::Newest, 41);
     assert_eq!(fixture.assert_restores(Goal::Time(999), 40).marks, Some((name.point, None)));

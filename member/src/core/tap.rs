@@ -295,11 +295,6 @@ impl Tap {
         first < ring.first_index() || ring.bytes_from(first) > ring.max_bytes / 4
     }
 
-    /// The approximate size of the entries from `first` on that are in memory.
-    pub fn bytes_from(&self, first: u64) -> usize {
-        lock(&self.ring).bytes_from(first)
-    }
-
     /// All applied entries from `first` on, if they are in memory.
     pub fn recent(&self, first: u64) -> Option<Entries> {
         lock(&self.ring).entries(first)

@@ -42,6 +42,7 @@ const fn part_bytes(part: usize) -> u64 {
 #[derive(Clone)]
 pub struct Bucket {
     store: AmazonS3,
+    transport: Transport,
     name: String,
     /// Empty, or ends with `/`.
     prefix: String,
@@ -72,7 +73,7 @@ impl Bucket {
             .with_region(settings.region()?)
             .with_endpoint(endpoint)
             .with_credentials(Arc::new(Credentials::new(variables, transport.clone())?))
-            .with_http_connector(transport)
+            .with_http_connector(transport.clone())
             .with_retry(RetryConfig { backoff, max_retries: 15, retry_timeout: stall_timeout * 3 })
             // Not every compatible server has it.
             .with_disable_bulk_delete(true)
@@ -83,7 +84,7 @@ impl Bucket {
         let (running, dropped) = oneshot::channel();
         std::thread::Builder::new().name("s3".into()).spawn(move || driver.block_on(dropped))?;
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        Ok(Bucket { store, name: name.to_owned(), prefix, runtime, _running: Arc::new(running) })
+        Ok(Bucket { store, transport, name: name.to_owned(), prefix, runtime, _running: Arc::new(running) })
     }
 
     fn run<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
@@ -190,6 +191,10 @@ impl Target for Bucket {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(self.failed("delete", name, &error)),
             _ => Ok(()),
         })
+    }
+
+    fn is_sending(&self) -> bool {
+        self.transport.is_sending()
     }
 }
 

@@ -2,6 +2,10 @@
 //!
 //! Timeouts measure progress, so a transfer may take any time while it moves. Error responses repeat keys and tokens;
 //! only their status and error code leave this file.
+//!
+//! An upload shows progress only when the connection accepts more bytes. Buffers on the way hold megabytes, which a
+//! slow link drains unseen. So the stall timeout of an upload begins when the slowest supported link would have sent
+//! them. The kernel ends a connection that accepts nothing sooner than that.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -9,6 +13,7 @@ use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -23,14 +28,20 @@ use object_store::client::{
     HttpService,
 };
 use reqwest::{Body, Client, Response, Url};
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 /// An upload makes progress whenever the connection accepts this much.
 const FRAME_BYTES: usize = 32 << 10;
+/// The slowest supported link sends this much in one stall timeout: 8.7 KB/s with the default.
+const SLOWEST_BYTES_PER_TIMEOUT: u32 = 128 << 10;
+/// The most bytes that are assumed to be in buffers. Linux's send buffer grows to 4 MiB by default.
+const MAX_BUFFERED_BYTES: usize = 8 << 20;
+/// How long the kernel keeps a connection whose peer acknowledges nothing, or keeps its window closed.
+const TCP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit for a response other than an object. A page of 1,000 names needs far less.
 const MAX_DOCUMENT_BYTES: usize = 8 << 20;
-/// How many times longer a server may stay silent while it joins the parts of an upload.
+/// For how many more stall timeouts a server may stay silent while it joins the parts of an upload.
 const COMPLETION_TIMEOUT_FACTOR: u32 = 20;
 
 #[derive(Debug, Clone)]
@@ -39,6 +50,17 @@ pub(super) struct Transport {
     proxied: Client,
     direct: Client,
     stall_timeout: Duration,
+    /// The number of requests whose stall timeout has not begun yet.
+    draining: Arc<AtomicU64>,
+}
+
+/// Counts a request in `Transport::draining` until it is dropped.
+struct Draining<'a>(&'a AtomicU64);
+
+impl Drop for Draining<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl Transport {
@@ -53,12 +75,28 @@ impl Transport {
                 .tls_backend_preconfigured((*tls).clone())
                 .user_agent(concat!("trilith/", env!("CARGO_PKG_VERSION")))
                 .http1_only()
+                .tcp_user_timeout(TCP_TIMEOUT)
                 // A redirect would carry the session token to another host.
                 .redirect(reqwest::redirect::Policy::none())
         };
         let proxied = builder().build().map_err(io::Error::other)?;
         let direct = builder().no_proxy().build().map_err(io::Error::other)?;
-        Ok(Transport { proxied, direct, stall_timeout })
+        Ok(Transport { proxied, direct, stall_timeout, draining: Arc::default() })
+    }
+
+    /// Whether an upload may still be on its way, or the server may still be joining its parts.
+    pub(super) fn is_sending(&self) -> bool {
+        self.draining.load(Ordering::Relaxed) > 0
+    }
+
+    /// Waits for a time in which a healthy request may show no progress, and then for the stall timeout.
+    async fn stall(&self, unseen: Duration) {
+        if !unseen.is_zero() {
+            self.draining.fetch_add(1, Ordering::Relaxed);
+            let _draining = Draining(&self.draining);
+            sleep(unseen).await;
+        }
+        sleep(self.stall_timeout).await;
     }
 
     /// A transport that never uses a proxy.
@@ -81,10 +119,11 @@ impl Transport {
             .map_err(|_| permanent(ErrorKind::InvalidInput, "invalid URL"))?;
         let completes =
             head.method == Method::POST && url.query().is_some_and(|query| query.contains("uploadId"));
-        let limit = self.stall_timeout * if completes { COMPLETION_TIMEOUT_FACTOR } else { 1 };
+        let joining = self.stall_timeout * if completes { COMPLETION_TIMEOUT_FACTOR } else { 0 };
         let client = if is_loopback(&url) { &self.direct } else { &self.proxied };
         let mut request = client.request(head.method.clone(), url);
-        let progress = Arc::new(Notify::new());
+        // The offset of the last frame that the connection has accepted.
+        let (progress, mut offset) = watch::channel(0);
         if matches!(head.method, Method::PUT | Method::POST) {
             let bytes = body.collect().await?.to_bytes();
             head.headers.insert(CONTENT_LENGTH, bytes.len().into());
@@ -92,11 +131,13 @@ impl Transport {
         }
         let mut sending = pin!(request.headers(head.headers).send());
         let mut response = loop {
+            let buffered = MAX_BUFFERED_BYTES.min(*offset.borrow_and_update()) as u32;
+            let unseen = joining + self.stall_timeout * buffered / SLOWEST_BYTES_PER_TIMEOUT;
             tokio::select! {
                 biased;
                 response = &mut sending => break response.map_err(broken)?,
-                () = progress.notified() => {}
-                () = sleep(limit) => return Err(stalled(limit)),
+                Ok(()) = offset.changed() => {}
+                () = self.stall(unseen) => return Err(stalled(unseen + self.stall_timeout)),
             }
         };
         if response.status().is_success() {
@@ -159,9 +200,9 @@ fn is_loopback(url: &Url) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-fn reporting_body(bytes: Bytes, progress: Arc<Notify>) -> Body {
+fn reporting_body(bytes: Bytes, progress: watch::Sender<usize>) -> Body {
     Body::wrap(StreamBody::new(stream::iter((0..bytes.len()).step_by(FRAME_BYTES)).map(move |at| {
-        progress.notify_one();
+        progress.send_replace(at);
         Ok::<_, Infallible>(Frame::data(bytes.slice(at..bytes.len().min(at + FRAME_BYTES))))
     })))
 }

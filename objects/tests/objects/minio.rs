@@ -52,10 +52,7 @@ fn forward(request: &mut Request, server: SocketAddr, fault: Option<Fault>) -> i
         let mut step = request.body((request.unread_bytes - withheld).min(STEP_BYTES as u64))?;
         step[0] ^= u8::from(fault == Some(Fault::Corrupt));
         server.write_all(&step)?;
-        // The client cannot observe how the end leaves the sockets' buffers.
-        if request.unread_bytes > 3_000_000 {
-            thread::sleep(pause);
-        }
+        thread::sleep(pause);
     }
     if withheld > 0 {
         return Ok(());

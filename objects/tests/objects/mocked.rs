@@ -1,9 +1,9 @@
 //! The S3 target against mocks: settings, sources of credentials, and servers that misbehave.
 
-use std::fs;
 use std::io::{self, ErrorKind};
 use std::sync::Mutex;
 use std::time::Duration;
+use std::{fs, thread};
 
 use trilith_objects::Target;
 use trilith_testkit::TempDir;
@@ -210,4 +210,26 @@ fn every_call_to_a_silent_server_times_out() {
         bucket.delete(&["a".into()]),
     ];
     assert_eq!(results.map(|result| result.unwrap_err().kind()), [ErrorKind::TimedOut; 4]);
+}
+
+#[test]
+fn an_upload_may_drain_from_the_buffers_for_longer_than_the_timeout() {
+    const TIMEOUT: Duration = Duration::from_millis(200);
+    let url = serve(|request| {
+        // The sockets take the whole body at once.
+        while !request.body(64 << 10)?.is_empty() {
+            thread::sleep(TIMEOUT / 8);
+        }
+        request.answer("200 OK\r\netag: x", "")
+    });
+    let bucket = open(&url, &[], TIMEOUT).unwrap();
+    thread::scope(|scope| {
+        let upload = scope.spawn(|| bucket.put("a", &mut &pattern(2 << 20)[..]));
+        while !bucket.is_sending() {
+            assert!(!upload.is_finished(), "the upload was never reported as sending");
+            thread::sleep(TIMEOUT / 100);
+        }
+        upload.join().unwrap().unwrap();
+    });
+    assert!(!bucket.is_sending());
 }

@@ -226,6 +226,13 @@ impl Transport {
         Some(self.0.peer(id)?.active_since()?.elapsed())
     }
 
+    /// [`Transport::active_since`] for the member, which the transport refers to. A cycle of references would keep the
+    /// store open and locked after a shutdown, for as long as the kernel blocks any thread of the process.
+    pub(crate) fn peer_uptime(&self) -> impl Fn(u64) -> Option<Duration> + Send + Sync + use<> {
+        let shared = Arc::downgrade(&self.0);
+        move |id| Transport(shared.upgrade()?).active_since(id)
+    }
+
     /// Whether a peer has both streams open, so that its messages bypass the pipeline.
     pub fn has_streams(&self, id: u64) -> bool {
         self.0.peer(id).is_some_and(|peer| peer.has_streams())

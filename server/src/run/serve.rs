@@ -29,8 +29,7 @@ pub(super) async fn serve(
     mut shutdown: impl Future<Output = Signal> + Unpin,
 ) -> Result<Option<Signal>, String> {
     let backup = Backup::start(config, &mut core)?;
-    let contact = transport.clone();
-    handle.set_peer_uptime(move |id| contact.active_since(id));
+    handle.set_peer_uptime(transport.peer_uptime());
     let (stop_core, stop_requested) = oneshot::channel::<()>();
     let send = {
         let (transport, handle) = (transport.clone(), handle.clone());

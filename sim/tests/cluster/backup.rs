@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use trilith_backup::writer::Policy;
-use trilith_backup::{Chain, Compression, Goal, Segment, encode_segment};
+use trilith_backup::{Chain, Goal, Segment, encode_segment};
 use trilith_member::config::Config;
 use trilith_member::metrics::BackupMetrics;
 use trilith_member::service;
@@ -157,7 +157,7 @@ fn the_survivor_of_a_lost_majority_stores_the_last_changes() {
 }
 
 #[test]
-fn a_base_waits_for_the_end_of_a_heavy_load() {
+fn a_heavy_load_does_not_postpone_a_base() {
     let mut world = World::empty(1, false);
     world.enable_backup(Policy { base_interval: 5 * SECOND, ..KEEP_ALL });
     let small = small_config(1, 1, 1);
@@ -172,8 +172,6 @@ fn a_base_waits_for_the_end_of_a_heavy_load() {
         world.run(service::kv::put(&handle, put("large", &"x".repeat(700_000)))).unwrap();
         world.run_for(SECOND / 5);
     }
-    assert_eq!(only_chain(&world).bases.len(), 1);
-    world.run_for(4 * SECOND);
     assert_eq!(only_chain(&world).bases.len(), 2);
 }
 
@@ -183,6 +181,51 @@ fn a_deleted_base_is_replaced() {
     world.archive.target.delete(&[only_chain(&world).bases[0].to_string()]).unwrap();
     write(&mut world, 62);
     assert_seamless(&mut world);
+}
+
+/// Deletes the newest base, and with `everything` all other pieces too.
+fn empty_target(world: &World, everything: bool) {
+    let chain = only_chain(world);
+    let segments = chain.segments.iter().filter(|_| everything).map(ToString::to_string);
+    let names: Vec<_> = segments.chain(chain.bases.last().map(ToString::to_string)).collect();
+    world.archive.target.delete(&names).unwrap();
+}
+
+#[test]
+fn an_emptied_target_is_reported_and_gets_a_new_base_within_seconds() {
+    for (everything, is_busy) in [(true, true), (true, false), (false, true), (false, false)] {
+        let mut world = cluster(3, 0, KEEP_ALL);
+        write(&mut world, 3);
+        world.complete_backup();
+        let leader = world.elect();
+        empty_target(&world, everything);
+
+        let mut reported = (0, 0);
+        for _ in 0..70 {
+            world.run_for(SECOND / 10);
+            let metrics = metrics(&world, leader);
+            if metrics.revision.get() == 0 {
+                reported = (metrics.failures.get(), metrics.age_seconds.get());
+            }
+            if is_busy {
+                let handle = world.handle(leader);
+                world.run(service::kv::put(&handle, put("key", "value"))).unwrap();
+            }
+        }
+        assert!(reported.0 == 1 && reported.1 >= 6, "failures and age without a base: {reported:?}");
+        let metrics = metrics(&world, leader);
+        assert_eq!((metrics.failures.get(), metrics.gaps.get(), metrics.bases.get()), (1, 1, 2));
+        assert!(metrics.age_seconds.get() <= 1);
+        world.complete_backup();
+    }
+}
+
+#[test]
+fn a_regular_base_does_not_hide_that_the_target_was_emptied() {
+    let mut world = cluster(1, 0, Policy { base_interval: SECOND, ..KEEP_ALL });
+    empty_target(&world, true);
+    write(&mut world, 12);
+    assert_eq!((metrics(&world, 1).failures.get(), metrics(&world, 1).gaps.get()), (1, 1));
 }
 
 #[test]
@@ -198,6 +241,7 @@ fn retention_keeps_its_limits_and_foreign_files() {
         assert_eq!((chain.bases.len(), chain.spans().len()), (kept, 1));
         assert!(chain.segments[0].last >= chain.bases[0].point.index);
         assert!(world.archive.target.get(&foreign).is_ok());
+        assert_eq!(metrics(&world, 1).failures.get(), 0, "an expired base is no loss");
     }
 }
 
@@ -286,8 +330,7 @@ fn a_writer_leaves_a_chain_that_a_copy_has_continued() {
         let last = Segment::read(&world.archive.target, only_chain(&world).last_segment().unwrap()).unwrap();
         let mut name = last.name;
         (name.first, name.last) = (name.last + 1, name.last + 1);
-        let mut foreign =
-            encode_segment(&name, last.settings, &[], [(9, &[][..])], Compression::Normal).unwrap();
+        let mut foreign = encode_segment(&name, last.settings, &[], [(9, &[][..])]).unwrap();
         world.archive.target.put(&name.to_string(), &mut foreign).unwrap();
         write(&mut world, seconds);
         world.run_for(65 * SECOND);
@@ -308,9 +351,7 @@ fn without_hashkv_a_restore_checks_the_uncompacted_history() {
         let mark = segment.marks.last_mut().unwrap();
         (mark.hash, mark.uncompacted_hash) = (None, Some(mark.uncompacted_hash.unwrap() ^ flip));
         let entries = entries.iter().map(|entry| (entry.term, &entry.data[..]));
-        let mut encoded =
-            encode_segment(&segment.name, segment.settings, &segment.marks, entries, Compression::Normal)
-                .unwrap();
+        let mut encoded = encode_segment(&segment.name, segment.settings, &segment.marks, entries).unwrap();
         world.archive.target.put(&segment.name.to_string(), &mut encoded).unwrap();
         let restored = catch_unwind(AssertUnwindSafe(|| world.restore(&chain, Goal::Newest)));
         let outcome = restored.map_err(|panic| panic.downcast::<String>().unwrap().contains("history hash"));

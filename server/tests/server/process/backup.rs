@@ -33,6 +33,19 @@ fn a_shutdown_flushes_the_backup_and_a_restart_continues_it() {
 }
 
 #[test]
+fn an_emptied_folder_is_reported_and_gets_a_new_base() {
+    let (dir, folder) = (new_data_dir("backup-emptied"), new_data_dir("backup-emptied-target"));
+    let member = spawn(&dir, &[&format!("--trilith-backup-url={}", folder.display())]);
+    member.wait_for("backup status");
+    std::fs::remove_dir_all(&*folder).unwrap();
+
+    let warning = member.wait_for("has lost its newest base").pop().unwrap();
+    assert!(warning.contains(r#""level":"warn""#), "{warning}");
+    member.wait_for("wrote a base backup");
+    assert_eq!(spans(&folder), [(1, 1)]);
+}
+
+#[test]
 fn an_unusable_target_stops_neither_writes_nor_the_shutdown() {
     let dir = new_data_dir("backup-unusable");
     let member = start(&dir, &[&format!("--trilith-backup-url={}/member/snap/db", dir.display())]);

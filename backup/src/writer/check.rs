@@ -1,0 +1,24 @@
+//! Checks with a single listing that the target still has the newest base. Without it, no new change can be restored.
+//!
+//! The check follows one base until it sees a newer one. So it also notices a loss that a new base has already
+//! covered up. It is the only regular request of an idle writer, and so reveals a target that hangs.
+
+use std::io;
+
+use super::context::Context;
+use super::retention::may_have_expired;
+use crate::catalog::Chain;
+use crate::name::BaseName;
+
+#[derive(Debug)]
+pub(super) struct Checked {
+    /// The checked base, if something other than retention has deleted it.
+    pub(super) lost: Option<BaseName>,
+    pub(super) newest: Option<BaseName>,
+}
+
+pub(super) fn run(context: &Context, base: BaseName) -> io::Result<Checked> {
+    let bases = Chain::list_bases(&*context.target, base.chain)?.bases;
+    let is_lost = !bases.contains(&base) && !may_have_expired(context, &base, &bases);
+    Ok(Checked { lost: is_lost.then_some(base), newest: bases.last().copied() })
+}

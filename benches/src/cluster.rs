@@ -11,6 +11,7 @@ use trilith_proto::etcdserverpb::{
     StatusResponse,
 };
 use trilith_proto::ids;
+use trilith_testkit::IO_THREADS;
 
 use crate::Result;
 use crate::client::{Client, path};
@@ -93,6 +94,21 @@ impl Cluster {
             }
         }
         Ok(Cluster { members: launches.iter().map(|_| None).collect(), launches, ids, network })
+    }
+
+    /// Lets neighbours differ in their number of I/O threads, and each member change it at every start.
+    pub fn alternate_io_threads(mut self) -> Cluster {
+        for (index, launch) in self.launches.iter_mut().enumerate() {
+            launch.io_threads = IO_THREADS.to_vec();
+            launch.io_threads.rotate_left(index % IO_THREADS.len());
+        }
+        self
+    }
+
+    /// Names the threads of each member's latest start, for the report of a failure.
+    pub fn describe_io_threads(&self) -> String {
+        let describe = |launch: &Launch| format!("{} with {}", launch.name, launch.describe_io_threads());
+        self.launches.iter().map(describe).collect::<Vec<_>>().join(", ")
     }
 
     /// Starts all members that are down, and waits until each answers a linearizable read.

@@ -2,6 +2,7 @@
 //!
 //! The same flags start a real etcd and Trilith, so harnesses treat both alike.
 
+use std::cell::Cell;
 use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt;
@@ -42,6 +43,10 @@ pub struct Launch {
     pub initial_cluster: String,
     /// A command prefix that runs the server in another environment, such as a network namespace.
     pub command_prefix: Vec<String>,
+    /// The values of `--trilith-io-threads` that successive starts take in turn. Empty: the server's default.
+    pub io_threads: Vec<usize>,
+    /// The number of starts so far.
+    pub starts: Cell<usize>,
 }
 
 /// A running server or gRPC proxy. It is killed when the value is dropped.
@@ -71,6 +76,8 @@ impl Launch {
             peer_advertised: peer,
             initial_cluster: String::new(),
             command_prefix: Vec::new(),
+            io_threads: Vec::new(),
+            starts: Cell::new(0),
         })
     }
 
@@ -82,6 +89,23 @@ impl Launch {
     /// The log file of all its starts.
     pub fn log_path(&self) -> PathBuf {
         self.dir.join("log")
+    }
+
+    /// The number of I/O threads of the latest start, unless `flags` or the server's default decide it.
+    pub fn latest_io_threads(&self) -> Option<usize> {
+        if self.flags.iter().any(|flag| flag.contains("-trilith-io-threads")) {
+            return None;
+        }
+        let turn = self.starts.get().checked_sub(1)?.checked_rem(self.io_threads.len())?;
+        Some(self.io_threads[turn])
+    }
+
+    /// Names the threads of the latest start, for the report of a failure.
+    pub fn describe_io_threads(&self) -> String {
+        self.latest_io_threads().map_or_else(
+            || "the I/O threads that its flags select".to_owned(),
+            |threads| format!("--trilith-io-threads={threads}"),
+        )
     }
 
     /// Starts the process. Does not wait for it.
@@ -105,6 +129,11 @@ impl Launch {
             command.arg(format!("--initial-advertise-peer-urls={advertised}"));
         }
         command.arg(format!("--initial-cluster={cluster}")).args(&self.flags);
+        self.starts.set(self.starts.get() + 1);
+        // A real etcd would refuse the flag, but only warns about the variable.
+        command
+            .envs(self.latest_io_threads().map(|threads| ("ETCD_TRILITH_IO_THREADS", threads.to_string())));
+
         let log = self.log_path();
         let process = Process::spawn_with_log(command, &log).map_err(|e| {
             format!("cannot start {} with the log {}: {e}", self.binary.display(), log.display())

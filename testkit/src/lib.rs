@@ -14,7 +14,7 @@ mod temp_dir;
 pub use archive::unpack;
 pub use fuzz::{mutate, run};
 pub use ports::free_address;
-pub use process::{Process, member_flags};
+pub use process::{IO_THREADS, Process, member_flags};
 pub use real_etcd::real_etcd;
 pub use rng::{Rng, fresh_seed};
 pub use temp_dir::TempDir;

@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
+/// The values of `--trilith-io-threads` that tests take in turn: the defaults of small and of large machines.
+pub const IO_THREADS: [usize; 2] = [1, 4];
 /// How long a line may take. Far more than any needs, even on a busy machine.
 const LINE_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use trilith_benches::member::trilith_binary;
 use trilith_benches::{Result, block_on};
-use trilith_testkit::{Rng, TempDir, fresh_seed, real_etcd};
+use trilith_testkit::{IO_THREADS, Rng, TempDir, fresh_seed, real_etcd};
 
 use generate::Generator;
 use op::Op;
@@ -62,6 +62,9 @@ struct Args {
     /// Additional flag for Trilith; can be repeated.
     #[arg(long, allow_hyphen_values = true)]
     ours_flag: Vec<String>,
+    /// Values of --trilith-io-threads, separated by commas. Each restart of Trilith takes the next one.
+    #[arg(long, value_delimiter = ',', default_values_t = IO_THREADS)]
+    io_threads: Vec<usize>,
     /// Call Trilith through its gRPC proxy.
     #[arg(long)]
     proxy: bool,
@@ -90,7 +93,11 @@ fn main() -> Result<()> {
     let outcome = block_on(differential(&args, seed, &temp_dir));
     if outcome.is_err() {
         temp_dir.keep();
-        eprintln!("seed {seed} failed; data and logs are in {}", temp_dir.display());
+        eprintln!(
+            "seed {seed} failed with --io-threads {:?}; data and logs are in {}",
+            args.io_threads,
+            temp_dir.display()
+        );
     }
     outcome
 }
@@ -100,6 +107,7 @@ async fn differential(args: &Args, seed: u64, temp_dir: &Path) -> Result<()> {
         etcd: args.etcd.clone().map_or_else(|| real_etcd("etcd"), Ok)?,
         ours: args.ours.clone().unwrap_or_else(trilith_binary),
         ours_flags: args.ours_flag.clone(),
+        io_threads: args.io_threads.clone(),
         proxy: args.proxy,
         dir: temp_dir.to_path_buf(),
     };

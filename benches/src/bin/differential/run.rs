@@ -82,6 +82,8 @@ pub(crate) struct Setup {
     pub(crate) etcd: PathBuf,
     pub(crate) ours: PathBuf,
     pub(crate) ours_flags: Vec<String>,
+    /// See [`Launch::io_threads`].
+    pub(crate) io_threads: Vec<usize>,
     /// Whether Trilith is called through its gRPC proxy.
     pub(crate) proxy: bool,
     pub(crate) dir: PathBuf,
@@ -109,7 +111,8 @@ impl Pair {
         let flags = [&flags[..], &["--bcrypt-cost=4"]].concat();
         let etcd_flags = ["--quota-backend-bytes=8589934592", "--log-level=error", "--bcrypt-cost=4"];
         let etcd = Launch::new(&setup.etcd, setup.dir.join(format!("{name}-etcd")), &etcd_flags)?;
-        let ours = Launch::new(&setup.ours, setup.dir.join(format!("{name}-ours")), &flags)?;
+        let mut ours = Launch::new(&setup.ours, setup.dir.join(format!("{name}-ours")), &flags)?;
+        ours.io_threads.clone_from(&setup.io_threads);
         for dir in [&etcd.dir, &ours.dir] {
             if dir.exists() {
                 std::fs::remove_dir_all(dir)?;
@@ -126,7 +129,8 @@ impl Pair {
     }
 
     fn compare(&self, index: usize, op: &Op, etcd: &Response, ours: &Response) -> Option<Mismatch> {
-        difference(op, etcd, ours, self.ttl_slack()).map(|text| Mismatch { op: index, text })
+        let text = difference(op, etcd, ours, self.ttl_slack())?;
+        Some(Mismatch { op: index, text: format!("with {}: {text}", self.ours.launch.describe_io_threads()) })
     }
 
     /// Sends requests in order, consecutive reads concurrently. Returns the answers of the real etcd, or the first

@@ -83,7 +83,8 @@ pub(crate) fn run(plan: &Plan<'_>) -> Result<()> {
             (false, false) => Network::Proxies(Links::default()),
         };
         let flags: &[&str] = if plan.steady { &STEADY_FLAGS } else { &[] };
-        let mut cluster = Cluster::new(plan.server, plan.dir, plan.members, flags, network).await?;
+        let mut cluster =
+            Cluster::new(plan.server, plan.dir, plan.members, flags, network).await?.alternate_io_threads();
         cluster.ready().await?;
         let options = LoadOptions {
             clients: plan.clients,
@@ -106,7 +107,7 @@ pub(crate) fn run(plan: &Plan<'_>) -> Result<()> {
                     .map_err(|e| format!("{fault}: {e}")),
                 Err(error) => Err(error.to_string()),
             };
-            outcome.map_err(|error| format!("round {round}: {error}"))?;
+            outcome.map_err(|error| format!("round {round}, {}: {error}", cluster.describe_io_threads()))?;
             if round % 10 == 0 || round == plan.rounds {
                 let (acknowledged, reads) = (load.history.acknowledged(), load.history.reads());
                 println!("  round {round}: {acknowledged} acknowledged writes, {reads} reads");

@@ -29,7 +29,7 @@ use trilith_benches::client::{Client, path};
 use trilith_benches::member::{Launch, Member, trilith_binary};
 use trilith_benches::{Result, block_on, host, load};
 use trilith_proto::etcdserverpb::*;
-use trilith_testkit::{Rng, TempDir, fresh_seed};
+use trilith_testkit::{IO_THREADS, Rng, TempDir, fresh_seed};
 
 use check::Model;
 use writes::Round;
@@ -144,12 +144,15 @@ async fn rounds(args: &Args, seed: u64, temp_dir: &Path) -> Result<()> {
     let begin = Instant::now();
     let mut rng = Rng::new(seed);
     let mut launch = args.launch(temp_dir)?;
+    // Each value lasts for two starts, so that it meets both ways to write the log.
+    launch.io_threads = IO_THREADS.iter().flat_map(|&threads| [threads; 2]).collect();
     let mut model = Model::new();
     let (mut acknowledged, mut found, mut lost) = (0, 0, 0);
     let mut slowest = Duration::ZERO;
     let mut starts = 0;
     let mut member = start(args, &mut launch, &mut starts).await?.0;
     for round in 1..=args.rounds {
+        let loaded = launch.describe_io_threads();
         let outcome = async {
             let state = load_and_kill(args, member, launch.client, &model, &mut rng, round).await?;
             if rng.chance(20) {
@@ -162,7 +165,12 @@ async fn rounds(args: &Args, seed: u64, temp_dir: &Path) -> Result<()> {
             check_lease(&mut clients[0].clone(), round).await?;
             Ok::<_, trilith_benches::Error>((next, time, tally))
         };
-        let (next, time, tally) = outcome.await.map_err(|e| format!("round {round}: {e}"))?;
+        let (next, time, tally) = outcome.await.map_err(|e| {
+            format!(
+                "round {round}, loaded with {loaded}, restarted with {}: {e}",
+                launch.describe_io_threads()
+            )
+        })?;
         member = next;
         slowest = slowest.max(time);
         acknowledged += tally.acknowledged;

@@ -78,8 +78,9 @@ pub(crate) async fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Re
     let mut ratio = 0.0_f64;
     for &case in &args.cases {
         println!("  {case:?}:");
-        let mut cluster =
-            Cluster::new(server, &cleared_path(dir, "cluster")?, 3, &[], Network::Loopback).await?;
+        let mut cluster = Cluster::new(server, &cleared_path(dir, "cluster")?, 3, &[], Network::Loopback)
+            .await?
+            .alternate_io_threads();
         let mut rng = Rng::new(seed.wrapping_add(case as u64));
         ratio = ratio.max(run_case(args, case, &mut cluster, &mut rng).await?);
     }

@@ -70,7 +70,8 @@ impl<'s> Group<'s> {
     /// Starts a new cluster and its clients.
     pub(crate) async fn start(setup: &'s Setup, dir: &Path, kinds: &[Kind]) -> Result<Group<'s>> {
         let binary = setup.binary(Kind::Trilith);
-        let mut cluster = Cluster::new(binary, dir, kinds.len(), &FLAGS, Network::Loopback).await?;
+        let mut cluster =
+            Cluster::new(binary, dir, kinds.len(), &FLAGS, Network::Loopback).await?.alternate_io_threads();
         for (launch, kind) in cluster.launches.iter_mut().zip(kinds) {
             launch.binary = setup.binary(*kind).to_owned();
         }
@@ -96,6 +97,7 @@ impl<'s> Group<'s> {
 
     /// Waits for some writes, then compares all members.
     pub(crate) async fn check(&mut self, after: &str) -> Result<()> {
+        let after = format!("{after} ({})", self.cluster.describe_io_threads());
         let before = self.load.history.acknowledged();
         let writes = if self.load.is_stopped() { 0 } else { WRITES_PER_STEP };
         let enough = async || Ok(self.load.history.acknowledged() >= before + writes);

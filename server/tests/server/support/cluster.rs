@@ -13,7 +13,7 @@ use trilith_engine::{Options, Store, TreeId};
 use trilith_proto::{etcdserverpb as pb, mvccpb};
 use trilith_testkit::{TempDir, free_address, member_flags};
 
-use crate::support::{Client, Member, WAIT_TIMEOUT, new_data_dir, spawn_command};
+use crate::support::{Client, Member, WAIT_TIMEOUT, io_threads, new_data_dir, spawn_command};
 
 pub const TOKEN: &str = "group";
 
@@ -55,6 +55,9 @@ impl MemberSpec {
     pub fn spawn_with(&self, flags: &[&str]) -> Member {
         let mut command = Command::new(&self.program);
         command.env_clear().args(member_flags(&self.name, &self.dir, self.client, self.peer));
+        if self.program == Path::new(env!("CARGO_BIN_EXE_etcd")) {
+            command.arg(io_threads::flag());
+        }
         // The last occurrence of a flag wins.
         command
             .args(self.peer_listener.map(|address| format!("--listen-peer-urls=http://{address}")))

@@ -2,6 +2,7 @@
 #![allow(unreachable_pub, reason = "a module of test binaries")]
 
 pub mod cluster;
+pub mod io_threads;
 pub mod peers;
 
 use std::net::SocketAddr;
@@ -55,6 +56,7 @@ pub fn spawn_with(dir: &Path, flags: &[&str], env: &[(&str, &str)]) -> Member {
         .arg(format!("--data-dir={}", dir.display()))
         .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
         .arg("--listen-peer-urls=http://127.0.0.1:0")
+        .arg(io_threads::flag())
         .args(flags);
     spawn_command(command, address)
 }
@@ -79,6 +81,9 @@ pub fn start_real_etcd(dir: &Path, flags: &[String]) -> Member {
 pub fn start(dir: &Path, flags: &[&str]) -> Member {
     let member = spawn(dir, flags);
     member.wait_for("ready to serve client requests");
+    if !flags.iter().any(|flag| flag.contains("-listen-client-urls")) {
+        io_threads::pass_over_main_thread(member.address);
+    }
     member
 }
 

@@ -1,8 +1,8 @@
 //! The raft node: drives raft-rs's ready loop with asynchronous log writes.
 //!
 //! Raft continues while batches are in flight. Votes and append acknowledgements are sent only when their batch is
-//! durable, and only then do the leader's own entries count towards a quorum. A leader's messages are sent at once, as
-//! are a follower's that do not depend on its log.
+//! durable, and only then do the leader's own entries count towards a quorum. A leader's messages are sent at once if
+//! its term is durable, and so are a follower's that do not depend on its log.
 //!
 //! Each committed entry is returned once and in order, possibly before it is durable locally. The node is
 //! deterministic: the same calls, seed and log give the same results.
@@ -80,6 +80,8 @@ struct PendingSnapshot {
 struct InFlight {
     number: u64,
     ticket: Ticket,
+    /// The index of its first entry, if it has any.
+    first_index: Option<u64>,
     messages: Vec<Message>,
 }
 
@@ -521,9 +523,9 @@ impl<L: Log> Node<L> {
         }
         // From now on raft reads the entries from storage. It tracks separately that they are not durable yet.
         let entries = ready.take_entries();
+        let first_index = entries.first().map(|entry| entry.index);
         self.raw.mut_store().append(entries);
         ready.messages().iter().for_each(|message| self.windows.record(message));
-        out.messages.extend(ready.take_messages().into_iter().map(transcode::message_out));
         let mut messages = ready.take_persisted_messages();
         messages.retain_mut(|message| {
             let waits = requires_sync(message.msg_type);
@@ -532,13 +534,25 @@ impl<L: Log> Node<L> {
             }
             waits
         });
+        if self.cursor.is_term_durable(self.durable) {
+            out.messages.extend(ready.take_messages().into_iter().map(transcode::message_out));
+        } else {
+            // A sole voter leads before its term is durable. After a crash it would lead the same term again, and its
+            // learners would mistake the entries that it lost for its new ones.
+            messages.extend(ready.take_messages());
+        }
         for read in ready.take_read_states() {
             match <[u8; 8]>::try_from(read.request_ctx.as_slice()) {
                 Ok(context) => out.reads.push((u64::from_be_bytes(context), read.index)),
                 Err(_) => log::warn!("ignoring a read index response with an unknown context"),
             }
         }
-        self.in_flight.push_back(InFlight { number: ready.number(), ticket: self.barrier, messages });
+        self.in_flight.push_back(InFlight {
+            number: ready.number(),
+            ticket: self.barrier,
+            first_index,
+            messages,
+        });
         trilith_failpoint::hit("raftBeforeAdvance");
         self.raw.advance_append_async(ready);
         self.confirm_durable(out);
@@ -584,6 +598,11 @@ impl<L: Log> Node<L> {
             trilith_failpoint::hit("raftBeforeFollowerSend");
         }
         self.raw.on_persist_ready(number);
+        // Raft recognises a written entry by index and term. But later writes may replace it and then restore it.
+        if let Some(first) = self.in_flight.iter().filter_map(|ready| ready.first_index).min() {
+            let log = &mut self.raw.raft.raft_log;
+            log.persisted = log.persisted.min(first - 1);
+        }
         true
     }
 

@@ -45,6 +45,11 @@ impl ApplyCursor {
         }
     }
 
+    /// Whether the current term is in one of the batches up to `durable`.
+    pub(super) fn is_term_durable(&self, durable: Ticket) -> bool {
+        self.term.1 <= durable
+    }
+
     /// Continues after a snapshot.
     pub(super) fn skip_to(&mut self, index: u64) {
         self.returned = index;
@@ -66,7 +71,7 @@ impl<L: Log> Node<L> {
         let (cursor, log) = (&mut self.cursor, &self.raw.raft.raft_log);
         // A checkpoint implies a commit index. If a restart paired that with an older term, this member would
         // acknowledge the index to a deposed leader, whose entries may differ.
-        if cursor.term.1 <= self.durable {
+        if cursor.is_term_durable(self.durable) {
             cursor.commit = log.committed;
         }
         cursor.forget_durable(log.persisted);

@@ -194,10 +194,10 @@ impl World {
                 let named = all.filter(|(k, _)| delivery.watch_id == -1 || k.1 == delivery.watch_id);
                 for (_, client) in named {
                     client.progress = revision;
-                    // Catching up may have delivered changes beyond the announced revision.
+                    // A client resumes after this revision, so it must not have received any later change.
+                    assert!(revision >= client.start - 1, "progress before the watcher's start");
                     let expected = expected(&self.log.changes, client, revision);
-                    let got = client.got.partition_point(|change| change.revision.main <= revision);
-                    assert_same(&client.got[..got], &expected, "at a progress answer");
+                    assert_same(&client.got, &expected, "at a progress answer");
                 }
             }
         }

@@ -121,6 +121,14 @@ struct Watcher {
     quiet: bool,
 }
 
+impl Watcher {
+    /// Whether the watcher starts after this revision or has passed it, so that progress at it would take the client
+    /// back in time. A watcher on another thread than the writer's can read changes before the hub has them.
+    fn is_ahead_of(&self, revision: i64) -> bool {
+        self.start > revision || self.next > revision + 1
+    }
+}
+
 #[derive(Debug, Default)]
 struct Stream {
     watchers: BTreeMap<i64, Watcher>,
@@ -370,7 +378,7 @@ impl State {
         let stream = self.stream(key);
         let all_synced =
             stream.lagging.is_empty() && stream.compacted.is_empty() && !stream.watchers.is_empty();
-        let answered = all_synced && stream.watchers.values().all(|watcher| watcher.start <= revision);
+        let answered = all_synced && stream.watchers.values().all(|watcher| !watcher.is_ahead_of(revision));
         if answered {
             stream.queue_progress(NO_WATCHER, revision);
         }
@@ -385,7 +393,7 @@ impl State {
             if !watcher.progress_notify {
                 continue;
             }
-            if watcher.quiet && watcher.start <= revision && !stream.lagging.contains(&id) {
+            if watcher.quiet && !watcher.is_ahead_of(revision) && !stream.lagging.contains(&id) {
                 quiet.push(id);
             }
             watcher.quiet = true;

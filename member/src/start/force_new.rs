@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use prost::Message;
 use trilith_engine::View;
 use trilith_proto::raftpb::{ConfChange, ConfChangeType, Entry, EntryType, HardState};
+use trilith_raft::RaftError;
 use trilith_wal::{EntryRef, Replay, Wal};
 
 use crate::apply::conf_change::promotion;
@@ -31,6 +32,10 @@ pub(super) fn remove_other_members(
     view: View<'_>,
     applied: u64,
 ) -> Result<(), Fatal> {
+    // Raft checks this too, but only after the new entries would have left a gap in the log.
+    if replay.last_index < applied {
+        return Err(RaftError::Missing { applied, last: replay.last_index }.into());
+    }
     let own_id = replay.metadata.node_id;
     let last = replay.entries.last().map_or(applied, Entry::index).max(applied);
     let changes = changes(config, view, &replay.entries, own_id)?;

@@ -9,6 +9,7 @@ mod messages;
 mod auth;
 mod backup;
 mod conf_changes;
+mod etcd_bugs;
 mod members;
 mod membership;
 mod memory;

@@ -1,5 +1,6 @@
 //! Every fact in `reference/behaviours.md`, and every error in `reference/errors.tsv` that a client can provoke, has a
-//! test. `reference/README.md` explains the codes of facts, and how a test names them.
+//! test. `reference/README.md` explains the codes of facts, and how a test names them. Every test that
+//! `reference/etcd-bugs.md` names exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,22 +73,25 @@ fn codes_of_text(text: &str) -> Vec<(char, u32)> {
     leading_codes(text.trim_start().split([' ', ',', ':', '.', ';']).filter(|word| !word.is_empty()))
 }
 
+/// The first line of the comment, and the name, of each test in a file.
+fn tests_of(text: &str) -> Vec<(&str, &str)> {
+    let lines: Vec<&str> = text.lines().map(str::trim).collect();
+    let test = |at: usize| {
+        let comment = lines[..at].iter().rev().take_while(|line| line.starts_with("///")).last();
+        let function = lines[at..].iter().find_map(|line| line.strip_prefix("fn ")?.split('(').next());
+        (comment.map_or("", |line| line.trim_start_matches('/').trim()), function.unwrap_or_default())
+    };
+    (0..lines.len()).filter(|at| lines[*at] == "#[test]").map(test).collect()
+}
+
 /// The facts that the tests of a file name.
 fn tested_facts(text: &str) -> BTreeSet<(char, u32)> {
-    let mut found = BTreeSet::new();
-    let lines: Vec<&str> = text.lines().map(str::trim).collect();
-    for (at, line) in lines.iter().enumerate() {
-        // Only assertions begin a string with a code.
-        for quoted in line.split('"').skip(1).step_by(2) {
-            found.extend(codes_of_text(quoted));
-        }
-        if *line != "#[test]" {
-            continue;
-        }
-        let comment = lines[..at].iter().rev().take_while(|line| line.starts_with("///")).last();
-        found.extend(codes_of_text(comment.map_or("", |line| line.trim_start_matches('/').trim())));
-        let function = lines[at..].iter().find_map(|line| line.strip_prefix("fn ")).unwrap_or_default();
-        found.extend(leading_codes(function.split(['_', '('])));
+    // Only assertions begin a string with a code.
+    let strings = text.lines().flat_map(|line| line.split('"').skip(1).step_by(2));
+    let mut found: BTreeSet<(char, u32)> = strings.flat_map(codes_of_text).collect();
+    for (comment, name) in tests_of(text) {
+        found.extend(codes_of_text(comment));
+        found.extend(leading_codes(name.split('_')));
     }
     found
 }
@@ -110,6 +114,30 @@ fn every_behaviour_has_a_test() {
         }
     }
     assert!(missing.is_empty(), "no test names {}:\n{}", missing.len(), missing.join("\n"));
+}
+
+#[test]
+fn every_past_bug_has_existing_tests_or_a_reason() {
+    let tests: BTreeSet<&str> =
+        sources().flat_map(|source| tests_of(&source.text)).map(|(_, name)| name).collect();
+    let text = read("reference/etcd-bugs.md");
+    let (_, tables) = text.split_once("\n## ").expect("the bugs follow the first heading");
+    let is_row =
+        |line: &&str| line.starts_with('|') && !line.starts_with("| source") && !line.starts_with("| ---");
+    let rows: Vec<&str> = tables.lines().filter(is_row).collect();
+    assert!(rows.len() > 70, "found only {} bugs", rows.len());
+
+    let mut violations = Vec::new();
+    for row in rows {
+        let cells: Vec<&str> = row.split('|').map(str::trim).collect();
+        let ["", source, _, named, reason, ""] = cells[..] else { panic!("not four columns: {row}") };
+        if named.is_empty() && reason.is_empty() {
+            violations.push(format!("{source}: neither a test nor a reason"));
+        }
+        let unknown = named.split([',', ' ', '`']).filter(|name| !name.is_empty() && !tests.contains(name));
+        violations.extend(unknown.map(|name| format!("{source}: there is no test {name}")));
+    }
+    assert_none(violations);
 }
 
 #[test]

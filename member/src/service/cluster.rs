@@ -86,8 +86,7 @@ pub async fn member_remove(
 }
 
 /// Changes the peer URLs of a member. A learner stays a learner, and malformed URLs are rejected, because the other
-/// members could not connect to them. etcd instead lists the learner as a voter, which it is not in raft, and all its
-/// members panic at such URLs.
+/// members could not connect to them. etcd's members all panic at such URLs.
 pub async fn member_update(handle: &Handle, request: pb::MemberUpdateRequest) -> Result<Reply, Status> {
     handle.require_root()?;
     let peer_urls = match parsed_urls(&request.peer_ur_ls) {

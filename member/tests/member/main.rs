@@ -15,6 +15,7 @@ mod compaction;
 mod crash;
 mod damage;
 mod downgrade;
+mod etcd_bugs;
 mod flips;
 mod full_disk;
 mod harness;

@@ -66,10 +66,12 @@ async fn open_and_serve(mut config: Config) -> Result<Option<Signal>, String> {
     let listener = listener.map_err(|error| error.to_string())?;
     // The ports are bound before the directory is locked. So a second process that was started by mistake fails
     // because its addresses are in use, instead of waiting for the lock.
-    let _lock = tokio::select! {
+    let lock = tokio::select! {
         lock = data_dir::lock(&config.member.data_dir) => lock?,
         signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
     };
+    // The store stays open until the process ends. A successor that got the directory earlier would fail on its lock.
+    std::mem::forget(lock);
     // Another process may have created the log while this one waited for the lock.
     let first_start = is_first_start(&config);
     log::info!(

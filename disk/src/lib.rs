@@ -10,6 +10,7 @@
 mod aligned;
 mod file;
 mod layer;
+mod overlay;
 mod reads;
 mod real;
 pub mod sim;
@@ -17,5 +18,6 @@ pub mod sim;
 pub use aligned::{ALIGNMENT, AlignedBuf};
 pub use file::{Disk, Entry, File, Open, is_no_space};
 pub use layer::{Layer, Layered};
+pub use overlay::Overlay;
 pub use reads::{ReadRequest, RingReader, ThreadReader};
 pub use real::RealDisk;

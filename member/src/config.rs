@@ -196,7 +196,7 @@ impl Config {
     }
 
     /// The store's file.
-    pub(crate) fn store_path(&self) -> PathBuf {
+    pub fn store_path(&self) -> PathBuf {
         self.snap_dir().join("db")
     }
 

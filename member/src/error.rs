@@ -11,6 +11,7 @@ use trilith_wal::WalError;
 use trilith_wal::label::PREFIX;
 
 use crate::apply::ApplyError;
+use crate::quarantine::Quarantine;
 
 /// The member cannot continue, and its process must exit. Unanswered requests have an unknown outcome.
 #[derive(Debug, thiserror::Error)]
@@ -19,6 +20,8 @@ pub enum Fatal {
     Start(#[from] StartError),
     #[error(transparent)]
     File(#[from] FileError),
+    #[error(transparent)]
+    Quarantine(#[from] Quarantine),
     #[error("log: {0}")]
     Wal(#[from] WalError),
     #[error("raft: {0}")]

@@ -8,6 +8,7 @@
 //! [`runtime::Runtime`].
 #![forbid(unsafe_code)]
 
+pub mod agreement;
 mod answers;
 pub mod apply;
 pub mod auth;
@@ -16,10 +17,12 @@ mod cold;
 pub mod config;
 pub mod core;
 pub mod error;
+pub mod forecast;
 pub mod lease;
 pub mod log_value;
 pub mod metrics;
 pub mod pace;
+pub mod quarantine;
 pub mod reply;
 mod request_text;
 pub mod runtime;

@@ -24,6 +24,33 @@ pub enum RaftError {
         /// What is wrong with it.
         reason: String,
     },
+    /// This member has lost entries, or a term, that it had acknowledged to the leader.
+    #[error(
+        "the leader {leader:x} has its acknowledgement of entry {} from term {}, but its log ends with entry {} in \
+         term {}",
+        acknowledged.0, acknowledged.1, found.0, found.1
+    )]
+    LostEntries {
+        /// The leader's id.
+        leader: u64,
+        /// An acknowledged index, and the leader's term.
+        acknowledged: (u64, u64),
+        /// This member's last index and its term.
+        found: (u64, u64),
+    },
+    /// The leader's log contradicts an entry that this member has committed.
+    #[error(
+        "it has committed entry {} of term {}, but the leader {leader:x} has entry {} of term {}",
+        committed.0, committed.1, found.0, found.1
+    )]
+    Conflict {
+        /// The leader's id.
+        leader: u64,
+        /// Index and term of the leader's entry.
+        found: (u64, u64),
+        /// Index and term of this member's entry.
+        committed: (u64, u64),
+    },
     /// The store has applied entries that the log does not have.
     #[error(
         "the store has applied raft entry {applied}, but the write-ahead log ends with entry {last}: \

@@ -9,7 +9,7 @@ use trilith_proto::raftpb;
 
 use crate::error::RaftError;
 use crate::storage::LogStorage;
-use crate::{start, transcode};
+use crate::{history, start, transcode};
 
 /// Terms and indexes must be below this limit, so that arithmetic on them cannot overflow.
 const TERM_AND_INDEX_LIMIT: u64 = 1 << 62;
@@ -25,10 +25,9 @@ pub(crate) fn validate(
         check(raft, &message)?;
         Ok(message)
     });
-    match checked {
-        Ok(message) => Ok(normalize(raft, message)),
-        Err(reason) => Err(RaftError::Message { from, kind, reason }),
-    }
+    let message = checked.map_err(|reason| RaftError::Message { from, kind, reason })?;
+    history::check(raft, &message)?;
+    Ok(normalize(raft, message))
 }
 
 /// Validates and converts a snapshot message.
@@ -43,7 +42,9 @@ pub(crate) fn validate_snapshot(
         check_snapshot(raft, &message)?;
         Ok(message)
     });
-    checked.map_err(|reason| RaftError::Message { from, kind, reason })
+    let message = checked.map_err(|reason| RaftError::Message { from, kind, reason })?;
+    history::check(raft, &message)?;
+    Ok(message)
 }
 
 fn check_snapshot(raft: &Raft<LogStorage>, message: &Message) -> Result<(), String> {
@@ -105,12 +106,6 @@ fn check_body(raft: &Raft<LogStorage>, message: &Message) -> Result<(), String> 
         _ if message.term == 0 => Err("it has no term".to_owned()),
         _ if message.term < raft.term => Ok(()),
         MessageType::MsgAppend => check_append(raft, message),
-        MessageType::MsgHeartbeat if message.commit > raft.raft_log.last_index() => Err(format!(
-            "it commits entry {}, but the log ends with entry {}: this member has lost acknowledged entries; \
-             remove it from the cluster and add it again",
-            message.commit,
-            raft.raft_log.last_index()
-        )),
         MessageType::MsgAppendResponse
             if raft.state == StateRole::Leader
                 && message.term == raft.term
@@ -130,14 +125,6 @@ fn check_append(raft: &Raft<LogStorage>, message: &Message) -> Result<(), String
     // Raft uses term 0 for an index beyond its log, and would take that for a match.
     if (message.log_term == 0) != (message.index == 0) {
         return Err(format!("entry {} cannot have term {}", message.index, message.log_term));
-    }
-    // Raft would search for a common entry below the commit index, where no leader's log can differ.
-    let committed = raft.raft_log.committed;
-    if message.index >= committed && raft.raft_log.term(committed).is_ok_and(|term| message.log_term < term) {
-        return Err(format!(
-            "entry {} of term {} contradicts entry {committed}, which is committed",
-            message.index, message.log_term
-        ));
     }
     let mut term = message.log_term.max(1);
     for (index, entry) in (message.index + 1..).zip(message.entries.iter()) {

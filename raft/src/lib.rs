@@ -9,6 +9,7 @@
 
 mod error;
 mod flow;
+mod history;
 mod inbound;
 mod logger;
 mod node;

@@ -11,6 +11,7 @@ mod catch_up;
 mod committed;
 mod damaged_log;
 mod forwarded;
+mod lost_entries;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -387,10 +388,14 @@ impl<L: Log> Node<L> {
     ///
     /// # Errors
     /// `Message` if it is invalid. `Dropped` if it carries proposals and no leader is known. In both cases the message
-    /// has no effect.
+    /// has no effect. `LostEntries` or `Conflict` if it proves that this member's log is not what the cluster knows.
     pub fn step(&mut self, message: raftpb::Message) -> Result<(), RaftError> {
         self.flush_proposals();
-        let Some(mut message) = inbound::validate(&self.raw.raft, message)? else { return Ok(()) };
+        let mut message = match inbound::validate(&self.raw.raft, message) {
+            Ok(Some(message)) => message,
+            Ok(None) => return Ok(()),
+            Err(error) => return self.recover_from(error),
+        };
         if self.is_installing_snapshot() && message.msg_type == MessageType::MsgTimeoutNow {
             return Ok(());
         }

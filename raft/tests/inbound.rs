@@ -55,11 +55,6 @@ fn invalid_messages_are_refused_with_a_reason() {
             append(3, 1, vec![raftpb::Entry { r#type: Some(2), ..entry(4, 3) }]),
             "entry 4 has type 2, which is not supported",
         ),
-        (
-            raftpb::Message { commit: Some(9), ..message(MsgHeartbeat, 2, 3) },
-            "it commits entry 9, but the log ends with entry 3: this member has lost acknowledged entries; \
-             remove it from the cluster and add it again",
-        ),
     ];
     for (invalid, expected) in cases {
         match sim.node(1).step(invalid.clone()) {
@@ -127,6 +122,52 @@ fn invalid_snapshots_are_refused_with_a_reason() {
     sim.node(1).step(message(MessageType::MsgHeartbeat, 3, 5)).unwrap();
     assert_eq!(sim.node(1).status().term, 5);
     assert!(sim.node(1).needs_snapshot(&snapshot(2, 3, 9, 2, &[1, 2])).unwrap(), "from a former leader");
+}
+
+#[test]
+fn a_leader_reveals_lost_and_conflicting_entries() {
+    use MessageType::*;
+    let mut sim = Sim::new(3, 0);
+    let append = |term, index, log_term, entries, commit| raftpb::Message {
+        index: Some(index),
+        log_term: Some(log_term),
+        entries,
+        commit: Some(commit),
+        ..message(MsgApp, 2, term)
+    };
+    let heartbeat = |term, commit| raftpb::Message { commit: Some(commit), ..message(MsgHeartbeat, 2, term) };
+    // Entries 1 to 3 have term 1. Entries 4 and 5 are committed, and entry 6 is not.
+    sim.node(1).step(append(3, 3, 1, vec![entry(4, 2), entry(5, 3), entry(6, 3)], 5)).unwrap();
+
+    for (message, acknowledged) in [(heartbeat(3, 7), (7, 3)), (heartbeat(4, 6), (6, 4))] {
+        match sim.node(1).step(message) {
+            Err(RaftError::LostEntries { leader: 2, acknowledged: found, found: (6, 3) }) => {
+                assert_eq!(found, acknowledged);
+            }
+            other => panic!("{acknowledged:?}: {other:?}"),
+        }
+    }
+    for (message, entries) in [
+        (append(4, 5, 4, vec![], 0), ((5, 4), (5, 3))),
+        (append(4, 9, 2, vec![], 0), ((9, 2), (5, 3))),
+        (append(4, 4, 1, vec![], 0), ((4, 1), (4, 2))),
+        (append(4, 3, 1, vec![entry(4, 2), entry(5, 2)], 0), ((5, 2), (5, 3))),
+        (snapshot(2, 2, 9, 2, &[1, 2]), ((9, 2), (5, 3))),
+    ] {
+        let node = sim.node(1);
+        match if message.snapshot.is_some() { node.offer_snapshot(message) } else { node.step(message) } {
+            Err(RaftError::Conflict { leader: 2, found, committed }) => {
+                assert_eq!((found, committed), entries)
+            }
+            other => panic!("{entries:?}: {other:?}"),
+        }
+    }
+
+    // A deposed leader proves nothing, and a new one may replace what is not committed.
+    for message in [heartbeat(2, 9), append(2, 5, 2, vec![], 0), heartbeat(4, 0), append(4, 6, 4, vec![], 0)]
+    {
+        sim.node(1).step(message).unwrap();
+    }
 }
 
 #[test]

@@ -102,6 +102,34 @@ impl<'a> View<'a> {
         Ok(self.sums(TreeId::Key, Some(&first_of(self.compact_revision() + 1)), None)?.crc)
     }
 
+    /// CRC-32C of the history above `after`, up to `last`. It takes two descents.
+    pub fn hash_of_revisions(&self, after: i64, last: i64) -> Result<u32, StoreError> {
+        if after >= last {
+            return Ok(0);
+        }
+        Ok(self.sums(TreeId::Key, Some(&first_of(after + 1)), Some(&first_of(last + 1)))?.crc)
+    }
+
+    /// CRC-32C of the entries that the latest compaction has kept, without tombstones. None until it has finished.
+    /// It reads only the changes of the compacted revision.
+    pub fn hash_of_kept(&self) -> Result<Option<u32>, StoreError> {
+        let compacted = self.compact_revision();
+        if self.finished_compaction()? < compacted {
+            return Ok(None);
+        }
+        let tombstones = self.tombstones_at(compacted)?;
+        Ok(Some(self.sums_without(TreeId::Key, None, Some(&first_of(compacted + 1)), &tombstones)?.crc))
+    }
+
+    fn tombstones_at(&self, revision: i64) -> Result<Vec<RevisionKey>, StoreError> {
+        let mut tombstones = Vec::new();
+        self.each(revision, revision, |at, tombstone, _| {
+            tombstones.extend(tombstone.then(|| RevisionKey::new(at, true)));
+            Ok(())
+        })?;
+        Ok(tombstones)
+    }
+
     /// The revisions of the compactions whose hashes [`View::hash_kv`] returns, newest first.
     pub fn hashed_compactions(&self) -> Vec<i64> {
         let kept = self.state.hashes.iter().rev().map(|kept| kept.revision);
@@ -200,13 +228,7 @@ impl<'a> View<'a> {
         revision: i64,
         compacts: bool,
     ) -> Result<Vec<RevisionKey>, StoreError> {
-        let mut superseded = Vec::new();
-        self.each(compacted, compacted, |at, tombstone, _| {
-            if tombstone {
-                superseded.push(RevisionKey::new(at, true));
-            }
-            Ok(())
-        })?;
+        let mut superseded = self.tombstones_at(compacted)?;
         if self.kept_at(compacted, revision, compacts)? != revision {
             return Ok(superseded);
         }

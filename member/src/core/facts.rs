@@ -14,6 +14,8 @@ pub struct Facts {
     pub leader: u64,
     /// Raft's current term.
     pub term: u64,
+    /// The index of the last entry in the log.
+    pub last_index: u64,
     /// The index of the last committed entry.
     pub commit: u64,
     /// The index of the last applied entry.
@@ -35,6 +37,7 @@ pub struct Facts {
 pub(super) struct AtomicFacts {
     leader: AtomicU64,
     term: AtomicU64,
+    last_index: AtomicU64,
     commit: AtomicU64,
     applied: AtomicU64,
     applied_term: AtomicU64,
@@ -48,6 +51,7 @@ impl AtomicFacts {
     pub(super) fn store(&self, facts: &Facts) {
         self.leader.store(facts.leader, Release);
         self.term.store(facts.term, Relaxed);
+        self.last_index.store(facts.last_index, Relaxed);
         self.commit.store(facts.commit, Relaxed);
         self.applied.store(facts.applied, Relaxed);
         self.applied_term.store(facts.applied_term, Relaxed);
@@ -63,6 +67,7 @@ impl AtomicFacts {
             member_id,
             leader: self.leader.load(Acquire),
             term: self.term.load(Relaxed),
+            last_index: self.last_index.load(Relaxed),
             commit: self.commit.load(Relaxed),
             applied: self.applied.load(Relaxed),
             applied_term: self.applied_term.load(Relaxed),

@@ -14,6 +14,7 @@ use super::{force_new, takeover};
 use crate::apply::members::{self, Member};
 use crate::config::{Config, Peer};
 use crate::error::{Fatal, FileError, StartError};
+use crate::quarantine::Quarantine;
 use crate::storage;
 use crate::upkeep::staged_store;
 
@@ -32,20 +33,24 @@ pub(crate) struct Opened {
 }
 
 pub(crate) fn open(config: &Config) -> Result<Opened, Fatal> {
-    // Nothing is written before this check, so a refusal leaves both directories as they were.
-    if history::check(config.disk.as_ref(), &config.data_dir, &config.log_dir())?
-        == Pairing::AdoptsRestoredLog
-    {
-        bind::adopt_restored_log(config)?;
+    // Nothing is written before these checks, so a refusal leaves both directories as they were.
+    let (disk, snap_dir, path) = (config.disk.as_ref(), config.snap_dir(), config.store_path());
+    let pairing = history::check(disk, &config.data_dir, &config.log_dir())?;
+    if let Some(quarantine) = Quarantine::find(disk, &snap_dir).filter(|_| !config.force_new_cluster) {
+        return Err(quarantine.into());
     }
 
-    let (snap_dir, path) = (config.snap_dir(), config.store_path());
+    if pairing == Pairing::AdoptsRestoredLog {
+        bind::adopt_restored_log(config)?;
+    }
     config.disk.create_dir_all(&snap_dir).map_err(FileError::at(&snap_dir))?;
     takeover::convert_if_needed(config)?;
     let store = storage::open_store(config, &path)?;
     let has_log = Wal::exists(config.disk.as_ref(), &config.log_dir());
     let mut opened = if has_log { restart(config, store)? } else { create(config, store)? };
     bind::complete(config, &mut opened.store)?;
+    // After --force-new-cluster, this member's history is the cluster's.
+    Quarantine::lift(disk, &snap_dir).map_err(FileError::at(&snap_dir))?;
 
     if config.lock_memory {
         opened.store.lock_in_memory().map_err(|error| StartError::LockMemory { store: path, error })?;

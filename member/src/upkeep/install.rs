@@ -96,6 +96,7 @@ impl Installer {
                 offer(node, snapshot.message)?;
                 Ok(())
             }
+            Err(error @ RaftError::Conflict { .. }) => return Err(error),
             Err(error) => Err(Status::internal(error)),
         };
         if let Err(error) = &result {

@@ -57,7 +57,7 @@ impl<L: Log> Node<L> {
     /// not the state. The sender need not be the leader any more: see `offer_snapshot`.
     ///
     /// # Errors
-    /// `Message` if the message is invalid.
+    /// `Message` if the message is invalid. `Conflict` if the snapshot is of another history.
     pub fn needs_snapshot(&self, message: &raftpb::Message) -> Result<bool, RaftError> {
         let raft = &self.raw.raft;
         let message = inbound::validate_snapshot(raft, message.clone())?;

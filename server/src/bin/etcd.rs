@@ -11,10 +11,12 @@
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout};
+use std::convert::Infallible;
 use std::ffi::{c_int, c_long, c_void};
 use std::io;
 use std::ops::RangeInclusive;
-use std::process::ExitCode;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
 use std::ptr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -93,7 +95,20 @@ fn main() -> ExitCode {
     match trilith_server::run::main(std::env::args_os().skip(1), std::env::vars_os()) {
         End::Exit(code) => code,
         End::Signal(cause) => exit_by_signal(cause),
+        End::Restart => {
+            // The new program inherits this setting.
+            set_huge_pages(may_use_huge_pages);
+            let Err(error) = restart();
+            eprintln!("etcd: cannot restart: {error}; start the member again, and it repairs itself");
+            ExitCode::FAILURE
+        }
     }
+}
+
+/// Replaces the process with a new run of its program.
+fn restart() -> io::Result<Infallible> {
+    let mut args = std::env::args_os();
+    Err(Command::new(std::env::current_exe()?).arg0(args.next().unwrap_or_default()).args(args).exec())
 }
 
 /// Returns free memory to the system, and enables huge pages while they pay off.

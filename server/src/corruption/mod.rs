@@ -8,8 +8,11 @@
 //! If a member differs, the leader logs its id and raises the alarm CORRUPT for it. A starting member that differs
 //! exits instead. A member that does not answer, or that is too far ahead or behind, is never suspected. Hashes are
 //! never computed on the thread that runs raft.
+//!
+//! Those checks are etcd's, and off by default. Trilith's own comparison, [`divergence`], always runs.
 
 mod decide;
+mod divergence;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,6 +34,7 @@ use crate::peer::{PeerError, fetch_hash_kv};
 use crate::runtime::Tokio;
 use crate::tls::Connector;
 use decide::{Answer, KvHash, LocalState, Round};
+pub(crate) use divergence::Monitor;
 
 /// Compares a member that starts with the others, at its newest revision.
 ///

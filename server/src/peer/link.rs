@@ -287,6 +287,11 @@ impl Peer {
         locked(&self.streams).iter().all(Option::is_some)
     }
 
+    /// Whether the peer has a stream open, which only a running member does.
+    pub(super) fn has_any_stream(&self) -> bool {
+        locked(&self.streams).iter().any(Option::is_some)
+    }
+
     /// Closes all send queues.
     pub(super) fn close(&self) {
         for queue in locked(&self.streams).iter_mut().filter_map(Option::take) {

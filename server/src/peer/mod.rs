@@ -17,6 +17,7 @@
 pub(crate) mod client;
 pub mod codec;
 mod dial;
+mod digest;
 mod export;
 mod fetch;
 mod link;

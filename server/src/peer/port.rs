@@ -83,6 +83,7 @@ async fn serve_one(bound: socket::Listener, acceptor: Option<Acceptor>, shared: 
 
 async fn connection(socket: Socket, acceptor: Option<Acceptor>, shared: Arc<Shared>) {
     let Options { read_timeout, write_timeout, .. } = shared.link.options;
+    let address = socket.peer_addr().ok().flatten();
     let socket = socket.with_write_timeout(write_timeout);
     let stream = match &acceptor {
         None => Stream::from(socket),
@@ -93,7 +94,7 @@ async fn connection(socket: Socket, acceptor: Option<Acceptor>, shared: Arc<Shar
     };
     let service = service_fn(move |request| {
         let shared = shared.clone();
-        async move { Ok::<_, Infallible>(route::answer(shared, request).await) }
+        async move { Ok::<_, Infallible>(route::answer(shared, address, request).await) }
     });
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())

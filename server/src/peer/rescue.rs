@@ -6,9 +6,10 @@
 //! | `entries?after=INDEX` | [`Entries`] |
 //! | `store` | the database of a snapshot, with its position in a header |
 //!
-//! etcd answers 404. Only current members of the same cluster are served.
+//! etcd answers 404. Only current members of the same cluster are served, and only while they are not running.
 
 use std::fmt::Display;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -55,16 +56,29 @@ fn unavailable(error: impl Display) -> Refusal {
     Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string())
 }
 
-/// Answers a request whose method and cluster id have been checked.
-pub(super) async fn answer(link: &Link, request: &Request<Incoming>) -> Result<Response<Reply>, Refusal> {
-    let not_found = || Refusal::new(StatusCode::NOT_FOUND, "404 page not found");
-    let handle = link.sink.local_member().ok_or_else(not_found)?;
-    let from =
-        request.headers().get(SERVER_FROM).and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
-    let members = link.sink.members().map_err(unavailable)?;
-    if !members.iter().any(|member| Some(member.id) == from && member.id != link.options.member_id) {
-        return Err(Refusal::new(StatusCode::GONE, "the sender is not a member of this cluster"));
+/// Logs a request, with the member that it claims to come from.
+pub(super) fn log_request(
+    path: &str,
+    address: Option<SocketAddr>,
+    from: Option<u64>,
+    refusal: Option<&Refusal>,
+) {
+    let address = address.map_or_else(|| "unix socket".to_owned(), |address| address.to_string());
+    let from = from.map(|id| format!("{id:x}")).unwrap_or_default();
+    match refusal {
+        None => log::warn!(path, "remote-addr":% = address, "remote-peer-id":% = from;
+            "serving data to a member that repairs its data directory"),
+        Some(refusal) => log::warn!(path, "remote-addr":% = address, "remote-peer-id":% = from,
+            error:% = refusal.text; "refused a request for the repair of a data directory"),
     }
+}
+
+/// Answers a request whose sender has been checked.
+pub(super) async fn answer(
+    link: &Link,
+    handle: &Handle,
+    request: &Request<Incoming>,
+) -> Result<Response<Reply>, Refusal> {
     let after = request.uri().query().and_then(|query| query.strip_prefix("after=")?.parse().ok());
     let body = match (request.uri().path().strip_prefix(PATH_PREFIX), after) {
         (Some("barrier"), _) => handle.barrier_for_peer().await.map_err(unavailable)?.encode_to_vec(),
@@ -75,7 +89,7 @@ pub(super) async fn answer(link: &Link, request: &Request<Incoming>) -> Result<R
             return Err(Refusal::new(StatusCode::BAD_REQUEST, "expected ?after=INDEX"));
         }
         (Some("store"), _) => return send_store(link, handle).await,
-        _ => return Err(not_found()),
+        _ => return Err(Refusal::new(StatusCode::NOT_FOUND, "404 page not found")),
     };
     Ok(with_type("application/protobuf", body))
 }

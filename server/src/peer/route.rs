@@ -1,5 +1,6 @@
 //! The peer port's request handlers. They perform etcd's checks in etcd's order.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 use trilith_member::apply::members::{self, Member};
-use trilith_member::core::PeerEvent;
+use trilith_member::core::{Handle, PeerEvent};
 use trilith_member::status::{self, Code, Status};
 use trilith_member::upkeep::RepairCall;
 use trilith_member::{blocking, log_value};
@@ -30,7 +31,7 @@ use super::reply::{Refusal, add, no_content, with_type};
 use super::snapshot::OFFSET_HEADER;
 use super::stream::{Reply, StreamBody};
 use super::transport::Shared;
-use super::{CLUSTER_ID, Remote, receive, repair, rescue};
+use super::{CLUSTER_ID, Remote, digest, receive, repair, rescue};
 use crate::runtime::Tokio;
 
 /// etcd's size limit for lease requests. Also used for hash requests.
@@ -45,13 +46,19 @@ const NO_LEASE: &str = "lease not found";
 
 type Outcome = Result<Response<Reply>, Refusal>;
 
-/// Routes a request and adds the cluster headers to the response.
-pub(super) async fn answer(shared: Arc<Shared>, request: Request<Incoming>) -> Response<Reply> {
+/// Routes a request and adds the cluster headers to the response. `address` is the sender's, unless it uses a unix
+/// socket.
+pub(super) async fn answer(
+    shared: Arc<Shared>,
+    address: Option<SocketAddr>,
+    request: Request<Incoming>,
+) -> Response<Reply> {
     let path = request.uri().path().to_owned();
     let outcome = match &*path {
         "/raft" => raft(&shared, request).await,
         "/raft/snapshot" => snapshot(&shared, request).await,
         repair::PATH => answer_repair(&shared, request).await,
+        digest::PATH => answer_digest(&shared, request).await,
         "/raft/probing" => Ok(probing()),
         "/version" => versions(&shared, &request),
         "/members" => member_list(&shared, &request),
@@ -59,7 +66,7 @@ pub(super) async fn answer(shared: Arc<Shared>, request: Request<Incoming>) -> R
         "/leases" => renew(&shared, request).await,
         "/leases/internal" => lease(&shared, request).await,
         "/downgrade/enabled" => downgrade_enabled(&shared, &request).await,
-        _ if path.starts_with(rescue::PATH_PREFIX) => rescue_peer(&shared, &request).await,
+        _ if path.starts_with(rescue::PATH_PREFIX) => rescue_peer(&shared, address, &request).await,
         _ => match (path.strip_prefix("/raft/stream/"), path.strip_prefix("/members/promote/")) {
             (Some(rest), _) => stream(&shared, &request, rest),
             (_, Some(id)) => promote(&shared, &request, id).await,
@@ -237,19 +244,47 @@ fn stream(shared: &Arc<Shared>, request: &Request<Incoming>, rest: &str) -> Outc
     Ok(Response::new(Reply::Stream(Box::new(body))))
 }
 
-async fn rescue_peer(shared: &Shared, request: &Request<Incoming>) -> Outcome {
+fn sender(request: &Request<Incoming>) -> Option<u64> {
+    u64::from_str_radix(request.headers().get(SERVER_FROM)?.to_str().ok()?, 16).ok()
+}
+
+/// Checks that a POST comes from another member of this cluster. Returns the local member and the sender's id.
+fn check_member<'a>(shared: &'a Shared, request: &Request<Incoming>) -> Result<(&'a Handle, u64), Refusal> {
     require_method(request, Method::POST)?;
     check_cluster(shared, request.headers())?;
-    rescue::answer(&shared.link, request).await
+    let link = &shared.link;
+    let handle =
+        link.sink.local_member().ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "404 page not found"))?;
+    let members = link.sink.members().map_err(internal)?;
+    let is_peer = |id: &u64| *id != link.options.member_id && members.iter().any(|member| member.id == *id);
+    let not_a_member = || Refusal::new(StatusCode::GONE, "the sender is not a member of this cluster");
+    Ok((handle, sender(request).filter(is_peer).ok_or_else(not_a_member)?))
+}
+
+/// Answers a member that repairs its data directory at startup. These requests give away all data, so each is logged.
+async fn rescue_peer(shared: &Shared, address: Option<SocketAddr>, request: &Request<Incoming>) -> Outcome {
+    let admitted = check_member(shared, request).and_then(|(handle, from)| {
+        match shared.peer(from).is_some_and(|peer| peer.has_any_stream()) {
+            true => Err(Refusal::new(StatusCode::CONFLICT, "the member that the request names is running")),
+            false => Ok(handle),
+        }
+    });
+    rescue::log_request(request.uri().path(), address, sender(request), admitted.as_ref().err());
+    rescue::answer(&shared.link, admitted?, request).await
+}
+
+async fn answer_digest(shared: &Shared, request: Request<Incoming>) -> Outcome {
+    let (handle, _) = check_member(shared, &request)?;
+    let body = read_body(&shared.link, request.into_body(), digest::BODY_BYTES_MAX as u64).await;
+    digest::answer(handle, body.map_err(|_| Refusal::new(StatusCode::BAD_REQUEST, "error reading body"))?)
+        .await
 }
 
 /// Answers a member that repairs its store. A Trilith extension.
 async fn answer_repair(shared: &Shared, request: Request<Incoming>) -> Outcome {
     require_method(&request, Method::POST)?;
     check_cluster(shared, request.headers())?;
-    let from =
-        request.headers().get(SERVER_FROM).and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
-    let peer = from.and_then(|id| shared.peer(id));
+    let peer = sender(&request).and_then(|id| shared.peer(id));
     let peer = peer.ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "error sender not found"))?;
     let body = read_body(&shared.link, request.into_body(), RepairCall::MAX_BYTES as u64).await;
     let body = body.map_err(|_| Refusal::new(StatusCode::BAD_REQUEST, "error reading body"))?;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinSet};
 use trilith_engine::Root;
+use trilith_member::agreement;
 use trilith_member::apply::members::Member;
 use trilith_member::upkeep::RepairCall;
 use trilith_member::url::Url;
@@ -17,7 +18,8 @@ use trilith_proto::raftpb::{Message, MessageType};
 use super::codec::Kind;
 use super::link::{Link, Peer};
 use super::{
-    Listener, Options, PeerError, Remote, Sink, dial, fetch, pipeline, port, probe, receive, repair, snapshot,
+    Listener, Options, PeerError, Remote, Sink, dial, digest, fetch, pipeline, port, probe, receive, repair,
+    snapshot,
 };
 use crate::versions::Versions;
 
@@ -259,6 +261,11 @@ impl Transport {
                 tokio::task::yield_now().await;
             }
         }
+    }
+
+    /// The requests with which this member compares its keys with others'. `limit` applies per URL.
+    pub fn digests(&self, limit: Duration) -> impl agreement::Peers + use<> {
+        digest::Client { link: self.0.link.clone(), limit }
     }
 
     /// Fetches the versions of the member at a URL.

@@ -1,6 +1,7 @@
 //! Finds the cluster at a first start: through DNS, a discovery service, or the other members.
 
 use trilith_member::config::Join;
+use trilith_member::quarantine::{Cause, Quarantine};
 
 use crate::bootstrap;
 use crate::config::Config;
@@ -55,6 +56,13 @@ pub(super) async fn contact_peers(
     if config.member.existing {
         bootstrap::join(config, dialer).await.map(Some)
     } else {
-        bootstrap::check_new(config, dialer).await.map(|()| None)
+        let Err(error) = bootstrap::check_new(config, dialer).await else { return Ok(None) };
+        let (disk, snap_dir) = (&*config.member.disk, config.member.snap_dir());
+        if !disk.exists(&config.member.store_path()) {
+            return Err(error);
+        }
+        // The log was lost before the first checkpoint.
+        Quarantine::impose(disk, &snap_dir, Cause::LostEntries, "the cluster knows it, but it has no log");
+        Ok(None)
     }
 }

@@ -5,6 +5,7 @@
 mod cluster;
 mod config_log;
 mod data_dir;
+mod failure;
 mod rescue;
 mod serve;
 mod start;
@@ -14,6 +15,7 @@ use std::process::ExitCode;
 
 use rustix::process::Signal;
 
+use self::failure::Failure;
 use crate::config::{Config, Refusal, help};
 use crate::default_host::default_host;
 use crate::{gateway, logging, proxy};
@@ -26,6 +28,9 @@ pub enum End {
     /// The process ends itself with the signal that stopped it, so that supervisors and shells see the same as with
     /// etcd.
     Signal(Signal),
+    /// The process executes its program again, with the same id and arguments. A repair needs the data directory to
+    /// itself, and only this ends every thread and reader that may still use it.
+    Restart,
 }
 
 /// Runs the process. `args` does not include the program's name.
@@ -35,18 +40,14 @@ pub fn main(
 ) -> End {
     let outcome = run(args, env);
     log::logger().flush();
-    match outcome {
-        Ok(None) => End::Exit(ExitCode::SUCCESS),
-        Ok(Some(signal)) => End::Signal(signal),
-        Err(code) => End::Exit(code),
-    }
+    outcome.unwrap_or_else(End::Exit)
 }
 
-/// Runs the process. Returns the signal that stopped it, if there was one. An error is the exit status of a failure.
+/// Runs the process. An error is the exit status of a failure.
 fn run(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<Option<Signal>, ExitCode> {
+) -> Result<End, ExitCode> {
     let args: Vec<OsString> = args.into_iter().collect();
     let env: Vec<(OsString, OsString)> = env.into_iter().collect();
     if let Err(error) = set_failpoints(&env) {
@@ -55,10 +56,10 @@ fn run(
     }
     match args.first().and_then(|arg| arg.to_str()) {
         Some("gateway") => return Err(gateway::main(&args[1..])),
-        Some("grpc-proxy") => return proxy::run::main(&args[1..]).map(Some),
+        Some("grpc-proxy") => return proxy::run::main(&args[1..]).map(End::Signal),
         Some("help") => {
             help::show(&help::text());
-            return Ok(None);
+            return Ok(End::Exit(ExitCode::SUCCESS));
         }
         _ => {}
     }
@@ -66,7 +67,7 @@ fn run(
         Ok(config) => config,
         Err(Refusal::Print(text)) => {
             help::show(&text);
-            return Ok(None);
+            return Ok(End::Exit(ExitCode::SUCCESS));
         }
         Err(Refusal::Usage(text)) => {
             eprint!("{text}");
@@ -81,9 +82,13 @@ fn run(
     match start::run_member(config) {
         Ok(signal) => {
             log::info!("closed etcd server");
-            Ok(signal)
+            Ok(signal.map_or(End::Exit(ExitCode::SUCCESS), End::Signal))
         }
-        Err(error) => {
+        Err(Failure { text: error, needs_restart: true }) => {
+            log::warn!(error; "restarting to repair the data directory");
+            Ok(End::Restart)
+        }
+        Err(Failure { text: error, .. }) => {
             log::error!(error; "etcd stopped because of an error");
             Err(ExitCode::from(1))
         }

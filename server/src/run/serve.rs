@@ -7,9 +7,12 @@ use std::io;
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 use trilith_member::core::{Core, Handle};
+use trilith_member::error::Fatal;
 
+use super::failure::Failure;
 use crate::backup::Backup;
 use crate::config::Config;
+use crate::corruption::Monitor;
 use crate::driver::{self, Ended};
 use crate::peer::Transport;
 use crate::ports::Ports;
@@ -27,7 +30,13 @@ pub(super) async fn serve(
     transport: &Transport,
     dialer: Connector,
     mut shutdown: impl Future<Output = Signal> + Unpin,
-) -> Result<Option<Signal>, String> {
+) -> Result<Option<Signal>, Failure> {
+    let mut monitor = Monitor::new(handle.clone(), transport.clone(), config.member.clone(), config.checks);
+    tokio::select! {
+        checked = monitor.check_at_start() => checked.map_err(Fatal::from)?,
+        signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
+    }
+
     let backup = Backup::start(config, &mut core)?;
     handle.set_peer_uptime(transport.peer_uptime());
     let (stop_core, stop_requested) = oneshot::channel::<()>();
@@ -40,9 +49,13 @@ pub(super) async fn serve(
         let _ = stop_requested.await;
     });
     let core_task = tokio::task::spawn_local(running);
+    let comparisons = tokio::task::spawn_local(monitor.run());
     let mut core_ended = std::pin::pin!(async {
-        let outcome = core_task.await.map_err(|panic| format!("the core panicked: {panic}"))?;
-        outcome.map_err(|fatal| fatal.to_string())
+        let outcome = tokio::select! {
+            outcome = core_task => outcome,
+            quarantine = comparisons => quarantine.map(|quarantine| Err(quarantine.into())),
+        };
+        outcome.map_err(|panic| format!("the core panicked: {panic}"))?.map_err(Failure::from)
     });
     tokio::task::spawn_local(corruption::run_checks(handle.clone(), dialer, config.checks));
     let dirs = config.member.wal_dir.iter().chain([&config.member.data_dir]).cloned().collect();
@@ -52,7 +65,7 @@ pub(super) async fn serve(
         tokio::task::spawn_local(async move { handle.defragment_if_it_frees(bytes).await });
     }
     let (stop, stopped) = Stop::new();
-    let text = |error: io::Error| error.to_string();
+    let text = |error: io::Error| Failure::from(error.to_string());
     let monitoring = ports.serve_monitoring(config, &handle, &stopped).map_err(text)?;
     let early_signal = tokio::select! {
         ended = &mut core_ended => return early_exit(ended?),
@@ -68,7 +81,7 @@ pub(super) async fn serve(
             tokio::select! {
                 ended = &mut core_ended => return early_exit(ended?),
                 outcome = &mut clients => {
-                    return Err(format!("the client port stopped unexpectedly: {outcome:?}"));
+                    return Err(format!("the client port stopped unexpectedly: {outcome:?}").into());
                 }
                 signal = &mut shutdown => signal,
             }
@@ -92,10 +105,10 @@ pub(super) async fn serve(
 }
 
 /// The outcome of a core that ended before the server stopped it.
-fn early_exit(ended: Ended) -> Result<Option<Signal>, String> {
+fn early_exit(ended: Ended) -> Result<Option<Signal>, Failure> {
     match ended {
         // The core has logged the removal.
         Ended::Removed => Ok(None),
-        Ended::Requested => Err("the core stopped unexpectedly".to_owned()),
+        Ended::Requested => Err("the core stopped unexpectedly".to_owned().into()),
     }
 }

@@ -10,9 +10,11 @@ use rustix::process::Signal;
 use tokio::runtime;
 use tokio::task::LocalSet;
 use trilith_member::config::{Config as MemberConfig, Join, Peer};
+use trilith_member::rescue::has_run_before;
 use trilith_member::url::Url;
 use trilith_wal::{IoChoice, Wal};
 
+use super::failure::Failure;
 use super::serve::serve;
 use super::{cluster, data_dir, rescue};
 use crate::config::Config;
@@ -29,7 +31,7 @@ const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts the member, serves until a signal arrives, and stops in order. Returns the signal, or None if the member has
 /// been removed from its cluster.
-pub(super) fn run_member(mut config: Config) -> Result<Option<Signal>, String> {
+pub(super) fn run_member(mut config: Config) -> Result<Option<Signal>, Failure> {
     config.member.auth = auth::open(&config.auth_token, config.auth_token_ttl, config.bcrypt_cost)?;
     if is_first_start(&config) {
         cluster::discover_by_dns(&mut config)?;
@@ -57,7 +59,7 @@ pub(super) fn run_member(mut config: Config) -> Result<Option<Signal>, String> {
     outcome
 }
 
-async fn open_and_serve(mut config: Config) -> Result<Option<Signal>, String> {
+async fn open_and_serve(mut config: Config) -> Result<Option<Signal>, Failure> {
     let mut shutdown = std::pin::pin!(shutdown_signal()?);
     let tls = tls::Ports::open(&config)?;
     let ports = Ports::bind(&config, &tls).map_err(|error| error.to_string())?;
@@ -133,7 +135,7 @@ async fn open_and_serve(mut config: Config) -> Result<Option<Signal>, String> {
 fn is_first_start(config: &Config) -> bool {
     // A restore without --wal-dir leaves the log in the data directory.
     let dirs = [config.wal_dir(), config.member.data_dir.join("member/wal")];
-    !dirs.iter().any(|dir| Wal::exists(config.member.disk.as_ref(), dir))
+    !dirs.iter().any(|dir| Wal::exists(config.member.disk.as_ref(), dir)) && !has_run_before(&config.member)
 }
 
 /// Completes the member's configuration with the values that are known only at startup.

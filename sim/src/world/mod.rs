@@ -4,6 +4,7 @@
 //! determines its run. A member's core takes a step when there is input for it or its deadline has come, as with the
 //! real driver. Its background jobs take time. Its process can be killed in the middle of a step or of a job.
 
+mod agreement;
 pub(crate) mod archive;
 mod manual;
 pub(crate) mod play;
@@ -108,6 +109,8 @@ pub struct World {
     pub isolated: Vec<u64>,
     /// Set by a test: all repair requests fail, as they do at etcd members.
     pub drops_repair_calls: bool,
+    /// Set by a test: the checker ignores this member, which has another history.
+    pub unchecked: Option<u64>,
     /// Redirected addresses: the number in an address, and the member that listens there (0 for none).
     pub misrouted: BTreeMap<u64, u64>,
     /// The continuous backup.
@@ -136,6 +139,7 @@ pub struct World {
     pub(crate) rescues: BTreeMap<u64, rescue::RunningRescue>,
     /// The member whose damage such a repair removes completely.
     damaged_at_rest: Option<u64>,
+    comparisons: BTreeMap<u64, agreement::Comparisons>,
     pub(crate) play: play::Play,
 }
 
@@ -149,6 +153,7 @@ impl World {
             net: Net::new(Random::new(seed, 2)),
             isolated: Vec::new(),
             drops_repair_calls: false,
+            unchecked: None,
             misrouted: BTreeMap::new(),
             archive: archive::Archive::default(),
             checker: Checker::default(),
@@ -164,6 +169,7 @@ impl World {
             pending_crashes: BTreeMap::new(),
             rescues: BTreeMap::new(),
             damaged_at_rest: None,
+            comparisons: BTreeMap::new(),
             play: play::Play::default(),
         }
     }
@@ -378,6 +384,7 @@ impl World {
         if let Some(outgoing) = outgoing {
             self.send(number, outgoing);
         }
+        self.compare_with_peers(number);
     }
 
     /// Puts the process back, has the checker check it, and schedules its next step.
@@ -391,7 +398,9 @@ impl World {
         let now = self.now;
         let Some(member) = self.members.get_mut(&number) else { return };
         let damaged = member.damaged;
-        self.checker.observe(now, number, &process.core, &process.handle, damaged);
+        if self.unchecked != Some(number) {
+            self.checker.observe(now, number, &process.core, &process.handle, damaged);
+        }
         self.play.counts.steps_ahead_of_log += u64::from(process.core.is_ahead_of_log());
         let facts = process.handle.facts();
         let state = [number, facts.applied, facts.commit, facts.term, facts.leader];
@@ -435,6 +444,9 @@ impl World {
 
     /// Handles a fatal error of a member. Panics unless an injected fault explains it. The member is started again.
     fn fatal(&mut self, number: u64, error: &Fatal) {
+        if self.stop_quarantined(number, error) {
+            return;
+        }
         let member = &self.members[&number];
         let is_beyond_repair = member.damaged && member.repairing_since.is_none();
         let is_expected = is_beyond_repair || member.disk_faults.lost_sync;

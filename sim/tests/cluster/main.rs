@@ -10,6 +10,7 @@ mod auth;
 mod backup;
 mod conf_changes;
 mod etcd_bugs;
+mod history;
 mod members;
 mod membership;
 mod memory;

@@ -51,6 +51,7 @@ use crate::apply::{members, quota};
 use crate::config::Config;
 use crate::error::Fatal;
 use crate::lease::Lessor;
+use crate::quarantine::{Cause, Quarantine};
 use crate::start::{self, Opened};
 use crate::upkeep::Upkeep;
 
@@ -170,6 +171,10 @@ impl Core {
 
     /// Does everything that is possible without waiting. `now` must never decrease.
     pub fn step(&mut self, now: Duration) -> Result<(), Fatal> {
+        self.run_step(now).map_err(|error| self.quarantine_after(error))
+    }
+
+    fn run_step(&mut self, now: Duration) -> Result<(), Fatal> {
         self.now = now;
         self.answers.begin_step();
         self.shared.set_now(now);
@@ -221,6 +226,16 @@ impl Core {
             self.handle_peer_event(PeerEvent::SnapshotSent { to: message.to(), delivered: false })?;
         }
         Ok(())
+    }
+
+    /// Records an error which shows that this member's log is not the one that the cluster knows.
+    fn quarantine_after(&self, error: Fatal) -> Fatal {
+        let (cause, reason) = match &error {
+            Fatal::Raft(reason @ RaftError::LostEntries { .. }) => (Cause::LostEntries, reason),
+            Fatal::Raft(reason @ RaftError::Conflict { .. }) => (Cause::Diverged, reason),
+            _ => return error,
+        };
+        Quarantine::impose(&*self.config.disk, &self.config.snap_dir(), cause, reason).into()
     }
 
     fn take_input(&mut self) -> Result<(), Fatal> {
@@ -361,6 +376,7 @@ impl Core {
         let facts = Facts {
             leader: status.leader,
             term: status.term,
+            last_index: status.last,
             commit: status.commit,
             applied,
             applied_term,

@@ -1,4 +1,4 @@
-//! Repairs a data directory that is too damaged to open, with entries or a whole store from a peer.
+//! Repairs a data directory that is too damaged to open or has lost entries, with entries or a whole store from a peer.
 //!
 //! # Why raft stays safe
 //!
@@ -22,6 +22,7 @@
 mod remains;
 
 use tokio::sync::oneshot;
+use trilith_engine::Header;
 use trilith_proto::raftpb::{Entry, HardState, SnapshotMetadata};
 use trilith_proto::walpb;
 use trilith_wal::salvage::{self, NewLog};
@@ -31,6 +32,7 @@ use self::remains::Remains;
 use crate::apply::members::Member;
 use crate::config::{Config, Join};
 use crate::error::{Fatal, FileError, InstallError};
+use crate::quarantine::Quarantine;
 use crate::start::history::bind;
 use crate::storage;
 use crate::upkeep::staged_store;
@@ -115,7 +117,11 @@ impl Rescue {
         }
         let mut reasons = Vec::new();
         for url in &self.remains.peer_urls {
-            match self.repair_from(peers, url).await {
+            match self
+                .repair_from(peers, url)
+                .await
+                .and_then(|fetched| self.lift_quarantine().map(|()| fetched))
+            {
                 Ok(fetched) => {
                     let source = if fetched == Fetched::Store { "store" } else { "entries" };
                     log::info!(peer = url.as_str(), source; "repaired the data directory from a peer");
@@ -129,6 +135,11 @@ impl Rescue {
             }
         }
         Err(reasons.join("; "))
+    }
+
+    fn lift_quarantine(&self) -> Result<(), Failure> {
+        let snap_dir = self.config.snap_dir();
+        Ok(Quarantine::lift(&*self.config.disk, &snap_dir).map_err(FileError::at(&snap_dir))?)
     }
 
     async fn repair_from(&self, peers: &impl Peers, url: &str) -> Result<Fetched, Failure> {
@@ -212,6 +223,14 @@ impl Rescue {
         bind::label_lost_log(&self.config)?;
         log.replace(&*self.config.disk, &self.config.log_dir(), self.remains.log_is_damaged)
     }
+}
+
+/// Whether the store shows that the member has run before. Without a log, it then needs a repair and not a first
+/// start.
+pub fn has_run_before(config: &Config) -> bool {
+    let path = config.store_path();
+    let is_empty = |header: Option<Header>| header.is_some_and(|header| header.applied.0 == 0);
+    config.disk.exists(&path) && !Header::read(&*config.disk, &path).is_ok_and(is_empty)
 }
 
 /// Whether a log that ends at `index` has every entry that this member may have acknowledged.

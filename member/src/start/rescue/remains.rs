@@ -13,7 +13,8 @@ use trilith_wal::{Wal, WalError, salvage};
 use crate::apply::ApplyError;
 use crate::apply::members::{self, Member};
 use crate::config::{Config, Join};
-use crate::error::Fatal;
+use crate::error::{Fatal, StartError};
+use crate::quarantine::Cause;
 use crate::start::boot::initial_ids;
 use crate::storage;
 
@@ -39,6 +40,8 @@ pub(super) struct Remains {
 enum Culprit {
     Store,
     Log,
+    /// The log begins after the store's last entry.
+    Segment,
     /// A record makes no sense. Only a wrong checksum tells a damaged record type from a later version's log.
     LogOrVersion,
 }
@@ -55,7 +58,11 @@ fn culprit(error: &Fatal) -> Option<Culprit> {
         Fatal::Raft(RaftError::Gap { applied: 1.., .. }) => Some(Culprit::Store),
         Fatal::Wal(WalError::Corrupt { case: 'X', .. } | WalError::Gap { .. })
         | Fatal::Wal(WalError::MetadataConflict { .. }) => Some(Culprit::LogOrVersion),
-        Fatal::Wal(WalError::Corrupt { .. }) | Fatal::Raft(RaftError::Missing { .. }) => Some(Culprit::Log),
+        Fatal::Wal(WalError::Corrupt { .. })
+        | Fatal::Raft(RaftError::Missing { .. } | RaftError::Commit { .. })
+        | Fatal::Start(StartError::MissingLog { .. }) => Some(Culprit::Log),
+        Fatal::Wal(WalError::Missing { .. }) => Some(Culprit::Segment),
+        Fatal::Quarantine(quarantine) if quarantine.cause == Cause::LostEntries => Some(Culprit::Log),
         Fatal::Wal(error) if error.is_unreadable() => Some(Culprit::Log),
         _ => None,
     }
@@ -65,10 +72,14 @@ impl Remains {
     /// Returns None unless the error is due to damage.
     pub(super) fn read(config: &Config, error: &Fatal) -> Option<Remains> {
         let (disk, log_dir) = (&*config.disk, config.log_dir());
-        let culprit = culprit(error).filter(|_| Wal::exists(disk, &log_dir))?;
+        let culprit = culprit(error)?;
         let (store, members) = read_store(config).ok().unzip();
         let members: Vec<Member> = members.unwrap_or_default();
         let applied = store.as_ref().map_or(0, SnapshotMetadata::index);
+        // A store without entries was missing, which more likely means a wrong --data-dir.
+        if culprit == Culprit::Segment && applied == 0 {
+            return None;
+        }
         let mut remains = Remains {
             usable_store: store.filter(|_| culprit != Culprit::Store),
             committed: applied,
@@ -76,11 +87,12 @@ impl Remains {
             members,
             ..Remains::default()
         };
-        let has_wrong_checksum = salvage::survey(disk, &log_dir, |item| remains.note(item, applied)).ok()?;
+        let has_wrong_checksum = Wal::exists(disk, &log_dir)
+            && salvage::survey(disk, &log_dir, |item| remains.note(item, applied)).ok()?;
         if culprit == Culprit::LogOrVersion && !has_wrong_checksum {
             return None;
         }
-        remains.log_is_damaged = has_wrong_checksum || culprit == Culprit::Log;
+        remains.log_is_damaged = has_wrong_checksum || culprit != Culprit::Store;
         // After --force-new-cluster, the flags may still name the former cluster, which has the same id.
         let is_alone = remains.group.len() == 1 && (applied > 0 || !remains.log_is_damaged);
         if !is_alone {

@@ -79,11 +79,12 @@ fn without_peers_the_member_exits_and_leaves_its_log_unchanged() {
 }
 
 #[test]
-fn only_other_members_of_the_cluster_are_served() {
-    let cluster = Cluster::start("rescue-strangers", 2, &[]);
+fn only_stopped_members_of_the_cluster_are_served() {
+    let mut cluster = Cluster::start("rescue-strangers", 2, &[]);
     let [own, other] = [0, 1].map(|at| block_on(cluster.status(at)).header.unwrap());
+    let (server, address) = (cluster.members[0].take().unwrap(), cluster.specs[0].peer);
     let status = |what: &str, cluster_id: u64, from: u64| {
-        let mut stream = std::net::TcpStream::connect(cluster.specs[0].peer).unwrap();
+        let mut stream = std::net::TcpStream::connect(address).unwrap();
         let request = format!(
             "POST /raft/rescue/{what} HTTP/1.1\r\nHost: peer\r\nX-Server-Version: 3.7.0\r\n\
              X-Etcd-Cluster-Id: {cluster_id:x}\r\nX-Server-From: {from:x}\r\n\r\n"
@@ -91,8 +92,21 @@ fn only_other_members_of_the_cluster_are_served() {
         stream.write_all(request.as_bytes()).unwrap();
         let mut line = [0; 12];
         stream.read_exact(&mut line).unwrap();
-        String::from_utf8_lossy(&line[9..]).into_owned()
+        let code = String::from_utf8_lossy(&line[9..]).into_owned();
+        let logged =
+            server.wait_for(&format!(r#""remote-addr":"{}""#, stream.local_addr().unwrap())).pop().unwrap();
+        assert_eq!(logged.contains("refused a request"), ["409", "410", "412"].contains(&&*code), "{logged}");
+        code
     };
+    // Until the peer has opened a stream, its messages take the pipeline.
+    block_on(until(async || {
+        (status("entries?after=1", own.cluster_id, other.member_id) == "409").then_some(())
+    }));
+    for what in ["store", "barrier"] {
+        assert_eq!(status(what, own.cluster_id, other.member_id), "409");
+    }
+    cluster.kill(1);
+    block_on(until(async || (status("store", own.cluster_id, other.member_id) == "200").then_some(())));
     for what in ["store", "entries?after=1", "entries?after=18446744073709551615"] {
         assert_eq!(status(what, own.cluster_id, other.member_id), "200");
         assert_eq!(status(what, own.cluster_id ^ 1, other.member_id), "412");

@@ -221,18 +221,21 @@ pub async fn alarms(address: SocketAddr) -> Vec<pb::AlarmMember> {
     response.alarms
 }
 
-/// Changes a key's value in the store of a stopped member. All checksums of the store stay valid.
-pub fn alter_value(dir: &Path, key: &str) {
-    let path = dir.join("member").join("snap").join("db");
-    let options = Options {
-        path,
+/// The options with which a test opens the store of a stopped member.
+pub fn store_options(dir: &Path) -> Options {
+    Options {
+        path: dir.join("member").join("snap").join("db"),
         disk: Arc::new(RealDisk),
         cache_bytes: 64 << 20,
         os_cache_bytes: u64::MAX,
         dirty_bytes_max: 1 << 20,
         compress: true,
-    };
-    let mut store = Store::open(options).unwrap();
+    }
+}
+
+/// Changes a key's value in the store of a stopped member. All checksums of the store stay valid.
+pub fn alter_value(dir: &Path, key: &str) {
+    let mut store = Store::open(store_options(dir)).unwrap();
     let mut found = None;
     let mut cursor = store.view().seek(TreeId::Key, b"").unwrap();
     while let Some(at) = cursor.key() {

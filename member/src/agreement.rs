@@ -1,0 +1,242 @@
+//! Compares this member's keys with those of the voters, and decides whether it is the one that differs.
+//!
+//! Raft tells two histories apart only by their terms, so it misses a split in which both sides use the same term. It
+//! also knows nothing of a store that was replaced or changed. So members exchange a [`Digest`] every few seconds. It
+//! holds the two sums that HashKV consists of, and costs a few descents whatever the size of the store.
+//!
+//! Each member judges only itself. Two digests are compared over the revisions that both members have, so lag and
+//! running compactions never look like a difference.
+
+use trilith_engine::{Root, StoreError};
+
+use crate::apply::members::{self, Member};
+use crate::blocking;
+use crate::core::Handle;
+use crate::status::{self, Status};
+
+/// Without a majority, a member gives way to the leader after this many checks in a row. Until then a silent voter may
+/// still show that the leader is the one that differs.
+const CHECKS_WITHOUT_MAJORITY_MAX: u32 = 3;
+
+/// How far a store has come. Along one history, no field decreases.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Position {
+    /// The index of the last applied entry.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// That entry's term.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// The current revision.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// The compact revision.
+    #[prost(int64, tag = "4")]
+    pub compacted: i64,
+}
+
+impl Position {
+    fn of(root: &Root) -> Position {
+        let ((index, term), view) = (root.applied(), root.view());
+        Position { index, term, revision: view.revision(), compacted: view.compact_revision() }
+    }
+
+    fn may_precede(&self, later: &Position) -> bool {
+        self.index <= later.index
+            && self.term <= later.term
+            && self.revision <= later.revision
+            && self.compacted <= later.compacted
+    }
+
+    fn fits(&self, other: &Position) -> bool {
+        if self.index == other.index {
+            self == other
+        } else {
+            self.may_precede(other) || other.may_precede(self)
+        }
+    }
+}
+
+/// A member's state, as far as a peer at another [`Position`] can check it.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Digest {
+    #[prost(message, required, tag = "1")]
+    position: Position,
+    /// The hash of the revisions that both members have and neither has compacted.
+    #[prost(uint32, tag = "2")]
+    shared_hash: u32,
+    /// The hash of what the member's compaction has kept. None while that compaction is running.
+    #[prost(uint32, optional, tag = "3")]
+    kept_hash: Option<u32>,
+    /// The term in which the member leads; 0 if it does not.
+    #[prost(uint64, tag = "4")]
+    leader_term: u64,
+    /// The index at which its log ends.
+    #[prost(uint64, tag = "5")]
+    last_index: u64,
+    #[prost(uint64, tag = "6")]
+    member_id: u64,
+}
+
+impl Digest {
+    fn of(root: &Root, peer: &Position) -> Result<Digest, StoreError> {
+        let (position, view) = (Position::of(root), root.view().scanning());
+        let after = position.compacted.max(peer.compacted);
+        let shared_hash = view.hash_of_revisions(after, position.revision.min(peer.revision))?;
+        Ok(Digest { position, shared_hash, kept_hash: view.hash_of_kept()?, ..Digest::default() })
+    }
+
+    fn agrees_with(&self, other: &Digest) -> bool {
+        let kept = self
+            .kept_hash
+            .zip(other.kept_hash)
+            .filter(|_| self.position.compacted == other.position.compacted);
+        self.position.fits(&other.position)
+            && self.shared_hash == other.shared_hash
+            && kept.is_none_or(|(own, other)| own == other)
+    }
+}
+
+/// Answers a peer that is at this position. Must run on the core's thread, so that term and role belong together.
+pub async fn digest_for_peer(handle: &Handle, peer: Position) -> Result<Digest, Status> {
+    if handle.is_damaged() {
+        return Err(status::CORRUPT);
+    }
+    let (root, facts) = (handle.root(), handle.facts());
+    let digest = blocking::run(handle.runtime(), move || Ok(Digest::of(&root, &peer)?)).await?;
+    let leader_term = if facts.leader == facts.member_id { facts.term } else { 0 };
+    Ok(Digest { leader_term, last_index: facts.last_index, member_id: facts.member_id, ..digest })
+}
+
+/// Requests to other members. None stands for any failure.
+#[allow(async_fn_in_trait, reason = "a check stays on one thread")]
+pub trait Peers {
+    /// Has each member run [`digest_for_peer`], and returns the results in the same order. etcd has no such request.
+    async fn digests(&self, members: &[Member], own: Position) -> Vec<Option<Digest>>;
+    /// Returns a member's HashKV at a revision, and the compact revision that belongs to it.
+    async fn hash_kv(&self, member: &Member, revision: i64) -> Option<(u32, i64)>;
+}
+
+/// Why this member must stop.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Divergence {
+    /// Most voters have other keys.
+    #[error("at revision {revision}, its keys differ from those of the majority (members {})", list(.others))]
+    Majority {
+        /// This member's revision.
+        revision: i64,
+        /// The voters that differ.
+        others: Vec<u64>,
+    },
+    /// The leader has other keys, and no majority is on either side.
+    #[error(
+        "at revision {revision}, its keys differ from those of the leader {leader:x}, and no majority has them"
+    )]
+    Leader {
+        /// This member's revision.
+        revision: i64,
+        /// The leader's id.
+        leader: u64,
+    },
+    /// The cluster has lost entries that this member has applied.
+    #[error(
+        "it has applied entry {applied}, but the log of the leader {leader:x} ends with entry {last_index}"
+    )]
+    AheadOfLeader {
+        /// This member's last applied entry.
+        applied: u64,
+        /// The leader's id.
+        leader: u64,
+        /// The leader's last entry.
+        last_index: u64,
+    },
+}
+
+fn list(ids: &[u64]) -> String {
+    ids.iter().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(", ")
+}
+
+/// The checks of one running member.
+#[derive(Debug, Default)]
+pub struct Agreement {
+    checks_without_majority: u32,
+}
+
+impl Agreement {
+    /// Compares this member with the other voters once.
+    ///
+    /// # Errors
+    /// This member cannot read its own store.
+    pub async fn check(&mut self, handle: &Handle, peers: &impl Peers) -> Result<Option<Divergence>, Status> {
+        let earlier_checks = std::mem::take(&mut self.checks_without_majority);
+        // A repair may leave out revisions that the peers have compacted.
+        if handle.is_damaged() {
+            return Ok(None);
+        }
+        let (root, facts) = (handle.root(), handle.facts());
+        let own = Position::of(&root);
+        let mut others = members::list(root.view())?;
+        others.retain(|member| !member.is_learner);
+        let voters = others.len();
+        others.retain(|member| member.id != facts.member_id);
+
+        let digests = peers.digests(&others, own).await;
+        let (mut differing, mut unknown) = (Vec::new(), Vec::new());
+        for (member, digest) in others.iter().zip(digests) {
+            // A member's URL may lead to another member, which must not count twice.
+            let Some(digest) = digest.filter(|digest| digest.member_id == member.id) else {
+                unknown.push(member);
+                continue;
+            };
+            // A leader has every entry that was committed in its term or before.
+            if digest.leader_term >= facts.term.max(1) && digest.last_index < own.index {
+                let (leader, last_index) = (member.id, digest.last_index);
+                return Ok(Some(Divergence::AheadOfLeader { applied: own.index, leader, last_index }));
+            }
+            if !agrees(handle, &root, digest).await? {
+                differing.push(member.id);
+            }
+        }
+        if differing.is_empty() {
+            return Ok(None);
+        }
+
+        // HashKV makes etcd read its whole database, so etcd members are asked only to settle a difference.
+        let mut silent = 0;
+        for member in unknown {
+            match has_same_hash_kv(handle, &root, peers, member).await? {
+                Some(true) => {}
+                Some(false) => differing.push(member.id),
+                None => silent += 1,
+            }
+        }
+        if differing.len() > voters / 2 {
+            return Ok(Some(Divergence::Majority { revision: own.revision, others: differing }));
+        }
+        if differing.contains(&facts.leader) && voters - differing.len() - silent <= voters / 2 {
+            self.checks_without_majority = earlier_checks + 1;
+        }
+        let gives_way = self.checks_without_majority >= CHECKS_WITHOUT_MAJORITY_MAX;
+        Ok(gives_way.then_some(Divergence::Leader { revision: own.revision, leader: facts.leader }))
+    }
+}
+
+async fn agrees(handle: &Handle, root: &Root, peer: Digest) -> Result<bool, Status> {
+    let root = root.clone();
+    let own = blocking::run(handle.runtime(), move || Ok(Digest::of(&root, &peer.position)?)).await?;
+    // Under load the peer is ahead of the root that was taken before the request, which hides a missed compaction.
+    Ok(own.agrees_with(&peer) && Position::of(&handle.root()).fits(&peer.position))
+}
+
+/// None if the member does not answer, or its hash covers other revisions.
+async fn has_same_hash_kv(
+    handle: &Handle,
+    root: &Root,
+    peers: &impl Peers,
+    member: &Member,
+) -> Result<Option<bool>, Status> {
+    let (root, revision) = (root.clone(), root.view().revision());
+    let Some((hash, compacted)) = peers.hash_kv(member, revision).await else { return Ok(None) };
+    let own = blocking::run(handle.runtime(), move || Ok(root.view().scanning().hash_kv(revision)?)).await?;
+    Ok((own.1 == compacted).then_some(own.0 == hash))
+}

@@ -1,0 +1,25 @@
+//! The error that ends a member's process, and whether a new start can recover from it.
+
+use trilith_member::error::Fatal;
+use trilith_member::quarantine::Cause;
+
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) text: String,
+    /// The member has recorded that it lost entries, so its next start repairs it.
+    pub(super) needs_restart: bool,
+}
+
+impl From<String> for Failure {
+    fn from(text: String) -> Failure {
+        Failure { text, needs_restart: false }
+    }
+}
+
+impl From<Fatal> for Failure {
+    fn from(error: Fatal) -> Failure {
+        // Without the record, the next start would only fail in the same way.
+        let needs_restart = matches!(&error, Fatal::Quarantine(found) if found.cause == Cause::LostEntries && found.marker.exists());
+        Failure { text: error.to_string(), needs_restart }
+    }
+}

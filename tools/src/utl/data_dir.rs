@@ -11,6 +11,7 @@ use crate::flags::Flags;
 
 #[derive(Debug)]
 pub(super) struct DataDir {
+    pub(super) path: PathBuf,
     pub(super) snap: PathBuf,
     pub(super) db: PathBuf,
     pub(super) wal: PathBuf,
@@ -31,7 +32,7 @@ impl DataDir {
         };
         let snap = member.join("snap");
         let db = snap.join("db");
-        Ok(DataDir { _lock: lock(&db, flags.duration("timeout"))?, snap, db, wal })
+        Ok(DataDir { _lock: lock(&db, flags.duration("timeout"))?, path: dir.to_owned(), snap, db, wal })
     }
 
     /// Fails unless the log's directory has segments.

@@ -75,7 +75,8 @@ impl Fixture {
             .zip(puts.chain(more.iter().cloned()))
             .for_each(|(index, request)| append(&mut log, index, &request));
         let mut store = open(&db);
-        store.insert(TreeId::Members, b"1", b"{}").unwrap();
+        store.insert(TreeId::Members, b"1", br#"{"id":1}"#).unwrap();
+        store.insert(TreeId::Meta, b"confState", br#"{"voters":[1]}"#).unwrap();
         for n in 2..=APPLIED {
             let mut txn = store.txn();
             txn.put(format!("key-{n}").as_bytes(), &value(n), 0).unwrap();

@@ -176,3 +176,41 @@ fn a_running_member_is_reported_after_the_timeout() {
         assert!(started.elapsed().as_millis() >= 100);
     }
 }
+
+#[test]
+fn the_next_start_is_predicted() {
+    let with_peer = || {
+        let member = Fixture::new(&[]);
+        let peer = br#"{"id":2,"peerURLs":["http://127.0.0.2:2380"]}"#;
+        member.change(|store| {
+            store.insert(TreeId::Members, b"2", peer).unwrap();
+            store.insert(TreeId::Meta, b"confState", br#"{"voters":[1,2]}"#).unwrap();
+        });
+        member
+    };
+    let damage_log = |member: &Fixture| {
+        let (path, at) = member.in_log(311);
+        flip(&path, at, 0);
+    };
+    let delete_log = |member: &Fixture| std::fs::remove_dir_all(member.dir.join("member/wal")).unwrap();
+    let shorten_log = |member: &Fixture| member.change(|store| store.set_applied(400, 2));
+    let harms: [&dyn Fn(&Fixture); 3] = [&damage_log, &delete_log, &shorten_log];
+    for harm in harms {
+        for (member, start, reaction) in [
+            (Fixture::new(&[]), "next start: refuses", "refuses to start"),
+            (with_peer(), "next start: repairs", "needs a repair from its peers"),
+        ] {
+            harm(&member);
+            let before = times(&member.dir);
+            assert_report(&[&member.data], 3, &[start, reaction]);
+            assert_eq!(times(&member.dir), before);
+        }
+    }
+
+    let member = with_peer();
+    assert_report(&[&member.data, "-w", "json"], 0, &[r#""nextStart":"starts""#]);
+    std::fs::write(member.dir.join("member/snap/db.incomplete"), "").unwrap();
+    assert_report(&[&member.data], 3, &["has lost log entries", "next start: repairs"]);
+    std::fs::write(member.dir.join("member/snap/db.diverged"), "the reason\n").unwrap();
+    assert_report(&[&member.data], 3, &["its cluster's: the reason.", "next start: refuses"]);
+}

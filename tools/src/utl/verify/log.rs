@@ -11,6 +11,7 @@ use trilith_wal::{Replay, WalError};
 
 use super::report::Severity::{Fatal, Note, Recoverable};
 use super::report::{Finding, Report};
+use super::start::Start;
 use super::store::{self, Applied};
 use crate::exit::Failure;
 use crate::utl::data_dir::DataDir;
@@ -18,11 +19,10 @@ use crate::utl::wal::at_applied;
 
 /// The default of `--snapshot-catchup-entries`: the applied entries that a member with peers reads when it starts.
 const CATCHUP_ENTRIES: u64 = 5000;
-const REFUSES: &str = "the member, which refuses to start";
 
 pub(super) fn check(dir: &DataDir, applied: Option<Applied>, report: &mut Report) -> Result<(), Failure> {
     if let Err(failure) = dir.require_log() {
-        report.add(Finding::new(Fatal, &dir.wal, failure.text, REFUSES));
+        report.add_obstacle(&dir.wal, failure.text);
         return Ok(());
     }
     let Some(applied) = applied else { return check_records(&dir.wal, 0, Some(&dir.wal), report).map(drop) };
@@ -38,14 +38,14 @@ pub(super) fn check(dir: &DataDir, applied: Option<Applied>, report: &mut Report
         Ok(replay) => {
             let applied = staged_store(&dir.snap, &replay, applied, report)?.unwrap_or(applied);
             if let Some(problem) = mismatch(&replay, applied) {
-                report.add(Finding::new(Fatal, &dir.wal, problem, REFUSES));
+                report.add_obstacle(&dir.wal, problem);
             }
         }
         Err(WalError::Corrupt { .. }) if found_fatal => {}
         Err(WalError::Corrupt { path, offset, what, .. }) => {
-            report.add(Finding::new(Fatal, &path, what, REFUSES).at("offset", offset));
+            report.add(Finding::new(Fatal, &path, what, &report.start.affects()).at("offset", offset));
         }
-        Err(error) => report.add(Finding::new(Fatal, &dir.wal, error, REFUSES)),
+        Err(error) => report.add_obstacle(&dir.wal, error),
     }
     Ok(())
 }
@@ -58,12 +58,13 @@ fn check_records(
     report: &mut Report,
 ) -> Result<bool, Failure> {
     let (mut records, mut first, mut last, mut found_fatal) = (0, None, None, false);
+    let start = report.start;
     // The next valid entry tells which entries these findings affect.
     let mut pending: Vec<Finding> = Vec::new();
     inspect::items(&RealDisk, dir, applied.saturating_sub(1), |path, offset, item| {
         match item {
             Item::TornTail(what) => {
-                let affects = "nothing that was acknowledged; the member discards the tail when it starts";
+                let affects = "nothing that the disk has synced, unless it has lost writes; the member discards the tail";
                 report.add(
                     Finding::new(Note, path, format!("torn tail: {what}"), affects).at("offset", offset),
                 );
@@ -78,21 +79,23 @@ fn check_records(
             }
             Item::Entry(entry) => {
                 let index = Some(entry.index());
-                pending.drain(..).for_each(|finding| report.add(between(finding, last, index, applied)));
+                pending
+                    .drain(..)
+                    .for_each(|finding| report.add(between(finding, last, index, applied, start)));
                 (records, first, last) = (records + 1, first.or(index), index);
             }
             _ => records += 1u64,
         }
         Ok::<(), Failure>(())
     })?;
-    pending.into_iter().for_each(|finding| report.add(between(finding, last, None, applied)));
+    pending.into_iter().for_each(|finding| report.add(between(finding, last, None, applied, start)));
     let entries = first.zip(last).map(|(first, last)| format!(", entries {first} to {last}"));
     report.checked(dir, format!("{records} records{}", entries.unwrap_or_default()));
     Ok(found_fatal)
 }
 
 /// Completes a finding that lies between two valid entries.
-fn between(finding: Finding, before: Option<u64>, after: Option<u64>, applied: u64) -> Finding {
+fn between(finding: Finding, before: Option<u64>, after: Option<u64>, applied: u64, start: Start) -> Finding {
     let (first, last) =
         (before.map(|index| index.saturating_add(1)), after.map(|index| index.saturating_sub(1)));
     let store = match last {
@@ -109,7 +112,7 @@ fn between(finding: Finding, before: Option<u64>, after: Option<u64>, applied: u
         (None, Some(last)) => format!("any entries up to {last}, {store}"),
         (_, None) => format!("the last hard state and any entries from {} on, {store}", first.unwrap_or(1)),
     };
-    let start = if finding.severity == Fatal { "refuses to start" } else { "no longer reads this segment" };
+    let start = if finding.severity == Fatal { start.reaction() } else { "no longer reads this segment" };
     Finding { affects: format!("{entries}; the member {start}"), ..finding }
 }
 

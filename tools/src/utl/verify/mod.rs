@@ -4,6 +4,7 @@
 
 mod log;
 mod report;
+mod start;
 mod store;
 
 use std::io::Read;
@@ -20,26 +21,31 @@ use crate::exit::Failure;
 use crate::flags::Flags;
 use crate::terminal::print_out;
 use report::{Finding, Report, Severity};
+use start::Start;
 
 /// A `.snap` file holds little more than the membership, so a longer one is not read to its end.
 const SNAP_FILE_BYTES_MAX: u64 = 256 << 20;
 
 pub(super) fn verify(dir: &Path, flags: &Flags) -> Result<(), Failure> {
     let json = wants_json(flags)?;
-    let (data_dir, mut dir) = (dir, DataDir::open(dir, flags)?);
-    let mut report = Report::default();
+    let mut dir = DataDir::open(dir, flags)?;
+    let (start, obstacle) = Start::predict(&dir);
+    let mut report = Report::new(start);
     let store = store::check(&dir.db, &mut report)?;
-    match history::check(&*disk(), data_dir, &dir.wal) {
+    match history::check(&*disk(), &dir.path, &dir.wal) {
         Err(Fatal::Start(refusal)) => report.refuse(&dir.wal, refusal),
         pairing => {
             if pairing.map_err(Failure::error)? == Pairing::AdoptsRestoredLog {
-                dir.wal = data_dir.join("member/wal");
+                dir.wal = dir.path.join("member/wal");
             }
             log::check(&dir, store, &mut report)?;
         }
     }
     if dir.snap.exists() {
         check_snap_files(&dir.snap, &mut report)?;
+    }
+    if let Some(obstacle) = obstacle.filter(|_| !report.has_fatal_finding()) {
+        report.add_obstacle(&dir.path, obstacle);
     }
     print_out(if json { report.json() } else { report.simple() }.as_bytes())?;
     match report.verdict().code {

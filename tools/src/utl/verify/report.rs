@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use super::start::Start;
 use crate::gojson::{Object, array, bytes, object};
 use crate::gotext::quote;
 
@@ -101,9 +102,23 @@ pub(super) struct Report {
     worst: Severity,
     /// The directories do not belong together.
     is_refused: bool,
+    pub(super) start: Start,
 }
 
 impl Report {
+    pub(super) fn new(start: Start) -> Report {
+        Report { start, ..Report::default() }
+    }
+
+    pub(super) fn has_fatal_finding(&self) -> bool {
+        self.worst == Severity::Fatal
+    }
+
+    /// Adds a problem that keeps the member from opening its files.
+    pub(super) fn add_obstacle(&mut self, path: &Path, problem: impl Display) {
+        self.add(Finding::new(Severity::Fatal, path, problem, &self.start.affects()));
+    }
+
     pub(super) fn checked(&mut self, path: &Path, summary: String) {
         self.checked.push((path.display().to_string(), summary));
     }
@@ -118,8 +133,8 @@ impl Report {
 
     /// Records why the member refuses its directories. No repair helps with that.
     pub(super) fn refuse(&mut self, path: &Path, refusal: impl Display) {
-        self.is_refused = true;
-        self.add(Finding::new(Severity::Fatal, path, refusal, "the member, which refuses to start"));
+        (self.is_refused, self.start) = (true, Start::Refuses);
+        self.add_obstacle(path, refusal);
     }
 
     pub(super) fn verdict(&self) -> Verdict {
@@ -134,6 +149,12 @@ impl Report {
                 code: 2,
                 name: "recoverable",
                 advice: "No data is lost. Check the disk, start the member, and save a snapshot.",
+            },
+            Severity::Fatal if matches!(self.start, Start::Refuses | Start::Converts) => Verdict {
+                code: 3,
+                name: "damaged",
+                advice: "Keep a copy of this directory. Unless a finding names a remedy, remove this member and add \
+                         it again with an empty directory. Without a majority, restore a backup.",
             },
             Severity::Fatal => Verdict {
                 code: 3,
@@ -152,6 +173,7 @@ impl Report {
         if self.unlisted > 0 {
             out += &format!("and {} more findings\n", self.unlisted);
         }
+        out += &format!("next start: {}. {}\n", self.start.name(), self.start.explanation());
         let Verdict { name, advice, .. } = self.verdict();
         out + &format!("verdict: {name}. {advice}\n")
     }
@@ -161,6 +183,7 @@ impl Report {
         object(&mut text, |out| {
             out.text("verdict", self.verdict().name);
             out.text("advice", self.verdict().advice);
+            out.text("nextStart", self.start.name());
             object(out.name("checked"), |out| {
                 self.checked.iter().for_each(|(path, summary)| out.text(path, summary))
             });

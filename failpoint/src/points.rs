@@ -10,7 +10,7 @@ use crate::term::{Action, Terms};
 
 /// All failpoints, sorted. They have etcd's names where etcd has an equivalent. Names that begin with `bug` are
 /// planted bugs.
-pub(crate) const NAMES: [&str; 66] = [
+pub(crate) const NAMES: [&str; 68] = [
     "afterCommit",
     "afterWritebackBuf",
     "applyAfterOpenSnapshot",
@@ -39,6 +39,7 @@ pub(crate) const NAMES: [&str; 66] = [
     "bugForgetVote",
     "bugHalfSnapshot",
     "bugLoseConfChange",
+    "bugRepeatReadContext",
     "bugReusePagesEarly",
     "bugSkipDamagedEntry",
     "bugSkipOnReplay",
@@ -46,6 +47,7 @@ pub(crate) const NAMES: [&str; 66] = [
     "bugStaleLeaseRead",
     "bugSwallowFailedSync",
     "bugTruncateAtDamage",
+    "bugTrustReadContext",
     "commitAfterPreCommitHook",
     "commitBeforePreCommitHook",
     "compactAfterAcquiredBatchTxLock",

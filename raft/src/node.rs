@@ -12,6 +12,7 @@ mod committed;
 mod damaged_log;
 mod forwarded;
 mod lost_entries;
+mod reads;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -27,15 +28,13 @@ use trilith_wal::{Replay, Stats, Ticket, Wal, WalError};
 use self::committed::ApplyCursor;
 pub use self::damaged_log::AppliedEntries;
 use self::forwarded::DeferredChanges;
+use self::reads::DeferredReads;
 use crate::error::RaftError;
 use crate::flow::{MAX_MESSAGE_BYTES, WINDOW_SLOTS, Windows};
 use crate::storage::{self, LogStorage};
 use crate::types::{Config, Output, Status};
 use crate::write_log::Log;
 use crate::{inbound, logger, start, transcode};
-
-/// The maximum number of reads that wait for a term's first commit. Further ones are dropped and retried by callers.
-const MAX_DEFERRED_READS: usize = 1024;
 
 /// One member's raft state machine and its log.
 ///
@@ -51,8 +50,7 @@ pub struct Node<L: Log = Wal> {
     /// Buffered proposals, which raft receives as one message.
     proposals: Vec<Entry>,
     proposal_bytes: usize,
-    /// Read index requests that wait for the first commit of this leader's term.
-    deferred_reads: Vec<Message>,
+    deferred_reads: DeferredReads,
     deferred_changes: DeferredChanges,
     in_flight: VecDeque<InFlight>,
     /// The newest batch that must be durable before the next ready counts as persisted.
@@ -148,7 +146,7 @@ impl<L: Log> Node<L> {
             tail_bytes: config.tail_bytes,
             proposals: Vec::new(),
             proposal_bytes: 0,
-            deferred_reads: Vec::new(),
+            deferred_reads: DeferredReads::default(),
             deferred_changes: DeferredChanges::default(),
             in_flight: VecDeque::new(),
             barrier: Ticket::default(),
@@ -218,47 +216,6 @@ impl<L: Log> Node<L> {
         };
         let result = self.raw.raft.step(message);
         debug_assert!(result.is_ok(), "raft dropped proposals that `buffer_proposal` accepted: {result:?}");
-    }
-
-    /// Requests a read index, which is returned with `context` in `Output::reads`. A new leader answers after the
-    /// first commit of its term.
-    ///
-    /// The request can be lost, for example if no leader is known. Retry with a context that no member has used
-    /// before.
-    pub fn read_index(&mut self, context: u64) {
-        self.flush_proposals();
-        let entry = Entry { data: Bytes::copy_from_slice(&context.to_be_bytes()), ..Entry::default() };
-        let message = Message {
-            msg_type: MessageType::MsgReadIndex,
-            entries: vec![entry].into(),
-            ..Message::default()
-        };
-        self.request_read_index(message);
-    }
-
-    fn request_read_index(&mut self, message: Message) {
-        let raft = &mut self.raw.raft;
-        if raft.state == StateRole::Leader && !raft.commit_to_current_term() {
-            if self.deferred_reads.len() < MAX_DEFERRED_READS {
-                self.deferred_reads.push(message);
-            }
-            return;
-        }
-        // This never fails: without a leader, raft drops the request silently.
-        let _ = raft.step(message);
-    }
-
-    fn release_deferred_reads(&mut self) {
-        if self.deferred_reads.is_empty() {
-            return;
-        }
-        if self.raw.raft.state != StateRole::Leader {
-            self.deferred_reads.clear();
-        } else if self.raw.raft.commit_to_current_term() {
-            for message in std::mem::take(&mut self.deferred_reads) {
-                self.request_read_index(message);
-            }
-        }
     }
 
     /// Advances the raft clock by one tick.
@@ -509,6 +466,7 @@ impl<L: Log> Node<L> {
     }
 
     fn handle_ready(&mut self, out: &mut Output) {
+        self.finish_reads(out);
         let mut ready = self.raw.ready();
         if self.raw.raft.state == StateRole::Leader {
             trilith_failpoint::hit("raftBeforeLeaderSend");
@@ -545,12 +503,6 @@ impl<L: Log> Node<L> {
             // A sole voter leads before its term is durable. After a crash it would lead the same term again, and its
             // learners would mistake the entries that it lost for its new ones.
             messages.extend(ready.take_messages());
-        }
-        for read in ready.take_read_states() {
-            match <[u8; 8]>::try_from(read.request_ctx.as_slice()) {
-                Ok(context) => out.reads.push((u64::from_be_bytes(context), read.index)),
-                Err(_) => log::warn!("ignoring a read index response with an unknown context"),
-            }
         }
         self.in_flight.push_back(InFlight {
             number: ready.number(),
@@ -620,8 +572,9 @@ impl<L: Log> Node<L> {
                 self.failed = Some(RaftError::Config(error.to_string()));
             }
             let raft = &mut self.raw.raft;
-            if raft.state == StateRole::Leader && raft.prs().get(raft.id).is_none() {
-                // Raft would stay leader after its own removal, and panic at the next sync.
+            if raft.state == StateRole::Leader && !raft.promotable() {
+                // Raft would stay leader without being a voter. It would answer reads by itself if one voter
+                // remains, and panic at the next sync after its removal.
                 let term = raft.term;
                 raft.become_follower(term, 0);
             }

@@ -2,6 +2,9 @@
 //!
 //! All reads that arrive between two steps share one request to the leader. They proceed once the index in its
 //! response is applied. A change of leader fails the rounds in flight.
+//!
+//! No two requests have the same context, not even a request and its retry. An older leader confirms its leadership
+//! with the requester's context, and would take a late acknowledgement of the first request for one of the second.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,12 +27,22 @@ pub(super) struct ReadRequest {
 
 #[derive(Debug)]
 struct Round {
+    /// The context of the round's first request.
     context: u64,
+    /// The contexts of its retries. The response to any of them serves the round.
+    retries: Vec<u64>,
     began: Duration,
+    /// When the round's first request was sent, or the last retry that serves it.
     requested: Duration,
     /// The index to wait for, and when the leader's response arrived.
     index: Option<(u64, Duration)>,
     readers: Vec<ReadRequest>,
+}
+
+impl Round {
+    fn has_requested(&self, context: u64) -> bool {
+        self.context == context || self.retries.contains(&context)
+    }
 }
 
 /// Warnings about an unresponsive leader, by severity.
@@ -63,28 +76,45 @@ impl Reads {
         }
         let context = context();
         let readers = std::mem::take(&mut self.queued);
-        self.rounds.push_back(Round { context, began: now, requested: now, index: None, readers });
+        let retries = Vec::new();
+        self.rounds.push_back(Round { context, retries, began: now, requested: now, index: None, readers });
         Some(context)
     }
 
-    /// Calls `request` with the context of each round whose response is overdue.
-    pub(super) fn retry(&mut self, now: Duration, mut request: impl FnMut(u64)) {
-        for round in &mut self.rounds {
-            if round.index.is_none() && round.requested + RETRY_INTERVAL <= now {
-                round.requested = now;
-                request(round.context);
-                if self.warned < Warning::Late {
-                    self.warned = Warning::Late;
-                    log::warn!("sent-request-id" = round.context, "retry-timeout" = "500ms";
-                        "waiting for ReadIndex response took too long, retrying");
-                }
-            }
+    /// Retries if a response is overdue, and returns the new context for raft's read-index request. One retry serves
+    /// all rounds, since it counts as a request of the newest.
+    pub(super) fn retry(&mut self, now: Duration, context: impl FnOnce() -> u64) -> Option<u64> {
+        let &Round { context: overdue, requested, .. } = self.oldest_unanswered()?;
+        if now < requested + RETRY_INTERVAL {
+            return None;
         }
+
+        if self.warned < Warning::Late {
+            self.warned = Warning::Late;
+            log::warn!("sent-request-id" = overdue, "retry-timeout" = "500ms";
+                "waiting for ReadIndex response took too long, retrying");
+        }
+        self.rounds.iter_mut().for_each(|round| round.requested = now);
+        self.add_retry(context())
+    }
+
+    /// Records a retry, and returns the context to send.
+    fn add_retry(&mut self, context: u64) -> Option<u64> {
+        trilith_failpoint::plant!(
+            "bugRepeatReadContext",
+            self.oldest_unanswered().map(|round| round.context)
+        );
+        self.rounds.back_mut()?.retries.push(context);
+        Some(context)
+    }
+
+    fn oldest_unanswered(&self) -> Option<&Round> {
+        self.rounds.iter().find(|round| round.index.is_none())
     }
 
     /// Records a round's read index. It is valid for all earlier rounds too, since it was requested after them.
     pub(super) fn confirm(&mut self, context: u64, index: u64, now: Duration) {
-        let Some(at) = self.rounds.iter().position(|round| round.context == context) else { return };
+        let Some(at) = self.rounds.iter().position(|round| round.has_requested(context)) else { return };
         self.warned = Warning::None;
         for round in self.rounds.iter_mut().take(at + 1) {
             round.index.get_or_insert((index, now));
@@ -187,16 +217,44 @@ mod tests {
     }
 
     #[test]
+    fn g1_each_retry_has_a_new_context_and_any_response_serves_the_round() {
+        for answered in 1..=3 {
+            let mut reads = Reads::default();
+            let mut read = reader(&mut reads, 0);
+            let sent = [reads.begin(ms(0), || 1), reads.retry(ms(500), || 2), reads.retry(ms(1000), || 3)];
+            assert_eq!(sent, [Some(1), Some(2), Some(3)]);
+            let mut later = reader(&mut reads, 1001);
+            reads.begin(ms(1001), || 4);
+            reads.confirm(answered, 5, ms(1002));
+            reads.release(5, ms(1002));
+            assert_eq!(read.try_recv(), Ok(Ok(())));
+            assert!(later.try_recv().is_err(), "it began after that request was sent");
+        }
+    }
+
+    #[test]
+    fn one_retry_serves_all_rounds() {
+        let mut reads = Reads::default();
+        let mut waiting = [0, 100].map(|at| {
+            let read = reader(&mut reads, at);
+            reads.begin(ms(at), || at);
+            read
+        });
+        assert_eq!((reads.retry(ms(500), || 7), reads.retry(ms(999), || 8)), (Some(7), None));
+        reads.confirm(7, 5, ms(999));
+        assert_eq!(reads.retry(ms(1000), || 8), None, "the rounds wait only for the index to be applied");
+        reads.release(5, ms(1000));
+        assert!(waiting.iter_mut().all(|read| read.try_recv() == Ok(Ok(()))));
+    }
+
+    #[test]
     fn g1_g3_rounds_are_retried_and_end() {
         let mut reads = Reads::default();
         let mut one = reader(&mut reads, 0);
         reads.begin(ms(0), || 1);
-        let mut requested = Vec::new();
-        reads.retry(ms(499), |context| requested.push(context));
-        assert_eq!(requested, [0_u64; 0]);
-        reads.retry(ms(500), |context| requested.push(context));
-        reads.retry(ms(501), |context| requested.push(context));
-        assert_eq!(requested, [1]);
+        assert_eq!(reads.retry(ms(499), || 2), None);
+        assert_eq!(reads.retry(ms(500), || 2), Some(2));
+        assert_eq!(reads.retry(ms(501), || 3), None);
         let mut two = reader(&mut reads, 600);
         reads.leader_changed();
         assert_eq!(one.try_recv(), Ok(Err(status::LEADER_CHANGED)));

@@ -316,7 +316,9 @@ impl Core {
         self.leadership.speed_up_first_election(self.now, &mut self.node, || {
             self.group.reaches_most_voters(|id| self.shared.connections.is_up_for(id, Duration::ZERO))
         });
-        self.reads.retry(self.now, |context| self.node.read_index(context));
+        if let Some(context) = self.reads.retry(self.now, || self.shared.next_request_id()) {
+            self.node.read_index(context);
+        }
         if let Some(cutoff) = self.now.checked_sub(self.config.request_timeout()) {
             self.expire_proposals(cutoff);
             if self.reads.expire(cutoff) {

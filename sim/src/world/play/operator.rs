@@ -149,7 +149,12 @@ impl World {
             }
             self.play.counts.members_joined += 1;
             // Members that missed a removal still dial the removed member's address. Let them reach the new one there.
-            let is_free = |old: &u64| !self.members.contains_key(old) && !self.misrouted.contains_key(old);
+            // A lower number that was never started is not free: its addition may have been delayed.
+            let operator = &self.play.operator;
+            let is_free = |old: &u64| {
+                let has_run = *old < operator.first || operator.started.contains(old);
+                has_run && !self.members.contains_key(old) && !self.misrouted.contains_key(old)
+            };
             if let Some(old) = (1..number).rev().find(is_free) {
                 self.misrouted.insert(old, number);
             }

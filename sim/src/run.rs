@@ -173,7 +173,8 @@ impl World {
         let same = |field: fn(&trilith_member::core::Facts) -> u64| {
             facts.iter().all(|f| field(f) == field(&facts[0]))
         };
-        facts.len() == self.members.len()
+        self.now > self.net.stalls_end()
+            && facts.len() == self.members.len()
             && same(|facts| facts.applied)
             && same(|facts| facts.leader)
             && facts[0].leader != 0

@@ -3,9 +3,12 @@
 //! A step refers to members and data only indirectly; the player looks them up when it plays the step. So a script
 //! remains valid if some of its steps are removed, and a failing run can be reduced.
 
+mod bursts;
+
 use std::time::Duration;
 
 use trilith_disk::sim::Survivors;
+use trilith_proto::raftpb::MessageType;
 
 use crate::net::NetFaults;
 use crate::random::Random;
@@ -24,6 +27,10 @@ pub enum Op {
     Get {
         key: u64,
         serializable: bool,
+    },
+    /// A linearizable read at each member.
+    GetEverywhere {
+        key: u64,
     },
     /// Reads at `back` revisions before the newest.
     Range {
@@ -98,8 +105,14 @@ pub enum Fault {
     KilledVoters {
         time: Duration,
     },
+    /// Stops a process. When it continues, it reads its connections in any order.
     Pause {
         nth: u64,
+        time: Duration,
+    },
+    /// Links hold back all messages, and then deliver them in order. The senders notice nothing.
+    Stall {
+        links: Links,
         time: Duration,
     },
     /// Isolates a member.
@@ -159,6 +172,16 @@ pub enum Fault {
         nth: u64,
         how: Damage,
     },
+}
+
+/// A set of links. A link carries the messages of one member to another, in that direction only.
+#[derive(Debug, Clone, Copy)]
+#[allow(missing_docs, reason = "the fields select members by position")]
+pub enum Links {
+    One { from: u64, to: u64 },
+    From(u64),
+    To(u64),
+    Around(u64),
 }
 
 /// When a process or a machine ends.
@@ -236,6 +259,24 @@ pub struct Step {
     pub at: Duration,
     /// The action or fault.
     pub action: Action,
+    /// The message that the step waits for, from `at` on.
+    pub trigger: Option<Trigger>,
+}
+
+impl Step {
+    fn new(at: Duration, action: Action) -> Step {
+        Step { at, action, trigger: None }
+    }
+}
+
+/// Ties a step to the next message of a type. In the step's fault, position 0 is the sender of that message, and
+/// position 1 its receiver.
+#[derive(Debug, Clone, Copy)]
+pub struct Trigger {
+    /// The type of the message.
+    pub message: MessageType,
+    /// The time from sending the message to playing the step.
+    pub delay: Duration,
 }
 
 /// The number of different keys.
@@ -252,7 +293,7 @@ pub fn generate(seed: u64, seconds: u64) -> Vec<Step> {
     let rate = *random.pick(&[5, 20, 60]);
     let mut at = Duration::from_secs(2);
     while at < end {
-        steps.push(Step { at, action: Action::Op(op(&mut random)) });
+        steps.push(Step::new(at, Action::Op(op(&mut random))));
         at += Duration::from_micros(random.below(2_000_000 / rate));
     }
     let kinds: Vec<u64> = (0..FAULT_KINDS).filter(|_| random.one_in(2)).collect();
@@ -260,7 +301,7 @@ pub fn generate(seed: u64, seconds: u64) -> Vec<Step> {
     let mut at = Duration::from_secs(3);
     while at < end && !kinds.is_empty() {
         let kind = *random.pick(&kinds);
-        steps.push(Step { at, action: Action::Fault(fault(&mut random, kind)) });
+        steps.push(Step::new(at, Action::Fault(fault(&mut random, kind))));
         at += Duration::from_millis(random.below(2 * pause));
     }
     steps.extend(damage_at_rest(seed, end));
@@ -271,7 +312,7 @@ pub fn generate(seed: u64, seconds: u64) -> Vec<Step> {
         at += random.time(ms(1), ms(10_000));
         let (one, other, time) = (random.below(64), random.below(64), random.time(ms(500), ms(10_000)));
         let how = *random.pick(&[Misrouted::Swapped, Misrouted::Wrong, Misrouted::Stale]);
-        steps.push(Step { at, action: Action::Fault(Fault::Misrouted { one, other, how, time }) });
+        steps.push(Step::new(at, Action::Fault(Fault::Misrouted { one, other, how, time })));
     }
     // So has damage that a running member repairs.
     let mut random = Random::new(seed, 70);
@@ -279,9 +320,11 @@ pub fn generate(seed: u64, seconds: u64) -> Vec<Step> {
     for _ in 0..random.below(2) * seconds / 5 {
         let how = Damage::FlipsInStore { count: 32 << random.below(4), is_cold: !random.one_in(4) };
         let action = Action::Fault(Fault::Damage { nth: random.below(64), how });
-        steps.push(Step { at: ms(random.below(1000 * seconds + 1)), action });
+        steps.push(Step::new(ms(random.below(1000 * seconds + 1)), action));
     }
     steps.sort_by_key(|step| step.at);
+    // Bursts come last, so that they do not affect the numbers of the other steps.
+    steps.extend(bursts::generate(seed, end));
     steps
 }
 
@@ -331,7 +374,7 @@ fn damage_at_rest(seed: u64, end: Duration) -> Vec<Step> {
     while at < end {
         let in_store = if random.one_in(3) { random.below(500) } else { 0 };
         let how = Damage::AtRest { in_log: (1 << random.below(10)) / 2, in_store };
-        steps.push(Step { at, action: Action::Fault(Fault::Damage { nth: random.below(64), how }) });
+        steps.push(Step::new(at, Action::Fault(Fault::Damage { nth: random.below(64), how })));
         at += random.time(ms(1), ms(5000));
     }
     steps

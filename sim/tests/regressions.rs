@@ -1,6 +1,9 @@
 //! Errors that the simulator once found, each as a fixed scenario. So they stay covered when random scripts change.
 #![allow(clippy::unwrap_used)]
 
+#[path = "shared/late_ack.rs"]
+mod late_ack;
+
 use std::time::Duration;
 
 use trilith_disk::sim::SimDisk;
@@ -80,6 +83,15 @@ fn a_deposed_leader_renews_no_lease() {
     let next = world.elect();
     assert_ne!(next, leader);
     assert!(world.handle(next).leases().contains(&7), "the lease was renewed for 5 seconds");
+}
+
+/// A deposed leader must not take the acknowledgement of an old heartbeat as proof that it still leads: neither for a
+/// read, nor for the renewal of a lease or a query of its TTL.
+#[test]
+fn a_late_acknowledgement_confirms_no_read_and_no_lease_call() {
+    for seed in 1..=3 {
+        assert_eq!(late_ack::run(seed), late_ack::CORRECT, "seed {seed}");
+    }
 }
 
 /// While an alarm reports corrupt data, the leader must not revoke expired leases: each attempt would be refused, and

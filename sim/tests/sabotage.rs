@@ -5,15 +5,23 @@
 #![cfg(feature = "sabotage")]
 #![allow(clippy::unwrap_used)]
 
+#[path = "shared/late_ack.rs"]
+mod late_ack;
+
 use std::ops::RangeInclusive;
 use std::panic::catch_unwind;
 use std::process::Command;
 use std::time::Duration;
 
-use trilith_sim::{Crash, World};
+use trilith_backup::writer::Policy;
+use trilith_member::service;
+use trilith_objects::Target;
+use trilith_proto::etcdserverpb::PutRequest;
+use trilith_sim::{Crash, World, small_config};
 
-/// Runs clusters of three members with a bug until a check fails. Returns the message of that check.
-fn find(bug: &str, seeds: u64) -> String {
+/// Runs clusters of three members with these bugs until a check fails. Returns the message of that check.
+fn find(bugs: &[&str], seeds: u64, flags: &[&str]) -> String {
+    let bug = bugs.iter().map(|bug| format!("{bug}=return")).collect::<Vec<_>>().join(";");
     let output = Command::new(env!("CARGO_BIN_EXE_simulate"))
         .args([
             "--count",
@@ -27,7 +35,8 @@ fn find(bug: &str, seeds: u64) -> String {
             "--tries",
             "0",
         ])
-        .env("GOFAIL_FAILPOINTS", format!("{bug}=return"))
+        .args(flags)
+        .env("GOFAIL_FAILPOINTS", &bug)
         .output()
         .unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
@@ -43,7 +52,7 @@ macro_rules! planted_bugs {
     ($($test:ident: $bug:literal within $seeds:literal;)*) => {
         $(#[test]
         fn $test() {
-            find($bug, $seeds);
+            find(&[$bug], $seeds, &[]);
         })*
     };
 }
@@ -51,7 +60,6 @@ macro_rules! planted_bugs {
 planted_bugs! {
     finds_an_ack_before_the_sync: "bugAckBeforeSync" within 100;
     finds_an_entry_applied_twice: "bugApplyTwice" within 5;
-    finds_a_gap_in_the_backup: "bugBackupIgnoresGap" within 100;
     finds_a_compaction_at_the_wrong_revision: "bugCompactElsewhere" within 20;
     finds_a_truncated_durable_tail: "bugCutDurableTail" within 50;
     finds_a_log_truncated_at_its_damage: "bugTruncateAtDamage" within 50;
@@ -69,8 +77,31 @@ planted_bugs! {
 
 #[test]
 fn finds_a_checkpoint_ahead_of_the_log() {
-    let message = find("bugCheckpointAheadOfLog", 50);
+    let message = find(&["bugCheckpointAheadOfLog"], 50, &[]);
     assert!(message.contains("has a checkpoint that its durable log does not cover"), "{message}");
+}
+
+/// The search takes about 20 seeds on average.
+#[test]
+fn finds_a_read_that_a_late_acknowledgement_confirms() {
+    let message = find(&["bugRepeatReadContext", "bugTrustReadContext"], 600, &["--only-bursts"]);
+    let symptoms = ["stale read", "but began after revision", "but was promised until"];
+    assert!(symptoms.iter().any(|symptom| message.contains(symptom)), "{message}");
+}
+
+/// In a mixed cluster, either the follower or the leader may lack its protection.
+#[test]
+fn new_contexts_of_either_the_follower_or_the_leader_prevent_stale_responses() {
+    let responses = |follower: &str, leader: &str| {
+        let terms = format!("bugRepeatReadContext={follower};bugTrustReadContext={leader}");
+        trilith_failpoint::start(None, Some(&terms)).unwrap();
+        (1..=5).map(late_ack::run).collect::<Vec<_>>()
+    };
+    // The responses are correct by chance if the news of the new leader arrives along with the acknowledgement.
+    let unprotected = responses("return", "return");
+    assert!(unprotected.contains(&late_ack::STALE), "{unprotected:?}");
+    assert_eq!(responses("return", "off"), [late_ack::CORRECT; 5]);
+    assert_eq!(responses("off", "return"), [late_ack::CORRECT; 5]);
 }
 
 /// A member votes, restarts, and gets a request for its vote from another candidate in the same term.
@@ -100,4 +131,29 @@ fn finds_a_forgotten_vote() {
     trilith_failpoint::start(None, Some("bugForgetVote=return")).unwrap();
     let found = catch_unwind(|| SEEDS.for_each(ask_twice_for_one_vote)).unwrap_err();
     assert!(found.downcast::<String>().unwrap().contains("two members lead in term"));
+}
+
+/// The backup's target loses a segment, and the writer has time to notice.
+fn lose_a_backup_segment() {
+    let mut world = World::empty(1, false);
+    world.enable_backup(Policy { base_interval: Duration::MAX, max_age: Duration::ZERO, max_bases: 0 });
+    world.add(1, small_config(1, 1, 1));
+    world.elect();
+    for _ in 0..8 {
+        world.run_for(Duration::from_secs(2));
+        let put = PutRequest { key: "key".into(), ..PutRequest::default() };
+        world.run(service::kv::put(&world.handle(1), put)).unwrap();
+    }
+    world.archive.target.delete(&[world.chains()[0].segments[2].to_string()]).unwrap();
+    world.run_for(Duration::from_secs(60));
+    world.complete_backup();
+}
+
+/// A fixed scenario, since fewer than one in a hundred random runs show this bug.
+#[test]
+fn finds_a_gap_in_the_backup() {
+    lose_a_backup_segment();
+    trilith_failpoint::start(None, Some("bugBackupIgnoresGap=return")).unwrap();
+    let found = catch_unwind(lose_a_backup_segment).unwrap_err();
+    assert!(found.downcast::<String>().unwrap().contains("which the backup cannot restore"));
 }

@@ -2,7 +2,7 @@
 //! `TRILITH_SIM_SEEDS` and `TRILITH_SIM_FIRST` select other seeds.
 #![allow(clippy::unwrap_used)]
 
-use trilith_sim::{Case, Report, try_run};
+use trilith_sim::{Case, Report, script, try_run};
 
 fn env_number(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
@@ -50,6 +50,7 @@ fn invariants_hold_under_random_faults() {
         ("entries read back", sum(|r| r.log_reads)),
         ("logs repaired at startup", sum(|r| r.counts.rescues_with_entries)),
         ("stores replaced at startup", sum(|r| r.counts.rescues_with_store)),
+        ("stalled links", sum(|r| r.counts.stalls)),
         ("misdelivered messages", sum(|r| r.messages_misdelivered)),
         ("pages repaired", sum(|r| r.counts.pages_repaired)),
         ("stores replaced while running", sum(|r| r.counts.stores_repaired)),
@@ -70,11 +71,13 @@ fn invariants_hold_under_random_faults() {
     }
 }
 
-/// Each of these seeds once found an error.
+/// Each of these seeds once found an error, with the steps of its script that are not part of a burst.
 #[test]
 fn regression_seeds_pass() {
     for seed in [540_304, 800_078, 900_002, 901_095, 901_212] {
-        run_or_panic(&case(seed, if seed == 540_304 { 5 } else { 3 }, 60));
+        let script = script::generate(seed, 60);
+        let steps = Some((0..script.len()).filter(|number| script[*number].trigger.is_none()).collect());
+        run_or_panic(&Case { steps, ..case(seed, if seed == 540_304 { 5 } else { 3 }, 60) });
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use trilith_sim::{Case, Report, minimize, run, try_run};
+use trilith_sim::{Case, Report, minimize, run, script, try_run};
 
 /// The system's allocator took a tenth of each run's time.
 #[global_allocator]
@@ -33,6 +33,9 @@ struct Flags {
     /// Play only these steps of the script, for example 3,10-17.
     #[arg(long, value_parser = parse_steps)]
     steps: Option<BTreeSet<usize>>,
+    /// Play only the bursts of each script, and skip seeds that have none.
+    #[arg(long, conflicts_with = "steps")]
+    only_bursts: bool,
     /// Print every event of the run. Needs --seed.
     #[arg(long)]
     trace: bool,
@@ -139,7 +142,12 @@ fn main() -> ExitCode {
 }
 
 fn case(flags: &Flags, seed: u64) -> Case {
-    Case { seed, members: flags.members, seconds: flags.seconds, steps: flags.steps.clone() }
+    let bursts = || {
+        let script = script::generate(seed, flags.seconds);
+        (0..script.len()).filter(|number| script[*number].trigger.is_some()).collect()
+    };
+    let steps = flags.only_bursts.then(bursts).or_else(|| flags.steps.clone());
+    Case { seed, members: flags.members, seconds: flags.seconds, steps }
 }
 
 fn replay(flags: &Flags, seed: u64) -> ExitCode {
@@ -168,6 +176,9 @@ fn campaign(flags: &Flags) -> ExitCode {
                 return;
             }
             let case = case(flags, flags.first + number);
+            if case.steps.as_ref().is_some_and(BTreeSet::is_empty) {
+                continue;
+            }
             let outcome = try_run(&case);
             let failed = outcome.as_ref().err().cloned();
             {

@@ -95,7 +95,8 @@ impl World {
         for request in outgoing.leases {
             let leader = self.members[&number].facts().map_or(0, |facts| facts.leader);
             let leader = self.number_of(leader).unwrap_or(0);
-            self.schedule(now + LATENCY, Event::LeaseCall(number, leader, request));
+            let at = self.net.resumes_at(now, number, leader) + LATENCY;
+            self.schedule(at, Event::LeaseCall(number, leader, request));
         }
         for call in outgoing.repairs {
             self.post_repair_call(number, call);
@@ -137,6 +138,7 @@ impl World {
             format_args!("m{from} -> m{to} {kind:?} t{term} i{index} c{commit} +{count}{answer}"),
         );
         self.kill_after_vote(from, &message);
+        self.trigger_steps(from, to, kind);
         let reaches = self.reaches(from, to);
         let [first, duplicate] =
             if reaches { self.net.arrival_times(self.now, from, to) } else { [None, None] };
@@ -180,7 +182,9 @@ impl World {
             bytes[at..end].fill(0x5a);
         }
         let packet = Packet { from, message, database: Some(bytes.freeze()) };
-        self.schedule(self.now + time, Event::Arrive(Box::new(packet)));
+        let receiver = self.receiver(from, to).unwrap_or_default();
+        self.trigger_steps(from, receiver, raftpb::MessageType::MsgSnap);
+        self.schedule(self.net.resumes_at(self.now, from, receiver) + time, Event::Arrive(Box::new(packet)));
     }
 
     /// Simulates that running members keep dialing each other's streams. That is how a removed member learns of its

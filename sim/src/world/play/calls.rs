@@ -121,8 +121,17 @@ impl World {
     /// Performs a client's action. If it fails, it is repeated at most `retries` times.
     pub(super) fn perform(&mut self, op: Op, retries: u32) {
         let any = self.play.random.draw();
-        let member = self.nth(any);
+        self.perform_at(self.nth(any), op, retries);
+    }
+
+    fn perform_at(&mut self, member: u64, op: Op, retries: u32) {
         let kind = match op {
+            Op::GetEverywhere { key } => {
+                for member in self.members.keys().copied().collect::<Vec<_>>() {
+                    self.perform_at(member, Op::Get { key, serializable: false }, 0);
+                }
+                return;
+            }
             Op::Watch { from, to, back } => return self.new_watcher(from, to, back),
             Op::Unwatch { nth } => return self.break_watcher(nth),
             Op::Snapshot { after } => return self.begin_backup(member, after),

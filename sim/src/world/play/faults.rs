@@ -8,11 +8,15 @@ use trilith_proto::raftpb;
 
 use super::PlayEvent;
 use crate::random::Random;
-use crate::script::{Action, Crash, CrashPoint, Damage, Fault, Misrouted};
+use crate::script::{Action, Crash, CrashPoint, Damage, Fault, Links, Misrouted};
 use crate::world::{Event, MAX_JOB_TIME, World};
 
 /// How long a sync of a healthy disk takes.
 const SYNC_TIME: Duration = Duration::from_micros(150);
+
+fn at_position(numbers: &[u64], nth: u64) -> u64 {
+    numbers[nth as usize % numbers.len()]
+}
 
 impl World {
     /// How long a member's syncs take between faults. In half of the runs, every third member has a slow disk
@@ -26,47 +30,39 @@ impl World {
         }
     }
 
-    pub(super) fn inject(&mut self, fault_number: usize, fault: Fault) {
-        let numbers: Vec<u64> = self.members.keys().copied().collect();
+    /// Injects a fault. It selects among the members `numbers` by position.
+    pub(super) fn inject(&mut self, fault_number: usize, fault: Fault, numbers: Vec<u64>) {
+        let at = |nth: u64| at_position(&numbers, nth);
         let both = |one: u64, other: u64| [(one, other), (other, one)];
         let duration = match fault {
-            Fault::Crash { nth, when, end, downtime } => {
-                let number = self.nth(nth);
-                if when != CrashPoint::Now {
-                    self.pending_crashes.insert(number, (when, end, downtime));
-                } else if self.is_up(number) {
-                    self.crash(number, end);
-                    self.schedule(self.now + downtime, Event::Start(number));
-                }
-                return;
-            }
+            Fault::Crash { nth, when, end, downtime } => return self.crash_at(at(nth), when, end, downtime),
             Fault::Blackout { survivors, downtime } => return self.black_out(survivors, downtime),
             Fault::KilledVoters { time } => {
                 self.play.kill_voters_until = self.now + time;
                 return;
             }
-            Fault::Pause { nth, time } => return self.pause(self.nth(nth), time),
-            Fault::LostSync { nth, after } => return self.lose_sync(self.nth(nth), after),
-            Fault::ClockJump { nth, by } => {
-                let (number, now) = (self.nth(nth), self.now);
-                if let Some(member) = self.members.get_mut(&number) {
-                    member.clock.jump(now, by);
-                    self.checker.leases.clock_jumped(by);
-                }
-                return self.wake(number);
+            Fault::Pause { nth, time } => {
+                self.stall(Links::To(nth), &numbers, time);
+                return self.pause(at(nth), time);
             }
-            Fault::Damage { nth, how } => return self.damage(self.nth(nth), how),
+            Fault::Stall { links, time } => {
+                self.play.counts.stalls += 1;
+                return self.stall(links, &numbers, time);
+            }
+            Fault::LostSync { nth, after } => return self.lose_sync(at(nth), after),
+            Fault::ClockJump { nth, by } => return self.jump_clock(at(nth), by),
+            Fault::Damage { nth, how } => return self.damage(at(nth), how),
             Fault::Cut { nth, time } => {
-                let one = self.nth(nth);
+                let one = at(nth);
                 self.net.cut(fault_number, numbers.iter().flat_map(|other| both(one, *other)));
                 time
             }
             Fault::OneWay { from, to, time } => {
-                self.net.cut(fault_number, [(self.nth(from), self.nth(to))]);
+                self.net.cut(fault_number, [(at(from), at(to))]);
                 time
             }
             Fault::Between { one, other, time } => {
-                self.net.cut(fault_number, both(self.nth(one), self.nth(other)));
+                self.net.cut(fault_number, both(at(one), at(other)));
                 time
             }
             Fault::Split { group, time } => {
@@ -80,12 +76,12 @@ impl World {
                 time
             }
             Fault::Misrouted { one, other, how, time } => {
-                self.misroute(self.nth(one), self.nth(other), how);
+                self.misroute(at(one), at(other), how);
                 time
             }
             Fault::SlowDisk { nth, sync_time, time } => {
                 // Either all disks or only one.
-                let slow = if fault_number.is_multiple_of(3) { numbers } else { vec![self.nth(nth)] };
+                let slow = if fault_number.is_multiple_of(3) { numbers } else { vec![at(nth)] };
                 for number in &slow {
                     self.disk_faults(*number, |disk_faults| disk_faults.sync_time = sync_time);
                     // A power failure exposes a member that reported data as durable too early.
@@ -97,13 +93,45 @@ impl World {
                 time
             }
             Fault::FullDisk { nth, time } => {
-                let number = self.nth(nth);
+                let number = at(nth);
                 self.disk_faults(number, |disk_faults| disk_faults.full = true);
                 self.play.faulty_disks.insert(fault_number, vec![number]);
                 time
             }
         };
         self.schedule(self.now + duration, Event::Play(PlayEvent::Heal(fault_number)));
+    }
+
+    fn crash_at(&mut self, number: u64, when: CrashPoint, end: Crash, downtime: Duration) {
+        if when != CrashPoint::Now {
+            self.pending_crashes.insert(number, (when, end, downtime));
+        } else if self.is_up(number) {
+            self.crash(number, end);
+            self.schedule(self.now + downtime, Event::Start(number));
+        }
+    }
+
+    fn jump_clock(&mut self, number: u64, by: Duration) {
+        if let Some(member) = self.members.get_mut(&number) {
+            member.clock.jump(self.now, by);
+            self.checker.leases.clock_jumped(by);
+        }
+        self.wake(number);
+    }
+
+    fn stall(&mut self, links: Links, numbers: &[u64], time: Duration) {
+        let at = |nth: u64| at_position(numbers, nth);
+        for (from, to) in numbers.iter().flat_map(|from| numbers.iter().map(move |to| (*from, *to))) {
+            let is_stalled = match links {
+                Links::One { from: sender, to: receiver } => (from, to) == (at(sender), at(receiver)),
+                Links::From(nth) => from == at(nth),
+                Links::To(nth) => to == at(nth),
+                Links::Around(nth) => from == at(nth) || to == at(nth),
+            };
+            if is_stalled {
+                self.net.stall(from, to, self.now + time);
+            }
+        }
     }
 
     fn lose_sync(&mut self, number: u64, after: usize) {
@@ -171,10 +199,11 @@ impl World {
         self.trace.event(self.now, &[22], format_args!("all faults are healed"));
         self.net.heal_all();
         self.heal_addresses();
-        // Paused members resume at the end of their pause, and jobs that began earlier may still be slow.
+        // Pauses and stalls last until their end, and jobs that began earlier may still be slow.
         let resume_at =
             self.members.values().filter_map(|member| Some(member.process.as_ref()?.busy_until)).max();
-        self.checker.leases.faults_ended(resume_at.unwrap_or_default().max(self.now + MAX_JOB_TIME));
+        let resume_at = resume_at.unwrap_or_default().max(self.net.stalls_end());
+        self.checker.leases.faults_ended(resume_at.max(self.now + MAX_JOB_TIME));
         self.play.is_healed = true;
         self.pending_crashes.clear();
         self.play.kill_voters_until = Duration::ZERO;

@@ -6,6 +6,7 @@ mod faults;
 mod locks;
 mod operator;
 mod requests;
+mod triggers;
 mod watchers;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -26,6 +27,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum PlayEvent {
     /// Plays the step with this number.
     Step(usize),
+    /// Plays a step that has waited for a message: step, sender, receiver.
+    Triggered(usize, u64, u64),
     /// Ends the fault of the step with this number.
     Heal(usize),
     /// A call arrives at its member.
@@ -57,6 +60,8 @@ pub(crate) struct Play {
     steps: Vec<Step>,
     /// The steps that are still to be played: their reserved order, and their number.
     remaining: VecDeque<(u64, usize)>,
+    /// The numbers of the steps that wait for a message.
+    waiting: Vec<usize>,
     calls: calls::Calls,
     watchers: watchers::Watchers,
     holders: locks::Holders,
@@ -86,6 +91,7 @@ pub struct Counts {
     pub pages_repaired: u64,
     pub stores_repaired: u64,
     pub faults_injected: u64,
+    pub stalls: u64,
     /// Repairs at startup.
     pub rescues_with_entries: u64,
     pub rescues_with_store: u64,
@@ -109,6 +115,7 @@ impl World {
             let order = self.next_order();
             self.play.remaining.push_back((order, number));
         }
+        self.play.remaining.make_contiguous().sort_by_key(|(_, number)| steps[*number].at);
         self.play.steps = steps;
         self.schedule_next_step();
         self.play.operator.begin(count);
@@ -116,7 +123,7 @@ impl World {
         self.schedule(SAMPLE_INTERVAL, Event::Play(PlayEvent::Operate));
     }
 
-    /// Schedules the next step. The steps are in the order of their times.
+    /// Schedules the next step.
     fn schedule_next_step(&mut self) {
         if let Some((order, number)) = self.play.remaining.pop_front() {
             self.schedule_as(order, self.play.steps[number].at, Event::Play(PlayEvent::Step(number)));
@@ -127,22 +134,12 @@ impl World {
         match event {
             PlayEvent::Step(number) => {
                 self.schedule_next_step();
-                match self.play.steps[number].action.clone() {
-                    Action::Op(op) => {
-                        self.trace.event(self.now, &[20, number as u64], format_args!("[{number}] {op:?}"));
-                        self.perform(op, 2);
-                    }
-                    Action::Fault(fault) => {
-                        self.trace.event(
-                            self.now,
-                            &[21, number as u64],
-                            format_args!("[{number}] {fault:?}"),
-                        );
-                        self.play.counts.faults_injected += 1;
-                        self.inject(number, fault);
-                    }
+                match self.play.steps[number].trigger {
+                    Some(_) => self.play.waiting.push(number),
+                    None => self.play_step(number, self.members.keys().copied().collect()),
                 }
             }
+            PlayEvent::Triggered(number, from, to) => self.play_triggered(number, from, to),
             PlayEvent::Heal(number) => self.heal(number),
             PlayEvent::Deliver(call) => self.deliver_call(call),
             PlayEvent::Respond(call, answer) => self.receive(call, *answer),
@@ -158,6 +155,22 @@ impl World {
                 self.schedule(self.now + SAMPLE_INTERVAL, Event::Play(PlayEvent::Sample));
             }
             PlayEvent::Operate => self.operate(),
+        }
+    }
+
+    /// Plays a step now. A fault selects among `members` by position.
+    fn play_step(&mut self, number: usize, members: Vec<u64>) {
+        match self.play.steps[number].action.clone() {
+            Action::Op(op) => {
+                self.trace.event(self.now, &[20, number as u64], format_args!("[{number}] {op:?}"));
+                self.perform(op, 2);
+            }
+            Action::Fault(fault) => {
+                let numbers = [21, number as u64];
+                self.trace.event(self.now, &numbers, format_args!("[{number}] {fault:?} among {members:?}"));
+                self.play.counts.faults_injected += 1;
+                self.inject(number, fault, members);
+            }
         }
     }
 

@@ -208,6 +208,19 @@ fn a_renewal_that_a_revocation_overtakes_fails() {
     assert_eq!(world.run(renewal), Ok(0));
 }
 
+#[test]
+fn a_renewal_during_a_pause_of_the_sole_voter_lasts_its_whole_ttl() {
+    let mut world = World::new(1, 78);
+    world.elect();
+    grant(&mut world, 1, 7, 6);
+    let handle = world.handle(1);
+    world.pause(1, 4 * SECOND);
+    world.run_for(3 * SECOND);
+    assert_eq!(world.run(handle.keep_alive(7)), Ok(6));
+    world.run_for(5 * SECOND);
+    assert_eq!(handle.leases(), [7]);
+}
+
 /// The learner is only in the log, or in a checkpoint too. The log's commit index lags behind the last put.
 #[test]
 fn force_new_cluster_removes_voters_and_learners_and_keeps_all_writes() {

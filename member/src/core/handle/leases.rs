@@ -47,6 +47,10 @@ impl Handle {
         if !self.is_primary() {
             return Err(status::NOT_PRIMARY);
         }
+        // The TTL counts from the core's last step, which is long ago after a pause. A local read would cause none.
+        if self.shared.reads_are_local() {
+            self.query_node(|_| ()).await?;
+        }
         // Confirm leadership: a paused leader may have been replaced, and its successor would not honour the renewal.
         match self.read_point().await {
             Err(error) if error == status::LEADER_CHANGED => return Err(status::NOT_PRIMARY),

@@ -53,7 +53,8 @@ impl Handle {
         Ok((root, SnapshotMetadata { index: Some(index), term: Some(term), conf_state }))
     }
 
-    async fn query_node<T: Send + 'static>(
+    /// Runs a function in the core's next step.
+    pub(super) async fn query_node<T: Send + 'static>(
         &self,
         query: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Result<T, Status> {

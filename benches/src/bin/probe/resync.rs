@@ -14,7 +14,7 @@ use trilith_benches::cgroup::Cgroup;
 use trilith_benches::client::{Client, path};
 use trilith_benches::load::{self, Dataset, Server};
 use trilith_benches::member::Member;
-use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use trilith_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 
 use crate::disk::Writer;
 use crate::stall;
@@ -41,9 +41,9 @@ pub(crate) struct Args {
     /// Processors that each member may use meanwhile, such as 0.25. Needs a writable cpu cgroup.
     #[arg(long)]
     cpu_quota: Option<f64>,
-    /// Send no requests meanwhile.
+    /// Send only a trickle of puts meanwhile, and measure no latencies.
     #[arg(long)]
-    without_clients: bool,
+    trickle: bool,
     /// Fail if Trilith takes more than this many times as long as etcd.
     #[arg(long)]
     max_ratio: Option<f64>,
@@ -124,12 +124,27 @@ async fn observe(
     dir: &Path,
     work: impl Future<Output = Result<()>> + Send + 'static,
 ) -> Result<()> {
-    if args.without_clients {
-        return work.await;
+    if args.trickle {
+        return tokio::select! {
+            done = work => done,
+            failed = trickle(address) => failed,
+        };
     }
     let control = Writer::start(dir)?;
     stall::print(phase, stall::measure_during(address, data, move || work)?);
     stall::print_disk(phase, control)
+}
+
+/// Writes until it fails. In an idle cluster, a new etcd member never gets ready after a snapshot: it counts the
+/// snapshot's entries as unapplied until it applies another one, and refuses its own registration meanwhile.
+async fn trickle(address: SocketAddr) -> Result<()> {
+    let mut client = Client::connect(address).await?;
+    let request = PutRequest { key: load::key(0), ..PutRequest::default() };
+    loop {
+        // A put may time out while the leader is starved.
+        client.unary(path::PUT, &request).await?;
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// The loops end when the result is dropped.

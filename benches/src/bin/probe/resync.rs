@@ -35,6 +35,10 @@ pub(crate) struct Args {
     /// Seconds to measure before the replacement.
     #[arg(long, default_value_t = 10)]
     quiet: u64,
+    /// Suspend a follower while the keys are written, instead of replacing it. A new etcd member can add the 7 s
+    /// after which it repeats its registration, so this is the stricter comparison.
+    #[arg(long)]
+    suspend: bool,
     /// Number of busy loops that run while the new member catches up.
     #[arg(long, default_value_t = 0)]
     busy: usize,
@@ -64,7 +68,7 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
     Ok(())
 }
 
-/// Returns the time from the start of the new member until it serves all keys.
+/// Returns the time from the start or resumption of the member until it serves all keys.
 async fn measure(args: &Args, target: &Target, dir: &Path) -> Result<Duration> {
     let data = Dataset::random(args.megabytes * 1_000_000 / (8 + args.value_bytes as u64), args.value_bytes);
     // The cgroups must outlive the members.
@@ -74,6 +78,10 @@ async fn measure(args: &Args, target: &Target, dir: &Path) -> Result<Duration> {
     let leader = cluster.leader().await?;
     let address = cluster.launches[leader].client;
     let pids = cluster.members.iter().flatten().map(Member::pid).collect();
+    let behind = (leader + 1) % cluster.members.len();
+    if args.suspend {
+        cluster.suspend(behind);
+    }
     load::fill(Server { addresses: vec![address], pids, dir }, data).await?;
     println!("\n{}: {} keys on three members", target.name, data.keys);
 
@@ -84,8 +92,9 @@ async fn measure(args: &Args, target: &Target, dir: &Path) -> Result<Duration> {
         Ok(())
     })
     .await?;
-    let wiped = (leader + 1) % cluster.members.len();
-    cluster.replace(wiped, leader).await?;
+    if !args.suspend {
+        cluster.replace(behind, leader).await?;
+    }
     for (index, quota) in quotas.iter().enumerate() {
         match &cluster.members[index] {
             Some(member) => quota.add(member.pid())?,
@@ -95,8 +104,9 @@ async fn measure(args: &Args, target: &Target, dir: &Path) -> Result<Duration> {
     let _busy = start_busy_loops(args.busy);
 
     let started = Instant::now();
-    cluster.start(wiped)?;
-    let (new_member, (finish, finished)) = (cluster.launches[wiped].client, oneshot::channel());
+    cluster.resume(behind);
+    cluster.start(behind)?;
+    let (new_member, (finish, finished)) = (cluster.launches[behind].client, oneshot::channel());
     observe(args, "during", (address, data), dir, async move {
         // The member refuses connections until it serves.
         while count(new_member).await.unwrap_or(0) < data.keys as i64 {

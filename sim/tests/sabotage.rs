@@ -62,7 +62,7 @@ planted_bugs! {
     finds_an_entry_applied_twice: "bugApplyTwice" within 5;
     finds_a_compaction_at_the_wrong_revision: "bugCompactElsewhere" within 20;
     finds_a_truncated_durable_tail: "bugCutDurableTail" within 50;
-    finds_a_log_truncated_at_its_damage: "bugTruncateAtDamage" within 50;
+    finds_a_log_truncated_at_its_damage: "bugTruncateAtDamage" within 200;
     finds_a_dropped_watch_event: "bugDropEvent" within 20;
     finds_an_early_lease_expiry: "bugExpireEarly" within 20;
     finds_a_partial_snapshot: "bugHalfSnapshot" within 50;

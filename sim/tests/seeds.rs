@@ -23,10 +23,8 @@ fn run_or_panic(case: &Case) -> Report {
 fn invariants_hold_under_random_faults() {
     let first = env_number("TRILITH_SIM_FIRST", 1);
     let seeds = env_number("TRILITH_SIM_SEEDS", 3);
-    let mut reports = Vec::new();
-    for seed in first..first + seeds {
-        reports.push(run_or_panic(&case(seed, if seed % 3 == 0 { 5 } else { 3 }, 40)));
-    }
+    let run = |seed: u64| run_or_panic(&case(seed, if seed.is_multiple_of(3) { 5 } else { 3 }, 40));
+    let mut reports: Vec<Report> = (first..first + seeds).map(run).collect();
     let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();
     println!("{} s simulated", sum(|r| r.simulated_time.as_secs()));
     // These numbers show that the runs exercise what they should. A few runs need not show all of it.
@@ -45,7 +43,23 @@ fn invariants_hold_under_random_faults() {
         println!("{label}: {count}");
         assert!(count >= min_per_run * seeds, "{label}: {count} in {seeds} runs");
     }
-    let rare = [
+
+    // The rarest state occurs in about one of twenty runs, so the campaign may have to continue.
+    let is_missed = |reports: &[Report]| rare_states(reports).iter().any(|(_, count)| *count <= 2);
+    for seed in first + seeds..first + 10 * seeds {
+        if !is_missed(&reports) {
+            break;
+        }
+        reports.push(run(seed));
+    }
+    println!("{} runs: {:#?}", reports.len(), rare_states(&reports));
+    assert!(!is_missed(&reports), "a rare state occurred at most twice in {} runs", reports.len());
+}
+
+/// How often the runs have reached each rare state.
+fn rare_states(reports: &[Report]) -> Vec<(&'static str, u64)> {
+    let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();
+    vec![
         ("snapshots installed", sum(|r| r.snapshots_installed)),
         ("entries read back", sum(|r| r.log_reads)),
         ("logs repaired at startup", sum(|r| r.counts.rescues_with_entries)),
@@ -64,11 +78,7 @@ fn invariants_hold_under_random_faults() {
         ("members that were removed", sum(|r| r.counts.members_removed)),
         ("learners that were promoted", sum(|r| r.counts.learners_promoted)),
         ("power cuts ahead of the log", sum(|r| r.counts.power_cuts_ahead_of_log)),
-    ];
-    for (label, count) in rare {
-        println!("{label}: {count}");
-        assert!(count > 2, "{label}: {count} in {seeds} runs");
-    }
+    ]
 }
 
 /// Each of these seeds once found an error, with the steps of its script that are not part of a burst.

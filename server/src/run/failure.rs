@@ -19,7 +19,10 @@ impl From<String> for Failure {
 impl From<Fatal> for Failure {
     fn from(error: Fatal) -> Failure {
         // Without the record, the next start would only fail in the same way.
-        let needs_restart = matches!(&error, Fatal::Quarantine(found) if found.cause == Cause::LostEntries && found.marker.exists());
+        let needs_restart = match &error {
+            Fatal::Quarantine(found) => found.cause == Cause::LostEntries && found.marker.exists(),
+            _ => false,
+        };
         Failure { text: error.to_string(), needs_restart }
     }
 }

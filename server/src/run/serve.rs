@@ -6,8 +6,10 @@ use std::io;
 
 use rustix::process::Signal;
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 use trilith_member::core::{Core, Handle};
 use trilith_member::error::Fatal;
+use trilith_member::quarantine::Quarantine;
 
 use super::failure::Failure;
 use crate::backup::Backup;
@@ -49,14 +51,7 @@ pub(super) async fn serve(
         let _ = stop_requested.await;
     });
     let core_task = tokio::task::spawn_local(running);
-    let comparisons = tokio::task::spawn_local(monitor.run());
-    let mut core_ended = std::pin::pin!(async {
-        let outcome = tokio::select! {
-            outcome = core_task => outcome,
-            quarantine = comparisons => quarantine.map(|quarantine| Err(quarantine.into())),
-        };
-        outcome.map_err(|panic| format!("the core panicked: {panic}"))?.map_err(Failure::from)
-    });
+    let mut core_ended = std::pin::pin!(end_of(core_task, tokio::task::spawn_local(monitor.run())));
     tokio::task::spawn_local(corruption::run_checks(handle.clone(), dialer, config.checks));
     let dirs = config.member.wal_dir.iter().chain([&config.member.data_dir]).cloned().collect();
     tokio::task::spawn_local(disk_space::monitor(dirs));
@@ -102,6 +97,18 @@ pub(super) async fn serve(
         Ended::Requested => served.map(|()| Some(signal)).map_err(text),
         Ended::Removed => Ok(None),
     }
+}
+
+/// Waits until the core ends, or a comparison finds that this member must stop.
+async fn end_of(
+    core: JoinHandle<Result<Ended, Fatal>>,
+    comparisons: JoinHandle<Quarantine>,
+) -> Result<Ended, Failure> {
+    let outcome = tokio::select! {
+        outcome = core => outcome,
+        quarantine = comparisons => quarantine.map(|quarantine| Err(quarantine.into())),
+    };
+    Ok(outcome.map_err(|panic| format!("the core panicked: {panic}"))??)
 }
 
 /// The outcome of a core that ended before the server stopped it.

@@ -1,4 +1,4 @@
-//! Repairs a data directory that is too damaged to open or has lost entries, with entries or a whole store from a peer.
+//! Repairs a data directory that cannot be opened or has lost entries, with entries or a whole store from a peer.
 //!
 //! # Why raft stays safe
 //!

@@ -64,7 +64,8 @@ fn check_records(
     inspect::items(&RealDisk, dir, applied.saturating_sub(1), |path, offset, item| {
         match item {
             Item::TornTail(what) => {
-                let affects = "nothing that the disk has synced, unless it has lost writes; the member discards the tail";
+                let affects =
+                    "nothing acknowledged, unless the disk has lost writes; the member discards the tail";
                 report.add(
                     Finding::new(Note, path, format!("torn tail: {what}"), affects).at("offset", offset),
                 );

@@ -92,6 +92,35 @@ fn a_log_that_ends_before_the_store_is_repaired() {
 }
 
 #[test]
+fn a_deleted_store_or_log_is_repaired() {
+    for (deletes_log, deletes_store, damages_store) in
+        [(true, false, false), (false, true, false), (true, false, true)]
+    {
+        let mut world = cluster(3, 9);
+        write(&mut world, 400);
+        world.agree();
+        world.stop(1);
+        let member = world.members.get_mut(&1).unwrap();
+        member.damaged = true;
+        let (disk, store) = (&member.disk, member.config.store_path());
+        if deletes_log {
+            disk.list(Path::new(LOG)).unwrap().iter().for_each(|path| disk.remove(path).unwrap());
+        }
+        if deletes_store {
+            disk.remove(&store).unwrap();
+        }
+        if damages_store {
+            [100, 4196].into_iter().for_each(|at| disk.corrupt(&store, at, 1).unwrap());
+        }
+
+        world.elect();
+        assert!(comes_up(&mut world, 1), "{deletes_log}, {deletes_store}, {damages_store}");
+        assert_ne!(world.handle(1).metrics().damaged_files.get(), 0);
+        assert_equal_hashes(&mut world);
+    }
+}
+
+#[test]
 fn a_repair_waits_for_the_only_other_copy_of_a_committed_entry() {
     let mut world = cluster(3, 2);
     let leader = world.elect();

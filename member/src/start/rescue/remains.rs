@@ -54,8 +54,8 @@ fn culprit(error: &Fatal) -> Option<Culprit> {
             ApplyError::Store(error) => store(error),
             _ => None,
         },
-        // The store has fallen back to a checkpoint from before the start of the log. At 0 its file was missing.
-        Fatal::Raft(RaftError::Gap { applied: 1.., .. }) => Some(Culprit::Store),
+        // The store was missing, or has fallen back to a checkpoint from before the start of the log.
+        Fatal::Raft(RaftError::Gap { .. }) => Some(Culprit::Store),
         Fatal::Wal(WalError::Corrupt { case: 'X', .. } | WalError::Gap { .. })
         | Fatal::Wal(WalError::MetadataConflict { .. }) => Some(Culprit::LogOrVersion),
         Fatal::Wal(WalError::Corrupt { .. })
@@ -76,10 +76,8 @@ impl Remains {
         let (store, members) = read_store(config).ok().unzip();
         let members: Vec<Member> = members.unwrap_or_default();
         let applied = store.as_ref().map_or(0, SnapshotMetadata::index);
-        // A store without entries was missing, which more likely means a wrong --data-dir.
-        if culprit == Culprit::Segment && applied == 0 {
-            return None;
-        }
+        // A store without entries was missing, and the log is fine.
+        let culprit = if culprit == Culprit::Segment && applied == 0 { Culprit::Store } else { culprit };
         let mut remains = Remains {
             usable_store: store.filter(|_| culprit != Culprit::Store),
             committed: applied,

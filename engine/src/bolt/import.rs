@@ -24,6 +24,8 @@ use crate::tree_id::TreeId;
 
 /// The least memory that an import uses, in bytes.
 const MEMORY_MIN: usize = 8 << 20;
+/// Larger checkpoints would only touch more memory: the import appends, so no page is written twice.
+const DIRTY_BYTES_MAX: usize = 16 << 20;
 
 /// The options of an import.
 #[derive(Debug, Clone)]
@@ -109,7 +111,7 @@ fn build_store(
         // The import only appends, so it reads little more than the last page of each level.
         cache_bytes: memory / 8,
         os_cache_bytes: u64::MAX,
-        dirty_bytes_max: memory / 2,
+        dirty_bytes_max: (memory / 2).min(DIRTY_BYTES_MAX),
         compress: true,
     })?;
     let sorter = |end: &str, order| {
@@ -153,7 +155,7 @@ fn checkpoint(store: &mut Store) -> Result<(), StoreError> {
 
 /// Inserts an entry, and writes a checkpoint if memory is full.
 fn insert(store: &mut Store, tree: TreeId, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
-    store.insert(tree, key, value)?;
+    store.append(tree, key, value)?;
     checkpoint_if_due(store)
 }
 

@@ -8,6 +8,9 @@ use std::cell::RefCell;
 /// Compressing shorter values does not pay off: see the figures in `docs/decisions.md`.
 const COMPRESS_BYTES_MIN: usize = 1024;
 const ZSTD_LEVEL: i32 = 1;
+/// After this many values in a row have not compressed, only one in this many is tried. Attempts on encrypted values
+/// took a third of the CPU of installing a snapshot.
+const FAILURES_MAX: u32 = 16;
 
 /// Compresses the values of one checkpoint.
 #[derive(Default)]
@@ -16,6 +19,8 @@ pub(crate) struct Compressor {
     /// Created on first use: most checkpoints of a small store have no value that is large enough.
     zstd: Option<zstd::bulk::Compressor<'static>>,
     buffer: Vec<u8>,
+    /// The large values since the last one that compressed.
+    failures: u32,
 }
 
 impl Compressor {
@@ -28,6 +33,11 @@ impl Compressor {
         if !self.enabled || value.len() < COMPRESS_BYTES_MIN {
             return None;
         }
+        self.failures = self.failures.wrapping_add(1);
+        if self.failures > FAILURES_MAX && !self.failures.is_multiple_of(FAILURES_MAX) {
+            return None;
+        }
+
         let zstd = match &mut self.zstd {
             Some(zstd) => zstd,
             // The only error is a lack of memory, and then values are stored as they are.
@@ -37,7 +47,11 @@ impl Compressor {
         self.buffer.clear();
         self.buffer.reserve(len_max);
         let written = zstd.compress_to_buffer(value, &mut self.buffer).ok()?;
-        (written <= len_max).then_some(&self.buffer)
+        if written > len_max {
+            return None;
+        }
+        self.failures = 0;
+        Some(&self.buffer)
     }
 }
 
@@ -75,6 +89,17 @@ mod tests {
         }
         assert_eq!(decompress(&stored[..stored.len() - 1], text.len()), None);
         assert_eq!(decompress(&text, text.len()), None, "not zstd's bytes");
+    }
+
+    #[test]
+    fn a_run_of_incompressible_values_is_only_sampled() {
+        let noise = trilith_testkit::Rng::new(1).bytes(2048);
+        for (run, skipped) in [(15, 0), (16, 15), (100, 11)] {
+            let mut compressor = Compressor::new(true);
+            (0..run).for_each(|_| assert_eq!(compressor.compress(&noise), None));
+            let plain = (0..100).filter(|_| compressor.compress(&[7; 2048]).is_none()).count();
+            assert_eq!(plain, skipped, "after {run}");
+        }
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Receives a snapshot: decodes its raft message, saves its database file, and has the core install it.
 //!
-//! The file gets its final name only when it is complete and durable. If a transfer is interrupted and the sender can
-//! resume, the partial file is kept for a while, even across a restart. At most one is kept. Others are removed, at
-//! the latest on the next start.
+//! The file gets its final name only when it is complete. If a transfer is interrupted and the sender can resume, the
+//! partial file is kept for a while, even across a restart. At most one is kept. Others are removed, at the latest on
+//! the next start.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -324,13 +324,14 @@ impl FileWriter {
         };
         while let Some(chunk) = chunks.blocking_recv() {
             let Some(bytes) = chunk else {
-                self.syncs.observe_closure_duration(|| file.sync_data())?;
+                // The content needs no sync: only the store that is built from it outlives this process.
                 disk.rename(&partial.path, path)?;
                 trilith_failpoint::hit("snapDBRenameBeforeDirSync");
                 if let Some(text) = trilith_failpoint::hit("snapDBDirSyncError") {
                     return Err(io::Error::other(text));
                 }
-                disk.sync_dir(path.parent().unwrap_or(Path::new(".")))?;
+                let dir = path.parent().unwrap_or(Path::new("."));
+                self.syncs.observe_closure_duration(|| disk.sync_dir(dir))?;
                 return Ok(true);
             };
             file.write_all_at(&bytes, partial.bytes)?;

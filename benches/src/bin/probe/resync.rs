@@ -32,6 +32,9 @@ pub(crate) struct Args {
     /// Size of each value in bytes.
     #[arg(long, default_value_t = 1024)]
     value_bytes: usize,
+    /// Use values that compress, instead of random bytes.
+    #[arg(long)]
+    text: bool,
     /// Seconds to measure before the replacement.
     #[arg(long, default_value_t = 10)]
     quiet: u64,
@@ -70,7 +73,8 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
 
 /// Returns the time from the start or resumption of the member until it serves all keys.
 async fn measure(args: &Args, target: &Target, dir: &Path) -> Result<Duration> {
-    let data = Dataset::random(args.megabytes * 1_000_000 / (8 + args.value_bytes as u64), args.value_bytes);
+    let keys = args.megabytes * 1_000_000 / (8 + args.value_bytes as u64);
+    let data = Dataset { is_text: args.text, ..Dataset::random(keys, args.value_bytes) };
     // The cgroups must outlive the members.
     let quotas = (0..3).filter_map(|index| Some(Cgroup::cpu(&format!("m{index}"), args.cpu_quota?)));
     let quotas = quotas.collect::<Result<Vec<_>>>()?;

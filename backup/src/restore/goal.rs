@@ -76,7 +76,11 @@ pub(super) fn marks_around(
     micros: u64,
 ) -> Option<(Point, Result<Option<Point>, Problem>)> {
     let chain = segments.chain;
-    let Some(after) = chain.points().filter(|point| point.micros > micros).min() else {
+    // A member that replays its log marks old entries with the present time. They must not hide the oldest base.
+    let oldest = chain.bases.first().map(|base| base.point).filter(|base| base.micros <= micros);
+    let is_later =
+        |point: &Point| point.micros > micros && oldest.is_none_or(|base| base.index < point.index);
+    let Some(after) = chain.points().filter(is_later).min() else {
         return Some((chain.points().max()?, Ok(None)));
     };
     let mut before = chain.points().filter(|point| *point < after).max()?;

@@ -153,6 +153,14 @@ fn a_clock_that_is_set_back_brings_in_no_later_change() {
 }
 
 #[test]
+fn a_late_mark_of_an_old_entry_does_not_hide_the_oldest_base() {
+    let (mut fixture, _) = Fixture::of_puts();
+    fixture.log[1].1.point.micros = 999;
+    fixture.segment(1..=1);
+    fixture.assert_restores(Goal::Time(55), 5);
+}
+
+#[test]
 fn alarms_act_during_the_replay_but_are_not_restored() {
     let mut fixture = Fixture::new();
     let alarm = |action| Command::Alarm(pb::AlarmRequest { action, member_id: 1, alarm: 1 });

@@ -33,7 +33,7 @@ impl World {
         };
         let restored = Restore { target: &self.archive.target, scratch, upcoming: &|_| () }.run(chain, goal);
         let root =
-            restored.unwrap_or_else(|error| panic!("cannot restore {goal:?} from the backup: {error}")).root;
+            restored.unwrap_or_else(|error| panic!("cannot restore {goal:?} from {chain:?}: {error}")).root;
         let revision = root.view().revision();
         match goal {
             Goal::Revision(wanted) => assert_eq!(revision, wanted, "the backup restored another revision"),

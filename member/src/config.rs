@@ -190,6 +190,11 @@ impl Config {
         }
     }
 
+    /// A number that differs between starts. Seed and time use different bits, so small changes of both cannot cancel.
+    pub(crate) fn start_id(&self) -> u64 {
+        self.seed ^ self.unix_ms.rotate_left(32)
+    }
+
     /// The directory of the store and of snapshots.
     pub fn snap_dir(&self) -> PathBuf {
         self.data_dir.join("member").join("snap")

@@ -94,7 +94,7 @@ impl Shared {
             logins: Logins::new(config.auth.clone(), config.runtime),
             rights: Mutex::default(),
             connections: Connections::default(),
-            last_request_id: AtomicU64::new(first_request_id(ids.member_id, config.unix_ms ^ config.seed)),
+            last_request_id: AtomicU64::new(first_request_id(ids.member_id, config.start_id())),
             reader,
             facts: AtomicFacts::default(),
             progress: Mutex::default(),

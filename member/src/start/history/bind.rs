@@ -57,7 +57,7 @@ fn is_full(error: &Fatal) -> bool {
 }
 
 fn new_label(config: &Config, origin: Origin) -> Label {
-    Label { history: (config.seed ^ config.unix_ms.rotate_left(32)).max(1), origin, is_pending: true }
+    Label { history: config.start_id().max(1), origin, is_pending: true }
 }
 
 fn bind(config: &Config, store: &mut Store, label: Label) -> Result<(), Fatal> {

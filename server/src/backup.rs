@@ -1,6 +1,6 @@
 //! Runs the backup's writer on the core's thread, and its jobs on the blocking pool.
 //!
-//! A shutdown drops the writer without waiting for its jobs, which the target may block for ever.
+//! A shutdown drops the writer without waiting for its jobs, which the target may block indefinitely.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

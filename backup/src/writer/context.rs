@@ -1,6 +1,6 @@
 //! What the writer and all its jobs share.
 //!
-//! A job can block in the target for ever. So it holds nothing that keeps the store open, and with it locked.
+//! A job can block in the target indefinitely, so it holds nothing that keeps the store open and locked.
 
 use std::io::{self, BufRead};
 use std::sync::{Arc, Weak};

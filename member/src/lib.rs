@@ -22,6 +22,7 @@ pub mod lease;
 pub mod log_value;
 pub mod metrics;
 pub mod pace;
+pub mod pool;
 pub mod quarantine;
 pub mod reply;
 mod request_text;

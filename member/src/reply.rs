@@ -84,13 +84,15 @@ pub struct RangeSize {
     pub count: usize,
 }
 
-/// A range response in chunks, each encoded when the client is ready for it.
+/// A message in chunks, each encoded when the client is ready for it.
 pub trait Parts: std::fmt::Debug + Send + 'static {
     /// The length of the message without its frame header, in bytes.
     fn message_len(&self) -> u64;
 
-    /// The numbers of pairs and keys.
-    fn range_size(&self) -> RangeSize;
+    /// The numbers of pairs and keys, if the message is a range response.
+    fn range_size(&self) -> RangeSize {
+        RangeSize { pairs: 0, count: 0 }
+    }
 
     /// Returns the next bytes of the frame. None after the last ones, and after an error. Blocks for as long as
     /// reading them takes.

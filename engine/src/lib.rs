@@ -20,7 +20,7 @@
 //! - `store`: the writer.
 //! - `mvcc`: etcd's revisions.
 //! - `repair`: replaces damaged pages with content from a peer.
-//! - `bolt`: etcd's file format.
+//! - `bolt`, `image`: a root in etcd's file format, and as the pages of a new file for a peer.
 //! - `header`, `verify`: the summary and the check of a file that is not open.
 
 pub mod bolt;
@@ -28,6 +28,7 @@ mod checkpoint;
 mod error;
 mod file;
 mod header;
+mod image;
 mod mvcc;
 mod mvcc_state;
 mod options;
@@ -49,6 +50,7 @@ pub use error::{Miss, StoreError};
 pub use file::damage::Damage;
 pub use file::meta::{COUNTERS, HISTORY_ID};
 pub use header::Header;
+pub use image::{IMAGE_VERSION, Image, install_image, is_image};
 pub use mvcc::{
     BUCKETS, Change, Changes, CompactionJob, KeyMeta, KeyRange, Keys, Pairs, Txn, parse_revision_key,
 };

@@ -100,7 +100,6 @@ pub struct Store {
     pub(crate) dirty_bytes_max: usize,
     /// The limit for dirty nodes including those of the index.
     total_dirty_bytes_max: usize,
-    compress: bool,
     shrink: Shrink,
     pub(crate) mvcc: TxnBuffers,
     pub(crate) newest: NewestCacheWriter,
@@ -166,7 +165,6 @@ impl Store {
             sizes_before_batch: (dirty_bytes, 0),
             dirty_bytes_max: options.dirty_bytes_max,
             total_dirty_bytes_max: options.dirty_bytes_max.max(options.cache_bytes / INDEX_DIRTY_DIVISOR),
-            compress: options.compress,
             shrink: Shrink::default(),
             mvcc: Default::default(),
             newest: NewestCacheWriter::new(options.cache_bytes / NEWEST_CACHE_DIVISOR),
@@ -498,23 +496,11 @@ impl Store {
         if !self.no_space {
             self.memory_at_begin = self.memory_bytes();
         }
-        let (durable, pending_delta, compress) =
-            (self.durable.clone(), self.pending_delta.freeze(), self.compress);
+        let (durable, pending_delta) = (self.durable.clone(), self.pending_delta.freeze());
         let spent = self.removal.take_spent();
         self.inserted_bytes = [0, self.inserted_bytes.iter().sum()];
         self.sizes_before_batch.1 = 0;
-        Some(CheckpointJob {
-            state,
-            space,
-            durable,
-            checkpoint,
-            light,
-            pending_delta,
-            compress,
-            freed,
-            retired,
-            spent,
-        })
+        Some(CheckpointJob { state, space, durable, checkpoint, light, pending_delta, freed, retired, spent })
     }
 
     /// Completes a checkpoint: the written nodes become clean. Freed pages can be reused one checkpoint later.

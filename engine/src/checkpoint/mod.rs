@@ -18,19 +18,19 @@
 
 pub(crate) mod index_delta;
 pub(crate) mod open;
-mod pack;
 pub(crate) mod reclaim;
 pub(crate) mod relink;
 pub(crate) mod rewrite;
 
+use std::mem::take;
 use std::sync::Arc;
 
 use crate::checkpoint::index_delta::{DeltaUpdate, Entries, StoredDelta};
-use crate::checkpoint::pack::Packer;
 use crate::error::StoreError;
 use crate::file::meta::Meta;
 use crate::file::source::Source;
 use crate::file::space::{REGION_PAGES, REGIONS_MAX, Space};
+use crate::page::compress::Compressor;
 use crate::page::extent::Extent;
 use crate::page::{Link, Location, PAGE, PageMut};
 use crate::root::State;
@@ -38,6 +38,7 @@ use crate::tree::edit::FreedExtents;
 use crate::tree::edit::bulk::SortedKeys;
 use crate::tree::edit::overflow::SMALL_EXTENT_PAGES;
 use crate::tree::node::Node;
+use crate::tree::pack::{Packer, stored_form};
 use crate::tree::search::TreeRoot;
 use crate::tree::sums;
 use crate::tree_id::{TREES, TreeId};
@@ -108,8 +109,6 @@ pub struct CheckpointJob {
     pub(crate) light: bool,
     /// The index entries written since the previous checkpoint. None if a delta cannot express the changes.
     pub(crate) pending_delta: Option<Vec<Entries>>,
-    /// Whether to compress large values.
-    pub(crate) compress: bool,
     /// Pages that only the previous checkpoint uses. A light checkpoint does not free those of the index.
     pub(crate) freed: FreedExtents,
     /// Nodes that the previous checkpoint wrote, to be dropped on this thread.
@@ -196,7 +195,7 @@ impl CheckpointJob {
         let mut written = WrittenRoots::default();
         let mut delta = self.delta();
         written.replaced = match &mut delta {
-            Some(delta) => std::mem::take(&mut delta.replaced),
+            Some(delta) => take(&mut delta.replaced),
             None => self.durable.delta.iter().flat_map(|delta| delta.extents.iter().copied()).collect(),
         };
         let of_index = if self.light { &[][..] } else { &self.freed.index };
@@ -214,7 +213,8 @@ impl CheckpointJob {
             synced: 0,
             unsynced: 0,
             allocated: Vec::new(),
-            packer: Packer::new(self.compress),
+            packer: Packer::default(),
+            compressor: Compressor::new(source.compresses()),
             caches_index: !source.fits_os_cache()
                 || self.durable.index().is_some_and(|index| index.sums.count >= CACHED_INDEX_ENTRIES_MIN),
         };
@@ -227,7 +227,7 @@ impl CheckpointJob {
         if let Some(delta) = delta {
             out.allocated.clear();
             let root = out.root(&delta.root)?;
-            written.delta = delta.written(root, std::mem::take(&mut out.allocated));
+            written.delta = delta.written(root, take(&mut out.allocated));
         }
         out.flush()?;
         for (page, bytes) in self.space.touched_bitmaps(self.checkpoint) {
@@ -306,6 +306,7 @@ struct PageWriter<'o> {
     /// The extents allocated since the caller last cleared the list.
     allocated: Vec<Extent>,
     packer: Packer,
+    compressor: Compressor,
     /// Whether leaves of the index go to the cache.
     caches_index: bool,
 }
@@ -360,22 +361,34 @@ impl PageWriter<'_> {
     /// Writes the large keys and values of a node. Caches the small extents of a last node: the next append gathers
     /// them.
     fn write_large(&mut self, node: &Node, page: &mut PageMut<'_>, is_last: bool) -> Result<(), StoreError> {
-        let mut packer = std::mem::take(&mut self.packer);
+        if node.blobs().next().is_none() {
+            return Ok(());
+        }
+        let (mut packer, mut compressor) = (take(&mut self.packer), take(&mut self.compressor));
         let mut small = Vec::new();
-        let packed = packer.pack(self.checkpoint, node, page, |bytes, pages| {
+        let put = &mut |bytes: &[u8], pages| {
             let first = self.allocate(u64::from(pages))?;
             self.append(first, bytes)?;
             if is_last && pages <= SMALL_EXTENT_PAGES {
                 small.push((first, bytes.to_vec()));
             }
             Ok(Extent { page: first, pages })
-        });
-        self.packer = packer;
-        for (first, bytes) in small {
-            let parts = page.view().large_refs().filter(|(.., large)| large.extent.page == first);
-            parts.for_each(|(.., large)| self.source.cache_large(&large, &bytes));
+        };
+        for (i, part, location) in node.memory_parts() {
+            packer.add(page, (i, part), stored_form(node.blob(location), part, &mut compressor), put)?;
         }
-        packed
+        packer.finish(page, put)?;
+        (self.packer, self.compressor) = (packer, compressor);
+
+        for ((.., before), (.., large)) in node.page().large_parts().zip(page.view().large_refs()) {
+            if let Location::Memory(location) = before {
+                node.blob(location).written_at.set(self.checkpoint, large);
+            }
+            if let Some((_, bytes)) = small.iter().find(|(first, _)| *first == large.extent.page) {
+                self.source.cache_large(&large, bytes);
+            }
+        }
+        Ok(())
     }
 
     fn allocate(&mut self, pages: u64) -> Result<u64, StoreError> {
@@ -406,7 +419,7 @@ impl PageWriter<'_> {
             self.buffer.clear();
         }
         if self.unsynced >= (self.synced / SYNC_STEP_DIVISOR).clamp(SYNC_BYTES_MIN, SYNC_BYTES_MAX) {
-            self.synced += std::mem::take(&mut self.unsynced);
+            self.synced += take(&mut self.unsynced);
             self.source.sync()?;
         }
         Ok(())

@@ -63,6 +63,8 @@ pub(crate) struct Source {
     stopped: OnceLock<String>,
     /// Whether the current batch holds half a change. The store refuses changes until it is rolled back.
     torn: AtomicBool,
+    /// Whether large values are compressed when they are written.
+    compress: bool,
     memory: Memory,
     damage_log: DamageLog,
     /// The number of page reads.
@@ -85,6 +87,7 @@ impl Source {
             file_pages: AtomicU64::new(0),
             stopped: OnceLock::new(),
             torn: AtomicBool::new(false),
+            compress: options.compress,
             memory,
             damage_log: DamageLog::default(),
             #[cfg(test)]
@@ -105,6 +108,10 @@ impl Source {
     /// Keeps the file in memory.
     pub(crate) fn lock_in_memory(&self) -> io::Result<()> {
         self.os_cache.lock()
+    }
+
+    pub(crate) fn compresses(&self) -> bool {
+        self.compress
     }
 
     /// The memory counter for nodes and blobs.

@@ -11,6 +11,7 @@ mod format;
 mod full_disk;
 mod fuzz;
 mod fuzz_write;
+mod image;
 mod index_delta;
 mod large_values;
 mod memory;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use trilith_disk::Disk;
 use trilith_engine::bolt::import;
-use trilith_engine::{Store, StoreError, TreeId};
+use trilith_engine::{Store, StoreError, TreeId, install_image, is_image};
 use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_proto::walpb;
 
@@ -38,15 +38,30 @@ pub(crate) fn build(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), 
 fn convert(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallError> {
     discard(config)?;
     let received = stored_snapshot(&config.snap_dir(), snapshot.index());
-    let options = storage::import_options(config, &received, &staged_path(config));
-    let (applied, _) = import(&options, &mut |_, _| {})?.applied;
+    if is_image(config.disk.as_ref(), &received).map_err(FileError::at(&received))? {
+        stage_image(config, &received)?;
+    } else {
+        import(&storage::import_options(config, &received, &staged_path(config)), &mut |_, _| {})?;
+    }
+    let mut store = open_imported(config)?;
+    let (applied, _) = store.applied();
     if applied != snapshot.index() {
         return Err(InstallError::IndexMismatch { snapshot: snapshot.index(), database: applied });
     }
     // The database may lack the conf state and the term. This also leaves the store with two complete checkpoints.
-    let mut store = open_imported(config)?;
     members::put_conf_state(&mut store, &snapshot.conf_state.clone().unwrap_or_default())?;
     Ok(storage::seal_import(&mut store, snapshot.index(), snapshot.term(), storage::history_id(config)?)?)
+}
+
+/// Creates the staged store from a Trilith member's image. As in an import, it gets its name when it is complete.
+fn stage_image(config: &Config, image: &Path) -> Result<(), InstallError> {
+    let (disk, incomplete) = (config.disk.as_ref(), config.snap_dir().join(format!("{FILE_NAME}.import")));
+    if let Err(error) = install_image(disk, image, &incomplete) {
+        // The first error is the one to report.
+        let _ = storage::remove_if_exists(disk, &incomplete);
+        return Err(error.into());
+    }
+    Ok(storage::rename(config, &incomplete, &staged_path(config))?)
 }
 
 fn open_imported(config: &Config) -> Result<Store, StoreError> {

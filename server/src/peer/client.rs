@@ -36,8 +36,8 @@ const CONCURRENT_CALLS_MAX: usize = 32;
 pub(super) enum Payload {
     /// A single buffer.
     Whole(Option<Bytes>),
-    /// A stream of chunks with `left` bytes remaining.
-    Parts { parts: mpsc::Receiver<io::Result<Bytes>>, left: u64 },
+    /// A stream of chunks with `left` bytes remaining, if that is known.
+    Parts { parts: mpsc::Receiver<io::Result<Bytes>>, left: Option<u64> },
 }
 
 impl Payload {
@@ -56,8 +56,9 @@ impl Body for Payload {
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let next = match &mut *self {
             Payload::Whole(bytes) => bytes.take().map(Ok),
-            Payload::Parts { left: 0, .. } => None,
-            Payload::Parts { parts, left } => Some(match ready!(parts.poll_recv(context)) {
+            Payload::Parts { left: Some(0), .. } => None,
+            Payload::Parts { parts, left: None } => ready!(parts.poll_recv(context)),
+            Payload::Parts { parts, left: Some(left) } => Some(match ready!(parts.poll_recv(context)) {
                 Some(Ok(part)) if part.len() as u64 <= *left => {
                     *left -= part.len() as u64;
                     Ok(part)
@@ -70,14 +71,16 @@ impl Body for Payload {
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self, Payload::Whole(None) | Payload::Parts { left: 0, .. })
+        matches!(self, Payload::Whole(None) | Payload::Parts { left: Some(0), .. })
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(match self {
-            Payload::Whole(bytes) => bytes.as_ref().map_or(0, |bytes| bytes.len() as u64),
-            Payload::Parts { left, .. } => *left,
-        })
+        match self {
+            Payload::Whole(bytes) => {
+                SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
+            }
+            Payload::Parts { left, .. } => left.map_or_else(SizeHint::new, SizeHint::with_exact),
+        }
     }
 }
 

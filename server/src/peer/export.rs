@@ -1,4 +1,4 @@
-//! Streams a root as an etcd database file, and rewinds to resume an interrupted snapshot transfer.
+//! Streams a root as a bbolt file or an image, and rewinds to resume an interrupted snapshot transfer.
 //!
 //! The receiver reports how many bytes it has and their CRC-32C. The transfer resumes only if they match this stream.
 //! Recent cursors are saved to make a short rewind cheap; a longer one reads again from the start.
@@ -7,7 +7,10 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use trilith_engine::bolt::Export;
-use trilith_engine::{Root, StoreError};
+use trilith_engine::{IMAGE_VERSION, Image, Root, StoreError};
+
+/// The path at which a Trilith member returns the version of the images that it accepts. etcd answers 404.
+pub(super) const IMAGE_VERSION_PATH: &str = "/raft/image-version";
 
 /// Kept small: the connection's task writes a chunk without yielding.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -16,11 +19,33 @@ const SAVE_INTERVAL_BYTES: u64 = 4 << 20;
 /// Covers more than the bytes in flight plus those that the receiver has not synced.
 const SAVED_CURSORS_MAX: usize = 8;
 
+/// The form in which a peer gets a store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Format {
+    /// A bbolt file, which every peer accepts.
+    Bolt,
+    /// Much cheaper for both sides, but only for a peer with the same store format.
+    Image,
+}
+
+impl Format {
+    /// The best format for a peer that has named the version of its images.
+    pub(super) fn for_image_version(version: &[u8]) -> Format {
+        if version == IMAGE_VERSION.to_string().as_bytes() { Format::Image } else { Format::Bolt }
+    }
+}
+
+#[derive(Debug, Clone)]
+enum Encoder {
+    Bolt(Export),
+    Image(Image),
+}
+
 /// A position in the stream.
 #[derive(Debug, Clone)]
 struct Cursor {
-    export: Export,
-    /// The unread rest of the export's last chunk.
+    encoder: Encoder,
+    /// The unread rest of the encoder's last chunk.
     rest: Bytes,
     /// The offset, and the CRC-32C of all bytes before it.
     at: u64,
@@ -40,7 +65,11 @@ impl Cursor {
     /// Reads up to `max_bytes`. Returns `None` at the end.
     fn read(&mut self, max_bytes: u64) -> Result<Option<Bytes>, StoreError> {
         if self.rest.is_empty() {
-            match self.export.next_chunk()? {
+            let next = match &mut self.encoder {
+                Encoder::Bolt(export) => export.next_chunk(),
+                Encoder::Image(image) => image.next_chunk(),
+            };
+            match next? {
                 Some(chunk) => self.rest = chunk,
                 None => return Ok(None),
             }
@@ -53,15 +82,27 @@ impl Cursor {
 }
 
 impl ResumableExport {
-    /// Scans all trees of the root to compute the length.
-    pub(super) fn new(root: Root) -> Result<ResumableExport, StoreError> {
-        let start = Cursor { export: Export::new(root)?.without_hash(), rest: Bytes::new(), at: 0, crc: 0 };
+    /// For a bbolt file, scans all trees of the root to compute the length.
+    pub(super) fn new(root: Root, format: Format) -> Result<ResumableExport, StoreError> {
+        let encoder = match format {
+            Format::Bolt => Encoder::Bolt(Export::new(root)?.without_hash()),
+            Format::Image => Encoder::Image(Image::new(root)),
+        };
+        let start = Cursor { encoder, rest: Bytes::new(), at: 0, crc: 0 };
         Ok(ResumableExport { current: start.clone(), start, saved: VecDeque::new() })
     }
 
-    /// The total length in bytes.
-    pub(super) fn len(&self) -> u64 {
-        self.current.export.total_bytes()
+    /// The total length in bytes. That of an image is not known in advance.
+    pub(super) fn len(&self) -> Option<u64> {
+        match &self.current.encoder {
+            Encoder::Bolt(export) => Some(export.total_bytes()),
+            Encoder::Image(_) => None,
+        }
+    }
+
+    /// The offset of the next chunk.
+    pub(super) fn position(&self) -> u64 {
+        self.current.at
     }
 
     /// Returns the next chunk, or `None` at the end.
@@ -106,7 +147,7 @@ mod tests {
 
     use super::*;
 
-    fn database() -> ResumableExport {
+    fn database(format: Format) -> ResumableExport {
         let disk = SimDisk::new();
         disk.create_dir_all(Path::new("d")).unwrap();
         let disk: Arc<dyn Disk> = Arc::new(disk);
@@ -125,7 +166,7 @@ mod tests {
             store.insert(TreeId::Key, &number.to_be_bytes(), &value).unwrap();
         }
         store.publish();
-        ResumableExport::new(store.reader().root()).unwrap()
+        ResumableExport::new(store.reader().root(), format).unwrap()
     }
 
     fn rest(database: &mut ResumableExport) -> Vec<u8> {
@@ -139,9 +180,14 @@ mod tests {
 
     #[test]
     fn resumes_with_identical_bytes_at_any_offset() {
-        let mut database = database();
+        resume(Format::Bolt);
+        resume(Format::Image);
+    }
+
+    fn resume(format: Format) {
+        let mut database = database(format);
         let all = rest(&mut database);
-        assert_eq!(all.len() as u64, database.len());
+        assert_eq!(database.len(), (format == Format::Bolt).then_some(all.len() as u64));
         assert_eq!(database.saved.len(), SAVED_CURSORS_MAX);
         for back in [
             0,

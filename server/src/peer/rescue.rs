@@ -23,6 +23,7 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use trilith_disk::Open;
+use trilith_engine::IMAGE_VERSION;
 use trilith_member::apply::members::Member;
 use trilith_member::config::{Config, Join};
 use trilith_member::core::{Handle, stored_snapshot};
@@ -33,7 +34,7 @@ use trilith_proto::raftpb::SnapshotMetadata;
 use super::CLUSTER_ID;
 use super::client::{Connection, IO_TIMEOUT, Payload, call, next_data, read_response};
 use super::codec::MESSAGE_BYTES_MAX;
-use super::export::ResumableExport;
+use super::export::{Format, ResumableExport};
 use super::fetch::fetch_members;
 use super::link::{
     Link, MIN_CLUSTER_VERSION, MIN_CLUSTER_VERSION_HEADER, SERVER_FROM, SERVER_VERSION_HEADER,
@@ -46,6 +47,8 @@ use crate::worker;
 pub(super) const PATH_PREFIX: &str = "/raft/rescue/";
 /// The position of a store: a raftpb.SnapshotMetadata in base64.
 const POSITION_HEADER: &str = "x-trilith-snapshot";
+/// The version of the images that the requesting member accepts.
+const IMAGE_HEADER: &str = "x-trilith-image-version";
 /// How long a peer may take to measure its store, for which it reads all trees.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(1800);
 /// How long a peer may take for some entries or for a chunk of its store.
@@ -88,23 +91,29 @@ pub(super) async fn answer(
         (Some("entries"), None) => {
             return Err(Refusal::new(StatusCode::BAD_REQUEST, "expected ?after=INDEX"));
         }
-        (Some("store"), _) => return send_store(link, handle).await,
+        (Some("store"), _) => {
+            let version = request.headers().get(IMAGE_HEADER).map_or(&[][..], |version| version.as_bytes());
+            return send_store(link, handle, Format::for_image_version(version)).await;
+        }
         _ => return Err(Refusal::new(StatusCode::NOT_FOUND, "404 page not found")),
     };
     Ok(with_type("application/protobuf", body))
 }
 
-/// Streams the store. After an error the body stays shorter than its announced length, which the receiver notices.
-async fn send_store(link: &Link, handle: &Handle) -> Result<Response<Reply>, Refusal> {
+/// Streams the store. After an error the body lacks its announced length or its last record, which the receiver
+/// notices.
+async fn send_store(link: &Link, handle: &Handle, format: Format) -> Result<Response<Reply>, Refusal> {
     let permit = link.sending.clone().try_acquire_owned();
     let permit = permit.map_err(|_| unavailable("too many snapshots are being sent"))?;
     let (root, position) = handle.store_for_peer().map_err(unavailable)?;
-    let measured = worker::spawn(move || (ResumableExport::new(root), permit)).await;
+    let measured = worker::spawn(move || (ResumableExport::new(root, format), permit)).await;
     let (export, permit) = measured.map_err(unavailable)?;
     let mut export = export.map_err(unavailable)?;
     let (chunks, body) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let mut response = Response::new(Reply::Chunks(body));
-    add(&mut response, "content-length", &export.len().to_string());
+    if let Some(len) = export.len() {
+        add(&mut response, "content-length", &len.to_string());
+    }
     add(&mut response, POSITION_HEADER, &BASE64_STANDARD.encode(position.encode_to_vec()));
     drop(worker::spawn(move || {
         let _permit = permit;
@@ -155,7 +164,7 @@ impl Client<'_> {
             file.write_all_at(&chunk, offset).map_err(failed)?;
             offset += chunk.len() as u64;
         }
-        file.sync_data().map_err(failed)
+        Ok(())
     }
 }
 
@@ -175,7 +184,8 @@ impl Peers for Client<'_> {
     async fn store(&self, url: &str, ids: Join) -> Result<SnapshotMetadata, String> {
         let mut connection =
             Connection::open(self.dialer, url, IO_TIMEOUT, IO_TIMEOUT).await.map_err(text)?;
-        let response = connection.send(request("store", ids), Payload::of(Bytes::new()));
+        let response = connection
+            .send(request("store", ids).header(IMAGE_HEADER, IMAGE_VERSION), Payload::of(Bytes::new()));
         let response = timeout(MEASURE_TIMEOUT, response).await.map_err(text)?.map_err(text)?;
         let position =
             response.headers().get(POSITION_HEADER).and_then(|text| BASE64_STANDARD.decode(text).ok());

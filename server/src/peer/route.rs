@@ -11,6 +11,7 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
+use trilith_engine::IMAGE_VERSION;
 use trilith_member::apply::members::{self, Member};
 use trilith_member::core::{Handle, PeerEvent};
 use trilith_member::status::{self, Code, Status};
@@ -23,6 +24,7 @@ use trilith_proto::raftpb::MessageType;
 
 use super::client::next_data;
 use super::codec::{Kind, MESSAGE_BYTES_MAX, decode_message};
+use super::export::IMAGE_VERSION_PATH;
 use super::link::{
     Link, MIN_CLUSTER_VERSION, MIN_CLUSTER_VERSION_HEADER, PEER_URLS, RAFT_TO, SERVER_FROM,
     SERVER_VERSION_HEADER,
@@ -57,6 +59,7 @@ pub(super) async fn answer(
     let outcome = match &*path {
         "/raft" => raft(&shared, request).await,
         "/raft/snapshot" => snapshot(&shared, request).await,
+        IMAGE_VERSION_PATH => Ok(with_type("text/plain", IMAGE_VERSION.to_string())),
         repair::PATH => answer_repair(&shared, request).await,
         digest::PATH => answer_digest(&shared, request).await,
         "/raft/probing" => Ok(probing()),

@@ -22,8 +22,8 @@ use trilith_member::core::PeerEvent;
 use trilith_proto::raftpb::Message;
 
 use super::PeerError;
-use super::client::{Connection, Payload, call, read_response};
-use super::export::ResumableExport;
+use super::client::{Connection, IO_TIMEOUT, Payload, call, read_response};
+use super::export::{Format, IMAGE_VERSION_PATH, ResumableExport};
 use super::link::{Link, Peer};
 use crate::worker;
 
@@ -116,14 +116,15 @@ impl Failure {
 
 /// Transfers the snapshot, resuming after interruptions. Returns the length of the database.
 async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Result<u64, Failure> {
-    let mut database = worker::spawn(move || ResumableExport::new(root)).await??;
-    let (bytes, mut offset) = (database.len(), 0);
+    let format = fetch_format(link, peer).await;
+    let mut database = worker::spawn(move || ResumableExport::new(root, format)).await??;
+    let mut offset = 0;
     let mut deadline = Instant::now() + RESUME_TIMEOUT;
     loop {
         let url = peer.url();
         let (outcome, returned) = post(link, &url, message, (database, offset)).await;
         let error = match outcome {
-            Ok(()) => return Ok(bytes),
+            Ok(()) => return Ok(returned.map_or(0, |database| database.position())),
             Err(error) => error,
         };
         if matches!(error, Failure::Peer(_)) {
@@ -163,7 +164,7 @@ async fn post(
     let mut head = BytesMut::with_capacity(8 + message.encoded_len());
     head.put_u64(message.encoded_len() as u64);
     head.extend_from_slice(&message.encode_to_vec());
-    let left = head.len() as u64 + database.len() - offset;
+    let left = database.len().map(|len| head.len() as u64 + len - offset);
     let opened = Connection::open(&link.options.dialer, url, link.dial_timeout(), WRITE_TIMEOUT).await;
     let mut connection = match opened {
         Ok(connection) => connection,
@@ -217,6 +218,13 @@ fn feed(
         next = database.next();
     }
     database
+}
+
+/// Asks whether the receiver accepts our images.
+async fn fetch_format(link: &Link, peer: &Peer) -> Format {
+    let request = link.request(Method::GET, IMAGE_VERSION_PATH);
+    let response = call(&link.options.dialer, &peer.url(), request, Bytes::new(), IO_TIMEOUT, 1 << 10).await;
+    response.map_or(Format::Bolt, |(_, version)| Format::for_image_version(&version))
 }
 
 /// Asks for the resume point, retrying until the deadline. Returns `None` if the receiver has none or is etcd.

@@ -23,7 +23,7 @@ use trilith_member::rescue::{Entries, Fetched, Peers, Rescue};
 use trilith_member::status::Status;
 use trilith_proto::raftpb::SnapshotMetadata;
 
-use super::transport::{export_snapshot, store};
+use super::transport::{export_for_peer, store};
 use super::{Event, World};
 use crate::member::{peer_urls, poll};
 use crate::script::Crash;
@@ -97,7 +97,7 @@ impl Peers for Network {
     }
 
     async fn store(&self, url: &str, ids: Join) -> Result<SnapshotMetadata, String> {
-        let export = async |peer: Handle| peer.store_for_peer().map(|(root, at)| (export_snapshot(root), at));
+        let export = async |peer: Handle| peer.store_for_peer().map(|(root, at)| (export_for_peer(root), at));
         let (bytes, position) = self.call(url, ids, export).await?;
         let path = stored_snapshot(&self.snap_dir, position.index());
         let saved = store(&self.disk, &self.snap_dir.join("tmp"), &path, &bytes.ok_or("unreadable")?);

@@ -9,8 +9,8 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
-use trilith_engine::Root;
 use trilith_engine::bolt::{CHUNK_BYTES, Export};
+use trilith_engine::{Image, Root};
 use trilith_member::core::{LeaseCall, Outgoing, PeerEvent, stored_snapshot};
 use trilith_member::status::Status;
 use trilith_proto::raftpb;
@@ -160,12 +160,7 @@ impl World {
     fn post_snapshot(&mut self, from: u64, message: raftpb::Message, root: Root) {
         let to = message.to();
         let failed = PeerEvent::SnapshotSent { to, delivered: false };
-        // Between members, the database has no hash at its end.
-        let without_hash = |mut bytes: BytesMut| {
-            bytes.truncate(bytes.len() - HASH_BYTES);
-            bytes
-        };
-        let Some(mut bytes) = export_snapshot(root).map(without_hash) else {
+        let Some(mut bytes) = export_for_peer(root) else {
             assert!(self.members[&from].damaged, "member {from} cannot export its snapshot");
             return self.notify_later(from, Duration::from_millis(1), failed);
         };
@@ -288,6 +283,19 @@ impl World {
             None => self.schedule(self.now + LEASE_RETRY_DELAY, Event::DropLeaseCall(number, request)),
         }
     }
+}
+
+/// Encodes a root in one of the two formats that peers send. Returns None if the root cannot be read.
+pub(crate) fn export_for_peer(root: Root) -> Option<BytesMut> {
+    if !root.applied().0.is_multiple_of(2) {
+        // Between members, a bbolt file has no hash at its end.
+        return export_snapshot(root).map(|mut bytes| bytes.split_to(bytes.len() - HASH_BYTES));
+    }
+    let (mut image, mut bytes) = (Image::new(root), BytesMut::new());
+    while let Some(chunk) = image.next_chunk().ok()? {
+        bytes.extend_from_slice(&chunk);
+    }
+    Some(bytes)
 }
 
 /// Writes a root as a snapshot file. Returns None if the root cannot be read.

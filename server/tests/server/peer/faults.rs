@@ -7,8 +7,6 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
-use trilith_engine::Store;
-use trilith_engine::bolt::Export;
 use trilith_member::core::PeerEvent;
 use trilith_member::url::Url;
 use trilith_proto::raftpb::{Message, MessageType};
@@ -17,8 +15,8 @@ use trilith_testkit::{Rng, TempDir};
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::peers::{
-    BoundNode, CLUSTER, Faults, Node, Proxy, append, block_on, files, heartbeat, heartbeat_latency, message,
-    proxied_pair, snapshot, store, url_of,
+    BoundNode, CLUSTER, Faults, Node, Proxy, append, block_on, files, heartbeat, heartbeat_latency, image,
+    message, proxied_pair, snapshot, store, url_of,
 };
 
 #[test]
@@ -207,21 +205,11 @@ fn a_snapshot_interrupted_early_leaves_no_file() {
     });
 }
 
-/// The bytes that a snapshot transfer sends for this store.
-fn database(store: &Store) -> Vec<u8> {
-    let mut export = Export::new(store.reader().root()).unwrap().without_hash();
-    let mut bytes = Vec::new();
-    while let Some(chunk) = export.next_chunk().unwrap() {
-        bytes.extend_from_slice(&chunk);
-    }
-    bytes
-}
-
 #[test]
 fn an_interrupted_snapshot_resumes() {
     block_on(async {
         let store = store(1000);
-        let expected = database(&store);
+        let expected = image(&store);
         let (mut a, mut b, _to_a, to_b) = proxied_pair().await;
         let limit = expected.len() / 4;
         let (head, cut_after) = ("POST /raft/snapshot", Some(limit));
@@ -239,7 +227,7 @@ fn an_interrupted_snapshot_resumes() {
 fn a_snapshot_resumes_after_a_restart() {
     block_on(async {
         let store = store(1000);
-        let expected = database(&store);
+        let expected = image(&store);
         let (mut a, mut b, _to_a, to_b) = proxied_pair().await;
         let (head, delay) = ("POST /raft/snapshot", Duration::from_millis(10));
         to_b.faults.send_replace(Faults { head, delay, ..Faults::default() });

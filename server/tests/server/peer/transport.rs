@@ -25,7 +25,8 @@ use trilith_testkit::{TempDir, free_address};
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::peers::{
-    BoundNode, CLUSTER, Node, append, block_on, connect, files, message, snapshot, store, url_of,
+    BoundNode, CLUSTER, Faults, Node, append, block_on, connect, files, image, message, proxied_pair,
+    snapshot, store, url_of,
 };
 
 /// The message types used between members (fact peer-R2), except MsgSnap, which has its own endpoint.
@@ -236,10 +237,16 @@ fn undeliverable_messages_are_reported() {
 #[test]
 fn peer_n1_n4_n5_a_snapshot_arrives_intact() {
     block_on(async {
-        let mut nodes = [Node::new(1), Node::new(2)];
-        connect(&mut nodes).await;
-        let [a, b] = &mut nodes;
+        let (mut a, mut b, _to_a, to_b) = proxied_pair().await;
         let built = store(300);
+        a.transport.send_snapshot(snapshot(1, 2, 0x1f), built.reader().root());
+        assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
+        assert!(std::fs::read(b.dir.join("000000000000001f.snap.db")).unwrap() == image(&built));
+
+        // A peer that names no image version, such as etcd, gets a bbolt file.
+        let faults = Faults { head: "GET /raft/image", cut_after: Some(1), ..Faults::default() };
+        to_b.faults.send_replace(faults);
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), built.reader().root());
         assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
         a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;

@@ -508,3 +508,12 @@ pub async fn heartbeat_latency(a: &Node, b: &mut Node, count: u64) -> (Duration,
     took.sort();
     (took[took.len() / 2], took[took.len() - 1])
 }
+
+/// The bytes that a snapshot transfer between Trilith members sends for this store.
+pub fn image(store: &Store) -> Vec<u8> {
+    let (mut image, mut bytes) = (trilith_engine::Image::new(store.reader().root()), Vec::new());
+    while let Some(chunk) = image.next_chunk().unwrap() {
+        bytes.extend_from_slice(&chunk);
+    }
+    bytes
+}

@@ -1,0 +1,253 @@
+//! Produces the image of a root: every tree bottom up, with new page numbers.
+//!
+//! Each page and value is verified when it is read, so damage never spreads. Memory is bounded by a chunk, one value
+//! and one page per level.
+
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::{IMAGE_VERSION, MAGIC, META_RECORD, Placement, RECORD_HEAD_BYTES};
+use crate::error::StoreError;
+use crate::file::access::ReadMode;
+use crate::file::meta::{HISTORY_ID, Meta, UNSWEPT_REPAIRS};
+use crate::file::window::Window;
+use crate::page::compress::Compressor;
+use crate::page::extent::{CellPart, Extent};
+use crate::page::{Link, Location, PAGE, PageBytes, PageMut, Sums};
+use crate::root::Root;
+use crate::tree::node::{Node, NodeRef};
+use crate::tree::pack::{Packer, stored_form};
+use crate::tree::search::{Tree, TreeRoot};
+use crate::tree::sums;
+use crate::tree_id::{TREES, TreeId};
+
+/// A chunk ends with the record that makes it at least this long.
+const CHUNK_BYTES: usize = 128 << 10;
+
+/// The image of a root. A clone continues from the same position with the same bytes.
+#[derive(Debug, Clone)]
+pub struct Image {
+    root: Root,
+    /// The roots of the finished trees.
+    roots: Vec<Option<Link>>,
+    /// The traversal stack of the current tree.
+    path: Vec<Visit>,
+    packer: Packer,
+    records: Records,
+    has_ended: bool,
+}
+
+/// The records that have not been returned yet.
+#[derive(Debug, Clone)]
+struct Records {
+    bytes: BytesMut,
+    placement: Placement,
+}
+
+#[derive(Debug, Clone)]
+enum Original {
+    Dirty(Arc<Node>),
+    Clean(Bytes),
+}
+
+/// A page whose copy is being completed: first its large keys and values, then its children.
+#[derive(Debug, Clone)]
+struct Visit {
+    original: Original,
+    copy: Box<PageBytes>,
+    sums: Sums,
+    packed_parts: usize,
+    is_packed: bool,
+    copied_children: usize,
+}
+
+impl Records {
+    fn push(&mut self, page: u64, bytes: &[u8]) {
+        let (start, padded) = (self.bytes.len() + RECORD_HEAD_BYTES, bytes.len().next_multiple_of(PAGE));
+        self.bytes.put_u64_le(page);
+        self.bytes.put_u32_le((padded / PAGE) as u32);
+        self.bytes.put_u32_le(0);
+        self.bytes.put_slice(bytes);
+        self.bytes.resize(start + padded, 0);
+        let check = crc32c::crc32c(&self.bytes[start..]);
+        self.bytes[start - 4..start].copy_from_slice(&check.to_le_bytes());
+    }
+
+    fn push_extent(&mut self, bytes: &[u8], pages: u32) -> Extent {
+        let extent = self.placement.place(pages);
+        self.push(extent.page, bytes);
+        extent
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes.len() >= CHUNK_BYTES
+    }
+}
+
+impl Original {
+    fn node(&self) -> NodeRef<'_> {
+        match self {
+            Original::Dirty(node) => NodeRef::Dirty(node),
+            Original::Clean(bytes) => NodeRef::Cached(bytes.clone()),
+        }
+    }
+
+    fn dirty(&self) -> &Node {
+        match self {
+            Original::Dirty(node) => node,
+            Original::Clean(_) => unreachable!("a validated page never refers to memory"),
+        }
+    }
+}
+
+impl Visit {
+    fn new(original: Original, sums: Sums) -> Visit {
+        let mut copy = Box::new([0; PAGE]);
+        copy.copy_from_slice(original.node().page().0);
+        Visit { original, copy, sums, packed_parts: 0, is_packed: false, copied_children: 0 }
+    }
+
+    fn dirty(node: &Arc<Node>) -> Visit {
+        Visit::new(Original::Dirty(node.clone()), sums::of_node(node))
+    }
+
+    fn clean(node: &NodeRef<'_>, link: &Link) -> Visit {
+        Visit::new(Original::Clean(Bytes::copy_from_slice(node.page().0)), link.sums)
+    }
+
+    /// Packs large keys and values until the chunk is full. One leaf can refer to gigabytes.
+    fn pack(
+        &mut self,
+        tree: Tree<'_>,
+        packer: &mut Packer,
+        compressor: &mut Compressor,
+        records: &mut Records,
+    ) -> Result<(), StoreError> {
+        let (node, mut copy, mut window) = (self.original.node(), PageMut(&mut self.copy), Window::default());
+        for (i, part, location) in node.page().large_parts().skip(self.packed_parts) {
+            if records.is_full() {
+                return Ok(());
+            }
+            let put = &mut |bytes: &[u8], pages| Ok(records.push_extent(bytes, pages));
+            match location {
+                Location::Memory(location) => {
+                    let stored = stored_form(self.original.dirty().blob(location), part, compressor);
+                    packer.add(&mut copy, (i, part), stored, put)?;
+                }
+                Location::Disk(large) => {
+                    if part == CellPart::Value {
+                        tree.before_value(&node, i);
+                    }
+                    let read = tree.access().stored_in_run(&large, &mut window);
+                    let stored = tree.record_damage(read, || node.clue(i))?;
+                    packer.add(&mut copy, (i, part), (&stored, large), put)?;
+                }
+            }
+            self.packed_parts += 1;
+        }
+        self.is_packed = true;
+        packer.finish(&mut copy, &mut |bytes, pages| Ok(records.push_extent(bytes, pages)))
+    }
+
+    /// Reads the first child that has not been copied.
+    fn next_child(&self, tree: Tree<'_>) -> Result<Option<Visit>, StoreError> {
+        let (node, i) = (self.original.node(), self.copied_children);
+        if node.page().is_leaf() || i == node.page().count() {
+            return Ok(None);
+        }
+        tree.before_child(&node, i);
+        Ok(Some(match node.page().child(i) {
+            Location::Memory(location) => Visit::dirty(self.original.dirty().child_at(location)),
+            Location::Disk(link) => Visit::clean(&tree.child(&node, i)?, &link),
+        }))
+    }
+
+    /// Emits the completed copy. Returns the link for its parent.
+    fn finish(&mut self, records: &mut Records) -> Link {
+        let (mut copy, page) = (PageMut(&mut self.copy), records.placement.place(1).page);
+        copy.clear_gap();
+        copy.stamp(page, 0);
+        records.push(page, &self.copy[..]);
+        Link { page, check: crc32c::crc32c(&self.copy[..]), sums: self.sums }
+    }
+}
+
+impl Image {
+    /// Begins an image. It pins the root until it is dropped.
+    pub fn new(root: Root) -> Image {
+        let mut bytes = BytesMut::from(&MAGIC[..]);
+        bytes.put_u32_le(IMAGE_VERSION);
+        let records = Records { bytes, placement: Placement::new() };
+        Image {
+            root,
+            roots: Vec::new(),
+            path: Vec::new(),
+            packer: Packer::default(),
+            records,
+            has_ended: false,
+        }
+    }
+
+    /// Returns the next bytes, or None after the last ones. Errors: Io, Corrupt. The image ends after an error.
+    pub fn next_chunk(&mut self) -> Result<Option<Bytes>, StoreError> {
+        if self.has_ended {
+            return Ok(None);
+        }
+        // A new compressor for each chunk, so that a clone needs no copy of its state.
+        let mut compressor = Compressor::new(self.root.0.source.compresses());
+        self.records.bytes.reserve(2 * CHUNK_BYTES);
+        while !self.records.is_full() && !self.has_ended {
+            self.advance(&mut compressor).inspect_err(|_| self.has_ended = true)?;
+        }
+        Ok(Some(std::mem::take(&mut self.records.bytes).freeze()))
+    }
+
+    fn advance(&mut self, compressor: &mut Compressor) -> Result<(), StoreError> {
+        let Some(&id) = TreeId::ALL.get(self.roots.len()) else {
+            self.records.push(META_RECORD, &self.meta().encode());
+            self.has_ended = true;
+            return Ok(());
+        };
+        let (tree, root) = self.root.view().with_mode(ReadMode::SinglePass).tree(id);
+        let Some(visit) = self.path.last_mut() else {
+            match root {
+                TreeRoot::Empty => self.roots.push(None),
+                TreeRoot::Memory(node) => self.path.push(Visit::dirty(node)),
+                TreeRoot::Disk(link) => self.path.push(Visit::clean(&tree.root_page(link)?, link)),
+            }
+            return Ok(());
+        };
+
+        if !visit.is_packed {
+            return visit.pack(tree, &mut self.packer, compressor, &mut self.records);
+        }
+        if let Some(child) = visit.next_child(tree)? {
+            self.path.push(child);
+            return Ok(());
+        }
+
+        let link = visit.finish(&mut self.records);
+        self.path.pop();
+        match self.path.last_mut() {
+            None => self.roots.push(Some(link)),
+            Some(parent) => {
+                PageMut(&mut parent.copy).set_child(parent.copied_children, Location::Disk(link));
+                parent.copied_children += 1;
+            }
+        }
+        Ok(())
+    }
+
+    fn meta(&self) -> Meta {
+        let placement = &self.records.placement;
+        let mut meta = Meta::empty(0, placement.end, vec![0; placement.regions()]);
+        meta.roots.copy_from_slice(&self.roots[..TREES]);
+        meta.applied = self.root.applied();
+        meta.counters = self.root.0.counters;
+        // These describe the sender's files.
+        meta.counters[UNSWEPT_REPAIRS] = 0;
+        meta.counters[HISTORY_ID] = 0;
+        meta
+    }
+}

@@ -11,6 +11,7 @@ use crate::apply::command::KINDS;
 use crate::apply::quota::Quota;
 use crate::auth;
 use crate::metrics::Metrics;
+use crate::pool::Pools;
 use crate::runtime::Runtime;
 
 /// How much of the history is kept: --auto-compaction-mode and --auto-compaction-retention.
@@ -66,6 +67,8 @@ pub struct Config {
     /// --trilith-memory-budget, in bytes. Unwritten changes trigger a checkpoint at a quarter of it, and stall writes
     /// at three quarters. The store's cache uses the memory that they leave.
     pub memory_budget: usize,
+    /// Bounds the memory that clients cause, which comes on top of the budget.
+    pub pools: Pools,
     /// The operating system's cache backs the store's own while the file is at most this long.
     pub os_cache_bytes: u64,
     /// --trilith-compress-values.
@@ -150,6 +153,7 @@ impl Config {
             lock_memory: false,
             max_wals: 5,
             memory_budget: 1 << 30,
+            pools: Pools::new(4 << 30),
             os_cache_bytes: u64::MAX,
             compress_values: true,
             checkpoint_log_bytes: 64 << 20,

@@ -8,6 +8,38 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
+/// The pools of a process.
+#[derive(Debug, Clone)]
+pub struct Pools {
+    /// Requests, from their first byte until they are applied.
+    pub requests: Arc<Pool>,
+    /// Responses, until the client has received them.
+    pub responses: Arc<Pool>,
+    /// The queues of watch streams, and rounds of catching up.
+    pub watches: Arc<Pool>,
+    /// The buffers of the JSON gateway and of the gRPC proxy.
+    pub gateway: Arc<Pool>,
+}
+
+impl Pools {
+    /// Creates the pools of a process that may use `memory` bytes.
+    pub fn new(memory: usize) -> Pools {
+        let empty = || Pool::new(0);
+        let pools = Pools { requests: empty(), responses: empty(), watches: empty(), gateway: empty() };
+        pools.fit(memory);
+        pools
+    }
+
+    /// Resizes the pools for a process that may use `memory` bytes. Together they take about a third of it.
+    pub fn fit(&self, memory: usize) {
+        let share = memory / 32;
+        self.requests.set_limit(3 * share);
+        self.responses.set_limit(3 * share);
+        self.watches.set_limit(3 * share);
+        self.gateway.set_limit(2 * share);
+    }
+}
+
 /// A number of bytes that holders share.
 #[derive(Debug)]
 pub struct Pool(Mutex<State>);

@@ -20,6 +20,7 @@ use crate::auth::Logins;
 use crate::config::Config;
 use crate::lease::Lessor;
 use crate::metrics::Metrics;
+use crate::pool::Pools;
 use crate::runtime::Runtime;
 use crate::start::Ids;
 use crate::watch::Hub;
@@ -30,6 +31,7 @@ pub(super) struct Shared {
     pub(super) limits: Limits,
     pub(super) runtime: &'static dyn Runtime,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) pools: Pools,
     start_unix_ms: u64,
 
     // Written by handles too.
@@ -87,6 +89,7 @@ impl Shared {
             },
             runtime: config.runtime,
             metrics: Arc::clone(&config.metrics),
+            pools: config.pools.clone(),
             start_unix_ms: config.unix_ms,
             inbox: Inbox::default(),
             lessor: Mutex::new(lessor),

@@ -45,6 +45,7 @@ fn fit(config: &mut Config, budget: Option<usize>, memory: usize) {
     // The page cache is a useful second tier only if it can be much larger than our own cache, or hold the whole file.
     let has_room = (config.memory_budget <= quarter && quarter >= RESERVED_BYTES) || config.lock_memory;
     config.os_cache_bytes = if has_room { u64::MAX } else { quarter as u64 };
+    config.pools.fit(memory);
     config.raft_tail_bytes = config.raft_tail_bytes.min(memory / 32);
     // A restart holds the log since the last checkpoint in memory.
     config.checkpoint_log_bytes = config.checkpoint_log_bytes.min(memory as u64 / 8);

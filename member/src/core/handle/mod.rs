@@ -23,6 +23,7 @@ use crate::apply::Answer;
 use crate::apply::quota::Quota;
 use crate::auth::Caller;
 use crate::metrics::Metrics;
+use crate::pool::Pools;
 use crate::reply::Reply;
 use crate::runtime::Runtime;
 use crate::watch::Hub;
@@ -85,6 +86,11 @@ impl Handle {
     /// The member's metrics.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.shared.metrics
+    }
+
+    /// The pools that bound the memory of clients.
+    pub fn pools(&self) -> &Pools {
+        &self.shared.pools
     }
 
     pub(crate) fn runtime(&self) -> &'static dyn Runtime {

@@ -62,6 +62,8 @@ pub struct Node<L: Log = Wal> {
     /// Ticks since the last retry on a full disk.
     full_ticks: usize,
     pending_snapshot: Option<PendingSnapshot>,
+    /// The heartbeat that a leader repeats after it has removed itself from a group of two voters.
+    last_heartbeat: Option<Message>,
     /// An error from a method that cannot return one. The next `poll` returns it.
     failed: Option<RaftError>,
 }
@@ -155,6 +157,7 @@ impl<L: Log> Node<L> {
             oldest_write: (Ticket::default(), 0),
             full_ticks: 0,
             pending_snapshot: None,
+            last_heartbeat: None,
             failed: None,
         };
         node.reseed_election_timeout();
@@ -223,6 +226,7 @@ impl<L: Log> Node<L> {
         self.flush_proposals();
         self.deferred_changes.tick();
         self.step_down_if_stalled();
+        self.raw.raft.msgs.extend(self.last_heartbeat.clone());
         // The clock pauses whenever this member must not campaign:
         // - A single voter wins at once, but raft asserts that a new leader's whole log is durable.
         // - A member with a stalled disk cannot serve as leader.
@@ -575,6 +579,7 @@ impl<L: Log> Node<L> {
             if raft.state == StateRole::Leader && !raft.promotable() {
                 // Raft would stay leader without being a voter. It would answer reads by itself if one voter
                 // remains, and panic at the next sync after its removal.
+                self.last_heartbeat = heartbeat_for_sole_voter(raft);
                 let term = raft.term;
                 raft.become_follower(term, 0);
             }
@@ -697,4 +702,18 @@ impl Jitter {
         x ^= x >> 31;
         self.ticks + (x % self.ticks as u64) as usize
     }
+}
+
+/// A heartbeat with the commit index, if one voter remains. Until that voter learns that the removal is committed, it
+/// needs the vote of the removed leader, and a single lost message would leave it without a leader for good.
+fn heartbeat_for_sole_voter(raft: &raft::Raft<LogStorage>) -> Option<Message> {
+    let [voter] = raft.prs().conf().to_conf_state().voters[..] else { return None };
+    Some(Message {
+        msg_type: MessageType::MsgHeartbeat,
+        from: raft.id,
+        to: voter,
+        term: raft.term,
+        commit: raft.prs().get(voter)?.matched.min(raft.raft_log.committed),
+        ..Message::default()
+    })
 }

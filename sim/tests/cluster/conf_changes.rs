@@ -221,6 +221,25 @@ fn a_removed_member_exits() {
     assert!(!sim.is_up(target));
 }
 
+#[test]
+fn the_last_voter_takes_over_although_it_missed_the_commit_of_the_leaders_removal() {
+    let mut sim = Sim::new(2, 43);
+    let leader = sim.elect();
+    agree(&mut sim);
+    let (handle, last) = (sim.handle(leader), 3 - leader);
+    let node_id = Some(id_of(&sim, leader));
+    let change = raftpb::ConfChange { r#type: Some(Remove.into()), node_id, ..Default::default() };
+    let mut removal = Box::pin(handle.propose_conf_change(change));
+    while sim.poll(removal.as_mut()).is_none() {
+        sim.run_for(Duration::from_micros(10));
+    }
+    sim.crash(last, Survivors::All);
+    sim.run_for(SECOND / 4);
+    sim.start(last);
+    sim.run_for(5 * SECOND);
+    assert_eq!((sim.is_up(leader), sim.leader()), (false, Some(last)));
+}
+
 /// M12: a member whose store records its removal does not start.
 #[test]
 fn a_removed_member_does_not_start() {

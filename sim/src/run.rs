@@ -177,7 +177,8 @@ impl World {
             && facts.len() == self.members.len()
             && same(|facts| facts.applied)
             && same(|facts| facts.leader)
-            && facts[0].leader != 0
+            // Followers still name a leader that has just been removed.
+            && facts.iter().any(|facts| facts.leader == facts.member_id)
             && self.is_healthy()
             && self.open_calls() == 0
             && !self.members.values().any(|m| m.process.as_ref().is_some_and(|p| p.handle.is_disk_full()))

@@ -64,7 +64,7 @@ pub use repair::{
 pub use root::{Reader, Root, View};
 pub use scrub::{KeySpan, Scrub, ScrubPiece};
 pub use shrink::scan::{ShrinkPlan, ShrinkScan};
-pub use store::Store;
+pub use store::{Fork, Store};
 pub use tree::cursor::Cursor;
 pub use tree_id::TreeId;
 pub use verify::{Fault, FilePart, Verification, verify};

@@ -14,6 +14,7 @@ use crate::file::meta::COUNTERS;
 use crate::file::source::Source;
 use crate::mvcc_state::compaction::CompactionHash;
 use crate::mvcc_state::newest::NewestCache;
+use crate::mvcc_state::{CURRENT_REVISION, Revision};
 use crate::page::Sums;
 use crate::page::value::Value;
 use crate::tree::cursor::Cursor;
@@ -34,6 +35,8 @@ pub(crate) struct State {
     pub(crate) hashes: Arc<[CompactionHash]>,
     /// The cache of newest revisions. None in the writer's own state, which is ahead of the cache.
     pub(crate) newest: Option<Arc<NewestCache>>,
+    /// If set, reads of user keys ignore the changes from this revision on.
+    pub(crate) horizon: Option<Revision>,
     pub(crate) source: Arc<Source>,
 }
 
@@ -60,6 +63,17 @@ impl Root {
     /// Raft index and term of the last entry applied to it.
     pub fn applied(&self) -> (u64, u64) {
         self.0.applied
+    }
+
+    /// The user keys as a transaction saw them before it made change `at`. Only [`View::keys`] and
+    /// [`View::revision`] reflect that. No compaction after that transaction may be in this root.
+    pub fn before(&self, at: Revision) -> Root {
+        if at.main > self.view().revision() {
+            return self.clone();
+        }
+        let mut state = State { newest: None, horizon: Some(at), ..State::clone(&self.0) };
+        state.counters[CURRENT_REVISION] = (at.main - i64::from(at.sub == 0)) as u64;
+        Root(Arc::new(state))
     }
 }
 
@@ -94,6 +108,11 @@ impl<'a> View<'a> {
 
     pub(crate) fn with_mode(self, mode: ReadMode) -> View<'a> {
         View { mode, ..self }
+    }
+
+    /// The memory that one read may use for its own lists, such as the keys that it sorts.
+    pub fn scratch_bytes(&self) -> usize {
+        self.state.source.scratch_bytes()
     }
 
     /// Whether reads are likely to go to the disk: the file does not fit in memory, or a recent read had to wait.

@@ -4,12 +4,16 @@
 //! next checkpoint. Checkpoints and shrink scans are jobs: the store creates one, the caller runs it on another
 //! thread, and the store takes its result. The store itself starts no threads and uses no clock.
 
+mod fork;
+
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
+pub use self::fork::Fork;
+use self::fork::Spilling;
 use crate::checkpoint::index_delta::PendingDelta;
 use crate::checkpoint::open::open;
 use crate::checkpoint::reclaim::Reclaimer;
@@ -72,7 +76,7 @@ pub struct Store {
     garbage: Garbage,
     /// The running checkpoint froze the root of this batch.
     frozen: Option<u64>,
-    /// The space manager. None while a checkpoint has it.
+    /// The space manager. None while a checkpoint or a fork has it.
     space: Option<Space>,
     pub(crate) durable: Durable,
     pub(crate) rewrite: Rewrite,
@@ -105,6 +109,10 @@ pub struct Store {
     pub(crate) newest: NewestCacheWriter,
     pending_delta: PendingDelta,
     pub(crate) removal: Removal,
+    /// Set in a fork.
+    spilling: Option<Spilling>,
+    /// Whether the trees use pages that a fork has written and no checkpoint has yet.
+    pub(crate) has_spilled: bool,
 }
 
 impl Store {
@@ -130,6 +138,7 @@ impl Store {
             generation: generation.clone(),
             hashes: Arc::new([]),
             newest: None,
+            horizon: None,
             source: opened.source,
         };
         state.trees[TreeId::Index as usize] = opened.index.root;
@@ -170,6 +179,8 @@ impl Store {
             newest: NewestCacheWriter::new(options.cache_bytes / NEWEST_CACHE_DIVISOR),
             pending_delta: Default::default(),
             removal: Default::default(),
+            spilling: None,
+            has_spilled: false,
         })
     }
 
@@ -213,6 +224,7 @@ impl Store {
     }
 
     pub(crate) fn edit(&mut self, tree: TreeId) -> (Edit<'_>, &mut TreeRoot) {
+        assert!(!self.is_forked(), "a store takes no changes while its fork is out");
         self.changed = true;
         let edit = Edit {
             source: &self.state.source,
@@ -429,10 +441,11 @@ impl Store {
         waits.then(|| self.memory_bytes().saturating_sub(self.memory_at_begin))
     }
 
-    /// Whether dirty nodes hold as much as the options allow, and no checkpoint is running.
+    /// Whether dirty nodes hold as much as the options allow or a fork has spilled, and no checkpoint is running.
     pub fn checkpoint_due(&self) -> bool {
         self.frozen.is_none()
-            && (self.dirty_bytes() >= self.total_dirty_bytes_max
+            && (self.has_spilled
+                || self.dirty_bytes() >= self.total_dirty_bytes_max
                 || self.flushable_bytes() >= self.dirty_bytes_max)
     }
 
@@ -513,7 +526,7 @@ impl Store {
         self.no_space = done.durable.is_err();
         self.durable = match done.durable {
             Ok(durable) => {
-                self.inserted_bytes[1] = 0;
+                (self.inserted_bytes[1], self.has_spilled) = (0, false);
                 self.rewrite.finish();
                 durable
             }

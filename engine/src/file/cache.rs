@@ -235,6 +235,10 @@ impl Cache {
         }
     }
 
+    pub(super) fn budget(&self) -> usize {
+        self.budget
+    }
+
     #[inline]
     fn table(&self, key: Key) -> RwLockReadGuard<'_, Table> {
         self.shards[key.shard()].0.read().expect(NOT_POISONED)

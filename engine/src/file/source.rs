@@ -36,6 +36,9 @@ const TRUNCATE_STEP_PAGES: u64 = 4096;
 /// A job may load this much for the writer however small the cache is, so that it makes progress.
 const PRELOAD_BYTES_MIN: usize = 256 << 10;
 
+/// One read may use the cache's budget divided by this, in addition to that budget.
+const SCRATCH_DIVISOR: usize = 32;
+
 /// The growth step for a file of this size, in pages.
 fn growth(pages: u64) -> u64 {
     (pages / 16).clamp(GROW_PAGES_MIN, GROW_PAGES_MAX)
@@ -121,6 +124,10 @@ impl Source {
 
     pub(crate) fn cached_bytes(&self) -> usize {
         self.cache.bytes()
+    }
+
+    pub(crate) fn scratch_bytes(&self) -> usize {
+        self.cache.budget() / SCRATCH_DIVISOR
     }
 
     /// How much a job may load for the writer, so that all of it is still cached when the writer needs it.

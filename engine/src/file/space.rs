@@ -272,7 +272,7 @@ impl Space {
         self.regions.iter_mut().for_each(|region| region.touched = true);
     }
 
-    /// Begins a checkpoint. It ends with `commit` or `abandon`.
+    /// Begins a checkpoint or a fork. It ends with `commit`, `keep` or `abandon`.
     pub(crate) fn begin(&mut self) {
         assert!(self.undo.is_none(), "the previous checkpoint was finished or abandoned");
         self.undo = Some(Undo { regions: self.regions.len(), before: Vec::new() });
@@ -286,6 +286,18 @@ impl Space {
             self.regions[at] = region;
         }
         self.low_region = 0;
+    }
+
+    /// Keeps all changes since `begin`, for a later checkpoint to write.
+    pub(crate) fn keep(&mut self) {
+        for (at, _) in self.undo.take().into_iter().flat_map(|undo| undo.before) {
+            self.regions[at].saved = false;
+        }
+    }
+
+    /// Changes used pages to free. Neither a checkpoint nor a root may refer to them. Errors: those of `hold`.
+    pub(crate) fn free(&mut self, extent: Extent) -> Result<(), u64> {
+        self.hold(extent).map(|()| self.free_held(extent))
     }
 
     /// Changes used pages to held, until `release`. Errors: the first page that is not in use, which means that the
@@ -311,6 +323,10 @@ impl Space {
     /// Changes held pages to free.
     pub(crate) fn release(&mut self, extent: Extent) {
         assert!(self.undo.is_none(), "pages are released only between checkpoints");
+        self.free_held(extent);
+    }
+
+    fn free_held(&mut self, extent: Extent) {
         let at = (extent.page / REGION_PAGES) as usize;
         let region = &mut self.regions[at];
         for page in extent.range() {
@@ -435,9 +451,7 @@ impl Space {
     /// A region that the meta page omits stays marked as changed. If it is used again, its bitmap goes to the slot
     /// that the previous checkpoint does not refer to.
     pub(crate) fn commit(&mut self) {
-        for (at, _) in self.undo.take().into_iter().flat_map(|undo| undo.before) {
-            self.regions[at].saved = false;
-        }
+        self.keep();
         let listed_regions = self.listed_regions();
         for region in self.regions.iter_mut().take(listed_regions).filter(|r| r.touched) {
             region.slot = 1 - region.slot;

@@ -9,7 +9,7 @@ use std::path::Path;
 use trilith_disk::{Disk, File, Open};
 
 use super::{HEAD_BYTES, IMAGE_VERSION, MAGIC, META_RECORD, Placement, RECORD_HEAD_BYTES};
-use crate::checkpoint::{SYNC_BYTES_MAX, WRITE_BYTES};
+use crate::checkpoint::pages::{SYNC_BYTES_MAX, WRITE_BYTES};
 use crate::error::StoreError;
 use crate::file::meta::Meta;
 use crate::file::space::{EXTENT_PAGES_MAX, REGIONS_MAX, Space};

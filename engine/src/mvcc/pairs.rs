@@ -19,6 +19,8 @@ use crate::tree_id::TreeId;
 /// A list requests the pairs of this many keys at once, up to [`LOOKAHEAD_BYTES`].
 const LOOKAHEAD_KEYS: usize = 128;
 const LOOKAHEAD_BYTES: usize = 1 << 20;
+/// The search for those keys passes at most this many, deleted ones included.
+const LOOKAHEAD_STEPS: usize = 16 * LOOKAHEAD_KEYS;
 /// A pair may need a branch, a leaf and a value, each of which names the next.
 const LOOKAHEAD_ROUNDS: usize = 3;
 
@@ -95,8 +97,10 @@ impl<'a> View<'a> {
     /// Loads the pairs of the keys from `start` on. Ignores errors: the list meets them again if it gets that far.
     #[cold]
     fn look_ahead(&self, start: &[u8], request: &mut dyn FnMut(Revision) -> Result<(), StoreError>) {
-        let Ok(keys) = self.keys(KeyRange { start, end: Some(b"") }, 0) else { return };
-        let mut wanted: Vec<_> = keys.take(LOOKAHEAD_KEYS).flatten().map(|key| key.modified).collect();
+        let Ok(mut keys) = self.keys(KeyRange { start, end: Some(b"") }, 0) else { return };
+        let mut steps = LOOKAHEAD_STEPS;
+        let next = std::iter::from_fn(|| keys.next_within(&mut steps).ok()?);
+        let mut wanted: Vec<_> = next.take(LOOKAHEAD_KEYS).map(|key| key.modified).collect();
         for _ in 0..LOOKAHEAD_ROUNDS {
             let (mut misses, mut bytes) = (Vec::new(), 0);
             for revision in std::mem::take(&mut wanted) {

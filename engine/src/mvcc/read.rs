@@ -124,10 +124,25 @@ impl<'a> View<'a> {
 
     /// The keys attached to a lease, in byte order.
     pub fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, StoreError> {
+        self.lease_keys_from(lease, b"", usize::MAX, usize::MAX)
+    }
+
+    /// The keys of a lease from `start` on, until there are `keys_max` of them or they take `bytes_max`.
+    pub fn lease_keys_from(
+        &self,
+        lease: i64,
+        start: &[u8],
+        keys_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<Bytes>, StoreError> {
         let prefix = lease.to_be_bytes();
-        let mut cursor = self.seek(TreeId::LeaseKey, &prefix)?;
-        let mut keys = Vec::new();
-        while let Some(key) = cursor.key().and_then(|entry| entry.strip_prefix(&prefix)) {
+        let mut cursor = self.seek(TreeId::LeaseKey, &[&prefix, start].concat())?;
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        while keys.len() < keys_max
+            && bytes < bytes_max
+            && let Some(key) = cursor.key().and_then(|entry| entry.strip_prefix(&prefix))
+        {
+            bytes += key.len();
             keys.push(Bytes::copy_from_slice(key));
             cursor.next()?;
         }
@@ -141,8 +156,15 @@ impl<'a> View<'a> {
         revision: i64,
         probe: &mut Vec<u8>,
     ) -> Result<Option<Newest>, StoreError> {
-        codec::index_key(probe, key, Revision { main: revision, sub: SUB_MAX });
+        codec::index_key(probe, key, self.end_of(revision));
         self.newest_before(key.len(), probe)
+    }
+
+    /// The first change that a read at `revision` does not see.
+    #[inline]
+    fn end_of(&self, revision: i64) -> Revision {
+        let end = Revision { main: revision, sub: SUB_MAX };
+        self.state.horizon.map_or(end, |horizon| horizon.min(end))
     }
 
     /// The newest entry before the index key `probe` that belongs to the same user key, the first `key_len` bytes of
@@ -227,6 +249,7 @@ impl<'a> Keys<'a> {
     /// budget is too small. The subtotals found so far are kept in memory, so the next attempt needs fewer steps.
     pub fn remaining_within(mut self, steps: &mut usize) -> Result<Option<u64>, StoreError> {
         if self.revision == self.view.revision()
+            && self.view.state.horizon.is_none()
             && let Position::At(cursor) = &self.position
         {
             let Some(from) = cursor.key() else { return Ok(Some(0)) };
@@ -239,20 +262,32 @@ impl<'a> Keys<'a> {
             return live.map(Some).map_err(|_| inconsistent(TreeId::Index, "wrong count of live keys", from));
         }
         let mut count = 0;
-        while self.advance()?.is_some() {
-            let Some(left) = steps.checked_sub(1) else { return Ok(None) };
-            *steps = left;
+        while self.advance(steps)?.is_some() {
             count += 1;
         }
-        Ok(Some(count))
+        Ok((*steps > 0).then_some(count))
+    }
+
+    /// Like `next`, but subtracts a step for each key that it visits, deleted ones too. Once `steps` is 0, None does
+    /// not mean that the range has ended.
+    #[inline]
+    pub fn next_within(&mut self, steps: &mut usize) -> Result<Option<KeyMeta<'a>>, StoreError> {
+        let Some((modified, live, pair)) = self.advance(steps)? else { return Ok(None) };
+        let Live { create_revision, version, lease } = live;
+        // Only a range read needs the key again, to compare it with the next one.
+        let key = if self.begun { self.key.clone() } else { std::mem::take(&mut self.key) };
+        Ok(Some(KeyMeta { key, modified, create_revision, version, lease, pair, in_range: self.begun }))
     }
 
     /// Moves to the next live key and stores it in `self.key`.
-    fn advance(&mut self) -> Result<Option<Found<'a>>, StoreError> {
-        loop {
+    fn advance(&mut self, steps: &mut usize) -> Result<Option<Found<'a>>, StoreError> {
+        while *steps > 0 {
             match std::mem::replace(&mut self.position, Position::End) {
                 Position::End => return Ok(None),
-                Position::Single(found) => return Ok(Some(found)),
+                Position::Single(found) => {
+                    *steps -= 1;
+                    return Ok(Some(found));
+                }
                 Position::At(cursor) => {
                     let Some(entry) = cursor.key_value()? else { return Ok(None) };
                     let len = parse_index_key(&entry)?.0.len();
@@ -267,20 +302,22 @@ impl<'a> Keys<'a> {
                     }
                     let (newest, cursor) = self.step_over_key(cursor)?;
                     self.position = Position::At(cursor);
+                    *steps -= 1;
                     if let Some((modified, Some(live))) = newest {
                         return Ok(Some((modified, live, None)));
                     }
                 }
             }
         }
+        Ok(None)
     }
 
     /// Moves from the oldest entry of `self.key` to the next key. Returns the newest entry at our revision.
     fn step_over_key(&mut self, mut cursor: Cursor<'a>) -> Result<(Option<Newest>, Cursor<'a>), StoreError> {
-        let mut newest = None;
+        let (mut newest, end) = (None, self.view.end_of(self.revision));
         for _ in 0..VERSIONS_BEFORE_SEEK {
             let Some(revision) = self.revision_here(&cursor)? else { return Ok((newest, cursor)) };
-            if revision.main <= self.revision {
+            if revision < end {
                 newest = Some((revision, index_value(&cursor)?));
             }
             cursor.next()?;
@@ -292,7 +329,7 @@ impl<'a> Keys<'a> {
         codec::index_key_after(&mut self.probe, &self.key);
         let mut last = self.view.seek_before(TreeId::Index, &self.probe)?;
         if let Some(revision) = self.revision_here(&last)? {
-            newest = if revision.main <= self.revision {
+            newest = if revision < end {
                 Some((revision, index_value(&last)?))
             } else {
                 self.view.newest_at(&self.key, self.revision, &mut self.probe)?
@@ -314,14 +351,7 @@ impl<'a> Iterator for Keys<'a> {
     type Item = Result<KeyMeta<'a>, StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (modified, live, pair) = match self.advance() {
-            Ok(found) => found?,
-            Err(error) => return Some(Err(error)),
-        };
-        let Live { create_revision, version, lease } = live;
-        // Only a range read needs the key again, to compare it with the next one.
-        let key = if self.begun { self.key.clone() } else { std::mem::take(&mut self.key) };
-        Some(Ok(KeyMeta { key, modified, create_revision, version, lease, pair, in_range: self.begun }))
+        self.next_within(&mut { usize::MAX }).transpose()
     }
 }
 

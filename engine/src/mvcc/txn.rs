@@ -14,12 +14,21 @@ use crate::root::View;
 use crate::store::Store;
 use crate::tree_id::TreeId;
 
+/// A delete copies this many keys, or this many bytes of them, before it writes their tombstones.
+const BATCH_KEYS: usize = 1024;
+const BATCH_BYTES: usize = 256 << 10;
+
+/// A key, and the lease that it is attached to.
+type LeasedKey = (Vec<u8>, i64);
+
 /// A transaction. Dropping it ends it; the revision advances if the transaction has changes.
 #[derive(Debug)]
 pub struct Txn<'s> {
     store: &'s mut Store,
     /// The main revision of its changes.
     main: i64,
+    /// The number of its changes. A fork does not keep the changes themselves.
+    count: i64,
     changes: Vec<Change>,
 }
 
@@ -27,7 +36,7 @@ impl Store {
     /// Begins a transaction. Its changes get the main revision current + 1, and subs from 0.
     pub fn txn(&mut self) -> Txn<'_> {
         let main = self.view().revision() + 1;
-        Txn { store: self, main, changes: Vec::new() }
+        Txn { store: self, main, count: 0, changes: Vec::new() }
     }
 }
 
@@ -39,7 +48,7 @@ impl Txn<'_> {
 
     /// The revision for the response header: that of the changes, or the current one while there are none.
     pub fn revision(&self) -> i64 {
-        if self.changes.is_empty() { self.main - 1 } else { self.main }
+        if self.count == 0 { self.main - 1 } else { self.main }
     }
 
     /// Writes a new version of a key. Attaches the key to `lease`, or to none if it is 0, and detaches it from its
@@ -48,7 +57,7 @@ impl Txn<'_> {
         let mut buffers = std::mem::take(&mut self.store.mvcc);
         let done = self.put_with(&mut buffers, key, value, lease);
         self.store.mvcc = buffers;
-        done
+        done.and_then(|()| self.store.spill_if_due())
     }
 
     fn put_with(
@@ -95,7 +104,7 @@ impl Txn<'_> {
             Ok(old)
         });
         // This put has written nothing yet, but the changes before it have.
-        written.inspect_err(|error| self.stop_if(!self.changes.is_empty(), error))
+        written.inspect_err(|error| self.stop_if(self.count > 0, error))
     }
 
     /// Stops the batch after an error if a part of the transaction is written: that part must not be published.
@@ -107,31 +116,63 @@ impl Txn<'_> {
 
     /// Deletes the live keys of the range, in key order. Returns how many there were.
     pub fn delete_range(&mut self, range: KeyRange<'_>) -> Result<i64, StoreError> {
-        let mut buffers = std::mem::take(&mut self.store.mvcc);
-        let done = self.delete_range_with(&mut buffers, range);
-        self.store.mvcc = buffers;
-        done
+        let (before, mut resume_at) = (self.count, None::<Vec<u8>>);
+        loop {
+            let start = resume_at.as_deref().unwrap_or(range.start);
+            let found = self.live_keys(KeyRange { start, ..range });
+            let (keys, next) = found.inspect_err(|error| self.stop_if(self.count > 0, error))?;
+            self.delete_keys(keys.iter().map(|(key, lease)| (&key[..], *lease)))?;
+            resume_at = next;
+            if resume_at.is_none() {
+                return Ok(self.count - before);
+            }
+        }
     }
 
-    fn delete_range_with(
-        &mut self,
-        buffers: &mut TxnBuffers,
-        range: KeyRange<'_>,
-    ) -> Result<i64, StoreError> {
-        // Copies the keys first, since the deletes change the trees that the iterator reads.
-        let mut live_keys = Vec::new();
-        for key in self.view().keys(range, 0)? {
-            let key = key?;
-            live_keys.push((key.key.to_vec(), key.lease));
+    /// Copies the first live keys of a range, since the deletes change the trees that the iterator reads. Also returns
+    /// the key after them.
+    fn live_keys(&self, range: KeyRange<'_>) -> Result<(Vec<LeasedKey>, Option<Vec<u8>>), StoreError> {
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        for found in self.view().keys(range, 0)? {
+            let found = found?;
+            if keys.len() == BATCH_KEYS || bytes >= BATCH_BYTES {
+                return Ok((keys, Some(found.key.to_vec())));
+            }
+            bytes += found.key.len();
+            keys.push((found.key.to_vec(), found.lease));
         }
-        for (key, lease) in &live_keys {
-            let revision = self.next_revision();
-            let (kv, kept_key) = codec::encode_tombstone(&mut buffers.chunks, key);
+        Ok((keys, None))
+    }
+
+    /// Deletes the keys attached to a lease, in key order. Returns how many there were.
+    pub fn delete_attached(&mut self, lease: i64) -> Result<i64, StoreError> {
+        let before = self.count;
+        loop {
+            let found = self.view().lease_keys_from(lease, b"", BATCH_KEYS, BATCH_BYTES);
+            let keys = found.inspect_err(|error| self.stop_if(self.count > 0, error))?;
+            if keys.is_empty() {
+                return Ok(self.count - before);
+            }
+            for key in &keys {
+                // Going on would find the same attachment again.
+                if self.delete_range(KeyRange { start: key, end: None })? == 0 {
+                    return Err(inconsistent(TreeId::LeaseKey, "attachment of a deleted key", key));
+                }
+            }
+        }
+    }
+
+    fn delete_keys<'k>(&mut self, mut keys: impl Iterator<Item = (&'k [u8], i64)>) -> Result<(), StoreError> {
+        let mut buffers = std::mem::take(&mut self.store.mvcc);
+        let done = keys.try_for_each(|(key, lease)| {
+            let (kv, key) = codec::encode_tombstone(&mut buffers.chunks, key);
             buffers.value.clear();
             buffers.value.extend_from_slice(&codec::TOMBSTONE_VALUE);
-            self.write(buffers, Change { revision, deleted: true, key: kept_key, kv }, (*lease, 0), false)?;
-        }
-        Ok(live_keys.len() as i64)
+            let change = Change { revision: self.next_revision(), deleted: true, key, kv };
+            self.write(&mut buffers, change, (lease, 0), false)
+        });
+        self.store.mvcc = buffers;
+        done.and_then(|()| self.store.spill_if_due())
     }
 
     /// Ends the transaction and returns its changes.
@@ -140,7 +181,7 @@ impl Txn<'_> {
     }
 
     fn next_revision(&self) -> Revision {
-        Revision { main: self.main, sub: self.changes.len() as i64 }
+        Revision { main: self.main, sub: self.count }
     }
 
     /// Writes a change to `Key`, to `Index` (with the value in `buffers`) unless it is `indexed` already, and moves
@@ -153,11 +194,16 @@ impl Txn<'_> {
         indexed: bool,
     ) -> Result<(), StoreError> {
         let key = RevisionKey::new(change.revision, change.deleted);
-        let begun = indexed || !self.changes.is_empty();
+        let begun = indexed || self.count > 0;
         let written = self.store.append(TreeId::Key, &key, &change.kv);
         written.inspect_err(|error| self.stop_if(begun, error))?;
         let written = self.write_rest(buffers, &change, leases, indexed);
         written.inspect_err(|error| self.stop_if(true, error))?;
+        self.count += 1;
+        if self.store.is_fork() {
+            self.store.newest.evict(&change.key, self.main);
+            return Ok(());
+        }
         let is_short_put = !change.deleted && change.kv.len() <= VALUE_INLINE_MAX;
         self.store.newest.record(&change.key, change.revision, is_short_put);
         self.changes.push(change);
@@ -171,7 +217,7 @@ impl Txn<'_> {
         leases: (i64, i64),
         indexed: bool,
     ) -> Result<(), StoreError> {
-        if self.changes.is_empty() {
+        if self.count == 0 {
             // From the first change on, the transaction reads at its own revision.
             self.store.set_counter(CURRENT_REVISION, self.main as u64);
         }

@@ -140,6 +140,17 @@ impl NewestCacheWriter {
         self.batch.push((hash, revision, cacheable && revision.sub < 1 << SUB_BITS));
     }
 
+    /// A writer for a fork, which shares the cache but never grows it.
+    pub(crate) fn fork(&self) -> NewestCacheWriter {
+        NewestCacheWriter { table: self.table.clone(), batch: Vec::new(), ..*self }
+    }
+
+    /// Removes a key at once. That is safe whether or not its change in revision `main` is ever published.
+    pub(crate) fn evict(&self, key: &[u8], main: i64) {
+        let hash = Hash::of(key);
+        self.table.bucket(hash).put(hash, main as u64, 0);
+    }
+
     /// The number of changes recorded since the last root.
     pub(crate) fn unpublished(&self) -> usize {
         self.batch.len()

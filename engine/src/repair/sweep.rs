@@ -80,7 +80,8 @@ impl Store {
     pub fn begin_sweep(&mut self) -> Option<Sweep> {
         let repairs = self.view().counter(UNSWEPT_REPAIRS);
         // After the rewrite, the checkpoint has all repairs, and has freed what the last sweep found.
-        if repairs == 0 || self.is_sweeping || self.rewrite.is_pending() {
+        // Spilled pages are in use, but the checkpoint's trees do not reach them.
+        if repairs == 0 || self.is_sweeping || self.rewrite.is_pending() || self.has_spilled {
             return None;
         }
         self.is_sweeping = true;

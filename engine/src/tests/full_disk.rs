@@ -278,6 +278,6 @@ fn a_large_checkpoint_is_synced_in_parts() {
     let syncs = (before..disk.op_count()).filter(|op| disk.is_sync(*op)).count() as u64;
     let bytes = disk.bytes_written() - bytes;
     // Up to one write may be added to the bytes before a sync. The meta page has its own sync.
-    let longest = (crate::checkpoint::SYNC_BYTES_MAX + crate::checkpoint::WRITE_BYTES) as u64;
+    let longest = (crate::checkpoint::pages::SYNC_BYTES_MAX + crate::checkpoint::pages::WRITE_BYTES) as u64;
     assert!(syncs > bytes / longest, "{syncs} syncs of {bytes} bytes");
 }

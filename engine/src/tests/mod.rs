@@ -7,6 +7,7 @@ mod corruption;
 mod crash;
 mod durable;
 mod fast_puts;
+mod fork;
 mod format;
 mod full_disk;
 mod fuzz;

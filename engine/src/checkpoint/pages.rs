@@ -1,0 +1,197 @@
+//! Writes dirty nodes to free pages, bottom up, for a checkpoint or the spill of a fork.
+//!
+//! It syncs every few MiB. One large sync would fill the disk's queue and delay the syncs of the log, which clients
+//! wait for.
+
+use std::mem::take;
+
+use crate::error::StoreError;
+use crate::file::source::Source;
+use crate::file::space::{REGION_PAGES, REGIONS_MAX, Space};
+use crate::page::compress::Compressor;
+use crate::page::extent::Extent;
+use crate::page::{Link, Location, PAGE, PageMut};
+use crate::tree::edit::overflow::SMALL_EXTENT_PAGES;
+use crate::tree::node::Node;
+use crate::tree::pack::{Packer, stored_form};
+use crate::tree::search::TreeRoot;
+use crate::tree::sums;
+use crate::tree_id::TreeId;
+
+/// Writes to adjacent pages are combined up to this size.
+pub(crate) const WRITE_BYTES: usize = 1 << 20;
+/// A checkpoint syncs after at most this many bytes, which take a disk a few milliseconds.
+pub(crate) const SYNC_BYTES_MAX: usize = if cfg!(test) { 16 * PAGE } else { 4 << 20 };
+/// It begins with shorter steps, which delay the log less. They grow to what it has written divided by
+/// [`SYNC_STEP_DIVISOR`], so that a disk with slow syncs keeps up.
+const SYNC_BYTES_MIN: usize = SYNC_BYTES_MAX / 4;
+const SYNC_STEP_DIVISOR: usize = 8;
+
+/// Clears the locations that an abandoned checkpoint has recorded in these trees.
+pub(crate) fn clear_locations(trees: &[TreeRoot], abandoned: u64) {
+    for root in trees {
+        if let TreeRoot::Memory(node) = root {
+            clear_subtree(node, abandoned);
+        }
+    }
+}
+
+fn clear_subtree(node: &Node, abandoned: u64) {
+    node.written_at.clear(abandoned);
+    for blob in node.blobs() {
+        blob.written_at.clear(abandoned);
+    }
+    for location in (0..node.page().count()).filter_map(|i| node.child_in_memory(i)) {
+        clear_subtree(node.child_at(location), abandoned);
+    }
+}
+
+/// Allocates pages, and buffers the writes to them.
+pub(crate) struct PageWriter<'o> {
+    source: &'o Source,
+    space: &'o mut Space,
+    checkpoint: u64,
+    /// Bytes not written yet, for the pages from `buffer_page` on.
+    buffer: Vec<u8>,
+    buffer_page: u64,
+    /// Bytes written before and since the last sync.
+    synced: usize,
+    unsynced: usize,
+    /// The extents allocated since the caller last cleared the list.
+    pub(super) allocated: Vec<Extent>,
+    packer: Packer,
+    compressor: Compressor,
+    /// Whether leaves of the index go to the cache.
+    caches_index: bool,
+}
+
+impl<'o> PageWriter<'o> {
+    pub(crate) fn new(source: &'o Source, space: &'o mut Space, checkpoint: u64, caches_index: bool) -> Self {
+        PageWriter {
+            source,
+            space,
+            checkpoint,
+            buffer: Vec::new(),
+            buffer_page: 0,
+            synced: 0,
+            unsynced: 0,
+            allocated: Vec::new(),
+            packer: Packer::default(),
+            compressor: Compressor::new(source.compresses()),
+            caches_index,
+        }
+    }
+
+    /// Writes the dirty nodes of a tree. Returns the link to its root.
+    pub(crate) fn root(&mut self, root: &TreeRoot) -> Result<Option<Link>, StoreError> {
+        Ok(match root {
+            TreeRoot::Empty => None,
+            TreeRoot::Disk(link) => Some(*link),
+            TreeRoot::Memory(node) => Some(self.node(node, true)?),
+        })
+    }
+
+    /// Writes a node after its children. Returns the link for its parent. `is_last`: no node follows on its level.
+    fn node(&mut self, node: &Node, is_last: bool) -> Result<Link, StoreError> {
+        let mut bytes = *node.bytes();
+        let mut page = PageMut(&mut bytes);
+        self.write_large(node, &mut page, is_last)?;
+        for i in 0..node.page().count() {
+            if node.page().is_leaf() {
+                break;
+            }
+            let link = match node.child(i) {
+                Location::Disk(link) => link,
+                Location::Memory(location) => {
+                    self.node(node.child_at(location), is_last && i + 1 == node.page().count())?
+                }
+            };
+            page.set_child(i, Location::Disk(link));
+        }
+        let sums = sums::of_node(node);
+        if !sums.fit() {
+            // Only damaged links can add up to sums this large.
+            return Err(self.source.corrupt(node.page().id(), "sums below the page", 1 << 48, sums.count));
+        }
+        page.clear_gap();
+        let id = self.allocate(1)?;
+        page.stamp(id, self.checkpoint);
+        let link = Link { page: id, check: crc32c::crc32c(&bytes), sums };
+        self.append(id, &bytes)?;
+        // The writer needs most pages again soon. But of a tree that it only appends to, it needs just the last leaf.
+        let is_appended = [TreeId::Key as u8, TreeId::IndexDelta as u8].contains(&node.page().tree());
+        let is_cheap = node.page().tree() == TreeId::Index as u8 && !self.caches_index;
+        if is_last || !(is_appended || is_cheap) || !node.page().is_leaf() {
+            self.source.cache_page(&link, &bytes);
+        }
+        node.written_at.set(self.checkpoint, link);
+        Ok(link)
+    }
+
+    /// Writes the large keys and values of a node. Caches the small extents of a last node: the next append gathers
+    /// them.
+    fn write_large(&mut self, node: &Node, page: &mut PageMut<'_>, is_last: bool) -> Result<(), StoreError> {
+        if node.blobs().next().is_none() {
+            return Ok(());
+        }
+        let (mut packer, mut compressor) = (take(&mut self.packer), take(&mut self.compressor));
+        let mut small = Vec::new();
+        let put = &mut |bytes: &[u8], pages| {
+            let first = self.allocate(u64::from(pages))?;
+            self.append(first, bytes)?;
+            if is_last && pages <= SMALL_EXTENT_PAGES {
+                small.push((first, bytes.to_vec()));
+            }
+            Ok(Extent { page: first, pages })
+        };
+        for (i, part, location) in node.memory_parts() {
+            packer.add(page, (i, part), stored_form(node.blob(location), part, &mut compressor), put)?;
+        }
+        packer.finish(page, put)?;
+        (self.packer, self.compressor) = (packer, compressor);
+
+        for ((.., before), (.., large)) in node.page().large_parts().zip(page.view().large_refs()) {
+            if let Location::Memory(location) = before {
+                node.blob(location).written_at.set(self.checkpoint, large);
+            }
+            if let Some((_, bytes)) = small.iter().find(|(first, _)| *first == large.extent.page) {
+                self.source.cache_large(&large, bytes);
+            }
+        }
+        Ok(())
+    }
+
+    fn allocate(&mut self, pages: u64) -> Result<u64, StoreError> {
+        let max = REGIONS_MAX as u64 * REGION_PAGES * PAGE as u64;
+        let full = || StoreError::Full { path: self.source.path().to_owned(), max };
+        let first = self.space.allocate(pages).ok_or_else(full)?;
+        self.source.prepare(first, pages)?;
+        self.allocated.push(Extent { page: first, pages: pages as u32 });
+        Ok(first)
+    }
+
+    /// Appends whole pages, the last filled with zeros.
+    fn append(&mut self, page: u64, bytes: &[u8]) -> Result<(), StoreError> {
+        let follows = page == self.buffer_page + (self.buffer.len() / PAGE) as u64;
+        if !follows || self.buffer.len() + bytes.len() > WRITE_BYTES {
+            self.flush()?;
+            self.buffer_page = page;
+        }
+        self.buffer.extend_from_slice(bytes);
+        self.buffer.resize(self.buffer.len().next_multiple_of(PAGE), 0);
+        Ok(())
+    }
+
+    pub(crate) fn flush(&mut self) -> Result<(), StoreError> {
+        if !self.buffer.is_empty() {
+            self.source.write(&self.buffer, self.buffer_page)?;
+            self.unsynced += self.buffer.len();
+            self.buffer.clear();
+        }
+        if self.unsynced >= (self.synced / SYNC_STEP_DIVISOR).clamp(SYNC_BYTES_MIN, SYNC_BYTES_MAX) {
+            self.synced += take(&mut self.unsynced);
+            self.source.sync()?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,171 @@
+//! Forks: a second writer, for one transaction that takes too long for the writer's thread or is too large for memory.
+//!
+//! A fork starts from the published state and borrows the space manager. It may run on any thread, while the store
+//! serves that state and takes no changes. When its dirty nodes reach their limit, it *spills* them: it writes them to
+//! free pages, as a checkpoint would, but commits nothing. So a crash or [`Store::discard`] leaves no trace of it, and
+//! after [`Store::merge`] the next checkpoint makes all of it durable at once.
+
+use std::mem::take;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+
+use super::Store;
+use crate::checkpoint::index_delta::PendingDelta;
+use crate::checkpoint::pages::{PageWriter, clear_locations};
+use crate::error::StoreError;
+use crate::file::access::Generation;
+use crate::file::space::{InUse, Space};
+use crate::page::extent::Extent;
+use crate::tree::search::TreeRoot;
+use crate::tree_id::TREES;
+
+/// What a store needs in order to be a fork.
+#[derive(Debug)]
+pub(super) struct Spilling {
+    /// The used pages when the fork began. All others belong to the fork alone.
+    base: InUse,
+    /// The dirty nodes that the fork shares with the published root, in bytes. Spilling them frees no memory.
+    shared_bytes: usize,
+    dirty_bytes_max: usize,
+}
+
+/// A fork of a store. It must go back to [`Store::merge`] or [`Store::discard`].
+#[derive(Debug)]
+pub struct Fork(Box<Store>);
+
+impl Fork {
+    /// The fork as a writer. It must not be published or checkpointed. Its transactions return no changes, and may
+    /// fail for lack of space.
+    pub fn store(&mut self) -> &mut Store {
+        &mut self.0
+    }
+
+    fn take_space(&mut self) -> Space {
+        self.0.space.take().expect("a fork begins no checkpoint")
+    }
+}
+
+impl Store {
+    /// Publishes the store and forks it. The fork spills at `dirty_bytes_max`, or at the store's limit if that is
+    /// lower. None while a checkpoint or another fork is running, or if the store has stopped.
+    pub fn fork(&mut self, dirty_bytes_max: usize) -> Option<Fork> {
+        self.state.source.check_running().ok()?;
+        self.publish();
+        let mut space = self.space.take()?;
+        space.begin();
+        let spilling = Spilling {
+            base: space.in_use(),
+            shared_bytes: self.dirty_bytes(),
+            dirty_bytes_max: dirty_bytes_max.min(self.dirty_bytes_max),
+        };
+        let mut pending_delta = PendingDelta::default();
+        pending_delta.invalidate();
+
+        Some(Fork(Box::new(Store {
+            state: self.state.clone(),
+            published: Arc::new(ArcSwap::new(self.published())),
+            batch_garbage: Default::default(),
+            garbage: Default::default(),
+            space: Some(space),
+            durable: self.durable.clone(),
+            rewrite: Default::default(),
+            reclaimer: Default::default(),
+            retired: Vec::new(),
+            shrink: Default::default(),
+            mvcc: Default::default(),
+            newest: self.newest.fork(),
+            pending_delta,
+            removal: Default::default(),
+            spilling: Some(spilling),
+            has_spilled: false,
+            ..*self
+        })))
+    }
+
+    /// Whether a fork is out. The store must not be changed meanwhile.
+    pub fn is_forked(&self) -> bool {
+        self.space.is_none() && self.frozen.is_none()
+    }
+
+    pub(crate) fn is_fork(&self) -> bool {
+        self.spilling.is_some()
+    }
+
+    /// Takes over the changes of a fork. They cannot be rolled back, so the caller publishes them next.
+    pub fn merge(&mut self, mut fork: Fork) {
+        assert!(self.is_forked() && !self.changed, "the store has not changed since the fork");
+        let mut space = fork.take_space();
+        space.keep();
+        let mut fork = *fork.0;
+        if fork.changed {
+            let before = std::mem::replace(&mut self.state, fork.state);
+            self.retire(&before);
+            self.batch_garbage.extents.append(&mut fork.batch_garbage.extents);
+            self.retired.append(&mut fork.batch_garbage.nodes);
+            (self.dirty_bytes, self.inserted_bytes) = (fork.dirty_bytes, fork.inserted_bytes);
+            self.pending_delta.invalidate();
+            (self.changed, self.relinked) = (true, true);
+        }
+        if fork.has_spilled {
+            // Later roots refer to the spilled pages, and must pin them.
+            self.state.generation = Generation::new(&self.state.source, space.in_use());
+            self.reclaimer.add(self.durable.checkpoint, self.state.generation.clone(), Vec::new());
+            (self.high_water, self.used_pages) = (space.high_water(), space.used_pages());
+            self.has_spilled = true;
+        }
+        self.space = Some(space);
+    }
+
+    /// Drops a fork, and returns the space that it took. Errors: Stopped, if the fork has stopped the store; Io.
+    pub fn discard(&mut self, mut fork: Fork) -> Result<(), StoreError> {
+        assert!(self.is_forked(), "the fork belongs to this store");
+        let space = self.space.insert(fork.take_space());
+        space.abandon();
+        clear_locations(&self.state.trees, self.next_checkpoint);
+        let source = &self.state.source;
+        source.resume_batch();
+        source.check_not_stopped()?;
+        source.truncate(space.high_water())
+    }
+
+    /// Bounds the memory of a fork. Does nothing in any other store. Errors: Io, which may be a lack of space;
+    /// Corrupt. The fork must then be discarded.
+    #[inline]
+    pub(crate) fn spill_if_due(&mut self) -> Result<(), StoreError> {
+        let Some(spilling) = &self.spilling else { return Ok(()) };
+        // The cache yields to the dirty nodes.
+        self.state.source.end_batch(0);
+        let own_bytes = self.dirty_bytes().saturating_sub(spilling.shared_bytes);
+        if self.changed && own_bytes >= spilling.dirty_bytes_max { self.spill() } else { Ok(()) }
+    }
+
+    fn spill(&mut self) -> Result<(), StoreError> {
+        let (Some(spilling), Some(space)) = (&mut self.spilling, &mut self.space) else {
+            unreachable!("only a fork spills")
+        };
+        let source = &self.state.source;
+
+        // No root or checkpoint has seen the pages of earlier spills, so replaced ones are free at once.
+        let extents = &mut self.batch_garbage.extents;
+        for list in [&mut extents.index, &mut extents.others] {
+            for extent in list.extract_if(.., |extent: &mut Extent| !spilling.base.has(extent.page)) {
+                space.free(extent).map_err(|page| source.corrupt(page, "bit of a page in use", 1, 0))?;
+            }
+        }
+
+        let mut writer = PageWriter::new(source, space, self.next_checkpoint, false);
+        let mut links = [None; TREES];
+        for (link, root) in links.iter_mut().zip(&self.state.trees) {
+            *link = writer.root(root)?;
+        }
+        writer.flush()?;
+        source.sync()?;
+        source.end_checkpoint();
+
+        self.state.trees = links.map(TreeRoot::from);
+        drop(take(&mut self.batch_garbage.nodes));
+        (self.dirty_bytes, spilling.shared_bytes, self.has_spilled) = ([0; TREES], 0, true);
+        Ok(())
+    }
+}

@@ -4,16 +4,28 @@
 //! entries, and sends them afterwards.
 
 use tokio::sync::oneshot;
+use trilith_engine::Root;
 
 use crate::apply::Answer;
+use crate::apply::deferred::Deferred;
+use crate::apply::range::Budget;
+use crate::reply::Reply;
 use crate::status::Status;
 
+/// A response as the core passes it to a request handler.
+#[derive(Debug)]
+pub(crate) enum Response {
+    Encoded(Reply),
+    /// The handler builds it from this root.
+    Deferred(Box<Deferred>, Root),
+}
+
 /// The channel on which a request handler awaits its response.
-pub(crate) type Responder = oneshot::Sender<Answer>;
+pub(crate) type Responder = oneshot::Sender<Result<Response, Status>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct AnswerQueue {
-    queue: Vec<(Responder, Answer)>,
+    queue: Vec<(Responder, Result<Response, Status>)>,
     bytes_in_step: usize,
 }
 
@@ -29,7 +41,13 @@ impl AnswerQueue {
 
     pub(crate) fn push(&mut self, responder: Responder, answer: Answer) {
         self.bytes_in_step += answer.as_ref().map_or(0, |reply| reply.0.len());
-        self.queue.push((responder, answer));
+        self.queue.push((responder, answer.map(Response::Encoded)));
+    }
+
+    pub(crate) fn push_deferred(&mut self, responder: Responder, deferred: Box<Deferred>, root: Root) {
+        // Giving up on a response has cost as much as building one that just fits.
+        self.bytes_in_step += Budget::UNCHUNKED.left();
+        self.queue.push((responder, Ok(Response::Deferred(deferred, root))));
     }
 
     /// Takes all responses from another queue.

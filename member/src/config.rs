@@ -95,6 +95,10 @@ pub struct Config {
     pub snapshot_count: u64,
     /// --snapshot-catchup-entries: entries that a truncation retains for lagging followers.
     pub catchup_entries: u64,
+    /// An entry with more work than copying this many bytes is applied by a job. Deleting a key counts as 1 KiB.
+    pub long_entry_bytes: usize,
+    /// Such a job writes its changes to the disk when they take this much memory, or a quarter of the budget.
+    pub spill_bytes: usize,
     /// Bytes of raft's log that stay in memory.
     pub raft_tail_bytes: usize,
     /// --heartbeat-interval: one tick.
@@ -153,6 +157,8 @@ impl Config {
             lock_memory: false,
             max_wals: 5,
             memory_budget: 1 << 30,
+            long_entry_bytes: 4 << 20,
+            spill_bytes: usize::MAX,
             pools: Pools::new(4 << 30),
             os_cache_bytes: u64::MAX,
             compress_values: true,

@@ -67,6 +67,17 @@ impl Body {
             Body::Parts(parts) => parts.message_len(),
         }
     }
+
+    /// The response in one piece, for a caller that knows it to be small. Blocks for as long as reading it takes.
+    pub fn into_whole(self) -> Result<Reply, Status> {
+        match self {
+            Body::Whole(reply) => Ok(reply),
+            Body::Parts(mut parts) => {
+                let chunks: Result<Vec<_>, _> = std::iter::from_fn(|| parts.next()).collect();
+                Ok(Reply(chunks?.concat().into()))
+            }
+        }
+    }
 }
 
 impl From<Reply> for Body {

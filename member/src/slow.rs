@@ -13,7 +13,7 @@ use trilith_proto::etcdserverpb::{
 
 use crate::apply::{Applied, command};
 use crate::metrics::Metrics;
-use crate::reply::{Body, RangeSize, Reply};
+use crate::reply::{Body, RangeSize};
 use crate::status::Status;
 use crate::{log_value, request_text};
 
@@ -162,15 +162,14 @@ pub(crate) fn read_only_txn(
     took: Duration,
     expected: Duration,
     request: &TxnRequest,
-    answer: &Result<Reply, Status>,
+    answer: &Result<Body, Status>,
 ) {
     if took <= expected {
         return;
     }
-    let response = answer.as_ref().map(|reply| {
-        let message = reply.message();
-        let size = message.len();
-        let responses = decode::<TxnResponse>(message).responses.into_iter();
+    let response = answer.as_ref().map(|answer| {
+        let size = answer.message_len();
+        let responses = decode_answer::<TxnResponse>(answer).responses.into_iter();
         let counts = responses.filter_map(|response| match response.response {
             Some(OpResponse::ResponseRange(range)) => {
                 Some(format!("range_response_count:{}", range.kvs.len()))
@@ -190,7 +189,7 @@ pub(crate) fn entry(metrics: &Metrics, took: Duration, expected: Duration, data:
         Applied::Done(answer) | Applied::AfterCompaction(answer) => {
             answer.as_ref().map(|reply| format!("size:{}", reply.message().len()))
         }
-        Applied::OverQuota => Ok(String::new()),
+        Applied::OverQuota | Applied::Deferred(_) | Applied::Long(_) => Ok(String::new()),
     };
     log_slow_apply(metrics, (took, expected), "", &request, response);
 }

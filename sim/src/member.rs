@@ -136,7 +136,7 @@ pub fn small_config(number: u64, count: u64, seed: u64) -> Config {
 /// Random sizes and intervals. No guarantee may depend on them.
 pub fn random_config(number: u64, count: u64, seed: u64) -> Config {
     // The same for all members, except for what each member may choose for itself.
-    let mut random = Random::new(seed, 1);
+    let (mut random, mut own) = (Random::new(seed, 1), Random::new(seed ^ number << 32, 1));
     let pick = |random: &mut Random, from: &[u64]| *random.pick(from);
     let wal_segment_bytes = pick(&mut random, &[64 << 10, 256 << 10, 1 << 20]);
     let checkpoint_log_bytes = pick(&mut random, &[8 << 10, 32 << 10, 128 << 10]);
@@ -152,6 +152,9 @@ pub fn random_config(number: u64, count: u64, seed: u64) -> Config {
         lease_checkpoints: random.one_in(2),
         pre_vote: !random.one_in(8),
         max_learners: 2,
+        // Members choose differently which entries are long. At 512 bytes, every delete is.
+        long_entry_bytes: pick(&mut own, &[512, 3 << 10, 4 << 20]) as usize,
+        spill_bytes: pick(&mut own, &[0, 16 << 10, 1 << 20]) as usize,
         ..small_config(number, count, seed)
     }
 }

@@ -13,7 +13,9 @@ use trilith_member::apply::alarm::Alarms;
 use trilith_member::apply::auth::Auth;
 use trilith_member::apply::command::{self, Command, Request};
 use trilith_member::apply::quota::Quota;
-use trilith_member::apply::{self, ApplyError, Context};
+use trilith_member::apply::range::Budget;
+use trilith_member::apply::write::Write;
+use trilith_member::apply::{self, Applied, ApplyError, Context};
 use trilith_member::auth::Logins;
 use trilith_member::lease::Lessor;
 use trilith_member::metrics::Metrics;
@@ -26,6 +28,8 @@ use crate::piece::{Base, Entry, Settings};
 
 /// Obsolete revisions to remove between two checks of the memory.
 const COMPACTION_STEP_ENTRIES: usize = 10_000;
+/// An entry with more work runs on a fork of the store, which bounds its memory.
+const LONG_ENTRY_BYTES: usize = 4 << 20;
 
 pub(super) struct Machine {
     pub(super) store: Store,
@@ -100,14 +104,25 @@ impl Machine {
                 persist_lease_checkpoints: settings.persist_lease_checkpoints,
                 metrics: &self.metrics,
                 changes: &mut Vec::new(),
+                work: Budget::of(LONG_ENTRY_BYTES),
             };
-            apply::apply(&mut self.store, command, &mut context)?;
+            if let Applied::Long(write) = apply::apply(&mut self.store, command, &mut context)? {
+                self.apply_long(*write)?;
+            }
             if compacts {
                 finish_compaction(&mut self.store)?;
             }
         }
         self.store.set_applied(entry.index, entry.term);
         Ok(checkpoint_if_due(&mut self.store)?)
+    }
+
+    fn apply_long(&mut self, write: Write) -> Result<(), ApplyError> {
+        let mut fork = self.store.fork(usize::MAX).expect("no checkpoint is running, and none has failed");
+        let written = write.run(fork.store())?;
+        self.store.merge(fork);
+        written.finish(&self.lessor, &self.metrics);
+        Ok(())
     }
 
     /// The current state without its alarms: they concern the disks of the old members, and would stop the new

@@ -1,16 +1,20 @@
-//! Range responses that are too large to be held in memory: the length is computed first, then the message is encoded
-//! in chunks.
+//! Responses that are too large to be held in memory: the length is computed first, then the message is encoded in
+//! chunks.
 //!
-//! gRPC sends the length of a message before its first byte, so the range is read twice on the same root: once for the
-//! lengths, once for the bytes. Together the chunks are exactly the bytes that [`range::range`] would produce. Memory
-//! holds one chunk at a time, and for a sorted response also some 32 bytes per key. If the second read finds a damaged
-//! page, the response ends with an error.
+//! gRPC sends the length of a message before its first byte, so each range is read twice on the same root: once for the
+//! lengths, once for the bytes. Together the chunks are exactly the bytes of the response in one piece. Memory holds
+//! one chunk at a time, and for a sorted range one batch. If the second read finds a damaged page, the response ends
+//! with an error.
+
+use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
+use prost::encoding::{WireType, encode_key, encode_varint};
 use trilith_engine::{Root, StoreError};
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 
-use super::range::{self, Budget, FIELD_HEADER, ReadError, SortedPair};
+use super::range::{self, Budget, FIELD_HEADER, FIELD_KVS, ReadError};
+use super::sorted::Sorted;
 use crate::reply::{self, Body, FRAME_HEADER_BYTES, Parts, RangeSize, Reply, put_message};
 use crate::status::Status;
 
@@ -29,130 +33,169 @@ pub fn answer(root: Root, request: RangeRequest, header: ResponseHeader) -> Resu
         Err(ReadError::OverBudget) => {}
         done => return done.map(Body::Whole),
     }
-    Ok(Body::Parts(Box::new(List::new(root, request, header)?)))
+    let (outline, size) = Outline::of_range(root, request, header)?;
+    outline.into_body(size)
 }
 
-/// What the first read finds out.
+/// A message whose pairs are measured, but not read yet.
+#[derive(Debug, Default)]
+pub(super) struct Outline {
+    pieces: VecDeque<Piece>,
+    len: u64,
+}
+
 #[derive(Debug)]
-struct Plan {
-    pairs: usize,
-    /// Total length of the `kvs` fields.
-    pairs_len: usize,
-    more: bool,
-    count: usize,
-    /// The pairs in the order of the response, if that is not key order.
-    sorted: Option<Vec<SortedPair>>,
+enum Piece {
+    Encoded(BytesMut),
+    Pairs(Box<PairRun>),
 }
 
-impl Plan {
-    fn new(root: &Root, request: &RangeRequest) -> Result<Plan, ReadError> {
-        let (view, mut budget) = (root.view().scanning(), Budget::UNLIMITED);
-        let (mut pairs, mut pairs_len) = (0, 0);
-        if let Some(order) = range::sorted_order(request) {
-            let (found, more, count) = range::sorted(view, request, order, &mut budget)?;
-            for pair in &found {
-                pairs_len += range::sorted_pair_len(view, request, pair)?;
-            }
-            return Ok(Plan { pairs: found.len(), pairs_len, more, count, sorted: Some(found) });
-        }
-        let mut stored = view.pairs();
-        let (more, count) = range::in_key_order(view, request, &mut budget, &mut |meta, _| {
-            pairs += 1;
-            pairs_len += range::pair_len(&mut stored, request, meta)?;
-            Ok(())
-        })?;
-        Ok(Plan { pairs, pairs_len, more, count, sorted: None })
-    }
-}
-
-/// The progress of the second read.
+/// The pairs of a range, as a repeated field.
 #[derive(Debug)]
-enum Position {
-    Begin,
-    /// The number of pairs already encoded. In key order, the next pair is at or after this key.
-    Pairs(usize, Bytes),
-    End,
-}
-
-/// The response to a range, encoded in chunks.
-#[derive(Debug)]
-struct List {
+struct PairRun {
     root: Root,
     request: RangeRequest,
-    header: ResponseHeader,
-    plan: Plan,
-    /// Length of the whole gRPC frame in bytes.
-    len: u64,
-    sent: u64,
-    position: Position,
+    field: u32,
+    /// The pairs that are not encoded yet.
+    left: usize,
+    /// In key order, the next pair is at or after this key.
+    next_key: Bytes,
+    /// Created when the run's turn comes, since a transaction may sort many ranges.
+    sorted: Option<Sorted>,
 }
 
-impl List {
-    fn new(root: Root, request: RangeRequest, header: ResponseHeader) -> Result<List, ReadError> {
-        let plan = Plan::new(&root, &request)?;
-        let mut ends = BytesMut::new();
-        put_message(&mut ends, FIELD_HEADER, &header);
-        range::put_tail(&mut ends, plan.more, plan.count);
-        let message_len = (ends.len() + plan.pairs_len) as u64;
-        reply::check_len(message_len)?;
-        let len = message_len + FRAME_HEADER_BYTES as u64;
-        Ok(List { root, request, header, plan, len, sent: 0, position: Position::Begin })
+/// What the first read of a range finds out.
+#[derive(Debug)]
+struct Measured {
+    size: RangeSize,
+    /// Total length of the pairs' fields.
+    len: u64,
+    more: bool,
+}
+
+impl Outline {
+    /// The outline of a RangeResponse.
+    pub(super) fn of_range(
+        root: Root,
+        request: RangeRequest,
+        header: ResponseHeader,
+    ) -> Result<(Outline, RangeSize), ReadError> {
+        let mut outline = Outline::default();
+        outline.put(|buf| put_message(buf, FIELD_HEADER, &header));
+        let Measured { size, more, .. } = outline.put_measured(root, request, FIELD_KVS)?;
+        outline.put(|buf| range::put_tail(buf, more, size.count));
+        Ok((outline, size))
     }
 
-    fn chunk(&mut self) -> Result<Bytes, ReadError> {
-        let mut buf = BytesMut::with_capacity(CHUNK_BYTES + REPLY_BYTES);
-        let (mut done, mut key) = match std::mem::replace(&mut self.position, Position::End) {
-            Position::Begin => {
-                reply::put_frame_header(&mut buf, self.len - FRAME_HEADER_BYTES as u64)?;
-                put_message(&mut buf, FIELD_HEADER, &self.header);
-                (0, self.request.key.clone())
-            }
-            Position::Pairs(done, key) => (done, key),
-            Position::End => return Err(length_mismatch()),
-        };
-        self.put_pairs(&mut buf, &mut done, &mut key)?;
-        if done < self.plan.pairs {
-            self.position = Position::Pairs(done, key);
-        } else {
-            range::put_tail(&mut buf, self.plan.more, self.plan.count);
-        }
-        self.sent += buf.len() as u64;
-        let ends = matches!(self.position, Position::End);
-        if self.sent > self.len || (ends && self.sent != self.len) {
-            return Err(length_mismatch());
-        }
-        Ok(buf.freeze())
+    /// Appends fields that are encoded at once.
+    pub(super) fn put(&mut self, encode: impl FnOnce(&mut BytesMut)) {
+        let mut buf = BytesMut::new();
+        encode(&mut buf);
+        self.len += buf.len() as u64;
+        self.pieces.push_back(Piece::Encoded(buf));
     }
 
-    /// Encodes pairs until the chunk is full. Afterwards `key` is the position at which the next chunk begins.
-    fn put_pairs(&self, buf: &mut BytesMut, done: &mut usize, key: &mut Bytes) -> Result<(), ReadError> {
-        let (view, request, plan) = (self.root.view().scanning(), &self.request, &self.plan);
-        if let Some(sorted) = &plan.sorted {
-            for found in &sorted[*done..] {
-                if buf.len() >= CHUNK_BYTES {
-                    break;
-                }
-                range::put_sorted_pair(view, request, found, buf)?;
-                *done += 1;
+    /// Appends the pairs of a range as a repeated field.
+    pub(super) fn put_pairs(
+        &mut self,
+        root: Root,
+        request: RangeRequest,
+        field: u32,
+    ) -> Result<(), ReadError> {
+        self.put_measured(root, request, field).map(drop)
+    }
+
+    fn put_measured(&mut self, root: Root, request: RangeRequest, field: u32) -> Result<Measured, ReadError> {
+        let measured = measure(&root, &request)?;
+        self.len += measured.len;
+        let (left, next_key) = (measured.size.pairs, request.key.clone());
+        if left > 0 {
+            let run = PairRun { root, request, field, left, next_key, sorted: None };
+            self.pieces.push_back(Piece::Pairs(Box::new(run)));
+        }
+        Ok(measured)
+    }
+
+    /// Appends another message as a field. Fails once the message is too long to be sent.
+    pub(super) fn embed(&mut self, field: u32, message: Outline) -> Result<(), Status> {
+        self.put(|buf| {
+            encode_key(field, WireType::LengthDelimited, buf);
+            encode_varint(message.len, buf);
+        });
+        self.append(message);
+        reply::check_len(self.len).map(drop)
+    }
+
+    /// Appends the fields of another outline.
+    pub(super) fn append(&mut self, mut fields: Outline) {
+        self.len += fields.len;
+        self.pieces.append(&mut fields.pieces);
+    }
+
+    /// Turns the outline into a response. Fails if it is too long to be sent.
+    pub(super) fn into_body(mut self, size: RangeSize) -> Result<Body, ReadError> {
+        let mut frame_header = BytesMut::new();
+        reply::put_frame_header(&mut frame_header, self.len)?;
+        self.pieces.push_front(Piece::Encoded(frame_header));
+        let unsent = self.len + FRAME_HEADER_BYTES as u64;
+        Ok(Body::Parts(Box::new(List { outline: self, size, unsent })))
+    }
+}
+
+/// The fields of all callers have numbers below 16, and so keys of the same length.
+fn measure(root: &Root, request: &RangeRequest) -> Result<Measured, ReadError> {
+    let (view, mut budget) = (root.view().scanning(), Budget::UNLIMITED);
+    let (mut pairs, mut len) = (0, 0);
+    let (more, count) = if request.count_only {
+        (false, range::count_from(view, request, &request.key, request.revision)?)
+    } else if range::sorted_order(request).is_some() {
+        let mut sorted = Sorted::new(view, request, &mut budget)?;
+        while let Some(modified) = sorted.next(view, request, &mut budget)? {
+            pairs += 1;
+            len += range::sorted_pair_len(view, request, modified)? as u64;
+        }
+        (sorted.more, sorted.count)
+    } else {
+        let mut stored = view.pairs();
+        range::in_key_order(view, request, &mut budget, &mut |meta, _| {
+            pairs += 1;
+            len += range::pair_len(&mut stored, request, meta)? as u64;
+            Ok(())
+        })?
+    };
+    Ok(Measured { size: RangeSize { pairs, count }, len, more })
+}
+
+impl PairRun {
+    /// Encodes pairs until the chunk is full or none is left.
+    fn fill(&mut self, buf: &mut BytesMut) -> Result<(), ReadError> {
+        let (view, request, mut budget) = (self.root.view().scanning(), &self.request, Budget::UNLIMITED);
+        if range::sorted_order(request).is_some() {
+            let sorted = match &mut self.sorted {
+                Some(sorted) => sorted,
+                unsorted => unsorted.insert(Sorted::new(view, request, &mut budget)?),
+            };
+            while self.left > 0 && buf.len() < CHUNK_BYTES {
+                let modified = sorted.next(view, request, &mut budget)?.ok_or_else(length_mismatch)?;
+                range::put_sorted_pair(view, request, modified, buf)?;
+                self.left -= 1;
             }
             return Ok(());
         }
-        if *done == plan.pairs {
-            return Ok(());
-        }
-        let (mut pairs, mut budget) = (view.pairs(), Budget::UNLIMITED);
-        for meta in view.keys(range::bounds_from(request, key), request.revision)? {
+
+        let mut pairs = view.pairs();
+        for meta in view.keys(range::bounds_from(request, &self.next_key), request.revision)? {
             let meta = meta?;
             if !range::passes_filters(request, &meta) {
                 continue;
             }
             if buf.len() >= CHUNK_BYTES {
-                *key = Bytes::copy_from_slice(&meta.key);
+                self.next_key = Bytes::copy_from_slice(&meta.key);
                 return Ok(());
             }
-            range::put_pair(&mut pairs, request, &meta, &mut budget, buf)?;
-            *done += 1;
-            if *done == plan.pairs {
+            range::put_pair(&mut pairs, (request, self.field), &meta, &mut budget, buf)?;
+            self.left -= 1;
+            if self.left == 0 {
                 return Ok(());
             }
         }
@@ -166,23 +209,54 @@ fn length_mismatch() -> ReadError {
     StoreError::Inconsistent("two reads of the same range returned different lengths".into()).into()
 }
 
+/// A response that is being encoded in chunks.
+#[derive(Debug)]
+struct List {
+    /// The pieces that are not encoded yet, and the length of the whole message.
+    outline: Outline,
+    size: RangeSize,
+    /// The bytes of the frame that have not been returned.
+    unsent: u64,
+}
+
+impl List {
+    fn chunk(&mut self) -> Result<Bytes, ReadError> {
+        let mut buf = BytesMut::with_capacity((CHUNK_BYTES + REPLY_BYTES).min(self.unsent as usize));
+        let pieces = &mut self.outline.pieces;
+        while let Some(piece) = pieces.front_mut() {
+            match piece {
+                Piece::Encoded(bytes) => buf.extend_from_slice(bytes),
+                Piece::Pairs(_) if buf.len() >= CHUNK_BYTES => break,
+                Piece::Pairs(run) => {
+                    run.fill(&mut buf)?;
+                    if run.left > 0 {
+                        break;
+                    }
+                }
+            }
+            pieces.pop_front();
+        }
+
+        let unsent = self.unsent.checked_sub(buf.len() as u64);
+        self.unsent =
+            unsent.filter(|unsent| (*unsent == 0) == pieces.is_empty()).ok_or_else(length_mismatch)?;
+        Ok(buf.freeze())
+    }
+}
+
 impl Parts for List {
     fn message_len(&self) -> u64 {
-        self.len - FRAME_HEADER_BYTES as u64
+        self.outline.len
     }
 
     fn range_size(&self) -> RangeSize {
-        RangeSize { pairs: self.plan.pairs, count: self.plan.count }
+        self.size
     }
 
     fn next(&mut self) -> Option<Result<Bytes, Status>> {
-        if matches!(self.position, Position::End) {
+        if self.outline.pieces.is_empty() {
             return None;
         }
-        let chunk = self.chunk().map_err(Status::from);
-        if chunk.is_err() {
-            self.position = Position::End;
-        }
-        Some(chunk)
+        Some(self.chunk().inspect_err(|_| self.outline.pieces.clear()).map_err(Status::from))
     }
 }

@@ -9,6 +9,7 @@ pub mod alarm;
 pub mod auth;
 pub mod command;
 pub mod conf_change;
+pub mod deferred;
 pub mod downgrade;
 pub mod key_set;
 pub mod list;
@@ -16,31 +17,34 @@ pub mod members;
 pub(crate) mod prefetch;
 pub mod quota;
 pub mod range;
+pub mod sorted;
 #[cfg(test)]
 mod tests;
 pub mod txn;
 pub(crate) mod v2;
 pub mod v2_store;
+pub mod write;
 
 use std::sync::Mutex;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use prost::Message;
-use trilith_engine::{Change, KeyRange, Store, StoreError, TreeId};
+use trilith_engine::{Change, Store, StoreError, TreeId};
 use trilith_proto::{etcdserverpb as pb, leasepb, membershippb};
 
 use self::alarm::Alarms;
 use self::auth::{Auth, permit};
 use self::command::{BadRequest, Command};
+use self::deferred::Deferred;
 use self::quota::Quota;
 use self::range::{Budget, ReadError};
-use self::txn::{Execution, Target, TxnError};
+use self::txn::{Execution, TxnError};
+use self::write::{PUT_COST_BYTES, Write};
 use crate::auth::{Identity, Logins};
 use crate::lease::Lessor;
 use crate::metrics::{Metrics, Ops};
 use crate::reply::Reply;
-use crate::status::{self, Status};
+use crate::status::Status;
 
 /// Bytes reserved for a response without key-value pairs.
 const SMALL_REPLY_BYTES: usize = 64;
@@ -134,6 +138,8 @@ pub struct Context<'c> {
     pub metrics: &'c Metrics,
     /// Receives the changes to publish to watchers.
     pub changes: &'c mut Vec<Change>,
+    /// The work that the command may take on this thread. Applying subtracts what it has taken.
+    pub work: Budget,
 }
 
 /// The outcome of an applied entry.
@@ -146,6 +152,10 @@ pub enum Applied {
     /// The request was carried out although it exceeds the quota. As in etcd, its client gets `NO_SPACE` once the
     /// alarm is active.
     OverQuota,
+    /// The response is large. It is built from the root that has this entry as its last.
+    Deferred(Box<Deferred>),
+    /// Nothing has changed yet, because the entry exceeds the budget. The caller runs it on a fork of the store.
+    Long(Box<Write>),
 }
 
 impl Context<'_> {
@@ -175,17 +185,18 @@ fn check_and_execute(store: &mut Store, command: Command, cx: &mut Context<'_>) 
         permit::command(store.view(), &guard, &command)?;
     }
     let had_room = cx.quota.has_room(quota::db_size(store), quota::cost(&command));
-    let ops = ops_of(&command);
     let reply = match command {
-        Command::Put(request) => in_txn(store, cx, |txn, header, buf| txn::put(txn, &request, header, buf))?,
+        Command::Put(request) => apply_put(store, &request, cx)?,
         Command::DeleteRange(request) => {
-            in_txn(store, cx, |txn, header, buf| txn::run_delete(txn, &request, header, buf))?
+            return apply_write(store, write::Request::Delete(request), had_room, cx);
         }
-        Command::Txn(request) => apply_txn(store, &request, cx)?,
+        Command::Txn(request) => return apply_write(store, write::Request::Txn(request), had_room, cx),
+        Command::LeaseRevoke(request) => {
+            return apply_write(store, write::Request::Revoke(request.id), had_room, cx);
+        }
         Command::Range(request) => apply_range(store, &request, cx)?,
         Command::Compaction(request) => return Ok(apply_compaction(store, &request, cx)?),
         Command::LeaseGrant(request) => grant(store, &request, cx)?,
-        Command::LeaseRevoke(request) => revoke(store, request.id, cx)?,
         Command::LeaseCheckpoint(request) => checkpoint_leases(store, &request, cx)?,
         Command::Alarm(request) => alarm(store, &request, cx)?,
         Command::ClusterVersionSet(request) => {
@@ -202,7 +213,6 @@ fn check_and_execute(store: &mut Store, command: Command, cx: &mut Context<'_>) 
         }
         command => auth::manage(store, command, cx)?,
     };
-    cx.metrics.count_ops(&ops);
     Ok(if had_room { Applied::Done(Ok(reply)) } else { Applied::OverQuota })
 }
 
@@ -217,30 +227,38 @@ fn empty_reply() -> Reply {
     Reply::of(&pb::EmptyResponse {})
 }
 
-fn in_txn(
-    store: &mut Store,
-    cx: &mut Context<'_>,
-    run: impl FnOnce(&mut trilith_engine::Txn<'_>, pb::ResponseHeader, &mut BytesMut) -> Result<(), TxnError>,
-) -> Result<Reply, Failure> {
-    let mut txn = store.txn();
-    let outcome = Reply::try_build(SMALL_REPLY_BYTES, |buf| run(&mut txn, cx.header, buf));
-    cx.changes.extend(txn.end());
-    Ok(outcome?)
+fn apply_put(store: &mut Store, request: &pb::PutRequest, cx: &mut Context<'_>) -> Result<Reply, Failure> {
+    // The response holds at most one pair.
+    let (mut txn, mut execution) = (store.txn(), Execution::new(Budget::UNLIMITED, cx.needs_response));
+    let reply = Reply::try_build(SMALL_REPLY_BYTES, |buf| {
+        txn::put(&mut txn, request, cx.header, &mut execution, buf)
+    });
+    for change in txn.end() {
+        cx.work = Budget::of(cx.work.left().saturating_sub(PUT_COST_BYTES + change.kv.len()));
+        cx.changes.push(change);
+    }
+    cx.metrics.count_ops(&execution.ops);
+    Ok(reply?)
 }
 
-fn apply_txn(store: &mut Store, request: &pb::TxnRequest, cx: &mut Context<'_>) -> Result<Reply, Failure> {
-    let mut execution = Execution::new(Budget::UNLIMITED, cx.needs_response);
-    let path = txn::decide(store.view(), request, &mut execution.budget)?;
-    txn::check(store.view(), request, &path)?;
-    let answer = in_txn(store, cx, |txn, header, buf| {
-        txn::execute(&mut Target::Write(txn), request, &path, header, &mut execution, buf)
-    });
-    cx.metrics.count_ops(&execution.ops);
-    answer
+fn apply_write(
+    store: &mut Store,
+    request: write::Request,
+    had_room: bool,
+    cx: &mut Context<'_>,
+) -> Result<Applied, Failure> {
+    let write = Write { request, header: cx.header, needs_response: cx.needs_response, had_room };
+    let path = match write.prepare(store.view(), &mut cx.work) {
+        Err(TxnError::Read(ReadError::OverBudget)) => return Ok(Applied::Long(Box::new(write))),
+        prepared => prepared?,
+    };
+    let response_budget = Budget::of(cx.work.left().min(Budget::UNCHUNKED.left()));
+    Ok(write.execute(store, path, response_budget, cx.changes)?.finish(cx.lessor, cx.metrics))
 }
 
 /// Reads a range. Members on which no client waits skip the read.
 fn apply_range(store: &Store, request: &pb::RangeRequest, cx: &Context<'_>) -> Result<Reply, Failure> {
+    cx.metrics.count_ops(&Ops { ranges: 1, ..Ops::default() });
     if !cx.needs_response {
         return Ok(empty_reply());
     }
@@ -291,25 +309,6 @@ fn grant(store: &mut Store, request: &pb::LeaseGrantRequest, cx: &Context<'_>) -
 
 fn put_lease(store: &mut Store, lease: &leasepb::Lease) -> Result<(), StoreError> {
     store.insert(TreeId::Lease, &lease.id.to_be_bytes(), &lease.encode_to_vec())
-}
-
-/// Revokes a lease: deletes its keys in byte order within one transaction, then the lease's record. The order matters,
-/// because members compare hashes of their history.
-fn revoke(store: &mut Store, id: i64, cx: &mut Context<'_>) -> Result<Reply, Failure> {
-    if store.view().get(TreeId::Lease, &id.to_be_bytes())?.is_none() {
-        return Err(status::LEASE_NOT_FOUND.into());
-    }
-    let keys = store.view().lease_keys(id)?;
-    let mut txn = store.txn();
-    for key in &keys {
-        txn.delete_range(KeyRange { start: key, end: None })?;
-    }
-    cx.changes.extend(txn.end());
-    store.remove(TreeId::Lease, &id.to_be_bytes())?;
-    cx.metrics.leases_revoked.inc();
-    cx.metrics.count_ops(&Ops { deletes: keys.len() as u64, ..Ops::default() });
-    lock(cx.lessor).revoke(id);
-    Ok(Reply::of(&pb::LeaseRevokeResponse { header: cx.header(store) }))
 }
 
 /// Sets the remaining TTL of leases that still exist. Their records get it too, unless the cluster has members older
@@ -369,19 +368,6 @@ fn set_cluster_version(
     }
     members::put_cluster_version(store, &request.ver)?;
     Ok(())
-}
-
-/// The operations of a single command. Those of a transaction are counted as they are executed.
-fn ops_of(command: &Command) -> Ops {
-    match command {
-        Command::Range(_) => Ops { ranges: 1, ..Ops::default() },
-        Command::Put(put) => {
-            let put_bytes = (put.key.len() + put.value.len()) as u64;
-            Ops { puts: 1, put_bytes, ..Ops::default() }
-        }
-        Command::DeleteRange(_) => Ops { deletes: 1, ..Ops::default() },
-        _ => Ops::default(),
-    }
 }
 
 /// Sets a member's name and client URLs. Ignores a member that has been removed since the request was proposed.

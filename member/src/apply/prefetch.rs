@@ -93,7 +93,11 @@ impl Search<'_> {
     }
 
     fn delete(&mut self, delete: &DeleteRangeRequest) {
-        self.interval(key_range(&delete.key, &delete.range_end), usize::MAX, delete.prev_kv);
+        self.interval(
+            key_range(&delete.key, &delete.range_end),
+            usize::MAX,
+            delete.prev_kv && self.needs_response,
+        );
     }
 
     /// Visits both branches, because earlier entries may still change the outcome. The decoder bounds the recursion.
@@ -125,10 +129,9 @@ impl Search<'_> {
         if range.end.is_none() {
             return self.key(range.start, 0, with_values);
         }
-        let Some(keys) = self.misses.record(self.view.keys(range, 0)) else { return };
-        for meta in keys.take(limit.min(self.keys_left)) {
-            let Some(meta) = self.misses.record(meta) else { return };
-            self.keys_left -= 1;
+        let Some(mut keys) = self.misses.record(self.view.keys(range, 0)) else { return };
+        for _ in 0..limit {
+            let Some(Some(meta)) = self.misses.record(keys.next_within(&mut self.keys_left)) else { return };
             self.key(&meta.key, 0, with_values);
         }
     }

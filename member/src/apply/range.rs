@@ -4,8 +4,6 @@
 //! reads a published root, and transactions, which read the writer's own state. Callers have validated the request
 //! before.
 
-use std::cmp::Ordering;
-
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -14,12 +12,13 @@ use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use trilith_proto::mvccpb;
 
+use super::sorted::Sorted;
 use crate::cold::ReadFailure;
 use crate::reply::{embedded_len, put_bool, put_embedded, put_embedded_parts, put_int64, put_message};
 use crate::status::Status;
 
 pub(super) const FIELD_HEADER: u32 = 1;
-const FIELD_KVS: u32 = 2;
+pub(super) const FIELD_KVS: u32 = 2;
 const FIELD_MORE: u32 = 3;
 const FIELD_COUNT: u32 = 4;
 
@@ -32,14 +31,47 @@ impl Budget {
     pub const INLINE: Budget = Budget(64 * 1024);
     /// For responses that are built in one piece, in bytes.
     pub const UNCHUNKED: Budget = Budget(1 << 20);
-    /// No limit, for threads that may block and for the writer.
+    /// No limit, for threads that may block.
     pub const UNLIMITED: Budget = Budget(usize::MAX);
     /// The cost of visiting one key, in bytes.
-    pub(super) const KEY_COST_BYTES: usize = 64;
+    const KEY_COST_BYTES: usize = 64;
+
+    /// A budget for about as much work as copying this many bytes.
+    pub fn of(bytes: usize) -> Budget {
+        Budget(bytes)
+    }
+
+    /// What is left, in bytes.
+    pub fn left(self) -> usize {
+        self.0
+    }
+
+    pub(super) fn is_unlimited(self) -> bool {
+        self.0 > usize::MAX / 2
+    }
 
     pub(super) fn spend(&mut self, bytes: usize) -> Result<(), ReadError> {
         self.0 = self.0.checked_sub(bytes).ok_or(ReadError::OverBudget)?;
         Ok(())
+    }
+
+    /// Returns the next key. The deleted keys before it cost work too, and there may be millions.
+    #[inline]
+    pub(super) fn next<'v>(&mut self, keys: &mut Keys<'v>) -> Result<Option<KeyMeta<'v>>, ReadError> {
+        self.with_steps(|steps| keys.next_within(steps))
+    }
+
+    /// Runs a walk that subtracts a step for each key, and stops at 0.
+    #[inline]
+    fn with_steps<T>(
+        &mut self,
+        walk: impl FnOnce(&mut usize) -> Result<T, StoreError>,
+    ) -> Result<T, ReadError> {
+        let allowed = self.0 / Budget::KEY_COST_BYTES;
+        let mut steps = allowed;
+        let output = walk(&mut steps)?;
+        self.0 -= (allowed - steps) * Budget::KEY_COST_BYTES;
+        if steps == 0 { Err(ReadError::OverBudget) } else { Ok(output) }
     }
 }
 
@@ -119,7 +151,9 @@ pub fn stored_value(stored: Bytes) -> Result<Bytes, StoreError> {
 
 /// Finds the field `value` in a stored pair: the bytes of the whole field, then those of the value itself. A pair
 /// without a value gives two empty ranges at the position where the field would be.
-fn value_field(stored: &[u8]) -> Result<(std::ops::Range<usize>, std::ops::Range<usize>), StoreError> {
+pub(super) fn value_field(
+    stored: &[u8],
+) -> Result<(std::ops::Range<usize>, std::ops::Range<usize>), StoreError> {
     const LEASE: u32 = 6;
     const VALUE: u32 = 5;
     let malformed = |error| StoreError::Inconsistent(format!("stored pair: {error}"));
@@ -156,16 +190,16 @@ pub fn range(
     put_message(buf, FIELD_HEADER, &header);
     let (more, count) = if request.count_only {
         (false, count_all(view, key_range(&request.key, &request.range_end), request.revision, budget)?)
-    } else if let Some(order) = sorted_order(request) {
-        let (found, more, count) = sorted(view, request, order, budget)?;
-        for pair in &found {
-            budget.spend(put_sorted_pair(view, request, pair, buf)?)?;
+    } else if sorted_order(request).is_some() {
+        let mut sorted = Sorted::new(view, request, budget)?;
+        while let Some(modified) = sorted.next(view, request, budget)? {
+            budget.spend(put_sorted_pair(view, request, modified, buf)?)?;
         }
-        (more, count)
+        (sorted.more, sorted.count)
     } else {
         let mut pairs = view.pairs();
         in_key_order(view, request, budget, &mut |meta, budget| {
-            put_pair(&mut pairs, request, meta, budget, buf)
+            put_pair(&mut pairs, (request, FIELD_KVS), meta, budget, buf)
         })?
     };
     put_tail(buf, more, count);
@@ -223,10 +257,7 @@ fn count_all(
 
 /// The number of keys left in an iterator. At the current revision the index knows it; otherwise the keys are counted.
 fn count_rest(keys: Keys<'_>, budget: &mut Budget) -> Result<usize, ReadError> {
-    let allowed = budget.0 / Budget::KEY_COST_BYTES;
-    let mut steps = allowed;
-    let count = keys.remaining_within(&mut steps)?.ok_or(ReadError::OverBudget)?;
-    budget.spend((allowed - steps) * Budget::KEY_COST_BYTES)?;
+    let count = budget.with_steps(|steps| keys.remaining_within(steps))?.ok_or(ReadError::OverBudget)?;
     Ok(count as usize)
 }
 
@@ -242,8 +273,7 @@ pub(super) fn in_key_order<'v>(
     let mut keys = view.keys(key_range(&request.key, &request.range_end), request.revision)?;
     let (mut count, mut passed) = (0, 0);
     while passed < limit {
-        let Some(meta) = keys.next().transpose()? else { return Ok((false, count)) };
-        budget.spend(Budget::KEY_COST_BYTES)?;
+        let Some(meta) = budget.next(&mut keys)? else { return Ok((false, count)) };
         count += 1;
         if !filtered || passes_filters(request, &meta) {
             each(&meta, budget)?;
@@ -256,50 +286,11 @@ pub(super) fn in_key_order<'v>(
     }
     let mut more = false;
     while !more {
-        let Some(meta) = keys.next().transpose()? else { return Ok((false, count)) };
-        budget.spend(Budget::KEY_COST_BYTES)?;
+        let Some(meta) = budget.next(&mut keys)? else { return Ok((false, count)) };
         count += 1;
         more = passes_filters(request, &meta);
     }
     Ok((true, count + count_rest(keys, budget)?))
-}
-
-/// A pair of a sorted response.
-#[derive(Debug, Clone, Copy)]
-pub struct SortedPair {
-    modified: Revision,
-    /// The sort key. For values it holds only their first 16 bytes.
-    rank: u128,
-}
-
-/// Finds the pairs of a response that needs sorting. Returns them in order, whether more pairs match than the limit
-/// allows, and the number of keys in the interval.
-///
-/// Without a real sort or filters, only `limit + 1` keys are considered, as in etcd: a sort target without an order
-/// then sorts the first keys, not all of them.
-pub fn sorted(
-    view: View<'_>,
-    request: &RangeRequest,
-    order: SortOrder,
-    budget: &mut Budget,
-) -> Result<(Vec<SortedPair>, bool, usize), ReadError> {
-    let limit = limit_of(request);
-    let all = has_explicit_sort(request) || has_filters(request);
-    let fetch = if all { usize::MAX } else { limit.saturating_add(1) };
-    let mut count = 0;
-    let mut found = Vec::new();
-    for meta in view.keys(key_range(&request.key, &request.range_end), request.revision)? {
-        let meta = meta?;
-        budget.spend(Budget::KEY_COST_BYTES)?;
-        if count < fetch && passes_filters(request, &meta) {
-            found.push(SortedPair { modified: meta.modified, rank: rank(view, request, &meta, budget)? });
-        }
-        count += 1;
-    }
-    sort(view, request, order, &mut found)?;
-    let more = found.len() > limit;
-    found.truncate(limit);
-    Ok((found, more, count))
 }
 
 pub(super) fn passes_filters(request: &RangeRequest, meta: &KeyMeta<'_>) -> bool {
@@ -308,96 +299,14 @@ pub(super) fn passes_filters(request: &RangeRequest, meta: &KeyMeta<'_>) -> bool
         && within(meta.create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-fn rank(
-    view: View<'_>,
-    request: &RangeRequest,
-    meta: &KeyMeta<'_>,
-    budget: &mut Budget,
-) -> Result<u128, ReadError> {
-    // None of these numbers is negative, so the cast below keeps their order.
-    let number = match request.sort_target() {
-        // The index returns keys in this order already.
-        SortTarget::Key => 0,
-        SortTarget::Version => meta.version,
-        SortTarget::Create => meta.create_revision,
-        SortTarget::Mod => meta.modified.main,
-        SortTarget::Value => {
-            let stored = view.pair(meta)?;
-            budget.spend(stored.len())?;
-            let (_, value) = value_field(&stored)?;
-            let mut first = [0; 16];
-            let len = value.len().min(first.len());
-            first[..len].copy_from_slice(&stored[value.start..value.start + len]);
-            return Ok(u128::from_be_bytes(first));
-        }
-    };
-    Ok(number as u128)
-}
-
-/// Sorts pairs that are in key order. Equal pairs stay in key order, in a descending sort too. Values with the same
-/// first bytes are read again and compared in full.
-fn sort(
-    view: View<'_>,
-    request: &RangeRequest,
-    order: SortOrder,
-    found: &mut [SortedPair],
-) -> Result<(), ReadError> {
-    let descends = order == SortOrder::Descend;
-    let directed = |ordering: Ordering| if descends { ordering.reverse() } else { ordering };
-    match request.sort_target() {
-        SortTarget::Key if descends => found.reverse(),
-        SortTarget::Key => {}
-        SortTarget::Version | SortTarget::Create | SortTarget::Mod => {
-            found.sort_by(|a, b| directed(a.rank.cmp(&b.rank)));
-        }
-        SortTarget::Value => try_sort(found, &|a, b| match a.rank.cmp(&b.rank) {
-            Ordering::Equal => compare_values(view, a, b).map(directed),
-            ordering => Ok(directed(ordering)),
-        })?,
-    }
-    Ok(())
-}
-
-/// A stable merge sort that stops at the first failed comparison, such as a cache miss. The standard sort cannot stop,
-/// and may panic if comparisons contradict each other.
-fn try_sort(
-    pairs: &mut [SortedPair],
-    compare: &impl Fn(&SortedPair, &SortedPair) -> Result<Ordering, StoreError>,
-) -> Result<(), StoreError> {
-    let middle = pairs.len() / 2;
-    if middle == 0 {
-        return Ok(());
-    }
-    try_sort(&mut pairs[..middle], compare)?;
-    try_sort(&mut pairs[middle..], compare)?;
-    if compare(&pairs[middle - 1], &pairs[middle])?.is_le() {
-        return Ok(());
-    }
-    let (first_half, mut right, mut merged) = (pairs[..middle].to_vec(), middle, 0);
-    for left in first_half {
-        while right < pairs.len() && compare(&pairs[right], &left)?.is_lt() {
-            pairs[merged] = pairs[right];
-            (merged, right) = (merged + 1, right + 1);
-        }
-        pairs[merged] = left;
-        merged += 1;
-    }
-    Ok(())
-}
-
-fn compare_values(view: View<'_>, a: &SortedPair, b: &SortedPair) -> Result<Ordering, StoreError> {
-    let (a, b) = (view.kv(a.modified)?, view.kv(b.modified)?);
-    Ok(a[value_field(&a)?.1].cmp(&b[value_field(&b)?.1]))
-}
-
 /// Appends a pair of a sorted response to `kvs`. Returns the number of bytes read from the store.
 pub fn put_sorted_pair(
     view: View<'_>,
     request: &RangeRequest,
-    found: &SortedPair,
+    modified: Revision,
     buf: &mut BytesMut,
 ) -> Result<usize, ReadError> {
-    let stored = view.kv(found.modified)?;
+    let stored = view.kv(modified)?;
     if request.keys_only {
         let [front, back] = without_value(request, &stored)?;
         put_embedded_parts(buf, FIELD_KVS, front, back);
@@ -411,12 +320,12 @@ pub fn put_sorted_pair(
 pub(super) fn sorted_pair_len(
     view: View<'_>,
     request: &RangeRequest,
-    found: &SortedPair,
+    modified: Revision,
 ) -> Result<usize, ReadError> {
     let len = if request.keys_only {
-        without_value(request, &view.kv(found.modified)?)?.map(<[u8]>::len).iter().sum()
+        without_value(request, &view.kv(modified)?)?.map(<[u8]>::len).iter().sum()
     } else {
-        view.kv_len(found.modified)?
+        view.kv_len(modified)?
     };
     Ok(embedded_len(FIELD_KVS, len))
 }
@@ -428,21 +337,22 @@ fn without_value<'p>(request: &RangeRequest, stored: &'p [u8]) -> Result<[&'p [u
     Ok([&stored[..field.start], lease])
 }
 
-/// Appends a pair to `kvs`.
+/// Appends a pair to a repeated field.
 pub(super) fn put_pair<'v>(
     pairs: &mut Pairs<'v>,
-    request: &RangeRequest,
+    (request, field): (&RangeRequest, u32),
     meta: &KeyMeta<'v>,
     budget: &mut Budget,
     buf: &mut BytesMut,
 ) -> Result<(), ReadError> {
     if request.keys_only {
-        put_message(buf, FIELD_KVS, &key_only(meta));
+        budget.spend(meta.key.len())?;
+        put_message(buf, field, &key_only(meta));
         return Ok(());
     }
     let stored = pairs.get(meta)?;
     budget.spend(stored.len())?;
-    put_embedded(buf, FIELD_KVS, &stored);
+    put_embedded(buf, field, &stored);
     Ok(())
 }
 
@@ -486,7 +396,7 @@ pub fn chunk(
         if written == limit || buf.len() >= bytes_max {
             return Ok((written, Some(Bytes::copy_from_slice(&meta.key))));
         }
-        put_pair(&mut pairs, request, &meta, &mut budget, buf)?;
+        put_pair(&mut pairs, (request, FIELD_KVS), &meta, &mut budget, buf)?;
         written += 1;
     }
     Ok((written, None))

@@ -10,6 +10,7 @@ use trilith_proto::etcdserverpb::response_op::Response;
 use trilith_proto::raftpb;
 
 use super::*;
+use crate::status;
 
 pub(super) fn store() -> Store {
     let options = trilith_engine::Options {
@@ -53,6 +54,7 @@ impl Fixture {
         match self.try_apply(command, needs_response).unwrap() {
             Applied::Done(answer) | Applied::AfterCompaction(answer) => answer,
             Applied::OverQuota => Err(status::NO_SPACE),
+            Applied::Deferred(_) | Applied::Long(_) => unreachable!("the commands are small"),
         }
     }
 
@@ -71,6 +73,7 @@ impl Fixture {
             persist_lease_checkpoints: false,
             metrics: &self.metrics,
             changes: &mut self.changes,
+            work: Budget::UNLIMITED,
         };
         apply(&mut self.store, command, &mut cx)
     }

@@ -13,24 +13,24 @@ use trilith_proto::etcdserverpb::{
 };
 
 use super::key_set::KeySet;
-use super::range::{self, Budget, ReadError, key_range};
+use super::range::{self, Budget, Current, ReadError, key_range};
 use crate::cold::ReadFailure;
 use crate::metrics::Ops;
-use crate::reply::{check_len, embedded_len, put_bool, put_embedded, put_int64, put_message};
+use crate::reply::{embedded_len, put_bool, put_embedded, put_int64, put_message};
 use crate::status::{self, Status};
 
 const FIELD_HEADER: u32 = 1;
-const PUT_PREV_KV: u32 = 2;
-const DELETE_DELETED: u32 = 2;
-const DELETE_PREV_KVS: u32 = 3;
-const TXN_SUCCEEDED: u32 = 2;
-const TXN_RESPONSES: u32 = 3;
+pub(super) const PUT_PREV_KV: u32 = 2;
+pub(super) const DELETE_DELETED: u32 = 2;
+pub(super) const DELETE_PREV_KVS: u32 = 3;
+pub(super) const TXN_SUCCEEDED: u32 = 2;
+pub(super) const TXN_RESPONSES: u32 = 3;
 
 /// Field numbers of ResponseOp.
-const OP_RANGE: u32 = 1;
-const OP_PUT: u32 = 2;
-const OP_DELETE: u32 = 3;
-const OP_TXN: u32 = 4;
+pub(super) const OP_RANGE: u32 = 1;
+pub(super) const OP_PUT: u32 = 2;
+pub(super) const OP_DELETE: u32 = 3;
+pub(super) const OP_TXN: u32 = 4;
 
 /// A request that had no effect, or that must stop the member.
 #[derive(Debug, thiserror::Error)]
@@ -113,13 +113,14 @@ impl<'s> Target<'_, 's> {
 /// The state of an execution besides the operations themselves.
 #[derive(Debug)]
 pub struct Execution {
-    /// Limits the work of reads.
+    /// Limits the work of building the response.
     pub budget: Budget,
-    /// Whether a client waits for the response. If not, ranges are skipped.
-    pub needs_response: bool,
-    /// Set once the response is longer than a message may be: its length at that moment. From then on no response is
-    /// built.
-    pub too_long: Option<u64>,
+    /// Whether the response is being built. If not, ranges and previous values are skipped.
+    builds_response: bool,
+    /// Set once the response has exceeded the budget. The operations go on, and the caller builds it afterwards.
+    pub is_deferred: bool,
+    /// The number of keys that each delete has deleted.
+    pub deleted: Vec<i64>,
     /// The operations carried out so far.
     pub ops: Ops,
 }
@@ -127,7 +128,25 @@ pub struct Execution {
 impl Execution {
     /// The state before the first operation.
     pub fn new(budget: Budget, needs_response: bool) -> Execution {
-        Execution { budget, needs_response, too_long: None, ops: Ops::default() }
+        Execution {
+            budget,
+            builds_response: needs_response,
+            is_deferred: false,
+            deleted: Vec::new(),
+            ops: Ops::default(),
+        }
+    }
+
+    /// Runs a read that only the response needs.
+    fn read(&mut self, read: impl FnOnce(&mut Budget) -> Result<(), ReadError>) -> Result<(), ReadError> {
+        if !self.builds_response {
+            return Ok(());
+        }
+        match read(&mut self.budget) {
+            Err(ReadError::OverBudget) => (self.builds_response, self.is_deferred) = (false, true),
+            result => result?,
+        }
+        Ok(())
     }
 }
 
@@ -146,14 +165,18 @@ pub fn is_serializable(request: &TxnRequest) -> bool {
 }
 
 /// The branch that a transaction takes, and those that the transactions nested in this branch take, in order.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Path {
-    succeeded: bool,
+    pub(super) succeeded: bool,
     nested: Vec<Path>,
 }
 
 impl Path {
-    fn ops<'r>(&self, request: &'r TxnRequest) -> &'r [RequestOp] {
+    pub(super) fn nested(&self) -> std::slice::Iter<'_, Path> {
+        self.nested.iter()
+    }
+
+    pub(crate) fn ops<'r>(&self, request: &'r TxnRequest) -> &'r [RequestOp] {
         if self.succeeded { &request.success } else { &request.failure }
     }
 }
@@ -181,19 +204,18 @@ pub fn decide(view: View<'_>, request: &TxnRequest, budget: &mut Budget) -> Resu
 fn holds(view: View<'_>, compare: &Compare, budget: &mut Budget) -> Result<bool, TxnError> {
     let by_value = compare.target == CompareTarget::Value as i32;
     let mut any = false;
-    for meta in view.keys(key_range(&compare.key, &compare.range_end), 0)? {
-        let meta = meta?;
+    let mut keys = view.keys(key_range(&compare.key, &compare.range_end), 0)?;
+    while let Some(meta) = budget.next(&mut keys)? {
         any = true;
-        budget.spend(Budget::KEY_COST_BYTES)?;
         let numbers = [meta.version, meta.create_revision, meta.modified.main, meta.lease];
         let ordering = if by_value {
             let stored = view.kv(meta.modified)?;
             budget.spend(stored.len())?;
-            let needs_response = match &compare.target_union {
+            let expected = match &compare.target_union {
                 Some(TargetUnion::Value(value)) => value.as_ref(),
                 _ => &[],
             };
-            range::stored_value(Bytes::copy_from_slice(&stored))?.as_ref().cmp(needs_response)
+            range::stored_value(Bytes::copy_from_slice(&stored))?.as_ref().cmp(expected)
         } else {
             compare_number(compare, numbers)
         };
@@ -252,7 +274,7 @@ fn check_ops<'r>(
     path: &Path,
     deleted: &mut KeySet<'r>,
 ) -> Result<(), TxnError> {
-    let mut nested = path.nested.iter();
+    let mut nested = path.nested();
     for op in path.ops(request) {
         match &op.request {
             Some(Op::RequestRange(range)) => check_range(view, range)?,
@@ -265,7 +287,7 @@ fn check_ops<'r>(
             Some(Op::RequestDeleteRange(delete)) => {
                 add_deleted(deleted, key_range(&delete.key, &delete.range_end))
             }
-            Some(Op::RequestTxn(inner)) => check_ops(view, inner, next(&mut nested)?, deleted)?,
+            Some(Op::RequestTxn(inner)) => check_ops(view, inner, next_path(&mut nested)?, deleted)?,
             None => {}
         }
     }
@@ -280,7 +302,7 @@ fn add_deleted<'r>(deleted: &mut KeySet<'r>, range: KeyRange<'r>) {
     }
 }
 
-fn next<'p>(paths: &mut std::slice::Iter<'p, Path>) -> Result<&'p Path, TxnError> {
+pub(super) fn next_path<'p>(paths: &mut std::slice::Iter<'p, Path>) -> Result<&'p Path, TxnError> {
     paths.next().ok_or(TxnError::Invariant("a nested transaction has no decided path"))
 }
 
@@ -317,9 +339,6 @@ pub fn execute(
 ) -> Result<(), TxnError> {
     let mut responses = BytesMut::new();
     run_ops(target, request, path, execution, &mut responses)?;
-    if let Some(len) = execution.too_long {
-        check_len(len)?;
-    }
     put_message(buf, FIELD_HEADER, &ResponseHeader { revision: target.revision(), ..header });
     put_bool(buf, TXN_SUCCEEDED, path.succeeded);
     buf.extend_from_slice(&responses);
@@ -334,7 +353,7 @@ fn run_ops(
     execution: &mut Execution,
     responses: &mut BytesMut,
 ) -> Result<(), TxnError> {
-    let mut nested = path.nested.iter();
+    let mut nested = path.nested();
     let mut op_buf = BytesMut::new();
     for op in path.ops(request) {
         op_buf.clear();
@@ -342,24 +361,19 @@ fn run_ops(
             Some(Op::RequestRange(range)) => {
                 execution.ops.ranges += 1;
                 let header = ResponseHeader { revision: target.revision(), ..Default::default() };
-                if execution.needs_response {
-                    range::range(target.view(), range, header, &mut execution.budget, &mut op_buf)?;
-                }
+                execution.read(|budget| range::range(target.view(), range, header, budget, &mut op_buf))?;
                 OP_RANGE
             }
             Some(Op::RequestPut(put)) => {
-                run_put(target.writer()?, put, ResponseHeader::default(), &mut op_buf)?;
-                execution.ops.puts += 1;
-                execution.ops.put_bytes += (put.key.len() + put.value.len()) as u64;
+                run_put(target.writer()?, put, ResponseHeader::default(), execution, &mut op_buf)?;
                 OP_PUT
             }
             Some(Op::RequestDeleteRange(delete)) => {
-                run_delete(target.writer()?, delete, ResponseHeader::default(), &mut op_buf)?;
-                execution.ops.deletes += 1;
+                run_delete(target.writer()?, delete, ResponseHeader::default(), execution, &mut op_buf)?;
                 OP_DELETE
             }
             Some(Op::RequestTxn(inner)) => {
-                let inner_path = next(&mut nested)?;
+                let inner_path = next_path(&mut nested)?;
                 let mut inner_responses = BytesMut::new();
                 run_ops(target, inner, inner_path, execution, &mut inner_responses)?;
                 put_message(&mut op_buf, FIELD_HEADER, &ResponseHeader::default());
@@ -369,12 +383,8 @@ fn run_ops(
             }
             None => continue,
         };
-        if execution.needs_response {
+        if execution.builds_response {
             put_op(responses, field, &op_buf);
-            if check_len(responses.len() as u64).is_err() {
-                (execution.needs_response, execution.too_long) = (false, Some(responses.len() as u64));
-                *responses = BytesMut::new();
-            }
         }
     }
     Ok(())
@@ -393,39 +403,39 @@ pub fn put(
     txn: &mut Txn<'_>,
     request: &PutRequest,
     header: ResponseHeader,
+    execution: &mut Execution,
     buf: &mut BytesMut,
 ) -> Result<(), TxnError> {
     check_put(txn.view(), request)?;
-    run_put(txn, request, header, buf)
+    run_put(txn, request, header, execution, buf)
 }
 
 fn run_put(
     txn: &mut Txn<'_>,
     request: &PutRequest,
     header: ResponseHeader,
+    execution: &mut Execution,
     buf: &mut BytesMut,
 ) -> Result<(), TxnError> {
     let reuses_previous = request.ignore_value || request.ignore_lease;
-    let previous =
-        if request.prev_kv || reuses_previous { range::current(txn.view(), &request.key)? } else { None };
-    match &previous {
-        Some(kept) if reuses_previous => {
-            let value = if request.ignore_value {
-                range::stored_value(kept.stored.clone())?
-            } else {
-                request.value.clone()
-            };
-            let lease = if request.ignore_lease { kept.lease } else { request.lease };
-            txn.put(&request.key, &value, lease)?;
-        }
+    let needs_previous = reuses_previous || (request.prev_kv && execution.builds_response);
+    let previous = if needs_previous { range::current(txn.view(), &request.key)? } else { None };
+    let value = match &previous {
+        Some(kept) if request.ignore_value => &range::stored_value(kept.stored.clone())?,
         None if reuses_previous => {
             return Err(TxnError::Invariant("the key of a put with ignore_value or ignore_lease is missing"));
         }
-        _ => txn.put(&request.key, &request.value, request.lease)?,
-    }
+        _ => &request.value,
+    };
+    let lease = previous.as_ref().filter(|_| request.ignore_lease).map_or(request.lease, |kept| kept.lease);
+    txn.put(&request.key, value, lease)?;
+    execution.ops.puts += 1;
+    execution.ops.put_bytes += (request.key.len() + request.value.len()) as u64;
+
     put_message(buf, FIELD_HEADER, &ResponseHeader { revision: txn.revision(), ..header });
-    if let Some(previous) = previous.filter(|_| request.prev_kv) {
-        put_embedded(buf, PUT_PREV_KV, &previous.stored);
+    if let Some(Current { stored, .. }) = previous.filter(|_| request.prev_kv) {
+        execution
+            .read(|budget| budget.spend(stored.len()).map(|()| put_embedded(buf, PUT_PREV_KV, &stored)))?;
     }
     Ok(())
 }
@@ -435,17 +445,26 @@ pub fn run_delete(
     txn: &mut Txn<'_>,
     request: &DeleteRangeRequest,
     header: ResponseHeader,
+    execution: &mut Execution,
     buf: &mut BytesMut,
 ) -> Result<(), TxnError> {
     let bounds: KeyRange<'_> = key_range(&request.key, &request.range_end);
     let mut previous = BytesMut::new();
     if request.prev_kv {
-        let view = txn.view();
-        for meta in view.keys(bounds, 0)? {
-            put_embedded(&mut previous, DELETE_PREV_KVS, &view.kv(meta?.modified)?);
-        }
+        execution.read(|budget| {
+            let (mut keys, mut pairs) = (txn.view().keys(bounds, 0)?, txn.view().pairs());
+            while let Some(meta) = budget.next(&mut keys)? {
+                let stored = pairs.get(&meta)?;
+                budget.spend(stored.len())?;
+                put_embedded(&mut previous, DELETE_PREV_KVS, &stored);
+            }
+            Ok(())
+        })?;
     }
     let deleted = txn.delete_range(bounds)?;
+    execution.ops.deletes += 1;
+    execution.deleted.push(deleted);
+
     put_message(buf, FIELD_HEADER, &ResponseHeader { revision: txn.revision(), ..header });
     put_int64(buf, DELETE_DELETED, deleted);
     buf.extend_from_slice(&previous);

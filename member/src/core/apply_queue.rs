@@ -3,7 +3,7 @@
 //! Entries are applied in order, so the writer alone would read cold pages one at a time, with its thread blocked.
 //! Instead the queue has the pages for a window of entries loaded concurrently, and holds the entries back meanwhile.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
@@ -30,6 +30,9 @@ pub(super) struct ApplyQueue {
     /// The number of entries at the front that may be applied.
     released: usize,
     loading: Option<Window>,
+    /// The leases that the entries up to `searched` revoke, each with its last such entry. Filled on demand.
+    revocations: HashMap<i64, u64>,
+    searched: u64,
 }
 
 /// The entries after the released ones, while their pages are being loaded.
@@ -62,10 +65,39 @@ impl ApplyQueue {
     /// Returns entries to the front after a rollback.
     pub(super) fn put_back(&mut self, entries: Vec<Committed>) {
         self.hold_all();
+        self.searched = 0;
         for entry in entries.into_iter().rev() {
             self.bytes += memory_bytes(&entry);
             self.entries.push_front(entry);
         }
+    }
+
+    /// Takes the first entry, released or not.
+    pub(super) fn take_first(&mut self) -> Option<Committed> {
+        (self.released, self.loading) = (1, None);
+        self.pop()
+    }
+
+    /// Whether an entry up to `index` that is not applied yet may revoke a lease.
+    pub(super) fn may_revoke(&mut self, lease: i64, index: u64) -> bool {
+        let (Some(first), Some(last)) = (self.entries.front(), self.entries.back()) else { return true };
+        if last.index < index {
+            return true;
+        }
+        if self.searched < first.index {
+            self.revocations.clear();
+        }
+        for entry in self.entries.range(self.entries.partition_point(|entry| entry.index <= self.searched)..)
+        {
+            if let Body::Normal(data) = &entry.body
+                && let Ok(Request { command: Some(Command::LeaseRevoke(revoke)), .. }) =
+                    command::decode(data.clone())
+            {
+                self.revocations.insert(revoke.id, entry.index);
+            }
+        }
+        self.searched = last.index;
+        self.revocations.get(&lease).is_some_and(|at| *at >= first.index)
     }
 
     pub(super) fn last_index(&self) -> Option<u64> {

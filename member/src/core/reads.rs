@@ -18,10 +18,22 @@ use crate::trace;
 /// An unanswered request is repeated after this time.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// What a read needs of the entries up to its read index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Need {
+    /// All are applied.
+    AllEntries,
+    /// Those that revoke this lease are applied.
+    Revocations(i64),
+    /// All are applied, or a long entry is being applied.
+    Progress,
+}
+
 /// A linearizable read that waits for its read point.
 #[derive(Debug)]
 pub(super) struct ReadRequest {
     pub(super) started: Duration,
+    pub(super) need: Need,
     pub(super) responder: oneshot::Sender<Result<(), Status>>,
 }
 
@@ -37,6 +49,8 @@ struct Round {
     /// The index to wait for, and when the leader's response arrived.
     index: Option<(u64, Duration)>,
     readers: Vec<ReadRequest>,
+    /// Whether any reader may proceed before the index is applied.
+    may_end_early: bool,
 }
 
 impl Round {
@@ -76,8 +90,17 @@ impl Reads {
         }
         let context = context();
         let readers = std::mem::take(&mut self.queued);
-        let retries = Vec::new();
-        self.rounds.push_back(Round { context, retries, began: now, requested: now, index: None, readers });
+        let may_end_early = readers.iter().any(|reader| reader.need != Need::AllEntries);
+        let (retries, began) = (Vec::new(), now);
+        self.rounds.push_back(Round {
+            context,
+            retries,
+            began,
+            requested: now,
+            index: None,
+            readers,
+            may_end_early,
+        });
         Some(context)
     }
 
@@ -135,6 +158,17 @@ impl Reads {
         }
     }
 
+    /// Releases the reads whose need is met, although their index is not applied yet.
+    pub(super) fn release_early(&mut self, mut is_met: impl FnMut(Need, u64) -> bool) {
+        for round in self.rounds.iter_mut().filter(|round| round.may_end_early) {
+            let Some((index, _)) = round.index else { break };
+            for reader in round.readers.extract_if(.., |reader| is_met(reader.need, index)) {
+                respond(reader.responder, Ok(()));
+            }
+            round.may_end_early = round.readers.iter().any(|reader| reader.need != Need::AllEntries);
+        }
+    }
+
     /// Fails all rounds in flight, and returns their number.
     pub(super) fn leader_changed(&mut self) -> u64 {
         let rounds = self.rounds.len() as u64;
@@ -177,7 +211,11 @@ mod tests {
 
     fn reader(reads: &mut Reads, at_ms: u64) -> Response {
         let (responder, response) = oneshot::channel();
-        reads.enqueue(&mut vec![ReadRequest { started: Duration::from_millis(at_ms), responder }]);
+        reads.enqueue(&mut vec![ReadRequest {
+            started: Duration::from_millis(at_ms),
+            need: Need::AllEntries,
+            responder,
+        }]);
         response
     }
 

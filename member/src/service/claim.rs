@@ -93,7 +93,11 @@ pub(super) async fn txn_if_created_at(
     revision: i64,
     [success, failure]: [Vec<Op>; 2],
 ) -> Result<TxnResponse, Status> {
-    decode(&kv::txn(handle, if_created_at(key, revision, [success, failure])).await?)
+    match kv::txn(handle, if_created_at(key, revision, [success, failure])).await? {
+        Body::Whole(reply) => decode(&reply),
+        // The pairs are few, but may lie behind many deleted keys.
+        parts => decode(&blocking::read(handle.runtime(), move || parts.into_whole()).await?),
+    }
 }
 
 fn if_created_at(key: &Bytes, revision: i64, branches: [Vec<Op>; 2]) -> TxnRequest {

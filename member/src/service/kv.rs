@@ -13,11 +13,13 @@ use trilith_proto::etcdserverpb::{
 use super::duplicate_keys;
 use crate::apply::auth::permit;
 use crate::apply::command::Command;
-use crate::apply::range::{self, Budget, ReadError, SortedPair};
-use crate::apply::txn::{self, Execution, Target, TxnError};
+use crate::apply::deferred::{self, Deferred};
+use crate::apply::range::{self, Budget, ReadError};
+use crate::apply::sorted::Sorted;
+use crate::apply::txn::{self, Execution, Path, Target, TxnError};
 use crate::apply::{list, quota};
 use crate::core::Handle;
-use crate::metrics::Stopwatch;
+use crate::metrics::{Metrics, Ops, Stopwatch};
 use crate::reply::{Body, Reply, put_embedded};
 use crate::runtime::Runtime;
 use crate::status::{self, Status};
@@ -74,15 +76,15 @@ pub fn put(
     handle: &Handle,
     request: PutRequest,
 ) -> impl Future<Output = Result<Reply, Status>> + Send + use<> {
-    propose(handle, check_put(&request), Command::Put(request))
+    propose(handle, check_put(&request), Command::Put(request), Handle::propose)
 }
 
 /// Deletes an interval of keys.
 pub fn delete_range(
     handle: &Handle,
     request: DeleteRangeRequest,
-) -> impl Future<Output = Result<Reply, Status>> + Send + use<> {
-    propose(handle, check_delete(&request), Command::DeleteRange(request))
+) -> impl Future<Output = Result<Body, Status>> + Send + use<> {
+    propose(handle, check_delete(&request), Command::DeleteRange(request), Handle::propose_large)
 }
 
 /// Compacts the history up to a revision. With `physical` the response waits until the old revisions are deleted.
@@ -90,11 +92,11 @@ pub fn compact(
     handle: &Handle,
     request: CompactionRequest,
 ) -> impl Future<Output = Result<Reply, Status>> + Send + use<> {
-    propose(handle, handle.require_root(), Command::Compaction(request))
+    propose(handle, handle.require_root(), Command::Compaction(request), Handle::propose)
 }
 
 /// Evaluates comparisons, then executes one of two lists of operations atomically.
-pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Reply, Status> {
+pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Body, Status> {
     if let Some(refused) = handle.over_quota(quota::cost_of_txn(&request)) {
         return Err(refused.await);
     }
@@ -102,7 +104,7 @@ pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Reply, Status> 
     duplicate_keys::check(&request.success)?;
     duplicate_keys::check(&request.failure)?;
     if !txn::is_read_only(&request) {
-        let proposed = handle.propose(&Command::Txn(request));
+        let proposed = handle.propose_large(&Command::Txn(request));
         return proposed.await;
     }
     let mut stopwatch = Stopwatch::start();
@@ -118,37 +120,54 @@ pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Reply, Status> 
     answer
 }
 
-async fn serve_read_only_txn(handle: &Handle, request: &TxnRequest) -> Result<Reply, Status> {
+async fn serve_read_only_txn(handle: &Handle, request: &TxnRequest) -> Result<Body, Status> {
     let root = handle.root();
     permit::txn(root.view(), &handle.guard(&root)?, request)?;
     let header = header(handle, &root);
     let metrics = Arc::clone(handle.metrics());
-    let run = move |view: View<'_>, request: &TxnRequest, budget: Budget| -> Result<Reply, TxnError> {
-        let mut execution = Execution::new(budget, true);
-        let reply = read_txn(view, request, header, &mut execution)?;
-        metrics.count_ops(&execution.ops);
-        Ok(reply)
+    let small = |view: View<'_>| {
+        let mut budget = Budget::INLINE;
+        let path = txn::decide(view, request, &mut budget)?;
+        read_txn(view, (request, &path), header, budget)?.ok_or(TxnError::Read(ReadError::OverBudget))
     };
-    match cold::try_read(handle.runtime(), &root, |view| run(view, request, Budget::INLINE)).await {
+    match cold::try_read(handle.runtime(), &root, small).await {
         None | Some(Err(TxnError::Read(ReadError::OverBudget))) => {}
-        Some(done) => return Ok(done?),
+        Some(done) => return Ok(count_ranges(&metrics, done?)),
     }
+
     let request = request.clone();
-    blocking::read(handle.runtime(), move || Ok(run(root.view().scanning(), &request, Budget::UNLIMITED)?))
-        .await
+    blocking::read(handle.runtime(), move || {
+        let view = root.view().scanning();
+        let path = txn::decide(view, &request, &mut { Budget::UNLIMITED })?;
+        if let Some(done) = read_txn(view, (&request, &path), header, Budget::UNCHUNKED)? {
+            return Ok(count_ranges(&metrics, done));
+        }
+        metrics.count_ops(&Ops { ranges: path.ops(&request).len() as u64, ..Ops::default() });
+        let deferred =
+            Deferred { request: deferred::Request::Txn(request, path), header, deleted: Vec::new() };
+        Ok(deferred.into_body(root)?)
+    })
+    .await
 }
 
+/// Executes a read-only transaction. None if its response exceeds the budget.
 fn read_txn(
     view: View<'_>,
-    request: &TxnRequest,
+    (request, path): (&TxnRequest, &Path),
     header: ResponseHeader,
-    execution: &mut Execution,
-) -> Result<Reply, TxnError> {
-    let path = txn::decide(view, request, &mut execution.budget)?;
-    txn::check(view, request, &path)?;
-    Reply::try_build(REPLY_BYTES, |buf| {
-        txn::execute(&mut Target::Read(view), request, &path, header, execution, buf)
-    })
+    budget: Budget,
+) -> Result<Option<(Reply, Ops)>, TxnError> {
+    txn::check(view, request, path)?;
+    let mut execution = Execution::new(budget, true);
+    let reply = Reply::try_build(REPLY_BYTES, |buf| {
+        txn::execute(&mut Target::Read(view), request, path, header, &mut execution, buf)
+    })?;
+    Ok((!execution.is_deferred).then_some((reply, execution.ops)))
+}
+
+fn count_ranges(metrics: &Metrics, (reply, ops): (Reply, Ops)) -> Body {
+    metrics.count_ops(&ops);
+    reply.into()
 }
 
 /// A write request after the checks that precede its proposal.
@@ -163,15 +182,16 @@ enum Submission<Proposal, Alarm> {
 
 /// Proposes a command at the call, before the future is first polled, unless it needs pages from the disk. As in etcd,
 /// an exceeded quota takes precedence over an error in `checked`.
-fn propose(
+fn propose<T, F: Future<Output = Result<T, Status>> + Send>(
     handle: &Handle,
     checked: Result<(), Status>,
     command: Command,
-) -> impl Future<Output = Result<Reply, Status>> + Send + use<> {
+    submit: fn(&Handle, &Command) -> F,
+) -> impl Future<Output = Result<T, Status>> + Send + use<T, F> {
     let submission = match (handle.over_quota(quota::cost(&command)), checked) {
         (Some(alarm), _) => Submission::OverQuota(alarm),
         (None, Err(status)) => Submission::Refused(status),
-        (None, Ok(())) => Submission::Proposed(handle.propose(&command)),
+        (None, Ok(())) => Submission::Proposed(submit(handle, &command)),
     };
     async move {
         match submission {
@@ -257,8 +277,8 @@ pub struct RangeStream {
 enum Next {
     /// In key order: the key at which the next chunk begins.
     Key(Bytes),
-    /// In another order: the remaining pairs, whether more pairs match than the limit allows, and the number of keys.
-    Sorted(std::vec::IntoIter<SortedPair>, bool, usize),
+    /// In another order: the remaining pairs.
+    Sorted(Box<Sorted>),
 }
 
 /// Starts a range whose response is streamed in chunks.
@@ -299,7 +319,7 @@ impl RangeStream {
             trilith_failpoint::hit("beforeRangeStreamChunk");
             let chunk = match next {
                 Next::Key(start) => self.chunk(&start)?,
-                Next::Sorted(found, more, count) => self.sorted_chunk(found, more, count)?,
+                Next::Sorted(sorted) => self.sorted_chunk(sorted)?,
             };
             Ok((Some(chunk), self))
         })
@@ -312,10 +332,9 @@ impl RangeStream {
             let count = range::count_from(view, &self.request, start, self.revision)?;
             return Ok(stream_reply(&range::last_chunk(&self.header, &[], false, count)));
         }
-        if let Some(order) = range::sorted_order(&self.request) {
-            let mut budget = Budget::UNLIMITED;
-            let (found, more, count) = range::sorted(view, &self.request, order, &mut budget)?;
-            return self.sorted_chunk(found.into_iter(), more, count);
+        if range::sorted_order(&self.request).is_some() {
+            let sorted = Sorted::new(view, &self.request, &mut { Budget::UNLIMITED })?;
+            return self.sorted_chunk(Box::new(sorted));
         }
         let limit = usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let keys = self.chunk_keys.min(limit - self.sent);
@@ -339,26 +358,23 @@ impl RangeStream {
     }
 
     /// Encodes the next pairs of a sorted stream. As in etcd's Range, a sort target without an order sorts too.
-    fn sorted_chunk(
-        &mut self,
-        mut found: std::vec::IntoIter<SortedPair>,
-        more: bool,
-        count: usize,
-    ) -> Result<Reply, ReadError> {
+    fn sorted_chunk(&mut self, mut sorted: Box<Sorted>) -> Result<Reply, ReadError> {
+        let (view, mut budget) = (self.root.view().scanning(), Budget::UNLIMITED);
         let mut kvs = BytesMut::with_capacity(REPLY_BYTES);
         let keys = self.chunk_keys;
-        for pair in found.by_ref().take(keys) {
-            range::put_sorted_pair(self.root.view().scanning(), &self.request, &pair, &mut kvs)?;
+        for _ in 0..keys {
+            let Some(modified) = sorted.next(view, &self.request, &mut budget)? else { break };
+            range::put_sorted_pair(view, &self.request, modified, &mut kvs)?;
             if kvs.len() >= self.chunk_bytes.saturating_mul(2) {
                 break;
             }
         }
         self.chunk_keys = self.next_chunk_keys(keys, kvs.len());
-        if found.len() > 0 {
-            self.next = Some(Next::Sorted(found, more, count));
+        if sorted.left > 0 {
+            self.next = Some(Next::Sorted(sorted));
             return Ok(stream_reply(&kvs));
         }
-        Ok(stream_reply(&range::last_chunk(&self.header, &kvs, more, count)))
+        Ok(stream_reply(&range::last_chunk(&self.header, &kvs, sorted.more, sorted.count)))
     }
 
     /// The number of keys in the next chunk, given that `keys` keys took `bytes` bytes. Adapts as in etcd.

@@ -1,17 +1,19 @@
 //! The Lease service: grant, revoke, keep alive, time to live and list.
 
-use trilith_engine::KeyRange;
+use trilith_engine::TreeId;
 use trilith_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     ResponseHeader,
 };
 
+use super::lease_keys;
 use crate::apply::command::Command;
 use crate::apply::quota;
+use crate::apply::range::ReadError;
 use crate::cold;
 use crate::core::Handle;
-use crate::reply::Reply;
+use crate::reply::{Body, Reply};
 use crate::status::Status;
 
 fn header(handle: &Handle) -> Option<ResponseHeader> {
@@ -53,21 +55,28 @@ pub async fn keep_alive(handle: &Handle, request: LeaseKeepAliveRequest) -> Resu
 
 /// Returns the remaining TTL of a lease, -1 if it does not exist. A caller who asks for its keys must be permitted to
 /// read all of them.
-pub async fn time_to_live(handle: &Handle, request: LeaseTimeToLiveRequest) -> Result<Reply, Status> {
+pub async fn time_to_live(handle: &Handle, request: LeaseTimeToLiveRequest) -> Result<Body, Status> {
     let id = request.id;
     handle.require_user()?;
-    let left = handle.time_to_live(id, request.keys).await?;
-    if let Some(left) = &left
-        && handle.auth_enabled()
-    {
-        let guard = handle.guard(&handle.root())?;
-        if guard.admin().is_err() {
-            left.keys.iter().try_for_each(|key| guard.read(KeyRange { start: key, end: None }))?;
-        }
+    let missing = || LeaseTimeToLiveResponse { header: header(handle), id, ttl: -1, ..Default::default() };
+    let Some(left) = handle.time_to_live(id, false).await? else { return Ok(Reply::of(&missing()).into()) };
+    if !request.keys {
+        return Ok(Reply::of(&LeaseTimeToLiveResponse { header: header(handle), ..left }).into());
     }
-    let missing = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
-    let response = LeaseTimeToLiveResponse { header: header(handle), ..left.unwrap_or(missing) };
-    Ok(Reply::of(&response))
+
+    // Only the leader knows the TTL, but every member has the keys.
+    handle.read_point().await?;
+    let root = handle.root();
+    let guard = handle.guard(&root)?;
+    let exists = cold::read(handle.runtime(), root.clone(), move |view| {
+        guard.read_attached(view, id)?;
+        Ok::<_, ReadError>(view.get(TreeId::Lease, &id.to_be_bytes())?.is_some())
+    });
+    if !exists.await? {
+        return Ok(Reply::of(&missing()).into());
+    }
+    let header = Some(handle.header(root.view().revision(), root.applied().1));
+    lease_keys::answer(handle.runtime(), root, LeaseTimeToLiveResponse { header, ..left }).await
 }
 
 /// Lists all leases. The caller must be permitted to read all keys attached to any of them.

@@ -24,6 +24,6 @@ pub async fn lock(handle: &Handle, request: LockRequest) -> Result<Reply, Status
 pub async fn unlock(handle: &Handle, request: UnlockRequest) -> Result<Reply, Status> {
     let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
     let deleted = kv::delete_range(handle, delete).await.map_err(as_client_error)?;
-    let DeleteRangeResponse { header, .. } = decode(&deleted)?;
+    let DeleteRangeResponse { header, .. } = decode(&deleted.into_whole()?)?;
     Ok(Reply::of(&UnlockResponse { header }))
 }

@@ -13,6 +13,7 @@ mod duplicate_keys;
 pub mod election;
 pub mod kv;
 pub mod lease;
+mod lease_keys;
 pub mod lock;
 pub mod maintenance;
 pub mod snapshot;

@@ -11,6 +11,7 @@ use trilith_proto::raftpb;
 use trilith_wal::{EntryReader, ScrubStep, WalError};
 
 use super::install::{InstallJob, InstallResult};
+use super::long_entry::{LongEntryJob, LongEntryResult};
 use super::repair::{RepairJob, RepairResult};
 use super::scrub::{ScrubJob, ScrubProgress};
 
@@ -33,11 +34,13 @@ pub enum JobKind {
     Install,
     /// Locates damage, or checks the content that a peer has sent for it.
     Repair,
+    /// Applies an entry that has too much work for a step.
+    LongEntry,
 }
 
 impl JobKind {
     /// All kinds, in the order in which to begin them. `kind as usize` is the position in this list.
-    pub const ALL: [JobKind; 8] = [
+    pub const ALL: [JobKind; 9] = [
         Self::Checkpoint,
         Self::CompactionScan,
         Self::Scrub,
@@ -46,6 +49,7 @@ impl JobKind {
         Self::LogScrub,
         Self::Install,
         Self::Repair,
+        Self::LongEntry,
     ];
 }
 
@@ -62,6 +66,7 @@ pub enum Job {
     LogScrub(ScrubStep),
     Install(Box<InstallJob>),
     Repair(RepairJob),
+    LongEntry(LongEntryJob),
 }
 
 /// The result of a [`Job`]. The core decides which errors are fatal.
@@ -77,13 +82,14 @@ pub enum JobResult {
     LogScrub(ScrubStep),
     Install(InstallResult),
     Repair(RepairResult),
+    LongEntry(Box<LongEntryResult>),
 }
 
 impl Job {
-    /// Whether the recovery of this member or of a peer waits for the job. It must not get a lower priority then.
+    /// Whether the recovery of a member, or every write, waits for the job. It must not get a lower priority then.
     pub fn is_recovery(&self) -> bool {
         match self {
-            Job::LogRead(_) | Job::Install(_) | Job::Repair(_) => true,
+            Job::LogRead(_) | Job::Install(_) | Job::Repair(_) | Job::LongEntry(_) => true,
             Job::Scrub(job) => job.is_fast,
             Job::Checkpoint(_) | Job::CompactionScan(_) | Job::ShrinkScan(_) | Job::LogScrub(_) => false,
         }
@@ -100,6 +106,7 @@ impl Job {
             Job::LogScrub(step) => JobResult::LogScrub(step.run()),
             Job::Install(job) => JobResult::Install(job.run()),
             Job::Repair(job) => JobResult::Repair(job.run()),
+            Job::LongEntry(job) => JobResult::LongEntry(Box::new(job.run())),
         }
     }
 }

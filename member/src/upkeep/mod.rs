@@ -11,6 +11,7 @@ pub(crate) mod install;
 mod job;
 mod log_scrub;
 pub(crate) mod log_truncation;
+mod long_entry;
 pub(crate) mod pressure;
 pub(crate) mod repair;
 mod scrub;
@@ -30,6 +31,7 @@ pub use self::install::{InstallJob, InstallResult};
 pub use self::job::{Job, JobKind, JobResult};
 use self::log_scrub::LogScrubber;
 use self::log_truncation::LogTruncation;
+pub use self::long_entry::{LongEntryJob, LongEntryResult};
 use self::pressure::{DiskPressure, MemoryPressure};
 use self::repair::Repairer;
 pub use self::repair::{RepairCall, RepairJob, RepairResult};
@@ -96,7 +98,7 @@ impl Upkeep {
 
     /// The kind of checkpoint that should begin now, if any.
     pub(crate) fn due_checkpoint(&self, now: Duration, store: &Store, node: &Node) -> Option<CheckpointKind> {
-        if self.checkpoints.is_running() {
+        if self.checkpoints.is_running() || store.is_forked() {
             return None;
         }
         if let Some(retry_at) = self.disk.retry_at() {

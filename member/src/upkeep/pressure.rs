@@ -52,8 +52,8 @@ impl DiskPressure {
 
     /// Calls `publish` when the disk has become full or has space again. The log reports itself full early, while it
     /// still has room for the requests that continue to be served.
-    pub(crate) fn update(&mut self, log_is_full: bool, publish: impl FnOnce(bool)) {
-        let store_is_full = self.retry_at.is_some();
+    pub(crate) fn update(&mut self, log_is_full: bool, entry_lacks_space: bool, publish: impl FnOnce(bool)) {
+        let store_is_full = self.retry_at.is_some() || entry_lacks_space;
         let is_full = store_is_full || log_is_full;
         if is_full == self.is_full {
             return;
@@ -91,6 +91,13 @@ impl MemoryPressure {
         }
         self.is_stalled = stalls;
         stalls
+    }
+
+    /// Whether even committed entries must wait for the running checkpoint. Small entries can change a lot, so
+    /// holding back proposals is not enough.
+    pub(crate) fn stalls_apply(&self, store: &Store) -> bool {
+        store.memory_bytes() >= self.budget_bytes
+            && store.memory_since_checkpoint() >= Some(self.budget_bytes / 4)
     }
 }
 

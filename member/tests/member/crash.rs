@@ -54,7 +54,8 @@ fn run(seed: u64, batches: usize) -> Run {
             let key = format!("k{}", rng.below(12));
             if rng.below(5) == 0 && state.contains_key(&key) {
                 state.remove(&key);
-                calls.push(Box::pin(service::kv::delete_range(&node.handle, delete(&key, ""))));
+                let deleted = service::kv::delete_range(&node.handle, delete(&key, ""));
+                calls.push(Box::pin(async { deleted.await?.into_whole() }));
             } else {
                 let value = format!("{batch}-{}", "v".repeat(rng.below(300)));
                 calls.push(Box::pin(service::kv::put(&node.handle, put(&key, &value))));

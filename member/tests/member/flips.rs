@@ -204,7 +204,9 @@ impl Reader {
         for id in [5, 6, 7] {
             let handle = self.node.handle.clone();
             let request = pb::LeaseTimeToLiveRequest { id, keys: true };
-            let call = async move { service::lease::time_to_live(&handle, request).await.map(reply_bytes) };
+            let call = async move {
+                service::lease::time_to_live(&handle, request).await?.into_whole().map(reply_bytes)
+            };
             self.record(format!("lease {id}"), call)?;
         }
         Ok(())

@@ -24,6 +24,7 @@ mod instant_start;
 mod kv_range;
 mod kv_txn;
 mod kv_write;
+mod large_responses;
 mod leases;
 mod lists;
 mod locks;

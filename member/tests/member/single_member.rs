@@ -78,20 +78,18 @@ fn large_reads_in_transactions_are_applied_one_per_step() {
     let reads = || txn(vec![op_put("count", ""), op(Op::RequestRange(get_range("a", "c")))], vec![]);
     let handle = node.handle.clone();
     let mut calls: Vec<_> = (0..4).map(|_| Box::pin(service::kv::txn(&handle, reads()))).collect();
-    let mut answered = 0;
-    while !calls.is_empty() {
-        let before = calls.len();
-        calls.retain_mut(|call| node.poll(call.as_mut()).is_none());
-        assert!(before - calls.len() <= 1, "at most one response per step");
-        answered += before - calls.len();
-        if answered == 1 && calls.len() == 3 {
+    assert!(calls.iter_mut().all(|call| node.poll(call.as_mut()).is_none()));
+    while node.revision() < 7 {
+        let before = node.revision();
+        node.step().unwrap();
+        assert!(node.revision() <= before + 1, "at most one response per step");
+        if node.revision() == 4 && calls.len() == 4 {
             assert_eq!(node.core.deadline(), node.now, "the next step follows at once");
             // The caller disconnects, but the entry is applied all the same.
             calls.pop();
         }
-        node.step().unwrap();
     }
-    assert_eq!(answered, 3);
+    assert_eq!(calls.into_iter().filter_map(|call| node.run(call).ok()).count(), 3);
     assert_eq!(node.range(get("count")).unwrap().kvs[0].version, 4);
 }
 

@@ -1,7 +1,7 @@
 //! Builds requests and decodes responses, for the tests of the member and of the simulator.
 #![allow(dead_code, reason = "each test binary uses a part")]
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use prost::Message;
 use trilith_member::reply::{Body, Reply};
 use trilith_proto::etcdserverpb as pb;
@@ -10,19 +10,11 @@ use trilith_proto::etcdserverpb::response_op::Response;
 
 /// Reads all of a response.
 pub(crate) fn whole(body: Body) -> Reply {
-    let mut parts = match body {
-        Body::Whole(reply) => return reply,
-        Body::Parts(parts) => parts,
-    };
-    let mut bytes = BytesMut::new();
-    while let Some(part) = parts.next() {
-        bytes.extend_from_slice(&part.unwrap());
-    }
-    Reply(bytes.freeze())
+    body.into_whole().unwrap()
 }
 
-pub(crate) fn decode<M: Message + Default>(reply: Reply) -> M {
-    let frame = reply.0;
+pub(crate) fn decode<M: Message + Default>(response: impl Into<Body>) -> M {
+    let frame = whole(response.into()).0;
     assert_eq!(frame[0], 0, "not compressed");
     assert_eq!(u32::from_be_bytes(frame[1..5].try_into().unwrap()) as usize, frame.len() - 5);
     let message = M::decode(frame.slice(5..)).unwrap();

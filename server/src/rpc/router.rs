@@ -103,8 +103,10 @@ fn route_kv(_: &Api, core: Handle, path: &str, call: Call) {
         "/etcdserverpb.KV/Range" => {
             call.unary_in_parts(async move |request| kv::range(&core, request).await);
         }
-        "/etcdserverpb.KV/Txn" => call.unary(async move |request| kv::txn(&core, request).await),
-        "/etcdserverpb.KV/DeleteRange" => call.unary(move |request| kv::delete_range(&core, request)),
+        "/etcdserverpb.KV/Txn" => call.unary_in_parts(async move |request| kv::txn(&core, request).await),
+        "/etcdserverpb.KV/DeleteRange" => {
+            call.unary_in_parts(move |request| kv::delete_range(&core, request))
+        }
         "/etcdserverpb.KV/Compact" => call.unary(move |request| kv::compact(&core, request)),
         "/etcdserverpb.KV/RangeStream" => {
             call.server_streaming(async move |request, replies: &mut Replies| {
@@ -143,7 +145,7 @@ fn route_lease(_: &Api, core: Handle, path: &str, call: Call) {
             });
         }
         "/etcdserverpb.Lease/LeaseTimeToLive" => {
-            call.unary(async move |request| lease::time_to_live(&core, request).await);
+            call.unary_in_parts(async move |request| lease::time_to_live(&core, request).await);
         }
         "/etcdserverpb.Lease/LeaseLeases" => {
             call.unary(async move |request| lease::leases(&core, request).await)

@@ -59,8 +59,9 @@ fn alarms(core: &Handle) -> Result<Vec<Option<AlarmType>>, Status> {
 }
 
 fn read(core: &Handle) -> Result<(), Status> {
-    let all = KeyRange { start: b"", end: Some(b"") };
-    match core.root().view().keys(all, 0).and_then(|mut keys| keys.next().transpose()) {
+    // One key, as in etcd: the first live key of a range may lie behind millions of deleted ones.
+    let one = KeyRange { start: b"\0", end: None };
+    match core.root().view().keys(one, 0).and_then(|mut keys| keys.next().transpose()) {
         // A restart would only interrupt the repair. Damage beyond repair raises an alarm.
         Err(error) if error.damaged_page().is_none() => Err(error.into()),
         _ => Ok(()),

@@ -109,6 +109,8 @@ pub struct World {
     pub isolated: Vec<u64>,
     /// Set by a test: all repair requests fail, as they do at etcd members.
     pub drops_repair_calls: bool,
+    /// Whether snapshots travel as images, or as bbolt files.
+    pub sends_images: bool,
     /// Set by a test: the checker ignores this member, which has another history.
     pub unchecked: Option<u64>,
     /// Redirected addresses: the number in an address, and the member that listens there (0 for none).
@@ -153,6 +155,7 @@ impl World {
             net: Net::new(Random::new(seed, 2)),
             isolated: Vec::new(),
             drops_repair_calls: false,
+            sends_images: seed.is_multiple_of(2),
             unchecked: None,
             misrouted: BTreeMap::new(),
             archive: archive::Archive::default(),

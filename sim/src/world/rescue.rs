@@ -97,7 +97,9 @@ impl Peers for Network {
     }
 
     async fn store(&self, url: &str, ids: Join) -> Result<SnapshotMetadata, String> {
-        let export = async |peer: Handle| peer.store_for_peer().map(|(root, at)| (export_for_peer(root), at));
+        let export = async |peer: Handle| {
+            peer.store_for_peer().map(|(root, at)| (export_for_peer(root, at.index().is_multiple_of(2)), at))
+        };
         let (bytes, position) = self.call(url, ids, export).await?;
         let path = stored_snapshot(&self.snap_dir, position.index());
         let saved = store(&self.disk, &self.snap_dir.join("tmp"), &path, &bytes.ok_or("unreadable")?);

@@ -160,7 +160,7 @@ impl World {
     fn post_snapshot(&mut self, from: u64, message: raftpb::Message, root: Root) {
         let to = message.to();
         let failed = PeerEvent::SnapshotSent { to, delivered: false };
-        let Some(mut bytes) = export_for_peer(root) else {
+        let Some(mut bytes) = export_for_peer(root, self.sends_images) else {
             assert!(self.members[&from].damaged, "member {from} cannot export its snapshot");
             return self.notify_later(from, Duration::from_millis(1), failed);
         };
@@ -286,8 +286,8 @@ impl World {
 }
 
 /// Encodes a root in one of the two formats that peers send. Returns None if the root cannot be read.
-pub(crate) fn export_for_peer(root: Root) -> Option<BytesMut> {
-    if !root.applied().0.is_multiple_of(2) {
+pub(crate) fn export_for_peer(root: Root, as_image: bool) -> Option<BytesMut> {
+    if !as_image {
         // Between members, a bbolt file has no hash at its end.
         return export_snapshot(root).map(|mut bytes| bytes.split_to(bytes.len() - HASH_BYTES));
     }

@@ -11,6 +11,7 @@ mod backup;
 mod conf_changes;
 mod etcd_bugs;
 mod history;
+mod long_entries;
 mod members;
 mod membership;
 mod memory;

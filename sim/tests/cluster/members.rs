@@ -64,7 +64,14 @@ fn with_lagging_member(seed: u64) -> (Sim, u64, u64) {
 /// catches up with the others.
 #[test]
 fn snapshot_installation_survives_a_crash_at_any_point() {
+    crash_during_installation(false, 40, 20);
+    // An image takes fewer operations.
+    crash_during_installation(true, 30, 15);
+}
+
+fn crash_during_installation(sends_images: bool, ops_min: usize, starts_min: usize) {
     let (mut sim, leader, lagging) = with_lagging_member(21);
+    sim.sends_images = sends_images;
     let before = sim.handle(lagging).facts().applied;
     let first_op = sim.members[&lagging].disk.op_count();
     sim.isolated.clear();
@@ -76,7 +83,7 @@ fn snapshot_installation_survives_a_crash_at_any_point() {
     assert_eq!(sim.snapshots_installed, 1);
     let recorded = sim.members[&lagging].disk.clone();
     let last_op = recorded.op_count();
-    assert!(last_op - first_op > 40, "{} operations", last_op - first_op);
+    assert!(last_op - first_op > ops_min, "{} operations", last_op - first_op);
     println!("{} operations", last_op - first_op);
     let (mut old, mut new) = (0, 0);
     for cut in first_op..=last_op {
@@ -107,7 +114,7 @@ fn snapshot_installation_survives_a_crash_at_any_point() {
             }
         }
     }
-    assert!(old > 20 && new > 20, "{old} starts with the old store, {new} with the new one");
+    assert!(old > starts_min && new > starts_min, "{old} starts with the old store, {new} with the new one");
 }
 
 /// A snapshot with a damaged database is discarded, and the next one is installed.

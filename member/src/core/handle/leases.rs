@@ -4,16 +4,18 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::oneshot;
+use trilith_engine::View;
 use trilith_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
 
 use super::Handle;
 use crate::answers::respond;
 use crate::apply::command::Command;
+use crate::blocking;
 use crate::core::leases::{LeaseCall, LeaseTtl};
 use crate::lease::Renewal;
-use crate::status::{self, Status};
-use crate::{blocking, cold};
+use crate::status::{self, Code, Status};
 
 impl Handle {
     /// A positive id for a lease whose client did not choose one.
@@ -52,7 +54,7 @@ impl Handle {
             self.query_node(|_| ()).await?;
         }
         // Confirm leadership: a paused leader may have been replaced, and its successor would not honour the renewal.
-        match self.read_point().await {
+        match self.read_point_of_lease(lease).await {
             Err(error) if error == status::LEADER_CHANGED => return Err(status::NOT_PRIMARY),
             result => result?,
         }
@@ -93,7 +95,10 @@ impl Handle {
             return Err(status::LEADER_CHANGED);
         }
         let keys = match keys {
-            true => cold::read(self.runtime(), self.root(), move |view| view.lease_keys(id)).await?,
+            true => {
+                let root = self.root();
+                blocking::read(self.runtime(), move || keys_for_peer(root.view().scanning(), id)).await?
+            }
             false => Vec::new(),
         };
         Ok(Some(LeaseTtl { header: None, id, ttl, granted_ttl, keys }))
@@ -139,6 +144,19 @@ impl Handle {
             }
         }
     }
+}
+
+/// The keys of a lease, for an etcd follower. They are sent in one piece, so they must fit into memory.
+fn keys_for_peer(view: View<'_>, lease: i64) -> Result<Vec<Bytes>, Status> {
+    const TOO_MANY: Status = Status::new(
+        Code::ResourceExhausted,
+        "the keys of this lease do not fit into the leader's memory; send the request to the leader",
+    );
+    let bytes_max = 2 * view.scratch_bytes();
+    let keys_max = bytes_max / size_of::<Bytes>();
+    let keys = view.lease_keys_from(lease, b"", keys_max, bytes_max)?;
+    let fits = keys.len() < keys_max && keys.iter().map(Bytes::len).sum::<usize>() < bytes_max;
+    if fits { Ok(keys) } else { Err(TOO_MANY) }
 }
 
 impl LeaseCall {

@@ -8,6 +8,7 @@ use trilith_proto::etcdserverpb::AlarmType;
 use trilith_proto::raftpb;
 
 use super::Handle;
+use crate::answers::Response;
 use crate::apply::Answer;
 use crate::apply::command::{self, Command};
 use crate::apply::prefetch::Prefetch;
@@ -16,9 +17,10 @@ use crate::blocking;
 use crate::core::alarm;
 use crate::core::inbox::{ConfProposal, Proposal, QueueFull};
 use crate::core::peers::PeerEvent;
-use crate::core::reads::ReadRequest;
+use crate::core::reads::{Need, ReadRequest};
 use crate::core::transfers::Transfer;
 use crate::metrics::Stopwatch;
+use crate::reply::Body;
 use crate::runtime::timeout;
 use crate::status::{self, Code, Status};
 use crate::upkeep::install::ReceivedSnapshot;
@@ -33,9 +35,16 @@ pub type OverQuota = Pin<Box<dyn Future<Output = Status> + Send>>;
 /// A proposal that has passed the checks.
 enum Submitted {
     /// The core has it.
-    Queued(oneshot::Receiver<Answer>),
+    Queued(oneshot::Receiver<Result<Response, Status>>),
     /// The future loads its pages, passes it to the core, and yields the response.
-    Cold(Pin<Box<dyn Future<Output = Answer> + Send>>),
+    Cold(Pin<Box<dyn Future<Output = Result<Response, Status>> + Send>>),
+}
+
+fn encoded(response: Response) -> Answer {
+    match response {
+        Response::Encoded(reply) => Ok(reply),
+        Response::Deferred(deferred, root) => deferred.into_body(root)?.into_whole(),
+    }
 }
 
 impl Handle {
@@ -45,6 +54,30 @@ impl Handle {
     ///
     /// Dropping the future cancels the request, unless it is already in the log.
     pub fn propose(&self, command: &Command) -> impl Future<Output = Answer> + Send + use<> {
+        let response = self.propose_for_response(command);
+        async move { encoded(response.await?) }
+    }
+
+    /// Like [`Handle::propose`], for a delete or a transaction. Its response may be of any size.
+    pub fn propose_large(
+        &self,
+        command: &Command,
+    ) -> impl Future<Output = Result<Body, Status>> + Send + use<> {
+        let (response, runtime) = (self.propose_for_response(command), self.runtime());
+        async move {
+            match response.await? {
+                Response::Encoded(reply) => Ok(reply.into()),
+                Response::Deferred(deferred, root) => {
+                    Box::pin(blocking::read(runtime, move || Ok(deferred.into_body(root)?))).await
+                }
+            }
+        }
+    }
+
+    fn propose_for_response(
+        &self,
+        command: &Command,
+    ) -> impl Future<Output = Result<Response, Status>> + Send + use<> {
         let (kind, mut stopwatch) = (command.kind(), Stopwatch::start());
         let (submitted, metrics) = (self.submit(command, stopwatch), Arc::clone(&self.shared.metrics));
         async move {
@@ -113,9 +146,10 @@ impl Handle {
     pub async fn propose_conf_change(&self, mut change: raftpb::ConfChange) -> Answer {
         let (id, started, inbox) = (self.shared.next_request_id(), self.now(), &self.shared.inbox);
         change.id = Some(id);
-        inbox
-            .call(|input, responder| input.conf_changes.push(ConfProposal { id, change, started, responder }))
-            .await?
+        let response = inbox.call(|input, responder| {
+            input.conf_changes.push(ConfProposal { id, change, started, responder })
+        });
+        encoded(response.await??)
     }
 
     /// Returns a rejection if `cost` more bytes would exceed the quota. Handlers call this before any other check.
@@ -141,16 +175,27 @@ impl Handle {
         if self.shared.reads_are_local() {
             return Ok(());
         }
-        self.read_point_of_core().await
+        self.read_point_with(Need::AllEntries).await
     }
 
-    /// Like [`Handle::read_point`], but always goes through the core, and so proves that it is responsive.
+    /// For health checks: like [`Handle::read_point`], but always goes through the core, and so proves that it is
+    /// responsive. It does not wait for a long entry that is being applied.
     pub async fn read_point_of_core(&self) -> Result<(), Status> {
-        let started = self.now();
-        self.shared
-            .inbox
-            .call(|input, responder| input.reads.push(ReadRequest { started, responder }))
-            .await?
+        self.read_point_with(Need::Progress).await
+    }
+
+    /// Like [`Handle::read_point`], but waits only for the entries that revoke this lease.
+    pub(super) async fn read_point_of_lease(&self, lease: i64) -> Result<(), Status> {
+        trilith_failpoint::plant!("bugSkipReadIndex", Ok(()));
+        if self.shared.reads_are_local() {
+            return Ok(());
+        }
+        self.read_point_with(Need::Revocations(lease)).await
+    }
+
+    async fn read_point_with(&self, need: Need) -> Result<(), Status> {
+        let (started, inbox) = (self.now(), &self.shared.inbox);
+        inbox.call(|input, responder| input.reads.push(ReadRequest { started, need, responder })).await?
     }
 
     /// Waits for a linearizable read point on behalf of a request that etcd sends through the log although it only

@@ -3,6 +3,8 @@
 //! The order is fixed: apply a batch, publish the root, notify watchers, and only then answer clients. So a client
 //! that has its response can read its own write.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use trilith_engine::{Change, Store, StoreError};
 use trilith_proto::etcdserverpb::{AlarmType, EmptyResponse};
@@ -10,10 +12,13 @@ use trilith_proto::raftpb::{ConfChange, Message, MessageType};
 use trilith_raft::{Body, Committed};
 
 use super::Core;
+use super::long_entry::LongRequest;
 use crate::apply::alarm::Alarms;
 use crate::apply::auth::{Auth, ROOT};
 use crate::apply::command::{self, Command};
 use crate::apply::conf_change::conf_change;
+use crate::apply::deferred::Deferred;
+use crate::apply::range::Budget;
 use crate::apply::{self, Applied, ApplyError, Context, members};
 use crate::auth::Identity;
 use crate::config::Config;
@@ -32,6 +37,18 @@ const MAX_UNPUBLISHED_BYTES: usize = 4 << 20;
 /// A step stops applying entries after this amount of responses. Large reads in transactions then delay neither
 /// heartbeats nor other requests.
 const MAX_ANSWER_BYTES_PER_STEP: usize = 1 << 20;
+
+/// The same for the work of entries, which takes about 10 ms. It also bounds the memory that a step can dirty.
+const MAX_WORK_BYTES_PER_STEP: usize = 4 << 20;
+
+/// What remains to be done for an entry.
+enum Rest {
+    Nothing,
+    /// Its response is built from the root that publishes it.
+    Response(Box<Deferred>, Waiter),
+    /// All of it: it is a long entry.
+    Everything,
+}
 
 /// What applied entries change in memory, besides the store.
 #[derive(Debug)]
@@ -66,7 +83,14 @@ impl Core {
         self.apply_queue.is_loading() && self.apply_queue.bytes() > self.config.raft_tail_bytes
     }
 
-    /// Whether the entries that wait for a repair hold too much memory.
+    /// Whether committed entries wait for a repair, a long entry, or memory. On a full disk, memory may never come.
+    fn is_apply_paused(&self) -> bool {
+        self.awaits_repair()
+            || self.long_entry.blocks_queue(self.now)
+            || (self.upkeep.memory.stalls_apply(&self.store) && !self.upkeep.disk.is_full())
+    }
+
+    /// Whether the entries that wait in a pause hold too much memory.
     pub(super) fn is_paused_and_full(&self) -> bool {
         self.apply_queue.bytes() > self.config.raft_tail_bytes
             && (self.stall.is_some() || self.is_apply_paused())
@@ -84,19 +108,20 @@ impl Core {
         }
     }
 
-    fn has_answered_enough(&self) -> bool {
+    fn has_done_enough(&self) -> bool {
         self.answers.bytes_in_step() >= MAX_ANSWER_BYTES_PER_STEP
+            || self.work_in_step >= MAX_WORK_BYTES_PER_STEP
     }
 
     pub(super) fn apply_committed(&mut self) -> Result<(), Fatal> {
-        if self.upkeep.installer.is_replacing() || self.has_answered_enough() {
+        if self.upkeep.installer.is_replacing() || self.has_done_enough() {
             return Ok(());
         }
         if let Some(tap) = &self.tap {
             tap.committed(&self.raft_output.committed);
         }
         self.apply_queue.append(&mut self.raft_output.committed);
-        while !self.is_apply_paused() && self.release_entries() && !self.has_answered_enough() {
+        while !self.is_apply_paused() && self.release_entries() && !self.has_done_enough() {
             self.apply_batch()?;
         }
         self.answers.send_all();
@@ -116,7 +141,7 @@ impl Core {
         self.apply_queue.has_released()
     }
 
-    /// Applies and publishes released entries until they run out or the step has answered enough.
+    /// Applies and publishes released entries until they run out or the step has done enough.
     fn apply_batch(&mut self) -> Result<(), Fatal> {
         self.latency.begin_batch();
         // A rollback must undo nothing but entries.
@@ -132,15 +157,20 @@ impl Core {
             if let Body::Normal(data) = &entry.body {
                 unpublished_bytes += data.len();
             }
-            match self.apply_entry(&entry, applied) {
+            let rest = match self.apply_entry(&entry, applied) {
                 Err(ApplyError::Store(error))
                     if error.damaged_page().is_some() && !self.group.is_sole_member() =>
                 {
                     return Ok(self.roll_back(entry, error.damaged_page())?);
                 }
                 result => result.map_err(|error| Fatal::Entry { index, term, error })?,
+            };
+            if matches!(rest, Rest::Everything) {
+                self.apply_queue.put_back(vec![entry]);
+                break;
             }
             let ends_batch = matches!(entry.body, Body::ConfChange(_))
+                || matches!(rest, Rest::Response(..))
                 || self.stall.as_ref().is_some_and(|stall| stall.index == index + 1);
             self.batch.entries.push(entry);
             self.store.set_applied(index, term);
@@ -149,10 +179,13 @@ impl Core {
                 (unpublished_index, unpublished_bytes) = (None, 0);
                 self.publish_applied(index);
             }
+            if let Rest::Response(deferred, waiter) = rest {
+                self.route_outcome(Applied::Deferred(deferred), Some(waiter));
+            }
             if !was_cold && self.store.view().may_be_cold() {
                 self.apply_queue.hold_all();
             }
-            if self.has_answered_enough() {
+            if self.has_done_enough() {
                 break;
             }
             if self.store.index_needs_warming() {
@@ -166,8 +199,9 @@ impl Core {
     }
 
     /// Makes all entries up to `index` visible to readers and watchers.
-    fn publish_applied(&mut self, index: u64) {
+    pub(super) fn publish_applied(&mut self, index: u64) {
         self.node.applied(index);
+        self.long_entry.queue_advanced();
         self.upkeep.truncation.truncate_if_due(self.now, index, &mut self.node);
         self.upkeep.checkpoints.entries_published(self.now);
         self.shared.set_auth(self.state.auth.switch());
@@ -182,16 +216,16 @@ impl Core {
         trilith_failpoint::hit("trilithBeforeAnswers");
     }
 
-    fn apply_entry(&mut self, entry: &Committed, applied: u64) -> Result<(), ApplyError> {
+    fn apply_entry(&mut self, entry: &Committed, applied: u64) -> Result<Rest, ApplyError> {
         if entry.index != applied + 1 {
             return Err(ApplyError::Invariant(format!(
                 "gap in the log: the last applied entry is {applied}"
             )));
         }
         match &entry.body {
-            Body::Normal(data) if self.is_noop(data) => Ok(()),
+            Body::Normal(data) if self.is_noop(data) => Ok(Rest::Nothing),
             Body::Normal(data) => self.apply_request(data, entry.index, entry.term),
-            Body::ConfChange(change) => self.apply_conf_change(change),
+            Body::ConfChange(change) => self.apply_conf_change(change).map(|()| Rest::Nothing),
         }
     }
 
@@ -204,14 +238,14 @@ impl Core {
         data.is_empty()
     }
 
-    fn apply_request(&mut self, data: &Bytes, index: u64, term: u64) -> Result<(), ApplyError> {
+    fn apply_request(&mut self, data: &Bytes, index: u64, term: u64) -> Result<Rest, ApplyError> {
         trilith_failpoint::hit("beforeApplyOneEntryNormal");
         self.upkeep.checkpoints.entry_applied(data.len());
         let request = command::decode(data.clone())?;
-        let Some(command) = request.command else { return Ok(()) };
+        let Some(command) = request.command else { return Ok(Rest::Nothing) };
         self.save_for_rollback(&command);
         let (waiter, timing) = self.proposals.take(request.id).unzip();
-        let context = Context {
+        let mut context = Context {
             header: self.shared.header(0, term),
             now: self.now,
             index,
@@ -225,6 +259,7 @@ impl Core {
             persist_lease_checkpoints: self.config.lease_checkpoint_persist,
             metrics: &self.shared.metrics,
             changes: &mut self.state.unpublished,
+            work: Budget::of(self.config.long_entry_bytes),
         };
         let kind = command.kind();
         let compacts = matches!(command, Command::Compaction(_));
@@ -232,13 +267,20 @@ impl Core {
         if compacts {
             trilith_failpoint::hit("compactBeforeCommitScheduledCompact");
         }
-        let outcome = execute(&mut self.store, command, waiter.as_ref(), context).and_then(|outcome| {
+        let outcome = execute(&mut self.store, command, waiter.as_ref(), &mut context);
+        self.work_in_step += self.config.long_entry_bytes - context.work.left();
+        let outcome = outcome.and_then(|outcome| {
             if sets_version {
                 self.version.reload(self.now, self.store.view())?;
             }
             Ok(outcome)
         });
         let outcome = match outcome {
+            Ok(Applied::Long(write)) => {
+                self.proposals.put_back(request.id, waiter.zip(timing));
+                self.long_entry.wait_for_fork(LongRequest { id: request.id, kind }, write);
+                return Ok(Rest::Everything);
+            }
             Ok(outcome) => outcome,
             Err(error) => {
                 self.proposals.put_back(request.id, waiter.zip(timing));
@@ -250,21 +292,30 @@ impl Core {
             self.upkeep.compactor.request_scan();
         }
 
-        let rejected = matches!(outcome, Applied::Done(Err(_)) | Applied::AfterCompaction(Err(_)));
         let took = self.latency.entry_applied();
-        self.shared.metrics.observe_apply(kind, !rejected, took);
         if let Some(steps) = timing.and_then(|timing| self.latency.breakdown(self.now, timing, index, took)) {
             trace::entry(&steps, data.clone(), self.store.view().revision());
         }
-        if took > self.config.slow_apply {
-            slow::entry(&self.shared.metrics, took, self.config.slow_apply, data.clone(), &outcome);
+        self.observe_entry(kind, data, took, &outcome);
+        match (outcome, waiter) {
+            (Applied::Deferred(deferred), Some(waiter)) => return Ok(Rest::Response(deferred, waiter)),
+            (outcome, waiter) => self.route_outcome(outcome, waiter),
         }
-        self.route_outcome(outcome, waiter);
-        Ok(())
+        Ok(Rest::Nothing)
     }
 
-    /// Completes a request, or leaves its response with the component that it has to wait for.
-    fn route_outcome(&mut self, outcome: Applied, waiter: Option<Waiter>) {
+    /// Counts an applied entry, and logs it if it was slow.
+    pub(super) fn observe_entry(&self, kind: usize, data: &Bytes, took: Duration, outcome: &Applied) {
+        let rejected = matches!(outcome, Applied::Done(Err(_)) | Applied::AfterCompaction(Err(_)));
+        self.shared.metrics.observe_apply(kind, !rejected, took);
+        if took > self.config.slow_apply {
+            slow::entry(&self.shared.metrics, took, self.config.slow_apply, data.clone(), outcome);
+        }
+    }
+
+    /// Completes a request, or leaves its response with the component that it has to wait for. The entry of a deferred
+    /// response must be the last published one.
+    pub(super) fn route_outcome(&mut self, outcome: Applied, waiter: Option<Waiter>) {
         if matches!(outcome, Applied::OverQuota) {
             self.raise_alarm(AlarmType::Nospace);
         }
@@ -276,6 +327,11 @@ impl Core {
             (Applied::OverQuota, Waiter::Client(responder)) => {
                 self.pending_alarms.reject_over_quota(responder, &mut self.answers);
             }
+            (Applied::Deferred(deferred), Waiter::Client(responder)) => {
+                self.answers.push_deferred(responder, deferred, self.store.reader().root());
+            }
+            (Applied::Deferred(_), _) => unreachable!("only a client wants a response"),
+            (Applied::Long(_), _) => unreachable!("a long entry has no outcome before its job"),
             (Applied::OverQuota, waiter) => self.complete_proposal(waiter, Err(status::NO_SPACE)),
             (Applied::Done(answer) | Applied::AfterCompaction(answer), waiter) => {
                 self.complete_proposal(waiter, answer);
@@ -311,7 +367,7 @@ impl Core {
 
     /// Returns whether a snapshot installation made progress.
     pub(super) fn advance_installation(&mut self) -> Result<bool, Fatal> {
-        let store_is_busy = self.upkeep.has_store_job();
+        let store_is_busy = self.upkeep.has_store_job() || self.store.is_forked();
         let queued = self.apply_queue.last_index().unwrap_or(self.store.applied().0);
         let installer = &mut self.upkeep.installer;
         let progress =
@@ -319,6 +375,7 @@ impl Core {
         if self.node.is_installing_snapshot() {
             // The snapshot covers these entries. Later ones stay in raft's output until the store is replaced.
             self.apply_queue = ApplyQueue::default();
+            self.long_entry.reset();
         }
         match progress {
             Progress::Waiting => return Ok(false),
@@ -329,6 +386,7 @@ impl Core {
     }
 
     fn replace_store(&mut self, index: u64, mut store: Store) -> Result<(), Fatal> {
+        self.long_entry.reset();
         self.state.auth = Auth::restore(&mut store)?;
         self.shared.set_auth(self.state.auth.switch());
         // The skipped entries may have deleted users or changed their passwords.
@@ -383,11 +441,11 @@ fn execute(
     store: &mut Store,
     command: Command,
     waiter: Option<&Waiter>,
-    mut context: Context<'_>,
+    context: &mut Context<'_>,
 ) -> Result<Applied, ApplyError> {
     trilith_failpoint::plant!("bugApplyTwice", execute_twice_without_waiter(store, command, waiter, context));
     context.needs_response = waiter.is_some_and(Waiter::wants_response);
-    apply::apply(store, command, &mut context)
+    apply::apply(store, command, context)
 }
 
 /// The planted bug of [`execute`].
@@ -395,12 +453,12 @@ fn execute_twice_without_waiter(
     store: &mut Store,
     command: Command,
     waiter: Option<&Waiter>,
-    mut context: Context<'_>,
+    context: &mut Context<'_>,
 ) -> Result<Applied, ApplyError> {
     context.needs_response = waiter.is_some_and(Waiter::wants_response);
-    let outcome = apply::apply(store, command.clone(), &mut context)?;
+    let outcome = apply::apply(store, command.clone(), context)?;
     if waiter.is_none() {
-        apply::apply(store, command, &mut context)?;
+        apply::apply(store, command, context)?;
     }
     Ok(outcome)
 }
@@ -408,7 +466,6 @@ fn execute_twice_without_waiter(
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::time::Duration;
 
     use tokio::sync::oneshot;
     use trilith_disk::sim::SimDisk;

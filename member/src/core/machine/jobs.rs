@@ -29,6 +29,8 @@ impl Core {
                 // An installation waits for a checkpoint that has begun, so it must not block the release.
                 self.release_checkpoint()
             }
+            // These may change the store.
+            JobKind::CompactionScan | JobKind::Repair if store.is_forked() => None,
             JobKind::CompactionScan | JobKind::ShrinkScan if upkeep.installer.blocks_store_jobs() => None,
             JobKind::CompactionScan => {
                 let scan = upkeep.compactor.begin_scan(now, || shared.unix_seconds(), store, answers);
@@ -46,6 +48,7 @@ impl Core {
             JobKind::LogRead => node.begin_fetch().map(|fetch| {
                 Job::LogRead(node.log().entry_reader(fetch.from, fetch.to, fetch.terms, LOG_READ_BYTES))
             }),
+            JobKind::LongEntry => self.begin_long_entry().map(Job::LongEntry),
             JobKind::Install => upkeep.installer.begin_job(config).map(Job::Install),
         })
     }
@@ -76,6 +79,7 @@ impl Core {
                     "failed to read old entries for a follower from the log; it gets a snapshot instead");
                 self.node.fetched(None);
             }
+            JobResult::LongEntry(result) => self.finish_long_entry(*result)?,
             JobResult::Install(result) => self.upkeep.installer.finish_job(result, &mut self.node),
         }
         Ok(())
@@ -151,6 +155,9 @@ impl Core {
     /// duration of the call to [`Core::record_slice_time`].
     pub fn run_slice(&mut self) -> Result<bool, Fatal> {
         let Core { upkeep, store, answers, .. } = self;
+        if store.is_forked() {
+            return Ok(false);
+        }
         let removed = upkeep.compactor.remove_slice(self.now, store, answers);
         let removed = removed.or_else(|error| upkeep.block_compaction(error, store).map(|()| false))?;
         let changed = if removed { Some(true) } else { upkeep.shrinker.step(self.now, store)? };
@@ -169,6 +176,7 @@ impl Core {
     }
 
     pub(super) fn check_disk_space(&mut self) {
-        self.upkeep.disk.update(self.node.log_full(), |is_full| self.shared.set_disk_full(is_full));
+        let (log_is_full, entry_lacks_space) = (self.node.log_full(), self.long_entry.lacks_space());
+        self.upkeep.disk.update(log_is_full, entry_lacks_space, |is_full| self.shared.set_disk_full(is_full));
     }
 }

@@ -4,10 +4,11 @@
 //! never blocks and draws no random numbers. It is told the time, and reads a clock only for metrics and traces.
 //!
 //! `propose` has the path into the log, `commit` the path from the log into the store, and `jobs` the background work.
-//! `repair` and `rollback` handle damage in the store.
+//! `long_entry` applies entries that do not fit into a step. `repair` and `rollback` handle damage in the store.
 
 mod commit;
 mod jobs;
+mod long_entry;
 mod propose;
 mod repair;
 mod rollback;
@@ -23,6 +24,7 @@ use trilith_raft::{Node, Output, RaftError};
 use trilith_wal::WalError;
 
 use self::commit::{AppliedState, load_leases};
+use self::long_entry::LongEntry;
 use self::rollback::Batch;
 use super::alarm::PendingAlarms;
 use super::apply_queue::ApplyQueue;
@@ -38,7 +40,7 @@ use super::leadership::{self, Leadership, RoleChange};
 use super::leases::{LeaseCalls, LeaseExpiry};
 use super::peers::{Outgoing, PeerEvent, Peers};
 use super::proposals::{Announcement, Payload, Proposals, Waiter};
-use super::reads::Reads;
+use super::reads::{Need, Reads};
 use super::shared::{Shared, lock};
 use super::tap::{Tap, WallClock};
 use super::timer::Timer;
@@ -78,6 +80,9 @@ pub struct Core {
     forwarded: Forwarded,
     apply_queue: ApplyQueue,
     batch: Batch,
+    /// The work of the entries that this step has applied, as a budget counts it.
+    work_in_step: usize,
+    long_entry: LongEntry,
     reads: Reads,
     transfers: Transfers,
     lease_calls: LeaseCalls,
@@ -132,6 +137,8 @@ impl Core {
             forwarded: Forwarded::new(config.memory_budget),
             apply_queue: ApplyQueue::default(),
             batch: Batch::default(),
+            work_in_step: 0,
+            long_entry: LongEntry::default(),
             reads: Reads::default(),
             transfers: Transfers::default(),
             lease_calls: LeaseCalls::default(),
@@ -177,6 +184,7 @@ impl Core {
     fn run_step(&mut self, now: Duration) -> Result<(), Fatal> {
         self.now = now;
         self.answers.begin_step();
+        self.work_in_step = 0;
         self.shared.set_now(now);
         self.take_input()?;
         self.run_timers();
@@ -350,6 +358,11 @@ impl Core {
             self.reads.confirm(context, index, self.now);
         }
         self.reads.release(self.store.applied().0, self.now);
+        self.reads.release_early(|need, index| match need {
+            Need::AllEntries => false,
+            Need::Revocations(lease) => !self.apply_queue.may_revoke(lease, index),
+            Need::Progress => self.long_entry.makes_progress(),
+        });
     }
 
     fn observe_leadership(&mut self) {
@@ -420,7 +433,11 @@ impl Core {
             return self.now;
         }
         let timers = self.leadership.next_tick_at().min(self.housekeeping.due_at);
-        self.upkeep.deadline(&self.store).map_or(timers, |upkeep| upkeep.min(timers))
+        // Most upkeep waits while the store is forked.
+        self.upkeep
+            .deadline(&self.store)
+            .filter(|_| !self.store.is_forked())
+            .map_or(timers, |upkeep| upkeep.min(timers))
     }
 
     /// Takes the output for the transport, if there is any.

@@ -38,7 +38,7 @@ impl Core {
             self.repair_waits.drain(..).for_each(|wait| wait.end(self.now, refusal));
             self.upkeep.compactor.fail_if_blocked(&mut self.answers);
         }
-        if !self.upkeep.repairer.is_damaged() {
+        if !self.upkeep.repairer.is_damaged() || self.store.is_forked() {
             return Ok(());
         }
         let peers = || self.group.peers(|id| self.shared.connections.is_up_for(id, Duration::ZERO));
@@ -85,7 +85,7 @@ impl Core {
         }
         let is_stuck =
             self.stall.as_ref().is_some_and(|stall| self.now >= stall.since + self.config.election);
-        if is_stuck || self.awaits_store() {
+        if is_stuck || self.awaits_store() || self.long_entry.lacks_space() {
             self.yield_leadership();
         }
         if self.compaction_retry.fire(self.now, COMPACTION_RETRY_INTERVAL) && self.repair_refusal().is_none()
@@ -99,11 +99,11 @@ impl Core {
     }
 
     /// Whether committed entries must wait for the repair.
-    pub(super) fn is_apply_paused(&self) -> bool {
+    pub(super) fn awaits_repair(&self) -> bool {
         self.stall.as_ref().is_some_and(|stall| stall.awaited_page.is_some()) || self.awaits_store()
     }
 
-    fn awaits_store(&self) -> bool {
+    pub(super) fn awaits_store(&self) -> bool {
         self.upkeep.repairer.fetch.is_waiting() || self.upkeep.installer.is_repairing()
     }
 
@@ -138,7 +138,7 @@ impl Core {
         let voters = self.group.peers(is_eligible).into_iter();
         if let Some(successor) = voters.min_by_key(|&id| (id <= self.last_successor, id)) {
             log::warn!("transferee-member-id":% = format!("{successor:x}");
-                "transferring leadership: this member waits for the repair of its database file");
+                "transferring leadership: this member waits for the repair of its database file, or for disk space");
             self.last_successor = successor;
             self.node.transfer_leader(successor);
         }

@@ -234,8 +234,8 @@ impl Repairer {
             RepairResult::Advanced(repair) => self.pages.finish_task(repair, false),
             RepairResult::Rejected(repair) => self.pages.finish_task(repair, true),
             RepairResult::Reported => {}
-            RepairResult::Swept(sweep, true) => store.finish_sweep(*sweep),
-            RepairResult::Swept(sweep, false) => self.sweep = Some(sweep),
+            RepairResult::Swept(sweep, true) if !store.is_forked() => store.finish_sweep(*sweep),
+            RepairResult::Swept(sweep, _) => self.sweep = Some(sweep),
         }
     }
 

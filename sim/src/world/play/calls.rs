@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use prost::Message;
 use trilith_member::core::Handle;
 use trilith_member::reply::{Body, Reply};
@@ -416,11 +416,16 @@ fn serve(handle: &Handle, kind: &CallKind, connected: Connected) -> PendingCall 
     let handle = handle.clone();
     match kind.clone() {
         CallKind::Keys(_, Request::Put(put)) => Box::pin(service::kv::put(&handle, put)),
-        CallKind::Keys(_, Request::Delete(delete)) => Box::pin(service::kv::delete_range(&handle, delete)),
-        CallKind::Keys(_, Request::Range(range)) => {
-            Box::pin(async move { service::kv::range(&handle, range).await.map(collect_body) })
+        CallKind::Keys(_, Request::Delete(delete)) => {
+            let deleted = service::kv::delete_range(&handle, delete);
+            Box::pin(async move { deleted.await.and_then(Body::into_whole) })
         }
-        CallKind::Keys(_, Request::Txn(txn)) => Box::pin(async move { service::kv::txn(&handle, txn).await }),
+        CallKind::Keys(_, Request::Range(range)) => {
+            Box::pin(async move { service::kv::range(&handle, range).await.and_then(Body::into_whole) })
+        }
+        CallKind::Keys(_, Request::Txn(txn)) => {
+            Box::pin(async move { service::kv::txn(&handle, txn).await.and_then(Body::into_whole) })
+        }
         CallKind::Compact { revision, physical } => {
             Box::pin(service::kv::compact(&handle, pb::CompactionRequest { revision, physical }))
         }
@@ -442,7 +447,9 @@ fn serve(handle: &Handle, kind: &CallKind, connected: Connected) -> PendingCall 
             Box::pin(async move { service::lease::revoke(&handle, pb::LeaseRevokeRequest { id }).await })
         }
         CallKind::TimeToLive(id) => Box::pin(async move {
-            service::lease::time_to_live(&handle, pb::LeaseTimeToLiveRequest { id, keys: true }).await
+            service::lease::time_to_live(&handle, pb::LeaseTimeToLiveRequest { id, keys: true })
+                .await?
+                .into_whole()
         }),
         CallKind::Add { number, is_learner } => Box::pin(async move {
             let request = pb::MemberAddRequest { peer_ur_ls: peer_urls(number), is_learner };
@@ -460,19 +467,6 @@ fn serve(handle: &Handle, kind: &CallKind, connected: Connected) -> PendingCall 
             service::maintenance::alarm(&handle, pb::AlarmRequest { action, member_id, alarm }).await
         }),
     }
-}
-
-/// Joins the parts of an answer.
-fn collect_body(body: Body) -> Reply {
-    let mut parts = match body {
-        Body::Whole(reply) => return reply,
-        Body::Parts(parts) => parts,
-    };
-    let mut bytes = BytesMut::new();
-    while let Some(Ok(part)) = parts.next() {
-        bytes.extend_from_slice(&part);
-    }
-    Reply(bytes.freeze())
 }
 
 pub(super) fn decode<M: Message + Default>(reply: &Reply) -> M {

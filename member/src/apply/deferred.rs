@@ -1,0 +1,127 @@
+//! Builds the response to a delete or a transaction after it was executed, if it is too large to be built on the way.
+//!
+//! The history has every state that the transaction went through. So the request handler reads previous values and
+//! ranges from a root, at the position of each operation, and the writer never touches them.
+
+use trilith_engine::{Revision, Root};
+use trilith_proto::etcdserverpb::request_op::Request as Op;
+use trilith_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader, TxnRequest};
+
+use super::list::Outline;
+use super::range::FIELD_HEADER;
+use super::txn::{
+    DELETE_DELETED, DELETE_PREV_KVS, OP_DELETE, OP_PUT, OP_RANGE, OP_TXN, PUT_PREV_KV, Path, TXN_RESPONSES,
+    TXN_SUCCEEDED, TxnError, next_path,
+};
+use crate::reply::{Body, RangeSize, put_bool, put_int64, put_message};
+
+/// A request that was executed.
+#[derive(Debug)]
+pub enum Request {
+    /// A delete outside a transaction.
+    Delete(DeleteRangeRequest),
+    /// A transaction, and the branches that it took.
+    Txn(TxnRequest, Path),
+}
+
+/// What it takes to build a response later.
+#[derive(Debug)]
+pub struct Deferred {
+    /// The request.
+    pub request: Request,
+    /// The response's header, with the revision before the request.
+    pub header: ResponseHeader,
+    /// The number of keys that each delete has deleted, in order.
+    pub deleted: Vec<i64>,
+}
+
+impl Deferred {
+    /// Measures the response. `root` must have the request, and no later compaction. Blocks for as long as that takes.
+    pub fn into_body(self, root: Root) -> Result<Body, TxnError> {
+        let next = Revision { main: self.header.revision + 1, sub: 0 };
+        let mut replay = Replay { root, next, deleted: self.deleted.into_iter() };
+        let outline = match &self.request {
+            Request::Delete(delete) => replay.delete(delete, self.header)?,
+            Request::Txn(txn, path) => {
+                let fields = replay.branch(txn, path)?;
+                let mut outline = replay.begin(self.header);
+                outline.append(fields);
+                outline
+            }
+        };
+        Ok(outline.into_body(RangeSize { pairs: 0, count: 0 })?)
+    }
+}
+
+/// Follows the operations of a request through the history.
+struct Replay {
+    root: Root,
+    /// The revision of the next change.
+    next: Revision,
+    deleted: std::vec::IntoIter<i64>,
+}
+
+impl Replay {
+    fn header(&self, header: ResponseHeader) -> ResponseHeader {
+        ResponseHeader { revision: self.next.main - i64::from(self.next.sub == 0), ..header }
+    }
+
+    /// Begins a response with the current revision in its header.
+    fn begin(&self, header: ResponseHeader) -> Outline {
+        let mut outline = Outline::default();
+        outline.put(|buf| put_message(buf, FIELD_HEADER, &self.header(header)));
+        outline
+    }
+
+    /// The fields of a TxnResponse after its header.
+    fn branch(&mut self, request: &TxnRequest, path: &Path) -> Result<Outline, TxnError> {
+        let (mut fields, mut nested) = (Outline::default(), path.nested());
+        fields.put(|buf| put_bool(buf, TXN_SUCCEEDED, path.succeeded));
+        for op in path.ops(request) {
+            let (field, response) = match &op.request {
+                Some(Op::RequestRange(range)) => {
+                    let (root, header) = (self.root.before(self.next), self.header(Default::default()));
+                    (OP_RANGE, Outline::of_range(root, range.clone(), header)?.0)
+                }
+                Some(Op::RequestPut(put)) => (OP_PUT, self.put(put)?),
+                Some(Op::RequestDeleteRange(delete)) => (OP_DELETE, self.delete(delete, Default::default())?),
+                Some(Op::RequestTxn(inner)) => {
+                    let mut response = Outline::default();
+                    response.put(|buf| put_message(buf, FIELD_HEADER, &ResponseHeader::default()));
+                    response.append(self.branch(inner, next_path(&mut nested)?)?);
+                    (OP_TXN, response)
+                }
+                None => continue,
+            };
+            let mut op = Outline::default();
+            op.embed(field, response)?;
+            fields.embed(TXN_RESPONSES, op)?;
+        }
+        Ok(fields)
+    }
+
+    fn put(&mut self, request: &PutRequest) -> Result<Outline, TxnError> {
+        let before = self.next;
+        self.next.sub += 1;
+        let mut response = self.begin(ResponseHeader::default());
+        if request.prev_kv {
+            let range = RangeRequest { key: request.key.clone(), ..Default::default() };
+            response.put_pairs(self.root.before(before), range, PUT_PREV_KV)?;
+        }
+        Ok(response)
+    }
+
+    fn delete(&mut self, request: &DeleteRangeRequest, header: ResponseHeader) -> Result<Outline, TxnError> {
+        let (before, deleted) =
+            (self.next, self.deleted.next().ok_or(TxnError::Invariant("a delete has no count"))?);
+        self.next.sub += deleted;
+        let mut response = self.begin(header);
+        response.put(|buf| put_int64(buf, DELETE_DELETED, deleted));
+        if request.prev_kv {
+            let (key, range_end) = (request.key.clone(), request.range_end.clone());
+            let range = RangeRequest { key, range_end, ..Default::default() };
+            response.put_pairs(self.root.before(before), range, DELETE_PREV_KVS)?;
+        }
+        Ok(response)
+    }
+}

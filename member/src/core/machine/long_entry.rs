@@ -1,0 +1,143 @@
+//! Applies a *long entry*: one with too much work for a step, such as the delete of a large range.
+//!
+//! A job runs it on a fork of the store, while the core keeps driving raft and serving the state before it. The entry
+//! stays at the front of the queue until the fork is merged, and the store takes no other change meanwhile. If the job
+//! fails, the fork is discarded, and the entry is later applied from its start.
+
+use std::time::Duration;
+
+use trilith_raft::Body;
+
+use super::Core;
+use crate::apply::ApplyError;
+use crate::apply::write::Write;
+use crate::core::proposals::{Timing, Waiter};
+use crate::error::Fatal;
+use crate::upkeep::{LongEntryJob, LongEntryResult};
+
+/// The pause before an entry that found the disk full is tried again.
+const FULL_DISK_PAUSE: Duration = Duration::from_secs(5);
+
+/// The request of a long entry.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LongRequest {
+    pub(super) id: u64,
+    /// The command's kind, for the metrics.
+    pub(super) kind: usize,
+}
+
+#[derive(Debug, Default)]
+enum Stage {
+    #[default]
+    None,
+    /// The store cannot be forked yet, because a checkpoint is running.
+    Waiting(LongRequest, Box<Write>),
+    /// The job is out. Holding the waiter here keeps its request from timing out.
+    Running(LongRequest, Option<(Waiter, Timing)>),
+}
+
+/// The state of the long entry at the front of the queue, if there is one.
+#[derive(Debug, Default)]
+pub(super) struct LongEntry {
+    stage: Stage,
+    /// Set from an attempt that found the disk full until one succeeds.
+    retry_at: Option<Duration>,
+}
+
+impl LongEntry {
+    pub(super) fn wait_for_fork(&mut self, request: LongRequest, write: Box<Write>) {
+        self.stage = Stage::Waiting(request, write);
+    }
+
+    /// Whether the entry keeps the queue from being applied.
+    pub(super) fn blocks_queue(&self, now: Duration) -> bool {
+        !matches!(self.stage, Stage::None) || self.retry_at.is_some_and(|at| now < at)
+    }
+
+    pub(super) fn lacks_space(&self) -> bool {
+        self.retry_at.is_some()
+    }
+
+    /// Whether the entry is being applied, or is about to be.
+    pub(super) fn makes_progress(&self) -> bool {
+        !matches!(self.stage, Stage::None) && !self.lacks_space()
+    }
+
+    /// Records that entries were applied. After a compaction, the one that lacked space may not even be long.
+    pub(super) fn queue_advanced(&mut self) {
+        self.retry_at = None;
+    }
+
+    /// Forgets the entry, because a snapshot covers it.
+    pub(super) fn reset(&mut self) {
+        assert!(!matches!(self.stage, Stage::Running(..)), "the store is not replaced while its fork is out");
+        *self = LongEntry::default();
+    }
+}
+
+impl Core {
+    pub(super) fn begin_long_entry(&mut self) -> Option<LongEntryJob> {
+        let is_blocked = self.upkeep.installer.blocks_store_jobs() || self.awaits_store();
+        if !matches!(self.long_entry.stage, Stage::Waiting(..)) || is_blocked {
+            return None;
+        }
+        let fork = self.store.fork(self.config.spill_bytes)?;
+        let Stage::Waiting(request, write) = std::mem::take(&mut self.long_entry.stage) else {
+            unreachable!("the stage was checked above")
+        };
+        self.long_entry.stage = Stage::Running(request, self.proposals.take(request.id));
+        Some(LongEntryJob { write, fork })
+    }
+
+    pub(super) fn finish_long_entry(&mut self, result: LongEntryResult) -> Result<(), Fatal> {
+        let LongEntryResult { written, fork, took } = result;
+        let Stage::Running(request, waiter) = std::mem::take(&mut self.long_entry.stage) else {
+            unreachable!("only a running entry has a job")
+        };
+        let entry = self.apply_queue.take_first().expect("a long entry stays in the queue");
+        let (index, term) = (entry.index, entry.term);
+        let written = match written {
+            // A damaged store must not overtake the snapshot that replaces it.
+            Ok(written) if !self.awaits_store() => written,
+            unusable => {
+                self.store.discard(fork)?;
+                self.proposals.put_back(request.id, waiter);
+                match unusable {
+                    Err(ApplyError::Store(error))
+                        if error.damaged_page().is_some() && !self.group.is_sole_member() =>
+                    {
+                        return Ok(self.roll_back(entry, error.damaged_page())?);
+                    }
+                    Err(ApplyError::Store(error)) if error.is_no_space() => {
+                        log::warn!(error:%, index;
+                            "no space on the disk to apply a large delete; this member applies nothing until there is");
+                        self.long_entry.retry_at = Some(self.now + FULL_DISK_PAUSE);
+                        self.check_disk_space();
+                    }
+                    Err(error) => return Err(Fatal::Entry { index, term, error }),
+                    Ok(_) => {}
+                }
+                self.apply_queue.put_back(vec![entry]);
+                return Ok(());
+            }
+        };
+
+        let revision_before = self.store.view().revision();
+        self.store.merge(fork);
+        let outcome = written.finish(&self.shared.lessor, &self.shared.metrics);
+        self.store.set_applied(index, term);
+        self.publish_applied(index);
+        let revision = self.store.view().revision();
+        if revision > revision_before {
+            // The changes are not in memory, so watchers read them from the store.
+            self.shared.hub.restore(revision);
+        }
+
+        if let Body::Normal(data) = &entry.body {
+            self.observe_entry(request.kind, data, took, &outcome);
+        }
+        self.route_outcome(outcome, waiter.map(|(waiter, _)| waiter));
+        self.answers.send_all();
+        Ok(())
+    }
+}

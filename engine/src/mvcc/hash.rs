@@ -32,8 +32,8 @@ pub const BUCKETS: [(&str, TreeId); 10] = [
 const SCANNED_ENTRIES_PER_LOOKUP: u64 = 20;
 /// Fewer lookups than this are done without first asking for the length of the index, which has a cost, too.
 const SCAN_LOOKUPS_MIN: u64 = if cfg!(test) { 5 } else { 1000 };
-/// The most obsolete entries that a scan collects when lookups would need no list at all: some tens of megabytes.
-const LISTED_ENTRIES_MAX: usize = if cfg!(test) { 100 } else { 1 << 20 };
+/// [`View::hash_of_kept`] reads at most this many changes, which takes a few milliseconds.
+const KEPT_CHANGES_MAX: u64 = if cfg!(test) { 100 } else { 64 << 10 };
 
 /// Keys of bucket `meta` that differ between members of a cluster, and are not hashed.
 const META_SKIPPED: [&[u8]; 3] = [b"consistent_index", b"term", b"storageVersion"];
@@ -111,14 +111,18 @@ impl<'a> View<'a> {
     }
 
     /// CRC-32C of the entries that the latest compaction has kept, without tombstones. None until it has finished.
-    /// It reads only the changes of the compacted revision.
+    /// It reads only the changes of the compacted revision, and is None if these are too many to read often.
     pub fn hash_of_kept(&self) -> Result<Option<u32>, StoreError> {
         let compacted = self.compact_revision();
-        if self.finished_compaction()? < compacted {
+        if self.finished_compaction()? < compacted || self.changes_at(compacted)? > KEPT_CHANGES_MAX {
             return Ok(None);
         }
         let tombstones = self.tombstones_at(compacted)?;
         Ok(Some(self.sums_without(TreeId::Key, None, Some(&first_of(compacted + 1)), &tombstones)?.crc))
+    }
+
+    fn changes_at(&self, revision: i64) -> Result<u64, StoreError> {
+        Ok(self.sums(TreeId::Key, Some(&first_of(revision.max(0))), Some(&first_of(revision + 1)))?.count)
     }
 
     fn tombstones_at(&self, revision: i64) -> Result<Vec<RevisionKey>, StoreError> {
@@ -158,12 +162,14 @@ impl<'a> View<'a> {
         let lookups = if fewer_above { above.count } else { below.count };
         let scans = lookups >= SCAN_LOOKUPS_MIN
             && self.sums(TreeId::Index, None, None)?.count / SCANNED_ENTRIES_PER_LOOKUP < lookups;
-        let superseded = match scans {
-            // Lookups would collect as many.
-            true if fewer_above => self.superseded_by_scan(compacted, revision, compacts, usize::MAX)?,
-            true => self.superseded_by_scan(compacted, revision, compacts, LISTED_ENTRIES_MAX)?,
-            false if fewer_above => Some(self.superseded(compacted, revision, compacts)?),
-            false => None,
+        // Beyond this many entries, a list takes too much memory, and each kept entry is looked up instead.
+        let listed_max = 2 * self.scratch_bytes() / size_of::<RevisionKey>();
+        let superseded = if scans {
+            self.superseded_by_scan(compacted, revision, compacts, listed_max)?
+        } else if fewer_above && above.count + self.changes_at(compacted)? <= listed_max as u64 {
+            Some(self.superseded(compacted, revision, compacts)?)
+        } else {
+            None
         };
         let hash = match superseded {
             _ if below.count == 0 => name,
@@ -331,8 +337,8 @@ mod tests {
     use trilith_testkit::Rng;
 
     use super::*;
-    use crate::Store;
     use crate::tests::model_options;
+    use crate::{Options, Store};
 
     /// Compares the three ways to find the compacted entries that count. Returns whether the scan could list them.
     fn assert_methods_agree(store: &Store, revision: i64, compacts: bool) -> bool {
@@ -342,7 +348,7 @@ mod tests {
             view.sums_without(TreeId::Key, None, Some(&middle), superseded).unwrap().crc
         };
         let kept = view.kept(0, compacted, revision, compacts).unwrap();
-        let scanned = view.superseded_by_scan(compacted, revision, compacts, LISTED_ENTRIES_MAX).unwrap();
+        let scanned = view.superseded_by_scan(compacted, revision, compacts, 100).unwrap();
         if let Some(scanned) = &scanned {
             assert!(scanned.windows(2).all(|pair| pair[0][..] < pair[1][..]));
             assert_eq!(without(scanned), kept, "by a scan, of {compacted} at {revision}");
@@ -352,6 +358,21 @@ mod tests {
             assert_eq!(without(&looked_up), kept, "by lookups, of {compacted} at {revision}");
         }
         scanned.is_some()
+    }
+
+    #[test]
+    fn a_compaction_at_a_large_delete_hashes_alike_with_little_memory() {
+        let hashes = [64 << 10, 1 << 30].map(|cache_bytes| {
+            let mut store = Store::open(Options { cache_bytes, ..model_options(&SimDisk::new()) }).unwrap();
+            (0..3000u32).for_each(|n| store.txn().put(&n.to_be_bytes(), b"v", 0).unwrap());
+            store.txn().delete_range(KeyRange { start: &1000u32.to_be_bytes(), end: Some(b"") }).unwrap();
+            store.compact(store.view().revision()).unwrap();
+            while !store.compact_step(1000).unwrap() {}
+            store.txn().put(&[0; 4], b"w", 0).unwrap();
+            assert_eq!(store.view().hash_of_kept().unwrap(), None);
+            store.view().hash_kv(0).unwrap()
+        });
+        assert_eq!(hashes[0], hashes[1]);
     }
 
     #[test]

@@ -184,6 +184,13 @@ impl Store {
         })
     }
 
+    /// Adopts `cache_bytes` and `dirty_bytes_max` of these options, and evicts what no longer fits.
+    pub fn resize(&mut self, options: &Options) {
+        self.dirty_bytes_max = options.dirty_bytes_max;
+        self.total_dirty_bytes_max = options.dirty_bytes_max.max(options.cache_bytes / INDEX_DIRTY_DIVISOR);
+        self.state.source.set_cache_budget(options.cache_bytes);
+    }
+
     /// Hands out published roots.
     pub fn reader(&self) -> Reader {
         Reader(self.published.clone())

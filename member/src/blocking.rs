@@ -1,22 +1,25 @@
 //! Runs long or blocking work for callers on threads of the runtime's blocking pool, which have a lower priority than
 //! those that serve connections.
 //!
-//! At most [`READS_MAX`] long reads run at a time, in the order of their requests, so that they leave processors to
-//! the core. A response that is read at the pace of a slow client consists of many short reads, so it never holds a
-//! slot while it waits. Reads for a peer's repair have their own slots, and keep the core's priority.
+//! At most [`READS_MAX`] long reads run at a time, so that they leave processors to the core. Connections take
+//! turns. A response that is read at the pace of a slow client consists of many short reads, so it never holds a slot
+//! while it waits. Scans of the whole store have their own slots. So do reads for a peer's repair, which keep the
+//! core's priority.
 
-use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use crate::runtime::Runtime;
+use crate::scope;
 use crate::status::Status;
+use crate::turns::Turns;
 
 /// The maximum number of long reads that run at a time.
 const READS_MAX: usize = 4;
 
 static READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
+static SCANS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
 static REPAIR_READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_recovery(work));
 
 type Work = Box<dyn FnOnce() + Send>;
@@ -26,21 +29,24 @@ type Work = Box<dyn FnOnce() + Send>;
 struct ReadQueue {
     spawn: fn(&dyn Runtime, Work),
     slots: Semaphore,
-    waiting: Mutex<VecDeque<Work>>,
+    waiting: Mutex<Turns<Work>>,
 }
 
 impl ReadQueue {
     const fn new(spawn: fn(&dyn Runtime, Work)) -> ReadQueue {
-        ReadQueue { spawn, slots: Semaphore::const_new(READS_MAX), waiting: Mutex::new(VecDeque::new()) }
+        ReadQueue { spawn, slots: Semaphore::const_new(READS_MAX), waiting: Mutex::new(Turns::new()) }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, VecDeque<Work>> {
+    fn waiting(&self) -> MutexGuard<'_, Turns<Work>> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn push(&'static self, runtime: &dyn Runtime, work: Work) {
         let mut waiting = self.waiting();
-        let Ok(slot) = self.slots.try_acquire() else { return waiting.push_back(work) };
+        let Ok(slot) = self.slots.try_acquire() else {
+            waiting.push(scope::note_queued(), 1, work);
+            return;
+        };
         drop(waiting);
         (self.spawn)(runtime, Box::new(move || self.drain(slot, work)));
     }
@@ -50,14 +56,14 @@ impl ReadQueue {
             work();
             let mut waiting = self.waiting();
             // Frees the slot under the lock, so that no read is queued in between.
-            let Some(next) = waiting.pop_front() else { return drop(slot) };
+            let Some(next) = waiting.pop() else { return drop(slot) };
             work = next;
         }
     }
 }
 
 /// Starts work on a thread that may block. The receiver fails if the work panics, or if the runtime shuts down first.
-pub(crate) fn start<T: Send + 'static>(
+fn start<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> oneshot::Receiver<T> {
@@ -81,7 +87,15 @@ pub async fn read<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    read_in(&READS, runtime, work).await
+    scope::long_read(read_in(&READS, runtime, work)).await
+}
+
+/// Like [`read`], for a scan of the whole store, which would hold a slot of the shorter reads for too long.
+pub(crate) async fn scan<T: Send + 'static>(
+    runtime: &dyn Runtime,
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    read_in(&SCANS, runtime, work).await
 }
 
 /// Like [`read`], for a peer that repairs itself. It never queues behind the reads of clients.

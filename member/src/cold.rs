@@ -6,9 +6,9 @@
 
 use trilith_engine::{Miss, Root, StoreError, View};
 
-use crate::blocking;
 use crate::runtime::{PageLoad, Runtime};
 use crate::status::Status;
+use crate::{blocking, scope};
 
 /// Enough for a key whose paths in the index and in the history are both entirely cold.
 const MAX_ATTEMPTS: usize = 16;
@@ -42,6 +42,7 @@ pub(crate) async fn try_read<T, E: ReadFailure>(
             Err(Ok(error)) => return Some(Err(error.into())),
             Err(Err(error)) => return Some(Err(error)),
         };
+        scope::note_read();
         if let Err(error) = loaded.await.ok()? {
             return Some(Err(error.into()));
         }

@@ -43,6 +43,19 @@ pub struct Join {
     pub member_id: u64,
 }
 
+/// The fields of [`Config`] that follow the memory limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemorySizes {
+    /// [`Config::memory_budget`].
+    pub memory_budget: usize,
+    /// [`Config::os_cache_bytes`].
+    pub os_cache_bytes: u64,
+    /// [`Config::raft_tail_bytes`].
+    pub raft_tail_bytes: usize,
+    /// [`Config::checkpoint_log_bytes`].
+    pub checkpoint_log_bytes: u64,
+}
+
 /// The settings of a member, and the disk and runtime that it uses.
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -198,6 +211,14 @@ impl Config {
             seed: 0,
             unix_ms: 0,
         }
+    }
+
+    /// Sets the fields that follow the memory limit.
+    pub fn set_memory_sizes(&mut self, sizes: MemorySizes) {
+        self.memory_budget = sizes.memory_budget;
+        self.os_cache_bytes = sizes.os_cache_bytes;
+        self.raft_tail_bytes = sizes.raft_tail_bytes;
+        self.checkpoint_log_bytes = sizes.checkpoint_log_bytes;
     }
 
     /// A number that differs between starts. Seed and time use different bits, so small changes of both cannot cancel.

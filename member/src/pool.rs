@@ -1,19 +1,30 @@
 //! Bounds the memory that clients can make a member hold.
 //!
-//! A holder reserves bytes before it allocates them, and waits while the pool is exhausted. Waiters are served in
-//! order. Each kind of memory has its own pool, so that clients that stall one kind cannot block the others.
+//! A holder reserves bytes before it allocates them, and waits while the pool is exhausted. The waiters of one
+//! connection are served in order, and connections take turns by size. Each kind of memory has its own pool, so that
+//! clients that stall one kind cannot block the others.
 
-use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
+
+use crate::scope;
+use crate::turns::{Ticket, Turns};
+
+/// Large requests enter the log a few at a time. Receiving more ahead would only lengthen their queue.
+const REQUEST_BYTES_MAX: usize = 64 << 20;
 
 /// The pools of a process.
 #[derive(Debug, Clone)]
 pub struct Pools {
-    /// Requests, from their first byte until they are applied.
+    /// Open connections.
+    pub connections: Arc<Pool>,
+    /// Open gRPC calls, with their small requests and responses.
+    pub calls: Arc<Pool>,
+    /// Large requests, from their admission until their response.
     pub requests: Arc<Pool>,
-    /// Responses, until the client has received them.
+    /// Large responses, until they are sent.
     pub responses: Arc<Pool>,
     /// The queues of watch streams, and rounds of catching up.
     pub watches: Arc<Pool>,
@@ -24,16 +35,19 @@ pub struct Pools {
 impl Pools {
     /// Creates the pools of a process that may use `memory` bytes.
     pub fn new(memory: usize) -> Pools {
-        let empty = || Pool::new(0);
-        let pools = Pools { requests: empty(), responses: empty(), watches: empty(), gateway: empty() };
+        let [connections, calls, requests, responses, watches, gateway] = [0; 6].map(Pool::new);
+        let pools = Pools { connections, calls, requests, responses, watches, gateway };
         pools.fit(memory);
         pools
     }
 
-    /// Resizes the pools for a process that may use `memory` bytes. Together they take about a third of it.
+    /// Resizes the pools for a process that may use `memory` bytes. Each limit protects against one kind of load.
+    /// Together with the store's budget, they exceed the memory.
     pub fn fit(&self, memory: usize) {
         let share = memory / 32;
-        self.requests.set_limit(3 * share);
+        self.connections.set_limit(16 * share);
+        self.calls.set_limit(4 * share);
+        self.requests.set_limit((2 * share).min(REQUEST_BYTES_MAX));
         self.responses.set_limit(3 * share);
         self.watches.set_limit(3 * share);
         self.gateway.set_limit(2 * share);
@@ -42,15 +56,19 @@ impl Pools {
 
 /// A number of bytes that holders share.
 #[derive(Debug)]
-pub struct Pool(Mutex<State>);
+pub struct Pool {
+    state: Mutex<State>,
+    is_short: AtomicBool,
+}
 
 #[derive(Debug)]
 struct State {
     limit: usize,
     used: usize,
-    /// The waiters by ticket. Only the first may take memory.
-    waiting: BTreeMap<u64, Waker>,
-    next_ticket: u64,
+    /// The part of `used` whose holders wait for a client that has stopped.
+    stalled: usize,
+    /// Only the first waiter may take memory.
+    waiting: Turns<Waker>,
 }
 
 impl State {
@@ -59,8 +77,8 @@ impl State {
         self.used == 0 || self.used.saturating_add(bytes) <= self.limit
     }
 
-    fn wake_first(&self) {
-        if let Some((_, waker)) = self.waiting.first_key_value() {
+    fn wake_first(&mut self) {
+        if let Some(waker) = self.waiting.first().and_then(|first| self.waiting.get_mut(first)) {
             waker.wake_by_ref();
         }
     }
@@ -69,11 +87,22 @@ impl State {
 impl Pool {
     /// Creates a pool of `limit` bytes.
     pub fn new(limit: usize) -> Arc<Pool> {
-        Arc::new(Pool(Mutex::new(State { limit, used: 0, waiting: BTreeMap::new(), next_ticket: 0 })))
+        let state = Mutex::new(State { limit, used: 0, stalled: 0, waiting: Turns::new() });
+        Arc::new(Pool { state, is_short: AtomicBool::new(false) })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn set_used(&self, state: &mut State, used: usize) {
+        state.used = used;
+        self.is_short.store(used > state.limit / 4 * 3, Ordering::Relaxed);
+    }
+
+    fn grant(self: &Arc<Pool>, state: &mut State, bytes: usize) -> Reservation {
+        self.set_used(state, state.used + bytes);
+        Reservation { pool: self.clone(), bytes }
     }
 
     /// The size of the pool in bytes.
@@ -83,8 +112,9 @@ impl Pool {
 
     /// Resizes the pool. Existing reservations stay.
     pub fn set_limit(&self, limit: usize) {
-        let mut state = self.lock();
+        let state = &mut *self.lock();
         state.limit = limit;
+        self.set_used(state, state.used);
         state.wake_first();
     }
 
@@ -93,20 +123,51 @@ impl Pool {
         self.lock().used
     }
 
+    /// Whether more than three quarters of the pool are reserved. Takes no lock.
+    pub fn is_short(&self) -> bool {
+        self.is_short.load(Ordering::Relaxed)
+    }
+
     /// Reserves bytes if they are free and no holder waits.
     pub fn try_reserve(self: &Arc<Pool>, bytes: usize) -> Option<Reservation> {
         let mut state = self.lock();
-        if !state.waiting.is_empty() || !state.has_room(bytes) {
-            return None;
-        }
-        state.used += bytes;
-        Some(Reservation { pool: self.clone(), bytes })
+        (state.waiting.is_empty() && state.has_room(bytes)).then(|| self.grant(&mut state, bytes))
     }
 
     /// Waits until the bytes are free, and reserves them. The caller must keep polling the future or drop it, since
     /// later waiters queue behind it.
     pub fn reserve(self: &Arc<Pool>, bytes: usize) -> Reserve {
         Reserve { pool: self.clone(), bytes, ticket: None }
+    }
+
+    /// Accounts for memory that is already allocated. This may overdraw the pool.
+    pub fn charge(self: &Arc<Pool>, bytes: usize) -> Reservation {
+        self.grant(&mut self.lock(), bytes)
+    }
+
+    /// Declares that reserved bytes wait for a client that has stopped sending or reading.
+    pub fn stall(&self, bytes: usize) -> Stall<'_> {
+        self.lock().stalled += bytes;
+        Stall { pool: self, bytes }
+    }
+
+    /// Whether memory is missing while stalled holders have more than half of the pool. They must give way then.
+    pub fn is_clogged(&self) -> bool {
+        let state = self.lock();
+        state.stalled > state.limit / 2 && (!state.waiting.is_empty() || state.used > state.limit)
+    }
+}
+
+/// The declaration of [`Pool::stall`]. Dropping it ends the stall.
+#[derive(Debug)]
+pub struct Stall<'a> {
+    pool: &'a Pool,
+    bytes: usize,
+}
+
+impl Drop for Stall<'_> {
+    fn drop(&mut self) {
+        self.pool.lock().stalled -= self.bytes;
     }
 }
 
@@ -125,12 +186,22 @@ impl Reservation {
 
     /// Corrects the size once it is known. Never waits, so growing may overdraw the pool.
     pub fn resize(&mut self, bytes: usize) {
-        let mut state = self.pool.lock();
-        state.used = state.used - self.bytes + bytes;
+        if bytes == self.bytes {
+            return;
+        }
+        let state = &mut *self.pool.lock();
+        self.pool.set_used(state, state.used - self.bytes + bytes);
         if bytes < self.bytes {
             state.wake_first();
         }
         self.bytes = bytes;
+    }
+
+    /// Moves up to `bytes` to a new reservation.
+    pub fn split(&mut self, bytes: usize) -> Reservation {
+        let bytes = bytes.min(self.bytes);
+        self.bytes -= bytes;
+        Reservation { pool: self.pool.clone(), bytes }
     }
 }
 
@@ -145,7 +216,7 @@ impl Drop for Reservation {
 pub struct Reserve {
     pool: Arc<Pool>,
     bytes: usize,
-    ticket: Option<u64>,
+    ticket: Option<Ticket>,
 }
 
 impl Future for Reserve {
@@ -154,19 +225,21 @@ impl Future for Reserve {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reservation> {
         let Reserve { pool, bytes, ticket } = &mut *self;
         let mut state = pool.lock();
-        let is_next = state.waiting.first_key_value().is_none_or(|(first, _)| Some(*first) == *ticket);
-        if is_next && state.has_room(*bytes) {
-            state.used += *bytes;
-            if ticket.take().is_some() {
-                state.waiting.pop_first();
-                state.wake_first();
-            }
-            return Poll::Ready(Reservation { pool: pool.clone(), bytes: *bytes });
+        if state.waiting.is_empty() && state.has_room(*bytes) {
+            return Poll::Ready(pool.grant(&mut state, *bytes));
         }
 
-        let ticket = *ticket.get_or_insert(state.next_ticket);
-        state.next_ticket += 1;
-        state.waiting.insert(ticket, cx.waker().clone());
+        let own = *ticket
+            .get_or_insert_with(|| state.waiting.push(scope::note_queued(), *bytes, cx.waker().clone()));
+        if state.waiting.first() == Some(own) && state.has_room(*bytes) {
+            *ticket = None;
+            state.waiting.pop();
+            state.wake_first();
+            return Poll::Ready(pool.grant(&mut state, *bytes));
+        }
+        if let Some(waker) = state.waiting.get_mut(own) {
+            waker.clone_from(cx.waker());
+        }
         Poll::Pending
     }
 }
@@ -175,7 +248,7 @@ impl Drop for Reserve {
     fn drop(&mut self) {
         if let Some(ticket) = self.ticket {
             let mut state = self.pool.lock();
-            state.waiting.remove(&ticket);
+            state.waiting.cancel(ticket);
             state.wake_first();
         }
     }
@@ -205,6 +278,37 @@ mod tests {
         assert!(poll(&mut small).is_none());
         let _granted = (poll(&mut large).unwrap(), poll(&mut small).unwrap());
         assert_eq!(pool.used(), 6);
+    }
+
+    #[test]
+    fn a_connection_does_not_wait_for_the_backlog_of_another() {
+        let pool = Pool::new(10);
+        let mut held = pool.try_reserve(10);
+        let mut waiters: Vec<_> = [1, 1, 1, 1, 2].map(|connection| (connection, pool.reserve(10))).into();
+        for (connection, reserve) in &mut waiters {
+            assert!(scope::Scope::new(*connection).enter(|| poll(reserve)).is_none());
+        }
+
+        let mut served = Vec::new();
+        while held.take().is_some() && !waiters.is_empty() {
+            let next = waiters.iter_mut().position(|(_, reserve)| {
+                held = poll(reserve);
+                held.is_some()
+            });
+            served.push(waiters.remove(next.unwrap()).0);
+        }
+        assert_eq!(served, [1, 2, 1, 1, 1]);
+    }
+
+    #[test]
+    fn only_a_majority_of_stalled_bytes_in_the_way_of_a_waiter_clogs_the_pool() {
+        let pool = Pool::new(10);
+        let (_held, _half) = (pool.try_reserve(10), pool.stall(5));
+        let (more, mut waiter) = (pool.stall(1), pool.reserve(1));
+        assert!(!pool.is_clogged());
+        assert!(poll(&mut waiter).is_none() && pool.is_clogged());
+        drop(more);
+        assert!(!pool.is_clogged());
     }
 
     #[test]

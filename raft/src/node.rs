@@ -619,6 +619,11 @@ impl<L: Log> Node<L> {
         Ok(())
     }
 
+    /// Changes how many bytes of applied entries stay in memory, from the next trim on.
+    pub fn set_tail_bytes(&mut self, bytes: usize) {
+        self.tail_bytes = bytes;
+    }
+
     /// The node's role and log positions.
     pub fn status(&self) -> Status {
         let raft = &self.raw.raft;

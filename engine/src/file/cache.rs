@@ -218,7 +218,7 @@ pub(super) struct Cache {
     queues: Mutex<Queues>,
     /// The memory of all entries.
     bytes: AtomicUsize,
-    budget: usize,
+    budget: AtomicUsize,
     dirty: Memory,
 }
 
@@ -230,13 +230,13 @@ impl Cache {
             shards: Box::new(std::array::from_fn(|_| Shard::default())),
             queues: Mutex::new(Queues { ghosts, ..Queues::default() }),
             bytes: AtomicUsize::new(0),
-            budget,
+            budget: AtomicUsize::new(budget),
             dirty,
         }
     }
 
     pub(super) fn budget(&self) -> usize {
-        self.budget
+        self.budget.load(Relaxed)
     }
 
     #[inline]
@@ -257,7 +257,13 @@ impl Cache {
     }
 
     fn capacity(&self) -> usize {
-        self.budget.saturating_sub(self.dirty.bytes()).max(self.budget / CAPACITY_MIN_DIVISOR)
+        let budget = self.budget.load(Relaxed);
+        budget.saturating_sub(self.dirty.bytes()).max(budget / CAPACITY_MIN_DIVISOR)
+    }
+
+    pub(super) fn set_budget(&self, budget: usize) {
+        self.budget.store(budget, Relaxed);
+        self.evict(&mut self.queues());
     }
 
     /// The bytes that a scan can load before it evicts its own entries.
@@ -383,7 +389,7 @@ impl Cache {
             let awaited = queues.fifo(Queue::Awaited);
             let (entries, bytes) = (awaited.by_ticket.len(), awaited.bytes);
             let is_abandoned = entries > AWAITED_ENTRIES_MAX
-                || entries > 1 && bytes > AWAITED_BYTES_MAX.max(self.budget / 4);
+                || entries > 1 && bytes > AWAITED_BYTES_MAX.max(self.budget.load(Relaxed) / 4);
             let to = queues.on_demand(key);
             if bytes <= RETRIED_BYTES_MAX || !self.requeue(queues, key, to, is_abandoned) {
                 return;

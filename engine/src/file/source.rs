@@ -122,6 +122,10 @@ impl Source {
         &self.memory
     }
 
+    pub(crate) fn set_cache_budget(&self, bytes: usize) {
+        self.cache.set_budget(bytes);
+    }
+
     pub(crate) fn cached_bytes(&self) -> usize {
         self.cache.bytes()
     }

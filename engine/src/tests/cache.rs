@@ -131,6 +131,16 @@ fn get(view: View<'_>, n: usize, round: usize) -> Result<(), StoreError> {
     Ok(())
 }
 
+#[test]
+fn a_smaller_budget_evicts_at_once() {
+    let fixture = Fixture::new(8 * MIB);
+    let mut store = fixture.cold_store(3000);
+    (0..3000).for_each(|n| get(store.view(), n, 0).unwrap());
+    assert!(store.cached_bytes() > 2 * MIB);
+    store.resize(&Options { cache_bytes: MIB, ..fixture.options.clone() });
+    assert!(store.cached_bytes() <= MIB + MIB / 64);
+}
+
 /// Repeats a non-blocking read until it succeeds. Returns the number of misses.
 fn retry(read: impl Fn() -> Result<(), StoreError>) -> usize {
     for misses in 0..20 {

@@ -1,8 +1,8 @@
 //! Verifies passwords and hashes new ones with bcrypt, without delaying other requests.
 //!
 //! bcrypt takes tens of milliseconds by design. So only a few hashes are computed at a time, to leave processors to
-//! the core; further requests wait in a queue. Passwords that were verified recently are cached, so frequent logins of
-//! the same user are cheap.
+//! the core; further requests wait, and connections take turns. Passwords that were verified recently are cached, so
+//! frequent logins of the same user are cheap.
 //!
 //! The cache holds a keyed hash (HMAC) over the stored hash and the password. Its key is random and never leaves this
 //! process. An entry expires after a few minutes, and is valid only for the same stored hash, so a changed password
@@ -10,7 +10,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use base64::Engine;
@@ -18,10 +18,10 @@ use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA256, digest};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
-use tokio::sync::Semaphore;
 
 use super::bcrypt;
 use crate::blocking;
+use crate::pool::Pool;
 use crate::runtime::Runtime;
 use crate::status::{Code, Status};
 
@@ -36,7 +36,7 @@ const TOO_LONG: Status = Status::new(Code::Unknown, "bcrypt: password length exc
 pub struct Passwords {
     runtime: &'static dyn Runtime,
     cost: u32,
-    slots: Semaphore,
+    slots: Arc<Pool>,
     key: hmac::Key,
     cache: Mutex<HashMap<String, CacheEntry>>,
 }
@@ -69,7 +69,7 @@ impl Passwords {
         Passwords {
             runtime,
             cost: if bcrypt::COSTS.contains(&cost) { cost } else { bcrypt::DEFAULT_COST },
-            slots: Semaphore::new((cores / 2).max(1)),
+            slots: Pool::new((cores / 2).max(1)),
             key: key.expect("the system's random number generator is available"),
             cache: Mutex::default(),
         }
@@ -84,8 +84,13 @@ impl Passwords {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let _slot = self.slots.acquire().await.map_err(Status::internal)?;
-        blocking::run(self.runtime, move || Ok(work())).await
+        let slot = self.slots.reserve(1).await;
+        blocking::run(self.runtime, move || {
+            // The computation keeps its slot even if the caller stops waiting.
+            let _slot = slot;
+            Ok(work())
+        })
+        .await
     }
 
     /// Hashes a new password, in the format that entries of the log have.

@@ -23,6 +23,10 @@ impl Forwarded {
         Forwarded { messages: VecDeque::new(), bytes: 0, max_bytes: memory_budget / BUDGET_DIVISOR }
     }
 
+    pub(super) fn set_budget(&mut self, memory_budget: usize) {
+        self.max_bytes = memory_budget / BUDGET_DIVISOR;
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.messages.is_empty()
     }

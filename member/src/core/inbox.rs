@@ -17,12 +17,16 @@ use super::peers::PeerEvent;
 use super::reads::ReadRequest;
 use super::transfers::Transfer;
 use crate::answers::Responder;
+use crate::config::MemorySizes;
 use crate::metrics::Stopwatch;
+use crate::pool::Reservation;
 use crate::status::{self, Status};
 use crate::upkeep::install::ReceivedSnapshot;
 
 /// Applies separately to forwarded proposals and to other peer events, so that proposals cannot crowd out heartbeats.
 const MAX_PEER_EVENTS: usize = 4096;
+/// Limits the entries in queued appends, beside one more message. etcd's leader may have 512 MiB of them in flight.
+const MAX_APPEND_BYTES: usize = 32 << 20;
 
 /// A peer event was dropped because the queue is full. Its sender will retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -36,6 +40,8 @@ pub(super) struct Proposal {
     pub(super) data: Bytes,
     pub(super) started: Duration,
     pub(super) stopwatch: Stopwatch,
+    /// The share of a large write in the bytes that may be in flight.
+    pub(super) turn: Option<Reservation>,
     pub(super) responder: Responder,
 }
 
@@ -69,9 +75,12 @@ pub(super) struct Input {
     pub(super) repair_waits: Vec<RepairWait>,
     pub(super) store_requests: Vec<StoreRequest>,
     pub(super) lease_calls: Vec<LeaseCall>,
+    pub(super) memory_sizes: Option<MemorySizes>,
     pub(super) peer_events: Vec<PeerEvent>,
     /// How many of `peer_events` are forwarded proposals.
     peer_proposals: usize,
+    /// The size of the entries in the appends among `peer_events`.
+    append_bytes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -121,12 +130,19 @@ impl Inbox {
     pub(super) fn push_peer_event(&self, event: PeerEvent) -> Result<(), QueueFull> {
         let is_proposal =
             matches!(&event, PeerEvent::Message(message) if message.r#type() == MessageType::MsgProp);
+        let append_bytes = match &event {
+            PeerEvent::Message(message) if message.r#type() == MessageType::MsgApp => {
+                message.entries.iter().map(|entry| entry.data().len()).sum()
+            }
+            _ => 0,
+        };
         let add = |input: &mut Input| {
             let others = input.peer_events.len() - input.peer_proposals;
             let queued = if is_proposal { input.peer_proposals } else { others };
-            if queued >= MAX_PEER_EVENTS {
+            if queued >= MAX_PEER_EVENTS || (append_bytes > 0 && input.append_bytes >= MAX_APPEND_BYTES) {
                 return Err(QueueFull);
             }
+            input.append_bytes += append_bytes;
             input.peer_proposals += usize::from(is_proposal);
             input.peer_events.push(event);
             Ok(())
@@ -136,7 +152,7 @@ impl Inbox {
 
     /// Exchanges the queued input for drained buffers, which keep their capacity.
     pub(super) fn swap(&self, drained: &mut Input) {
-        drained.peer_proposals = 0;
+        (drained.peer_proposals, drained.append_bytes) = (0, 0);
         let mut state = self.lock();
         state.is_notified = false;
         std::mem::swap(&mut state.input, drained);

@@ -21,6 +21,7 @@ mod followers;
 mod forwarded;
 mod group;
 mod handle;
+mod in_flight;
 mod inbox;
 mod latency;
 mod leadership;

@@ -11,6 +11,8 @@ use trilith_proto::etcdserverpb::AlarmType;
 use trilith_proto::raftpb;
 use trilith_raft::{Node, RaftError};
 
+use super::in_flight::InFlight;
+use super::inbox::Proposal;
 use crate::answers::Responder;
 use crate::metrics::Stopwatch;
 
@@ -91,12 +93,14 @@ pub(super) struct Timing {
     pub(super) proposed: Option<Duration>,
     /// Real time since the request arrived. None for proposals that are not traced.
     pub(super) stopwatch: Option<Stopwatch>,
+    data_bytes: usize,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
     waiters: HashMap<u64, (Waiter, Timing)>,
     backlog: VecDeque<(u64, Payload)>,
+    in_flight: InFlight,
 }
 
 impl Proposals {
@@ -108,9 +112,27 @@ impl Proposals {
         started: Duration,
         stopwatch: Option<Stopwatch>,
     ) {
-        let previous = self.waiters.insert(id, (waiter, Timing { started, proposed: None, stopwatch }));
+        let data_bytes = if let Payload::Request(data) = &payload { data.len() } else { 0 };
+        let previous =
+            self.waiters.insert(id, (waiter, Timing { started, proposed: None, stopwatch, data_bytes }));
         debug_assert!(previous.is_none(), "request ids are unique");
         self.backlog.push_back((id, payload));
+    }
+
+    pub(super) fn add_from_client(&mut self, proposal: Proposal) {
+        let Proposal { id, data, started, stopwatch, turn, responder } = proposal;
+        if let Some(turn) = turn {
+            self.in_flight.add_turn(id, turn);
+        }
+        self.add(id, Payload::Request(data), Waiter::Client(responder), started, Some(stopwatch));
+    }
+
+    /// Frees the turns of the writes that raft has accepted. A new leader may never apply them, and later writes must
+    /// not wait for their timeout.
+    pub(super) fn leader_changed(&mut self) {
+        self.in_flight.expire(Duration::MAX);
+        let proposed = self.waiters.iter().filter(|(_, (_, timing))| timing.proposed.is_some());
+        proposed.for_each(|(id, _)| self.in_flight.finish(*id));
     }
 
     pub(super) fn len(&self) -> usize {
@@ -132,7 +154,11 @@ impl Proposals {
         let mut dropped = Vec::new();
         for (id, payload) in std::mem::take(&mut self.backlog) {
             let Some((waiter, timing)) = self.waiters.get_mut(&id) else { continue };
-            if matches!(payload, Payload::ConfChange(_)) && node.has_pending_conf_change() {
+            let must_wait = match payload {
+                Payload::ConfChange(_) => node.has_pending_conf_change(),
+                Payload::Request(_) => self.in_flight.is_full() && waiter.wants_response(),
+            };
+            if must_wait {
                 self.backlog.push_back((id, payload));
                 continue;
             }
@@ -163,6 +189,7 @@ impl Proposals {
     }
 
     pub(super) fn take(&mut self, id: u64) -> Option<(Waiter, Timing)> {
+        self.in_flight.finish(id);
         self.waiters.remove(&id)
     }
 
@@ -179,9 +206,17 @@ impl Proposals {
     /// Removes proposals that started at or before `cutoff`, or whose client is gone. Those still in the backlog never
     /// reach raft.
     pub(super) fn take_expired(&mut self, cutoff: Duration) -> Vec<(Waiter, Timing)> {
+        self.in_flight.expire(cutoff);
         let expired =
             self.waiters.extract_if(|_, (waiter, timing)| timing.started <= cutoff || waiter.is_abandoned());
-        let expired: Vec<_> = expired.map(|(_, pending)| pending).collect();
+        let expired = expired.map(|(id, (waiter, timing))| {
+            match timing.proposed.is_some() && timing.started > cutoff {
+                true => self.in_flight.abandon(id, timing.started, timing.data_bytes),
+                false => self.in_flight.finish(id),
+            }
+            (waiter, timing)
+        });
+        let expired: Vec<_> = expired.collect();
         if !expired.is_empty() {
             self.backlog.retain(|(id, _)| self.waiters.contains_key(id));
         }

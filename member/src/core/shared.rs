@@ -20,10 +20,13 @@ use crate::auth::Logins;
 use crate::config::Config;
 use crate::lease::Lessor;
 use crate::metrics::Metrics;
-use crate::pool::Pools;
+use crate::pool::{Pool, Pools};
 use crate::runtime::Runtime;
 use crate::start::Ids;
 use crate::watch::Hub;
+
+/// The log is one queue, so a small write waits for all large ones in flight. This much fills a follower's window.
+const LARGE_WRITES_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -36,6 +39,8 @@ pub(super) struct Shared {
 
     // Written by handles too.
     pub(super) inbox: Inbox,
+    /// Large writes, from their submission until they are applied.
+    pub(super) large_writes: Arc<Pool>,
     pub(super) lessor: Mutex<Lessor>,
     pub(super) hub: Arc<Hub>,
     pub(super) logins: Logins,
@@ -92,6 +97,7 @@ impl Shared {
             pools: config.pools.clone(),
             start_unix_ms: config.unix_ms,
             inbox: Inbox::default(),
+            large_writes: Pool::new(LARGE_WRITES_BYTES_MAX),
             lessor: Mutex::new(lessor),
             hub: Hub::new(reader.clone(), config.runtime),
             logins: Logins::new(config.auth.clone(), config.runtime),

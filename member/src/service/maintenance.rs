@@ -77,7 +77,7 @@ pub async fn hash(handle: &Handle, _: HashRequest) -> Result<Reply, Status> {
     let root = handle.root();
     let header = Some(handle.header(root.view().revision(), root.applied().1));
     let _timer = handle.metrics().hashes.start_timer();
-    let hash = blocking::run(handle.runtime(), move || Ok(root.view().scanning().hash()?)).await?;
+    let hash = blocking::scan(handle.runtime(), move || Ok(root.view().scanning().hash()?)).await?;
     Ok(Reply::of(&HashResponse { header, hash }))
 }
 

@@ -1,10 +1,10 @@
 //! Maintenance.Snapshot: streams the store as an etcd database file.
 //!
-//! A thread that may block reads the file from a published root, one batch of messages ahead of the client. So a
-//! snapshot delays no other request, and a slow client holds little memory.
+//! A thread that may block reads the file from a published root, one batch of messages at a time. So a snapshot
+//! delays no other request, and a slow client holds little memory.
 
 use prometheus::HistogramTimer;
-use tokio::sync::oneshot;
+use trilith_engine::Root;
 use trilith_engine::bolt::{CHUNK_BYTES, Export};
 use trilith_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
@@ -22,8 +22,9 @@ const BATCH_MESSAGES: usize = (512 << 10) / CHUNK_BYTES;
 #[derive(Debug)]
 pub struct Snapshot {
     runtime: &'static dyn Runtime,
-    /// The task that reads the next batch. It returns the reader for the batches after that.
-    prefetch: oneshot::Receiver<Result<(BatchReader, Vec<Reply>), Status>>,
+    root: Root,
+    /// None before the first batch.
+    reader: Option<Box<BatchReader>>,
     _timer: HistogramTimer,
 }
 
@@ -38,28 +39,34 @@ struct BatchReader {
 /// Starts a snapshot of the latest root.
 pub fn begin(handle: &Handle, _: SnapshotRequest) -> Result<Snapshot, Status> {
     handle.require_root()?;
-    let root = handle.root();
-    let runtime = handle.runtime();
-    let prefetch = blocking::start(runtime, move || {
-        let version = members::storage_version(root.view())?.unwrap_or_default();
-        let export = Export::new(root)?;
-        let remaining_bytes = export.total_bytes();
-        BatchReader { export, remaining_bytes, version }.read()
-    });
-    Ok(Snapshot { runtime, prefetch, _timer: handle.metrics().snapshots.start_timer() })
+    let _timer = handle.metrics().snapshots.start_timer();
+    Ok(Snapshot { runtime: handle.runtime(), root: handle.root(), reader: None, _timer })
 }
 
 impl Snapshot {
-    /// Returns the next messages. Empty after the last one.
+    /// Returns the next messages. Empty after the last one. An error ends the snapshot.
     pub async fn next_part(&mut self) -> Result<Vec<Reply>, Status> {
-        let (reader, batch) = (&mut self.prefetch).await.map_err(Status::internal)??;
-        self.prefetch = blocking::start(self.runtime, move || reader.read());
+        let reader = match self.reader.take() {
+            Some(reader) => reader,
+            None => {
+                let root = self.root.clone();
+                blocking::scan(self.runtime, move || BatchReader::new(root).map(Box::new)).await?
+            }
+        };
+        let (reader, batch) = blocking::read(self.runtime, move || reader.read()).await?;
+        self.reader = Some(reader);
         Ok(batch)
     }
 }
 
 impl BatchReader {
-    fn read(mut self) -> Result<(BatchReader, Vec<Reply>), Status> {
+    fn new(root: Root) -> Result<BatchReader, Status> {
+        let version = members::storage_version(root.view())?.unwrap_or_default();
+        let export = Export::new(root)?;
+        Ok(BatchReader { remaining_bytes: export.total_bytes(), export, version })
+    }
+
+    fn read(mut self: Box<Self>) -> Result<(Box<BatchReader>, Vec<Reply>), Status> {
         let mut batch = Vec::with_capacity(BATCH_MESSAGES);
         while batch.len() < BATCH_MESSAGES {
             let Some(blob) = self.export.next_chunk()? else { break };

@@ -59,6 +59,10 @@ impl Checkpoints {
         Checkpoints { interval, max_replay_bytes, ..Checkpoints::default() }
     }
 
+    pub(crate) fn set_replay_limit(&mut self, bytes: u64) {
+        self.max_replay_bytes = bytes;
+    }
+
     pub(crate) fn entry_applied(&mut self, bytes: usize) {
         self.applied_bytes += bytes as u64;
     }

@@ -80,6 +80,10 @@ impl MemoryPressure {
         MemoryPressure { budget_bytes, is_stalled: false }
     }
 
+    pub(crate) fn set_budget(&mut self, budget_bytes: usize) {
+        self.budget_bytes = budget_bytes;
+    }
+
     /// Whether proposals must wait for the running checkpoint. Waiting cannot free memory that old readers pin, so a
     /// quarter of the budget may always be written during a checkpoint.
     pub(crate) fn stalls_writes(&mut self, store: &Store) -> bool {

@@ -15,6 +15,7 @@ mod long_entries;
 mod members;
 mod membership;
 mod memory;
+mod overload;
 mod repair;
 mod rescue;
 mod slow_disk;

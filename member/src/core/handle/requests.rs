@@ -13,7 +13,7 @@ use crate::apply::Answer;
 use crate::apply::command::{self, Command};
 use crate::apply::prefetch::Prefetch;
 use crate::auth::Identity;
-use crate::blocking;
+use crate::config::MemorySizes;
 use crate::core::alarm;
 use crate::core::inbox::{ConfProposal, Proposal, QueueFull};
 use crate::core::peers::PeerEvent;
@@ -25,9 +25,12 @@ use crate::runtime::timeout;
 use crate::status::{self, Code, Status};
 use crate::upkeep::install::ReceivedSnapshot;
 use crate::upkeep::pressure::needs_space;
+use crate::{blocking, scope};
 
 /// As in etcd, proposals are rejected while more committed entries than this wait to be applied.
 const MAX_UNAPPLIED_ENTRIES: u64 = 5000;
+/// A larger entry waits for its turn before it enters the log.
+const SMALL_WRITE_BYTES_MAX: usize = 4 << 10;
 
 /// The rejection of a request that exceeds the quota. It completes once the NOSPACE alarm is raised.
 pub type OverQuota = Pin<Box<dyn Future<Output = Status> + Send>>;
@@ -36,8 +39,8 @@ pub type OverQuota = Pin<Box<dyn Future<Output = Status> + Send>>;
 enum Submitted {
     /// The core has it.
     Queued(oneshot::Receiver<Result<Response, Status>>),
-    /// The future loads its pages, passes it to the core, and yields the response.
-    Cold(Pin<Box<dyn Future<Output = Result<Response, Status>> + Send>>),
+    /// The future waits for its turn or loads its pages, passes it to the core, and yields the response.
+    Delayed(Pin<Box<dyn Future<Output = Result<Response, Status>> + Send>>),
 }
 
 fn encoded(response: Response) -> Answer {
@@ -50,7 +53,8 @@ fn encoded(response: Response) -> Answer {
 impl Handle {
     /// Proposes a command and waits until this member has applied it. Returns the encoded response with its header.
     ///
-    /// Pages that the command needs are loaded first. Once in the log, it would delay all later entries.
+    /// Pages that the command needs are loaded first. Once in the log, it would delay all later entries. For the
+    /// same reason, only a few large commands are in flight at a time, and connections take turns.
     ///
     /// Dropping the future cancels the request, unless it is already in the log.
     pub fn propose(&self, command: &Command) -> impl Future<Output = Answer> + Send + use<> {
@@ -84,7 +88,7 @@ impl Handle {
             let answer = match submitted {
                 // The core drops a responder only when it stops.
                 Ok(Submitted::Queued(response)) => response.await.unwrap_or(Err(status::STOPPED)),
-                Ok(Submitted::Cold(response)) => response.await,
+                Ok(Submitted::Delayed(response)) => response.await,
                 Err(rejection) => Err(rejection),
             };
             metrics.observe_proposal(kind, &answer, stopwatch.lap());
@@ -93,7 +97,8 @@ impl Handle {
     }
 
     fn submit(&self, command: &Command, stopwatch: Stopwatch) -> Result<Submitted, Status> {
-        if self.shared.facts.unapplied_entries() > MAX_UNAPPLIED_ENTRIES {
+        let is_urgent = matches!(command, Command::Compaction(_) | Command::Alarm(_));
+        if self.shared.facts.unapplied_entries() > MAX_UNAPPLIED_ENTRIES && !is_urgent {
             return Err(status::TOO_MANY_REQUESTS);
         }
         if self.is_disk_full() && needs_space(command) {
@@ -109,25 +114,43 @@ impl Handle {
         if data.len() > self.max_request_bytes() {
             return Err(status::REQUEST_TOO_LARGE);
         }
+        scope::note_write();
+        let is_large = data.len() > SMALL_WRITE_BYTES_MAX;
+        let turn = is_large.then(|| self.shared.large_writes.try_reserve(data.len())).flatten();
+        let must_wait = is_large && turn.is_none();
         let (responder, response) = oneshot::channel();
-        let proposal = Proposal { id, data, started: self.now(), stopwatch, responder };
+        let mut proposal = Proposal { id, data, started: self.now(), stopwatch, turn, responder };
+        let prefetch = if must_wait { Prefetch::with_responses() } else { self.prefetch(command) };
+        if !must_wait && prefetch.misses().is_empty() {
+            self.shared.inbox.push(|input| input.proposals.push(proposal))?;
+            return Ok(Submitted::Queued(response));
+        }
+
+        let (handle, command) = (self.clone(), command.clone());
+        Ok(Submitted::Delayed(Box::pin(async move {
+            let (shared, limit, mut prefetch) = (&handle.shared, handle.request_timeout(), prefetch);
+            if must_wait {
+                let turn =
+                    timeout(shared.runtime, limit, shared.large_writes.reserve(proposal.data.len())).await;
+                proposal.turn = Some(turn.ok_or(status::TOO_MANY_REQUESTS)?);
+                // A write that times out in the log has an unknown outcome, so it gets the whole time there.
+                proposal.started = handle.now();
+                prefetch = handle.prefetch(&command);
+            }
+            let loaded = timeout(shared.runtime, limit, handle.load_pages(prefetch, &command)).await;
+            loaded.ok_or(if shared.is_damaged() { status::TIMEOUT } else { status::TOO_MANY_REQUESTS })??;
+            shared.inbox.push(|input| input.proposals.push(proposal))?;
+            response.await.unwrap_or(Err(status::STOPPED))
+        })))
+    }
+
+    /// Finds the pages that a command needs and that are not cached.
+    fn prefetch(&self, command: &Command) -> Prefetch {
         let (root, mut prefetch) = (self.root(), Prefetch::with_responses());
         if root.view().may_be_cold() {
             prefetch.add(root.view(), command);
         }
-        if prefetch.misses().is_empty() {
-            self.shared.inbox.push(|input| input.proposals.push(proposal))?;
-            return Ok(Submitted::Queued(response));
-        }
-        let (handle, command) = (self.clone(), command.clone());
-        Ok(Submitted::Cold(Box::pin(async move {
-            let shared = &handle.shared;
-            let loaded = handle.load_pages(prefetch, &command);
-            let loaded = timeout(shared.runtime, shared.limits.request_timeout, loaded).await;
-            loaded.ok_or(status::TIMEOUT)??;
-            shared.inbox.push(|input| input.proposals.push(proposal))?;
-            response.await.unwrap_or(Err(status::STOPPED))
-        })))
+        prefetch
     }
 
     /// Loads the pages of a command, and waits for the repair of damaged ones.
@@ -194,6 +217,7 @@ impl Handle {
     }
 
     async fn read_point_with(&self, need: Need) -> Result<(), Status> {
+        scope::note_read();
         let (started, inbox) = (self.now(), &self.shared.inbox);
         inbox.call(|input, responder| input.reads.push(ReadRequest { started, need, responder })).await?
     }
@@ -229,6 +253,11 @@ impl Handle {
     pub async fn install_snapshot(&self, message: raftpb::Message) -> Result<(), Status> {
         let inbox = &self.shared.inbox;
         inbox.call(|input, responder| input.snapshots.push(ReceivedSnapshot { message, responder })).await?
+    }
+
+    /// Adapts the member to a changed memory limit. A stopped core ignores it.
+    pub fn resize(&self, sizes: MemorySizes) {
+        let _ = self.shared.inbox.push(|input| input.memory_sizes = Some(sizes));
     }
 
     /// Shrinks the store's file as far as possible. Other requests continue, and concurrent calls share the work.

@@ -11,6 +11,7 @@ mod jobs;
 mod long_entry;
 mod propose;
 mod repair;
+mod resize;
 mod rollback;
 
 use std::os::fd::BorrowedFd;
@@ -34,7 +35,7 @@ use super::followers::FollowerLag;
 use super::forwarded::Forwarded;
 use super::group::Group;
 use super::handle::Handle;
-use super::inbox::{ConfProposal, Input, Proposal};
+use super::inbox::{ConfProposal, Input};
 use super::latency::Latency;
 use super::leadership::{self, Leadership, RoleChange};
 use super::leases::{LeaseCalls, LeaseExpiry};
@@ -262,14 +263,9 @@ impl Core {
             respond(responder, self.send_store(from, min_index));
         }
         self.repair_waits.append(&mut input.repair_waits);
-        for Proposal { id, data, started, stopwatch, responder } in input.proposals.drain(..) {
-            self.proposals.add(
-                id,
-                Payload::Request(data),
-                Waiter::Client(responder),
-                started,
-                Some(stopwatch),
-            );
+        input.proposals.drain(..).for_each(|proposal| self.proposals.add_from_client(proposal));
+        if let Some(sizes) = input.memory_sizes.take() {
+            self.resize(sizes);
         }
         for ConfProposal { id, change, started, responder } in input.conf_changes.drain(..) {
             self.proposals.add(id, Payload::ConfChange(change), Waiter::Client(responder), started, None);
@@ -369,6 +365,7 @@ impl Core {
         let (status, metrics) = (self.node.status(), &self.shared.metrics);
         if self.leadership.observe_leader(self.now, &status, self.group.own_id, metrics) {
             metrics.reads_failed.inc_by(self.reads.leader_changed());
+            self.proposals.leader_changed();
         }
         let (_, applied_term) = self.store.applied();
         match self.leadership.observe_role(&status, applied_term) {

@@ -69,7 +69,8 @@ impl Core {
     /// The error for a proposal that timed out. As in etcd, it names the likely cause.
     fn timeout_status(&self, timing: Timing) -> Status {
         if timing.proposed.is_none() {
-            return status::DEADLINE_EXCEEDED;
+            // With a leader, only a lack of room keeps a write out of the log.
+            return if self.has_leader() { status::TOO_MANY_REQUESTS } else { status::DEADLINE_EXCEEDED };
         }
         if self.leadership.was_failing_over(timing.started) {
             return status::TIMEOUT_LEADER_FAIL;

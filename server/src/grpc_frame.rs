@@ -35,6 +35,25 @@ impl Frames {
         !self.partial.is_empty() || !self.chunk.is_empty()
     }
 
+    /// The length of the incomplete message, if its header is complete. Call this only after `take` has returned
+    /// `None`.
+    pub(crate) fn awaited_len(&self) -> Option<usize> {
+        self.check_header(self.partial.get(..HEADER_BYTES)?).ok()
+    }
+
+    /// The memory of the incomplete message.
+    pub(crate) fn buffer_bytes(&self) -> usize {
+        self.partial.capacity()
+    }
+
+    /// Allocates the whole incomplete message, and returns the number of its missing bytes.
+    pub(crate) fn reserve_rest(&mut self) -> usize {
+        let Some(len) = self.awaited_len() else { return 0 };
+        let received = std::mem::replace(&mut self.partial, BytesMut::with_capacity(HEADER_BYTES + len));
+        self.partial.extend_from_slice(&received);
+        HEADER_BYTES + len - received.len()
+    }
+
     /// The next whole message, or `None` when more chunks are needed.
     pub(crate) fn take(&mut self) -> Result<Option<Bytes>, Status> {
         if self.partial.is_empty() {
@@ -59,7 +78,7 @@ impl Frames {
         if self.partial.len() < HEADER_BYTES + len {
             return Ok(None);
         }
-        let mut frame = self.partial.split().freeze();
+        let mut frame = std::mem::take(&mut self.partial).freeze();
         frame.advance(HEADER_BYTES);
         Ok(Some(frame))
     }

@@ -1,10 +1,48 @@
-//! Finds out how much memory the process uses, and how much it may use.
+//! Finds out how much memory the process uses and how much it may use, and sizes the pools of clients from that.
 
 use std::fs::read_to_string;
 use std::path::{Component, Path};
+use std::sync::LazyLock;
+
+use tokio::sync::watch;
+use trilith_member::pool::Pools;
 
 /// Huge pages add 15 to 35 MB to the resident set, which is too much for a smaller process.
 const HUGE_PAGES_RESIDENT_MIN: u64 = 128 << 20;
+/// The memory to assume if the system does not tell.
+const ASSUMED_BYTES: u64 = 1 << 30;
+
+static USABLE: LazyLock<watch::Sender<usize>> = LazyLock::new(|| watch::Sender::new(to_usable(limit())));
+static POOLS: LazyLock<Pools> = LazyLock::new(|| Pools::new(usable()));
+
+fn to_usable(limit: Option<u64>) -> usize {
+    usize::try_from(limit.unwrap_or(ASSUMED_BYTES)).unwrap_or(usize::MAX)
+}
+
+/// The memory that the process may use, as of the last [`follow`].
+pub(crate) fn usable() -> usize {
+    *USABLE.borrow()
+}
+
+/// Reports [`usable`] now, and after each change.
+pub(crate) fn changes() -> watch::Receiver<usize> {
+    USABLE.subscribe()
+}
+
+/// The pools of this process.
+pub fn pools() -> &'static Pools {
+    &POOLS
+}
+
+/// Adapts the process to a limit that [`limit`] has just returned.
+pub fn follow(limit: u64) {
+    let bytes = to_usable(Some(limit));
+    if bytes != usable() {
+        log::info!("previous-bytes" = usable(), bytes; "the memory limit has changed");
+        POOLS.fit(bytes);
+        USABLE.send_replace(bytes);
+    }
+}
 
 /// Whether a process of this size gains from transparent huge pages, and has room for what they waste.
 pub fn wants_huge_pages(resident: u64, limit: u64) -> bool {
@@ -53,7 +91,15 @@ fn group_limit(root: &Path, mount: &str, groups: &str) -> Option<u64> {
     let top = &root.join(mount_point.trim_start_matches('/'));
     let files = group.ancestors().flat_map(|group| files.iter().map(move |file| top.join(group).join(file)));
     // Without a limit, a file is missing, says "max", or has a huge number.
-    files.filter_map(|file| read_to_string(file).ok()?.trim().parse().ok()).min()
+    let limits = files.filter_map(|file| read_to_string(file).ok()?.trim().parse().ok());
+    let hidden = (!controller.is_empty()).then(|| hierarchical_limit(&top.join(group))).flatten();
+    limits.chain(hidden).min()
+}
+
+/// The limit that version 1 reports for a group and all its ancestors, even those that are not mounted.
+fn hierarchical_limit(group: &Path) -> Option<u64> {
+    let stat = read_to_string(group.join("memory.stat")).ok()?;
+    stat.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit ")?.parse().ok())
 }
 
 /// Decodes a path in mountinfo.
@@ -130,6 +176,16 @@ mod tests {
                 "{group}"
             );
         }
+    }
+
+    #[test]
+    fn the_limit_of_a_hidden_parent_applies() {
+        let mount = "40 36 0:36 /ecs/task/container /cg rw - cgroup cgroup rw,memory";
+        let files = [
+            ("cg/memory.limit_in_bytes", "9223372036854771712"),
+            ("cg/memory.stat", "rss 1\nhierarchical_memory_limit 400\nhierarchical_memsw_limit 2"),
+        ];
+        assert_eq!(limit_of("4:memory:/ecs/task/container", mount, &files), 400);
     }
 
     #[test]

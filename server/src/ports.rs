@@ -5,11 +5,12 @@
 //! so HTTP/1.1 and monitoring wait neither for the core nor for other ports.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use rustix::process::{Resource, Rlimit};
 use tokio::task::{JoinHandle, spawn_local};
 use trilith_member::core::Handle;
+use trilith_member::pool::Pools;
 use trilith_member::url::Url;
 
 use crate::config::Config;
@@ -21,7 +22,9 @@ use crate::web::{MemberSite, Pages};
 
 /// File descriptors kept from clients, including those for monitoring connections.
 const RESERVED_FILES: u64 = 150;
-pub(crate) const MONITORING_CONNECTIONS_MAX: usize = 50;
+const MONITORING_CONNECTIONS_MAX: usize = 50;
+/// Sizes the pools of a monitoring port so that they hold that many connections.
+const MONITORING_MEMORY_BYTES: usize = MONITORING_CONNECTIONS_MAX * (128 << 10);
 /// HTTP-only ports get the connection limit divided by this.
 const HTTP_SHARE_DIVISOR: usize = 8;
 
@@ -75,7 +78,7 @@ impl Ports {
         for (address, _) in server.addresses()? {
             log::info!(address = address.as_str(); "serving metrics");
         }
-        let options = Options { io_threads: 0, ..options(config, MONITORING_CONNECTIONS_MAX) };
+        let options = monitoring_options(options(config, 0));
         let pages = Pages::for_monitoring(MemberSite::new(core.clone(), Arc::clone(&self.metrics)));
         Ok(Some(spawn_local(server.run(pages, options, stop.clone()))))
     }
@@ -125,7 +128,14 @@ fn options(config: &Config, max_connections: usize) -> Options {
         ping_interval_min,
         max_connections,
         io_threads: config.io_threads,
+        pools: crate::memory::pools(),
     }
+}
+
+/// The limits of a monitoring port. It has its own files and memory, so that clients cannot keep probes out.
+pub(crate) fn monitoring_options(clients: Options) -> Options {
+    static POOLS: LazyLock<Pools> = LazyLock::new(|| Pools::new(MONITORING_MEMORY_BYTES));
+    Options { io_threads: 0, max_connections: MONITORING_CONNECTIONS_MAX, pools: &POOLS, ..clients }
 }
 
 /// Returns the open file limit minus [`RESERVED_FILES`]. Like Go, first raises the soft limit to the hard limit.

@@ -111,15 +111,16 @@ fn restart() -> io::Result<Infallible> {
     Err(Command::new(std::env::current_exe()?).arg0(args.next().unwrap_or_default()).args(args).exec())
 }
 
-/// Returns free memory to the system, and enables huge pages while they pay off.
+/// Returns free memory to the system, follows the memory limit, and enables huge pages while they pay off.
 fn manage_memory(may_use_huge_pages: bool) {
     trilith_server::runtime::lower_thread_priority();
-    let limit = memory::limit().filter(|_| may_use_huge_pages);
     loop {
         std::thread::sleep(PURGE_INTERVAL);
         // SAFETY: any thread may call it at any time.
         unsafe { mi_collect(true) };
-        if let Some((resident, limit)) = memory::resident().zip(limit) {
+        let Some(limit) = memory::limit() else { continue };
+        memory::follow(limit);
+        if may_use_huge_pages && let Some(resident) = memory::resident() {
             set_huge_pages(memory::wants_huge_pages(resident, limit));
         }
     }

@@ -1,6 +1,6 @@
 //! Fits the member into the memory that the process may use: `--trilith-memory-budget` and what comes on top of it.
 
-use trilith_member::config::Config;
+use trilith_member::config::{Config, MemorySizes};
 
 use super::parse::{Flags, Note};
 use super::value;
@@ -13,11 +13,19 @@ const BUDGET_BYTES_MIN: usize = 16 << 20;
 const RESERVED_BYTES: usize = 80 << 20;
 /// The default budget is half of the rest up to this size, and grows further only as a quarter of the memory.
 const AMPLE_BUDGET_BYTES: usize = 2 << 30;
-/// The memory to assume if the system does not tell.
-const ASSUMED_MEMORY_BYTES: u64 = 1 << 30;
+const RAFT_TAIL_BYTES_MAX: usize = 16 << 20;
+const CHECKPOINT_LOG_BYTES_MAX: u64 = 64 << 20;
+
+/// The flags that decide, together with the memory limit, how the member uses memory.
+#[derive(Debug, Clone, Copy)]
+pub struct Budget {
+    /// --trilith-memory-budget, if it is set.
+    explicit: Option<usize>,
+    lock_memory: bool,
+}
 
 /// Sets the budget and the other sizes that depend on the memory.
-pub(super) fn apply(flags: &mut Flags, config: &mut Config) -> Result<(), String> {
+pub(super) fn apply(flags: &mut Flags, config: &mut Config) -> Result<Budget, String> {
     let text = flags.text("trilith-memory-budget");
     let budget = match value::parse_size(text).and_then(|bytes| usize::try_from(bytes).ok()) {
         Some(0) => None,
@@ -34,30 +42,32 @@ pub(super) fn apply(flags: &mut Flags, config: &mut Config) -> Result<(), String
     {
         flags.notes.push(Note::BudgetAboveLimit { budget, limit });
     }
-    fit(config, budget, usize::try_from(limit.unwrap_or(ASSUMED_MEMORY_BYTES)).unwrap_or(usize::MAX));
-    Ok(())
+    let budget = Budget { explicit: budget, lock_memory: config.lock_memory };
+    config.set_memory_sizes(budget.sizes(memory::usable()));
+    config.pools = memory::pools().clone();
+    Ok(budget)
 }
 
-fn fit(config: &mut Config, budget: Option<usize>, memory: usize) {
-    let quarter = memory / 4;
-    let half = (memory.saturating_sub(RESERVED_BYTES) / 2).max(BUDGET_BYTES_MIN);
-    config.memory_budget = budget.unwrap_or(quarter.max(AMPLE_BUDGET_BYTES).min(half));
-    // The page cache is a useful second tier only if it can be much larger than our own cache, or hold the whole file.
-    let has_room = (config.memory_budget <= quarter && quarter >= RESERVED_BYTES) || config.lock_memory;
-    config.os_cache_bytes = if has_room { u64::MAX } else { quarter as u64 };
-    config.pools.fit(memory);
-    config.raft_tail_bytes = config.raft_tail_bytes.min(memory / 32);
-    // A restart holds the log since the last checkpoint in memory.
-    config.checkpoint_log_bytes = config.checkpoint_log_bytes.min(memory as u64 / 8);
+impl Budget {
+    /// The sizes for a process that may use `memory` bytes.
+    pub(crate) fn sizes(self, memory: usize) -> MemorySizes {
+        let quarter = memory / 4;
+        let half = (memory.saturating_sub(RESERVED_BYTES) / 2).max(BUDGET_BYTES_MIN);
+        let memory_budget = self.explicit.unwrap_or(quarter.max(AMPLE_BUDGET_BYTES).min(half));
+        // The page cache is a useful second tier only if it can be much larger than our own, or hold the whole file.
+        let has_room = (memory_budget <= quarter && quarter >= RESERVED_BYTES) || self.lock_memory;
+        MemorySizes {
+            memory_budget,
+            os_cache_bytes: if has_room { u64::MAX } else { quarter as u64 },
+            raft_tail_bytes: RAFT_TAIL_BYTES_MAX.min(memory / 32),
+            // A restart holds the log since the last checkpoint in memory.
+            checkpoint_log_bytes: CHECKPOINT_LOG_BYTES_MAX.min(memory as u64 / 8),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use trilith_disk::RealDisk;
-    use trilith_member::runtime::Inline;
-
     use super::*;
 
     #[test]
@@ -73,10 +83,9 @@ mod tests {
             (6144, None, false, (2048, 1536, 16, 64)),
             (65536, None, false, (16384, ALL, 16, 64)),
         ] {
-            let mut config =
-                Config { lock_memory, ..Config::new("data".into(), Arc::new(RealDisk), &Inline) };
-            fit(&mut config, budget.map(|mib: usize| mib << 20), memory << 20);
-            let Config { memory_budget, os_cache_bytes, raft_tail_bytes, checkpoint_log_bytes, .. } = config;
+            let budget = Budget { explicit: budget.map(|mib: usize| mib << 20), lock_memory };
+            let MemorySizes { memory_budget, os_cache_bytes, raft_tail_bytes, checkpoint_log_bytes } =
+                budget.sizes(memory << 20);
             let sizes = (
                 memory_budget >> 20,
                 os_cache_bytes >> 20,

@@ -5,7 +5,7 @@
 
 mod advertise;
 pub mod backup;
-mod budget;
+pub mod budget;
 pub mod discovery;
 mod encoding;
 mod file;
@@ -92,6 +92,8 @@ pub struct Config {
     /// The member's settings. `run` adds what is known only at startup: the discovered cluster, the ids of a joining
     /// member, the token keys, the seed and the start time.
     pub member: MemberConfig,
+    /// Sizes the member when the memory limit changes.
+    pub budget: budget::Budget,
     /// URLs to listen on for clients.
     pub listen_client_urls: Vec<Url>,
     /// Plain HTTP, metrics and health checks.
@@ -197,10 +199,11 @@ impl Config {
             election,
             ..member::read(&flags)?
         };
-        budget::apply(&mut flags, &mut member)?;
+        let budget = budget::apply(&mut flags, &mut member)?;
         let defrag_threshold_mib: u64 = uint(&flags, "bootstrap-defrag-threshold-megabytes")?;
         Ok(Config {
             member,
+            budget,
             listen_client_urls,
             listen_peer_urls,
             advertise_peer_urls,

@@ -32,7 +32,7 @@ pub(super) const STREAM_QUEUE_MESSAGES: usize = 4096;
 const PIPELINE_QUEUE_MESSAGES: usize = 64;
 /// etcd's limit on concurrent outgoing snapshots.
 const OUTGOING_SNAPSHOTS_MAX: usize = 16;
-/// Room for two messages of the maximum size.
+/// Room for two messages of the maximum size. A quarter of the memory is the limit if that is less.
 const BODY_BUDGET_BYTES: usize = 1 << 30;
 /// Each incoming snapshot occupies a blocking thread.
 const INCOMING_SNAPSHOTS_MAX: usize = 4;
@@ -87,7 +87,7 @@ impl Link {
         }
         let (sending, receiving) =
             (Arc::new(Semaphore::new(OUTGOING_SNAPSHOTS_MAX)), Semaphore::new(INCOMING_SNAPSHOTS_MAX));
-        let body_budget = Semaphore::new(BODY_BUDGET_BYTES);
+        let body_budget = Semaphore::new(BODY_BUDGET_BYTES.min(crate::memory::usable() / 4));
         Link {
             options,
             sink,

@@ -9,7 +9,12 @@ use std::task::{Context, Poll, Waker};
 
 use trilith_proto::raftpb::{Message, MessageType};
 
-/// Capacity of the bulk lane. An empty lane accepts one message of any size.
+use crate::memory;
+
+/// The bulk lane holds the process's memory divided by this, within two bounds. The lower one leaves room for the
+/// large writes in flight. An empty lane accepts one message of any size.
+const BULK_MEMORY_DIVISOR: usize = 16;
+const BULK_BYTES_MIN: usize = 16 << 20;
 const BULK_BYTES_MAX: usize = 64 << 20;
 /// Charged per message and per entry, in addition to the payload.
 const OVERHEAD_BYTES: usize = 128;
@@ -69,7 +74,7 @@ impl Queue {
             lanes.urgent.push_back(message);
         } else {
             let bytes = cost(&message);
-            let full = !lanes.bulk.is_empty() && lanes.bulk_bytes + bytes > BULK_BYTES_MAX;
+            let full = !lanes.bulk.is_empty() && exceeds_bulk_lane(lanes.bulk_bytes + bytes);
             if full || lanes.bulk.len() >= self.messages_max {
                 return Err(Refused::Full);
             }
@@ -122,6 +127,10 @@ impl Queue {
         waiting.into_iter().for_each(Waker::wake);
         left
     }
+}
+
+fn exceeds_bulk_lane(bytes: usize) -> bool {
+    bytes > BULK_BYTES_MIN && bytes > BULK_BYTES_MAX.min(memory::usable() / BULK_MEMORY_DIVISOR)
 }
 
 fn is_urgent(message: &Message) -> bool {

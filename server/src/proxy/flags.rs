@@ -163,6 +163,7 @@ fn server_options(values: &Values, max_send_bytes: usize) -> rpc::Options {
         ping_interval_min: duration_or(values, "grpc-keepalive-min-time", 300),
         max_connections: ports::max_connections(),
         io_threads: 1,
+        pools: crate::memory::pools(),
     }
 }
 

@@ -29,8 +29,8 @@ use crate::config::subcommand::Refusal;
 use crate::config::web::Access;
 use crate::discovery::endpoints::discover;
 use crate::metrics::ServerMetrics;
-use crate::ports::MONITORING_CONNECTIONS_MAX;
-use crate::rpc::{Options, Server, Stop};
+use crate::ports::monitoring_options;
+use crate::rpc::{Server, Stop};
 use crate::signals::{log_shutdown, shutdown_signal};
 use crate::tls::{Acceptor, Connector, Handshakes, self_signed};
 use crate::web::Pages;
@@ -87,7 +87,7 @@ async fn serve(flags: &Flags) -> Result<Signal, String> {
     let proxy = Proxy::new(flags, site.cluster.clone(), &registry, calls, metrics);
     let pages = Pages::for_clients(site.clone(), Access::default(), Some(proxy.clone()));
     let (stop, stopped) = Stop::new();
-    let options = Options { io_threads: 0, max_connections: MONITORING_CONNECTIONS_MAX, ..flags.server };
+    let options = monitoring_options(flags.server);
     let ended = tokio::try_join!(
         clients.run(proxy.with_pages(Arc::new(pages)), flags.server, stopped.clone()),
         monitoring.run(Pages::for_monitoring(site), options, stopped.clone()),

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
+use trilith_member::pool::{Pool, Reservation};
 
 use super::server::{Port, SHUTDOWN_GRACE};
 use super::{Options, Routes, Stop, conn};
@@ -26,8 +27,17 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Counts against the connection limit until it is dropped.
-type ConnectionPermit = OwnedSemaphorePermit;
+/// The memory of an idle connection: with HTTP/1.1, with HTTP/2, and what TLS adds.
+const HTTP1_BYTES: usize = 12 << 10;
+const HTTP2_BYTES: usize = 24 << 10;
+const TLS_BYTES: usize = 12 << 10;
+
+/// Counts against the limits of files and memory until it is dropped.
+#[derive(Debug)]
+pub(super) struct ConnectionPermit {
+    _file: OwnedSemaphorePermit,
+    memory: Reservation,
+}
 
 /// Hands HTTP/2 connections to one runtime.
 pub(super) type Worker = mpsc::UnboundedSender<(Parked, ConnectionPermit)>;
@@ -72,14 +82,20 @@ pub(super) async fn run<R: Routes>(
     Ok(())
 }
 
-/// Waits until the connection limit allows another client.
-async fn acquire_permit(permits: &Arc<Semaphore>) -> Option<ConnectionPermit> {
+/// Waits until the limits allow another client.
+async fn acquire_permit(permits: &Arc<Semaphore>, pool: &Arc<Pool>) -> Option<ConnectionPermit> {
     if permits.available_permits() == 0 {
         log::warn!(
             "too many open files: new clients wait until a connection closes; raise the limit (ulimit -n)"
         );
     }
-    permits.clone().acquire_owned().await.ok()
+    let _file = permits.clone().acquire_owned().await.ok()?;
+
+    if let Some(memory) = pool.try_reserve(HTTP1_BYTES) {
+        return Some(ConnectionPermit { _file, memory });
+    }
+    log::warn!("no memory for more connections: new clients wait until one closes; raise the memory limit");
+    Some(ConnectionPermit { _file, memory: pool.reserve(HTTP1_BYTES).await })
 }
 
 /// Accepts until the stop. Running out of descriptors is waited out, not fatal.
@@ -87,7 +103,7 @@ async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
     let mut stopped = std::pin::pin!(dispatcher.stop.wait_owned());
     loop {
         let next = async {
-            let permit = acquire_permit(&dispatcher.permits).await;
+            let permit = acquire_permit(&dispatcher.permits, &dispatcher.options.pools.connections).await;
             (port.listener.accept().await, permit)
         };
         let (accepted, permit) = tokio::select! {
@@ -142,7 +158,9 @@ async fn secure(socket: Socket, acceptor: &Acceptor, plain: bool) -> Option<Stre
 
 impl<R: Routes> Dispatcher<R> {
     /// Serves the connection on this thread, or hands it to a worker.
-    async fn serve(&self, stream: Stream, speaks_http2: bool, permit: ConnectionPermit) {
+    async fn serve(&self, stream: Stream, speaks_http2: bool, mut permit: ConnectionPermit) {
+        let tls_bytes = if stream.is_tls() { TLS_BYTES } else { 0 };
+        permit.memory.resize(tls_bytes + if speaks_http2 { HTTP2_BYTES } else { HTTP1_BYTES });
         let (routes, stop) = (self.routes.clone(), self.stop.clone());
         if !speaks_http2 {
             if let Some(pages) = routes.pages() {

@@ -1,9 +1,8 @@
 //! One call: reads request messages from an h2 stream, writes replies and the status.
 //!
 //! A handler is dropped at its next wait when the client cancels, the connection dies or the deadline passes.
-//! Streaming replies, and unary ones in parts, wait for the client's window; other unary replies are handed to h2 at
-//! once, which holds one reply per stream. A message that has begun is sent to its end before the status: without its
-//! end, the client would report an unexpected end of the stream instead of the status.
+//! Streaming replies wait for the client's window. A message that has begun is sent to its end before the status:
+//! without its end, the client would report an unexpected end of the stream instead of the status.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -20,21 +19,32 @@ use h2::{RecvStream, SendStream};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, StatusCode, request};
 use prost::Message;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 use trilith_member::auth::Caller;
 use trilith_member::metrics::Stopwatch;
+use trilith_member::pool::Reservation;
 use trilith_member::reply::{Body, Parts, Reply};
+use trilith_member::scope::Scope;
 use trilith_member::status::{self, Code, Status};
 use trilith_member::{blocking, slow};
 
+use super::account::Account;
 use super::call_log::CallLog;
+use super::class::Class;
+use super::delivery::{Delivery, EVICTED, Evicted};
+use super::inflow::Inflow;
 use super::server::{Options, Stop};
+use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
+use super::windows::{Credit, WIDE_BYTES, Windows};
 use super::wire::{self, Refusal};
 use crate::flow_control::poll_send;
-use crate::grpc_frame::{Frames, HEADER_BYTES};
+use crate::grpc_frame::HEADER_BYTES;
 use crate::metrics::{CallMetrics, CallRecorder, SendRecorder};
 use crate::runtime::Tokio;
 use crate::tracing;
+
+/// The memory to reserve for a part of a unary reply until its size is known, unless the part before was larger.
+const PART_BYTES: usize = 512 << 10;
 
 /// The client has canceled the call or disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,13 +64,25 @@ pub(super) struct Connection {
     /// A unary call that takes longer is logged.
     pub(super) slow_call: Duration,
     pub(super) stop: Stop,
+    pub(super) account: Rc<Account>,
+    pub(super) windows: Rc<Windows>,
 }
 
 impl Connection {
     /// An in-process connection, which has no address and no certificate.
     pub(super) fn local(options: &Options, stop: Stop) -> Connection {
-        let Options { receive_limit, slow_call, .. } = *options;
-        Connection { common_name: None, remote: None, local_addr: None, receive_limit, slow_call, stop }
+        let Options { receive_limit, slow_call, pools, .. } = *options;
+        let (account, windows) = (Account::new(pools), Rc::default());
+        Connection {
+            common_name: None,
+            remote: None,
+            local_addr: None,
+            receive_limit,
+            slow_call,
+            stop,
+            account,
+            windows,
+        }
     }
 }
 
@@ -70,14 +92,14 @@ pub struct Call {
     headers: HeaderMap,
     requests: Requests,
     respond: SendResponse<Bytes>,
-    timeout: Option<Duration>,
+    deadline: Option<Instant>,
+    class: Class,
 }
 
 /// The request messages of a call.
 #[derive(Debug)]
 pub struct Requests {
-    body: RecvStream,
-    frames: Frames,
+    inflow: Inflow,
     connection: Rc<Connection>,
     counting: CallRecorder,
     call_log: Option<Box<CallLog>>,
@@ -86,24 +108,12 @@ pub struct Requests {
 impl Requests {
     /// Returns the next encoded message, or `None` after the client's half-close. Cancel safe.
     pub async fn next_bytes(&mut self) -> Result<Option<Bytes>, Status> {
-        loop {
-            if let Some(frame) = self.frames.take()? {
-                self.counting.received(frame.len());
-                return Ok(Some(frame));
-            }
-            match self.body.data().await {
-                Some(Ok(chunk)) => {
-                    // Fails only on a closed stream, which the next read reports.
-                    let _ = self.body.flow_control().release_capacity(chunk.len());
-                    self.frames.push(chunk);
-                }
-                Some(Err(_)) => return Err(Status::new(Code::Canceled, "context canceled")),
-                None if self.frames.is_partial() => {
-                    return Err(Status::new(Code::Internal, "unexpected EOF"));
-                }
-                None => return Ok(None),
-            }
-        }
+        self.receive(false).await
+    }
+
+    async fn receive(&mut self, may_refuse: bool) -> Result<Option<Bytes>, Status> {
+        let message = self.inflow.next(may_refuse).await?;
+        Ok(message.inspect(|message| self.counting.received(message.len())))
     }
 
     /// Returns the next message, or `None` after the client's half-close. Cancel safe.
@@ -117,7 +127,7 @@ impl Requests {
     /// Reads the request of a call without client streaming.
     pub(crate) async fn single(&mut self) -> Result<Bytes, Status> {
         let missing = || Status::new(Code::Internal, "no request message before the end of the stream");
-        self.next_bytes().await?.ok_or_else(missing)
+        self.receive(true).await?.ok_or_else(missing)
     }
 
     fn log_outcome(&mut self, status: &Status) {
@@ -154,11 +164,13 @@ struct Outgoing {
     rest: Bytes,
     /// Another server's trailers, which replace the status.
     trailers: Option<HeaderMap>,
+    /// Set once the call sends in chunks.
+    delivery: Option<Rc<Delivery>>,
 }
 
 impl Outgoing {
     fn new(respond: SendResponse<Bytes>) -> Outgoing {
-        Outgoing { respond, stream: None, rest: Bytes::new(), trailers: None }
+        Outgoing { respond, stream: None, rest: Bytes::new(), trailers: None, delivery: None }
     }
 
     fn stream(&mut self) -> Result<&mut SendStream<Bytes>, ClientGone> {
@@ -186,6 +198,12 @@ impl Outgoing {
         sent.unwrap_or_else(|gone| Poll::Ready(Err(gone)))
     }
 
+    /// Hands over a chunk at once, together with its memory.
+    fn send_chunk(&mut self, chunk: &[Bytes], memory: Reservation) -> Result<(), ClientGone> {
+        let delivery = self.delivery.clone().ok_or(ClientGone)?;
+        delivery.send(self.stream()?, chunk, Some(memory)).map_err(|_| ClientGone)
+    }
+
     /// Sends the status. Errors are ignored: they mean that the client is gone.
     fn finish(&mut self, outcome: Result<(), Status>) {
         if let Some(trailers) = self.trailers.take() {
@@ -211,7 +229,7 @@ impl Outgoing {
 
 /// The reply messages of a streaming call.
 #[derive(Debug)]
-pub struct Replies(Rc<RefCell<Outgoing>>, SendRecorder);
+pub struct Replies(Rc<RefCell<Outgoing>>, SendRecorder, Rc<Account>);
 
 impl Replies {
     /// Sends the response headers without waiting for the first reply.
@@ -223,6 +241,23 @@ impl Replies {
     pub async fn send(&mut self, reply: Reply) -> Result<(), ClientGone> {
         self.1.sent(reply.0.len() - HEADER_BYTES);
         send(&self.0, reply.0).await
+    }
+
+    /// Waits for the memory of the next chunk of a large response, before the handler builds it. The first call fails
+    /// if waiting does not help.
+    pub(super) async fn reserve_chunk(&mut self, bytes: usize) -> Result<Reservation, Status> {
+        if self.0.borrow().delivery.is_some() {
+            return reserve_chunk(&self.0, bytes).await;
+        }
+        let (delivery, memory) = Delivery::begin(Rc::clone(&self.2), bytes, true).await?;
+        self.0.borrow_mut().delivery = Some(Rc::new(delivery));
+        Ok(memory)
+    }
+
+    /// Hands the replies of a chunk to h2 at once.
+    pub(super) fn send_chunk(&mut self, chunk: Vec<Reply>, memory: Reservation) -> Result<(), ClientGone> {
+        chunk.iter().for_each(|reply| self.1.sent(reply.0.len() - HEADER_BYTES));
+        self.0.borrow_mut().send_chunk(&Vec::from_iter(chunk.into_iter().map(|reply| reply.0)), memory)
     }
 
     /// Like [`Replies::open`], with another server's headers.
@@ -264,9 +299,22 @@ async fn finish(outgoing: &RefCell<Outgoing>, outcome: Result<(), Status>) {
             Poll::Pending => outgoing.poll_send(cx),
         }
     });
-    if sent.await.is_ok() {
-        outgoing.borrow_mut().finish(outcome);
+    if sent.await.is_err() {
+        return;
     }
+    outgoing.borrow_mut().finish(outcome);
+    let Some(delivery) = outgoing.borrow_mut().delivery.take() else { return };
+    let Some(mut stream) = outgoing.borrow_mut().stream.take() else { return };
+    Box::pin(delivery.finish(&mut stream)).await;
+}
+
+/// Waits for the memory of another chunk. Resets the stream if its client must give way.
+async fn reserve_chunk(outgoing: &RefCell<Outgoing>, bytes: usize) -> Result<Reservation, Status> {
+    let delivery = outgoing.borrow().delivery.clone().ok_or(status::CANCELED)?;
+    delivery.next_chunk(bytes).await.map_err(|Evicted| {
+        outgoing.borrow_mut().respond.send_reset(EVICTED);
+        Status::new(Code::ResourceExhausted, "trilith: the client does not read its response")
+    })
 }
 
 /// Sends a large unary reply in parts, encoding the next part while one is sent.
@@ -276,13 +324,23 @@ async fn finish(outgoing: &RefCell<Outgoing>, outcome: Result<(), Status>) {
 async fn send_parts(
     respond: SendResponse<Bytes>,
     parts: Box<dyn Parts>,
+    (account, execution): (Rc<Account>, Execution),
     mut deadline: Deadline,
     mut counting: CallRecorder,
 ) {
     let outgoing = RefCell::new(Outgoing::new(respond));
     let poll_gone = |cx: &mut Context<'_>| outgoing.borrow_mut().poll_gone(cx);
     let message_bytes = parts.message_len();
-    let (mut part, mut rest) = match run_cancelable(pin!(next_part(parts)), &mut deadline, poll_gone).await {
+    let first = pin!(async {
+        let may_refuse = execution.may_refuse();
+        let (delivery, memory) = match execution.memory {
+            Some(reserved) => *reserved,
+            None => Delivery::begin(Rc::clone(&account), LONG_READ_BYTES, may_refuse).await?,
+        };
+        outgoing.borrow_mut().delivery = Some(Rc::new(delivery));
+        Ok((next_part(&account, parts).await?, memory))
+    });
+    let ((mut part, mut rest), mut memory) = match run_cancelable(first, &mut deadline, poll_gone).await {
         Some(Ok(first)) => first,
         Some(Err(status)) => {
             counting.end(&status);
@@ -293,12 +351,15 @@ async fn send_parts(
     counting.sent(message_bytes as usize);
     let outcome = {
         let sending = pin!(async {
+            let mut unsent = HEADER_BYTES as u64 + message_bytes;
             while let Some(bytes) = part {
-                let (sent, next) = tokio::join!(send(&outgoing, bytes), next_part(rest));
-                if sent.is_err() {
+                let len = bytes.len();
+                unsent = unsent.saturating_sub(len as u64);
+                if outgoing.borrow_mut().send_chunk(&[bytes], memory).is_err() || unsent == 0 {
                     break;
                 }
-                (part, rest) = next?;
+                memory = reserve_chunk(&outgoing, PART_BYTES.max(len)).await?;
+                (part, rest) = next_part(&account, rest).await?;
             }
             Ok(())
         });
@@ -306,7 +367,7 @@ async fn send_parts(
     };
     counting.end(outcome.as_ref().map_or(&status::OK, status_of));
     if let Some(outcome) = outcome {
-        outgoing.borrow_mut().finish(outcome);
+        finish(&outgoing, outcome).await;
     }
 }
 
@@ -314,18 +375,30 @@ fn status_of<T>(outcome: &Result<T, Status>) -> &Status {
     outcome.as_ref().err().unwrap_or(&status::OK)
 }
 
-async fn next_part(mut parts: Box<dyn Parts>) -> Result<(Option<Bytes>, Box<dyn Parts>), Status> {
-    blocking::read(&Tokio, move || {
+async fn next_part(
+    account: &Account,
+    mut parts: Box<dyn Parts>,
+) -> Result<(Option<Bytes>, Box<dyn Parts>), Status> {
+    let mut read = pin!(blocking::read(&Tokio, move || {
         let part = parts.next().transpose()?;
         Ok((part, parts))
-    })
-    .await
+    }));
+    poll_fn(|cx| Scope::new(account.id).enter(|| read.as_mut().poll(cx))).await
 }
 
 type Deadline = Option<Pin<Box<Sleep>>>;
 
-fn deadline(timeout: Option<Duration>) -> Deadline {
-    timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)))
+fn timer(deadline: Option<Instant>) -> Deadline {
+    deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)))
+}
+
+/// Fails if the deadline has passed. A timer would tell only after the runtime's next turn.
+fn check_deadline(deadline: Option<Instant>) -> Result<(), Status> {
+    if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+        Err(status::DEADLINE_EXCEEDED)
+    } else {
+        Ok(())
+    }
 }
 
 /// Drives `answer` until it is done (`Some`), the deadline passes (`Some` error) or the client is gone (`None`).
@@ -337,15 +410,21 @@ async fn run_cancelable<T>(
     mut poll_gone: impl FnMut(&mut Context<'_>) -> Poll<()>,
 ) -> Option<Result<T, Status>> {
     poll_fn(|cx| {
+        // No work is done for a call that has ended while it waited. A client whose deadline has passed cancels.
+        if let Some(deadline) = deadline {
+            if poll_gone(cx).is_ready() {
+                return Poll::Ready(None);
+            }
+            if deadline.is_elapsed() {
+                return Poll::Ready(Some(Err(status::DEADLINE_EXCEEDED)));
+            }
+        }
         if let Poll::Ready(outcome) = answer.as_mut().poll(cx) {
             return Poll::Ready(Some(outcome));
         }
-        if poll_gone(cx).is_ready() {
-            return Poll::Ready(None);
-        }
         match deadline {
             Some(deadline) => deadline.as_mut().poll(cx).map(|()| Some(Err(status::DEADLINE_EXCEEDED))),
-            None => Poll::Pending,
+            None => poll_gone(cx).map(|()| None),
         }
     })
     .await
@@ -374,26 +453,43 @@ impl PlainRequest {
 }
 
 impl Call {
-    /// Validates a request. Returns its path and the call.
+    /// Validates and admits a request. Returns its path and the call, or None if it was refused for lack of memory.
     pub(super) fn accept(
         request: http::Request<RecvStream>,
-        respond: SendResponse<Bytes>,
+        mut respond: SendResponse<Bytes>,
         connection: &Rc<Connection>,
-    ) -> Result<(PathAndQuery, Call), Box<PlainRequest>> {
+    ) -> Result<Option<(PathAndQuery, Call)>, Box<PlainRequest>> {
+        let Connection { account, windows, receive_limit, .. } = &**connection;
         let (head, body) = request.into_parts();
         let timeout = match wire::check_request(&head) {
             Ok(timeout) => timeout,
-            Err(refusal) => return Err(Box::new(PlainRequest { head, body, respond, refusal })),
+            Err(refusal) => {
+                // The handler of plain HTTP uses h2's own flow control.
+                if !body.is_end_stream() && !wire::is_grpc(&head.headers) {
+                    Credit::new().grant(windows, &body, WIDE_BYTES);
+                }
+                return Err(Box::new(PlainRequest { head, body, respond, refusal }));
+            }
         };
         let path = head.uri.into_parts().path_and_query.unwrap_or(PathAndQuery::from_static("/"));
+        let (class, header_bytes) =
+            (Class::of(path.path()), head.headers.values().map(|value| value.len()).sum());
+        let Some(charge) = account.admit(header_bytes, class == Class::Urgent) else {
+            // Fails only if the client is gone.
+            let _ =
+                respond.send_response(wire::trailers_only(StatusCode::OK, &status::TOO_MANY_REQUESTS), true);
+            return Ok(None);
+        };
+
+        let shared = (Rc::clone(account), Rc::clone(windows));
         let requests = Requests {
-            body,
-            frames: Frames::new(connection.receive_limit),
+            inflow: Inflow::new(body, *receive_limit, shared, charge, class == Class::Lasting),
             connection: Rc::clone(connection),
             counting: CallRecorder::default(),
             call_log: None,
         };
-        Ok((path, Call { headers: head.headers, requests, respond, timeout }))
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        Ok(Some((path, Call { headers: head.headers, requests, respond, deadline, class })))
     }
 
     /// Starts metrics and tracing for the call.
@@ -470,20 +566,29 @@ impl Call {
         F: Future<Output = Result<B, Status>>,
         B: Into<Body>,
     {
-        let Call { mut requests, mut respond, timeout, .. } = self;
+        let Call { mut requests, mut respond, deadline, class, .. } = self;
         tokio::task::spawn_local(async move {
-            let mut deadline = deadline(timeout);
+            let account = Rc::clone(&requests.connection.account);
+            let (mut timer, mut execution) = (timer(deadline), Execution::new(&account));
             let mut started = None;
             let outcome = {
                 let answer = pin!(async {
                     let request = requests.single().await?;
-                    let message = decode(request.clone())?;
-                    started = Some((request, Stopwatch::start()));
-                    handler(message).await
+                    let handler = pin!(async {
+                        check_deadline(deadline)?;
+                        let _decoded = charge_decoding(&account, class, &request)?;
+                        let message = decode(request.clone())?;
+                        started = Some((request, Stopwatch::start()));
+                        handler(message).await
+                    });
+                    let body = execution.run(&account, class == Class::Urgent, handler).await?.into();
+                    if let Body::Whole(reply) = &body {
+                        execution.check(&account, reply)?;
+                    }
+                    Ok(body)
                 });
-                run_cancelable(answer, &mut deadline, |cx| respond.poll_reset(cx).map(|_| ())).await
+                run_cancelable(answer, &mut timer, |cx| respond.poll_reset(cx).map(|_| ())).await
             };
-            let outcome: Option<Result<Body, Status>> = outcome.map(|outcome| outcome.map(Into::into));
             if let Some((request, mut stopwatch)) = started {
                 let answer = outcome.as_ref().and_then(|outcome| outcome.as_ref().ok());
                 requests.log(request, stopwatch.lap(), answer);
@@ -491,24 +596,26 @@ impl Call {
             let Some(outcome) = outcome else { return };
             requests.log_outcome(status_of(&outcome));
             let mut counting = std::mem::take(&mut requests.counting);
-            // Fails only if the client is gone.
-            let _ = match outcome {
+            // A client that reads slowly must not hold the memory of requests.
+            requests.inflow.release_message();
+
+            match outcome {
                 Ok(Body::Parts(parts)) => {
-                    return Box::pin(send_parts(respond, parts, deadline, counting)).await;
+                    Box::pin(send_parts(respond, parts, (account, execution), timer, counting)).await;
                 }
                 Ok(Body::Whole(reply)) => {
                     counting.sent(reply.0.len() - HEADER_BYTES);
                     counting.end(&status::OK);
-                    respond.send_response(wire::head(), false).and_then(|mut stream| {
-                        stream.send_data(reply.0, false)?;
-                        stream.send_trailers(wire::ok_trailers())
-                    })
+                    if let Some(sending) = execution.send(&account, &mut respond, reply) {
+                        sending.await;
+                    }
                 }
                 Err(status) => {
                     counting.end(&status);
-                    respond.send_response(wire::trailers_only(StatusCode::OK, &status), true).map(|_| ())
+                    // Fails only if the client is gone.
+                    let _ = respond.send_response(wire::trailers_only(StatusCode::OK, &status), true);
                 }
-            };
+            }
         });
     }
 
@@ -517,8 +624,10 @@ impl Call {
         self,
         handler: impl AsyncFnOnce(M, &mut Replies) -> Result<(), Status> + 'static,
     ) {
+        let deadline = self.deadline;
         self.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
             let request = decode(requests.single().await?)?;
+            check_deadline(deadline)?;
             handler(request, replies).await
         });
     }
@@ -529,16 +638,18 @@ impl Call {
         self,
         handler: impl AsyncFnOnce(&mut Requests, &mut Replies) -> Result<(), Status> + 'static,
     ) {
-        let Call { mut requests, respond, timeout, .. } = self;
+        let Call { mut requests, respond, deadline, .. } = self;
         tokio::task::spawn_local(async move {
             let outgoing = Rc::new(RefCell::new(Outgoing::new(respond)));
-            let mut replies = Replies(outgoing.clone(), requests.counting.sending());
+            let account = Rc::clone(&requests.connection.account);
+            let mut scope = Scope::new(account.id);
+            let mut replies = Replies(outgoing.clone(), requests.counting.sending(), account);
             let outcome = {
                 let is_unary = requests.counting.is_unary();
                 let mut stopped = pin!(requests.connection.stop.wait_owned());
                 let mut answer = pin!(handler(&mut requests, &mut replies));
                 let answer_or_stop = pin!(poll_fn(|cx| {
-                    if let Poll::Ready(outcome) = answer.as_mut().poll(cx) {
+                    if let Poll::Ready(outcome) = scope.enter(|| answer.as_mut().poll(cx)) {
                         return Poll::Ready(outcome);
                     }
                     if is_unary {
@@ -546,7 +657,7 @@ impl Call {
                     }
                     stopped.as_mut().poll(cx).map(|()| Err(status::STOPPED))
                 }));
-                let mut deadline = deadline(timeout);
+                let mut deadline = timer(deadline);
                 run_cancelable(answer_or_stop, &mut deadline, |cx| outgoing.borrow_mut().poll_gone(cx)).await
             };
             if let Some(outcome) = outcome {

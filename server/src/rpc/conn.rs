@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -15,6 +15,8 @@ use super::call::Connection;
 use super::frame_filter::FrameFilter;
 use super::pings::PingPolicy;
 use super::server::{Options, Stop};
+use super::throttle::{Throttled, Turn};
+use super::windows::{Narrowed, WIDE_BYTES};
 use super::{Call, PlainRequest, Routes};
 use crate::cork::with_corked;
 use crate::tls::Stream;
@@ -22,12 +24,11 @@ use crate::tracing;
 
 /// Time limit for the HTTP/2 handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Receive windows, in bytes: enough that a client with big requests in flight is not held up by round trips.
-const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+/// Wide enough that large requests are not held up by round trips. The windows of the streams bound the memory.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
 /// Limits the unsent output that h2 buffers per stream.
-const SEND_BUFFER_BYTES_MAX: usize = 256 << 10;
+const SEND_BUFFER_BYTES_MAX: usize = 64 << 10;
 
 /// Limits the streams that are reset before they are accepted. It is high because ordinary clients cancel many calls
 /// at once when deadlines pass while this thread is busy.
@@ -44,7 +45,9 @@ pub(super) async fn serve<R: Routes>(mut stream: Stream, routes: R, options: Opt
     };
     let shared = Rc::new(shared);
     let policy = PingPolicy::new(options.ping_interval_min, Rc::clone(&shared));
-    let serve = |stream| drive(FrameFilter::new(stream, policy), routes, plain_handler, &options, shared);
+    let windows = Rc::clone(&shared.windows);
+    let serve =
+        |stream| drive(FrameFilter::new(stream, policy, windows), routes, plain_handler, &options, shared);
     if let Err(error) = with_corked(stream, serve).await {
         log::debug!(error:% = error; "failed to write to a client connection");
     }
@@ -70,6 +73,26 @@ async fn drive<R: Routes>(
     options: &Options,
     shared: Rc<Connection>,
 ) {
+    let turn = Turn::default();
+    let io = Narrowed::new(
+        Throttled::new(io, Rc::clone(&shared.account), turn.clone()),
+        Rc::clone(&shared.windows),
+    );
+    let mut serving = pin!(serve_calls(io, routes, plain_handler, options, shared));
+    poll_fn(|cx| {
+        turn.set(0);
+        serving.as_mut().poll(cx)
+    })
+    .await;
+}
+
+async fn serve_calls<R: Routes>(
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    routes: R,
+    plain_handler: Option<Box<dyn Fn(PlainRequest)>>,
+    options: &Options,
+    shared: Rc<Connection>,
+) {
     let Ok(handshake) = timeout(HANDSHAKE_TIMEOUT, builder(options).handshake(io)).await else { return };
     let mut connection = match handshake {
         Ok(connection) => connection,
@@ -81,7 +104,7 @@ async fn drive<R: Routes>(
         unreachable!("the handle of a new connection is taken once");
     };
     let mut keepalive = Keepalive::new(ping, options);
-    let mut stopped = std::pin::pin!(shared.stop.wait_owned());
+    let mut stopped = pin!(shared.stop.wait_owned());
     let mut stopping = false;
     loop {
         let next = tokio::select! {
@@ -98,7 +121,8 @@ async fn drive<R: Routes>(
         };
         match next {
             Some(Ok((request, respond))) => match Call::accept(request, respond, &shared) {
-                Ok((path, call)) => routes.route(path.path(), call),
+                Ok(Some((path, call))) => routes.route(path.path(), call),
+                Ok(None) => {}
                 Err(other) => match plain_handler.as_ref().filter(|_| other.is_plain_http()) {
                     Some(plain_handler) => plain_handler(*other),
                     None => other.refuse(),
@@ -113,7 +137,7 @@ async fn drive<R: Routes>(
 fn builder(options: &Options) -> Builder {
     let mut builder = Builder::new();
     builder
-        .initial_window_size(STREAM_WINDOW_BYTES)
+        .initial_window_size(WIDE_BYTES as u32)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(HEADER_LIST_BYTES_MAX)
         .max_send_buffer_size(SEND_BUFFER_BYTES_MAX)

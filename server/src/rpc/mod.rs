@@ -7,18 +7,31 @@
 //! Streaming replies respect the client's flow-control window, so a slow reader uses bounded memory. Cancellation or
 //! an expired deadline drops the handler. A broken or hostile connection affects no other. The transport does not
 //! interpret messages.
+//!
+//! All memory of calls is accounted for: [`account`] has the calls themselves, [`inflow`] their requests, and
+//! [`unary`] and [`delivery`] their responses. [`throttle`] and [`windows`] slow a client down, and [`patience`]
+//! decides when waiting does not help.
 
 mod accept;
+mod account;
 mod authority;
 mod call;
 mod call_log;
+mod class;
 mod conn;
+mod delivery;
 mod frame_filter;
 mod health;
+mod inflow;
+mod patience;
 mod pings;
 mod router;
 mod server;
+mod throttle;
+mod txn_size;
+mod unary;
 mod watch;
+mod windows;
 mod wire;
 
 #[cfg(test)]

@@ -16,6 +16,9 @@ use super::watch::Watches;
 use super::{Call, PlainHttp, Replies, Requests, Routes, health};
 use crate::metrics::CallMetrics;
 
+/// The memory for a batch of a snapshot's messages, and for the buffers that build it.
+const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
+
 /// Starts the handler for a method of one service.
 ///
 /// Each handler is spawned as its own future type, so a put does not allocate the state of a larger, rarer call.
@@ -346,15 +349,17 @@ async fn until_leader_lost(
 
 /// Streams a range, reading the next chunk while one is sent.
 async fn range_stream(core: &Handle, request: RangeRequest, replies: &mut Replies) -> Result<(), Status> {
-    let (mut chunk, mut rest) = kv::range_stream(core, request).await?.next_chunk().await?;
-    while let Some(reply) = chunk {
-        let (sent, next) = tokio::join!(replies.send(reply), rest.next_chunk());
-        if sent.is_err() {
-            break;
+    // A chunk may have twice the size that the stream aims at.
+    let chunk_bytes = 2 * core.max_request_bytes();
+    let mut stream = kv::range_stream(core, request).await?;
+    loop {
+        let memory = replies.reserve_chunk(chunk_bytes).await?;
+        let (Some(reply), rest) = stream.next_chunk().await? else { return Ok(()) };
+        if replies.send_chunk(vec![reply], memory).is_err() {
+            return Ok(());
         }
-        (chunk, rest) = next?;
+        stream = rest;
     }
-    Ok(())
 }
 
 /// Streams the leaders of an election until the client disconnects.
@@ -369,14 +374,10 @@ async fn observe(core: &Handle, request: LeaderRequest, replies: &mut Replies) -
 async fn send_snapshot(core: &Handle, request: SnapshotRequest, replies: &mut Replies) -> Result<(), Status> {
     let mut snapshot = snapshot::begin(core, request)?;
     loop {
+        let memory = replies.reserve_chunk(SNAPSHOT_CHUNK_BYTES).await?;
         let part = snapshot.next_part().await?;
-        if part.is_empty() {
+        if part.is_empty() || replies.send_chunk(part, memory).is_err() {
             return Ok(());
-        }
-        for message in part {
-            if replies.send(message).await.is_err() {
-                return Ok(());
-            }
         }
     }
 }

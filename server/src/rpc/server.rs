@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::LocalSet;
+use trilith_member::pool::Pools;
 use trilith_member::url::Url;
 
 use super::accept::{self, Incoming};
@@ -42,6 +43,8 @@ pub struct Options {
     pub max_connections: usize,
     /// Runtimes that serve HTTP/2, the calling one included. With 0 the thread that accepts serves everything.
     pub io_threads: usize,
+    /// The memory for connections and their calls.
+    pub pools: &'static Pools,
 }
 
 /// The shutdown signal for tasks on any thread.

@@ -1,5 +1,7 @@
 //! Tests the gRPC transport with a raw h2 client: frames, statuses, limits, deadlines, slow readers, malformed input.
 
+mod overload;
+
 use std::cell::RefCell;
 use std::future::Future;
 use std::io::{Read, Write};
@@ -32,16 +34,19 @@ use crate::web::{MemberSite, Pages};
 
 const LIMIT: usize = 100_000;
 
-pub(super) const OPTIONS: Options = Options {
-    receive_limit: LIMIT,
-    slow_call: Duration::MAX,
-    max_concurrent_streams: u32::MAX,
-    keepalive_interval: Duration::from_secs(7200),
-    keepalive_timeout: Duration::from_secs(20),
-    ping_interval_min: Duration::from_secs(5),
-    max_connections: 1000,
-    io_threads: 1,
-};
+pub(super) fn options() -> Options {
+    Options {
+        receive_limit: LIMIT,
+        slow_call: Duration::MAX,
+        max_concurrent_streams: u32::MAX,
+        keepalive_interval: Duration::from_secs(7200),
+        keepalive_timeout: Duration::from_secs(20),
+        ping_interval_min: Duration::from_secs(5),
+        max_connections: 1000,
+        io_threads: 1,
+        pools: crate::memory::pools(),
+    }
+}
 
 /// A test service that counts sent replies and dropped handlers.
 #[derive(Debug, Clone, Default)]
@@ -159,7 +164,9 @@ impl Client {
     }
 
     async fn over(io: impl AsyncRead + AsyncWrite + Unpin + 'static) -> Client {
-        let (send, connection) = h2::client::handshake(io).await.unwrap();
+        // By default, h2 takes a burst of small responses for an attack.
+        let (send, connection) =
+            h2::client::Builder::new().data_frame_budget(1 << 30).handshake(io).await.unwrap();
         tokio::task::spawn_local(async move {
             let _ = connection.await;
         });
@@ -229,7 +236,7 @@ fn with_server<F: Future<Output = ()>>(
     io_threads: usize,
     test: impl FnOnce(SocketAddr, TestRoutes, watch::Sender<bool>) -> F,
 ) {
-    with_options(Options { io_threads, ..OPTIONS }, test);
+    with_options(Options { io_threads, ..options() }, test);
 }
 
 fn with_options<F: Future<Output = ()>>(
@@ -295,7 +302,7 @@ fn health_and_metrics_wait_neither_for_calls_nor_for_the_core() {
     let config = Config::new("data".into(), Arc::new(SimDisk::new()), &Tokio);
     let (_core, handle) = Core::open(config).unwrap();
     let pages = Pages::for_monitoring(MemberSite::new(handle, Arc::default()));
-    with_routes(pages, OPTIONS, async |address, _| {
+    with_routes(pages, options(), async |address, _| {
         // Lets the server's task start its threads.
         tokio::task::yield_now().await;
         for path in ["/livez", "/health?serializable=true", "/metrics"] {
@@ -314,7 +321,7 @@ fn calls_from_within_the_process_need_no_socket() {
     with_server(1, async |_, routes, _| {
         let (near, far) = tokio::io::duplex(1 << 16);
         let (_stop, stopped) = Stop::new();
-        let serving = tokio::task::spawn_local(serve_local(far, routes, None, OPTIONS, stopped));
+        let serving = tokio::task::spawn_local(serve_local(far, routes, None, options(), stopped));
         let mut client = Client::over(near).await;
         let outcome = client.call("/t.T/Echo", &[], message(90_000)).await;
         assert_eq!(outcome.replies, [message(90_000)]);
@@ -443,7 +450,7 @@ fn invalid_calls_get_standard_grpc_errors() {
 fn deadline_and_cancel_drop_the_handler() {
     with_server(1, async |address, routes, _| {
         let mut client = Client::connect(address).await;
-        let outcome = client.call("/t.T/Hang", &[("grpc-timeout", "20m")], message(0)).await;
+        let outcome = client.call("/t.T/Hang", &[DEADLINE], message(0)).await;
         assert_eq!(outcome, refused(Code::DeadlineExceeded, "context deadline exceeded"));
         assert_eq!(routes.dropped.load(Ordering::SeqCst), 1);
 
@@ -583,7 +590,7 @@ fn a_stop_finishes_calls_and_ends_streams() {
 #[test]
 fn keepalive_timeout_closes_the_connection() {
     let (keepalive_interval, keepalive_timeout) = (Duration::from_millis(20), Duration::from_millis(200));
-    let options = Options { keepalive_interval, keepalive_timeout, ..OPTIONS };
+    let options = Options { keepalive_interval, keepalive_timeout, ..options() };
     with_options(options, async |address, _, _| {
         let mut good = Client::connect(address).await;
         let mut silent = TcpStream::connect(address).await.unwrap();
@@ -627,7 +634,7 @@ fn too_many_pings_close_the_connection() {
 
 #[test]
 fn clients_beyond_the_connection_limit_wait() {
-    with_options(Options { max_connections: 2, io_threads: 2, ..OPTIONS }, async |address, _, _| {
+    with_options(Options { max_connections: 2, io_threads: 2, ..options() }, async |address, _, _| {
         let (mut first, mut second) = (Client::connect(address).await, Client::connect(address).await);
         assert_eq!(second.call("/t.T/Echo", &[], message(1)).await.replies, [message(1)]);
         let mut third = Client::connect(address).await;

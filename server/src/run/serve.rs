@@ -14,6 +14,7 @@ use trilith_member::quarantine::Quarantine;
 use super::failure::Failure;
 use crate::backup::Backup;
 use crate::config::Config;
+use crate::config::budget::Budget;
 use crate::corruption::Monitor;
 use crate::driver::{self, Ended};
 use crate::peer::Transport;
@@ -21,7 +22,7 @@ use crate::ports::Ports;
 use crate::rpc::Stop;
 use crate::signals::log_shutdown;
 use crate::tls::Connector;
-use crate::{corruption, disk_space, dispatch, systemd};
+use crate::{corruption, disk_space, dispatch, memory, systemd};
 
 /// Runs the core until a signal arrives, and the client ports once the member is ready. Then stops them in order.
 pub(super) async fn serve(
@@ -53,6 +54,7 @@ pub(super) async fn serve(
     let core_task = tokio::task::spawn_local(running);
     let mut core_ended = std::pin::pin!(end_of(core_task, tokio::task::spawn_local(monitor.run())));
     tokio::task::spawn_local(corruption::run_checks(handle.clone(), dialer, config.checks));
+    tokio::task::spawn_local(follow_memory_limit(handle.clone(), config.budget));
     let dirs = config.member.wal_dir.iter().chain([&config.member.data_dir]).cloned().collect();
     tokio::task::spawn_local(disk_space::monitor(dirs));
     if config.defrag_threshold_bytes > 0 {
@@ -96,6 +98,15 @@ pub(super) async fn serve(
     match core_ended.await? {
         Ended::Requested => served.map(|()| Some(signal)).map_err(text),
         Ended::Removed => Ok(None),
+    }
+}
+
+/// Resizes the member whenever its memory limit changes. The limit may have changed during the start, too.
+async fn follow_memory_limit(handle: Handle, budget: Budget) {
+    let mut memory = memory::changes();
+    memory.mark_changed();
+    while memory.changed().await.is_ok() {
+        handle.resize(budget.sizes(*memory.borrow_and_update()));
     }
 }
 

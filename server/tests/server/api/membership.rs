@@ -56,6 +56,7 @@ fn with_member<F: Future<Output = ()>>(name: &str, test: impl FnOnce(Client) -> 
             ping_interval_min: Duration::from_secs(5),
             max_connections: 1000,
             io_threads: 1,
+            pools: trilith_server::memory::pools(),
         };
         let serving = tokio::task::spawn_local(server.run(api, options, stopped));
         test(Client::connect(address).await).await;

@@ -474,6 +474,7 @@ fn the_common_name_stays_with_the_connection() {
                 ping_interval_min: std::time::Duration::from_secs(5),
                 max_connections: 1000,
                 io_threads: 1,
+                pools: trilith_server::memory::pools(),
             };
             let (stop, stopped) = Stop::new();
             let running = tokio::task::spawn_local(server.run(EchoCommonName, options, stopped));

@@ -1,0 +1,167 @@
+//! Sends a large response within the memory for responses.
+//!
+//! The response first waits for a share of its connection, which it keeps to its end. Each chunk then waits for its
+//! turn in the pool, and holds that memory until h2 has written it. At most two chunks exist at a time. A client that
+//! stops reading loses its stream only if stalled clients keep others from the pool.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use h2::{Reason, SendStream};
+use tokio::sync::Notify;
+use trilith_member::pool::Reservation;
+use trilith_member::scope::Scope;
+use trilith_member::status::Status;
+
+use super::account::{Account, Transfer};
+use super::patience::{Progress, eviction};
+
+/// A longer chunk is copied into pieces of this size. h2 keeps the piece that it is writing even after a reset, and a
+/// slice would keep the whole chunk.
+const PIECE_BYTES: usize = 32 << 10;
+/// Resets the stream of a stalled client. gRPC reports it as ResourceExhausted, which clients do not retry.
+pub(super) const EVICTED: Reason = Reason::ENHANCE_YOUR_CALM;
+
+/// The client has stalled, and its stream must be reset with [`EVICTED`].
+#[derive(Debug)]
+pub(super) struct Evicted;
+
+/// The bytes of a response that h2 holds.
+#[derive(Debug, Default)]
+struct Queued {
+    bytes: AtomicUsize,
+    shrunk: Notify,
+}
+
+/// Bytes that report when h2 drops them.
+struct Piece {
+    bytes: Bytes,
+    queued: Arc<Queued>,
+    _memory: Option<Reservation>,
+}
+
+impl AsRef<[u8]> for Piece {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Piece {
+    fn drop(&mut self) {
+        self.queued.bytes.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+        self.queued.shrunk.notify_one();
+    }
+}
+
+/// One response on its way to the client.
+#[derive(Debug)]
+pub(super) struct Delivery {
+    account: Rc<Account>,
+    _share: Option<(Reservation, Transfer)>,
+    queued: Arc<Queued>,
+    total_bytes: Cell<usize>,
+    last_chunk_bytes: Cell<usize>,
+}
+
+impl Delivery {
+    /// Begins a response that is already built.
+    pub(super) fn of_built(account: &Rc<Account>) -> Delivery {
+        let (total_bytes, last_chunk_bytes) = Default::default();
+        let account = Rc::clone(account);
+        Delivery { account, _share: None, queued: Arc::default(), total_bytes, last_chunk_bytes }
+    }
+
+    /// Waits until the connection may have another response that holds up to `bytes` at a time, and until there is
+    /// memory for that much. With `may_refuse`, fails if waiting does not help.
+    pub(super) async fn begin(
+        account: Rc<Account>,
+        bytes: usize,
+        may_refuse: bool,
+    ) -> Result<(Delivery, Reservation), Status> {
+        let transfer = account.begin_transfer();
+        let memory = async { (account.own_responses().reserve(bytes).await, reserve(&account, bytes).await) };
+        let (share, memory) = if may_refuse { account.patience.wait(memory).await? } else { memory.await };
+        Ok((Delivery { _share: Some((share, transfer)), ..Delivery::of_built(&account) }, memory))
+    }
+
+    /// Waits until only the last chunk is left in h2, and until there is memory for another.
+    pub(super) async fn next_chunk(&self, bytes: usize) -> Result<Reservation, Evicted> {
+        self.unless_evicted(async {
+            self.shrunk_to(self.last_chunk_bytes.get()).await;
+            reserve(&self.account, bytes).await
+        })
+        .await
+    }
+
+    /// Hands a chunk to h2, which holds it with its memory until the client's window lets it go.
+    pub(super) fn send(
+        &self,
+        stream: &mut SendStream<Bytes>,
+        chunk: &[Bytes],
+        mut memory: Option<Reservation>,
+    ) -> Result<(), h2::Error> {
+        let len = chunk.iter().map(Bytes::len).sum();
+        self.total_bytes.update(|total| total + len);
+        self.last_chunk_bytes.set(len);
+        if let Some(memory) = &mut memory {
+            memory.resize(len);
+        }
+        for part in chunk {
+            for piece in part.chunks(PIECE_BYTES) {
+                let bytes =
+                    if piece.len() == part.len() { part.clone() } else { Bytes::copy_from_slice(piece) };
+                self.queued.bytes.fetch_add(bytes.len(), Ordering::Relaxed);
+                let _memory = memory.as_mut().map(|memory| memory.split(bytes.len()));
+                stream.send_data(
+                    Bytes::from_owner(Piece { bytes, queued: self.queued.clone(), _memory }),
+                    false,
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until h2 has written or discarded everything.
+    pub(super) async fn sent(&self) {
+        self.shrunk_to(0).await;
+    }
+
+    /// Like [`Delivery::sent`], but resets the stream if its client must give way.
+    pub(super) async fn finish(&self, stream: &mut SendStream<Bytes>) {
+        if self.unless_evicted(self.sent()).await.is_err() {
+            stream.send_reset(EVICTED);
+        }
+    }
+
+    async fn shrunk_to(&self, bytes: usize) {
+        while self.queued.bytes.load(Ordering::Relaxed) > bytes {
+            self.queued.shrunk.notified().await;
+        }
+    }
+
+    async fn unless_evicted<F: Future>(&self, wait: F) -> Result<F::Output, Evicted> {
+        let progress = || {
+            let held_bytes = self.queued.bytes.load(Ordering::Relaxed);
+            Progress { moved_bytes: self.total_bytes.get() - held_bytes, held_bytes }
+        };
+        tokio::select! {
+            biased;
+            output = wait => Ok(output),
+            () = eviction(&self.account.pools.responses, progress) => {
+                log::warn!("ended a large response that its client does not read, because others need the memory");
+                Err(Evicted)
+            }
+        }
+    }
+}
+
+/// Waits for the connection's turn in the pool of responses.
+async fn reserve(account: &Account, bytes: usize) -> Reservation {
+    let mut reserve = pin!(account.pools.responses.reserve(bytes));
+    poll_fn(|cx| Scope::new(account.id).enter(|| reserve.as_mut().poll(cx))).await
+}

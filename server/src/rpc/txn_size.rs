@@ -1,0 +1,63 @@
+//! Measures a transaction before it is decoded. An operation of two bytes takes over a hundred in memory.
+
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use trilith_proto::etcdserverpb::{Compare, RequestOp};
+
+/// The field numbers of TxnRequest, and of the nested transaction in RequestOp.
+const COMPARE: u32 = 1;
+const SUCCESS: u32 = 2;
+const FAILURE: u32 = 3;
+const REQUEST_TXN: u32 = 4;
+/// Decoding fails before this depth.
+const DEPTH_MAX: usize = 100;
+
+/// The memory of the comparisons and operations of an encoded TxnRequest, without their keys and values. Malformed
+/// input ends the count, as it ends the decoding.
+pub(super) fn decoded_bytes(txn: &[u8]) -> usize {
+    nested_bytes(txn, DEPTH_MAX)
+}
+
+fn nested_bytes(txn: &[u8], depth: usize) -> usize {
+    let Some(depth) = depth.checked_sub(1) else { return 0 };
+    let inner =
+        |op| messages(op).filter(|(field, _)| *field == REQUEST_TXN).map(|(_, txn)| nested_bytes(txn, depth));
+    let sizes = messages(txn).map(|(field, message)| match field {
+        COMPARE => size_of::<Compare>(),
+        SUCCESS | FAILURE => size_of::<RequestOp>() + inner(message).sum::<usize>(),
+        _ => 0,
+    });
+    sizes.sum()
+}
+
+/// The length-delimited fields of a message, with their numbers.
+fn messages(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        loop {
+            let (field, wire_type) = decode_key(&mut rest).ok()?;
+            if wire_type == WireType::LengthDelimited {
+                let len = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
+                return Some((field, rest.split_off(..len)?));
+            }
+            skip_field(wire_type, field, &mut rest, DecodeContext::default()).ok()?;
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+    use trilith_proto::etcdserverpb::TxnRequest;
+    use trilith_proto::etcdserverpb::request_op::Request;
+
+    use super::*;
+
+    #[test]
+    fn nested_operations_count_and_unknown_fields_hide_none() {
+        let inner = TxnRequest { failure: vec![RequestOp::default(); 5], ..TxnRequest::default() };
+        let success = vec![RequestOp { request: Some(Request::RequestTxn(inner)) }; 2];
+        let txn = TxnRequest { compare: vec![Compare::default(); 3], success, failure: Vec::new() };
+        let encoded = [&[0x48, 7][..], &txn.encode_to_vec()].concat();
+        assert_eq!(decoded_bytes(&encoded), 3 * size_of::<Compare>() + 12 * size_of::<RequestOp>());
+        assert_eq!(decoded_bytes(&[0x12, 0xff, 0xff, 0x7f]), 0);
+    }
+}

@@ -1,0 +1,164 @@
+//! Runs the handler of a unary call, and sends its response, within the memory for responses.
+//!
+//! A handler builds a small response without asking for memory. So reads pause while their connection has too many
+//! responses left to send. A long read starts only once the largest response that it builds in one piece has memory.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::Poll;
+
+use bytes::Bytes;
+use h2::SendStream;
+use h2::server::SendResponse;
+use trilith_member::pool::{Pool, Reservation};
+use trilith_member::reply::Reply;
+use trilith_member::scope::Scope;
+use trilith_member::status::{self, Code, Status};
+
+use super::account::{Account, Charge};
+use super::class::Class;
+use super::delivery::Delivery;
+use super::{txn_size, wire};
+
+/// The memory for a long read: a whole response, or two chunks of a longer one.
+pub(super) const LONG_READ_BYTES: usize = 1 << 20;
+/// A response up to this size is charged to its connection. A longer one is charged to the pool of responses.
+const SMALL_RESPONSE_BYTES_MAX: usize = 128 << 10;
+/// The response to a write is never dropped if it is at most this long.
+const KEPT_RESPONSE_BYTES_MAX: usize = 4 << 10;
+/// A transaction up to this size is not measured.
+const SMALL_TXN_BYTES_MAX: usize = 1 << 10;
+/// A decoded transaction may take the pool of calls divided by this.
+const TXN_DIVISOR: usize = 4;
+
+const RESPONSE_DROPPED: Status = Status::new(
+    Code::ResourceExhausted,
+    "trilith: the request was applied, but its response was dropped for lack of memory; read responses faster",
+);
+
+/// Charges the memory that a request takes once it is decoded, if that is much more than its size.
+pub(super) fn charge_decoding(
+    account: &Rc<Account>,
+    class: Class,
+    request: &[u8],
+) -> Result<Option<Charge>, Status> {
+    if class != Class::Transaction || request.len() <= SMALL_TXN_BYTES_MAX {
+        return Ok(None);
+    }
+    let bytes = txn_size::decoded_bytes(request);
+    if bytes > account.pools.calls.limit() / TXN_DIVISOR {
+        return Err(status::TOO_MANY_OPS);
+    }
+    Ok(Some(account.charge(bytes)))
+}
+
+/// The state of a unary call's handler.
+#[derive(Debug)]
+pub(super) struct Execution {
+    scope: Scope,
+    /// The memory for the long read in progress, or for its response.
+    pub(super) memory: Option<Box<(Delivery, Reservation)>>,
+}
+
+impl Execution {
+    pub(super) fn new(account: &Account) -> Execution {
+        Execution { scope: Scope::new(account.id), memory: None }
+    }
+
+    /// Whether a refusal would be true: the call has had no effect.
+    pub(super) fn may_refuse(&self) -> bool {
+        !self.scope.has_written
+    }
+
+    /// Drives a handler. An urgent one never pauses.
+    pub(super) async fn run<T>(
+        &mut self,
+        account: &Rc<Account>,
+        is_urgent: bool,
+        mut handler: Pin<&mut impl Future<Output = Result<T, Status>>>,
+    ) -> Result<T, Status> {
+        let mut is_new = true;
+        loop {
+            let finished = poll_fn(|cx| {
+                let may_pause = is_new || (self.scope.may_pause && self.memory.is_none());
+                if may_pause && !is_urgent && account.is_backed_up() {
+                    return Poll::Ready(None);
+                }
+                is_new = false;
+                self.scope.defers_long_reads = self.memory.is_none();
+                match self.scope.enter(|| handler.as_mut().poll(cx)) {
+                    Poll::Ready(outcome) => return Poll::Ready(Some(outcome)),
+                    Poll::Pending if !self.scope.is_in_long_read => self.memory = None,
+                    Poll::Pending if self.memory.is_none() => return Poll::Ready(None),
+                    Poll::Pending => {}
+                }
+                Poll::Pending
+            });
+            match finished.await {
+                Some(outcome) => return outcome,
+                None if self.scope.is_in_long_read => {
+                    let begin = Delivery::begin(Rc::clone(account), LONG_READ_BYTES, self.may_refuse());
+                    self.memory = Some(Box::new(Box::pin(begin).await?));
+                }
+                None => Box::pin(account.drained()).await,
+            }
+        }
+    }
+
+    /// Fails if a response must be dropped. A write cannot wait for the memory of its response, since the size is not
+    /// known before it is applied.
+    pub(super) fn check(&self, account: &Account, reply: &Reply) -> Result<(), Status> {
+        let is_overdrawn = |pool: &Pool| pool.used() / 2 > pool.limit();
+        let must_drop = self.scope.has_written
+            && reply.0.len() > KEPT_RESPONSE_BYTES_MAX
+            && account.is_backed_up()
+            && (is_overdrawn(&account.pools.calls) || is_overdrawn(&account.pools.responses));
+        if must_drop { Err(RESPONSE_DROPPED) } else { Ok(()) }
+    }
+
+    /// Hands a whole response to h2. Returns a future if the response must be tracked until it is sent.
+    pub(super) fn send(
+        self,
+        account: &Rc<Account>,
+        respond: &mut SendResponse<Bytes>,
+        reply: Reply,
+    ) -> Option<Pin<Box<impl Future<Output = ()> + use<>>>> {
+        // Sending fails only if the client is gone.
+        let mut stream = respond.send_response(wire::head(), false).ok()?;
+        let len = reply.0.len();
+        let Some(bytes) = (if len > SMALL_RESPONSE_BYTES_MAX { Some(len) } else { account.sample(len) })
+        else {
+            let _ = stream.send_data(reply.0, false).and_then(|()| stream.send_trailers(wire::ok_trailers()));
+            return None;
+        };
+        Some(Box::pin(send_tracked(Rc::clone(account), stream, reply, bytes, self.memory)))
+    }
+}
+
+/// Sends a response that stands for `bytes` of memory, and waits until it has left.
+async fn send_tracked(
+    account: Rc<Account>,
+    mut stream: SendStream<Bytes>,
+    reply: Reply,
+    bytes: usize,
+    reserved: Option<Box<(Delivery, Reservation)>>,
+) {
+    let is_small = reply.0.len() <= SMALL_RESPONSE_BYTES_MAX;
+    let (delivery, memory, _unsent) = match reserved.filter(|_| !is_small) {
+        Some(reserved) => (reserved.0, Some(reserved.1), None),
+        None => {
+            let memory = (!is_small).then(|| account.pools.responses.charge(bytes));
+            (Delivery::of_built(&account), memory, Some(account.begin_unsent(bytes)))
+        }
+    };
+    let _ = delivery
+        .send(&mut stream, &[reply.0], memory)
+        .and_then(|()| stream.send_trailers(wire::ok_trailers()));
+    if is_small {
+        let _charge = account.charge(bytes);
+        delivery.sent().await;
+    } else {
+        delivery.finish(&mut stream).await;
+    }
+}

@@ -105,7 +105,7 @@ impl Ports {
         let interval = config.watch_progress_interval;
         let (peers, calls) = (Arc::new(peers.clone()), Arc::clone(&self.metrics.calls));
         let api = Api::new(core.clone(), peers, calls, config.grpc_message_bytes(), interval);
-        let gateway = config.web.gateway.then(|| api.clone());
+        let gateway = config.web.gateway.then(|| (api.clone(), Arc::clone(&core.pools().gateway)));
         let pages =
             Pages::for_clients(MemberSite::new(core, self.metrics), config.web.access.clone(), gateway);
         let api = if separate_http { api } else { api.with_pages(Arc::new(pages.clone())) };

@@ -21,7 +21,7 @@ use trilith_member::url::Url;
 use super::call::{Calls, Receiver, Sender};
 use crate::cork::with_corked;
 
-/// Limits the unread replies of one call.
+/// The default for [`Settings::window_bytes`].
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// The largest window, since the streams' own windows bound memory.
 const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
@@ -41,6 +41,8 @@ pub(crate) struct Settings {
     pub(crate) send_limit: usize,
     /// Largest reply message, in bytes.
     pub(crate) receive_limit: usize,
+    /// Limits the unread replies of one call.
+    pub(crate) window_bytes: u32,
     /// The status of calls that the connection's failure interrupts.
     pub(crate) lost: Status,
 }
@@ -48,7 +50,13 @@ pub(crate) struct Settings {
 impl Default for Settings {
     fn default() -> Settings {
         let lost = Status::new(Code::Unavailable, "the connection to the server was lost");
-        Settings { keepalive: None, send_limit: i32::MAX as usize, receive_limit: i32::MAX as usize, lost }
+        Settings {
+            keepalive: None,
+            send_limit: i32::MAX as usize,
+            receive_limit: i32::MAX as usize,
+            window_bytes: STREAM_WINDOW_BYTES,
+            lost,
+        }
     }
 }
 
@@ -78,13 +86,14 @@ impl Connection {
         url: Option<&Url>,
         settings: Settings,
     ) -> Result<Connection, Status> {
-        let Settings { keepalive, send_limit, receive_limit, lost } = settings;
+        let Settings { keepalive, send_limit, receive_limit, window_bytes, lost } = settings;
         let calls = Arc::new(Calls::new(receive_limit, lost));
         let (started, requests) = oneshot::channel();
         let counted = Arc::clone(&calls);
         // The calls report the task's errors.
-        let task =
-            tokio::spawn(with_corked(socket, move |socket| drive(socket, started, keepalive, counted)));
+        let task = tokio::spawn(with_corked(socket, move |socket| {
+            drive(socket, started, keepalive, window_bytes, counted)
+        }));
         let authority = url.filter(|url| url.host_port().is_some()).and_then(|url| url.address.parse().ok());
         Ok(Connection {
             requests: requests.await.map_err(|_| calls.lost.clone())?,
@@ -141,11 +150,12 @@ async fn drive(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     started: oneshot::Sender<SendRequest<Bytes>>,
     keepalive: Option<Keepalive>,
+    window_bytes: u32,
     calls: Arc<Calls>,
 ) -> Result<(), h2::Error> {
     let (requests, mut connection) = Builder::new()
         .enable_push(false)
-        .initial_window_size(STREAM_WINDOW_BYTES)
+        .initial_window_size(window_bytes)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         // Neither late replies to canceled calls nor many small unread replies may close the connection.
         .max_local_error_reset_streams(None)

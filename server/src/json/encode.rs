@@ -1,15 +1,20 @@
 //! Writes encoded messages as JSON: fields as they are declared, without those that have their default value, bytes as
 //! base64, 64-bit integers as strings, enums by name.
+//!
+//! The input may arrive in chunks of any size. The encoder keeps only its position in each enclosing message.
 
 use std::io::Write;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use prost::DecodeError;
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost::encoding::{WireType, decode_key, decode_varint};
 
 use super::Invalid;
-use super::schema::{self, Field, Kind, Schema};
+use super::schema::{self, Field, Kind};
+
+/// The longest token: a key and a length or number, as two varints.
+const TOKEN_BYTES_MAX: usize = 20;
 
 impl From<DecodeError> for Invalid {
     fn from(error: DecodeError) -> Invalid {
@@ -17,167 +22,265 @@ impl From<DecodeError> for Invalid {
     }
 }
 
-/// Appends a message of schema type `index` as JSON. Its fields must be ordered by number.
-pub(super) fn message(index: usize, wire: &[u8], json: &mut Vec<u8>) -> Result<(), Invalid> {
-    Encoder { schema: schema::get(), json }.message(index, wire)
+/// Translates one message to JSON while its bytes arrive. Its fields must be ordered by number.
+#[derive(Debug)]
+pub(crate) struct Encoder {
+    /// The open messages, outermost first.
+    scopes: Vec<Scope>,
+    /// The open field of the innermost message, and the number of its unread bytes.
+    content: Option<(Content, usize)>,
 }
 
-struct Encoder<'o> {
-    schema: &'static Schema,
-    json: &'o mut Vec<u8>,
+/// An open message.
+#[derive(Debug)]
+struct Scope {
+    fields: &'static [Field],
+    /// The number of bytes after the current field.
+    unread: usize,
+    /// The previous field. If it is repeated, its array is still open.
+    last: Option<&'static Field>,
 }
 
-/// A value on the wire.
+/// What follows a key on the wire.
 #[derive(Clone, Copy)]
-enum Value<'w> {
+enum Value {
     Number(u64),
-    /// A string, bytes, a message or packed numbers.
-    Bytes(&'w [u8]),
+    /// The length of a string, bytes, a message or packed numbers.
+    Delimited(usize),
+    /// The length of a fixed-width number. etcd's messages have none.
+    Fixed(usize),
 }
 
-impl Encoder<'_> {
-    fn message(&mut self, index: usize, mut wire: &[u8]) -> Result<(), Invalid> {
-        let fields = &self.schema.messages[index].fields;
-        self.json.push(b'{');
-        // The previous field. If it is repeated, its array is still open.
-        let mut last: Option<&Field> = None;
-        while !wire.is_empty() {
-            let (number, wire_type) = decode_key(&mut wire)?;
-            let Some(value) = read_value(number, wire_type, &mut wire)? else { continue };
-            let Some(field) = fields.iter().find(|field| field.number == number) else { continue };
-            if is_omitted(field, value) {
+/// The type of a field's bytes, unless they are a message.
+#[derive(Debug, Clone, Copy)]
+enum Content {
+    String,
+    Bytes,
+    Packed(Kind),
+    Unknown,
+}
+
+impl Encoder {
+    /// Begins a message of schema type `index` with `len` bytes.
+    pub(super) fn begin(index: usize, len: usize, json: &mut Vec<u8>) -> Encoder {
+        let mut encoder = Encoder { scopes: Vec::new(), content: None };
+        encoder.open_message(index, len, json);
+        encoder
+    }
+
+    /// Consumes bytes of `wire` and appends their JSON. Returns whether the message is complete. Otherwise it leaves
+    /// less than 20 bytes, which the caller passes again with those that follow.
+    pub(crate) fn write(&mut self, wire: &mut &[u8], json: &mut Vec<u8>) -> Result<bool, Invalid> {
+        loop {
+            if let Some((content, unread)) = &mut self.content {
+                let used = write_content(*content, &wire[..wire.len().min(*unread)], *unread, json)?;
+                *wire = &wire[used..];
+                *unread -= used;
+                if *unread > 0 {
+                    return Ok(false);
+                }
+                if matches!(content, Content::String | Content::Bytes) {
+                    json.push(b'"');
+                }
+                self.content = None;
+            }
+
+            let Some(scope) = self.scopes.last_mut() else { return Ok(true) };
+            if scope.unread == 0 {
+                scope.end_list(json);
+                json.push(b'}');
+                self.scopes.pop();
                 continue;
             }
-            match last {
-                Some(last) if last.number == number && field.repeated => self.json.push(b','),
-                Some(last) if last.number >= number => {
-                    return Err(Invalid(format!("the response has a misplaced field {}", field.name)));
+
+            let Some((number, value)) = scope.read_field(wire)? else { return Ok(false) };
+            match (scope.fields.iter().find(|field| field.number == number), value) {
+                (_, Value::Fixed(len)) | (None, Value::Delimited(len)) => {
+                    self.content = Some((Content::Unknown, len));
                 }
-                _ => {
-                    self.end_list(last);
-                    let comma = if last.is_some() { "," } else { "" };
-                    let bracket = if field.repeated { "[" } else { "" };
-                    self.json.extend_from_slice(comma.as_bytes());
-                    self.json.push(b'"');
-                    self.json.extend_from_slice(field.name.as_bytes());
-                    self.json.extend_from_slice(b"\":");
-                    self.json.extend_from_slice(bracket.as_bytes());
+                (Some(field), _) if !is_omitted(field, value) => {
+                    scope.write_name(field, json)?;
+                    self.open_value(field, value, json)?;
                 }
+                _ => {}
             }
-            last = Some(field);
-            self.value(field, value)?;
-        }
-        self.end_list(last);
-        self.json.push(b'}');
-        Ok(())
-    }
-
-    fn end_list(&mut self, field: Option<&Field>) {
-        if field.is_some_and(|field| field.repeated) {
-            self.json.push(b']');
         }
     }
 
-    fn value(&mut self, field: &Field, value: Value<'_>) -> Result<(), Invalid> {
+    fn open_message(&mut self, index: usize, len: usize, json: &mut Vec<u8>) {
+        json.push(b'{');
+        self.scopes.push(Scope { fields: &schema::get().messages[index].fields, unread: len, last: None });
+    }
+
+    fn open_value(&mut self, field: &Field, value: Value, json: &mut Vec<u8>) -> Result<(), Invalid> {
         match (field.kind, value) {
-            (Kind::Message(index), Value::Bytes(wire)) => self.message(index, wire)?,
-            (Kind::String, Value::Bytes(text)) => self.string(text),
-            (Kind::Bytes, Value::Bytes(bytes)) => self.base64(bytes),
-            (Kind::Message(_) | Kind::String | Kind::Bytes, Value::Number(_)) => {
+            (Kind::Message(index), Value::Delimited(len)) => self.open_message(index, len, json),
+            (Kind::String | Kind::Bytes, Value::Delimited(len)) => {
+                json.push(b'"');
+                let content = if field.kind == Kind::String { Content::String } else { Content::Bytes };
+                self.content = Some((content, len));
+            }
+            (Kind::Message(_) | Kind::String | Kind::Bytes, _) | (_, Value::Fixed(_)) => {
                 return Err(Invalid(format!("the response has a number for field {}", field.name)));
             }
-            (_, Value::Number(number)) => self.number(field.kind, number),
-            (_, Value::Bytes(mut numbers)) => {
-                while !numbers.is_empty() {
-                    let number = decode_varint(&mut numbers)?;
-                    self.number(field.kind, number);
-                    if !numbers.is_empty() {
-                        self.json.push(b',');
-                    }
-                }
-            }
+            (kind, Value::Number(number)) => write_number(kind, number, json),
+            (kind, Value::Delimited(len)) => self.content = Some((Content::Packed(kind), len)),
         }
         Ok(())
-    }
-
-    fn number(&mut self, kind: Kind, number: u64) {
-        let written = match kind {
-            Kind::Bool => write!(self.json, "{}", number != 0),
-            Kind::Int32 => write!(self.json, "{}", number as i32),
-            Kind::Uint32 => write!(self.json, "{}", number as u32),
-            Kind::Int64 => write!(self.json, "\"{}\"", number as i64),
-            Kind::Enum(index) => {
-                let known = self.schema.enums[index].values.iter().find(|(known, _)| *known == number as i32);
-                match known {
-                    Some((_, name)) => write!(self.json, "\"{name}\""),
-                    None => write!(self.json, "{}", number as i32),
-                }
-            }
-            _ => write!(self.json, "\"{number}\""),
-        };
-        written.expect("writing to a Vec cannot fail");
-    }
-
-    fn base64(&mut self, bytes: &[u8]) {
-        self.json.push(b'"');
-        let begin = self.json.len();
-        self.json.resize(begin + bytes.len().div_ceil(3) * 4, 0);
-        STANDARD.encode_slice(bytes, &mut self.json[begin..]).expect("four characters for three bytes");
-        self.json.push(b'"');
-    }
-
-    fn string(&mut self, text: &[u8]) {
-        self.json.push(b'"');
-        let mut rest = text;
-        while let Some(at) = rest.iter().position(|byte| *byte < b' ' || matches!(byte, b'"' | b'\\')) {
-            self.json.extend_from_slice(&rest[..at]);
-            let escape = match rest[at] {
-                b'"' => "\\\"",
-                b'\\' => "\\\\",
-                b'\x08' => "\\b",
-                b'\x0c' => "\\f",
-                b'\n' => "\\n",
-                b'\r' => "\\r",
-                b'\t' => "\\t",
-                byte => &format!("\\u{byte:04x}"),
-            };
-            self.json.extend_from_slice(escape.as_bytes());
-            rest = &rest[at + 1..];
-        }
-        self.json.extend_from_slice(rest);
-        self.json.push(b'"');
     }
 }
 
-/// Reads the value after a key. Skips wire types that etcd does not use, and returns `None` for them.
-fn read_value<'w>(
-    number: u32,
-    wire_type: WireType,
-    wire: &mut &'w [u8],
-) -> Result<Option<Value<'w>>, Invalid> {
-    match wire_type {
-        WireType::Varint => Ok(Some(Value::Number(decode_varint(wire)?))),
-        WireType::LengthDelimited => {
-            let len = decode_varint(wire)?;
-            let (value, rest) = usize::try_from(len)
-                .ok()
-                .and_then(|len| wire.split_at_checked(len))
-                .ok_or_else(|| Invalid("the response ends within a field".into()))?;
-            *wire = rest;
-            Ok(Some(Value::Bytes(value)))
+impl Scope {
+    /// Reads a key with its number or length. Returns `None`, and consumes nothing, if they are incomplete.
+    fn read_field(&mut self, wire: &mut &[u8]) -> Result<Option<(u32, Value)>, Invalid> {
+        let available = &wire[..wire.len().min(self.unread)];
+        let mut rest = available;
+        let (number, value) = match decode_field(&mut rest) {
+            Ok(field) => field,
+            Err(_) if may_be_incomplete(available, self.unread) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+
+        let used = available.len() - rest.len();
+        let len = match value {
+            Value::Number(_) => 0,
+            Value::Delimited(len) | Value::Fixed(len) => len,
+        };
+        self.unread = (self.unread - used)
+            .checked_sub(len)
+            .ok_or_else(|| Invalid("the response ends within a field".into()))?;
+        *wire = &wire[used..];
+        Ok(Some((number, value)))
+    }
+
+    /// Writes what precedes a value: a comma within a list, or else the field's name.
+    fn write_name(&mut self, field: &'static Field, json: &mut Vec<u8>) -> Result<(), Invalid> {
+        match self.last {
+            Some(last) if last.number == field.number && field.repeated => json.push(b','),
+            Some(last) if last.number >= field.number => {
+                return Err(Invalid(format!("the response has a misplaced field {}", field.name)));
+            }
+            _ => {
+                self.end_list(json);
+                json.extend_from_slice(if self.last.is_some() { b",\"" } else { b"\"" });
+                json.extend_from_slice(field.name.as_bytes());
+                json.extend_from_slice(if field.repeated { b"\":[" } else { b"\":" });
+            }
         }
-        _ => {
-            skip_field(wire_type, number, wire, DecodeContext::default())?;
-            Ok(None)
+        self.last = Some(field);
+        Ok(())
+    }
+
+    fn end_list(&self, json: &mut Vec<u8>) {
+        if self.last.is_some_and(|field| field.repeated) {
+            json.push(b']');
         }
     }
+}
+
+fn decode_field(wire: &mut &[u8]) -> Result<(u32, Value), Invalid> {
+    let (number, wire_type) = decode_key(wire)?;
+    let value = match wire_type {
+        WireType::Varint => Value::Number(decode_varint(wire)?),
+        WireType::LengthDelimited => Value::Delimited(decode_varint(wire)?.try_into().unwrap_or(usize::MAX)),
+        WireType::SixtyFourBit => Value::Fixed(8),
+        WireType::ThirtyTwoBit => Value::Fixed(4),
+        WireType::StartGroup | WireType::EndGroup => return Err(Invalid("the response has a group".into())),
+    };
+    Ok((number, value))
+}
+
+/// Whether a token that does not decode may only lack bytes. `unread` includes the `available` ones.
+fn may_be_incomplete(available: &[u8], unread: usize) -> bool {
+    available.len() < unread.min(TOKEN_BYTES_MAX)
 }
 
 /// Whether a value is its field's default, which JSON leaves out.
-fn is_omitted(field: &Field, value: Value<'_>) -> bool {
+fn is_omitted(field: &Field, value: Value) -> bool {
     let is_default = match value {
         Value::Number(number) => number == 0,
-        Value::Bytes(bytes) => bytes.is_empty() && !matches!(field.kind, Kind::Message(_)),
+        Value::Delimited(len) | Value::Fixed(len) => len == 0 && !matches!(field.kind, Kind::Message(_)),
     };
     is_default && !field.repeated && field.oneof.is_none()
+}
+
+/// Writes the start of the `unread` bytes of a field. Returns how many of the `available` ones it has used.
+fn write_content(
+    content: Content,
+    available: &[u8],
+    unread: usize,
+    json: &mut Vec<u8>,
+) -> Result<usize, Invalid> {
+    match content {
+        Content::Unknown => {}
+        Content::String => write_escaped(available, json),
+        Content::Bytes => {
+            // Only the last group of base64 may have fewer than three bytes.
+            let used = if available.len() == unread { unread } else { available.len() / 3 * 3 };
+            write_base64(&available[..used], json);
+            return Ok(used);
+        }
+        Content::Packed(kind) => return write_packed(kind, available, unread, json),
+    }
+    Ok(available.len())
+}
+
+fn write_packed(kind: Kind, available: &[u8], unread: usize, json: &mut Vec<u8>) -> Result<usize, Invalid> {
+    let mut used = 0;
+    while used < available.len() {
+        let mut rest = &available[used..];
+        match decode_varint(&mut rest) {
+            Ok(number) => write_number(kind, number, json),
+            Err(_) if may_be_incomplete(&available[used..], unread - used) => break,
+            Err(error) => return Err(error.into()),
+        }
+        used = available.len() - rest.len();
+        if used < unread {
+            json.push(b',');
+        }
+    }
+    Ok(used)
+}
+
+fn write_number(kind: Kind, number: u64, json: &mut Vec<u8>) {
+    let written = match kind {
+        Kind::Bool => write!(json, "{}", number != 0),
+        Kind::Int32 => write!(json, "{}", number as i32),
+        Kind::Uint32 => write!(json, "{}", number as u32),
+        Kind::Int64 => write!(json, "\"{}\"", number as i64),
+        Kind::Enum(index) => {
+            match schema::get().enums[index].values.iter().find(|(known, _)| *known == number as i32) {
+                Some((_, name)) => write!(json, "\"{name}\""),
+                None => write!(json, "{}", number as i32),
+            }
+        }
+        _ => write!(json, "\"{number}\""),
+    };
+    written.expect("writing to a Vec cannot fail");
+}
+
+fn write_base64(bytes: &[u8], json: &mut Vec<u8>) {
+    let begin = json.len();
+    json.resize(begin + bytes.len().div_ceil(3) * 4, 0);
+    STANDARD.encode_slice(bytes, &mut json[begin..]).expect("four characters for three bytes");
+}
+
+fn write_escaped(text: &[u8], json: &mut Vec<u8>) {
+    let mut rest = text;
+    while let Some(at) = rest.iter().position(|byte| *byte < b' ' || matches!(byte, b'"' | b'\\')) {
+        json.extend_from_slice(&rest[..at]);
+        let escape = match rest[at] {
+            b'"' => "\\\"",
+            b'\\' => "\\\\",
+            b'\x08' => "\\b",
+            b'\x0c' => "\\f",
+            b'\n' => "\\n",
+            b'\r' => "\\r",
+            b'\t' => "\\t",
+            byte => &format!("\\u{byte:04x}"),
+        };
+        json.extend_from_slice(escape.as_bytes());
+        rest = &rest[at + 1..];
+    }
+    json.extend_from_slice(rest);
 }

@@ -6,7 +6,8 @@
 //! A request is parsed twice, because etcd's clients see the errors of two parsers. [`values`] finds the end of a JSON
 //! value like Go's encoding/json, and [`decode`] reads the value like protobuf-go's protojson.
 //!
-//! No input causes a panic. Messages nest at most [`decode::MAX_DEPTH`] deep, and memory use is linear in the input.
+//! No input causes a panic. Requests nest at most [`decode::MAX_DEPTH`] deep, and take memory linear in their size.
+//! Responses are transcoded as their bytes arrive.
 
 mod decode;
 mod descriptor;
@@ -21,6 +22,7 @@ mod values;
 
 use bytes::{Bytes, BytesMut};
 
+pub(crate) use encode::Encoder;
 pub(crate) use openapi::openapi;
 pub(crate) use schema::Method;
 pub(crate) use values::Values;
@@ -46,8 +48,8 @@ impl Method {
         if json.is_empty() { Ok(Bytes::new()) } else { decode::message(self.input, json).map(Bytes::from) }
     }
 
-    /// Appends an encoded response as JSON.
-    pub(crate) fn response(&self, message: &[u8], json: &mut Vec<u8>) -> Result<(), Invalid> {
-        encode::message(self.output, message, json)
+    /// Begins to append an encoded response of `len` bytes as JSON.
+    pub(crate) fn response(&self, len: usize, json: &mut Vec<u8>) -> Encoder {
+        Encoder::begin(self.output, len, json)
     }
 }

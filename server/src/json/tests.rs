@@ -27,9 +27,24 @@ fn request(path: &str, body: &[u8]) -> Result<Bytes, String> {
 }
 
 fn response(path: &str, message: &impl prost::Message) -> String {
+    let index = method(path).expect("a path of the gateway").output;
+    String::from_utf8(to_json(index, &message.encode_to_vec(), usize::MAX).unwrap()).unwrap()
+}
+
+/// Transcodes a message of schema type `index` that arrives in chunks.
+fn to_json(index: usize, wire: &[u8], chunk_bytes: usize) -> Result<Vec<u8>, Invalid> {
     let mut json = Vec::new();
-    method(path).expect("a path of the gateway").response(&message.encode_to_vec(), &mut json).unwrap();
-    String::from_utf8(json).unwrap()
+    let mut encoder = Encoder::begin(index, wire.len(), &mut json);
+    let (mut used, mut arrived) = (0, 0_usize);
+    loop {
+        arrived = arrived.saturating_add(chunk_bytes).min(wire.len());
+        let mut rest = &wire[used..arrived];
+        if encoder.write(&mut rest, &mut json)? {
+            return Ok(json);
+        }
+        assert!(arrived < wire.len() && rest.len() < 20, "the encoder is stuck at byte {used} of {wire:?}");
+        used = arrived - rest.len();
+    }
 }
 
 /// etcd's gateway routes: the path, the method, and whether it is an additional binding.
@@ -289,9 +304,27 @@ fn a_response_is_written_as_etcd_writes_it() {
 #[test]
 fn a_damaged_response_is_refused() {
     for wire in [&[0x0a][..], &[0x0a, 2, 0], &[0xff], &[0x10, 1], &[0x18, 1, 0x18, 1], &[0x20, 1, 0x18, 1]] {
-        let found = method("/v3/kv/range").unwrap().response(wire, &mut Vec::new());
-        assert!(found.is_err(), "{wire:?}: {found:?}");
+        for chunk_bytes in [1, usize::MAX] {
+            let found = to_json(method("/v3/kv/range").unwrap().output, wire, chunk_bytes);
+            assert!(found.is_err(), "{wire:?}: {found:?}");
+        }
     }
+}
+
+#[test]
+fn the_size_of_chunks_does_not_change_a_response() {
+    run("json in chunks", 1, u64::MAX, |rng| {
+        for index in 0..schema::get().messages.len() {
+            let mut wire = random(index, 4, rng);
+            if rng.one_in(4) {
+                mutate(&mut wire, 2, rng);
+            }
+            let whole = to_json(index, &wire, usize::MAX);
+            for chunk_bytes in [1, 2 + rng.below(30)] {
+                assert_eq!(to_json(index, &wire, chunk_bytes), whole, "{wire:?} in chunks of {chunk_bytes}");
+            }
+        }
+    });
 }
 
 #[test]
@@ -393,8 +426,7 @@ fn random_messages_of_all_types_survive_a_round_trip() {
     run("json round trip", 1, u64::MAX, |rng| {
         for index in 0..schema::get().messages.len() {
             let wire = random(index, 4, rng);
-            let mut json = Vec::new();
-            encode::message(index, &wire, &mut json).expect("a message in order");
+            let json = to_json(index, &wire, usize::MAX).expect("a message in order");
             let text = String::from_utf8(json).expect("UTF-8");
             let value = next_value(&mut BytesMut::from(text.as_str()), false);
             assert_eq!(value, Ok(Some(Bytes::from(text.clone()))));
@@ -408,8 +440,8 @@ fn damaged_input_gives_an_error_or_a_message() {
     let methods: Vec<&Method> = schema::get().methods.values().collect();
     run("damaged json", 1, u64::MAX, |rng| {
         let method = rng.pick(&methods);
-        let mut json = Vec::new();
-        encode::message(method.input, &random(method.input, 4, rng), &mut json).expect("a message in order");
+        let wire = random(method.input, 4, rng);
+        let mut json = to_json(method.input, &wire, usize::MAX).expect("a message in order");
         mutate(&mut json, 8, rng);
         // Decode the raw text first, then the values that pass the syntax check.
         let _ = method.request(&json);

@@ -146,6 +146,7 @@ fn upstream_options(values: &Values) -> upstream::Options {
         permit_without_stream: values.is_true("permit-without-stream"),
         max_send_bytes: bytes("max-send-bytes"),
         max_recv_bytes: bytes("max-recv-bytes"),
+        window_bytes: None,
     }
 }
 

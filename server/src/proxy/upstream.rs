@@ -51,6 +51,8 @@ pub(crate) struct Options {
     pub(crate) max_send_bytes: usize,
     /// Largest reply message; zero means gRPC's maximum.
     pub(crate) max_recv_bytes: usize,
+    /// Limits the unread replies of one call; `None` means the default.
+    pub(crate) window_bytes: Option<u32>,
 }
 
 impl Options {
@@ -65,6 +67,7 @@ impl Options {
             }),
             send_limit: limit(self.max_send_bytes, 2 << 20),
             receive_limit: limit(self.max_recv_bytes, i32::MAX as usize),
+            window_bytes: self.window_bytes.unwrap_or(Settings::default().window_bytes),
             lost: Status::new(Code::Unavailable, "grpc-proxy: the connection to the cluster was lost"),
         }
     }

@@ -101,6 +101,8 @@ pub struct Call {
 pub struct Requests {
     inflow: Inflow,
     connection: Rc<Connection>,
+    /// The client's address, for the log.
+    remote: Option<SocketAddr>,
     counting: CallRecorder,
     call_log: Option<Box<CallLog>>,
 }
@@ -138,7 +140,7 @@ impl Requests {
 
     /// Records a unary call in its trace span, and logs it if it was slow.
     fn log(&self, request: Bytes, took: Duration, answer: Option<&Body>) {
-        let Connection { remote, slow_call, .. } = *self.connection;
+        let (remote, slow_call) = (self.remote, self.connection.slow_call);
         if let Some(method) = self.counting.method() {
             if let Some(span) = self.counting.span().filter(|_| answer.is_some()) {
                 span.add_operation(method, request.clone(), took);
@@ -485,6 +487,7 @@ impl Call {
         let requests = Requests {
             inflow: Inflow::new(body, *receive_limit, shared, charge, class == Class::Lasting),
             connection: Rc::clone(connection),
+            remote: connection.remote,
             counting: CallRecorder::default(),
             call_log: None,
         };
@@ -515,9 +518,14 @@ impl Call {
         std::mem::take(&mut self.headers)
     }
 
+    /// Names the client on whose behalf the JSON gateway makes the call.
+    pub(crate) fn set_remote(&mut self, remote: Option<SocketAddr>) {
+        self.requests.remote = remote;
+    }
+
     /// Logs the call's start and end. Call this after [`Call::count`].
     pub(crate) fn log(&mut self) {
-        let (method, remote) = (self.requests.counting.method(), self.requests.connection.remote);
+        let (method, remote) = (self.requests.counting.method(), self.requests.remote);
         self.requests.call_log = Some(Box::new(CallLog::begin(method, remote)));
     }
 

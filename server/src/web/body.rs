@@ -1,16 +1,16 @@
 //! Request and response bodies, independent of the HTTP version.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
+use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use h2::RecvStream;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::mpsc;
 
-use super::gateway::Lines;
+use super::gateway::Responses;
 use crate::rpc::ClientGone;
 
 /// A request body, read in chunks.
@@ -20,8 +20,9 @@ pub(crate) enum RequestBody {
     #[default]
     Empty,
     Http1(Incoming),
-    Http2(RecvStream),
-    /// Each part is one message of a WebSocket, and ends a JSON value.
+    /// With the value of `Content-Length`, which h2 enforces.
+    Http2(RecvStream, Option<u64>),
+    /// The messages of a WebSocket. An empty chunk ends each.
     Messages(mpsc::Receiver<Bytes>),
 }
 
@@ -41,7 +42,7 @@ impl RequestBody {
                     None => return Ok(None),
                 }
             },
-            RequestBody::Http2(body) => match body.data().await {
+            RequestBody::Http2(body, _) => match body.data().await {
                 Some(Ok(part)) => {
                     // Fails only on a closed stream, which the next read reports.
                     let _ = body.flow_control().release_capacity(part.len());
@@ -54,12 +55,22 @@ impl RequestBody {
         }
     }
 
+    /// The length of an unread body, if the client has announced it.
+    pub(crate) fn announced_len(&self) -> Option<usize> {
+        let len = match self {
+            RequestBody::Http1(body) => body.size_hint().exact(),
+            RequestBody::Http2(_, len) => *len,
+            RequestBody::Empty | RequestBody::Messages(_) => None,
+        };
+        len.map(|len| len.try_into().unwrap_or(usize::MAX))
+    }
+
     /// Whether the body is known to be exhausted.
     pub(crate) fn has_ended(&self) -> bool {
         match self {
             RequestBody::Empty => true,
             RequestBody::Http1(body) => body.is_end_stream(),
-            RequestBody::Http2(body) => body.is_end_stream(),
+            RequestBody::Http2(body, _) => body.is_end_stream(),
             RequestBody::Messages(_) => false,
         }
     }
@@ -69,8 +80,8 @@ impl RequestBody {
 #[derive(Debug)]
 pub(crate) enum ResponseBody {
     Whole(Bytes),
-    /// The results of a streaming call.
-    Lines(Box<Lines>),
+    /// The results of a streaming call, or a large result of a unary one.
+    Chunks(Box<Responses>),
 }
 
 impl From<String> for ResponseBody {
@@ -81,19 +92,17 @@ impl From<String> for ResponseBody {
 
 impl Body for ResponseBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = io::Error;
 
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let part = match self.get_mut() {
-            ResponseBody::Whole(bytes) => {
-                Poll::Ready(Some(std::mem::take(bytes)).filter(|rest| !rest.is_empty()))
-            }
-            ResponseBody::Lines(lines) => lines.poll_line(cx),
+            ResponseBody::Whole(bytes) => Ok(Some(std::mem::take(bytes)).filter(|rest| !rest.is_empty())),
+            ResponseBody::Chunks(responses) => match ready!(responses.poll_chunk(cx)) {
+                Ok(chunk) => Ok(chunk.map(|chunk| chunk.json)),
+                Err(status) => Err(io::Error::other(status.message)),
+            },
         };
-        part.map(|part| part.map(|part| Ok(Frame::data(part))))
+        Poll::Ready(part.map(|part| part.map(Frame::data)).transpose())
     }
 
     fn is_end_stream(&self) -> bool {
@@ -103,7 +112,7 @@ impl Body for ResponseBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             ResponseBody::Whole(rest) => SizeHint::with_exact(rest.len() as u64),
-            ResponseBody::Lines(_) => SizeHint::default(),
+            ResponseBody::Chunks(_) => SizeHint::default(),
         }
     }
 }

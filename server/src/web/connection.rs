@@ -12,8 +12,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use h2::SendStream;
 use h2::server::SendResponse;
+use h2::{Reason, SendStream};
 use http::header::CONTENT_LENGTH;
 use http::{HeaderValue, Method, Request, Response};
 use hyper::body::{Body, Incoming};
@@ -23,6 +23,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::short_reads::ShortReads;
 use super::{Client, Pages, RequestBody, ResponseBody};
 use crate::flow_control::poll_send;
 use crate::rpc::{Call, ClientGone, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method};
@@ -66,14 +67,15 @@ async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, stop: S
     let client = &client;
     let service = service_fn(move |request: Request<Incoming>| async move {
         let (head, body) = request.into_parts();
-        Ok::<_, Infallible>(client.answer(head, &mut RequestBody::Http1(body)).await)
+        // hyper keeps the space of this future while the connection is idle.
+        Ok::<_, Infallible>(Box::pin(client.answer(head, &mut RequestBody::Http1(body))).await)
     });
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
         .max_buf_size(BUFFER_BYTES)
         .title_case_headers(true)
-        .serve_connection(TokioIo::new(stream), service)
+        .serve_connection(TokioIo::new(ShortReads(stream)), service)
         .with_upgrades();
     let mut serving = pin!(serving);
     let ended = tokio::select! {
@@ -86,7 +88,7 @@ async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, stop: S
     if let Err(error) = ended {
         log::debug!(error:% = error; "HTTP/1.1 connection ended with an error");
     }
-    client.serve_websocket().await;
+    Box::pin(client.serve_websocket()).await;
 }
 
 /// Serves pages and the JSON gateway on one HTTP/2 connection.
@@ -108,7 +110,8 @@ impl Http2Handler {
         let (client, permits) = (self.client.clone(), self.permits.clone());
         tokio::task::spawn_local(async move {
             let only_head = head.method == Method::HEAD;
-            let mut body = RequestBody::Http2(body);
+            let len = head.headers.get(CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
+            let mut body = RequestBody::Http2(body, len);
             let answer = async {
                 // Gateway calls need no permit: a long-lived stream must not block pages.
                 let permit = if client.is_page(&head) { permits.acquire().await.ok() } else { None };
@@ -153,16 +156,20 @@ async fn send(
     stream.send_data(Bytes::new(), true).map_err(|_| ClientGone)
 }
 
-/// Polls for the next response chunk. Fails if the client resets the stream first.
+/// Polls for the next response chunk. Fails if either side resets the stream.
 fn poll_part(
     stream: &mut SendStream<Bytes>,
     body: &mut ResponseBody,
     cx: &mut Context<'_>,
 ) -> Poll<Result<Option<Bytes>, ClientGone>> {
-    if let Poll::Ready(part) = Pin::new(body).poll_frame(cx) {
-        return Poll::Ready(Ok(part.and_then(|Ok(part)| part.into_data().ok())));
+    match Pin::new(body).poll_frame(cx).map(Option::transpose) {
+        Poll::Ready(Ok(part)) => Poll::Ready(Ok(part.and_then(|part| part.into_data().ok()))),
+        Poll::Ready(Err(_)) => {
+            stream.send_reset(Reason::INTERNAL_ERROR);
+            Poll::Ready(Err(ClientGone))
+        }
+        Poll::Pending => stream.poll_reset(cx).map(|_| Err(ClientGone)),
     }
-    stream.poll_reset(cx).map(|_| Err(ClientGone))
 }
 
 /// Discards a request body, up to [`BODY_BYTES_MAX`].

@@ -11,6 +11,7 @@ mod gateway;
 mod health;
 mod member;
 pub(crate) mod metrics;
+mod short_reads;
 
 use std::cell::RefCell;
 use std::fmt::Debug;
@@ -20,6 +21,7 @@ use std::sync::Arc;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
+use trilith_member::pool::Pool;
 
 use crate::config::web::Access;
 use crate::http_text::{error, with_type};
@@ -27,7 +29,7 @@ use crate::rpc::{Options, Routes, Stop};
 use crate::tls::Stream;
 use crate::{debug, json};
 use body::{RequestBody, ResponseBody};
-use gateway::{Gateway, Services, WebSocket};
+use gateway::{Backend, Gateway, WebSocket};
 
 pub(crate) use health::report as health_report;
 pub use member::MemberSite;
@@ -54,13 +56,17 @@ struct Shared {
     /// Host and origin restrictions. `None` on a monitoring port, which has fewer pages and no restrictions.
     access: Option<Access>,
     /// The services behind the JSON gateway; None without `--enable-grpc-gateway`.
-    gateway: Option<Services>,
+    gateway: Option<Backend>,
 }
 
 impl Pages {
-    /// The pages of a client port. `gateway` enables the JSON gateway.
-    pub fn for_clients(site: impl Site, access: Access, gateway: Option<impl Routes + Sync>) -> Pages {
-        let gateway = gateway.map(Services::new);
+    /// The pages of a client port. `gateway` enables the JSON gateway, with its services and the pool for its buffers.
+    pub fn for_clients(
+        site: impl Site,
+        access: Access,
+        gateway: Option<(impl Routes + Sync, Arc<Pool>)>,
+    ) -> Pages {
+        let gateway = gateway.map(|(routes, pool)| Backend::new(routes, pool));
         Pages(Arc::new(Shared { site: Box::new(site), access: Some(access), gateway }))
     }
 
@@ -104,11 +110,11 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(pages: Pages, stream: &mut Stream, options: Options, stop: Stop) -> Client {
-        let gateway = pages.0.gateway.clone();
+        let gateway = pages.0.gateway.as_ref();
         Client {
             secure: stream.is_tls(),
             has_common_name: stream.common_name().is_some_and(|name| !name.is_empty()),
-            gateway: gateway.map(|api| Gateway::new(api, stream.peer_addr(), options, stop)),
+            gateway: gateway.map(|backend| Gateway::new(backend, stream.peer_addr(), options, stop)),
             websocket: RefCell::default(),
             pages,
         }

@@ -2,24 +2,33 @@
 //!
 //! Gateway calls follow the same path as network calls. So authentication, deadlines, cancellation, metrics and
 //! slow-call logging need no second implementation.
+//!
+//! A pipe takes about 45 KiB, so the connections of a thread share a few. A call gets a pipe of its own while there
+//! are enough, because the services take each pipe for one client.
 
-use std::cell::RefCell;
+use std::cell::Cell;
+use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, ThreadId};
 
 use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use trilith_member::status::{self, Code, Status};
 
-use super::services::Services;
+use super::memory::FREE_BYTES;
+use super::services::{CLIENT_ADDRESS, Services};
 use crate::grpc_client::{Connection, Receiver, Sender, Settings};
 use crate::rpc::{self, Options, Stop};
 
 /// Capacity of the pipe in each direction.
-const PIPE_BYTES: usize = 64 << 10;
+const PIPE_BYTES: usize = 32 << 10;
+/// The number of pipes per thread. Further calls share them.
+const PIPES_MAX: usize = 64;
 
 /// The prefix of headers that become metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
-/// Header names that gRPC or HTTP/2 reserve. They are not forwarded as metadata.
-const RESERVED: [&str; 15] = [
+/// Header names that gRPC, HTTP/2 or the gateway reserve. They are not forwarded as metadata.
+const RESERVED: [&str; 16] = [
     "connection",
     "content-length",
     "content-type",
@@ -35,40 +44,92 @@ const RESERVED: [&str; 15] = [
     "transfer-encoding",
     "upgrade",
     "user-agent",
+    "x-forwarded-for",
 ];
 
-/// The calls of one client's connection. The pipe is opened with the first one.
+/// The pipes of one thread. The lock keeps a burst of calls from opening one each.
+type ThreadPipes = Arc<tokio::sync::Mutex<Vec<Connection>>>;
+
+/// The pipes of all threads.
+#[derive(Debug)]
+pub(super) struct Pipes {
+    api: Services,
+    by_thread: Mutex<HashMap<ThreadId, ThreadPipes>>,
+}
+
+impl Pipes {
+    pub(super) fn new(api: Services) -> Pipes {
+        Pipes { api, by_thread: Mutex::default() }
+    }
+
+    /// Returns the channel of a connection that the current thread serves.
+    pub(super) fn channel(&self, remote: Option<SocketAddr>, options: Options, stop: Stop) -> Channel {
+        let mut by_thread = self.by_thread.lock().unwrap_or_else(PoisonError::into_inner);
+        Channel {
+            api: self.api.clone(),
+            remote: remote.and_then(|remote| remote.to_string().try_into().ok()),
+            // This limit applies to each client's connection, and a pipe serves many.
+            options: Options { max_concurrent_streams: u32::MAX, ..options },
+            stop,
+            pipes: Arc::clone(by_thread.entry(thread::current().id()).or_default()),
+            last_pipe: Cell::new(0),
+        }
+    }
+}
+
+/// The calls of one client's connection.
 #[derive(Debug)]
 pub(super) struct Channel {
-    pub(super) api: Services,
+    api: Services,
     /// The client's address, for the log.
-    pub(super) remote: Option<SocketAddr>,
-    pub(super) options: Options,
-    pub(super) stop: Stop,
-    pub(super) pipe: RefCell<Option<Connection>>,
+    remote: Option<HeaderValue>,
+    options: Options,
+    stop: Stop,
+    pipes: ThreadPipes,
+    /// The position of the pipe that the previous call used.
+    last_pipe: Cell<usize>,
 }
 
 impl Channel {
     /// Starts a call and returns its two halves. Dropping both cancels it.
-    pub(super) async fn open(&self, path: &str, metadata: HeaderMap) -> Result<(Sender, Receiver), Status> {
-        // Reconnect when the pipe has run out of stream ids.
-        let pipe = self.pipe.borrow().clone().filter(Connection::is_usable);
-        match pipe {
-            Some(pipe) => pipe.open(path, metadata),
-            None => self.connect().await?.open(path, metadata),
+    pub(super) async fn open(
+        &self,
+        path: &str,
+        mut metadata: HeaderMap,
+    ) -> Result<(Sender, Receiver), Status> {
+        if let Some(remote) = &self.remote {
+            metadata.insert(CLIENT_ADDRESS, remote.clone());
         }
+
+        let mut pipes = self.pipes.lock().await;
+        let position = self.choose(&pipes);
+        match pipes.get_mut(position) {
+            Some(pipe) if pipe.is_usable() => {}
+            // The pipe has run out of stream ids. Its open calls keep it alive.
+            Some(pipe) => *pipe = self.connect().await?,
+            None => pipes.push(self.connect().await?),
+        }
+        self.last_pipe.set(position);
+        pipes[position].open(path, metadata)
+    }
+
+    /// Returns the position of an idle pipe, preferably the previous one; or else of a new one, or the least busy one.
+    fn choose(&self, pipes: &[Connection]) -> usize {
+        let calls = |position: usize| pipes.get(position).map_or(0, Connection::open_calls);
+        if calls(self.last_pipe.get()) == 0 {
+            return self.last_pipe.get();
+        }
+        (0..PIPES_MAX.min(pipes.len() + 1)).min_by_key(|position| calls(*position)).unwrap_or(0)
     }
 
     async fn connect(&self) -> Result<Connection, Status> {
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-        let serving =
-            rpc::serve_local(theirs, self.api.clone(), self.remote, self.options, self.stop.clone());
+        let serving = rpc::serve_local(theirs, self.api.clone(), None, self.options, self.stop.clone());
         tokio::task::spawn_local(serving);
-        // The pipe breaks only when the server stops.
-        let pipe =
-            Connection::start(ours, None, Settings { lost: status::STOPPED, ..Settings::default() }).await?;
-        *self.pipe.borrow_mut() = Some(pipe.clone());
-        Ok(pipe)
+        // The pipe breaks only when the server stops. It has no latency, so a small window costs little.
+        let settings =
+            Settings { lost: status::STOPPED, window_bytes: FREE_BYTES as u32, ..Settings::default() };
+        Connection::start(ours, None, settings).await
     }
 }
 
@@ -152,6 +213,7 @@ mod tests {
             ("authorization", "t"),
             ("grpc-metadata-hasleader", "true"),
             ("grpc-metadata-content-length", "7"),
+            ("grpc-metadata-x-forwarded-for", "127.0.0.9:9"),
             ("grpc-metadata-", "x"),
         ];
         assert_eq!(metadata(&headers).unwrap(), ["authorization: t", "hasleader: true"]);

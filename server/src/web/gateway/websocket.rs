@@ -4,16 +4,15 @@
 //! headers here, so the token comes as a subprotocol: `Sec-WebSocket-Protocol: Bearer, TOKEN`.
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
-use hyper::body::Body;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
@@ -30,6 +29,8 @@ const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum payload of a control frame.
 const CONTROL_BYTES_MAX: u64 = 125;
+/// A message is passed on in chunks of this size, so that the call decides when to read more.
+const CHUNK_BYTES: usize = 4 << 10;
 
 /// Opcodes.
 const CONTINUATION: u8 = 0;
@@ -47,6 +48,7 @@ const MASKED: u8 = 0x80;
 const NORMAL: u16 = 1000;
 const PROTOCOL_ERROR: u16 = 1002;
 const TOO_BIG: u16 = 1009;
+const INTERNAL_ERROR: u16 = 1011;
 
 /// An accepted upgrade, which takes effect once the HTTP response is sent.
 #[derive(Debug)]
@@ -120,13 +122,12 @@ impl WebSocket {
     pub(crate) async fn serve(self, gateway: &Gateway) {
         let Ok(io) = self.upgrade.await else { return };
         let (reader, writer) = tokio::io::split(TokioIo::new(io));
-        let (mut reader, writer) = (BufReader::new(reader), Mutex::new(writer));
+        let (mut reader, writer) = (BufReader::with_capacity(CHUNK_BYTES, reader), Mutex::new(writer));
         let (sender, messages) = mpsc::channel(1);
         let mut reading = pin!(async {
             loop {
-                match read_message(&mut reader, &writer, gateway.json_bytes_max).await {
-                    // Fails when the call takes no further requests. Only the end of the connection matters then.
-                    Ok(message) => drop(sender.send(message).await),
+                match read_message(&mut reader, &writer, gateway.json_bytes_max, &sender).await {
+                    Ok(()) => {}
                     Err(Some(reason)) => return close(&writer, reason).await,
                     Err(None) => return,
                 }
@@ -134,14 +135,12 @@ impl WebSocket {
         });
         let answering = async {
             let mut body = RequestBody::Messages(messages);
-            let mut answer = gateway.answer(&self.path, &self.head, &mut body).await.into_body();
-            while let Some(Ok(part)) = poll_fn(|cx| Pin::new(&mut answer).poll_frame(cx)).await {
-                let line = part.into_data().unwrap_or_default();
-                if write_frame(&writer, TEXT, line.trim_ascii_end()).await.is_err() {
-                    return;
-                }
+            let answer = gateway.answer(&self.path, &self.head, &mut body).await.into_body();
+            // Unblocks the reader if the call has failed before it took the body.
+            drop(body);
+            if let Ok(reason) = write_messages(&writer, answer).await {
+                close(&writer, reason).await;
             }
-            close(&writer, NORMAL).await;
         };
         tokio::select! {
             () = &mut reading => return,
@@ -152,72 +151,105 @@ impl WebSocket {
     }
 }
 
-/// Sends a close frame, ignoring errors: the client may be gone.
-async fn close(writer: &Mutex<impl AsyncWrite + Unpin>, reason: u16) {
-    let _ = write_frame(writer, CLOSE, &reason.to_be_bytes()).await;
-}
-
-async fn write_frame(
-    writer: &Mutex<impl AsyncWrite + Unpin>,
-    kind: u8,
-    payload: &[u8],
-) -> std::io::Result<()> {
-    let mut frame = Vec::with_capacity(10 + payload.len());
-    frame.push(FINAL | kind);
-    match payload.len() {
-        short @ ..126 => frame.push(short as u8),
-        medium @ ..0x1_0000 => {
-            frame.push(126);
-            frame.extend_from_slice(&(medium as u16).to_be_bytes());
+/// Sends each JSON value of a response as a message. Returns the close code.
+async fn write_messages(writer: &Mutex<impl AsyncWrite + Unpin>, body: ResponseBody) -> std::io::Result<u16> {
+    let mut responses = match body {
+        ResponseBody::Whole(json) if json.is_empty() => return Ok(NORMAL),
+        ResponseBody::Whole(json) => {
+            return write_frame(writer, FINAL | TEXT, json.trim_ascii_end()).await.map(|()| NORMAL);
         }
-        long => {
-            frame.push(127);
-            frame.extend_from_slice(&(long as u64).to_be_bytes());
+        ResponseBody::Chunks(responses) => responses,
+    };
+
+    let mut kind = TEXT;
+    loop {
+        match poll_fn(|cx| responses.poll_chunk(cx)).await {
+            Ok(Some(chunk)) if chunk.ends_value => {
+                write_frame(writer, FINAL | kind, chunk.json.trim_ascii_end()).await?;
+                kind = TEXT;
+            }
+            Ok(Some(chunk)) => {
+                write_frame(writer, kind, &chunk.json).await?;
+                kind = CONTINUATION;
+            }
+            Ok(None) => return Ok(NORMAL),
+            Err(_) => return Ok(INTERNAL_ERROR),
         }
     }
-    frame.extend_from_slice(payload);
+}
+
+/// Sends a close frame, ignoring errors: the client may be gone.
+async fn close(writer: &Mutex<impl AsyncWrite + Unpin>, reason: u16) {
+    let _ = write_frame(writer, FINAL | CLOSE, &reason.to_be_bytes()).await;
+}
+
+/// Sends a frame with this first byte.
+async fn write_frame(
+    writer: &Mutex<impl AsyncWrite + Unpin>,
+    first: u8,
+    payload: &[u8],
+) -> std::io::Result<()> {
+    let mut header = vec![first];
+    match payload.len() {
+        short @ ..126 => header.push(short as u8),
+        medium @ ..0x1_0000 => {
+            header.push(126);
+            header.extend_from_slice(&(medium as u16).to_be_bytes());
+        }
+        long => {
+            header.push(127);
+            header.extend_from_slice(&(long as u64).to_be_bytes());
+        }
+    }
     let mut writer = writer.lock().await;
-    writer.write_all(&frame).await?;
+    writer.write_all_buf(&mut Buf::chain(&header[..], payload)).await?;
     writer.flush().await
 }
 
-/// Reads the next message, responding to pings meanwhile. The error is the close code to send, or `None` if the
-/// connection is lost.
+/// Passes the next message to `chunks`, and ends it with an empty chunk. Responds to pings meanwhile. The error is the
+/// close code to send, or `None` if the connection is lost.
 async fn read_message(
     reader: &mut (impl AsyncRead + Unpin),
     writer: &Mutex<impl AsyncWrite + Unpin>,
     bytes_max: usize,
-) -> Result<Bytes, Option<u16>> {
-    let mut message: Option<Vec<u8>> = None;
+    chunks: &mpsc::Sender<Bytes>,
+) -> Result<(), Option<u16>> {
+    // The length of the message so far, once it has begun.
+    let mut taken: Option<usize> = None;
     loop {
-        let taken = message.as_ref().map_or(0, Vec::len);
-        let (first, payload) = read_frame(reader, bytes_max - taken).await?;
-        let (is_final, kind) = (first & FINAL != 0, first & !FINAL);
-        match (kind, &mut message) {
+        let (first, len, mask) = read_header(reader, bytes_max - taken.unwrap_or(0)).await?;
+        match (first & !FINAL, taken) {
             (CLOSE, _) => {
-                let reason = payload.first_chunk().map_or(NORMAL, |reason| u16::from_be_bytes(*reason));
-                return Err(Some(reason));
+                let payload = read_payload(reader, len, mask).await?;
+                return Err(Some(payload.first_chunk().map_or(NORMAL, |reason| u16::from_be_bytes(*reason))));
             }
-            (PING, _) => write_frame(writer, PONG, &payload).await.map_err(|_| None)?,
-            (PONG, _) => {}
-            (TEXT | BINARY, None) => message = Some(payload),
-            (CONTINUATION, Some(message)) => message.extend_from_slice(&payload),
+            (PING, _) => {
+                let payload = read_payload(reader, len, mask).await?;
+                write_frame(writer, FINAL | PONG, &payload).await.map_err(|_| None)?;
+            }
+            (PONG, _) => drop(read_payload(reader, len, mask).await?),
+            (TEXT | BINARY, None) | (CONTINUATION, Some(_)) => {
+                taken = Some(taken.unwrap_or(0) + len);
+                // Sending fails when the call takes no further requests. Only the end of the connection matters then.
+                for offset in (0..len).step_by(CHUNK_BYTES) {
+                    let chunk = read_payload(reader, CHUNK_BYTES.min(len - offset), mask).await?;
+                    let _ = chunks.send(chunk.into()).await;
+                }
+                if first & FINAL != 0 {
+                    let _ = chunks.send(Bytes::new()).await;
+                    return Ok(());
+                }
+            }
             _ => return Err(Some(PROTOCOL_ERROR)),
-        }
-        if is_final
-            && kind < CLOSE
-            && let Some(message) = message.take()
-        {
-            return Ok(message.into());
         }
     }
 }
 
-/// A frame's first byte and its payload.
-async fn read_frame(
+/// A frame's first byte, its length and its mask.
+async fn read_header(
     reader: &mut (impl AsyncRead + Unpin),
     bytes_max: usize,
-) -> Result<(u8, Vec<u8>), Option<u16>> {
+) -> Result<(u8, usize, [u8; 4]), Option<u16>> {
     let gone = |_| None;
     let (first, second) = (reader.read_u8().await.map_err(gone)?, reader.read_u8().await.map_err(gone)?);
     let length = match second & !MASKED {
@@ -233,15 +265,19 @@ async fn read_frame(
     if !is_control && length > bytes_max as u64 {
         return Err(Some(TOO_BIG));
     }
-    let mask = reader.read_u32().await.map_err(gone)?.to_be_bytes();
-    let mut payload = Vec::new();
-    // Grow the buffer as bytes arrive: the announced length is not trusted.
-    let read = reader.take(length).read_to_end(&mut payload).await.map_err(gone)?;
-    if (read as u64) < length {
-        return Err(None);
-    }
+    Ok((first, length as usize, reader.read_u32().await.map_err(gone)?.to_be_bytes()))
+}
+
+/// Reads and unmasks `len` bytes of a payload. They must begin at a multiple of the mask's length.
+async fn read_payload(
+    reader: &mut (impl AsyncRead + Unpin),
+    len: usize,
+    mask: [u8; 4],
+) -> Result<Vec<u8>, Option<u16>> {
+    let mut payload = vec![0; len];
+    reader.read_exact(&mut payload).await.map_err(|_| None)?;
     payload.iter_mut().zip(mask.iter().cycle()).for_each(|(byte, mask)| *byte ^= mask);
-    Ok((first, payload))
+    Ok(payload)
 }
 
 #[cfg(test)]
@@ -256,8 +292,11 @@ mod tests {
 
     async fn read(frames: &[Vec<u8>]) -> (Result<Bytes, Option<u16>>, Vec<u8>) {
         let writer = Mutex::new(Vec::new());
-        let read = read_message(&mut frames.concat().as_slice(), &writer, 10).await;
-        (read, writer.into_inner())
+        let (sender, mut chunks) = mpsc::channel(10);
+        let read = read_message(&mut frames.concat().as_slice(), &writer, 10, &sender).await;
+        let chunks: Vec<_> = std::iter::from_fn(|| chunks.try_recv().ok()).collect();
+        assert_eq!(chunks.last().is_some_and(Bytes::is_empty), read.is_ok());
+        (read.map(|()| chunks.concat().into()), writer.into_inner())
     }
 
     #[tokio::test]
@@ -290,7 +329,7 @@ mod tests {
             (0x1_0000, vec![FINAL | TEXT, 127, 0, 0, 0, 0, 0, 1, 0, 0]),
         ] {
             let writer = Mutex::new(Vec::new());
-            write_frame(&writer, TEXT, &vec![b'x'; length]).await.unwrap();
+            write_frame(&writer, FINAL | TEXT, &vec![b'x'; length]).await.unwrap();
             let written = writer.into_inner();
             assert_eq!((&written[..head.len()], written.len()), (&head[..], head.len() + length));
         }

@@ -14,33 +14,33 @@ use crate::authority::{Authority, Files, unchanged};
 use crate::support::{Client, block_on, new_data_dir, start};
 
 /// A persistent HTTP/1.1 connection.
-struct Http<S = TcpStream>(BufReader<S>);
+pub(super) struct Http<S = TcpStream>(pub(super) BufReader<S>);
 
 /// The status and headers of a response.
 #[derive(Debug)]
-struct Head {
-    code: u16,
+pub(super) struct Head {
+    pub(super) code: u16,
     headers: Vec<(String, String)>,
 }
 
 impl Head {
-    fn get(&self, name: &str) -> Option<&str> {
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
     }
 }
 
 impl Http {
-    async fn connect(address: SocketAddr) -> Http {
+    pub(super) async fn connect(address: SocketAddr) -> Http {
         Http(BufReader::new(TcpStream::connect(address).await.unwrap()))
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Http<S> {
-    async fn write(&mut self, text: impl AsRef<[u8]>) {
+    pub(super) async fn write(&mut self, text: impl AsRef<[u8]>) {
         self.0.write_all(text.as_ref()).await.unwrap();
     }
 
-    async fn head(&mut self) -> Head {
+    pub(super) async fn head(&mut self) -> Head {
         let mut lines = Vec::new();
         loop {
             let mut line = String::new();
@@ -56,7 +56,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http<S> {
     }
 
     /// Sends a request and reads the response, which must have a `Content-Length`.
-    async fn request(&mut self, method: &str, path: &str, headers: &str, body: &str) -> (Head, String) {
+    pub(super) async fn request(
+        &mut self,
+        method: &str,
+        path: &str,
+        headers: &str,
+        body: &str,
+    ) -> (Head, String) {
         let length = body.len();
         self.write(format!(
             "{method} {path} HTTP/1.1\r\nHost: x\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
@@ -69,14 +75,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http<S> {
         (head, String::from_utf8(body).unwrap())
     }
 
-    async fn post(&mut self, path: &str, body: Value) -> Value {
+    pub(super) async fn post(&mut self, path: &str, body: Value) -> Value {
         let (head, response) = self.request("POST", path, "", &body.to_string()).await;
         assert_eq!(head.code, 200, "{path}: {response}");
         serde_json::from_str(&response).unwrap()
     }
 
     /// The next line of a streamed response, or `None` at its end. Each line is one chunk.
-    async fn line(&mut self) -> Option<Value> {
+    pub(super) async fn line(&mut self) -> Option<Value> {
         let mut size = String::new();
         self.0.read_line(&mut size).await.unwrap();
         let mut chunk = vec![0; usize::from_str_radix(size.trim_end(), 16).unwrap() + 2];
@@ -86,7 +92,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http<S> {
     }
 }
 
-fn base64(text: impl AsRef<[u8]>) -> String {
+pub(super) fn base64(text: impl AsRef<[u8]>) -> String {
     STANDARD.encode(text)
 }
 
@@ -315,7 +321,7 @@ async fn enable_auth(http: &mut Http) -> String {
 }
 
 /// A masked WebSocket frame with the opcode `kind`.
-fn client_frame(kind: u8, payload: &[u8]) -> Vec<u8> {
+pub(super) fn client_frame(kind: u8, payload: &[u8]) -> Vec<u8> {
     let mut frame = vec![0x80 | kind, 0x80 | payload.len() as u8, 9, 8, 7, 6];
     frame.extend(payload.iter().zip([9, 8, 7, 6].iter().cycle()).map(|(byte, mask)| byte ^ mask));
     frame
@@ -323,7 +329,7 @@ fn client_frame(kind: u8, payload: &[u8]) -> Vec<u8> {
 
 impl Http {
     /// Requests an upgrade to a WebSocket.
-    async fn upgrade(&mut self, path: &str, headers: &str) -> Head {
+    pub(super) async fn upgrade(&mut self, path: &str, headers: &str) -> Head {
         self.write(format!(
             "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: keep-alive, Upgrade\r\nUpgrade: websocket\r\n\
              Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n{headers}\r\n"

@@ -2,5 +2,6 @@
 
 mod debug;
 mod endpoints;
+mod gateway_memory;
 mod json_gateway;
 mod metrics;

@@ -24,9 +24,10 @@ pub struct Cgroup {
 }
 
 impl Cgroup {
-    /// Creates an empty cgroup without swap. The limit includes the page cache. A harness can have one at a time.
-    pub fn memory(limit_bytes: u64) -> Result<Cgroup> {
-        Cgroup::new("memory", "memory")?.limit_memory(limit_bytes)
+    /// Creates an empty cgroup without swap. The limit includes the page cache. The harness's cgroups need different
+    /// names.
+    pub fn memory(name: &str, limit_bytes: u64) -> Result<Cgroup> {
+        Cgroup::new("memory", name)?.limit_memory(limit_bytes)
     }
 
     /// Creates an empty cgroup that may use this many processors. The harness's cgroups need different names.

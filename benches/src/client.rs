@@ -26,6 +26,8 @@ pub struct Client {
     authority: String,
     /// The authentication token of each call, unless it is empty.
     token: String,
+    /// The deadline that each call announces to the server.
+    timeout: Option<Duration>,
 }
 
 /// The result of a unary call.
@@ -62,22 +64,32 @@ pub fn frame<M: Message>(message: &M) -> Bytes {
 impl Client {
     /// Connects. A task drives the connection until the last clone is dropped.
     pub async fn connect(address: SocketAddr) -> Result<Client> {
+        Client::connect_with_window(address, 8 << 20).await
+    }
+
+    /// Like [`Client::connect`]. Each stream accepts this many bytes that the caller has not read.
+    pub async fn connect_with_window(address: SocketAddr, window_bytes: u32) -> Result<Client> {
         let socket = tokio::net::TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
         let (requests, connection) = h2::client::Builder::new()
-            .initial_window_size(8 << 20)
+            .initial_window_size(window_bytes)
             .initial_connection_window_size(64 << 20)
             .max_frame_size(1 << 20)
             .handshake::<_, Bytes>(socket)
             .await?;
         // Pending calls report the end of the connection.
         tokio::spawn(async move { drop(connection.await) });
-        Ok(Client { requests, authority: address.to_string(), token: String::new() })
+        Ok(Client { requests, authority: address.to_string(), token: String::new(), timeout: None })
     }
 
     /// A client on the same connection that sends this authentication token.
     pub fn with_token(&self, token: &str) -> Client {
         Client { token: token.to_owned(), ..self.clone() }
+    }
+
+    /// A client on the same connection that announces this deadline with each call. It does not enforce it.
+    pub fn with_timeout(&self, timeout: Duration) -> Client {
+        Client { timeout: Some(timeout), ..self.clone() }
     }
 
     async fn open(&mut self, path: &str) -> Result<(ResponseFuture, SendStream<Bytes>)> {
@@ -88,6 +100,9 @@ impl Client {
             .header("te", "trailers");
         if !self.token.is_empty() {
             request = request.header("token", &self.token);
+        }
+        if let Some(timeout) = self.timeout {
+            request = request.header("grpc-timeout", format!("{}m", timeout.as_millis()));
         }
         let request = request.body(())?;
         std::future::poll_fn(|cx| self.requests.poll_ready(cx)).await?;
@@ -137,8 +152,13 @@ impl Client {
     /// Makes a call and discards the answer while it arrives. Returns its size in bytes. For answers that are too
     /// large for memory.
     pub async fn drain<M: Message>(&mut self, path: &str, request: &M) -> Result<u64> {
+        self.drain_frame(path, frame(request)).await
+    }
+
+    /// Like [`Client::drain`], for an encoded request.
+    pub async fn drain_frame(&mut self, path: &str, request: Bytes) -> Result<u64> {
         let (response, mut send) = self.open(path).await?;
-        send.send_data(frame(request), true)?;
+        send.send_data(request, true)?;
         let response = response.await?;
         let headers = response.headers().clone();
         let mut stream = response.into_body();
@@ -183,6 +203,14 @@ impl Stream {
     /// Receives the next message. The inner result is the end of the stream: `Ok(None)` for the status OK, or the
     /// error status.
     pub async fn next<M: Message + Default>(&mut self) -> Result<std::result::Result<Option<M>, Answer>> {
+        match self.next_bytes().await? {
+            Ok(message) => Ok(Ok(message.map(M::decode).transpose()?)),
+            Err(answer) => Ok(Err(answer)),
+        }
+    }
+
+    /// Like [`Stream::next`], without decoding.
+    pub async fn next_bytes(&mut self) -> Result<std::result::Result<Option<Bytes>, Answer>> {
         if let Some(response) = self.response.take() {
             let response = response.await?;
             let headers = response.headers().clone();
@@ -192,7 +220,7 @@ impl Stream {
             return Err("the stream has already failed".into());
         };
         if let Some(message) = body.message().await? {
-            return Ok(Ok(Some(M::decode(message)?)));
+            return Ok(Ok(Some(message)));
         }
         let (code, message) = status(body.trailers.as_ref(), headers)?;
         if code == 0 { Ok(Ok(None)) } else { Ok(Err(Answer { code, message, body: Bytes::new() })) }

@@ -4,6 +4,7 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::io::BufRead;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -88,13 +89,27 @@ pub struct ResponseBody {
 impl ResponseBody {
     /// The next line without its line break; None at the end of the body.
     pub async fn line(&mut self) -> Result<Option<Bytes>> {
+        let mut searched = 0;
         loop {
-            if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
-                let line = self.unread.split_to(end + 1).freeze();
-                return Ok(Some(line.slice(..end)));
+            if self.unread[searched..].contains(&b'\n') {
+                let end = self.unread.as_ref().skip_until(b'\n')?;
+                return Ok(Some(self.unread.split_to(end).freeze().slice(..end - 1)));
             }
+            searched = self.unread.len();
             if !self.read().await? {
                 return Ok(Some(self.unread.split().freeze()).filter(|line| !line.is_empty()));
+            }
+        }
+    }
+
+    /// Discards the rest of the body while it arrives. Returns its size in bytes.
+    pub async fn drain(&mut self) -> Result<u64> {
+        let mut bytes = 0;
+        loop {
+            bytes += self.unread.len() as u64;
+            self.unread.clear();
+            if !self.read().await? {
+                return Ok(bytes);
             }
         }
     }

@@ -12,6 +12,7 @@ pub mod cluster;
 pub mod cluster_load;
 pub mod host;
 pub mod http;
+pub mod idle;
 pub mod latency;
 pub mod load;
 pub mod member;

@@ -7,13 +7,15 @@
 //! `killtest --members 3` injects more kinds of faults into a cluster: see `cluster.rs`. With `--rolling`, it restarts
 //! the members in turn instead. `killtest --million` measures the start with a million keys.
 //!
-//! `killtest backup` tests the continuous backup, and `killtest repair` the repair of damaged files.
+//! `killtest backup` tests the continuous backup, `killtest repair` the repair of damaged files, and `killtest limits`
+//! that no client can exhaust a member's memory.
 
 mod backup;
 mod check;
 mod cluster;
 mod etcdutl;
 mod flips;
+mod limits;
 mod owners;
 mod repair;
 mod writes;
@@ -92,6 +94,8 @@ enum Mode {
     Backup(backup::Args),
     /// Flips bits in the files of one member, which must repair them.
     Repair(repair::Args),
+    /// Sends large and many requests to three members with a memory limit. Needs a writable memory cgroup.
+    Limits(limits::Args),
 }
 
 impl Args {
@@ -119,6 +123,7 @@ fn main() -> Result<ExitCode> {
     let outcome = match &args.mode {
         Some(Mode::Backup(mode)) => block_on(backup::run(mode, &server, &temp_dir, seed)),
         Some(Mode::Repair(mode)) => block_on(repair::run(mode, &server, &temp_dir, seed)),
+        Some(Mode::Limits(mode)) => limits::run(mode, &server, &temp_dir),
         None if args.million => block_on(million(&args, &temp_dir)),
         None if args.members > 1 => cluster::run(&cluster::Plan {
             server: &server,

@@ -69,7 +69,7 @@ struct HotP99 {
 
 pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
     // Fails before the long load if memory cannot be limited.
-    drop(Cgroup::memory(args.limit_bytes())?);
+    drop(Cgroup::memory("memory", args.limit_bytes())?);
     for target in targets {
         let Some(running) = load_keys(args, target, dir).await? else { continue };
         println!("{}: no limit", target.name);
@@ -125,7 +125,7 @@ async fn with_limit<T>(
     work: impl AsyncFnOnce(&Running) -> Result<T>,
 ) -> Result<Option<T>> {
     // Declared before the server, so that it is dropped after it.
-    let cgroup = Cgroup::memory(args.limit_bytes())?;
+    let cgroup = Cgroup::memory("memory", args.limit_bytes())?;
     let launch = Launch { command_prefix: cgroup.command_prefix(), ..launch.clone() };
     let mut running = Running { member: launch.spawn()?, launch };
     let (stage, outcome) = match running.member.ready().await {

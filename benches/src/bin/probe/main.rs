@@ -9,9 +9,11 @@ mod compaction;
 mod disk;
 mod failover;
 mod gateway;
+mod idle;
 mod lag;
 mod lease;
 mod list;
+mod overload;
 mod proxy;
 mod resync;
 mod rounds;
@@ -88,6 +90,10 @@ enum Mode {
     Proxy(proxy::Args),
     /// Puts with and without a continuous backup. Measures only Trilith.
     Backup(backup::Args),
+    /// Latency of small puts beside a client that overloads the server, and the time until it is normal again.
+    Overload(overload::Args),
+    /// Memory per idle connection, over gRPC and to the JSON gateway.
+    Idle(idle::Args),
 }
 
 fn main() -> Result<()> {
@@ -115,6 +121,8 @@ fn main() -> Result<()> {
             Mode::Scale(mode) => scale::run(mode, &targets, &temp_dir).await,
             Mode::Proxy(mode) => proxy::run(mode, &targets, &temp_dir).await,
             Mode::Backup(mode) => backup::run(mode, &targets[0], &temp_dir).await,
+            Mode::Overload(mode) => overload::run(mode, &targets, &temp_dir).await,
+            Mode::Idle(mode) => idle::run(mode, &targets, &temp_dir).await,
             Mode::Resync(mode) => resync::run(mode, &targets, &temp_dir).await,
         }
     })

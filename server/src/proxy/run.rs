@@ -85,8 +85,7 @@ async fn serve(flags: &Flags) -> Result<Signal, String> {
     let registry = Arc::new(Registry::new(site.cluster.clone(), flags.advertise.clone(), prefix));
     let (calls, metrics) = (Arc::clone(&site.server_metrics.calls), Arc::clone(&site.proxy_metrics));
     let proxy = Proxy::new(flags, site.cluster.clone(), &registry, calls, metrics);
-    let memory = crate::memory::limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(1 << 30);
-    let gateway = (proxy.clone(), trilith_member::pool::Pools::new(memory).gateway);
+    let gateway = (proxy.clone(), crate::memory::pools().gateway.clone());
     let pages = Pages::for_clients(site.clone(), Access::default(), Some(gateway));
     let (stop, stopped) = Stop::new();
     let options = monitoring_options(flags.server);

@@ -28,7 +28,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The memory of an idle connection: with HTTP/1.1, with HTTP/2, and what TLS adds.
-const HTTP1_BYTES: usize = 12 << 10;
+const HTTP1_BYTES: usize = 24 << 10;
 const HTTP2_BYTES: usize = 24 << 10;
 const TLS_BYTES: usize = 12 << 10;
 

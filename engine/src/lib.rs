@@ -52,7 +52,8 @@ pub use file::meta::{COUNTERS, HISTORY_ID};
 pub use header::Header;
 pub use image::{IMAGE_VERSION, Image, install_image, is_image};
 pub use mvcc::{
-    BUCKETS, Change, Changes, CompactionJob, KeyMeta, KeyRange, Keys, Pairs, Txn, parse_revision_key,
+    BUCKETS, Change, ChangeRef, Changes, CompactionJob, KeyMeta, KeyRange, Keys, Pairs, Txn,
+    parse_revision_key,
 };
 pub use mvcc_state::Revision;
 pub use mvcc_state::compaction::ObsoleteRevisions;

@@ -23,6 +23,7 @@ mod prefetch;
 mod read;
 mod rebuild;
 pub(crate) mod reconstruct;
+mod scan;
 mod txn;
 
 pub use hash::BUCKETS;
@@ -30,6 +31,7 @@ pub use inspect::parse_revision_key;
 pub use obsolete::CompactionJob;
 pub use pairs::Pairs;
 pub use read::{Changes, Keys};
+pub use scan::ChangeRef;
 pub use txn::Txn;
 
 pub(crate) use inspect::current_revisions;

@@ -26,7 +26,7 @@ pub(crate) async fn with_corked<S: AsyncWrite + Unpin, F: Future>(
     socket: S,
     task: impl FnOnce(Corked<S>) -> F,
 ) -> io::Result<F::Output> {
-    let output = Arc::new(Mutex::new(Output { socket, pending: BytesMut::new() }));
+    let output = Arc::new(Mutex::new(Output { socket, pending: BytesMut::new(), is_blocked: false }));
     let mut task = pin!(task(Corked(Arc::clone(&output))));
     poll_fn(|context| match (task.as_mut().poll(context), lock(&output).poll_flush(context)) {
         (Poll::Pending, Poll::Ready(Err(error))) => Poll::Ready(Err(error)),
@@ -43,16 +43,20 @@ fn lock<S>(output: &Mutex<Output<S>>) -> MutexGuard<'_, Output<S>> {
 struct Output<S> {
     socket: S,
     pending: BytesMut,
+    /// The socket did not take all of `pending`. Further output stays with its senders, which account for it.
+    is_blocked: bool,
 }
 
 impl<S: AsyncWrite + Unpin> Output<S> {
     fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.is_blocked = true;
         while !self.pending.is_empty() {
             match ready!(Pin::new(&mut self.socket).poll_write(context, &self.pending))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.pending.advance(written),
             }
         }
+        self.is_blocked = false;
         Poll::Ready(Ok(()))
     }
 
@@ -88,7 +92,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
     ) -> Poll<io::Result<usize>> {
         let output = &mut *lock(&self.0);
         let len: usize = parts.iter().map(|part| part.len()).sum();
-        if output.pending.len() + len > PENDING_BYTES_MAX {
+        if output.is_blocked || output.pending.len() + len > PENDING_BYTES_MAX {
             ready!(output.poll_drain(context))?;
         }
         if len > PENDING_BYTES_MAX {
@@ -136,6 +140,16 @@ mod tests {
             received
         });
         assert_eq!(task.await.unwrap(), b"one two");
+    }
+
+    #[test]
+    fn a_blocked_socket_takes_no_more_output() {
+        let (socket, _far) = duplex(10);
+        let output = Arc::new(Mutex::new(Output { socket, pending: BytesMut::new(), is_blocked: false }));
+        let (mut corked, context) = (Corked(Arc::clone(&output)), &mut Context::from_waker(Waker::noop()));
+        assert!(Pin::new(&mut corked).poll_write(context, &[0; 20]).is_ready());
+        assert!(lock(&output).poll_flush(context).is_pending());
+        assert!(Pin::new(&mut corked).poll_write(context, &[0]).is_pending());
     }
 
     #[tokio::test]

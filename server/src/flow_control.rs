@@ -16,12 +16,24 @@ pub(crate) fn poll_send(
     cx: &mut Context<'_>,
 ) -> Poll<Result<(), Closed>> {
     while rest.has_remaining() {
-        stream.reserve_capacity(rest.len());
-        let granted = match ready!(stream.poll_capacity(cx)) {
-            Some(Ok(granted)) => granted.min(rest.len()),
-            Some(Err(_)) | None => return Poll::Ready(Err(Closed)),
-        };
+        let granted = ready!(poll_window(stream, rest.len(), cx))?;
         stream.send_data(rest.split_to(granted), false).map_err(|_| Closed)?;
     }
     Poll::Ready(Ok(()))
+}
+
+/// Reserves up to `wanted` bytes of the receiver's window, in place of any earlier reservation. Ready with their
+/// number once there is one.
+pub(crate) fn poll_window(
+    stream: &mut SendStream<Bytes>,
+    wanted: usize,
+    cx: &mut Context<'_>,
+) -> Poll<Result<usize, Closed>> {
+    stream.reserve_capacity(wanted);
+    // `poll_capacity` reports only an increase, which an earlier call may have consumed.
+    let granted = match stream.capacity() {
+        0 if wanted > 0 => ready!(stream.poll_capacity(cx)).and_then(Result::ok).ok_or(Closed)?,
+        granted => granted,
+    };
+    Poll::Ready(Ok(granted.min(wanted)))
 }

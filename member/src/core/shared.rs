@@ -99,7 +99,7 @@ impl Shared {
             inbox: Inbox::default(),
             large_writes: Pool::new(LARGE_WRITES_BYTES_MAX),
             lessor: Mutex::new(lessor),
-            hub: Hub::new(reader.clone(), config.runtime),
+            hub: Hub::new(reader.clone(), config.runtime, Arc::clone(&config.pools.watches)),
             logins: Logins::new(config.auth.clone(), config.runtime),
             rights: Mutex::default(),
             connections: Connections::default(),

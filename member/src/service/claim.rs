@@ -205,8 +205,8 @@ impl Claim {
         Ok(self.header)
     }
 
-    /// Waits until a key that exists at `revision` is deleted. If the history since then was compacted, it returns
-    /// early rather than never.
+    /// Waits until a key that exists at `revision` is deleted. It may return early: if the history since then was
+    /// compacted, or if a large revision may have deleted the key.
     async fn wait_for_deletion(&self, key: Bytes, revision: i64) -> Result<(), Status> {
         let request = WatchCreateRequest {
             key,

@@ -5,6 +5,7 @@ use std::future::poll_fn;
 
 use bytes::Bytes;
 use prost::Message;
+use trilith_engine::Change;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 use trilith_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, ResponseHeader, WatchCreateRequest};
@@ -19,7 +20,7 @@ use super::watch;
 use crate::core::Handle;
 use crate::reply::Reply;
 use crate::status::{self, Status};
-use crate::watch::{Payload, Stream};
+use crate::watch::{Delivery, Payload, Stream};
 
 /// Enters an election. Responds once the candidate leads.
 pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Reply, Status> {
@@ -83,7 +84,7 @@ pub struct Observer {
     handle: Handle,
     name: Bytes,
     /// Watches the leader's key. None if the leader must be looked up first.
-    watcher: Option<Stream>,
+    watcher: Option<Watcher>,
     /// Events from the watcher that were not returned yet.
     events: VecDeque<LeaderEvent>,
 }
@@ -113,7 +114,7 @@ impl Observer {
                 None => {}
             }
             if let Some(watcher) = &mut self.watcher {
-                self.events = next_events(watcher).await?;
+                self.events = watcher.next_events(&self.handle).await?;
                 continue;
             }
             let (header, kv) = self.leader().await?;
@@ -143,7 +144,7 @@ impl Observer {
             let mut watcher = self.watch(all.key, all.range_end, header.revision + 1, only_puts)?;
             let mut found = VecDeque::new();
             while found.is_empty() {
-                found = next_events(&mut watcher).await?;
+                found = watcher.next_events(&self.handle).await?;
             }
             if let Some(LeaderEvent::Proclaimed(_, kv)) = found.pop_front() {
                 return Ok((self.header(kv.mod_revision), kv));
@@ -157,29 +158,49 @@ impl Observer {
         range_end: Bytes,
         start_revision: i64,
         filters: Vec<i32>,
-    ) -> Result<Stream, Status> {
+    ) -> Result<Watcher, Status> {
         let request =
             WatchCreateRequest { key, range_end, start_revision, filters, ..WatchCreateRequest::default() };
-        watch::open(&self.handle, &request)
+        Ok(Watcher { stream: watch::open(&self.handle, &request)?, taken: None })
     }
 }
 
-/// Waits for the next events of a watcher. The result may be empty.
-async fn next_events(watcher: &mut Stream) -> Result<VecDeque<LeaderEvent>, Status> {
-    let mut events = VecDeque::new();
-    for delivery in poll_fn(|cx| watcher.poll_deliveries(cx)).await? {
-        let Payload::Changes { revision, changes } = delivery.payload else {
-            events.push_back(LeaderEvent::Lost);
-            continue;
-        };
-        for change in changes {
-            events.push_back(match change.deleted {
-                true => LeaderEvent::Lost,
-                false => {
-                    LeaderEvent::Proclaimed(revision, KeyValue::decode(change.kv).map_err(Status::internal)?)
-                }
-            });
+#[derive(Debug)]
+struct Watcher {
+    stream: Stream,
+    /// The delivery that `next_events` is reading. It stays here in case that future is dropped.
+    taken: Option<Delivery>,
+}
+
+impl Watcher {
+    /// Waits for the next events. The result may be empty.
+    async fn next_events(&mut self, handle: &Handle) -> Result<VecDeque<LeaderEvent>, Status> {
+        if self.taken.is_none() {
+            let mut deliveries = poll_fn(|cx| self.stream.poll_deliveries(cx)).await?.into_iter();
+            self.taken = deliveries.next();
+            // The client may never read the response to these events.
+            self.stream.give_back(deliveries.collect());
         }
+
+        let (revision, changes) = match self.taken.as_mut().map(|delivery| &mut delivery.payload) {
+            None => return Ok(VecDeque::new()),
+            Some(Payload::Changes { revision, changes }) => (*revision, std::mem::take(changes)),
+            // The span is one revision. It decides with its first put, and a deletion after that.
+            Some(Payload::Stored { revision, span }) => {
+                (*revision, handle.hub().first_changes(span, 2).await?)
+            }
+            Some(Payload::Compacted { .. } | Payload::Progress { .. }) => {
+                self.taken = None;
+                return Ok(VecDeque::from([LeaderEvent::Lost]));
+            }
+        };
+        self.taken = None;
+        let event = |change: Change| match change.deleted {
+            true => Ok(LeaderEvent::Lost),
+            false => {
+                Ok(LeaderEvent::Proclaimed(revision, KeyValue::decode(change.kv).map_err(Status::internal)?))
+            }
+        };
+        changes.into_iter().map(event).collect()
     }
-    Ok(events)
 }

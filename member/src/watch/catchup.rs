@@ -1,14 +1,19 @@
 //! Catching up: a bounded read of the store's history for the lagging watchers of a stream.
 
-use trilith_engine::{Change, StoreError, View};
+use trilith_engine::{Change, ChangeRef, Revision, StoreError, View};
 
+use super::delivery::{Delivery, OVERHEAD_BYTES, Payload, Selector, Span};
 use super::matcher::{Interval, Matcher};
-use super::state::{Delivery, Filters, Payload, change_bytes};
+use super::search::Search;
 
-/// A round ends once it has read this many changes, which takes about a millisecond, or found this many bytes for
-/// watchers. It never ends within a revision.
+/// A round ends before the next revision once it has read this many changes, which takes about a millisecond, or this
+/// many bytes. It leaves a revision that would take it beyond twice its limits to the next round.
 const ROUND_CHANGES_MAX: usize = 1000;
+const ROUND_READ_BYTES_MAX: usize = 8 << 20;
+/// The limit on the bytes that a round finds for watchers, even if memory is plentiful.
 const ROUND_BYTES_MAX: usize = 1 << 20;
+/// For each watcher, a round reads this many entries of the index to rule out that a large revision concerns it.
+const SEARCH_ENTRIES_MAX: usize = 16;
 
 /// The history of the store.
 pub(super) trait History {
@@ -16,7 +21,12 @@ pub(super) trait History {
     /// The revision of the last compaction, or -1.
     fn compact_revision(&self) -> i64;
     /// Passes the changes of the revisions `from` to `to` to `each`, in order, until it returns false.
-    fn scan(&self, from: i64, to: i64, each: &mut dyn FnMut(Change) -> bool) -> Result<(), StoreError>;
+    fn scan(&self, from: i64, to: i64, each: &mut dyn FnMut(ChangeRef<'_>) -> bool)
+    -> Result<(), StoreError>;
+    /// The sub revision of a revision's last change, or 0.
+    fn last_sub(&self, main: i64) -> Result<i64, StoreError>;
+    /// False if a short search shows that a revision changes no key of the interval.
+    fn may_change(&self, main: i64, interval: &Interval) -> Result<bool, StoreError>;
 }
 
 impl History for View<'_> {
@@ -28,13 +38,23 @@ impl History for View<'_> {
         View::compact_revision(self)
     }
 
-    fn scan(&self, from: i64, to: i64, each: &mut dyn FnMut(Change) -> bool) -> Result<(), StoreError> {
-        for change in self.changes(from, to)? {
-            if !each(change?) {
-                break;
-            }
-        }
-        Ok(())
+    fn scan(
+        &self,
+        from: i64,
+        to: i64,
+        each: &mut dyn FnMut(ChangeRef<'_>) -> bool,
+    ) -> Result<(), StoreError> {
+        let (first, last) = (Revision { main: from, sub: 0 }, Revision { main: to, sub: i64::MAX });
+        self.scan_changes(first, last, &mut |change| Ok(each(change)))
+    }
+
+    fn last_sub(&self, main: i64) -> Result<i64, StoreError> {
+        Ok(View::last_sub(self, main)?.unwrap_or(0))
+    }
+
+    fn may_change(&self, main: i64, interval: &Interval) -> Result<bool, StoreError> {
+        let Some(mut search) = Search::new(self, interval, main) else { return Ok(true) };
+        Ok(!search.advance(self, interval, &mut { SEARCH_ENTRIES_MAX })? || search.found.is_some())
     }
 }
 
@@ -44,8 +64,7 @@ pub(super) struct RoundWatcher {
     pub(super) watch_id: i64,
     pub(super) serial: u64,
     pub(super) next: i64,
-    pub(super) interval: Interval,
-    pub(super) filters: Filters,
+    pub(super) selector: Selector,
     pub(super) prev_kv: bool,
     pub(super) fragment: bool,
 }
@@ -84,8 +103,8 @@ impl Round {
         from.is_none_or(|from| revision - from < ROUND_CHANGES_MAX as i64)
     }
 
-    /// Runs the round, from the oldest revision that a watcher needs.
-    pub(super) fn run(&self, history: &impl History) -> Result<RoundResult, StoreError> {
+    /// Runs the round, from the oldest revision that a watcher needs. Finds about `bytes_max` at most.
+    pub(super) fn run(&self, history: &impl History, bytes_max: usize) -> Result<RoundResult, StoreError> {
         trilith_failpoint::hit("beforeSyncWatchers");
         let mut result = RoundResult::default();
         let compact_revision = history.compact_revision();
@@ -96,12 +115,33 @@ impl Round {
         }
         let revision = history.revision();
         let Some(from) = watchers.iter().map(|watcher| watcher.next).min() else { return Ok(result) };
-        let (found, read_to) = read(history, &watchers, from, revision)?;
-        for (watcher, changes) in watchers.into_iter().zip(found) {
-            let next = watcher.next.max(read_to + 1);
-            result.advances.push(watcher.advance(Some(next), payload(revision, changes)));
+        match read(history, &watchers, from, revision, bytes_max.min(ROUND_BYTES_MAX))? {
+            Read::Changes(found, read_to) => {
+                for (watcher, changes) in watchers.into_iter().zip(found) {
+                    let next = watcher.next.max(read_to + 1);
+                    result.advances.push(watcher.advance(Some(next), payload(revision, changes)));
+                }
+            }
+            Read::TooLarge(main) => {
+                let (first, last) =
+                    (Revision { main, sub: 0 }, Revision { main, sub: history.last_sub(main)? });
+                for watcher in watchers.into_iter().filter(|watcher| watcher.next <= main) {
+                    let stored = history.may_change(main, &watcher.selector.interval)?.then(|| {
+                        let span = Span { first, last, selector: watcher.selector.clone(), pin: None };
+                        Payload::Stored { revision, span: Box::new(span) }
+                    });
+                    result.advances.push(watcher.advance(Some(main + 1), stored));
+                }
+            }
         }
         Ok(result)
+    }
+}
+
+impl RoundResult {
+    /// The estimated memory that the result takes, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.advances.iter().flat_map(|advance| &advance.delivery).map(Delivery::bytes).sum()
     }
 }
 
@@ -115,42 +155,73 @@ fn payload(revision: i64, changes: Vec<Change>) -> Option<Payload> {
     (!changes.is_empty()).then_some(Payload::Changes { revision, changes })
 }
 
-/// Returns the changes for each watcher, and the last revision that was read completely.
+/// What a round has read.
+enum Read {
+    /// The changes for each watcher, and the last revision that was read completely.
+    Changes(Vec<Vec<Change>>, i64),
+    /// The first revision with changes, which exceeds the limits of a round.
+    TooLarge(i64),
+}
+
 fn read(
     history: &impl History,
     watchers: &[&RoundWatcher],
     from: i64,
     to: i64,
-) -> Result<(Vec<Vec<Change>>, i64), StoreError> {
+    bytes_max: usize,
+) -> Result<Read, StoreError> {
     let mut found: Vec<Vec<Change>> = vec![Vec::new(); watchers.len()];
     if from > to {
-        return Ok((found, to));
+        return Ok(Read::Changes(found, to));
     }
+    if history.last_sub(from)? >= 2 * ROUND_CHANGES_MAX as i64 {
+        return Ok(Read::TooLarge(from));
+    }
+
     let mut matcher = Matcher::new();
     for (n, watcher) in watchers.iter().enumerate() {
-        matcher.insert(n, &watcher.interval);
+        matcher.insert(n, &watcher.selector.interval);
     }
-    let (mut reading, mut changes, mut bytes) = (from, 0, 0);
-    let mut read_to = to;
+    // One small change for all watchers always fits.
+    let bytes_max = bytes_max + watchers.len() * OVERHEAD_BYTES;
+    let (mut changes, mut read_bytes, mut found_bytes) = (0, 0, 0);
+    let (mut first, mut reading, mut is_complete) = (None, None, true);
     history.scan(from, to, &mut |change| {
         let main = change.revision.main;
-        if main != reading {
-            if changes >= ROUND_CHANGES_MAX || bytes >= ROUND_BYTES_MAX {
-                read_to = main - 1;
-                return false;
-            }
-            reading = main;
+        first.get_or_insert(main);
+        let begins_revision = reading.replace(main).is_some_and(|before| before != main);
+        let is_full =
+            changes >= ROUND_CHANGES_MAX || read_bytes >= ROUND_READ_BYTES_MAX || found_bytes >= bytes_max;
+        if begins_revision && is_full {
+            is_complete = false;
+            return false;
         }
+
         changes += 1;
-        matcher.matches(&change.key, |n| {
-            if main >= watchers[n].next && watchers[n].filters.pass(&change) {
-                bytes += change_bytes(&change);
-                found[n].push(change.clone());
+        read_bytes += change.kv.len();
+        let mut copy = None;
+        matcher.matches(change.key, |n| {
+            if main >= watchers[n].next && watchers[n].selector.passes(change.deleted) {
+                found_bytes += OVERHEAD_BYTES + if copy.is_none() { change.kv.len() } else { 0 };
+                if found_bytes <= 2 * bytes_max {
+                    found[n].push(copy.get_or_insert_with(|| change.to_change()).clone());
+                }
             }
         });
-        true
+        is_complete = changes <= 2 * ROUND_CHANGES_MAX
+            && read_bytes <= 2 * ROUND_READ_BYTES_MAX
+            && found_bytes <= 2 * bytes_max;
+        is_complete
     })?;
-    Ok((found, read_to))
+
+    let Some(unfinished) = reading.filter(|_| !is_complete) else { return Ok(Read::Changes(found, to)) };
+    if first == reading {
+        return Ok(Read::TooLarge(unfinished));
+    }
+    for changes in &mut found {
+        changes.truncate(changes.partition_point(|change| change.revision.main < unfinished));
+    }
+    Ok(Read::Changes(found, unfinished - 1))
 }
 
 impl RoundWatcher {

@@ -1,27 +1,14 @@
-//! Encodes deliveries as WatchResponse frames from the stored bytes of the pairs.
-//!
-//! Stored pairs are copied as they are, without decoding them. For a delete, the revision is appended, because a
-//! tombstone stores only the key.
+//! Encodes deliveries as WatchResponse frames in memory.
 
-use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
-use prost::encoding::{encode_varint, encoded_len_varint};
-use trilith_engine::{Change, KeyRange, Root, StoreError, View};
+use trilith_engine::{Root, StoreError, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchResponse};
-use trilith_proto::mvccpb::KeyValue;
 
-use super::state::{Created, Delivery, Payload, Refused};
+use super::delivery::{Delivery, NO_WATCHER, Payload, Span};
+use super::event::{Event, previous_pair};
+use super::state::{Created, Refused};
+use super::transfer::Transfer;
 use crate::reply::Reply;
-
-/// The watcher id in responses that refer to no watcher.
-const NO_WATCHER: i64 = -1;
-
-/// Field keys (number and wire type) of the messages below.
-const RESPONSE_EVENTS: u8 = 11 << 3 | 2;
-const EVENT_TYPE: u8 = 1 << 3;
-const EVENT_KV: u8 = 2 << 3 | 2;
-const EVENT_PREV_KV: u8 = 3 << 3 | 2;
-const KV_MOD_REVISION: u8 = 3 << 3;
 
 /// Encodes the responses of a watch stream.
 #[derive(Debug, Clone)]
@@ -30,12 +17,6 @@ pub struct Encoder {
     pub header: ResponseHeader,
     /// Responses of at least this many bytes are split for clients that accept fragments.
     pub fragment_bytes: usize,
-}
-
-/// A change, with the key's previous pair if the client wants it and it still exists.
-struct Event<'c> {
-    change: &'c Change,
-    prev_kv: Option<Bytes>,
 }
 
 impl Encoder {
@@ -60,37 +41,67 @@ impl Encoder {
         Reply::of(&WatchResponse { canceled: true, ..self.response(watch_id, revision) })
     }
 
-    /// Encodes a delivery as one response, or as several fragments. Blocks while it reads previous pairs.
+    /// Encodes a delivery of any size as whole responses. Blocks while it reads the store.
     pub fn delivery(&self, delivery: &Delivery, root: &Root) -> Result<Vec<Reply>, StoreError> {
-        self.delivery_from(delivery, root.view())
+        let Payload::Stored { revision, span } = &delivery.payload else {
+            return Ok(self.delivery_within(delivery, root.view(), usize::MAX)?.unwrap_or_default());
+        };
+        let mut transfer = self.transfer(delivery, *revision, (**span).clone());
+        let root = span.pin.as_ref().map_or_else(|| root.clone(), |pin| pin.root());
+        let mut frames: Vec<Vec<u8>> = Vec::new();
+        while transfer.has_more().map_err(|status| StoreError::Inconsistent(status.to_string()))? {
+            let (after, chunk) = transfer.step(&root.view(), usize::MAX)?;
+            match frames.last_mut() {
+                _ if chunk.begins.is_some() => frames.push(chunk.bytes.into()),
+                Some(frame) => frame.extend_from_slice(&chunk.bytes),
+                None => {}
+            }
+            transfer = after;
+        }
+        Ok(frames.into_iter().map(|frame| Reply(frame.into())).collect())
     }
 
-    pub(super) fn delivery_from(
+    /// Encodes a delivery as one response, or as several fragments. None if its events are in the store or exceed
+    /// `bytes_max`: then it needs a [`Transfer`].
+    pub fn delivery_within(
         &self,
         delivery: &Delivery,
         view: View<'_>,
-    ) -> Result<Vec<Reply>, StoreError> {
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Reply>>, StoreError> {
         let id = delivery.watch_id;
         let response = match &delivery.payload {
             Payload::Progress { revision } => self.response(id, *revision),
             Payload::Compacted { compact_revision } => {
                 WatchResponse { canceled: true, compact_revision: *compact_revision, ..self.response(id, 0) }
             }
+            Payload::Stored { .. } => return Ok(None),
             Payload::Changes { revision, changes } => {
-                let mut events = Vec::with_capacity(changes.len());
-                for change in changes {
-                    let prev_kv = if delivery.prev_kv { previous(view, change)? } else { None };
-                    events.push(Event { change, prev_kv });
+                let (mut events, mut bytes) = (Vec::with_capacity(changes.len()), 0);
+                for change in changes.iter().map(|change| change.as_ref()) {
+                    let prev_kv = if delivery.prev_kv { previous_pair(&view, change)? } else { None };
+                    let event = Event { change, prev_kv };
+                    bytes += event.len();
+                    if bytes > bytes_max {
+                        return Ok(None);
+                    }
+                    events.push(event);
                 }
+
                 let head = self.response(id, *revision);
-                return Ok(if delivery.fragment {
+                return Ok(Some(if delivery.fragment {
                     self.fragments(head, &events)
                 } else {
                     vec![encode_response(&head, &events)]
-                });
+                }));
             }
         };
-        Ok(vec![Reply::of(&response)])
+        Ok(Some(vec![Reply::of(&response)]))
+    }
+
+    pub(super) fn transfer(&self, delivery: &Delivery, revision: i64, span: Span) -> Transfer {
+        let fragment_bytes = delivery.fragment.then_some(self.fragment_bytes);
+        Transfer::new(self.response(delivery.watch_id, revision), delivery.prev_kv, fragment_bytes, span)
     }
 
     fn response(&self, watch_id: i64, revision: i64) -> WatchResponse {
@@ -105,7 +116,7 @@ impl Encoder {
     /// the last are marked as fragments.
     fn fragments(&self, mut head: WatchResponse, events: &[Event<'_>]) -> Vec<Reply> {
         let head_bytes = head.encoded_len();
-        let total: usize = head_bytes + events.iter().map(Event::field_len).sum::<usize>();
+        let total: usize = head_bytes + events.iter().map(Event::len).sum::<usize>();
         if total < self.fragment_bytes || events.len() < 2 {
             return vec![encode_response(&head, events)];
         }
@@ -116,9 +127,8 @@ impl Encoder {
         while !rest.is_empty() {
             let mut bytes = head_bytes;
             let mut count = 0;
-            while count < rest.len() && (count == 0 || bytes + rest[count].field_len() < self.fragment_bytes)
-            {
-                bytes += rest[count].field_len();
+            while count < rest.len() && (count == 0 || bytes + rest[count].len() < self.fragment_bytes) {
+                bytes += rest[count].len();
                 count += 1;
             }
             let (part, after) = rest.split_at(count);
@@ -131,83 +141,21 @@ impl Encoder {
 }
 
 fn encode_response(head: &WatchResponse, events: &[Event<'_>]) -> Reply {
-    let bytes = head.encoded_len() + events.iter().map(Event::field_len).sum::<usize>();
+    let bytes = head.encoded_len() + events.iter().map(Event::len).sum::<usize>();
     Reply::build(bytes, |buf| {
         head.encode_raw(buf);
         for event in events {
-            event.encode(buf);
+            event.encode(&mut |piece| buf.extend_from_slice(piece));
         }
     })
-}
-
-impl Event<'_> {
-    fn kv_len(&self) -> usize {
-        self.change.kv.len()
-            + if self.change.deleted { 1 + encoded_len_varint(self.change.revision.main as u64) } else { 0 }
-    }
-
-    fn body_len(&self) -> usize {
-        let kind = if self.change.deleted { 2 } else { 0 };
-        kind + bytes_field_len(self.kv_len())
-            + self.prev_kv.as_ref().map_or(0, |prev| bytes_field_len(prev.len()))
-    }
-
-    /// The event's length as a field of the response.
-    fn field_len(&self) -> usize {
-        bytes_field_len(self.body_len())
-    }
-
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_u8(RESPONSE_EVENTS);
-        encode_varint(self.body_len() as u64, buf);
-        if self.change.deleted {
-            buf.put_slice(&[EVENT_TYPE, 1]);
-        }
-        buf.put_u8(EVENT_KV);
-        encode_varint(self.kv_len() as u64, buf);
-        buf.put_slice(&self.change.kv);
-        if self.change.deleted {
-            buf.put_u8(KV_MOD_REVISION);
-            encode_varint(self.change.revision.main as u64, buf);
-        }
-        if let Some(prev) = &self.prev_kv {
-            buf.put_u8(EVENT_PREV_KV);
-            encode_varint(prev.len() as u64, buf);
-            buf.put_slice(prev);
-        }
-    }
-}
-
-/// The length of a field: one byte for its key, the length of the content, the content.
-fn bytes_field_len(len: usize) -> usize {
-    1 + encoded_len_varint(len as u64) + len
-}
-
-/// The previous pair of a changed key. None if the change created the key, or if the previous revision was compacted.
-pub(super) fn previous(view: View<'_>, change: &Change) -> Result<Option<Bytes>, StoreError> {
-    if !change.deleted {
-        let created = KeyValue::decode(&change.kv[..]).is_ok_and(|kv| kv.create_revision == kv.mod_revision);
-        if created {
-            return Ok(None);
-        }
-    }
-    let range = KeyRange { start: &change.key, end: None };
-    let before = match view.keys(range, change.revision.main - 1) {
-        Ok(mut keys) => keys.next().transpose()?,
-        Err(StoreError::Compacted | StoreError::Future) => None,
-        Err(error) => return Err(error),
-    };
-    match before {
-        Some(meta) => Ok(Some(Bytes::copy_from_slice(&view.kv(meta.modified)?))),
-        None => Ok(None),
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trilith_engine::Revision;
-    use trilith_proto::mvccpb::{Event as PbEvent, event::EventType};
+    use bytes::Bytes;
+    use trilith_engine::{Change, Revision, Value};
+    use trilith_proto::mvccpb::{Event as PbEvent, KeyValue, event::EventType};
 
     fn change(main: i64, deleted: bool, value_bytes: usize) -> Change {
         let key = Bytes::from_static(b"key");
@@ -234,8 +182,8 @@ mod tests {
         let (put, delete) = (change(300, false, 200), change(301, true, 0));
         let prev_kv = KeyValue { key: put.key.clone(), mod_revision: 299, ..KeyValue::default() };
         let events = [
-            Event { change: &put, prev_kv: None },
-            Event { change: &delete, prev_kv: Some(prev_kv.encode_to_vec().into()) },
+            Event { change: put.as_ref(), prev_kv: None },
+            Event { change: delete.as_ref(), prev_kv: Some(Value::Owned(prev_kv.encode_to_vec())) },
         ];
         let head = encoder(0).response(-1, 301);
         let expected = WatchResponse {
@@ -263,7 +211,8 @@ mod tests {
     fn fragments_stay_below_the_limit_and_keep_all_events() {
         let changes: Vec<Change> =
             (0..20).map(|n| change(10 + n, false, 100 + (n as usize * 37) % 300)).collect();
-        let events: Vec<_> = changes.iter().map(|change| Event { change, prev_kv: None }).collect();
+        let events: Vec<_> =
+            changes.iter().map(|change| Event { change: change.as_ref(), prev_kv: None }).collect();
         let encoder = encoder(700);
         let parts = encoder.fragments(encoder.response(4, 30), &events);
         assert!(parts.len() > 3);

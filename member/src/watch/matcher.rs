@@ -1,6 +1,6 @@
 //! Finds the watchers of a key. Single keys and prefixes are looked up in maps, other intervals in a list.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 
@@ -21,7 +21,7 @@ impl Interval {
         end.len() == last + 1 && end[..last] == self.start[..last] && end[last] == self.start[last] + 1
     }
 
-    fn contains(&self, key: &[u8]) -> bool {
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
         match &self.end {
             None => self.start == key,
             Some(end) => *self.start <= *key && (end.is_empty() || key < end),
@@ -32,21 +32,21 @@ impl Interval {
 /// An index of watchers by the keys that they watch. `K` identifies a watcher.
 #[derive(Debug)]
 pub(super) struct Matcher<K> {
-    single: HashMap<Bytes, Vec<K>>,
-    prefixes: HashMap<Bytes, Vec<K>>,
+    single: HashMap<Bytes, BTreeSet<K>>,
+    prefixes: HashMap<Bytes, BTreeSet<K>>,
     /// The number of prefixes of each length.
     lengths: BTreeMap<usize, usize>,
     /// All other intervals.
     ranges: BTreeMap<K, Interval>,
 }
 
-fn add<K>(to: &mut HashMap<Bytes, Vec<K>>, key: &Bytes, watcher: K) {
-    to.entry(key.clone()).or_default().push(watcher);
+fn add<K: Ord>(to: &mut HashMap<Bytes, BTreeSet<K>>, key: &Bytes, watcher: K) {
+    to.entry(key.clone()).or_default().insert(watcher);
 }
 
-fn take<K: PartialEq>(from: &mut HashMap<Bytes, Vec<K>>, key: &Bytes, watcher: K) {
+fn take<K: Ord>(from: &mut HashMap<Bytes, BTreeSet<K>>, key: &Bytes, watcher: K) {
     if let Some(watchers) = from.get_mut(key) {
-        watchers.retain(|other| *other != watcher);
+        watchers.remove(&watcher);
         if watchers.is_empty() {
             from.remove(key);
         }
@@ -61,6 +61,11 @@ impl<K: Copy + Ord> Matcher<K> {
 
     pub(super) fn is_empty(&self) -> bool {
         self.single.is_empty() && self.prefixes.is_empty() && self.ranges.is_empty()
+    }
+
+    /// The number of lookups and comparisons that [`Matcher::matches`] needs for a key.
+    pub(super) fn cost(&self) -> usize {
+        1 + self.lengths.len() + self.ranges.len()
     }
 
     pub(super) fn insert(&mut self, watcher: K, interval: &Interval) {

@@ -5,14 +5,23 @@
 //! in the past. Then its stream reads the missing changes from the store, in bounded rounds, until the watcher is
 //! synced again. No change is lost, repeated or reordered.
 //!
-//! [`Hub::publish`] never waits for a watcher. The memory held for a stream is bounded, except that a single
-//! transaction always fits. The hub's lock is held while changes move between queues, but never while the store is
-//! read. [`state`] and [`catchup`] contain the logic, without threads or clocks.
+//! [`Hub::publish`] never waits for a watcher. The hub's lock is held while changes move between queues, but never
+//! while the store is read. [`state`] and [`catchup`] contain the logic, without threads or clocks.
+//!
+//! Everything that a stream holds can be read again from the store, so its memory is only a cache ([`allowance`]).
+//! When memory is short, a stream whose client does not read gives up its queue. A response that does not fit is
+//! encoded from the store as the client reads it ([`Transfer`]).
 
+pub mod allowance;
 mod catchup;
+mod delivery;
 mod encode;
+mod event;
 mod matcher;
+mod pins;
+mod search;
 mod state;
+mod transfer;
 
 #[cfg(test)]
 mod model;
@@ -21,46 +30,55 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
-use trilith_engine::{Change, Reader, Root, StoreError};
+use trilith_engine::{Change, Reader, Root, StoreError, View};
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 
 use crate::blocking;
 use crate::cold::{self, Misses};
+use crate::pool::{Pool, Reservation};
 use crate::reply::Reply;
 use crate::runtime::Runtime;
 use catchup::{Round, RoundResult};
+use pins::{HistoryPin, Pins};
 use state::{State, Work};
 
+pub use delivery::{Delivery, Payload, Span};
 pub use encode::Encoder;
-pub use state::{Counts, Created, Delivery, Payload, Refused};
+pub use state::{Counts, Created, Refused};
+pub use transfer::{Chunk, Transfer};
 
 /// Distributes applied changes to all watch streams of a member.
 #[derive(Debug)]
 pub struct Hub {
     reader: Reader,
     runtime: &'static dyn Runtime,
+    pool: Arc<Pool>,
+    pins: Pins,
     state: Mutex<State>,
 }
 
 impl Hub {
     /// Creates a hub for the changes after the store's current revision.
-    pub fn new(reader: Reader, runtime: &'static dyn Runtime) -> Arc<Hub> {
+    pub fn new(reader: Reader, runtime: &'static dyn Runtime, pool: Arc<Pool>) -> Arc<Hub> {
         let revision = reader.root().view().revision();
-        Arc::new(Hub { reader, runtime, state: Mutex::new(State::new(revision)) })
+        let state = Mutex::new(State::new(revision, Arc::clone(&pool)));
+        Arc::new(Hub { reader, runtime, pool, pins: Pins::default(), state })
     }
 
     /// Queues changes for their watchers. Must be called after each publication of the store that changed keys, in
     /// revision order. Never waits for a watcher.
-    pub fn publish(&self, changes: Vec<Change>) {
-        let wakers = self.lock().publish(&changes);
+    pub fn publish(&self, mut changes: Vec<Change>) {
+        self.pins.advance();
+        let wakers = self.lock().publish(&mut changes);
         for waker in wakers {
             waker.wake();
         }
     }
 
-    /// Continues after a snapshot has replaced the store. Watchers read what they miss, up to the snapshot's revision,
-    /// from the new store.
+    /// Continues after a snapshot has replaced the store, or after changes that were too many to be published.
+    /// Watchers read what they miss, up to `revision`, from the store.
     pub fn restore(&self, revision: i64) {
+        self.pins.advance();
         let wakers = self.lock().restore(revision);
         for waker in wakers {
             waker.wake();
@@ -86,26 +104,62 @@ impl Hub {
         }
         let find = |misses: &mut Misses| {
             let view = root.view().nonblocking();
-            pending
-                .retain(|change| misses.is_full() || misses.record(encode::previous(view, change)).is_none());
+            pending.retain(|change| {
+                misses.is_full() || misses.record(event::previous_pair(&view, change.as_ref())).is_none()
+            });
         };
         Misses::default().load(self.runtime, find).await
     }
 
-    /// Like [`Encoder::delivery`], but never blocks the thread.
+    /// Like [`Encoder::delivery_within`], with the size that a stalled stream may keep. Never blocks the thread.
     pub async fn encode(
         &self,
         encoder: &Encoder,
         delivery: &Delivery,
         root: &Root,
-    ) -> Result<Vec<Reply>, StoreError> {
-        if let Some(replies) =
-            cold::try_read(self.runtime, root, |view| encoder.delivery_from(delivery, view)).await
-        {
+    ) -> Result<Option<Vec<Reply>>, StoreError> {
+        let (encoder, delivery, pool) = (encoder.clone(), delivery.clone(), Arc::clone(&self.pool));
+        let encode =
+            move |view: View<'_>| encoder.delivery_within(&delivery, view, allowance::stalled(&pool));
+        if let Some(replies) = cold::try_read(self.runtime, root, &encode).await {
             return replies;
         }
-        let (encoder, delivery, root) = (encoder.clone(), delivery.clone(), root.clone());
-        read_blocking(self.runtime, move || encoder.delivery(&delivery, &root)).await
+        let root = root.clone();
+        read_blocking(self.runtime, move || encode(root.view())).await
+    }
+
+    /// Runs the next step of a transfer, which yields up to `chunk_bytes`. Never blocks the thread. After an error,
+    /// the step can be repeated.
+    pub async fn step(&self, transfer: &mut Transfer, chunk_bytes: usize) -> Result<Chunk, StoreError> {
+        let _memory = self.pool.charge(chunk_bytes);
+        let (before, pin) = (transfer.clone(), self.pin_of(&transfer.span));
+        let step = move |view: View<'_>| before.step(&view, chunk_bytes);
+        let (after, chunk) = self.read(pin, transfer.is_short(), step).await?;
+        *transfer = after;
+        Ok(chunk)
+    }
+
+    /// Reads the first `count` changes of a span. Never blocks the thread.
+    pub async fn first_changes(&self, span: &Span, count: usize) -> Result<Vec<Change>, StoreError> {
+        let (pin, span) = (self.pin_of(span), span.clone());
+        self.read(pin, false, move |view| transfer::first_changes(&view, &span, count)).await
+    }
+
+    fn pin_of(&self, span: &Span) -> HistoryPin {
+        span.pin.clone().unwrap_or_else(|| self.pins.pin(&self.reader))
+    }
+
+    /// Runs a read on this thread if it is short and misses few pages, otherwise on one that may block.
+    async fn read<T: Send + 'static>(
+        &self,
+        pin: HistoryPin,
+        is_short: bool,
+        read: impl Fn(View<'_>) -> Result<T, StoreError> + Send + Sync + 'static,
+    ) -> Result<T, StoreError> {
+        if is_short && let Some(result) = cold::try_read(self.runtime, &pin.root(), &read).await {
+            return result;
+        }
+        read_blocking(self.runtime, move || read(pin.root().view().scanning())).await
     }
 
     /// The numbers of streams, watchers and queued changes.
@@ -129,16 +183,23 @@ pub struct Stream {
     owes_progress: bool,
 }
 
-type LongRound = Pin<Box<dyn Future<Output = Result<RoundResult, StoreError>> + Send>>;
+type LongRound = Pin<Box<dyn Future<Output = Result<(RoundResult, Reservation), StoreError>> + Send>>;
 
-/// Runs a round of catching up that is long or needs pages from the disk.
-async fn run_long_round(runtime: &dyn Runtime, round: Round, root: Root) -> Result<RoundResult, StoreError> {
-    if round.is_short(root.view().revision())
-        && let Some(result) = cold::try_read(runtime, &root, |view| round.run(&view)).await
-    {
-        return result;
+/// Runs a round of catching up on a view of the pinned history, with the memory that is free at that moment.
+fn run_round(
+    round: &Round,
+    view: View<'_>,
+    pin: &HistoryPin,
+    pool: &Arc<Pool>,
+) -> Result<(RoundResult, Reservation), StoreError> {
+    let mut result = round.run(&view, allowance::active(pool) / 2)?;
+    for delivery in result.advances.iter_mut().flat_map(|advance| &mut advance.delivery) {
+        if let Payload::Stored { span, .. } = &mut delivery.payload {
+            span.pin = Some(pin.clone());
+        }
     }
-    read_blocking(runtime, move || round.run(&root.view().scanning())).await
+    let memory = pool.charge(result.bytes());
+    Ok((result, memory))
 }
 
 async fn read_blocking<T: Send + 'static>(
@@ -199,14 +260,18 @@ impl Stream {
                 }
                 Work::Round(round) => round,
             };
-            let root = self.hub.reader.root();
-            if round.is_short(root.view().revision()) {
-                match round.run(&root.view().nonblocking()) {
+            let (hub, pin) = (Arc::clone(&self.hub), self.hub.pins.pin(&self.hub.reader));
+            let root = pin.root();
+            let is_short = round.is_short(root.view().revision());
+            if is_short {
+                match run_round(&round, root.view().nonblocking(), &pin, &hub.pool) {
                     Err(StoreError::NotCached(_)) => {}
-                    result => return Poll::Ready(Ok(self.hub.lock().finish_round(self.key, result?))),
+                    result => return Poll::Ready(Ok(hub.lock().finish_round(self.key, result?.0))),
                 }
             }
-            self.long_round = Some(Box::pin(run_long_round(self.hub.runtime, round, root)));
+            let (pinned, pool) = (pin.clone(), Arc::clone(&hub.pool));
+            let run = move |view: View<'_>| run_round(&round, view, &pinned, &pool);
+            self.long_round = Some(Box::pin(async move { hub.read(pin, is_short, run).await }));
         }
         // Meanwhile, deliver the changes of synced watchers.
         let queued = self.hub.lock().take_queue(self.key, cx.waker());
@@ -217,8 +282,56 @@ impl Stream {
         let Some(long_round) = &mut self.long_round else { return Poll::Pending };
         let result = std::task::ready!(long_round.as_mut().poll(cx));
         self.long_round = None;
-        let result = result?;
+        let (result, _memory) = result?;
         Poll::Ready(Ok(self.hub.lock().finish_round(self.key, result)))
+    }
+
+    /// Returns the deliveries that the caller has not sent, before it waits for its client. Later polls yield their
+    /// changes again.
+    pub fn give_back(&mut self, deliveries: Vec<Delivery>) {
+        let mut state = self.hub.lock();
+        let has_room = state.give_back(self.key, deliveries);
+        self.owes_progress = state.owes_progress(self.key);
+        drop(state);
+
+        // A round in progress is not polled while the caller waits, so it would keep a root or its result.
+        if !has_room || allowance::stalled(&self.hub.pool) == allowance::STALLED_BYTES_MIN {
+            self.long_round = None;
+        }
+    }
+
+    /// Begins to send a delivery from the store, and gives back the deliveries after it. None if its changes have been
+    /// compacted: then a later poll ends the watcher.
+    pub fn transfer(
+        &mut self,
+        encoder: &Encoder,
+        delivery: Delivery,
+        mut rest: Vec<Delivery>,
+    ) -> Option<Transfer> {
+        let found = match &delivery.payload {
+            Payload::Stored { revision, span } => Some((*revision, (**span).clone())),
+            Payload::Changes { revision, changes } => {
+                self.span_of(delivery.watch_id, changes).map(|span| (*revision, span))
+            }
+            Payload::Compacted { .. } | Payload::Progress { .. } => None,
+        };
+        let Some((revision, span)) = found else {
+            let watch_id = delivery.watch_id;
+            rest.insert(0, delivery);
+            self.give_back(rest);
+            self.hub.lock().rewind(self.key, Some(watch_id));
+            self.give_back(Vec::new());
+            return None;
+        };
+        self.give_back(rest);
+        Some(encoder.transfer(&delivery, revision, span))
+    }
+
+    fn span_of(&self, watch_id: i64, changes: &[Change]) -> Option<Span> {
+        let (first, last) = (changes.first()?.revision, changes.last()?.revision);
+        let pin = self.hub.pins.pin(&self.hub.reader);
+        let selector = self.hub.lock().selector(self.key, watch_id)?;
+        (first.main >= pin.compact_revision()).then_some(Span { first, last, selector, pin: Some(pin) })
     }
 
     /// The current root of the store, for the pairs before a change.

@@ -2,21 +2,35 @@
 //! of the history, in order and by whole transactions. A failing run prints its seed.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::Bytes;
-use trilith_engine::{Change, Revision, StoreError};
+use trilith_engine::{Change, ChangeRef, Revision, StoreError};
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 use trilith_testkit::{Rng, fresh_seed};
 
 use super::catchup::History;
-use super::state::{Counts, Delivery, Payload, State, Work};
+use super::delivery::{Delivery, Payload};
+use super::matcher::Interval;
+use super::state::{Counts, State, Work};
+use crate::pool::Pool;
+
+/// A pool for a few large values.
+const SHORT_POOL_BYTES: usize = 400_000;
 
 /// A store that keeps all changes. `visible` may be ahead of what was published to the hub.
 struct Log {
     changes: Vec<Change>,
     visible: i64,
     compacted: i64,
+}
+
+impl Log {
+    fn between(&self, from: i64, to: i64) -> &[Change] {
+        let position = |main| self.changes.partition_point(|change| change.revision.main < main);
+        &self.changes[position(from)..position(to + 1)]
+    }
 }
 
 impl History for Log {
@@ -28,15 +42,27 @@ impl History for Log {
         self.compacted
     }
 
-    fn scan(&self, from: i64, to: i64, each: &mut dyn FnMut(Change) -> bool) -> Result<(), StoreError> {
+    fn scan(
+        &self,
+        from: i64,
+        to: i64,
+        each: &mut dyn FnMut(ChangeRef<'_>) -> bool,
+    ) -> Result<(), StoreError> {
         assert!(from >= self.compacted && to <= self.visible, "scan of [{from}, {to}]");
-        let wanted = self.changes.iter().filter(|c| c.revision.main >= from && c.revision.main <= to);
-        for change in wanted {
-            if !each(change.clone()) {
+        for change in self.between(from, to) {
+            if !each(change.as_ref()) {
                 break;
             }
         }
         Ok(())
+    }
+
+    fn last_sub(&self, main: i64) -> Result<i64, StoreError> {
+        Ok(self.between(main, main).last().map_or(0, |c| c.revision.sub))
+    }
+
+    fn may_change(&self, main: i64, interval: &Interval) -> Result<bool, StoreError> {
+        Ok(self.between(main, main).iter().any(|c| interval.contains(&c.key)))
     }
 }
 
@@ -61,11 +87,16 @@ struct World {
     ended: Vec<Client>,
     streams: Vec<u64>,
     value_bytes: usize,
+    pool: Arc<Pool>,
+    /// Clients replace watchers while rounds run.
+    replaces_watchers: bool,
 }
 
 impl World {
     fn new(seed: u64, value_bytes: usize) -> World {
-        let mut state = State::new(1);
+        // Every third run is short of memory.
+        let pool = Pool::new(if seed.is_multiple_of(3) { SHORT_POOL_BYTES } else { 1 << 30 });
+        let mut state = State::new(1, Arc::clone(&pool));
         let streams = (0..3).map(|_| state.open()).collect();
         let log = Log { changes: Vec::new(), visible: 1, compacted: -1 };
         World {
@@ -77,6 +108,8 @@ impl World {
             ended: Vec::new(),
             streams,
             value_bytes,
+            pool,
+            replaces_watchers: true,
         }
     }
 
@@ -95,9 +128,9 @@ impl World {
     fn publish(&mut self) {
         let to = self.published + 1 + self.rng.below_u64((self.log.visible - self.published) as u64) as i64;
         let (from, changes) = (self.published, &self.log.changes);
-        let batch: Vec<_> =
+        let mut batch: Vec<_> =
             changes.iter().filter(|c| c.revision.main > from && c.revision.main <= to).cloned().collect();
-        self.state.publish(&batch);
+        self.state.publish(&mut batch);
         self.published = to;
     }
 
@@ -145,23 +178,28 @@ impl World {
 
     /// Runs one step of a stream's task. Returns whether there was work.
     fn step(&mut self, stream: u64) -> bool {
-        let deliveries = match self.state.take_work(stream, Waker::noop()) {
+        let mut deliveries = match self.state.take_work(stream, Waker::noop()) {
             Work::None => return false,
             Work::Deliveries(deliveries) => deliveries,
             Work::Round(round) => {
-                let done = round.run(&self.log).unwrap();
+                let done = round.run(&self.log, self.pool.limit() / 8).unwrap();
                 // The writer continues while a round runs.
                 if self.log.visible > self.published && self.rng.below(2) == 0 {
                     self.publish();
                 }
                 // So does the client: it cancels watchers and creates others with the same ids.
-                if self.rng.below(8) == 0 {
+                if self.replaces_watchers && self.rng.below(8) == 0 {
                     self.cancel();
                     self.create();
                 }
                 self.state.finish_round(stream, done)
             }
         };
+        // Sometimes the client stops reading.
+        if self.rng.below(8) == 0 {
+            let unsent = deliveries.split_off(self.rng.below(deliveries.len() + 1));
+            self.state.give_back(stream, unsent);
+        }
         for delivery in deliveries {
             self.receive(stream, delivery);
         }
@@ -179,6 +217,20 @@ impl World {
                     "a change at or below announced progress"
                 );
                 client.got.extend(changes);
+            }
+            Payload::Stored { revision, span } => {
+                let within = self
+                    .log
+                    .between(span.first.main, span.last.main)
+                    .iter()
+                    .filter(|c| (span.first..=span.last).contains(&c.revision));
+                let changes: Vec<_> = within.filter(|c| span.selector.selects(c.as_ref())).cloned().collect();
+                if !changes.is_empty() {
+                    self.receive(
+                        stream,
+                        Delivery { payload: Payload::Changes { revision, changes }, ..delivery },
+                    );
+                }
             }
             Payload::Compacted { compact_revision } => {
                 assert_eq!(compact_revision, self.log.compacted);
@@ -253,6 +305,8 @@ fn run(seed: u64, steps: usize, value_bytes: usize) -> (usize, usize) {
     while world.published < world.log.visible {
         world.publish();
     }
+    // Small rounds are so many that new watchers would appear faster than they catch up.
+    world.replaces_watchers = world.pool.limit() > SHORT_POOL_BYTES;
     // A step can create new watchers, also on streams that had finished.
     let streams = world.streams.clone();
     while streams.iter().filter(|stream| world.step(**stream)).count() > 0 {}
@@ -270,6 +324,7 @@ fn run(seed: u64, steps: usize, value_bytes: usize) -> (usize, usize) {
         world.state.close(stream);
     }
     assert_eq!(world.state.counts(), Counts::default());
+    assert_eq!(world.pool.used(), 0);
     (changes, world.ended.len())
 }
 

@@ -233,7 +233,7 @@ fn a_watcher_that_waits_for_the_disk_delays_no_other_request() {
     let Poll::Ready(replies) = poll(pin!(hub.encode(&encoder, &deliveries[0], &root))) else {
         panic!("the previous pair is not cached");
     };
-    let response: pb::WatchResponse = decode(replies.unwrap().remove(0));
+    let response: pb::WatchResponse = decode(replies.unwrap().unwrap().remove(0));
     assert_eq!(response.events[0].prev_kv.as_ref().unwrap().value, value(1000));
 }
 

@@ -25,6 +25,7 @@ mod kv_range;
 mod kv_txn;
 mod kv_write;
 mod large_responses;
+mod large_watches;
 mod leases;
 mod lists;
 mod locks;

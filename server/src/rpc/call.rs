@@ -37,7 +37,7 @@ use super::server::{Options, Stop};
 use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
 use super::windows::{Credit, WIDE_BYTES, Windows};
 use super::wire::{self, Refusal};
-use crate::flow_control::poll_send;
+use crate::flow_control::{poll_send, poll_window};
 use crate::grpc_frame::HEADER_BYTES;
 use crate::metrics::{CallMetrics, CallRecorder, SendRecorder};
 use crate::runtime::Tokio;
@@ -278,6 +278,15 @@ impl Replies {
     /// Like [`Replies::send`], for a part of a frame.
     pub(crate) async fn send_part(&mut self, part: Bytes) -> Result<(), ClientGone> {
         send(&self.0, part).await
+    }
+
+    /// Reserves up to `wanted` bytes of the client's window for the next part.
+    pub(super) fn poll_window(
+        &mut self,
+        wanted: usize,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<usize, ClientGone>> {
+        poll_window(self.0.borrow_mut().stream()?, wanted, cx).map_err(|_| ClientGone)
     }
 
     /// Sends another server's trailers when the handler returns, instead of the handler's status.

@@ -23,6 +23,7 @@ mod delivery;
 mod frame_filter;
 mod health;
 mod inflow;
+mod outlet;
 mod patience;
 mod pings;
 mod router;
@@ -44,6 +45,7 @@ use crate::tls::Stream;
 
 pub use call::{Call, ClientGone, PlainRequest, Replies, Requests};
 pub use conn::serve_local;
+pub(crate) use outlet::{CHUNK_BYTES_MAX, Outlet};
 pub use router::Api;
 pub(crate) use router::{no_such_method, requires_leader};
 pub use server::{Options, Server, Stop};

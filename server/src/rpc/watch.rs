@@ -2,9 +2,12 @@
 
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use trilith_engine::Root;
 use trilith_member::blocking;
@@ -12,12 +15,14 @@ use trilith_member::core::Handle;
 use trilith_member::metrics::Stopwatch;
 use trilith_member::reply::Reply;
 use trilith_member::service::watch::refusal;
-use trilith_member::status::{Code, Status};
-use trilith_member::watch::{Delivery, Encoder, Hub, Refused, Stream};
+use trilith_member::status::{self, Code, Status};
+use trilith_member::watch::{Delivery, Encoder, Hub, Refused, Stream, Transfer, allowance};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchRequest};
 
+use super::outlet::{CHUNK_BYTES_MAX, Outlet};
 use super::{Replies, Requests};
+use crate::grpc_frame::HEADER_BYTES;
 use crate::runtime::Tokio;
 
 /// State shared by all watch streams.
@@ -49,6 +54,22 @@ impl Watches {
         requests: &mut Requests,
         replies: &mut Replies,
     ) -> Result<(), Status> {
+        // Sending fails only if the client is gone, so the status does not matter.
+        if replies.open().is_err() {
+            return Ok(());
+        }
+        match self.run(core, requests, &mut Outlet::new(replies, &core.pools().watches)).await {
+            Err(status) if status == status::CANCELED => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    async fn run(
+        &self,
+        core: &Handle,
+        requests: &mut Requests,
+        outlet: &mut Outlet<'_>,
+    ) -> Result<(), Status> {
         let mut stream = self.hub.open();
         let jitter = RandomState::new().hash_one(0) % 1000;
         let interval = self.progress_interval + self.progress_interval.mul_f64(jitter as f64 / 10_000.0);
@@ -56,10 +77,6 @@ impl Watches {
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut reading = true;
         let mut damaged_since = None;
-        // Sending fails only if the client is gone, so the status does not matter.
-        if replies.open().is_err() {
-            return Ok(());
-        }
         loop {
             tokio::select! {
                 request = requests.next::<WatchRequest>(), if reading && !stream.owes_progress() => {
@@ -69,10 +86,8 @@ impl Watches {
                         continue;
                     };
                     let mut stopwatch = Stopwatch::start();
-                    if let Some(reply) = self.answer(core, &mut stream, request)
-                        && replies.send(reply).await.is_err()
-                    {
-                        return Ok(());
+                    if let Some(reply) = self.answer(core, &mut stream, request) {
+                        send(outlet.send(reply), &mut stream, Vec::new()).await?;
                     }
                     core.metrics().observe_watch_control(stopwatch.lap());
                 }
@@ -86,41 +101,123 @@ impl Watches {
                         }
                     };
                     damaged_since = None;
-                    let encoder = self.encoder(core);
-                    let root = stream.root();
-                    // Encoding meets any damage again.
-                    let _ = self.hub.load_previous(&deliveries, &root).await;
-                    for delivery in &deliveries {
-                        let mut stopwatch = Stopwatch::start();
-                        for reply in self.encode(core, &encoder, delivery, &root).await? {
-                            blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
-                            if replies.send(reply).await.is_err() {
-                                return Ok(());
-                            }
-                        }
-                        core.metrics().observe_watch_delivery(delivery.events(), stopwatch.lap());
-                    }
+                    self.deliver(core, &mut stream, deliveries, outlet).await?;
                     // A watcher that is catching up is always ready, and would starve other tasks.
-                    tokio::task::yield_now().await;
+                    yield_now().await;
                 }
                 _ = progress.tick() => stream.tick_progress(),
             }
         }
     }
 
-    /// Encodes a delivery. If a previous pair is damaged, waits for its repair.
-    async fn encode(
+    /// Sends deliveries until the client stalls, or one needs a transfer. The rest returns to the stream.
+    async fn deliver(
+        &self,
+        core: &Handle,
+        stream: &mut Stream,
+        mut deliveries: Vec<Delivery>,
+        outlet: &mut Outlet<'_>,
+    ) -> Result<(), Status> {
+        let encoder = self.encoder(core);
+        while !deliveries.is_empty() {
+            let (count, chunk) = self.encode_chunk(core, &encoder, &deliveries, outlet).await?;
+            if count == 0 {
+                let first = deliveries.remove(0);
+                let Some(transfer) = stream.transfer(&encoder, first, deliveries) else { break };
+                return Box::pin(self.send_transfer(core, transfer, outlet)).await;
+            }
+            deliveries.drain(..count);
+            deliveries = send(outlet.send_chunk(chunk), stream, deliveries).await?;
+        }
+        Ok(())
+    }
+
+    /// Encodes as many deliveries as the stream has memory for. Returns their number and their responses.
+    async fn encode_chunk(
         &self,
         core: &Handle,
         encoder: &Encoder,
-        delivery: &Delivery,
-        root: &Root,
-    ) -> Result<Vec<Reply>, Status> {
-        if let Ok(replies) = self.hub.encode(encoder, delivery, root).await {
-            return Ok(replies);
+        deliveries: &[Delivery],
+        outlet: &mut Outlet<'_>,
+    ) -> Result<(usize, Bytes), Status> {
+        let root = core.root();
+        let mut limit = allowance::stalled(&outlet.pool);
+        if limit < CHUNK_BYTES_MAX {
+            limit = limit.max(outlet.open_window().await);
         }
-        let again = || async { Ok(self.hub.encode(encoder, delivery, &core.root()).await?) };
-        Box::pin(core.with_repair(again)).await.map_err(read_failed)
+
+        let (mut count, mut bytes, mut frames) = (0, 0, Vec::new());
+        for delivery in deliveries {
+            let mut stopwatch = Stopwatch::start();
+            let replies = match encoder.delivery_within(delivery, root.view().nonblocking(), limit - bytes) {
+                Ok(replies) => replies,
+                // Encoded responses do not wait for the disk.
+                Err(_) if count > 0 => None,
+                Err(_) => Box::pin(self.encode_cold(core, encoder, deliveries, &root)).await?,
+            };
+            let Some(replies) = replies else { break };
+            for reply in replies {
+                blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
+                outlet.replies.count(reply.0.len() - HEADER_BYTES);
+                bytes += reply.0.len();
+                frames.push(reply.0);
+            }
+            core.metrics().observe_watch_delivery(delivery.events(), stopwatch.lap());
+            count += 1;
+            if bytes >= limit.min(CHUNK_BYTES_MAX) {
+                break;
+            }
+        }
+        Ok((count, if frames.len() == 1 { frames.remove(0) } else { frames.concat().into() }))
+    }
+
+    /// Encodes the first delivery, whose previous pairs are on the disk. If one is damaged, waits for its repair.
+    async fn encode_cold(
+        &self,
+        core: &Handle,
+        encoder: &Encoder,
+        deliveries: &[Delivery],
+        root: &Root,
+    ) -> Result<Option<Vec<Reply>>, Status> {
+        // Encoding meets any damage again.
+        let _ = self.hub.load_previous(deliveries, root).await;
+        let encode = || async { Ok(self.hub.encode(encoder, &deliveries[0], &core.root()).await?) };
+        core.with_repair(encode).await.map_err(read_failed)
+    }
+
+    /// Sends responses from the store. Each chunk is read when the client's window has room for it.
+    async fn send_transfer(
+        &self,
+        core: &Handle,
+        mut transfer: Transfer,
+        outlet: &mut Outlet<'_>,
+    ) -> Result<(), Status> {
+        let (mut stopwatch, mut events, mut damaged_since) = (Stopwatch::start(), 0, None);
+        while transfer.has_more()? {
+            let window = outlet.window(transfer.unsent()).await?;
+            let chunk = match self.hub.step(&mut transfer, window).await {
+                Ok(chunk) => chunk,
+                Err(error) => {
+                    outlet.window(0).await?;
+                    let since = *damaged_since.get_or_insert_with(|| core.now());
+                    core.wait_for_repair(since, error.into()).await.map_err(read_failed)?;
+                    continue;
+                }
+            };
+            damaged_since = None;
+
+            if let Some((len, count)) = chunk.begins {
+                blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
+                outlet.replies.count(len);
+                events += count;
+            }
+            outlet.send_chunk(chunk.bytes).await?;
+            yield_now().await;
+        }
+        if events > 0 {
+            core.metrics().observe_watch_delivery(events, stopwatch.lap());
+        }
+        Ok(())
     }
 
     fn answer(&self, core: &Handle, stream: &mut Stream, request: WatchRequest) -> Option<Reply> {
@@ -143,6 +240,24 @@ impl Watches {
             }
         }
     }
+}
+
+/// Waits until bytes are sent. If that depends on the client, the stream gets the `unsent` deliveries back meanwhile.
+/// Otherwise they are returned.
+async fn send(
+    sending: impl Future<Output = Result<(), Status>>,
+    stream: &mut Stream,
+    unsent: Vec<Delivery>,
+) -> Result<Vec<Delivery>, Status> {
+    let mut sending = pin!(sending);
+    tokio::select! {
+        biased;
+        sent = &mut sending => return sent.map(|()| unsent),
+        // The connection's task gets one turn to write.
+        () = yield_now() => {}
+    }
+    stream.give_back(unsent);
+    sending.await.map(|()| Vec::new())
 }
 
 /// Logs a failed store read and returns the status that ends the stream. After Unavailable, clients resume elsewhere.

@@ -68,6 +68,7 @@ fn drain(stream: &mut Stream) -> Vec<String> {
                     seen.extend(changes.iter().map(|change| format!("event {}", change.revision.main)));
                 }
                 Payload::Progress { revision } => seen.push(format!("progress {revision}")),
+                Payload::Stored { .. } => seen.push("stored".to_owned()),
                 Payload::Compacted { .. } => seen.push("compacted".to_owned()),
             }
         }

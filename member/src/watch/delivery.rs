@@ -1,0 +1,134 @@
+//! The messages that the hub has for watchers, and the rule that selects a watcher's changes.
+
+use bytes::Bytes;
+use trilith_engine::{Change, ChangeRef, Revision};
+use trilith_proto::etcdserverpb::WatchCreateRequest;
+use trilith_proto::etcdserverpb::watch_create_request::FilterType;
+
+use super::matcher::Interval;
+use super::pins::HistoryPin;
+
+/// The watcher id in responses that refer to no single watcher.
+pub(super) const NO_WATCHER: i64 = -1;
+/// The estimated memory of a queued change besides its pair, or of a delivery without changes.
+pub(super) const OVERHEAD_BYTES: usize = 192;
+
+/// A message to send for a watcher.
+#[derive(Debug, Clone)]
+pub struct Delivery {
+    /// The watcher's id, or -1 for the whole stream.
+    pub watch_id: i64,
+    /// The client wants the previous pair of each changed key.
+    pub prev_kv: bool,
+    /// The client accepts a response in fragments.
+    pub fragment: bool,
+    /// The content.
+    pub payload: Payload,
+}
+
+/// The content of a [`Delivery`].
+#[derive(Debug, Clone)]
+pub enum Payload {
+    /// Changes in revision order. All changes of a revision come in the same delivery.
+    Changes {
+        /// The revision for the header: that of the changes, or the store's if the watcher was catching up.
+        revision: i64,
+        /// The changes; never empty.
+        changes: Vec<Change>,
+    },
+    /// Changes that are too large for memory, and so stay in the store until they are sent.
+    Stored {
+        /// The revision for the header.
+        revision: i64,
+        /// Where the changes are. It may turn out to hold none for the watcher.
+        span: Box<Span>,
+    },
+    /// The watcher needed revisions that were compacted, and has ended.
+    Compacted {
+        /// The revision of that compaction.
+        compact_revision: i64,
+    },
+    /// All changes up to this revision have been delivered.
+    Progress {
+        /// The store's revision.
+        revision: i64,
+    },
+}
+
+/// A watcher's changes in a part of the history.
+#[derive(Debug, Clone)]
+pub struct Span {
+    pub(super) first: Revision,
+    pub(super) last: Revision,
+    pub(super) selector: Selector,
+    /// Keeps the changes readable after a compaction. The hub sets it before the span leaves it.
+    pub(super) pin: Option<HistoryPin>,
+}
+
+/// The changes that a watcher wants.
+#[derive(Debug, Clone)]
+pub(super) struct Selector {
+    pub(super) interval: Interval,
+    no_put: bool,
+    no_delete: bool,
+}
+
+impl Selector {
+    /// Copies the keys out of the request's buffer.
+    pub(super) fn of(request: &WatchCreateRequest) -> Selector {
+        let start = match &*request.key {
+            [] => Bytes::from_static(&[0]),
+            key => Bytes::copy_from_slice(key),
+        };
+        let end = match &*request.range_end {
+            [] => None,
+            [0] => Some(Bytes::new()),
+            end => Some(Bytes::copy_from_slice(end)),
+        };
+        Selector {
+            interval: Interval { start, end },
+            no_put: request.filters.contains(&(FilterType::Noput as i32)),
+            no_delete: request.filters.contains(&(FilterType::Nodelete as i32)),
+        }
+    }
+
+    /// Whether the filters let a deletion, or a put, pass.
+    pub(super) fn passes(&self, deleted: bool) -> bool {
+        if deleted { !self.no_delete } else { !self.no_put }
+    }
+
+    pub(super) fn selects(&self, change: ChangeRef<'_>) -> bool {
+        self.passes(change.deleted) && self.interval.contains(change.key)
+    }
+}
+
+impl Delivery {
+    /// The number of changes in memory.
+    pub fn events(&self) -> usize {
+        match &self.payload {
+            Payload::Changes { changes, .. } => changes.len(),
+            _ => 0,
+        }
+    }
+
+    /// The revision from which the store can provide the delivery again. None if it has no changes.
+    pub(super) fn first_revision(&self) -> Option<i64> {
+        match &self.payload {
+            Payload::Changes { changes, .. } => changes.first().map(|change| change.revision.main),
+            Payload::Stored { span, .. } => Some(span.first.main),
+            Payload::Compacted { .. } | Payload::Progress { .. } => None,
+        }
+    }
+
+    /// The estimated memory that the delivery takes, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        match &self.payload {
+            Payload::Changes { changes, .. } => changes.iter().map(change_bytes).sum(),
+            _ => OVERHEAD_BYTES,
+        }
+    }
+}
+
+pub(super) fn change_bytes(change: &Change) -> usize {
+    OVERHEAD_BYTES + change.kv.len()
+}

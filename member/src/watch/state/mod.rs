@@ -1,0 +1,621 @@
+//! The state of the hub: streams with their watchers and queues. It has no lock, thread or clock, and does not access
+//! the store.
+//!
+//! Invariants: a watcher is either in `synced` or in its stream's `lagging`, never in both. Queued deliveries of a
+//! watcher are older than all that it still has to catch up, because a round begins only with an empty queue, and
+//! nothing is queued for a lagging watcher.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::task::Waker;
+
+use trilith_engine::Change;
+use trilith_proto::etcdserverpb::WatchCreateRequest;
+
+use super::allowance::STALLED_BYTES_MIN;
+use super::catchup::{Round, RoundResult, RoundWatcher};
+use super::delivery::{Delivery, NO_WATCHER, OVERHEAD_BYTES, Payload, Selector, change_bytes};
+use super::matcher::Matcher;
+use crate::pool::{Pool, Reservation};
+
+/// If the queue of a stream would exceed this size, its watchers become lagging.
+const QUEUE_BYTES_MAX: usize = 1 << 20;
+/// An empty queue accepts one delivery of up to this size: a put of the default maximum size fits.
+const DELIVERY_BYTES_MAX: usize = 3 << 20;
+/// The maximum number of watchers in one round of catching up.
+const ROUND_WATCHERS_MAX: usize = 512;
+/// The writer distributes a transaction only up to this many matches with watchers, and this many comparisons. Each
+/// limit stands for a few milliseconds. Beyond them, streams read the transaction from the store.
+const TXN_HITS_MAX: usize = 1 << 16;
+const TXN_COMPARISONS_MAX: usize = 1 << 20;
+/// The estimated memory of a watcher besides its keys.
+const WATCHER_OVERHEAD_BYTES: usize = 400;
+/// A stream may always have watchers of this total size, so that one client cannot keep all others from watching.
+const STREAM_WATCHER_BYTES_MIN: usize = 4 << 10;
+/// The engine allocates smaller pairs from shared buffers of this size.
+const SHARED_BUFFER_BYTES: usize = 64 << 10;
+
+/// A watcher was created.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Created {
+    /// The watcher's id, which is unique within the stream.
+    pub watch_id: i64,
+    /// The store's revision at that moment.
+    pub revision: i64,
+}
+
+/// A watcher could not be created.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Refused {
+    /// The cancel reason, with etcd's text.
+    pub reason: &'static str,
+    /// The store's revision at that moment.
+    pub revision: i64,
+}
+
+/// The size of the hub.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// The number of open streams.
+    pub streams: usize,
+    /// The number of watchers on them.
+    pub watchers: usize,
+    /// The number of lagging watchers.
+    pub lagging: usize,
+    /// The number of queued changes.
+    pub queued: usize,
+}
+
+#[derive(Debug)]
+struct Watcher {
+    /// Unique among all watchers. An id is not enough, because it can be reused while a round runs.
+    serial: u64,
+    selector: Selector,
+    /// The start revision that the client requested; 0 for none.
+    start: i64,
+    /// The next revision to deliver. Older changes were delivered before, or precede the watcher's start.
+    next: i64,
+    prev_kv: bool,
+    fragment: bool,
+    progress_notify: bool,
+    /// No change was queued since the last progress tick.
+    quiet: bool,
+}
+
+impl Watcher {
+    /// Whether the watcher starts after this revision or has passed it, so that progress at it would take the client
+    /// back in time. A watcher on another thread than the writer's can read changes before the hub has them.
+    fn is_ahead_of(&self, revision: i64) -> bool {
+        self.start > revision || self.next > revision + 1
+    }
+
+    /// The estimated memory that the watcher takes, in bytes.
+    fn bytes(&self) -> usize {
+        watcher_bytes(&self.selector)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Stream {
+    watchers: BTreeMap<i64, Watcher>,
+    lagging: BTreeSet<i64>,
+    /// Watchers that ended because their history was compacted. As in etcd, their ids stay in use until the client
+    /// cancels them.
+    compacted: BTreeSet<i64>,
+    next_id: i64,
+    queue: Vec<Delivery>,
+    queue_bytes: usize,
+    /// The size of the deliveries that the stream's task took last.
+    taken_bytes: usize,
+    /// The size of the watchers and of the ids in `compacted`.
+    watcher_bytes: usize,
+    /// The task waits for its client instead of taking deliveries.
+    is_stalled: bool,
+    waker: Option<Waker>,
+}
+
+/// The stream and the id of a watcher.
+type WatcherKey = (u64, i64);
+
+/// The next work of a stream's task.
+#[derive(Debug)]
+pub(super) enum Work {
+    None,
+    Deliveries(Vec<Delivery>),
+    Round(Round),
+}
+
+/// The memory of all queues.
+#[derive(Debug)]
+struct Memory {
+    pool: Arc<Pool>,
+    reservation: Reservation,
+    /// The size of all queued and taken deliveries.
+    bytes: usize,
+    /// The pool's limit, and what its other users held, at the last call of `sync`.
+    limit: usize,
+    others: usize,
+}
+
+impl Memory {
+    /// Charges the pool, and reads its state. Doing so for each delivery would cost a lock.
+    fn sync(&mut self) {
+        self.reservation.resize(self.bytes);
+        (self.limit, self.others) = (self.pool.limit(), self.pool.used().saturating_sub(self.bytes));
+    }
+
+    /// Whether a stream's queue may grow by `more` bytes. Stalled streams get only the first half of the pool.
+    fn has_room(&self, stream: &Stream, more: usize) -> bool {
+        let limit = if stream.is_stalled { self.limit / 2 } else { self.limit };
+        stream.queue_bytes + more <= STALLED_BYTES_MIN || self.others + self.bytes + more <= limit
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct State {
+    /// The latest revision that was published to the hub.
+    revision: i64,
+    streams: HashMap<u64, Stream>,
+    next_stream: u64,
+    next_serial: u64,
+    synced: Matcher<WatcherKey>,
+    /// A buffer that `publish` reuses: pairs of a watcher and the index of a change in the transaction.
+    hits: Vec<(WatcherKey, usize)>,
+    memory: Memory,
+    /// The size of all watchers. They may take as much as the pool, in addition to it.
+    watcher_bytes: usize,
+}
+
+impl State {
+    pub(super) fn new(revision: i64, pool: Arc<Pool>) -> State {
+        State {
+            revision,
+            streams: HashMap::new(),
+            next_stream: 0,
+            next_serial: 0,
+            synced: Matcher::new(),
+            hits: Vec::new(),
+            memory: Memory { reservation: pool.charge(0), pool, bytes: 0, limit: 0, others: 0 },
+            watcher_bytes: 0,
+        }
+    }
+
+    pub(super) fn counts(&self) -> Counts {
+        let mut counts = Counts { streams: self.streams.len(), ..Counts::default() };
+        for stream in self.streams.values() {
+            counts.watchers += stream.watchers.len();
+            counts.lagging += stream.lagging.len();
+            counts.queued += stream.queue.iter().map(Delivery::events).sum::<usize>();
+        }
+        counts
+    }
+
+    pub(super) fn open(&mut self) -> u64 {
+        let key = self.next_stream;
+        self.next_stream += 1;
+        self.streams.insert(key, Stream::default());
+        key
+    }
+
+    pub(super) fn close(&mut self, key: u64) {
+        let Some(stream) = self.streams.remove(&key) else { return };
+        self.watcher_bytes -= stream.watcher_bytes;
+        self.memory.bytes -= stream.queue_bytes + stream.taken_bytes;
+        self.memory.sync();
+        for (&id, watcher) in &stream.watchers {
+            if !stream.lagging.contains(&id) {
+                self.synced.remove((key, id), &watcher.selector.interval);
+            }
+        }
+    }
+
+    fn stream(&mut self, key: u64) -> &mut Stream {
+        self.streams.get_mut(&key).expect("a stream is closed only by the drop of its owner")
+    }
+
+    /// Creates a watcher. `store_revision` may be ahead of what was published to the hub. No progress response for the
+    /// whole stream may be queued, because it would apply to the new watcher too.
+    pub(super) fn create(
+        &mut self,
+        key: u64,
+        request: &WatchCreateRequest,
+        store_revision: i64,
+    ) -> Result<Created, Refused> {
+        let revision = store_revision.max(self.revision);
+        let refused = |reason| Refused { reason, revision };
+        if request.start_revision < 0 {
+            return Err(refused("etcdserver: mvcc: required revision has been compacted"));
+        }
+        let selector = Selector::of(request);
+        let interval = selector.interval.clone();
+        if let Some(end) = &interval.end
+            && !end.is_empty()
+            && interval.start >= end
+        {
+            return Err(refused("mvcc: watcher range is empty"));
+        }
+        let bytes = watcher_bytes(&selector);
+        if self.watcher_bytes + bytes > self.memory.pool.limit()
+            && self.stream(key).watcher_bytes + bytes > STREAM_WATCHER_BYTES_MIN
+        {
+            return Err(refused("etcdserver: too many requests"));
+        }
+
+        let published = self.revision;
+        self.next_serial += 1;
+        let serial = self.next_serial;
+        let stream = self.stream(key);
+        let mut watch_id = request.watch_id;
+        if watch_id == 0 {
+            while stream.has(stream.next_id) {
+                stream.next_id += 1;
+            }
+            watch_id = stream.next_id;
+            stream.next_id += 1;
+        } else if stream.has(watch_id) {
+            return Err(refused("mvcc: duplicate watch ID provided on the WatchStream"));
+        }
+        let next = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
+        let watcher = Watcher {
+            serial,
+            selector,
+            start: request.start_revision,
+            next,
+            prev_kv: request.prev_kv,
+            fragment: request.fragment,
+            progress_notify: request.progress_notify,
+            quiet: true,
+        };
+        stream.watchers.insert(watch_id, watcher);
+        stream.watcher_bytes += bytes;
+        if next > published {
+            self.synced.insert((key, watch_id), &interval);
+        } else {
+            stream.lagging.insert(watch_id);
+        }
+        self.watcher_bytes += bytes;
+        Ok(Created { watch_id, revision })
+    }
+
+    /// Cancels a watcher and drops its queued deliveries.
+    pub(super) fn cancel(&mut self, key: u64, watch_id: i64) -> Option<i64> {
+        let revision = self.revision;
+        let known = self.remove_watcher(key, watch_id) || self.stream(key).compacted.remove(&watch_id);
+        if known {
+            self.forget_watcher_bytes(key, WATCHER_OVERHEAD_BYTES);
+        }
+        known.then_some(revision)
+    }
+
+    /// Removes a watcher. Its id still counts as memory, until the client cancels it.
+    fn remove_watcher(&mut self, key: u64, watch_id: i64) -> bool {
+        let stream = self.stream(key);
+        let Some(watcher) = stream.watchers.remove(&watch_id) else { return false };
+        stream.queue.retain(|delivery| delivery.watch_id != watch_id);
+        if !stream.lagging.remove(&watch_id) {
+            self.synced.remove((key, watch_id), &watcher.selector.interval);
+        }
+        self.forget_watcher_bytes(key, watcher.bytes() - WATCHER_OVERHEAD_BYTES);
+        self.recount_queue(key);
+        true
+    }
+
+    fn forget_watcher_bytes(&mut self, key: u64, bytes: usize) {
+        self.stream(key).watcher_bytes -= bytes;
+        self.watcher_bytes -= bytes;
+    }
+
+    fn recount_queue(&mut self, key: u64) {
+        let stream = self.stream(key);
+        let bytes = stream.queue.iter().map(Delivery::bytes).sum();
+        let before = std::mem::replace(&mut stream.queue_bytes, bytes);
+        self.memory.bytes = self.memory.bytes + bytes - before;
+        self.memory.sync();
+    }
+
+    fn set_taken_bytes(&mut self, key: u64, bytes: usize) {
+        let before = std::mem::replace(&mut self.stream(key).taken_bytes, bytes);
+        self.memory.bytes = self.memory.bytes + bytes - before;
+        self.memory.reservation.resize(self.memory.bytes);
+    }
+
+    /// The rule that selects a watcher's changes.
+    pub(super) fn selector(&mut self, key: u64, watch_id: i64) -> Option<Selector> {
+        self.stream(key).watchers.get(&watch_id).map(|watcher| watcher.selector.clone())
+    }
+
+    /// Queues changes for synced watchers. Returns the wakers of the tasks that must continue.
+    pub(super) fn publish(&mut self, changes: &mut [Change]) -> Vec<Waker> {
+        let mut wakers = Vec::new();
+        let mut hits = std::mem::take(&mut self.hits);
+        let mut has_delivered = false;
+        for txn in changes.chunk_by_mut(|a, b| a.revision.main == b.revision.main) {
+            let revision = txn[0].revision.main;
+            assert!(revision > self.revision, "revision {revision} published after {}", self.revision);
+            if !self.find_hits(txn, &mut hits) {
+                wakers.extend(self.restore(revision));
+                continue;
+            }
+
+            self.revision = revision;
+            if !hits.is_empty() && !std::mem::replace(&mut has_delivered, true) {
+                self.memory.sync();
+            }
+            for watcher_hits in hits.chunk_by(|a, b| a.0 == b.0) {
+                let changes = watcher_hits.iter().map(|&(_, n)| &txn[n]);
+                wakers.extend(self.deliver(watcher_hits[0].0, revision, changes));
+            }
+        }
+        if has_delivered {
+            self.memory.sync();
+        }
+        self.hits = hits;
+        wakers
+    }
+
+    /// Matches a transaction with the synced watchers, ordered by watcher. Returns false if that takes too long.
+    fn find_hits(&self, txn: &mut [Change], hits: &mut Vec<(WatcherKey, usize)>) -> bool {
+        hits.clear();
+        if self.synced.is_empty() {
+            return true;
+        }
+        if (txn.len() - 1) * self.synced.cost() > TXN_COMPARISONS_MAX {
+            return false;
+        }
+
+        for (n, change) in txn.iter_mut().enumerate() {
+            let before = hits.len();
+            if before > TXN_HITS_MAX {
+                return false;
+            }
+            self.synced.matches(&change.key, |watcher| hits.push((watcher, n)));
+            // A queued change must not keep a buffer alive that is much larger than it is accounted for.
+            if hits.len() > before && change.kv.len() < SHARED_BUFFER_BYTES {
+                *change = change.as_ref().to_change();
+            }
+        }
+        if txn.len() > 1 {
+            hits.sort_unstable();
+        }
+        true
+    }
+
+    /// Makes watchers read all changes up to `revision` that were not published from the store. Returns the wakers of
+    /// the tasks that must continue.
+    pub(super) fn restore(&mut self, revision: i64) -> Vec<Waker> {
+        let published = self.revision;
+        self.revision = published.max(revision);
+        let mut wakers = Vec::new();
+        for (&key, stream) in &mut self.streams {
+            for (&id, watcher) in &mut stream.watchers {
+                let next = watcher.next.max(published + 1);
+                if next > revision || stream.lagging.contains(&id) {
+                    continue;
+                }
+                watcher.next = next;
+                self.synced.remove((key, id), &watcher.selector.interval);
+                stream.lagging.insert(id);
+                wakers.extend(stream.waker.take());
+            }
+        }
+        wakers
+    }
+
+    /// Queues the changes of one transaction for a synced watcher. If its stream's queue is full or memory is short,
+    /// the watcher becomes lagging instead.
+    fn deliver<'c>(
+        &mut self,
+        (key, watch_id): WatcherKey,
+        revision: i64,
+        changes: impl Iterator<Item = &'c Change> + Clone,
+    ) -> Option<Waker> {
+        let stream = self.streams.get_mut(&key).expect("a synced watcher has a stream");
+        let watcher = stream.watchers.get_mut(&watch_id).expect("a synced watcher is in its stream");
+        if revision < watcher.next {
+            return None;
+        }
+        let passes = [false, true].map(|deleted| watcher.selector.passes(deleted));
+        let changes = changes.filter(|change| passes[usize::from(change.deleted)]);
+        let (count, bytes) =
+            changes.clone().fold((0, 0), |sum, change| (sum.0 + 1, sum.1 + change_bytes(change)));
+        if count == 0 {
+            return None;
+        }
+
+        watcher.quiet = false;
+        let (prev_kv, fragment) = (watcher.prev_kv, watcher.fragment);
+        let limit = if stream.queue.is_empty() { DELIVERY_BYTES_MAX } else { QUEUE_BYTES_MAX };
+        if stream.queue_bytes + bytes <= limit && self.memory.has_room(stream, bytes) {
+            let mut selected = Vec::with_capacity(count);
+            selected.extend(changes.cloned());
+            let payload = Payload::Changes { revision, changes: selected };
+            stream.queue.push(Delivery { watch_id, prev_kv, fragment, payload });
+            stream.queue_bytes += bytes;
+            self.memory.bytes += bytes;
+        } else {
+            stream.fall_behind((key, watch_id), revision, &mut self.synced);
+        }
+        stream.waker.take()
+    }
+
+    /// Puts deliveries that the task has not sent back before the queue, and marks the stream as stalled until the
+    /// task takes work again. Returns false if memory is short: then the watchers read the changes again later.
+    pub(super) fn give_back(&mut self, key: u64, mut deliveries: Vec<Delivery>) -> bool {
+        let stream = self.stream(key);
+        deliveries.append(&mut stream.queue);
+        deliveries.shrink_to_fit();
+        (stream.queue, stream.is_stalled) = (deliveries, true);
+        self.set_taken_bytes(key, 0);
+        self.recount_queue(key);
+
+        let has_room = self.memory.has_room(&self.streams[&key], 0);
+        if !has_room {
+            self.rewind(key, None);
+        }
+        has_room
+    }
+
+    /// Drops the queued changes of one watcher, or of all, so that they read them from the store.
+    pub(super) fn rewind(&mut self, key: u64, only: Option<i64>) {
+        let stream = self.streams.get_mut(&key).expect("a stream is closed only by the drop of its owner");
+        let mut rewound = BTreeSet::new();
+        for delivery in std::mem::take(&mut stream.queue) {
+            let id = delivery.watch_id;
+            match delivery.first_revision().filter(|_| only.is_none_or(|only| only == id)) {
+                Some(revision) if rewound.insert(id) => {
+                    stream.fall_behind((key, id), revision, &mut self.synced)
+                }
+                Some(_) => {}
+                // It would confirm changes that the client has not received.
+                None if matches!(delivery.payload, Payload::Progress { .. }) && !rewound.is_empty() => {}
+                None => stream.queue.push(delivery),
+            }
+        }
+        self.recount_queue(key);
+    }
+
+    /// Whether a progress response for the whole stream is queued.
+    pub(super) fn owes_progress(&mut self, key: u64) -> bool {
+        let is_progress = |delivery: &Delivery| matches!(delivery.payload, Payload::Progress { .. });
+        self.stream(key).queue.iter().any(|delivery| delivery.watch_id == NO_WATCHER && is_progress(delivery))
+    }
+
+    /// Queues one progress response for the whole stream if all its watchers are synced. Watchers that a compaction
+    /// has ended never are. Returns whether it was queued.
+    pub(super) fn request_progress(&mut self, key: u64) -> bool {
+        let revision = self.revision;
+        let stream = self.stream(key);
+        let all_synced =
+            stream.lagging.is_empty() && stream.compacted.is_empty() && !stream.watchers.is_empty();
+        let answered = all_synced && stream.watchers.values().all(|watcher| !watcher.is_ahead_of(revision));
+        if answered {
+            self.queue_progress(key, NO_WATCHER);
+        }
+        answered
+    }
+
+    pub(super) fn tick_progress(&mut self, key: u64) {
+        let revision = self.revision;
+        let stream = self.stream(key);
+        let mut quiet = Vec::new();
+        for (&id, watcher) in &mut stream.watchers {
+            if !watcher.progress_notify {
+                continue;
+            }
+            if watcher.quiet && !watcher.is_ahead_of(revision) && !stream.lagging.contains(&id) {
+                quiet.push(id);
+            }
+            watcher.quiet = true;
+        }
+        for id in quiet {
+            self.queue_progress(key, id);
+        }
+    }
+
+    fn queue_progress(&mut self, key: u64, watch_id: i64) {
+        let payload = Payload::Progress { revision: self.revision };
+        let stream = self.stream(key);
+        stream.queue.push(Delivery { watch_id, prev_kv: false, fragment: false, payload });
+        stream.queue_bytes += OVERHEAD_BYTES;
+        self.memory.bytes += OVERHEAD_BYTES;
+    }
+
+    /// Takes the queue of a stream. If it is empty, stores the waker of the stream's task.
+    pub(super) fn take_queue(&mut self, key: u64, waker: &Waker) -> Vec<Delivery> {
+        let stream = self.stream(key);
+        if stream.queue.is_empty() {
+            match &mut stream.waker {
+                Some(kept) => kept.clone_from(waker),
+                None => stream.waker = Some(waker.clone()),
+            }
+        }
+        stream.is_stalled = false;
+        let (queue, bytes) = (std::mem::take(&mut stream.queue), std::mem::take(&mut stream.queue_bytes));
+        self.memory.bytes -= bytes;
+        self.set_taken_bytes(key, bytes);
+        queue
+    }
+
+    /// Returns the next work of a stream's task. No round may be running.
+    pub(super) fn take_work(&mut self, key: u64, waker: &Waker) -> Work {
+        let queued = self.take_queue(key, waker);
+        if !queued.is_empty() {
+            return Work::Deliveries(queued);
+        }
+        let stream = self.stream(key);
+        if stream.lagging.is_empty() {
+            return Work::None;
+        }
+        // The watchers that need the oldest revisions catch up together. The others wait for a later round.
+        let mut lagging: Vec<(i64, i64)> =
+            stream.lagging.iter().map(|id| (stream.watchers[id].next, *id)).collect();
+        lagging.sort_unstable();
+        lagging.truncate(ROUND_WATCHERS_MAX);
+        let watchers = lagging.into_iter().map(|(next, watch_id)| {
+            let watcher = &stream.watchers[&watch_id];
+            RoundWatcher {
+                watch_id,
+                serial: watcher.serial,
+                next,
+                selector: watcher.selector.clone(),
+                prev_kv: watcher.prev_kv,
+                fragment: watcher.fragment,
+            }
+        });
+        Work::Round(Round::new(watchers.collect()))
+    }
+
+    /// Applies the result of a round. Watchers that have received everything published become synced. Returns the
+    /// changes found, except for watchers that ended during the round.
+    pub(super) fn finish_round(&mut self, key: u64, result: RoundResult) -> Vec<Delivery> {
+        let published = self.revision;
+        self.set_taken_bytes(key, result.bytes());
+        let mut deliveries = Vec::new();
+        for advance in result.advances {
+            let stream =
+                self.streams.get_mut(&key).expect("a stream is closed only by the drop of its owner");
+            let watch_id = advance.watch_id;
+            let same = |watcher: &&mut Watcher| watcher.serial == advance.serial;
+            let Some(watcher) = stream.watchers.get_mut(&watch_id).filter(same) else { continue };
+            let Some(next) = advance.next else {
+                self.remove_watcher(key, watch_id);
+                self.stream(key).compacted.insert(watch_id);
+                deliveries.extend(advance.delivery);
+                continue;
+            };
+            debug_assert!(next >= watcher.next);
+            watcher.next = next;
+            watcher.quiet &= advance.delivery.is_none();
+            if next > published {
+                stream.lagging.remove(&watch_id);
+                self.synced.insert((key, watch_id), &watcher.selector.interval);
+            }
+            deliveries.extend(advance.delivery);
+        }
+        deliveries
+    }
+}
+
+impl Stream {
+    /// Whether the id is in use.
+    fn has(&self, watch_id: i64) -> bool {
+        self.watchers.contains_key(&watch_id) || self.compacted.contains(&watch_id)
+    }
+
+    /// Makes a watcher read its changes from `revision` on from the store.
+    fn fall_behind(&mut self, (key, watch_id): WatcherKey, revision: i64, synced: &mut Matcher<WatcherKey>) {
+        let Some(watcher) = self.watchers.get_mut(&watch_id) else { return };
+        watcher.next = revision;
+        if self.lagging.insert(watch_id) {
+            synced.remove((key, watch_id), &watcher.selector.interval);
+        }
+    }
+}
+
+fn watcher_bytes(selector: &Selector) -> usize {
+    let interval = &selector.interval;
+    WATCHER_OVERHEAD_BYTES + interval.start.len() + interval.end.as_ref().map_or(0, |end| end.len())
+}

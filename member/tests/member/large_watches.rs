@@ -1,0 +1,200 @@
+//! Watchers and revisions that are too large for memory.
+
+use std::future::poll_fn;
+use std::pin::pin;
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+use trilith_disk::sim::SimDisk;
+use trilith_member::config::Config;
+use trilith_member::service::{election, lock};
+use trilith_member::watch::{Delivery, Encoder, Payload, Stream, Transfer};
+use trilith_proto::etcdserverpb as pb;
+use trilith_proto::mvccpb::Event;
+use trilith_proto::v3electionpb::{LeaderRequest, LeaderResponse};
+use trilith_proto::v3lockpb::{LockRequest, LockResponse};
+
+use crate::harness::{TestNode, config};
+use crate::messages::{bytes, decode, delete, op_delete, op_put, text, txn};
+
+/// More than a round of catching up reads.
+const KEYS: usize = 2500;
+const FRAGMENT_BYTES: usize = 20_000;
+
+fn encoder() -> Encoder {
+    Encoder { header: Default::default(), fragment_bytes: FRAGMENT_BYTES }
+}
+
+fn key(number: usize) -> String {
+    format!("k{number:05}")
+}
+
+/// A member with [`KEYS`] keys, whose values are their names.
+fn filled(memory: usize) -> TestNode {
+    let disk = SimDisk::new();
+    let config: Config = config(&disk);
+    config.pools.watches.set_limit(memory);
+    let mut node = TestNode::with(config, disk).unwrap();
+    for first in (0..KEYS).step_by(125) {
+        node.txn(txn((first..first + 125).map(|n| op_put(&key(n), &key(n))).collect(), vec![])).unwrap();
+    }
+    node
+}
+
+fn watch(node: &TestNode, key: &str, end: &str, request: pb::WatchCreateRequest) -> Stream {
+    let mut stream = node.handle.hub().open();
+    stream.create(&pb::WatchCreateRequest { key: bytes(key), range_end: bytes(end), ..request }).unwrap();
+    stream
+}
+
+fn from_last_revision(node: &TestNode) -> pb::WatchCreateRequest {
+    pb::WatchCreateRequest { start_revision: node.revision(), prev_kv: true, ..Default::default() }
+}
+
+fn poll(node: &mut TestNode, stream: &mut Stream) -> Vec<Delivery> {
+    node.run(poll_fn(|cx| stream.poll_deliveries(cx))).unwrap()
+}
+
+fn begin(node: &mut TestNode, stream: &mut Stream) -> Transfer {
+    let delivery = poll(node, stream).remove(0);
+    stream.transfer(&encoder(), delivery, Vec::new()).unwrap()
+}
+
+/// Runs up to `steps` steps of a transfer. Returns the output and the number of steps.
+fn run(node: &mut TestNode, transfer: &mut Transfer, chunk_bytes: usize, steps: usize) -> (Vec<u8>, usize) {
+    let (hub, mut output, mut taken) = (node.handle.hub(), Vec::new(), 0);
+    while taken < steps && transfer.has_more().unwrap() {
+        let chunk = node.run(hub.step(transfer, chunk_bytes)).unwrap();
+        assert!(chunk.bytes.len() <= chunk_bytes);
+        output.extend_from_slice(&chunk.bytes);
+        taken += 1;
+    }
+    (output, taken)
+}
+
+fn responses(output: Vec<u8>) -> Vec<pb::WatchResponse> {
+    let (mut output, mut responses) = (Bytes::from(output), Vec::new());
+    while output.has_remaining() {
+        assert_eq!(output.get_u8(), 0);
+        let len = output.get_u32() as usize;
+        responses.push(pb::WatchResponse::decode(output.split_to(len)).unwrap());
+    }
+    responses
+}
+
+/// Asserts that the events are the deletions of these keys, with their previous values.
+fn assert_deletions(events: &[Event], numbers: std::ops::Range<usize>) {
+    let describe = |event: &Event| {
+        (event.r#type, text(&event.kv.as_ref().unwrap().key), text(&event.prev_kv.as_ref().unwrap().value))
+    };
+    assert!(events.iter().map(describe).eq(numbers.map(|n| (1, key(n), key(n)))));
+}
+
+#[test]
+fn a_large_revision_is_one_response_that_outlasts_a_compaction() {
+    let mut node = filled(1 << 20);
+    node.delete(delete("k", "l")).unwrap();
+    let mut stream = watch(&node, "k", "l", from_last_revision(&node));
+    let mut transfer = begin(&mut node, &mut stream);
+    let (start, _) = run(&mut node, &mut transfer, 999, 20);
+    assert!(!start.is_empty() && transfer.unsent() > 0);
+    assert!(node.handle.pools().watches.used() < 1000, "a paused transfer holds no events");
+
+    node.put("k", "later");
+    node.compact(node.revision(), true).unwrap();
+    node.put("other", "");
+    let responses = responses([start, run(&mut node, &mut transfer, 9999, usize::MAX).0].concat());
+    assert_eq!(responses.len(), 1);
+    assert_deletions(&responses[0].events, 0..KEYS);
+    assert_eq!(poll(&mut node, &mut stream)[0].events(), 1, "the later put follows");
+}
+
+#[test]
+fn a_transfer_yields_the_bytes_of_the_encoder_at_any_chunk_size() {
+    let mut node = filled(1 << 20);
+    for (fragment, chunk_bytes, first) in [(false, 1, 0), (true, 7, 1), (true, 5000, 2), (false, 1 << 20, 3)]
+    {
+        let request = pb::WatchCreateRequest { prev_kv: true, fragment, ..Default::default() };
+        let mut stream = watch(&node, &key(1), "l", request);
+        let (first, large) = (first * 500, "v".repeat(chunk_bytes.min(3000) * 10));
+        let deletion = op_delete(&key(first), &key(first + chunk_bytes.clamp(3, 400)));
+        node.txn(txn(vec![deletion, op_put(&key(KEYS - 1), &large), op_put("l", "")], vec![])).unwrap();
+
+        let delivery = poll(&mut node, &mut stream).remove(0);
+        assert!(matches!(delivery.payload, Payload::Changes { .. }));
+        let root = node.handle.root();
+        assert!(encoder().delivery_within(&delivery, root.view(), 50).unwrap().is_none());
+        let expected = encoder().delivery(&delivery, &root).unwrap();
+        assert_eq!(expected.len() > 1, chunk_bytes == 5000);
+        let mut transfer = stream.transfer(&encoder(), delivery, Vec::new()).unwrap();
+        let (output, _) = run(&mut node, &mut transfer, chunk_bytes, usize::MAX);
+        assert!(
+            output == expected.into_iter().flat_map(|reply| reply.0).collect::<Vec<u8>>(),
+            "{chunk_bytes}"
+        );
+    }
+}
+
+#[test]
+fn a_watcher_reads_only_its_part_of_a_large_revision() {
+    let mut node = filled(1 << 20);
+    node.txn(txn((0..50).map(|n| op_put(&format!("m{n}"), "")).collect(), vec![])).unwrap();
+    node.delete(delete("k", "l")).unwrap();
+    let request = from_last_revision(&node);
+    for (key, end) in [("a", ""), ("a", "k"), ("m1", ""), ("m4", "m5")] {
+        let mut stream = watch(&node, key, end, request.clone());
+        assert!(poll(&mut node, &mut stream).is_empty(), "{key}");
+        assert_eq!(node.handle.hub().counts().lagging, 0);
+    }
+
+    // One step to begin and one to search. Reading the whole revision would take two more.
+    let mut stream = watch(&node, "m", "n", request.clone());
+    let mut transfer = begin(&mut node, &mut stream);
+    assert_eq!(run(&mut node, &mut transfer, 1 << 20, usize::MAX), (Vec::new(), 2));
+
+    let mut stream = watch(&node, &key(2400), &key(2410), request);
+    let mut transfer = begin(&mut node, &mut stream);
+    let (output, steps) = run(&mut node, &mut transfer, 1 << 20, usize::MAX);
+    assert_deletions(&responses(output)[0].events, 2400..2410);
+    assert_eq!(steps, 4);
+}
+
+#[test]
+fn changes_that_are_compacted_before_their_transfer_end_the_watcher() {
+    let mut node = TestNode::new();
+    let mut stream = watch(&node, "k", "", Default::default());
+    node.put("k", "1");
+    node.put("k", "2");
+    let mut deliveries = poll(&mut node, &mut stream);
+    node.compact(node.revision(), true).unwrap();
+    assert!(stream.transfer(&encoder(), deliveries.remove(0), deliveries).is_none());
+    let ended = poll(&mut node, &mut stream);
+    assert!(matches!(ended[..], [Delivery { payload: Payload::Compacted { compact_revision: 3 }, .. }]));
+}
+
+#[test]
+fn locks_and_observers_follow_a_large_revision() {
+    let mut node = filled(64 << 10);
+    let handle = node.handle.clone();
+    node.grant(1, 3600).unwrap();
+    node.put("k/first", "a");
+    let mut observer = election::Observer::new(&handle, LeaderRequest { name: bytes("k") });
+    let mut observe = |node: &mut TestNode| {
+        let kv = decode::<LeaderResponse>(node.run(observer.next()).unwrap()).kv.unwrap();
+        (text(&kv.key), kv.value.len())
+    };
+    assert_eq!(observe(&mut node), ("k/first".into(), 1));
+    let mut waiter = pin!(lock::lock(&handle, LockRequest { name: bytes("k"), lease: 1 }));
+    while handle.hub().counts().watchers < 2 {
+        assert!(node.poll(waiter.as_mut()).is_none());
+        node.step().unwrap();
+    }
+
+    // Neither value fits in the pool.
+    node.put("k/first", &"b".repeat(100_000));
+    node.put("k/first", &"c".repeat(100_001));
+    node.txn(txn(vec![op_delete("k0", "l"), op_delete("k/first", "")], vec![])).unwrap();
+    assert_eq!(decode::<LockResponse>(node.run(waiter).unwrap()).key, "k/1");
+    let expected = [("k/first", 100_000), ("k/first", 100_001), ("k/1", 0)];
+    assert_eq!(expected.map(|_| observe(&mut node)), expected.map(|(key, len)| (key.to_owned(), len)));
+}

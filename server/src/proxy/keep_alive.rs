@@ -10,6 +10,7 @@ use std::time::Duration;
 use http::HeaderMap;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
+use trilith_member::pool::Pool;
 use trilith_member::reply::Reply;
 use trilith_member::status::{self, Code, Status};
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
@@ -25,6 +26,8 @@ use crate::rpc::{Call, Replies, Requests};
 const PENDING_REQUESTS_MAX: usize = 128;
 /// An unused stream to the cluster is closed after the lease's TTL, or at the latest after this time.
 const IDLE_SECONDS_MAX: i64 = 60;
+/// The estimated memory of an unused stream with its task.
+const IDLE_STREAM_BYTES: usize = 6 << 10;
 
 type Key = (Identity, i64);
 type Answer = Result<Reply, Status>;
@@ -42,13 +45,15 @@ pub(super) struct KeepAlives {
     upstream: Upstream,
     seen: Seen,
     leader: Leader,
+    /// Unused streams stay open only within the first half of this pool.
+    pool: Arc<Pool>,
     /// Each entry has a task, which removes it.
     leases: Arc<Mutex<HashMap<Key, Waiting>>>,
 }
 
 impl KeepAlives {
-    pub(super) fn new(upstream: Upstream, seen: Seen, leader: Leader) -> KeepAlives {
-        KeepAlives { upstream, seen, leader, leases: Arc::default() }
+    pub(super) fn new(upstream: Upstream, seen: Seen, leader: Leader, pool: Arc<Pool>) -> KeepAlives {
+        KeepAlives { upstream, seen, leader, pool, leases: Arc::default() }
     }
 
     /// Starts the handler of a LeaseKeepAlive call.
@@ -109,8 +114,12 @@ impl KeepAlives {
         let mut switches = self.upstream.switches();
         let mut ttl = 0_i64;
         loop {
-            let limit = Duration::from_secs(ttl.clamp(0, IDLE_SECONDS_MAX).unsigned_abs());
-            let idle = timeout(limit, arrived.notified()).await.is_err();
+            let idle = {
+                let _memory = self.pool.charge(IDLE_STREAM_BYTES);
+                let seconds = if self.pool.used() <= self.pool.limit() / 2 { ttl } else { 0 };
+                let limit = Duration::from_secs(seconds.clamp(0, IDLE_SECONDS_MAX).unsigned_abs());
+                timeout(limit, arrived.notified()).await.is_err()
+            };
             let mut requests = {
                 let mut leases = self.leases();
                 let Some(waiting) = leases.get_mut(&key) else { return };

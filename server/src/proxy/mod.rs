@@ -3,17 +3,22 @@
 //! `routes` picks the handler of a call, `forward` passes calls through, and `upstream` connects to the cluster.
 //! `watch` and `keep_alive` share streams between clients. `kv` has the cache and the flags that concern keys.
 //! Callers keep their own credentials: nothing is shared or cached across different tokens.
+//!
+//! `budget` bounds the memory. A response that does not fit passes through in parts (`messages`, `rewrite`).
 
+mod budget;
 mod flags;
 mod forward;
 mod identity;
 mod keep_alive;
 mod kv;
 mod leader;
+mod messages;
 mod metrics;
 mod namespace;
 mod pages;
 mod registry;
+mod rewrite;
 mod routes;
 pub(crate) mod run;
 mod seen;

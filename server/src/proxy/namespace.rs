@@ -16,6 +16,11 @@ impl Namespace {
         Namespace(Bytes::copy_from_slice(prefix.as_ref()))
     }
 
+    /// The length of the prefix in bytes.
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

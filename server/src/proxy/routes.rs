@@ -5,6 +5,7 @@ use std::sync::Arc;
 use trilith_member::reply::Reply;
 use trilith_proto::etcdserverpb::MemberListRequest;
 
+use super::budget::Budget;
 use super::flags::Flags;
 use super::keep_alive::KeepAlives;
 use super::kv::{self, Kv};
@@ -38,6 +39,7 @@ impl Proxy {
         registry: &Arc<Registry>,
         calls: Arc<CallMetrics>,
         metrics: Arc<ProxyMetrics>,
+        budget: Budget,
     ) -> Proxy {
         let (seen, leader) = (Seen::default(), Leader::new(upstream.clone()));
         let namespace = Namespace::new(&flags.namespace);
@@ -47,9 +49,14 @@ impl Proxy {
             leasing_prefix: Namespace::new(&flags.leasing_prefix),
         };
         Proxy {
-            kv: Arc::new(Kv::new(upstream.clone(), seen.clone(), Arc::clone(&metrics), keys)),
-            keep_alives: KeepAlives::new(upstream.clone(), seen.clone(), leader.clone()),
-            watches: Watches::new(Context { upstream, seen, leader, namespace, metrics }),
+            kv: Arc::new(Kv::new(upstream.clone(), seen.clone(), Arc::clone(&metrics), keys, &budget)),
+            keep_alives: KeepAlives::new(
+                upstream.clone(),
+                seen.clone(),
+                leader.clone(),
+                Arc::clone(budget.watchers()),
+            ),
+            watches: Watches::new(Context { upstream, seen, leader, namespace, metrics, budget }),
             registry: (!flags.advertise.is_empty()).then(|| Arc::clone(registry)),
             calls,
             logs_calls: flags.grpc_logging,

@@ -19,6 +19,7 @@ use trilith_member::url::Url;
 use trilith_proto::etcdserverpb as pb;
 use trilith_tls::{CertificateInfo, Settings, Source, pem};
 
+use super::budget::Budget;
 use super::flags::{self, Flags};
 use super::metrics::ProxyMetrics;
 use super::pages::ProxySite;
@@ -76,7 +77,8 @@ async fn serve(flags: &Flags) -> Result<Signal, String> {
     let source = flags.listen.is_tls().then(|| Source::open(flags.tls.clone()).map(Arc::new));
     let source = source.transpose().map_err(|error| format!("failed to create TLS listener: {error}"))?;
     let acceptor = source.clone().map(|source| Acceptor::for_clients(source, Handshakes::default()));
-    let site = site(flags, connect(flags)?, source);
+    let budget = Budget::new(crate::memory::pools());
+    let site = site(flags, connect(flags, &budget)?, source);
     let clients = bind(Some(&flags.listen), acceptor.as_ref(), "listening for gRPC proxy client requests")?;
     let monitoring = bind(flags.metrics_url.as_ref(), acceptor.as_ref(), "gRPC proxy listening for metrics")?;
 
@@ -84,7 +86,7 @@ async fn serve(flags: &Flags) -> Result<Signal, String> {
         (!flags.resolver_prefix.is_empty()).then(|| flags.namespace.clone() + &flags.resolver_prefix);
     let registry = Arc::new(Registry::new(site.cluster.clone(), flags.advertise.clone(), prefix));
     let (calls, metrics) = (Arc::clone(&site.server_metrics.calls), Arc::clone(&site.proxy_metrics));
-    let proxy = Proxy::new(flags, site.cluster.clone(), &registry, calls, metrics);
+    let proxy = Proxy::new(flags, site.cluster.clone(), &registry, calls, metrics, budget);
     let gateway = (proxy.clone(), crate::memory::pools().gateway.clone());
     let pages = Pages::for_clients(site.clone(), Access::default(), Some(gateway));
     let (stop, stopped) = Stop::new();
@@ -135,8 +137,11 @@ fn bind(url: Option<&Url>, acceptor: Option<&Acceptor>, message: &str) -> Result
 }
 
 /// Creates the client of the cluster.
-fn connect(flags: &Flags) -> Result<Upstream, String> {
-    let upstream = Upstream::new(flags.upstream.clone())?;
+fn connect(flags: &Flags, budget: &Budget) -> Result<Upstream, String> {
+    let upstream = Upstream::new(upstream::Options {
+        window_bytes: Some(budget.window_bytes),
+        ..flags.upstream.clone()
+    })?;
     let tls = &flags.upstream.tls;
     if !tls.is_empty() {
         refuse_common_name(&tls.cert_file)?;

@@ -19,14 +19,14 @@ use crate::proxy::upstream::credentials;
 
 /// How long a reply is served, counted from its request.
 const MAX_AGE: Duration = Duration::from_secs(1);
-const MAX_BYTES: usize = 32 << 20;
-pub(super) const MAX_REPLY_BYTES: usize = 1 << 20;
+const MAX_REPLY_BYTES: usize = 1 << 20;
 /// What an entry costs besides its key and reply.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Cache {
     seen: Seen,
+    bytes_max: usize,
     entries: Mutex<Entries>,
 }
 
@@ -54,8 +54,8 @@ pub(super) struct Miss {
 }
 
 impl Cache {
-    pub(super) fn new(seen: Seen) -> Cache {
-        Cache { seen, entries: Mutex::default() }
+    pub(super) fn new(seen: Seen, bytes_max: usize) -> Cache {
+        Cache { seen, bytes_max, entries: Mutex::default() }
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {
@@ -89,7 +89,7 @@ impl Cache {
         if reply.0.len() + key.len() <= MAX_REPLY_BYTES && revision >= self.seen.revision() {
             let bytes = key.capacity() + reply.0.len() + ENTRY_OVERHEAD_BYTES;
             // Entries are too short-lived for an eviction order to pay.
-            if entries.bytes + bytes > MAX_BYTES {
+            if entries.bytes + bytes > self.bytes_max {
                 *entries = Entries::default();
             }
             entries.bytes += bytes;
@@ -105,10 +105,12 @@ impl Cache {
 mod tests {
     use super::*;
 
+    const MAX_BYTES: usize = 32 << 20;
+
     #[test]
     fn an_entry_ends_with_a_later_revision_an_auth_change_or_its_age() {
         let (seen, start) = (Seen::default(), Instant::now());
-        let cache = Cache::new(seen.clone());
+        let cache = Cache::new(seen.clone(), MAX_BYTES);
         let get = |now| cache.get(&HeaderMap::new(), &RangeRequest::default(), now);
         let reply = Reply::of(&());
         cache.fill(get(start).unwrap_err(), &reply, 5);
@@ -126,7 +128,7 @@ mod tests {
 
     #[test]
     fn the_size_is_bounded() {
-        let cache = Cache::new(Seen::default());
+        let cache = Cache::new(Seen::default(), MAX_BYTES);
         let fill = |limit, bytes| {
             let request = RangeRequest { limit, ..RangeRequest::default() };
             let miss = cache.get(&HeaderMap::new(), &request, Instant::now()).unwrap_err();

@@ -1,11 +1,15 @@
 //! The cluster as a client of the proxy sees it: requests and replies have keys without the namespace's prefix.
 
+use std::sync::Arc;
+
 use http::HeaderMap;
+use trilith_member::pool::Pool;
 use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::ResponseHeader;
 
 use super::keys::Keyed;
 use crate::grpc_client::Receiver;
+use crate::proxy::messages::{Messages, Start};
 use crate::proxy::namespace::Namespace;
 use crate::proxy::seen::Seen;
 use crate::proxy::upstream::Upstream;
@@ -18,6 +22,8 @@ pub(super) struct Cluster {
     pub(super) upstream: Upstream,
     pub(super) seen: Seen,
     pub(super) namespace: Namespace,
+    /// Bounds the replies in memory.
+    pub(super) pool: Arc<Pool>,
 }
 
 impl Cluster {
@@ -34,7 +40,21 @@ impl Cluster {
         Ok(receiver)
     }
 
-    /// Makes a unary call. Returns the reply and its revision, which now counts as seen.
+    /// Makes a unary call, and waits for the start of its reply. The reply's revision now counts as seen.
+    pub(super) async fn start(
+        &self,
+        path: &str,
+        metadata: &HeaderMap,
+        request: impl Keyed,
+    ) -> Result<(Messages, Start), Status> {
+        let mut messages = Messages::new(self.open(path, metadata, request).await?);
+        let start = messages.start().await.inspect_err(|_| self.seen.observe_error())?;
+        let start = start.ok_or_else(|| Status::internal("the cluster sent no reply"))?;
+        self.seen.observe(start.header.revision);
+        Ok((messages, start))
+    }
+
+    /// Makes a unary call, and decodes its whole reply. Returns the reply and its revision, which now counts as seen.
     pub(super) async fn call<R: Keyed>(
         &self,
         path: &str,

@@ -10,10 +10,13 @@ use trilith_proto::mvccpb::KeyValue;
 use trilith_proto::{v3electionpb as election, v3lockpb as lock};
 
 use crate::proxy::namespace::Namespace;
+use crate::proxy::rewrite::Shape;
 
 /// A request whose keys, and those of its reply, depend on the namespace.
 pub(super) trait Keyed: Message + Default + 'static {
     type Response: Message + Default;
+    /// The type of the reply, unless that is never larger than the request.
+    const SHAPE: Option<Shape>;
 
     /// Adds the prefix to every key of the request.
     fn prefix(&mut self, namespace: &Namespace);
@@ -23,9 +26,10 @@ pub(super) trait Keyed: Message + Default + 'static {
 }
 
 macro_rules! keyed {
-    ($request:ty => $response:ty, $prefix:expr, $strip:expr) => {
+    ($request:ty => $response:ty, $shape:expr, $prefix:expr, $strip:expr) => {
         impl Keyed for $request {
             type Response = $response;
+            const SHAPE: Option<Shape> = $shape;
 
             fn prefix(&mut self, namespace: &Namespace) {
                 let prefix: fn(&mut Self, &Namespace) = $prefix;
@@ -41,40 +45,43 @@ macro_rules! keyed {
     };
 }
 
-keyed!(pb::RangeRequest => pb::RangeResponse,
+keyed!(pb::RangeRequest => pb::RangeResponse, Some(Shape::Pairs),
     |request, namespace| prefix_interval(&mut request.key, &mut request.range_end, namespace),
     |response, namespace| strip_pairs(&mut response.kvs, namespace));
-keyed!(pb::PutRequest => pb::PutResponse,
+keyed!(pb::PutRequest => pb::PutResponse, Some(Shape::Pairs),
     |request, namespace| prefix_key(&mut request.key, namespace),
     |response, namespace| strip_pairs(&mut response.prev_kv, namespace));
-keyed!(pb::DeleteRangeRequest => pb::DeleteRangeResponse,
+keyed!(pb::DeleteRangeRequest => pb::DeleteRangeResponse, Some(Shape::Delete),
     |request, namespace| prefix_interval(&mut request.key, &mut request.range_end, namespace),
     |response, namespace| strip_pairs(&mut response.prev_kvs, namespace));
-keyed!(pb::TxnRequest => pb::TxnResponse, prefix_txn, strip_txn);
-keyed!(pb::LeaseTimeToLiveRequest => pb::LeaseTimeToLiveResponse, |_, _| (), |response, namespace| {
-    response.keys.retain(|key| namespace.contains(key));
-    response.keys.iter_mut().for_each(|key| namespace.strip(key));
-});
-keyed!(lock::LockRequest => lock::LockResponse,
+keyed!(pb::TxnRequest => pb::TxnResponse, Some(Shape::Txn), prefix_txn, strip_txn);
+keyed!(pb::LeaseTimeToLiveRequest => pb::LeaseTimeToLiveResponse, Some(Shape::TimeToLive),
+    |_, _| (),
+    |response, namespace| {
+        response.keys.retain(|key| namespace.contains(key));
+        response.keys.iter_mut().for_each(|key| namespace.strip(key));
+    }
+);
+keyed!(lock::LockRequest => lock::LockResponse, None,
     |request, namespace| request.name = namespace.key(&request.name),
     |response, namespace| namespace.strip(&mut response.key));
-keyed!(lock::UnlockRequest => lock::UnlockResponse,
+keyed!(lock::UnlockRequest => lock::UnlockResponse, None,
     |request, namespace| prefix_key(&mut request.key, namespace),
     |_, _| ());
-keyed!(election::CampaignRequest => election::CampaignResponse,
+keyed!(election::CampaignRequest => election::CampaignResponse, None,
     |request, namespace| request.name = namespace.key(&request.name),
     |response, namespace| if let Some(leader) = &mut response.leader {
         namespace.strip(&mut leader.name);
         namespace.strip(&mut leader.key);
     }
 );
-keyed!(election::LeaderRequest => election::LeaderResponse,
+keyed!(election::LeaderRequest => election::LeaderResponse, Some(Shape::Pairs),
     |request, namespace| request.name = namespace.key(&request.name),
     |response, namespace| strip_pairs(&mut response.kv, namespace));
-keyed!(election::ProclaimRequest => election::ProclaimResponse,
+keyed!(election::ProclaimRequest => election::ProclaimResponse, None,
     |request, namespace| prefix_leader(&mut request.leader, namespace),
     |_, _| ());
-keyed!(election::ResignRequest => election::ResignResponse,
+keyed!(election::ResignRequest => election::ResignResponse, None,
     |request, namespace| prefix_leader(&mut request.leader, namespace),
     |_, _| ());
 

@@ -1,7 +1,7 @@
 //! The calls that name keys: the KV, Lock and Election services, and LeaseTimeToLive.
 //!
 //! A read tries leasing or the cache, then ordering, and gets its namespace last. So the leasing prefix lies inside
-//! the namespace, as in etcd. A reply is decoded only if one of the flags requires it.
+//! the namespace, as in etcd. A reply is decoded only if one of the flags requires it, and if it is small.
 
 mod cache;
 mod cluster;
@@ -15,25 +15,27 @@ use std::time::Instant;
 use http::HeaderMap;
 use prost::Message;
 use trilith_member::apply::txn::{is_read_only, is_serializable};
+use trilith_member::pool::Pool;
 use trilith_member::reply::Reply;
-use trilith_member::status::{self, Status};
+use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::{self as pb, RangeRequest};
 use trilith_proto::{v3electionpb as election, v3lockpb as lock};
 
-use self::cache::{Cache, MAX_REPLY_BYTES, Miss};
-use self::cluster::{Cluster, RANGE, TXN, revision_of};
+use self::cache::{Cache, Miss};
+use self::cluster::{Cluster, RANGE, TXN};
 use self::keys::Keyed;
 use self::leasing::Leasing;
 use self::ordering::{Ordering, linearize_range, linearize_txn};
+use super::budget::Budget;
 use super::forward::{self, forward, take_metadata};
+use super::messages::{Messages, Start, fits};
 use super::metrics::ProxyMetrics;
 use super::namespace::Namespace;
+use super::rewrite::{Rewriter, Shape};
 use super::seen::Seen;
 use super::upstream::Upstream;
-use crate::grpc_client::Receiver;
-use crate::grpc_frame::HEADER_BYTES;
-use crate::rpc::{Call, Replies};
+use crate::rpc::{Call, Outlet, Replies};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
@@ -57,43 +59,60 @@ pub(super) struct Kv {
 }
 
 impl Kv {
-    pub(super) fn new(upstream: Upstream, seen: Seen, metrics: Arc<ProxyMetrics>, options: Options) -> Kv {
+    pub(super) fn new(
+        upstream: Upstream,
+        seen: Seen,
+        metrics: Arc<ProxyMetrics>,
+        options: Options,
+        budget: &Budget,
+    ) -> Kv {
         let Options { namespace, ordering, leasing_prefix } = options;
-        let cluster = Cluster { upstream, seen: seen.clone(), namespace };
+        let cluster = Cluster { upstream, seen: seen.clone(), namespace, pool: Arc::clone(&budget.buffers) };
         let leasing =
             (!leasing_prefix.is_empty()).then(|| Arc::new(Leasing::new(cluster.clone(), leasing_prefix)));
-        Kv { cluster, cache: Cache::new(seen), ordering: ordering.then(Ordering::default), leasing, metrics }
+        Kv {
+            cluster,
+            cache: Cache::new(seen, budget.cache_bytes),
+            ordering: ordering.then(Ordering::default),
+            leasing,
+            metrics,
+        }
     }
 
     /// Starts the handler of a call, or forwards a call that needs none.
     pub(super) fn route(self: &Arc<Self>, path: &str, mut call: Call) {
-        let Cluster { upstream, seen, namespace } = &self.cluster;
+        let Cluster { upstream, seen, namespace, pool } = &self.cluster;
         match (path, &self.leasing) {
             (RANGE, _) => {
                 let (kv, metadata) = (Arc::clone(self), take_metadata(&mut call));
                 call.server_streaming(async move |request, replies: &mut Replies| {
-                    kv.range(&metadata, request, replies).await
+                    kv.range(&metadata, request, &mut Outlet::new(replies, &kv.cluster.pool)).await
                 });
             }
             (TXN, leasing) if leasing.is_some() || self.ordering.is_some() || !namespace.is_empty() => {
                 let (kv, metadata) = (Arc::clone(self), take_metadata(&mut call));
-                call.unary(async move |request| kv.txn(&metadata, request).await);
+                call.server_streaming(async move |request, replies: &mut Replies| {
+                    kv.txn(&metadata, request, &mut Outlet::new(replies, &kv.cluster.pool)).await
+                });
             }
-            (PUT, Some(leasing)) => write(leasing, call, Request::RequestPut),
-            (DELETE, Some(leasing)) => write(leasing, call, Request::RequestDeleteRange),
-            _ if namespace.is_empty() => forward(upstream, seen, path, call),
+            (PUT, Some(leasing)) => write(leasing, pool, call, Request::RequestPut),
+            (DELETE, Some(leasing)) => write(leasing, pool, call, Request::RequestDeleteRange),
+            _ if namespace.is_empty() => forward(upstream, seen, pool, path, call),
             _ => self.route_in_namespace(path, call),
         }
     }
 
-    fn route_in_namespace(&self, path: &str, call: Call) {
+    fn route_in_namespace(self: &Arc<Self>, path: &str, call: Call) {
         match path {
             PUT => self.unary::<pb::PutRequest>(path, call),
             DELETE => self.unary::<pb::DeleteRangeRequest>(path, call),
             "/etcdserverpb.KV/RangeStream" => {
-                self.stream::<RangeRequest, pb::RangeStreamResponse>(path, call, |part| {
-                    part.range_response.as_mut()
-                });
+                self.stream::<RangeRequest, pb::RangeStreamResponse>(
+                    path,
+                    call,
+                    Shape::RangeStream,
+                    |part| part.range_response.as_mut(),
+                );
             }
             "/etcdserverpb.Lease/LeaseTimeToLive" => self.unary::<pb::LeaseTimeToLiveRequest>(path, call),
             "/v3lockpb.Lock/Lock" => self.unary::<lock::LockRequest>(path, call),
@@ -103,19 +122,25 @@ impl Kv {
             "/v3electionpb.Election/Resign" => self.unary::<election::ResignRequest>(path, call),
             "/v3electionpb.Election/Leader" => self.unary::<election::LeaderRequest>(path, call),
             "/v3electionpb.Election/Observe" => {
-                self.stream::<election::LeaderRequest, election::LeaderResponse>(path, call, |reply| {
-                    Some(reply)
-                });
+                self.stream::<election::LeaderRequest, election::LeaderResponse>(
+                    path,
+                    call,
+                    Shape::Pairs,
+                    |reply| Some(reply),
+                );
             }
             // A member may accept another spelling of the paths above, such as one without the first slash.
             _ if !path.starts_with('/') => call.refuse(crate::rpc::no_such_method(path)),
-            _ => forward(&self.cluster.upstream, &self.cluster.seen, path, call),
+            _ => forward(&self.cluster.upstream, &self.cluster.seen, &self.cluster.pool, path, call),
         }
     }
 
-    fn unary<R: Keyed>(&self, path: &str, mut call: Call) {
-        let (cluster, path, metadata) = (self.cluster.clone(), path.to_owned(), take_metadata(&mut call));
-        call.unary(async move |request: R| Ok(Reply::of(&cluster.call(&path, &metadata, request).await?.0)));
+    fn unary<R: Keyed>(self: &Arc<Self>, path: &str, mut call: Call) {
+        let (kv, path, metadata) = (Arc::clone(self), path.to_owned(), take_metadata(&mut call));
+        call.server_streaming(async move |request: R, replies: &mut Replies| {
+            let reply = kv.cluster.start(&path, &metadata, request).await?;
+            kv.respond::<R>(reply, None, &mut Outlet::new(replies, &kv.cluster.pool)).await
+        });
     }
 
     /// Serves a call with many replies. `keyed` finds the part of a reply that has keys.
@@ -123,120 +148,123 @@ impl Kv {
         &self,
         path: &str,
         mut call: Call,
+        shape: Shape,
         keyed: fn(&mut A) -> Option<&mut R::Response>,
     ) {
         let (cluster, path, metadata) = (self.cluster.clone(), path.to_owned(), take_metadata(&mut call));
         call.server_streaming(async move |request: R, replies: &mut Replies| {
-            let mut receiver = cluster.open(&path, &metadata, request).await?;
-            while let Some(mut reply) = receiver.next::<A>().await? {
-                let header = keyed(&mut reply).and_then(|response| R::strip(response, &cluster.namespace));
-                cluster.seen.observe(revision_of(header));
-                send(replies, Reply::of(&reply)).await?;
+            let Cluster { seen, namespace, pool, .. } = &cluster;
+            let mut outlet = Outlet::new(replies, pool);
+            let mut messages = Messages::new(cluster.open(&path, &metadata, request).await?);
+            while let Some(start) = messages.start().await? {
+                seen.observe(start.header.revision);
+                if !fits(start.len, &outlet) {
+                    messages
+                        .relay(&mut outlet, Some(&mut Rewriter::new(namespace, shape, start.len)))
+                        .await?;
+                    continue;
+                }
+                let strip = |reply: &mut A| keyed(reply).and_then(|response| R::strip(response, namespace));
+                let reply = edit(messages.whole(pool).await?, strip)?;
+                outlet.send(reply).await?;
             }
             Ok(())
         });
     }
 
-    async fn txn(&self, metadata: &HeaderMap, request: pb::TxnRequest) -> Result<Reply, Status> {
-        let (response, _) = match (&self.leasing, &self.ordering) {
+    async fn txn(
+        &self,
+        metadata: &HeaderMap,
+        request: pb::TxnRequest,
+        outlet: &mut Outlet<'_>,
+    ) -> Result<(), Status> {
+        let reply = match (&self.leasing, &self.ordering) {
             (Some(leasing), _) if !is_read_only(&request) => {
-                return leasing.write(metadata, Request::RequestTxn(request)).await;
+                return leasing.write(metadata, Request::RequestTxn(request), outlet).await;
             }
             (_, Some(ordering)) if is_serializable(&request) => {
                 ordering.read(&self.cluster, TXN, metadata, request, linearize_txn).await?
             }
-            _ => self.cluster.call(TXN, metadata, request).await?,
+            _ => self.cluster.start(TXN, metadata, request).await?,
         };
-        Ok(Reply::of(&response))
+        self.respond::<pb::TxnRequest>(reply, None, outlet).await
     }
 
     async fn range(
         &self,
         metadata: &HeaderMap,
         request: RangeRequest,
-        replies: &mut Replies,
+        outlet: &mut Outlet<'_>,
     ) -> Result<(), Status> {
         if let Some(leasing) = &self.leasing
             && let Some(response) = leasing.read(metadata, &request).await
         {
-            return send(replies, Reply::of(&response)).await;
+            return outlet.send(Reply::of(&response)).await;
         }
         // Past revisions are not cached: a compaction removes them without a new revision.
         let cacheable = request.serializable && request.revision <= 0;
         let miss = match cacheable.then(|| self.cache.get(metadata, &request, Instant::now())) {
-            Some(Ok(reply)) => {
+            // A stalled client keeps the reply alive after the cache has dropped it.
+            Some(Ok(reply)) if fits(reply.0.len(), outlet) => {
                 self.metrics.cache_hits.inc();
-                return send(replies, reply).await;
+                return outlet.send(reply).await;
             }
             Some(Err(miss)) => {
                 self.metrics.cache_misses.inc();
                 Some(miss)
             }
-            None => None,
+            Some(Ok(_)) | None => None,
         };
-        let (response, revision) = match &self.ordering {
+        let reply = match &self.ordering {
             Some(ordering) if request.serializable => {
                 Box::pin(ordering.read(&self.cluster, RANGE, metadata, request, linearize_range)).await?
             }
-            _ if !self.cluster.namespace.is_empty() => self.cluster.call(RANGE, metadata, request).await?,
-            _ => {
+            _ if miss.is_none() && self.cluster.namespace.is_empty() => {
                 let receiver = self.cluster.open(RANGE, metadata, request).await?;
-                return match miss {
-                    Some(miss) => self.relay_and_fill(receiver, replies, miss).await,
-                    None => forward::relay_replies(receiver, &self.cluster.seen, replies, None).await,
-                };
+                return forward::relay_replies(receiver, &self.cluster.seen, outlet, None).await;
             }
+            _ => self.cluster.start(RANGE, metadata, request).await?,
         };
-        let reply = Reply::of(&response);
-        drop(response);
-        if let Some(miss) = miss {
-            self.fill(miss, &reply, revision);
-        }
-        send(replies, reply).await
+        self.respond::<RangeRequest>(reply, miss, outlet).await
     }
 
-    /// Passes a reply through, and buffers no more of it than the cache would take.
-    async fn relay_and_fill(
+    /// Sends the reply of a unary call to the client. A small one fills the cache after a miss.
+    async fn respond<R: Keyed>(
         &self,
-        mut receiver: Receiver,
-        replies: &mut Replies,
-        miss: Miss,
+        (mut messages, start): (Messages, Start),
+        miss: Option<Miss>,
+        outlet: &mut Outlet<'_>,
     ) -> Result<(), Status> {
-        let mut start = Vec::new();
-        while start.len() <= MAX_REPLY_BYTES
-            && let Some(chunk) = receiver.next_chunk().await?
-        {
-            start.extend_from_slice(&chunk);
+        let Cluster { namespace, pool, .. } = &self.cluster;
+        if let Some(shape) = R::SHAPE.filter(|_| !fits(start.len, outlet)) {
+            let mut rewriter = (!namespace.is_empty()).then(|| Rewriter::new(namespace, shape, start.len));
+            messages.relay(outlet, rewriter.as_mut()).await?;
+            return messages.start().await.map(drop);
         }
-        let truncated = || Status::internal("the cluster's reply is truncated");
-        let (header, message) = start.split_at_checked(HEADER_BYTES).ok_or_else(truncated)?;
-        let len = receiver.message_len(header)?;
-        let revision = forward::revision(&message[..message.len().min(forward::PREFIX_BYTES)]).unwrap_or(0);
-        self.cluster.seen.observe(revision);
-        if message.len() == len {
-            let reply = Reply(start.into());
-            self.fill(miss, &reply, revision);
-            return send(replies, reply).await;
-        }
-        replies.count(len);
-        let mut next = Some(start.into());
-        while let Some(part) = next {
-            replies.send_part(part).await.map_err(|_| status::CANCELED)?;
-            next = receiver.next_chunk().await?;
-        }
-        Ok(())
-    }
 
-    fn fill(&self, miss: Miss, reply: &Reply, revision: i64) {
-        self.metrics.cache_keys.set(self.cache.fill(miss, reply, revision) as i64);
+        let mut reply = messages.whole(pool).await?;
+        // Waits for the status, so that the call is not canceled.
+        messages.start().await?;
+        if !namespace.is_empty() {
+            reply = edit(reply, |response| R::strip(response, namespace))?;
+        }
+        if let Some(miss) = miss {
+            self.metrics.cache_keys.set(self.cache.fill(miss, &reply, start.header.revision) as i64);
+        }
+        outlet.send(reply).await
     }
 }
 
-fn write<R: Keyed>(leasing: &Arc<Leasing>, mut call: Call, op: fn(R) -> Request) {
-    let (leasing, metadata) = (Arc::clone(leasing), take_metadata(&mut call));
-    call.unary(async move |request| leasing.write(&metadata, op(request)).await);
+/// Decodes a reply, changes it and encodes it again.
+fn edit<M: Message + Default, T>(reply: Reply, change: impl FnOnce(&mut M) -> T) -> Result<Reply, Status> {
+    let mut message = M::decode(reply.message()).map_err(Status::internal)?;
+    change(&mut message);
+    Ok(Reply::of(&message))
 }
 
-async fn send(replies: &mut Replies, reply: Reply) -> Result<(), Status> {
-    replies.send(reply).await.map_err(|_| status::CANCELED)
+fn write<R: Keyed>(leasing: &Arc<Leasing>, pool: &Arc<Pool>, mut call: Call, op: fn(R) -> Request) {
+    let (leasing, pool, metadata) = (Arc::clone(leasing), Arc::clone(pool), take_metadata(&mut call));
+    call.server_streaming(async move |request, replies: &mut Replies| {
+        leasing.write(&metadata, op(request), &mut Outlet::new(replies, &pool)).await
+    });
 }

@@ -14,6 +14,7 @@ use trilith_proto::etcdserverpb::{RangeRequest, TxnRequest};
 
 use super::cluster::Cluster;
 use super::keys::Keyed;
+use crate::proxy::messages::{Messages, Start};
 
 #[derive(Debug, Default)]
 pub(super) struct Ordering {
@@ -24,7 +25,7 @@ pub(super) struct Ordering {
 }
 
 impl Ordering {
-    /// Like [`Cluster::call`], for a serializable read. `linearize` makes the request linearizable.
+    /// Like [`Cluster::start`], for a serializable read. `linearize` makes the request linearizable.
     pub(super) async fn read<R: Keyed + Clone>(
         &self,
         cluster: &Cluster,
@@ -32,7 +33,7 @@ impl Ordering {
         metadata: &HeaderMap,
         mut request: R,
         linearize: fn(&mut R),
-    ) -> Result<(R::Response, i64), Status> {
+    ) -> Result<(Messages, Start), Status> {
         let recovered = self.recovered.load(SeqCst);
         let floor = cluster.seen.revision();
         if recovered && floor != self.lost_revision.load(SeqCst) {
@@ -40,14 +41,15 @@ impl Ordering {
                 if attempt > 0 {
                     cluster.upstream.switch_endpoint();
                 }
-                let (response, revision) = cluster.call(path, metadata, request.clone()).await?;
-                if revision >= floor {
-                    return Ok((response, revision));
+                let (messages, start) = cluster.start(path, metadata, request.clone()).await?;
+                if start.header.revision >= floor {
+                    return Ok((messages, start));
                 }
             }
         }
         linearize(&mut request);
-        let (response, revision) = cluster.call(path, metadata, request).await?;
+        let (messages, start) = cluster.start(path, metadata, request).await?;
+        let revision = start.header.revision;
         self.recovered.store(true, SeqCst);
         if revision < floor && self.lost_revision.swap(floor, SeqCst) != floor {
             log::warn!(
@@ -55,7 +57,7 @@ impl Ordering {
                  all reads are linearizable until it catches up or the proxy restarts"
             );
         }
-        Ok((response, revision))
+        Ok((messages, start))
     }
 }
 

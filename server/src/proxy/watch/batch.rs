@@ -3,24 +3,27 @@
 use std::ops::Range;
 
 use prost::Message;
-use trilith_member::reply::Reply;
+use trilith_member::pool::Reservation;
 use trilith_member::status::Status;
+use trilith_member::watch::allowance;
 use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use trilith_proto::mvccpb::{self, event::EventType};
 
+use crate::grpc_frame::HEADER_BYTES;
 use crate::proxy::namespace::Namespace;
+use crate::rpc::{CHUNK_BYTES_MAX, Outlet};
 
 /// The number of the field `WatchResponse.events`.
-const EVENTS_FIELD: u32 = 11;
+pub(super) const EVENTS_FIELD: u32 = 11;
 
 /// Which events a watcher wants, and in which form.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Format {
     no_put: bool,
     no_delete: bool,
-    prev_kv: bool,
-    fragment: bool,
+    pub(super) prev_kv: bool,
+    pub(super) fragment: bool,
 }
 
 impl Format {
@@ -72,6 +75,11 @@ impl Event {
         }
     }
 
+    /// The memory that the event takes.
+    pub(super) fn bytes(&self) -> usize {
+        size_of::<Event>() + self.plain.len() + self.with_prev_kv.as_ref().map_or(0, Vec::len)
+    }
+
     fn field(&self, format: Format) -> &[u8] {
         self.with_prev_kv.as_ref().filter(|_| format.prev_kv).unwrap_or(&self.plain)
     }
@@ -85,21 +93,35 @@ pub(super) struct Batch {
     pub(super) events: Vec<Event>,
     /// The cluster sent this batch as a periodic progress notification.
     pub(super) notification: bool,
-    /// The memory that the batch takes.
-    pub(super) bytes: usize,
+    /// The events did not fit in memory, so `events` is empty.
+    pub(super) is_dropped: bool,
+    memory: Reservation,
 }
 
 impl Batch {
-    pub(super) fn new(header: ResponseHeader, revisions: Range<i64>, events: Vec<Event>) -> Batch {
-        let size = |event: &Event| {
-            size_of::<Event>() + event.plain.len() + event.with_prev_kv.as_ref().map_or(0, Vec::len)
-        };
-        let bytes = size_of::<Batch>() + events.iter().map(size).sum::<usize>();
-        Batch { header, revisions, events, notification: false, bytes }
+    /// `memory` covers the events.
+    pub(super) fn new(
+        header: ResponseHeader,
+        revisions: Range<i64>,
+        mut events: Vec<Event>,
+        mut memory: Reservation,
+    ) -> Batch {
+        events.shrink_to_fit();
+        memory.resize(memory.bytes() + size_of::<Batch>());
+        Batch { header, revisions, events, notification: false, is_dropped: false, memory }
+    }
+
+    /// The memory that the batch takes.
+    pub(super) fn bytes(&self) -> usize {
+        self.memory.bytes()
     }
 
     /// The events of some revisions that pass a watcher's filters.
-    pub(super) fn select(&self, revisions: Range<i64>, format: Format) -> impl Iterator<Item = &Event> {
+    pub(super) fn select(
+        &self,
+        revisions: Range<i64>,
+        format: Format,
+    ) -> impl Iterator<Item = &Event> + Clone {
         self.events.iter().filter(move |event| {
             revisions.contains(&event.revision)
                 && !if event.deleted { format.no_delete } else { format.no_put }
@@ -107,22 +129,47 @@ impl Batch {
     }
 }
 
-/// Encodes events as one response, or as several fragments. Yields nothing without events.
-pub(super) fn responses(
+/// Sends events as one response, or as several fragments. Sends nothing without events. Copies one chunk at a time.
+pub(super) async fn send_events<'e>(
     mut head: WatchResponse,
-    events: &[&Event],
+    mut events: impl Iterator<Item = &'e Event> + Clone,
     format: Format,
-) -> impl Iterator<Item = Result<Reply, Status>> {
-    let mut remaining = events.len();
-    events.chunk_by(move |a, b| !format.fragment || a.fragment == b.fragment).map(move |part| {
-        remaining -= part.len();
-        head.fragment = remaining > 0;
-        let fields = part.iter().map(|event| event.field(format));
-        Reply::try_build(head.encoded_len() + fields.clone().map(<[u8]>::len).sum::<usize>(), |buf| {
-            head.encode_raw(buf);
-            fields.for_each(|field| buf.extend_from_slice(field));
-            Ok(())
-        })
+    outlet: &mut Outlet<'_>,
+) -> Result<(), Status> {
+    while let Some(first) = events.clone().next() {
+        let part = events.clone().take_while(|event| !format.fragment || event.fragment == first.fragment);
+        let (count, len) =
+            part.fold((0, 0), |(count, len), event| (count + 1, len + event.field(format).len()));
+        head.fragment = events.clone().nth(count).is_some();
+        let len = head.encoded_len() + len;
+        outlet.replies.count(len);
+
+        let mut unsent = HEADER_BYTES + len;
+        let mut chunk = new_chunk(unsent, outlet);
+        chunk.push(0);
+        chunk.extend_from_slice(&(len as u32).to_be_bytes());
+        head.encode_raw(&mut chunk);
+        for event in events.by_ref().take(count) {
+            let mut field = event.field(format);
+            while let Some((fitting, rest)) =
+                field.split_at_checked(chunk.capacity() - chunk.len()).filter(|(_, rest)| !rest.is_empty())
+            {
+                chunk.extend_from_slice(fitting);
+                unsent -= chunk.len();
+                outlet.send_chunk(chunk.into()).await?;
+                (chunk, field) = (new_chunk(unsent, outlet), rest);
+            }
+            chunk.extend_from_slice(field);
+        }
+        outlet.send_chunk(chunk.into()).await?;
+    }
+    Ok(())
+}
+
+fn new_chunk(unsent: usize, outlet: &Outlet<'_>) -> Vec<u8> {
+    Vec::with_capacity(match unsent <= allowance::STALLED_BYTES_MIN {
+        true => unsent,
+        false => unsent.min(allowance::stalled(&outlet.pool)).min(CHUNK_BYTES_MAX),
     })
 }
 

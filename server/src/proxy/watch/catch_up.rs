@@ -2,8 +2,8 @@
 //!
 //! It reads only as fast as the client does, so flow control leaves the backlog in the cluster's store.
 
-use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -12,6 +12,9 @@ use tokio::time::{sleep, timeout};
 use super::batch::Batch;
 use super::queue::Queue;
 use super::source::{Context, End, PROGRESS_RETRY_DELAY, RETRY_DELAY, Source, Update};
+
+/// The watch closes, and frees its window, when the client has not taken a batch for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Dropping it cancels the watch.
 pub(super) struct CatchUp {
@@ -52,29 +55,37 @@ struct Reader {
 impl Reader {
     async fn run(mut self, context: Arc<Context>) {
         loop {
+            drop(self.sender.reserve().await);
             let mut switches = context.upstream.switches();
-            let Err(end) = tokio::select! {
+            let outcome = tokio::select! {
                 outcome = self.read(&context) => outcome,
                 _ = switches.changed() => Err(End::Interrupted),
             };
-            match end {
-                End::Interrupted => sleep(RETRY_DELAY).await,
-                end => return self.send(Err(end)).await,
+            match outcome {
+                Ok(()) => return,
+                Err(End::Interrupted) => sleep(RETRY_DELAY).await,
+                Err(end) => return self.send(Err(end)).await,
             }
         }
     }
 
-    async fn read(&mut self, context: &Context) -> Result<Infallible, End> {
+    /// Reads until a batch is dropped. The group starts another catch-up where the relay of that batch ends.
+    async fn read(&mut self, context: &Context) -> Result<(), End> {
         let (mut source, _) = Source::open(context, &self.queue.topic, self.next, self.next).await?;
+        source.continues_after_drop = false;
         loop {
+            drop(timeout(STALL_TIMEOUT, self.sender.reserve()).await.map_err(|_| End::Interrupted)?);
             let Ok(update) = timeout(PROGRESS_RETRY_DELAY, source.next()).await else {
                 // Only a progress response shows that the history has no more events.
                 source.request_progress().await?;
                 continue;
             };
             if let Update::Batch(batch) = update? {
-                let end = batch.revisions.end;
+                let (end, is_dropped) = (batch.revisions.end, batch.is_dropped);
                 self.send(Ok(batch)).await;
+                if is_dropped {
+                    return Ok(());
+                }
                 self.next = end;
             }
         }

@@ -12,6 +12,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 use trilith_member::status::Status;
+use trilith_member::watch::allowance;
 
 use super::batch::Batch;
 use super::queue::Queue;
@@ -19,6 +20,8 @@ use super::source::{Admission, Context, End, PROGRESS_RETRY_DELAY, RETRY_DELAY, 
 
 /// The time between routine progress requests. They keep the position of a quiet range ahead of compactions.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The size of a queue while memory is plentiful.
+const QUEUE_BYTES_MAX: usize = 4 << 20;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -59,6 +62,10 @@ struct State {
 impl Feeds {
     pub(super) fn new(context: Context) -> Feeds {
         Feeds { context: Arc::new(context), running: Mutex::default() }
+    }
+
+    pub(super) fn is_running(&self, topic: &Topic) -> bool {
+        lock(&self.running).contains_key(topic)
     }
 
     /// Adds a queue to the feed of its topic. Also returns the feed's position.
@@ -169,7 +176,8 @@ impl Feed {
             .metrics
             .events_coalescing
             .inc_by((batch.events.len() * state.watchers.saturating_sub(1)) as u64);
-        state.queues.values().for_each(|queue| queue.push(batch.clone()));
+        let bytes_max = (2 * allowance::stalled(&context.budget.buffers)).min(QUEUE_BYTES_MAX);
+        state.queues.values().for_each(|queue| queue.push(batch.clone(), bytes_max));
     }
 }
 

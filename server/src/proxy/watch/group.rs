@@ -6,26 +6,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use trilith_member::reply::Reply;
-use trilith_member::status::{Code, Status};
+use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 
-use super::batch::{Batch, Format, head, responses};
+use super::batch::{Batch, Format, head, send_events};
 use super::catch_up::CatchUp;
 use super::feed::{Feeds, Subscription};
 use super::queue::Queue;
+use super::relay::Relay;
 use super::source::{Context, End};
-use crate::rpc::Replies;
+use crate::rpc::Outlet;
 
 /// The response side of a client's stream.
 pub(super) struct Output<'r> {
-    pub(super) replies: &'r mut Replies,
+    pub(super) outlet: Outlet<'r>,
     /// Events from this revision on are held back, because a progress response must precede them.
     pub(super) hold_from: i64,
+    /// The revision of the last event that a relay has delivered. A relay cannot hold events back.
+    pub(super) relayed: i64,
 }
 
 impl Output<'_> {
     pub(super) async fn send(&mut self, reply: Reply) -> Result<(), Status> {
-        self.replies.send(reply).await.map_err(|_| Status::new(Code::Canceled, "context canceled"))
+        self.outlet.send(reply).await
     }
 }
 
@@ -156,6 +159,9 @@ impl Group {
                 self.deliver(&batch, true, output).await?;
                 if batch.revisions.end > output.hold_from {
                     catch_up.unfinished = Some(batch);
+                } else if batch.is_dropped {
+                    self.queue.schedule();
+                    return Ok(());
                 } else {
                     catch_up.next = batch.revisions.end;
                     self.queue.schedule();
@@ -179,6 +185,16 @@ impl Group {
         let is_lost = |watcher: &Watcher| watcher.lags(self.feed_next) && watcher.next < compact_revision;
         let lost: Vec<i64> =
             self.watchers.iter().filter(|(_, watcher)| is_lost(watcher)).map(|(id, _)| *id).collect();
+        self.cancel(lost, header, compact_revision, output).await
+    }
+
+    async fn cancel(
+        &mut self,
+        lost: Vec<i64>,
+        header: ResponseHeader,
+        compact_revision: i64,
+        output: &mut Output<'_>,
+    ) -> Result<(), Status> {
         for id in lost {
             self.remove(id);
             let response =
@@ -198,24 +214,35 @@ impl Group {
         let end = batch.revisions.end.min(output.hold_from);
         let revision = batch.header.revision.min(output.hold_from - 1);
         let notifies = batch.notification && end == batch.revisions.end && !is_history;
-        let mut events = Vec::new();
+        let (mut lost, mut compaction) = (Vec::new(), 0);
         for (&id, watcher) in &mut self.watchers {
             if !(batch.revisions.start..=end).contains(&watcher.next) || (watcher.unconfirmed && !is_history)
             {
                 continue;
             }
-            events.clear();
-            events.extend(batch.select(watcher.next..end, watcher.format));
-            watcher.next = end;
+            let revisions = std::mem::replace(&mut watcher.next, end)..end;
             watcher.unconfirmed = false;
+            if batch.is_dropped && !revisions.is_empty() {
+                let mut relay = Relay::new(&self.context, &self.queue.topic, id, watcher.format, revisions);
+                match Box::pin(relay.run(&mut output.outlet)).await {
+                    Ok(()) => watcher.next = relay.revisions.start,
+                    Err(End::Compacted(_, revision)) => {
+                        lost.push(id);
+                        compaction = revision;
+                    }
+                    Err(end) => return Err(end.status()),
+                }
+                output.relayed = output.relayed.max(relay.last_event);
+                continue;
+            }
+
             let head = head(batch.header, revision, id);
             if notifies && watcher.progress_notify && watcher.start < end {
                 output.send(Reply::of(&head)).await?;
             }
-            for reply in responses(head, &events, watcher.format) {
-                output.send(reply?).await?;
-            }
+            send_events(head, batch.select(revisions, watcher.format), watcher.format, &mut output.outlet)
+                .await?;
         }
-        Ok(())
+        self.cancel(lost, batch.header, compaction, output).await
     }
 }

@@ -6,12 +6,16 @@
 //!
 //! A watcher accepts a batch only if the interval contains its next revision, so no event is skipped or repeated. Any
 //! gap, whether from an early start revision, a full queue or a compaction, is filled by a [`catch_up`].
+//!
+//! A source drops events that do not fit in the proxy's memory, and yields only their interval. Each watcher then
+//! receives that interval through a [`relay`].
 
 mod batch;
 mod catch_up;
 mod feed;
 mod group;
 mod queue;
+mod relay;
 mod source;
 mod stream;
 

@@ -10,8 +10,6 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::batch::Batch;
 use super::source::Topic;
 
-/// All queues of a feed refer to the same newest batches, so this also limits their sum.
-const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Limits the references to batches, which each queue has for itself.
 const QUEUE_BATCHES_MAX: usize = 4096;
 /// The capacity that an empty queue keeps.
@@ -27,7 +25,7 @@ struct State {
 impl State {
     fn pop(&mut self) -> Option<Arc<Batch>> {
         let batch = self.batches.pop_front()?;
-        self.bytes -= batch.bytes;
+        self.bytes -= batch.bytes();
         if self.batches.is_empty() {
             self.batches.shrink_to(IDLE_CAPACITY);
         }
@@ -52,12 +50,13 @@ impl Queue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn push(&self, batch: Arc<Batch>) {
+    /// Adds a batch. All queues of a feed refer to the same newest batches, so `bytes_max` also limits their sum.
+    pub(super) fn push(&self, batch: Arc<Batch>, bytes_max: usize) {
         let mut state = self.state();
-        while (state.bytes + batch.bytes > QUEUE_BYTES_MAX || state.batches.len() >= QUEUE_BATCHES_MAX)
+        while (state.bytes + batch.bytes() > bytes_max || state.batches.len() >= QUEUE_BATCHES_MAX)
             && state.pop().is_some()
         {}
-        state.bytes += batch.bytes;
+        state.bytes += batch.bytes();
         state.batches.push_back(batch);
         drop(state);
         self.schedule();

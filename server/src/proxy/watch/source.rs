@@ -6,18 +6,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use prost::encoding::{DecodeContext, decode_key, message};
+use prost::{DecodeError, Message};
+use trilith_member::pool::Reservation;
 use trilith_member::status::{self, Code, Status};
+use trilith_member::watch::allowance::STALLED_BYTES_MIN;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
+use trilith_proto::mvccpb;
 
-use super::batch::{Batch, Event};
-use crate::grpc_client::{Receiver, Sender};
+use super::batch::{Batch, EVENTS_FIELD, Event};
+use crate::grpc_client::Sender;
+use crate::proxy::budget::Budget;
 use crate::proxy::identity::Identity;
 use crate::proxy::leader::Leader;
+use crate::proxy::messages::{Messages, Start};
 use crate::proxy::metrics::ProxyMetrics;
 use crate::proxy::namespace::Namespace;
+use crate::proxy::rewrite::{Rewriter, Shape};
 use crate::proxy::seen::Seen;
 use crate::proxy::upstream::Upstream;
 
@@ -29,7 +37,11 @@ pub(super) const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the 
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The time between progress requests while an answer is needed. A member ignores them while a watcher lags.
 pub(super) const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(50);
+pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const WATCH_ID: i64 = 1;
+/// A batch may take an eighth of the free memory, within these limits.
+const BATCH_BYTES_MIN: usize = 8 << 10;
+const BATCH_BYTES_MAX: usize = 16 << 20;
 
 /// The parts of the proxy that watches use.
 #[derive(Debug)]
@@ -39,6 +51,7 @@ pub(in crate::proxy) struct Context {
     pub(in crate::proxy) leader: Leader,
     pub(in crate::proxy) namespace: Namespace,
     pub(in crate::proxy) metrics: Arc<ProxyMetrics>,
+    pub(in crate::proxy) budget: Budget,
 }
 
 /// What watchers must have in common to share a watch. The keys include the namespace.
@@ -102,11 +115,70 @@ pub(super) struct Source<'c> {
     context: &'c Context,
     create: WatchCreateRequest,
     sender: Sender,
-    receiver: Receiver,
+    messages: Messages,
+    /// The message that is arriving. With a rewriter, it is only scanned.
+    current: Option<(Start, Option<Rewriter>)>,
     /// The first revision of the next batch.
     next: i64,
-    /// The events of an incomplete series of fragments.
+    series: Series,
+    /// After events that do not fit, the source reads on to learn where they end. Otherwise it yields a dropped batch
+    /// for its next revision at once, and cannot continue.
+    pub(super) continues_after_drop: bool,
+}
+
+/// The events of a response, or of a series of fragments, as far as they have arrived.
+struct Series {
     events: Vec<Event>,
+    memory: Reservation,
+    /// The revision of the last event, even if that was dropped.
+    last_revision: Option<i64>,
+    is_dropped: bool,
+}
+
+impl Series {
+    fn new(context: &Context) -> Series {
+        let memory = context.budget.buffers.charge(0);
+        Series { events: Vec::new(), memory, last_revision: None, is_dropped: false }
+    }
+
+    fn drop_events(&mut self) {
+        (self.events, self.is_dropped) = (Vec::new(), true);
+        self.memory.resize(0);
+    }
+
+    /// Decodes a response, and moves its events to the series while they fit in `bytes_max`. Goes one event at a time,
+    /// because small events take ten times their length once they are decoded.
+    fn decode(
+        &mut self,
+        mut bytes: Bytes,
+        bytes_max: usize,
+        namespace: &Namespace,
+    ) -> Result<WatchResponse, DecodeError> {
+        let mut response = WatchResponse::default();
+        let (fragment, mut held) = (self.events.len(), self.memory.bytes());
+        while !bytes.is_empty() {
+            let (number, wire_type) = decode_key(&mut bytes)?;
+            if number != EVENTS_FIELD {
+                response.merge_field(number, wire_type, &mut bytes, DecodeContext::default())?;
+                continue;
+            }
+
+            let mut event = mvccpb::Event::default();
+            message::merge(wire_type, &mut event, &mut bytes, DecodeContext::default())?;
+            let event = Event::new(event, fragment, namespace);
+            self.last_revision = Some(event.revision);
+            held += event.bytes();
+            if self.is_dropped || held > bytes_max {
+                self.drop_events();
+            } else {
+                self.events.push(event);
+            }
+        }
+        if !self.is_dropped {
+            self.memory.resize(held);
+        }
+        Ok(response)
+    }
 }
 
 impl<'c> Source<'c> {
@@ -118,8 +190,7 @@ impl<'c> Source<'c> {
         start: i64,
         next: i64,
     ) -> Result<(Source<'c>, Batch), End> {
-        let (sender, receiver) =
-            context.upstream.open("/etcdserverpb.Watch/Watch", &topic.identity.metadata()).await?;
+        let (sender, receiver) = context.upstream.open(WATCH, &topic.identity.metadata()).await?;
         let create = WatchCreateRequest {
             key: topic.key.clone(),
             range_end: topic.range_end.clone(),
@@ -130,7 +201,17 @@ impl<'c> Source<'c> {
             prev_kv: true,
             fragment: true,
         };
-        let mut source = Source { context, create, sender, receiver, next, events: Vec::new() };
+        let (messages, series) = (Messages::new(receiver), Series::new(context));
+        let mut source = Source {
+            context,
+            create,
+            sender,
+            messages,
+            current: None,
+            next,
+            series,
+            continues_after_drop: true,
+        };
         source.request_admission().await?;
         let Update::Admission(admission) = source.next().await? else { return Err(End::Interrupted) };
         if admission.refusal.is_some() {
@@ -139,32 +220,71 @@ impl<'c> Source<'c> {
         if next == 0 {
             source.next = admission.header.revision.saturating_add(1);
         }
-        let position = Batch::new(admission.header, source.next..source.next, Vec::new());
+        let position = Batch::new(
+            admission.header,
+            source.next..source.next,
+            Vec::new(),
+            context.budget.buffers.charge(0),
+        );
         Ok((source, position))
     }
 
     /// Sends the create request. If it is repeated, the member checks token and permission, reports its revision and
     /// only then refuses the duplicate id. This needs no second watcher, no read and no quorum.
     pub(super) async fn request_admission(&mut self) -> Result<(), Status> {
-        self.send(RequestUnion::CreateRequest(self.create.clone())).await
+        send_request(&mut self.sender, RequestUnion::CreateRequest(self.create.clone())).await
     }
 
     pub(super) async fn request_progress(&mut self) -> Result<(), Status> {
-        self.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await
+        send_request(&mut self.sender, RequestUnion::ProgressRequest(WatchProgressRequest {})).await
     }
 
-    async fn send(&mut self, request: RequestUnion) -> Result<(), Status> {
-        match self.sender.send(&WatchRequest { request_union: Some(request) }).await {
-            // The call has ended, and the receiver has the reason.
-            Err(Status { code: Code::Unavailable, .. }) => Ok(()),
-            outcome => outcome,
+    /// The memory that a batch may take now.
+    fn bytes_max(&self) -> usize {
+        let pool = &self.context.budget.buffers;
+        (pool.limit().saturating_sub(pool.used()) / 8).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX)
+    }
+
+    /// Waits for the next response, and moves its events to the series. Cancel safe.
+    async fn receive(&mut self) -> Result<WatchResponse, End> {
+        let Context { namespace, budget, .. } = self.context;
+        let (start, scanner) = match &mut self.current {
+            Some(current) => current,
+            None => {
+                let start = self.messages.start().await?.ok_or(End::Interrupted)?;
+                // Only responses with events are long.
+                let is_kept = start.len <= STALLED_BYTES_MIN
+                    || (!self.series.is_dropped
+                        && self.series.memory.bytes() + start.len <= self.bytes_max());
+                let scanner =
+                    (!is_kept).then(|| Rewriter::new(&Namespace::default(), Shape::Watch, start.len));
+                self.current.insert((start, scanner))
+            }
+        };
+
+        let Some(scanner) = scanner else {
+            let reply = self.messages.whole(&budget.buffers).await?;
+            self.current = None;
+            let decoded = self.series.decode(reply.message(), self.bytes_max(), namespace);
+            return Ok(decoded.map_err(Status::internal)?);
+        };
+        self.series.drop_events();
+        while self.continues_after_drop
+            && let Some(part) = self.messages.part().await?
+        {
+            scanner.rewrite(&part)?;
         }
+        self.series.last_revision = Some(scanner.last_revision);
+        let response =
+            WatchResponse { header: Some(start.header), fragment: scanner.is_fragment, ..Default::default() };
+        self.current = None;
+        Ok(response)
     }
 
     /// Waits for the next update. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Update, End> {
         loop {
-            let response: WatchResponse = self.receiver.next().await?.ok_or(End::Interrupted)?;
+            let response = self.receive().await?;
             let header = response.header.unwrap_or_default();
             self.context.seen.observe(header.revision);
             if response.compact_revision != 0 {
@@ -180,20 +300,31 @@ impl<'c> Source<'c> {
             if response.canceled {
                 return Err(End::Interrupted);
             }
-            let fragment = self.events.len();
-            let encode = |event| Event::new(event, fragment, &self.context.namespace);
-            self.events.extend(response.events.into_iter().map(encode));
-            if response.fragment {
+            if self.series.is_dropped && !self.continues_after_drop {
+                self.series.last_revision = Some(self.next);
+            } else if response.fragment {
                 continue;
             }
-            let events = std::mem::take(&mut self.events);
-            let end = events.last().map_or(header.revision, |event| event.revision).saturating_add(1);
+
+            let Series { events, memory, last_revision, is_dropped } =
+                std::mem::replace(&mut self.series, Series::new(self.context));
+            let end = last_revision.unwrap_or(header.revision).saturating_add(1);
             // A lagging member reports progress that is behind the position.
             if end >= self.next {
-                let notification = events.is_empty() && response.watch_id != NO_WATCHER;
                 let revisions = std::mem::replace(&mut self.next, end)..end;
-                return Ok(Update::Batch(Batch { notification, ..Batch::new(header, revisions, events) }));
+                let mut batch = Batch::new(header, revisions, events, memory);
+                batch.notification = last_revision.is_none() && response.watch_id != NO_WATCHER;
+                batch.is_dropped = is_dropped;
+                return Ok(Update::Batch(batch));
             }
         }
+    }
+}
+
+pub(super) async fn send_request(sender: &mut Sender, request: RequestUnion) -> Result<(), Status> {
+    match sender.send(&WatchRequest { request_union: Some(request) }).await {
+        // The call has ended, and the receiver has the reason.
+        Err(Status { code: Code::Unavailable, .. }) => Ok(()),
+        outcome => outcome,
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use trilith_member::pool::Reservation;
 use trilith_member::reply::Reply;
 use trilith_member::status::{self, Code, Status};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
@@ -24,7 +25,7 @@ use super::group::{Group, Output};
 use super::queue::Queue;
 use super::source::{Admission, DUPLICATE_ID, NO_WATCHER, RETRY_DELAY, Topic};
 use crate::proxy::identity::Identity;
-use crate::rpc::{Replies, Requests};
+use crate::rpc::{Outlet, Replies, Requests};
 
 /// The maximum number of pipelined requests that are answered together.
 const REQUESTS_PER_ROUND_MAX: usize = 64;
@@ -34,6 +35,10 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 const CATCH_UP_PROGRESS_TIMEOUT: Duration = Duration::from_millis(250);
 /// The limit on reading the cluster's revision, which needs a quorum.
 const REVISION_TIMEOUT: Duration = Duration::from_secs(7);
+/// The estimated memory of a watcher, of a group, and of a feed with its watch on the cluster, besides their keys.
+const WATCHER_BYTES: usize = 256;
+const GROUP_BYTES: usize = 1 << 10;
+const FEED_BYTES: usize = 6 << 10;
 const REVISION_UNKNOWN: Status =
     Status::new(Code::Unavailable, "grpc-proxy: cannot read the cluster's revision; open a new stream");
 
@@ -43,7 +48,7 @@ struct Stream<'r> {
     output: Output<'r>,
     groups: HashMap<Arc<Topic>, Group>,
     /// The ids in use. As on a member, that of a compacted watcher stays in use until the client cancels it.
-    ids: HashMap<i64, Arc<Topic>>,
+    ids: HashMap<i64, (Arc<Topic>, Reservation)>,
     next_id: i64,
     /// The header of the latest admission.
     header: ResponseHeader,
@@ -64,10 +69,11 @@ pub(super) async fn serve(
         return Ok(());
     }
     let (schedule, scheduled) = unbounded_channel();
+    let outlet = Outlet::new(replies, &feeds.context.budget.buffers);
     let mut stream = Stream {
         feeds,
         identity,
-        output: Output { replies, hold_from: i64::MAX },
+        output: Output { outlet, hold_from: i64::MAX, relayed: 0 },
         groups: HashMap::new(),
         ids: HashMap::new(),
         next_id: 0,
@@ -142,6 +148,14 @@ impl Stream<'_> {
 
     async fn create(&mut self, request: &WatchCreateRequest) -> Result<(), Status> {
         let topic = Arc::new(self.topic(request));
+        let Some(memory) = self.reserve_watcher(&topic) else {
+            let revision = self.feeds.context.seen.revision();
+            let cancel_reason = status::TOO_MANY_REQUESTS.to_string();
+            let head = head(self.header, revision, NO_WATCHER);
+            let refusal = WatchResponse { created: true, canceled: true, cancel_reason, ..head };
+            return self.output.send(Reply::of(&refusal)).await;
+        };
+
         // Subscribe first, so that the queue has all events after the revision of the admission.
         let subscribe = || Group::new(&self.feeds, Queue::new(topic.clone(), self.schedule.clone()));
         let mut group = self.groups.remove(&topic).unwrap_or_else(subscribe);
@@ -161,7 +175,7 @@ impl Stream<'_> {
         let response = match id {
             Ok(watch_id) => {
                 group.add(watch_id, request, self.header.revision);
-                self.ids.insert(watch_id, topic.clone());
+                self.ids.insert(watch_id, (topic.clone(), memory));
                 WatchResponse { watch_id, ..created }
             }
             Err(cancel_reason) => WatchResponse { canceled: true, cancel_reason, ..created },
@@ -170,6 +184,23 @@ impl Stream<'_> {
             self.groups.insert(topic, group);
         }
         self.output.send(Reply::of(&response)).await
+    }
+
+    /// Reserves the memory of a watcher. The first watcher of a group or feed pays for that too. A stream may always
+    /// have one watcher, so that one client cannot keep all others from watching.
+    fn reserve_watcher(&self, topic: &Topic) -> Option<Reservation> {
+        let keys = topic.key.len() + topic.range_end.len();
+        let bytes = match self.groups.contains_key(topic) {
+            true => WATCHER_BYTES,
+            false if self.feeds.is_running(topic) => WATCHER_BYTES + GROUP_BYTES + keys,
+            false => WATCHER_BYTES + GROUP_BYTES + FEED_BYTES + keys,
+        };
+        let pool = self.feeds.context.budget.watchers();
+        if self.ids.is_empty() && keys <= GROUP_BYTES {
+            Some(pool.charge(bytes))
+        } else {
+            pool.try_reserve(bytes)
+        }
     }
 
     fn choose_id(&mut self, requested: i64) -> Result<i64, String> {
@@ -209,7 +240,7 @@ impl Stream<'_> {
     }
 
     async fn cancel(&mut self, id: i64) -> Result<(), Status> {
-        let Some(topic) = self.ids.remove(&id) else { return Ok(()) };
+        let Some((topic, _)) = self.ids.remove(&id) else { return Ok(()) };
         if let Some(group) = self.groups.get_mut(&topic) {
             group.remove(id);
             if group.watchers() == 0 {
@@ -243,7 +274,7 @@ impl Stream<'_> {
             group.subscription.want(revision);
             behind.insert(topic.clone());
         }
-        self.output.hold_from = revision.saturating_add(1);
+        (self.output.hold_from, self.output.relayed) = (revision.saturating_add(1), 0);
         let catching_up = self.groups.values().any(Group::is_catching_up);
         let deadline =
             Instant::now() + if catching_up { CATCH_UP_PROGRESS_TIMEOUT } else { PROGRESS_TIMEOUT };
@@ -257,7 +288,8 @@ impl Stream<'_> {
         }
         self.output.hold_from = i64::MAX;
         self.groups.values().for_each(|group| group.queue.schedule());
-        if behind.is_empty() && self.groups.values().map(Group::watchers).sum::<usize>() == self.ids.len() {
+        let is_exact = behind.is_empty() && self.output.relayed <= revision;
+        if is_exact && self.groups.values().map(Group::watchers).sum::<usize>() == self.ids.len() {
             self.output.send(Reply::of(&head(header, revision, NO_WATCHER))).await?;
         }
         Ok(())

@@ -4,6 +4,7 @@ mod forward;
 mod keep_alive;
 mod kv;
 mod kv_leasing;
+mod large;
 mod process;
 mod support;
 mod watch;

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use http::HeaderMap;
+use prost::Message;
 use trilith_member::reply::Reply;
 use trilith_member::status::Status;
 use trilith_proto::etcdserverpb as pb;
@@ -16,7 +17,11 @@ use trilith_proto::mvccpb::KeyValue;
 use super::marker::{changed, created_at, txn};
 use super::owner::Leasing;
 use crate::proxy::kv::cluster::TXN;
+use crate::proxy::kv::keys::Keyed;
+use crate::proxy::messages::{Messages, fits};
 use crate::proxy::namespace::NO_END;
+use crate::proxy::rewrite::{Rewriter, Shape};
+use crate::rpc::Outlet;
 
 const REVOKE: &[u8] = b"REVOKE";
 /// The most guards or revocations in one transaction. They count against the cluster's `--max-txn-ops`.
@@ -28,15 +33,19 @@ impl Leasing {
         &self,
         metadata: &HeaderMap,
         op: Request,
-    ) -> Result<Reply, Status> {
+        outlet: &mut Outlet<'_>,
+    ) -> Result<(), Status> {
         let guarded = self.guard(op);
         let mut revoking = None;
         loop {
-            let (reply, revision) = self.cluster.call(TXN, metadata, guarded.clone()).await?;
-            let mut responses = reply.responses.into_iter().filter_map(|op| op.response);
-            if reply.succeeded {
-                return with_header(responses.next(), reply.header);
+            let (mut messages, start) = self.cluster.start(TXN, metadata, guarded.clone()).await?;
+            if messages.has_succeeded() {
+                drop(revoking);
+                return self.respond(messages, start.len, outlet).await;
             }
+
+            let (reply, revision) = (self.decode(&mut messages).await?, start.header.revision);
+            let responses = reply.responses.into_iter().filter_map(|op| op.response);
             if revoking.is_none() {
                 revoking = Some(self.revoking.read().await);
             }
@@ -46,6 +55,32 @@ impl Leasing {
                 }
             }
         }
+    }
+
+    /// Sends the result of the write in a transaction that has succeeded.
+    async fn respond(
+        &self,
+        mut messages: Messages,
+        len: usize,
+        outlet: &mut Outlet<'_>,
+    ) -> Result<(), Status> {
+        if !fits(len, outlet) {
+            messages
+                .relay(outlet, Some(&mut Rewriter::new(&self.cluster.namespace, Shape::Guard, len)))
+                .await?;
+            return messages.start().await.map(drop);
+        }
+        let pb::TxnResponse { header, responses, .. } = self.decode(&mut messages).await?;
+        let reply = with_header(responses.into_iter().find_map(|op| op.response), header)?;
+        outlet.send(reply).await
+    }
+
+    async fn decode(&self, messages: &mut Messages) -> Result<pb::TxnResponse, Status> {
+        let reply = messages.whole(&self.cluster.pool).await?;
+        messages.start().await?;
+        let mut response = pb::TxnResponse::decode(reply.message()).map_err(Status::internal)?;
+        pb::TxnRequest::strip(&mut response, &self.cluster.namespace);
+        Ok(response)
     }
 
     /// A transaction that either applies `op` or lists markers in its way.

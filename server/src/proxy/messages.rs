@@ -1,0 +1,176 @@
+//! Reads the cluster's responses in parts, so that the length and revision of each are known before it takes memory.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use trilith_member::pool::{Pool, Reservation};
+use trilith_member::reply::Reply;
+use trilith_member::status::{Code, Status};
+use trilith_member::watch::allowance;
+use trilith_proto::etcdserverpb::ResponseHeader;
+
+use super::rewrite::Rewriter;
+use crate::grpc_client::Receiver;
+use crate::grpc_frame::HEADER_BYTES;
+use crate::rpc::Outlet;
+
+/// A response header ends within this many bytes of its message.
+const PREFIX_BYTES: usize = 64;
+/// Decoding a longer response would hold up the other calls.
+const WHOLE_BYTES_MAX: usize = 1 << 20;
+/// The protobuf tag of a message in field 1.
+const FIRST_FIELD_TAG: u8 = 0x0a;
+/// The field `TxnResponse.succeeded`, if it is true.
+const SUCCEEDED: [u8; 2] = [2 << 3, 1];
+const TRUNCATED: Status = Status::new(Code::Internal, "unexpected EOF");
+
+/// The start of a message.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Start {
+    /// The length without the frame header, in bytes.
+    pub(super) len: usize,
+    /// The default if the message has none.
+    pub(super) header: ResponseHeader,
+}
+
+/// The responses of a call. The methods that read are cancel safe.
+#[derive(Debug)]
+pub(super) struct Messages {
+    pub(super) receiver: Receiver,
+    /// Whether `--max-recv-bytes` applies.
+    is_limited: bool,
+    /// Bytes that are received, but not taken yet.
+    pending: Bytes,
+    /// The bytes of the current frame that are not taken yet.
+    unread: usize,
+    /// The parts that [`Messages::whole`] has collected.
+    collected: Option<(Vec<u8>, Reservation)>,
+}
+
+impl Messages {
+    pub(super) fn new(receiver: Receiver) -> Messages {
+        Messages { receiver, is_limited: true, pending: Bytes::new(), unread: 0, collected: None }
+    }
+
+    /// Accepts messages of any length.
+    pub(super) fn unlimited(receiver: Receiver) -> Messages {
+        Messages { is_limited: false, ..Messages::new(receiver) }
+    }
+
+    /// Waits for the next message. The one before must have been read to its end. None once the call has succeeded.
+    pub(super) async fn start(&mut self) -> Result<Option<Start>, Status> {
+        loop {
+            if let Some((frame_header, message)) = self.pending.split_first_chunk::<HEADER_BYTES>() {
+                let [_, len @ ..] = *frame_header;
+                let len = match self.is_limited {
+                    true => self.receiver.message_len(frame_header)?,
+                    false => u32::from_be_bytes(len) as usize,
+                };
+                if let Some(prefix) = message.get(..len.min(PREFIX_BYTES)) {
+                    self.unread = HEADER_BYTES + len;
+                    return Ok(Some(Start { len, header: response_header(prefix).unwrap_or_default() }));
+                }
+            }
+
+            self.pending = match self.receiver.next_chunk().await? {
+                Some(chunk) if self.pending.is_empty() => chunk,
+                Some(chunk) => [&self.pending[..], &chunk].concat().into(),
+                None if self.pending.is_empty() => return Ok(None),
+                None => return Err(TRUNCATED),
+            };
+        }
+    }
+
+    /// Whether a transaction has succeeded. Its response must have started, and be unread.
+    pub(super) fn has_succeeded(&self) -> bool {
+        // `succeeded` follows the header, and is omitted if it is false.
+        let after_header = || {
+            let mut rest = self
+                .pending
+                .get(HEADER_BYTES..self.unread.min(self.pending.len()))?
+                .strip_prefix(&[FIRST_FIELD_TAG])?;
+            let len = prost::decode_length_delimiter(&mut rest).ok()?;
+            rest.get(len..)
+        };
+        after_header().is_some_and(|rest| rest.starts_with(&SUCCEEDED))
+    }
+
+    /// Returns the next bytes of the current frame, beginning with its header. None after the last ones.
+    pub(super) async fn part(&mut self) -> Result<Option<Bytes>, Status> {
+        if self.unread == 0 {
+            return Ok(None);
+        }
+        while self.pending.is_empty() {
+            self.pending = self.receiver.next_chunk().await?.ok_or(TRUNCATED)?;
+        }
+        let part = self.pending.split_to(self.unread.min(self.pending.len()));
+        self.unread -= part.len();
+        Ok(Some(part))
+    }
+
+    /// Returns the current frame in one piece. The pool is charged while it arrives.
+    pub(super) async fn whole(&mut self, pool: &Arc<Pool>) -> Result<Reply, Status> {
+        if self.collected.is_none() && self.pending.len() >= self.unread {
+            return Ok(Reply(self.pending.split_to(std::mem::take(&mut self.unread))));
+        }
+
+        let len = self.unread;
+        self.collected.get_or_insert_with(|| (Vec::with_capacity(len), pool.charge(len)));
+        while let Some(part) = self.part().await? {
+            if let Some((frame, _)) = &mut self.collected {
+                frame.extend_from_slice(&part);
+            }
+        }
+        Ok(Reply(self.collected.take().map(|(frame, _)| frame).unwrap_or_default().into()))
+    }
+
+    /// Passes the current message to a client at its pace.
+    pub(super) async fn relay(
+        &mut self,
+        outlet: &mut Outlet<'_>,
+        mut rewriter: Option<&mut Rewriter>,
+    ) -> Result<(), Status> {
+        outlet.replies.count(self.unread - HEADER_BYTES);
+        while let Some(mut part) = self.part().await? {
+            if let Some(rewriter) = &mut rewriter {
+                part = rewriter.rewrite(&part)?;
+            }
+            outlet.send_chunk(part).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether a response of this length may be held in one piece.
+pub(super) fn fits(len: usize, outlet: &Outlet<'_>) -> bool {
+    len <= allowance::stalled(&outlet.pool).min(WHOLE_BYTES_MAX)
+}
+
+/// Reads the response header from the start of a message. It is the first field, or, in a RangeStream, the first field
+/// of that.
+fn response_header(prefix: &[u8]) -> Option<ResponseHeader> {
+    let mut field = prefix.strip_prefix(&[FIRST_FIELD_TAG])?;
+    let len = prost::decode_length_delimiter(&mut field).ok()?;
+    response_header(field).or_else(|| ResponseHeader::decode(field.get(..len)?).ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use trilith_proto::etcdserverpb::{RangeResponse, RangeStreamResponse};
+
+    use super::*;
+
+    #[test]
+    fn the_header_is_within_the_prefix() {
+        let header = ResponseHeader { cluster_id: !0, member_id: !0, revision: i64::MAX, raft_term: !0 };
+        let range =
+            RangeResponse { header: Some(header), kvs: vec![Default::default(); 99], ..Default::default() };
+        for reply in
+            [range.encode_to_vec(), RangeStreamResponse { range_response: Some(range) }.encode_to_vec()]
+        {
+            assert_eq!(response_header(&reply[..PREFIX_BYTES]), Some(header));
+            assert_eq!(response_header(&reply[..9]), None);
+        }
+    }
+}

@@ -1,10 +1,10 @@
 //! Responses that are too large to be held in memory: the length is computed first, then the message is encoded in
 //! chunks.
 //!
-//! gRPC sends the length of a message before its first byte, so each range is read twice on the same root: once for the
-//! lengths, once for the bytes. Together the chunks are exactly the bytes of the response in one piece. Memory holds
-//! one chunk at a time, and for a sorted range one batch. If the second read finds a damaged page, the response ends
-//! with an error.
+//! gRPC sends the length of a message before its first byte, so each range is read twice on the same root: once for
+//! the lengths, once for the bytes. Together the chunks are exactly the bytes of the response in one piece. Memory
+//! holds one chunk at a time, and for a sorted range one batch. If the second read finds a damaged page, the response
+//! ends with an error.
 
 use std::collections::VecDeque;
 

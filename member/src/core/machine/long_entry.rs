@@ -110,7 +110,7 @@ impl Core {
                     }
                     Err(ApplyError::Store(error)) if error.is_no_space() => {
                         log::warn!(error:%, index;
-                            "no space on the disk to apply a large delete; this member applies nothing until there is");
+                            "no space on the disk for a large change; this member applies nothing until there is");
                         self.long_entry.retry_at = Some(self.now + FULL_DISK_PAUSE);
                         self.check_disk_space();
                     }

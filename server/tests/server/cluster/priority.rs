@@ -41,7 +41,7 @@ fn sender_and_receiver_of_a_snapshot_keep_their_priority() {
     let listener = free_address();
     specs[2].peer_listener = Some(listener);
     stall_large_requests(specs[2].peer, listener);
-    let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=2"];
+    let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=2", "--trilith-compress-values=false"];
     let mut cluster = Cluster::start_with(specs, &flags);
     cluster.kill(2);
 

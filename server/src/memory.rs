@@ -9,6 +9,10 @@ use trilith_member::pool::Pools;
 
 /// Huge pages add 15 to 35 MB to the resident set, which is too much for a smaller process.
 const HUGE_PAGES_RESIDENT_MIN: u64 = 128 << 20;
+/// What a burst of large requests can add to the resident set of a small process within a second.
+const BURST_BYTES: u64 = 256 << 20;
+/// A larger process could exhaust `vm.max_map_count` if it mapped each large block by itself.
+const TIGHT_LIMIT_MAX: u64 = 1 << 30;
 /// The memory to assume if the system does not tell.
 const ASSUMED_BYTES: u64 = 1 << 30;
 
@@ -47,6 +51,11 @@ pub fn follow(limit: u64) {
 /// Whether a process of this size gains from transparent huge pages, and has room for what they waste.
 pub fn wants_huge_pages(resident: u64, limit: u64) -> bool {
     (HUGE_PAGES_RESIDENT_MIN..=limit / 4).contains(&resident)
+}
+
+/// Whether a process of this size must not let the allocator trade memory for speed.
+pub fn is_tight(resident: u64, limit: u64) -> bool {
+    limit <= TIGHT_LIMIT_MAX && limit.saturating_sub(resident) < BURST_BYTES
 }
 
 /// The resident set in bytes. None if /proc does not tell.
@@ -128,6 +137,13 @@ mod tests {
         let wanted = [100, 200, 1024, 1025].map(|mib| wants_huge_pages(mib << 20, 4 << 30));
         assert_eq!(wanted, [false, true, true, false]);
         assert!(!wants_huge_pages(200 << 20, 512 << 20));
+    }
+
+    #[test]
+    fn memory_is_tight_within_a_burst_of_a_small_limit() {
+        let sizes = [(8, 256), (200, 512), (300, 512), (700, 1024), (1100, 1024), (4000, 4096)];
+        let tight = sizes.map(|(resident, limit)| is_tight(resident << 20, limit << 20));
+        assert_eq!(tight, [true, false, true, false, true, false]);
     }
 
     fn limit_of(groups: &str, mounts: &str, files: &[(&str, &str)]) -> u64 {

@@ -8,6 +8,10 @@
 //! By default, mimalloc returns freed memory to the system on the thread that allocates next. That was mostly the
 //! thread that answers clients, and it took 40 ms to return the hundreds of megabytes that a checkpoint had freed. So
 //! a separate thread returns memory once a second.
+//!
+//! mimalloc also keeps blocks of up to 512 KiB in pages of 4 MiB, for each thread and size. Under many large requests,
+//! that doubled the resident set. So close to a small memory limit, each large block is mapped by itself, at the cost
+//! of page faults, and memory is returned more often.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout};
@@ -18,7 +22,7 @@ use std::ops::RangeInclusive;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 use std::ptr;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use mimalloc::MiMalloc;
@@ -36,6 +40,13 @@ const PURGE_DELAY_OPTION: c_int = 15;
 const PURGE_DELAY_MS: c_long = 86_400_000;
 /// How often that thread returns memory.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
+/// How many times as often it does so while memory is tight.
+const TIGHT_PURGES: u32 = 50;
+/// The smallest block that is mapped by itself while memory is tight.
+const LARGE_BLOCK_BYTES: usize = 64 << 10;
+/// mimalloc maps a block by itself if its alignment exceeds `MI_PAGE_MAX_OVERALLOC_ALIGN`, and unmaps it when it is
+/// freed.
+const OWN_MAPPING_ALIGN: usize = 128 << 10;
 /// `prctl` demands zeros for the arguments that an operation does not take.
 const UNUSED: c_long = 0;
 
@@ -60,6 +71,8 @@ const END_OF_STACK: c_int = 5;
 
 /// An address in the main thread's stack, outside of the frames of all functions that `main` calls.
 static MAIN_STACK_END: AtomicUsize = AtomicUsize::new(0);
+
+static IS_TIGHT: AtomicBool = AtomicBool::new(false);
 
 unsafe extern "C" {
     fn mi_option_set(option: c_int, value: c_long);
@@ -115,13 +128,19 @@ fn restart() -> io::Result<Infallible> {
 fn manage_memory(may_use_huge_pages: bool) {
     trilith_server::runtime::lower_thread_priority();
     loop {
-        std::thread::sleep(PURGE_INTERVAL);
-        // SAFETY: any thread may call it at any time.
-        unsafe { mi_collect(true) };
-        let Some(limit) = memory::limit() else { continue };
-        memory::follow(limit);
-        if may_use_huge_pages && let Some(resident) = memory::resident() {
-            set_huge_pages(memory::wants_huge_pages(resident, limit));
+        if let Some(limit) = memory::limit() {
+            memory::follow(limit);
+            if let Some(resident) = memory::resident() {
+                IS_TIGHT.store(memory::is_tight(resident, limit), Ordering::Relaxed);
+                set_huge_pages(may_use_huge_pages && memory::wants_huge_pages(resident, limit));
+            }
+        }
+
+        let purges = if IS_TIGHT.load(Ordering::Relaxed) { TIGHT_PURGES } else { 1 };
+        for _ in 0..purges {
+            std::thread::sleep(PURGE_INTERVAL / purges);
+            // SAFETY: any thread may call it at any time.
+            unsafe { mi_collect(true) };
         }
     }
 }
@@ -150,7 +169,7 @@ struct Allocator;
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller upholds the contract of `GlobalAlloc`, which is also mimalloc's, here and below.
-        let memory = unsafe { MiMalloc.alloc(layout) };
+        let memory = unsafe { MiMalloc.alloc(placed(layout)) };
         if debug::counts_allocations() {
             debug::allocated(memory.addr(), layout.size(), capture_stack);
         }
@@ -159,7 +178,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: as above.
-        let memory = unsafe { MiMalloc.alloc_zeroed(layout) };
+        let memory = unsafe { MiMalloc.alloc_zeroed(placed(layout)) };
         if debug::counts_allocations() {
             debug::allocated(memory.addr(), layout.size(), capture_stack);
         }
@@ -175,6 +194,20 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn realloc(&self, memory: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        if let Ok(resized) = Layout::from_size_align(size, layout.align())
+            && placed(resized) != resized
+        {
+            // SAFETY: as above. The two blocks are distinct, and both have the copied size.
+            unsafe {
+                let moved = self.alloc(resized);
+                if !moved.is_null() {
+                    ptr::copy_nonoverlapping(memory, moved, size.min(layout.size()));
+                    self.dealloc(memory, layout);
+                }
+                return moved;
+            }
+        }
+
         // Another thread may get the old memory before this returns.
         if debug::counts_allocations() {
             debug::freed(memory.addr());
@@ -186,6 +219,14 @@ unsafe impl GlobalAlloc for Allocator {
         }
         memory
     }
+}
+
+/// The layout to request from mimalloc, which frees a block by its address alone.
+fn placed(layout: Layout) -> Layout {
+    if layout.size() >= LARGE_BLOCK_BYTES && IS_TIGHT.load(Ordering::Relaxed) {
+        return layout.align_to(OWN_MAPPING_ALIGN).unwrap_or(layout);
+    }
+    layout
 }
 
 /// Records the call stack of the current thread.

@@ -13,6 +13,9 @@ const BUDGET_BYTES_MIN: usize = 16 << 20;
 const RESERVED_BYTES: usize = 80 << 20;
 /// The default budget is half of the rest up to this size, and grows further only as a quarter of the memory.
 const AMPLE_BUDGET_BYTES: usize = 2 << 30;
+/// What large requests of all kinds at once take beside the budget in a small process. The default budget leaves this
+/// much aside, as long as it keeps a quarter of the memory.
+const MIXED_LOAD_BYTES: usize = 192 << 20;
 const RAFT_TAIL_BYTES_MAX: usize = 16 << 20;
 const CHECKPOINT_LOG_BYTES_MAX: u64 = 64 << 20;
 
@@ -52,8 +55,9 @@ impl Budget {
     /// The sizes for a process that may use `memory` bytes.
     pub(crate) fn sizes(self, memory: usize) -> MemorySizes {
         let quarter = memory / 4;
-        let half = (memory.saturating_sub(RESERVED_BYTES) / 2).max(BUDGET_BYTES_MIN);
-        let memory_budget = self.explicit.unwrap_or(quarter.max(AMPLE_BUDGET_BYTES).min(half));
+        let half = memory.saturating_sub(RESERVED_BYTES) / 2;
+        let most = half.min(memory.saturating_sub(MIXED_LOAD_BYTES).max(quarter)).max(BUDGET_BYTES_MIN);
+        let memory_budget = self.explicit.unwrap_or(quarter.max(AMPLE_BUDGET_BYTES).min(most));
         // The page cache is a useful second tier only if it can be much larger than our own, or hold the whole file.
         let has_room = (memory_budget <= quarter && quarter >= RESERVED_BYTES) || self.lock_memory;
         MemorySizes {
@@ -77,6 +81,7 @@ mod tests {
         for (memory, budget, lock_memory, expected) in [
             (64, None, false, (16, 16, 2, 8)),
             (128, None, false, (24, 32, 4, 16)),
+            (256, None, false, (64, 64, 8, 32)),
             (512, None, false, (216, 128, 16, 64)),
             (512, None, true, (216, ALL, 16, 64)),
             (512, Some(128), false, (128, ALL, 16, 64)),

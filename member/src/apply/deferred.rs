@@ -27,7 +27,7 @@ pub enum Request {
 /// What it takes to build a response later.
 #[derive(Debug)]
 pub struct Deferred {
-    /// The request.
+    /// The applied request, whose ranges are read again for the response.
     pub request: Request,
     /// The response's header, with the revision before the request.
     pub header: ResponseHeader,

@@ -22,7 +22,7 @@ pub struct Delivery {
     pub prev_kv: bool,
     /// The client accepts a response in fragments.
     pub fragment: bool,
-    /// The content.
+    /// What the stream sends to this watcher.
     pub payload: Payload,
 }
 

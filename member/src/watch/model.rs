@@ -305,7 +305,7 @@ fn run(seed: u64, steps: usize, value_bytes: usize) -> (usize, usize) {
     while world.published < world.log.visible {
         world.publish();
     }
-    // Small rounds are so many that new watchers would appear faster than they catch up.
+    // With a small pool, catching up takes so many rounds that this loop would never end if it added watchers.
     world.replaces_watchers = world.pool.limit() > SHORT_POOL_BYTES;
     // A step can create new watchers, also on streams that had finished.
     let streams = world.streams.clone();

@@ -285,6 +285,9 @@ impl State {
         let revision = self.revision;
         let known = self.remove_watcher(key, watch_id) || self.stream(key).compacted.remove(&watch_id);
         if known {
+            // Even an ended watcher can have a delivery queued, which a new watcher with its id must not get.
+            self.stream(key).queue.retain(|delivery| delivery.watch_id != watch_id);
+            self.recount_queue(key);
             self.forget_watcher_bytes(key, WATCHER_OVERHEAD_BYTES);
         }
         known.then_some(revision)
@@ -294,12 +297,10 @@ impl State {
     fn remove_watcher(&mut self, key: u64, watch_id: i64) -> bool {
         let stream = self.stream(key);
         let Some(watcher) = stream.watchers.remove(&watch_id) else { return false };
-        stream.queue.retain(|delivery| delivery.watch_id != watch_id);
         if !stream.lagging.remove(&watch_id) {
             self.synced.remove((key, watch_id), &watcher.selector.interval);
         }
         self.forget_watcher_bytes(key, watcher.bytes() - WATCHER_OVERHEAD_BYTES);
-        self.recount_queue(key);
         true
     }
 

@@ -203,6 +203,25 @@ fn w8_a_compacted_watcher_keeps_its_id_until_canceled() {
 }
 
 #[test]
+fn a_new_watcher_does_not_get_the_end_of_a_canceled_one_with_its_id() {
+    let mut state = State::new(9, Pool::new(1 << 30));
+    let stream = state.open();
+    let old = WatchCreateRequest { watch_id: 7, start_revision: 2, ..request("k", b"") };
+    state.create(stream, &old, 9).unwrap();
+    let serial = state.streams[&stream].watchers[&7].serial;
+    let payload = Payload::Compacted { compact_revision: 5 };
+    let delivery = Some(Delivery { watch_id: 7, prev_kv: false, fragment: false, payload });
+    let advances = vec![Advance { watch_id: 7, serial, next: None, delivery }];
+    let unsent = state.finish_round(stream, RoundResult { advances });
+    state.give_back(stream, unsent);
+
+    assert_eq!(state.cancel(stream, 7), Some(9));
+    state.create(stream, &WatchCreateRequest { start_revision: 0, ..old }, 9).unwrap();
+    state.publish(&mut [change(10, 0, "k", 0)]);
+    assert_eq!(deliveries(&mut state, stream), [(7, "10:0".to_owned())]);
+}
+
+#[test]
 fn stalled_streams_leave_half_of_the_pool_to_those_that_read() {
     let pool = Pool::new(1 << 20);
     let mut state = State::new(1, Arc::clone(&pool));

@@ -76,10 +76,14 @@ pub(super) fn marks_around(
     micros: u64,
 ) -> Option<(Point, Result<Option<Point>, Problem>)> {
     let chain = segments.chain;
-    // A member that replays its log marks old entries with the present time. They must not hide the oldest base.
-    let oldest = chain.bases.first().map(|base| base.point).filter(|base| base.micros <= micros);
-    let is_later =
-        |point: &Point| point.micros > micros && oldest.is_none_or(|base| base.index < point.index);
+    // A member that replays its log marks old entries with the present time. Where those entries cannot be restored
+    // anyway, their marks must not hide the base with which the next span begins.
+    let spans = chain.spans();
+    let precedes_span = |point: &Point| {
+        let next = spans.get(spans.partition_point(|span| span.last < point.index));
+        next.is_some_and(|span| point.index <= span.from.index && span.from.micros <= micros)
+    };
+    let is_later = |point: &Point| point.micros > micros && !precedes_span(point);
     let Some(after) = chain.points().filter(is_later).min() else {
         return Some((chain.points().max()?, Ok(None)));
     };

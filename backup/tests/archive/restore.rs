@@ -161,6 +161,16 @@ fn a_late_mark_of_an_old_entry_does_not_hide_the_oldest_base() {
 }
 
 #[test]
+fn a_late_mark_in_a_gap_does_not_hide_the_base_after_it() {
+    let (mut fixture, chain) = Fixture::of_puts();
+    fixture.remove(chain.segments[1]);
+    fixture.log[18].1.point.micros = 999;
+    fixture.segment(15..=18);
+    fixture.assert_restores(Goal::Time(275), 27);
+    assert_incomplete(fixture.restore(Goal::Time(245)), &["the segments"], Some(10));
+}
+
+#[test]
 fn alarms_act_during_the_replay_but_are_not_restored() {
     let mut fixture = Fixture::new();
     let alarm = |action| Command::Alarm(pb::AlarmRequest { action, member_id: 1, alarm: 1 });

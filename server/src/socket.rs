@@ -216,6 +216,14 @@ impl From<UnixStream> for Socket {
 }
 
 impl Socket {
+    /// Makes writes wait while the kernel holds this much that it cannot send yet. Data in flight does not count.
+    pub(crate) fn limit_unsent(&self, bytes: u32) {
+        if let Kind::Tcp(socket) = &self.kind {
+            // Fails only on a socket that is gone already.
+            let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(bytes);
+        }
+    }
+
     fn new(kind: Kind, write_timeout: Option<Duration>) -> Socket {
         Socket { kind, write_timeout, stalled: None }
     }
@@ -374,6 +382,20 @@ mod tests {
         assert_eq!(accepted.peer_addr().unwrap().unwrap().ip(), from);
         let error = Socket::connect(&target, Some(Ipv6Addr::LOCALHOST.into())).await.unwrap_err();
         assert_eq!(error.to_string(), "127.0.0.1 has no address that can be reached from ::1");
+    }
+
+    #[tokio::test]
+    async fn the_kernel_keeps_little_output_for_a_client_that_does_not_read() {
+        let listener = Listener::bind(&Url::parse("http://127.0.0.1:0").unwrap(), false).unwrap();
+        let client = TcpSocket::new_v4().unwrap();
+        client.set_recv_buffer_size(16 << 10).unwrap();
+        let _client = client.connect(listener.local_addr().unwrap().unwrap()).await.unwrap();
+        let accepted = listener.accept().await.unwrap();
+        accepted.limit_unsent(16 << 10);
+
+        let Kind::Tcp(socket) = &accepted.kind else { panic!("not a TCP socket") };
+        let written: usize = std::iter::from_fn(|| rustix::io::write(socket, &[0; 4096]).ok()).sum();
+        assert!((16 << 10..256 << 10).contains(&written), "{written}");
     }
 
     #[tokio::test]

@@ -31,6 +31,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 const HTTP1_BYTES: usize = 24 << 10;
 const HTTP2_BYTES: usize = 24 << 10;
 const TLS_BYTES: usize = 12 << 10;
+/// The output that the kernel keeps for a client that does not read. By default that is up to 4 MiB, outside any pool.
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 /// Counts against the limits of files and memory until it is dropped.
 #[derive(Debug)]
@@ -113,6 +115,7 @@ async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
         let Some(permit) = permit else { return };
         match accepted {
             Ok(socket) => {
+                socket.limit_unsent(UNSENT_BYTES_MAX);
                 let (dispatcher, acceptor, plain) =
                     (Rc::clone(&dispatcher), port.acceptor.clone(), port.plain);
                 tokio::task::spawn_local(async move {

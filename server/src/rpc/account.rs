@@ -31,8 +31,10 @@ const RESPONSE_OVERHEAD_BYTES: usize = 1 << 10;
 const SAMPLE_BYTES: usize = 32 << 10;
 /// Reads pause while a connection's unsent responses exceed the pool of calls divided by this.
 const UNSENT_DIVISOR: usize = 16;
-/// Bounds the large responses that a connection has in progress, and so the work that outlasts an overload.
+/// Bounds the large responses that a connection has in progress.
 const OWN_RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// The bound under overload. A response that has begun cannot be refused, so it outlasts the overload.
+const OVERLOAD_RESPONSE_BYTES_MAX: usize = 4 << 20;
 
 /// Whether the server takes new calls from a connection that is over its share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,7 +147,9 @@ impl Account {
 
     /// The connection's share of the pool of responses.
     pub(super) fn own_responses(&self) -> &Arc<Pool> {
-        resized(&self.own_responses, (self.pools.responses.limit() / 2).min(OWN_RESPONSE_BYTES_MAX))
+        let most =
+            if self.patience.is_overloaded() { OVERLOAD_RESPONSE_BYTES_MAX } else { OWN_RESPONSE_BYTES_MAX };
+        resized(&self.own_responses, (self.pools.responses.limit() / 2).min(most))
     }
 
     /// Counts a small response. If it is to be tracked until it is sent, returns the bytes that it stands for.
@@ -230,5 +234,29 @@ impl Drop for Unsent {
     fn drop(&mut self) {
         self.account.unsent_bytes.update(|unsent| unsent - self.bytes);
         self.account.sent.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn few_responses_begin_while_calls_wait_in_vain() {
+        let account = Account::new(Box::leak(Box::new(Pools::new(4 << 30))));
+        let wait = || Box::pin(account.patience.wait(pending::<()>()));
+        let mut queued = wait();
+        timeout(Duration::ZERO, &mut queued).await.unwrap_err();
+        assert_eq!(account.own_responses().limit(), 64 << 20);
+
+        timeout(Duration::from_millis(1100), wait()).await.unwrap_err();
+        assert_eq!(account.own_responses().limit(), 4 << 20);
+        drop(queued);
+        assert_eq!(account.own_responses().limit(), 64 << 20);
     }
 }

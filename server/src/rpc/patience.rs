@@ -48,6 +48,11 @@ impl Drop for Waiter<'_> {
 }
 
 impl Patience {
+    /// Whether the connection's calls arrive faster than they are served.
+    pub(super) fn is_overloaded(&self) -> bool {
+        self.is_overloaded.get()
+    }
+
     /// Waits for memory on behalf of a call that has had no effect yet. Fails if waiting does not help.
     pub(super) async fn wait<F: Future>(&self, memory: F) -> Result<F::Output, Status> {
         self.waiters.update(|waiters| waiters + 1);

@@ -86,6 +86,12 @@ impl Reader {
     pub fn root(&self) -> Root {
         Root(self.0.load_full())
     }
+
+    /// The memory of the store's cache and of its nodes, including those that only old roots hold.
+    pub fn memory_bytes(&self) -> usize {
+        let source = &self.0.load().source;
+        source.cached_bytes() + source.memory().bytes()
+    }
 }
 
 /// Read access to a published root, or to the writer's own unpublished state.

@@ -8,7 +8,7 @@
 //!
 //! All times are durations since a starting point that the owner chooses once.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -60,7 +60,8 @@ pub enum Renewal {
 /// All leases of a member.
 #[derive(Debug)]
 pub struct Lessor {
-    leases: HashMap<i64, Lease>,
+    /// A hash table would need three times its memory while it grows.
+    leases: BTreeMap<i64, Lease>,
     /// When to check each lease that expires and is not being revoked yet: at its expiry, or earlier if it was renewed
     /// since.
     expiries: BTreeSet<(Duration, i64)>,
@@ -77,7 +78,7 @@ impl Lessor {
     /// Creates a lessor without leases. Shorter TTLs are raised to `min_ttl` seconds.
     pub fn new(min_ttl: i64) -> Lessor {
         Lessor {
-            leases: HashMap::new(),
+            leases: BTreeMap::new(),
             expiries: BTreeSet::new(),
             scanned: Duration::ZERO,
             waiting: HashMap::new(),
@@ -237,6 +238,11 @@ impl Lessor {
             None => lease.left(),
         };
         Some((lease.ttl, remaining))
+    }
+
+    /// The number of leases.
+    pub fn count(&self) -> usize {
+        self.leases.len()
     }
 
     /// All lease ids, ordered by expiry.

@@ -14,6 +14,8 @@ use crate::turns::{Ticket, Turns};
 
 /// Large requests enter the log a few at a time. Receiving more ahead would only lengthen their queue.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
+/// The memory of a lease on the leader, with its place in the queue of expiries.
+const LEASE_BYTES: usize = 256;
 
 /// The pools of a process.
 #[derive(Debug, Clone)]
@@ -37,20 +39,41 @@ impl Pools {
     pub fn new(memory: usize) -> Pools {
         let [connections, calls, requests, responses, watches, gateway] = [0; 6].map(Pool::new);
         let pools = Pools { connections, calls, requests, responses, watches, gateway };
-        pools.fit(memory);
+        pools.fit(memory, memory);
         pools
     }
 
-    /// Resizes the pools for a process that may use `memory` bytes. Each limit protects against one kind of load.
-    /// Together with the store's budget, they exceed the memory.
-    pub fn fit(&self, memory: usize) {
-        let share = memory / 32;
-        self.connections.set_limit(16 * share);
-        self.calls.set_limit(4 * share);
-        self.requests.set_limit((2 * share).min(REQUEST_BYTES_MAX));
-        self.responses.set_limit(3 * share);
-        self.watches.set_limit(3 * share);
-        self.gateway.set_limit(2 * share);
+    /// Resizes the pools for a process with this `limit`. The elastic ones, which are all but that of connections, are
+    /// sized for `usable` bytes.
+    pub fn fit(&self, limit: usize, usable: usize) {
+        self.connections.set_limit(limit / 2);
+        for (pool, bytes) in self.elastic().into_iter().zip(Pools::elastic_limits(usable)) {
+            pool.set_limit(bytes);
+        }
+    }
+
+    fn elastic(&self) -> [&Pool; 5] {
+        [&self.calls, &self.requests, &self.responses, &self.watches, &self.gateway]
+    }
+
+    fn elastic_limits(usable: usize) -> [usize; 5] {
+        let share = usable / 32;
+        [4 * share, (2 * share).min(REQUEST_BYTES_MAX), 3 * share, 3 * share, 2 * share]
+    }
+
+    /// The total size of the elastic pools for `usable` bytes.
+    pub fn elastic_limit(usable: usize) -> usize {
+        Pools::elastic_limits(usable).into_iter().sum()
+    }
+
+    /// The reserved bytes of all elastic pools.
+    pub fn elastic_used(&self) -> usize {
+        self.elastic().into_iter().map(Pool::used).sum()
+    }
+
+    /// The number of leases from which grants are refused. They may take as much memory as connections.
+    pub(crate) fn leases_max(&self) -> usize {
+        self.connections.limit() / LEASE_BYTES
     }
 }
 

@@ -14,7 +14,12 @@ use crate::apply::range::ReadError;
 use crate::cold;
 use crate::core::Handle;
 use crate::reply::{Body, Reply};
-use crate::status::Status;
+use crate::status::{self, Status};
+
+/// The memory that listing takes for each lease: the sorted ids, and the response.
+const LISTED_LEASE_BYTES: usize = 64;
+/// A list of fewer leases is a small response, which does not wait for memory.
+const LONG_LIST_LEASES_MIN: usize = 2000;
 
 fn header(handle: &Handle) -> Option<ResponseHeader> {
     let root = handle.root();
@@ -27,6 +32,9 @@ pub async fn grant(handle: &Handle, mut request: LeaseGrantRequest) -> Result<Re
         return Err(refused.await);
     }
     handle.require_user()?;
+    if handle.lease_count() >= handle.pools().leases_max() {
+        return Err(status::TOO_MANY_REQUESTS);
+    }
     if request.id == 0 {
         request.id = handle.new_lease_id();
     }
@@ -81,6 +89,13 @@ pub async fn time_to_live(handle: &Handle, request: LeaseTimeToLiveRequest) -> R
 
 /// Lists all leases. The caller must be permitted to read all keys attached to any of them.
 pub async fn leases(handle: &Handle, _: LeaseLeasesRequest) -> Result<Reply, Status> {
+    // The response is built in one piece. Its sender accounts for it from then on.
+    let (count, pool) = (handle.lease_count(), &handle.pools().responses);
+    let _memory = match count {
+        ..LONG_LIST_LEASES_MIN => None,
+        _ => Some(pool.reserve((count * LISTED_LEASE_BYTES).min(pool.limit() / 2)).await),
+    };
+
     let leases = handle.leases();
     if handle.auth_enabled() {
         handle.require_user()?;

@@ -3,7 +3,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use trilith_disk::sim::SimDisk;
+use trilith_member::config::Config;
 use trilith_member::core::Core;
+use trilith_member::pool::Pools;
 use trilith_member::{service, status};
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, PutRequest};
 
@@ -29,6 +32,20 @@ fn l1_l2_l3_grants() {
     assert_eq!(node.grant(6, 9_000_000_001), Err(status::LEASE_TTL_TOO_LARGE), "L2");
     let granted = node.grant(6, 9_000_000_000).unwrap();
     assert_eq!((granted.ttl, revision_of(&granted.header)), (9_000_000_000, 1), "H1");
+}
+
+#[test]
+fn grants_are_refused_while_leases_take_half_of_the_memory() {
+    let disk = SimDisk::new();
+    let config = Config { pools: Pools::new(3 * 512), ..config(&disk) };
+    let mut node = TestNode::with(config, disk).unwrap();
+    for id in 1..=3 {
+        node.grant(id, 60).unwrap();
+    }
+    assert_eq!(node.grant(4, 60), Err(status::TOO_MANY_REQUESTS));
+    node.revoke(1).unwrap();
+    node.grant(4, 60).unwrap();
+    assert_eq!(node.leases(), [2, 3, 4]);
 }
 
 #[test]

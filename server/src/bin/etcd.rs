@@ -42,6 +42,8 @@ const PURGE_DELAY_MS: c_long = 86_400_000;
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times as often it does so while memory is tight.
 const TIGHT_PURGES: u32 = 50;
+/// While memory is tight, its use is measured after every so many purges.
+const PURGES_PER_MEASUREMENT: u32 = 5;
 /// The smallest block that is mapped by itself while memory is tight.
 const LARGE_BLOCK_BYTES: usize = 64 << 10;
 /// mimalloc maps a block by itself if its alignment exceeds `MI_PAGE_MAX_OVERALLOC_ALIGN`, and unmaps it when it is
@@ -128,16 +130,18 @@ fn restart() -> io::Result<Infallible> {
 fn manage_memory(may_use_huge_pages: bool) {
     trilith_server::runtime::lower_thread_priority();
     loop {
-        if let Some(limit) = memory::limit() {
-            memory::follow(limit);
-            if let Some(resident) = memory::resident() {
-                IS_TIGHT.store(memory::is_tight(resident, limit), Ordering::Relaxed);
-                set_huge_pages(may_use_huge_pages && memory::wants_huge_pages(resident, limit));
-            }
+        let limit = memory::limit();
+        if let (Some(limit), Some(resident)) = (limit, memory::resident()) {
+            IS_TIGHT.store(memory::is_tight(resident, limit), Ordering::Relaxed);
+            set_huge_pages(may_use_huge_pages && memory::wants_huge_pages(resident, limit));
         }
 
         let purges = if IS_TIGHT.load(Ordering::Relaxed) { TIGHT_PURGES } else { 1 };
-        for _ in 0..purges {
+        for purge in 0..purges {
+            // Right after a purge, free memory does not count as used.
+            if let Some(limit) = limit.filter(|_| purge % PURGES_PER_MEASUREMENT == 0) {
+                memory::follow(limit);
+            }
             std::thread::sleep(PURGE_INTERVAL / purges);
             // SAFETY: any thread may call it at any time.
             unsafe { mi_collect(true) };

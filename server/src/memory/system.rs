@@ -1,61 +1,16 @@
-//! Finds out how much memory the process uses and how much it may use, and sizes the pools of clients from that.
+//! Reads from /proc and the control groups how much memory the process uses, and how much it may use.
 
 use std::fs::read_to_string;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 use std::sync::LazyLock;
 
-use tokio::sync::watch;
-use trilith_member::pool::Pools;
-
-/// Huge pages add 15 to 35 MB to the resident set, which is too much for a smaller process.
-const HUGE_PAGES_RESIDENT_MIN: u64 = 128 << 20;
-/// What a burst of large requests can add to the resident set of a small process within a second.
-const BURST_BYTES: u64 = 256 << 20;
-/// A larger process could exhaust `vm.max_map_count` if it mapped each large block by itself.
-const TIGHT_LIMIT_MAX: u64 = 1 << 30;
-/// The memory to assume if the system does not tell.
-const ASSUMED_BYTES: u64 = 1 << 30;
-
-static USABLE: LazyLock<watch::Sender<usize>> = LazyLock::new(|| watch::Sender::new(to_usable(limit())));
-static POOLS: LazyLock<Pools> = LazyLock::new(|| Pools::new(usable()));
-
-fn to_usable(limit: Option<u64>) -> usize {
-    usize::try_from(limit.unwrap_or(ASSUMED_BYTES)).unwrap_or(usize::MAX)
-}
-
-/// The memory that the process may use, as of the last [`follow`].
-pub(crate) fn usable() -> usize {
-    *USABLE.borrow()
-}
-
-/// Reports [`usable`] now, and after each change.
-pub(crate) fn changes() -> watch::Receiver<usize> {
-    USABLE.subscribe()
-}
-
-/// The pools of this process.
-pub fn pools() -> &'static Pools {
-    &POOLS
-}
-
-/// Adapts the process to a limit that [`limit`] has just returned.
-pub fn follow(limit: u64) {
-    let bytes = to_usable(Some(limit));
-    if bytes != usable() {
-        log::info!("previous-bytes" = usable(), bytes; "the memory limit has changed");
-        POOLS.fit(bytes);
-        USABLE.send_replace(bytes);
-    }
-}
-
-/// Whether a process of this size gains from transparent huge pages, and has room for what they waste.
-pub fn wants_huge_pages(resident: u64, limit: u64) -> bool {
-    (HUGE_PAGES_RESIDENT_MIN..=limit / 4).contains(&resident)
-}
-
-/// Whether a process of this size must not let the allocator trade memory for speed.
-pub fn is_tight(resident: u64, limit: u64) -> bool {
-    limit <= TIGHT_LIMIT_MAX && limit.saturating_sub(resident) < BURST_BYTES
+/// The process's group in one mounted hierarchy that can limit memory.
+struct Group {
+    /// The mount point.
+    top: PathBuf,
+    /// The group's directory, relative to `top`.
+    path: PathBuf,
+    is_version_1: bool,
 }
 
 /// The resident set in bytes. None if /proc does not tell.
@@ -68,47 +23,73 @@ pub fn limit() -> Option<u64> {
     limit_under(Path::new("/"))
 }
 
+/// The memory that the kernel cannot reclaim: the process's anonymous pages, and its group's socket buffers.
+pub(super) fn unreclaimable() -> Option<u64> {
+    static GROUPS: LazyLock<Vec<Group>> = LazyLock::new(|| groups(Path::new("/")));
+    Some(size_field(&read_to_string("/proc/self/status").ok()?, "RssAnon:")? + socket_bytes(&GROUPS))
+}
+
+/// Only version 2 has this figure. Version 1 does not count socket buffers against the limit.
+fn socket_bytes(groups: &[Group]) -> u64 {
+    groups.iter().filter(|group| !group.is_version_1).find_map(|group| group.stat("sock ")).unwrap_or(0)
+}
+
 fn limit_under(root: &Path) -> Option<u64> {
-    // The path of an unrelated mount need not be UTF-8.
-    let read =
-        |path| String::from_utf8_lossy(&std::fs::read(root.join(path)).unwrap_or_default()).into_owned();
-    let (groups, mounts) = (read("proc/self/cgroup"), read("proc/self/mountinfo"));
-    let limits = mounts.lines().filter_map(|mount| group_limit(root, mount, &groups));
-    limits.chain(size_field(&read("proc/meminfo"), "MemTotal:")).min()
+    let machine = size_field(&read_lossy(root, "proc/meminfo"), "MemTotal:");
+    groups(root).iter().filter_map(Group::limit).chain(machine).min()
 }
 
-/// The smallest limit of the process's group and its ancestors, as far as one line of mountinfo makes them visible.
-fn group_limit(root: &Path, mount: &str, groups: &str) -> Option<u64> {
-    let contains = |list: &str, name| list.split(',').any(|item| item == name);
-    let (location, file_system) = mount.split_once(" - ")?;
-    let mut fields = file_system.split(' ');
-    let (controller, files): (_, &[&str]) = match (fields.next()?, fields.nth(1)?) {
-        ("cgroup2", _) => ("", &["memory.max", "memory.high"]),
-        ("cgroup", options) if contains(options, "memory") => ("memory", &["memory.limit_in_bytes"]),
-        _ => return None,
-    };
-    let mut groups = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-    let (_, group) = groups.find(|(controllers, _)| contains(controllers, controller))?;
+fn groups(root: &Path) -> Vec<Group> {
+    let (groups, mounts) = (read_lossy(root, "proc/self/cgroup"), read_lossy(root, "proc/self/mountinfo"));
+    mounts.lines().filter_map(|mount| Group::find(root, mount, &groups)).collect()
+}
 
-    let mut paths = location.split(' ').skip(3).map(unescape);
-    let (mounted_group, mount_point) = (paths.next()?, paths.next()?);
-    let group = Path::new(group).strip_prefix(mounted_group).ok()?;
-    // The group is outside of the process's cgroup namespace, so the mounted groups are not its ancestors.
-    if group.components().any(|part| part == Component::ParentDir) {
-        return None;
+/// The path of an unrelated mount need not be UTF-8.
+fn read_lossy(root: &Path, path: &str) -> String {
+    String::from_utf8_lossy(&std::fs::read(root.join(path)).unwrap_or_default()).into_owned()
+}
+
+impl Group {
+    /// Finds the group if this line of mountinfo makes it visible.
+    fn find(root: &Path, mount: &str, groups: &str) -> Option<Group> {
+        let contains = |list: &str, name| list.split(',').any(|item| item == name);
+        let (location, file_system) = mount.split_once(" - ")?;
+        let mut fields = file_system.split(' ');
+        let controller = match (fields.next()?, fields.nth(1)?) {
+            ("cgroup2", _) => "",
+            ("cgroup", options) if contains(options, "memory") => "memory",
+            _ => return None,
+        };
+        let mut groups = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+        let (_, group) = groups.find(|(controllers, _)| contains(controllers, controller))?;
+
+        let mut paths = location.split(' ').skip(3).map(unescape);
+        let (mounted_group, mount_point) = (paths.next()?, paths.next()?);
+        let path = Path::new(group).strip_prefix(mounted_group).ok()?.to_owned();
+        // The group is outside of the process's cgroup namespace, so the mounted groups are not its ancestors.
+        if path.components().any(|part| part == Component::ParentDir) {
+            return None;
+        }
+        let top = root.join(mount_point.trim_start_matches('/'));
+        Some(Group { top, path, is_version_1: !controller.is_empty() })
     }
-    let top = &root.join(mount_point.trim_start_matches('/'));
-    let files = group.ancestors().flat_map(|group| files.iter().map(move |file| top.join(group).join(file)));
-    // Without a limit, a file is missing, says "max", or has a huge number.
-    let limits = files.filter_map(|file| read_to_string(file).ok()?.trim().parse().ok());
-    let hidden = (!controller.is_empty()).then(|| hierarchical_limit(&top.join(group))).flatten();
-    limits.chain(hidden).min()
-}
 
-/// The limit that version 1 reports for a group and all its ancestors, even those that are not mounted.
-fn hierarchical_limit(group: &Path) -> Option<u64> {
-    let stat = read_to_string(group.join("memory.stat")).ok()?;
-    stat.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit ")?.parse().ok())
+    /// The smallest limit of the group and its ancestors. Version 1 also reports those that are not mounted.
+    fn limit(&self) -> Option<u64> {
+        let names: &[&str] =
+            if self.is_version_1 { &["memory.limit_in_bytes"] } else { &["memory.max", "memory.high"] };
+        let directories = self.path.ancestors().map(|path| self.top.join(path));
+        let files = directories.flat_map(|directory| names.iter().map(move |name| directory.join(name)));
+        // Without a limit, a file is missing, says "max", or has a huge number.
+        let limits = files.filter_map(|file| read_to_string(file).ok()?.trim().parse().ok());
+        let hidden = self.is_version_1.then(|| self.stat("hierarchical_memory_limit ")).flatten();
+        limits.chain(hidden).min()
+    }
+
+    fn stat(&self, prefix: &str) -> Option<u64> {
+        let stat = read_to_string(self.top.join(&self.path).join("memory.stat")).ok()?;
+        stat.lines().find_map(|line| line.strip_prefix(prefix)?.parse().ok())
+    }
 }
 
 /// Decodes a path in mountinfo.
@@ -131,22 +112,7 @@ mod tests {
     const V2: &str = "30 24 0:26 / /cg rw shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
     const MACHINE_BYTES: u64 = 8192;
 
-    #[test]
-    fn only_a_large_process_far_below_its_limit_gets_huge_pages() {
-        assert_eq!(size_field("VmHWM:\t 9 kB\nVmRSS:\t 2 kB\n", "VmRSS:"), Some(2048));
-        let wanted = [100, 200, 1024, 1025].map(|mib| wants_huge_pages(mib << 20, 4 << 30));
-        assert_eq!(wanted, [false, true, true, false]);
-        assert!(!wants_huge_pages(200 << 20, 512 << 20));
-    }
-
-    #[test]
-    fn memory_is_tight_within_a_burst_of_a_small_limit() {
-        let sizes = [(8, 256), (200, 512), (300, 512), (700, 1024), (1100, 1024), (4000, 4096)];
-        let tight = sizes.map(|(resident, limit)| is_tight(resident << 20, limit << 20));
-        assert_eq!(tight, [true, false, true, false, true, false]);
-    }
-
-    fn limit_of(groups: &str, mounts: &str, files: &[(&str, &str)]) -> u64 {
+    fn system(groups: &str, mounts: &str, files: &[(&str, &str)]) -> TempDir {
         let root = TempDir::new("cgroup");
         let meminfo = "MemTotal:       8 kB\nMemFree: 1 kB";
         let proc = [("proc/self/cgroup", groups), ("proc/self/mountinfo", mounts), ("proc/meminfo", meminfo)];
@@ -154,7 +120,20 @@ mod tests {
             std::fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
             std::fs::write(root.join(path), format!("{text}\n")).unwrap();
         }
-        limit_under(&root).unwrap()
+        root
+    }
+
+    fn limit_of(groups: &str, mounts: &str, files: &[(&str, &str)]) -> u64 {
+        limit_under(&system(groups, mounts, files)).unwrap()
+    }
+
+    #[test]
+    fn usage_is_read_in_bytes() {
+        assert_eq!(size_field("VmHWM:\t 9 kB\nVmRSS:\t 2 kB\n", "VmRSS:"), Some(2048));
+        let files =
+            [("cg/memory.stat", "sock 1"), ("cg/a/memory.stat", "anon 2\nsock_throttled 3\nsock 4096")];
+        assert_eq!(socket_bytes(&groups(&system("0::/a", V2, &files))), 4096);
+        assert!(unreclaimable().unwrap() > 0);
     }
 
     #[test]

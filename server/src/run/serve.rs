@@ -101,8 +101,9 @@ pub(super) async fn serve(
     }
 }
 
-/// Resizes the member whenever its memory limit changes. The limit may have changed during the start, too.
+/// Resizes the member whenever its usable memory changes. That may have changed during the start, too.
 async fn follow_memory_limit(handle: Handle, budget: Budget) {
+    memory::add_store(handle.reader(), Box::new(move |memory| budget.sizes(memory).memory_budget));
     let mut memory = memory::changes();
     memory.mark_changed();
     while memory.changed().await.is_ok() {

@@ -34,6 +34,10 @@ impl Handle {
         self.shared.lessor().ttl(lease, self.now() + Duration::from_nanos(1))
     }
 
+    pub(crate) fn lease_count(&self) -> usize {
+        self.shared.lessor().count()
+    }
+
     /// The ids of all leases, in order of expiry.
     pub fn leases(&self) -> Vec<i64> {
         self.shared.lessor().ids()

@@ -1,15 +1,18 @@
-//! The scenarios with a single kind of request. Each aims at one member, so that this member bears all of it.
+//! The scenarios that aim at one member, so that this member bears all of the load.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tokio::task::JoinSet;
 use trilith_benches::Result;
-use trilith_benches::client::{Client, path};
+use trilith_benches::client::{Client, frame, path};
 use trilith_benches::idle::{Connections, Protocol};
+use trilith_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
 use trilith_testkit::Rng;
 
 use super::schema::base64;
-use super::session::Session;
+use super::session::{Session, TOO_MANY_REQUESTS};
 use super::stage::{Stage, all_keys, in_all};
 use super::waits;
 
@@ -21,6 +24,11 @@ const WATCHED_KEYS: usize = 200;
 const STALL_TIME: Duration = Duration::from_secs(2);
 /// The lease of the stored keys.
 const LEASE: i64 = 1;
+const GRANTS_IN_FLIGHT: usize = 500;
+/// The number of clients that list the leases at once. Their responses together exceed the default memory limit.
+const LEASE_LISTS: usize = 40;
+/// The least size of a lease in a list.
+const LISTED_LEASE_BYTES: usize = 4;
 /// etcd's error for a write that takes long. The write is still applied.
 const TIMED_OUT: &str = "etcdserver: request timed out";
 
@@ -38,6 +46,9 @@ pub(super) struct Sizes {
     /// Number of idle connections.
     #[arg(long, default_value_t = 3500)]
     connections: usize,
+    /// Number of leases to ask for.
+    #[arg(long, default_value_t = 2_000_000)]
+    leases: usize,
 }
 
 impl Sizes {
@@ -185,4 +196,49 @@ pub(super) async fn idle_connections(stage: &Stage, sizes: Sizes) -> Result<()> 
         stage.session(protocol, stage.leader).await?.call("KV.Put", json!({ "key": base64("idle") })).await?;
     }
     Ok(())
+}
+
+pub(super) async fn leases(stage: &Stage, sizes: Sizes) -> Result<()> {
+    // The leader needs more memory for a lease than the follower that decides on the grant.
+    let client = Client::connect(stage.cluster.launches[stage.follower()].client).await?;
+    let (mut grants, mut granted) = (JoinSet::new(), 0);
+    while granted < sizes.leases {
+        while grants.len() < GRANTS_IN_FLIGHT {
+            let (mut client, grant) = (client.clone(), LeaseGrantRequest { ttl: 100_000, id: 0 });
+            grants.spawn_local(async move { client.unary(path::LEASE_GRANT, &grant).await });
+        }
+        match grants.join_next().await.ok_or("no grant is in flight")??? {
+            answer if answer.code == 0 => granted += 1,
+            answer if answer.message == TOO_MANY_REQUESTS => break,
+            answer => return Err(format!("a grant failed: {answer:?}").into()),
+        }
+    }
+    grants.join_all().await;
+    println!("    {granted} leases granted");
+
+    let bytes = granted * LISTED_LEASE_BYTES;
+    let list = async move |session: Session| session.drain("Lease.LeaseLeases", json!({}), bytes).await;
+    in_all(&stage.sessions(LEASE_LISTS, &[stage.leader]).await?, list).await.map(drop)
+}
+
+pub(super) async fn combined(stage: &Stage, sizes: Sizes) -> Result<()> {
+    stage.fill(WATCHED_KEYS, LARGE_VALUE_BYTES, 0).await?;
+    let address = stage.cluster.launches[stage.leader].client;
+    let _idle = Connections::open(Protocol::Grpc, address, sizes.connections).await?;
+    let watch = || json!({ "create_request": all_keys(json!({ "start_revision": 1 })) });
+    let watchers = stage.sessions(sizes.clients.into(), &[stage.leader]).await?;
+    let mut stalled =
+        in_all(&watchers, async move |session| session.open("Watch.Watch", watch()).await).await?;
+
+    // The put is encoded once. Otherwise this thread would be too busy to read the lists, and count as stalled.
+    let value = Rng::new(1).bytes(1 << 20).into();
+    let put = frame(&PutRequest { key: "large".into(), value, ..Default::default() });
+    let tally = Rc::clone(&stage.tally);
+    let script = async move |session: Session| {
+        let mut client = Client::connect(address).await?;
+        let list = session.drain("KV.Range", all_keys(json!({})), WATCHED_KEYS * LARGE_VALUE_BYTES);
+        tokio::try_join!(list, tally.retry(async || client.drain_frame(path::PUT, put.clone()).await))
+    };
+    in_all(&stage.sessions(sizes.clients.into(), &[stage.leader]).await?, script).await?;
+    stalled[0].1.expect_events(WATCHED_KEYS).await
 }

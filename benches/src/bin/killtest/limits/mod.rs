@@ -1,8 +1,8 @@
 //! Tries to exhaust the memory of three members. No member may end, the leader must stay, and the hashes must agree.
 //!
-//! Each scenario has a new cluster. `routes` calls everything that a member serves, and `loads` holds the scenarios
-//! with a single kind of request. `stage` runs the members, `session` and `schema` make calls, and `waits` measures
-//! other clients during a long entry.
+//! Each scenario has a new cluster. `routes` calls everything that a member serves, and `loads` holds the other
+//! scenarios. `stage` runs the members, `session` and `schema` make calls, and `waits` measures other clients during a
+//! long entry.
 
 mod loads;
 mod routes;
@@ -61,6 +61,10 @@ enum Scenario {
     ManyOperations,
     /// Opens --connections of each kind to one member.
     IdleConnections,
+    /// Asks for --leases until they are refused. Then many clients list them.
+    Leases,
+    /// One member has idle --connections and stalled watchers, while --clients list and put 1 MiB.
+    Combined,
 }
 
 pub(crate) fn run(args: &Args, server: &Path, dir: &Path) -> Result<()> {
@@ -117,6 +121,8 @@ async fn play(args: &Args, scenario: Scenario, stage: &mut Stage) -> Result<()> 
         Scenario::StalledWatchers => loads::stalled_watchers(stage, sizes).await.map(|()| None),
         Scenario::ManyOperations => loads::many_operations(stage, sizes).await.map(|()| None),
         Scenario::IdleConnections => loads::idle_connections(stage, sizes).await.map(|()| None),
+        Scenario::Leases => loads::leases(stage, sizes).await.map(|()| None),
+        Scenario::Combined => loads::combined(stage, sizes).await.map(|()| None),
     }?;
     println!("    peak memory {:?} MiB; {} refusals", stage.check_alive()?, stage.tally.refusals.get());
     if let Some(waits) = waits {

@@ -19,7 +19,7 @@ use trilith_benches::idle::Protocol;
 
 use super::schema;
 
-const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
+pub(super) const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// HTTP/2's initial window. With it, the harness buffers little of a stream that it does not read.
 const WINDOW_BYTES: u32 = 64 << 10;

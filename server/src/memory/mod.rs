@@ -1,0 +1,141 @@
+//! Divides the memory that the process may use.
+//!
+//! The store's budget and the pools of requests, responses and events are elastic: they work at any size. Everything
+//! else is not, such as connections, watchers, leases, socket buffers, roots that slow readers pin, and the
+//! allocator's waste. That part is measured, and the elastic parts are sized so that all of them can fill up in what
+//! is left.
+
+mod system;
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{LazyLock, OnceLock};
+
+use tokio::sync::watch;
+use trilith_engine::Reader;
+use trilith_member::pool::Pools;
+
+pub use system::{limit, resident};
+
+/// Huge pages add 15 to 35 MB to the resident set, which is too much for a smaller process.
+const HUGE_PAGES_RESIDENT_MIN: u64 = 128 << 20;
+/// What a burst of large requests can add to the resident set of a small process within a second.
+const BURST_BYTES: u64 = 256 << 20;
+/// A larger process could exhaust `vm.max_map_count` if it mapped each large block by itself.
+const TIGHT_LIMIT_MAX: u64 = 1 << 30;
+/// The memory to assume if the system does not tell.
+const ASSUMED_BYTES: u64 = 1 << 30;
+/// The kernel could evict the program's code, but the process would then crawl.
+const CODE_BYTES: usize = 16 << 20;
+/// The elastic parts are sized for a multiple of the limit divided by this, so that small changes cause no resize.
+const STEPS: usize = 32;
+/// They keep this many steps however little is left, because the member must go on serving.
+const STEPS_MIN: usize = 8;
+
+static LIMIT: LazyLock<AtomicUsize> = LazyLock::new(|| to_usize(limit().unwrap_or(ASSUMED_BYTES)).into());
+static USABLE: LazyLock<watch::Sender<usize>> =
+    LazyLock::new(|| watch::Sender::new(LIMIT.load(Ordering::Relaxed)));
+static POOLS: LazyLock<Pools> = LazyLock::new(|| Pools::new(usable()));
+/// A proxy has no store.
+static STORE: OnceLock<(Reader, BudgetFor)> = OnceLock::new();
+
+/// Returns the store's budget for a usable memory.
+type BudgetFor = Box<dyn Fn(usize) -> usize + Send + Sync>;
+
+fn to_usize(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+/// The memory for which the elastic parts are sized: the limit, or less while other parts take much of it.
+pub(crate) fn usable() -> usize {
+    *USABLE.borrow()
+}
+
+/// Reports [`usable`] now, and after each change.
+pub(crate) fn changes() -> watch::Receiver<usize> {
+    USABLE.subscribe()
+}
+
+/// The pools of this process.
+pub fn pools() -> &'static Pools {
+    &POOLS
+}
+
+/// Counts a store as elastic. The caller must resize it after [`changes`].
+pub(crate) fn add_store(reader: Reader, budget: BudgetFor) {
+    STORE.get_or_init(|| (reader, budget));
+}
+
+/// Adapts the process to a limit that [`limit`] has returned, and to the memory that it uses now.
+pub fn follow(limit: u64) {
+    let (limit, before) = (to_usize(limit), usable());
+    let previous = LIMIT.swap(limit, Ordering::Relaxed);
+    if limit != previous {
+        log::info!("previous-bytes" = previous, "bytes" = limit; "the memory limit has changed");
+    }
+
+    let budget = |memory| STORE.get().map_or(0, |(_, budget)| budget(memory));
+    // What the store holds beyond its budget is pinned by readers.
+    let store = STORE.get().map_or(0, |(reader, _)| reader.memory_bytes().min(budget(before)));
+    let used = to_usize(system::unreclaimable().unwrap_or(0));
+    let inelastic = used.saturating_sub(store + POOLS.elastic_used());
+    let memory = fitting(limit, inelastic, |memory| budget(memory) + Pools::elastic_limit(memory));
+    if memory <= limit / 2 && before > previous / 2 {
+        log::warn!(
+            "limit-bytes" = limit, "used-bytes" = used;
+            "memory is short, so the cache and the buffers for clients shrink; raise the memory limit"
+        );
+    }
+
+    if memory != before || limit != previous {
+        POOLS.fit(limit, memory);
+        USABLE.send_replace(memory);
+    }
+}
+
+/// The largest memory for which the `elastic` parts fit under the limit.
+fn fitting(limit: usize, inelastic: usize, elastic: impl Fn(usize) -> usize) -> usize {
+    let room = limit.saturating_sub(inelastic.saturating_add(CODE_BYTES));
+    let size = |steps| limit - limit / STEPS * (STEPS - steps);
+    (STEPS_MIN..=STEPS).rev().map(size).find(|memory| elastic(*memory) <= room).unwrap_or(size(STEPS_MIN))
+}
+
+/// Whether a process of this size gains from transparent huge pages, and has room for what they waste.
+pub fn wants_huge_pages(resident: u64, limit: u64) -> bool {
+    (HUGE_PAGES_RESIDENT_MIN..=limit / 4).contains(&resident)
+}
+
+/// Whether a process of this size must not let the allocator trade memory for speed.
+pub fn is_tight(resident: u64, limit: u64) -> bool {
+    limit <= TIGHT_LIMIT_MAX && limit.saturating_sub(resident) < BURST_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_elastic_parts_get_what_the_others_leave() {
+        // All sizes are in MiB.
+        for (inelastic, expected) in [(0, 256), (48, 256), (49, 248), (144, 128), (192, 64), (1000, 64)] {
+            assert_eq!(
+                fitting(256 << 20, inelastic << 20, |memory| memory / 4 * 3) >> 20,
+                expected,
+                "{inelastic}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_large_process_far_below_its_limit_gets_huge_pages() {
+        let wanted = [100, 200, 1024, 1025].map(|mib| wants_huge_pages(mib << 20, 4 << 30));
+        assert_eq!(wanted, [false, true, true, false]);
+        assert!(!wants_huge_pages(200 << 20, 512 << 20));
+    }
+
+    #[test]
+    fn memory_is_tight_within_a_burst_of_a_small_limit() {
+        let sizes = [(8, 256), (200, 512), (300, 512), (700, 1024), (1100, 1024), (4000, 4096)];
+        let tight = sizes.map(|(resident, limit)| is_tight(resident << 20, limit << 20));
+        assert_eq!(tight, [true, false, true, false, true, false]);
+    }
+}

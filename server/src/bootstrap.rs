@@ -45,7 +45,9 @@ pub(crate) async fn join(config: &Config, dialer: &Connector) -> Result<(Join, V
     for member in remote.iter().filter(|member| member.id != member_id) {
         versions.push(version_of(dialer, member).await);
     }
-    let downgrade = peer::fetch_downgrade_enabled(dialer, &others, FETCH_TIMEOUT).await.unwrap_or(false);
+    // The answer needs a quorum. Without one, etcd waits for the request timeout and then assumes no downgrade.
+    let downgrade = !is_needed_for_quorum(member_id, &remote)
+        && peer::fetch_downgrade_enabled(dialer, &others, FETCH_TIMEOUT).await.unwrap_or(false);
     if !is_compatible(&versions, downgrade) {
         return Err("incompatible with current running cluster".to_owned());
     }
@@ -53,6 +55,12 @@ pub(crate) async fn join(config: &Config, dialer: &Connector) -> Result<(Join, V
     let remotes = remote.into_iter().filter(|member| member.id != member_id);
     let remotes = remotes.map(|member| Remote { id: member.id, urls: member.peer_urls });
     Ok((Join { cluster_id, member_id }, remotes.collect()))
+}
+
+/// Whether the others have no quorum without this member, even if all of them run: it is one of two voters.
+fn is_needed_for_quorum(id: u64, members: &[Member]) -> bool {
+    let voters: Vec<u64> = members.iter().filter(|member| !member.is_learner).map(|voter| voter.id).collect();
+    voters.len() == 2 && voters.contains(&id)
 }
 
 /// Checks that a member of a new cluster has not been part of that cluster before. If the others know it, it has lost
@@ -334,6 +342,15 @@ mod tests {
         ] {
             assert_eq!(is_compatible(&versions(clusters), downgrade), expected, "{clusters:?} {downgrade}");
         }
+    }
+
+    #[test]
+    fn only_the_second_voter_is_needed_for_a_quorum() {
+        let mut members = remote();
+        assert!(!is_needed_for_quorum(0x1b, &members));
+        members[2].is_learner = true;
+        assert!(is_needed_for_quorum(0x1b, &members));
+        assert!(!is_needed_for_quorum(0x1c, &members));
     }
 
     #[test]

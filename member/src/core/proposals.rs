@@ -193,11 +193,12 @@ impl Proposals {
         self.waiters.remove(&id)
     }
 
-    /// Removes the internal proposals that raft has accepted.
-    pub(super) fn take_internal_in_flight(&mut self) -> Vec<Waiter> {
+    /// Removes the internal proposals that raft has accepted, if `is_wanted` selects their purpose.
+    pub(super) fn take_internal_in_flight(&mut self, is_wanted: impl Fn(Purpose) -> bool) -> Vec<Waiter> {
         self.waiters
             .extract_if(|_, (waiter, timing)| {
-                timing.proposed.is_some() && matches!(waiter, Waiter::Internal { .. })
+                timing.proposed.is_some()
+                    && matches!(waiter, Waiter::Internal { purpose, .. } if is_wanted(*purpose))
             })
             .map(|(_, (waiter, _))| waiter)
             .collect()

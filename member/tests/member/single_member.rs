@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
-use trilith_member::config::Config;
-use trilith_member::core::Core;
+use trilith_member::config::{Config, Join};
+use trilith_member::core::{Core, PeerEvent};
 use trilith_member::error::Fatal;
 use trilith_member::upkeep::{Job, JobKind};
 use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
+use trilith_proto::raftpb::{Message, MessageType};
 
 use crate::harness::{TestNode, config};
 use crate::messages::{decode, delete, get, get_range, op, op_delete, op_put, put, revision_of, txn};
@@ -356,4 +357,23 @@ fn replaying_a_long_log_restores_the_state() {
     let replayed = (hash(&mut node), hash_kv(&mut node, 50).unwrap());
     assert_eq!((replayed.0, replayed.1.hash), (hashes.0, hashes.1.hash));
     assert_eq!(node.get("key/20").unwrap(), "020".repeat(70_000));
+}
+
+/// A joining member may first hear from a leader that has already stepped down, and that drops its proposal.
+#[test]
+fn a_starting_member_publishes_its_attributes_to_each_new_leader() {
+    let join = Some(Join { cluster_id: 9, member_id: 1 });
+    let (mut core, handle) = Core::open(Config { existing: true, join, ..config(&SimDisk::new()) }).unwrap();
+    let mut recipients = Vec::new();
+    for (leader, term) in [(2, 2), (2, 2), (3, 3), (3, 3)] {
+        let mut heartbeat =
+            Message { from: Some(leader), to: Some(1), term: Some(term), ..Message::default() };
+        heartbeat.set_type(MessageType::MsgHeartbeat);
+        handle.peer_event(PeerEvent::Message(heartbeat)).unwrap();
+        core.step(Duration::ZERO).unwrap();
+        let messages = core.take_outgoing().unwrap().messages;
+        let proposals = messages.iter().filter(|message| message.r#type() == MessageType::MsgProp);
+        recipients.extend(proposals.map(Message::to));
+    }
+    assert_eq!(recipients, [2, 3]);
 }

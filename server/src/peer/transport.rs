@@ -29,7 +29,7 @@ const SENDERS_MAX: usize = 64;
 /// A peer and its tasks, which end when this is dropped.
 struct Running {
     peer: Arc<Peer>,
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 impl Drop for Running {
@@ -61,7 +61,8 @@ impl Shared {
         self.members.lock().expect("no holder of this lock panics")
     }
 
-    fn run(&self, remote: Remote, with_streams: bool) -> Running {
+    /// Starts the pipeline to a member.
+    fn run(&self, remote: Remote) -> Running {
         let options = &self.link.options;
         let metrics = options.metrics.for_peer(options.member_id, remote.id);
         let peer = Arc::new(Peer::new(remote.id, remote.urls, metrics));
@@ -69,13 +70,15 @@ impl Shared {
         for take in pipeline::SENDERS {
             tasks.spawn_on(pipeline::post(self.link.clone(), peer.clone(), take), &self.runtime);
         }
-        for kind in Kind::ALL.into_iter().filter(|_| with_streams) {
+        Running { peer, tasks }
+    }
+
+    /// Dials a member's streams, and probes it.
+    fn add_streams(&self, Running { peer, tasks }: &mut Running) {
+        for kind in Kind::ALL {
             tasks.spawn_on(dial::run(self.link.clone(), peer.clone(), kind), &self.runtime);
         }
-        if with_streams {
-            tasks.spawn_on(probe::run(self.link.clone(), peer.clone()), &self.runtime);
-        }
-        Running { peer, _tasks: tasks }
+        tasks.spawn_on(probe::run(self.link.clone(), peer.clone()), &self.runtime);
     }
 
     /// A member that has streams.
@@ -92,7 +95,7 @@ impl Shared {
     fn add_remote(&self, members: &mut Members, remote: Remote) {
         let known = members.peers.contains_key(&remote.id) || members.remotes.contains_key(&remote.id);
         if !known && !members.stopped && remote.id != self.link.options.member_id {
-            let running = self.run(remote, false);
+            let running = self.run(remote);
             members.remotes.insert(running.peer.id, running);
         }
     }
@@ -148,12 +151,16 @@ impl Transport {
         }
         let ids: HashSet<u64> = members.iter().map(|member| member.id).collect();
         known.peers.retain(|id, _| ids.contains(id));
-        known.remotes.retain(|id, _| !ids.contains(id) && !shared.link.is_removed(*id));
+        known.remotes.retain(|id, _| !shared.link.is_removed(*id));
         for member in members.into_iter().filter(|member| member.id != shared.link.options.member_id) {
             match known.peers.get(&member.id) {
                 Some(running) => running.peer.set_urls(member.urls),
                 None => {
-                    let running = shared.run(member, true);
+                    // A remote keeps its pipeline, which may hold a joining member's first proposal.
+                    let remote = known.remotes.remove(&member.id);
+                    let mut running = remote.unwrap_or_else(|| shared.run(member.clone()));
+                    running.peer.set_urls(member.urls);
+                    shared.add_streams(&mut running);
                     known.peers.insert(running.peer.id, running);
                 }
             }

@@ -401,7 +401,7 @@ impl Core {
         self.node.applied(index);
         self.end_batch(index);
         // The skipped entries may include internal proposals. Those that are still needed are proposed again.
-        for waiter in self.proposals.take_internal_in_flight() {
+        for waiter in self.proposals.take_internal_in_flight(|_| true) {
             self.complete_proposal(waiter, Err(status::TIMEOUT));
         }
         self.publish_facts();

@@ -366,6 +366,7 @@ impl Core {
         if self.leadership.observe_leader(self.now, &status, self.group.own_id, metrics) {
             metrics.reads_failed.inc_by(self.reads.leader_changed());
             self.proposals.leader_changed();
+            self.repeat_attributes();
         }
         let (_, applied_term) = self.store.applied();
         match self.leadership.observe_role(&status, applied_term) {

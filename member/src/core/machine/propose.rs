@@ -158,6 +158,14 @@ impl Core {
         }
     }
 
+    /// Publishes the attributes again if a previous leader got them. It may have dropped them, and the member would
+    /// not be ready before the request timeout. A second entry does no harm.
+    pub(super) fn repeat_attributes(&mut self) {
+        for waiter in self.proposals.take_internal_in_flight(|purpose| purpose == Purpose::Attributes) {
+            self.complete_proposal(waiter, Err(status::TIMEOUT_LEADER_FAIL));
+        }
+    }
+
     fn check_version(&mut self) {
         let ask_peers = || self.peers.outgoing.asks_versions = true;
         if self.leadership.is_primary()

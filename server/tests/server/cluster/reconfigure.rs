@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use trilith_proto::etcdserverpb as pb;
@@ -31,6 +32,22 @@ async fn add_when_healthy(
 async fn promote(address: SocketAddr, id: u64) -> Result<pb::MemberPromoteResponse, String> {
     let request = pb::MemberPromoteRequest { id };
     call(address, "/etcdserverpb.Cluster/MemberPromote", &request).await
+}
+
+/// The first member has no quorum until the second runs. With this election timeout, a request that waits for a quorum
+/// or is lost takes at least 10 seconds.
+#[test]
+fn the_second_member_is_ready_without_waiting_for_a_timeout() {
+    let slow = "--election-timeout=30000";
+    let cluster = Cluster::start("second", 1, &[slow]);
+    let spec = MemberSpec::new("second", "infra1");
+    block_on(add_when_healthy(&cluster, 0, &spec, false));
+
+    let (initial_cluster, began) = (initial_cluster_of(cluster.specs.iter().chain([&spec])), Instant::now());
+    let member = spec.spawn(&initial_cluster, &["--initial-cluster-state=existing", slow]);
+    member.wait_for("ready to serve client requests");
+    assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
+    assert_eq!(block_on(put(spec.client, "key", "1")), Ok(2));
 }
 
 #[test]

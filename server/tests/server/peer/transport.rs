@@ -112,6 +112,17 @@ fn peer_h3_j6_without_streams_messages_are_posted() {
 }
 
 #[test]
+fn a_remote_that_becomes_a_peer_keeps_its_queued_messages() {
+    block_on(async {
+        let (a, mut b) = (Node::new(1), Node::new(2));
+        a.transport.add_remotes(vec![b.remote()]);
+        a.transport.send(vec![message(MessageType::MsgProp, 1, 2)]);
+        a.transport.set_members(vec![a.remote(), b.remote()], []);
+        assert_eq!(b.message().await, message(MessageType::MsgProp, 1, 2));
+    });
+}
+
+#[test]
 fn peers_are_added_updated_and_removed() {
     block_on(async {
         let (mut a, mut b) = (Node::new(1), Node::new(2));

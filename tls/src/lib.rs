@@ -17,6 +17,7 @@ mod keys;
 mod limits;
 mod names;
 pub mod pem;
+pub mod server_name;
 mod signature;
 mod source;
 mod verify;

@@ -14,6 +14,7 @@ use crate::certificate::not_after;
 use crate::error::Error;
 use crate::files::{self, FileStamp};
 use crate::limits::Limits;
+use crate::server_name::restoring_provider;
 use crate::verify::{ClientVerifier, Rules, ServerVerifier};
 
 /// The minimum time between two checks for changed files.
@@ -114,16 +115,15 @@ impl Settings {
         };
         let expires =
             server_pair.as_ref().and_then(|server_pair| server_pair.cert.first()).and_then(not_after);
-        let server = match server_pair {
-            Some(server_pair) => {
-                Some(Arc::new(self.server(server_pair, &authorities, &rules, provider.clone())?))
-            }
-            None => None,
+        let server_config = |is_name_hidden| {
+            let build = |pair| self.server(pair, &authorities, &rules, &provider, is_name_hidden);
+            server_pair.clone().map(|pair| build(pair).map(Arc::new)).transpose()
         };
+        let (server, server_for_hidden_name) = (server_config(false)?, server_config(true)?);
         let authorities = (!self.insecure_skip_verify).then_some(authorities);
         let verifier = ServerVerifier { authorities, rules };
         let client = Arc::new(self.client(client_pair, Arc::new(verifier), provider)?);
-        Ok(Configs { server, client, expires })
+        Ok(Configs { server, server_for_hidden_name, client, expires })
     }
 
     fn server(
@@ -131,13 +131,15 @@ impl Settings {
         server_pair: Arc<CertifiedKey>,
         authorities: &files::Authorities,
         rules: &Rules,
-        provider: Arc<CryptoProvider>,
+        provider: &Arc<CryptoProvider>,
+        is_name_hidden: bool,
     ) -> Result<ServerConfig, Error> {
+        let provider = if is_name_hidden { Arc::new(restoring_provider(provider)) } else { provider.clone() };
         let builder = ServerConfig::builder_with_provider(provider);
         let builder = builder.with_protocol_versions(&self.limits.versions())?;
         let builder = match self.wants_client_certificates() {
             true => {
-                let verifier = ClientVerifier::new(authorities.clone(), rules.clone())?;
+                let verifier = ClientVerifier::new(authorities.clone(), rules.clone(), is_name_hidden)?;
                 builder.with_client_cert_verifier(Arc::new(verifier))
             }
             false => builder.with_no_client_auth(),
@@ -175,6 +177,8 @@ impl Settings {
 pub struct Configs {
     /// For incoming connections. None if no certificate is configured.
     pub server: Option<Arc<ServerConfig>>,
+    /// Replaces `server` for a connection whose [server name](crate::server_name) is hidden.
+    pub server_for_hidden_name: Option<Arc<ServerConfig>>,
     /// For outgoing connections.
     pub client: Arc<ClientConfig>,
     /// When the certificate of `server` expires, in seconds since 1970.

@@ -13,6 +13,7 @@ use x509_parser::asn1_rs::{Any, FromDer};
 use crate::certificate::{CertificateInfo, parse};
 use crate::chain::{self, Purpose};
 use crate::files::Authorities;
+use crate::server_name;
 use crate::signature::{Method, TLS_SCHEMES, is_tls13_scheme, verify};
 
 /// etcd's checks beyond the chain.
@@ -60,10 +61,16 @@ pub(crate) struct ClientVerifier {
     /// The subjects of the CAs. The server sends them, so that a client can choose the right certificate.
     hints: Vec<DistinguishedName>,
     rules: Rules,
+    /// Whether the server name is hidden in the messages that a TLS 1.2 client signs.
+    is_name_hidden: bool,
 }
 
 impl ClientVerifier {
-    pub(crate) fn new(authorities: Authorities, rules: Rules) -> Result<ClientVerifier, crate::error::Error> {
+    pub(crate) fn new(
+        authorities: Authorities,
+        rules: Rules,
+        is_name_hidden: bool,
+    ) -> Result<ClientVerifier, crate::error::Error> {
         if authorities.is_empty() {
             return Err(crate::error::Error::NoAuthorities);
         }
@@ -71,7 +78,7 @@ impl ClientVerifier {
             Ok((_, name)) => Some(DistinguishedName::in_sequence(name.data)),
             Err(_) => None,
         });
-        Ok(ClientVerifier { hints: hints.collect(), authorities, rules })
+        Ok(ClientVerifier { hints: hints.collect(), authorities, rules, is_name_hidden })
     }
 }
 
@@ -97,7 +104,8 @@ impl ClientCertVerifier for ClientVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        tls12_signature(message, cert, dss)
+        let message = if self.is_name_hidden { server_name::restore(message) } else { message.into() };
+        tls12_signature(&message, cert, dss)
     }
 
     fn verify_tls13_signature(

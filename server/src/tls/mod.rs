@@ -6,6 +6,7 @@
 //!
 //! `trilith_tls` loads and verifies the certificates.
 
+mod hello;
 mod origin;
 mod ports;
 mod self_signed;
@@ -20,15 +21,15 @@ use std::{fmt, io};
 use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinHandle};
+use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tokio_rustls::rustls::server::Acceptor as Hello;
-use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use trilith_member::log_value::List;
 use trilith_member::url::Url;
-use trilith_tls::{CertificateInfo, Configs, Settings, Source, error_text};
+use trilith_tls::{CertificateInfo, Settings, Source, error_text};
 
 use crate::socket::Socket;
+use hello::Hello;
 use stream::MovableSocket;
 
 pub use ports::Ports;
@@ -197,16 +198,13 @@ impl AcceptorState {
 
     async fn handshake(
         &self,
-        socket: Socket,
+        mut socket: Socket,
         from: Origin,
         server_name: &mut String,
     ) -> Result<Parked, Refusal> {
-        let hello = LazyConfigAcceptor::new(Hello::default(), MovableSocket::Live(socket)).await?;
-        hello.client_hello().server_name().unwrap_or_default().clone_into(server_name);
-        let Configs { server: Some(config), .. } = self.source.current(Instant::now()) else {
-            unreachable!("a listener is opened with a certificate");
-        };
-        let tls = hello.into_stream(config).await?;
+        let hello = Hello::read(&mut socket).await?;
+        *server_name = hello.server_name();
+        let tls = hello.accept(socket, self.source.current(Instant::now())).await?;
         let certificate =
             tls.get_ref().1.peer_certificates().and_then(<[_]>::first).map(CertificateInfo::parse);
         let certificate = certificate.transpose().map_err(|error| io::Error::other(format!("{error:?}")))?;

@@ -7,6 +7,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use trilith_member::status::{Code, Status};
 
 pub(crate) const HEADER_BYTES: usize = 5;
+/// The flag of a compressed message.
+const COMPRESSED: u8 = 1;
 /// Limits the memory reserved for a message whose length is announced but not yet received.
 const PREALLOCATE_BYTES_MAX: usize = 8 << 10;
 
@@ -17,11 +19,35 @@ pub(crate) struct Frames {
     partial: BytesMut,
     /// Largest message accepted, in bytes.
     limit: usize,
+    allows_compressed: bool,
+    /// The flag of the last message that was taken.
+    last_flag: u8,
 }
 
 impl Frames {
     pub(crate) fn new(limit: usize) -> Frames {
-        Frames { chunk: Bytes::new(), partial: BytesMut::new(), limit }
+        Frames {
+            chunk: Bytes::new(),
+            partial: BytesMut::new(),
+            limit,
+            allows_compressed: false,
+            last_flag: 0,
+        }
+    }
+
+    /// Sets whether messages may be compressed. The caller inflates them.
+    pub(crate) fn allow_compressed(self, allows_compressed: bool) -> Frames {
+        Frames { allows_compressed, ..self }
+    }
+
+    /// Whether the incomplete message is compressed; without one, whether the last message was.
+    pub(crate) fn is_compressed(&self) -> bool {
+        *self.partial.first().unwrap_or(&self.last_flag) == COMPRESSED
+    }
+
+    /// The largest message accepted, in bytes.
+    pub(crate) fn limit(&self) -> usize {
+        self.limit
     }
 
     /// Adds a chunk. Call this only after `take` has returned `None`.
@@ -61,6 +87,7 @@ impl Frames {
                 let len = self.check_header(&self.chunk[..HEADER_BYTES])?;
                 if self.chunk.len() - HEADER_BYTES >= len {
                     let mut frame = self.chunk.split_to(HEADER_BYTES + len);
+                    self.last_flag = frame[0];
                     frame.advance(HEADER_BYTES);
                     return Ok(Some(frame));
                 }
@@ -79,6 +106,7 @@ impl Frames {
             return Ok(None);
         }
         let mut frame = std::mem::take(&mut self.partial).freeze();
+        self.last_flag = frame[0];
         frame.advance(HEADER_BYTES);
         Ok(Some(frame))
     }
@@ -94,8 +122,8 @@ impl Frames {
         let len = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
         match header[0] {
             0 => {}
-            // Requests with a `grpc-encoding` are refused earlier, so this one has none.
-            1 => {
+            COMPRESSED if self.allows_compressed => {}
+            COMPRESSED => {
                 return Err(Status::new(
                     Code::Internal,
                     "grpc: compressed flag set with identity or empty encoding",

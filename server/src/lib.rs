@@ -25,6 +25,7 @@ mod flow_control;
 mod gateway;
 pub mod grpc_client;
 mod grpc_frame;
+mod half_close;
 mod http_text;
 mod json;
 pub mod logging;

@@ -1,13 +1,14 @@
 //! Binds and serves the client ports: gRPC with plain HTTP, optional HTTP-only ports, and monitoring.
 //!
-//! All ports are bound before the log and the store are opened. Monitoring starts early, so that it can report a
-//! member without a leader. Clients are served once the member is ready. Each kind of port has its own accept thread,
-//! so HTTP/1.1 and monitoring wait neither for the core nor for other ports.
+//! All ports are bound before the log and the store are opened. Monitoring starts at once, so that it can report a
+//! member that is still opening or has no leader. Clients are served once the member is ready. Each kind of port has
+//! its own accept thread, so HTTP/1.1 and monitoring wait neither for the core nor for other ports.
 
 use std::io;
 use std::sync::{Arc, LazyLock};
 
 use rustix::process::{Resource, Rlimit};
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_local};
 use trilith_member::core::Handle;
 use trilith_member::pool::Pools;
@@ -16,9 +17,9 @@ use trilith_member::url::Url;
 use crate::config::Config;
 use crate::metrics::{CallMetrics, ServerMetrics, disk_check};
 use crate::peer::Transport;
-use crate::rpc::{Api, Options, Server, Stop};
+use crate::rpc::{Api, IDLE_TIMEOUT, Options, Server, Stop};
 use crate::tls;
-use crate::web::{MemberSite, Pages};
+use crate::web::{MemberSite, MonitoringSite, Pages, Phase};
 
 /// File descriptors kept from clients, including those for monitoring connections.
 const RESERVED_FILES: u64 = 150;
@@ -28,7 +29,7 @@ const MONITORING_MEMORY_BYTES: usize = MONITORING_CONNECTIONS_MAX * (128 << 10);
 /// HTTP-only ports get the connection limit divided by this.
 const HTTP_SHARE_DIVISOR: usize = 8;
 
-/// The listeners, bound but not yet served.
+/// The listeners, of which only the monitoring ports are served yet. Dropping this stops them.
 #[derive(Debug)]
 pub(crate) struct Ports {
     /// --listen-client-urls
@@ -36,61 +37,72 @@ pub(crate) struct Ports {
     /// --listen-client-http-urls
     http: Server,
     /// --listen-metrics-urls
-    monitoring: Option<Server>,
+    monitoring_addresses: Vec<(String, bool)>,
+    monitoring_site: MonitoringSite,
     metrics: Arc<ServerMetrics>,
+    stop: watch::Sender<bool>,
+    stopped: Stop,
 }
 
 /// The task that serves a group of ports until shutdown.
 pub(crate) type Serving = JoinHandle<io::Result<()>>;
 
 impl Ports {
-    /// Binds all URLs. TLS URLs use the client certificate settings.
+    /// Binds all URLs, and starts serving the monitoring ports. TLS URLs use the client certificate settings.
     ///
     /// # Errors
     /// The error includes the address.
-    pub(crate) fn bind(config: &Config, tls: &tls::Ports) -> io::Result<Ports> {
+    pub(crate) fn bind(config: &Config, tls: &tls::Ports) -> io::Result<(Ports, Serving)> {
         let acceptor = tls.client.as_ref();
         let bind = |urls: &[Url]| {
             let with_tls = |url: &Url| (url.clone(), acceptor.filter(|_| url.is_tls()).cloned());
             Server::bind(urls.iter().map(with_tls).collect(), config.system.reuse_port)
         };
-        Ok(Ports {
-            clients: bind(&config.listen_client_urls)?,
-            http: bind(&config.web.client_urls)?,
-            monitoring: Some(bind(&config.web.metrics_urls)?),
+        let (clients, http) = (bind(&config.listen_client_urls)?, bind(&config.web.client_urls)?);
+        let monitoring = bind(&config.web.metrics_urls)?;
+        let (stop, stopped) = Stop::new();
+        let ports = Ports {
+            clients,
+            http,
+            monitoring_addresses: monitoring.addresses()?,
+            monitoring_site: MonitoringSite::default(),
             metrics: Arc::new(ServerMetrics {
                 calls: Arc::new(CallMetrics::new(config.web.extensive_metrics)),
                 features: config.gates.clone(),
                 certificates: tls.certificates(),
                 disk_check: disk_check::find(&config.wal_dir(), &config.member.data_dir).unwrap_or_default(),
             }),
-        })
+            stop,
+            stopped,
+        };
+
+        let pages = Pages::for_monitoring(ports.monitoring_site.clone());
+        let serving =
+            monitoring.start(pages, monitoring_options(options(config, 0)), ports.stopped.clone())?;
+        Ok((ports, spawn_local(serving)))
     }
 
-    /// Starts serving the monitoring ports. Later calls return `None`.
-    pub(crate) fn serve_monitoring(
-        &mut self,
-        config: &Config,
-        core: &Handle,
-        stop: &Stop,
-    ) -> io::Result<Option<Serving>> {
-        let Some(server) = self.monitoring.take() else { return Ok(None) };
-        for (address, _) in server.addresses()? {
+    /// Tells the monitoring ports what the member does while it is not open.
+    pub(crate) fn set_phase(&self, phase: Phase) {
+        self.monitoring_site.set_phase(phase);
+    }
+
+    /// Lets the monitoring ports report on the open member.
+    pub(crate) fn monitor(&self, core: &Handle) {
+        self.monitoring_site.set_member(MemberSite::new(core.clone(), Arc::clone(&self.metrics)));
+        for (address, _) in &self.monitoring_addresses {
             log::info!(address = address.as_str(); "serving metrics");
         }
-        let options = monitoring_options(options(config, 0));
-        let pages = Pages::for_monitoring(MemberSite::new(core.clone(), Arc::clone(&self.metrics)));
-        Ok(Some(spawn_local(server.run(pages, options, stop.clone()))))
     }
 
-    /// Starts serving clients. The second task ends at once if there are no HTTP-only ports.
+    /// Starts serving clients. The second task ends at once if there are no HTTP-only ports. The sender stops all
+    /// ports.
     pub(crate) fn serve_clients(
         self,
         config: &Config,
         core: Handle,
         peers: &Transport,
-        stop: &Stop,
-    ) -> io::Result<[Serving; 2]> {
+    ) -> io::Result<([Serving; 2], watch::Sender<bool>)> {
         let separate_http = !config.web.client_urls.is_empty();
         let client_traffic = if separate_http { "grpc" } else { "grpc+http" };
         for (server, traffic) in [(&self.clients, client_traffic), (&self.http, "http")] {
@@ -111,9 +123,11 @@ impl Ports {
         let api = if separate_http { api } else { api.with_pages(Arc::new(pages.clone())) };
         let all = max_connections();
         let for_http = if separate_http { (all / HTTP_SHARE_DIVISOR).max(1) } else { 0 };
-        let clients = self.clients.run(api, options(config, all - for_http), stop.clone());
+        // etcd serves a TLS port that also has HTTP with Go's HTTP server, which allows any pings.
+        let for_grpc = Options { limits_pings_over_tls: separate_http, ..options(config, all - for_http) };
+        let clients = self.clients.run(api, for_grpc, self.stopped.clone());
         let options = Options { io_threads: 0, ..options(config, for_http) };
-        Ok([spawn_local(clients), spawn_local(self.http.run(pages, options, stop.clone()))])
+        Ok(([spawn_local(clients), spawn_local(self.http.run(pages, options, self.stopped))], self.stop))
     }
 }
 
@@ -126,6 +140,8 @@ fn options(config: &Config, max_connections: usize) -> Options {
         keepalive_interval,
         keepalive_timeout,
         ping_interval_min,
+        limits_pings_over_tls: false,
+        idle_timeout: IDLE_TIMEOUT,
         max_connections,
         io_threads: config.io_threads,
         pools: crate::memory::pools(),

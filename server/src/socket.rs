@@ -23,8 +23,8 @@ use trilith_member::url::Url;
 /// Equals Linux's default `somaxconn`. All clients may reconnect at once, and a client that finds the backlog full
 /// retries only after a second.
 const LISTEN_BACKLOG: u16 = 4096;
-/// TCP keepalive idle time and probe interval for outgoing connections. A response may take minutes, and a host that
-/// loses power does not close its connections.
+/// TCP keepalive idle time and probe interval. A connection may be silent for any time, and a host that loses power
+/// does not close its connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A bound socket, on one runtime.
@@ -125,6 +125,8 @@ fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     };
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(reuse_port)?;
+    // Accepted connections inherit this.
+    keep_alive(&socket)?;
     socket.bind(address)?;
     socket.listen(LISTEN_BACKLOG.into())
 }
@@ -150,7 +152,7 @@ async fn connect_from(from: IpAddr, (host, port): (&str, u16)) -> io::Result<Tcp
     Err(failure)
 }
 
-fn keep_alive(socket: &TcpStream) -> io::Result<()> {
+fn keep_alive(socket: &impl AsFd) -> io::Result<()> {
     rustix::net::sockopt::set_tcp_keepidle(socket, KEEPALIVE_INTERVAL)?;
     rustix::net::sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;
     Ok(rustix::net::sockopt::set_socket_keepalive(socket, true)?)
@@ -396,6 +398,15 @@ mod tests {
         let Kind::Tcp(socket) = &accepted.kind else { panic!("not a TCP socket") };
         let written: usize = std::iter::from_fn(|| rustix::io::write(socket, &[0; 4096]).ok()).sum();
         assert!((16 << 10..256 << 10).contains(&written), "{written}");
+    }
+
+    #[tokio::test]
+    async fn accepted_connections_notice_a_dead_host() {
+        let listener = Listener::bind(&Url::parse("http://127.0.0.1:0").unwrap(), false).unwrap();
+        let _dialed = TcpStream::connect(listener.local_addr().unwrap().unwrap()).await.unwrap();
+        let Kind::Tcp(accepted) = listener.accept().await.unwrap().kind else { panic!("not TCP") };
+        assert!(rustix::net::sockopt::socket_keepalive(&accepted).unwrap());
+        assert_eq!(rustix::net::sockopt::tcp_keepidle(&accepted).unwrap(), KEEPALIVE_INTERVAL);
     }
 
     #[tokio::test]

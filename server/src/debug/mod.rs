@@ -20,6 +20,6 @@ mod vars;
 
 pub use heap::{CallStack, CaptureStack, allocated, freed, is_enabled as counts_allocations};
 pub use interrupts::{Signals, interrupted, set_signals};
-pub(crate) use pages::{enable, page};
+pub(crate) use pages::{PREFIX, enable, page};
 pub use unwind::{REGISTERS, STACK_POINTER};
 pub(crate) use vars::page as vars;

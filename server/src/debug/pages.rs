@@ -19,7 +19,7 @@ use super::{cpu, heap, threads, vars};
 use crate::http_text::Query;
 
 /// Path of all pages. That of the index ends with another slash.
-const PREFIX: &str = "/debug/pprof";
+pub(crate) const PREFIX: &str = "/debug/pprof";
 /// Length of a CPU profile by default, and the most that a request may ask for.
 const SECONDS_DEFAULT: u64 = 30;
 const SECONDS_MAX: u64 = 300;

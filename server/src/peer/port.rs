@@ -3,9 +3,12 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::Request;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -15,6 +18,7 @@ use trilith_member::url::Url;
 
 use super::transport::Shared;
 use super::{Options, route};
+use crate::half_close::{HalfClosable, HalfClose};
 use crate::socket::{self, Socket};
 use crate::tls::{Acceptor, Stream};
 
@@ -22,6 +26,8 @@ use crate::tls::{Acceptor, Stream};
 const BUFFER_BYTES: usize = 64 << 10;
 /// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// The pages that a probe may ask for. Any other request ends when its sender closes.
+const PROBE_PATHS: [&str; 3] = ["/version", "/members", "/raft/probing"];
 
 /// The peer port. It is bound before the core opens, so that a bad address fails fast.
 #[derive(Debug)]
@@ -92,7 +98,9 @@ async fn connection(socket: Socket, acceptor: Option<Acceptor>, shared: Arc<Shar
             None => return,
         },
     };
-    let service = service_fn(move |request| {
+    let half_close = &Arc::new(HalfClose::default());
+    let service = service_fn(move |request: Request<Incoming>| {
+        half_close.tolerate(PROBE_PATHS.contains(&request.uri().path()));
         let shared = shared.clone();
         async move { Ok::<_, Infallible>(route::answer(shared, address, request).await) }
     });
@@ -101,8 +109,16 @@ async fn connection(socket: Socket, acceptor: Option<Acceptor>, shared: Arc<Shar
         .header_read_timeout(read_timeout)
         .max_buf_size(BUFFER_BYTES)
         .title_case_headers(true)
-        .serve_connection(TokioIo::new(stream), service);
-    if let Err(error) = serving.await {
+        .serve_connection(TokioIo::new(HalfClosable(stream, Arc::clone(half_close))), service);
+    let mut serving = pin!(serving);
+    let ended = tokio::select! {
+        ended = &mut serving => ended,
+        () = half_close.happened() => {
+            serving.as_mut().graceful_shutdown();
+            serving.await
+        }
+    };
+    if let Err(error) = ended {
         log::debug!(error:% = error; "peer connection ended with an error");
     }
 }

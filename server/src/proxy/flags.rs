@@ -162,6 +162,8 @@ fn server_options(values: &Values, max_send_bytes: usize) -> rpc::Options {
         keepalive_interval: duration_or(values, "grpc-keepalive-interval", 7200),
         keepalive_timeout: duration_or(values, "grpc-keepalive-timeout", 20),
         ping_interval_min: duration_or(values, "grpc-keepalive-min-time", 300),
+        limits_pings_over_tls: true,
+        idle_timeout: rpc::IDLE_TIMEOUT,
         max_connections: ports::max_connections(),
         io_threads: 1,
         pools: crate::memory::pools(),

@@ -16,12 +16,10 @@ use tokio::time::timeout;
 use trilith_member::pool::{Pool, Reservation};
 
 use super::server::{Port, SHUTDOWN_GRACE};
-use super::{Options, Routes, Stop, conn};
+use super::{IdleTimer, Options, Routes, Stop, conn};
 use crate::socket::Socket;
 use crate::tls::{Acceptor, Parked, Stream};
 
-/// Time limit for the first bytes, which identify the protocol.
-const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(120);
 /// The first byte of a TLS handshake. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// Delay after a failed accept, for example when file descriptors run out.
@@ -52,6 +50,7 @@ struct Dispatcher<R> {
     options: Options,
     stop: Stop,
     permits: Arc<Semaphore>,
+    idle: IdleTimer,
     /// If empty, this thread also serves HTTP/2.
     workers: Vec<Worker>,
     /// Round-robin position in `workers`.
@@ -71,8 +70,17 @@ pub(super) async fn run<R: Routes>(
     let (alive, mut ended) = mpsc::channel(1);
     let permits = Arc::new(Semaphore::new(options.max_connections.min(Semaphore::MAX_PERMITS)));
     let stopped = stop.wait_owned();
-    let dispatcher =
-        Dispatcher { routes, options, stop, permits, workers, next_worker: Cell::new(0), _alive: alive };
+    let idle = IdleTimer::new(options.idle_timeout);
+    let dispatcher = Dispatcher {
+        routes,
+        options,
+        stop,
+        permits,
+        idle,
+        workers,
+        next_worker: Cell::new(0),
+        _alive: alive,
+    };
     let dispatcher = Rc::new(dispatcher);
     for port in ports {
         let port = Port { listener: port.listener.move_to_current_runtime()?, ..port };
@@ -85,19 +93,26 @@ pub(super) async fn run<R: Routes>(
 }
 
 /// Waits until the limits allow another client.
-async fn acquire_permit(permits: &Arc<Semaphore>, pool: &Arc<Pool>) -> Option<ConnectionPermit> {
-    if permits.available_permits() == 0 {
+async fn acquire_permit(
+    permits: &Arc<Semaphore>,
+    pool: &Arc<Pool>,
+    idle: &IdleTimer,
+) -> Option<ConnectionPermit> {
+    let file = permits.clone().acquire_owned();
+    let _file = if permits.available_permits() == 0 {
         log::warn!(
             "too many open files: new clients wait until a connection closes; raise the limit (ulimit -n)"
         );
-    }
-    let _file = permits.clone().acquire_owned().await.ok()?;
+        idle.make_room(file).await.ok()?
+    } else {
+        file.await.ok()?
+    };
 
     if let Some(memory) = pool.try_reserve(HTTP1_BYTES) {
         return Some(ConnectionPermit { _file, memory });
     }
     log::warn!("no memory for more connections: new clients wait until one closes; raise the memory limit");
-    Some(ConnectionPermit { _file, memory: pool.reserve(HTTP1_BYTES).await })
+    Some(ConnectionPermit { _file, memory: idle.make_room(pool.reserve(HTTP1_BYTES)).await })
 }
 
 /// Accepts until the stop. Running out of descriptors is waited out, not fatal.
@@ -105,7 +120,8 @@ async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
     let mut stopped = std::pin::pin!(dispatcher.stop.wait_owned());
     loop {
         let next = async {
-            let permit = acquire_permit(&dispatcher.permits, &dispatcher.options.pools.connections).await;
+            let Dispatcher { permits, options, idle, .. } = &*dispatcher;
+            let permit = acquire_permit(permits, &options.pools.connections, idle).await;
             (port.listener.accept().await, permit)
         };
         let (accepted, permit) = tokio::select! {
@@ -120,7 +136,7 @@ async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
                     (Rc::clone(&dispatcher), port.acceptor.clone(), port.plain);
                 tokio::task::spawn_local(async move {
                     let detected = tokio::select! {
-                        detected = detect_protocol(socket, acceptor.as_ref(), plain) => detected,
+                        detected = detect_protocol(socket, acceptor.as_ref(), plain, &dispatcher.idle) => detected,
                         () = dispatcher.stop.wait_owned() => None,
                     };
                     if let Some((stream, speaks_http2)) = detected {
@@ -137,13 +153,18 @@ async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
 }
 
 /// Performs the TLS handshake, if any, and detects HTTP/2. Returns `None` if the connection or the handshake fails.
-async fn detect_protocol(socket: Socket, acceptor: Option<&Acceptor>, plain: bool) -> Option<(Stream, bool)> {
+async fn detect_protocol(
+    socket: Socket,
+    acceptor: Option<&Acceptor>,
+    plain: bool,
+    idle: &IdleTimer,
+) -> Option<(Stream, bool)> {
     let mut stream = match acceptor {
-        Some(acceptor) => secure(socket, acceptor, plain).await?,
+        Some(acceptor) => secure(socket, acceptor, plain, idle).await?,
         None => socket.into(),
     };
     let mut first = [0; 3];
-    let first = timeout(FIRST_BYTES_TIMEOUT, stream.peek(&mut first)).await.ok()?.ok()?;
+    let first = idle.wait_for(stream.peek(&mut first)).await?.ok()?;
     // Fewer than three bytes that could still be HTTP/2's preface are left to h2 to judge.
     let speaks_http2 = b"PRI".starts_with(first);
     (!first.is_empty()).then_some((stream, speaks_http2))
@@ -151,9 +172,9 @@ async fn detect_protocol(socket: Socket, acceptor: Option<&Acceptor>, plain: boo
 
 /// Performs the TLS handshake. With `plain`, a client that does not start one is served without TLS. Returns `None` on
 /// failure.
-async fn secure(socket: Socket, acceptor: &Acceptor, plain: bool) -> Option<Stream> {
+async fn secure(socket: Socket, acceptor: &Acceptor, plain: bool, idle: &IdleTimer) -> Option<Stream> {
     let mut first = [0];
-    if plain && timeout(FIRST_BYTES_TIMEOUT, socket.peek(&mut first)).await.ok()?.ok()? == 0 {
+    if plain && idle.wait_for(socket.peek(&mut first)).await?.ok()? == 0 {
         return None;
     }
     if plain && first != [TLS_HANDSHAKE] { Some(socket.into()) } else { acceptor.accept(socket).await }
@@ -167,7 +188,7 @@ impl<R: Routes> Dispatcher<R> {
         let (routes, stop) = (self.routes.clone(), self.stop.clone());
         if !speaks_http2 {
             if let Some(pages) = routes.pages() {
-                pages.serve_http1(stream, self.options, stop).await;
+                pages.serve_http1(stream, self.options, self.idle.clone(), stop).await;
             }
         } else if self.workers.is_empty() {
             conn::serve(stream, routes, self.options, stop).await;

@@ -38,7 +38,7 @@ use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
 use super::windows::{Credit, WIDE_BYTES, Windows};
 use super::wire::{self, Refusal};
 use crate::flow_control::{poll_send, poll_window};
-use crate::grpc_frame::HEADER_BYTES;
+use crate::grpc_frame::{Frames, HEADER_BYTES};
 use crate::metrics::{CallMetrics, CallRecorder, SendRecorder};
 use crate::runtime::Tokio;
 use crate::tracing;
@@ -471,9 +471,9 @@ impl Call {
         connection: &Rc<Connection>,
     ) -> Result<Option<(PathAndQuery, Call)>, Box<PlainRequest>> {
         let Connection { account, windows, receive_limit, .. } = &**connection;
-        let (head, body) = request.into_parts();
-        let timeout = match wire::check_request(&head) {
-            Ok(timeout) => timeout,
+        let (mut head, body) = request.into_parts();
+        let (timeout, is_gzip) = match wire::check_request(&head) {
+            Ok(checked) => checked,
             Err(refusal) => {
                 // The handler of plain HTTP uses h2's own flow control.
                 if !body.is_end_stream() && !wire::is_grpc(&head.headers) {
@@ -482,6 +482,10 @@ impl Call {
                 return Err(Box::new(PlainRequest { head, body, respond, refusal }));
             }
         };
+        if is_gzip {
+            // Handlers get inflated messages, and the proxy passes them on with these headers.
+            head.headers.remove(wire::GRPC_ENCODING);
+        }
         let path = head.uri.into_parts().path_and_query.unwrap_or(PathAndQuery::from_static("/"));
         let (class, header_bytes) =
             (Class::of(path.path()), head.headers.values().map(|value| value.len()).sum());
@@ -493,8 +497,9 @@ impl Call {
         };
 
         let shared = (Rc::clone(account), Rc::clone(windows));
+        let frames = Frames::new(*receive_limit).allow_compressed(is_gzip);
         let requests = Requests {
-            inflow: Inflow::new(body, *receive_limit, shared, charge, class == Class::Lasting),
+            inflow: Inflow::new(body, frames, shared, charge, class == Class::Lasting),
             connection: Rc::clone(connection),
             remote: connection.remote,
             counting: CallRecorder::default(),

@@ -44,7 +44,8 @@ pub(super) async fn serve<R: Routes>(mut stream: Stream, routes: R, options: Opt
         ..Connection::local(&options, stop)
     };
     let shared = Rc::new(shared);
-    let policy = PingPolicy::new(options.ping_interval_min, Rc::clone(&shared));
+    let limits_pings = options.limits_pings_over_tls || !stream.is_tls();
+    let policy = PingPolicy::new(limits_pings.then_some(options.ping_interval_min), Rc::clone(&shared));
     let windows = Rc::clone(&shared.windows);
     let serve =
         |stream| drive(FrameFilter::new(stream, policy, windows), routes, plain_handler, &options, shared);

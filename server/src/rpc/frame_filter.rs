@@ -252,7 +252,7 @@ mod tests {
 
     fn filter<S: AsyncRead + Unpin>(socket: S) -> FrameFilter<S> {
         let connection = Rc::new(Connection::local(&options(), Stop::new().1));
-        FrameFilter::new(socket, PingPolicy::new(Duration::ZERO, connection), Rc::default())
+        FrameFilter::new(socket, PingPolicy::new(Some(Duration::ZERO), connection), Rc::default())
     }
 
     fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {

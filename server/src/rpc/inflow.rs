@@ -3,6 +3,9 @@
 //! A small message fits the stream's narrow window, and is charged to the connection. A large one gets its window only
 //! when its memory is reserved. Received bytes leave h2 at once even while it waits, so that waiting streams never
 //! exhaust the connection's window.
+//!
+//! A compressed message that is not small once inflated counts as large. It reserves the most that it can inflate to
+//! in one step, because requests that held memory while they waited for more could block each other.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -12,20 +15,33 @@ use std::rc::Rc;
 use bytes::Bytes;
 use h2::RecvStream;
 use tokio::task::JoinHandle;
+use trilith_member::blocking;
 use trilith_member::pool::Reservation;
 use trilith_member::scope::Scope;
 use trilith_member::status::{self, Code, Status};
 
 use super::account::{Account, Charge};
+use super::gzip;
 use super::patience::{Progress, eviction};
 use super::windows::{Credit, NARROW_BYTES, WIDE_BYTES, Windows};
 use crate::grpc_frame::{Frames, HEADER_BYTES};
+use crate::runtime::Tokio;
 
 /// A request is held twice: as received, and encoded for the log.
 const COPIES: usize = 2;
 
 /// The memory of a large request: the connection's share, and the pool's.
 type Admission = [Reservation; 2];
+
+/// Waits for the memory of a large request of `len` bytes.
+async fn admit(account: &Account, len: usize, may_refuse: bool) -> Result<Admission, Status> {
+    let pool = &account.pools.requests;
+    let mut reserve = pin!(async {
+        [account.own_requests().reserve(COPIES * len).await, pool.reserve(COPIES * len).await]
+    });
+    let reserve = poll_fn(|cx| Scope::new(account.id).enter(|| reserve.as_mut().poll(cx)));
+    if may_refuse { account.patience.wait(reserve).await } else { Ok(reserve.await) }
+}
 
 /// The receiving side of a stream.
 #[derive(Debug)]
@@ -73,18 +89,11 @@ impl Source {
     ) -> Result<(Bytes, Option<Admission>), Status> {
         let account = Rc::clone(&self.account);
         let (_transfer, pool) = (account.begin_transfer(), &account.pools.requests);
-        let admission = {
-            let mut reserve = pin!(async {
-                [account.own_requests().reserve(COPIES * len).await, pool.reserve(COPIES * len).await]
-            });
-            let reserve = poll_fn(|cx| Scope::new(account.id).enter(|| reserve.as_mut().poll(cx)));
-            let admitted =
-                async { if may_refuse { account.patience.wait(reserve).await } else { Ok(reserve.await) } };
-            tokio::select! {
-                biased;
-                admission = admitted => admission?,
-                message = self.receive_unasked(may_refuse) => return Ok((message?, None)),
-            }
+        let len = self.plain_bytes_max(len);
+        let admission = tokio::select! {
+            biased;
+            admission = admit(&account, len, may_refuse) => admission?,
+            message = self.receive_unasked(may_refuse) => return Ok((message?, None)),
         };
 
         let missing = self.frames.reserve_rest();
@@ -113,6 +122,38 @@ impl Source {
         }
     }
 
+    /// The most that the current message of `len` bytes takes, also once it is inflated.
+    fn plain_bytes_max(&self, len: usize) -> usize {
+        if self.frames.is_compressed() { gzip::inflated_bytes_max(len, self.frames.limit()) } else { len }
+    }
+
+    /// Inflates the message that has just arrived, if it is compressed, and shrinks its admission to the result.
+    async fn inflate(
+        &self,
+        (message, admission): (Bytes, Option<Admission>),
+        may_refuse: bool,
+    ) -> Result<(Bytes, Option<Admission>), Status> {
+        if !self.frames.is_compressed() {
+            return Ok((message, admission));
+        }
+        let mut admission = match admission {
+            Some(admission) => admission,
+            None => {
+                let _waiting = self.account.charge(message.len());
+                admit(&self.account, self.plain_bytes_max(message.len()), may_refuse).await?
+            }
+        };
+
+        // The job owns the admission, because it outlasts a canceled call.
+        let limit = self.frames.limit();
+        let job = move || {
+            let inflated = gzip::inflate(&message, limit)?;
+            admission.iter_mut().for_each(|memory| memory.resize(COPIES * inflated.len()));
+            Ok((inflated, Some(admission)))
+        };
+        blocking::run(&Tokio, job).await
+    }
+
     /// Takes what arrives of a large message that has no admission yet. Cancel safe.
     async fn receive_unasked(&mut self, may_refuse: bool) -> Result<Bytes, Status> {
         let mut charge = self.account.charge(0);
@@ -127,6 +168,15 @@ impl Source {
             }
         }
     }
+}
+
+/// A message that needs an admission.
+#[derive(Debug)]
+enum Large {
+    /// Its header has arrived, with this length.
+    Announced(usize),
+    /// All of it has arrived, but it may be large once it is inflated.
+    Compressed(Bytes),
 }
 
 /// The task that receives a large message. A handler that stops polling so blocks no queue.
@@ -165,12 +215,12 @@ pub(super) struct Inflow {
 impl Inflow {
     pub(super) fn new(
         body: RecvStream,
-        receive_limit: usize,
+        frames: Frames,
         (account, windows): (Rc<Account>, Rc<Windows>),
         charge: Charge,
         is_lasting: bool,
     ) -> Inflow {
-        let (credit, frames) = (Credit::new(), Frames::new(receive_limit));
+        let credit = Credit::new();
         let source = Some(Source { body, frames, account, windows, credit, owed_bytes: 0 });
         Inflow { source, large: None, last_large: None, call_bytes: charge.bytes(), charge, is_lasting }
     }
@@ -180,12 +230,23 @@ impl Inflow {
     pub(super) async fn next(&mut self, may_refuse: bool) -> Result<Option<Bytes>, Status> {
         self.release_message();
         while let Some(source) = &mut self.source {
-            if let Some(message) = source.frames.take()? {
+            if let Some(mut message) = source.frames.take()? {
+                if source.frames.is_compressed() {
+                    match gzip::inflate_if_small(&message, source.frames.limit().min(NARROW_BYTES))? {
+                        Some(inflated) => message = inflated,
+                        None => {
+                            self.begin_large(Large::Compressed(message), may_refuse);
+                            break;
+                        }
+                    }
+                }
                 self.charge.resize(self.call_bytes + COPIES * message.len());
                 return Ok(Some(message));
             }
             match source.frames.awaited_len() {
-                Some(len) if HEADER_BYTES + len > NARROW_BYTES => self.begin_large(len, may_refuse),
+                Some(len) if HEADER_BYTES + len > NARROW_BYTES => {
+                    self.begin_large(Large::Announced(len), may_refuse)
+                }
                 _ => {
                     self.charge.resize(self.call_bytes + source.frames.buffer_bytes());
                     source.refill();
@@ -209,14 +270,21 @@ impl Inflow {
         self.last_large = None;
     }
 
-    fn begin_large(&mut self, len: usize, may_refuse: bool) {
+    fn begin_large(&mut self, large: Large, may_refuse: bool) {
         let Some(mut source) = self.source.take() else { return };
         let keeps_admission = may_refuse && !self.is_lasting;
         self.charge.resize(self.call_bytes);
         self.large = Some(LargeMessage(tokio::task::spawn_local(async move {
-            let received = source.receive_large(len, may_refuse).await.map(|(message, admission)| {
+            let receive = async {
+                let arrived = match large {
+                    Large::Announced(len) => source.receive_large(len, may_refuse).await?,
+                    Large::Compressed(message) => (message, None),
+                };
+                source.inflate(arrived, may_refuse).await
+            };
+            let received = receive.await.map(|(message, admission)| {
                 let admission = admission.filter(|_| keeps_admission);
-                let charge = admission.is_none().then(|| source.account.charge(COPIES * len));
+                let charge = admission.is_none().then(|| source.account.charge(COPIES * message.len()));
                 Received { message, _admission: admission, _charge: charge }
             });
             Box::new((source, received))

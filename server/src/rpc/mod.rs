@@ -21,7 +21,9 @@ mod class;
 mod conn;
 mod delivery;
 mod frame_filter;
+mod gzip;
 mod health;
+mod idle;
 mod inflow;
 mod outlet;
 mod patience;
@@ -45,10 +47,11 @@ use crate::tls::Stream;
 
 pub use call::{Call, ClientGone, PlainRequest, Replies, Requests};
 pub use conn::serve_local;
+pub use idle::IdleTimer;
 pub(crate) use outlet::{CHUNK_BYTES_MAX, Outlet};
 pub use router::Api;
 pub(crate) use router::{no_such_method, requires_leader};
-pub use server::{Options, Server, Stop};
+pub use server::{IDLE_TIMEOUT, Options, Server, Stop};
 
 /// Maps calls to handlers. Each thread and connection gets a clone.
 pub trait Routes: Clone + Send + 'static {
@@ -64,7 +67,13 @@ pub trait Routes: Clone + Send + 'static {
 /// Serves requests that are not gRPC calls. Runs inside a `LocalSet`.
 pub trait PlainHttp: Debug + Send + Sync {
     /// Serves an HTTP/1.1 connection until it closes.
-    fn serve_http1(&self, stream: Stream, options: Options, stop: Stop) -> Pin<Box<dyn Future<Output = ()>>>;
+    fn serve_http1(
+        &self,
+        stream: Stream,
+        options: Options,
+        idle: IdleTimer,
+        stop: Stop,
+    ) -> Pin<Box<dyn Future<Output = ()>>>;
 
     /// Returns the handler for the plain HTTP requests of one HTTP/2 connection.
     fn http2_handler(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(PlainRequest)>;

@@ -27,8 +27,8 @@ const GO_AWAY: &[u8] = b"\0\0\x16\x07\0\0\0\0\0\x7f\xff\xff\xff\0\0\0\x0btoo_man
 /// Counts the strikes of one connection.
 #[derive(Debug)]
 pub(super) struct PingPolicy {
-    /// Minimum time between pings while calls are open.
-    interval_min: Duration,
+    /// Minimum time between pings while calls are open. None allows any pings, also without calls.
+    interval_min: Option<Duration>,
     /// Each open call also holds a reference, so the count shows whether the connection is idle.
     connection: Rc<Connection>,
     last_ping: Option<Instant>,
@@ -38,7 +38,7 @@ pub(super) struct PingPolicy {
 }
 
 impl PingPolicy {
-    pub(super) fn new(interval_min: Duration, connection: Rc<Connection>) -> PingPolicy {
+    pub(super) fn new(interval_min: Option<Duration>, connection: Rc<Connection>) -> PingPolicy {
         PingPolicy { interval_min, connection, last_ping: None, strikes: 0, sent_data: false }
     }
 
@@ -47,6 +47,7 @@ impl PingPolicy {
     }
 
     pub(super) fn on_ping(&mut self) {
+        let Some(interval_min) = self.interval_min else { return };
         let now = Instant::now();
         let since = self.last_ping.replace(now).map(|last| now - last);
         if std::mem::take(&mut self.sent_data) {
@@ -55,7 +56,7 @@ impl PingPolicy {
         }
         // The connection's loop and this policy hold one reference each.
         let idle = Rc::strong_count(&self.connection) <= 2;
-        let interval_min = if idle { IDLE_INTERVAL_MIN } else { self.interval_min };
+        let interval_min = if idle { IDLE_INTERVAL_MIN } else { interval_min };
         if since.is_some_and(|since| since < interval_min) {
             self.strikes += 1;
         }

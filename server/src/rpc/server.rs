@@ -23,6 +23,8 @@ use crate::tls::Acceptor;
 
 /// How long calls in flight may continue after shutdown begins.
 pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_millis(900);
+/// The value of [`Options::idle_timeout`] outside tests.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Limits of each connection.
 #[derive(Debug, Clone, Copy)]
@@ -39,6 +41,10 @@ pub struct Options {
     pub keepalive_timeout: Duration,
     /// Minimum time between a client's pings.
     pub ping_interval_min: Duration,
+    /// Whether that minimum also applies to clients with TLS.
+    pub limits_pings_over_tls: bool,
+    /// A full port closes the connections that have waited this long for their first bytes or an HTTP/1.1 request.
+    pub idle_timeout: Duration,
     /// Maximum open connections. Further clients wait in the listen backlog.
     pub max_connections: usize,
     /// Runtimes that serve HTTP/2, the calling one included. With 0 the thread that accepts serves everything.
@@ -140,11 +146,20 @@ impl Server {
     /// Serves until `stop`, then until calls in flight have ended or the grace period is over. Runs inside a
     /// `LocalSet` of a current-thread runtime. Without ports it ends at once.
     pub async fn run<R: Routes>(self, routes: R, options: Options, stop: Stop) -> io::Result<()> {
-        if self.ports.is_empty() {
-            return Ok(());
-        }
+        self.start(routes, options, stop)?.await
+    }
+
+    /// Like [`Server::run`], but the other threads start at once, and serve while the calling one is blocked.
+    pub(crate) fn start<R: Routes>(
+        self,
+        routes: R,
+        options: Options,
+        stop: Stop,
+    ) -> io::Result<impl Future<Output = io::Result<()>> + use<R>> {
+        let has_ports = !self.ports.is_empty();
+        let io_threads = if has_ports { options.io_threads } else { 0 };
         let (workers, mut incoming): (Vec<_>, VecDeque<_>) =
-            (0..options.io_threads).map(|_| mpsc::unbounded_channel()).unzip();
+            (0..io_threads).map(|_| mpsc::unbounded_channel()).unzip();
         let own = incoming.pop_front();
         let mut threads = Vec::new();
         for (number, incoming) in (1..).zip(incoming) {
@@ -152,19 +167,22 @@ impl Server {
             let worker = move || serve(incoming, routes, options, stop);
             threads.push(start_thread(format!("rpc-{number}"), worker)?);
         }
-        let accept = {
+        if has_ports {
             let (routes, stop) = (routes.clone(), stop.clone());
-            move || accept::run(self.ports, workers, routes, options, stop)
-        };
-        threads.push(start_thread("http".to_owned(), accept)?);
-        if let Some(incoming) = own {
-            serve(incoming, routes, options, stop).await?;
+            let accept = move || accept::run(self.ports, workers, routes, options, stop);
+            threads.push(start_thread("http".to_owned(), accept)?);
         }
-        for ended in threads {
-            let panicked = |_| io::Error::other("a thread that serves client connections has panicked");
-            ended.await.map_err(panicked)??;
-        }
-        Ok(())
+
+        Ok(async move {
+            if let Some(incoming) = own {
+                serve(incoming, routes, options, stop).await?;
+            }
+            for ended in threads {
+                let panicked = |_| io::Error::other("a thread that serves client connections has panicked");
+                ended.await.map_err(panicked)??;
+            }
+            Ok(())
+        })
     }
 }
 

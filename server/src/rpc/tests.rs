@@ -1,5 +1,6 @@
 //! Tests the gRPC transport with a raw h2 client: frames, statuses, limits, deadlines, slow readers, malformed input.
 
+mod compressed;
 mod overload;
 
 use std::cell::RefCell;
@@ -30,7 +31,7 @@ use trilith_proto::mvccpb::KeyValue;
 use super::server::Stop;
 use super::{Call, Options, Replies, Requests, Routes, Server, health, router, serve_local};
 use crate::runtime::Tokio;
-use crate::web::{MemberSite, Pages};
+use crate::web::{MemberSite, Page, Pages, Site};
 
 const LIMIT: usize = 100_000;
 
@@ -42,6 +43,8 @@ pub(super) fn options() -> Options {
         keepalive_interval: Duration::from_secs(7200),
         keepalive_timeout: Duration::from_secs(20),
         ping_interval_min: Duration::from_secs(5),
+        limits_pings_over_tls: true,
+        idle_timeout: super::IDLE_TIMEOUT,
         max_connections: 1000,
         io_threads: 1,
         pools: crate::memory::pools(),
@@ -421,10 +424,10 @@ fn invalid_calls_get_standard_grpc_errors() {
         let outcome = client.call("/t.T/Echo", &[("content-type", "text/html")], message(0)).await;
         let text = "invalid gRPC request content-type \"text/html\"";
         assert_eq!(outcome, Outcome { http: 415, ..refused(Code::InvalidArgument, text) });
-        let outcome = client.call("/t.T/Echo", &[("grpc-encoding", "gzip")], message(0)).await;
+        let outcome = client.call("/t.T/Echo", &[("grpc-encoding", "snappy")], message(0)).await;
         assert_eq!(
             outcome,
-            refused(Code::Unimplemented, "grpc: Decompressor is not installed for grpc-encoding \"gzip\"")
+            refused(Code::Unimplemented, "grpc: Decompressor is not installed for grpc-encoding \"snappy\"")
         );
         let outcome = client.call("/t.T/Echo", &[("grpc-timeout", "soon")], message(0)).await;
         assert_eq!(
@@ -648,5 +651,45 @@ fn clients_beyond_the_connection_limit_wait() {
         }
         drop(first);
         assert_eq!(waiting.await.replies, [message(3)]);
+    });
+}
+
+/// Has no pages.
+#[derive(Debug)]
+struct EmptySite;
+
+impl Site for EmptySite {
+    fn page<'a>(&'a self, _: &'a http::request::Parts, _: bool) -> Option<Page<'a>> {
+        None
+    }
+
+    fn authenticates_by_certificate(&self) -> bool {
+        false
+    }
+}
+
+#[test]
+fn idle_connections_are_closed_only_when_their_port_is_full() {
+    const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
+    async fn ask(socket: &mut TcpStream) {
+        socket.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        let mut response = Vec::new();
+        while !response.ends_with(b"404 page not found\n") {
+            assert_ne!(socket.read_buf(&mut response).await.unwrap(), 0);
+        }
+    }
+
+    let options = Options { idle_timeout: IDLE_TIMEOUT, max_connections: 3, ..options() };
+    with_routes(Pages::for_monitoring(EmptySite), options, async |address, _| {
+        let connect = async || TcpStream::connect(address).await.unwrap();
+        let (mut first, mut second) = (connect().await, connect().await);
+        // Idle before the first request, and between two.
+        for _ in 0..2 {
+            tokio::time::timeout(5 * IDLE_TIMEOUT, first.read(&mut [0])).await.unwrap_err();
+            ask(&mut first).await;
+        }
+
+        let _third = connect().await;
+        assert_eq!(second.read(&mut [0]).await.unwrap(), 0);
     });
 }

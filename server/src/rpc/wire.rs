@@ -10,6 +10,7 @@ use crate::percent;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+pub(super) const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GRPC_CONTENT: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// The HTTP and gRPC statuses for a request that is not a valid call.
@@ -18,8 +19,8 @@ pub(super) struct Refusal {
     pub(super) status: Status,
 }
 
-/// Checks the method, content type and encoding. Returns the client's timeout.
-pub(super) fn check_request(parts: &request::Parts) -> Result<Option<Duration>, Refusal> {
+/// Checks the method, content type and encoding. Returns the client's timeout, and whether it may use gzip.
+pub(super) fn check_request(parts: &request::Parts) -> Result<(Option<Duration>, bool), Refusal> {
     let refuse =
         |http, code, message: String| Err(Refusal { http, status: Status { code, message: message.into() } });
     if parts.method != Method::POST {
@@ -32,18 +33,19 @@ pub(super) fn check_request(parts: &request::Parts) -> Result<Option<Duration>, 
         let text = format!("invalid gRPC request content-type {:?}", String::from_utf8_lossy(content));
         return refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text);
     }
-    if let Some(encoding) = parts.headers.get("grpc-encoding")
-        && encoding != "identity"
-        && !encoding.is_empty()
-    {
-        let name = String::from_utf8_lossy(encoding.as_bytes());
-        let text = format!("grpc: Decompressor is not installed for grpc-encoding {name:?}");
-        return refuse(StatusCode::OK, Code::Unimplemented, text);
-    }
+    let is_gzip = match parts.headers.get(GRPC_ENCODING).map(HeaderValue::as_bytes) {
+        None | Some(b"" | b"identity") => false,
+        Some(b"gzip") => true,
+        Some(other) => {
+            let name = String::from_utf8_lossy(other);
+            let text = format!("grpc: Decompressor is not installed for grpc-encoding {name:?}");
+            return refuse(StatusCode::OK, Code::Unimplemented, text);
+        }
+    };
     match parts.headers.get("grpc-timeout") {
-        None => Ok(None),
+        None => Ok((None, is_gzip)),
         Some(value) => match parse_timeout(value.as_bytes()) {
-            Some(timeout) => Ok(Some(timeout)),
+            Some(timeout) => Ok((Some(timeout), is_gzip)),
             None => {
                 let text = format!("malformed grpc-timeout: {:?}", String::from_utf8_lossy(value.as_bytes()));
                 refuse(StatusCode::BAD_REQUEST, Code::Internal, text)

@@ -19,7 +19,6 @@ use crate::corruption::Monitor;
 use crate::driver::{self, Ended};
 use crate::peer::Transport;
 use crate::ports::Ports;
-use crate::rpc::Stop;
 use crate::signals::log_shutdown;
 use crate::tls::Connector;
 use crate::{corruption, disk_space, dispatch, memory, systemd};
@@ -29,7 +28,7 @@ pub(super) async fn serve(
     config: &Config,
     mut core: Core,
     handle: Handle,
-    mut ports: Ports,
+    ports: Ports,
     transport: &Transport,
     dialer: Connector,
     mut shutdown: impl Future<Output = Signal> + Unpin,
@@ -61,15 +60,14 @@ pub(super) async fn serve(
         let (handle, bytes) = (handle.clone(), config.defrag_threshold_bytes);
         tokio::task::spawn_local(async move { handle.defragment_if_it_frees(bytes).await });
     }
-    let (stop, stopped) = Stop::new();
     let text = |error: io::Error| Failure::from(error.to_string());
-    let monitoring = ports.serve_monitoring(config, &handle, &stopped).map_err(text)?;
+    ports.monitor(&handle);
     let early_signal = tokio::select! {
         ended = &mut core_ended => return early_exit(ended?),
         _ready = handle.ready() => None,
         signal = &mut shutdown => Some(signal),
     };
-    let [mut clients, http] = ports.serve_clients(config, handle, transport, &stopped).map_err(text)?;
+    let ([mut clients, http], stop) = ports.serve_clients(config, handle, transport).map_err(text)?;
     let signal = match early_signal {
         Some(signal) => signal,
         None => {
@@ -87,7 +85,7 @@ pub(super) async fn serve(
     log_shutdown(signal);
     stop.send_replace(true);
     let mut served = Ok(());
-    for port in [Some(clients), Some(http), monitoring].into_iter().flatten() {
+    for port in [clients, http] {
         let ended = port.await.map_err(|panic| format!("a client port panicked: {panic}"))?;
         served = served.and(ended);
     }

@@ -24,6 +24,7 @@ use crate::ports::Ports;
 use crate::runtime::lower_thread_priority;
 use crate::signals::{log_shutdown, shutdown_signal};
 use crate::tracing::Exporter;
+use crate::web::Phase;
 use crate::{auth, corruption, debug, page_loads, tls};
 
 /// How long the process waits for its threads at the end.
@@ -53,16 +54,31 @@ pub(super) fn run_member(mut config: Config) -> Result<Option<Signal>, Failure> 
         .on_thread_start(lower_thread_priority)
         .build()
         .map_err(|error| format!("failed to start the runtime: {error}"))?;
-    let outcome = LocalSet::new().block_on(&runtime, open_and_serve(config));
+    let outcome = LocalSet::new().block_on(&runtime, bind_and_serve(config));
     // The remaining threads only read or look up names. All writes are complete.
     runtime.shutdown_timeout(THREAD_SHUTDOWN_TIMEOUT);
     outcome
 }
 
-async fn open_and_serve(mut config: Config) -> Result<Option<Signal>, Failure> {
-    let mut shutdown = std::pin::pin!(shutdown_signal()?);
+async fn bind_and_serve(config: Config) -> Result<Option<Signal>, Failure> {
+    let shutdown = std::pin::pin!(shutdown_signal()?);
     let tls = tls::Ports::open(&config)?;
-    let ports = Ports::bind(&config, &tls).map_err(|error| error.to_string())?;
+    let (ports, monitoring) = Ports::bind(&config, &tls).map_err(|error| error.to_string())?;
+    let outcome = Box::pin(open_and_serve(config, tls, ports, shutdown)).await;
+
+    // Also after a failure, so that the monitoring ports remove their unix sockets.
+    let monitored = monitoring.await.map_err(|panic| format!("a monitoring port panicked: {panic}"));
+    let signal = outcome?;
+    monitored?.map_err(|error| error.to_string())?;
+    Ok(signal)
+}
+
+async fn open_and_serve(
+    mut config: Config,
+    tls: tls::Ports,
+    ports: Ports,
+    mut shutdown: impl Future<Output = Signal> + Unpin,
+) -> Result<Option<Signal>, Failure> {
     let reuse_port = config.system.reuse_port;
     let listener = peer::Listener::bind(&config.listen_peer_urls, tls.peer.as_ref(), reuse_port);
     let listener = listener.map_err(|error| error.to_string())?;
@@ -83,6 +99,7 @@ async fn open_and_serve(mut config: Config) -> Result<Option<Signal>, Failure> {
         "first-start" = first_start;
         "opening the data directory"
     );
+    ports.set_phase(Phase::Joining);
     let joined = tokio::select! {
         joined = cluster::contact_peers(&mut config, &tls.dialer, first_start) => joined?,
         signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
@@ -90,7 +107,7 @@ async fn open_and_serve(mut config: Config) -> Result<Option<Signal>, Failure> {
     let (join, remotes) = joined.unzip();
     let (core, handle) = tokio::select! {
         biased;
-        opened = Box::pin(rescue::open_core(member_config(&config, join), &tls.dialer)) => opened?,
+        opened = Box::pin(rescue::open_core(member_config(&config, join), &tls.dialer, &ports)) => opened?,
         signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
     };
     let facts = handle.facts();
@@ -100,6 +117,7 @@ async fn open_and_serve(mut config: Config) -> Result<Option<Signal>, Failure> {
         "applied-index" = facts.applied;
         "opened the data directory"
     );
+    ports.set_phase(Phase::Comparing);
     if !first_start && config.initial_corrupt_check {
         tokio::select! {
             checked = corruption::check_at_start(&handle, &tls.dialer) => checked?,

@@ -1,13 +1,13 @@
 //! Serves plain HTTP: HTTP/1.1 connections, and non-gRPC requests on HTTP/2 connections.
 //!
 //! Memory per connection is bounded. HTTP/1.1 holds one request's headers and one response. HTTP/2 holds [`PAGES_MAX`]
-//! pages, plus JSON gateway calls. Unused request bodies are discarded. An idle HTTP/1.1 connection is closed after
-//! [`IDLE_TIMEOUT`].
+//! pages, plus JSON gateway calls. Unused request bodies are discarded.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -19,18 +19,19 @@ use http::{HeaderValue, Method, Request, Response};
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::short_reads::ShortReads;
 use super::{Client, Pages, RequestBody, ResponseBody};
 use crate::flow_control::poll_send;
-use crate::rpc::{Call, ClientGone, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method};
+use crate::half_close::{HalfClosable, HalfClose};
+use crate::rpc::{
+    Call, ClientGone, IdleTimer, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method,
+};
 use crate::tls::Stream;
 
-/// Time limit for the next request's headers, from the connect or the last response.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Buffer size per connection, which also limits the request headers.
 const BUFFER_BYTES: usize = 64 << 10;
 /// Limits for draining an unused HTTP/2 request body. Beyond them the stream is reset.
@@ -51,8 +52,14 @@ impl Routes for Pages {
 }
 
 impl PlainHttp for Pages {
-    fn serve_http1(&self, stream: Stream, options: Options, stop: Stop) -> Pin<Box<dyn Future<Output = ()>>> {
-        Box::pin(serve_http1(stream, self.clone(), options, stop))
+    fn serve_http1(
+        &self,
+        stream: Stream,
+        options: Options,
+        idle: IdleTimer,
+        stop: Stop,
+    ) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(serve_http1(stream, self.clone(), options, idle, stop))
     }
 
     fn http2_handler(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(PlainRequest)> {
@@ -61,26 +68,33 @@ impl PlainHttp for Pages {
     }
 }
 
-/// Serves an HTTP/1.1 connection until it closes. After `stop`, only the current request is completed.
-async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, stop: Stop) {
+/// Serves an HTTP/1.1 connection until it closes. After `stop` or a half-close, only the current request is
+/// completed.
+async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, idle: IdleTimer, stop: Stop) {
     let client = Client::new(pages, &mut stream, options, stop.clone());
-    let client = &client;
-    let service = service_fn(move |request: Request<Incoming>| async move {
+    let (client, half_close) = (&client, &Arc::new(HalfClose::default()));
+    let service = service_fn(move |request: Request<Incoming>| {
         let (head, body) = request.into_parts();
+        half_close.tolerate(client.is_short(&head));
         // hyper keeps the space of this future while the connection is idle.
-        Ok::<_, Infallible>(Box::pin(client.answer(head, &mut RequestBody::Http1(body))).await)
+        async move { Ok::<_, Infallible>(Box::pin(client.answer(head, &mut RequestBody::Http1(body))).await) }
     });
     let serving = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(IDLE_TIMEOUT)
+        .timer(idle)
+        .header_read_timeout(options.idle_timeout)
         .max_buf_size(BUFFER_BYTES)
         .title_case_headers(true)
-        .serve_connection(TokioIo::new(ShortReads(stream)), service)
+        .serve_connection(TokioIo::new(HalfClosable(ShortReads(stream), Arc::clone(half_close))), service)
         .with_upgrades();
     let mut serving = pin!(serving);
     let ended = tokio::select! {
-        ended = &mut serving => ended,
-        () = stop.wait_owned() => {
+        ended = &mut serving => Some(ended),
+        () = stop.wait_owned() => None,
+        () = half_close.happened() => None,
+    };
+    let ended = match ended {
+        Some(ended) => ended,
+        None => {
             serving.as_mut().graceful_shutdown();
             serving.await
         }

@@ -17,12 +17,16 @@ use crate::http_text::{PLAIN, Query, error, with_type};
 
 /// GET /health.
 pub(super) async fn health(core: &Handle, query: &Query) -> Response<String> {
-    let serializable = query.all("serializable").next() == Some("true");
     let excluded: Vec<&str> = query.all("exclude").collect();
-    let outcome = check_overall(core, &excluded, serializable).await;
+    let outcome = check_overall(core, &excluded, is_serializable(query)).await;
     let metrics = core.metrics();
     if outcome.is_ok() { &metrics.healthy } else { &metrics.unhealthy }.inc();
     report(outcome)
+}
+
+/// Whether a request for `/health` asks only about this member, not about its cluster.
+pub(super) fn is_serializable(query: &Query) -> bool {
+    query.all("serializable").next() == Some("true")
 }
 
 /// The response for the outcome of a health check, whose error is the reason.
@@ -154,18 +158,31 @@ impl Checks {
                 Err(what) => writeln!(lines, "[-]{name} failed: {what}"),
             };
         }
-        if !healthy {
-            log::warn!(reason = lines.as_str(), "status-code" = 503; "Health check error");
-            return error(StatusCode::SERVICE_UNAVAILABLE, &lines);
-        }
-        if query.all("verbose").next().is_none() {
-            lines.clear();
-        }
-        let mut response = with_type(PLAIN, lines + "ok\n");
-        let nosniff = header::HeaderValue::from_static("nosniff");
-        response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);
-        response
+        list_checks(lines, healthy, query)
     }
+
+    /// The response of a member that is not open yet: it is alive, but not ready.
+    pub(super) fn while_starting(self, reason: &str, query: &Query) -> Response<String> {
+        match self.kind == "livez" {
+            true => list_checks(format!("[+]startup in progress: {reason}\n"), true, query),
+            false => list_checks(format!("[-]startup failed: still {reason}\n"), false, query),
+        }
+    }
+}
+
+/// The response for checks with these result lines.
+fn list_checks(mut lines: String, healthy: bool, query: &Query) -> Response<String> {
+    if !healthy {
+        log::warn!(reason = lines.as_str(), "status-code" = 503; "Health check error");
+        return error(StatusCode::SERVICE_UNAVAILABLE, &lines);
+    }
+    if query.all("verbose").next().is_none() {
+        lines.clear();
+    }
+    let mut response = with_type(PLAIN, lines + "ok\n");
+    let nosniff = header::HeaderValue::from_static("nosniff");
+    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);
+    response
 }
 
 #[cfg(test)]

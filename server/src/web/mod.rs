@@ -11,6 +11,7 @@ mod gateway;
 mod health;
 mod member;
 pub(crate) mod metrics;
+mod monitoring;
 mod short_reads;
 
 use std::cell::RefCell;
@@ -33,6 +34,7 @@ use gateway::{Backend, Gateway, WebSocket};
 
 pub(crate) use health::report as health_report;
 pub use member::MemberSite;
+pub(crate) use monitoring::{MonitoringSite, Phase};
 
 /// A page that is rendered when it is awaited.
 pub type Page<'a> = Pin<Box<dyn Future<Output = Response<String>> + 'a>>;
@@ -158,6 +160,11 @@ impl Client {
     /// Whether a request is for a page rather than for the gateway.
     pub(crate) fn is_page(&self, head: &Parts) -> bool {
         self.gateway.is_none() || gateway::path_of(head).is_none()
+    }
+
+    /// Whether a request soon ends by itself. A gateway call or a profile may end only with its client.
+    pub(crate) fn is_short(&self, head: &Parts) -> bool {
+        self.is_page(head) && !head.uri.path().starts_with(debug::PREFIX)
     }
 
     /// Serves the WebSocket, if the connection was upgraded.

@@ -54,6 +54,8 @@ fn with_member<F: Future<Output = ()>>(name: &str, test: impl FnOnce(Client) -> 
             keepalive_interval: Duration::from_secs(7200),
             keepalive_timeout: Duration::from_secs(20),
             ping_interval_min: Duration::from_secs(5),
+            limits_pings_over_tls: true,
+            idle_timeout: trilith_server::rpc::IDLE_TIMEOUT,
             max_connections: 1000,
             io_threads: 1,
             pools: trilith_server::memory::pools(),

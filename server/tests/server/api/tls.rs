@@ -1,15 +1,16 @@
 //! TLS on the client port, and the acceptor and connector that peers use.
 
+use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::ProtocolVersion;
+use tokio_rustls::rustls::{ClientConnection, ProtocolVersion};
 use trilith_member::reply::Reply;
 use trilith_member::url::Url;
 use trilith_proto::mvccpb::KeyValue;
@@ -472,6 +473,8 @@ fn the_common_name_stays_with_the_connection() {
                 keepalive_interval: WAIT_TIMEOUT,
                 keepalive_timeout: WAIT_TIMEOUT,
                 ping_interval_min: std::time::Duration::from_secs(5),
+                limits_pings_over_tls: true,
+                idle_timeout: trilith_server::rpc::IDLE_TIMEOUT,
                 max_connections: 1000,
                 io_threads: 1,
                 pools: trilith_server::memory::pools(),
@@ -544,4 +547,99 @@ fn peers_check_each_other() {
         assert_eq!(handshake(&own, &own, "somewhere.example").await, (true, Ok(b'x')));
         assert!(Path::new(&own.key_file).ends_with("fixtures/peer/key.pem"));
     });
+}
+
+/// Z6: etcd limits pings over TLS only where its gRPC server has the port to itself.
+#[test]
+fn frequent_pings_are_allowed_on_a_tls_port_that_also_serves_http() {
+    let separate_http = format!("--listen-client-http-urls=http://{}", free_address());
+    for (flags, is_allowed) in [(&[][..], true), (&[separate_http.as_str()][..], false)] {
+        let fixture = Fixture::new(&format!("pings-{is_allowed}"));
+        let (member, address) = fixture.start(flags);
+        block_on(async {
+            let tls = dial(address, &fixture.anonymous()).await.unwrap();
+            let (_send, mut connection) = h2::client::handshake(tls).await.unwrap();
+            let mut pings = connection.ping_pong().unwrap();
+            tokio::task::spawn_local(connection);
+            let mut answered = 0;
+            while answered < 20 && pings.ping(h2::Ping::opaque()).await.is_ok() {
+                answered += 1;
+            }
+            assert_eq!(answered == 20, is_allowed, "{answered}");
+        });
+        member.stop();
+    }
+}
+
+#[test]
+fn a_probe_may_close_its_sending_side_with_and_without_close_notify() {
+    let fixture = Fixture::new("half-close");
+    let (member, address) = fixture.start(&[]);
+    block_on(async {
+        for notifies in [true, false] {
+            let mut tls = dial(address, &Settings { alpn: Vec::new(), ..fixture.anonymous() }).await.unwrap();
+            tls.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+            tls.flush().await.unwrap();
+            if notifies { tls.shutdown().await } else { tls.get_mut().0.shutdown().await }.unwrap();
+            let mut response = String::new();
+            tls.read_to_string(&mut response).await.unwrap();
+            assert!(response.contains("etcd_server_has_leader 1"), "{response}");
+        }
+    });
+    member.stop();
+}
+
+/// rustls cannot send such a name, so this test ends at the server's hello. The next one completes handshakes.
+#[test]
+fn a_server_name_with_a_port_gets_a_hello_however_it_is_fragmented() {
+    const HANDSHAKE: u8 = 22;
+    let fixture = Fixture::new("name-fragments");
+    let (member, address) = fixture.start(&[]);
+    let config = Source::open(fixture.anonymous()).unwrap().current(std::time::Instant::now()).client;
+    let mut record = Vec::new();
+    let mut client = ClientConnection::new(config, "localhost-port".try_into().unwrap()).unwrap();
+    client.write_tls(&mut record).unwrap();
+    let at = record.windows(5).position(|bytes| bytes == b"-port").unwrap();
+    record[at..at + 5].copy_from_slice(b":2379");
+
+    block_on(async {
+        for fragment_bytes in [1, 7, 250] {
+            let header = |fragment: &[u8]| [HANDSHAKE, 3, 1, 0, fragment.len() as u8];
+            let records = record[5..].chunks(fragment_bytes).map(|part| [&header(part)[..], part].concat());
+            let mut socket = TcpStream::connect(address).await.unwrap();
+            socket.write_all(&records.collect::<Vec<_>>().concat()).await.unwrap();
+            assert_eq!(socket.read_u8().await.unwrap(), HANDSHAKE, "{fragment_bytes}");
+        }
+    });
+    member.stop();
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn any_server_name_is_served_and_client_certificates_are_still_checked() {
+    let fixture = Fixture::new("any-name");
+    let (member, address) = fixture.start(&[&fixture.flag("--trusted-ca-file", "ca.pem")]);
+    let trusted = fixture.client("alice", &fixture.authority.pair("alice", &[], 11, unchanged));
+    let stranger = fixture.client("bob", &Authority::new("another").pair("bob", &[], 11, unchanged));
+    // The server has no X448, so it asks the last client for a second hello.
+    for protocol in [&["-tls1_2"][..], &["-tls1_3"], &["-tls1_3", "-groups", "X448:P-256"]] {
+        for name in ["localhost", "localhost:2379", "127.0.0.1", "127.0.0.1:2379", "[::1]", "https://a b"] {
+            for (client, is_served) in [(&trusted, true), (&stranger, false)] {
+                let mut openssl = Command::new("openssl");
+                openssl.args(["s_client", "-quiet", "-connect", &address.to_string(), "-servername", name]);
+                openssl.args(protocol).arg("-cert").arg(&client.cert_file).arg("-key").arg(&client.key_file);
+                openssl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+                let mut child = openssl.spawn().unwrap();
+                // Fails if the handshake has failed already.
+                let _ = child.stdin.take().unwrap().write_all(b"GET /version HTTP/1.0\r\n\r\n");
+                let output = child.wait_with_output().unwrap();
+                assert_eq!(
+                    output.stdout.starts_with(b"HTTP/1.0 200"),
+                    is_served,
+                    "{name} {protocol:?} {output:?}"
+                );
+            }
+        }
+    }
+    member.stop();
 }

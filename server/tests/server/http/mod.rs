@@ -5,3 +5,4 @@ mod endpoints;
 mod gateway_memory;
 mod json_gateway;
 mod metrics;
+mod probes;

@@ -1,9 +1,12 @@
 //! Pass-through and failover, in front of real members and of a mock that the test answers by hand.
 
 use std::future::poll_fn;
+use std::io::Write;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
@@ -348,4 +351,30 @@ fn the_call_log_has_outcomes_and_no_secrets() {
     });
     let lines = proxy.wait_for(r#""grpc.code":"FailedPrecondition""#).concat();
     assert!(lines.contains(r#""grpc.method":"Authenticate""#) && !lines.contains("secret"), "{lines}");
+}
+
+/// etcd would answer a call that names gzip with compressed messages.
+#[test]
+fn a_compressed_request_passes_inflated_and_without_its_encoding() {
+    block_on(async {
+        let (proxy, mut calls) = proxied_mock().await;
+        let plain =
+            frame(&pb::PutRequest { key: "key".into(), value: "packed".into(), ..Default::default() });
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(&plain[5..]).unwrap();
+        let compressed = encoder.finish().unwrap();
+        let body = [&[1, 0, 0, 0, compressed.len() as u8][..], &compressed].concat();
+        let client = Client::connect(proxy.address()).await;
+        spawn_local(
+            async move { client.status_of(PUT, body.into(), &[("grpc-encoding", &b"gzip"[..])]).await },
+        );
+
+        let (mut request, _respond) = calls.recv().await.unwrap();
+        assert_eq!(request.headers().get("grpc-encoding"), None);
+        let mut received = Vec::new();
+        while let Some(chunk) = request.body_mut().data().await {
+            received.extend_from_slice(&chunk.unwrap());
+        }
+        assert_eq!(received, plain);
+    });
 }

@@ -18,5 +18,5 @@ pub mod writer;
 pub use catalog::{Chain, Span, chains};
 pub use error::PieceError;
 pub use name::{BaseName, ChainId, Point, SegmentName};
-pub use piece::{Base, Entry, Hash, Mark, Segment, Settings, encode_base, encode_segment};
+pub use piece::{Base, EncodedBase, Entry, Hash, Mark, Segment, Settings, encode_base, encode_segment};
 pub use restore::{Goal, Problem, Restore, RestoreError, Restored, choose};

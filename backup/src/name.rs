@@ -5,7 +5,7 @@
 use std::fmt;
 
 /// Segments in one folder: what S3 lists with one request.
-const SEGMENTS_PER_GROUP: u64 = 1000;
+pub(crate) const SEGMENTS_PER_GROUP: u64 = 1000;
 
 /// One history of one cluster. It displays as the name of its folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -227,16 +227,14 @@ fn take_delimited(rest: &mut Bytes) -> Option<Bytes> {
 ///
 /// # Errors
 /// The store cannot be read; the error wraps a [`StoreError`].
-pub fn encode_base(
-    name: &BaseName,
-    root: Root,
-    pace: &mut dyn FnMut(),
-) -> io::Result<impl BufRead + Send + use<>> {
+pub fn encode_base(name: &BaseName, root: Root, pace: &mut dyn FnMut()) -> io::Result<EncodedBase> {
     let header =
         BaseHeader { term: root.applied().1, hash: Hash::of(root.view()).map_err(io::Error::other)? };
     let mut header = Some(header.encode_to_vec());
     let mut export = Export::paced(root, pace).map_err(io::Error::other)?;
-    Encoder::new(&name.to_string(), BASE_ZSTD_LEVEL, move |block: &mut Vec<u8>| {
+    // Blocks that do not compress grow by far less than a hundredth.
+    let max_bytes = export.total_bytes() + export.total_bytes() / 100 + BLOCK_BYTES as u64;
+    let content = Encoder::new(&name.to_string(), BASE_ZSTD_LEVEL, move |block: &mut Vec<u8>| {
         if let Some(header) = header.take() {
             block.extend(header);
             return Ok(());
@@ -247,7 +245,31 @@ pub fn encode_base(
             block.extend_from_slice(&chunk);
         }
         Ok(())
-    })
+    })?;
+    Ok(EncodedBase { max_bytes, content: Box::new(content) })
+}
+
+/// The bytes of a base, which are produced while they are read.
+pub struct EncodedBase {
+    /// An upper bound for their number.
+    pub max_bytes: u64,
+    content: Box<dyn BufRead + Send>,
+}
+
+impl io::Read for EncodedBase {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        self.content.read(buf)
+    }
+}
+
+impl BufRead for EncodedBase {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        self.content.fill_buf()
+    }
+
+    fn consume(&mut self, bytes: usize) {
+        self.content.consume(bytes);
+    }
 }
 
 /// A base that is being downloaded.

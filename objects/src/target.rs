@@ -11,6 +11,17 @@ pub trait Target: Debug + Send + Sync {
     /// `content` fails. After an error it may still have been stored.
     fn put(&self, name: &str, content: &mut dyn BufRead) -> io::Result<()>;
 
+    /// Like [`Target::put`], for content of up to `max_bytes`. Without that bound, S3 takes at most 78 GiB.
+    fn put_bounded(&self, name: &str, content: &mut dyn BufRead, _max_bytes: u64) -> io::Result<()> {
+        self.put(name, content)
+    }
+
+    /// Whether an object exists. In S3, this costs less than a listing.
+    fn exists(&self, name: &str) -> io::Result<bool> {
+        let (folder, name) = name.rsplit_once('/').unwrap_or(("", name));
+        Ok(self.list(folder)?.objects.iter().any(|object| object.name == name))
+    }
+
     /// Streams an object. Fails with [`io::ErrorKind::NotFound`] if there is none.
     fn get(&self, name: &str) -> io::Result<Box<dyn Read + Send>>;
 

@@ -34,10 +34,11 @@ fn run(context: &Context, chain: ChainId, stream: &Weak<Stream>) -> io::Result<(
 
     let mut pacer = Pacer::default();
     let encoded = Box::new(encode_base(&name, root, &mut || context.pause(&mut pacer))?);
+    let max_bytes = encoded.max_bytes;
     *stream.upgrade().ok_or_else(released)?.lock().expect("no holder of this lock panics") = encoded;
 
     let paced = BufReader::with_capacity(BLOCK_BYTES, Paced { context, stream, pacer });
-    let bytes = context.store(&name.to_string(), paced)?;
+    let bytes = context.store(&name.to_string(), paced, Some(max_bytes))?;
     context.metrics().bases.inc();
     log::info!(name:%, revision, bytes; "wrote a base backup");
     Ok(())

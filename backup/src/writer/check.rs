@@ -1,4 +1,4 @@
-//! Checks with a single listing that the target still has the newest base. Without it, no new change can be restored.
+//! Checks that the target still has the newest base. Without it, no new change can be restored.
 //!
 //! The check follows one base until it sees a newer one. So it also notices a loss that a new base has already
 //! covered up. It is the only regular request of an idle writer, and so reveals a target that hangs.
@@ -17,7 +17,12 @@ pub(super) struct Checked {
     pub(super) newest: Option<BaseName>,
 }
 
-pub(super) fn run(context: &Context, base: BaseName) -> io::Result<Checked> {
+/// `is_newest` says that the member knows of no newer base. Then a request that is cheaper than a listing suffices.
+pub(super) fn run(context: &Context, base: BaseName, is_newest: bool) -> io::Result<Checked> {
+    if is_newest && context.target.exists(&base.to_string())? {
+        return Ok(Checked { lost: None, newest: Some(base) });
+    }
+
     let bases = Chain::list_bases(&*context.target, base.chain)?.bases;
     let is_lost = !bases.contains(&base) && !may_have_expired(context, &base, &bases);
     Ok(Checked { lost: is_lost.then_some(base), newest: bases.last().copied() })

@@ -65,13 +65,21 @@ impl Context {
         pacer.begin(self.now());
     }
 
-    /// Stores a piece, and counts it in the metrics. Returns its size.
-    pub(super) fn store(&self, name: &str, content: impl BufRead) -> io::Result<u64> {
+    /// Stores a piece, and counts it in the metrics. Returns its size. A piece that may be huge needs `max_bytes`.
+    pub(super) fn store(&self, name: &str, content: impl BufRead, max_bytes: Option<u64>) -> io::Result<u64> {
         let mut counted = content.take(u64::MAX);
-        self.target.put(name, &mut counted)?;
+        match max_bytes {
+            Some(max_bytes) => self.target.put_bounded(name, &mut counted, max_bytes)?,
+            None => self.target.put(name, &mut counted)?,
+        }
         let bytes = u64::MAX - counted.limit();
         self.metrics().written_bytes.inc_by(bytes);
         Ok(bytes)
+    }
+
+    /// The time since the member applied the entry after `index`. Zero if there is none.
+    pub(super) fn lag_after(&self, index: u64) -> Duration {
+        self.tap.stamp_from(index.saturating_add(1)).map_or(Duration::ZERO, |stamp| self.since(stamp.micros))
     }
 
     /// The time since a reading of the wall clock.

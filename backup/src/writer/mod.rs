@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
+use trilith_member::apply::members;
 use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
 use trilith_objects::Target;
@@ -33,7 +34,7 @@ pub use self::context::{Clock, Policy};
 use self::lane::{Lane, MAX_STALL};
 use self::position::Position;
 use self::report::Report;
-use self::role::Role;
+use self::role::{Role, SEARCH_INTERVAL};
 use self::search::Found;
 use self::segment::{Shipment, Shipped};
 use self::watchdog::WatchedTarget;
@@ -98,6 +99,8 @@ pub struct Writer {
     barrier: Option<Barrier>,
     /// The time of the last look. None if the position may be out of date.
     looked_at: Option<Duration>,
+    /// Until then, a look may list only the newest segments.
+    search_due: Duration,
     full_look_due: Duration,
 
     /// Runs looks and segments, which both move the position.
@@ -140,7 +143,7 @@ impl Writer {
             persist_lease_checkpoints: config.lease_checkpoint_persist,
         };
         Writer {
-            role: Role::new(member.facts().member_id),
+            role: Role::new(),
             context: Context {
                 target,
                 clock,
@@ -159,6 +162,7 @@ impl Writer {
             foreign: Vec::new(),
             barrier: None,
             looked_at: None,
+            search_due: Duration::ZERO,
             full_look_due: Duration::ZERO,
             changes: Lane::new(MAX_SEGMENT_BACKOFF),
             segment_due: Duration::ZERO,
@@ -185,6 +189,7 @@ impl Writer {
         if (is_leader || self.closing_at.is_none()) && self.role.observe_leadership(is_leader) {
             self.looked_at = None;
         }
+        self.role.observe_backlog(now, is_ready && self.is_behind());
         self.handle_stalls(now);
         self.poll_barrier();
         let restorable = self.position.and_then(|position| position.restorable).map(|end| end.point);
@@ -292,7 +297,10 @@ impl Writer {
         let is_due = now >= self.checked_at + self.role.check_interval() && self.checks.is_free(now);
         let base = self.checked_base.filter(|_| is_due)?;
         self.checked_at = now;
-        Some(job(&self.context, &mut self.checks, move |context| Outcome::Check(check::run(context, base))))
+        let is_newest = position.base <= Some(base);
+        Some(job(&self.context, &mut self.checks, move |context| {
+            Outcome::Check(check::run(context, base, is_newest))
+        }))
     }
 
     fn finish_check(&mut self, Checked { lost, newest }: Checked) {
@@ -314,8 +322,8 @@ impl Writer {
 
     /// A writer looks just before its next segment, when those of a second writer reach further than its own.
     fn is_look_due(&self, now: Duration) -> bool {
-        let interval = self.role.look_interval(self.is_behind());
-        self.looked_at.is_none_or(|at| now >= at + interval && self.is_segment_due(now))
+        let next_look = |at| self.role.next_look(at, self.position, self.is_behind());
+        self.looked_at.is_none_or(|at| now >= next_look(at) && self.is_segment_due(now))
     }
 
     fn is_segment_due(&self, now: Duration) -> bool {
@@ -324,13 +332,22 @@ impl Writer {
     }
 
     fn begin_look(&mut self, now: Duration) -> Job {
-        self.looked_at = Some(now);
+        let is_current = self.looked_at.replace(now).is_some();
+        let may_follow = is_current && now < self.search_due && !self.role.is_substitute();
+        if !may_follow {
+            self.search_due = now + SEARCH_INTERVAL;
+        }
+
         let (mut known, foreign, writes) = (self.position, self.foreign.clone(), self.role.writes());
         if let Some(known) = known.as_mut().filter(|_| now >= self.full_look_due) {
             (known.restorable, self.full_look_due) = (None, now + FULL_LOOK_INTERVAL);
         }
         job(&self.context, &mut self.changes, move |context| {
-            Outcome::Look(search::run(context, known, &foreign, writes))
+            let followed = known.filter(|_| may_follow).map(|known| search::follow(context, known, writes));
+            Outcome::Look(match followed.and_then(Result::transpose) {
+                Some(position) => position.map(Found::Chain),
+                None => search::run(context, known, &foreign, writes),
+            })
         })
     }
 
@@ -339,12 +356,18 @@ impl Writer {
         self.changes.ended();
         // Counting from the end leaves time for segments even if looks are slow.
         self.looked_at = self.looked_at.and(Some(now));
+        if let Ok(members) = members::list(self.member.root().view()) {
+            let own_id = self.member.facts().member_id;
+            self.role.observe_rank(members.iter().filter(|member| member.id < own_id).count(), members.len());
+        }
+
         match found {
             Found::Chain(position) => {
                 let known = self.position.replace(position).filter(|known| known.chain == position.chain);
+                self.role.observe_backlog(now, self.is_behind());
                 match known.is_some_and(|known| known.written.last == position.written.last) {
-                    true => self.role.observe_no_progress(now, self.is_behind()),
-                    false => self.role.stand_by(),
+                    true => self.role.observe_no_progress(now),
+                    false => self.role.observe_progress(now, self.context.lag_after(position.last())),
                 }
                 if let Some(end) = position.restorable.filter(|_| position.lacks_base())
                     && known.is_none_or(|known| !known.lacks_base())
@@ -366,7 +389,7 @@ impl Writer {
             }
             Found::Mixed(chain) => self.avoid(chain),
             Found::Nothing { chain, gap_after } => {
-                self.role.observe_no_progress(now, true);
+                self.role.observe_no_progress(now);
                 if self.role.writes() {
                     if let Some(point) = gap_after {
                         report::gap(&self.context, point, "the log no longer reaches back to the last chain");

@@ -66,11 +66,10 @@ pub(super) fn lost_base(context: &Context, base: BaseName) {
 
 fn age(context: &Context, restorable: Option<Point>) -> Duration {
     let at_start = context.tap.stamp_from(0).unwrap_or_default();
-    let outdated_at = match restorable {
-        None => Some(at_start.micros),
+    match restorable {
+        None => context.since(at_start.micros),
         // An earlier process has applied the next entry, at an unknown time.
-        Some(point) if point.index < at_start.index => Some(point.micros),
-        Some(point) => context.tap.stamp_from(point.index + 1).map(|stamp| stamp.micros),
-    };
-    outdated_at.map_or(Duration::ZERO, |micros| context.since(micros))
+        Some(point) if point.index < at_start.index => context.since(point.micros),
+        Some(point) => context.lag_after(point.index),
+    }
 }

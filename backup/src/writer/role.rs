@@ -1,39 +1,62 @@
-//! Decides whether this member writes the backup.
+//! Decides whether this member writes the backup, and when it looks at the archive.
 //!
-//! The leader does. Another member substitutes for it if the archive stays behind, and stops when it sees pieces that
-//! it has not written. Two writers only waste work, so the members need no agreement.
+//! The leader writes. Another member substitutes for it if the archive stays behind, and stops when it sees pieces
+//! that it has not written. Two writers only waste work, so the members need no agreement.
+//!
+//! Listings cost money. So a member that does not write looks when it would have to take over, and rarely otherwise.
 
 use std::time::Duration;
 
-/// A member substitutes after this time without progress, plus a share of `MAX_STAGGER_MILLIS` that its id selects.
-const MIN_PATIENCE: Duration = Duration::from_secs(5);
-const MAX_STAGGER_MILLIS: u64 = 10_000;
-/// The time between looks at an archive that makes no progress.
-const STALLED_LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// The time between looks of a member that does not lead, while it has newer entries.
+use super::position::Position;
+
+/// A member substitutes after this time without progress, plus a share of `MAX_STAGGER` that its rank selects.
+/// With `MIN_WAIT`, that stays below the documented 25 seconds.
+const MIN_PATIENCE: Duration = Duration::from_secs(19);
+const MAX_STAGGER: Duration = Duration::from_secs(2);
+/// The shortest time between a look that finds progress and a takeover. A writer stores several segments in it.
+const MIN_WAIT: Duration = Duration::from_secs(3);
+/// The time between looks of a member that knows no chain.
+const NO_CHAIN_LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between looks of a substitute, and of other members while the writer catches up or stores a first base.
 const BUSY_LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// The time between all other looks. They notice a newer chain, or deleted segments.
-const LOOK_INTERVAL: Duration = Duration::from_secs(60);
-/// The time between a writer's checks of the newest base.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between all other looks of a writer. They notice a second writer, or deleted segments.
+const WRITER_LOOK_INTERVAL: Duration = Duration::from_secs(60);
+/// This often, a look of any member also lists the chains and bases.
+pub(super) const SEARCH_INTERVAL: Duration = Duration::from_secs(600);
+/// The time between checks of the newest base.
+const WRITER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct Role {
     patience: Duration,
     is_leader: bool,
     is_substitute: bool,
-    /// Since when the looks have found the archive behind and unchanged.
-    stalled_since: Option<Duration>,
+    /// A look that finds no progress from this time on makes the member a substitute.
+    takeover_at: Option<Duration>,
+    observed_at: Duration,
+    /// The archive was far behind at its last progress.
+    is_catching_up: bool,
 }
 
 impl Role {
-    pub(super) fn new(member_id: u64) -> Role {
-        let patience = MIN_PATIENCE + Duration::from_millis(member_id % MAX_STAGGER_MILLIS);
-        Role { patience, is_leader: false, is_substitute: false, stalled_since: None }
+    pub(super) fn new() -> Role {
+        Role {
+            patience: MIN_PATIENCE,
+            is_leader: false,
+            is_substitute: false,
+            takeover_at: None,
+            observed_at: Duration::ZERO,
+            is_catching_up: false,
+        }
     }
 
     pub(super) fn writes(&self) -> bool {
         self.is_leader || self.is_substitute
+    }
+
+    pub(super) fn is_substitute(&self) -> bool {
+        self.is_substitute
     }
 
     /// Returns whether the member has just become the leader.
@@ -44,29 +67,58 @@ impl Role {
         !std::mem::replace(&mut self.is_leader, is_leader) && is_leader
     }
 
+    /// Records how many of the cluster's members have a lower id. It keeps them from taking over at the same time.
+    pub(super) fn observe_rank(&mut self, rank: usize, members: usize) {
+        self.patience =
+            MIN_PATIENCE + MAX_STAGGER * rank as u32 / members.saturating_sub(1).max(rank).max(1) as u32;
+    }
+
+    /// Records whether the member has entries that the archive lacked at the last look.
+    pub(super) fn observe_backlog(&mut self, now: Duration, is_behind: bool) {
+        self.takeover_at =
+            (is_behind && !self.writes()).then(|| self.takeover_at.unwrap_or(now + self.patience));
+    }
+
+    /// Records a look that found new pieces of another writer. `lag` is the age of the oldest entry that they lack.
+    pub(super) fn observe_progress(&mut self, now: Duration, lag: Duration) {
+        // The other writer may have stopped right after that entry appeared, but not before the previous look.
+        let longest_stall = lag.min(now - std::mem::replace(&mut self.observed_at, now));
+        self.takeover_at = Some(now + self.patience.saturating_sub(longest_stall).max(MIN_WAIT));
+        (self.is_substitute, self.is_catching_up) = (false, lag >= BUSY_LOOK_INTERVAL);
+    }
+
     /// Records a look that found no new pieces of another writer.
-    pub(super) fn observe_no_progress(&mut self, now: Duration, is_behind: bool) {
-        self.stalled_since = (is_behind && !self.writes()).then(|| self.stalled_since.unwrap_or(now));
-        if self.stalled_since.take_if(|since| now >= *since + self.patience).is_some() {
+    pub(super) fn observe_no_progress(&mut self, now: Duration) {
+        self.observed_at = now;
+        if self.takeover_at.take_if(|at| now >= *at).is_some() {
             log::info!("no other member writes the backup; this member takes over");
             self.is_substitute = true;
         }
     }
 
-    /// Leaves the backup to the others, because one of them writes or this member cannot reach the target.
+    /// Leaves the backup to the others, because this member leads, lags or cannot reach the target.
     pub(super) fn stand_by(&mut self) {
-        (self.is_substitute, self.stalled_since) = (false, None);
+        (self.is_substitute, self.takeover_at) = (false, None);
     }
 
     pub(super) fn check_interval(&self) -> Duration {
-        if self.writes() { CHECK_INTERVAL } else { LOOK_INTERVAL }
+        if self.writes() { WRITER_CHECK_INTERVAL } else { CHECK_INTERVAL }
     }
 
-    pub(super) fn look_interval(&self, is_behind: bool) -> Duration {
-        match self.stalled_since {
-            Some(_) => STALLED_LOOK_INTERVAL,
-            None if is_behind && !self.is_leader => BUSY_LOOK_INTERVAL,
-            None => LOOK_INTERVAL,
-        }
+    /// When the look after the one at `looked_at` is due.
+    pub(super) fn next_look(
+        &self,
+        looked_at: Duration,
+        position: Option<Position>,
+        is_behind: bool,
+    ) -> Duration {
+        let interval = match position {
+            _ if self.is_substitute && is_behind => BUSY_LOOK_INTERVAL,
+            _ if self.writes() => WRITER_LOOK_INTERVAL,
+            None => NO_CHAIN_LOOK_INTERVAL,
+            Some(position) if position.lacks_base() || self.is_catching_up => BUSY_LOOK_INTERVAL,
+            Some(_) => SEARCH_INTERVAL,
+        };
+        (looked_at + interval).min(self.takeover_at.unwrap_or(Duration::MAX))
     }
 }

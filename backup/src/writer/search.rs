@@ -10,7 +10,7 @@ use super::context::Context;
 use super::position::Position;
 use crate::catalog::{self, Chain};
 use crate::error::PieceError;
-use crate::name::{ChainId, Point, SegmentName};
+use crate::name::{ChainId, Point, SEGMENTS_PER_GROUP, SegmentName};
 use crate::piece::{Base, Entry, Hash, Segment};
 
 /// How many of the newest chains are compared with the member.
@@ -45,6 +45,34 @@ pub(super) fn chains_of_cluster(context: &Context) -> io::Result<Vec<ChainId>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         chains => Ok(chains?.into_iter().filter(|chain| chain.cluster == cluster).collect()),
     }
+}
+
+/// Lists only the newest segments of the known chain. Returns the new position if they are as in a calm cluster: they
+/// have no gap or overlap, and exactly one member has added to them. Anything else needs [`run`].
+pub(super) fn follow(context: &Context, known: Position, writes: bool) -> io::Result<Option<Position>> {
+    let Some(base) = known.base.filter(|_| !known.lacks_base()) else { return Ok(None) };
+    let mut chain =
+        Chain { id: known.chain, bases: Vec::new(), segments: Vec::new(), groups: Vec::new(), bytes: 0 };
+    let mut group = known.next_number.saturating_sub(1) / SEGMENTS_PER_GROUP;
+    loop {
+        chain.list_group(&*context.target, group)?;
+        let next_group = |name: &SegmentName| name.number.saturating_add(1) / SEGMENTS_PER_GROUP;
+        match chain.segments.iter().map(next_group).max() {
+            Some(next) if next > group => group = next,
+            _ => break,
+        }
+    }
+
+    let mut position = known;
+    chain.segments.iter().for_each(|segment| position.add(segment));
+    let mut pairs = chain.segments.windows(2).filter(|pair| pair[1].last > base.point.index);
+    let is_seamless = pairs.all(|pair| pair[0].last.checked_add(1) == Some(pair[1].first))
+        && chain.last_segment().is_some_and(|segment| segment.last == position.written.last)
+        && !position.lacks_base();
+    let has_other_writer = position.written.last > known.written.last;
+    let is_calm = is_seamless
+        && if writes { !has_other_writer && !is_mixed(context, &chain) } else { has_other_writer };
+    Ok(is_calm.then_some(position))
 }
 
 /// Looks at the archive. `known` is the member's chain so far, and the `foreign` ones hold other histories.

@@ -69,7 +69,7 @@ impl Shipment {
         let point = marks.last().map_or(written.point, |mark| mark.point);
         let name = SegmentName { chain, first, last: entries.last(), number, point };
         let encoded = encode_segment(&name, context.settings, &marks, entries.iter())?;
-        context.store(&name.to_string(), encoded)?;
+        context.store(&name.to_string(), encoded, None)?;
         Ok(Shipped::Stored { name, entry_bytes: entries.bytes() as u64, hash_time })
     }
 }

@@ -81,6 +81,14 @@ impl Target for WatchedTarget {
         self.call(true, || self.target.put(name, &mut Content { content, watched: self }))
     }
 
+    fn put_bounded(&self, name: &str, content: &mut dyn BufRead, max_bytes: u64) -> io::Result<()> {
+        self.call(true, || self.target.put_bounded(name, &mut Content { content, watched: self }, max_bytes))
+    }
+
+    fn exists(&self, name: &str) -> io::Result<bool> {
+        self.call(false, || self.target.exists(name))
+    }
+
     fn get(&self, name: &str) -> io::Result<Box<dyn Read + Send>> {
         Ok(Box::new(Download { object: self.call(false, || self.target.get(name))?, watched: self.clone() }))
     }

@@ -28,14 +28,17 @@ use crate::target::{Listing, Object, Target, check_name, read_chunk};
 
 /// S3's limit for one upload.
 const MAX_PARTS: usize = 10_000;
+const MIN_PART_BYTES: u64 = 8 << 20;
+/// With `MAX_PARTS`, it limits an object to a little over 2 TiB.
+const MAX_PART_BYTES: u64 = 220 << 20;
 /// The limit for a URL, upload id or page token. object_store panics if a request's URL exceeds 64 KiB.
 const MAX_URL_PART_BYTES: usize = 8 << 10;
 /// The limit for the pages of one listing. Each has up to 1,000 names.
 const MAX_PAGES: usize = 10_000;
 
-/// The size of a part, which is held in memory. An object's size is not known in advance, so its parts grow.
-const fn part_bytes(part: usize) -> u64 {
-    (8 + part as u64 / 1000 * 48) << 20
+/// The size of all parts of an upload but the last. R2 refuses parts of different sizes. One part is held in memory.
+fn part_bytes(max_object_bytes: u64) -> u64 {
+    max_object_bytes.div_ceil(MAX_PARTS as u64).clamp(MIN_PART_BYTES, MAX_PART_BYTES)
 }
 
 /// Objects in a bucket that already exists. Clones share their connections.
@@ -62,16 +65,20 @@ impl Bucket {
         stall_timeout: Duration,
     ) -> io::Result<Bucket> {
         let settings = Settings::read(variables.clone())?;
-        let endpoint = settings.endpoint("s3")?;
+        let virtual_host = settings.virtual_host(name)?;
+        let is_virtual = virtual_host.is_some();
+        let endpoint = virtual_host.map_or_else(|| settings.endpoint("s3"), Ok)?;
         if endpoint.as_str().len() + name.len() + prefix.len() > MAX_URL_PART_BYTES {
             return Err(invalid("the backup URL or AWS_ENDPOINT_URL is too long"));
         }
-        let transport = Transport::new(settings.get("ca_bundle").unwrap_or_default(), stall_timeout)?;
+        let transport =
+            Transport::new(settings.get("ca_bundle").unwrap_or_default(), &endpoint, stall_timeout)?;
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(2), ..Default::default() };
         let store = AmazonS3Builder::new()
             .with_bucket_name(name)
             .with_region(settings.region()?)
-            .with_endpoint(endpoint)
+            .with_endpoint(endpoint.as_str().trim_end_matches('/'))
+            .with_virtual_hosted_style_request(is_virtual)
             .with_credentials(Arc::new(Credentials::new(variables, transport.clone())?))
             .with_http_connector(transport.clone())
             .with_retry(RetryConfig { backoff, max_retries: 15, retry_timeout: stall_timeout * 3 })
@@ -109,13 +116,16 @@ impl Bucket {
         mut chunk: Vec<u8>,
         rest: &mut dyn Read,
     ) -> io::Result<()> {
-        let mut parts = Vec::new();
+        let (mut parts, part_bytes) = (Vec::new(), chunk.len() as u64);
         while !chunk.is_empty() {
             if parts.len() == MAX_PARTS {
-                return Err(io::Error::new(ErrorKind::FileTooLarge, "the object exceeds 2 TiB"));
+                return Err(io::Error::new(
+                    ErrorKind::FileTooLarge,
+                    "the object needs more than 10,000 parts",
+                ));
             }
             parts.push(self.run(self.store.put_part(key, id, parts.len(), chunk.into()))?);
-            chunk = read_chunk(rest, part_bytes(parts.len()))?;
+            chunk = read_chunk(rest, part_bytes)?;
         }
         self.run(self.store.complete_multipart(key, id, parts)).map(drop)
     }
@@ -148,9 +158,13 @@ impl Bucket {
 
 impl Target for Bucket {
     fn put(&self, name: &str, content: &mut dyn BufRead) -> io::Result<()> {
+        self.put_bounded(name, content, 0)
+    }
+
+    fn put_bounded(&self, name: &str, content: &mut dyn BufRead, max_bytes: u64) -> io::Result<()> {
         self.at("write", name, |key| {
-            let first = read_chunk(content, part_bytes(0))?;
-            if (first.len() as u64) < part_bytes(0) {
+            let first = read_chunk(content, part_bytes(max_bytes))?;
+            if (first.len() as u64) < part_bytes(max_bytes) {
                 return self.run(self.store.put(&key, first.into())).map(drop);
             }
             let id = self.run(self.store.create_multipart(&key))?;
@@ -162,6 +176,13 @@ impl Target for Bucket {
                 let _ = self.run(self.store.abort_multipart(&key, &id));
             })
         })
+    }
+
+    fn exists(&self, name: &str) -> io::Result<bool> {
+        match self.at("read", name, |key| self.run(self.store.head(&key))) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            found => found.map(|_| true),
+        }
     }
 
     fn get(&self, name: &str) -> io::Result<Box<dyn Read + Send>> {
@@ -248,7 +269,9 @@ mod tests {
 
     #[test]
     fn the_parts_of_one_upload_hold_two_tebibytes() {
-        assert!((0..MAX_PARTS).map(part_bytes).sum::<u64>() >= 2 << 40);
-        assert_eq!([0, 999, MAX_PARTS - 1].map(|part| part_bytes(part) >> 20), [8, 8, 440]);
+        for bytes in [0, 100 << 30, 2 << 40] {
+            assert!(part_bytes(bytes) * MAX_PARTS as u64 >= bytes);
+        }
+        assert_eq!([0, 78 << 30, 2 << 40, u64::MAX].map(|bytes| part_bytes(bytes) >> 20), [8, 8, 209, 220]);
     }
 }

@@ -249,7 +249,8 @@ mod tests {
         let variables =
             [("AWS_SHARED_CREDENTIALS_FILE", file.to_str().unwrap()), ("AWS_EC2_METADATA_DISABLED", "true")];
         let variables = variables.map(|(name, value)| (name.into(), value.into())).into();
-        let credentials = Credentials::new(variables, Transport::new("", Duration::ZERO).unwrap()).unwrap();
+        let transport = Transport::new("", &"http://127.0.0.1".parse().unwrap(), Duration::ZERO).unwrap();
+        let credentials = Credentials::new(variables, transport).unwrap();
         let start = Instant::now();
         let after = |seconds| credentials.current(start + Duration::from_secs(seconds));
         assert_eq!(after(0).await.unwrap().key_id, "first");

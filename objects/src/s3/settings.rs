@@ -95,6 +95,21 @@ impl Settings {
         }
         Ok(url)
     }
+
+    /// The URL with the bucket in its host name, if that style is selected. None if the bucket goes in the path, as it
+    /// must for an IP address, or for a name that cannot be part of a host name or match a certificate.
+    pub(super) fn virtual_host(&self, bucket: &str) -> io::Result<Option<Url>> {
+        match self.variable("AWS_S3_ADDRESSING_STYLE").or(self.property("s3.addressing_style")) {
+            None | Some("path" | "auto") => return Ok(None),
+            Some("virtual") => {}
+            Some(_) => return Err(invalid("AWS_S3_ADDRESSING_STYLE must be path, virtual or auto")),
+        }
+        let mut url = self.endpoint("s3")?;
+        let fits = |c| matches!(c, 'a'..='z' | '0'..='9' | '-') || (c == '.' && url.scheme() == "http");
+        let host =
+            url.domain().filter(|_| bucket.chars().all(fits)).map(|domain| format!("{bucket}.{domain}"));
+        Ok(host.is_some_and(|host| url.set_host(Some(&host)).is_ok()).then_some(url))
+    }
 }
 
 /// Parses the URL in a variable.
@@ -163,6 +178,23 @@ mod tests {
         ] {
             let settings = Settings::read([("AWS_DEFAULT_REGION".into(), region.into())].into()).unwrap();
             assert_eq!(settings.endpoint("s3").unwrap().as_str(), url);
+        }
+    }
+
+    #[test]
+    fn the_bucket_goes_in_the_host_name_where_it_can() {
+        for (style, endpoint, bucket, url) in [
+            ("virtual", "", "etcd-1", Some("https://etcd-1.s3.us-east-1.amazonaws.com/")),
+            ("virtual", "http://s3.test:9000", "a.b", Some("http://a.b.s3.test:9000/")),
+            ("virtual", "https://s3.test", "a.b", None),
+            ("virtual", "https://s3.test", "Old_Name", None),
+            ("virtual", "http://127.0.0.1:9000", "etcd", None),
+            ("path", "https://s3.test", "etcd", None),
+            ("", "https://etcd.test", "etcd", None),
+        ] {
+            let variables = [("AWS_S3_ADDRESSING_STYLE", style), ("AWS_ENDPOINT_URL", endpoint)];
+            let settings = Settings::read(variables.map(|(name, value)| (name.into(), value.into())).into());
+            assert_eq!(settings.unwrap().virtual_host(bucket).unwrap().as_ref().map(Url::as_str), url);
         }
     }
 

@@ -10,7 +10,7 @@
 use std::convert::Infallible;
 use std::error::Error;
 use std::io::{self, ErrorKind};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -65,7 +65,7 @@ impl Drop for Draining<'_> {
 
 impl Transport {
     /// Trusts the CAs in `ca_file`, or the system's if it is empty.
-    pub(super) fn new(ca_file: &str, stall_timeout: Duration) -> io::Result<Transport> {
+    pub(super) fn new(ca_file: &str, endpoint: &Url, stall_timeout: Duration) -> io::Result<Transport> {
         let settings = trilith_tls::Settings { trusted_ca_file: ca_file.into(), ..Default::default() };
         let source = trilith_tls::Source::open(settings)
             .map_err(|error| io::Error::other(format!("cannot use AWS_CA_BUNDLE: {error}")))?;
@@ -80,7 +80,13 @@ impl Transport {
                 .redirect(reqwest::redirect::Policy::none())
         };
         let proxied = builder().build().map_err(io::Error::other)?;
-        let direct = builder().no_proxy().build().map_err(io::Error::other)?;
+        let mut direct = builder().no_proxy();
+        // Such names mean this machine (RFC 6761), but not every resolver knows that.
+        if let Some(host) = endpoint.domain().filter(|host| host.ends_with(".localhost")) {
+            direct = direct
+                .resolve_to_addrs(host, &[(Ipv4Addr::LOCALHOST, 0).into(), (Ipv6Addr::LOCALHOST, 0).into()]);
+        }
+        let direct = direct.build().map_err(io::Error::other)?;
         Ok(Transport { proxied, direct, stall_timeout, draining: Arc::default() })
     }
 
@@ -143,6 +149,10 @@ impl Transport {
         if response.status().is_success() {
             return Ok(response);
         }
+        // The response to HEAD has no body with an error code.
+        if head.method == Method::HEAD && response.status() == StatusCode::NOT_FOUND {
+            return Err(permanent(ErrorKind::NotFound, "the server answered 404 Not Found"));
+        }
         Err(refusal(response.status(), &self.document(&mut response).await.unwrap_or_default()))
     }
 
@@ -197,7 +207,8 @@ impl HttpConnector for Transport {
 
 fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+    host.rsplit('.').next() == Some("localhost")
+        || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 fn reporting_body(bytes: Bytes, progress: watch::Sender<usize>) -> Body {

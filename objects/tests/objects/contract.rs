@@ -43,6 +43,10 @@ pub(crate) fn check(target: &dyn Target, step: usize) {
         let error = target.put(name, &mut BufReader::new(pattern(len).chain(failing))).unwrap_err();
         assert!(error.to_string().ends_with(": cancelled"), "{error}");
     }
+    assert_eq!(
+        ["a", "b/e", "new", "none/x"].map(|name| target.exists(name).unwrap()),
+        [true, true, false, false]
+    );
     let missing = get(target, "new").unwrap_err();
     assert!(missing.kind() == ErrorKind::NotFound && missing.to_string().contains("/new"), "{missing}");
 

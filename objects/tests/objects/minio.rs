@@ -92,6 +92,7 @@ impl Minio {
         command.current_dir(&*dir).env_clear().env("HOME", &*dir);
         command.envs([("MINIO_ROOT_USER", KEY_ID), ("MINIO_ROOT_PASSWORD", SECRET)]);
         command.envs(["MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"].map(|name| (name, "off")));
+        command.env("MINIO_DOMAIN", "localhost");
         let process = Process::spawn(command);
         process.wait_for("API: http");
         let plan = Arc::new(Mutex::new(Plan::new()));
@@ -155,6 +156,15 @@ fn a_bucket_keeps_the_contract_over_tls() {
         let error = get(&bucket.unwrap(), "a").unwrap_err();
         assert!(error.kind() != ErrorKind::NotFound && error.to_string().contains(expected), "{error}");
     }
+}
+
+#[test]
+#[ignore = "needs MinIO"]
+fn a_bucket_keeps_the_contract_at_a_virtual_hosted_address() {
+    let minio = Minio::start("http");
+    let endpoint = minio.proxy.replace("127.0.0.1", "localhost");
+    let bucket = open(&endpoint, &[("AWS_S3_ADDRESSING_STYLE", "virtual")], PATIENT).unwrap();
+    minio.with(&[("host: bucket.localhost:", SLOW_DOWN)], || check(&bucket, PART_BYTES));
 }
 
 #[test]

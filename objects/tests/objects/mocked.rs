@@ -1,7 +1,7 @@
 //! The S3 target against mocks: settings, sources of credentials, and servers that misbehave.
 
 use std::io::{self, ErrorKind};
-use std::sync::Mutex;
+use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -105,6 +105,34 @@ fn a_profile_combines_both_files() {
 }
 
 #[test]
+fn a_profile_selects_virtual_hosted_addresses() {
+    let url =
+        serve(|request| request.answer("200 OK", &request.head.clone())).replace("127.0.0.1", "localhost");
+    let dir = TempDir::new("virtual");
+    let config = write(&dir, "config", "[default]\ns3 =\n  addressing_style = virtual\n");
+    let bucket = open(&url, &[("AWS_CONFIG_FILE", &config)], PATIENT).unwrap();
+    let request = String::from_utf8(get(&bucket, "a").unwrap()).unwrap();
+    assert!(
+        request.starts_with("GET /my%20prefix/a ") && request.contains("host: bucket.localhost:"),
+        "{request}"
+    );
+}
+
+#[test]
+fn all_parts_but_the_last_have_the_size_that_the_bound_needs() {
+    let (sender, sizes) = mpsc::channel();
+    let url = serve(move |request| {
+        if request.head.contains("partNumber=") {
+            sender.send(request.unread_bytes).unwrap();
+        }
+        request.answer("200 OK\r\netag: x", "<Result><UploadId>id</UploadId><ETag>x</ETag></Result>")
+    });
+    let bucket = open(&url, &[], PATIENT).unwrap();
+    bucket.put_bounded("a", &mut &pattern(19_000_000)[..], 90_000_000_000).unwrap();
+    assert_eq!(Vec::from_iter(sizes.try_iter()), [9_000_000, 9_000_000, 1_000_000]);
+}
+
+#[test]
 fn bad_settings_are_named_but_not_repeated() {
     let (url, dir) = (amazon(), TempDir::new("settings"));
     let sso = write(&dir, "config", "[default]\nsso_session = CLASSIFIED");
@@ -118,6 +146,7 @@ fn bad_settings_are_named_but_not_repeated() {
         (vec![("AWS_ENDPOINT_URL_S3", &with_user)], "without credentials"),
         (vec![("AWS_ENDPOINT_URL", &with_query)], "must not contain '?'"),
         (vec![("AWS_REGION", "eu\nwest")], "AWS_REGION must"),
+        (vec![("AWS_S3_ADDRESSING_STYLE", "CLASSIFIED")], "must be path, virtual or auto"),
         (vec![("AWS_PROFILE", "none")], "AWS_PROFILE is neither"),
         (vec![("AWS_CONFIG_FILE", &sso)], "sso_session in an AWS profile is not supported"),
         (vec![("AWS_CA_BUNDLE", &missing)], "cannot use AWS_CA_BUNDLE"),

@@ -156,6 +156,51 @@ fn the_survivor_of_a_lost_majority_stores_the_last_changes() {
     assert_seamless(&mut world);
 }
 
+/// Writes one key a second.
+fn write_slowly(world: &mut World, seconds: u32) {
+    let leader = world.elect();
+    let handle = world.handle(leader);
+    for _ in 0..seconds {
+        world.run(service::kv::put(&handle, put("key", "value"))).unwrap();
+        world.run_for(SECOND);
+    }
+}
+
+#[test]
+fn a_calm_cluster_lists_its_target_rarely() {
+    let mut world = cluster(3, 0, KEEP_ALL);
+    let before = world.archive.target.listings();
+    write_slowly(&mut world, 180);
+    let busy = world.archive.target.listings() - before;
+    assert!(busy <= 27, "{busy} listings in three busy minutes");
+    assert_eq!(writers(&world), [world.elect()]);
+    assert_seamless(&mut world);
+
+    world.run_for(30 * SECOND);
+    let before = world.archive.target.listings();
+    world.run_for(180 * SECOND);
+    let idle = world.archive.target.listings() - before;
+    assert!(idle <= 7, "{idle} listings in three idle minutes");
+}
+
+#[test]
+fn another_member_takes_over_within_25_seconds_whenever_the_writer_fails() {
+    for (calm_seconds, loses_majority) in (1..25).step_by(3).zip([false, true].into_iter().cycle()) {
+        let mut world = cluster(3, 0, KEEP_ALL);
+        write_slowly(&mut world, calm_seconds);
+        let leader = world.elect();
+        world.archive.cut_off = vec![leader];
+        let (failed_at, stored) = (world.now, only_chain(&world).last_index());
+        write_slowly(&mut world, 1);
+        if loses_majority {
+            world.crash(leader, Crash::Killed);
+            world.crash(leader % 3 + 1, Crash::Killed);
+        }
+        world.run_for(failed_at + 25 * SECOND - world.now);
+        assert!(only_chain(&world).last_index() > stored, "after {calm_seconds} calm seconds");
+    }
+}
+
 #[test]
 fn a_heavy_load_does_not_postpone_a_base() {
     let mut world = World::empty(1, false);

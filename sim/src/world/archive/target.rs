@@ -25,6 +25,7 @@ pub(super) struct State {
     pub(super) objects: BTreeMap<String, Bytes>,
     pub(super) late: Vec<(String, Bytes)>,
     pub(super) fault: Fault,
+    listings: u64,
 }
 
 /// Objects in memory. Clones share them.
@@ -32,6 +33,11 @@ pub(super) struct State {
 pub struct SimTarget(Arc<Mutex<State>>);
 
 impl SimTarget {
+    /// The number of listings so far.
+    pub fn listings(&self) -> u64 {
+        self.state().listings
+    }
+
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().expect("no holder of this lock panics")
     }
@@ -53,6 +59,10 @@ impl Target for SimTarget {
         if state.fault == Fault::None { Ok(()) } else { Err(io::ErrorKind::ConnectionReset.into()) }
     }
 
+    fn exists(&self, name: &str) -> io::Result<bool> {
+        Ok(self.reach()?.objects.contains_key(name))
+    }
+
     fn get(&self, name: &str) -> io::Result<Box<dyn Read + Send>> {
         Ok(Box::new(self.reach()?.objects.get(name).ok_or(io::ErrorKind::NotFound)?.clone().reader()))
     }
@@ -60,6 +70,7 @@ impl Target for SimTarget {
     fn list(&self, folder: &str) -> io::Result<Listing> {
         let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
         let mut listing = Listing::default();
+        self.state().listings += 1;
         for (name, content) in &self.reach()?.objects {
             let Some(name) = name.strip_prefix(&prefix) else { continue };
             match name.split_once('/') {

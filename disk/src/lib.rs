@@ -13,6 +13,7 @@ mod layer;
 mod overlay;
 mod reads;
 mod real;
+mod seccomp;
 pub mod sim;
 
 pub use aligned::{ALIGNMENT, AlignedBuf};
@@ -20,4 +21,5 @@ pub use file::{Disk, Entry, File, Open, is_no_space};
 pub use layer::{Layer, Layered};
 pub use overlay::Overlay;
 pub use reads::{ReadRequest, RingReader, ThreadReader};
-pub use real::RealDisk;
+pub use real::{RealDisk, free_bytes};
+pub use seccomp::OptionalCall;

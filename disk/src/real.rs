@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use rustix::fs::{FallocateFlags, OFlags};
+use rustix::fs::{FallocateFlags, OFlags, StatVfs};
 
 use crate::aligned::AlignedBuf;
 use crate::file::{Disk, Entry, File, Open};
@@ -170,8 +170,7 @@ impl File for RealFile {
         // A call that fails halfway uses up the remaining space, which another writer may need at that moment. So
         // check the free space first.
         let needed_bytes = (offset + len).saturating_sub(self.file.metadata()?.blocks() * STAT_BLOCK_BYTES);
-        if let Ok(space) = rustix::fs::fstatvfs(&self.file)
-            && space.f_bavail.saturating_mul(space.f_frsize) < needed_bytes
+        if rustix::fs::fstatvfs(&self.file).ok().and_then(free_bytes).is_some_and(|free| free < needed_bytes)
         {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -186,6 +185,11 @@ impl File for RealFile {
     fn fd(&self) -> Option<BorrowedFd<'_>> {
         Some(self.file.as_fd())
     }
+}
+
+/// The space that is left in a file system. None if it reports no size, like ramfs and a tmpfs without a limit.
+pub fn free_bytes(space: StatVfs) -> Option<u64> {
+    (space.f_blocks > 0).then(|| space.f_bavail.saturating_mul(space.f_frsize))
 }
 
 /// Creates a directory and its missing parents, from the top down. Syncing a directory covers its entries but not its
@@ -254,6 +258,14 @@ mod tests {
         // Not every file system supports zeroing a range.
         assert!(file.zero_range(0, 8192).map_or_else(|e| e.kind() == io::ErrorKind::Unsupported, |()| true));
         assert_eq!(INTERRUPTIONS.get(), 0);
+    }
+
+    /// procfs reports no size either, and needs no right to mount.
+    #[test]
+    fn a_file_system_without_a_size_is_not_full() {
+        let mut file = RealFile::new(fs::File::open("/proc/self/status").unwrap());
+        file.fallocate = |_, _, _, _| Ok(());
+        file.zero_range(0, 8192).unwrap();
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use rustix::process::setpriority_process;
+use trilith_disk::OptionalCall;
 use trilith_member::runtime::{PageLoad, Runtime, Task};
 
 use crate::{page_loads, worker};
@@ -44,7 +46,8 @@ impl Runtime for Tokio {
 pub fn lower_thread_priority() {
     // On Linux this affects only the calling thread. If it fails, the work still runs, but slows down other requests
     // more.
-    if let Err(error) = rustix::process::setpriority_process(None, NICE) {
+    let lowered = OptionalCall::SetPriority.check().and_then(|()| Ok(setpriority_process(None, NICE)?));
+    if let Err(error) = lowered {
         log::debug!(error:%; "cannot lower the priority of a blocking thread");
     }
 }

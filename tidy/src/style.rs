@@ -12,6 +12,7 @@ const UNSAFE_FILES: &[&str] = &[
     "benches/engine/src/lmdb.rs",
     "disk/src/aligned.rs",
     "disk/src/reads/uring.rs",
+    "disk/src/seccomp.rs",
     "engine/src/file/map.rs",
     "server/src/bin/etcd.rs",
     "wal/src/uring.rs",

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rustix::fs::{Advice, OFlags};
-use trilith_disk::{ALIGNMENT, AlignedBuf, Disk, File, Open};
+use trilith_disk::{ALIGNMENT, AlignedBuf, Disk, File, Open, OptionalCall};
 
 use crate::error::{WalError, io_error};
 
@@ -94,7 +94,9 @@ impl Segment {
 
     /// Drops a synced range from the page cache. The log is rarely read, and its pages would displace the store's.
     pub(crate) fn evict(&self, from: u64, to: u64) {
-        if let (Some(fd), Some(len)) = (self.file.fd(), NonZeroU64::new(to.saturating_sub(from))) {
+        if let (Some(fd), Some(len)) = (self.file.fd(), NonZeroU64::new(to.saturating_sub(from)))
+            && OptionalCall::Fadvise.check().is_ok()
+        {
             // If the hint fails, the pages only stay longer.
             let _ = rustix::fs::fadvise(fd, from, Some(len), Advice::DontNeed);
         }

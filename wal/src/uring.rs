@@ -17,7 +17,7 @@ use std::time::Instant;
 use io_uring::{IoUring, Probe, opcode, types};
 use rustix::io::ReadWriteFlags;
 use trilith_disk::{ALIGNMENT, AlignedBuf};
-use trilith_disk::{Disk, Open};
+use trilith_disk::{Disk, Open, OptionalCall};
 
 use crate::error::WalError;
 use crate::io::{Batch, BatchIo, Completion, Notifier, ThreadedIo};
@@ -63,6 +63,7 @@ impl Uring {
         notifier: Notifier,
         fsync: bool,
     ) -> Result<Uring, String> {
+        OptionalCall::IoUring.check().map_err(|e| format!("setting up a ring: {e}"))?;
         let ring = IoUring::builder()
             .setup_coop_taskrun()
             .build(RING_ENTRIES)

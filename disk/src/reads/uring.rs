@@ -15,6 +15,7 @@ use io_uring::{IoUring, Probe, opcode, types};
 use super::request::{MAX_SPARE_BUFFER_BYTES, ReadRequest};
 use super::threads::ThreadReader;
 use crate::aligned::AlignedBuf;
+use crate::seccomp::OptionalCall;
 
 /// The queue depth. Further reads wait in the order of their arrival.
 const MAX_IN_FLIGHT: usize = 64;
@@ -47,6 +48,7 @@ impl<R: ReadRequest> fmt::Debug for RingReader<R> {
 impl<R: ReadRequest> RingReader<R> {
     /// Sets up a ring. The error says why io_uring is unavailable.
     pub fn new(threads: &'static ThreadReader<R>) -> io::Result<Self> {
+        OptionalCall::IoUring.check()?;
         let entries = MAX_IN_FLIGHT as u32;
         let ring =
             IoUring::builder().setup_coop_taskrun().build(entries).or_else(|_| IoUring::new(entries))?;

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use rustix::fs::{Advice, Mode, OFlags, fadvise};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
-use trilith_disk::File;
+use trilith_disk::{File, OptionalCall};
 
 use super::map::LockedMap;
 use crate::page::PAGE;
@@ -72,7 +72,9 @@ impl OsCache {
 
     /// Gives advice on some pages; with a count of 0, up to the end of the file.
     fn advise(&self, first: u64, pages: u64, advice: Advice) {
-        if let Some(fd) = self.file.fd() {
+        if let Some(fd) = self.file.fd()
+            && OptionalCall::Fadvise.check().is_ok()
+        {
             let _ = fadvise(fd, first * PAGE as u64, NonZeroU64::new(pages * PAGE as u64), advice);
         }
     }
@@ -127,7 +129,9 @@ impl OsCache {
 
     /// Fills the buffer if the cache has all of its bytes.
     pub(super) fn try_read(&self, buffer: &mut [u8], offset: u64) -> Attempt {
-        let Some(fd) = self.file.fd() else { return Attempt::Unknown };
+        let Some(fd) = self.file.fd().filter(|_| OptionalCall::Preadv2.check().is_ok()) else {
+            return Attempt::Unknown;
+        };
         let len = buffer.len();
         match preadv2(fd, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) {
             Ok(read) if read == len => Attempt::Done,

@@ -44,6 +44,7 @@ impl Journal {
     /// Sends a line that is too long for a datagram as an in-memory file. The journal only accepts files that are
     /// sealed against changes.
     fn send_in_file(&self, message: &[u8]) -> io::Result<()> {
+        trilith_disk::OptionalCall::MemfdCreate.check()?;
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let mut file = File::from(rustix::fs::memfd_create("log line", flags)?);
         file.write_all(message)?;

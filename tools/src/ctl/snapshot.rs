@@ -118,7 +118,9 @@ impl Target {
         let file = self.file.clone();
         run_blocking(move || file.sync_all()).await.map_err(|error| failed(os_error_text(&error)))?;
         // Where the system ignores this advice, the check reads its cache instead.
-        let _ = fadvise(&*self.file, 0, None, Advice::DontNeed);
+        if trilith_disk::OptionalCall::Fadvise.check().is_ok() {
+            let _ = fadvise(&*self.file, 0, None, Advice::DontNeed);
+        }
         verify_snapshot(&self.path).await.map_err(|failure| failed(failure.text))
     }
 

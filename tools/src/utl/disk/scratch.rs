@@ -36,8 +36,8 @@ impl Scratch {
             )));
         }
         let found = rustix::fs::statfs(&dir).map_err(|error| unusable(error.into()))?;
-        let free = found.f_bavail.saturating_mul(found.f_frsize as u64);
-        if free < MIN_FREE_BYTES {
+        let free = rustix::fs::statvfs(&dir).ok().and_then(trilith_disk::free_bytes);
+        if let Some(free) = free.filter(|free| *free < MIN_FREE_BYTES) {
             let [free, needed] = [free, MIN_FREE_BYTES].map(human_bytes);
             return Err(refuse(format!("{free} are free, but the check needs {needed}; free some space")));
         }

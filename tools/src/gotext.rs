@@ -6,6 +6,8 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+pub(crate) use trilith_member::log_value::human_bytes;
+
 const NANOS_PER_UNIT: [(&str, f64); 7] =
     [("ns", 1.0), ("us", 1e3), ("\u{b5}s", 1e3), ("\u{3bc}s", 1e3), ("ms", 1e6), ("s", 1e9), ("m", 60e9)];
 const NANOS_PER_HOUR: f64 = 3600e9;
@@ -252,18 +254,6 @@ fn decimal(value: u128, unit: u128) -> String {
     let digits = unit.ilog10() as usize;
     let text = format!("{}.{:0digits$}", value / unit, value % unit);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
-}
-
-/// Formats a size in powers of 1000, like the Go library `humanize`: `20 kB`, `1.7 MB`.
-pub(crate) fn human_bytes(size: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
-    if size < 10 {
-        return format!("{size} B");
-    }
-    let power = (size as f64).log(1000.0).floor();
-    let value = (size as f64 / 1000f64.powf(power) * 10.0 + 0.5).floor() / 10.0;
-    let unit = UNITS[(power as usize).min(UNITS.len() - 1)];
-    if value < 10.0 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }
 }
 
 #[cfg(test)]

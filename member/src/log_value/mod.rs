@@ -1,4 +1,4 @@
-//! Values of log lines in etcd's format: lists, times and durations.
+//! Values of log lines in etcd's format: lists, sizes, times and durations.
 
 mod time;
 pub mod zone;
@@ -11,6 +11,18 @@ pub use time::{Timestamp, duration, time_before};
 /// The separator of JSON values. The console format is `spaced`.
 pub fn separator(spaced: bool) -> &'static str {
     if spaced { ", " } else { "," }
+}
+
+/// Formats a size in powers of 1000, like the Go library `humanize`: `20 kB`, `1.7 MB`.
+pub fn human_bytes(size: u64) -> String {
+    const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
+    if size < 10 {
+        return format!("{size} B");
+    }
+    let power = (size as f64).log(1000.0).floor();
+    let value = (size as f64 / 1000f64.powf(power) * 10.0 + 0.5).floor() / 10.0;
+    let unit = UNITS[(power as usize).min(UNITS.len() - 1)];
+    if value < 10.0 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }
 }
 
 /// Appends a value as JSON: a [`List`] as an array, any other value as a string.

@@ -5,9 +5,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use log::kv::Value;
+
 use crate::apply::Answer;
 use crate::config::Retention;
-use crate::status;
+use crate::{log_value, status};
 
 /// The interval between compactions in revision mode.
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
@@ -18,6 +20,8 @@ const SAMPLES_PER_INTERVAL: u32 = 10;
 #[derive(Debug)]
 pub(crate) struct AutoCompaction {
     retention: Retention,
+    /// The retention of periodic mode, as it is logged.
+    period_text: String,
     /// The store's revision at each recent sample, oldest first.
     samples: VecDeque<i64>,
     /// When the next sample is due or, in revision mode, the next compaction.
@@ -27,7 +31,8 @@ pub(crate) struct AutoCompaction {
     wait: Duration,
     /// The revision of the last successful compaction.
     compacted: i64,
-    in_flight: bool,
+    /// When the compaction in flight was proposed.
+    proposed_at: Option<Duration>,
 }
 
 impl AutoCompaction {
@@ -40,18 +45,19 @@ impl AutoCompaction {
         let samples = VecDeque::new();
         AutoCompaction {
             retention,
+            period_text: log_value::duration(wait),
             samples,
             due_at,
             succeeded_at: Duration::ZERO,
             wait,
             compacted: 0,
-            in_flight: false,
+            proposed_at: None,
         }
     }
 
     /// Takes a sample if one is due. Returns the revision to compact to, if a compaction is due.
     fn target(&mut self, now: Duration, revision: i64, is_primary: bool) -> Option<i64> {
-        if now < self.due_at || self.in_flight {
+        if now < self.due_at || self.proposed_at.is_some() {
             return None;
         }
         match self.retention {
@@ -86,22 +92,32 @@ impl AutoCompaction {
     /// Returns the revision of a compaction that the caller must propose now, if one is due.
     pub(crate) fn begin(&mut self, now: Duration, current: i64, is_primary: bool) -> Option<i64> {
         let revision = self.target(now, current, is_primary)?;
-        self.in_flight = true;
-        log::info!(revision; "starting auto compaction");
+        self.proposed_at = Some(now);
+        let (mode, key, retention) = self.log_fields();
+        log::info!(revision, (key) = retention; "starting auto {mode} compaction");
         Some(revision)
     }
 
     /// Records the proposal's result. A failed compaction is retried at the next sample.
     pub(crate) fn finish(&mut self, now: Duration, revision: i64, answer: &Answer) {
-        self.in_flight = false;
+        let took = log_value::duration(now - self.proposed_at.take().unwrap_or(now));
+        let (mode, key, retention) = self.log_fields();
         match answer {
             Err(status) if *status != status::COMPACTED => {
-                log::warn!(revision, error:? = status; "failed auto compaction");
+                log::warn!(revision, (key) = retention, error:% = status; "failed auto {mode} compaction");
             }
             _ => {
+                log::info!(revision, (key) = retention, took:%; "completed auto {mode} compaction");
                 (self.succeeded_at, self.compacted) = (now, revision);
-                log::info!(revision; "completed auto compaction");
             }
+        }
+    }
+
+    /// etcd's name of the mode, and its field for the retention.
+    fn log_fields(&self) -> (&'static str, &'static str, Value<'_>) {
+        match self.retention {
+            Retention::Revisions(count) => ("revision", "revision-compaction-retention", count.into()),
+            _ => ("periodic", "compact-period", self.period_text.as_str().into()),
         }
     }
 }

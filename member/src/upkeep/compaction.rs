@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use trilith_engine::{CompactionJob, ObsoleteRevisions, Store, StoreError};
 
+use super::compaction_log::CompactionLog;
 use crate::answers::{AnswerQueue, Responder};
 use crate::apply::Answer;
 use crate::metrics::Metrics;
@@ -46,6 +47,9 @@ pub(crate) struct Compactor {
     removed_in_batch: usize,
     /// When the first scan of the current compaction began.
     began_at: Option<Duration>,
+    log: Option<CompactionLog>,
+    /// False until a compaction is requested. Any before that was interrupted by a restart.
+    was_requested: bool,
     /// Responses to physical compactions, each withheld until the removal has reached its revision.
     waiting: Vec<(i64, Responder, Answer)>,
     metrics: Arc<Metrics>,
@@ -63,6 +67,8 @@ impl Compactor {
             batch_pause,
             removed_in_batch: 0,
             began_at: None,
+            log: None,
+            was_requested: false,
             waiting: Vec::new(),
             metrics,
         }
@@ -70,6 +76,7 @@ impl Compactor {
 
     /// Records that a compaction request was applied.
     pub(crate) fn request_scan(&mut self) {
+        self.was_requested = true;
         if let Stage::Idle = self.stage {
             self.stage = Stage::ScanNeeded;
         }
@@ -80,7 +87,7 @@ impl Compactor {
     }
 
     pub(super) fn store_replaced(&mut self) {
-        self.stage = Stage::ScanNeeded;
+        (self.stage, self.log) = (Stage::ScanNeeded, None);
     }
 
     /// Withholds a response until all obsolete revisions up to `revision` are removed.
@@ -106,6 +113,7 @@ impl Compactor {
         if let Some(job) = store.begin_compaction()? {
             self.stage = Stage::Scanning;
             self.began_at.get_or_insert(now);
+            self.log.get_or_insert_with(|| CompactionLog::begin(now, store, !self.was_requested));
             return Ok(Some(job));
         }
         self.stage = Stage::Idle;
@@ -168,14 +176,21 @@ impl Compactor {
         let (entries, removed_before) = (obsolete.entries() as u64, obsolete.removed());
         let allowed_work = self.slice_work.min(self.batch_limit.saturating_sub(self.removed_in_batch));
         self.last_work = store.remove_obsolete(obsolete, allowed_work)?;
-        self.removed_in_batch += obsolete.removed() - removed_before;
-        if obsolete.is_done() {
+        let (removed, is_done) = (obsolete.removed() - removed_before, obsolete.is_done());
+        self.removed_in_batch += removed;
+        if is_done {
             self.metrics.compacted.inc_by(entries);
             self.stage = Stage::ScanNeeded;
         }
         trilith_failpoint::hit("compactBeforeCommitBatch");
         store.publish();
         trilith_failpoint::hit("compactAfterCommitBatch");
+        if let Some(log) = &mut self.log {
+            log.removed += removed;
+            if is_done && log.end_if_finished(now, store)? {
+                self.log = None;
+            }
+        }
         self.answer_finished(store, answers)?;
         self.pacer.begin(now);
         Ok(true)

@@ -24,6 +24,8 @@ pub(crate) struct LogTruncation {
     /// The applied index at the last truncation.
     last_applied: u64,
     truncated_index: u64,
+    /// The index of the last checkpoint that was logged.
+    logged_index: u64,
     /// Followers that are catching up from a snapshot, by id.
     receivers: BTreeMap<u64, Receiver>,
 }
@@ -64,6 +66,14 @@ impl LogTruncation {
             return;
         }
         (self.last_applied, self.truncated_index) = (applied, node.compact(index));
+    }
+
+    /// Logs one checkpoint in --snapshot-count entries, as etcd logs the snapshots that they replace.
+    pub(crate) fn log_checkpoint(&mut self, index: u64) {
+        if index.saturating_sub(self.logged_index) > self.interval_entries {
+            self.logged_index = index;
+            log::info!("snapshot-index" = index; "saved snapshot to disk");
+        }
     }
 
     /// The newest entry that followers can no longer get.

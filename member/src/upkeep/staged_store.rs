@@ -79,6 +79,7 @@ pub(crate) fn activate(config: &Config) -> Result<Store, InstallError> {
     {
         log::warn!(error:%; "failed to lock the new store in memory after a snapshot; check ulimit -l");
     }
+    log::info!("applySnapshot: opened snapshot backend");
     trilith_failpoint::hit("applyAfterOpenSnapshot");
     Ok(store)
 }
@@ -110,8 +111,8 @@ pub(crate) fn recover(
         };
         match storage::open_store(config, &staged).map(|staged| staged.applied()) {
             Ok((index, term)) if index > store.applied().0 && has_marker(index, term) => {
-                log::info!(index;
-                    "finishing the installation of a snapshot, which was interrupted before its last step");
+                log::info!("consistent-index" = store.applied().0, "snapshot-index" = index;
+                    "Recovering from snapshot backend");
                 drop(store);
                 storage::rename(config, &staged, &config.store_path())?;
                 store = storage::open_store(config, &config.store_path())?;

@@ -23,9 +23,9 @@ use trilith_engine::{KeyRange, Root};
 use trilith_member::apply::alarm::Alarms;
 use trilith_member::apply::command::Command;
 use trilith_member::apply::members;
-use trilith_member::blocking;
 use trilith_member::core::Handle;
 use trilith_member::status::Status;
+use trilith_member::{blocking, log_value};
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmRequest, AlarmType};
 
@@ -42,7 +42,8 @@ pub(crate) use divergence::Monitor;
 /// The data of another member differs, or the hashes cannot be computed. The member must not serve clients.
 pub async fn check_at_start(handle: &Handle, dialer: &Connector) -> Result<(), String> {
     let own_id = format!("{:x}", handle.facts().member_id);
-    log::info!("local-member-id" = own_id.as_str(); "starting initial corruption check");
+    log::info!("local-member-id" = own_id.as_str(), timeout:% = log_value::duration(handle.request_timeout());
+        "starting initial corruption check");
     let own =
         local_state(handle).await.map_err(|status| format!("{own_id} failed to fetch hash: {status}"))?;
     let answers =
@@ -71,6 +72,11 @@ pub async fn run_checks(handle: Handle, dialer: Connector, checks: Checks) {
 }
 
 async fn run_periodic_checks(handle: &Handle, dialer: &Connector, every: Duration) {
+    if !every.is_zero() {
+        log::info!("local-member-id":% = format!("{:x}", handle.facts().member_id),
+            interval:% = log_value::duration(every);
+            "enabled corruption checking");
+    }
     let mut ticker = Ticker::every(every);
     while ticker.next().await {
         if !is_leader(handle) {
@@ -94,8 +100,14 @@ async fn run_compaction_checks(handle: &Handle, dialer: &Connector, every: Durat
         if !is_leader(handle) {
             continue;
         }
-        if let Err(status) = check_compactions(handle, dialer, &mut checked).await {
-            log::warn!(error:% = status; "failed to compare the members' data at a compaction");
+        log::info!("local-member-id":% = format!("{:x}", handle.facts().member_id),
+            timeout:% = log_value::duration(handle.request_timeout());
+            "starting compact hash check");
+        match check_compactions(handle, dialer, &mut checked).await {
+            Ok(hashes) => log::info!("number-of-hashes-checked" = hashes; "finished compaction hash check"),
+            Err(status) => {
+                log::warn!(error:% = status; "failed to compare the members' data at a compaction")
+            }
         }
     }
 }
@@ -149,34 +161,66 @@ async fn check_all(handle: &Handle, dialer: &Connector) -> Result<usize, Status>
     Ok(answers.iter().filter(|answer| answer.kv_hash.is_some()).count())
 }
 
-/// Compares the members at the newest compaction whose hash all of them have stored.
-async fn check_compactions(handle: &Handle, dialer: &Connector, checked: &mut i64) -> Result<(), Status> {
+/// Compares the members at the newest compaction whose hash all of them have stored. Returns how many compactions it
+/// has considered.
+async fn check_compactions(handle: &Handle, dialer: &Connector, checked: &mut i64) -> Result<usize, Status> {
     let own = handle.facts().member_id;
     let root = handle.root();
     let newer: Vec<i64> =
         root.view().scanning().hashed_compactions().into_iter().filter(|at| at > checked).collect();
-    for revision in newer {
+    for (considered, &revision) in (1..).zip(&newer) {
         let kv_hash = hash_at(root.clone(), revision).await?;
         let answers = fetch_peer_hashes(handle, dialer, revision).await?;
         if answers.is_empty() {
-            return Ok(());
+            break;
         }
+
+        let compared = answers.len() - log_skipped_peers(own, &kv_hash, &answers);
         let outcome = decide::at_compaction(own, &kv_hash, &answers);
-        for member in &outcome.corrupt {
-            log::error!(revision, "leader-id":% = format!("{own:x}"), "leader-hash" = kv_hash.hash,
+        for &member in &outcome.corrupt {
+            let unknown =
+                " but cannot identify the corrupted members, so intentionally set the memberID as 0";
+            log::error!("leader-id":% = format!("{own:x}"), "leader-revision" = revision,
+                "leader-compact-revision" = kv_hash.compacted, "leader-hash" = kv_hash.hash,
                 hashes:% = by_hash(own, &kv_hash, &answers), "corrupt-member-id":% = format!("{member:x}");
-                "Detected compaction hash mismatch");
-            raise_alarm(handle, *member).await?;
+                "Detected compaction hash mismatch{}", if member == 0 { unknown } else { "" });
+            raise_alarm(handle, member).await?;
         }
-        if outcome.complete {
-            if outcome.corrupt.is_empty() {
-                *checked = revision;
-                log::info!(revision; "successfully checked hash on whole cluster");
-            }
-            return Ok(());
+        if !outcome.complete {
+            log::warn!("number-of-peers-checked" = compared, "number-of-peers" = answers.len(), revision,
+                "compactRevision" = kv_hash.compacted;
+                "skipped revision in compaction hash check; was not able to check all peers");
+            continue;
         }
+
+        if outcome.corrupt.is_empty() {
+            *checked = revision;
+            log::info!("number-of-peers-checked" = compared, revision, "compactRevision" = kv_hash.compacted;
+                "successfully checked hash on whole cluster");
+        }
+        return Ok(considered);
     }
-    Ok(())
+    Ok(newer.len())
+}
+
+/// Logs the peers whose hashes cannot be compared with the leader's, and returns their number.
+fn log_skipped_peers(own: u64, kv_hash: &KvHash, answers: &[Answer]) -> usize {
+    let mut skipped = 0;
+    for answer in answers {
+        let reason = match answer.kv_hash {
+            None => "no response".to_owned(),
+            Some(remote) if remote.compacted == kv_hash.compacted => continue,
+            Some(remote) => format!(
+                "the peer's CompactRevision {} doesn't match leader's CompactRevision {}",
+                remote.compacted, kv_hash.compacted
+            ),
+        };
+        log::warn!("number-of-peers" = answers.len(), "leader-id":% = format!("{own:x}"),
+            "peer-id":% = format!("{:x}", answer.member), reason:%;
+            "Skipped peer's hash");
+        skipped += 1;
+    }
+    skipped
 }
 
 /// Formats each hash with its members, for the log.

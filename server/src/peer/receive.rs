@@ -179,7 +179,8 @@ pub(super) async fn receive(
     let receiving = FileWriter::begin(link, index, message.from(), offset)?;
     let bytes = save(link, receiving, path, rest, body).await.map_err(|error| {
         let text = format!("failed to save KV snapshot ({error})");
-        log::warn!("remote-peer-id" = from.as_str(), "snapshot-index" = index; "{text}");
+        log::warn!("remote-snapshot-sender-id" = from.as_str(), "incoming-snapshot-index" = index, error:%;
+            "failed to save incoming database snapshot");
         Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, text)
     })?;
     log::info!("remote-peer-id" = from.as_str(), "snapshot-index" = index, bytes;

@@ -137,6 +137,7 @@ impl Core {
                 release = release.min(self.upkeep.truncation.truncated_index());
             }
             self.node.checkpointed(info.applied_index, info.applied_term, conf_state, release)?;
+            self.upkeep.truncation.log_checkpoint(info.applied_index);
             self.upkeep.log_scrubber.checkpointed(info.previous_applied_index, &mut self.node)?;
         }
         Ok(())

@@ -1,8 +1,10 @@
 //! The `etcd` process as an operator sees it: flags, signals, logs and traces.
 
 mod backup;
+mod compaction_lines;
 mod config_file;
 mod help;
+mod hosts;
 mod lifecycle;
 mod logs;
 mod tcp_gateway;

@@ -89,6 +89,21 @@ struct Scrubber<'a> {
 }
 
 impl Scrub {
+    /// The position as bytes: the tree, the key, and their CRC-32C.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = [&[self.tree as u8][..], &self.from].concat();
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        bytes
+    }
+
+    /// Reads the result of [`Scrub::encode`]. None if it is damaged.
+    pub fn decode(bytes: &[u8]) -> Option<Scrub> {
+        let (position, crc) = bytes.split_last_chunk()?;
+        let (&tree, from) = position.split_first()?;
+        let is_valid = crc32c::crc32c(position) == u32::from_le_bytes(*crc) && usize::from(tree) < TREES;
+        is_valid.then(|| Scrub { tree: tree.into(), from: from.to_vec() })
+    }
+
     /// Scrubs about `bytes` bytes of the root's pages. Blocks, so it must not run on the writer's thread.
     /// `Store::take_damage` returns the findings.
     pub fn run(&mut self, root: &Root, bytes: u64) -> ScrubPiece {

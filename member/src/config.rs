@@ -90,6 +90,8 @@ pub struct Config {
     pub checkpoint_log_bytes: u64,
     /// The interval between periodic checkpoints while the store changes.
     pub checkpoint_interval: Duration,
+    /// --trilith-scrub-interval: the duration of a pass over the store and the log; zero disables regular passes.
+    pub scrub_interval: Duration,
     /// --name.
     pub name: String,
     /// --advertise-client-urls: published to the cluster.
@@ -177,6 +179,7 @@ impl Config {
             compress_values: true,
             checkpoint_log_bytes: 64 << 20,
             checkpoint_interval: Duration::from_secs(30),
+            scrub_interval: Duration::from_secs(24 * 60 * 60),
             name: "default".into(),
             client_urls: vec!["http://localhost:2379".into()],
             initial_cluster: vec![Peer {

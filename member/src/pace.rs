@@ -68,11 +68,6 @@ impl Pacer {
         self.resume_at = now.saturating_add(pause);
         pause
     }
-
-    /// Ends the pause.
-    pub fn resume(&mut self) {
-        self.resume_at = Duration::ZERO;
-    }
 }
 
 #[cfg(test)]

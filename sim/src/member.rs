@@ -123,6 +123,7 @@ pub fn small_config(number: u64, count: u64, seed: u64) -> Config {
         initial_cluster: (1..=count).map(peer).collect(),
         wal_segment_bytes: 32 << 10,
         checkpoint_log_bytes: 8 << 10,
+        scrub_interval: Duration::from_secs(1),
         max_wals: 1,
         snapshot_count: 60,
         catchup_entries: 30,

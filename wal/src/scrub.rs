@@ -71,6 +71,11 @@ pub struct SegmentDamage {
 }
 
 impl Wal {
+    /// The approximate number of steps in a pass.
+    pub fn scrub_steps(&self) -> u64 {
+        self.segments_bytes().div_ceil(STEP_BYTES as u64)
+    }
+
     /// Returns the next step, or None at the end of a pass.
     pub fn begin_scrub(&self, position: ScrubPosition) -> Option<ScrubStep> {
         let name = self.segment_names().find(|name| name.seq >= position.seq)?.clone();

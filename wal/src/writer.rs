@@ -677,6 +677,11 @@ impl Wal {
         self.released.iter().chain(self.retained.iter().map(|retained| &retained.name))
     }
 
+    /// The approximate length of all segments.
+    pub(crate) fn segments_bytes(&self) -> u64 {
+        (self.released.len() + self.retained.len()) as u64 * self.options.segment_bytes
+    }
+
     /// The bytes of a segment that are submitted but not acknowledged. None if the writer has left the segment.
     pub(crate) fn range_in_flight(&self, seq: u64) -> Option<Range<u64>> {
         self.retained.back().filter(|newest| newest.name.seq == seq && self.installing.is_none())?;

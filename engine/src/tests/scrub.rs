@@ -160,3 +160,14 @@ fn the_scrub_finds_damage_under_a_cached_page() {
         "the page is verified when it is loaded again"
     );
 }
+
+#[test]
+fn a_damaged_position_is_refused() {
+    let bytes = Scrub::default().encode();
+    assert_eq!(Scrub::decode(&bytes).unwrap().encode(), bytes);
+    for at in 0..bytes.len() {
+        let mut flipped = bytes.clone();
+        flipped[at] ^= 1;
+        assert!(Scrub::decode(&flipped).is_none() && Scrub::decode(&bytes[..at]).is_none());
+    }
+}

@@ -1,5 +1,7 @@
 //! Verifies the log of a running member in the background, and gets rid of damaged segments.
 //!
+//! A start verifies the records that it needs, so the position is not kept across restarts.
+//!
 //! A running member has every entry in its store or in memory, so it needs no peer. The log moves on to a new segment.
 //! Once both checkpoints of the store are past the damaged one, it is dropped with all earlier segments. An idle
 //! cluster does not get there by itself, so the member proposes entries that change nothing.
@@ -9,19 +11,19 @@ use std::time::Duration;
 use trilith_raft::{Node, RaftError};
 use trilith_wal::{ScrubPosition, ScrubStep};
 
+use super::scrub_pace::ScrubPace;
 use crate::metrics::Metrics;
-use crate::pace::{Pacer, Urgency};
+use crate::pace::Urgency;
 
-/// The pause after each step, which reads 256 KiB.
-const PAUSE: Duration = Duration::from_millis(250);
+/// The time between two steps after damage. Each reads 256 KiB.
 const HURRIED_PAUSE: Duration = Duration::from_millis(25);
 /// The interval between the proposals and checkpoints that move the store past a damaged segment.
 const ADVANCE_INTERVAL: Duration = Duration::from_millis(500);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct LogScrubber {
     position: ScrubPosition,
-    pacer: Pacer,
+    pace: ScrubPace,
     /// The number of passes that are still to end at the faster pace.
     hurried_passes: u8,
     damaged: Option<Damaged>,
@@ -37,8 +39,14 @@ struct Damaged {
 }
 
 impl LogScrubber {
-    pub(super) fn new() -> LogScrubber {
-        LogScrubber::default()
+    pub(super) fn new(interval: Duration) -> LogScrubber {
+        LogScrubber {
+            position: ScrubPosition::default(),
+            pace: ScrubPace::new(interval),
+            hurried_passes: 0,
+            damaged: None,
+            next_proposal_at: Duration::ZERO,
+        }
     }
 
     /// Speeds up this pass and the next. A disk that has damaged one place has often damaged others.
@@ -46,17 +54,17 @@ impl LogScrubber {
         self.hurried_passes = 2;
     }
 
-    /// When the next step is due, if it should not wait for the core's other timers.
-    pub(super) fn deadline(&self) -> Option<Duration> {
-        self.pacer.deadline().filter(|_| self.hurried_passes > 0)
+    /// When the next step is due.
+    pub(super) fn deadline(&self, node: &Node) -> Option<Duration> {
+        self.pace.deadline(node.log().scrub_steps(), (self.hurried_passes > 0).then_some(HURRIED_PAUSE))
     }
 
     /// Returns the next step if it is due.
     pub(crate) fn begin(&mut self, now: Duration, node: &Node) -> Option<ScrubStep> {
-        if !self.pacer.is_due(now) {
+        if now < self.deadline(node)? {
             return None;
         }
-        self.pacer.begin(now);
+        self.pace.begin(now);
         let step = node.log().begin_scrub(std::mem::take(&mut self.position));
         if step.is_none() {
             self.hurried_passes = self.hurried_passes.saturating_sub(1);
@@ -80,8 +88,7 @@ impl LogScrubber {
     }
 
     fn pause(&mut self, now: Duration, node: &Node) {
-        let pause = if self.hurried_passes > 0 { HURRIED_PAUSE } else { PAUSE };
-        self.pacer.end(now, node.status().applied, Urgency::Spaced(pause));
+        self.pace.end(now, node.status().applied, Urgency::Background);
     }
 
     /// Whether the caller should propose an entry now.

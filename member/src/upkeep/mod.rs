@@ -7,6 +7,7 @@
 mod auto_compaction;
 pub(crate) mod checkpoints;
 mod compaction;
+mod compaction_log;
 pub(crate) mod install;
 mod job;
 mod log_scrub;
@@ -15,6 +16,7 @@ mod long_entry;
 pub(crate) mod pressure;
 pub(crate) mod repair;
 mod scrub;
+mod scrub_pace;
 mod shrink;
 pub(crate) mod staged_store;
 
@@ -74,10 +76,10 @@ impl Upkeep {
             ),
             auto_compaction: AutoCompaction::new(config.retention),
             shrinker: Shrinker::default(),
-            scrubber: Scrubber::new(),
+            scrubber: Scrubber::new(config),
             repairer: Repairer::new(config),
             truncation: LogTruncation::new(config.snapshot_count, config.catchup_entries),
-            log_scrubber: LogScrubber::new(),
+            log_scrubber: LogScrubber::new(config.scrub_interval),
             installer: Installer::default(),
             disk: DiskPressure::default(),
             memory: MemoryPressure::new(config.memory_budget),
@@ -85,14 +87,14 @@ impl Upkeep {
     }
 
     /// When the next slice of work on the writer's thread is due, if there is any.
-    pub(crate) fn deadline(&self, store: &Store) -> Option<Duration> {
+    pub(crate) fn deadline(&self, store: &Store, node: &Node) -> Option<Duration> {
         self.shrinker
             .deadline(store)
             .into_iter()
             .chain(self.compactor.deadline())
-            .chain(self.log_scrubber.deadline())
+            .chain(self.log_scrubber.deadline(node))
             .chain(self.repairer.deadline())
-            .chain(self.scrubber.deadline().filter(|_| !self.repairer.has_backlog()))
+            .chain(self.scrubber.deadline(store).filter(|_| !self.repairer.has_backlog()))
             .min()
     }
 

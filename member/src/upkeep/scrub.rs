@@ -1,19 +1,25 @@
-//! Paces the scrub, which verifies the whole store in the background, over and over.
+//! Schedules the scrub, which verifies the whole store in the background, once in each interval.
 //!
-//! Each job reads one chunk; the core's thread reads nothing. The pace is a chunk per second, or faster if a pass
-//! would otherwise take more than a day. The store collects any damage. Damage rarely comes alone, so the repair
-//! asks for fast passes, which never pause.
+//! Each job reads one chunk; the core's thread reads nothing. A file keeps the position, so a member that restarts
+//! more often still reaches every page. The store collects any damage. Damage rarely comes alone, so the repair asks
+//! for fast passes, which never pause.
 
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
+use trilith_disk::{Disk, Open};
 use trilith_engine::{Root, Scrub, Store};
 
-use crate::pace::{Pacer, Urgency};
+use super::scrub_pace::ScrubPace;
+use crate::config::Config;
+use crate::pace::Urgency;
 
 /// How much one job reads. It pins a root for that long.
 const CHUNK_BYTES: u64 = 1 << 20;
-const MAX_PAUSE: Duration = Duration::from_secs(1);
-const MAX_PASS_TIME: Duration = Duration::from_secs(24 * 60 * 60);
+/// A longer file of the position is not read to its end. The position is a key, which is usually short.
+const POSITION_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, PartialEq, Eq)]
 enum Pass {
@@ -27,7 +33,8 @@ enum Pass {
 pub(crate) struct Scrubber {
     /// A running job has the real one.
     position: Scrub,
-    pacer: Pacer,
+    file: PositionFile,
+    pace: ScrubPace,
     pass: Pass,
 }
 
@@ -35,6 +42,7 @@ pub(crate) struct Scrubber {
 #[derive(Debug)]
 pub struct ScrubJob {
     position: Scrub,
+    file: PositionFile,
     root: Root,
     pub(super) is_fast: bool,
 }
@@ -46,75 +54,95 @@ pub struct ScrubProgress {
     ended_pass: bool,
 }
 
+/// Holds the position during a pass. It is never synced: without it, the pass only starts again.
+#[derive(Debug, Clone)]
+struct PositionFile {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+}
+
+impl PositionFile {
+    fn load(&self) -> Option<Scrub> {
+        let file = self.disk.open(&self.path, Open::ReadOnly).ok()?;
+        let mut bytes = vec![0; file.len().ok()?.min(POSITION_BYTES_MAX) as usize];
+        file.read_exact_at(&mut bytes, 0).ok()?;
+        Scrub::decode(&bytes)
+    }
+
+    fn save(&self, position: &Scrub) -> io::Result<()> {
+        let (file, bytes) = (self.disk.open(&self.path, Open::OpenOrCreate)?, position.encode());
+        file.write_all_at(&bytes, 0)?;
+        file.set_len(bytes.len() as u64)
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        if self.disk.exists(&self.path) { self.disk.remove(&self.path) } else { Ok(()) }
+    }
+}
+
 impl ScrubJob {
     pub(super) fn run(mut self) -> ScrubProgress {
         let ended_pass = self.position.run(&self.root, CHUNK_BYTES).ended_pass;
+
+        // After a restart in a fast pass, the scrub must come across the unrepaired damage again.
+        let saved =
+            if ended_pass || self.is_fast { self.file.remove() } else { self.file.save(&self.position) };
+        if let Err(error) = saved {
+            log::debug!(error:%, path:% = self.file.path.display(); "cannot save the position of the scrub");
+        }
         ScrubProgress { job: self, ended_pass }
     }
 }
 
 impl Scrubber {
-    pub(super) fn new() -> Scrubber {
-        Scrubber { position: Scrub::default(), pacer: Pacer::default(), pass: Pass::Slow }
+    pub(super) fn new(config: &Config) -> Scrubber {
+        let file = PositionFile { disk: config.disk.clone(), path: config.snap_dir().join("db.scrub") };
+        let pace = ScrubPace::new(config.scrub_interval);
+        Scrubber { position: file.load().unwrap_or_default(), file, pace, pass: Pass::Slow }
     }
 
     /// Starts over, and keeps a high pace for one whole pass.
     pub(super) fn begin_fast_pass(&mut self) {
         self.pass = Pass::Restart;
-        self.pacer.resume();
     }
 
     pub(super) fn is_fast(&self) -> bool {
         self.pass != Pass::Slow
     }
 
-    /// When the next job of a fast pass is due. The core's other timers suffice for the slow pace.
-    pub(super) fn deadline(&self) -> Option<Duration> {
-        self.pacer.deadline().filter(|_| self.is_fast())
+    /// When the next job is due.
+    pub(super) fn deadline(&self, store: &Store) -> Option<Duration> {
+        let chunks = store.size_in_use_bytes().div_ceil(CHUNK_BYTES);
+        self.pace.deadline(chunks, self.is_fast().then_some(Duration::ZERO))
     }
 
     /// Returns the next job if it is due and none is running.
     pub(crate) fn begin(&mut self, now: Duration, store: &Store) -> Option<ScrubJob> {
-        if !self.pacer.is_due(now) {
+        if now < self.deadline(store)? {
             return None;
         }
-        self.pacer.begin(now);
+        self.pace.begin(now);
         let mut position = std::mem::take(&mut self.position);
         if self.pass == Pass::Restart {
             (self.pass, position) = (Pass::Fast, Scrub::default());
         }
-        Some(ScrubJob { position, root: store.reader().root(), is_fast: self.is_fast() })
+        Some(ScrubJob {
+            position,
+            file: self.file.clone(),
+            root: store.reader().root(),
+            is_fast: self.is_fast(),
+        })
     }
 
     pub(crate) fn finish(&mut self, now: Duration, progress: ScrubProgress, store: &Store) {
-        let store_bytes = store.size_in_use_bytes();
         if progress.ended_pass {
-            log::debug!(bytes = store_bytes; "completed a scrub of the whole store");
+            log::debug!(bytes = store.size_in_use_bytes(); "completed a scrub of the whole store");
             if self.pass == Pass::Fast {
                 self.pass = Pass::Slow;
             }
         }
         self.position = progress.job.position;
-        let urgency = if self.is_fast() { Urgency::Recovery } else { Urgency::Spaced(pause(store_bytes)) };
-        self.pacer.end(now, store.applied().0, urgency);
-    }
-}
-
-fn pause(store_bytes: u64) -> Duration {
-    let chunks = u32::try_from(store_bytes / CHUNK_BYTES + 1).unwrap_or(u32::MAX);
-    MAX_PAUSE.min(MAX_PASS_TIME / chunks)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_pace_is_a_chunk_per_second_or_a_pass_per_day() {
-        assert_eq!(pause(0), MAX_PAUSE);
-        assert_eq!(pause(80 << 30), MAX_PAUSE);
-        let chunks = 1 << 20;
-        let pass = pause(chunks * CHUNK_BYTES) * chunks as u32;
-        assert!(pass <= MAX_PASS_TIME && pass > MAX_PASS_TIME / 100 * 99, "{pass:?}");
+        let urgency = if self.is_fast() { Urgency::Recovery } else { Urgency::Background };
+        self.pace.end(now, store.applied().0, urgency);
     }
 }

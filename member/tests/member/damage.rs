@@ -4,11 +4,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use trilith_disk::sim::SimDisk;
+use trilith_member::config::Config;
 use trilith_member::upkeep::JobKind;
 use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 
-use crate::harness::TestNode;
+use crate::harness::{TestNode, config};
 use crate::messages::{bytes, decode, get, put};
 
 fn alarms(node: &mut TestNode) -> Vec<i32> {
@@ -83,4 +85,63 @@ fn damage_that_a_reader_finds_raises_corrupt() {
     assert_eq!(alarms(&mut node), [pb::AlarmType::Corrupt as i32]);
     let request = pb::PutRequest { key: bytes("k250"), ..put("", "x") };
     assert_eq!(node.try_put(request).unwrap_err(), status::CORRUPT);
+}
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// A member with the default interval of the scrub, and one log segment of 8 MiB.
+fn start_with_daily_scrub(disk: SimDisk) -> TestNode {
+    let base = config(&disk);
+    let scrub_interval = Config::new("data".into(), base.disk.clone(), base.runtime).scrub_interval;
+    let config = Config { scrub_interval, compress_values: false, wal_segment_bytes: 8 << 20, ..base };
+    TestNode::with(config, disk).unwrap()
+}
+
+/// A member whose file has between three and four chunks of the scrub.
+fn large_node() -> TestNode {
+    let mut node = start_with_daily_scrub(SimDisk::new());
+    for n in 0..400 {
+        node.put(&format!("k{n:03}"), &"v".repeat(8000));
+    }
+    node.advance(Duration::from_secs(12));
+    node
+}
+
+/// Runs the job of this kind if it is due, and returns whether it was.
+fn run_job(node: &mut TestNode, kind: JobKind) -> bool {
+    let job = node.core.begin_job(kind).unwrap();
+    job.map(|job| node.core.finish_job(job.run()).unwrap()).is_some()
+}
+
+#[test]
+fn the_scrubs_spread_one_pass_over_a_day() {
+    let mut node = large_node();
+    let mut hours = [Vec::new(), Vec::new()];
+    for quarter in 0..96 {
+        for (kind, hours) in [JobKind::Scrub, JobKind::LogScrub].into_iter().zip(&mut hours) {
+            if run_job(&mut node, kind) {
+                hours.push(f64::from(quarter) / 4.0);
+            }
+        }
+        node.now += HOUR / 4;
+        node.step().unwrap();
+    }
+    assert_eq!(hours[0], [0.0, 6.0, 12.0, 18.0]);
+    assert_eq!(hours[1], Vec::from_iter((0..32).map(|step| f64::from(step) * 0.75)));
+}
+
+#[test]
+fn a_member_that_restarts_often_still_scrubs_every_page() {
+    let mut node = large_node();
+    let offset = offset_of(&node, "k390");
+    node.disk.corrupt(Path::new("data/member/snap/db"), offset + 9, 4).unwrap();
+    let mut starts = 0;
+    while alarms(&mut node).is_empty() {
+        starts += 1;
+        assert!(starts <= 4, "the scrub does not get beyond its first chunk");
+        node = start_with_daily_scrub(node.disk.fork());
+        assert!(run_job(&mut node, JobKind::Scrub) && node.step().is_ok());
+        node.advance(Duration::from_millis(200));
+    }
+    assert!(starts > 1, "the damage must not be in the first chunk");
 }

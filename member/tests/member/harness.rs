@@ -55,6 +55,7 @@ pub(crate) fn config(disk: &SimDisk) -> Config {
         wal_segment_bytes: 256 << 10,
         checkpoint_log_bytes: 256 << 10,
         checkpoint_interval: Duration::from_secs(5),
+        scrub_interval: Duration::from_secs(1),
         seed: 7,
         unix_ms: 1_700_000_000_000,
         ..Config::new("data".into(), Arc::new(disk.clone()) as Arc<dyn Disk>, &EnteredRuntime)

@@ -40,6 +40,7 @@ pub(super) fn read(flags: &Flags) -> Result<Config, String> {
         catchup_entries: uint_or(flags, "snapshot-catchup-entries", CATCHUP_ENTRIES_DEFAULT)?,
         max_wals: uint(flags, "max-wals")?,
         compress_values: flag_is_true(flags, "trilith-compress-values"),
+        scrub_interval: duration(flags, "trilith-scrub-interval"),
         wal_io: wal_io(flags),
         fsync: !flag_is_true(flags, "unsafe-no-fsync"),
         lock_memory: flag_is_true(flags, "memory-mlock"),

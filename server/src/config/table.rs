@@ -9,11 +9,12 @@ const TABLE: &str = include_str!("../../../reference/flags.tsv");
 const HELP: &str = include_str!("help.tsv");
 
 /// Trilith's own flags: name, variable, type and default.
-const TRILITH_FLAGS: [[&str; 4]; 8] = [
+const TRILITH_FLAGS: [[&str; 4]; 9] = [
     ["trilith-wal-io", "ETCD_TRILITH_WAL_IO", "enum(auto|uring|sync)", "auto"],
     ["trilith-io-threads", "ETCD_TRILITH_IO_THREADS", "uint", "0"],
     ["trilith-memory-budget", "ETCD_TRILITH_MEMORY_BUDGET", "size", "0"],
     ["trilith-compress-values", "ETCD_TRILITH_COMPRESS_VALUES", "bool", "true"],
+    ["trilith-scrub-interval", "ETCD_TRILITH_SCRUB_INTERVAL", "duration", "24h0m0s"],
     ["trilith-backup-url", "ETCD_TRILITH_BACKUP_URL", "string", ""],
     ["trilith-backup-base-interval", "ETCD_TRILITH_BACKUP_BASE_INTERVAL", "duration", "6h0m0s"],
     ["trilith-backup-max-age", "ETCD_TRILITH_BACKUP_MAX_AGE", "duration", "168h0m0s"],

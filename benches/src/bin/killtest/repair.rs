@@ -76,9 +76,11 @@ enum Case {
 pub(crate) async fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<()> {
     let started = Instant::now();
     let mut ratio = 0.0_f64;
+    // Only the scrub finds the flips that no request meets.
+    let flags = ["--trilith-scrub-interval=30s"];
     for &case in &args.cases {
         println!("  {case:?}:");
-        let mut cluster = Cluster::new(server, &cleared_path(dir, "cluster")?, 3, &[], Network::Loopback)
+        let mut cluster = Cluster::new(server, &cleared_path(dir, "cluster")?, 3, &flags, Network::Loopback)
             .await?
             .alternate_io_threads();
         let mut rng = Rng::new(seed.wrapping_add(case as u64));

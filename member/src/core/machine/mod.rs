@@ -433,7 +433,7 @@ impl Core {
         let timers = self.leadership.next_tick_at().min(self.housekeeping.due_at);
         // Most upkeep waits while the store is forked.
         self.upkeep
-            .deadline(&self.store)
+            .deadline(&self.store, &self.node)
             .filter(|_| !self.store.is_forked())
             .map_or(timers, |upkeep| upkeep.min(timers))
     }

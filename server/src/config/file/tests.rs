@@ -62,7 +62,7 @@ fn every_key_sets_its_flag() {
         assert_eq!(flags.text(row.name), text, "{}", row.key);
         count += 1;
     }
-    assert_eq!(count, 114);
+    assert_eq!(count, 115);
 }
 
 #[test]

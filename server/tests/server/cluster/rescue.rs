@@ -118,7 +118,7 @@ fn only_stopped_members_of_the_cluster_are_served() {
 
 #[test]
 fn a_running_member_drops_a_damaged_segment() {
-    let mut cluster = Cluster::start("rescue-running", 1, &[]);
+    let mut cluster = Cluster::start("rescue-running", 1, &["--trilith-scrub-interval=10s"]);
     write(&cluster, 0, "precious");
     // The writer may still rewrite the last block.
     write(&cluster, 0, &"x".repeat(10_000));

@@ -162,6 +162,7 @@ fn every_flag_accepts_valid_values_and_refuses_others() {
         ("trilith-wal-io", "enum(auto|uring|sync)", "auto"),
         ("trilith-io-threads", "uint", "0"),
         ("trilith-compress-values", "bool", "true"),
+        ("trilith-scrub-interval", "duration", "24h0m0s"),
     ];
     let own = own.map(|(name, type_name, default)| case(name, type_name, default));
     for (name, valid, invalid) in cases().into_iter().chain(own) {

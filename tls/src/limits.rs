@@ -32,13 +32,15 @@ pub struct Limits {
     tls12_only: bool,
     /// The allowed TLS 1.2 suites; None allows all. As in Go, the TLS 1.3 suites are always allowed.
     suites: Option<Vec<CipherSuite>>,
+    /// The listed suites that Trilith does not support.
+    unsupported: Vec<String>,
 }
 
 impl Limits {
     /// Parses the flags. `min` and `max` are `TLS1.2`, `TLS1.3` or empty; `suites` has Go's names.
     ///
     /// # Errors
-    /// A value is invalid (etcd's error text), or Go knows a suite but Trilith does not support it.
+    /// A value is invalid (etcd's error text), or Trilith supports none of the suites.
     pub fn parse(min: &str, max: &str, suites: &[String]) -> Result<Limits, String> {
         let (lowest, highest) = (parse_version(min)?, parse_version(max)?);
         if highest != 0 && lowest > highest {
@@ -47,11 +49,32 @@ impl Limits {
         if lowest == 13 && !suites.is_empty() {
             return Err("cipher suites cannot be configured when only TLS1.3 is enabled".to_owned());
         }
-        let suites = suites.iter().map(|name| parse_suite(name)).collect::<Result<Vec<_>, _>>()?;
+
+        // Leaving a suite out never allows more than the list does.
+        let (unsupported, names): (Vec<String>, Vec<String>) =
+            suites.iter().cloned().partition(|name| UNSUPPORTED_SUITES.contains(&name.as_str()));
+        let suites = names.iter().map(|name| parse_suite(name)).collect::<Result<Vec<_>, _>>()?;
+        let is_usable = |name: &String| highest != 12 || name.starts_with("TLS_ECDHE_");
+        if !unsupported.is_empty() && !names.iter().any(is_usable) {
+            return Err(format!(
+                "no usable TLS cipher suite is left, because Trilith does not support {}; add one with ECDHE and \
+                 GCM or CHACHA20, such as TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
+                unsupported.join(",")
+            ));
+        }
         Ok(Limits {
             tls13_only: lowest == 13,
             tls12_only: highest == 12,
             suites: (!suites.is_empty()).then_some(suites),
+            unsupported,
+        })
+    }
+
+    /// The warning about listed suites that are left out, if there are any.
+    pub fn warning(&self) -> Option<String> {
+        let names = self.unsupported.join(",");
+        (!names.is_empty()).then(|| {
+            format!("Trilith does not support the TLS cipher suites {names}, and uses the others of the list")
         })
     }
 
@@ -94,11 +117,6 @@ fn parse_suite(name: &str) -> Result<CipherSuite, String> {
     };
     let all = rustls::crypto::ring::default_provider().cipher_suites;
     let go_name = |suite: CipherSuite| format!("{suite:?}").replace("TLS13_", "TLS_");
-    match all.iter().map(rustls::SupportedCipherSuite::suite).find(|suite| go_name(*suite) == full) {
-        Some(suite) => Ok(suite),
-        None if UNSUPPORTED_SUITES.contains(&name) => {
-            Err(format!("TLS cipher suite {name:?} is not supported by Trilith"))
-        }
-        None => Err(format!("unexpected TLS cipher suite {name:?}")),
-    }
+    let found = all.iter().map(rustls::SupportedCipherSuite::suite).find(|suite| go_name(*suite) == full);
+    found.ok_or_else(|| format!("unexpected TLS cipher suite {name:?}"))
 }

@@ -388,6 +388,10 @@ fn files_may_have_any_supported_encoding() {
 
 #[test]
 fn versions_and_suites() {
+    const CBC: &str = "TLS_RSA_WITH_AES_128_CBC_SHA";
+    const NONE_LEFT: &str = "no usable TLS cipher suite is left, because Trilith does not support \
+                             TLS_RSA_WITH_AES_128_CBC_SHA; add one with ECDHE and GCM or CHACHA20, such as \
+                             TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
     let fixture = Fixture::new("versions");
     let limits = |min: &str, max: &str, suites: &[&str]| {
         Limits::parse(min, max, &suites.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>())
@@ -409,7 +413,7 @@ fn versions_and_suites() {
     assert_eq!(version(negotiate(&server("TLS1.3", "", &[]), with("", "TLS1.2", &[]))), None);
     assert_eq!(version(negotiate(&server("TLS1.2", "TLS1.2", &[]), with("TLS1.3", "", &[]))), None);
 
-    let chosen = server("", "", &["TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305", "TLS_AES_128_GCM_SHA256"]);
+    let chosen = server("", "", &["TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305", CBC, "TLS_AES_128_GCM_SHA256"]);
     let suite = "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256".to_owned();
     assert_eq!(negotiate(&chosen, with("", "TLS1.2", &[])), Ok((v12, suite)));
     // As in Go, the TLS 1.3 suites cannot be restricted.
@@ -427,12 +431,8 @@ fn versions_and_suites() {
             "cipher suites cannot be configured when only TLS1.3 is enabled",
         ),
         ("", "", &["TLS_NOPE"], "unexpected TLS cipher suite \"TLS_NOPE\""),
-        (
-            "",
-            "",
-            &["TLS_RSA_WITH_AES_128_CBC_SHA"],
-            "TLS cipher suite \"TLS_RSA_WITH_AES_128_CBC_SHA\" is not supported by Trilith",
-        ),
+        ("", "", &[CBC], NONE_LEFT),
+        ("", "TLS1.2", &[CBC, "TLS_AES_128_GCM_SHA256"], NONE_LEFT),
     ] {
         assert_eq!(limits(min, max, suites).unwrap_err(), error);
     }

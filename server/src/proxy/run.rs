@@ -53,6 +53,9 @@ pub(crate) fn main(args: &[OsString]) -> Result<Signal, ExitCode> {
 fn start(mut flags: Flags) -> Result<Signal, String> {
     let level = if flags.debug { LevelFilter::Debug } else { LevelFilter::Info };
     logging::init(&logging::Options { level, ..Default::default() })?;
+    if let Some(warning) = flags.tls.limits.warning() {
+        log::warn!("{warning}");
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("failed to start the runtime: {error}"))?;
     let found = runtime.block_on(discover(&flags.lookup, &Resolver::system()))?;

@@ -260,7 +260,8 @@ fn certificates_rotate_without_breaking_connections() {
 fn versions_and_suites() {
     let fixture = Fixture::new("versions");
     let suite = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384";
-    let (member, address) = fixture.start(&["--tls-max-version=TLS1.2", &format!("--cipher-suites={suite}")]);
+    let list = format!("--cipher-suites=TLS_RSA_WITH_AES_256_GCM_SHA384,{suite}");
+    let (member, address) = fixture.start(&["--tls-max-version=TLS1.2", &list]);
     let with = |min: &str, max: &str, suites: &[String]| Settings {
         limits: Limits::parse(min, max, suites).unwrap(),
         ..fixture.anonymous()

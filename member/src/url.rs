@@ -23,7 +23,10 @@ impl Url {
     pub fn parse(text: &str) -> Result<Url, String> {
         let text = text.trim();
         let scheme_error = || format!("URL scheme must be http, https, unix, or unixs: {text}");
-        let (scheme, address) = text.split_once("://").ok_or_else(scheme_error)?;
+        // The absolute path of a socket needs no slashes before it: `unix:/run/etcd`.
+        let socket =
+            text.split_once(':').filter(|(scheme, path)| scheme.starts_with("unix") && path.starts_with('/'));
+        let (scheme, address) = text.split_once("://").or(socket).ok_or_else(scheme_error)?;
         let scheme = scheme.to_ascii_lowercase();
         match &*scheme {
             "unix" | "unixs" => return Ok(Url { scheme, address: address.to_owned() }),

@@ -28,7 +28,7 @@ pub enum Discovery {
 pub struct Service {
     /// Identifies the new cluster within the service. Member ids and the cluster id are derived from it.
     pub token: String,
-    /// `host:port`, with or without `http://` or `https://`; tried in turn.
+    /// URLs or `host:port`; tried in turn.
     pub endpoints: Vec<String>,
     /// Whether to use TLS for endpoints without a scheme.
     pub secure: bool,
@@ -58,11 +58,7 @@ impl std::fmt::Debug for Service {
 impl Service {
     /// The URL of an endpoint.
     pub fn url(&self, endpoint: &str) -> Result<Url, String> {
-        let scheme = if self.secure { "https" } else { "http" };
-        match endpoint.contains("://") {
-            true => Url::parse(endpoint),
-            false => Url::parse(&format!("{scheme}://{endpoint}")),
-        }
+        super::endpoint::parse(endpoint, self.secure)
     }
 }
 
@@ -107,11 +103,6 @@ pub(super) fn read(flags: &Flags, name: &str, urls: &[Url]) -> Result<(Discovery
 
 /// Parses the flags and checks their combination, in etcd's order and with its error texts.
 fn read_flags(flags: &Flags) -> Result<Discovery, String> {
-    if flags.text("discovery-fallback") == "proxy" {
-        return Err(
-            "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"".to_owned()
-        );
-    }
     let (endpoints, domain) = (flags.text("discovery-endpoints"), flags.text("discovery-srv"));
     let token = flags.text("discovery-token");
     let listed = flags.is_set("initial-cluster") && !flags.text("initial-cluster").is_empty();
@@ -169,17 +160,8 @@ fn check_endpoint(endpoint: &str) -> Result<(), String> {
     if endpoint.is_empty() {
         return Err("--discovery-endpoints must not contain empty endpoints".to_owned());
     }
-    let address = match endpoint.split_once("://") {
-        None => endpoint,
-        Some(("http" | "https", address)) => address,
-        Some((scheme, _)) => {
-            return Err(format!("--discovery-endpoints: {endpoint}: {scheme} is neither http nor https"));
-        }
-    };
-    match trilith_member::url::split_host_port(address) {
-        Some((host, _)) if !host.is_empty() => Ok(()),
-        _ => Err(format!("--discovery-endpoints: {endpoint} does not have the form \"host:port\"")),
-    }
+    let parsed = super::endpoint::parse(endpoint, false);
+    parsed.map(drop).map_err(|error| format!("--discovery-endpoints: {error}"))
 }
 
 #[cfg(test)]
@@ -210,15 +192,11 @@ mod tests {
             ),
             (
                 &["--discovery-endpoints=a", "--discovery-token=t"],
-                "--discovery-endpoints: a does not have the form \"host:port\"",
+                "--discovery-endpoints: URL address does not have the form \"host:port\": http://a",
             ),
             (
                 &["--discovery-endpoints=ftp://a:1", "--discovery-token=t"],
-                "--discovery-endpoints: ftp://a:1: ftp",
-            ),
-            (
-                &["--discovery-fallback=proxy"],
-                "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",
+                "--discovery-endpoints: URL scheme must be http, https, unix, or unixs: ftp://a:1",
             ),
         ] {
             let got = read(args).unwrap_err();
@@ -235,7 +213,7 @@ mod tests {
             ("--discovery-cert=cert.pem", "https://a:1"),
             ("--discovery-insecure-skip-tls-verify", "https://a:1"),
         ] {
-            let args = ["--discovery-token=t", "--discovery-endpoints=a:1,https://b:2,http://c:3", flag];
+            let args = ["--discovery-token=t", "--discovery-endpoints=a:1,HTTPS://b:2/,http://c:3", flag];
             let Discovery::Service(service) = read(&args).unwrap().discovery else { panic!("{flag}") };
             let urls = service.endpoints.iter().map(|endpoint| service.url(endpoint).unwrap().to_string());
             assert_eq!(urls.collect::<Vec<_>>(), [url, "https://b:2", "http://c:3"], "{flag}");

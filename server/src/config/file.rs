@@ -1,7 +1,8 @@
 //! Parses the configuration file, which has the flags' settings as YAML or JSON.
 //!
-//! Keys and types are etcd's. The value of each key is converted to the text of its flag, so the same checks and
-//! defaults apply as on the command line. Unknown keys have no effect, as in etcd, but they are logged.
+//! The value of each key is converted to the text of its flag, so the same checks and defaults apply as on the command
+//! line. A key accepts etcd's type for it, and every other spelling that has only one meaning. Unknown keys have no
+//! effect, as in etcd, but they are logged.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -11,13 +12,24 @@ use std::time::Duration;
 
 use trilith_member::log_value;
 
-use super::parse::{self, Flags, Note, SECRET_FLAG};
+use super::parse::{self, Flags, Note};
 use super::table::{Kind, ROWS, Row, Support, flag};
-use super::yaml::{self, Diagnostic, Section, Value};
-use super::{Refusal, encoding, suggest, value};
+use super::yaml::{self, Diagnostic, Node, Section, Value};
+use super::{Refusal, encoding, older, suggest, value};
 
 /// Common names that certificates of clients may have. It is the only key without a flag that has an effect.
 pub(super) const CLIENT_CNS: &str = "client-transport-security.allowed-cn";
+
+/// A key of etcd 3.5 and 3.6 that is spelled differently from its flag.
+const CATCH_UP_KEY: [&str; 2] =
+    ["experimental-snapshot-catch-up-entries", "experimental-snapshot-catchup-entries"];
+
+/// Keys whose numbers count a unit of time, which a duration such as `1s` can replace.
+const TIME_UNITS: [(&str, Duration); 3] = [
+    ("heartbeat-interval", Duration::from_millis(1)),
+    ("election-timeout", Duration::from_millis(1)),
+    ("auth-token-ttl", Duration::from_secs(1)),
+];
 
 /// Largest configuration file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -65,8 +77,11 @@ fn fill(flags: &mut Flags, bytes: &[u8]) -> Result<(), Diagnostic> {
     let (root, warnings) = yaml::read(&encoding::decode(bytes)?)?;
     flags.notes.extend(warnings.into_iter().map(|Diagnostic { line, text }| Note::InFile { line, text }));
     match root.value {
-        Value::Null => {}
-        Value::Section(section) => fill_section(flags, &section, "")?,
+        Value::Section(section) if !section.is_empty() => fill_section(flags, &section, "")?,
+        Value::Null | Value::Section(_) => {
+            let text = "it has no settings, so the member starts with the defaults".to_owned();
+            flags.notes.push(Note::InFile { line: 1, text });
+        }
         other => {
             let text = format!("the file must have lines such as 'name: node1', not {other}");
             return Err(Diagnostic { line: root.line, text });
@@ -90,22 +105,20 @@ fn fill(flags: &mut Flags, bytes: &[u8]) -> Result<(), Diagnostic> {
 fn fill_section(flags: &mut Flags, section: &Section, prefix: &str) -> Result<(), Diagnostic> {
     for (name, node) in section {
         let key = format!("{prefix}{}", name.to_ascii_lowercase());
+        let key = if key == CATCH_UP_KEY[0] { CATCH_UP_KEY[1].to_owned() } else { key };
         let inner = format!("{key}.");
         let diagnostic = |text| Diagnostic { line: node.line, text };
         // Feature gates share one key, which the row of --feature-gates has as well.
         let mut rows = ROWS.iter().filter(|row| row.kind != Kind::FeatureGate);
         if let Some(row) = rows.find(|row| row.key == key) {
-            let text = text_of(row, &node.value).map_err(diagnostic)?;
-            // An empty value counts as a value only if the flag may be any text.
-            let is_set = !text.is_empty() || row.type_name == "string" && node.value != Value::Null;
-            if !is_set || value::same(row.type_name, &text, row.default) {
-                continue;
-            }
-            if row.kind == Kind::Flag || row.name == CLIENT_CNS {
-                flags.set(row, text.into());
-                flags.lines.insert(row.name, node.line);
-            } else {
-                flags.notes.push(Note::InFile { line: node.line, text: format!("{key} has no effect") });
+            match fill_key(flags, row, node) {
+                // etcd 3.7 starts with any value of a key that it no longer has.
+                Err(error) if row.has_older_key() => {
+                    flags
+                        .notes
+                        .push(Note::InFile { line: node.line, text: format!("{error}; it has no effect") });
+                }
+                outcome => outcome.map_err(diagnostic)?,
             }
         } else if ROWS.iter().any(|row| row.key.starts_with(&inner)) {
             match &node.value {
@@ -126,6 +139,31 @@ fn fill_section(flags: &mut Flags, section: &Section, prefix: &str) -> Result<()
     Ok(())
 }
 
+/// Sets the flag of a key.
+fn fill_key(flags: &mut Flags, row: &'static Row, node: &Node) -> Result<(), String> {
+    let text = text_of(row, &node.value)?;
+    // An empty value counts as a value only if the flag may be any text.
+    let is_text = row.type_name == "string" && matches!(node.value, Value::Text(_)) && !row.has_older_key();
+    let is_default = value::same(row.type_name, &text, row.default) && !older::is_deprecated(row);
+    if (text.is_empty() && !is_text) || is_default {
+        return Ok(());
+    }
+    if row.kind != Kind::Flag && row.name != CLIENT_CNS {
+        flags.notes.push(Note::InFile { line: node.line, text: format!("{} has no effect", row.key) });
+        return Ok(());
+    }
+
+    flags.set(row, text.into());
+    flags.lines.insert(row.name, node.line);
+    // Only common names and file names can contain commas. In other lists, a comma separates items.
+    if let Value::List(items) = &node.value
+        && (row.key.ends_with("allowed-cn") || row.name == "log-outputs")
+    {
+        flags.lists.insert(row.name, items_of(items).unwrap_or_default());
+    }
+    Ok(())
+}
+
 /// Suggests a replacement for an unknown key in a section.
 fn advice(name: &str, prefix: &str) -> Option<String> {
     let key = match flag(name) {
@@ -133,7 +171,11 @@ fn advice(name: &str, prefix: &str) -> Option<String> {
         // The name is that of a flag whose key has another name or is in a section.
         Some(row) if !row.key.is_empty() => row.key.to_owned(),
         _ => {
-            let keys = ROWS.iter().map(|row| row.key).filter(|key| !key.is_empty());
+            let keys = ROWS
+                .iter()
+                .filter(|row| !row.has_older_key())
+                .map(|row| row.key)
+                .filter(|key| !key.is_empty());
             let names = keys.filter_map(|key| key.strip_prefix(prefix)?.split('.').next());
             format!("{prefix}{}", suggest::closest(name, names)?)
         }
@@ -143,63 +185,78 @@ fn advice(name: &str, prefix: &str) -> Option<String> {
 
 /// Converts a key's value to the text that its flag would have.
 fn text_of(row: &Row, value: &Value) -> Result<String, String> {
-    let text = match (row.type_name, value) {
-        (_, Value::Null) => return Ok(String::new()),
-        ("bool", Value::Bool(value)) => Some(value.to_string()),
-        ("duration", Value::Integer(nanos)) => {
-            u64::try_from(*nanos).ok().map(|nanos| log_value::duration(Duration::from_nanos(nanos)))
-        }
-        ("int" | "int64" | "uint" | "uint32" | "uint64" | "size", Value::Integer(number)) => {
-            Some(number.to_string())
-        }
-        (_, Value::List(items)) if is_list(row) => {
-            let items = items.iter().map(|item| match &item.value {
-                Value::Null => Some(""),
-                Value::Text(text) if !text.contains(',') => Some(text.as_str()),
-                _ => None,
-            });
-            items.collect::<Option<Vec<_>>>().map(|items| items.join(","))
-        }
-        ("bool" | "duration" | "int" | "int64" | "uint" | "uint32" | "uint64", _) => None,
-        (_, Value::Text(text)) if !is_list(row) => Some(text.clone()),
-        _ => None,
-    };
     let key = row.key;
-    let Some(text) = text else { return Err(format!("{key} must be {}", allowed(row, value))) };
+    let mismatch = || format!("{key} must be {}, not {value}", allowed(row).unwrap_or("a string"));
+    let text = match value {
+        Value::Null => String::new(),
+        Value::Text(text) => scalar_text(row, text).unwrap_or_else(|| text.clone()),
+        Value::List(items) if is_list(row) => items_of(items).ok_or_else(mismatch)?.join(","),
+        Value::List(_) | Value::Section(_) => return Err(mismatch()),
+    };
     match parse::check(row, &OsString::from(&text)) {
         Err(_) if text.is_empty() => Ok(text),
-        Err(error) if matches!(value, Value::Text(_)) && row.type_name != "size" => {
-            Err(format!("{key}: {error}"))
-        }
-        Err(_) => Err(format!("{key} must be {}", allowed(row, value))),
+        Err(error) if is_list(row) || allowed(row).is_none() => Err(format!("{key}: {error}")),
+        Err(_) => Err(mismatch()),
         Ok(()) => Ok(text),
     }
 }
 
-/// Whether the key's value is a YAML list. Other lists are one text with commas.
-fn is_list(row: &Row) -> bool {
-    ["string-list", "string-set", "list"].contains(&row.type_name) && row.name != "host-whitelist"
+/// Converts a spelling that only the file allows. None if the flag's own rules apply.
+fn scalar_text(row: &Row, text: &str) -> Option<String> {
+    let text = text.trim();
+    match row.type_name {
+        "bool" => yaml::boolean(text).map(|value| value.to_string()),
+        "duration" => {
+            let nanos = u64::try_from(yaml::integer(text)?).ok()?;
+            Some(log_value::duration(Duration::from_nanos(nanos)))
+        }
+        "int" | "int64" | "uint" | "uint32" | "uint64" | "size" => {
+            yaml::integer(text).or_else(|| with_unit(row, text)).map(|number| number.to_string())
+        }
+        _ => None,
+    }
 }
 
-/// For an error: which values the key allows instead of the given one.
-fn allowed(row: &Row, value: &Value) -> String {
-    let text = match (row.type_name, value) {
-        ("bool", _) => "true or false".to_owned(),
-        ("duration", Value::Text(text)) => match value::parse_duration(text) {
-            Some(time) => format!("a number of nanoseconds, which is {} for {text}", time.as_nanos()),
-            None => "a number of nanoseconds, such as 5000000000 for 5s".to_owned(),
-        },
-        ("duration", _) => "a number of nanoseconds, such as 5000000000 for 5s".to_owned(),
-        ("int" | "int64", _) => "a whole number".to_owned(),
-        ("uint32", _) => format!("a whole number from 0 to {}", u32::MAX),
-        ("uint" | "uint64", _) => "a whole number that is not negative".to_owned(),
-        ("size", _) => "a number of bytes, or one of KiB, MiB or GiB".to_owned(),
-        _ if is_list(row) => "a list of texts without commas, such as [a, b]".to_owned(),
-        (_, Value::List(_) | Value::Section(_)) => "one text, with commas between its parts".to_owned(),
-        _ => "text: write it in quotes".to_owned(),
+/// Converts a size or a duration to a whole number of the key's unit.
+fn with_unit(row: &Row, text: &str) -> Option<i128> {
+    if row.name.ends_with("-bytes") {
+        return value::parse_size(text).map(i128::from);
+    }
+    let (_, unit) = TIME_UNITS.iter().find(|(name, _)| *name == row.name)?;
+    let (nanos, unit) = (value::parse_duration(text)?.as_nanos(), unit.as_nanos());
+    i128::try_from(nanos / unit).ok().filter(|_| nanos.is_multiple_of(unit))
+}
+
+/// The items of a list, if all are scalars.
+fn items_of(items: &[Node]) -> Option<Vec<String>> {
+    let item = |node: &Node| match &node.value {
+        Value::Null => Some(String::new()),
+        Value::Text(text) => Some(text.clone()),
+        Value::List(_) | Value::Section(_) => None,
     };
-    // A secret is never logged.
-    if row.name == SECRET_FLAG { text } else { format!("{text}, not {value}") }
+    items.iter().map(item).collect()
+}
+
+/// Whether the key's value is a list, which may be written as a YAML list or as a comma-separated string.
+fn is_list(row: &Row) -> bool {
+    ["string-list", "string-set", "list", "url-list"].contains(&row.type_name)
+        || ["initial-cluster", "feature-gates"].contains(&row.name)
+}
+
+/// For an error: the values that the key allows. None if it takes a string.
+fn allowed(row: &Row) -> Option<&'static str> {
+    Some(match row.type_name {
+        "bool" => "true or false",
+        "duration" => "a duration such as 5s or 1h30m, or a number of nanoseconds",
+        _ if row.type_name == "size" || row.name.ends_with("-bytes") => {
+            "a whole number of bytes, KiB, MiB or GiB, such as 8GiB"
+        }
+        "int" | "int64" => "a whole number",
+        "uint32" => "a whole number from 0 to 4294967295",
+        "uint" | "uint64" => "a whole number that is not negative",
+        _ if is_list(row) => "a list of strings, such as [a, b]",
+        _ => return None,
+    })
 }
 
 #[cfg(test)]

@@ -41,18 +41,29 @@ impl Flags {
         gates().find(|gate| gate.name == name).is_some_and(|gate| self.is_enabled(gate))
     }
 
-    /// The setting of the gate itself takes precedence over that of its whole stage (AllAlpha or AllBeta).
     fn is_enabled(&self, gate: &Row) -> bool {
+        self.setting_of(gate).unwrap_or(gate.default == "true")
+    }
+
+    /// The setting of the gate itself takes precedence over that of its whole stage (AllAlpha or AllBeta).
+    fn setting_of(&self, gate: &Row) -> Option<bool> {
         let all = if is_alpha(gate) { "AllAlpha" } else { "AllBeta" };
-        let set = self.gate_setting(gate.name).or_else(|| self.gate_setting(all));
-        set.unwrap_or(gate.default == "true")
+        self.gate_setting(gate.name).or_else(|| self.gate_setting(all))
     }
 
     /// The last setting for a name, if there is one.
-    fn gate_setting(&self, name: &str) -> Option<bool> {
+    pub(super) fn gate_setting(&self, name: &str) -> Option<bool> {
         let mut settings =
             self.text("feature-gates").rsplit(',').filter_map(|setting| setting.split_once('='));
         settings.find(|(gate, _)| gate.trim() == name).and_then(|(_, value)| parse_bool(value.trim()))
+    }
+
+    /// The gates that are set, by name or by stage, in the form of the flag and sorted.
+    pub(super) fn gate_settings(&self) -> String {
+        let mut settings: Vec<String> =
+            gates().filter_map(|gate| Some(format!("{}={}", gate.name, self.setting_of(gate)?))).collect();
+        settings.sort();
+        settings.join(",")
     }
 
     /// Adds a note for each gate that differs from its default and has no effect in Trilith.

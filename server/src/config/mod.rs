@@ -7,11 +7,14 @@ mod advertise;
 pub mod backup;
 pub mod budget;
 pub mod discovery;
+mod effective;
 mod encoding;
+pub(crate) mod endpoint;
 mod file;
 mod gates;
 pub(crate) mod help;
 mod member;
+mod older;
 mod parse;
 pub(crate) mod subcommand;
 pub(crate) mod suggest;
@@ -28,6 +31,7 @@ mod tests;
 
 use std::collections::HashSet;
 use std::ffi::OsString;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -38,10 +42,16 @@ use trilith_proto::ETCD_VERSION;
 use crate::logging;
 use discovery::Discovery;
 use parse::Flags;
-use table::{Kind, ROWS, Support};
 
 pub use advertise::DefaultHost;
+pub use effective::Setting;
 pub use parse::Note;
+
+/// The commit that this program was built from.
+pub const GIT_SHA: &str = match option_env!("TRILITH_GIT_SHA") {
+    Some(sha) => sha,
+    None => "Not provided",
+};
 
 const ELECTION_MS_MAX: u64 = 50_000;
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
@@ -73,17 +83,6 @@ impl Refusal {
     fn help() -> Refusal {
         Refusal::Print(help::text())
     }
-}
-
-/// A flag's effective value.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Setting {
-    /// The flag's name without dashes.
-    pub name: &'static str,
-    /// The value as text.
-    pub text: String,
-    /// The value is a string even if it looks like a number: the log line has it in quotes.
-    pub quoted: bool,
 }
 
 /// The validated configuration of the process.
@@ -142,8 +141,10 @@ pub struct Config {
     pub backup: Option<backup::Options>,
     /// Level, format and outputs of the log.
     pub logging: logging::Options,
-    /// Every flag with its effective value, for the log.
-    pub effective: Vec<Setting>,
+    /// The values in effect, by their names in the log.
+    pub effective: Vec<(&'static str, Setting)>,
+    /// Why the flags do not allow a start without data. [`Config::verify_bootstrap`] returns it.
+    first_start_error: Option<String>,
     /// Remarks about the configuration, to be logged as soon as the logger is set up.
     pub notes: Vec<Note>,
 }
@@ -158,11 +159,10 @@ impl Config {
         env: impl IntoIterator<Item = (OsString, OsString)>,
         default_host: DefaultHost,
     ) -> Result<Config, Refusal> {
-        let mut flags = parse::read(args, env)?;
+        let flags = parse::read(args, env)?;
         if flag_is_true(&flags, "version") {
             return Err(Refusal::Print(version()));
         }
-        flags.note_gates();
         let from_file = flags.is_set("config-file").then(|| flags.clone());
         Config::from_flags(flags, default_host).map_err(|error| {
             Refusal::Config(match from_file {
@@ -175,13 +175,16 @@ impl Config {
     }
 
     fn from_flags(mut flags: Flags, default_host: DefaultHost) -> Result<Config, String> {
+        older::translate(&mut flags);
+        flags.note_gates();
+
         let name = flags.text("name").to_owned();
         let listen_peer_urls = listen_urls(&flags, "listen-peer-urls")?;
         let listen_client_urls = listen_urls(&flags, "listen-client-urls")?;
         let web = web::Web::read(&flags)?;
         check_http_urls(&listen_client_urls, &web.client_urls)?;
-        let for_clients = listen_client_urls.iter().chain(&web.client_urls).chain(&web.metrics_urls);
-        let tls = tls::Tls::read(&flags, for_clients, &listen_peer_urls)?;
+        let for_clients = listen_client_urls.iter().chain(&web.client_urls);
+        let tls = tls::Tls::read(&mut flags, for_clients, &web.metrics_urls, &listen_peer_urls)?;
         let listeners = [&listen_peer_urls[..], &listen_client_urls];
         let [advertise_peer_urls, advertise_client_urls] =
             advertise::read(&mut flags, &name, listeners, default_host)?;
@@ -201,7 +204,7 @@ impl Config {
         };
         let budget = budget::apply(&mut flags, &mut member)?;
         let defrag_threshold_mib: u64 = uint(&flags, "bootstrap-defrag-threshold-megabytes")?;
-        Ok(Config {
+        let config = Config {
             member,
             budget,
             listen_client_urls,
@@ -231,14 +234,19 @@ impl Config {
             backup: backup::read(&flags)?,
             web,
             logging: logging_options(&flags)?,
-            effective: effective(&flags),
-            notes: flags.notes,
-        })
+            effective: Vec::new(),
+            first_start_error: older::first_start_error(&flags),
+            notes: std::mem::take(&mut flags.notes),
+        };
+        Ok(Config { effective: effective::settings(&flags, &config), ..config })
     }
 
     /// Checks what only a first start needs: the initial cluster lists this member with the URLs that it advertises,
     /// and no URL twice. A member that joins a running cluster may advertise other URLs than the cluster lists.
     pub fn verify_bootstrap(&self) -> Result<(), String> {
+        if let Some(error) = &self.first_start_error {
+            return Err(error.clone());
+        }
         let own = self.initial_cluster.iter().find(|(name, _)| *name == self.member.name);
         let Some((_, own)) = own else {
             return Err(format!(
@@ -296,6 +304,15 @@ impl Config {
         Ok(())
     }
 
+    /// The address from which the member dials its peers under the feature gate SetMemberLocalAddr: the first
+    /// advertised one that is neither loopback nor unspecified.
+    pub fn local_address(&self) -> Option<IpAddr> {
+        self.gates.iter().find(|(gate, _, enabled)| *gate == "SetMemberLocalAddr" && *enabled)?;
+        let mut addresses =
+            self.advertise_peer_urls.iter().filter_map(|url| url.host().parse::<IpAddr>().ok());
+        addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
+    }
+
     /// Largest gRPC message that the server accepts, in bytes. Larger watch responses are sent in fragments.
     pub fn grpc_message_bytes(&self) -> usize {
         self.member.max_request_bytes + GRPC_OVERHEAD_BYTES
@@ -307,17 +324,21 @@ impl Config {
     }
 }
 
-/// The text that `--version` prints.
-pub fn version() -> String {
-    let arch = match std::env::consts::ARCH {
+/// Go's name of this processor architecture.
+pub fn go_arch() -> &'static str {
+    match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
-    };
+    }
+}
+
+/// The text that `--version` prints.
+pub fn version() -> String {
     format!(
-        "etcd Version: {ETCD_VERSION}\nGit SHA: {}\nGo Version: none\nGo OS/Arch: {}/{arch}\nTrilith Version: {}\n",
-        option_env!("TRILITH_GIT_SHA").unwrap_or("Not provided"),
+        "etcd Version: {ETCD_VERSION}\nGit SHA: {GIT_SHA}\nGo Version: none\nGo OS/Arch: {}/{}\nTrilith Version: {}\n",
         std::env::consts::OS,
+        go_arch(),
         env!("CARGO_PKG_VERSION"),
     )
 }
@@ -358,7 +379,7 @@ fn checks(flags: &Flags) -> Result<Checks, String> {
 
 /// The items of a comma-separated list, without empty ones.
 fn list(flags: &Flags, name: &str) -> Vec<String> {
-    let texts = flags.text(name).split(',').map(str::trim).filter(|text| !text.is_empty());
+    let texts = flags.items(name).into_iter().map(str::trim).filter(|text| !text.is_empty());
     texts.map(str::to_owned).collect()
 }
 
@@ -458,7 +479,7 @@ fn logging_options(flags: &Flags) -> Result<logging::Options, String> {
     }
     let level = flags.text("log-level");
     let format = flags.text("log-format");
-    let outputs = logging::read_outputs(flags.text("log-outputs"))?;
+    let outputs = logging::read_outputs(flags.items("log-outputs"))?;
     Ok(logging::Options {
         level: logging::parse_level(level).ok_or_else(|| format!("unrecognized level: {level:?}"))?,
         json: match format {
@@ -472,18 +493,4 @@ fn logging_options(flags: &Flags) -> Result<logging::Options, String> {
         },
         outputs,
     })
-}
-
-fn effective(flags: &Flags) -> Vec<Setting> {
-    let shown = |support| matches!(support, Support::Works | Support::NoEffect);
-    let hidden = ["version", parse::SECRET_FLAG];
-    let rows =
-        ROWS.iter().filter(|row| row.kind == Kind::Flag && shown(row.support) && !hidden.contains(&row.name));
-    let quoted = |type_name: &str| !["bool", "int", "int64", "uint", "uint32", "uint64"].contains(&type_name);
-    let setting = |row: &table::Row| Setting {
-        name: row.name,
-        text: flags.text(row.name).to_owned(),
-        quoted: quoted(row.type_name),
-    };
-    rows.map(setting).collect()
 }

@@ -9,6 +9,8 @@ use super::{Refusal, file, flag_is_true, suggest, value};
 
 /// The flag whose value is never shown, neither in logs nor in errors.
 pub(super) const SECRET_FLAG: &str = "discovery-password";
+/// The default of --v2-deprecation in etcd 3.5.
+const V2_STORE_KEPT: &str = "not-yet";
 /// Flags that are not ignored if there is a configuration file, because it has no keys for them.
 const FLAGS_WITHOUT_FILE_KEY: [&str; 2] = ["raft-read-timeout", "raft-write-timeout"];
 
@@ -34,6 +36,8 @@ pub enum Note {
     NoDefaultHost { flag: &'static str, error: String },
     /// A configuration file was loaded, which replaces flags and variables.
     LoadedFile { path: String },
+    /// A warning that needs no fields, such as that about a deprecated flag.
+    Warning(String),
     /// A warning about a line of the configuration file.
     InFile { line: usize, text: String },
 }
@@ -42,6 +46,8 @@ pub enum Note {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Flags {
     values: BTreeMap<&'static str, OsString>,
+    /// Lists from the configuration file whose items may contain commas.
+    pub(super) lists: BTreeMap<&'static str, Vec<String>>,
     /// The settings' line numbers in the configuration file.
     pub(super) lines: BTreeMap<&'static str, usize>,
     pub(super) notes: Vec<Note>,
@@ -56,6 +62,14 @@ impl Flags {
     pub(super) fn text(&self, name: &str) -> &str {
         let value = self.values.get(name).and_then(|value| value.to_str());
         value.or_else(|| flag(name).map(|row| row.default)).unwrap_or("")
+    }
+
+    /// The items of a flag that is a list.
+    pub(super) fn items(&self, name: &str) -> Vec<&str> {
+        match self.lists.get(name) {
+            Some(items) => items.iter().map(String::as_str).collect(),
+            None => self.text(name).split(',').collect(),
+        }
     }
 
     /// The raw value of a flag that is a path.
@@ -131,13 +145,21 @@ fn read_args(flags: &mut Flags, args: impl IntoIterator<Item = OsString>) -> Res
             None if ["bool", "ignored"].contains(&row.type_name) => OsString::from("true"),
             None => args.next().ok_or_else(|| Refusal::usage(format!("flag needs an argument: -{name}")))?,
         };
-        check(row, &value).map_err(|error| {
+        check(row, &value).and_then(|()| refuse_v2_store(row, &value)).map_err(|error| {
             let what = if row.type_name == "bool" { "boolean value" } else { "value" };
             Refusal::usage(format!("invalid {what} {:?} for flag -{name}: {error}", value.to_string_lossy()))
         })?;
         flags.set(row, value);
     }
     Ok(())
+}
+
+/// Refuses the flag that asks for the v2 store. The error begins like etcd's, which etcd's tests expect.
+fn refuse_v2_store(row: &Row, value: &OsStr) -> Result<(), String> {
+    match row.name == "v2-deprecation" && value == V2_STORE_KEPT {
+        true => Err(format!("invalid value {V2_STORE_KEPT:?}: Trilith keeps no v2 store; remove the flag")),
+        false => Ok(()),
+    }
 }
 
 fn not_a_flag(word: &OsStr) -> Refusal {
@@ -162,6 +184,14 @@ fn read_env(flags: &mut Flags, env: impl IntoIterator<Item = (OsString, OsString
             }
             // An empty variable counts as not set, as in etcd.
             Some(_) if value.is_empty() => {}
+            // The warning about an older flag is its only log line. Its value may be a URL with a password.
+            Some(row) if row.support == Support::Older => match check(row, &value) {
+                Ok(()) => flags.set(row, value),
+                // etcd 3.7 starts with such a variable, which another program may have set.
+                Err(_) => {
+                    flags.notes.push(Note::Warning(format!("{name} has no effect: its value is invalid")))
+                }
+            },
             Some(row) => {
                 check(row, &value).map_err(|error| {
                     Refusal::config(format!(
@@ -183,7 +213,9 @@ fn read_env(flags: &mut Flags, env: impl IntoIterator<Item = (OsString, OsString
 pub(super) fn check(row: &Row, value: &OsStr) -> Result<(), String> {
     match value.to_str() {
         // The default is always valid, even if it is not a value of the flag's type.
-        Some(text) if text == row.default => Ok(()),
+        Some(text) if text == row.default && row.support != Support::Older => Ok(()),
+        Some("") if row.type_name == "url-list" => Ok(()),
+        Some(V2_STORE_KEPT) if row.name == "v2-deprecation" => Ok(()),
         Some(text) => value::check(row.type_name, text),
         None if row.name == "data-dir" || row.name == "wal-dir" => Ok(()),
         None => Err("not valid UTF-8".to_owned()),
@@ -193,6 +225,7 @@ pub(super) fn check(row: &Row, value: &OsStr) -> Result<(), String> {
 impl Flags {
     pub(super) fn unset(&mut self, name: &str) {
         self.values.remove(name);
+        self.lists.remove(name);
     }
 
     pub(super) fn set(&mut self, row: &'static Row, value: OsString) {
@@ -210,6 +243,8 @@ impl Flags {
                 all.push(value);
                 all
             }
+            // As in etcd, an empty list of URLs selects the default.
+            _ if row.type_name == "url-list" && value.is_empty() => row.default.into(),
             _ => value,
         };
         self.values.insert(row.name, value);

@@ -84,9 +84,10 @@ impl Values {
         self.all(name).next_back().expect("the flag is in the table").clone()
     }
 
-    /// The comma-separated items of all uses of a flag.
+    /// The comma-separated items of all uses of a flag. etcd reads them as CSV, so they may be in double quotes.
     pub(crate) fn list(&self, name: &str) -> Vec<String> {
         let items = self.all(name).flat_map(|value| value.split(','));
+        let items = items.map(|item| item.trim().trim_matches('"'));
         items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
     }
 

@@ -45,7 +45,7 @@ pub(super) fn for_argument(word: &str) -> String {
 /// A suggestion for an unknown environment variable.
 pub(crate) fn for_variable(name: &str) -> Option<String> {
     let name = name.strip_prefix("ETCD_")?.to_ascii_lowercase().replace('_', "-");
-    match flag(&name).filter(|row| row.support == Support::Removed) {
+    match flag(&name).filter(|row| matches!(row.support, Support::Removed | Support::Older)) {
         Some(row) => Some(removal(row)),
         None => closest_flag(&name)
             .filter(|row| !row.env.is_empty())
@@ -58,8 +58,8 @@ fn closest_flag(name: &str) -> Option<&'static Row> {
 }
 
 pub(super) fn removal(row: &Row) -> String {
-    let version = row.status.trim_start_matches("removed-in-");
-    match row.note.split("; ").find_map(|part| part.strip_prefix("use ")) {
+    let version = row.removed_in();
+    match row.successor() {
         Some(successor) => format!("etcd {version} has removed it: use {successor}."),
         None => format!("etcd {version} has removed it, and nothing takes its place."),
     }
@@ -139,13 +139,16 @@ mod tests {
         assert_eq!(removed, format!("\netcd 3.4 has removed it: {successor}"));
         let removed = for_variable("ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK").unwrap();
         assert_eq!(removed, "etcd 3.7 has removed it: use --feature-gates=InitialCorruptCheck=true.");
-        assert_eq!(for_flag("enable-v2"), "\netcd 3.6 has removed it, and nothing takes its place.");
+        assert_eq!(
+            for_variable("ETCD_ENABLE_V2").unwrap(),
+            "etcd 3.6 has removed it, and nothing takes its place."
+        );
         // All suggested flags exist.
-        for row in super::super::table::ROWS.iter().filter(|row| row.support == Support::Removed) {
+        for row in super::super::table::ROWS.iter().filter(|row| row.status.starts_with("removed")) {
             let text = removal(row);
             let names = text.split(' ').filter_map(|word| word.strip_prefix("--"));
             for name in names.map(|name| name.trim_end_matches('.').split('=').next().unwrap()) {
-                assert!(flags().any(|row| row.name == name), "{text}");
+                assert!(flags().any(|row| row.name == name && row.support != Support::Older), "{text}");
             }
         }
     }

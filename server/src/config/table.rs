@@ -43,7 +43,9 @@ pub(super) enum Support {
     NoEffect,
     /// No effect in etcd either, which warns and accepts any value.
     Ignored,
-    /// etcd has removed the flag.
+    /// etcd 3.7 lacks the flag, but one of 3.4 to 3.6 has it. It sets its successor, if it has one.
+    Older,
+    /// etcd has removed the flag before 3.4.
     Removed,
 }
 
@@ -74,6 +76,23 @@ pub(super) struct Row {
     pub purpose: &'static str,
     /// Why the flag has no effect in Trilith; empty if it has one.
     pub no_effect: &'static str,
+}
+
+impl Row {
+    /// The release of etcd that has removed the flag.
+    pub(super) fn removed_in(&self) -> &'static str {
+        self.status.trim_start_matches("removed-in-")
+    }
+
+    /// The flags that replace a removed flag, as text.
+    pub(super) fn successor(&self) -> Option<&'static str> {
+        self.note.split("; ").find_map(|part| part.strip_prefix("use "))
+    }
+
+    /// Whether the flag has a key in the configuration file only in releases before 3.7.
+    pub(super) fn has_older_key(&self) -> bool {
+        self.support == Support::Older || self.name == "discovery-fallback"
+    }
 }
 
 /// All rows, etcd's first.
@@ -146,9 +165,12 @@ fn row(line: &'static str) -> Row {
     };
     let support = match status {
         "accepted-and-ignored" => Support::Ignored,
-        _ if status.starts_with("removed") => Support::Removed,
+        "removed-in-3.4" => Support::Removed,
+        _ if status.starts_with("removed") => Support::Older,
         _ => Support::Works,
     };
     let (purpose, no_effect) = ("", "");
-    Row { name, kind, env, type_name, default, key, group, support, status, note, purpose, no_effect }
+    let row =
+        Row { name, kind, env, type_name, default, key, group, support, status, note, purpose, no_effect };
+    if row.has_older_key() { Row { key: name, ..row } } else { row }
 }

@@ -60,6 +60,8 @@ fn every_flag_is_handled_according_to_its_support() {
                 let expected = Note::UnknownVariable { name: row.env.to_owned() };
                 assert!(config.notes.contains(&expected), "{}", row.env);
             }
+            // `older::tests` checks their meaning.
+            Support::Older => drop(read(&[&other, "--feature-gates=LeaseCheckpoint=true"], &[]).unwrap()),
             Support::Ignored => {
                 seen[1] += 1;
                 let config = read(&[&other], &[]).unwrap();
@@ -70,7 +72,8 @@ fn every_flag_is_handled_according_to_its_support() {
                 let config = read(&[&other], &[]).unwrap();
                 let note = Note::NoEffect { name: row.name, reason: row.no_effect };
                 assert!(config.notes.contains(&note), "{other}");
-                assert!(read(&[&default], &[]).unwrap().notes.is_empty(), "{default}");
+                let warnings = usize::from(older::is_deprecated(row));
+                assert_eq!(read(&[&default], &[]).unwrap().notes.len(), warnings, "{default}");
             }
             Support::Works => {
                 seen[3] += 1;
@@ -81,7 +84,7 @@ fn every_flag_is_handled_according_to_its_support() {
             }
         }
     }
-    assert!(seen.iter().all(|&count| count > 5), "{seen:?}");
+    assert!(seen[0] == 2 && seen[1..].iter().all(|&count| count > 5), "{seen:?}");
 }
 
 /// O1: a variable sets its flag, and it is an error to set both.
@@ -93,7 +96,8 @@ fn every_variable_sets_its_flag_and_shadowing_is_fatal() {
         if matches!(row.support, Support::Removed) {
             continue;
         }
-        let value = if row.default.is_empty() { other_value(row) } else { row.default.to_owned() };
+        let lacks_default = row.default.is_empty() || row.support == Support::Older;
+        let value = if lacks_default { other_value(row) } else { row.default.to_owned() };
         let result = read(&[&format!("--{}={value}", row.name)], &[(row.env, &value)]);
         let Err(Refusal::Config(error)) = result else { panic!("{}: {result:?}", row.env) };
         let expected = format!("conflicting environment variable {:?} is shadowed", row.env);
@@ -199,7 +203,7 @@ fn limits_of_compactions_are_read_as_etcd_does() {
 fn help_describes_every_flag() {
     let Err(Refusal::Print(help)) = read(&["--help"], &[]) else { panic!() };
     for row in ROWS.iter().filter(|row| [Kind::Flag, Kind::FeatureGate].contains(&row.kind)) {
-        let listed = !matches!(row.support, Support::Removed | Support::Ignored);
+        let listed = !matches!(row.support, Support::Removed | Support::Older | Support::Ignored);
         let heading = match row.kind {
             Kind::Flag => format!("\n  --{} '{}'", row.name, row.default),
             _ => format!("\n      {}={}\n", row.name, row.default),
@@ -338,6 +342,11 @@ fn rules_between_flags() {
         ),
         (&["--auto-compaction-mode="], "undefined auto-compaction-mode"),
         (
+            &["--listen-metrics-urls=https://localhost:1"],
+            "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url \
+             https://localhost:1",
+        ),
+        (
             &["--listen-client-http-urls=http://localhost:2379"],
             "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url \
              http://localhost:2379",
@@ -348,6 +357,35 @@ fn rules_between_flags() {
     let config = read(&["--watch-progress-notify-interval=1ms"], &[]).unwrap();
     assert_eq!(config.watch_progress_interval, Duration::from_millis(100));
     assert_eq!(read(&[], &[]).unwrap().watch_progress_interval, Duration::from_secs(600));
+}
+
+/// etcd 3.7.4 starts with these, and listens on the same addresses.
+#[test]
+fn urls_are_accepted_as_typed() {
+    for (text, expected) in [
+        ("", "http://localhost:2379"),
+        ("HTTP://127.0.0.1:1, http://127.0.0.1:2", "http://127.0.0.1:1,http://127.0.0.1:2"),
+        ("unix:/run/etcd", "unix:///run/etcd"),
+    ] {
+        let config = read(&["--listen-client-urls", text, "--advertise-client-urls", text], &[]).unwrap();
+        assert_eq!(
+            [url::join(&config.listen_client_urls), config.member.client_urls.join(",")],
+            [expected; 2]
+        );
+    }
+    let config =
+        read(&["--initial-cluster=default=HTTP://localhost:2380,", "--listen-peer-urls="], &[]).unwrap();
+    assert_eq!(config.verify_bootstrap(), Ok(()));
+}
+
+#[test]
+fn unsupported_cipher_suites_get_one_warning() {
+    let unsupported = "TLS_RSA_WITH_AES_256_GCM_SHA384,TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA";
+    let list = format!("--cipher-suites={unsupported},TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256");
+    let warning = format!(
+        "Trilith does not support the TLS cipher suites {unsupported}, and uses the others of the list"
+    );
+    assert_eq!(read(&[&list], &[]).unwrap().notes, [Note::Warning(warning)]);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use trilith_member::url::Url;
 use trilith_tls::{Limits, Settings};
 
-use super::parse::Flags;
+use super::parse::{Flags, Note};
 use super::{file, flag_is_true, list, uint};
 
 /// The TLS configuration of a port.
@@ -32,12 +32,14 @@ pub struct Tls {
 
 impl Tls {
     pub(super) fn read<'u>(
-        flags: &Flags,
+        flags: &mut Flags,
         mut listen_client: impl Iterator<Item = &'u Url>,
+        listen_metrics: &[Url],
         listen_peer: &[Url],
     ) -> Result<Tls, String> {
         let suites = list(flags, "cipher-suites");
         let limits = Limits::parse(flags.text("tls-min-version"), flags.text("tls-max-version"), &suites)?;
+        flags.notes.extend(limits.warning().map(Note::Warning));
         let path = |name: &str| flags.path(name).map(PathBuf::from).unwrap_or_default();
         let client = Settings {
             cert_file: path("cert-file"),
@@ -78,6 +80,12 @@ impl Tls {
         if let Some(url) = secure.filter(|_| !tls.client.has_certificate()) {
             return Err(format!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
+            ));
+        }
+        let secure = listen_metrics.iter().find(|url| url.is_tls());
+        if let Some(url) = secure.filter(|_| !tls.client.has_certificate()) {
+            return Err(format!(
+                "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url {url}"
             ));
         }
         let secure = listen_peer.iter().find(|url| url.is_tls());

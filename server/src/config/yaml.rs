@@ -1,11 +1,15 @@
 //! Parses YAML into a tree of values with line numbers. JSON is valid YAML, so it is accepted as well.
 //!
-//! Text without quotes has the same type as in etcd's parser, which follows YAML 1.1: `yes` is a boolean, and `010` is
-//! 8. Only the first document counts. Nesting and size are bounded, including values that aliases repeat.
+//! A scalar keeps its spelling, because its key decides its type. [`boolean`] and [`integer`] read it like etcd's
+//! parser, which follows YAML 1.1: `yes` is true, and `010` is 8. Only the first document counts. Nesting and size are
+//! bounded, including values that aliases repeat.
+
+mod lenient;
 
 use std::collections::BTreeMap;
 use std::fmt;
 
+use base64::Engine as _;
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
 use super::value::parse_uint;
@@ -16,6 +20,7 @@ const DEPTH_MAX: usize = 64;
 /// larger than the file.
 const SIZE_MAX: usize = 2 << 20;
 
+const REST_WARNING: &str = "only the first document counts: what begins here has no effect";
 const TAB_ERROR: &str = "YAML does not allow tabs in the indentation: use spaces";
 
 /// An error or a warning about a line. Line numbers start at 1.
@@ -38,11 +43,6 @@ pub(super) struct Node {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Value {
     Null,
-    Bool(bool),
-    /// An integer, also if it is written as `1e9`.
-    Integer(i128),
-    /// A number with a fraction, or too large for any field of etcd's.
-    Other(String),
     Text(String),
     List(Vec<Node>),
     Section(Section),
@@ -52,9 +52,6 @@ impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Value::Null => f.write_str("an empty value"),
-            Value::Bool(value) => write!(f, "the boolean {value}"),
-            Value::Integer(number) => write!(f, "the number {number}"),
-            Value::Other(number) => write!(f, "the number {number}"),
             Value::Text(text) => write!(f, "{text:?}"),
             Value::List(_) => f.write_str("a list"),
             Value::Section(_) => f.write_str("a section"),
@@ -64,6 +61,15 @@ impl fmt::Display for Value {
 
 /// Parses the first document. Returns its root and warnings.
 pub(super) fn read(text: &str) -> Result<(Node, Vec<Diagnostic>), Diagnostic> {
+    let text = &*lenient::rewrite(text);
+    if let Some(end) = lenient::json_before_text(text) {
+        let (root, mut warnings) = read_first(&text[..end])?;
+        let rest = text.len() - text[end..].trim_start().len();
+        warnings
+            .push(Diagnostic { line: 1 + text[..rest].matches('\n').count(), text: REST_WARNING.to_owned() });
+        return Ok((root, warnings));
+    }
+
     read_first(text).map_err(|diagnostic| {
         // The parser reports the line before the one with the tab.
         let mut lines = text.lines().enumerate().skip(diagnostic.line.saturating_sub(1));
@@ -94,7 +100,7 @@ fn read_first(text: &str) -> Result<(Node, Vec<Diagnostic>), Diagnostic> {
         Ok((Event::StreamEnd, _)) => return Ok((root, reader.warnings)),
         Ok((_, line)) | Err(Diagnostic { line, .. }) => line,
     };
-    reader.warn(line, "only the first document counts: what begins here has no effect".to_owned());
+    reader.warn(line, REST_WARNING.to_owned());
     Ok((root, reader.warnings))
 }
 
@@ -114,6 +120,7 @@ impl<'t> Reader<'t> {
             Some(Err(error)) => {
                 let text = match error.info() {
                     "simple key expect ':'" => "the key above needs a ':' and a space after it",
+                    "invalid indentation in quoted scalar" => "the quote is never closed",
                     other => other,
                 };
                 Err(Diagnostic { line: error.marker().line(), text: format!("not valid YAML: {text}") })
@@ -222,30 +229,34 @@ fn merge(section: &mut Section, value: Value) -> Result<(), String> {
 const MERGE_ERROR: &str = "<< must have the alias of a section as its value, or a list of them";
 
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, String> {
-    let is_resolved = match tag {
+    let may_be_null = match tag {
         None => style == ScalarStyle::Plain,
         Some(tag) if !tag.is_yaml_core_schema() => false,
-        Some(tag) if tag.suffix == "binary" => return Err("!!binary is not supported".to_owned()),
+        Some(tag) if tag.suffix == "binary" => return binary(text).map(Value::Text),
         Some(tag) => tag.suffix != "str",
     };
-    Ok(if is_resolved { resolve(text) } else { Value::Text(text.to_owned()) })
+    let is_null = may_be_null && ["", "~", "null", "Null", "NULL"].contains(&text);
+    Ok(if is_null { Value::Null } else { Value::Text(text.to_owned()) })
 }
 
-fn resolve(text: &str) -> Value {
+fn binary(text: &str) -> Result<String, String> {
+    let digits: String = text.split_whitespace().collect();
+    let bytes = base64::engine::general_purpose::STANDARD.decode(digits).ok();
+    let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
+    text.ok_or_else(|| "a !!binary value must be UTF-8 text in base64".to_owned())
+}
+
+/// Parses YAML's words for true and false.
+pub(super) fn boolean(text: &str) -> Option<bool> {
     match text {
-        "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
-        "y" | "Y" | "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => {
-            return Value::Bool(true);
-        }
-        "n" | "N" | "no" | "No" | "NO" | "false" | "False" | "FALSE" | "off" | "Off" | "OFF" => {
-            return Value::Bool(false);
-        }
-        _ => {}
+        "y" | "Y" | "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => Some(true),
+        "n" | "N" | "no" | "No" | "NO" | "false" | "False" | "FALSE" | "off" | "Off" | "OFF" => Some(false),
+        _ => None,
     }
-    number(text).unwrap_or_else(|| Value::Text(text.to_owned()))
 }
 
-fn number(text: &str) -> Option<Value> {
+/// Parses a whole number, also if it is written as `1e9`.
+pub(super) fn integer(text: &str) -> Option<i128> {
     if !text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) {
         return None;
     }
@@ -255,12 +266,9 @@ fn number(text: &str) -> Option<Value> {
         None => (1, plain.strip_prefix('+').unwrap_or(&plain)),
     };
     if let Some(number) = parse_uint(digits) {
-        return Some(Value::Integer(sign * i128::from(number)));
+        return Some(sign * i128::from(number));
     }
-    let is_decimal = plain.bytes().all(|byte| byte.is_ascii_digit() || b"+-.eE".contains(&byte));
-    let number = plain.parse::<f64>().ok().filter(|number| is_decimal && number.is_finite())?;
-    let whole = number.to_string().parse().map(Value::Integer);
-    Some(whole.unwrap_or_else(|_| Value::Other(text.to_owned())))
+    plain.parse::<f64>().ok()?.to_string().parse().ok()
 }
 
 #[cfg(test)]
@@ -290,34 +298,57 @@ mod tests {
             ("", Value::Null),
             ("~", Value::Null),
             ("''", text("")),
-            ("y", Value::Bool(true)),
-            ("Off", Value::Bool(false)),
-            ("oN", text("oN")),
-            ("'true'", text("true")),
-            ("0", Value::Integer(0)),
-            ("010", Value::Integer(8)),
-            ("08", Value::Integer(8)),
-            ("0x1F", Value::Integer(31)),
-            ("0b11", Value::Integer(3)),
-            ("1_000", Value::Integer(1000)),
-            ("-5", Value::Integer(-5)),
-            ("+5", Value::Integer(5)),
-            ("18446744073709551615", Value::Integer(u64::MAX.into())),
-            ("5e9", Value::Integer(5_000_000_000)),
-            ("1.0", Value::Integer(1)),
-            ("1.5", Value::Other("1.5".to_owned())),
-            ("!!str 5", text("5")),
-            ("!!int '5'", Value::Integer(5)),
-            ("3.5.1", text("3.5.1")),
-            ("10.0.0.1", text("10.0.0.1")),
-            ("2024-01-01", text("2024-01-01")),
-            ("12:30", text("12:30")),
+            ("!!str null", text("null")),
+            ("010", text("010")),
+            ("!!binary aGk=", text("hi")),
             ("-", Value::List(vec![Node { line: 1, value: Value::Null }])),
-            ("5s", text("5s")),
-            ("+inf", text("+inf")),
         ] {
             assert_eq!(value(yaml), expected, "{yaml}");
         }
+        assert_eq!(["y", "Off", "oN"].map(boolean), [Some(true), Some(false), None]);
+        for (text, number) in [
+            ("0", 0),
+            ("010", 8),
+            ("08", 8),
+            ("0x1F", 31),
+            ("0b11", 3),
+            ("1_000", 1000),
+            ("-5", -5),
+            ("+5", 5),
+            ("18446744073709551615", u64::MAX.into()),
+            ("5e9", 5_000_000_000),
+            ("1.0", 1),
+        ] {
+            assert_eq!(integer(text), Some(number), "{text}");
+        }
+        for text in ["", "1.5", "3.5.1", "10.0.0.1", "2024-01-01", "12:30", "5s", "+inf", "-nan"] {
+            assert_eq!(integer(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn forms_that_only_libyaml_allows_are_read() {
+        for (yaml, strict) in [
+            ("é: 'é'#c\nb: \"d\"#e", "é: 'é' #c\nb: d"),
+            ("a: [\n\tb,\n\t'c'\n]", "a: [\n b,\n c]"),
+            ("a: [b]#c\nd: {e: f}#g", "a: [b]\nd: {e: f}"),
+            ("a: [\nb,\n'c', # d\n]\ne: f", "a: [\n b,\n c,\n ]\ne: f"),
+            ("a:\r\n  b: {\r\nc: [\r\n d\r\n]\r\n}\r\n", "a:\n  b: {\n    c: [\n     d\n    ]\n    }\n"),
+            ("a: 'b''s,\nc\n\nd'#e\nf: g", "a: \"b's, c\\nd\"\n\n\n\nf: g"),
+            ("a:\n  b: \"c\\\"\\\nd\n e\"", "a:\n  b: 'c\"d e'"),
+            ("a: |\n  'b'#c\nd: 'e'#f", "a: \"'b'#c\\n\"\n\nd: e"),
+        ] {
+            assert_eq!(read(yaml), Ok((Node { line: 1, value: value(strict) }, vec![])), "{yaml}");
+        }
+        for (rest, line) in [("}", 1), (" text", 1), (",\n", 1), ("\n\n@text", 3), ("\n{\"b\": 1}", 2)] {
+            let warning = Diagnostic { line, text: REST_WARNING.to_owned() };
+            assert_eq!(
+                shown(&format!("{{\"a\": 1}}{rest}")),
+                ("a: \"1\"".to_owned(), vec![warning]),
+                "{rest}"
+            );
+        }
+        assert_eq!(shown("{\"a\": 1} # b\n").1, []);
     }
 
     #[test]
@@ -325,9 +356,9 @@ mod tests {
         let yaml = "a: &a {x: 1, y: 2}\nb:\n  <<: *a\n  y: 3\n";
         let Value::Section(mut section) = value(yaml) else { panic!() };
         let Value::Section(b) = section.remove("b").unwrap().value else { panic!() };
-        assert_eq!((&b["x"].value, &b["y"].value), (&Value::Integer(1), &Value::Integer(3)));
+        assert_eq!((&b["x"].value, &b["y"].value), (&text("1"), &text("3")));
         assert_eq!(read(yaml).unwrap().1, []);
-        let merged = "a: the number 1, b: the number 1, c: the number 2, d: the number 3".to_owned();
+        let merged = r#"a: "1", b: "1", c: "2", d: "3""#.to_owned();
         assert_eq!(shown("<<: [{a: 1, b: 1}, {b: 2, c: 2}]\nd: 3"), (merged, vec![]));
         assert_eq!(read("a: &a [*a]").unwrap_err().text, "the value of an anchor contains itself");
         assert_eq!(read("<<: 5").unwrap_err().text, MERGE_ERROR);
@@ -352,6 +383,9 @@ mod tests {
             ("a:\n\tb: c", 2, TAB_ERROR),
             ("a: b\nc:d\ne: f", 3, no_colon),
             ("a: b\nc\n", 3, no_colon),
+            ("a: b\nc: 'd\ne: 'f'", 2, "not valid YAML: the quote is never closed"),
+            ("a: \"b\nc: d\n", 1, "not valid YAML: the quote is never closed"),
+            ("a: !!binary /w==", 1, "a !!binary value must be UTF-8 text in base64"),
             ("a: b: c", 1, "not valid YAML: mapping values are not allowed in this context"),
         ] {
             assert_eq!(read(yaml).unwrap_err(), Diagnostic { line, text: error.to_owned() }, "{yaml}");

@@ -79,6 +79,7 @@ mod tests {
             lookup: Lookup { insecure: true, domain: "example.com".to_owned(), ..Lookup::default() },
         };
         assert_eq!(flags, Ok(expected));
+        assert_eq!(read(&["start", r#"--endpoints="a:1","b:2","#]).unwrap().endpoints, ["a:1", "b:2"]);
         assert_eq!(read(&["start", "--endpoints="]).unwrap().endpoints, Vec::<String>::new());
     }
 

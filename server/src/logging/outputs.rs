@@ -25,12 +25,11 @@ pub enum Output {
     File(PathBuf),
 }
 
-/// Parses `--log-outputs` and removes duplicates. If one of the outputs is `/dev/null`, the result is empty.
+/// Parses the items of `--log-outputs` and removes duplicates. If one of them is `/dev/null`, the result is empty.
 ///
 /// # Errors
 /// The outputs cannot be combined. The texts are etcd's.
-pub fn read(text: &str) -> Result<Vec<Output>, String> {
-    let mut names: Vec<&str> = text.split(',').collect();
+pub fn read(mut names: Vec<&str>) -> Result<Vec<Output>, String> {
     names.sort_unstable();
     names.dedup();
     if names.len() > 1 && names.contains(&"default") {
@@ -139,7 +138,7 @@ mod tests {
             ("file:///a.log,file://localhost/b.log", vec![file("/a.log"), file("/b.log")]),
             ("stderr,/dev/null", vec![]),
         ] {
-            assert_eq!(read(text), Ok(expected), "{text}");
+            assert_eq!(read(text.split(',').collect()), Ok(expected), "{text}");
         }
         for (text, expected) in [
             ("stdout,default", "multi logoutput for \"default\" is not supported yet"),
@@ -150,7 +149,7 @@ mod tests {
             ),
             ("http://host/", "open sink \"http://host/\": no sink found for scheme \"http\""),
         ] {
-            assert_eq!(read(text).unwrap_err(), expected, "{text}");
+            assert_eq!(read(text.split(',').collect()).unwrap_err(), expected, "{text}");
         }
     }
 }

@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use trilith_member::status::{self, Code, Status};
 use trilith_member::url::Url;
 
+use crate::config::endpoint;
 use crate::grpc_client::{Connection, Keepalive, Receiver, Sender, Settings, unavailable};
 use crate::tls::{Connector, Handshakes};
 
@@ -102,7 +103,7 @@ impl Upstream {
         if secure {
             connector.check().map_err(|error| error.to_string())?;
         }
-        endpoints.iter().try_for_each(|endpoint| parse_endpoint(endpoint, secure).map(drop))?;
+        endpoints.iter().try_for_each(|endpoint| endpoint::parse(endpoint, secure).map(drop))?;
         let current = endpoints.first().ok_or("no endpoints are given; set --endpoints")?.clone();
         let pool = Mutex::new(Pool {
             endpoints,
@@ -178,22 +179,8 @@ impl Upstream {
 
     /// The URL of an endpoint.
     pub(crate) fn url(&self, endpoint: &str) -> Result<Url, String> {
-        parse_endpoint(endpoint, self.shared.secure)
+        endpoint::parse(endpoint, self.shared.secure)
     }
-}
-
-fn parse_endpoint(endpoint: &str, secure: bool) -> Result<Url, String> {
-    let endpoint = endpoint.trim();
-    let mut url = match endpoint.split_once(':') {
-        _ if endpoint.contains("://") => Url::parse(endpoint.trim_end_matches('/')),
-        Some((scheme @ ("unix" | "unixs"), path)) => Url::parse(&format!("{scheme}://{path}")),
-        _ => Url::parse(&format!("{}://{endpoint}", if secure { "https" } else { "http" })),
-    }?;
-    // As in etcd's client, only `http` turns configured TLS off.
-    if secure && url.scheme == "unix" {
-        url.scheme.push('s');
-    }
-    Ok(url)
 }
 
 #[derive(Debug)]
@@ -338,32 +325,9 @@ impl Shared {
     }
 
     async fn dial(&self, endpoint: &str) -> Result<Connection, Status> {
-        let url = parse_endpoint(endpoint, self.secure).map_err(unavailable)?;
+        let url = endpoint::parse(endpoint, self.secure).map_err(unavailable)?;
         // The probe's own time limit ends a slow attempt.
         let socket = self.connector.dial(&url, WRITE_TIMEOUT, WRITE_TIMEOUT).await.map_err(unavailable)?;
         Connection::start(socket, Some(&url), self.settings.clone()).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn endpoints_use_configured_tls_unless_their_scheme_decides() {
-        for (endpoint, plain, secure) in [
-            (" a:1", "http://a:1", "https://a:1"),
-            ("[::1]:1", "http://[::1]:1", "https://[::1]:1"),
-            ("HTTP://a:1/", "http://a:1", "http://a:1"),
-            ("https://a:1", "https://a:1", "https://a:1"),
-            ("unix:a", "unix://a", "unixs://a"),
-            ("unixs:///a", "unixs:///a", "unixs:///a"),
-        ] {
-            assert_eq!(
-                [false, true].map(|tls| parse_endpoint(endpoint, tls).unwrap().to_string()),
-                [plain, secure]
-            );
-        }
-        assert!(["", "a", "ftp://a:1"].iter().all(|endpoint| parse_endpoint(endpoint, false).is_err()));
     }
 }

@@ -4,21 +4,13 @@ use log::kv::Value;
 use trilith_member::log_value::List;
 use trilith_proto::ETCD_VERSION;
 
-use crate::config::{Config, Note, Setting, suggest};
+use crate::config::{Config, GIT_SHA, Note, Setting, go_arch, suggest};
 
-/// Settings that are arrays in the log line with the configuration.
-const LISTS: [&str; 7] = [
-    "advertise-client-urls",
-    "cors",
-    "host-whitelist",
-    "initial-advertise-peer-urls",
-    "listen-client-urls",
-    "listen-metrics-urls",
-    "listen-peer-urls",
-];
+/// Settings that only a first start uses. Later starts log them as empty strings, like etcd.
+const FIRST_START_ONLY: [&str; 2] = ["initial-cluster", "initial-cluster-token"];
 
 /// Logs the remarks about the configuration, and then the configuration itself.
-pub(super) fn log_config(config: &Config) {
+pub(super) fn log_config(config: &Config, is_first_start: bool) {
     for note in &config.notes {
         match note {
             Note::UsedVariable { name, value } => {
@@ -55,22 +47,44 @@ pub(super) fn log_config(config: &Config) {
             Note::LoadedFile { path } => log::info!(path = path.as_str();
                 "loaded server configuration, other configuration command line flags and environment variables will \
                  be ignored if provided"),
+            Note::Warning(text) => log::warn!("{text}"),
             Note::InFile { line, text } => log::warn!(line; "configuration file: {text}"),
         }
     }
+    log_settings(config, is_first_start);
+}
+
+fn log_settings(config: &Config, is_first_start: bool) {
     let cpus = std::thread::available_parallelism().map_or(1, |cores| cores.get());
-    let lists: Vec<Vec<String>> = config.effective.iter().map(|setting| items(&setting.text)).collect();
-    let lists: Vec<List<'_>> = lists.iter().map(|items| List(items)).collect();
     let mut settings: Vec<(&str, Value<'_>)> = vec![
         ("etcd-version", ETCD_VERSION.into()),
         ("trilith-version", env!("CARGO_PKG_VERSION").into()),
+        ("git-sha", GIT_SHA.into()),
+        ("go-version", "none".into()),
         ("go-os", std::env::consts::OS.into()),
-        ("go-arch", std::env::consts::ARCH.into()),
+        ("go-arch", go_arch().into()),
+        ("max-cpu-set", cpus.into()),
         ("max-cpu-available", cpus.into()),
+        ("member-initialized", (!is_first_start).into()),
     ];
-    // The key `logger` has another meaning in log lines: the part of the program that logs.
-    let shown = config.effective.iter().zip(&lists).filter(|(one, _)| one.name != "logger");
-    settings.extend(shown.map(|(one, list)| setting(one, list)));
+
+    // A log value only borrows its list.
+    let lists = config.effective.iter().map(|(_, setting)| match setting {
+        Setting::List(items) => List(items),
+        _ => List(&[]),
+    });
+    let lists: Vec<List<'_>> = lists.collect();
+    for ((name, setting), list) in config.effective.iter().zip(&lists) {
+        let value = match setting {
+            _ if !is_first_start && FIRST_START_ONLY.contains(name) => Value::from(""),
+            Setting::Bool(value) => Value::from(*value),
+            Setting::Number(number) => Value::from(*number),
+            Setting::Text(text) => Value::from(text.as_str()),
+            Setting::List(_) => Value::from_display(list),
+        };
+        settings.push((name, value));
+    }
+
     log::logger().log(
         &log::Record::builder()
             .level(log::Level::Info)
@@ -81,22 +95,4 @@ pub(super) fn log_config(config: &Config) {
             .key_values(&settings)
             .build(),
     );
-}
-
-fn items(text: &str) -> Vec<String> {
-    text.split(',').filter(|item| !item.is_empty()).map(str::to_owned).collect()
-}
-
-/// Converts a setting to a log value of the type that it has in etcd's line.
-fn setting<'a>(setting: &'a Setting, list: &'a List<'a>) -> (&'a str, Value<'a>) {
-    let text = setting.text.as_str();
-    let plain = match (text, text.parse::<i64>()) {
-        _ if LISTS.contains(&setting.name) => Some(Value::from_display(list)),
-        _ if setting.quoted => None,
-        ("true", _) => Some(Value::from(true)),
-        ("false", _) => Some(Value::from(false)),
-        (_, Ok(number)) => Some(Value::from(number)),
-        _ => None,
-    };
-    (setting.name, plain.unwrap_or_else(|| Value::from(text)))
 }

@@ -78,7 +78,7 @@ fn run(
         }
     };
     logging::init(&config.logging).map_err(|error| config_error(&error))?;
-    config_log::log_config(&config);
+    config_log::log_config(&config, start::is_first_start(&config));
     match start::run_member(config) {
         Ok(signal) => {
             log::info!("closed etcd server");

@@ -150,7 +150,7 @@ async fn open_and_serve(
     outcome
 }
 
-fn is_first_start(config: &Config) -> bool {
+pub(super) fn is_first_start(config: &Config) -> bool {
     // A restore without --wal-dir leaves the log in the data directory.
     let dirs = [config.wal_dir(), config.member.data_dir.join("member/wal")];
     !dirs.iter().any(|dir| Wal::exists(config.member.disk.as_ref(), dir)) && !has_run_before(&config.member)

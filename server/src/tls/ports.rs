@@ -48,7 +48,7 @@ impl Ports {
         let acceptor = |source| Acceptor::for_peers(source, handshakes.clone(), check_origin);
         let peer = source(&settings, urls)?.map(acceptor);
         let is_enabled = config.gates.iter().any(|(gate, _, open)| *gate == "SetMemberLocalAddr" && *open);
-        let from = if is_enabled { local_address(&config.advertise_peer_urls) } else { None };
+        let from = if is_enabled { local_address(config) } else { None };
         let dialer = Connector::new(settings, handshakes).from_address(from);
         let others = config.initial_cluster.iter().flat_map(|(_, urls)| urls);
         if others.chain(urls).any(Url::is_tls) {
@@ -64,10 +64,9 @@ impl Ports {
     }
 }
 
-/// For the SetMemberLocalAddr feature gate: the first advertised IP address that is neither loopback nor unspecified.
-fn local_address(urls: &[Url]) -> Option<IpAddr> {
-    let mut addresses = urls.iter().filter_map(|url| url.host().parse::<IpAddr>().ok());
-    let found = addresses.find(|address| !address.is_loopback() && !address.is_unspecified());
+/// Logs and returns the address for the SetMemberLocalAddr feature gate.
+fn local_address(config: &Config) -> Option<IpAddr> {
+    let (found, urls) = (config.local_address(), &config.advertise_peer_urls);
     match found {
         Some(address) => {
             log::info!("LocalAddr" = address.to_string().as_str(); "setting member local address");

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use trilith_testkit::{Rng, TempDir, mutate, run};
 
 use super::*;
-use crate::config::{Config, DefaultHost};
+use crate::config::{Config, DefaultHost, Setting};
 
 const HOST: DefaultHost = || Ok(IpAddr::V4(Ipv4Addr::new(10, 9, 8, 7)));
 
@@ -40,7 +40,8 @@ fn lines(key: &str, value: &str) -> String {
 #[test]
 fn every_key_sets_its_flag() {
     let mut count = 0;
-    for row in ROWS.iter().filter(|row| row.kind == Kind::Flag && !row.key.is_empty()) {
+    for row in ROWS.iter().filter(|row| row.kind == Kind::Flag && !row.key.is_empty() && !row.has_older_key())
+    {
         let (yaml, text) = match row.type_name {
             "bool" => ((row.default != "true").to_string(), (row.default != "true").to_string()),
             "duration" => ("7000000000".to_owned(), "7s".to_owned()),
@@ -69,43 +70,28 @@ fn every_key_sets_its_flag() {
 fn a_value_of_another_type_is_refused_with_its_line() {
     for (text, line, error) in [
         (
-            "name: a\nheartbeat-interval: 100ms\n",
+            "name: a\nheartbeat-interval: 1500us\n",
             2,
-            "heartbeat-interval must be a whole number that is not negative, not \"100ms\"",
+            "heartbeat-interval must be a whole number that is not negative, not \"1500us\"",
         ),
         (
             "max-concurrent-streams: 4294967296",
             1,
-            "max-concurrent-streams must be a whole number from 0 to 4294967295, not the number 4294967296",
-        ),
-        ("pre-vote: 1", 1, "pre-vote must be true or false, not the number 1"),
-        ("pre-vote: 'true'", 1, "pre-vote must be true or false, not \"true\""),
-        (
-            "initial-cluster-token: 12345",
-            1,
-            "initial-cluster-token must be text: write it in quotes, not the number 12345",
-        ),
-        ("\nname: no", 2, "name must be text: write it in quotes, not the boolean false"),
-        (
-            "corrupt-check-time: 10m",
-            1,
-            "corrupt-check-time must be a number of nanoseconds, which is 600000000000 for 10m, not \"10m\"",
+            "max-concurrent-streams must be a whole number from 0 to 4294967295, not \"4294967296\"",
         ),
         (
-            "log-outputs: stderr",
+            "quota-backend-bytes: 8GB",
             1,
-            "log-outputs must be a list of texts without commas, such as [a, b], not \"stderr\"",
+            "quota-backend-bytes must be a whole number of bytes, KiB, MiB or GiB, such as 8GiB, not \"8GB\"",
         ),
+        ("pre-vote: 2", 1, "pre-vote must be true or false, not \"2\""),
+        ("\nname: [a]", 2, "name must be a string, not a list"),
         (
-            "cipher-suites: [1]",
+            "corrupt-check-time: 1d",
             1,
-            "cipher-suites must be a list of texts without commas, such as [a, b], not a list",
+            "corrupt-check-time must be a duration such as 5s or 1h30m, or a number of nanoseconds, not \"1d\"",
         ),
-        (
-            "listen-peer-urls:\n- http://127.0.0.1:1",
-            1,
-            "listen-peer-urls must be one text, with commas between its parts, not a list",
-        ),
+        ("cipher-suites: [[a]]", 1, "cipher-suites must be a list of strings, such as [a, b], not a list"),
         (
             "listen-peer-urls: localhost:1",
             1,
@@ -119,7 +105,7 @@ fn a_value_of_another_type_is_refused_with_its_line() {
         (
             "client-transport-security: true",
             1,
-            "client-transport-security must be a section with keys of its own, not the boolean true",
+            "client-transport-security must be a section with keys of its own, not \"true\"",
         ),
         (
             "peer-transport-security:\n  client-cert-auth: always",
@@ -127,9 +113,9 @@ fn a_value_of_another_type_is_refused_with_its_line() {
             "peer-transport-security.client-cert-auth must be true or false, not \"always\"",
         ),
         (
-            "discovery-config: {client: {auth: {password: 123}}}",
+            "discovery-config: {client: {auth: {password: [123]}}}",
             1,
-            "discovery-config.client.auth.password must be text: write it in quotes",
+            "discovery-config.client.auth.password must be a string, not a list",
         ),
         ("etcd", 1, "the file must have lines such as 'name: node1', not \"etcd\""),
     ] {
@@ -138,10 +124,49 @@ fn a_value_of_another_type_is_refused_with_its_line() {
 }
 
 #[test]
+fn values_with_one_meaning_are_accepted_as_typed() {
+    for (name, yaml, text) in [
+        ("watch-progress-notify-interval", "5s", "5s"),
+        ("watch-progress-notify-interval", "'5000000000'", "5s"),
+        ("auto-compaction-retention", "1", "1"),
+        ("quota-backend-bytes", "\"8589934592\"", "8589934592"),
+        ("quota-backend-bytes", "8GiB", "8589934592"),
+        ("election-timeout", "2.5s", "2500"),
+        ("auth-token-ttl", "1h", "3600"),
+        ("pre-vote", "'false'", "false"),
+        ("pre-vote", "\"no\"", "false"),
+        ("name", "no", "no"),
+        ("name", "007", "007"),
+        ("initial-cluster-token", "1.10", "1.10"),
+        ("log-outputs", "stderr", "stderr"),
+        ("cipher-suites", "['a,b', c]", "a,b,c"),
+        ("listen-peer-urls", "\n- http://[::1]:1\n- http://[::1]:2", "http://[::1]:1,http://[::1]:2"),
+        ("initial-cluster", "[a=http://a:1, b=http://b:1]", "a=http://a:1,b=http://b:1"),
+    ] {
+        assert_eq!(parse_file(&format!("{name}: {yaml}")).unwrap().text(name), text, "{name}: {yaml}");
+    }
+}
+
+/// Splitting the name would admit a certificate of `Doe`.
+#[test]
+fn a_common_name_may_contain_a_comma() {
+    let (config, _) = config("peer-transport-security:\n  allowed-cn: ['Doe, Jane', b]");
+    assert_eq!(config.tls.peer.settings.allowed_cns, ["Doe, Jane", "b"]);
+}
+
+#[test]
+fn a_file_without_settings_gets_a_warning() {
+    for text in ["", "\n", "# name: a\n", "---\n", "{}"] {
+        let warning = (1, "it has no settings, so the member starts with the defaults".to_owned());
+        assert_eq!(config(text).1, [warning], "{text:?}");
+    }
+}
+
+#[test]
 fn unknown_keys_are_named_and_change_nothing() {
     let (config, warnings) = config(
         "name: a\nlisten-client-url: x\nclient-transport-security:\n  cert_file: /x\n  key-file:\n\
-         peer-cert-file: /x\nexperimental-initial-corrupt-check: true\nx: {y: z}\npeer-transport-securty: {}",
+         peer-cert-file: /x\nca-file: /x\nx: {y: z}\npeer-transport-securty: {}",
     );
     assert_eq!(config.member.name, "a");
     let warning = |line, text: &str| (line, format!("unknown key {text}"));
@@ -154,8 +179,7 @@ fn unknown_keys_are_named_and_change_nothing() {
         warning(6, "peer-cert-file has no effect: did you mean peer-transport-security.cert-file?"),
         warning(
             7,
-            "experimental-initial-corrupt-check has no effect: etcd 3.7 has removed it: use \
-             feature-gates=InitialCorruptCheck=true.",
+            "ca-file has no effect: etcd 3.4 has removed it: use trusted-ca-file and client-cert-auth.",
         ),
         warning(8, "x has no effect"),
         warning(9, "peer-transport-securty has no effect: did you mean peer-transport-security?"),
@@ -172,7 +196,7 @@ fn a_file_has_its_own_defaults() {
         [trilith_member::url::join(&config.listen_client_urls), config.member.client_urls.join(",")]
     };
     let (localhost, other) = ("http://localhost:2379", "http://127.0.0.1:1");
-    assert_eq!(urls(""), [localhost, localhost]);
+    assert_eq!(urls("name: a"), [localhost, localhost]);
     assert_eq!(urls("listen-client-urls: ''\nadvertise-client-urls:"), [localhost, localhost]);
     assert_eq!(urls("listen-client-urls: http://127.0.0.1:1"), [other, localhost]);
     let (config, _) = config(
@@ -181,8 +205,7 @@ fn a_file_has_its_own_defaults() {
     );
     assert_eq!((config.tls.validity_years, config.member.existing), (1, false));
     assert_eq!((&*config.member.name, config.verify_bootstrap()), ("a", Ok(())));
-    let outputs = config.effective.iter().find(|setting| setting.name == "log-outputs").unwrap();
-    assert_eq!(outputs.text, "default");
+    assert!(config.effective.contains(&("log-outputs", Setting::Text("default".to_owned()))));
 }
 
 #[test]
@@ -218,9 +241,11 @@ fn a_file_overrides_flags_and_variables() {
         let env = env.iter().map(|(name, value)| (name.into(), value.into()));
         Config::read(args.iter().map(OsString::from), env, HOST).unwrap()
     };
-    let effective = |config: &Config, name: &str| {
-        config.effective.iter().find(|setting| setting.name == name).unwrap().text.clone()
-    };
+    let effective =
+        |config: &Config, name: &str| match config.effective.iter().find(|(other, _)| *other == name) {
+            Some((_, Setting::Text(text))) => text.clone(),
+            other => panic!("{name}: {other:?}"),
+        };
     let loaded = Note::LoadedFile { path: path.to_owned() };
     // The file has no keys for the timeouts of peer connections, so their flags count.
     let flags = ["--config-file", path, "--name=flag", "--raft-read-timeout=9s"];
@@ -288,8 +313,7 @@ fn files_of_etcd_and_k3s_are_accepted() {
     assert_eq!(config.verify_bootstrap(), Ok(()));
     assert_eq!(config.member.retention, trilith_member::config::Retention::Period(Duration::from_secs(3600)));
     assert_eq!((config.member.strict_reconfig_check, config.logging.level), (false, log::LevelFilter::Debug));
-    let lines: Vec<usize> = warnings.iter().map(|(line, _)| *line).collect();
-    assert_eq!(lines, [14, 15, 22, 23], "{warnings:?}");
+    assert_eq!(warnings, []);
 
     // The file that K3s and RKE2 write for the etcd that they start.
     let k3s = "\

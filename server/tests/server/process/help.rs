@@ -57,7 +57,7 @@ fn help_to_a_closed_pipe_is_not_an_error() {
 fn a_misspelt_name_gets_a_suggestion() {
     for (args, code, hint) in [
         (&["--listen-client-url=http://a:1"][..], 2, "Did you mean --listen-client-urls?"),
-        (&["--experimental-initial-corrupt-check"], 2, "use --feature-gates=InitialCorruptCheck=true."),
+        (&["--ca-file=ca.pem"], 2, "use --trusted-ca-file and --client-cert-auth."),
         (&["--initial-cluster-state=exsting"], 2, "possible values: new, existing"),
         (&["--feature-gates=CompactHashChek=true"], 2, "did you mean CompactHashCheck?"),
         (&["gatway"], 1, "did you mean 'etcd gateway'?"),
@@ -73,6 +73,29 @@ fn a_misspelt_name_gets_a_suggestion() {
     let member = spawn_with(&dir, &[], &[("ETCD_DATADIR", "x")]);
     let lines = member.wait_for("unrecognized environment variable");
     assert!(lines.last().unwrap().contains("did you mean ETCD_DATA_DIR?"), "{lines:?}");
+}
+
+#[test]
+fn a_member_of_an_older_release_keeps_its_flags() {
+    let dir = new_data_dir("older-flags");
+    let discovery = "--discovery=http://127.0.0.1:1/token";
+    let (code, lines) = spawn_with(&dir, &[discovery], &[]).wait();
+    assert!(code == Some(1) && lines.concat().contains("cannot find the initial cluster"), "{lines:#?}");
+    assert!(!dir.exists());
+
+    let flags = ["--experimental-watch-progress-notify-interval=5s", "--enable-v2=false"];
+    let member = spawn_with(&dir, &flags, &[("ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK", "true")]);
+    let lines = member.wait_for("ready to serve client requests");
+    let count =
+        |parts: [&str; 2]| lines.iter().filter(|line| parts.iter().all(|part| line.contains(part))).count();
+    assert_eq!(count([r#""level":"warn""#, "is deprecated"]), 3, "{lines:#?}");
+    assert_eq!(count([r#""initial-corrupt-check":true"#, r#""watch-progress-notify-interval":"5s""#]), 1);
+    member.stop();
+
+    // A member with data needs no discovery.
+    let member = spawn_with(&dir, &[discovery], &[]);
+    member.wait_for(r#""member-initialized":true"#);
+    member.wait_for("ready to serve client requests");
 }
 
 #[test]
@@ -103,8 +126,8 @@ fn case(name: &'static str, type_name: &str, default: &str) -> Case {
         ("cipher-suites", _) => ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", ""),
         ("compact-hash-check-time", _) => ("7m", "0s"),
         ("discovery-endpoints", _) => ("127.0.0.1:7777", " "),
-        // All other values were removed with etcd's v2 API.
-        ("discovery-fallback", _) => ("exit", "proxy"),
+        // Unlike etcd 3.7, Trilith also accepts `proxy`, the default of older releases.
+        ("discovery-fallback", _) => ("exit", "bogus"),
         ("election-timeout", _) => ("7000", "499"),
         ("feature-gates", _) => ("CompactHashCheck=true", "Nope=true"),
         ("initial-cluster", _) => ("default=http://127.0.0.1:7777", ""),

@@ -38,7 +38,7 @@ fn version_and_help() {
 
 #[test]
 fn unparsable_command_lines_exit_with_2() {
-    for args in [&["--nope"][..], &["--enable-v2"], &["--experimental-corrupt-check-time=1h"], &["--name"]] {
+    for args in [&["--nope"][..], &["--ca-file=ca.pem"], &["--name"]] {
         let (code, out, err) = run(args);
         assert_eq!((code, &*out), (2, ""), "{args:?}");
         assert!(err.starts_with("flag "), "{err}");

@@ -1,5 +1,6 @@
 //! The server's log: formats, outputs, and one line for each operational event.
 
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -7,10 +8,10 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::Value;
 use trilith_proto::etcdserverpb as pb;
-use trilith_testkit::free_address;
+use trilith_testkit::{TempDir, free_address, real_etcd};
 
 use crate::support::cluster::{Cluster, alarms, call, put, until};
-use crate::support::{Member, TERMINATED, block_on, new_data_dir, spawn, start};
+use crate::support::{Member, TERMINATED, block_on, new_data_dir, spawn, spawn_command, start};
 
 fn json(line: &str) -> Value {
     serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"))
@@ -41,6 +42,70 @@ fn a_normal_start_logs_about_ten_lines_of_json() {
     assert_eq!((&started["name"], &started["snapshot-catchup-entries"]), (&"a".into(), &5000.into()));
     assert_eq!(started["listen-client-urls"], serde_json::json!([format!("http://{}", member.address)]));
     member.stop();
+}
+
+/// Flags whose values differ from the values in effect, or from etcd's spelling.
+const INDIRECT_FLAGS: [&str; 10] = [
+    "--name=a",
+    "--heartbeat-interval=300",
+    "--election-timeout=2000",
+    "--snapshot-count=0",
+    "--max-wals=0x10",
+    "--pre-vote=F",
+    "--auto-compaction-retention=2",
+    "--corrupt-check-time=90s",
+    "--feature-gates=LeaseCheckpoint=1,AllBeta=true",
+    "--host-whitelist=b,a",
+];
+
+/// The line `starting an etcd server` of a first start in an empty working directory.
+fn start_line(server: &Path, urls: &[String; 2]) -> Value {
+    let dir = TempDir::new("log-values");
+    let mut command = Command::new(server);
+    command.env_clear().current_dir(&dir).args(INDIRECT_FLAGS);
+    command.args(["--listen-client-urls", &urls[0], "--advertise-client-urls", &urls[0]]);
+    command.args(["--listen-peer-urls", &urls[1], "--initial-advertise-peer-urls", &urls[1]]);
+    json(spawn_command(command, free_address()).wait_for("starting an etcd server").last().unwrap())
+}
+
+#[test]
+fn the_start_line_has_the_values_in_effect() {
+    let addresses = [free_address(), free_address()];
+    let line = start_line(Path::new(env!("CARGO_BIN_EXE_etcd")), &addresses.map(|at| format!("HTTP://{at}")));
+    let expected = serde_json::json!({
+        "member-initialized": false,
+        "data-dir": "a.etcd",
+        "member-dir": "a.etcd/member",
+        "heartbeat-interval": "300ms",
+        "election-timeout": "1.8s",
+        "snapshot-count": 10_000,
+        "max-wals": 16,
+        "pre-vote": false,
+        "quota-backend-bytes": 2_147_483_648_u64,
+        "auto-compaction-retention": "2h0m0s",
+        "corrupt-check-time-interval": "1m30s",
+        "listen-client-urls": [format!("http://{}", addresses[0])],
+        "initial-cluster": format!("a=http://{}", addresses[1]),
+        "host-whitelist": ["a", "b"],
+        "watch-progress-notify-interval": "10m0s",
+    });
+    for (name, value) in expected.as_object().unwrap() {
+        assert_eq!(&line[name], value, "{name}");
+    }
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn the_start_line_has_every_field_of_a_real_etcd() {
+    let urls = [free_address(), free_address()].map(|address| format!("HTTP://{address}"));
+    let theirs = start_line(&real_etcd("etcd").unwrap(), &urls);
+    let ours = start_line(Path::new(env!("CARGO_BIN_EXE_etcd")), &urls);
+    // etcd logs a snapshot count of 0 before it replaces it with the default.
+    let own = ["ts", "caller", "git-sha", "go-version", "max-cpu-set", "max-cpu-available", "snapshot-count"];
+    for (name, value) in theirs.as_object().unwrap() {
+        assert!(!ours[name].is_null(), "{name}");
+        assert!(own.contains(&&**name) || ours[name] == *value, "{name}: {} is not {value}", ours[name]);
+    }
 }
 
 #[test]

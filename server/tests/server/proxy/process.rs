@@ -43,11 +43,24 @@ fn wrong_flags_end_the_process() {
         ("--tls-max-version=1", "tls-max-version is invalid"),
         ("--tls-min-version=TLS1.3 --tls-max-version=TLS1.2", "is greater than max version"),
         ("--tls-min-version=TLS1.3 --listen-cipher-suites=x", "cipher suites cannot be configured"),
+        ("--listen-cipher-suites=TLS_RSA_WITH_AES_128_CBC_SHA", "no usable TLS cipher suite is left"),
         ("--auto-tls --trusted-ca-file=ca.pem", "KeyFile and CertFile are not presented"),
         ("--metrics-addr=https://127.0.0.1:0", "KeyFile and CertFile are not presented"),
         ("--listen-addr=127.0.0.1", "is not HOST:PORT"),
     ] {
         assert_refused(&flags.split(' ').collect::<Vec<_>>(), error);
+    }
+}
+
+#[test]
+fn endpoints_are_accepted_as_typed() {
+    let (_dir, member, _) = start_member("proxy-endpoints");
+    let port = member.address.port();
+    // An empty host means 127.0.0.1.
+    assert_eq!(member.address.ip().to_string(), "127.0.0.1");
+    for endpoints in [format!(":{port}"), format!("\"HTTP://:{port}/\",\"127.0.0.1:{port}\",")] {
+        let proxy = ProxyProcess::start(&[endpoints], &[]);
+        assert_eq!(page(proxy.address(), "/health").text(), HEALTHY);
     }
 }
 
@@ -264,13 +277,17 @@ fn tls_protects_both_sides_and_the_metrics() {
 fn auto_tls_keeps_the_limits_on_cipher_suites() {
     let (dir, _member, endpoints) = start_member("proxy-auto-tls");
     let suite = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
-    let flags = ["--auto-tls", "--data-dir", dir.to_str().unwrap(), "--listen-cipher-suites", suite];
-    let proxy = ProxyProcess::start(&endpoints, &flags);
+    let list = format!("{suite},TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA");
+    let flags = ["--auto-tls", "--data-dir", dir.to_str().unwrap(), "--listen-cipher-suites", &list];
+    let address = free_address();
+    let proxy = spawn_command(command(address, &endpoints, &flags), address);
+    proxy.wait_for("does not support the TLS cipher suites TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA,");
+    proxy.wait_for("started gRPC proxy");
     assert!(dir.join("fixtures/proxy/cert.pem").exists());
     let health = async |suite: &str| {
         let limits = Limits::parse("", "TLS1.2", &[suite.to_owned()]).unwrap();
         let client = Settings { insecure_skip_verify: true, limits, ..Settings::default() };
-        secure_page(proxy.address(), &client, "/proxy/health").await
+        secure_page(address, &client, "/proxy/health").await
     };
     block_on(async {
         until(async || health(suite).await.filter(|text| text == HEALTHY)).await;

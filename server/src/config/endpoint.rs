@@ -1,0 +1,45 @@
+//! Parses the endpoints that the server dials as a client of a cluster, in the forms that etcd's client accepts.
+
+use trilith_member::url::Url;
+
+/// Parses a URL or `host:port`. The latter uses TLS if `secure` is set. An empty host means this machine.
+pub(crate) fn parse(endpoint: &str, secure: bool) -> Result<Url, String> {
+    let endpoint = endpoint.trim();
+    let (scheme, rest) = match (endpoint.split_once("://"), endpoint.split_once(':')) {
+        (Some(parts), _) | (None, Some(parts @ ("unix" | "unixs", _))) => parts,
+        _ => (if secure { "https" } else { "http" }, endpoint),
+    };
+
+    match scheme.to_ascii_lowercase().as_str() {
+        // As in etcd's client, only `http` turns configured TLS off.
+        "unix" if secure => Url::parse(&format!("unixs://{rest}")),
+        "unix" | "unixs" => Url::parse(&format!("{scheme}://{rest}")),
+        _ => {
+            let address = rest.split(['/', '?', '#']).next().unwrap_or_default();
+            let host = if address.starts_with(':') { "127.0.0.1" } else { "" };
+            Url::parse(&format!("{scheme}://{host}{address}"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_use_configured_tls_unless_their_scheme_decides() {
+        for (endpoint, plain, secure) in [
+            (" a:1", "http://a:1", "https://a:1"),
+            ("[::1]:1", "http://[::1]:1", "https://[::1]:1"),
+            (":1", "http://127.0.0.1:1", "https://127.0.0.1:1"),
+            ("http://:1", "http://127.0.0.1:1", "http://127.0.0.1:1"),
+            ("HTTP://a:1/", "http://a:1", "http://a:1"),
+            ("https://a:1/v3?x", "https://a:1", "https://a:1"),
+            ("unix:a", "unix://a", "unixs://a"),
+            ("unixs:///a", "unixs:///a", "unixs:///a"),
+        ] {
+            assert_eq!([false, true].map(|tls| parse(endpoint, tls).unwrap().to_string()), [plain, secure]);
+        }
+        assert!(["", "a", ":", "::1", "ftp://a:1"].iter().all(|endpoint| parse(endpoint, false).is_err()));
+    }
+}

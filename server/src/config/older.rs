@@ -1,0 +1,111 @@
+//! Translates the flags of etcd 3.4 to 3.6 into their successors, and warns about each deprecated flag.
+//!
+//! `reference/flags.tsv` names the successors. The tables below list what has none that Trilith could set.
+
+use super::parse::{Flags, Note};
+use super::table::{ROWS, Row, Support, flag};
+use super::value;
+
+const NO_V2_API: &str = "Trilith does not serve the v2 API";
+const NO_V2_PROXY: &str = "Trilith has no v2 proxy; 'etcd grpc-proxy' serves clients of the v3 API";
+const NO_V2_DISCOVERY: &str =
+    "Trilith has no v2 discovery; use --discovery-endpoints and --discovery-token, or --initial-cluster";
+
+/// Flags that cannot be honoured, by the beginning of their names, with the reason.
+const NOT_HONOURED: [(&str, &str); 6] = [
+    ("discovery", NO_V2_DISCOVERY),
+    ("enable-v2", NO_V2_API),
+    ("experimental-enable-v2v3", NO_V2_API),
+    ("log-package-levels", "Trilith's log has one level; use --log-level"),
+    ("next-cluster-version-compatible", "it only lets etcd 3.4 join a cluster of etcd 3.5"),
+    ("proxy", NO_V2_PROXY),
+];
+
+/// Values that etcd 3.7 refuses for a flag that it still has: flag, value, and why the default applies instead.
+const RETIRED_VALUES: [[&str; 3]; 2] = [
+    ["discovery-fallback", "proxy", NO_V2_PROXY],
+    ["logger", "capnslog", "Trilith logs like --logger=zap; --log-format=console gives plain text"],
+];
+
+/// Flags that etcd 3.7 has deprecated, with its warning.
+const DEPRECATED: [[&str; 2]; 2] = [
+    ["max-snapshots", "is deprecated in 3.6 and will be decommissioned in 3.8."],
+    [
+        "v2-deprecation",
+        "is deprecated and scheduled for removal in v3.8. The default value is enforced, ignoring user input.",
+    ],
+];
+
+/// Whether setting the flag gets a warning even if the value is its default.
+pub(super) fn is_deprecated(row: &Row) -> bool {
+    row.support == Support::Older || DEPRECATED.iter().any(|[name, _]| *name == row.name)
+}
+
+/// Sets the successors of older flags, and adds one warning for each deprecated flag or value.
+pub(super) fn translate(flags: &mut Flags) {
+    let mut warnings = Vec::new();
+    for row in ROWS.iter().filter(|row| row.support == Support::Older) {
+        if flags.is_set(row.name) {
+            let (name, release, effect) = (row.name, row.removed_in(), apply(flags, row));
+            warnings.push(format!("--{name} is deprecated, and etcd {release} has removed it. {effect}"));
+        }
+    }
+
+    for [name, value, reason] in RETIRED_VALUES {
+        if flags.text(name) == value {
+            flags.unset(name);
+            warnings.push(format!("--{name}={value} is deprecated. It has no effect: {reason}."));
+        }
+    }
+
+    let deprecated = DEPRECATED.iter().filter(|[name, _]| flags.is_set(name));
+    warnings.extend(deprecated.map(|[name, text]| format!("--{name} {text}")));
+    flags.notes.extend(warnings.into_iter().map(Note::Warning));
+}
+
+/// Sets the successor of an older flag, unless it is set already. Returns the sentence that says what happens.
+fn apply(flags: &mut Flags, row: &Row) -> String {
+    if let Some((_, reason)) = NOT_HONOURED.iter().find(|(prefix, _)| row.name.starts_with(prefix)) {
+        return format!("It has no effect: {reason}.");
+    }
+
+    // A successor is `--flag`, `--flag=value` or `--feature-gates=Gate=true`.
+    let mut parts = row.successor().unwrap_or_default().trim_start_matches('-').split('=');
+    let Some(successor) = parts.next().and_then(flag) else { return "It has no effect.".to_owned() };
+    let (name, text) = (successor.name, flags.text(row.name).to_owned());
+    let is_true = value::parse_bool(&text) == Some(true);
+    let (is_set, value, shown) = match parts.next() {
+        Some(gate) if name == "feature-gates" => {
+            let setting = format!("{gate}={is_true}");
+            (flags.gate_setting(gate).is_some(), Some(setting.clone()), format!("--{name}={setting}"))
+        }
+        Some(fixed) => (flags.is_set(name), is_true.then(|| fixed.to_owned()), format!("--{name}={fixed}")),
+        None => (flags.is_set(name), Some(text), format!("--{name}")),
+    };
+
+    // Files that serve several releases have both names.
+    if is_set {
+        return format!("It has no effect, because its successor is set in --{name}.");
+    }
+    if let Some(value) = value {
+        flags.set(successor, value.into());
+    }
+    format!("Use '{shown}' instead.")
+}
+
+/// The error for a member without data, if it would become the only member of a new cluster against the flags' intent.
+/// A member that has data ignores these flags in every release of etcd.
+pub(super) fn first_start_error(flags: &Flags) -> Option<String> {
+    let successors = ["initial-cluster", "discovery-endpoints", "discovery-srv"];
+    let has_successor = successors.iter().any(|name| flags.is_set(name) && !flags.text(name).is_empty());
+    if flags.text("proxy") != "off" {
+        Some(format!("cannot start with --proxy={}: {NO_V2_PROXY}", flags.text("proxy")))
+    } else if !flags.text("discovery").is_empty() && !has_successor {
+        Some(format!("cannot find the initial cluster with --discovery: {NO_V2_DISCOVERY}"))
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,5 +1,5 @@
-//! A DNS stub resolver that behaves like Go's: it looks up SRV records, the addresses of host names, the names of
-//! addresses, and the endpoints of an etcd cluster.
+//! Finds hosts as Go does. [`HttpProxy`] selects the proxy of a connection. [`Resolver`] is a DNS stub resolver: it
+//! looks up SRV records, the addresses of host names, the names of addresses, and the endpoints of an etcd cluster.
 //!
 //! It queries the name servers of `/etc/resolv.conf` (or given ones) in turn. Queries use UDP, and TCP after a
 //! truncated answer. `/etc/hosts` also provides addresses and names. There is no cache.
@@ -10,6 +10,7 @@
 
 mod endpoints;
 mod exchange;
+mod http_proxy;
 mod resolver;
 mod srv;
 mod system;
@@ -19,5 +20,6 @@ pub mod testing;
 mod tests;
 
 pub use endpoints::{Endpoint, NoEndpoints};
+pub use http_proxy::{HttpProxy, Protocol};
 pub use resolver::{LookupError, Resolver};
 pub use srv::Srv;

@@ -31,6 +31,7 @@ mod json;
 pub mod logging;
 pub mod memory;
 pub mod metrics;
+mod outbound;
 mod page_loads;
 pub mod peer;
 mod percent;

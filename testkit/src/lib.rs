@@ -1,10 +1,11 @@
 //! Test support shared by all crates: fuzzing, random numbers, free ports, temporary directories, child processes,
-//! real etcd binaries and archives.
+//! real etcd binaries, archives and a mock HTTP proxy.
 //!
 //! Only tests, examples and harnesses may depend on it.
 
 mod archive;
 mod fuzz;
+mod http_proxy;
 mod ports;
 mod process;
 mod real_etcd;
@@ -13,6 +14,7 @@ mod temp_dir;
 
 pub use archive::unpack;
 pub use fuzz::{mutate, run};
+pub use http_proxy::MockHttpProxy;
 pub use ports::free_address;
 pub use process::{IO_THREADS, Process, member_flags};
 pub use real_etcd::real_etcd;

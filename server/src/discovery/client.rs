@@ -13,6 +13,7 @@ use trilith_proto::etcdserverpb as pb;
 
 use crate::config::discovery::Service;
 use crate::grpc_client::{self, Keepalive, Receiver, Settings, unavailable};
+use crate::outbound::proxy_for_grpc;
 use crate::tls::{Connector, Handshakes};
 
 /// Largest message that the client accepts.
@@ -156,7 +157,8 @@ impl<'a> Client<'a> {
     async fn connect(&self, endpoint: &str) -> Result<Connection, Status> {
         let url = self.service.url(endpoint).map_err(unavailable)?;
         let (limit, stall) = (self.service.dial_timeout, self.service.request_timeout);
-        let stream = self.dialer.dial(&url, limit, stall).await.map_err(unavailable)?;
+        let proxy = proxy_for_grpc(&url);
+        let stream = self.dialer.dial(&url, proxy.as_ref(), limit, stall).await.map_err(unavailable)?;
         let keepalive = Keepalive {
             interval: self.service.keepalive_time,
             timeout: self.service.keepalive_timeout,

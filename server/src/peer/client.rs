@@ -18,9 +18,11 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use trilith_dns::HttpProxy;
 use trilith_member::url::Url;
 
 use super::PeerError;
+use crate::outbound::proxy_for_http;
 use crate::tls::Connector;
 
 /// etcd's default read and write timeout between peers.
@@ -99,6 +101,7 @@ pub(super) async fn next_data(body: &mut Incoming) -> Result<Option<Bytes>, hype
 pub(super) struct Connection {
     url: String,
     host: HeaderValue,
+    proxy: Option<HttpProxy>,
     sender: http1::SendRequest<Payload>,
     driver: JoinHandle<()>,
 }
@@ -119,7 +122,8 @@ impl Connection {
     ) -> Result<Connection, PeerError> {
         let parsed = Url::parse(url).map_err(PeerError::Url)?;
         let connect = |error| PeerError::Connect { url: url.to_owned(), error };
-        let stream = dialer.dial(&parsed, limit, stall).await.map_err(connect)?;
+        let proxy = proxy_for_http(&parsed);
+        let stream = dialer.dial(&parsed, proxy.as_ref(), limit, stall).await.map_err(connect)?;
         let http = |error| PeerError::Http { url: url.to_owned(), error };
         let (sender, driving) = http1::handshake(TokioIo::new(stream)).await.map_err(http)?;
         let driver = tokio::spawn(async move {
@@ -128,7 +132,7 @@ impl Connection {
         });
         let host = parsed.host_port().and_then(|_| HeaderValue::from_str(&parsed.address).ok());
         let host = host.unwrap_or(HeaderValue::from_static("localhost"));
-        Ok(Connection { url: url.to_owned(), host, sender, driver })
+        Ok(Connection { url: url.to_owned(), host, proxy, sender, driver })
     }
 
     /// Sends a request and waits for the response headers.
@@ -140,6 +144,9 @@ impl Connection {
         let mut request: Request<Payload> =
             request.body(payload).map_err(|error| PeerError::Url(error.to_string()))?;
         request.headers_mut().insert(header::HOST, self.host.clone());
+        if let Some(proxy) = &self.proxy {
+            proxy.prepare(&mut request).map_err(|error| PeerError::Url(error.to_string()))?;
+        }
         let http = |error| PeerError::Http { url: self.url.clone(), error };
         self.sender.ready().await.map_err(http)?;
         self.sender.send_request(request).await.map_err(http)

@@ -18,6 +18,7 @@ use trilith_member::url::Url;
 
 use crate::config::endpoint;
 use crate::grpc_client::{Connection, Keepalive, Receiver, Sender, Settings, unavailable};
+use crate::outbound::proxy_for_grpc;
 use crate::tls::{Connector, Handshakes};
 
 /// Time between probes of the current endpoint, if there are others.
@@ -326,8 +327,9 @@ impl Shared {
 
     async fn dial(&self, endpoint: &str) -> Result<Connection, Status> {
         let url = endpoint::parse(endpoint, self.secure).map_err(unavailable)?;
+        let proxy = proxy_for_grpc(&url);
         // The probe's own time limit ends a slow attempt.
-        let socket = self.connector.dial(&url, WRITE_TIMEOUT, WRITE_TIMEOUT).await.map_err(unavailable)?;
-        Connection::start(socket, Some(&url), self.settings.clone()).await
+        let socket = self.connector.dial(&url, proxy.as_ref(), WRITE_TIMEOUT, WRITE_TIMEOUT).await;
+        Connection::start(socket.map_err(unavailable)?, Some(&url), self.settings.clone()).await
     }
 }

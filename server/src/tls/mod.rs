@@ -24,10 +24,12 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
+use trilith_dns::HttpProxy;
 use trilith_member::log_value::List;
 use trilith_member::url::Url;
 use trilith_tls::{CertificateInfo, Settings, Source, error_text};
 
+use crate::outbound;
 use crate::socket::Socket;
 use hello::Hello;
 use stream::MovableSocket;
@@ -300,8 +302,14 @@ impl Connector {
     ///
     /// # Errors
     /// The connection or the handshake fails.
-    pub async fn dial(&self, url: &Url, limit: Duration, write_timeout: Duration) -> io::Result<Stream> {
-        let socket = match tokio::time::timeout(limit, Socket::connect(url, self.from)).await {
+    pub async fn dial(
+        &self,
+        url: &Url,
+        proxy: Option<&HttpProxy>,
+        limit: Duration,
+        write_timeout: Duration,
+    ) -> io::Result<Stream> {
+        let socket = match tokio::time::timeout(limit, outbound::connect(url, proxy, self.from)).await {
             Ok(socket) => socket?.with_write_timeout(write_timeout),
             Err(_) => return Err(io::ErrorKind::TimedOut.into()),
         };

@@ -5,6 +5,7 @@ mod compaction_lines;
 mod config_file;
 mod help;
 mod hosts;
+mod http_proxy;
 mod lifecycle;
 mod logs;
 mod tcp_gateway;

@@ -154,12 +154,15 @@ pub(crate) fn monitoring_options(clients: Options) -> Options {
     Options { io_threads: 0, max_connections: MONITORING_CONNECTIONS_MAX, pools: &POOLS, ..clients }
 }
 
-/// Returns the open file limit minus [`RESERVED_FILES`]. Like Go, first raises the soft limit to the hard limit.
+/// Raises the soft limit of open files to the hard limit, as Go does in every program.
+pub(crate) fn raise_open_file_limit() {
+    let limit = rustix::process::getrlimit(Resource::Nofile);
+    // If the limit stays, the ports accept fewer connections.
+    let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+}
+
+/// Returns the open file limit minus [`RESERVED_FILES`].
 pub(crate) fn max_connections() -> usize {
-    let mut limit = rustix::process::getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, ..limit };
-    if rustix::process::setrlimit(Resource::Nofile, raised).is_ok() {
-        limit = raised;
-    }
+    let limit = rustix::process::getrlimit(Resource::Nofile);
     limit.current.map_or(usize::MAX, |files| files.saturating_sub(RESERVED_FILES).max(1) as usize)
 }

@@ -38,6 +38,7 @@ pub fn main(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> End {
+    crate::ports::raise_open_file_limit();
     let outcome = run(args, env);
     log::logger().flush();
     outcome.unwrap_or_else(End::Exit)

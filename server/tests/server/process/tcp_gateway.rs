@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 
 use trilith_testkit::free_address;
 
-use crate::support::{Member, spawn_command};
+use crate::support::{Member, WAIT_TIMEOUT, spawn_command};
 
 /// A TCP server that echoes each request, prefixed with its name, until it receives [`END`].
 struct Endpoint {
@@ -98,6 +98,31 @@ fn connections_go_to_reachable_endpoints() {
     a.end();
     b.end();
     assert_eq!(exchange(&gateway, b"4"), "", "no endpoint is reachable");
+}
+
+#[test]
+fn clients_beyond_the_soft_limit_of_open_files_are_served() {
+    let (member, listen) = (TcpListener::bind("127.0.0.1:0").unwrap(), free_address());
+    let mut command = Command::new("/bin/sh");
+    command.env_clear().args(["-c", "ulimit -Sn 32; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_etcd")]);
+    command.args(["gateway", "start", &format!("--listen-addr={listen}")]);
+    command.arg(format!("--endpoints={}", member.local_addr().unwrap()));
+    let gateway = spawn_command(command, listen);
+    gateway.wait_for("ready to proxy client requests");
+
+    // Greets each connection, and keeps it open.
+    std::thread::spawn(move || {
+        let mut open = Vec::new();
+        for mut stream in member.incoming().flatten() {
+            stream.write_all(b"!").unwrap();
+            open.push(stream);
+        }
+    });
+    let clients: Vec<_> = (0..40).map(|_| TcpStream::connect(listen).unwrap()).collect();
+    for mut client in &clients {
+        client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        client.read_exact(&mut [0]).unwrap();
+    }
 }
 
 /// The texts and their output streams match etcd's.

@@ -35,6 +35,7 @@ pub(crate) fn find(
         let word = String::from_utf8_lossy(&rest[at]).into_owned();
         let below = known.iter().filter(|known| known.starts_with(&path));
         let mut words: Vec<&'static str> = below.filter_map(|known| known.get(path.len()).copied()).collect();
+        words.sort_unstable();
         words.dedup();
         let exact = words.iter().copied().find(|known| *known == word);
         let mut similar = words.iter().copied().filter(|known| known.starts_with(&word));
@@ -50,6 +51,17 @@ pub(crate) fn find(
         }
         rest.remove(at);
     }
+}
+
+/// The error for a word that is none of the `known` commands in `group`.
+pub(crate) fn unknown_subcommand(tool: &str, known: &[Path], group: &[&str], word: &[u8]) -> Failure {
+    let below = known.iter().filter(|known| known.starts_with(group));
+    let names: Vec<_> = below.filter_map(|known| known.get(group.len()).copied()).collect();
+    let (group, word) = ([&[tool], group].concat().join(" "), String::from_utf8_lossy(word));
+    let suggestions = suggestions(&names, &word);
+    Failure::error(format_args!(
+        "unknown command {word:?} for \"{group}\"{suggestions}\nRun '{group} --help' for usage."
+    ))
 }
 
 /// The usage text of a tool, a group of commands or a command. Empty parts are left out.

@@ -22,7 +22,7 @@ pub(crate) enum Kind {
     Uint,
     /// Any text.
     Text,
-    /// Texts separated by commas. Repeating the flag adds more.
+    /// Texts separated by commas, with optional double quotes. Repeating the flag adds more.
     List,
     /// A Go duration.
     Duration,
@@ -304,10 +304,21 @@ fn parse_value(kind: Kind, text: &str) -> Result<Value, String> {
             value.map(Value::Int).ok_or_else(wrong)
         }
         Kind::Text => Ok(Value::Text(text.to_owned())),
-        Kind::List if text.is_empty() => Ok(Value::List(Vec::new())),
-        Kind::List => Ok(Value::List(text.split(',').map(|item| item.trim().to_owned()).collect())),
+        Kind::List => Ok(Value::List(parse_list(text))),
         Kind::Duration => parse_duration(text).map(Value::Duration),
     }
+}
+
+/// Splits a list like etcd's tools, which read the first record of it as CSV. Empty items are left out.
+fn parse_list(text: &str) -> Vec<String> {
+    let record = text.trim_start().lines().next().unwrap_or_default();
+    let mut is_quoted = false;
+    let items = record.split(|letter| {
+        is_quoted ^= letter == '"';
+        letter == ',' && !is_quoted
+    });
+    let items = items.map(|item| item.trim().trim_matches('"').trim());
+    items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
 /// The index of the first argument that is neither a flag nor a flag's value. Long flags that are not in `tables` are
@@ -431,6 +442,14 @@ mod tests {
         let (flags, _) = parse(&["--endpoints=x,y", "--endpoints", "z", "--prefix=F"]);
         assert_eq!(flags.list("endpoints").join(" "), "x y z");
         assert!(!flags.bool("prefix"));
+    }
+
+    #[test]
+    fn lists_may_have_quotes_and_empty_items() {
+        for text in ["a,b", ",a,, b ,", r#""a", " b""#, "\na,b\r\nc"] {
+            assert_eq!(parse_list(text), ["a", "b"], "{text:?}");
+        }
+        assert_eq!(parse_list(r#""unix:a,b",c"#), ["unix:a,b", "c"]);
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod gotext;
 mod key_range;
 mod load;
 mod login;
+mod open_files;
 mod print;
 mod signals;
 mod srv;
@@ -29,9 +30,10 @@ pub use exit::Failure;
 
 use std::process::ExitCode;
 
-/// Prints the error of a failed tool to standard error, and returns the exit code.
-pub fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
-    match outcome {
+/// Runs a tool with the process's arguments. Prints its error to standard error, and returns the exit code.
+pub fn main(tool: impl FnOnce(Vec<Vec<u8>>) -> Result<(), Failure>) -> ExitCode {
+    open_files::raise_limit();
+    match tool(arguments()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !failure.text.is_empty() {
@@ -43,7 +45,7 @@ pub fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
 }
 
 /// The command line arguments without the program's name. They are bytes, because keys and values may not be UTF-8.
-pub fn arguments() -> Vec<Vec<u8>> {
+fn arguments() -> Vec<Vec<u8>> {
     use std::os::unix::ffi::OsStringExt;
     std::env::args_os().skip(1).map(OsStringExt::into_vec).collect()
 }

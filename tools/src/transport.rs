@@ -1,4 +1,4 @@
-//! Opens connections to endpoints: over TCP or a Unix socket, with or without TLS.
+//! Opens connections to endpoints: over TCP, an HTTP proxy or a Unix socket, with or without TLS.
 //!
 //! Endpoints with the scheme `https` or `unixs` use TLS, and those with `http` do not. All others use TLS if a TLS
 //! flag is set. Certificates are verified by `trilith-tls`, as in the server: rustls's own verifier accepts fewer
@@ -21,6 +21,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tonic::body::Body;
+use trilith_dns::{HttpProxy, Protocol};
 use trilith_tls::{Settings, Source, error_text};
 
 use crate::exit::Failure;
@@ -95,18 +96,14 @@ impl Tls {
     /// Code 128: the endpoint is invalid, or a TLS file cannot be used.
     pub(crate) fn target(&self, endpoint: &str, keep_alive: KeepAlive) -> Result<Target, Failure> {
         let refuse = |reason: &str| Failure::bad_args(format_args!("endpoint {endpoint:?}: {reason}"));
-        let (secure, address) = match endpoint.split_once("://") {
-            Some(("http", rest)) => (false, Address::tcp(rest)),
-            Some(("https", rest)) => (true, Address::tcp(rest)),
-            // Three slashes (`unix:///run/a`) make an absolute path.
-            Some(("unix", path)) => (self.by_default, Address::unix(path)),
-            Some(("unixs", path)) => (true, Address::unix(path)),
-            Some((scheme, _)) => return Err(refuse(&format!("the scheme {scheme} is not supported"))),
-            None => match endpoint.split_once(':') {
-                Some(("unix", path)) => (self.by_default, Address::unix(path)),
-                Some(("unixs", path)) => (true, Address::unix(path)),
-                _ => (self.by_default, Address::tcp(endpoint)),
-            },
+        let (scheme, rest) = split_scheme(endpoint);
+        let (secure, address) = match scheme.as_str() {
+            "" => (self.by_default, Address::tcp(rest)),
+            "http" => (false, Address::tcp(rest)),
+            "https" => (true, Address::tcp(rest)),
+            "unix" => (self.by_default, Address::unix(rest)),
+            "unixs" => (true, Address::unix(rest)),
+            _ => return Err(refuse(&format!("the scheme {scheme} is not supported"))),
         };
         let scheme = if secure { "https" } else { "http" };
         let authority = match &address {
@@ -134,6 +131,14 @@ impl Tls {
     }
 }
 
+/// Splits an endpoint into its scheme, in lower case or empty, and its address.
+fn split_scheme(endpoint: &str) -> (String, &str) {
+    // Three slashes (`unix:///run/a`) make an absolute path. Paths also follow a single colon.
+    let with_path = || endpoint.split_once(':').filter(|(scheme, _)| ["unix", "unixs"].contains(scheme));
+    let (scheme, rest) = endpoint.split_once("://").or_else(with_path).unwrap_or(("", endpoint));
+    (scheme.to_ascii_lowercase(), rest)
+}
+
 #[derive(Clone, Debug)]
 enum Address {
     /// A host and a port. A path after them is ignored.
@@ -142,8 +147,9 @@ enum Address {
 }
 
 impl Address {
+    /// As in Go, a port without a host means this machine.
     fn tcp(text: &str) -> Address {
-        Address::Tcp(text.to_owned())
+        Address::Tcp(if text.starts_with(':') { format!("127.0.0.1{text}") } else { text.to_owned() })
     }
 
     fn unix(path: &str) -> Address {
@@ -154,7 +160,7 @@ impl Address {
     /// name up to a colon.
     fn server_name<'a>(&'a self, host: &'a str) -> &'a str {
         match self {
-            Address::Tcp(_) => host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host),
+            Address::Tcp(_) => without_brackets(host),
             Address::Unix(path) => {
                 let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
                 name.split_once(':').map_or(name, |(name, _)| name)
@@ -188,6 +194,10 @@ impl Target {
             Address::Tcp(_) => self.origin.to_string(),
             Address::Unix(path) => format!("{}{}", self.origin, path.display()),
         }
+    }
+
+    pub(crate) fn is_unix(&self) -> bool {
+        matches!(self.dialer.address, Address::Unix(_))
     }
 
     /// Connects, and waits for the server's first bytes: a load balancer without a backend also accepts connections,
@@ -286,17 +296,27 @@ struct Dialer {
 impl Dialer {
     async fn connect(self, uri: &Uri) -> io::Result<Box<dyn Stream>> {
         match self.address {
-            Address::Tcp(_) => {
-                let host = uri.host().unwrap_or_default();
-                let host = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
-                let port = uri.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
-                let socket = TcpStream::connect((host, port)).await?;
-                socket.set_nodelay(true)?;
-                handshake(self.tls, socket).await
-            }
+            Address::Tcp(_) => handshake(self.tls, connect_tcp(uri, Protocol::Grpc).await?.0).await,
             Address::Unix(path) => handshake(self.tls, UnixStream::connect(path).await?).await,
         }
     }
+}
+
+/// Connects to the host of a URI. Also returns the proxy, if the environment selects one.
+pub(crate) async fn connect_tcp(uri: &Uri, protocol: Protocol) -> io::Result<(TcpStream, Option<HttpProxy>)> {
+    let host = without_brackets(uri.host().unwrap_or_default());
+    let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
+    let proxy = HttpProxy::for_target(protocol, host, port);
+    let socket = match &proxy {
+        Some(proxy) => Box::pin(proxy.connect(TcpStream::connect(proxy.address()))).await?,
+        None => TcpStream::connect((host, port)).await?,
+    };
+    socket.set_nodelay(true)?;
+    Ok((socket, proxy))
+}
+
+fn without_brackets(host: &str) -> &str {
+    host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host)
 }
 
 async fn handshake(

@@ -136,9 +136,13 @@ fn errors_match_etcd() {
     ] {
         etcd.assert_same(args);
     }
-    for input in ["bla\n", "\nfoo a\n", "foo(\"a\") > \"1\"\n\n\n\n", ""] {
+    for input in ["bla\n", "\nfoo a\n", "foo(\"a\") > \"1\"\n\n\n\n"] {
         etcd.assert_same_with_input(&["txn"], input.as_bytes());
     }
+    // Our text for an empty input continues with the cause.
+    let [theirs, ours] = [&THEIRS, OURS].map(|program| etcd.run(program, &["txn"], b""));
+    assert_eq!((ours.status.code(), &ours.stdout), (theirs.status.code(), &theirs.stdout));
+    assert!(ours.stderr.starts_with(theirs.stderr.trim_ascii_end()), "{ours:?}");
 }
 
 /// Compares the help of each command, and its usage text after an unknown flag.

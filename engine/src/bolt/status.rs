@@ -24,6 +24,8 @@ pub struct Summary {
     pub revision: i64,
     /// Number of user keys that are not deleted.
     pub live_keys: u64,
+    /// Number of entries in all buckets.
+    pub entries: u64,
     /// Size of the database in bytes, without the hash.
     pub bytes: u64,
     /// The value of `meta/storageVersion`; empty if it is missing.
@@ -33,6 +35,7 @@ pub struct Summary {
 impl Summary {
     fn add(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) {
         self.hash = crc32c::crc32c_append(crc32c::crc32c_append(self.hash, key), value);
+        self.entries += 1;
         match (bucket, key) {
             (b"meta", b"storageVersion") => self.version = String::from_utf8_lossy(value).into_owned(),
             (b"key", _) => self.revision = parse_revision_key(key).map_or(0, |(revision, _)| revision.main),

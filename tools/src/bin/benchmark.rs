@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    trilith_tools::exit_code(trilith_tools::bench::run(trilith_tools::arguments()))
+    trilith_tools::main(trilith_tools::bench::run)
 }

@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    trilith_tools::exit_code(trilith_tools::utl::run(&trilith_tools::arguments()))
+    trilith_tools::main(|args| trilith_tools::utl::run(&args))
 }

@@ -19,6 +19,7 @@ use crate::exit::Failure;
 use crate::flags::Flags;
 use crate::login::Login;
 use crate::srv;
+use crate::terminal::print_err;
 use crate::transport::{KeepAlive, Target, Tls};
 
 use endpoints::Endpoints;
@@ -94,15 +95,23 @@ impl Config {
         Ok(config)
     }
 
-    /// Checks the endpoints.
+    /// Checks the endpoints, and warns about invalid ones. As in etcd, one valid endpoint is enough.
     ///
     /// # Errors
-    /// Code 128: there is no endpoint, or one is invalid.
+    /// Code 128: there is no valid endpoint.
     pub(crate) fn check(&self) -> Result<(), Failure> {
-        if self.endpoints.is_empty() {
-            return Err(Failure::bad_args("no endpoints given"));
+        self.targets()?;
+        for failure in self.endpoints.iter().filter_map(|endpoint| self.target(endpoint).err()) {
+            print_err(format_args!("warning: cannot use {}", failure.text));
         }
-        self.endpoints.iter().try_for_each(|endpoint| self.target(endpoint).map(drop))
+        Ok(())
+    }
+
+    /// The valid endpoints. If there is none, the error is that of the first endpoint.
+    fn targets(&self) -> Result<Vec<Target>, Failure> {
+        let first = self.endpoints.first().ok_or_else(|| Failure::bad_args("no endpoints given"))?;
+        let valid: Vec<_> = self.endpoints.iter().filter_map(|endpoint| self.target(endpoint).ok()).collect();
+        if valid.is_empty() { Ok(vec![self.target(first)?]) } else { Ok(valid) }
     }
 
     /// The same settings with a single endpoint.
@@ -123,11 +132,10 @@ impl Config {
     /// Connects to the first reachable endpoint, and logs in. Tries all endpoints repeatedly until the deadline.
     ///
     /// # Errors
-    /// Code 1 with [`DEADLINE_EXCEEDED`]: no endpoint was reachable. Code 2: the login failed. Code 128: an endpoint
-    /// is invalid.
+    /// Code 1 with [`DEADLINE_EXCEEDED`]: no endpoint was reachable. Code 2: the login failed. Code 128: no endpoint
+    /// is valid.
     pub(crate) async fn connect(&self, deadline: Instant) -> Result<Client, Failure> {
-        let targets =
-            self.endpoints.iter().map(|endpoint| self.target(endpoint)).collect::<Result<_, _>>()?;
+        let targets = self.targets()?;
         let dial_timeout = if self.dial_timeout.is_zero() { Duration::MAX } else { self.dial_timeout };
         let endpoints = Arc::new(Endpoints::new(targets, self.login.clone(), dial_timeout));
         let or = |size: usize, default: usize| if size == 0 { default } else { size };

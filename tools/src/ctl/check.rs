@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
 use tokio::signal::unix::SignalKind;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::body::Body;
+use trilith_dns::Protocol;
 use trilith_proto::etcdserverpb as pb;
 
 use crate::client::{Client, Config, DEADLINE_EXCEEDED};
@@ -23,7 +23,7 @@ use crate::key_range::prefix_range;
 use crate::load::{Load, Measurements, Pace, Pool, Recorder, Turn, alongside, key_of, random};
 use crate::signals::Signals;
 use crate::terminal::{print_out, progress_bar};
-use crate::transport::KeepAlive;
+use crate::transport::{KeepAlive, connect_tcp};
 
 const PERF_SECONDS: u64 = 60;
 /// `check perf` needs more than this share of the workload's rate.
@@ -325,17 +325,19 @@ async fn metrics(config: &Config) -> Result<String, Box<dyn Error + Send + Sync>
     let response = if target.origin.scheme_str() == Some("https") {
         let url = format!("https://{host}:{}/metrics", target.origin.port_u16().unwrap_or(443));
         target.connect().await?.send_request(http::Request::get(url).body(Body::empty())?).await?
-    } else if target.name.starts_with("unix:") {
+    } else if target.is_unix() {
         return Err("the first endpoint is a Unix socket; give a TCP endpoint".into());
     } else {
         // Without TLS, etcd takes all of HTTP/2 for gRPC.
-        let address = format!("{host}:{}", target.origin.port_u16().unwrap_or(80));
-        let socket = TokioIo::new(TcpStream::connect(&address).await?);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(socket).await?;
+        let (socket, proxy) = connect_tcp(&target.origin, Protocol::Http).await?;
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
         tokio::spawn(connection);
-        sender
-            .send_request(http::Request::get("/metrics").header("host", address).body(Body::empty())?)
-            .await?
+        let address = format!("{host}:{}", target.origin.port_u16().unwrap_or(80));
+        let mut request = http::Request::get("/metrics").header("host", address).body(Body::empty())?;
+        if let Some(proxy) = proxy {
+            proxy.prepare(&mut request)?;
+        }
+        sender.send_request(request).await?
     };
     let body = Limited::new(response.into_body(), MAX_METRICS_BYTES).collect().await?.to_bytes();
     Ok(String::from_utf8_lossy(&body).into_owned())

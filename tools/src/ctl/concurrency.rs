@@ -6,11 +6,16 @@
 //! A contender waits without a time limit, even while the cluster is unavailable. The wait ends early only if the
 //! lease expires, the server refuses a request, or a signal arrives. After a signal, the contender deletes its key.
 
-use bytes::Bytes;
-use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::process::Stdio;
+use std::cell::Cell;
+use std::ffi::OsStr;
+use std::future::pending;
+use std::os::unix::ffi::OsStrExt;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
+use bytes::Bytes;
+use tokio::signal::unix::SignalKind;
+use tokio::time::{Instant, timeout};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -19,15 +24,19 @@ use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 use trilith_proto::mvccpb::KeyValue;
 use trilith_proto::mvccpb::event::EventType;
 
-use super::{Session, exec, lease};
+use super::exec::Child;
+use super::{Session, lease};
 use crate::client::{Client, Watcher, status_failure};
 use crate::exit::Failure;
 use crate::key_range::prefix_range;
 use crate::print::Answer;
 use crate::signals::Signals;
+use crate::terminal::print_err;
 
 /// The lease's TTL in seconds, unless `--ttl` is set: how long the key outlives a killed process.
 const SESSION_TTL_SECONDS: i64 = 60;
+const LOCK_LOST: &str =
+    "session expired: the lock's lease ended while the command ran, so another holder may have run";
 
 pub(super) async fn lock(session: &Session) -> Result<(), Failure> {
     let Some((name, command)) = session.args().split_first() else {
@@ -37,24 +46,18 @@ pub(super) async fn lock(session: &Session) -> Result<(), Failure> {
     let ttl = Some(session.flags.int("ttl")).filter(|ttl| *ttl > 0).unwrap_or(SESSION_TTL_SECONDS);
     let mut contender = Contender::new(session, name, ttl, Bytes::new()).await?;
     let own = contender.acquire("mutex: session is expired").await?;
-    if command.is_empty() {
+    let Some((program, args)) = command.split_first() else {
         session.print(&Answer::Get(&own))?;
         return contender.hold("session expired").await;
-    }
-    let revision = own.header.map_or(0, |header| header.revision);
-    let done = {
-        // Keeps the command running even if the lease expires: killing it halfway could do more harm.
-        let renewed = async {
-            let _ = lease::keep_renewing(session, contender.lease, &|_| Ok(())).await;
-            std::future::pending::<()>().await;
-        };
-        tokio::select! {
-            done = execute(command, &contender.key, revision) => done,
-            () = renewed => Ok(()),
-        }
     };
-    let released = contender.release().await;
-    done.and(released)
+
+    let mut command = Command::new(OsStr::from_bytes(program));
+    command
+        .args(args.iter().map(|arg| OsStr::from_bytes(arg)))
+        .stdin(Stdio::null())
+        .env("ETCD_LOCK_KEY", OsStr::from_bytes(&contender.key))
+        .env("ETCD_LOCK_REV", own.header.map_or(0, |header| header.revision).to_string());
+    Box::pin(contender.protect(command, watch_after(&own.header))).await
 }
 
 pub(super) async fn elect(session: &Session) -> Result<(), Failure> {
@@ -76,13 +79,45 @@ pub(super) async fn elect(session: &Session) -> Result<(), Failure> {
     }
 }
 
+/// The lease of a contender's key.
+struct Lease<'a> {
+    session: &'a Session,
+    id: i64,
+    /// When the lease ends without a further renewal.
+    expiry: Cell<Instant>,
+}
+
+impl Lease<'_> {
+    fn extend(&self, ttl: i64) {
+        self.expiry.set(Instant::now() + Duration::from_secs(ttl.clamp(0, u32::MAX.into()).unsigned_abs()));
+    }
+
+    /// Returns when the lease has ended, or can no longer be renewed.
+    async fn keep_renewing(&self) {
+        let on_renewal = |answer: &pb::LeaseKeepAliveResponse| {
+            self.extend(answer.ttl);
+            Ok(())
+        };
+        // The lease is lost after an error too.
+        let _ = lease::keep_renewing(self.session, self.id, self.expiry.get(), &on_renewal).await;
+    }
+
+    /// Whether the cluster confirms that the lease has ended.
+    async fn has_ended(&self, client: &Client) -> bool {
+        let (mut service, request) =
+            (client.lease(), pb::LeaseTimeToLiveRequest { id: self.id, keys: false });
+        let answer = timeout(self.session.config.command_timeout, service.lease_time_to_live(request)).await;
+        matches!(answer, Ok(Ok(answer)) if answer.get_ref().ttl < 0)
+    }
+}
+
 /// This process's key below the name of a lock or an election.
 struct Contender<'a> {
     session: &'a Session,
     client: Client,
     signals: Signals,
     name: Bytes,
-    lease: i64,
+    lease: Lease<'a>,
     key: Bytes,
     /// The create revision of the key.
     revision: i64,
@@ -98,9 +133,11 @@ impl<'a> Contender<'a> {
         let signals = Signals::new()?;
         let client = session.connect().await?;
         let granted = client.call(client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id: 0 })).await;
-        let lease = granted.map_err(Failure::error)?.id;
-        let key = Bytes::from([name, format!("/{lease:x}").as_bytes()].concat());
-        let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
+        let granted = granted.map_err(Failure::error)?;
+        let lease = Lease { session, id: granted.id, expiry: Cell::new(Instant::now()) };
+        lease.extend(granted.ttl);
+        let key = Bytes::from([name, format!("/{:x}", lease.id).as_bytes()].concat());
+        let put = pb::PutRequest { key: key.clone(), value, lease: lease.id, ..Default::default() };
         let put = client.call(client.kv().put(put)).await.map_err(Failure::error)?;
         let revision = put.header.map_or(0, |header| header.revision);
         Ok(Contender {
@@ -116,11 +153,10 @@ impl<'a> Contender<'a> {
 
     /// Waits until this key is the oldest one. Returns the key.
     async fn acquire(&mut self, expired: &str) -> Result<pb::RangeResponse, Failure> {
-        let session = self.session;
         let waiting = wait_for_older_keys(&self.client, &self.name, self.revision);
         let outcome = tokio::select! {
             outcome = waiting => outcome,
-            _ = lease::keep_renewing(session, self.lease, &|_| Ok(())) => Err(Failure::error(expired)),
+            () = self.lease.keep_renewing() => Err(Failure::error(expired)),
             _ = self.signals.recv() => Err(Failure::error("context canceled")),
         };
         if let Err(failure) = outcome {
@@ -137,12 +173,65 @@ impl<'a> Contender<'a> {
     async fn hold(mut self, expired: &str) -> Result<(), Failure> {
         tokio::select! {
             _ = self.signals.recv() => {}
-            _ = lease::keep_renewing(self.session, self.lease, &|_| Ok(())) => return Err(Failure::error(expired)),
+            () = self.lease.keep_renewing() => return Err(Failure::error(expired)),
         }
-        self.release().await
+        self.release().await.map(drop)
     }
 
-    async fn release(&self) -> Result<(), Failure> {
+    /// Keeps the key until a command ends, then deletes it. Fails if the lease ends first, and stops the command.
+    /// `since_acquired` is a watch request from the revision at which the lock was acquired.
+    async fn protect(
+        mut self,
+        command: Command,
+        since_acquired: pb::WatchCreateRequest,
+    ) -> Result<(), Failure> {
+        let mut child = match Child::spawn(command) {
+            Ok(child) => child,
+            Err(failure) => {
+                // Can be ignored if it fails: the key also disappears when the lease expires.
+                let _ = self.release().await;
+                return Err(failure);
+            }
+        };
+
+        // The next holder starts as soon as the key is deleted, which may be long before the next renewal. A deleted
+        // key alone is no loss, because the command itself may delete a prefix.
+        let deletion = pb::WatchCreateRequest {
+            key: self.key.clone(),
+            filters: vec![FilterType::Noput.into()],
+            ..since_acquired
+        };
+        let revoked = async {
+            // If the watch fails, the renewals still notice the end of the lease.
+            let _ = watch(&self.client, deletion).next().await;
+            if !self.lease.has_ended(&self.client).await {
+                pending::<()>().await;
+            }
+        };
+        let done = tokio::select! {
+            done = wait_for_command(&mut child, &mut self.signals) => Some(done),
+            () = self.lease.keep_renewing() => None,
+            () = revoked => None,
+        };
+
+        let Some(done) = done else {
+            print_err(format_args!(
+                "the lock's lease has expired or was revoked; sending SIGTERM to the command"
+            ));
+            child.terminate();
+            // The loss matters more than the command's exit code.
+            let _ = wait_for_command(&mut child, &mut self.signals).await;
+            return Err(Failure::error(LOCK_LOST));
+        };
+        let released = self.release().await;
+        if released == Ok(false) && self.lease.has_ended(&self.client).await {
+            return Err(Failure::error(LOCK_LOST));
+        }
+        done.and(released.map(drop))
+    }
+
+    /// Deletes the key. Returns whether it still existed.
+    async fn release(&self) -> Result<bool, Failure> {
         let compare = pb::Compare {
             key: self.key.clone(),
             target: CompareTarget::Create.into(),
@@ -154,7 +243,7 @@ impl<'a> Contender<'a> {
         let delete = pb::RequestOp { request: Some(Op::RequestDeleteRange(delete)) };
         let txn = pb::TxnRequest { compare: vec![compare], success: vec![delete], failure: vec![] };
         let client = self.session.config.connect(self.session.config.deadline()).await?;
-        client.call(client.kv().txn(txn)).await.map(drop).map_err(Failure::error)
+        client.call(client.kv().txn(txn)).await.map(|answer| answer.succeeded).map_err(Failure::error)
     }
 }
 
@@ -256,16 +345,16 @@ async fn read(client: &Client, request: &pb::RangeRequest) -> Result<pb::RangeRe
     Ok(client.kv().range(request.clone()).await.map_err(status_failure)?.into_inner())
 }
 
-/// Runs the command that the lock protects. Environment variables tell it the key and revision of the lock. Returns
-/// its exit code as an error.
-async fn execute(command: &[Vec<u8>], key: &[u8], revision: i64) -> Result<(), Failure> {
-    let words: Vec<_> = command.iter().cloned().map(OsString::from_vec).collect();
-    let Some((program, args)) = words.split_first() else { return Ok(()) };
-    let mut command = std::process::Command::new(program);
-    command
-        .args(args)
-        .stdin(Stdio::null())
-        .env("ETCD_LOCK_KEY", OsStr::from_bytes(key))
-        .env("ETCD_LOCK_REV", revision.to_string());
-    exec::run(command).await
+/// Waits for a command, and passes SIGTERM on to it. A terminal sends its SIGINT to the command by itself.
+async fn wait_for_command(child: &mut Child, signals: &mut Signals) -> Result<(), Failure> {
+    loop {
+        tokio::select! {
+            done = child.wait() => return done,
+            signal = signals.recv() => {
+                if signal == SignalKind::terminate() {
+                    child.terminate();
+                }
+            }
+        }
+    }
 }

@@ -1,6 +1,6 @@
 //! The help texts of `etcdctl`, in the layout of etcd's tool: usage, examples and flags.
 
-use super::table::{COMMANDS, Command, ENDPOINT_FLAGS};
+use super::table::{COMMANDS, ENDPOINT_FLAGS, lookup};
 use crate::commands::{Usage, listing, suggestions};
 use crate::flags::Flag;
 use crate::global_flags::GLOBAL_FLAGS;
@@ -64,7 +64,7 @@ pub(super) fn help(path: &[&str]) -> String {
             "Help provides help for any command in the application.\n\
              Simply type etcdctl help [path to command] for full details."
         }
-        _ => match find(path) {
+        _ => match lookup(path) {
             Some(command) => command.help,
             None => group_of(path).map_or("", |group| group.help),
         },
@@ -80,7 +80,7 @@ pub(super) fn usage(path: &[&str]) -> String {
     };
     let shared = group_flags(path);
     let mut usage = Usage { tool: "etcdctl", path, examples, ..Usage::default() };
-    if let Some(command) = find(path) {
+    if let Some(command) = lookup(path) {
         let is_own = |flag: &&Flag| shared.iter().all(|shared| shared.name != flag.name);
         usage.synopsis = Some(command.usage);
         usage.flags = Some(command.flags.iter().filter(is_own).collect());
@@ -108,10 +108,6 @@ pub(super) fn options() -> String {
     format!("The following options can be passed to any command:\n\n{list}")
 }
 
-fn find(path: &[&str]) -> Option<&'static Command> {
-    COMMANDS.iter().find(|command| command.path == path)
-}
-
 /// The flags that all commands in the group of `path` have.
 pub(super) fn group_flags(path: &[&str]) -> &'static [Flag] {
     group_of(path).map_or(&[], |group| group.flags)
@@ -130,7 +126,7 @@ fn sections(path: &[&str]) -> Vec<(&'static str, String)> {
     }
     let line = |name: &&'static str| {
         let help = match group_of(&[name]) {
-            None => find(&[name]).map_or("", |command| command.help).to_owned(),
+            None => lookup(&[name]).map_or("", |command| command.help).to_owned(),
             Some(group) if *name == SNAPSHOT => group.help.to_owned(),
             Some(group) => format!("{}. Use `etcdctl {name} --help` to see subcommands", group.help),
         };

@@ -69,7 +69,8 @@ pub(super) async fn keep_alive(session: &Session) -> Result<(), Failure> {
             _ => Err(Failure::bad_connection("etcdserver: requested lease not found")),
         };
     }
-    keep_renewing(session, id, &|answer| session.print(&Answer::KeepAlive(answer))).await?;
+    let expiry = Instant::now() + FIRST_ANSWER_TIMEOUT;
+    keep_renewing(session, id, expiry, &|answer| session.print(&Answer::KeepAlive(answer))).await?;
     if session.printer.format == Format::Simple {
         print_out(format!("lease {id:016x} expired or revoked.\n").as_bytes())?;
     }
@@ -98,13 +99,13 @@ async fn renew_once(
 }
 
 /// Renews a lease until it has expired or was revoked. Also ends if the cluster has not answered for the lease's TTL.
-/// Calls `on_renewal` with each answer, and ends if it fails.
+/// `expiry` is the limit for the first answer. Calls `on_renewal` with each answer, and ends if it fails.
 pub(super) async fn keep_renewing(
     session: &Session,
     id: i64,
+    mut expiry: Instant,
     on_renewal: &OnRenewal<'_>,
 ) -> Result<(), Failure> {
-    let mut expiry = Instant::now() + FIRST_ANSWER_TIMEOUT;
     let client = match session.config.connect(expiry).await {
         Ok(client) => client,
         Err(failure) if failure.code == 1 => {

@@ -33,8 +33,9 @@ use crate::flags::{Flags, Positional};
 use crate::global_flags::GLOBAL_FLAGS;
 use crate::print::{Answer, Printer};
 use crate::terminal::{columns, print_err, print_out, warn};
+use crate::utl::for_etcdctl;
 
-use table::{COMMANDS, Command, Verb};
+use table::{COMMANDS, Command, OLD_COMMANDS, Verb};
 
 const ENV_PREFIX: &str = "ETCDCTL";
 
@@ -78,19 +79,19 @@ impl Session {
 /// The exit code and the text for standard error.
 pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     let (path, args) = find(&args)?;
-    let command = COMMANDS.iter().find(|command| command.path == path.as_slice());
+    let command = table::lookup(&path);
     let own = command.map_or(help::group_flags(&path), |command| command.flags);
-    let mut flags = Flags::new(&[own, GLOBAL_FLAGS, table::HELP_FLAG]);
+    let mut flags = Flags::new(&[own, table::old_flags(&path), GLOBAL_FLAGS, table::HELP_FLAG]);
     let rest = flags.parse(&args).map_err(|failure| with_usage(failure, &path))?;
     let Some(command) = command.filter(|_| !flags.bool("help")) else {
-        print_out(help::help(&path).as_bytes())?;
-        // etcd's tool answers a misspelt subcommand with the help alone. Scripts see the same here.
-        if let Some(word) = rest.args.first().filter(|_| std::io::stderr().is_terminal()) {
-            help::suggest(&path, &String::from_utf8_lossy(word));
-        }
-        return Ok(());
+        return print_help(&path, rest.args.first().filter(|_| !flags.bool("help")));
     };
     match command.verb {
+        Verb::SnapshotStatus => return for_etcdctl::snapshot_status(&flags, &rest),
+        Verb::SnapshotRestore => return for_etcdctl::snapshot_restore(&flags, &rest),
+        Verb::Defrag if !flags.text("data-dir").is_empty() => {
+            return for_etcdctl::defrag(flags.text("data-dir"));
+        }
         Verb::Version => {
             return print_out(
                 format!("etcdctl version: {ETCD_VERSION}\nAPI version: {}\n", api_version()).as_bytes(),
@@ -172,15 +173,44 @@ async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
         Verb::RoleGrantPermission => auth::role_grant_permission(&session).await,
         Verb::RoleList => auth::role_list(&session).await,
         Verb::RoleRevokePermission => auth::role_revoke_permission(&session).await,
-        Verb::Completion | Verb::Version | Verb::Options | Verb::Help => Ok(()),
+        // These need no session, and have run already.
+        Verb::Completion
+        | Verb::Version
+        | Verb::Options
+        | Verb::Help
+        | Verb::SnapshotRestore
+        | Verb::SnapshotStatus => Ok(()),
     }
 }
 
 fn find(args: &[Vec<u8>]) -> Result<(Vec<&'static str>, Vec<Vec<u8>>), Failure> {
-    let paths: Vec<_> = COMMANDS.iter().map(|command| command.path).collect();
+    let paths = all_paths();
     let tables = [GLOBAL_FLAGS, table::HELP_FLAG, table::ENDPOINT_FLAGS];
-    commands::find("etcdctl", &paths, &tables, args)
-        .map_err(|failure| Failure { text: failure.text + "\nRun 'etcdctl --help' for usage.", ..failure })
+    // Tries the current commands first, so that old ones make no abbreviation ambiguous.
+    let found = match commands::find("etcdctl", &paths[..COMMANDS.len()], &tables, args) {
+        Ok((path, _)) if table::lookup(&path).is_none() => commands::find("etcdctl", &paths, &tables, args),
+        found => found,
+    };
+    found.map_err(|failure| Failure { text: failure.text + "\nRun 'etcdctl --help' for usage.", ..failure })
+}
+
+fn all_paths() -> Vec<commands::Path> {
+    COMMANDS.iter().chain(OLD_COMMANDS).map(|command| command.path).collect()
+}
+
+/// Prints the help for `path`. `unknown` is a word after it that is no command.
+///
+/// etcd's tool succeeds after an unknown subcommand, and scripts see the same here. `snapshot` fails instead: a script
+/// would take the success for a backup, and delete older ones.
+fn print_help(path: &[&str], unknown: Option<&Vec<u8>>) -> Result<(), Failure> {
+    if let (["snapshot"], Some(word)) = (path, unknown) {
+        return Err(commands::unknown_subcommand("etcdctl", &all_paths(), path, word));
+    }
+    print_out(help::help(path).as_bytes())?;
+    if let Some(word) = unknown.filter(|_| std::io::stderr().is_terminal()) {
+        help::suggest(path, &String::from_utf8_lossy(word));
+    }
+    Ok(())
 }
 
 /// Sets flags from `ETCDCTL_*` variables, and warns about unknown ones.
@@ -269,6 +299,8 @@ mod tests {
             ("compact 5", &["compaction"], "5"),
             ("lease time 12", &["lease", "timetolive"], "12"),
             ("endpoint --cluster health", &["endpoint", "health"], "--cluster"),
+            ("snapshot s f", &["snapshot", "save"], "f"),
+            ("-w json snap stat f", &["snapshot", "status"], "-w json f"),
             ("lease bogus", &["lease"], "bogus"),
             ("-h", &[], "-h"),
             ("", &[], ""),

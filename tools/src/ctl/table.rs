@@ -35,7 +35,9 @@ pub(super) enum Verb {
     MemberRemove,
     MemberUpdate,
     MoveLeader,
+    SnapshotRestore,
     SnapshotSave,
+    SnapshotStatus,
     AlarmDisarm,
     AlarmList,
     AuthDisable,
@@ -201,7 +203,35 @@ const fn command(
     Command { path, usage, help, flags, verb }
 }
 
-/// All commands, in the order of the help texts. The commands of a group are adjacent.
+/// Commands of etcd 3.5 that later releases lack. Lists of commands omit them, so that those equal etcd 3.7's.
+pub(super) static OLD_COMMANDS: &[Command] = &[
+    command(
+        &["snapshot", "restore"],
+        "snapshot restore <filename> [options]",
+        "Restores a snapshot to a data directory, like 'etcdutl snapshot restore'",
+        crate::utl::for_etcdctl::RESTORE_FLAGS,
+        Verb::SnapshotRestore,
+    ),
+    command(
+        &["snapshot", "status"],
+        "snapshot status <filename>",
+        "Checks a snapshot and prints its hash, revision, keys and size, like 'etcdutl snapshot status'",
+        NO_FLAGS,
+        Verb::SnapshotStatus,
+    ),
+];
+
+/// The flags that a command had in etcd 3.5, and that later releases lack. The help omits them too.
+pub(super) fn old_flags(path: &[&str]) -> &'static [Flag] {
+    static DEFRAG: &[Flag] = &[flag("data-dir", Text, "", "defragment the files of a stopped member")];
+    if path == ["defrag"] { DEFRAG } else { NO_FLAGS }
+}
+
+pub(super) fn lookup(path: &[&str]) -> Option<&'static Command> {
+    COMMANDS.iter().chain(OLD_COMMANDS).find(|command| command.path == path)
+}
+
+/// The commands of etcd 3.7, in the order of the help texts. The commands of a group are adjacent.
 pub(super) static COMMANDS: &[Command] = &[
     command(&["alarm", "disarm"], "alarm disarm", "Disarms all alarms", NO_FLAGS, Verb::AlarmDisarm),
     command(&["alarm", "list"], "alarm list", "Lists all alarms", NO_FLAGS, Verb::AlarmList),

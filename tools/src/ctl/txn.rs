@@ -1,7 +1,7 @@
 //! `txn`: reads a transaction from standard input: comparisons, then the requests for success, then those for failure.
 //! An empty line ends each list.
 
-use std::io::BufRead;
+use std::io::{BufRead, IsTerminal};
 
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -20,39 +20,57 @@ pub(super) async fn txn(session: &Session) -> Result<(), Failure> {
     }
     let interactive = session.flags.bool("interactive");
     let prompt = |text: &str| if interactive { print_out(format!("{text}\n").as_bytes()) } else { Ok(()) };
-    let request = read_request(&mut std::io::stdin().lock(), prompt)?;
+    let request = read_request(&mut std::io::stdin().lock(), std::io::stdin().is_terminal(), prompt)?;
     let client = session.connect().await?;
     client.check_size(&request)?;
     let answer = client.call(client.kv().txn(request)).await.map_err(Failure::error)?;
     session.print(&Answer::Txn(&answer))
 }
 
+/// The end of the input also ends the open lists. On a terminal, it is Ctrl-D and cancels the transaction.
 fn read_request(
     input: &mut impl BufRead,
+    is_terminal: bool,
     prompt: impl Fn(&str) -> Result<(), Failure>,
 ) -> Result<pb::TxnRequest, Failure> {
+    let mut has_ended = false;
+    let mut next_line = || {
+        let mut line = Vec::new();
+        input.read_until(b'\n', &mut line).map_err(Failure::invalid_input)?;
+        has_ended = !line.ends_with(b"\n");
+        if has_ended && is_terminal {
+            return Err(Failure::invalid_input(
+                "EOF: the transaction was not sent; end each list with an empty line",
+            ));
+        }
+        Ok(line)
+    };
+
     prompt("compares:")?;
-    let compare = read_list(input, |line| compare(line).map_err(Failure::invalid_input))?;
+    let compare = read_list(&mut next_line, |line| compare(line).map_err(Failure::invalid_input))?;
     prompt("success requests (get, put, del):")?;
-    let success = read_list(input, operation)?;
+    let success = read_list(&mut next_line, operation)?;
     prompt("failure requests (get, put, del):")?;
-    let failure = read_list(input, operation)?;
-    Ok(pb::TxnRequest { compare, success, failure })
+    let failure = read_list(&mut next_line, operation)?;
+
+    // A missing file or an unset variable must not give SUCCESS.
+    let request = pb::TxnRequest { compare, success, failure };
+    if has_ended && request == pb::TxnRequest::default() {
+        return Err(Failure::invalid_input(
+            "EOF: standard input has no transaction; see 'etcdctl txn --help'",
+        ));
+    }
+    Ok(request)
 }
 
 /// Parses lines until an empty one.
 fn read_list<T>(
-    input: &mut impl BufRead,
+    mut next_line: impl FnMut() -> Result<Vec<u8>, Failure>,
     parse: impl Fn(&[u8]) -> Result<T, Failure>,
 ) -> Result<Vec<T>, Failure> {
     let mut list = Vec::new();
     loop {
-        let mut line = Vec::new();
-        input.read_until(b'\n', &mut line).map_err(Failure::invalid_input)?;
-        if line.pop() != Some(b'\n') {
-            return Err(Failure::invalid_input("EOF"));
-        }
-        match line.trim_ascii() {
+        match next_line()?.trim_ascii() {
             [] => return Ok(list),
             line => list.push(parse(line)?),
         }
@@ -226,8 +244,22 @@ mod tests {
     }
 
     #[test]
+    fn the_last_empty_lines_are_optional_except_on_a_terminal() {
+        let read = |text: &str, is_terminal| read_request(&mut text.as_bytes(), is_terminal, |_| Ok(()));
+        for (text, lengths) in [("\nput k v", [0, 1, 0]), ("mod(\"k\") > \"0\"\n\n\ndel k", [1, 0, 1])] {
+            for end in ["", "\n"] {
+                let txn = read(&format!("{text}{end}"), false).unwrap();
+                assert_eq!([txn.compare.len(), txn.success.len(), txn.failure.len()], lengths);
+                assert_eq!(Ok(txn), read(&format!("{text}\n\n\n"), true));
+                let failure = read(&format!("{text}{end}"), true).unwrap_err();
+                assert!(failure.code == 3 && failure.text.contains("not sent"), "{failure:?}");
+            }
+        }
+    }
+
+    #[test]
     fn a_transaction_is_three_lists() {
-        let read = |text: &str| read_request(&mut text.as_bytes(), |_| Ok(()));
+        let read = |text: &str| read_request(&mut text.as_bytes(), false, |_| Ok(()));
         let txn =
             read("mod(\"k\") > \"0\"\n\nput k \"a b\" --prev-kv\nget k --limit 2\n\ndel k --prefix\n \n")
                 .unwrap();
@@ -239,8 +271,9 @@ mod tests {
         assert_eq!(txn.failure[0].request, Some(Request::RequestDeleteRange(wanted)));
         assert_eq!(read("\n\n\n"), Ok(pb::TxnRequest::default()));
         for (text, code, reason) in [
-            ("\n\n", 3, "EOF"),
-            ("\n\nput", 3, "EOF"),
+            ("", 3, "EOF: standard input has no transaction; see 'etcdctl txn --help'"),
+            ("\n\n", 3, "EOF: standard input has no transaction; see 'etcdctl txn --help'"),
+            ("\n\nput", 3, "invalid txn compare request: put"),
             ("\nput\n", 3, "invalid txn compare request: put"),
             ("\nfoo a\n", 3, "invalid txn request: foo a"),
             ("\nget a --bogus\n", 3, "invalid txn request: get a --bogus"),

@@ -3,7 +3,6 @@
 use std::cell::{Cell, RefCell};
 
 use futures_util::future::join_all;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use trilith_proto::etcdserverpb::MemberListRequest;
 
 use crate::client::{Client, Config, status_failure};
@@ -24,9 +23,6 @@ impl Pool {
     /// # Errors
     /// No endpoint can be reached.
     pub(crate) async fn open(config: &Config, connections: usize) -> Result<Pool, Failure> {
-        // Large loads exceed the usual soft limit of 1024 files. If it stays, connecting reports the error.
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
         let (endpoints, requests) = Default::default();
         let pool = Pool { config: config.clone(), connections: connections.max(1), endpoints, requests };
         pool.use_endpoints(&config.endpoints).await?;

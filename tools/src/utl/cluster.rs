@@ -177,6 +177,11 @@ fn resolve(url: &str) -> Result<String, String> {
 fn urls<'a>(list: impl Iterator<Item = &'a str>) -> Result<Vec<String>, Failure> {
     let mut out = Vec::new();
     for url in list.map(str::trim) {
+        // The scheme in lower case is part of the member's id.
+        let url = &match url.split_once("://") {
+            Some((scheme, rest)) => format!("{}://{rest}", scheme.to_ascii_lowercase()),
+            None => url.to_owned(),
+        };
         let rest = ["http://", "https://", "unix://", "unixs://"].iter().find_map(|s| url.strip_prefix(s));
         let Some(rest) = rest else {
             return Err(Failure::error(format_args!(
@@ -206,6 +211,17 @@ fn urls<'a>(list: impl Iterator<Item = &'a str>) -> Result<Vec<String>, Failure>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_case_of_a_scheme_does_not_matter() {
+        let urls = ["Http://localhost:2380".to_owned()];
+        let cluster =
+            Cluster::new("default", "default=HTTP://localhost:2380,", "etcd-cluster", &urls).unwrap();
+        assert_eq!(
+            (cluster.own, &*cluster.members[0].peer_urls[0]),
+            (0x8e9e_05c5_2164_694d, "http://localhost:2380")
+        );
+    }
 
     #[test]
     fn the_members_of_a_default_restore_are_etcds() {

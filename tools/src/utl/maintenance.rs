@@ -100,7 +100,13 @@ pub(super) fn migrate(data_dir: &str, target: &str, force: bool) -> Result<(), F
     }
     .and_then(|()| checkpoint(&mut store))
     .map_err(Failure::error)?;
-    info("etcdutl/migrate", "updated storage version", |line| line.text("new-storage-version", target));
+    if minor > LAST_MINOR {
+        info("etcdutl/migrate", "forcefully set storage version", |line| {
+            line.text("storage-version", target)
+        });
+    } else {
+        info("etcdutl/migrate", "updated storage version", |line| line.text("new-storage-version", target));
+    }
     Ok(())
 }
 

@@ -12,6 +12,7 @@ mod disk;
 mod dump;
 mod export;
 mod files;
+pub(crate) mod for_etcdctl;
 mod help;
 mod in_place;
 mod maintenance;
@@ -46,12 +47,30 @@ pub fn run(args: &[Vec<u8>]) -> Result<(), Failure> {
     })?;
     let command = COMMANDS.iter().find(|command| command.path == path.as_slice());
     let mut flags = Flags::new(&[command.map_or(&[], |command| command.flags), GLOBAL_FLAGS, HELP_FLAG]);
+    if path == ["backup"] && args.iter().any(|arg| arg.starts_with(b"--backup-dir")) {
+        return Err(Failure::error(
+            "the backup command of etcd 3.5 copied the v2 store, which no longer exists; \
+             use 'etcdctl snapshot save', or 'etcdutl export' for a stopped member",
+        ));
+    }
     let rest = flags.parse(&args).map_err(|failure| with_usage(failure, &path))?;
     let Some(command) = command.filter(|_| !flags.bool("help")) else {
-        return print_out(help(&path).as_bytes());
+        return match rest.args.first().filter(|_| !flags.bool("help")) {
+            Some(word) => Err(unknown_subcommand(&path, word)),
+            None => print_out(help(&path).as_bytes()),
+        };
     };
     check_command_line(command, &flags, &rest).map_err(|failure| with_usage(failure, &path))?;
     dispatch(command.verb, &flags, &rest)
+}
+
+/// etcd's tool prints the help and succeeds instead, so a script may rely on a backup that was never checked.
+fn unknown_subcommand(group: &[&str], word: &[u8]) -> Failure {
+    if group == ["snapshot"] && word == b"save" {
+        return Failure::bad_args("etcdutl does not connect to members; use 'etcdctl snapshot save'");
+    }
+    let paths: Vec<_> = COMMANDS.iter().map(|command| command.path).collect();
+    commands::unknown_subcommand("etcdutl", &paths, group, word)
 }
 
 /// Checks the number of arguments and the required flags.

@@ -48,6 +48,8 @@ enum Format {
     Json,
     Fields,
     Table,
+    /// A table with the borders of etcd 3.5.
+    AsciiTable,
     /// Not supported for any result. As in etcd's tool, this is reported only when there is a result to print.
     Protobuf,
 }
@@ -76,6 +78,10 @@ impl Printer {
         printer.ok_or_else(|| {
             Failure::bad_feature("unsupported output format; use simple, json, fields or table")
         })
+    }
+
+    pub(super) fn with_ascii_tables(self) -> Printer {
+        if matches!(self.0, Format::Table) { Printer(Format::AsciiTable) } else { self }
     }
 
     pub(super) fn is_simple(self) -> bool {
@@ -113,6 +119,10 @@ impl Printer {
             Format::Table => {
                 let titles: Vec<_> = columns.iter().map(|column| column.title).collect();
                 out = draw(&titles, &[shown(columns)]);
+            }
+            Format::AsciiTable => {
+                let table = Printer(Format::Table).render(columns).replace('─', "-").replace('│', "|");
+                out = table.replace(['┌', '┬', '┐', '├', '┼', '┤', '└', '┴', '┘'], "+");
             }
             Format::Json => {
                 object(&mut out, |line| {

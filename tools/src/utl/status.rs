@@ -32,21 +32,38 @@ fn summarize_bolt(path: &Path) -> Result<Summary, Failure> {
 }
 
 pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
+    let (summary, printer) = read(path, format)?;
+    let mut columns = common_columns(&summary, summary.live_keys);
+    columns.push(Column::text("VERSION", "Version", "version", summary.version));
+    printer.print(&columns)
+}
+
+/// Prints the status as etcd 3.5 does: the entries of all buckets count as keys, and there is no version.
+pub(super) fn status_of_3_5(path: &Path, format: &str) -> Result<(), Failure> {
+    let (summary, printer) = read(path, format)?;
+    printer.with_ascii_tables().print(&common_columns(&summary, summary.entries))
+}
+
+/// Reports errors in etcd's order: a missing file, an unknown format, damage.
+fn read(path: &Path, format: &str) -> Result<(Summary, Printer), Failure> {
     let kind = kind(path)?;
     let printer = Printer::new(format)?;
     let summary = match kind {
         Kind::Store => summarize_root(&read_store(path)?.reader().root())?,
         _ => summarize_bolt(path)?,
     };
+    Ok((summary, printer))
+}
+
+fn common_columns(summary: &Summary, keys: u64) -> Vec<Column> {
     let hash = Column::number("HASH", "Hash", "hash", i64::from(summary.hash));
     let size = Column::number("TOTAL SIZE", "Size", "totalSize", summary.bytes as i64);
-    printer.print(&[
+    vec![
         Column { shown: format!("{:x}", summary.hash), ..hash },
         Column::number("REVISION", "Revision", "revision", summary.revision),
-        Column::number("TOTAL KEYS", "Keys", "totalKey", summary.live_keys as i64),
+        Column::number("TOTAL KEYS", "Keys", "totalKey", keys as i64),
         Column { shown: human_bytes(summary.bytes), ..size },
-        Column::text("VERSION", "Version", "version", summary.version),
-    ])
+    ]
 }
 
 /// Runs `hashkv`. A bbolt file is imported into a temporary store first, because the hash needs the store's index.

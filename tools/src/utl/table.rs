@@ -103,7 +103,7 @@ const SKIP_HASH_CHECK: Flag = flag(
 );
 const NEW_WAL_DIR: Flag =
     flag("wal-dir", Text, "", "Path to the WAL directory (use --data-dir if none given)");
-static RESTORE_FLAGS: &[Flag] = &[
+pub(crate) static RESTORE_FLAGS: &[Flag] = &[
     BUMP_REVISION,
     NEW_DATA_DIR,
     PEER_URLS,
@@ -118,7 +118,8 @@ static RESTORE_FLAGS: &[Flag] = &[
 
 const CHAIN: Flag = flag("chain", Text, "", "Use only this history of the backup, as named by 'backup list'");
 const TO_REVISION: Flag = flag("to-revision", Int, "0", "Stop at this revision (default: the newest)");
-const TO_TIME: Flag = flag("to-time", Text, "", "Stop at this time, such as 2026-03-01T12:30:00Z");
+const TO_TIME: Flag =
+    flag("to-time", Text, "", "Stop at this time, such as 2026-03-01T12:30:00Z or '10m ago'");
 static BACKUP_RESTORE_FLAGS: &[Flag] = &[
     flag(
         "bump-from-highest",

@@ -82,6 +82,7 @@ fn an_archive_of_format_1_is_listed_verified_and_restored() {
         (2, " --to-revision 5", AT_5),
         (3, " --to-time 2026-12-25T10:51:52Z", AT_3),
         (4, " --to-time 2026-12-25T12:51:56", AT_6),
+        (5, " --to-time 1798195912", AT_3),
     ] {
         assert_eq!(backup.run(&format!("backup verify backup{goal}")), format!("Verified {state}"));
         assert_eq!(

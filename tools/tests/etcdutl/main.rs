@@ -4,6 +4,7 @@
 mod backup;
 mod dump;
 mod fixture;
+mod older_releases;
 mod restores;
 mod verify;
 
@@ -383,6 +384,8 @@ fn migrate_sets_the_storage_version() {
     let later = ["migrate", "--data-dir", data.as_str(), "--target-version", "3.8"];
     let unknown = "cannot create migration plan: version \"3.8.0\" is not supported".to_owned();
     assert_eq!(error_of(&later), (1, unknown));
+    let log = String::from_utf8(run(&[&later[..], &["--force"]].concat()).stderr).unwrap();
+    assert!(log.contains("forcefully set storage version\t{\"storage-version\": \"3.8\"}"), "{log}");
     assert_eq!(version("3.8", &["--force"]), "3.8.0");
     assert_eq!(stdout_of(&["hashkv", &db]), "3767851565, 285, 100\n");
     // The tool refuses to change an etcd database.

@@ -1,6 +1,8 @@
 //! Which requests `etcdctl` repeats, against scripted endpoints. `tests/foreign/maintenance.sh` uses real members.
 #![cfg(test)]
 
+mod addresses;
+mod lock;
 mod mock;
 mod snapshot;
 

@@ -2,7 +2,7 @@
 //!
 //! They share the script, so a test does not depend on which of them a client reaches first.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -32,7 +32,15 @@ pub(crate) struct Received {
     pub(crate) message: Bytes,
 }
 
-type State = Arc<Mutex<(VecDeque<Step>, Vec<Received>)>>;
+#[derive(Default)]
+struct Calls {
+    script: VecDeque<Step>,
+    /// The steps for methods that are not part of the script.
+    always: HashMap<&'static str, Step>,
+    received: Vec<Received>,
+}
+
+type State = Arc<Mutex<Calls>>;
 
 pub(crate) struct Mock {
     pub(crate) endpoints: [String; 2],
@@ -42,7 +50,8 @@ pub(crate) struct Mock {
 
 impl Mock {
     pub(crate) fn start(script: &[Step]) -> Mock {
-        let state = Arc::new(Mutex::new((script.iter().cloned().collect(), Vec::new())));
+        let state =
+            Arc::new(Mutex::new(Calls { script: script.iter().cloned().collect(), ..Calls::default() }));
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         let endpoints = [listen(&runtime, state.clone()), listen(&runtime, state.clone())];
         let (_stop, stopped) = oneshot::channel();
@@ -50,8 +59,13 @@ impl Mock {
         Mock { endpoints, state, _stop }
     }
 
+    /// Answers all further calls of a method in one way: for calls whose order is not fixed.
+    pub(crate) fn always(&self, method: &'static str, step: Step) {
+        self.state.lock().unwrap().always.insert(method, step);
+    }
+
     pub(crate) fn received(self) -> Vec<Received> {
-        std::mem::take(&mut self.state.lock().unwrap().1)
+        std::mem::take(&mut self.state.lock().unwrap().received)
     }
 }
 
@@ -92,8 +106,9 @@ async fn answer(
         Step::Answer(vec![Vec::new()])
     } else {
         let mut state = state.lock().unwrap();
-        state.1.push(Received { method, token, message });
-        state.0.pop_front().unwrap_or(Step::Refuse(Code::Aborted, "end of the script"))
+        let step = state.always.get(method.as_str()).cloned().or_else(|| state.script.pop_front());
+        state.received.push(Received { method, token, message });
+        step.unwrap_or(Step::Refuse(Code::Aborted, "end of the script"))
     };
     let mut stream = |messages: Vec<Vec<u8>>, status: Status| {
         let mut body = reply.send_response(Response::new(()), false).ok()?;

@@ -92,9 +92,10 @@ fn goal(flags: &Flags) -> Result<Goal, Failure> {
         },
         (false, true) => {
             let text = flags.text("to-time");
-            time::parse(text).map(Goal::Time).ok_or_else(|| {
+            time::parse(text, UNIX_EPOCH.elapsed().unwrap_or_default()).map(Goal::Time).ok_or_else(|| {
                 Failure::bad_args(format_args!(
-                    "--to-time {text:?} is invalid or ambiguous; write it like 2026-03-01T12:30:00Z"
+                    "--to-time {text:?} is invalid or ambiguous; write it like 2026-03-01T12:30:00Z, \
+                     1772368200 (Unix seconds) or '10m ago'"
                 ))
             })
         }

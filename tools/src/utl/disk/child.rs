@@ -33,8 +33,8 @@ impl Child {
     pub(super) fn spawn(command: &mut Command, dir: &Path) -> io::Result<Child> {
         let log = dir.join("output");
         let file = File::create(&log)?;
-        let process =
-            command.current_dir(dir).stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn()?;
+        command.current_dir(dir).stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
+        let process = crate::open_files::spawn(command)?;
         let mut shell = Command::new("/bin/sh");
         shell.arg("-c").arg(format!("read line; kill -KILL {}", process.id()));
         // A container may have no shell. Its processes end with it anyway.

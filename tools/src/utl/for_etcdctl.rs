@@ -1,0 +1,35 @@
+//! The commands that `etcdctl` had until etcd 3.5, and that only `etcdutl` has since. Scripts still use them.
+
+use std::time::Duration;
+
+use super::files::lock;
+use super::{maintenance, one_argument, restore, status};
+use crate::exit::Failure;
+use crate::flags::{Flags, Positional};
+use crate::terminal::print_err;
+
+pub(crate) use super::table::RESTORE_FLAGS;
+
+/// How long `defrag` waits for a member to stop: the default of `etcdutl --timeout`.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) fn snapshot_status(flags: &Flags, rest: &Positional) -> Result<(), Failure> {
+    name_successor("snapshot status");
+    let file = one_argument(rest, "snapshot status requires exactly one argument")?;
+    status::status_of_3_5(&file, flags.text("write-out"))
+}
+
+pub(crate) fn snapshot_restore(flags: &Flags, rest: &Positional) -> Result<(), Failure> {
+    name_successor("snapshot restore");
+    restore::restore(&one_argument(rest, "snapshot restore requires exactly one argument")?, flags)
+}
+
+pub(crate) fn defrag(data_dir: &str) -> Result<(), Failure> {
+    name_successor("defrag");
+    drop(lock(&maintenance::store_file(data_dir), LOCK_TIMEOUT)?);
+    maintenance::defrag(data_dir)
+}
+
+fn name_successor(command: &str) {
+    print_err(format_args!("Deprecated: Use `etcdutl {command}` instead.\n"));
+}

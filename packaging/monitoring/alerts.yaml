@@ -8,6 +8,16 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The member does not answer. Start or replace it.
+      # A deleted pod is no longer a target, so it has no `up` series. Its successor may have another address, so this
+      # rule compares the number of targets with that of members. Its second half fires when all targets are gone.
+      - alert: TrilithMemberMissing
+        expr: |
+          count by (job) (up) < max by (job) (count by (job, instance) (etcd_network_known_peers))
+          or (count by (job) (last_over_time(etcd_network_known_peers[1d])) unless count by (job) (up))
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: The cluster has more members than Prometheus has targets. Start or remove the missing one.
       - alert: TrilithNoLeader
         expr: etcd_server_has_leader == 0
         for: 1m

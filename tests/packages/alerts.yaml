@@ -137,3 +137,32 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 80m
         exp_samples: [{labels: '{alertname="TrilithBackupLostHistory",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      # One of two pods is deleted.
+      - {series: 'up{job="one-gone",instance="a"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="one-gone",instance="a",Remote="a"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="one-gone",instance="a",Remote="b"}', values: '1x30'}
+      - {series: 'up{job="one-gone",instance="b"}', values: '1x5 stale'}
+      # The only pod is deleted.
+      - {series: 'up{job="all-gone",instance="a"}', values: '1x5 stale'}
+      - {series: 'etcd_network_known_peers{job="all-gone",instance="a",Remote="a"}', values: '1x5 stale'}
+      # A pod returns with another address.
+      - {series: 'up{job="moved",instance="a"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="moved",instance="a",Remote="a"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="moved",instance="a",Remote="b"}', values: '1x30'}
+      - {series: 'up{job="moved",instance="b"}', values: '1x5 stale'}
+      - {series: 'up{job="moved",instance="c"}', values: '_x7 1x23'}
+      # A member is removed with its pod.
+      - {series: 'up{job="shrunk",instance="a"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="shrunk",instance="a",Remote="a"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="shrunk",instance="a",Remote="b"}', values: '1x5 stale'}
+      - {series: 'up{job="shrunk",instance="b"}', values: '1x5 stale'}
+      # Another program's pod is deleted.
+      - {series: 'up{job="other",instance="a"}', values: '1x5 stale'}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="TrilithMemberMissing",job="one-gone"}', value: 1}
+          - {labels: '{alertname="TrilithMemberMissing",job="all-gone"}', value: 1}

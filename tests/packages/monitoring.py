@@ -19,7 +19,7 @@ for file in WORK.glob("*.metrics"):
 
 def unknown_names(expression):
     """Returns the words that are not PromQL, an exported metric or a label of the expression's metrics."""
-    bare = re.sub(r'"[^"]*"|\[.*?\]|\w+\(|\b(sum by|and on|or|unless|offset)\b', " ", expression)
+    bare = re.sub(r'"[^"]*"|\[.*?\]|\w+\(|\b(sum by|count by|max by|and on|or|unless|offset)\b', " ", expression)
     words = set(re.findall(r"\b[A-Za-z_]\w*", bare))
     metrics = words & exported.keys()
     return words.difference(metrics, *(exported[metric] for metric in metrics))

@@ -11,22 +11,25 @@ const REQUEST_TXN: u32 = 4;
 /// Decoding fails before this depth.
 const DEPTH_MAX: usize = 100;
 
-/// The memory of the comparisons and operations of an encoded TxnRequest, without their keys and values. Malformed
-/// input ends the count, as it ends the decoding.
-pub(super) fn decoded_bytes(txn: &[u8]) -> usize {
-    nested_bytes(txn, DEPTH_MAX)
+/// The memory of the comparisons and operations of an encoded TxnRequest, without their keys and values. None as soon
+/// as it exceeds `limit`. Malformed input ends the count, as it ends the decoding.
+pub(super) fn decoded_bytes(txn: &[u8], limit: usize) -> Option<usize> {
+    Some(limit - room_after(txn, limit, DEPTH_MAX)?)
 }
 
-fn nested_bytes(txn: &[u8], depth: usize) -> usize {
-    let Some(depth) = depth.checked_sub(1) else { return 0 };
-    let inner =
-        |op| messages(op).filter(|(field, _)| *field == REQUEST_TXN).map(|(_, txn)| nested_bytes(txn, depth));
-    let sizes = messages(txn).map(|(field, message)| match field {
-        COMPARE => size_of::<Compare>(),
-        SUCCESS | FAILURE => size_of::<RequestOp>() + inner(message).sum::<usize>(),
-        _ => 0,
-    });
-    sizes.sum()
+fn room_after(txn: &[u8], mut room: usize, depth: usize) -> Option<usize> {
+    let Some(depth) = depth.checked_sub(1) else { return Some(room) };
+    for (field, message) in messages(txn) {
+        if field == COMPARE {
+            room = room.checked_sub(size_of::<Compare>())?;
+        } else if field == SUCCESS || field == FAILURE {
+            room = room.checked_sub(size_of::<RequestOp>())?;
+            for (_, inner) in messages(message).filter(|(field, _)| *field == REQUEST_TXN) {
+                room = room_after(inner, room, depth)?;
+            }
+        }
+    }
+    Some(room)
 }
 
 /// The length-delimited fields of a message, with their numbers.
@@ -57,7 +60,8 @@ mod tests {
         let success = vec![RequestOp { request: Some(Request::RequestTxn(inner)) }; 2];
         let txn = TxnRequest { compare: vec![Compare::default(); 3], success, failure: Vec::new() };
         let encoded = [&[0x48, 7][..], &txn.encode_to_vec()].concat();
-        assert_eq!(decoded_bytes(&encoded), 3 * size_of::<Compare>() + 12 * size_of::<RequestOp>());
-        assert_eq!(decoded_bytes(&[0x12, 0xff, 0xff, 0x7f]), 0);
+        let bytes = 3 * size_of::<Compare>() + 12 * size_of::<RequestOp>();
+        assert_eq!([bytes, bytes - 1].map(|limit| decoded_bytes(&encoded, limit)), [Some(bytes), None]);
+        assert_eq!(decoded_bytes(&[0x12, 0xff, 0xff, 0x7f], bytes), Some(0));
     }
 }

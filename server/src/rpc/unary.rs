@@ -46,10 +46,8 @@ pub(super) fn charge_decoding(
     if class != Class::Transaction || request.len() <= SMALL_TXN_BYTES_MAX {
         return Ok(None);
     }
-    let bytes = txn_size::decoded_bytes(request);
-    if bytes > account.pools.calls.limit() / TXN_DIVISOR {
-        return Err(status::TOO_MANY_OPS);
-    }
+    let limit = account.pools.calls.limit() / TXN_DIVISOR;
+    let bytes = txn_size::decoded_bytes(request, limit).ok_or(status::TOO_MANY_OPS)?;
     Ok(Some(account.charge(bytes)))
 }
 

@@ -42,7 +42,7 @@ const PURGE_DELAY_MS: c_long = 86_400_000;
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times as often it does so while memory is tight.
 const TIGHT_PURGES: u32 = 50;
-/// While memory is tight, its use is measured after every so many purges.
+/// The number of purges between two measurements of memory use, while memory is tight.
 const PURGES_PER_MEASUREMENT: u32 = 5;
 /// The smallest block that is mapped by itself while memory is tight.
 const LARGE_BLOCK_BYTES: usize = 64 << 10;

@@ -312,7 +312,8 @@ impl Generator {
             self.comma(out, begin);
             out.extend(spell::name(&mut self.rng, field.name).into_bytes());
             out.push(b':');
-            if !required && self.rng.chance(1) {
+            // Some invalid values are a valid leader key without a lease, for which etcd grants a random one.
+            if !required && field.name != "leader" && self.rng.chance(1) {
                 out.extend(spell::invalid_value(&mut self.rng).as_bytes());
             } else if field.repeated {
                 self.list(out, message, *field, depth);

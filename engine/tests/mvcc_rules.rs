@@ -1,5 +1,5 @@
-//! The rules of etcd's MVCC, one test for each. The codes are those of `reference/behaviours.md` (R range, P put, D
-//! delete, T transaction, C compaction, L lease, W watch, X hashes) and of `reference/backend_layout.md` (disk-K,
+//! The rules of etcd's MVCC, one test for each. The codes are those of `proto/reference/behaviours.md` (R range, P put, D
+//! delete, T transaction, C compaction, L lease, W watch, X hashes) and of `proto/reference/backend_layout.md` (disk-K,
 //! bucket `key`).
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! Cases that etcd-io/raft has fixed and raft-rs has not. `reference/etcd-bugs.md` says where each comes from.
+//! Cases that etcd-io/raft has fixed and raft-rs has not. `proto/reference/etcd-bugs.md` says where each comes from.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 

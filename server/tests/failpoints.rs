@@ -73,7 +73,7 @@ fn failpoints_are_listed_set_and_cleared() {
     assert_eq!(code, 200);
     let lines: Vec<&str> = list.lines().collect();
     assert!(lines.is_sorted() && lines.len() > 20, "{list}");
-    let described = include_str!("../../reference/failpoints.md");
+    let described = include_str!("../../proto/reference/failpoints.md");
     for name in lines.iter().filter_map(|line| line.split('=').next()) {
         assert!(name.starts_with("bug") || described.contains(&format!("`{name}`")), "{name}");
     }

@@ -3,7 +3,7 @@
 //!
 //! `tests/real` runs these tests, with the real etcd that it builds.
 
-#[path = "../../tls/tests/authority/mod.rs"]
+#[path = "../../lib/tls/tests/authority/mod.rs"]
 mod authority;
 mod real_etcd;
 

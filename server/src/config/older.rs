@@ -1,6 +1,6 @@
 //! Translates the flags of etcd 3.4 to 3.6 into their successors, and warns about each deprecated flag.
 //!
-//! `reference/flags.tsv` names the successors. The tables below list what has none that Trilith could set.
+//! `proto/reference/flags.tsv` names the successors. The tables below list what has none that Trilith could set.
 
 use super::parse::{Flags, Note};
 use super::table::{ROWS, Row, Support, flag};

@@ -1,10 +1,10 @@
-//! The table of flags and feature gates: etcd's (`reference/flags.tsv`), Trilith's own, and their help texts
+//! The table of flags and feature gates: etcd's (`proto/reference/flags.tsv`), Trilith's own, and their help texts
 //! (`help.tsv`).
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-const TABLE: &str = include_str!("../../../reference/flags.tsv");
+const TABLE: &str = include_str!("../../../proto/reference/flags.tsv");
 /// In the order of the help: a name, its purpose, and, if it has no effect in Trilith, the reason.
 const HELP: &str = include_str!("help.tsv");
 

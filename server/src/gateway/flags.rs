@@ -1,4 +1,4 @@
-//! Parses the command line of `etcd gateway`. Flags and error texts match etcd's (`reference/proxycmd.tsv`).
+//! Parses the command line of `etcd gateway`. Flags and error texts match etcd's (`proto/reference/proxycmd.tsv`).
 
 use std::ffi::OsString;
 use std::time::Duration;

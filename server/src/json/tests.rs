@@ -16,7 +16,7 @@ use trilith_testkit::{Rng, mutate, run};
 use super::schema::{self, Kind};
 use super::*;
 
-const HTTP_TABLE: &str = include_str!("../../../reference/http.tsv");
+const HTTP_TABLE: &str = include_str!("../../../proto/reference/http.tsv");
 
 /// Transcodes the first value of a body, as the gateway does.
 fn request(path: &str, body: &[u8]) -> Result<Bytes, String> {

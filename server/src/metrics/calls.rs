@@ -14,7 +14,7 @@ use trilith_member::status::{Code, Status};
 
 use crate::tracing::Span;
 
-const METHODS_TABLE: &str = include_str!("../../../reference/rpcs.tsv");
+const METHODS_TABLE: &str = include_str!("../../../proto/reference/rpcs.tsv");
 /// These methods come first in the table, since they are called most often.
 const FREQUENT_METHODS: [&str; 4] = ["Put", "Range", "Txn", "DeleteRange"];
 

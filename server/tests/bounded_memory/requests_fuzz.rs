@@ -26,7 +26,7 @@ struct Field {
 /// The fields of each message, by its name.
 fn messages() -> HashMap<&'static str, Vec<Field>> {
     let mut all: HashMap<_, Vec<Field>> = HashMap::new();
-    for row in include_str!("../../../reference/messages.tsv").lines().skip(1) {
+    for row in include_str!("../../../proto/reference/messages.tsv").lines().skip(1) {
         let columns: Vec<&str> = row.split('\t').collect();
         if let (Ok(number), "field") = (columns[1].parse(), columns[4]) {
             let field = Field { number, kind: columns[3], repeated: columns[5].contains("repeated") };
@@ -86,7 +86,7 @@ fn message(all: &HashMap<&str, Vec<Field>>, name: &str, depth: u32, rng: &mut Rn
 #[test]
 fn no_request_stops_a_member() {
     let all = messages();
-    let methods: Vec<(String, &str)> = include_str!("../../../reference/rpcs.tsv")
+    let methods: Vec<(String, &str)> = include_str!("../../../proto/reference/rpcs.tsv")
         .lines()
         .skip(1)
         .map(|row| row.split('\t').collect::<Vec<_>>())

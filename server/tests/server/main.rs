@@ -4,9 +4,9 @@
 //! `../bounded_memory/`, and one that reopens a data directory in process belongs in `../driver.rs`.
 #![allow(clippy::unwrap_used)]
 
-#[path = "../../../tls/tests/authority/mod.rs"]
+#[path = "../../../lib/tls/tests/authority/mod.rs"]
 mod authority;
-#[path = "../../../member/tests/shared/import.rs"]
+#[path = "../../member/tests/shared/import.rs"]
 mod import;
 
 mod api;

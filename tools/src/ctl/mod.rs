@@ -329,7 +329,7 @@ mod tests {
     fn every_row_of_the_reference_is_covered() {
         let globals: Vec<_> = GLOBAL_FLAGS.iter().chain(table::HELP_FLAG).map(notation).collect();
         let mut commands = 0;
-        for line in include_str!("../../../reference/etcdctl.tsv").lines().skip(1) {
+        for line in include_str!("../../../proto/reference/etcdctl.tsv").lines().skip(1) {
             let row: Vec<_> = line.split('\t').collect();
             let path: Vec<_> = row[0].split(' ').skip(1).collect();
             let flags = row[3].replace(":int64:", ":int:");

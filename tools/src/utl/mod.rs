@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn every_command_and_flag_of_the_reference_exists_with_its_default() {
-        for row in include_str!("../../../reference/etcdutl.tsv").lines().skip(1) {
+        for row in include_str!("../../../proto/reference/etcdutl.tsv").lines().skip(1) {
             let columns: Vec<&str> = row.split('\t').collect();
             let path: Vec<&str> = columns[0].split(' ').skip(1).collect();
             let flags: Vec<_> = match columns[1] {

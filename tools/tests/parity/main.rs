@@ -175,7 +175,7 @@ fn every_command(format: &'static str) {
     both.membership();
     both.script(&include_str!("commands.txt").replace("LEASE", lease));
     both.finish();
-    for line in include_str!("../../../reference/etcdctl.tsv").lines() {
+    for line in include_str!("../../../proto/reference/etcdctl.tsv").lines() {
         if let Some((name, _)) = line.trim_start_matches("etcdctl ").split_once("\tcommand\t") {
             assert!(
                 both.cases.iter().any(|case| case.starts_with(&format!("{name} "))),

@@ -1,4 +1,4 @@
-//! Tests every flag, variable and key of etcd 3.4 to 3.6, from the lists in `reference/older-flags.tsv`.
+//! Tests every flag, variable and key of etcd 3.4 to 3.6, from the lists in `proto/reference/older-flags.tsv`.
 
 use std::ffi::OsString;
 
@@ -9,7 +9,7 @@ use crate::config::subcommand::Command;
 use crate::config::table::gates;
 use crate::config::{Config, Refusal, Setting};
 
-const LISTS: &str = include_str!("../../../../reference/older-flags.tsv");
+const LISTS: &str = include_str!("../../../../proto/reference/older-flags.tsv");
 
 /// Older flags without an `experimental-` twin: name, value, and the flag that means the same, if there is one.
 const MEANINGS: [[&str; 3]; 21] = [

@@ -1,4 +1,4 @@
-//! Errors have etcd's codes and texts. One test compares the table of statuses with `reference/errors.tsv`, the other
+//! Errors have etcd's codes and texts. One test compares the table of statuses with `proto/reference/errors.tsv`, the other
 //! provokes all errors that a client of a single member can cause.
 
 use std::collections::HashMap;
@@ -14,7 +14,7 @@ use crate::support::{Client, block_on, frame, new_data_dir, start};
 
 /// The rows of the table, by name.
 fn rows() -> HashMap<&'static str, Vec<&'static str>> {
-    let table = include_str!("../../../../reference/errors.tsv");
+    let table = include_str!("../../../../proto/reference/errors.tsv");
     let rows = table.lines().skip(1).map(|line| line.split('\t').collect::<Vec<_>>());
     rows.map(|columns| (columns[0], columns)).collect()
 }

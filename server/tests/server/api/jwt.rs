@@ -1,4 +1,4 @@
-//! Signed tokens (A7 of `reference/behaviours.md`) with every signing method of etcd. `openssl` creates the keys and
+//! Signed tokens (A7 of `proto/reference/behaviours.md`) with every signing method of etcd. `openssl` creates the keys and
 //! verifies the signatures.
 
 use std::path::Path;

@@ -163,7 +163,7 @@ fn auto_tls_continues_with_the_files_of_etcd() {
     let own = fixture.data.join("fixtures/client");
     std::fs::create_dir_all(&own).unwrap();
     for name in ["cert.pem", "key.pem"] {
-        let written = concat!(env!("CARGO_MANIFEST_DIR"), "/../tls/tests/keys/auto-tls/");
+        let written = concat!(env!("CARGO_MANIFEST_DIR"), "/../lib/tls/tests/keys/auto-tls/");
         std::fs::copy(format!("{written}{name}"), own.join(name)).unwrap();
     }
     let address = free_address();
@@ -179,7 +179,7 @@ fn auto_tls_continues_with_the_files_of_etcd() {
 #[test]
 fn a_server_and_its_clients_may_have_keys_on_p521() {
     let fixture = Fixture::new("p521");
-    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../tls/tests/keys/p521");
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../lib/tls/tests/keys/p521");
     let flags = ["cert-file=leaf.crt", "key-file=leaf.key", "trusted-ca-file=ca.crt"];
     let flags = flags.map(|flag| format!("--{}", flag.replace('=', &format!("={dir}/"))));
     let (member, address) = fixture.start(&[&flags[0], &flags[1], &flags[2], "--client-cert-auth"]);

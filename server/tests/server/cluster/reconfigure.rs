@@ -190,7 +190,7 @@ fn strict_reconfiguration_protects_the_quorum() {
 async fn assert_learner_refuses_methods(learner: &MemberSpec) {
     let client = Client::connect(learner.client).await;
     let mut refused = 0;
-    for row in include_str!("../../../../reference/rpcs.tsv").lines().skip(1) {
+    for row in include_str!("../../../../proto/reference/rpcs.tsv").lines().skip(1) {
         let mut columns = row.split('\t');
         let (service, method) = (columns.next().unwrap(), columns.next().unwrap());
         if !["Range", "Status", "Snapshot"].contains(&method) {

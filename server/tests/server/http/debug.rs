@@ -124,7 +124,7 @@ fn index_threads_symbols_and_errors() {
         let index = page("/").await;
         let links: HashSet<&str> =
             index.text().split("href='").skip(1).map(|rest| rest.split('?').next().unwrap()).collect();
-        for row in include_str!("../../../../reference/http.tsv").lines() {
+        for row in include_str!("../../../../proto/reference/http.tsv").lines() {
             let Some(name) =
                 row.strip_prefix("client\t/debug/pprof/").map(|rest| rest.split('\t').next().unwrap())
             else {

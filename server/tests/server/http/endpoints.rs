@@ -1,4 +1,4 @@
-//! HTTP endpoints: the rows of `reference/http.tsv` with etcd's headers, access control, and abusive clients. The JSON
+//! HTTP endpoints: the rows of `proto/reference/http.tsv` with etcd's headers, access control, and abusive clients. The JSON
 //! gateway and the profiles have their own modules.
 
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use trilith_testkit::free_address;
 use crate::authority::{Authority, Files, unchanged};
 use crate::support::{Client, WAIT_TIMEOUT, block_on, new_data_dir, raise_open_file_limit, spawn, start};
 
-const ROWS: &str = include_str!("../../../../reference/http.tsv");
+const ROWS: &str = include_str!("../../../../proto/reference/http.tsv");
 
 /// An HTTP response. The headers are sorted, and omit `Date` and `Connection`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -203,8 +203,9 @@ fn errors_are_those_of_etcd() {
 fn all_methods_are_served() {
     let dir = new_data_dir("gateway-rows");
     let member = start(&dir, &[]);
-    let rows =
-        include_str!("../../../../reference/http.tsv").lines().map(|row| row.split('\t').collect::<Vec<_>>());
+    let rows = include_str!("../../../../proto/reference/http.tsv")
+        .lines()
+        .map(|row| row.split('\t').collect::<Vec<_>>());
     let paths: Vec<_> = rows.filter(|row| row[3].starts_with("gateway to ")).map(|row| row[1]).collect();
     assert!(paths.len() > 50, "{paths:?}");
     block_on(async {

@@ -1,4 +1,4 @@
-//! `/metrics` of running members: the rows of `reference/metrics.tsv` are served, and their values track activity.
+//! `/metrics` of running members: the rows of `proto/reference/metrics.tsv` are served, and their values track activity.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use trilith_wal::disk_check::RESULT_FILE;
 use crate::authority::{Authority, Files};
 use crate::support::{Client, block_on, frame, new_data_dir, spawn, start};
 
-const ROWS: &str = include_str!("../../../../reference/metrics.tsv");
+const ROWS: &str = include_str!("../../../../proto/reference/metrics.tsv");
 
 /// etcd metrics that have no meaning in Trilith. `docs/compatibility.md` lists them.
 const NOT_SERVED: &[&str] = &[

@@ -8,7 +8,7 @@ use trilith_testkit::{TempDir, real_etcd};
 use crate::support::{new_data_dir, spawn_with};
 
 const OURS: &str = env!("CARGO_BIN_EXE_etcd");
-const FLAGS: &str = include_str!("../../../../reference/flags.tsv");
+const FLAGS: &str = include_str!("../../../../proto/reference/flags.tsv");
 
 /// Exit status, standard output and standard error.
 fn run(server: &Path, dir: &Path, args: &[&str]) -> (i32, String, String) {

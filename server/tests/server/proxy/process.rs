@@ -104,7 +104,7 @@ fn serves_the_pages_and_services_of_etcds_proxy() {
         "Lock/Unlock",
     ];
     block_on(async {
-        for row in include_str!("../../../../reference/proxycmd.tsv").lines() {
+        for row in include_str!("../../../../proto/reference/proxycmd.tsv").lines() {
             match row.split('\t').collect::<Vec<_>>()[1..3] {
                 ["http-endpoint", path] => {
                     until(async || (page(proxy.address(), path).code == 200).then_some(())).await

@@ -1,10 +1,10 @@
-//! The routes of etcd's JSON gateway and their messages, from the tables in `reference/`.
+//! The routes of etcd's JSON gateway and their messages, from the tables in `proto/reference/`.
 
 use std::collections::BTreeMap;
 
 macro_rules! table {
     ($name:literal) => {
-        include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../reference/", $name))
+        include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../proto/reference/", $name))
     };
 }
 

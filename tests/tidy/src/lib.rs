@@ -5,7 +5,7 @@
 //! | `dependencies` | crates and modules depend on each other in one direction |
 //! | `style` | length of files, functions and lines; module comments; unsafe code; planted bugs |
 //! | `determinism` | where server code may use clocks, threads and randomness |
-//! | `facts` | every fact about etcd in `reference/` has a unique code and a test; the tests of its past bugs exist |
+//! | `facts` | every fact about etcd in `proto/reference/` has a unique code and a test; the tests of its past bugs exist |
 //!
 //! Each exception is listed next to its rule, with the reason.
 #![cfg(test)]

@@ -1,4 +1,4 @@
-//! Downgrades and the cluster version on a single member (X14, X16 and X17 of `reference/behaviours.md`).
+//! Downgrades and the cluster version on a single member (X14, X16 and X17 of `proto/reference/behaviours.md`).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Users, roles and permissions: section 9 of `reference/behaviours.md`, in its order.
+//! Users, roles and permissions: section 9 of `proto/reference/behaviours.md`, in its order.
 //!
 //! A4 and A21 concern the credentials of connections: see `api/membership.rs` and `tls.rs`. The key sets behind A13
 //! have a model test in `apply/auth/intervals.rs`. A7 is in `server/tests/server/api/jwt.rs`.

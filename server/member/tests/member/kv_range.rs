@@ -1,4 +1,4 @@
-//! Range and RangeStream (R1 to R16 of `reference/behaviours.md`), and their headers (H1, H2 and H4).
+//! Range and RangeStream (R1 to R16 of `proto/reference/behaviours.md`), and their headers (H1, H2 and H4).
 
 use trilith_member::service;
 use trilith_member::status::{self, Status};

@@ -1,4 +1,4 @@
-//! Transactions (T1 to T14 of `reference/behaviours.md`), and the headers inside their responses (H3).
+//! Transactions (T1 to T14 of `proto/reference/behaviours.md`), and the headers inside their responses (H3).
 
 use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};

@@ -1,7 +1,7 @@
 //! The status of a failed call: a gRPC code and a message.
 //!
 //! The table at the end lists each error of etcd that can occur here, with the code and message that a client sees. A
-//! test compares it with `reference/errors.tsv`. The functions of [`Status`] create messages with details.
+//! test compares it with `proto/reference/errors.tsv`. The functions of [`Status`] create messages with details.
 
 use std::borrow::Cow;
 
@@ -107,7 +107,7 @@ macro_rules! statuses {
             pub const $name: Status = Status::new(Code::$code, $message);
         )*
 
-        /// All statuses of the table, with their names in `reference/errors.tsv`.
+        /// All statuses of the table, with their names in `proto/reference/errors.tsv`.
         pub const ALL: &[(&str, Status)] = &[$(($reference, $name)),*];
     };
 }

@@ -12,21 +12,21 @@ const SLEEP: &str = "sleep(";
 const RANDOM: &str = "getrandom";
 
 /// Crates that are not part of a server.
-const EXEMPT: [&str; 4] = ["benches/", "testkit/", "tidy/", "tools/"];
+const EXEMPT: [&str; 4] = ["benches/", "tests/testkit/", "tests/tidy/", "tools/"];
 
 /// The exceptions: a file or directory, what it may use, and why.
 const ALLOWED: &[(&str, &str, &str)] = &[
-    ("disk/src/reads/threads.rs", THREAD, "reads without io_uring"),
-    ("dns/src/exchange.rs", CLOCK, "timeout of a query"),
-    ("dns/src/testing.rs", UNNAMED_THREAD, "a name server for tests"),
-    ("failpoint/src/", SLEEP, "a failpoint can sleep"),
-    ("failpoint/src/http.rs", THREAD, "sets failpoints while others sleep"),
-    ("member/src/log_value/time.rs", WALL_CLOCK, "timestamps in log lines"),
-    ("member/src/metrics/", CLOCK, "durations are reported, and decide nothing"),
-    ("member/src/trace.rs", WALL_CLOCK, "the id of a trace"),
-    ("objects/src/s3/", CLOCK, "renews credentials"),
-    ("objects/src/s3/bucket.rs", THREAD, "drives the connections"),
-    ("objects/src/s3/transport.rs", SLEEP, "the timeout of a request"),
+    ("lib/disk/src/reads/threads.rs", THREAD, "reads without io_uring"),
+    ("lib/dns/src/exchange.rs", CLOCK, "timeout of a query"),
+    ("lib/dns/src/testing.rs", UNNAMED_THREAD, "a name server for tests"),
+    ("lib/failpoint/src/", SLEEP, "a failpoint can sleep"),
+    ("lib/failpoint/src/http.rs", THREAD, "sets failpoints while others sleep"),
+    ("server/member/src/log_value/time.rs", WALL_CLOCK, "timestamps in log lines"),
+    ("server/member/src/metrics/", CLOCK, "durations are reported, and decide nothing"),
+    ("server/member/src/trace.rs", WALL_CLOCK, "the id of a trace"),
+    ("lib/objects/src/s3/", CLOCK, "renews credentials"),
+    ("lib/objects/src/s3/bucket.rs", THREAD, "drives the connections"),
+    ("lib/objects/src/s3/transport.rs", SLEEP, "the timeout of a request"),
     ("server/src/auth/jwt.rs", WALL_CLOCK, "expiry of signed tokens"),
     ("server/src/backup.rs", CLOCK, "passes the time to the backup's writer"),
     ("server/src/backup.rs", SLEEP, "the interval between the writer's steps, and the pace of a base"),
@@ -66,7 +66,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/tracing/", WALL_CLOCK, "the start of a span"),
     ("server/src/web/metrics.rs", CLOCK, "reads the current certificates"),
     ("server/src/worker.rs", THREAD, "work that a recovery waits for"),
-    ("sim/src/bin/", CLOCK, "reports the simulator's speed"),
+    ("tests/sim/src/bin/", CLOCK, "reports the simulator's speed"),
     ("wal/src/io.rs", CLOCK, "the histogram of sync times"),
     ("wal/src/io.rs", THREAD, "writes and syncs without io_uring"),
     ("wal/src/prepare.rs", THREAD, "prepares segments in the background"),

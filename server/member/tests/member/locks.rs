@@ -1,4 +1,4 @@
-//! Lock and Election (K1 to K8 of `reference/behaviours.md`), on a single member that the test steps.
+//! Lock and Election (K1 to K8 of `proto/reference/behaviours.md`), on a single member that the test steps.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Tests of simulated clusters that are driven step by step. One binary, to save link time.
 #![allow(clippy::unwrap_used)]
 
-#[path = "../../../member/tests/shared/etcd_dir.rs"]
+#[path = "../../../../server/member/tests/shared/etcd_dir.rs"]
 mod etcd_dir;
-#[path = "../../../member/tests/shared/messages.rs"]
+#[path = "../../../../server/member/tests/shared/messages.rs"]
 mod messages;
 
 mod auth;

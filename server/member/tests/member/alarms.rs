@@ -1,4 +1,4 @@
-//! Quota and alarms of a single member (X1 to X6 of `reference/behaviours.md`).
+//! Quota and alarms of a single member (X1 to X6 of `proto/reference/behaviours.md`).
 
 use std::pin::pin;
 use std::time::Duration;

@@ -164,18 +164,18 @@ fn assert_opens(archive: &[u8], hashes: [(i64, u32); 2]) {
 
 #[test]
 fn a_store_of_format_2_opens_after_a_clean_shutdown() {
-    let archive = include_bytes!("../../../tests/stores/trilith-ended.tar.zst");
+    let archive = include_bytes!("../../../../tests/stores/trilith-ended.tar.zst");
     assert_opens(archive, [(179, 4_158_039_629), (160, 4_093_646_687)]);
 }
 
 #[test]
 fn a_store_of_format_2_opens_after_its_server_was_killed() {
-    let archive = include_bytes!("../../../tests/stores/trilith-killed.tar.zst");
+    let archive = include_bytes!("../../../../tests/stores/trilith-killed.tar.zst");
     assert_opens(archive, [(179, 89_632_706), (160, 2_216_921_886)]);
 }
 
 #[test]
 fn a_directory_of_etcd_3_7_opens_after_its_server_was_killed() {
-    let archive = include_bytes!("../../../tests/stores/etcd-3.7.4-killed.tar.zst");
+    let archive = include_bytes!("../../../../tests/stores/etcd-3.7.4-killed.tar.zst");
     assert_opens(archive, [(179, 1_696_377_973), (160, 884_897_491)]);
 }

@@ -1,13 +1,13 @@
-//! Every fact in `reference/behaviours.md`, and every error in `reference/errors.tsv` that a client can provoke, has a
-//! test. `reference/README.md` explains the codes of facts, and how a test names them. Every test that
-//! `reference/etcd-bugs.md` names exists.
+//! Every fact in `proto/reference/behaviours.md`, and every error in `proto/reference/errors.tsv` that a client can provoke, has a
+//! test. `proto/reference/README.md` explains the codes of facts, and how a test names them. Every test that
+//! `proto/reference/etcd-bugs.md` names exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::tree::{SOURCES, Source, assert_none, read};
 
 /// The file that defines a constant for each error.
-const STATUS_TABLE: &str = "member/src/status.rs";
+const STATUS_TABLE: &str = "server/member/src/status.rs";
 
 /// Facts without a test, each with the reason.
 const UNTESTED: &[(&str, &str)] = &[
@@ -34,7 +34,7 @@ const NOT_PROVOKED: &[(&str, &str)] = &[
 
 /// All sources except the house rules, whose lists of exceptions would count as tests.
 fn sources() -> impl Iterator<Item = &'static Source> {
-    SOURCES.iter().filter(|source| !source.path.starts_with("tidy/"))
+    SOURCES.iter().filter(|source| !source.path.starts_with("tests/tidy/"))
 }
 
 /// Parses a code such as `R12`, in either letter case.
@@ -98,7 +98,7 @@ fn tested_facts(text: &str) -> BTreeSet<(char, u32)> {
 
 #[test]
 fn every_behaviour_has_a_test() {
-    let text = read("reference/behaviours.md");
+    let text = read("proto/reference/behaviours.md");
     let bullets = text.lines().filter_map(|line| line.strip_prefix("- ")?.split_once(". "));
     let bullets: BTreeMap<(char, u32), &str> =
         bullets.filter_map(|(name, text)| Some((code(name)?, text))).collect();
@@ -120,7 +120,7 @@ fn every_behaviour_has_a_test() {
 fn every_past_bug_has_existing_tests_or_a_reason() {
     let tests: BTreeSet<&str> =
         sources().flat_map(|source| tests_of(&source.text)).map(|(_, name)| name).collect();
-    let text = read("reference/etcd-bugs.md");
+    let text = read("proto/reference/etcd-bugs.md");
     let (_, tables) = text.split_once("\n## ").expect("the bugs follow the first heading");
     let is_row =
         |line: &&str| line.starts_with('|') && !line.starts_with("| source") && !line.starts_with("| ---");
@@ -144,9 +144,7 @@ fn every_past_bug_has_existing_tests_or_a_reason() {
 fn every_error_is_provoked_by_a_test() {
     let statuses = read(STATUS_TABLE);
     let tests: Vec<&str> = sources()
-        .filter(|source| {
-            ["/tests", "member/src/", "server/src/"].iter().any(|part| source.path.contains(part))
-        })
+        .filter(|source| ["/tests", "server/"].iter().any(|part| source.path.contains(part)))
         .filter(|source| source.path != STATUS_TABLE)
         .map(|source| source.text.split_once("#[test]").map_or("", |(_, tests)| tests))
         .collect();
@@ -156,7 +154,7 @@ fn every_error_is_provoked_by_a_test() {
         .filter_map(|(constant, rest)| Some((rest.split_once('"')?.0, constant)))
         .collect();
     let mut missing = Vec::new();
-    for row in read("reference/errors.tsv").lines().skip(1) {
+    for row in read("proto/reference/errors.tsv").lines().skip(1) {
         let columns: Vec<&str> = row.split('\t').collect();
         let (name, text) = (columns[0], columns[3]);
         // A test may use the error's name, its constant, or the code and text that a client receives.
@@ -178,7 +176,7 @@ fn every_error_is_provoked_by_a_test() {
 #[test]
 fn codes_of_facts_are_unique() {
     let text = ["behaviours", "rafthttp", "backend_layout"]
-        .map(|name| read(&format!("reference/{name}.md")))
+        .map(|name| read(&format!("proto/reference/{name}.md")))
         .concat();
     let labels = text.lines().filter_map(|line| line.strip_prefix("- ")?.split(['.', ' ']).next());
     let codes = labels.filter(|label| label.rsplit('-').next().and_then(code).is_some());

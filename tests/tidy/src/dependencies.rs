@@ -5,23 +5,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::lexer::{expand_path, is_word_char, paths_within_crate};
 use crate::tree::{SOURCES, assert_none, paths, read};
 
-/// Our crates from the bottom up, each with those that it may depend on. Tests may also use `testkit`.
+/// The directories of our crates from the bottom up, each with the names of those that it may depend on. Tests may
+/// also use `testkit`.
 const CRATES: &[(&str, &[&str])] = &[
-    ("tidy", &[]),
-    ("testkit", &[]),
-    ("failpoint", &[]),
+    ("tests/tidy", &[]),
+    ("tests/testkit", &[]),
+    ("lib/failpoint", &[]),
     ("proto", &[]),
-    ("disk", &[]),
-    ("tls", &[]),
-    ("dns", &[]),
+    ("lib/disk", &[]),
+    ("lib/tls", &[]),
+    ("lib/dns", &[]),
     ("wal", &["disk", "failpoint", "proto"]),
     ("engine", &["disk", "failpoint", "proto"]),
     ("raft", &["disk", "failpoint", "proto", "wal"]),
-    ("member", &["disk", "engine", "failpoint", "proto", "raft", "wal"]),
-    ("objects", &["disk", "tls"]),
-    ("backup", &["disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
+    ("server/member", &["disk", "engine", "failpoint", "proto", "raft", "wal"]),
+    ("lib/objects", &["disk", "tls"]),
+    ("server/backup", &["disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
     ("server", &["backup", "disk", "dns", "engine", "failpoint", "member", "objects", "proto", "tls", "wal"]),
-    ("sim", &["backup", "disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
+    ("tests/sim", &["backup", "disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
     ("tools", &["backup", "disk", "dns", "engine", "member", "objects", "proto", "tls", "wal"]),
     ("benches", &["proto", "testkit"]),
     ("benches/engine", &["disk", "engine", "testkit"]),
@@ -34,20 +35,27 @@ const LAYERED_DIRECTORIES: &[&str] = &[
     "engine/src/file",
     "engine/src/mvcc",
     "engine/src/tree",
-    "member/src/start",
-    "member/src/upkeep",
+    "server/member/src/start",
+    "server/member/src/upkeep",
 ];
 
 /// For each module, the sibling modules that it uses.
 type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
+fn crate_name(directory: &str) -> &str {
+    directory.rsplit('/').next().unwrap_or(directory)
+}
+
 #[test]
 fn every_crate_is_listed_after_its_dependencies() {
-    let mut manifests = BTreeSet::new();
-    for (name, allowed) in CRATES {
-        assert!(allowed.iter().all(|other| manifests.contains(&format!("{other}/Cargo.toml"))), "{name}");
-        manifests.insert(format!("{name}/Cargo.toml"));
+    let mut below = BTreeSet::new();
+    for (directory, allowed) in CRATES {
+        assert!(allowed.iter().all(|other| below.contains(other)), "{directory}");
+        below.insert(crate_name(directory));
     }
+
+    let manifests: BTreeSet<_> =
+        CRATES.iter().map(|(directory, _)| format!("{directory}/Cargo.toml")).collect();
     assert_eq!(Vec::from_iter(manifests), paths("/Cargo.toml"));
 }
 
@@ -64,7 +72,8 @@ fn crates_and_their_tests_depend_downwards() {
             let Some(other) = line.strip_prefix("trilith-") else { continue };
             let other = other.split(|c| !is_word_char(c)).next().unwrap_or_default();
             // A crate depends on itself to turn on a feature for its tests.
-            let is_test_support = section == "[dev-dependencies]" && ["testkit", name].contains(&other);
+            let is_test_support =
+                section == "[dev-dependencies]" && ["testkit", crate_name(name)].contains(&other);
             if !is_test_support && !allowed.contains(&other) {
                 violations.push(format!("{name} must not have {other} in {section}"));
             }
@@ -76,12 +85,13 @@ fn crates_and_their_tests_depend_downwards() {
 /// Cargo unifies features across the workspace, so the compiler alone would not notice.
 #[test]
 fn the_member_uses_no_runtime_and_no_sockets() {
-    let violations = SOURCES.iter().filter(|source| source.path.starts_with("member/")).filter(|source| {
-        let code = source.production_code().replace("tokio::sync", "");
-        ["tokio::", "TcpStream", "TcpListener", "UdpSocket", "unix::net"]
-            .iter()
-            .any(|name| code.contains(name))
-    });
+    let violations =
+        SOURCES.iter().filter(|source| source.path.starts_with("server/member/")).filter(|source| {
+            let code = source.production_code().replace("tokio::sync", "");
+            ["tokio::", "TcpStream", "TcpListener", "UdpSocket", "unix::net"]
+                .iter()
+                .any(|name| code.contains(name))
+        });
     assert_none(violations.map(|source| format!("{} uses a runtime or a socket", source.path)));
 }
 
@@ -150,7 +160,7 @@ fn cycles(mut graph: Graph<'_>) -> Graph<'_> {
 
 #[test]
 fn the_check_sees_imports_and_finds_a_cycle() {
-    let mut graph = module_graph("tidy/src");
+    let mut graph = module_graph("tests/tidy/src");
     assert_eq!(graph["style"], BTreeSet::from(["lexer", "tree"]));
     graph.insert("lexer", BTreeSet::from(["tree"]));
     assert_eq!(Vec::from_iter(cycles(graph).into_keys()), ["lexer", "tree"]);

@@ -1,4 +1,4 @@
-//! Scenarios in which a single member of etcd once failed. `reference/etcd-bugs.md` says where each comes from.
+//! Scenarios in which a single member of etcd once failed. `proto/reference/etcd-bugs.md` says where each comes from.
 
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;

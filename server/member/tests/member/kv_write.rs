@@ -1,4 +1,4 @@
-//! Put, DeleteRange and Compact (P1 to P7, D1 to D6, C1 to C6, H1 and Z1 of `reference/behaviours.md`).
+//! Put, DeleteRange and Compact (P1 to P7, D1 to D6, C1 to C6, H1 and Z1 of `proto/reference/behaviours.md`).
 
 use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb::{PutRequest, RangeRequest};

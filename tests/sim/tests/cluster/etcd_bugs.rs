@@ -1,4 +1,4 @@
-//! Scenarios in which clusters of etcd once failed. `reference/etcd-bugs.md` says where each comes from.
+//! Scenarios in which clusters of etcd once failed. `proto/reference/etcd-bugs.md` says where each comes from.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};

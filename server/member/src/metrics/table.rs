@@ -1,4 +1,4 @@
-//! The definitions of all metrics: etcd's, from `reference/metrics.tsv`, and our own.
+//! The definitions of all metrics: etcd's, from `proto/reference/metrics.tsv`, and our own.
 //!
 //! All metrics served take their name, type, labels and buckets from here, so they always match etcd's.
 
@@ -10,7 +10,7 @@ use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 
-const ETCD_METRICS: &str = include_str!("../../../reference/metrics.tsv");
+const ETCD_METRICS: &str = include_str!("../../../../proto/reference/metrics.tsv");
 
 /// Our own metrics, in the same format: name, type, labels, stability, description.
 const OWN_METRICS: &str = "\

@@ -1,4 +1,4 @@
-//! Encodes and parses log records and their frames (docs/format-wal.md, "Frames and records").
+//! Encodes and parses log records and their frames (docs/internals/format-wal.md, "Frames and records").
 //!
 //! The encoder writes directly into the batch's buffer, and produces the same bytes as etcd's. The parser never panics
 //! and never reads outside its input. It checks only the structure of a frame; [`Checksums`] verifies the contents.

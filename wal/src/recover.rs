@@ -115,7 +115,7 @@ impl Case {
     }
 }
 
-/// The decision table of recovery (docs/format-wal.md, "Torn tail or damage").
+/// The decision table of recovery (docs/internals/format-wal.md, "Torn tail or damage").
 #[rustfmt::skip]
 pub(crate) const CASES: [Case; 7] = [
     Case { letter: 'A', test: |f| !f.header, verdict: Verdict::Reject,

@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 
-/// Compressing shorter values does not pay off: see the figures in `docs/decisions.md`.
+/// Compressing shorter values does not pay off: see the figures in `docs/internals/decisions.md`.
 const COMPRESS_BYTES_MIN: usize = 1024;
 const ZSTD_LEVEL: i32 = 1;
 /// After this many values in a row have not compressed, only one in this many is tried. Attempts on encrypted values

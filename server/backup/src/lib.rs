@@ -1,7 +1,7 @@
 //! Continuous backup and point-in-time restore.
 //!
 //! An archive holds *chains*, each with one history of one cluster. A chain consists of *pieces*: a *base* is a
-//! snapshot, and a *segment* is a run of committed log entries. `docs/format-backup.md` specifies them.
+//! snapshot, and a *segment* is a run of committed log entries. `docs/internals/format-backup.md` specifies them.
 //!
 //! Nothing here reads a clock or starts a thread, so the simulator runs the same code as the server and the tools.
 #![forbid(unsafe_code)]

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! No code here may read a real clock, use randomness that is not derived from the seed, or start a thread.
-//! `docs/simulation.md` lists what is simulated and what is not.
+//! `docs/internals/simulation.md` lists what is simulated and what is not.
 #![forbid(unsafe_code)]
 
 pub mod checker;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use trilith_benches::Result;
 use trilith_testkit::Rng;
 
-/// Damage that fewer batches follow may look like a torn write (docs/format-wal.md).
+/// Damage that fewer batches follow may look like a torn write (docs/internals/format-wal.md).
 const SPARED_BATCHES: usize = 5;
 /// The start of the record that ends a batch: field 1, the type, is 4.
 const CRC_RECORD: [u8; 2] = [0x08, 4];

@@ -1,4 +1,4 @@
-//! Dependencies point downwards: between crates, and between the modules of each crate.
+//! Dependencies point downwards: between crates, and between sibling modules at every depth.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,17 +26,6 @@ const CRATES: &[(&str, &[&str])] = &[
     ("tools", &["backup", "disk", "dns", "engine", "member", "objects", "proto", "tls", "wal"]),
     ("benches", &["proto", "testkit"]),
     ("benches/engine", &["disk", "engine", "testkit"]),
-];
-
-/// Directories whose modules must not form a cycle, in addition to each crate's `src`.
-const LAYERED_DIRECTORIES: &[&str] = &[
-    "engine/src/bolt",
-    "engine/src/checkpoint",
-    "engine/src/file",
-    "engine/src/mvcc",
-    "engine/src/tree",
-    "server/member/src/start",
-    "server/member/src/upkeep",
 ];
 
 /// For each module, the sibling modules that it uses.
@@ -97,18 +86,26 @@ fn the_member_uses_no_runtime_and_no_sockets() {
 
 #[test]
 fn modules_form_no_cycles() {
-    let roots = CRATES.iter().map(|(name, _)| format!("{name}/src"));
-    let directories = roots.chain(LAYERED_DIRECTORIES.iter().map(ToString::to_string));
-    assert_none(directories.filter_map(|directory| {
-        let cycles = cycles(module_graph(&directory));
+    let production = SOURCES.iter().filter(|source| !source.production_code().is_empty());
+    let directories: BTreeSet<&str> =
+        production.filter_map(|source| Some(source.path.rsplit_once('/')?.0)).collect();
+    assert!(directories.len() > 50, "found only {} directories", directories.len());
+
+    assert_none(directories.into_iter().filter_map(|directory| {
+        let cycles = cycles(module_graph(directory));
         (!cycles.is_empty()).then(|| format!("modules of {directory} use each other: {cycles:?}"))
     }));
 }
 
-/// The path of a file's module within its crate.
-fn module_path(path: &str) -> Vec<&str> {
-    let below_src = path.split_once("/src").map_or("", |(_, rest)| rest).trim_end_matches(".rs");
-    below_src.split('/').filter(|name| !["", "lib", "mod"].contains(name)).collect()
+/// Splits the path of a file or directory into the root of its crate and the path of its module. Each program in
+/// `src/bin` is a crate.
+fn crate_and_module(path: &str) -> (Vec<&str>, Vec<&str>) {
+    let mut root: Vec<&str> = path.trim_end_matches(".rs").split('/').collect();
+    let src = root.iter().position(|name| *name == "src").unwrap_or_default();
+    let root_len = if root.get(src + 1) == Some(&"bin") { src + 3 } else { src + 1 };
+    let mut module = root.split_off(root_len.min(root.len()));
+    module.retain(|name| !["lib", "main", "mod"].contains(name));
+    (root, module)
 }
 
 /// The module that each name comes from which a `lib.rs` or `mod.rs` imports or re-exports.
@@ -122,13 +119,17 @@ fn origins(code: &str) -> BTreeMap<&str, &str> {
 }
 
 fn module_graph(directory: &str) -> Graph<'static> {
-    let parent = module_path(directory);
-    let files = || SOURCES.iter().filter(|source| source.path.starts_with(&format!("{directory}/")));
-    let parent_file = files().find(|source| module_path(&source.path) == parent).expect("a lib.rs or mod.rs");
-    let origins = origins(parent_file.production_code());
+    let (root, parent) = crate_and_module(directory);
+    let files = SOURCES.iter().filter_map(|source| {
+        let (its_root, module) = crate_and_module(&source.path);
+        (its_root == root && module.starts_with(&parent)).then_some((source, module))
+    });
+    let files: Vec<_> = files.collect();
+    let parent_file = files.iter().find(|(_, module)| *module == parent);
+    let origins = parent_file.map(|(source, _)| origins(source.production_code())).unwrap_or_default();
+
     let mut graph = Graph::new();
-    for source in files().filter(|source| !source.path.contains("/bin/")) {
-        let module = module_path(&source.path);
+    for (source, module) in files {
         let Some(user) = module.get(parent.len()) else { continue };
         for path in paths_within_crate(source.production_code()) {
             let absolute = match path.iter().take_while(|name| **name == "super").count() {

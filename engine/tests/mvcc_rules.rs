@@ -1,6 +1,6 @@
-//! The rules of etcd's MVCC, one test for each. The codes are those of `proto/reference/behaviours.md` (R range, P put, D
-//! delete, T transaction, C compaction, L lease, W watch, X hashes) and of `proto/reference/backend_layout.md` (disk-K,
-//! bucket `key`).
+//! The rules of etcd's MVCC, one test for each. The codes are those of `proto/reference/behaviours.md` (R range, P
+//! put, D delete, T transaction, C compaction, L lease, W watch, X hashes) and of `proto/reference/backend_layout.md`
+//! (disk-K, bucket `key`).
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod mvcc_common;

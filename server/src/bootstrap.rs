@@ -1,8 +1,8 @@
 //! Checks with the other members at a first start, before anything is written to disk.
 //!
 //! A member that joins a running cluster learns its id from the others ([`join`]). A member of a new cluster makes
-//! sure that it has not been part of that cluster before, and lost its data ([`check_new`]). `proto/reference/rafthttp.md`
-//! has the rules, peer-J1 to peer-J5 and peer-J7. The error texts are etcd's.
+//! sure that it has not been part of that cluster before, and lost its data ([`check_new`]).
+//! `proto/reference/rafthttp.md` has the rules, peer-J1 to peer-J5 and peer-J7. The error texts are etcd's.
 
 use std::collections::HashMap;
 use std::time::Duration;

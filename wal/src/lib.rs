@@ -1,9 +1,9 @@
 //! The write-ahead log, byte-compatible with etcd's.
 //!
 //! A log is a directory of segment files. A segment is a sequence of records with a rolling checksum
-//! (docs/internals/format-wal.md). [`Wal`] does group commit: it collects records into batches, writes each with one sync, keeps
-//! up to four in flight, and acknowledges them in order. There is no timer: the next batch fills while earlier ones
-//! are in flight.
+//! (docs/internals/format-wal.md). [`Wal`] does group commit: it collects records into batches, writes each with one
+//! sync, keeps up to four in flight, and acknowledges them in order. There is no timer: the next batch fills while
+//! earlier ones are in flight.
 //!
 //! Guarantees:
 //! - A ticket returned by [`Wal::poll`] is durable, and so are all earlier tickets.

@@ -1,7 +1,7 @@
 //! A member's configuration: parses flags and `ETCD_` variables, or a configuration file, by etcd's rules.
 //!
-//! `proto/reference/flags.tsv` lists etcd's flags with their types and defaults. Parsing, help and tests all use that table.
-//! This module writes nothing, and does not open the certificates, keys and directories that flags name.
+//! `proto/reference/flags.tsv` lists etcd's flags with their types and defaults. Parsing, help and tests all use that
+//! table. This module writes nothing, and does not open the certificates, keys and directories that flags name.
 
 mod advertise;
 pub mod backup;

@@ -1,6 +1,6 @@
-//! Every fact in `proto/reference/behaviours.md`, and every error in `proto/reference/errors.tsv` that a client can provoke, has a
-//! test. `proto/reference/README.md` explains the codes of facts, and how a test names them. Every test that
-//! `proto/reference/etcd-bugs.md` names exists.
+//! Every fact in `proto/reference/behaviours.md`, and every error in `proto/reference/errors.tsv` that a client can
+//! provoke, has a test. `proto/reference/README.md` explains the codes of facts, and how a test names them. Every test
+//! that `proto/reference/etcd-bugs.md` names exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 

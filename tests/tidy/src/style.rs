@@ -10,10 +10,10 @@ const MAX_LINE_CHARS: usize = 119;
 /// The only files that may contain unsafe code.
 const UNSAFE_FILES: &[&str] = &[
     "benches/engine/src/lmdb.rs",
+    "engine/src/file/map.rs",
     "lib/disk/src/aligned.rs",
     "lib/disk/src/reads/uring.rs",
     "lib/disk/src/seccomp.rs",
-    "engine/src/file/map.rs",
     "server/src/bin/etcd.rs",
     "wal/src/uring.rs",
 ];

@@ -1,4 +1,5 @@
-//! Names, checksums and parsers. The container is implemented a second time here, from `docs/internals/format-backup.md`.
+//! Names, checksums and parsers. The container is implemented a second time here, from
+//! `docs/internals/format-backup.md`.
 
 use bytes::{Buf, BufMut};
 use crc32c::crc32c;

@@ -1,4 +1,5 @@
-//! Leases on a single member (L1 to L11, H6 and disk-V3 of `proto/reference/`). The lessor has its own tests in `lease.rs`.
+//! Leases on a single member (L1 to L11, H6 and disk-V3 of `proto/reference/`). The lessor has its own tests in
+//! `lease.rs`.
 
 use std::pin::pin;
 use std::time::Duration;

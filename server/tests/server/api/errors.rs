@@ -1,5 +1,5 @@
-//! Errors have etcd's codes and texts. One test compares the table of statuses with `proto/reference/errors.tsv`, the other
-//! provokes all errors that a client of a single member can cause.
+//! Errors have etcd's codes and texts. One test compares the table of statuses with `proto/reference/errors.tsv`, the
+//! other provokes all errors that a client of a single member can cause.
 
 use std::collections::HashMap;
 

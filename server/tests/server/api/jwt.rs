@@ -1,5 +1,5 @@
-//! Signed tokens (A7 of `proto/reference/behaviours.md`) with every signing method of etcd. `openssl` creates the keys and
-//! verifies the signatures.
+//! Signed tokens (A7 of `proto/reference/behaviours.md`) with every signing method of etcd. `openssl` creates the keys
+//! and verifies the signatures.
 
 use std::path::Path;
 use std::process::{Command, Output};

@@ -1,5 +1,5 @@
-//! HTTP endpoints: the rows of `proto/reference/http.tsv` with etcd's headers, access control, and abusive clients. The JSON
-//! gateway and the profiles have their own modules.
+//! HTTP endpoints: the rows of `proto/reference/http.tsv` with etcd's headers, access control, and abusive clients.
+//! The JSON gateway and the profiles have their own modules.
 
 use std::net::SocketAddr;
 use std::time::Duration;

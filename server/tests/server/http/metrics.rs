@@ -1,4 +1,5 @@
-//! `/metrics` of running members: the rows of `proto/reference/metrics.tsv` are served, and their values track activity.
+//! `/metrics` of running members: the rows of `proto/reference/metrics.tsv` are served, and their values track
+//! activity.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -26,14 +26,13 @@ pub mod label;
 mod names;
 mod open;
 mod options;
-mod pace;
 mod packing;
 mod prepare;
 mod read_back;
 mod read_buffer;
 mod record;
 mod recover;
-pub mod salvage;
+pub mod repair;
 mod scrub;
 mod segment;
 pub mod snapshot_file;
@@ -42,6 +41,7 @@ mod types;
 mod uring;
 mod window;
 mod writer;
+mod zeroing_pace;
 
 pub use error::WalError;
 pub use options::{IoChoice, Options};
@@ -50,3 +50,7 @@ pub use scrub::{ScrubPosition, ScrubStep, SegmentDamage};
 pub use stats::{SYNC_BUCKETS_MICROS, Stats, SyncTimes};
 pub use types::{EntryRef, Metadata, Replay, Ticket};
 pub use writer::Wal;
+
+// An earlier name.
+#[doc(hidden)]
+pub use repair as salvage;

@@ -20,9 +20,9 @@ use trilith_disk::{AlignedBuf, Disk, File, Open};
 use crate::error::{WalError, io_error};
 use crate::io::{Notifier, thread_exited};
 use crate::names::SegmentName;
-use crate::pace::{self, Pace, SharedProgress};
 use crate::record::BLOCK_BYTES;
 use crate::segment::{NO_FRONTIER, Segment};
+use crate::zeroing_pace::{self, SharedProgress, ZeroingPace};
 
 const MAX_ZEROING_STEP_BYTES: u64 = 4 << 20;
 /// Zeros are synced in pieces of this size. The writer's syncs may have to wait for one piece.
@@ -184,7 +184,7 @@ impl Worker {
         let reserved = segment.reserve(at, self.segment_bytes)?;
         while at < self.segment_bytes && !self.stopped() {
             let end = (at + zeroing_step(self.segment_bytes)).min(self.segment_bytes);
-            if self.batches_are_large(pace::current_segment_threshold(end)) && reserved {
+            if self.batches_are_large(zeroing_pace::current_segment_threshold(end)) && reserved {
                 self.extend(segment)?;
                 sync()?;
                 at = self.segment_bytes;
@@ -285,7 +285,7 @@ impl Worker {
         while at < self.segment_bytes && !self.stopped() {
             segment.set_frontier(at);
             let end = (at + zeroing_step(self.segment_bytes)).min(self.segment_bytes);
-            if self.batches_are_large(pace::next_segment_threshold(end, self.segment_bytes))
+            if self.batches_are_large(zeroing_pace::next_segment_threshold(end, self.segment_bytes))
                 && segment.reserve(at, self.segment_bytes)?
             {
                 return self.extend(segment);
@@ -352,7 +352,7 @@ enum Executor {
 #[derive(Debug)]
 pub(crate) struct Preparer {
     executor: Executor,
-    pace: Pace,
+    pace: ZeroingPace,
     /// The number of submitted jobs.
     submitted: u64,
     stop: Arc<AtomicBool>,
@@ -405,7 +405,7 @@ impl Preparer {
         } else {
             Executor::Inline { worker: Box::new(worker), installed: VecDeque::new() }
         };
-        let pace = Pace::new(progress, segment_bytes, batch_bytes);
+        let pace = ZeroingPace::new(progress, segment_bytes, batch_bytes);
         Ok(Preparer { executor, pace, submitted: 0, stop, status })
     }
 

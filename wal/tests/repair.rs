@@ -1,4 +1,4 @@
-//! The scrub of a live log, and the salvage and replacement of a damaged one.
+//! The scrub of a live log, and the repair and replacement of a damaged one.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -6,7 +6,7 @@ mod common;
 use common::*;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_proto::walpb;
-use trilith_wal::salvage::{self, NewLog};
+use trilith_wal::repair::{self, NewLog};
 use trilith_wal::{ScrubPosition, SegmentDamage, Wal};
 
 const SEGMENT_BYTES: u64 = 32 << 10;
@@ -47,7 +47,7 @@ fn the_scrub_finds_every_flip_that_prevents_a_start() {
             assert!(found.iter().all(|damage| damage.path == path), "{found:?}");
             if trilith_wal::inspect::dry_run(&disk, &dir, 0, 0).is_err() {
                 assert_eq!(found.len(), 1, "{path:?} at {offset}");
-                assert!(salvage::survey(&disk, &dir, drop).unwrap(), "{path:?} at {offset}");
+                assert!(repair::survey(&disk, &dir, drop).unwrap(), "{path:?} at {offset}");
                 count += 1;
             }
             disk.corrupt(&path, offset, 1 << (offset % 8)).unwrap();
@@ -87,7 +87,7 @@ fn a_crash_leaves_the_damaged_log_or_its_replacement() {
     disk.corrupt(&paths[20], record.at as u64 + 100, 1).unwrap();
     // The entry before the damaged one is intact, but not known to be committed.
     let last = record.index() - 2;
-    let entries = salvage::committed_entries(&disk, &dir, 3).unwrap();
+    let entries = repair::committed_entries(&disk, &dir, 3).unwrap();
     assert!(entries.iter().map(|entry| entry.index()).eq(4..=last));
 
     let marker = walpb::Snapshot { index: Some(3), term: Some(1), conf_state: None };

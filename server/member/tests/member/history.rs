@@ -14,7 +14,7 @@ use trilith_member::error::{Fatal, HistoryMismatch, StartError};
 use trilith_member::history::set_id;
 use trilith_proto::{raftpb, walpb};
 use trilith_wal::label::{Label, Origin};
-use trilith_wal::salvage::NewLog;
+use trilith_wal::repair::NewLog;
 use trilith_wal::{Metadata, Wal};
 
 use crate::harness::{TestNode, config};

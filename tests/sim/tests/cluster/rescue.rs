@@ -11,7 +11,7 @@ use trilith_member::core::Core;
 use trilith_member::rescue::Rescue;
 use trilith_member::service;
 use trilith_sim::World;
-use trilith_wal::{inspect, salvage};
+use trilith_wal::{inspect, repair};
 
 use crate::messages::put;
 
@@ -40,7 +40,7 @@ fn segments(disk: &SimDisk) -> Vec<PathBuf> {
 }
 
 fn log_is_damaged(world: &World, number: u64) -> bool {
-    salvage::survey(&world.members[&number].disk, Path::new(LOG), drop).unwrap()
+    repair::survey(&world.members[&number].disk, Path::new(LOG), drop).unwrap()
 }
 
 /// Starts a member, and returns whether it is up within five seconds.

@@ -8,7 +8,7 @@ use std::path::Path;
 use trilith_disk::{Disk, is_no_space};
 use trilith_engine::{HISTORY_ID, Store};
 use trilith_wal::label::{Label, Origin};
-use trilith_wal::salvage::NewLog;
+use trilith_wal::repair::NewLog;
 use trilith_wal::{Wal, WalError};
 
 use super::inspect::{LogStart, StoreFile};

@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 use trilith_engine::Header;
 use trilith_proto::raftpb::{Entry, HardState, SnapshotMetadata};
 use trilith_proto::walpb;
-use trilith_wal::salvage::{self, NewLog};
+use trilith_wal::repair::{self, NewLog};
 use trilith_wal::{Metadata, WalError};
 
 use self::remains::Remains;
@@ -188,7 +188,7 @@ impl Rescue {
         store: &SnapshotMetadata,
         barrier: u64,
     ) -> Result<Option<Vec<Entry>>, Failure> {
-        let own = salvage::committed_entries(&*self.config.disk, &self.config.log_dir(), store.index());
+        let own = repair::committed_entries(&*self.config.disk, &self.config.log_dir(), store.index());
         let (mut entries, mut bytes) = (own.unwrap_or_default(), 0);
         loop {
             let (index, term) = end_of(store, &entries);

@@ -8,7 +8,7 @@ use trilith_engine::StoreError;
 use trilith_proto::raftpb::{ConfChange, ConfChangeType, Entry, EntryType, SnapshotMetadata};
 use trilith_raft::RaftError;
 use trilith_wal::inspect::Item;
-use trilith_wal::{Wal, WalError, salvage};
+use trilith_wal::{Wal, WalError, repair};
 
 use crate::apply::ApplyError;
 use crate::apply::members::{self, Member};
@@ -86,7 +86,7 @@ impl Remains {
             ..Remains::default()
         };
         let has_wrong_checksum = Wal::exists(disk, &log_dir)
-            && salvage::survey(disk, &log_dir, |item| remains.note(item, applied)).ok()?;
+            && repair::survey(disk, &log_dir, |item| remains.note(item, applied)).ok()?;
         if culprit == Culprit::LogOrVersion && !has_wrong_checksum {
             return None;
         }

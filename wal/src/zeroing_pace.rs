@@ -71,7 +71,7 @@ pub(crate) fn next_segment_threshold(zeroed: u64, segment_bytes: u64) -> u64 {
 
 /// Tracks the writer's position and batch size, and publishes them to the worker.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct ZeroingPace {
     progress: SharedProgress,
     published: u64,
     large: bool,
@@ -82,10 +82,10 @@ pub(crate) struct Pace {
     batches: u64,
 }
 
-impl Pace {
+impl ZeroingPace {
     /// The thresholds are scaled down for small segment and batch limits.
-    pub(crate) fn new(progress: SharedProgress, segment_bytes: u64, batch_bytes: u64) -> Pace {
-        Pace {
+    pub(crate) fn new(progress: SharedProgress, segment_bytes: u64, batch_bytes: u64) -> ZeroingPace {
+        ZeroingPace {
             progress,
             published: 0,
             large: false,
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn a_waiting_worker_resumes_when_the_writer_advances_or_hurries() {
         let progress = SharedProgress::new();
-        let mut pace = Pace::new(progress.clone(), SEGMENT, 1 << 20);
+        let mut pace = ZeroingPace::new(progress.clone(), SEGMENT, 1 << 20);
         let worker = std::thread::spawn(move || {
             assert!(!progress.wait_for(3 * PUBLISH_INTERVAL_BYTES) && !progress.wait_for(UNTHROTTLED));
         });
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn large_batches_suspend_zeroing_and_small_ones_resume_it() {
         let progress = SharedProgress::new();
-        let mut pace = Pace::new(progress.clone(), SEGMENT, 1 << 20);
+        let mut pace = ZeroingPace::new(progress.clone(), SEGMENT, 1 << 20);
         let waiting = progress.clone();
         let worker = std::thread::spawn(move || waiting.wait_for(SEGMENT));
         for _ in 0..AVERAGE_WINDOW_BYTES / LARGE_BATCH_BYTES {

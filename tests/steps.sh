@@ -50,7 +50,10 @@ parallel_step() {
         echo "=== $1"
         cat "$output"
         took $((SECONDS - began)) "$1"
-        [ "$code" = 0 ] || echo "$1" >>"$PARALLEL_DIR/failed"
+        [ "$code" = 0 ] || {
+            tail -n 40 "$output" | cut -c-300
+            echo "=== FAILED: $1"
+        } >>"$PARALLEL_DIR/failed"
     ) </dev/null &
     set +m
 }
@@ -58,7 +61,8 @@ parallel_step() {
 end_parallel_steps() {
     [ -n "$PARALLEL_DIR" ] || return 0
     wait
-    [ ! -e "$PARALLEL_DIR/failed" ] || { sed 's/^/=== FAILED: /' "$PARALLEL_DIR/failed" >&2; exit 1; }
+    # Repeats the last lines of each failed step, because a CI service may keep only the end of the output.
+    [ ! -e "$PARALLEL_DIR/failed" ] || { cat "$PARALLEL_DIR/failed" >&2; exit 1; }
 }
 
 finish() {

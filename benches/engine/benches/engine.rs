@@ -11,8 +11,9 @@ use criterion::{
 use trilith_engine_bench::{BATCH, Engine, Lmdb, Ours, Outcome, Redb, SYNC_EVERY, VALUE_BYTES};
 use trilith_testkit::{Rng, TempDir};
 
-const KEYS: usize = 50_000;
-const SCANNED: usize = 10_000;
+/// An unoptimised build runs as a test, which only shows that the benchmarks work.
+const KEYS: usize = if cfg!(debug_assertions) { 2_000 } else { 50_000 };
+const SCANNED: usize = KEYS / 5;
 const VALUE: [u8; VALUE_BYTES] = [b'v'; VALUE_BYTES];
 
 /// A filled store in a temporary directory, which is removed with it.

@@ -1,6 +1,5 @@
 //! Sets failpoints in running members over HTTP and checks their effects. Needs the feature `failpoints`.
 
-#![cfg(feature = "failpoints")]
 #![allow(clippy::unwrap_used)]
 
 #[allow(dead_code, reason = "this binary uses only some of the helpers")]

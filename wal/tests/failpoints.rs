@@ -1,5 +1,4 @@
 //! A slow sync, injected with a failpoint. Failpoints are global, so this test has its own process.
-#![cfg(feature = "failpoints")]
 #![allow(clippy::unwrap_used)]
 
 mod common;

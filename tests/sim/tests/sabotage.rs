@@ -2,7 +2,6 @@
 //!
 //! Run with `cargo test -p trilith-sim --features sabotage --test sabotage`. The bugs are failpoints, which exist only
 //! with this feature.
-#![cfg(feature = "sabotage")]
 #![allow(clippy::unwrap_used)]
 
 #[path = "shared/late_ack.rs"]

@@ -9,7 +9,7 @@ use crate::config::{Config, Peer};
 use crate::core::Core;
 use crate::error::{Fatal, StartError};
 use crate::runtime::Inline;
-use crate::start::rescue::Rescue;
+use crate::start::repair::Rescue;
 
 /// The outcome of a start.
 #[derive(Debug)]

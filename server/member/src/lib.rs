@@ -39,4 +39,10 @@ pub mod upkeep;
 pub mod url;
 pub mod watch;
 
-pub use start::{history, rescue};
+pub use start::{history, repair};
+
+/// The former path of [`repair`].
+#[doc(hidden)]
+pub mod rescue {
+    pub use crate::repair::{Entries, Fetched, Peers, Rescue, has_run_before};
+}

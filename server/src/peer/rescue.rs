@@ -27,7 +27,7 @@ use trilith_engine::IMAGE_VERSION;
 use trilith_member::apply::members::Member;
 use trilith_member::config::{Config, Join};
 use trilith_member::core::{Handle, stored_snapshot};
-use trilith_member::rescue::{Entries, Peers};
+use trilith_member::repair::{Entries, Peers};
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::SnapshotMetadata;
 

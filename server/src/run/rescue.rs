@@ -4,7 +4,7 @@ use tokio::time::{Instant, sleep};
 use trilith_engine::bolt::{Kind, kind_of};
 use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
-use trilith_member::rescue::Rescue;
+use trilith_member::repair::Rescue;
 
 use crate::peer::rescue::Client;
 use crate::ports::Ports;

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use tokio::runtime;
 use tokio::task::LocalSet;
 use trilith_member::config::{Config as MemberConfig, Join, Peer};
-use trilith_member::rescue::has_run_before;
+use trilith_member::repair::has_run_before;
 use trilith_member::url::Url;
 use trilith_wal::{IoChoice, Wal};
 

@@ -12,8 +12,8 @@ use trilith_engine::Reader;
 use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_wal::Stats;
 
-use super::facts::{AtomicFacts, Facts};
 use super::inbox::Inbox;
+use super::member_status::{AtomicFacts, Facts};
 use crate::apply::auth::{AuthStatus, PermissionCache};
 use crate::apply::quota::Quota;
 use crate::auth::Logins;

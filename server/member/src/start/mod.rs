@@ -4,7 +4,7 @@ mod boot;
 mod force_new;
 pub mod history;
 mod old_members;
-pub mod rescue;
+pub mod repair;
 mod takeover;
 
 pub(crate) use boot::{Ids, Opened, open};

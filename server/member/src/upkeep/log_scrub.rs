@@ -11,7 +11,7 @@ use std::time::Duration;
 use trilith_raft::{Node, RaftError};
 use trilith_wal::{ScrubPosition, ScrubStep};
 
-use super::scrub_pace::ScrubPace;
+use super::scrub_schedule::ScrubPace;
 use crate::metrics::Metrics;
 use crate::pace::Urgency;
 

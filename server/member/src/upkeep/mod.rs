@@ -16,7 +16,7 @@ mod long_entry;
 pub(crate) mod pressure;
 pub(crate) mod repair;
 mod scrub;
-mod scrub_pace;
+mod scrub_schedule;
 mod shrink;
 pub(crate) mod staged_store;
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use trilith_disk::{Disk, Open};
 use trilith_engine::{Root, Scrub, Store};
 
-use super::scrub_pace::ScrubPace;
+use super::scrub_schedule::ScrubPace;
 use crate::config::Config;
 use crate::pace::Urgency;
 

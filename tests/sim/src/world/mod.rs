@@ -9,7 +9,7 @@ pub(crate) mod archive;
 mod manual;
 pub(crate) mod play;
 mod repair;
-mod rescue;
+mod startup_repair;
 mod transport;
 
 use std::collections::{BTreeMap, BinaryHeap};
@@ -138,7 +138,7 @@ pub struct World {
     /// Members that are to end in the middle of a step or job: when, how, and how long they stay down.
     pub(crate) pending_crashes: BTreeMap<u64, (CrashPoint, Crash, Duration)>,
     /// Members that are repairing their files in order to start.
-    pub(crate) rescues: BTreeMap<u64, rescue::RunningRescue>,
+    pub(crate) rescues: BTreeMap<u64, startup_repair::RunningRescue>,
     /// The member whose damage such a repair removes completely.
     damaged_at_rest: Option<u64>,
     comparisons: BTreeMap<u64, agreement::Comparisons>,

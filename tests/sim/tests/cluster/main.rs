@@ -17,6 +17,6 @@ mod membership;
 mod memory;
 mod overload;
 mod repair;
-mod rescue;
 mod slow_disk;
+mod startup_repair;
 mod takeover;

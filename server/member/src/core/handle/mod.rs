@@ -7,7 +7,7 @@ mod access;
 mod leases;
 mod repair;
 mod requests;
-mod rescue;
+mod startup_repair;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_wal::Stats;
 
 pub use self::requests::OverQuota;
-use super::facts::Facts;
+use super::member_status::Facts;
 use super::shared::{Shared, lock};
 use crate::apply::Answer;
 use crate::apply::quota::Quota;

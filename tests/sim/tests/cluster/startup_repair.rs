@@ -8,7 +8,7 @@ use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, Open};
 use trilith_member::config::Config;
 use trilith_member::core::Core;
-use trilith_member::rescue::Rescue;
+use trilith_member::repair::Rescue;
 use trilith_member::service;
 use trilith_sim::World;
 use trilith_wal::{inspect, repair};

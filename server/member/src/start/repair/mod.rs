@@ -19,7 +19,7 @@
 //! The store and the log change only when everything has arrived. The log is then replaced atomically, and a new store
 //! follows as in a snapshot installation. A directory that is still damaged after a crash is simply repaired again.
 
-mod remains;
+mod diagnosis;
 
 use tokio::sync::oneshot;
 use trilith_engine::Header;
@@ -28,7 +28,7 @@ use trilith_proto::walpb;
 use trilith_wal::repair::{self, NewLog};
 use trilith_wal::{Metadata, WalError};
 
-use self::remains::Remains;
+use self::diagnosis::Remains;
 use crate::apply::members::Member;
 use crate::config::{Config, Join};
 use crate::error::{Fatal, FileError, InstallError};

@@ -11,7 +11,7 @@ use crate::apply::command::Command;
 use crate::apply::members;
 use crate::blocking;
 use crate::core::inbox::NodeQuery;
-use crate::start::rescue::Entries;
+use crate::start::repair::Entries;
 use crate::status::{self, Status};
 
 /// The size of the entries in one response. A single entry may exceed it.

@@ -19,7 +19,7 @@ use trilith_member::apply::members::{self, Member};
 use trilith_member::config::{Config, Join};
 use trilith_member::core::{Core, Handle, stored_snapshot};
 use trilith_member::error::Fatal;
-use trilith_member::rescue::{Entries, Fetched, Peers, Rescue};
+use trilith_member::repair::{Entries, Fetched, Peers, Rescue};
 use trilith_member::status::Status;
 use trilith_proto::raftpb::SnapshotMetadata;
 

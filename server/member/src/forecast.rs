@@ -9,7 +9,7 @@ use crate::config::{Config, Peer};
 use crate::core::Core;
 use crate::error::{Fatal, StartError};
 use crate::runtime::Inline;
-use crate::start::repair::Rescue;
+use crate::start::repair::StartupRepair;
 
 /// The outcome of a start.
 #[derive(Debug)]
@@ -40,7 +40,8 @@ pub fn forecast(disk: Arc<dyn Disk>, data_dir: &Path, log_dir: &Path) -> Forecas
         Err(error) => error,
     };
 
-    let with_peers = |initial_cluster| Rescue::after(&error, &Config { initial_cluster, ..config.clone() });
+    let with_peers =
+        |initial_cluster| StartupRepair::after(&error, &Config { initial_cluster, ..config.clone() });
     let any_peer = Peer { name: format!("not {}", config.name), peer_urls: vec![String::new()] };
     if with_peers(Vec::new()).is_some() {
         Forecast::Repairs(error)

@@ -44,5 +44,5 @@ pub use start::{history, repair};
 /// The former path of [`repair`].
 #[doc(hidden)]
 pub mod rescue {
-    pub use crate::repair::{Entries, Fetched, Peers, Rescue, has_run_before};
+    pub use crate::repair::{Entries, Fetched, Peers, StartupRepair as Rescue, has_run_before};
 }

@@ -4,7 +4,7 @@ use tokio::time::{Instant, sleep};
 use trilith_engine::bolt::{Kind, kind_of};
 use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
-use trilith_member::repair::Rescue;
+use trilith_member::repair::StartupRepair;
 
 use crate::peer::rescue::Client;
 use crate::ports::Ports;
@@ -28,7 +28,7 @@ pub(super) async fn open_core(
             Ok(opened) => return Ok(opened),
             Err(error) => error,
         };
-        let mut rescue = Rescue::after(&error, &config).ok_or_else(|| error.to_string())?;
+        let mut rescue = StartupRepair::after(&error, &config).ok_or_else(|| error.to_string())?;
         ports.set_phase(Phase::Repairing);
         let deadline = Instant::now() + config.election * WAIT_ELECTION_TIMEOUTS;
         while let Err(reasons) = rescue.attempt(&Client { config: &config, dialer }).await {

@@ -232,7 +232,7 @@ impl Member {
     }
 
     /// Its published state; None while it is down.
-    pub fn facts(&self) -> Option<trilith_member::core::Facts> {
+    pub fn facts(&self) -> Option<trilith_member::core::MemberStatus> {
         self.process.as_ref().map(|process| process.handle.facts())
     }
 }

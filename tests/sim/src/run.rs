@@ -170,7 +170,7 @@ impl World {
 
     fn has_converged(&self) -> bool {
         let facts: Vec<_> = self.members.values().filter_map(|member| member.facts()).collect();
-        let same = |field: fn(&trilith_member::core::Facts) -> u64| {
+        let same = |field: fn(&trilith_member::core::MemberStatus) -> u64| {
             facts.iter().all(|f| field(f) == field(&facts[0]))
         };
         self.now > self.net.stalls_end()

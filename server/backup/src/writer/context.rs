@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use trilith_engine::Root;
-use trilith_member::core::{Handle, Tap, WallClock};
+use trilith_member::core::{EntryFeed, Handle, WallClock};
 use trilith_member::metrics::{BackupMetrics, Metrics};
 use trilith_member::pace::{Pacer, Urgency};
 use trilith_objects::Target;
@@ -35,7 +35,7 @@ pub struct Policy {
 pub(super) struct Context {
     pub(super) target: Arc<dyn Target>,
     pub(super) clock: Arc<dyn Clock>,
-    pub(super) tap: Arc<Tap>,
+    pub(super) tap: Arc<EntryFeed>,
     pub(super) member: Weak<Handle>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) cluster_id: u64,

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use trilith_member::core::{Stamp, Tap};
+use trilith_member::core::{EntryFeed, Stamp};
 use trilith_objects::Target;
 
 use crate::catalog::Chain;
@@ -35,7 +35,7 @@ impl End {
 
     /// Where segments begin without a predecessor. They include a request, by whose unique id other members recognise
     /// the chain even if the cluster stays idle.
-    fn fresh(tap: &Tap) -> End {
+    fn fresh(tap: &EntryFeed) -> End {
         End::at(point_of(tap.stamp_before_request().unwrap_or_else(|| tap.newest())))
     }
 }
@@ -53,7 +53,7 @@ pub(super) struct Position {
 }
 
 impl Position {
-    pub(super) fn of_new_chain(chain: ChainId, tap: &Tap) -> Position {
+    pub(super) fn of_new_chain(chain: ChainId, tap: &EntryFeed) -> Position {
         Position { chain, written: End::fresh(tap), next_number: 0, base: None, restorable: None }
     }
 
@@ -98,7 +98,7 @@ impl Position {
     }
 
     /// Gives up the entries after `written`. Continues at a base beyond them, or else at the present.
-    pub(super) fn skip_gap(&mut self, tap: &Tap) {
+    pub(super) fn skip_gap(&mut self, tap: &EntryFeed) {
         let beyond = self.restorable.filter(|end| end.last > self.written.last);
         self.written = beyond.unwrap_or_else(|| End::fresh(tap));
     }

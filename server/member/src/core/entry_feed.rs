@@ -219,15 +219,15 @@ impl Ring {
 
 /// The applied entries of a member. See [`Core::tap`](super::Core::tap).
 #[derive(Debug)]
-pub struct Tap {
+pub struct EntryFeed {
     ring: Mutex<Ring>,
     clock: Arc<dyn WallClock>,
     disk: Arc<dyn Disk>,
     log_dir: PathBuf,
 }
 
-impl Tap {
-    pub(super) fn new(config: &Config, store: &Store, node: &Node, clock: Arc<dyn WallClock>) -> Tap {
+impl EntryFeed {
+    pub(super) fn new(config: &Config, store: &Store, node: &Node, clock: Arc<dyn WallClock>) -> EntryFeed {
         let (mut index, mut term) = store.applied();
         let mut terms = Vec::new();
         while let Some(before) = index.checked_sub(1).and_then(|index| node.term_of(index)) {
@@ -239,7 +239,7 @@ impl Tap {
         terms.push((0, term));
         terms.reverse();
         let ring = Mutex::new(Ring { max_bytes: config.raft_tail_bytes, terms, ..Ring::default() });
-        let tap = Tap { ring, clock, disk: Arc::clone(&config.disk), log_dir: config.log_dir() };
+        let tap = EntryFeed { ring, clock, disk: Arc::clone(&config.disk), log_dir: config.log_dir() };
         tap.published(store, node.status().persisted);
         tap
     }

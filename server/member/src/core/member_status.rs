@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// The member's published status. Each field is read separately, so they may come from different steps.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct MemberStatus {
     /// The cluster's id.
     pub cluster_id: u64,
     /// This member's id.
@@ -32,9 +32,9 @@ pub struct Facts {
     pub is_learner: bool,
 }
 
-/// The fields of [`Facts`] that change.
+/// The fields of [`MemberStatus`] that change.
 #[derive(Debug, Default)]
-pub(super) struct AtomicFacts {
+pub(super) struct AtomicStatus {
     leader: AtomicU64,
     term: AtomicU64,
     last_index: AtomicU64,
@@ -47,8 +47,8 @@ pub(super) struct AtomicFacts {
     is_learner: AtomicBool,
 }
 
-impl AtomicFacts {
-    pub(super) fn store(&self, facts: &Facts) {
+impl AtomicStatus {
+    pub(super) fn store(&self, facts: &MemberStatus) {
         self.leader.store(facts.leader, Release);
         self.term.store(facts.term, Relaxed);
         self.last_index.store(facts.last_index, Relaxed);
@@ -61,8 +61,8 @@ impl AtomicFacts {
         self.is_learner.store(facts.is_learner, Relaxed);
     }
 
-    pub(super) fn load(&self, cluster_id: u64, member_id: u64) -> Facts {
-        Facts {
+    pub(super) fn load(&self, cluster_id: u64, member_id: u64) -> MemberStatus {
+        MemberStatus {
             cluster_id,
             member_id,
             leader: self.leader.load(Acquire),

@@ -36,11 +36,15 @@ mod timer;
 mod transfers;
 mod version;
 
-pub use self::entry_feed::{Entries, Stamp, Tap, WallClock};
+pub use self::entry_feed::{Entries, EntryFeed, Stamp, WallClock};
 pub use self::handle::{Handle, OverQuota};
 pub use self::inbox::QueueFull;
 pub use self::leases::{LeaseCall, LeaseTtl};
 pub use self::machine::Core;
-pub use self::member_status::Facts;
+pub use self::member_status::MemberStatus;
 pub use self::peers::{Membership, Outgoing, PeerEvent};
 pub use crate::storage::{RECEIVED_DB_SUFFIX, stored_snapshot};
+
+// Former names.
+#[doc(hidden)]
+pub use self::{entry_feed::EntryFeed as Tap, member_status::MemberStatus as Facts};

@@ -13,7 +13,7 @@ use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_wal::Stats;
 
 use super::inbox::Inbox;
-use super::member_status::{AtomicFacts, Facts};
+use super::member_status::{AtomicStatus, MemberStatus};
 use crate::apply::auth::{AuthStatus, PermissionCache};
 use crate::apply::quota::Quota;
 use crate::auth::Logins;
@@ -51,7 +51,7 @@ pub(super) struct Shared {
 
     // Written by the core only.
     pub(super) reader: Reader,
-    pub(super) facts: AtomicFacts,
+    pub(super) facts: AtomicStatus,
     /// On the leader: each member's id and last replicated index.
     pub(super) progress: Mutex<Vec<(u64, u64)>>,
     /// A recent sample of the number of pending proposals, and of the log's counters.
@@ -105,7 +105,7 @@ impl Shared {
             connections: Connections::default(),
             last_request_id: AtomicU64::new(first_request_id(ids.member_id, config.start_id())),
             reader,
-            facts: AtomicFacts::default(),
+            facts: AtomicStatus::default(),
             progress: Mutex::default(),
             stats: Mutex::default(),
             ready: watch::Sender::new(false),
@@ -151,7 +151,7 @@ impl Shared {
 
     /// `leader_is_lost` ends streams that require a leader. It is cleared before a new leader is published, and
     /// readers check the leader first. So a stream accepted under a leader never ends because of an earlier loss.
-    pub(super) fn publish_facts(&self, facts: &Facts, reads_are_local: bool, leader_is_lost: bool) {
+    pub(super) fn publish_status(&self, facts: &MemberStatus, reads_are_local: bool, leader_is_lost: bool) {
         self.leader_is_lost
             .send_if_modified(|lost| std::mem::replace(lost, leader_is_lost) != leader_is_lost);
         self.facts.store(facts);

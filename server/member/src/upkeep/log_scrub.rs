@@ -11,7 +11,7 @@ use std::time::Duration;
 use trilith_raft::{Node, RaftError};
 use trilith_wal::{ScrubPosition, ScrubStep};
 
-use super::scrub_schedule::ScrubPace;
+use super::scrub_schedule::ScrubSchedule;
 use crate::metrics::Metrics;
 use crate::pace::Urgency;
 
@@ -23,7 +23,7 @@ const ADVANCE_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct LogScrubber {
     position: ScrubPosition,
-    pace: ScrubPace,
+    pace: ScrubSchedule,
     /// The number of passes that are still to end at the faster pace.
     hurried_passes: u8,
     damaged: Option<Damaged>,
@@ -42,7 +42,7 @@ impl LogScrubber {
     pub(super) fn new(interval: Duration) -> LogScrubber {
         LogScrubber {
             position: ScrubPosition::default(),
-            pace: ScrubPace::new(interval),
+            pace: ScrubSchedule::new(interval),
             hurried_passes: 0,
             damaged: None,
             next_proposal_at: Duration::ZERO,

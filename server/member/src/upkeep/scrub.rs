@@ -12,7 +12,7 @@ use std::time::Duration;
 use trilith_disk::{Disk, Open};
 use trilith_engine::{Root, Scrub, Store};
 
-use super::scrub_schedule::ScrubPace;
+use super::scrub_schedule::ScrubSchedule;
 use crate::config::Config;
 use crate::pace::Urgency;
 
@@ -34,7 +34,7 @@ pub(crate) struct Scrubber {
     /// A running job has the real one.
     position: Scrub,
     file: PositionFile,
-    pace: ScrubPace,
+    pace: ScrubSchedule,
     pass: Pass,
 }
 
@@ -97,7 +97,7 @@ impl ScrubJob {
 impl Scrubber {
     pub(super) fn new(config: &Config) -> Scrubber {
         let file = PositionFile { disk: config.disk.clone(), path: config.snap_dir().join("db.scrub") };
-        let pace = ScrubPace::new(config.scrub_interval);
+        let pace = ScrubSchedule::new(config.scrub_interval);
         Scrubber { position: file.load().unwrap_or_default(), file, pace, pass: Pass::Slow }
     }
 

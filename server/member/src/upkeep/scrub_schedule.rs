@@ -6,7 +6,7 @@ use crate::pace::{Pacer, Urgency};
 
 /// The pause before a step follows from the present size of the data, so a store that grows shortens it at once.
 #[derive(Debug)]
-pub(super) struct ScrubPace {
+pub(super) struct ScrubSchedule {
     /// The duration of a pass. Zero turns the regular passes off.
     interval: Duration,
     /// Limits the share of time that the steps take, however short the interval is.
@@ -14,9 +14,9 @@ pub(super) struct ScrubPace {
     stepped_at: Option<Duration>,
 }
 
-impl ScrubPace {
-    pub(super) fn new(interval: Duration) -> ScrubPace {
-        ScrubPace { interval, pacer: Pacer::default(), stepped_at: None }
+impl ScrubSchedule {
+    pub(super) fn new(interval: Duration) -> ScrubSchedule {
+        ScrubSchedule { interval, pacer: Pacer::default(), stepped_at: None }
     }
 
     /// When the next of a pass's `steps` is due. After damage, `max_pause` shortens the wait. None while a step runs,
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn the_steps_of_a_pass_share_the_interval() {
-        let mut pace = ScrubPace::new(24 * HOUR);
+        let mut pace = ScrubSchedule::new(24 * HOUR);
         assert_eq!(pace.deadline(1, None), Some(Duration::ZERO));
         pace.begin(HOUR);
         assert_eq!(pace.deadline(1, None), None, "a step is running");
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn without_an_interval_only_damage_starts_a_scrub() {
-        let pace = ScrubPace::new(Duration::ZERO);
+        let pace = ScrubSchedule::new(Duration::ZERO);
         assert_eq!([None, Some(HOUR)].map(|max| pace.deadline(1, max)), [None, Some(Duration::ZERO)]);
     }
 }

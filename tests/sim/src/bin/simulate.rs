@@ -83,7 +83,7 @@ struct Totals {
     snapshots_installed: u64,
     faults: u64,
     joined: u64,
-    rescues: u64,
+    startup_repairs: u64,
     pages_repaired: u64,
     stores_repaired: u64,
     power_cuts_ahead: u64,
@@ -101,7 +101,7 @@ impl Totals {
         self.joined += report.counts.members_joined;
         self.pages_repaired += report.counts.pages_repaired;
         self.stores_repaired += report.counts.stores_repaired;
-        self.rescues += report.counts.rescues_with_entries + report.counts.rescues_with_store;
+        self.startup_repairs += report.counts.rescues_with_entries + report.counts.rescues_with_store;
         self.power_cuts_ahead += report.counts.power_cuts_ahead_of_log;
     }
 
@@ -121,7 +121,7 @@ impl Totals {
             self.snapshots_installed,
             self.joined,
             self.power_cuts_ahead,
-            self.rescues,
+            self.startup_repairs,
             self.pages_repaired,
             self.stores_repaired,
         );

@@ -54,7 +54,7 @@ pub(crate) enum Event {
     RepairCall(u64, u64, u64, RepairCall),
     Start(u64),
     /// The repair of a member that cannot start continues: member, start.
-    Rescue(u64, u64),
+    StartupRepair(u64, u64),
     /// There may be new input for a member.
     Wake(u64),
     /// The writers of the continuous backup take a step.
@@ -138,7 +138,7 @@ pub struct World {
     /// Members that are to end in the middle of a step or job: when, how, and how long they stay down.
     pub(crate) pending_crashes: BTreeMap<u64, (CrashPoint, Crash, Duration)>,
     /// Members that are repairing their files in order to start.
-    pub(crate) rescues: BTreeMap<u64, startup_repair::RunningRescue>,
+    pub(crate) startup_repairs: BTreeMap<u64, startup_repair::RunningRepair>,
     /// The member whose damage such a repair removes completely.
     damaged_at_rest: Option<u64>,
     comparisons: BTreeMap<u64, agreement::Comparisons>,
@@ -170,7 +170,7 @@ impl World {
             queue: BinaryHeap::new(),
             order: 0,
             pending_crashes: BTreeMap::new(),
-            rescues: BTreeMap::new(),
+            startup_repairs: BTreeMap::new(),
             damaged_at_rest: None,
             comparisons: BTreeMap::new(),
             play: play::Play::default(),
@@ -255,7 +255,7 @@ impl World {
                     self.start(number);
                 }
             }
-            Event::Rescue(number, start) => self.continue_rescue(number, start),
+            Event::StartupRepair(number, start) => self.continue_startup_repair(number, start),
             Event::Wake(number) => self.wake(number),
             Event::StepBackups => self.step_backups(),
             Event::Play(event) => self.play(event),
@@ -279,7 +279,7 @@ impl World {
     pub fn start(&mut self, number: u64) {
         let now = self.now;
         let wall_ms = self.wall_clock(number);
-        self.rescues.remove(&number);
+        self.startup_repairs.remove(&number);
         let Some(member) = self.members.get_mut(&number) else { return };
         member.apply_disk_faults();
         if let Err(error) = member.start(now, wall_ms) {
@@ -297,7 +297,7 @@ impl World {
             if !member.damaged && !member.retired {
                 self.schedule(retry_at, Event::Start(number));
             }
-            return self.begin_rescue(number, &error);
+            return self.begin_startup_repair(number, &error);
         }
         self.start_backup(number);
         self.checker.forget(number);
@@ -482,7 +482,7 @@ impl World {
 
     /// Ends a process. Its disk loses all operations after the first `ops`.
     fn terminate(&mut self, number: u64, end: Crash, ops: usize) {
-        self.rescues.remove(&number);
+        self.startup_repairs.remove(&number);
         let Some(member) = self.members.get_mut(&number) else { return };
         let was_ahead = member.process.take().is_some_and(|process| process.core.is_ahead_of_log());
         self.play.counts.power_cuts_ahead_of_log += u64::from(was_ahead && matches!(end, Crash::Power(_)));

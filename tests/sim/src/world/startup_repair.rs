@@ -19,7 +19,7 @@ use trilith_member::apply::members::{self, Member};
 use trilith_member::config::{Config, Join};
 use trilith_member::core::{Core, Handle, stored_snapshot};
 use trilith_member::error::Fatal;
-use trilith_member::repair::{Entries, Fetched, Peers, Rescue};
+use trilith_member::repair::{Entries, Fetched, Peers, StartupRepair};
 use trilith_member::status::Status;
 use trilith_proto::raftpb::SnapshotMetadata;
 
@@ -30,20 +30,20 @@ use crate::script::Crash;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this time the member gives up, as the server does, and the operator replaces it.
-const MAX_RESCUE_TIME: Duration = Duration::from_secs(30);
+const REPAIR_TIME_MAX: Duration = Duration::from_secs(30);
 /// An offset in each meta page of a store.
 const META_OFFSETS: [u64; 2] = [100, 4096 + 100];
 
 /// A repair in progress.
-pub(crate) struct RunningRescue {
+pub(crate) struct RunningRepair {
     future: Pin<Box<dyn Future<Output = Fetched>>>,
     network: Rc<Network>,
     give_up_at: Duration,
 }
 
-impl std::fmt::Debug for RunningRescue {
+impl std::fmt::Debug for RunningRepair {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RunningRescue").field("give_up_at", &self.give_up_at).finish_non_exhaustive()
+        f.debug_struct("RunningRepair").field("give_up_at", &self.give_up_at).finish_non_exhaustive()
     }
 }
 
@@ -135,38 +135,38 @@ impl World {
     }
 
     /// Begins a repair after a failed start, if the error allows one.
-    pub(super) fn begin_rescue(&mut self, number: u64, error: &Fatal) {
+    pub(super) fn begin_startup_repair(&mut self, number: u64, error: &Fatal) {
         let member = &self.members[&number];
         let config = Config { disk: Arc::new(member.disk.clone()), ..member.config.clone() };
-        let Some(mut rescue) = Rescue::after(error, &config) else { return };
+        let Some(mut repair) = StartupRepair::after(error, &config) else { return };
         let (disk, snap_dir, start) = (member.disk.clone(), config.snap_dir(), member.starts);
         let network = Rc::new(Network { reachable: RefCell::default(), disk, snap_dir });
         let peers = network.clone();
         let future = Box::pin(async move {
             loop {
-                if let Ok(fetched) = rescue.attempt(&*peers).await {
+                if let Ok(fetched) = repair.attempt(&*peers).await {
                     return fetched;
                 }
                 next_poll().await;
             }
         });
-        self.rescues
-            .insert(number, RunningRescue { future, network, give_up_at: self.now + MAX_RESCUE_TIME });
-        self.schedule(self.now, Event::Rescue(number, start));
+        self.startup_repairs
+            .insert(number, RunningRepair { future, network, give_up_at: self.now + REPAIR_TIME_MAX });
+        self.schedule(self.now, Event::StartupRepair(number, start));
     }
 
-    pub(super) fn continue_rescue(&mut self, number: u64, start: u64) {
+    pub(super) fn continue_startup_repair(&mut self, number: u64, start: u64) {
         if self.members.get(&number).is_some_and(|member| member.starts != start) {
             return;
         }
-        let rescue = self.rescues.remove(&number).filter(|rescue| self.now < rescue.give_up_at);
-        let (Some(mut rescue), Some(member)) = (rescue, self.members.get(&number)) else { return };
+        let repair = self.startup_repairs.remove(&number).filter(|repair| self.now < repair.give_up_at);
+        let (Some(mut repair), Some(member)) = (repair, self.members.get(&number)) else { return };
         let (disk, ops_before) = (member.disk.clone(), member.disk.op_count());
-        rescue.network.reachable.replace(self.reachable_from(number));
-        let Some(fetched) = poll(rescue.future.as_mut()) else {
+        repair.network.reachable.replace(self.reachable_from(number));
+        let Some(fetched) = poll(repair.future.as_mut()) else {
             self.members.keys().copied().collect::<Vec<_>>().into_iter().for_each(|peer| self.wake(peer));
-            self.rescues.insert(number, rescue);
-            return self.schedule(self.now + POLL_INTERVAL, Event::Rescue(number, start));
+            self.startup_repairs.insert(number, repair);
+            return self.schedule(self.now + POLL_INTERVAL, Event::StartupRepair(number, start));
         };
         self.trace.event(self.now, &[60, number], format_args!("m{number} is repaired with: {fetched:?}"));
         *match fetched {

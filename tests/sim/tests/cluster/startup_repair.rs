@@ -8,7 +8,7 @@ use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, Open};
 use trilith_member::config::Config;
 use trilith_member::core::Core;
-use trilith_member::repair::Rescue;
+use trilith_member::repair::StartupRepair;
 use trilith_member::service;
 use trilith_sim::World;
 use trilith_wal::{inspect, repair};
@@ -160,7 +160,9 @@ fn a_repair_survives_a_power_cut_at_any_point() {
             let disk = disk.crash(ops, Survivors::Random(ops as u64));
             let config = Config { disk: Arc::new(disk), ..world.members[&1].config.clone() };
             match Core::open(config.clone()) {
-                Err(error) => assert!(Rescue::after(&error, &config).is_some(), "after {ops}: {error}"),
+                Err(error) => {
+                    assert!(StartupRepair::after(&error, &config).is_some(), "after {ops}: {error}")
+                }
                 Ok((mut core, handle)) => {
                     core.step(Duration::ZERO).unwrap();
                     assert_eq!(handle.root().view().revision(), revision, "after {ops}");
@@ -196,7 +198,7 @@ fn a_member_that_has_forced_a_new_cluster_is_not_repaired_from_the_old_one() {
         let disk = disk.fork();
         [100, 4196].into_iter().for_each(|at| disk.corrupt(&config.snap_dir().join("db"), at, 1).unwrap());
         let config = Config { disk: Arc::new(disk), force_new_cluster, ..config.clone() };
-        Rescue::after(&Core::open(config.clone()).unwrap_err(), &config).is_some()
+        StartupRepair::after(&Core::open(config.clone()).unwrap_err(), &config).is_some()
     };
     assert!(is_repairable(false) && !is_repairable(true));
     Core::open(Config { disk: Arc::new(disk.clone()), force_new_cluster: true, ..config.clone() }).unwrap();

@@ -17,7 +17,7 @@ use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_wal::Stats;
 
 pub use self::requests::OverQuota;
-use super::member_status::Facts;
+use super::member_status::MemberStatus;
 use super::shared::{Shared, lock};
 use crate::apply::Answer;
 use crate::apply::quota::Quota;
@@ -98,7 +98,7 @@ impl Handle {
     }
 
     /// The member's ids, raft position and store size.
-    pub fn facts(&self) -> Facts {
+    pub fn facts(&self) -> MemberStatus {
         self.shared.facts.load(self.shared.ids.cluster_id, self.shared.ids.member_id)
     }
 

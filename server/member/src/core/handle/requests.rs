@@ -298,7 +298,7 @@ impl Handle {
 mod tests {
     use super::*;
     use crate::config::Config;
-    use crate::core::{Core, Facts};
+    use crate::core::{Core, MemberStatus};
 
     #[test]
     fn z2_requests_are_refused_while_too_many_entries_wait_to_be_applied() {
@@ -307,7 +307,11 @@ mod tests {
         let (_core, handle) = Core::open(config).unwrap();
         let put = Command::Put(trilith_proto::etcdserverpb::PutRequest::default());
         for (commit, refused) in [(5001, None), (5002, Some(status::TOO_MANY_REQUESTS))] {
-            handle.shared.publish_facts(&Facts { commit, applied: 1, ..Facts::default() }, false, false);
+            handle.shared.publish_status(
+                &MemberStatus { commit, applied: 1, ..MemberStatus::default() },
+                false,
+                false,
+            );
             assert_eq!(handle.submit(&put, Stopwatch::start()).err(), refused);
         }
     }

@@ -208,7 +208,7 @@ impl Core {
         trilith_failpoint::hit("beforeWritebackBuf");
         self.store.publish();
         trilith_failpoint::hit("afterWritebackBuf");
-        self.publish_facts();
+        self.publish_status();
         if !self.state.unpublished.is_empty() {
             self.shared.hub.publish(std::mem::take(&mut self.state.unpublished));
         }
@@ -404,7 +404,7 @@ impl Core {
         for waiter in self.proposals.take_internal_in_flight(|_| true) {
             self.complete_proposal(waiter, Err(status::TIMEOUT));
         }
-        self.publish_facts();
+        self.publish_status();
         log::info!(index, revision = self.store.view().revision(); "applied snapshot");
         Ok(())
     }

@@ -30,7 +30,7 @@ use self::rollback::Batch;
 use super::alarm::PendingAlarms;
 use super::apply_queue::ApplyQueue;
 use super::damage::{DamageAlarm, RepairWait, Stall, StoreRequest};
-use super::entry_feed::{Tap, WallClock};
+use super::entry_feed::{EntryFeed, WallClock};
 use super::followers::FollowerLag;
 use super::forwarded::Forwarded;
 use super::group::Group;
@@ -39,7 +39,7 @@ use super::inbox::{ConfProposal, Input};
 use super::latency::Latency;
 use super::leadership::{self, Leadership, RoleChange};
 use super::leases::{LeaseCalls, LeaseExpiry};
-use super::member_status::Facts;
+use super::member_status::MemberStatus;
 use super::peers::{Outgoing, PeerEvent, Peers};
 use super::proposals::{Announcement, Payload, Proposals, Waiter};
 use super::reads::{Need, Reads};
@@ -97,7 +97,7 @@ pub struct Core {
     lease_expiry: LeaseExpiry,
     upkeep: Upkeep,
     housekeeping: Timer,
-    tap: Option<Arc<Tap>>,
+    tap: Option<Arc<EntryFeed>>,
 
     // Used while the store is damaged.
     stall: Option<Stall>,
@@ -171,7 +171,7 @@ impl Core {
             core.upkeep.suspect_damage();
         }
         core.reload_membership()?;
-        core.publish_facts();
+        core.publish_status();
         core.state.alarms.log();
         let handle = core.handle();
         Ok((core, handle))
@@ -198,7 +198,7 @@ impl Core {
         self.repair_step()?;
         while self.run_round()? {}
         self.report_damage();
-        self.publish_facts();
+        self.publish_status();
         Ok(())
     }
 
@@ -383,10 +383,10 @@ impl Core {
         }
     }
 
-    fn publish_facts(&self) {
+    fn publish_status(&self) {
         let status = self.node.status();
         let (applied, applied_term) = self.store.applied();
-        let facts = Facts {
+        let facts = MemberStatus {
             leader: status.leader,
             term: status.term,
             last_index: status.last,
@@ -397,7 +397,7 @@ impl Core {
             db_size_in_use: quota::db_size_in_use(&self.store),
             no_space: self.state.alarms.is_raised_by(self.group.own_id, AlarmType::Nospace),
             is_learner: self.group.is_learner(),
-            ..Facts::default()
+            ..MemberStatus::default()
         };
         if !self.group.is_sole_member() {
             *lock(&self.shared.progress) = self.node.progress();
@@ -407,7 +407,7 @@ impl Core {
         }
         let reads_are_local = leadership::reads_are_local(&status, applied_term, &self.group);
         let leader_is_lost = status.leader == 0 && self.leadership.is_leader_lost(self.now);
-        self.shared.publish_facts(&facts, reads_are_local, leader_is_lost);
+        self.shared.publish_status(&facts, reads_are_local, leader_is_lost);
     }
 
     /// An anonymous handle to this core.
@@ -416,8 +416,8 @@ impl Core {
     }
 
     /// Starts to keep applied entries for a backup. Call it before the first step.
-    pub fn tap(&mut self, clock: Arc<dyn WallClock>) -> Arc<Tap> {
-        Arc::clone(self.tap.insert(Arc::new(Tap::new(&self.config, &self.store, &self.node, clock))))
+    pub fn tap(&mut self, clock: Arc<dyn WallClock>) -> Arc<EntryFeed> {
+        Arc::clone(self.tap.insert(Arc::new(EntryFeed::new(&self.config, &self.store, &self.node, clock))))
     }
 
     /// A descriptor that becomes readable when the log needs a step. None if steps do the log's I/O themselves.

@@ -19,7 +19,7 @@ use crate::start::boot::initial_ids;
 use crate::storage;
 
 #[derive(Debug, Default)]
-pub(super) struct Remains {
+pub(super) struct Diagnosis {
     /// None if the header of every segment is damaged.
     pub(super) ids: Option<Join>,
     /// The position of the store, if the member can keep it.
@@ -68,9 +68,9 @@ fn culprit(error: &Fatal) -> Option<Culprit> {
     }
 }
 
-impl Remains {
+impl Diagnosis {
     /// Returns None unless the error is due to damage.
-    pub(super) fn read(config: &Config, error: &Fatal) -> Option<Remains> {
+    pub(super) fn read(config: &Config, error: &Fatal) -> Option<Diagnosis> {
         let (disk, log_dir) = (&*config.disk, config.log_dir());
         let culprit = culprit(error)?;
         let (store, members) = read_store(config).ok().unzip();
@@ -78,25 +78,25 @@ impl Remains {
         let applied = store.as_ref().map_or(0, SnapshotMetadata::index);
         // A store without entries was missing, and the log is fine.
         let culprit = if culprit == Culprit::Segment && applied == 0 { Culprit::Store } else { culprit };
-        let mut remains = Remains {
+        let mut diagnosis = Diagnosis {
             usable_store: store.filter(|_| culprit != Culprit::Store),
             committed: applied,
             group: members.iter().map(|member| member.id).collect(),
             members,
-            ..Remains::default()
+            ..Diagnosis::default()
         };
         let has_wrong_checksum = Wal::exists(disk, &log_dir)
-            && repair::survey(disk, &log_dir, |item| remains.note(item, applied)).ok()?;
+            && repair::survey(disk, &log_dir, |item| diagnosis.note(item, applied)).ok()?;
         if culprit == Culprit::LogOrVersion && !has_wrong_checksum {
             return None;
         }
-        remains.log_is_damaged = has_wrong_checksum || culprit != Culprit::Store;
+        diagnosis.log_is_damaged = has_wrong_checksum || culprit != Culprit::Store;
         // After --force-new-cluster, the flags may still name the former cluster, which has the same id.
-        let is_alone = remains.group.len() == 1 && (applied > 0 || !remains.log_is_damaged);
+        let is_alone = diagnosis.group.len() == 1 && (applied > 0 || !diagnosis.log_is_damaged);
         if !is_alone {
-            remains.peer_urls = remains.urls_of_others(config);
+            diagnosis.peer_urls = diagnosis.urls_of_others(config);
         }
-        Some(remains)
+        Some(diagnosis)
     }
 
     fn note(&mut self, item: Item, applied: u64) {

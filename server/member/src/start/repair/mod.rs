@@ -28,7 +28,7 @@ use trilith_proto::walpb;
 use trilith_wal::repair::{self, NewLog};
 use trilith_wal::{Metadata, WalError};
 
-use self::diagnosis::Remains;
+use self::diagnosis::Diagnosis;
 use crate::apply::members::Member;
 use crate::config::{Config, Join};
 use crate::error::{Fatal, FileError, InstallError};
@@ -91,23 +91,23 @@ enum Failure {
 
 /// A pending repair. The member must stay down until it is complete or dropped.
 #[derive(Debug)]
-pub struct Rescue {
+pub struct StartupRepair {
     config: Config,
-    remains: Remains,
+    diagnosis: Diagnosis,
     /// Set once the cluster has shown another history. Further barriers would only hide the evidence.
     refusal: Option<String>,
 }
 
-impl Rescue {
+impl StartupRepair {
     /// Plans a repair after `Core::open` has failed. None if the error is not damage, or the member has no peers.
-    pub fn after(error: &Fatal, config: &Config) -> Option<Rescue> {
+    pub fn after(error: &Fatal, config: &Config) -> Option<StartupRepair> {
         if config.force_new_cluster {
             return None;
         }
-        let remains = Remains::read(config, error).filter(|remains| !remains.peer_urls.is_empty())?;
+        let diagnosis = Diagnosis::read(config, error).filter(|diagnosis| !diagnosis.peer_urls.is_empty())?;
         log::warn!(error:%; "the data directory is damaged; repairing it from a peer");
         config.metrics.damaged_files.inc();
-        Some(Rescue { config: config.clone(), remains, refusal: None })
+        Some(StartupRepair { config: config.clone(), diagnosis, refusal: None })
     }
 
     /// Tries each peer once. The error says why each of them could not help.
@@ -116,7 +116,7 @@ impl Rescue {
             return Err(reason.clone());
         }
         let mut reasons = Vec::new();
-        for url in &self.remains.peer_urls {
+        for url in &self.diagnosis.peer_urls {
             match self
                 .repair_from(peers, url)
                 .await
@@ -143,18 +143,18 @@ impl Rescue {
     }
 
     async fn repair_from(&self, peers: &impl Peers, url: &str) -> Result<Fetched, Failure> {
-        let ids = match self.remains.ids {
+        let ids = match self.diagnosis.ids {
             Some(ids) => ids,
             None => {
                 let (cluster_id, members) = peers.members(url).await.map_err(Failure::Peer)?;
-                self.remains.identify(&self.config, cluster_id, &members).ok_or(Failure::Stranger)?
+                self.diagnosis.identify(&self.config, cluster_id, &members).ok_or(Failure::Stranger)?
             }
         };
         let barrier = peers.barrier(url, ids).await.map_err(Failure::Peer)?;
-        if barrier <= self.remains.committed {
+        if barrier <= self.diagnosis.committed {
             return Err(Failure::OtherHistory(barrier));
         }
-        if let Some(store) = &self.remains.usable_store
+        if let Some(store) = &self.diagnosis.usable_store
             && let Some(entries) = self.fetch_entries(peers, url, ids, store, barrier).await?
         {
             self.replace_log(ids, store, entries)?;
@@ -221,7 +221,7 @@ impl Rescue {
             hard_state: HardState { term: Some(term), vote: Some(ids.member_id), commit: Some(commit) },
         };
         bind::label_lost_log(&self.config)?;
-        log.replace(&*self.config.disk, &self.config.log_dir(), self.remains.log_is_damaged)
+        log.replace(&*self.config.disk, &self.config.log_dir(), self.diagnosis.log_is_damaged)
     }
 }
 

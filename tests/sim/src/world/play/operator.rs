@@ -175,7 +175,7 @@ impl World {
     }
 
     fn next_call(&mut self, cluster: &ClusterState) -> Option<CallKind> {
-        if !self.rescues.is_empty() {
+        if !self.startup_repairs.is_empty() {
             return None;
         }
         let is_listed = |id: u64| cluster.members.iter().any(|member| member.id == id);

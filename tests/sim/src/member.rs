@@ -280,6 +280,11 @@ impl Process {
     }
 }
 
+/// Decodes the response to a call.
+pub(crate) fn decode<M: prost::Message + Default>(reply: &Reply) -> M {
+    M::decode(reply.message()).expect("the response has the expected type")
+}
+
 /// Polls a future without a waker: the simulator polls again after every step.
 pub(crate) fn poll<F: Future + ?Sized>(future: Pin<&mut F>) -> Option<F::Output> {
     match future.poll(&mut Context::from_waker(Waker::noop())) {

@@ -6,7 +6,6 @@
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 use trilith_proto::raftpb::{ConfChange, MessageType};
 use trilith_raft::Node;
@@ -14,12 +13,11 @@ use trilith_raft::Node;
 use super::damage::{RepairWait, StoreRequest};
 use super::leases::LeaseCall;
 use super::peers::PeerEvent;
+use super::proposals::Proposal;
 use super::reads::ReadRequest;
 use super::transfers::Transfer;
 use crate::answers::Responder;
 use crate::config::MemorySizes;
-use crate::metrics::Stopwatch;
-use crate::pool::Reservation;
 use crate::status::{self, Status};
 use crate::upkeep::install::ReceivedSnapshot;
 
@@ -33,18 +31,7 @@ const MAX_APPEND_BYTES: usize = 32 << 20;
 #[error("the queue of peers' messages is full")]
 pub struct QueueFull;
 
-/// A client's encoded request.
-#[derive(Debug)]
-pub(super) struct Proposal {
-    pub(super) id: u64,
-    pub(super) data: Bytes,
-    pub(super) started: Duration,
-    pub(super) stopwatch: Stopwatch,
-    /// The share of a large write in the bytes that may be in flight.
-    pub(super) turn: Option<Reservation>,
-    pub(super) responder: Responder,
-}
-
+/// A client's change of the membership.
 #[derive(Debug)]
 pub(super) struct ConfProposal {
     pub(super) id: u64,

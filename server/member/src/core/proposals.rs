@@ -12,9 +12,21 @@ use trilith_proto::raftpb;
 use trilith_raft::{Node, RaftError};
 
 use super::in_flight::InFlight;
-use super::inbox::Proposal;
 use crate::answers::Responder;
 use crate::metrics::Stopwatch;
+use crate::pool::Reservation;
+
+/// A client's encoded request.
+#[derive(Debug)]
+pub(super) struct Proposal {
+    pub(super) id: u64,
+    pub(super) data: Bytes,
+    pub(super) started: Duration,
+    pub(super) stopwatch: Stopwatch,
+    /// The share of a large write in the bytes that may be in flight.
+    pub(super) turn: Option<Reservation>,
+    pub(super) responder: Responder,
+}
 
 /// The content of a proposal.
 #[derive(Debug, Clone)]

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
 use trilith_member::core::Handle;
 use trilith_member::reply::{Body, Reply};
 use trilith_member::service;
@@ -19,7 +18,7 @@ use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use super::PlayEvent;
 use super::locks::{self, Lock, LockStep};
 use crate::checker::{Answer, Outcome, Request, without_headers};
-use crate::member::{PendingCall, peer_urls};
+use crate::member::{PendingCall, decode, peer_urls};
 use crate::script::Op;
 use crate::world::{Answered, Event, World};
 
@@ -92,7 +91,7 @@ struct LeaseClient {
 
 impl Calls {
     /// Notes what a client holds with a lease, if the client still exists.
-    pub(super) fn record_lock(&mut self, lease: i64, key: Bytes, revision: i64) {
+    fn record_lock(&mut self, lease: i64, key: Bytes, revision: i64) {
         if let Some(client) = self.lease_clients.get_mut(&lease) {
             client.lock_key = Some((key, revision));
         }
@@ -360,7 +359,11 @@ impl World {
             | CallKind::Promote(_)
             | CallKind::Disarm(_)
             | CallKind::Lock(_, _, LockStep::Release(..)) => {}
-            CallKind::Lock(lock, lease, LockStep::Acquire) => self.lock_acquired(lock, lease, reply),
+            CallKind::Lock(lock, lease, LockStep::Acquire) => {
+                if let Some((key, revision)) = self.lock_acquired(lock, lease, reply) {
+                    self.play.calls.record_lock(lease, key, revision);
+                }
+            }
         }
     }
 
@@ -381,9 +384,10 @@ impl World {
             if random.is_multiple_of(5) {
                 self.call(member, CallKind::TimeToLive(id), None);
             }
-        } else if let (Some(lock), Some(lock_key)) = (client.lock, client.lock_key.take()) {
+        } else if let (Some(lock), Some((key, revision))) = (client.lock, client.lock_key.take()) {
             self.play.calls.lease_clients.remove(&id);
-            self.release(member, lock, id, lock_key);
+            self.lock_released(lock, id);
+            self.call(member, CallKind::Lock(lock, id, LockStep::Release(key, revision)), None);
         } else if client.revoked {
             self.checker.leases.abandoned(id);
             self.play.calls.lease_clients.remove(&id);
@@ -467,10 +471,6 @@ fn serve(handle: &Handle, kind: &CallKind, connected: Connected) -> PendingCall 
             service::maintenance::alarm(&handle, pb::AlarmRequest { action, member_id, alarm }).await
         }),
     }
-}
-
-pub(super) fn decode<M: Message + Default>(reply: &Reply) -> M {
-    M::decode(reply.message()).expect("the response has the expected type")
 }
 
 /// Splits an answer into its content and its header.

@@ -11,8 +11,7 @@ use trilith_member::reply::Reply;
 use trilith_member::service;
 use trilith_proto::{v3electionpb as election, v3lockpb as lock};
 
-use super::calls::{CallKind, decode};
-use crate::member::PendingCall;
+use crate::member::{PendingCall, decode};
 use crate::world::World;
 
 /// A lock or an election.
@@ -68,30 +67,33 @@ pub(super) fn serve(handle: Handle, lock: Lock, lease: i64, step: LockStep) -> P
 
 impl World {
     /// Records that a client holds a lock or leads an election. Panics if another client still does.
-    pub(super) fn lock_acquired(&mut self, lock: Lock, lease: i64, reply: &Reply) {
+    ///
+    /// Returns the holder's key and the revision that created it, unless the lease has ended.
+    pub(super) fn lock_acquired(&mut self, lock: Lock, lease: i64, reply: &Reply) -> Option<(Bytes, i64)> {
         let (key, revision) = if lock.is_election {
             let leader = decode::<election::CampaignResponse>(reply).leader.unwrap_or_default();
             (leader.key, leader.rev)
         } else {
             (decode::<lock::LockResponse>(reply).key, 0)
         };
-        // The answer was delayed, and the lease has ended since.
+
+        // The response was delayed, and the lease has ended since.
         if self.checker.leases.has_ended(lease) {
-            return;
+            return None;
         }
+
         self.play.counts.locks_acquired += 1;
         let previous = self.play.holders.0.insert(lock, lease);
         let was_free =
             previous.is_none_or(|previous| previous == lease || self.checker.leases.has_ended(previous));
         assert!(was_free, "{lock:?} was granted to lease {lease} while lease {previous:?} holds it");
-        self.play.calls.record_lock(lease, key, revision);
+        Some((key, revision))
     }
 
-    /// Releases a lock, or resigns from an election.
-    pub(super) fn release(&mut self, member: u64, lock: Lock, lease: i64, (key, revision): (Bytes, i64)) {
+    /// Records that a client is about to release a lock, or to resign from an election.
+    pub(super) fn lock_released(&mut self, lock: Lock, lease: i64) {
         if self.play.holders.0.get(&lock) == Some(&lease) {
             self.play.holders.0.remove(&lock);
         }
-        self.call(member, CallKind::Lock(lock, lease, LockStep::Release(key, revision)), None);
     }
 }

@@ -32,8 +32,9 @@ pub(crate) struct Opened {
     pub(crate) ids: Ids,
 }
 
+/// Opens the member's files, or creates them on its first start.
 pub(crate) fn open(config: &Config) -> Result<Opened, Fatal> {
-    // Nothing is written before these checks, so a refusal leaves both directories as they were.
+    // Nothing is written before these checks, so a refused start leaves both directories as they were.
     let (disk, snap_dir, path) = (config.disk.as_ref(), config.snap_dir(), config.store_path());
     let pairing = history::check(disk, &config.data_dir, &config.log_dir())?;
     if let Some(quarantine) = Quarantine::find(disk, &snap_dir).filter(|_| !config.force_new_cluster) {
@@ -45,9 +46,12 @@ pub(crate) fn open(config: &Config) -> Result<Opened, Fatal> {
     }
     config.disk.create_dir_all(&snap_dir).map_err(FileError::at(&snap_dir))?;
     takeover::convert_if_needed(config)?;
+
     let store = storage::open_store(config, &path)?;
     let has_log = Wal::exists(config.disk.as_ref(), &config.log_dir());
     let mut opened = if has_log { restart(config, store)? } else { create(config, store)? };
+    assert_eq!(opened.node.status().applied, opened.store.applied().0, "raft continues where the store ends");
+
     bind::complete(config, &mut opened.store)?;
     // After --force-new-cluster, this member's history is the cluster's.
     Quarantine::lift(disk, &snap_dir).map_err(FileError::at(&snap_dir))?;
@@ -58,12 +62,14 @@ pub(crate) fn open(config: &Config) -> Result<Opened, Fatal> {
     Ok(opened)
 }
 
+/// Creates the log of a new member. Its store must be empty.
 fn create(config: &Config, store: Store) -> Result<Opened, Fatal> {
     let (applied, _) = store.applied();
     if applied > 0 {
         let (store, log_dir) = (config.store_path(), config.log_dir());
         return Err(StartError::MissingLog { store, applied, log_dir }.into());
     }
+
     let mut store = staged_store::recover(config, store, &[])?;
     let ids = initial_ids(config)?;
     bind::begin(config, &mut store)?;
@@ -72,15 +78,19 @@ fn create(config: &Config, store: Store) -> Result<Opened, Fatal> {
     Ok(Opened { node: new_node(config, wal, Replay::default(), ids)?, store, ids })
 }
 
+/// Restarts raft from an existing log.
 fn restart(config: &Config, store: Store) -> Result<Opened, Fatal> {
     // Keep recent entries, so that this restart does not force a snapshot on a slightly lagging follower.
     let group = members::conf_state(store.view())?;
     let has_peers = group.voters.len() + group.learners.len() > 1;
     let history = if has_peers { config.catchup_entries } else { 0 };
     let (mut wal, mut replay) = storage::open_log(config, store.applied().0, history)?;
+
+    // The log's snapshot markers decide whether a staged store replaces this one.
     let store = staged_store::recover(config, store, &replay.snapshots)?;
     let (applied, applied_term) = store.applied();
     let ids = Ids { member_id: replay.metadata.node_id, cluster_id: replay.metadata.cluster_id };
+
     if applied == 0 && was_never_used(&replay) {
         // A joining member got its id from the cluster before it created the log, and does not ask again.
         let found = ids.member_id;
@@ -90,12 +100,14 @@ fn restart(config: &Config, store: Store) -> Result<Opened, Fatal> {
         }
         return Ok(Opened { node: new_node(config, wal, replay, ids)?, store, ids });
     }
+
     if members::is_removed(store.view(), ids.member_id)? {
         return Err(StartError::Removed.into());
     }
     if config.force_new_cluster {
         force_new::remove_other_members(config, &mut wal, &mut replay, store.view(), applied)?;
     }
+
     hide_first_entry(&mut replay, applied);
     let conf_state = members::conf_state(store.view())?;
     let node =
@@ -125,6 +137,7 @@ fn new_node(config: &Config, wal: Wal, replay: Replay, ids: Ids) -> Result<Node,
     if config.existing {
         return Ok(Node::restart(raft, wal, replay, 0, 0, raftpb::ConfState::default())?);
     }
+
     let members = initial_members(config);
     let peers: Vec<_> =
         members.iter().map(|member| (member.id, Bytes::from(members::encode(member)))).collect();
@@ -159,6 +172,7 @@ pub(super) fn initial_ids(config: &Config) -> Result<Ids, StartError> {
         let join = config.join.ok_or(StartError::UnknownMemberId)?;
         return Ok(Ids { member_id: join.member_id, cluster_id: join.cluster_id });
     }
+
     let members = initial_members(config);
     let Some(own) = members.iter().find(|member| member.name == config.name) else {
         return Err(StartError::NotInInitialCluster(config.name.clone()));

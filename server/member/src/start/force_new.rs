@@ -36,11 +36,13 @@ pub(super) fn remove_other_members(
     if replay.last_index < applied {
         return Err(RaftError::Missing { applied, last: replay.last_index }.into());
     }
+
     let own_id = replay.metadata.node_id;
     let last = replay.entries.last().map_or(applied, Entry::index).max(applied);
     let changes = changes(config, view, &replay.entries, own_id)?;
     log::warn!(member:% = format!("{own_id:x}");
         "--force-new-cluster: starting a new cluster with this member as its only one");
+
     let last_term = replay.entries.last().map_or(0, Entry::term);
     // No leader of the old cluster has written entries of this term.
     let term = replay.hard_state.term().max(last_term) + 1;
@@ -53,6 +55,7 @@ pub(super) fn remove_other_members(
     let entries: Vec<Entry> = (last + 1..).zip(&changes).map(entry).collect();
     let last = last + entries.len() as u64;
     let hard_state = HardState { term: Some(term), vote: Some(0), commit: Some(last) };
+
     let borrowed = entries.iter().map(|entry| EntryRef {
         kind: EntryType::EntryConfChange,
         term,
@@ -61,13 +64,16 @@ pub(super) fn remove_other_members(
     });
     wal.append(borrowed, Some(&hard_state), true);
     wal.flush()?;
+
     replay.entries.extend(entries);
     (replay.hard_state, replay.last_index) = (hard_state, last);
     Ok(())
 }
 
-/// Makes this member a voter first, because the last voter cannot be removed. Unapplied conf changes may or may not
-/// take effect, so this covers every member they mention. A redundant change is rejected when it is applied.
+/// The conf changes that leave only this member.
+///
+/// They make it a voter first, because the last voter cannot be removed. Unapplied conf changes may or may not take
+/// effect, so this covers every member they mention. A redundant change is rejected when it is applied.
 fn changes(
     config: &Config,
     view: View<'_>,
@@ -80,6 +86,7 @@ fn changes(
         node_id: Some(id),
         context: (!context.is_empty()).then(|| context.into()),
     };
+
     let state = members::conf_state(view)?;
     let is_change = |entry: &&Entry| entry.r#type() == EntryType::EntryConfChange;
     // An undecodable entry is reported when it is applied.
@@ -88,8 +95,10 @@ fn changes(
     let may_lack_a_vote = !state.voters.contains(&own_id) || others.contains(&own_id);
     others.extend(state.voters.into_iter().chain(state.learners));
     others.remove(&own_id);
+
     let mut changes = Vec::new();
     if may_lack_a_vote {
+        // The first change takes effect if this member is unknown, the second if it is a learner.
         for context in [members::encode(&own_member(config, view, own_id)?), promotion(own_id)] {
             changes.push(change(ConfChangeType::ConfChangeAddNode, own_id, context));
         }

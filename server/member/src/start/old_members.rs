@@ -39,6 +39,7 @@ impl OldMembers {
         let mut files: Vec<((u64, u64), PathBuf)> =
             named.filter(|((_, index), _)| *index <= applied).collect();
         files.sort();
+
         for ((_, index), path) in files.into_iter().rev() {
             match read_snapshot_file(disk, &path) {
                 Ok(membership) => return Ok(OldMembers { index, membership }),
@@ -68,6 +69,7 @@ impl OldMembers {
                 return Ok(());
             }
         };
+
         store.clear(TreeId::Members)?;
         store.clear(TreeId::MembersRemoved)?;
         for id in membership.removed {
@@ -76,6 +78,7 @@ impl OldMembers {
         for member in &membership.members {
             members::put(store, member)?;
         }
+
         for entry in &changes {
             apply_entry(store, entry, max_learners)
                 .map_err(|error| TakeoverError::Entry { index: entry.index(), error })?;
@@ -88,6 +91,8 @@ impl OldMembers {
 fn changes(log: &Wal, replay: &Replay, from: u64, applied: u64) -> Result<Vec<raftpb::Entry>, TakeoverError> {
     let mut found = Vec::new();
     let mut next = from;
+
+    // The replay begins after `replay.after`. Earlier entries come from the log's files.
     while next <= replay.after.min(applied) {
         let reader = log.entry_reader(next, replay.after + 1, replay.earlier.clone(), LOG_READ_BYTES);
         let reader = reader.ok_or(TakeoverError::MissingEntry(next))?;
@@ -95,12 +100,14 @@ fn changes(log: &Wal, replay: &Replay, from: u64, applied: u64) -> Result<Vec<ra
         next += entries.len() as u64;
         found.extend(entries.into_iter().filter(changes_membership));
     }
+
     let rest = replay.entries.iter().filter(|entry| (next..=applied).contains(&entry.index()));
     found.extend(rest.filter(|entry| changes_membership(entry)).cloned());
     Ok(found)
 }
 
-/// The effects of all other entries are already in the database, including those that cannot be decoded.
+/// Whether an entry is a conf change or publishes attributes. The effects of all other entries are already in the
+/// database, including those that cannot be decoded.
 fn changes_membership(entry: &raftpb::Entry) -> bool {
     entry.r#type() != raftpb::EntryType::EntryNormal || attributes(entry).is_some()
 }

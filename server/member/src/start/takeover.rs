@@ -42,9 +42,11 @@ pub(super) fn convert_if_needed(config: &Config) -> Result<(), Fatal> {
     if kind_of(disk, path).map_err(FileError::at(path))? != Kind::Bolt {
         return Ok(());
     }
+
     // A running etcd holds this lock. Keep it until the conversion is complete.
     let database = disk.open(path, Open::ReadOnly).map_err(FileError::at(path))?;
     database.lock().map_err(FileError::at(path))?;
+
     let backup = unused_backup_path(config);
     log::info!(
         database:% = path.display(), "kept-as":% = backup.display();
@@ -55,13 +57,15 @@ pub(super) fn convert_if_needed(config: &Config) -> Result<(), Fatal> {
         let _ = storage::remove_if_exists(disk, &staged);
         StartError::Takeover { database: path.clone(), error: Box::new(error) }
     })?;
+
+    // After a crash between the two renames, the next start finds only the staged store, and completes them.
     storage::rename(config, path, &backup)?;
     storage::rename(config, &staged, path)?;
     log::info!(revision, "applied-index" = applied; "converted etcd's database");
     Ok(())
 }
 
-/// An earlier backup is never overwritten.
+/// A free name for etcd's database, so that the one from an earlier conversion is never overwritten.
 fn unused_backup_path(config: &Config) -> PathBuf {
     let names = (1..).map(|n| if n == 1 { BACKUP_NAME.to_owned() } else { format!("{BACKUP_NAME}.{n}") });
     let mut paths = names.map(|name| config.snap_dir().join(name));
@@ -85,14 +89,17 @@ fn build_store(config: &Config, path: &Path) -> Result<(u64, i64), TakeoverError
     if applied < replay.after {
         return Err(TakeoverError::Gap { database, applied, log_after: replay.after });
     }
+
     let mut store = Store::open(storage::store_options(config, path))?;
     // Since 3.6, etcd itself reads the membership from the database.
     if members::storage_version(store.view())?.is_none() {
         old_members.replay_into(&mut store, &log, &replay, applied, config.max_learners)?;
     }
     drop(log);
+
     let term = term_in_log(&replay, applied).or(Some(stored_term).filter(|term| *term > 0));
     let term = term.ok_or(TakeoverError::MissingEntry(applied))?;
+
     let member_id = replay.metadata.node_id;
     if members::is_removed(store.view(), member_id)? {
         return Err(TakeoverError::Removed(member_id));
@@ -100,6 +107,7 @@ fn build_store(config: &Config, path: &Path) -> Result<(u64, i64), TakeoverError
     if applied > 0 && members::list(store.view())?.is_empty() {
         return Err(TakeoverError::NoMembers);
     }
+
     derive_conf_state(&mut store)?;
     storage::seal_import(&mut store, applied, term, storage::history_id(config)?)?;
     Ok((applied, revision))
@@ -112,6 +120,7 @@ fn open_source(config: &Config) -> Result<Source, TakeoverError> {
     if !Wal::exists(disk, &config.log_dir()) {
         return Err(TakeoverError::MissingLog(config.log_dir()));
     }
+
     let (applied, _) = BoltFile::open(disk, &database)?.applied()?;
     let old_members = OldMembers::find(disk, &snap_dir, applied)?;
     let (log, replay) = storage::open_log(config, applied, applied - old_members.index)?;
@@ -119,6 +128,7 @@ fn open_source(config: &Config) -> Result<Source, TakeoverError> {
     if log_after <= applied {
         return Ok(Source { log, replay, database, old_members });
     }
+
     let snapshot = stored_snapshot(&snap_dir, log_after);
     if !disk.exists(&snapshot) {
         return Err(TakeoverError::MissingSnapshot { snapshot, applied, log_after });

@@ -60,6 +60,7 @@ fn new_label(config: &Config, origin: Origin) -> Label {
     Label { history: config.start_id().max(1), origin, is_pending: true }
 }
 
+/// Sets an id in the three steps that survive a crash.
 fn bind(config: &Config, store: &mut Store, label: Label) -> Result<(), Fatal> {
     let (disk, log_dir) = (config.disk.as_ref(), config.log_dir());
     label.write(disk, &log_dir)?;
@@ -82,7 +83,7 @@ pub(in crate::start) fn label_lost_log(config: &Config) -> Result<(), WalError> 
     }
 }
 
-/// Moves the log of a restore from `member/wal` to the empty log directory. The original goes last.
+/// Moves the log of a restore from `member/wal` to the empty log directory. It deletes the original last.
 pub(in crate::start) fn adopt_restored_log(config: &Config) -> Result<(), Fatal> {
     let (disk, from, to) = (config.disk.as_ref(), config.data_dir.join("member/wal"), config.log_dir());
     let LogStart { metadata, hard_state, marker: Some(marker), is_used: false } = LogStart::read(disk, &from)

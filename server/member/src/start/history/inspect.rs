@@ -1,4 +1,5 @@
-//! Reads from a store and from a log what tells their histories apart. Nothing here writes.
+//! Reads the headers of a store and the first records of a log, which show the history that each belongs to.
+//! Nothing here writes.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -90,7 +91,7 @@ pub(super) struct LogStart {
     pub(super) hard_state: raftpb::HardState,
     /// The snapshot marker that a restore writes after the entries that add the members.
     pub(super) marker: Option<walpb::Snapshot>,
-    /// More follows, or the log is damaged or unreadable.
+    /// More records follow, or the log is damaged or unreadable.
     pub(super) is_used: bool,
 }
 
@@ -106,14 +107,14 @@ impl From<WalError> for Stop {
 impl LogStart {
     pub(super) fn read(disk: &dyn Disk, dir: &Path) -> LogStart {
         let mut start = LogStart::default();
-        let scanned = inspect::items(disk, dir, 0, |_, _, item| match start.note(item) {
+        let scanned = inspect::items(disk, dir, 0, |_, _, item| match start.add_item(item) {
             ControlFlow::Continue(()) => Ok(()),
             ControlFlow::Break(()) => Err(Stop),
         });
         LogStart { is_used: scanned.is_err(), ..start }
     }
 
-    fn note(&mut self, item: Item) -> ControlFlow<()> {
+    fn add_item(&mut self, item: Item) -> ControlFlow<()> {
         match item {
             Item::Metadata(metadata) => self.metadata = metadata,
             Item::HardState(state) => self.hard_state = state,

@@ -34,7 +34,8 @@ pub enum Pairing {
 /// Decides whether a member may start with these directories. Changes nothing.
 ///
 /// # Errors
-/// [`Fatal::Start`] is a refusal, which no repair may override. Any other error means that a file cannot be read.
+/// [`Fatal::Start`] means that the directories do not belong together, which no repair may override. Any other error
+/// means that a file cannot be read.
 pub fn check(disk: &dyn Disk, data_dir: &Path, log_dir: &Path) -> Result<Pairing, Fatal> {
     let member = data_dir.join("member");
     let (snap_dir, inner_log_dir) = (member.join("snap"), member.join("wal"));
@@ -78,6 +79,7 @@ fn has_interrupted_restore(disk: &dyn Disk, snap_dir: &Path) -> Result<bool, Fil
     Ok(names.any(|name| name.starts_with(RESTORING_STORE_NAME)))
 }
 
+/// The directories that a start compares.
 struct Dirs<'a> {
     disk: &'a dyn Disk,
     /// `member` in the data directory.

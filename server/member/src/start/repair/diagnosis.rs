@@ -18,6 +18,7 @@ use crate::quarantine::Cause;
 use crate::start::boot::initial_ids;
 use crate::storage;
 
+/// What is damaged in a data directory, and what its intact parts say about the member and its cluster.
 #[derive(Debug, Default)]
 pub(super) struct Diagnosis {
     /// None if the header of every segment is damaged.
@@ -37,7 +38,7 @@ pub(super) struct Diagnosis {
 
 /// The file that has caused a failed start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Culprit {
+enum DamagedFile {
     Store,
     Log,
     /// The log begins after the store's last entry.
@@ -46,8 +47,9 @@ enum Culprit {
     LogOrVersion,
 }
 
-fn culprit(error: &Fatal) -> Option<Culprit> {
-    let store = |error: &StoreError| error.damaged_page().map(|_| Culprit::Store);
+/// The file that an error points to. None if the error does not mean damage.
+fn damaged_file(error: &Fatal) -> Option<DamagedFile> {
+    let store = |error: &StoreError| error.damaged_page().map(|_| DamagedFile::Store);
     match error {
         Fatal::Store(error) => store(error),
         Fatal::Leases { error, .. } => match &**error {
@@ -55,42 +57,47 @@ fn culprit(error: &Fatal) -> Option<Culprit> {
             _ => None,
         },
         // The store was missing, or has fallen back to a checkpoint from before the start of the log.
-        Fatal::Raft(RaftError::Gap { .. }) => Some(Culprit::Store),
+        Fatal::Raft(RaftError::Gap { .. }) => Some(DamagedFile::Store),
         Fatal::Wal(WalError::Corrupt { case: 'X', .. } | WalError::Gap { .. })
-        | Fatal::Wal(WalError::MetadataConflict { .. }) => Some(Culprit::LogOrVersion),
+        | Fatal::Wal(WalError::MetadataConflict { .. }) => Some(DamagedFile::LogOrVersion),
         Fatal::Wal(WalError::Corrupt { .. })
         | Fatal::Raft(RaftError::Missing { .. } | RaftError::Commit { .. })
-        | Fatal::Start(StartError::MissingLog { .. }) => Some(Culprit::Log),
-        Fatal::Wal(WalError::Missing { .. }) => Some(Culprit::Segment),
-        Fatal::Quarantine(quarantine) if quarantine.cause == Cause::LostEntries => Some(Culprit::Log),
-        Fatal::Wal(error) if error.is_unreadable() => Some(Culprit::Log),
+        | Fatal::Start(StartError::MissingLog { .. }) => Some(DamagedFile::Log),
+        Fatal::Wal(WalError::Missing { .. }) => Some(DamagedFile::Segment),
+        Fatal::Quarantine(quarantine) if quarantine.cause == Cause::LostEntries => Some(DamagedFile::Log),
+        Fatal::Wal(error) if error.is_unreadable() => Some(DamagedFile::Log),
         _ => None,
     }
 }
 
 impl Diagnosis {
-    /// Returns None unless the error is due to damage.
+    /// Examines the store and the log after a failed start. Returns None unless the error is due to damage.
     pub(super) fn read(config: &Config, error: &Fatal) -> Option<Diagnosis> {
         let (disk, log_dir) = (&*config.disk, config.log_dir());
-        let culprit = culprit(error)?;
+        let damaged = damaged_file(error)?;
+
         let (store, members) = read_store(config).ok().unzip();
         let members: Vec<Member> = members.unwrap_or_default();
         let applied = store.as_ref().map_or(0, SnapshotMetadata::index);
+
         // A store without entries was missing, and the log is fine.
-        let culprit = if culprit == Culprit::Segment && applied == 0 { Culprit::Store } else { culprit };
+        let damaged =
+            if damaged == DamagedFile::Segment && applied == 0 { DamagedFile::Store } else { damaged };
         let mut diagnosis = Diagnosis {
-            usable_store: store.filter(|_| culprit != Culprit::Store),
+            usable_store: store.filter(|_| damaged != DamagedFile::Store),
             committed: applied,
             group: members.iter().map(|member| member.id).collect(),
             members,
             ..Diagnosis::default()
         };
+
         let has_wrong_checksum = Wal::exists(disk, &log_dir)
-            && repair::survey(disk, &log_dir, |item| diagnosis.note(item, applied)).ok()?;
-        if culprit == Culprit::LogOrVersion && !has_wrong_checksum {
+            && repair::survey(disk, &log_dir, |item| diagnosis.add_item(item, applied)).ok()?;
+        if damaged == DamagedFile::LogOrVersion && !has_wrong_checksum {
             return None;
         }
-        diagnosis.log_is_damaged = has_wrong_checksum || culprit != Culprit::Store;
+        diagnosis.log_is_damaged = has_wrong_checksum || damaged != DamagedFile::Store;
+
         // After --force-new-cluster, the flags may still name the former cluster, which has the same id.
         let is_alone = diagnosis.group.len() == 1 && (applied > 0 || !diagnosis.log_is_damaged);
         if !is_alone {
@@ -99,7 +106,8 @@ impl Diagnosis {
         Some(diagnosis)
     }
 
-    fn note(&mut self, item: Item, applied: u64) {
+    /// Learns from an intact record of the log. `applied` is the store's applied index.
+    fn add_item(&mut self, item: Item, applied: u64) {
         match item {
             Item::Metadata(owner) if owner.node_id != 0 && self.ids.is_none() => {
                 self.ids = Some(Join { cluster_id: owner.cluster_id, member_id: owner.node_id });
@@ -112,13 +120,13 @@ impl Diagnosis {
                 }
             }
             Item::Entry(entry) if entry.index() > applied && entry.r#type() == EntryType::EntryConfChange => {
-                self.note_conf_change(&entry);
+                self.add_conf_change(&entry);
             }
             _ => {}
         }
     }
 
-    fn note_conf_change(&mut self, entry: &Entry) {
+    fn add_conf_change(&mut self, entry: &Entry) {
         let Ok(change) = ConfChange::decode(entry.data()) else { return };
         match change.r#type() {
             ConfChangeType::ConfChangeRemoveNode => self.group.remove(&change.node_id()),
@@ -127,6 +135,7 @@ impl Diagnosis {
         self.members.extend(members::decode(change.context()));
     }
 
+    /// The peer URLs of the other members, without duplicates: first the stored ones, then those of the flags.
     fn urls_of_others(&self, config: &Config) -> Vec<String> {
         let is_own =
             |member: &Member| self.ids.map_or(member.name == config.name, |ids| ids.member_id == member.id);
@@ -146,6 +155,7 @@ impl Diagnosis {
             .iter()
             .filter(|member| member.name == config.name && same(&member.client_urls, &config.client_urls));
         let (Some(own), None) = (matching.next(), matching.next()) else { return None };
+
         let is_confirmed = if !self.group.is_empty() {
             self.group.contains(&own.id)
         } else if config.existing {

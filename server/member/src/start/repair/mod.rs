@@ -73,12 +73,13 @@ pub enum Fetched {
     Store,
 }
 
+/// Why a repair from one peer has failed.
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum AttemptError {
     #[error("{0}")]
     Peer(String),
     #[error("its cluster has no member with this member's name and URLs")]
-    Stranger,
+    NotAMember,
     #[error("its history differs from this member's at entry {0}")]
     OtherHistory(u64),
     #[error(transparent)]
@@ -95,7 +96,7 @@ pub struct StartupRepair {
     config: Config,
     diagnosis: Diagnosis,
     /// Set once the cluster has shown another history. Further barriers would only hide the evidence.
-    refusal: Option<String>,
+    divergence: Option<String>,
 }
 
 impl StartupRepair {
@@ -107,14 +108,15 @@ impl StartupRepair {
         let diagnosis = Diagnosis::read(config, error).filter(|diagnosis| !diagnosis.peer_urls.is_empty())?;
         log::warn!(error:%; "the data directory is damaged; repairing it from a peer");
         config.metrics.damaged_files.inc();
-        Some(StartupRepair { config: config.clone(), diagnosis, refusal: None })
+        Some(StartupRepair { config: config.clone(), diagnosis, divergence: None })
     }
 
     /// Tries each peer once. The error says why each of them could not help.
     pub async fn attempt(&mut self, peers: &impl Peers) -> Result<Fetched, String> {
-        if let Some(reason) = &self.refusal {
+        if let Some(reason) = &self.divergence {
             return Err(reason.clone());
         }
+
         let mut reasons = Vec::new();
         for url in &self.diagnosis.peer_urls {
             match self
@@ -127,50 +129,57 @@ impl StartupRepair {
                     log::info!(peer = url.as_str(), source; "repaired the data directory from a peer");
                     return Ok(fetched);
                 }
-                Err(failure @ Failure::OtherHistory(_)) => {
-                    return Err(self.refusal.insert(format!("{url}: {failure}")).clone());
+                Err(error @ AttemptError::OtherHistory(_)) => {
+                    return Err(self.divergence.insert(format!("{url}: {error}")).clone());
                 }
-                Err(Failure::Peer(reason)) if reason.starts_with(url) => reasons.push(reason),
-                Err(failure) => reasons.push(format!("{url}: {failure}")),
+                Err(AttemptError::Peer(reason)) if reason.starts_with(url) => reasons.push(reason),
+                Err(error) => reasons.push(format!("{url}: {error}")),
             }
         }
         Err(reasons.join("; "))
     }
 
-    fn lift_quarantine(&self) -> Result<(), Failure> {
+    fn lift_quarantine(&self) -> Result<(), AttemptError> {
         let snap_dir = self.config.snap_dir();
         Ok(Quarantine::lift(&*self.config.disk, &snap_dir).map_err(FileError::at(&snap_dir))?)
     }
 
-    async fn repair_from(&self, peers: &impl Peers, url: &str) -> Result<Fetched, Failure> {
+    /// Repairs the directory from one peer: with its entries if the member's store is usable, and else with its store.
+    async fn repair_from(&self, peers: &impl Peers, url: &str) -> Result<Fetched, AttemptError> {
         let ids = match self.diagnosis.ids {
             Some(ids) => ids,
             None => {
-                let (cluster_id, members) = peers.members(url).await.map_err(Failure::Peer)?;
-                self.diagnosis.identify(&self.config, cluster_id, &members).ok_or(Failure::Stranger)?
+                let (cluster_id, members) = peers.members(url).await.map_err(AttemptError::Peer)?;
+                self.diagnosis.identify(&self.config, cluster_id, &members).ok_or(AttemptError::NotAMember)?
             }
         };
-        let barrier = peers.barrier(url, ids).await.map_err(Failure::Peer)?;
+
+        // A new entry of the same history follows everything that this member knows to be committed.
+        let barrier = peers.barrier(url, ids).await.map_err(AttemptError::Peer)?;
         if barrier <= self.diagnosis.committed {
-            return Err(Failure::OtherHistory(barrier));
+            return Err(AttemptError::OtherHistory(barrier));
         }
+
         if let Some(store) = &self.diagnosis.usable_store
             && let Some(entries) = self.fetch_entries(peers, url, ids, store, barrier).await?
         {
             self.replace_log(ids, store, entries)?;
             return Ok(Fetched::Entries);
         }
-        let store = peers.store(url, ids).await.map_err(Failure::Peer)?;
+
+        let store = peers.store(url, ids).await.map_err(AttemptError::Peer)?;
         let (config, position) = (self.config.clone(), store.clone());
         let (done, built) = oneshot::channel();
         self.config
             .runtime
             .spawn_recovery(Box::new(move || drop(done.send(staged_store::build(&config, &position)))));
-        built.await.map_err(|_| Failure::Peer("the import of its store was aborted".into()))??;
+        built.await.map_err(|_| AttemptError::Peer("the import of its store was aborted".into()))??;
         if store.index() < barrier {
             staged_store::discard(&self.config)?;
-            return Err(Failure::Peer("it has restarted and is catching up".into()));
+            return Err(AttemptError::Peer("it has restarted and is catching up".into()));
         }
+
+        // The log goes first: a staged store may replace the current one only once the log has its marker.
         self.replace_log(ids, &store, Vec::new())?;
         let path = self.config.store_path();
         storage::rename(&self.config, &path, &path.with_file_name(OLD_STORE_NAME))?;
@@ -187,7 +196,8 @@ impl StartupRepair {
         ids: Join,
         store: &SnapshotMetadata,
         barrier: u64,
-    ) -> Result<Option<Vec<Entry>>, Failure> {
+    ) -> Result<Option<Vec<Entry>>, AttemptError> {
+        // The intact committed entries of this member's own log need not be fetched.
         let own = repair::committed_entries(&*self.config.disk, &self.config.log_dir(), store.index());
         let (mut entries, mut bytes) = (own.unwrap_or_default(), 0);
         loop {
@@ -195,14 +205,16 @@ impl StartupRepair {
             if keeps_all_promises(index, barrier) {
                 return Ok(Some(entries));
             }
-            let mut more = peers.entries(url, ids, index).await.map_err(Failure::Peer)?;
+
+            let mut more = peers.entries(url, ids, index).await.map_err(AttemptError::Peer)?;
             bytes += more.entries.iter().map(|entry| size_of::<Entry>() + entry.data().len()).sum::<usize>();
             if more.entries.is_empty() {
                 return Ok(None);
             }
+
             let is_consecutive = more.entries.iter().zip(index + 1..).all(|(entry, at)| entry.index() == at);
             if more.previous_term != term || !is_consecutive {
-                return Err(Failure::OtherHistory(index));
+                return Err(AttemptError::OtherHistory(index));
             }
             if bytes > self.config.memory_budget / 4 {
                 return Ok(None);
@@ -211,6 +223,7 @@ impl StartupRepair {
         }
     }
 
+    /// Replaces the log with one that continues from `store` with these committed entries.
     fn replace_log(&self, ids: Join, store: &SnapshotMetadata, entries: Vec<Entry>) -> Result<(), WalError> {
         let (commit, term) = end_of(store, &entries);
         let SnapshotMetadata { index, term: store_term, conf_state } = store.clone();
@@ -218,6 +231,7 @@ impl StartupRepair {
             metadata: Metadata { node_id: ids.member_id, cluster_id: ids.cluster_id },
             marker: walpb::Snapshot { index, term: store_term, conf_state },
             entries,
+            // The vote counts as cast, since the damaged log may have lost one.
             hard_state: HardState { term: Some(term), vote: Some(ids.member_id), commit: Some(commit) },
         };
         bind::label_lost_log(&self.config)?;

@@ -27,17 +27,22 @@ impl PendingAlarms {
     }
 
     /// Rejects a request that exceeded the quota. If NOSPACE is pending, the response waits for its proposal.
-    pub(super) fn reject_over_quota(&mut self, responder: Responder, answers: &mut AnswerQueue) {
+    pub(super) fn reject_over_quota(&mut self, responder: Responder, responses: &mut AnswerQueue) {
         match self.no_space {
-            Announcement::Done => answers.push(responder, Err(status::NO_SPACE)),
+            Announcement::Done => responses.push(responder, Err(status::NO_SPACE)),
             Announcement::Needed | Announcement::InFlight => self.over_quota.push(responder),
         }
     }
 
-    pub(super) fn proposal_finished(&mut self, alarm: AlarmType, succeeded: bool, answers: &mut AnswerQueue) {
+    pub(super) fn proposal_finished(
+        &mut self,
+        alarm: AlarmType,
+        succeeded: bool,
+        responses: &mut AnswerQueue,
+    ) {
         self.of(alarm).finish(succeeded);
         if alarm == AlarmType::Nospace {
-            self.over_quota.drain(..).for_each(|responder| answers.push(responder, Err(status::NO_SPACE)));
+            self.over_quota.drain(..).for_each(|responder| responses.push(responder, Err(status::NO_SPACE)));
         }
     }
 }

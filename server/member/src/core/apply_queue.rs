@@ -2,6 +2,7 @@
 //!
 //! Entries are applied in order, so the writer alone would read cold pages one at a time, with its thread blocked.
 //! Instead the queue has the pages for a window of entries loaded concurrently, and holds the entries back meanwhile.
+//! Entries are *released* from the front once they may be applied. The window follows the released entries.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -62,7 +63,7 @@ impl ApplyQueue {
         }
     }
 
-    /// Returns entries to the front after a rollback.
+    /// Returns entries to the front: after a rollback, or for a long entry.
     pub(super) fn put_back(&mut self, entries: Vec<Committed>) {
         self.hold_all();
         self.searched = 0;
@@ -84,6 +85,8 @@ impl ApplyQueue {
         if last.index < index {
             return true;
         }
+
+        // Each entry is decoded only once, however many renewals ask.
         if self.searched < first.index {
             self.revocations.clear();
         }
@@ -97,6 +100,7 @@ impl ApplyQueue {
             }
         }
         self.searched = last.index;
+
         self.revocations.get(&lease).is_some_and(|at| *at >= first.index)
     }
 
@@ -126,7 +130,10 @@ impl ApplyQueue {
     /// Takes the next entry if it is released.
     pub(super) fn pop(&mut self) -> Option<Committed> {
         self.released = self.released.checked_sub(1)?;
-        self.entries.pop_front().inspect(|entry| self.bytes -= memory_bytes(entry))
+        let entry = self.entries.pop_front()?;
+        self.bytes -= memory_bytes(&entry);
+        assert_eq!(self.entries.is_empty(), self.bytes == 0, "each entry returns its bytes");
+        Some(entry)
     }
 
     /// Brings the index nodes for the next entries into the CPU cache, once for each group of them.
@@ -160,16 +167,19 @@ impl ApplyQueue {
         if !self.has_released() && !self.is_loading() {
             self.look_ahead(view, proposals, shared);
         }
+
         let Some(window) = &mut self.loading else { return };
         let waker = Waker::from(Arc::clone(shared));
         if window.loaded.as_mut().poll(&mut Context::from_waker(&waker)).is_ready()
             || shared.now() >= window.deadline
         {
             self.released += window.entries;
+            assert!(self.released <= self.entries.len(), "a window covers only queued entries");
             self.loading = None;
         }
     }
 
+    /// Releases entries up to the first one that misses a page, and starts to load a window from there on.
     fn look_ahead(&mut self, view: View<'_>, proposals: &Proposals, shared: &Shared) {
         let mut prefetch = Prefetch::without_responses();
         let (mut commands, mut held_back) = (0, 0);
@@ -190,6 +200,7 @@ impl ApplyQueue {
                 break;
             }
         }
+
         if held_back > 0 {
             let loaded = prefetch.load(shared.runtime, shared.reader.clone());
             // The store records damage, and the writer meets it again if the page matters.

@@ -1,7 +1,7 @@
 //! Lets a backup read the applied entries, without ever delaying the core or the truncation of its log.
 //!
-//! The tap copies committed entries into a bounded ring; references would pin the larger buffers that they arrived in.
-//! Older entries are read from the log's files while those exist. Each published state leaves a stamp with its
+//! The feed copies committed entries into a bounded ring; references would pin the larger buffers that they arrived
+//! in. Older entries are read from the log's files while those exist. Each published state leaves a stamp with its
 //! revision and time. Readers never get entries beyond the newest stamp.
 
 use std::collections::VecDeque;
@@ -32,7 +32,7 @@ pub trait WallClock: fmt::Debug + Send + Sync {
     fn micros(&self) -> u64;
 }
 
-/// A published state.
+/// The position and the time of a published state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stamp {
     /// The last applied entry.
@@ -87,7 +87,7 @@ impl Entries {
         self.last
     }
 
-    /// Their approximate size.
+    /// The approximate memory that the entries hold, in bytes.
     pub fn bytes(&self) -> usize {
         self.chunks.iter().map(|chunk| chunk.bytes()).sum()
     }
@@ -100,6 +100,7 @@ impl Entries {
     }
 }
 
+/// The newest committed entries, in chunks that readers share, and the stamps of the published states.
 #[derive(Debug, Default)]
 struct Ring {
     max_bytes: usize,
@@ -119,15 +120,18 @@ struct Ring {
 }
 
 impl Ring {
+    /// Adds a committed entry, unless the ring has already passed it.
     fn push(&mut self, index: u64, term: u64, data: &[u8]) {
         if index < self.open.next_index() {
             return;
         }
+
         self.continue_at(index, term);
         self.open.push(term, data);
         if !data.is_empty() {
             self.last_request = index;
         }
+
         let chunk_bytes = self.max_bytes / CHUNKS_PER_RING;
         // Entries tend to have similar sizes, so this avoids growing the buffer.
         if self.open.bytes() + data.len() >= chunk_bytes {
@@ -148,15 +152,18 @@ impl Ring {
         }
     }
 
+    /// Makes the open chunk readable, and drops the oldest chunks beyond the ring's size.
     fn seal(&mut self) {
         if self.open.ends.is_empty() {
             return;
         }
+
         let next = Chunk { first: self.open.next_index(), ..Chunk::default() };
         let mut chunk = std::mem::replace(&mut self.open, next);
         chunk.data.shrink_to_fit();
         self.sealed_bytes += chunk.bytes();
         self.sealed.push_back(Arc::new(chunk));
+
         while self.sealed_bytes > self.max_bytes
             && let Some(oldest) = self.sealed.pop_front()
         {
@@ -164,9 +171,16 @@ impl Ring {
         }
     }
 
+    /// Records a published state. `term` is that of its last entry.
     fn stamp(&mut self, stamp: Stamp, term: u64) {
+        assert!(
+            self.stamps.last().is_none_or(|newest| newest.index < stamp.index),
+            "stamps are in log order"
+        );
+
         let is_recent = |opened: u64| opened.abs_diff(stamp.micros) < STAMP_INTERVAL_MICROS;
         if stamp.index >= self.open.next_index() {
+            // The state is the first one, or comes from a snapshot. The ring never had its entries.
             self.continue_at(stamp.index + 1, term);
             self.stamp_opened_micros = None;
         } else if self.stamp_opened_micros.is_some_and(is_recent) {
@@ -174,6 +188,7 @@ impl Ring {
         } else {
             self.stamp_opened_micros = Some(stamp.micros);
         }
+
         self.stamps.push(stamp);
         if self.stamps.len() >= MAX_STAMPS {
             self.thin_stamps();
@@ -212,6 +227,8 @@ impl Ring {
     fn entries(&mut self, first: u64) -> Option<Entries> {
         self.seal();
         let last = self.newest().index;
+        assert!(last < self.open.first, "the ring has seen or skipped every published entry");
+
         let is_held = (self.first_index()..=last).contains(&first);
         is_held.then(|| Entries { first, last, chunks: self.chunks_from(first).cloned().collect() })
     }
@@ -228,6 +245,7 @@ pub struct EntryFeed {
 
 impl EntryFeed {
     pub(super) fn new(config: &Config, store: &Store, node: &Node, clock: Arc<dyn WallClock>) -> EntryFeed {
+        // Walk back through the log, to find where each term begins.
         let (mut index, mut term) = store.applied();
         let mut terms = Vec::new();
         while let Some(before) = index.checked_sub(1).and_then(|index| node.term_of(index)) {
@@ -238,10 +256,11 @@ impl EntryFeed {
         }
         terms.push((0, term));
         terms.reverse();
+
         let ring = Mutex::new(Ring { max_bytes: config.raft_tail_bytes, terms, ..Ring::default() });
-        let tap = EntryFeed { ring, clock, disk: Arc::clone(&config.disk), log_dir: config.log_dir() };
-        tap.published(store, node.status().persisted);
-        tap
+        let feed = EntryFeed { ring, clock, disk: Arc::clone(&config.disk), log_dir: config.log_dir() };
+        feed.published(store, node.status().persisted);
+        feed
     }
 
     pub(super) fn committed(&self, entries: &[Committed]) {
@@ -309,6 +328,7 @@ impl EntryFeed {
         if let Some(entries) = self.recent(first) {
             return Ok(Some(entries));
         }
+
         let (last, terms, max_bytes) = {
             let ring = lock(&self.ring);
             (ring.newest().index.min(ring.persisted), ring.terms.clone(), ring.max_bytes)
@@ -316,6 +336,7 @@ impl EntryFeed {
         if last < first {
             return Ok(None);
         }
+
         let mut chunk = Chunk { first, ..Chunk::default() };
         for entry in
             EntryReader::open(&*self.disk, &self.log_dir, first..last + 1, terms, max_bytes)?.run()?

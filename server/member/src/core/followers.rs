@@ -11,6 +11,7 @@ use trilith_raft::Node;
 const MAX_LAG: Duration = Duration::from_secs(3);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The leader's record of which followers lag.
 #[derive(Debug, Default)]
 pub(super) struct FollowerLag {
     /// Samples of the commit index, oldest first. Once there are enough, the first is `MAX_LAG` old.
@@ -21,7 +22,7 @@ pub(super) struct FollowerLag {
 /// A change in the state of the follower with this id.
 #[derive(Debug, PartialEq, Eq)]
 enum Change {
-    /// With the number of entries that it lacks.
+    /// The second number is how many entries it lacks.
     FellBehind(u64, u64),
     CaughtUp(u64),
 }
@@ -36,6 +37,7 @@ impl FollowerLag {
         while self.commits.get(1).is_some_and(|(at, _)| now >= *at + MAX_LAG) {
             self.commits.pop_front();
         }
+
         self.lagging.retain(|id| progress.iter().any(|(other, _)| other == id));
         let (oldest, expected) = self.commits.front().copied().unwrap_or_default();
         let recent = self.commits.back().map_or(0, |(_, commit)| *commit);
@@ -63,6 +65,7 @@ impl FollowerLag {
             *self = FollowerLag::default();
             return;
         }
+
         for change in self.update(now, status.commit, &node.progress()) {
             match change {
                 Change::FellBehind(id, entries) => log::warn!(

@@ -42,6 +42,7 @@ impl Forwarded {
     pub(super) fn pop(&mut self) -> Option<Message> {
         let (_, message) = self.messages.pop_front()?;
         self.bytes -= memory_bytes(&message);
+        assert_eq!(self.messages.is_empty(), self.bytes == 0, "each message returns its bytes");
         Some(message)
     }
 

@@ -15,7 +15,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
-    /// The turns of large writes, by request id.
+    /// The reservation of each large write in the bytes that may be in flight, by request id.
     turns: HashMap<u64, Reservation>,
     /// The start and the size of each write in the log whose client has gone, by request id.
     abandoned: HashMap<u64, (Duration, usize)>,
@@ -44,6 +44,7 @@ impl InFlight {
         }
         if !self.abandoned.is_empty() {
             self.abandoned_bytes -= self.abandoned.remove(&id).map_or(0, |(_, bytes)| bytes);
+            self.assert_balanced();
         }
     }
 
@@ -53,5 +54,10 @@ impl InFlight {
             self.turns.remove(&id);
             self.abandoned_bytes -= bytes;
         }
+        self.assert_balanced();
+    }
+
+    fn assert_balanced(&self) {
+        assert_eq!(self.abandoned.is_empty(), self.abandoned_bytes == 0, "each write returns its bytes");
     }
 }

@@ -123,6 +123,7 @@ impl Inbox {
             }
             _ => 0,
         };
+
         let add = |input: &mut Input| {
             let others = input.peer_events.len() - input.peer_proposals;
             let queued = if is_proposal { input.peer_proposals } else { others };
@@ -149,6 +150,7 @@ impl Inbox {
         self.notify.notified().await;
     }
 
+    /// Makes every later push fail.
     pub(super) fn close(&self) {
         self.lock().is_closed = true;
     }

@@ -14,6 +14,7 @@ const SYNC_RESOLUTION: Duration = Duration::from_millis(5);
 /// Covers at least ten seconds, which is longer than the default request timeout.
 const MAX_SYNCS: usize = 2000;
 
+/// The measurements from which the breakdown of a slow proposal is computed.
 #[derive(Debug)]
 pub(super) struct Latency {
     pub(super) syncs: SyncHistory,
@@ -47,11 +48,13 @@ impl Latency {
         took: Duration,
     ) -> Option<[(&'static str, Duration); 5]> {
         let stopwatch = timing.stopwatch?;
+
         // The core's time stands still between steps, so `started` may be too early but never too late. That is good
         // enough to rule out fast requests without reading a clock.
         if now.saturating_sub(timing.started) + self.batch_time <= trace::THRESHOLD {
             return None;
         }
+
         let proposed = timing.proposed.unwrap_or(timing.started);
         let queued = stopwatch.elapsed().saturating_sub(now.saturating_sub(proposed) + self.batch_time);
         let durable = self.syncs.durable_at(index).unwrap_or(proposed).clamp(proposed, now.max(proposed));

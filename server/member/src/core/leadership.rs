@@ -94,6 +94,7 @@ impl Leadership {
         if status.leader == self.leader {
             return false;
         }
+
         log_leader_change(own_id, self.leader, status);
         self.leader = status.leader;
         self.leaderless_since = (status.leader == 0).then_some(now);
@@ -104,6 +105,7 @@ impl Leadership {
         self.elected_at.replace(now).is_some()
     }
 
+    /// Records raft's current role. Returns a change if this member has become or ceased to be the primary.
     pub(super) fn observe_role(&mut self, status: &RaftStatus, applied_term: u64) -> Option<RoleChange> {
         if is_caught_up_leader(status, applied_term) && self.primary_term != status.term {
             self.primary_term = status.term;
@@ -120,6 +122,7 @@ impl Leadership {
         self.tick.due_at
     }
 
+    /// Lets a due tick pass without advancing raft's clock.
     pub(super) fn skip_tick(&mut self, now: Duration) {
         self.tick.fire(now, self.heartbeat_interval);
     }
@@ -129,6 +132,7 @@ impl Leadership {
         if !self.tick.fire(now, interval) {
             return;
         }
+
         let is_late = due_at > Duration::ZERO && now >= due_at + interval;
         if is_late && node.status().is_leader && !group.is_sole_voter() {
             metrics.late_heartbeats.inc();
@@ -136,6 +140,7 @@ impl Leadership {
                 log_late_heartbeat(interval, now - (due_at + interval));
             }
         }
+
         node.tick();
     }
 

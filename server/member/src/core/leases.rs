@@ -1,7 +1,7 @@
 //! The core's part in leases: the primary revokes and checkpoints them, and followers forward calls to the leader.
 //!
 //! Renewals do not go through the log, so only the leader knows a lease's remaining TTL. A follower hands such calls
-//! to its embedding, which sends them to the leader's peer port.
+//! to its driver, which sends them to the leader's peer port.
 
 use std::time::Duration;
 
@@ -25,14 +25,14 @@ pub type LeaseTtl = LeaseTimeToLiveResponse;
 pub enum LeaseCall {
     /// Renews a lease.
     Renew {
-        /// The lease.
+        /// The id that the lease was granted under.
         id: i64,
         /// Receives the TTL in seconds, or 0 if the lease does not exist.
         answer: oneshot::Sender<Result<i64, Status>>,
     },
     /// Asks for a lease's remaining TTL.
     TimeToLive {
-        /// The lease.
+        /// The id that the lease was granted under.
         id: i64,
         /// Also list the attached keys.
         keys: bool,
@@ -87,6 +87,7 @@ impl LeaseExpiry {
     }
 
     pub(super) fn revoke_finished(&mut self) {
+        assert!(self.revokes_in_flight > 0, "each revocation finishes once");
         self.revokes_in_flight -= 1;
     }
 }

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 /// The member's published status. Each field is read separately, so they may come from different steps.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// The cluster's id.
+    /// The id that response headers carry for the cluster. It never changes.
     pub cluster_id: u64,
-    /// This member's id.
+    /// The id of this member in the raft group. It never changes.
     pub member_id: u64,
     /// The leader's id; 0 if none is known.
     pub leader: u64,
@@ -48,17 +48,17 @@ pub(super) struct AtomicStatus {
 }
 
 impl AtomicStatus {
-    pub(super) fn store(&self, facts: &MemberStatus) {
-        self.leader.store(facts.leader, Release);
-        self.term.store(facts.term, Relaxed);
-        self.last_index.store(facts.last_index, Relaxed);
-        self.commit.store(facts.commit, Relaxed);
-        self.applied.store(facts.applied, Relaxed);
-        self.applied_term.store(facts.applied_term, Relaxed);
-        self.db_size.store(facts.db_size, Relaxed);
-        self.db_size_in_use.store(facts.db_size_in_use, Relaxed);
-        self.no_space.store(facts.no_space, Relaxed);
-        self.is_learner.store(facts.is_learner, Relaxed);
+    pub(super) fn store(&self, status: &MemberStatus) {
+        self.leader.store(status.leader, Release);
+        self.term.store(status.term, Relaxed);
+        self.last_index.store(status.last_index, Relaxed);
+        self.commit.store(status.commit, Relaxed);
+        self.applied.store(status.applied, Relaxed);
+        self.applied_term.store(status.applied_term, Relaxed);
+        self.db_size.store(status.db_size, Relaxed);
+        self.db_size_in_use.store(status.db_size_in_use, Relaxed);
+        self.no_space.store(status.no_space, Relaxed);
+        self.is_learner.store(status.is_learner, Relaxed);
     }
 
     pub(super) fn load(&self, cluster_id: u64, member_id: u64) -> MemberStatus {

@@ -1,6 +1,6 @@
 //! The core's interface to the peer transport: [`PeerEvent`] comes in, [`Outgoing`] goes out.
 //!
-//! The core never waits for a peer. The embedding takes the outgoing messages after each step. Invalid messages are
+//! The core never waits for a peer. The driver takes the outgoing messages after each step. Invalid messages are
 //! logged and dropped.
 
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub enum PeerEvent {
     Unreachable(u64),
     /// A snapshot transfer has ended.
     SnapshotSent {
-        /// The receiver.
+        /// The receiver's member id.
         to: u64,
         /// Whether the receiver acknowledged the snapshot.
         delivered: bool,
@@ -45,7 +45,7 @@ pub enum PeerEvent {
     },
     /// The end of one of [`Outgoing::repairs`].
     RepairResponse {
-        /// The call's id.
+        /// The [`RepairCall::id`] of the call.
         id: u64,
         /// None if the call failed.
         body: Option<Bytes>,
@@ -114,6 +114,7 @@ impl Peers {
         {
             return Ok(());
         }
+
         match node.step(message) {
             // As in etcd, the client of a dropped forwarded proposal waits until it times out.
             Err(RaftError::Dropped) => Ok(()),
@@ -139,6 +140,7 @@ impl Peers {
         if !messages.iter().any(is_snapshot) {
             return Ok(());
         }
+
         let root = store.reader().root();
         let (index, _) = root.applied();
         let data = v2_store::encode(root.view())?;

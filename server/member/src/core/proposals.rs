@@ -174,6 +174,7 @@ impl Proposals {
                 self.backlog.push_back((id, payload));
                 continue;
             }
+
             let retry = waiter.is_retried().then(|| payload.clone());
             let result = match payload {
                 _ if waiter.is_obsolete(is_leader) => Err(RaftError::Dropped),
@@ -200,6 +201,7 @@ impl Proposals {
         self.waiters.extend(taken.map(|taken| (id, taken)));
     }
 
+    /// Removes a proposal whose entry is being applied or was dropped, and frees its memory budget.
     pub(super) fn take(&mut self, id: u64) -> Option<(Waiter, Timing)> {
         self.in_flight.finish(id);
         self.waiters.remove(&id)
@@ -222,6 +224,8 @@ impl Proposals {
         self.in_flight.expire(cutoff);
         let expired =
             self.waiters.extract_if(|_, (waiter, timing)| timing.started <= cutoff || waiter.is_abandoned());
+
+        // A write that raft has accepted holds its memory until it is applied or times out, even without a client.
         let expired = expired.map(|(id, (waiter, timing))| {
             match timing.proposed.is_some() && timing.started > cutoff {
                 true => self.in_flight.abandon(id, timing.started, timing.data_bytes),
@@ -230,6 +234,7 @@ impl Proposals {
             (waiter, timing)
         });
         let expired: Vec<_> = expired.collect();
+
         if !expired.is_empty() {
             self.backlog.retain(|(id, _)| self.waiters.contains_key(id));
         }
@@ -264,6 +269,7 @@ impl Announcement {
     }
 
     pub(super) fn finish(&mut self, succeeded: bool) {
+        assert_eq!(*self, Announcement::InFlight, "only a proposal in flight finishes");
         *self = if succeeded { Announcement::Done } else { Announcement::Needed };
     }
 }

@@ -15,7 +15,7 @@ use crate::answers::respond;
 use crate::status::{self, Status};
 use crate::trace;
 
-/// An unanswered request is repeated after this time.
+/// A request without a response is repeated after this time.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a read needs of the entries up to its read index.
@@ -37,6 +37,7 @@ pub(super) struct ReadRequest {
     pub(super) responder: oneshot::Sender<Result<(), Status>>,
 }
 
+/// The reads that share one read index.
 #[derive(Debug)]
 struct Round {
     /// The context of the round's first request.
@@ -88,6 +89,7 @@ impl Reads {
         if self.queued.is_empty() {
             return None;
         }
+
         let context = context();
         let readers = std::mem::take(&mut self.queued);
         let may_end_early = readers.iter().any(|reader| reader.need != Need::AllEntries);
@@ -107,7 +109,7 @@ impl Reads {
     /// Retries if a response is overdue, and returns the new context for raft's read-index request. One retry serves
     /// all rounds, since it counts as a request of the newest.
     pub(super) fn retry(&mut self, now: Duration, context: impl FnOnce() -> u64) -> Option<u64> {
-        let &Round { context: overdue, requested, .. } = self.oldest_unanswered()?;
+        let &Round { context: overdue, requested, .. } = self.oldest_unconfirmed()?;
         if now < requested + RETRY_INTERVAL {
             return None;
         }
@@ -125,13 +127,13 @@ impl Reads {
     fn add_retry(&mut self, context: u64) -> Option<u64> {
         trilith_failpoint::plant!(
             "bugRepeatReadContext",
-            self.oldest_unanswered().map(|round| round.context)
+            self.oldest_unconfirmed().map(|round| round.context)
         );
         self.rounds.back_mut()?.retries.push(context);
         Some(context)
     }
 
-    fn oldest_unanswered(&self) -> Option<&Round> {
+    fn oldest_unconfirmed(&self) -> Option<&Round> {
         self.rounds.iter().find(|round| round.index.is_none())
     }
 
@@ -154,7 +156,7 @@ impl Reads {
                 ("applied index is now lower than readState.Index", now.saturating_sub(confirmed)),
             ];
             trace::read_index(&steps, index, applied);
-            self.answer_first(&Ok(()));
+            self.finish_oldest(&Ok(()));
         }
     }
 
@@ -163,6 +165,7 @@ impl Reads {
         for round in self.rounds.iter_mut().filter(|round| round.may_end_early) {
             let Some((index, _)) = round.index else { break };
             for reader in round.readers.extract_if(.., |reader| is_met(reader.need, index)) {
+                assert_ne!(reader.need, Need::AllEntries, "a linearizable read waits for its read index");
                 respond(reader.responder, Ok(()));
             }
             round.may_end_early = round.readers.iter().any(|reader| reader.need != Need::AllEntries);
@@ -173,7 +176,7 @@ impl Reads {
     pub(super) fn leader_changed(&mut self) -> u64 {
         let rounds = self.rounds.len() as u64;
         while !self.rounds.is_empty() {
-            self.answer_first(&Err(status::LEADER_CHANGED));
+            self.finish_oldest(&Err(status::LEADER_CHANGED));
         }
         rounds
     }
@@ -188,6 +191,7 @@ impl Reads {
                 any = true;
             }
         }
+
         if any && self.warned < Warning::TimedOut {
             self.warned = Warning::TimedOut;
             log::warn!("timed out waiting for read index response (local node might have slow network)");
@@ -196,9 +200,9 @@ impl Reads {
         any
     }
 
-    fn answer_first(&mut self, answer: &Result<(), Status>) {
+    fn finish_oldest(&mut self, result: &Result<(), Status>) {
         for reader in self.rounds.pop_front().into_iter().flat_map(|round| round.readers) {
-            respond(reader.responder, answer.clone());
+            respond(reader.responder, result.clone());
         }
     }
 }

@@ -51,7 +51,7 @@ pub(super) struct Shared {
 
     // Written by the core only.
     pub(super) reader: Reader,
-    pub(super) facts: AtomicStatus,
+    pub(super) status: AtomicStatus,
     /// On the leader: each member's id and last replicated index.
     pub(super) progress: Mutex<Vec<(u64, u64)>>,
     /// A recent sample of the number of pending proposals, and of the log's counters.
@@ -105,7 +105,7 @@ impl Shared {
             connections: Connections::default(),
             last_request_id: AtomicU64::new(first_request_id(ids.member_id, config.start_id())),
             reader,
-            facts: AtomicStatus::default(),
+            status: AtomicStatus::default(),
             progress: Mutex::default(),
             stats: Mutex::default(),
             ready: watch::Sender::new(false),
@@ -149,13 +149,19 @@ impl Shared {
         ResponseHeader { cluster_id: self.ids.cluster_id, member_id: self.ids.member_id, revision, raft_term }
     }
 
+    /// Publishes the result of a step.
+    ///
     /// `leader_is_lost` ends streams that require a leader. It is cleared before a new leader is published, and
     /// readers check the leader first. So a stream accepted under a leader never ends because of an earlier loss.
-    pub(super) fn publish_status(&self, facts: &MemberStatus, reads_are_local: bool, leader_is_lost: bool) {
+    pub(super) fn publish_status(&self, status: &MemberStatus, reads_are_local: bool, leader_is_lost: bool) {
         self.leader_is_lost
             .send_if_modified(|lost| std::mem::replace(lost, leader_is_lost) != leader_is_lost);
-        self.facts.store(facts);
+        self.status.store(status);
         self.reads_are_local.store(reads_are_local, Ordering::Release);
+    }
+
+    pub(super) fn member_status(&self) -> MemberStatus {
+        self.status.load(self.ids.cluster_id, self.ids.member_id)
     }
 
     pub(super) fn reads_are_local(&self) -> bool {
@@ -220,7 +226,7 @@ impl fmt::Debug for Connections {
 /// A request id consists of 16 bits of the member id and a 48-bit counter that starts at a random value.
 ///
 /// etcd starts the counter from the wall clock. A clock that was set back then repeats ids, and an entry from before
-/// the restart can answer a request that was never executed.
+/// the restart can complete a request that was never executed.
 fn first_request_id(member_id: u64, seed: u64) -> u64 {
     const COUNTER_BITS: u32 = 48;
     // The finalizer of SplitMix64.

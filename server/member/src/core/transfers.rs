@@ -37,8 +37,8 @@ impl Transfers {
         self.0.is_empty()
     }
 
-    /// Answers the requests whose target leads, and fails those that started before `cutoff`.
-    pub(super) fn answer_finished(&mut self, leader: u64, cutoff: Duration) {
+    /// Completes the requests whose target leads, and fails those that started before `cutoff`.
+    pub(super) fn respond_to_finished(&mut self, leader: u64, cutoff: Duration) {
         for transfer in self.0.extract_if(.., |transfer| transfer.to == leader || transfer.started < cutoff) {
             let result = if transfer.to == leader { Ok(()) } else { Err(status::TIMEOUT_LEADER_TRANSFER) };
             respond(transfer.responder, result);

@@ -1,7 +1,7 @@
 //! Maintains the cluster version: that of the oldest member, or the target of a downgrade.
 //!
 //! The primary checks it after its election and then periodically, until it equals this server's version or the
-//! downgrade's target. If there are peers, the embedding asks them for their versions.
+//! downgrade's target. If there are peers, the driver asks them for their versions.
 //!
 //! A downgrade ends when all members run its target. Since that includes this member, only a downgrade from a newer
 //! version can end here. The primary checks for that every --downgrade-check-time.
@@ -75,6 +75,7 @@ impl ClusterVersion {
     }
 
     pub(super) fn proposal_finished(&mut self) {
+        assert!(self.is_proposing, "only a proposal in flight finishes");
         self.is_proposing = false;
     }
 
@@ -88,11 +89,13 @@ impl ClusterVersion {
         if self.is_proposing {
             return None;
         }
+
         let version_is_due = self.may_change() && self.version_check.fire(now, CHECK_INTERVAL);
         let downgrade_is_due = self.target == Some(OWN_VERSION)
             && !self.downgrade_check_interval.is_zero()
             && self.downgrade_check.fire(now, self.downgrade_check_interval);
         self.is_checking_downgrade |= downgrade_is_due;
+
         if has_peers {
             if version_is_due || downgrade_is_due {
                 ask_peers();
@@ -111,6 +114,7 @@ impl ClusterVersion {
         let (major, minor, patch) =
             self.decide(lowest.map(|(major, minor, _)| (major, minor, 0).min(OWN_VERSION)))?;
         self.is_proposing = true;
+
         let ver = format!("{major}.{minor}.{patch}");
         log::info!("cluster-version" = ver.as_str(); "updating cluster version using v3 API");
         Some(Command::ClusterVersionSet(ClusterVersionSetRequest { ver }))

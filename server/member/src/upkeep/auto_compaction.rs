@@ -21,7 +21,7 @@ const SAMPLES_PER_INTERVAL: u32 = 10;
 pub(crate) struct AutoCompaction {
     retention: Retention,
     /// The retention of periodic mode, as it is logged.
-    period_text: String,
+    period_for_log: String,
     /// The store's revision at each recent sample, oldest first.
     samples: VecDeque<i64>,
     /// When the next sample is due or, in revision mode, the next compaction.
@@ -45,7 +45,7 @@ impl AutoCompaction {
         let samples = VecDeque::new();
         AutoCompaction {
             retention,
-            period_text: log_value::duration(wait),
+            period_for_log: log_value::duration(wait),
             samples,
             due_at,
             succeeded_at: Duration::ZERO,
@@ -71,6 +71,7 @@ impl AutoCompaction {
                 let interval = period.min(MAX_PERIODIC_INTERVAL);
                 let sample_interval = interval / SAMPLES_PER_INTERVAL;
                 self.due_at = now + sample_interval;
+
                 let target = self
                     .samples
                     .front()
@@ -79,6 +80,7 @@ impl AutoCompaction {
                 if target.is_some() {
                     self.wait = interval;
                 }
+
                 let max_samples = (period.as_nanos() / sample_interval.as_nanos().max(1)) as usize + 1;
                 self.samples.push_back(revision);
                 if self.samples.len() > max_samples {
@@ -99,10 +101,10 @@ impl AutoCompaction {
     }
 
     /// Records the proposal's result. A failed compaction is retried at the next sample.
-    pub(crate) fn finish(&mut self, now: Duration, revision: i64, answer: &Answer) {
-        let took = log_value::duration(now - self.proposed_at.take().unwrap_or(now));
+    pub(crate) fn finish(&mut self, now: Duration, revision: i64, response: &Answer) {
+        let took = log_value::duration(now - self.proposed_at.take().expect("a compaction is in flight"));
         let (mode, key, retention) = self.log_fields();
-        match answer {
+        match response {
             Err(status) if *status != status::COMPACTED => {
                 log::warn!(revision, (key) = retention, error:% = status; "failed auto {mode} compaction");
             }
@@ -117,7 +119,7 @@ impl AutoCompaction {
     fn log_fields(&self) -> (&'static str, &'static str, Value<'_>) {
         match self.retention {
             Retention::Revisions(count) => ("revision", "revision-compaction-retention", count.into()),
-            _ => ("periodic", "compact-period", self.period_text.as_str().into()),
+            _ => ("periodic", "compact-period", self.period_for_log.as_str().into()),
         }
     }
 }

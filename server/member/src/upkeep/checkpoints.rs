@@ -1,4 +1,4 @@
-//! Tracks what the store's file lacks, and the checkpoint that is writing it.
+//! Tracks unwritten changes and the checkpoint in progress.
 //!
 //! One checkpoint runs at a time, concurrently with the core. It bounds both the age of unwritten changes and the
 //! amount of log that a restart has to replay. Once it is durable, the log may release older entries.
@@ -127,12 +127,16 @@ impl Checkpoints {
             CheckpointKind::Light => store.begin_light_checkpoint(),
         };
         let Some(job) = job else { return };
+        assert!(self.running.is_none(), "one checkpoint runs at a time");
+
         self.held = Some((store.applied().0, Box::new(job)));
         self.running = Some(conf_state.clone());
+
         self.began_at = now;
         self.log_bytes_at_begin = log_bytes;
         self.applied_bytes = 0;
         self.unwritten_entry_at = None;
+        // A light checkpoint may leave the index unwritten, so a full one must follow.
         self.dirty = kind == CheckpointKind::Light;
     }
 
@@ -144,6 +148,7 @@ impl Checkpoints {
 
     /// Records that the running checkpoint is durable. Returns its conf state.
     pub(crate) fn completed(&mut self, store: &Store, log_bytes: u64) -> Option<ConfState> {
+        assert!(self.held.is_none(), "a checkpoint is written only after its release");
         self.warn_of_old_readers(store.pinned_bytes());
         self.overlap_bytes = self.replay_bytes(log_bytes);
         self.running.take()
@@ -154,7 +159,7 @@ impl Checkpoints {
         (self.running, self.dirty) = (None, true);
     }
 
-    /// A store built from a snapshot is already durable.
+    /// Forgets all unwritten changes: a store built from a snapshot is already durable.
     pub(super) fn store_replaced(&mut self) {
         (self.running, self.applied_bytes, self.dirty) = (None, 0, false);
         self.unwritten_entry_at = None;

@@ -1,7 +1,7 @@
 //! Removes the revisions that a compaction has made obsolete, paced so that requests hardly notice.
 //!
 //! A background job scans for obsolete revisions. The writer removes them in slices between the core's steps. The
-//! embedding times each slice, and the next one is sized to last about [`TARGET_SLICE_TIME`] on this machine under
+//! driver times each slice, and the next one is sized to last about [`TARGET_SLICE_TIME`] on this machine under
 //! this load.
 
 use std::sync::Arc;
@@ -91,8 +91,8 @@ impl Compactor {
     }
 
     /// Withholds a response until all obsolete revisions up to `revision` are removed.
-    pub(crate) fn answer_after(&mut self, revision: i64, responder: Responder, answer: Answer) {
-        self.waiting.push((revision, responder, answer));
+    pub(crate) fn respond_after(&mut self, revision: i64, responder: Responder, response: Answer) {
+        self.waiting.push((revision, responder, response));
     }
 
     pub(super) fn deadline(&self) -> Option<Duration> {
@@ -105,35 +105,40 @@ impl Compactor {
         now: Duration,
         unix_seconds: impl FnOnce() -> u64,
         store: &mut Store,
-        answers: &mut AnswerQueue,
+        responses: &mut AnswerQueue,
     ) -> Result<Option<CompactionJob>, StoreError> {
         if !matches!(self.stage, Stage::ScanNeeded) {
             return Ok(None);
         }
+
         if let Some(job) = store.begin_compaction()? {
             self.stage = Stage::Scanning;
             self.began_at.get_or_insert(now);
             self.log.get_or_insert_with(|| CompactionLog::begin(now, store, !self.was_requested));
             return Ok(Some(job));
         }
+
         self.stage = Stage::Idle;
         if let Some(began_at) = self.began_at.take() {
             self.metrics.compactions.observe((now - began_at).as_secs_f64() * 1e3);
             self.metrics.compacted_at.set(unix_seconds() as i64);
         }
-        self.answer_finished(store, answers)?;
+        self.respond_to_finished(store, responses)?;
         Ok(None)
     }
 
     pub(crate) fn scan_finished(&mut self, obsolete: Box<ObsoleteRevisions>) {
+        assert!(self.is_scanning(), "only a running scan has a result");
         self.stage = Stage::Removing(obsolete);
     }
 
+    /// Suspends the compaction, because it has met damage.
     pub(super) fn block(&mut self, damage: StoreError) {
         log::warn!(error:% = damage; "compaction waits for the repair of the database file");
         self.stage = Stage::Blocked(damage.into());
     }
 
+    /// Lets a suspended compaction start over.
     pub(crate) fn unblock(&mut self) {
         if let Stage::Blocked(_) = self.stage {
             self.stage = Stage::ScanNeeded;
@@ -141,24 +146,24 @@ impl Compactor {
     }
 
     /// Fails the physical compactions that wait for a repair which may never come.
-    pub(crate) fn fail_if_blocked(&mut self, answers: &mut AnswerQueue) {
+    pub(crate) fn fail_if_blocked(&mut self, responses: &mut AnswerQueue) {
         if let Stage::Blocked(status) = &self.stage {
-            self.fail_waiting(&status.clone(), answers);
+            self.fail_waiting(&status.clone(), responses);
         }
     }
 
     /// Gives up until the next compaction. Leftover revisions are no reason to stop serving.
-    pub(crate) fn scan_failed(&mut self, error: StoreError, answers: &mut AnswerQueue) {
+    pub(crate) fn scan_failed(&mut self, error: StoreError, responses: &mut AnswerQueue) {
         log::error!(error:%; "compaction scan failed; old revisions are kept until the next compaction");
-        self.fail_waiting(&error.into(), answers);
+        self.fail_waiting(&error.into(), responses);
         self.stage = Stage::Idle;
     }
 
-    fn fail_waiting(&mut self, status: &Status, answers: &mut AnswerQueue) {
+    fn fail_waiting(&mut self, status: &Status, responses: &mut AnswerQueue) {
         for (_, responder, _) in self.waiting.drain(..) {
-            answers.push(responder, Err(status.clone()));
+            responses.push(responder, Err(status.clone()));
         }
-        answers.send_all();
+        responses.send_all();
     }
 
     /// Removes a slice of obsolete revisions if one is due, and publishes the store. Returns whether it did.
@@ -166,12 +171,13 @@ impl Compactor {
         &mut self,
         now: Duration,
         store: &mut Store,
-        answers: &mut AnswerQueue,
+        responses: &mut AnswerQueue,
     ) -> Result<bool, StoreError> {
         let Stage::Removing(obsolete) = &mut self.stage else { return Ok(false) };
         if !self.pacer.is_due(now) {
             return Ok(false);
         }
+
         trilith_failpoint::hit("compactAfterAcquiredBatchTxLock");
         let (entries, removed_before) = (obsolete.entries() as u64, obsolete.removed());
         let allowed_work = self.slice_work.min(self.batch_limit.saturating_sub(self.removed_in_batch));
@@ -180,18 +186,21 @@ impl Compactor {
         self.removed_in_batch += removed;
         if is_done {
             self.metrics.compacted.inc_by(entries);
+            // A scan lists a bounded number of revisions, and a newer compaction may be waiting.
             self.stage = Stage::ScanNeeded;
         }
+
         trilith_failpoint::hit("compactBeforeCommitBatch");
         store.publish();
         trilith_failpoint::hit("compactAfterCommitBatch");
+
         if let Some(log) = &mut self.log {
             log.removed += removed;
             if is_done && log.end_if_finished(now, store)? {
                 self.log = None;
             }
         }
-        self.answer_finished(store, answers)?;
+        self.respond_to_finished(store, responses)?;
         self.pacer.begin(now);
         Ok(true)
     }
@@ -219,15 +228,16 @@ impl Compactor {
         self.pacer.end(now + took, applied, urgency);
     }
 
-    fn answer_finished(&mut self, store: &Store, answers: &mut AnswerQueue) -> Result<(), StoreError> {
+    /// Responds to the physical compactions whose revisions are all removed.
+    fn respond_to_finished(&mut self, store: &Store, responses: &mut AnswerQueue) -> Result<(), StoreError> {
         if self.waiting.is_empty() {
             return Ok(());
         }
         let finished = store.view().finished_compaction()?;
-        for (_, responder, answer) in self.waiting.extract_if(.., |(revision, ..)| *revision <= finished) {
-            answers.push(responder, answer);
+        for (_, responder, response) in self.waiting.extract_if(.., |(revision, ..)| *revision <= finished) {
+            responses.push(responder, response);
         }
-        answers.send_all();
+        responses.send_all();
         Ok(())
     }
 }

@@ -44,6 +44,7 @@ impl CompactionLog {
             "current-db-size-bytes" = size, "current-db-size":% = human_bytes(size),
             "current-db-size-in-use-bytes" = in_use, "current-db-size-in-use":% = human_bytes(in_use);
             "finished scheduled compaction");
+
         match kept {
             Some((hash, previous, _)) => {
                 log::info!(hash, revision, "compact-revision" = previous; "storing new hash")

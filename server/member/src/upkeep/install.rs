@@ -34,7 +34,7 @@ pub(crate) struct ReceivedSnapshot {
     pub(crate) responder: oneshot::Sender<Result<(), Status>>,
 }
 
-/// The numbers are the snapshot's index.
+/// How far an installation has come. Each number is the snapshot's index.
 #[derive(Debug, Default)]
 enum Stage {
     #[default]
@@ -83,6 +83,7 @@ impl Installer {
     ) -> Result<(), RaftError> {
         let index = metadata(&snapshot.message).index();
         let is_repair = is_requested && index >= node.status().applied;
+
         let result = match node.needs_snapshot(&snapshot.message) {
             Ok(is_needed) if (is_needed || is_repair) && self.is_idle() => {
                 self.is_repair = is_repair;
@@ -99,9 +100,12 @@ impl Installer {
             Err(error @ RaftError::Conflict { .. }) => return Err(error),
             Err(error) => Err(Status::internal(error)),
         };
+
         if let Err(error) = &result {
             log::warn!(error:%, index; "rejected a snapshot from a peer");
         }
+
+        // A repeated snapshot has the same file as the pending one, which still needs it.
         if self.pending().is_none_or(|pending| metadata(pending).index() != index) {
             staged_store::remove_received(config.disk.as_ref(), &config.snap_dir(), index);
         }
@@ -165,10 +169,12 @@ impl Installer {
             self.stage = Stage::Logged(marker.index());
             return Ok(Progress::Advanced);
         }
+
         match std::mem::take(&mut self.stage) {
             Stage::Built(message) if node.accepts_snapshots() && !store_is_busy => {
                 let index = metadata(&message).index();
                 let is_in_log = |node: &Node| self.is_repair && index <= node.status().commit;
+
                 if is_in_log(node) {
                     if index > queued || !node.is_durable(index) {
                         self.stage = Stage::Built(message);
@@ -177,6 +183,8 @@ impl Installer {
                     self.stage = Stage::Logged(index);
                     return Ok(Progress::Advanced);
                 }
+
+                // The poll shows whether raft accepts the snapshot.
                 offer(node, (*message).clone())?;
                 node.poll(output)?;
                 if node.is_installing_snapshot() {
@@ -184,6 +192,7 @@ impl Installer {
                     output.committed.clear();
                     self.stage = Stage::Accepted;
                 } else if is_in_log(node) {
+                    // The log has the snapshot's last entry, so raft has only advanced its commit index.
                     self.stage = Stage::Built(message);
                 } else {
                     log::info!(index; "discarded a snapshot: the log has caught up without it");
@@ -201,7 +210,9 @@ impl Installer {
         }
     }
 
+    /// Takes the replaced store, so that a job drops it.
     pub(crate) fn retire(&mut self, old_store: Store) {
+        assert!(self.is_idle(), "a store is retired right after its successor was handed out");
         self.stage = Stage::Replaced(Box::new(old_store));
     }
 
@@ -222,6 +233,7 @@ impl Installer {
         Some(Box::new(InstallJob { config: config.clone(), phase }))
     }
 
+    /// Moves to the stage after a job. The sender of the snapshot gets its response when the store is built.
     pub(crate) fn finish_job(&mut self, result: InstallResult, node: &mut Node) {
         self.stage = match (std::mem::take(&mut self.stage), result) {
             (Stage::Building(snapshot), InstallResult::Built(Ok(()))) => {

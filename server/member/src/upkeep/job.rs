@@ -1,6 +1,6 @@
-//! Blocking work that the core hands to its embedding.
+//! Blocking work that the core hands to its driver.
 //!
-//! After each step, the embedding calls `Core::begin_job` for every [`JobKind`] that has no job running. It runs the
+//! After each step, the driver calls `Core::begin_job` for every [`JobKind`] that has no job running. It runs the
 //! [`Job`] wherever blocking is allowed, and passes the [`JobResult`] to `Core::finish_job`. The server uses threads,
 //! the simulator a delayed event, and tests run the job in place.
 

@@ -23,16 +23,16 @@ const ADVANCE_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct LogScrubber {
     position: ScrubPosition,
-    pace: ScrubSchedule,
-    /// The number of passes that are still to end at the faster pace.
+    schedule: ScrubSchedule,
+    /// The number of passes that must still end before the scrub slows down again.
     hurried_passes: u8,
-    damaged: Option<Damaged>,
+    damaged: Option<DamagedSegment>,
     next_proposal_at: Duration,
 }
 
 /// The newest damaged segment.
 #[derive(Debug, Clone, Copy)]
-struct Damaged {
+struct DamagedSegment {
     seq: u64,
     /// Replay for a checkpoint after this index no longer reads the segment.
     needed_until: u64,
@@ -42,7 +42,7 @@ impl LogScrubber {
     pub(super) fn new(interval: Duration) -> LogScrubber {
         LogScrubber {
             position: ScrubPosition::default(),
-            pace: ScrubSchedule::new(interval),
+            schedule: ScrubSchedule::new(interval),
             hurried_passes: 0,
             damaged: None,
             next_proposal_at: Duration::ZERO,
@@ -56,7 +56,7 @@ impl LogScrubber {
 
     /// When the next step is due.
     pub(super) fn deadline(&self, node: &Node) -> Option<Duration> {
-        self.pace.deadline(node.log().scrub_steps(), (self.hurried_passes > 0).then_some(HURRIED_PAUSE))
+        self.schedule.deadline(node.log().scrub_steps(), (self.hurried_passes > 0).then_some(HURRIED_PAUSE))
     }
 
     /// Returns the next step if it is due.
@@ -64,7 +64,8 @@ impl LogScrubber {
         if now < self.deadline(node)? {
             return None;
         }
-        self.pace.begin(now);
+
+        self.schedule.begin(now);
         let step = node.log().begin_scrub(std::mem::take(&mut self.position));
         if step.is_none() {
             self.hurried_passes = self.hurried_passes.saturating_sub(1);
@@ -73,6 +74,7 @@ impl LogScrubber {
         step
     }
 
+    /// Takes the result of a step. After damage, the log moves on to a new segment.
     pub(crate) fn finish(&mut self, now: Duration, step: ScrubStep, node: &mut Node, metrics: &Metrics) {
         let (position, damage) = node.log().finish_scrub(step);
         self.position = position;
@@ -80,7 +82,8 @@ impl LogScrubber {
         {
             log::warn!(path:% = damage.path.display(), offset = damage.offset, error = damage.what;
                 "found damage in the write-ahead log; the segment is dropped when the database file covers it");
-            self.damaged = Some(Damaged { seq: damage.seq, needed_until: node.leave_segment(damage.seq) });
+            self.damaged =
+                Some(DamagedSegment { seq: damage.seq, needed_until: node.leave_segment(damage.seq) });
             metrics.damaged_files.inc();
             self.hurry();
         }
@@ -88,7 +91,7 @@ impl LogScrubber {
     }
 
     fn pause(&mut self, now: Duration, node: &Node) {
-        self.pace.end(now, node.status().applied, Urgency::Background);
+        self.schedule.end(now, node.status().applied, Urgency::Background);
     }
 
     /// Whether the caller should propose an entry now.

@@ -30,6 +30,7 @@ pub(crate) struct LogTruncation {
     receivers: BTreeMap<u64, Receiver>,
 }
 
+/// A follower that was sent a snapshot.
 #[derive(Debug, Default)]
 struct Receiver {
     /// 0 after a failed transfer, since no installation follows.
@@ -65,7 +66,10 @@ impl LogTruncation {
         {
             return;
         }
-        (self.last_applied, self.truncated_index) = (applied, node.compact(index));
+
+        let truncated_index = node.compact(index);
+        assert!(truncated_index >= self.truncated_index, "the start of the log only moves forward");
+        (self.last_applied, self.truncated_index) = (applied, truncated_index);
     }
 
     /// Logs one checkpoint in --snapshot-count entries, as etcd logs the snapshots that they replace.
@@ -103,6 +107,7 @@ impl LogTruncation {
         if self.receivers.is_empty() {
             return false;
         }
+
         let progress: BTreeMap<u64, u64> = progress().into_iter().collect();
         self.receivers.retain(|id, receiver| {
             let matched = progress.get(id).copied().unwrap_or(u64::MAX);

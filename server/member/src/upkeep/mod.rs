@@ -103,9 +103,12 @@ impl Upkeep {
         if self.checkpoints.is_running() || store.is_forked() {
             return None;
         }
+
+        // On a full disk, only the backoff decides.
         if let Some(retry_at) = self.disk.retry_at() {
             return (now >= retry_at).then_some(CheckpointKind::Full);
         }
+
         let age = self.checkpoints.age(now);
         if self.checkpoints.is_stale(now)
             || self.shrinker.wants_checkpoint(store, age)
@@ -115,6 +118,7 @@ impl Upkeep {
         {
             return Some(CheckpointKind::Full);
         }
+
         let frees_memory = store.checkpoint_due() || store.light_checkpoint_due();
         if frees_memory || self.checkpoints.nears_replay_limit(node.log_bytes()) {
             return Some(CheckpointKind::Light);
@@ -141,6 +145,7 @@ impl Upkeep {
         if error.damaged_page().is_none() {
             return Err(error);
         }
+
         store.rollback()?;
         self.compactor.block(error);
         self.suspect_damage();
@@ -149,6 +154,8 @@ impl Upkeep {
 
     /// Resets the tasks after a snapshot has replaced the store.
     pub(crate) fn store_replaced(&mut self) {
+        assert!(!self.has_store_job(), "no job of the old store outlives it");
+
         self.compactor.store_replaced();
         self.repairer.store_replaced();
         self.checkpoints.store_replaced();

@@ -37,6 +37,7 @@ impl DiskPressure {
         self.is_full
     }
 
+    /// Records that a checkpoint found the disk full, and schedules its retry.
     pub(crate) fn store_is_full(&mut self, now: Duration, error: &StoreError) {
         if self.retry_at.is_none() {
             log::warn!(error:%; "no space on the disk for the database file");
@@ -58,6 +59,7 @@ impl DiskPressure {
         if is_full == self.is_full {
             return;
         }
+
         self.is_full = is_full;
         publish(is_full);
         if is_full {

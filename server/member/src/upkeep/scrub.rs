@@ -18,23 +18,25 @@ use crate::pace::Urgency;
 
 /// How much one job reads. It pins a root for that long.
 const CHUNK_BYTES: u64 = 1 << 20;
-/// A longer file of the position is not read to its end. The position is a key, which is usually short.
+/// At most this much of the position file is read. The position is a key, which is usually short.
 const POSITION_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, PartialEq, Eq)]
 enum Pass {
+    /// The regular pass, spread over the interval.
     Slow,
     /// The next job begins a fast pass.
     Restart,
+    /// A pass without pauses, for a repair.
     Fast,
 }
 
 #[derive(Debug)]
 pub(crate) struct Scrubber {
-    /// A running job has the real one.
+    /// Where the next job continues. A running job owns the position, and leaves the default here.
     position: Scrub,
     file: PositionFile,
-    pace: ScrubSchedule,
+    schedule: ScrubSchedule,
     pass: Pass,
 }
 
@@ -97,11 +99,11 @@ impl ScrubJob {
 impl Scrubber {
     pub(super) fn new(config: &Config) -> Scrubber {
         let file = PositionFile { disk: config.disk.clone(), path: config.snap_dir().join("db.scrub") };
-        let pace = ScrubSchedule::new(config.scrub_interval);
-        Scrubber { position: file.load().unwrap_or_default(), file, pace, pass: Pass::Slow }
+        let schedule = ScrubSchedule::new(config.scrub_interval);
+        Scrubber { position: file.load().unwrap_or_default(), file, schedule, pass: Pass::Slow }
     }
 
-    /// Starts over, and keeps a high pace for one whole pass.
+    /// Starts over, and runs without pauses for one whole pass.
     pub(super) fn begin_fast_pass(&mut self) {
         self.pass = Pass::Restart;
     }
@@ -113,7 +115,7 @@ impl Scrubber {
     /// When the next job is due.
     pub(super) fn deadline(&self, store: &Store) -> Option<Duration> {
         let chunks = store.size_in_use_bytes().div_ceil(CHUNK_BYTES);
-        self.pace.deadline(chunks, self.is_fast().then_some(Duration::ZERO))
+        self.schedule.deadline(chunks, self.is_fast().then_some(Duration::ZERO))
     }
 
     /// Returns the next job if it is due and none is running.
@@ -121,7 +123,8 @@ impl Scrubber {
         if now < self.deadline(store)? {
             return None;
         }
-        self.pace.begin(now);
+
+        self.schedule.begin(now);
         let mut position = std::mem::take(&mut self.position);
         if self.pass == Pass::Restart {
             (self.pass, position) = (Pass::Fast, Scrub::default());
@@ -141,8 +144,9 @@ impl Scrubber {
                 self.pass = Pass::Slow;
             }
         }
+
         self.position = progress.job.position;
         let urgency = if self.is_fast() { Urgency::Recovery } else { Urgency::Background };
-        self.pace.end(now, store.applied().0, urgency);
+        self.schedule.end(now, store.applied().0, urgency);
     }
 }

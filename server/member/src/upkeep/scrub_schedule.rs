@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use crate::pace::{Pacer, Urgency};
 
+/// Decides when the next step of a scrub is due.
+///
 /// The pause before a step follows from the present size of the data, so a store that grows shortens it at once.
 #[derive(Debug)]
 pub(super) struct ScrubSchedule {
@@ -25,6 +27,7 @@ impl ScrubSchedule {
         let steps = u32::try_from(steps.max(1)).unwrap_or(u32::MAX);
         let regular = (!self.interval.is_zero()).then(|| self.interval / steps);
         let pause = regular.into_iter().chain(max_pause).min()?;
+
         // The first step does not wait, so a member that restarts often still makes progress.
         let due_at = self.stepped_at.map_or(Duration::ZERO, |at| at.saturating_add(pause));
         Some(due_at.max(self.pacer.deadline()?))
@@ -48,18 +51,18 @@ mod tests {
 
     #[test]
     fn the_steps_of_a_pass_share_the_interval() {
-        let mut pace = ScrubSchedule::new(24 * HOUR);
-        assert_eq!(pace.deadline(1, None), Some(Duration::ZERO));
-        pace.begin(HOUR);
-        assert_eq!(pace.deadline(1, None), None, "a step is running");
-        pace.end(HOUR, 0, Urgency::Background);
-        assert_eq!([1, 8].map(|steps| pace.deadline(steps, None)), [Some(25 * HOUR), Some(4 * HOUR)]);
-        assert_eq!(pace.deadline(1, Some(HOUR)), Some(2 * HOUR));
+        let mut schedule = ScrubSchedule::new(24 * HOUR);
+        assert_eq!(schedule.deadline(1, None), Some(Duration::ZERO));
+        schedule.begin(HOUR);
+        assert_eq!(schedule.deadline(1, None), None, "a step is running");
+        schedule.end(HOUR, 0, Urgency::Background);
+        assert_eq!([1, 8].map(|steps| schedule.deadline(steps, None)), [Some(25 * HOUR), Some(4 * HOUR)]);
+        assert_eq!(schedule.deadline(1, Some(HOUR)), Some(2 * HOUR));
     }
 
     #[test]
     fn without_an_interval_only_damage_starts_a_scrub() {
-        let pace = ScrubSchedule::new(Duration::ZERO);
-        assert_eq!([None, Some(HOUR)].map(|max| pace.deadline(1, max)), [None, Some(Duration::ZERO)]);
+        let schedule = ScrubSchedule::new(Duration::ZERO);
+        assert_eq!([None, Some(HOUR)].map(|max| schedule.deadline(1, max)), [None, Some(Duration::ZERO)]);
     }
 }

@@ -21,11 +21,12 @@ const DEFRAGMENT_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) struct Shrinker {
     pacer: Pacer,
     is_scanning: bool,
-    /// Defragment requests, answered when the file cannot shrink further.
+    /// Defragment requests. They complete when the file cannot shrink further.
     waiting: Vec<oneshot::Sender<()>>,
 }
 
 impl Shrinker {
+    /// Takes Defragment requests, and makes the store shrink as far as it can.
     pub(crate) fn defragment(&mut self, store: &mut Store, requests: &mut Vec<oneshot::Sender<()>>) {
         if !requests.is_empty() {
             store.shrink_now();
@@ -40,6 +41,7 @@ impl Shrinker {
     }
 
     pub(crate) fn finish_scan(&mut self, store: &mut Store, plan: Result<ShrinkPlan, StoreError>) {
+        assert!(self.is_scanning, "only a running scan has a result");
         self.is_scanning = false;
         store.finish_shrink_scan(plan);
     }
@@ -53,6 +55,7 @@ impl Shrinker {
         if !self.pacer.is_due(now) || !store.shrink_has_work() {
             return Ok(None);
         }
+
         let changed = store.shrink_step(PAGES_PER_STEP)?;
         if changed {
             store.publish();
@@ -70,8 +73,8 @@ impl Shrinker {
         );
     }
 
-    /// Answers the Defragment requests if no work is left.
-    pub(crate) fn answer_if_done(&mut self, store: &Store) {
+    /// Responds to the Defragment requests if no work is left.
+    pub(crate) fn respond_if_done(&mut self, store: &Store) {
         if !self.waiting.is_empty() && store.shrink_is_idle() {
             trilith_failpoint::hit("defragBeforeRename");
             self.waiting.drain(..).for_each(|responder| respond(responder, ()));

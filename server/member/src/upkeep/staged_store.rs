@@ -35,6 +35,7 @@ pub(crate) fn build(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), 
     result
 }
 
+/// Turns the received image or bbolt file into the staged store, and checks that it is the announced one.
 fn convert(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallError> {
     discard(config)?;
     let received = stored_snapshot(&config.snap_dir(), snapshot.index());
@@ -43,11 +44,13 @@ fn convert(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallEr
     } else {
         import(&storage::import_options(config, &received, &staged_path(config)), &mut |_, _| {})?;
     }
+
     let mut store = open_imported(config)?;
     let (applied, _) = store.applied();
     if applied != snapshot.index() {
         return Err(InstallError::IndexMismatch { snapshot: snapshot.index(), database: applied });
     }
+
     // The database may lack the conf state and the term. This also leaves the store with two complete checkpoints.
     members::put_conf_state(&mut store, &snapshot.conf_state.clone().unwrap_or_default())?;
     Ok(storage::seal_import(&mut store, snapshot.index(), snapshot.term(), storage::history_id(config)?)?)
@@ -79,6 +82,7 @@ pub(crate) fn activate(config: &Config) -> Result<Store, InstallError> {
     {
         log::warn!(error:%; "failed to lock the new store in memory after a snapshot; check ulimit -l");
     }
+
     log::info!("applySnapshot: opened snapshot backend");
     trilith_failpoint::hit("applyAfterOpenSnapshot");
     Ok(store)
@@ -120,6 +124,7 @@ pub(crate) fn recover(
             _ => discard(config)?,
         }
     }
+
     for path in disk.list(&dir).map_err(FileError::at(&dir))? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if name.ends_with(RECEIVED_DB_SUFFIX) || name.starts_with(&format!("{FILE_NAME}.import")) {

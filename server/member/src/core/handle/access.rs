@@ -37,6 +37,7 @@ impl Handle {
         if revision == 0 {
             return Ok(Identity::default());
         }
+
         let identify = |name: &str| Identity { user: name.to_owned(), revision };
         if let Some(token) = self.caller.token() {
             let identity = match &self.logins().provider {

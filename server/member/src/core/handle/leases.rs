@@ -1,6 +1,6 @@
 //! Lease calls that bypass the log: renewals, and queries of the remaining TTL.
 //!
-//! Only the leader can answer them. Other members forward them, and retry until the request times out.
+//! Only the leader can serve them. Other members forward them, and retry until the request times out.
 
 use std::time::Duration;
 
@@ -53,6 +53,7 @@ impl Handle {
         if !self.is_primary() {
             return Err(status::NOT_PRIMARY);
         }
+
         // The TTL counts from the core's last step, which is long ago after a pause. A local read would cause none.
         if self.shared.reads_are_local() {
             self.query_node(|_| ()).await?;
@@ -62,12 +63,14 @@ impl Handle {
             Err(error) if error == status::LEADER_CHANGED => return Err(status::NOT_PRIMARY),
             result => result?,
         }
+
         blocking::failpoint(self.runtime(), "beforeCheckpointInLeaseRenew").await;
         if self.shared.lessor().is_checkpointed(lease, self.now()) {
             // Clear the checkpoint first, or a new leader would restore the shorter TTL.
             let checkpoints = vec![LeaseCheckpoint { id: lease, remaining_ttl: 0 }];
             self.propose(&Command::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })).await?;
         }
+
         for last_try in [false, true] {
             let renewal = self.shared.lessor().renew(lease, self.now())?;
             match renewal {
@@ -93,11 +96,14 @@ impl Handle {
         if !self.is_primary() {
             return Err(status::NOT_PRIMARY);
         }
+
         self.read_point().await?;
         let Some((granted_ttl, ttl)) = self.lease_ttl(id) else { return Ok(None) };
+        // Only the primary knows the remaining TTL, and this member may have lost that role while it waited.
         if !self.is_primary() {
             return Err(status::LEADER_CHANGED);
         }
+
         let keys = match keys {
             true => {
                 let root = self.root();
@@ -137,11 +143,13 @@ impl Handle {
                 Err(error) if error == status::NOT_PRIMARY => {}
                 response => return response,
             }
-            let (answer, response) = oneshot::channel();
-            self.shared.inbox.push(|input| input.lease_calls.push(forwarded(answer)))?;
-            if let Ok(answer) = response.await {
-                return answer;
+
+            let (responder, response) = oneshot::channel();
+            self.shared.inbox.push(|input| input.lease_calls.push(forwarded(responder)))?;
+            if let Ok(result) = response.await {
+                return result;
             }
+
             if self.now() >= started + self.request_timeout() {
                 let leaderless = self.facts().leader == 0;
                 return Err(if leaderless { status::NO_LEADER } else { status::TIMEOUT });
@@ -164,7 +172,7 @@ fn keys_for_peer(view: View<'_>, lease: i64) -> Result<Vec<Bytes>, Status> {
 }
 
 impl LeaseCall {
-    /// Serves a forwarded call directly from the leader's handle, for an embedding that has all members in one
+    /// Serves a forwarded call directly from the leader's handle, for a driver that has all members in one
     /// process.
     pub async fn answer_from(self, leader: Handle) {
         match self {

@@ -1,7 +1,8 @@
 //! The interface through which request handlers and the transport use the core.
 //!
 //! This file reads published state and never involves the core's task. `requests` sends work to that task, `leases`
-//! has the calls that only the leader can answer, and `access` identifies and authorizes the caller.
+//! has the calls that only the leader can serve, and `access` identifies and authorizes the caller. `repair` and
+//! `startup_repair` serve damaged members.
 
 mod access;
 mod leases;
@@ -83,7 +84,7 @@ impl Handle {
         Arc::clone(&self.shared.hub)
     }
 
-    /// The member's metrics.
+    /// The counters and histograms that `/metrics` shows.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.shared.metrics
     }
@@ -99,12 +100,12 @@ impl Handle {
 
     /// The member's ids, raft position and store size.
     pub fn facts(&self) -> MemberStatus {
-        self.shared.facts.load(self.shared.ids.cluster_id, self.shared.ids.member_id)
+        self.shared.member_status()
     }
 
     /// Whether this member has no vote.
     pub fn is_learner(&self) -> bool {
-        self.shared.facts.is_learner()
+        self.shared.status.is_learner()
     }
 
     /// Each member's id and last replicated index. Empty unless this member leads.
@@ -124,7 +125,7 @@ impl Handle {
 
     /// Whether the store can grow by `cost` bytes within its quota.
     pub fn has_room(&self, cost: u64) -> bool {
-        self.quota().has_room(self.shared.facts.db_size(), cost)
+        self.quota().has_room(self.shared.status.db_size(), cost)
     }
 
     /// The core's time as of its last step.
@@ -152,22 +153,22 @@ impl Handle {
         self.shared.limits.request_timeout
     }
 
-    /// --quota-backend-bytes.
+    /// The limit of the store's size: --quota-backend-bytes.
     pub fn quota(&self) -> Quota {
         self.shared.limits.quota
     }
 
-    /// --max-txn-ops.
+    /// The most operations in a transaction: --max-txn-ops.
     pub fn max_txn_ops(&self) -> usize {
         self.shared.limits.max_txn_ops
     }
 
-    /// --max-request-bytes.
+    /// The largest request that may enter the log: --max-request-bytes.
     pub fn max_request_bytes(&self) -> usize {
         self.shared.limits.max_request_bytes
     }
 
-    /// --warning-apply-duration.
+    /// A request that takes longer than this is logged: --warning-apply-duration.
     pub fn slow_apply(&self) -> Duration {
         self.shared.limits.slow_apply
     }

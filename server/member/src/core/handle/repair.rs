@@ -1,4 +1,4 @@
-//! Lets requests wait for the repair of this member's store, and answers the repair requests of peers.
+//! Lets requests wait for the repair of this member's store, and serves the repair requests of peers.
 
 use std::time::Duration;
 
@@ -16,8 +16,10 @@ impl Handle {
         self.shared.is_damaged()
     }
 
-    /// Takes the error of a read of the store. If it means damage, waits until the read is worth repeating on a new
-    /// root. Otherwise, or once the repair has taken too long from `since` on, returns the error for the client.
+    /// Waits until a read that has failed with `error` is worth repeating on a new root. `since` is the time of its
+    /// first failure.
+    ///
+    /// Returns the error for the client if `error` does not mean damage, or if the repair takes too long.
     pub async fn wait_for_repair(&self, since: Duration, error: Status) -> Result<(), Status> {
         if error.code != Code::Unavailable {
             return Err(error);
@@ -44,7 +46,7 @@ impl Handle {
         }
     }
 
-    /// Answers the body of a `RepairCall`. The transport must have checked that `from` is a member.
+    /// Serves the body of a `RepairCall`. The transport must have checked that `from` is a member.
     pub async fn answer_repair(&self, from: u64, body: Bytes) -> Result<Bytes, Status> {
         const MALFORMED: Status = Status::new(Code::InvalidArgument, "malformed repair request");
         match Request::decode(&body).ok_or(MALFORMED)? {

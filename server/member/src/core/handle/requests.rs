@@ -38,7 +38,7 @@ pub type OverQuota = Pin<Box<dyn Future<Output = Status> + Send>>;
 
 /// A proposal that has passed the checks.
 enum Submitted {
-    /// The core has it.
+    /// The proposal is in the core's inbox.
     Queued(oneshot::Receiver<Result<Response, Status>>),
     /// The future waits for its turn or loads its pages, passes it to the core, and yields the response.
     Delayed(Pin<Box<dyn Future<Output = Result<Response, Status>> + Send>>),
@@ -86,25 +86,27 @@ impl Handle {
         let (kind, mut stopwatch) = (command.kind(), Stopwatch::start());
         let (submitted, metrics) = (self.submit(command, stopwatch), Arc::clone(&self.shared.metrics));
         async move {
-            let answer = match submitted {
+            let result = match submitted {
                 // The core drops a responder only when it stops.
                 Ok(Submitted::Queued(response)) => response.await.unwrap_or(Err(status::STOPPED)),
                 Ok(Submitted::Delayed(response)) => response.await,
                 Err(rejection) => Err(rejection),
             };
-            metrics.observe_proposal(kind, &answer, stopwatch.lap());
-            answer
+            metrics.observe_proposal(kind, &result, stopwatch.lap());
+            result
         }
     }
 
+    /// Checks and encodes a command, and queues it unless it must first wait for its turn or for its pages.
     fn submit(&self, command: &Command, stopwatch: Stopwatch) -> Result<Submitted, Status> {
         let is_urgent = matches!(command, Command::Compaction(_) | Command::Alarm(_));
-        if self.shared.facts.unapplied_entries() > MAX_UNAPPLIED_ENTRIES && !is_urgent {
+        if self.shared.status.unapplied_entries() > MAX_UNAPPLIED_ENTRIES && !is_urgent {
             return Err(status::TOO_MANY_REQUESTS);
         }
         if self.is_disk_full() && needs_space(command) {
             return Err(status::NO_SPACE);
         }
+
         let identity = match command {
             // A client that logs in has no identity yet.
             Command::Authenticate(_) => Identity::default(),
@@ -115,10 +117,12 @@ impl Handle {
         if data.len() > self.max_request_bytes() {
             return Err(status::REQUEST_TOO_LARGE);
         }
+
         scope::note_write();
         let is_large = data.len() > SMALL_WRITE_BYTES_MAX;
         let turn = is_large.then(|| self.shared.large_writes.try_reserve(data.len())).flatten();
         let must_wait = is_large && turn.is_none();
+
         let (responder, response) = oneshot::channel();
         let mut proposal = Proposal { id, data, started: self.now(), stopwatch, turn, responder };
         let prefetch = if must_wait { Prefetch::with_responses() } else { self.prefetch(command) };
@@ -138,6 +142,7 @@ impl Handle {
                 proposal.started = handle.now();
                 prefetch = handle.prefetch(&command);
             }
+
             let loaded = timeout(shared.runtime, limit, handle.load_pages(prefetch, &command)).await;
             loaded.ok_or(if shared.is_damaged() { status::TIMEOUT } else { status::TOO_MANY_REQUESTS })??;
             shared.inbox.push(|input| input.proposals.push(proposal))?;
@@ -181,9 +186,10 @@ impl Handle {
         if self.has_room(cost) {
             return None;
         }
-        let facts = self.facts();
+
+        let member = self.facts();
         let alarm =
-            (!facts.no_space).then(|| self.propose(&alarm::activate(facts.member_id, AlarmType::Nospace)));
+            (!member.no_space).then(|| self.propose(&alarm::activate(member.member_id, AlarmType::Nospace)));
         Some(Box::pin(async move {
             if let Some(alarm) = alarm {
                 // As in etcd, the request is rejected even if the alarm fails.
@@ -277,6 +283,7 @@ impl Handle {
             log::info!("free-bytes" = free, "bootstrap-defrag-threshold-bytes" = bytes; "Skipping defragmentation");
             return;
         }
+
         match self.defragment().await {
             Ok(()) => log::info!(
                 "size-bytes-before" = before.db_size, "size-bytes-after" = self.facts().db_size;
@@ -289,7 +296,7 @@ impl Handle {
     /// Evaluates a failpoint whose argument is an error message.
     async fn fail_at(&self, point: &'static str) -> Result<(), Status> {
         match blocking::failpoint(self.runtime(), point).await {
-            Some(text) => Err(Status { code: Code::Unknown, message: text.into() }),
+            Some(message) => Err(Status { code: Code::Unknown, message: message.into() }),
             None => Ok(()),
         }
     }

@@ -1,4 +1,5 @@
-//! Serves a peer that repairs its data directory at startup. Everything that it gets is committed.
+//! Serves a peer that repairs its data directory at startup. The peer gets only committed entries and published
+//! roots. `start::repair` has the other side.
 
 use trilith_engine::Root;
 use trilith_proto::etcdserverpb::AlarmType;
@@ -33,6 +34,7 @@ impl Handle {
         let found =
             self.query_node(move |node| node.term_of(after).zip(node.applied_after(after, RESPONSE_BYTES)));
         let Some((previous_term, entries)) = found.await? else { return Ok(Entries::default()) };
+
         let entries = match entries {
             AppliedEntries::InMemory(entries) => entries,
             AppliedEntries::OnDisk(reader) => {
@@ -58,9 +60,9 @@ impl Handle {
         &self,
         query: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let answer = self.shared.inbox.call(|input, responder| {
+        let response = self.shared.inbox.call(|input, responder| {
             input.node_queries.push(NodeQuery(Box::new(move |node| drop(responder.send(query(node))))));
         });
-        answer.await
+        response.await
     }
 }

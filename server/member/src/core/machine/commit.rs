@@ -1,7 +1,8 @@
 //! The path from the log into the store: applies committed entries, or switches to a snapshot that covers them.
 //!
-//! The order is fixed: apply a batch, publish the root, notify watchers, and only then answer clients. So a client
-//! that has its response can read its own write.
+//! The order is fixed: apply a batch, publish the root, notify watchers, and only then respond to clients. So a
+//! client that has its response can read its own write. Entries are applied in order and without gaps, and no batch
+//! stays unpublished outside [`Core::apply_batch`].
 
 use std::time::Duration;
 
@@ -36,18 +37,19 @@ use crate::{slow, trace};
 const MAX_UNPUBLISHED_BYTES: usize = 4 << 20;
 /// A step stops applying entries after this amount of responses. Large reads in transactions then delay neither
 /// heartbeats nor other requests.
-const MAX_ANSWER_BYTES_PER_STEP: usize = 1 << 20;
-
-/// The same for the work of entries, which takes about 10 ms. It also bounds the memory that a step can dirty.
+const MAX_RESPONSE_BYTES_PER_STEP: usize = 1 << 20;
+/// A step stops applying entries after this much work, which takes about 10 ms. That also bounds the memory that a
+/// step can dirty.
 const MAX_WORK_BYTES_PER_STEP: usize = 4 << 20;
 
-/// What remains to be done for an entry.
-enum Rest {
-    Nothing,
-    /// Its response is built from the root that publishes it.
-    Response(Box<Deferred>, Waiter),
-    /// All of it: it is a long entry.
-    Everything,
+/// How far [`Core::apply_entry`] got with an entry.
+enum EntryResult {
+    /// The entry is applied, and its outcome is routed.
+    Done,
+    /// The entry is applied. Its response is built from the root that publishes it.
+    Deferred(Box<Deferred>, Waiter),
+    /// Nothing has changed: it is a long entry, which a job applies.
+    Long,
 }
 
 /// What applied entries change in memory, besides the store.
@@ -93,7 +95,7 @@ impl Core {
     /// Whether the entries that wait in a pause hold too much memory.
     pub(super) fn is_paused_and_full(&self) -> bool {
         self.apply_queue.bytes() > self.config.raft_tail_bytes
-            && (self.stall.is_some() || self.is_apply_paused())
+            && (self.damage.is_stalled() || self.is_apply_paused())
     }
 
     /// Whether to drop a message because entries arrive faster than their pages, or than a checkpoint frees memory.
@@ -108,29 +110,39 @@ impl Core {
         }
     }
 
+    /// Whether this step must leave further entries to the next one.
     fn has_done_enough(&self) -> bool {
-        self.answers.bytes_in_step() >= MAX_ANSWER_BYTES_PER_STEP
+        self.responses.bytes_in_step() >= MAX_RESPONSE_BYTES_PER_STEP
             || self.work_in_step >= MAX_WORK_BYTES_PER_STEP
     }
 
+    /// Moves raft's committed entries into the queue, applies as many as the step allows, and responds to them.
     pub(super) fn apply_committed(&mut self) -> Result<(), Fatal> {
         if self.upkeep.installer.is_replacing() || self.has_done_enough() {
             return Ok(());
         }
-        if let Some(tap) = &self.tap {
-            tap.committed(&self.raft_output.committed);
+
+        if let Some(feed) = &self.entry_feed {
+            feed.committed(&self.raft_output.committed);
         }
         self.apply_queue.append(&mut self.raft_output.committed);
+
         while !self.is_apply_paused() && self.release_entries() && !self.has_done_enough() {
             self.apply_batch()?;
         }
-        self.answers.send_all();
+        self.send_responses();
         Ok(())
+    }
+
+    pub(super) fn send_responses(&mut self) {
+        assert!(self.batch.is_empty(), "a response is sent only after its entry is published");
+        self.responses.send_all();
     }
 
     /// Decides which entries may be applied now. Returns whether there are any.
     fn release_entries(&mut self) -> bool {
         let view = self.store.view();
+
         // Forwarded proposals are not sent again, so a leader bounds its queue by blocking instead of dropping them.
         let must_block = self.is_closing || (self.is_apply_queue_full() && self.leadership.is_primary());
         if !must_block && (view.may_be_cold() || self.apply_queue.is_loading()) {
@@ -143,72 +155,91 @@ impl Core {
 
     /// Applies and publishes released entries until they run out or the step has done enough.
     fn apply_batch(&mut self) -> Result<(), Fatal> {
+        assert!(self.batch.is_empty(), "the previous batch was published or rolled back");
         self.latency.begin_batch();
-        // A rollback must undo nothing but entries.
+
+        // A rollback returns to the published root, and must undo nothing but entries.
         self.store.publish();
-        let (mut unpublished_index, mut unpublished_bytes) = (None, 0);
         let was_cold = self.store.view().may_be_cold();
+
         while let Some(entry) = self.apply_queue.pop() {
-            let (applied, _) = self.store.applied();
+            // The snapshot of a repair may already contain entries of the queue.
             let (index, term) = (entry.index, entry.term);
-            if index <= applied {
+            if index <= self.store.applied().0 {
                 continue;
             }
-            if let Body::Normal(data) = &entry.body {
-                unpublished_bytes += data.len();
-            }
-            let rest = match self.apply_entry(&entry, applied) {
-                Err(ApplyError::Store(error))
-                    if error.damaged_page().is_some() && !self.group.is_sole_member() =>
-                {
-                    return Ok(self.roll_back(entry, error.damaged_page())?);
+
+            let deferred = match self.apply_entry(&entry) {
+                Ok(EntryResult::Done) => None,
+                Ok(EntryResult::Deferred(deferred, waiter)) => Some((deferred, waiter)),
+                Ok(EntryResult::Long) => {
+                    self.apply_queue.put_back(vec![entry]);
+                    break;
                 }
-                result => result.map_err(|error| Fatal::Entry { index, term, error })?,
+                Err(error) => return self.roll_back_or_fail(entry, error),
             };
-            if matches!(rest, Rest::Everything) {
-                self.apply_queue.put_back(vec![entry]);
-                break;
-            }
-            let ends_batch = matches!(entry.body, Body::ConfChange(_))
-                || matches!(rest, Rest::Response(..))
-                || self.stall.as_ref().is_some_and(|stall| stall.index == index + 1);
-            self.batch.entries.push(entry);
             self.store.set_applied(index, term);
-            unpublished_index = Some(index);
-            if ends_batch || unpublished_bytes >= MAX_UNPUBLISHED_BYTES {
-                (unpublished_index, unpublished_bytes) = (None, 0);
+
+            // A deferred response is built from the root that ends with its entry.
+            let must_publish = deferred.is_some() || self.must_publish_after(&entry);
+            self.batch.push(entry);
+            if must_publish || self.batch.data_bytes() >= MAX_UNPUBLISHED_BYTES {
                 self.publish_applied(index);
             }
-            if let Rest::Response(deferred, waiter) = rest {
+            if let Some((deferred, waiter)) = deferred {
                 self.route_outcome(Applied::Deferred(deferred), Some(waiter));
             }
-            if !was_cold && self.store.view().may_be_cold() {
-                self.apply_queue.hold_all();
-            }
+
+            self.prepare_next_entries(was_cold);
             if self.has_done_enough() {
                 break;
             }
-            if self.store.index_needs_warming() {
-                self.apply_queue.warm_next(self.store.view());
-            }
         }
-        if let Some(index) = unpublished_index {
+
+        if let Some(index) = self.batch.last_index() {
             self.publish_applied(index);
         }
         Ok(())
     }
 
+    /// Whether this entry must be published at once, so that no rollback undoes it. That holds for a conf change,
+    /// which raft cannot undo, and for the predecessor of an entry that has met damage and may fail again.
+    fn must_publish_after(&self, entry: &Committed) -> bool {
+        matches!(entry.body, Body::ConfChange(_)) || self.damage.is_stalled_at(entry.index + 1)
+    }
+
+    /// Keeps the next entries from waiting for the disk or for main memory. `was_cold` is as of the batch's start.
+    fn prepare_next_entries(&mut self, was_cold: bool) {
+        // The entries were released while all pages were cached, so the look-ahead has not seen them.
+        if !was_cold && self.store.view().may_be_cold() {
+            self.apply_queue.hold_all();
+        }
+        if !self.has_done_enough() && self.store.index_needs_warming() {
+            self.apply_queue.warm_next(self.store.view());
+        }
+    }
+
     /// Makes all entries up to `index` visible to readers and watchers.
     pub(super) fn publish_applied(&mut self, index: u64) {
+        assert_eq!(self.store.applied().0, index, "a root is published with its last applied entry");
+        debug_assert!(
+            self.store.view().revision() >= self.store.reader().root().view().revision(),
+            "the published revision only grows"
+        );
+
         self.node.applied(index);
         self.long_entry.queue_advanced();
         self.upkeep.truncation.truncate_if_due(self.now, index, &mut self.node);
         self.upkeep.checkpoints.entries_published(self.now);
+
+        // Before the root, so that no read of the new root can bypass authentication.
         self.shared.set_auth(self.state.auth.switch());
         trilith_failpoint::hit("beforeWritebackBuf");
         self.store.publish();
         trilith_failpoint::hit("afterWritebackBuf");
         self.publish_status();
+
+        // After the root, so that a watcher can read the revision of its event.
         if !self.state.unpublished.is_empty() {
             self.shared.hub.publish(std::mem::take(&mut self.state.unpublished));
         }
@@ -216,16 +247,18 @@ impl Core {
         trilith_failpoint::hit("trilithBeforeAnswers");
     }
 
-    fn apply_entry(&mut self, entry: &Committed, applied: u64) -> Result<Rest, ApplyError> {
+    fn apply_entry(&mut self, entry: &Committed) -> Result<EntryResult, ApplyError> {
+        let (applied, _) = self.store.applied();
         if entry.index != applied + 1 {
             return Err(ApplyError::Invariant(format!(
                 "gap in the log: the last applied entry is {applied}"
             )));
         }
+
         match &entry.body {
-            Body::Normal(data) if self.is_noop(data) => Ok(Rest::Nothing),
+            Body::Normal(data) if self.is_noop(data) => Ok(EntryResult::Done),
             Body::Normal(data) => self.apply_request(data, entry.index, entry.term),
-            Body::ConfChange(change) => self.apply_conf_change(change).map(|()| Rest::Nothing),
+            Body::ConfChange(change) => self.apply_conf_change(change).map(|()| EntryResult::Done),
         }
     }
 
@@ -238,12 +271,13 @@ impl Core {
         data.is_empty()
     }
 
-    fn apply_request(&mut self, data: &Bytes, index: u64, term: u64) -> Result<Rest, ApplyError> {
+    fn apply_request(&mut self, data: &Bytes, index: u64, term: u64) -> Result<EntryResult, ApplyError> {
         trilith_failpoint::hit("beforeApplyOneEntryNormal");
         self.upkeep.checkpoints.entry_applied(data.len());
         let request = command::decode(data.clone())?;
-        let Some(command) = request.command else { return Ok(Rest::Nothing) };
+        let Some(command) = request.command else { return Ok(EntryResult::Done) };
         self.save_for_rollback(&command);
+
         let (waiter, timing) = self.proposals.take(request.id).unzip();
         let mut context = Context {
             header: self.shared.header(0, term),
@@ -261,6 +295,7 @@ impl Core {
             changes: &mut self.state.unpublished,
             work: Budget::of(self.config.long_entry_bytes),
         };
+
         let kind = command.kind();
         let compacts = matches!(command, Command::Compaction(_));
         let sets_version = matches!(command, Command::ClusterVersionSet(_) | Command::DowngradeInfoSet(_));
@@ -269,17 +304,21 @@ impl Core {
         }
         let outcome = execute(&mut self.store, command, waiter.as_ref(), &mut context);
         self.work_in_step += self.config.long_entry_bytes - context.work.left();
+
+        // The reload may meet damage too, so it counts as a part of the entry.
         let outcome = outcome.and_then(|outcome| {
             if sets_version {
                 self.version.reload(self.now, self.store.view())?;
             }
             Ok(outcome)
         });
+
+        // An entry that is applied again later needs its waiter back.
         let outcome = match outcome {
             Ok(Applied::Long(write)) => {
                 self.proposals.put_back(request.id, waiter.zip(timing));
                 self.long_entry.wait_for_fork(LongRequest { id: request.id, kind }, write);
-                return Ok(Rest::Everything);
+                return Ok(EntryResult::Long);
             }
             Ok(outcome) => outcome,
             Err(error) => {
@@ -297,11 +336,14 @@ impl Core {
             trace::entry(&steps, data.clone(), self.store.view().revision());
         }
         self.observe_entry(kind, data, took, &outcome);
+
         match (outcome, waiter) {
-            (Applied::Deferred(deferred), Some(waiter)) => return Ok(Rest::Response(deferred, waiter)),
+            (Applied::Deferred(deferred), Some(waiter)) => {
+                return Ok(EntryResult::Deferred(deferred, waiter));
+            }
             (outcome, waiter) => self.route_outcome(outcome, waiter),
         }
-        Ok(Rest::Nothing)
+        Ok(EntryResult::Done)
     }
 
     /// Counts an applied entry, and logs it if it was slow.
@@ -319,22 +361,24 @@ impl Core {
         if matches!(outcome, Applied::OverQuota) {
             self.raise_alarm(AlarmType::Nospace);
         }
+
         let Some(waiter) = waiter else { return };
         match (outcome, waiter) {
-            (Applied::AfterCompaction(answer), Waiter::Client(responder)) => {
-                self.upkeep.compactor.answer_after(self.store.view().compact_revision(), responder, answer);
+            (Applied::AfterCompaction(response), Waiter::Client(responder)) => {
+                let revision = self.store.view().compact_revision();
+                self.upkeep.compactor.respond_after(revision, responder, response);
             }
             (Applied::OverQuota, Waiter::Client(responder)) => {
-                self.pending_alarms.reject_over_quota(responder, &mut self.answers);
+                self.pending_alarms.reject_over_quota(responder, &mut self.responses);
             }
             (Applied::Deferred(deferred), Waiter::Client(responder)) => {
-                self.answers.push_deferred(responder, deferred, self.store.reader().root());
+                self.responses.push_deferred(responder, deferred, self.store.reader().root());
             }
             (Applied::Deferred(_), _) => unreachable!("only a client wants a response"),
             (Applied::Long(_), _) => unreachable!("a long entry has no outcome before its job"),
             (Applied::OverQuota, waiter) => self.complete_proposal(waiter, Err(status::NO_SPACE)),
-            (Applied::Done(answer) | Applied::AfterCompaction(answer), waiter) => {
-                self.complete_proposal(waiter, answer);
+            (Applied::Done(response) | Applied::AfterCompaction(response), waiter) => {
+                self.complete_proposal(waiter, response);
             }
         }
     }
@@ -342,15 +386,18 @@ impl Core {
     fn apply_conf_change(&mut self, change: &ConfChange) -> Result<(), ApplyError> {
         trilith_failpoint::hit("beforeApplyOneConfChange");
         let outcome = conf_change(&mut self.store, change, self.config.max_learners)?;
+
         // Raft cannot roll back, so any damage must show before it sees the change. This write loads the page.
         members::put_conf_state(&mut self.store, &self.group.conf_state)?;
         if outcome.is_ok() {
             self.reload_membership()?;
         }
+
         self.group.conf_state = self.node.apply_conf_change(change_for_raft(change, &outcome));
         members::put_conf_state(&mut self.store, &self.group.conf_state).map_err(|error| {
             ApplyError::Invariant(format!("cannot store raft's new configuration: {error}"))
         })?;
+
         if let Some((waiter, _)) = change.id.and_then(|id| self.proposals.take(id)) {
             self.complete_proposal(waiter, outcome.map(|()| Reply::of(&EmptyResponse {})));
         }
@@ -365,18 +412,20 @@ impl Core {
         Ok(())
     }
 
-    /// Returns whether a snapshot installation made progress.
+    /// Advances the installation of a snapshot, if there is one. Returns whether it made progress.
     pub(super) fn advance_installation(&mut self) -> Result<bool, Fatal> {
         let store_is_busy = self.upkeep.has_store_job() || self.store.is_forked();
         let queued = self.apply_queue.last_index().unwrap_or(self.store.applied().0);
         let installer = &mut self.upkeep.installer;
         let progress =
             installer.advance(&mut self.node, &mut self.raft_output, store_is_busy, queued, &self.config)?;
+
         if self.node.is_installing_snapshot() {
             // The snapshot covers these entries. Later ones stay in raft's output until the store is replaced.
             self.apply_queue = ApplyQueue::default();
             self.long_entry.reset();
         }
+
         match progress {
             Progress::Waiting => return Ok(false),
             Progress::Advanced => {}
@@ -385,14 +434,20 @@ impl Core {
         Ok(true)
     }
 
+    /// Switches to the store of the snapshot at `index`.
     fn replace_store(&mut self, index: u64, mut store: Store) -> Result<(), Fatal> {
+        assert!(self.batch.is_empty(), "the store is replaced between batches");
         self.long_entry.reset();
+
+        // Before the root, so that no read of the new root can bypass authentication.
         self.state.auth = Auth::restore(&mut store)?;
         self.shared.set_auth(self.state.auth.switch());
         // The skipped entries may have deleted users or changed their passwords.
         self.shared.logins.tokens.clear();
+
         store.publish_to(&self.store.reader());
         self.upkeep.installer.retire(std::mem::replace(&mut self.store, store));
+
         let old_conf_state = self.group.conf_state.clone();
         self.reload_from_store()?;
         if !self.node.is_installing_snapshot() {
@@ -400,6 +455,7 @@ impl Core {
         }
         self.node.applied(index);
         self.end_batch(index);
+
         // The skipped entries may include internal proposals. Those that are still needed are proposed again.
         for waiter in self.proposals.take_internal_in_flight(|_| true) {
             self.complete_proposal(waiter, Err(status::TIMEOUT));
@@ -409,6 +465,7 @@ impl Core {
         Ok(())
     }
 
+    /// Rebuilds the state in memory that is derived from the store.
     fn reload_from_store(&mut self) -> Result<(), Fatal> {
         self.group.conf_state = members::conf_state(self.store.view())?;
         self.state.alarms = Alarms::restore(self.store.view())?;
@@ -417,6 +474,7 @@ impl Core {
             lessor.clear();
             load_leases(&self.store, &mut lessor, &self.config)?;
         }
+
         self.shared.hub.restore(self.store.view().revision());
         self.upkeep.store_replaced();
         self.check_disk_space();

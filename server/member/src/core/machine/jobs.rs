@@ -17,7 +17,7 @@ impl Core {
     /// Returns a job of this kind if one is due. Its result must go to [`Core::finish_job`] before the next one
     /// begins.
     pub fn begin_job(&mut self, kind: JobKind) -> Result<Option<Job>, Fatal> {
-        let Core { upkeep, store, node, shared, answers, config, .. } = self;
+        let Core { upkeep, store, node, shared, responses, config, .. } = self;
         let now = self.now;
         Ok(match kind {
             JobKind::Checkpoint => {
@@ -29,16 +29,16 @@ impl Core {
                 // An installation waits for a checkpoint that has begun, so it must not block the release.
                 self.release_checkpoint()
             }
-            // These may change the store.
+            // These jobs may change the store, which takes no changes while it is forked.
             JobKind::CompactionScan | JobKind::Repair if store.is_forked() => None,
             JobKind::CompactionScan | JobKind::ShrinkScan if upkeep.installer.blocks_store_jobs() => None,
             JobKind::CompactionScan => {
-                let scan = upkeep.compactor.begin_scan(now, || shared.unix_seconds(), store, answers);
+                let scan = upkeep.compactor.begin_scan(now, || shared.unix_seconds(), store, responses);
                 scan.or_else(|error| upkeep.block_compaction(error, store).map(|()| None))?
                     .map(Job::CompactionScan)
             }
             JobKind::Repair => {
-                let urgent_page = self.stall.as_ref().and_then(|stall| stall.awaited_page);
+                let urgent_page = self.damage.awaited_page();
                 upkeep.repairer.begin_job(now, store, &upkeep.scrubber, urgent_page).map(Job::Repair)
             }
             JobKind::Scrub if upkeep.repairer.has_backlog() => None,
@@ -61,7 +61,7 @@ impl Core {
             JobResult::Repair(result) => self.upkeep.repairer.finish_job(result, &mut self.store),
             JobResult::CompactionScan(Err(error)) => {
                 if let Err(error) = self.upkeep.block_compaction(error, &mut self.store) {
-                    self.upkeep.compactor.scan_failed(error, &mut self.answers);
+                    self.upkeep.compactor.scan_failed(error, &mut self.responses);
                 }
                 self.report_damage();
             }
@@ -94,6 +94,7 @@ impl Core {
             log::error!(error:%; "failed to write a checkpoint at shutdown; the next start replays the log");
             return None;
         }
+
         let is_dirty = self.upkeep.checkpoints.is_dirty() || self.store.repair_wants_checkpoint();
         if !is_dirty || self.upkeep.installer.is_replacing() {
             return None;
@@ -116,6 +117,7 @@ impl Core {
         self.upkeep.checkpoints.release(&self.node).map(Job::Checkpoint)
     }
 
+    /// Completes a checkpoint, and lets the log release the entries that no restart needs any more.
     fn finish_checkpoint(&mut self, done: CheckpointDone) -> Result<(), Fatal> {
         let info = match self.store.finish_checkpoint(done) {
             Err(error) if error.is_no_space() => {
@@ -126,16 +128,20 @@ impl Core {
             }
             result => result?,
         };
+
         self.upkeep.disk.store_has_space();
         self.check_disk_space();
+
         if let Some(conf_state) = self.upkeep.checkpoints.completed(&self.store, self.node.log_bytes())
             && info.applied_index > 0
         {
             // A restart may fall back to the previous checkpoint, and then looks for its last applied entry.
             let mut release = info.previous_applied_index.saturating_sub(1);
+            // Followers may still ask for the entries that raft has not truncated.
             if !self.group.is_sole_member() {
                 release = release.min(self.upkeep.truncation.truncated_index());
             }
+
             self.node.checkpointed(info.applied_index, info.applied_term, conf_state, release)?;
             self.upkeep.truncation.log_checkpoint(info.applied_index);
             self.upkeep.log_scrubber.checkpointed(info.previous_applied_index, &mut self.node)?;
@@ -155,17 +161,21 @@ impl Core {
     /// Runs a slice of the compaction or of shrinking, if one is due. If it returns true, the caller must report the
     /// duration of the call to [`Core::record_slice_time`].
     pub fn run_slice(&mut self) -> Result<bool, Fatal> {
-        let Core { upkeep, store, answers, .. } = self;
+        let Core { upkeep, store, responses, .. } = self;
         if store.is_forked() {
             return Ok(false);
         }
-        let removed = upkeep.compactor.remove_slice(self.now, store, answers);
+
+        let removed = upkeep.compactor.remove_slice(self.now, store, responses);
         let removed = removed.or_else(|error| upkeep.block_compaction(error, store).map(|()| false))?;
+
+        // A slice does one kind of work, and the compaction goes first.
         let changed = if removed { Some(true) } else { upkeep.shrinker.step(self.now, store)? };
         if changed == Some(true) {
             upkeep.checkpoints.mark_dirty();
         }
-        upkeep.shrinker.answer_if_done(store);
+
+        upkeep.shrinker.respond_if_done(store);
         Ok(changed.is_some())
     }
 
@@ -176,6 +186,7 @@ impl Core {
         self.upkeep.shrinker.end_slice(self.now + took, applied);
     }
 
+    /// Tells the handles whether the disk is full.
     pub(super) fn check_disk_space(&mut self) {
         let (log_is_full, entry_lacks_space) = (self.node.log_full(), self.long_entry.lacks_space());
         self.upkeep.disk.update(log_is_full, entry_lacks_space, |is_full| self.shared.set_disk_full(is_full));

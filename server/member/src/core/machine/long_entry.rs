@@ -32,7 +32,7 @@ enum Stage {
     None,
     /// The store cannot be forked yet, because a checkpoint is running.
     Waiting(LongRequest, Box<Write>),
-    /// The job is out. Holding the waiter here keeps its request from timing out.
+    /// The job is running. Holding the waiter here keeps its request from timing out.
     Running(LongRequest, Option<(Waiter, Timing)>),
 }
 
@@ -76,11 +76,13 @@ impl LongEntry {
 }
 
 impl Core {
+    /// Forks the store for the waiting entry, if there is one and the store allows it.
     pub(super) fn begin_long_entry(&mut self) -> Option<LongEntryJob> {
         let is_blocked = self.upkeep.installer.blocks_store_jobs() || self.awaits_store();
         if !matches!(self.long_entry.stage, Stage::Waiting(..)) || is_blocked {
             return None;
         }
+
         let fork = self.store.fork(self.config.spill_bytes)?;
         let Stage::Waiting(request, write) = std::mem::take(&mut self.long_entry.stage) else {
             unreachable!("the stage was checked above")
@@ -89,6 +91,7 @@ impl Core {
         Some(LongEntryJob { write, fork })
     }
 
+    /// Merges and publishes the job's fork, or discards it so that the entry is tried again.
     pub(super) fn finish_long_entry(&mut self, result: LongEntryResult) -> Result<(), Fatal> {
         let LongEntryResult { written, fork, took } = result;
         let Stage::Running(request, waiter) = std::mem::take(&mut self.long_entry.stage) else {
@@ -96,6 +99,8 @@ impl Core {
         };
         let entry = self.apply_queue.take_first().expect("a long entry stays in the queue");
         let (index, term) = (entry.index, entry.term);
+        assert_eq!(index, self.store.applied().0 + 1, "no entry is applied while a long one runs");
+
         let written = match written {
             // A damaged store must not overtake the snapshot that replaces it.
             Ok(written) if !self.awaits_store() => written,
@@ -103,18 +108,13 @@ impl Core {
                 self.store.discard(fork)?;
                 self.proposals.put_back(request.id, waiter);
                 match unusable {
-                    Err(ApplyError::Store(error))
-                        if error.damaged_page().is_some() && !self.group.is_sole_member() =>
-                    {
-                        return Ok(self.roll_back(entry, error.damaged_page())?);
-                    }
                     Err(ApplyError::Store(error)) if error.is_no_space() => {
                         log::warn!(error:%, index;
                             "no space on the disk for a large change; this member applies nothing until there is");
                         self.long_entry.retry_at = Some(self.now + FULL_DISK_PAUSE);
                         self.check_disk_space();
                     }
-                    Err(error) => return Err(Fatal::Entry { index, term, error }),
+                    Err(error) => return self.roll_back_or_fail(entry, error),
                     Ok(_) => {}
                 }
                 self.apply_queue.put_back(vec![entry]);
@@ -127,6 +127,7 @@ impl Core {
         let outcome = written.finish(&self.shared.lessor, &self.shared.metrics);
         self.store.set_applied(index, term);
         self.publish_applied(index);
+
         let revision = self.store.view().revision();
         if revision > revision_before {
             // The changes are not in memory, so watchers read them from the store.
@@ -137,7 +138,7 @@ impl Core {
             self.observe_entry(request.kind, data, took, &outcome);
         }
         self.route_outcome(outcome, waiter.map(|(waiter, _)| waiter));
-        self.answers.send_all();
+        self.send_responses();
         Ok(())
     }
 }

@@ -3,6 +3,8 @@
 //! [`Core::step`] takes new input, runs timers, and drives raft as far as it goes without waiting for the disk. It
 //! never blocks and draws no random numbers. It is told the time, and reads a clock only for metrics and traces.
 //!
+//! The applied index never exceeds the commit index, and the commit index and the term only grow.
+//!
 //! `propose` has the path into the log, `commit` the path from the log into the store, and `jobs` the background work.
 //! `long_entry` applies entries that do not fit into a step. `repair` and `rollback` handle damage in the store.
 
@@ -29,7 +31,7 @@ use self::long_entry::LongEntry;
 use self::rollback::Batch;
 use super::alarm::PendingAlarms;
 use super::apply_queue::ApplyQueue;
-use super::damage::{DamageAlarm, RepairWait, Stall, StoreRequest};
+use super::damage::{DamageState, StoreRequest};
 use super::entry_feed::{EntryFeed, WallClock};
 use super::followers::FollowerLag;
 use super::forwarded::Forwarded;
@@ -87,7 +89,7 @@ pub struct Core {
     reads: Reads,
     transfers: Transfers,
     lease_calls: LeaseCalls,
-    answers: AnswerQueue,
+    responses: AnswerQueue,
 
     // The member's own duties.
     leadership: Leadership,
@@ -97,15 +99,8 @@ pub struct Core {
     lease_expiry: LeaseExpiry,
     upkeep: Upkeep,
     housekeeping: Timer,
-    tap: Option<Arc<EntryFeed>>,
-
-    // Used while the store is damaged.
-    stall: Option<Stall>,
-    repair_waits: Vec<RepairWait>,
-    damage_alarm: DamageAlarm,
-    hand_over_timer: Timer,
-    compaction_retry: Timer,
-    last_successor: u64,
+    entry_feed: Option<Arc<EntryFeed>>,
+    damage: DamageState,
 
     // Diagnostics, which influence no decision.
     latency: Latency,
@@ -128,6 +123,7 @@ impl Core {
         let shared = Arc::new(Shared::new(&config, ids, store.reader(), lessor));
         let auth = Auth::restore(&mut store)?;
         shared.set_auth(auth.switch());
+
         let mut core = Core {
             now: Duration::ZERO,
             is_closing: false,
@@ -143,7 +139,7 @@ impl Core {
             reads: Reads::default(),
             transfers: Transfers::default(),
             lease_calls: LeaseCalls::default(),
-            answers: AnswerQueue::default(),
+            responses: AnswerQueue::default(),
             leadership: Leadership::new(&config),
             peers: Peers::default(),
             attributes: Announcement::Needed,
@@ -151,13 +147,8 @@ impl Core {
             lease_expiry: LeaseExpiry::default(),
             upkeep: Upkeep::new(&config),
             housekeeping: Timer::default(),
-            tap: None,
-            stall: None,
-            repair_waits: Vec::new(),
-            damage_alarm: DamageAlarm::load(&config),
-            hand_over_timer: Timer::default(),
-            compaction_retry: Timer::default(),
-            last_successor: 0,
+            entry_feed: None,
+            damage: DamageState::load(&config),
             latency: Latency::new(),
             follower_lag: FollowerLag::default(),
             input: Input::default(),
@@ -167,12 +158,15 @@ impl Core {
             shared,
             config,
         };
-        if core.damage_alarm.is_raised() {
+
+        // A restart forgets which pages were damaged, so the scrub must find them again.
+        if core.damage.alarm.is_raised() {
             core.upkeep.suspect_damage();
         }
         core.reload_membership()?;
         core.publish_status();
         core.state.alarms.log();
+
         let handle = core.handle();
         Ok((core, handle))
     }
@@ -184,9 +178,10 @@ impl Core {
 
     fn run_step(&mut self, now: Duration) -> Result<(), Fatal> {
         self.now = now;
-        self.answers.begin_step();
+        self.responses.begin_step();
         self.work_in_step = 0;
         self.shared.set_now(now);
+
         self.take_input()?;
         self.run_timers();
         self.lease_calls.forward(
@@ -196,6 +191,7 @@ impl Core {
         );
         self.check_disk_space();
         self.repair_step()?;
+
         while self.run_round()? {}
         self.report_damage();
         self.publish_status();
@@ -209,6 +205,7 @@ impl Core {
         let polled = self.node.poll(&mut self.raft_output)?;
 
         self.latency.syncs.record(self.node.status().persisted, self.now);
+        // Snapshots must get their root before further entries are applied.
         self.queue_snapshots()?;
         self.apply_committed()?;
         self.observe_leadership();
@@ -229,6 +226,7 @@ impl Core {
             Err(error) if error.damaged_page().is_some() => {}
             result => return Ok(result?),
         }
+
         let failed: Vec<_> =
             messages.extract_if(.., |message| message.r#type() == MessageType::MsgSnap).collect();
         for message in failed {
@@ -247,10 +245,13 @@ impl Core {
         Quarantine::impose(&*self.config.disk, &self.config.snap_dir(), cause, reason).into()
     }
 
+    /// Passes everything in the inbox to the component that handles it.
     fn take_input(&mut self) -> Result<(), Fatal> {
         let mut input = std::mem::take(&mut self.input);
         self.shared.inbox.swap(&mut input);
         self.upkeep.shrinker.defragment(&mut self.store, &mut input.defragments);
+
+        // Held proposals go first, so that newer ones do not overtake them.
         self.release_forwarded()?;
         for event in input.peer_events.drain(..) {
             self.handle_peer_event(event)?;
@@ -262,7 +263,8 @@ impl Core {
         for StoreRequest { from, min_index, responder } in input.store_requests.drain(..) {
             respond(responder, self.send_store(from, min_index));
         }
-        self.repair_waits.append(&mut input.repair_waits);
+        self.damage.enqueue_requests(&mut input.repair_waits);
+
         input.proposals.drain(..).for_each(|proposal| self.proposals.add_from_client(proposal));
         if let Some(sizes) = input.memory_sizes.take() {
             self.resize(sizes);
@@ -273,6 +275,7 @@ impl Core {
         for transfer in input.transfers.drain(..) {
             self.transfers.begin(transfer, &mut self.node, &self.group);
         }
+
         self.lease_calls.enqueue(&mut input.lease_calls);
         self.reads.enqueue(&mut input.reads);
         input.node_queries.drain(..).for_each(|query| query.0(&self.node));
@@ -306,6 +309,7 @@ impl Core {
             true => self.leadership.skip_tick(self.now),
             false => self.leadership.tick_if_due(self.now, &mut self.node, &self.group, &self.shared.metrics),
         }
+
         if self.housekeeping.fire(self.now, HOUSEKEEPING_INTERVAL) {
             self.run_housekeeping();
         }
@@ -315,6 +319,7 @@ impl Core {
         }
     }
 
+    /// Runs the retries, timeouts and samples that need no exact time.
     fn run_housekeeping(&mut self) {
         self.lease_calls.retry_all();
         self.leadership.speed_up_first_election(self.now, &mut self.node, || {
@@ -323,14 +328,17 @@ impl Core {
         if let Some(context) = self.reads.retry(self.now, || self.shared.next_request_id()) {
             self.node.read_index(context);
         }
+
         if let Some(cutoff) = self.now.checked_sub(self.config.request_timeout()) {
             self.expire_proposals(cutoff);
             if self.reads.expire(cutoff) {
                 self.shared.metrics.slow_reads.inc();
             }
         }
+
         *lock(&self.shared.stats) = (self.proposals.len(), self.node.log_stats());
         self.shared.metrics.installing.set(i64::from(self.upkeep.installer.is_replacing()));
+
         self.propose_auto_compaction();
         self.repair_housekeeping();
         self.advance_past_damaged_log();
@@ -349,7 +357,10 @@ impl Core {
         }
     }
 
+    /// Lets the linearizable reads proceed whose read index is applied.
     fn release_reads(&mut self) {
+        assert!(self.batch.is_empty(), "a linearizable read sees every entry up to its read index");
+
         for (context, index) in self.raft_output.reads.drain(..) {
             self.reads.confirm(context, index, self.now);
         }
@@ -361,6 +372,7 @@ impl Core {
         });
     }
 
+    /// Reacts to a new leader, and to a change of this member's role.
     fn observe_leadership(&mut self) {
         let (status, metrics) = (self.node.status(), &self.shared.metrics);
         if self.leadership.observe_leader(self.now, &status, self.group.own_id, metrics) {
@@ -368,6 +380,7 @@ impl Core {
             self.proposals.leader_changed();
             self.repeat_attributes();
         }
+
         let (_, applied_term) = self.store.applied();
         match self.leadership.observe_role(&status, applied_term) {
             Some(RoleChange::Promoted) => {
@@ -377,16 +390,23 @@ impl Core {
             Some(RoleChange::Demoted) => self.shared.lessor().demote(),
             None => {}
         }
+
         if !self.transfers.is_empty() {
             let cutoff = self.now.saturating_sub(self.config.request_timeout());
-            self.transfers.answer_finished(status.leader, cutoff);
+            self.transfers.respond_to_finished(status.leader, cutoff);
         }
     }
 
+    /// Shows raft's position and the store's size to the handles.
     fn publish_status(&self) {
         let status = self.node.status();
         let (applied, applied_term) = self.store.applied();
-        let facts = MemberStatus {
+        let before = self.shared.member_status();
+        assert!(applied <= status.commit, "only committed entries are applied");
+        assert!(status.commit >= before.commit, "the commit index only grows");
+        assert!(status.term >= before.term, "the term only grows");
+
+        let member_status = MemberStatus {
             leader: status.leader,
             term: status.term,
             last_index: status.last,
@@ -399,15 +419,17 @@ impl Core {
             is_learner: self.group.is_learner(),
             ..MemberStatus::default()
         };
+
         if !self.group.is_sole_member() {
             *lock(&self.shared.progress) = self.node.progress();
         }
-        if let Some(tap) = &self.tap {
-            tap.published(&self.store, status.persisted);
+        if let Some(feed) = &self.entry_feed {
+            feed.published(&self.store, status.persisted);
         }
+
         let reads_are_local = leadership::reads_are_local(&status, applied_term, &self.group);
         let leader_is_lost = status.leader == 0 && self.leadership.is_leader_lost(self.now);
-        self.shared.publish_status(&facts, reads_are_local, leader_is_lost);
+        self.shared.publish_status(&member_status, reads_are_local, leader_is_lost);
     }
 
     /// An anonymous handle to this core.
@@ -415,9 +437,10 @@ impl Core {
         Handle::new(Arc::clone(&self.shared))
     }
 
-    /// Starts to keep applied entries for a backup. Call it before the first step.
+    /// Returns the feed from which a backup reads the applied entries. Call it before the first step.
     pub fn tap(&mut self, clock: Arc<dyn WallClock>) -> Arc<EntryFeed> {
-        Arc::clone(self.tap.insert(Arc::new(EntryFeed::new(&self.config, &self.store, &self.node, clock))))
+        let feed = EntryFeed::new(&self.config, &self.store, &self.node, clock);
+        Arc::clone(self.entry_feed.insert(Arc::new(feed)))
     }
 
     /// A descriptor that becomes readable when the log needs a step. None if steps do the log's I/O themselves.
@@ -462,11 +485,13 @@ impl Core {
         Some(self.config.election)
     }
 
-    /// Rejects new requests, makes the accepted ones durable, and answers those that commit. Requests that do not fit
-    /// on a full disk are never acknowledged.
+    /// Rejects new requests, makes the accepted ones durable, and responds to those that commit. Requests that do not
+    /// fit on a full disk are never acknowledged.
     pub fn close(&mut self, now: Duration) -> Result<(), Fatal> {
         self.shared.close();
         self.is_closing = true;
+
+        // The first step appends the accepted requests to the log. The others apply what the flush has committed.
         self.step(now)?;
         self.flush()?;
         self.step(now)?;

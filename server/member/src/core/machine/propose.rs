@@ -28,11 +28,12 @@ impl Core {
         {
             return Ok(());
         }
+
         for dropped in self.proposals.submit_backlog(self.now, &mut self.node)? {
             self.shared.metrics.proposals_failed.inc();
             self.complete_proposal(dropped, Err(status::PROPOSAL_DROPPED));
         }
-        self.answers.send_all();
+        self.send_responses();
         Ok(())
     }
 
@@ -58,6 +59,7 @@ impl Core {
         Ok(())
     }
 
+    /// Fails the proposals that started at or before `cutoff`.
     pub(super) fn expire_proposals(&mut self, cutoff: Duration) {
         self.forwarded.expire(cutoff);
         for (waiter, timing) in self.proposals.take_expired(cutoff) {
@@ -75,6 +77,7 @@ impl Core {
         if self.leadership.was_failing_over(timing.started) {
             return status::TIMEOUT_LEADER_FAIL;
         }
+
         let stayed_up = |id| self.shared.connections.is_up_for(id, self.now.saturating_sub(timing.started));
         let was_connected = match self.node.status().leader {
             0 => true,
@@ -85,32 +88,33 @@ impl Core {
     }
 
     /// Queues a result for its client, or passes it to the component that asked for the proposal.
-    pub(super) fn complete_proposal(&mut self, waiter: Waiter, answer: Answer) {
+    pub(super) fn complete_proposal(&mut self, waiter: Waiter, response: Answer) {
         let purpose = match waiter {
-            Waiter::Client(responder) => return self.answers.push(responder, answer),
+            Waiter::Client(responder) => return self.responses.push(responder, response),
             Waiter::Internal { purpose, kind, mut stopwatch } => {
-                self.shared.metrics.observe_proposal(kind, &answer, stopwatch.lap());
+                self.shared.metrics.observe_proposal(kind, &response, stopwatch.lap());
                 purpose
             }
         };
+
         match purpose {
             Purpose::Alarm(alarm) => {
-                self.pending_alarms.proposal_finished(alarm, answer.is_ok(), &mut self.answers)
+                self.pending_alarms.proposal_finished(alarm, response.is_ok(), &mut self.responses)
             }
             Purpose::AutoCompaction(revision) => {
-                self.upkeep.auto_compaction.finish(self.now, revision, &answer)
+                self.upkeep.auto_compaction.finish(self.now, revision, &response)
             }
             Purpose::Disarm => {
-                self.damage_alarm.disarm = Announcement::Done;
-                if answer.is_ok() && self.upkeep.repairer.may_disarm() {
-                    self.damage_alarm.set_raised(false, &self.config);
+                self.damage.alarm.disarm = Announcement::Done;
+                if response.is_ok() && self.upkeep.repairer.may_disarm() {
+                    self.damage.alarm.set_raised(false, &self.config);
                 }
             }
-            Purpose::Attributes => self.attributes.finish(answer.is_ok()),
+            Purpose::Attributes => self.attributes.finish(response.is_ok()),
             Purpose::ClusterVersion => self.version.proposal_finished(),
             Purpose::Revoke(lease) => {
                 self.lease_expiry.revoke_finished();
-                match answer {
+                match response {
                     Ok(_) => self.shared.metrics.leases_expired.inc(),
                     Err(_) => self.shared.lessor().revoke_failed(lease),
                 }
@@ -120,6 +124,7 @@ impl Core {
         }
     }
 
+    /// Adds an internal proposal to the backlog. Its result reaches [`Core::complete_proposal`].
     fn propose(&mut self, purpose: Purpose, command: &Command) {
         let id = self.shared.next_request_id();
         let waiter = Waiter::Internal { purpose, kind: command.kind(), stopwatch: Stopwatch::start() };
@@ -135,9 +140,11 @@ impl Core {
         let pending_before = self.proposals.len();
         self.propose_attributes();
         self.check_version();
-        if self.attributes == Announcement::Done && self.version.is_known() && self.stall.is_none() {
+
+        if self.attributes == Announcement::Done && self.version.is_known() && !self.damage.is_stalled() {
             self.shared.ready.send_replace(true);
         }
+
         self.propose_revocations();
         self.propose_disarm();
         self.propose_alarms();
@@ -191,6 +198,7 @@ impl Core {
         }
     }
 
+    /// Revokes the leases that have expired.
     fn propose_revocations(&mut self) {
         // Under a CORRUPT alarm every revocation is rejected, and the retries would fill the log.
         if !self.leadership.is_primary()
@@ -199,6 +207,7 @@ impl Core {
         {
             return;
         }
+
         while let Some(id) = self.lease_expiry.begin_revoke(|| self.shared.lessor().next_due()) {
             self.propose(Purpose::Revoke(id), &Command::LeaseRevoke(LeaseRevokeRequest { id }));
         }
@@ -231,13 +240,13 @@ impl Core {
 
     /// Disarms the alarm for damage once the data is back, and after any proposal that raises it.
     fn propose_disarm(&mut self) {
-        if self.damage_alarm.is_raised()
+        if self.damage.alarm.is_raised()
             && self.upkeep.repairer.may_disarm()
-            && self.damage_alarm.disarm == Announcement::Done
+            && self.damage.alarm.disarm == Announcement::Done
             && *self.pending_alarms.of(AlarmType::Corrupt) != Announcement::InFlight
         {
             *self.pending_alarms.of(AlarmType::Corrupt) = Announcement::Done;
-            self.damage_alarm.disarm = Announcement::InFlight;
+            self.damage.alarm.disarm = Announcement::InFlight;
             self.propose(Purpose::Disarm, &alarm::deactivate(self.group.own_id, AlarmType::Corrupt));
         }
     }
@@ -246,6 +255,7 @@ impl Core {
         if !self.has_leader() {
             return;
         }
+
         for alarm in [AlarmType::Nospace, AlarmType::Corrupt] {
             if !self.pending_alarms.of(alarm).begin() {
                 continue;

@@ -1,5 +1,5 @@
-//! Connects the repair of a damaged store to the rest of the member: findings, waiting requests, leadership and the
-//! alarm.
+//! Connects the repair of a damaged store to the rest of the member: damage reports, waiting requests, leadership
+//! and the alarm.
 //!
 //! CORRUPT stops the writes of the whole cluster, so it is raised only once data counts as lost.
 
@@ -14,84 +14,84 @@ use super::Core;
 use crate::error::Fatal;
 use crate::status::{self, Code, Status};
 
-/// A leader that applies nothing tries to hand over once in this many election timeouts.
-const HAND_OVER_INTERVAL_TIMEOUTS: u32 = 3;
-/// How often a compaction that met damage starts over while the repair goes on.
-const COMPACTION_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-
 impl Core {
     /// Passes the damage that readers, jobs and the writer have found to the repair.
     pub(super) fn report_damage(&mut self) {
         for damage in self.store.take_damage() {
             self.upkeep.repairer.add(damage, &mut self.upkeep.scrubber);
             self.upkeep.log_scrubber.hurry();
-            if self.repair_refusal().is_some() {
+            if self.unrepairable_code().is_some() {
                 self.raise_damage_alarm();
             }
         }
     }
 
+    /// Advances the repair by one step of the core. Does next to nothing while the store is intact.
     pub(super) fn repair_step(&mut self) -> Result<(), Fatal> {
         self.report_damage();
-        let refusal = self.repair_refusal();
-        if refusal.is_some() {
-            self.repair_waits.drain(..).for_each(|wait| wait.end(self.now, refusal));
-            self.upkeep.compactor.fail_if_blocked(&mut self.answers);
+        if let Some(code) = self.unrepairable_code() {
+            self.damage.wake_requests(self.now, Some(code));
+            self.upkeep.compactor.fail_if_blocked(&mut self.responses);
         }
         if !self.upkeep.repairer.is_damaged() || self.store.is_forked() {
             return Ok(());
         }
+
         let peers = || self.group.peers(|id| self.shared.connections.is_up_for(id, Duration::ZERO));
         if self.upkeep.repairer.step(self.now, &mut self.store, peers)? {
             self.retry_after_damage();
         }
         self.fetch_store_if_needed();
+
+        // Without a leader, or while a snapshot may be on its way, failed attempts do not show that data is lost.
         let is_excused = !self.has_leader() || self.awaits_store();
-        if self.upkeep.repairer.check_loss(self.now, !self.group.is_sole_member(), is_excused) {
+        if self.upkeep.repairer.check_data_loss(self.now, !self.group.is_sole_member(), is_excused) {
             self.raise_damage_alarm();
         }
+
         let repairer = &mut self.upkeep.repairer;
         if repairer.has_caught_up(&self.upkeep.scrubber) {
             self.upkeep.compactor.unblock();
             repairer.verify(&mut self.store, &mut self.upkeep.scrubber);
         }
+
         self.peers.outgoing.repairs.append(&mut repairer.outbox.calls);
         self.shared.set_damaged(repairer.is_damaged());
         Ok(())
     }
 
-    /// The code for requests that meet damage, unless they may wait for a repair. With peers it invites a retry.
-    fn repair_refusal(&self) -> Option<Code> {
+    /// The error code for requests that meet damage which no repair is expected to fix. None if they may wait for the
+    /// repair. In a cluster, the code tells the client to try another member.
+    fn unrepairable_code(&self) -> Option<Code> {
         match self.group.is_sole_member() {
             true => Some(Code::Internal),
             false => self.upkeep.repairer.is_lost().then_some(Code::Unavailable),
         }
     }
 
+    /// Lets the requests and the entry that have met damage try again.
     fn retry_after_damage(&mut self) {
-        let refusal = self.repair_refusal();
-        self.repair_waits.drain(..).for_each(|wait| wait.end(self.now, refusal));
-        if let Some(stall) = &mut self.stall {
-            stall.awaited_page.take_if(|page| !self.upkeep.repairer.is_pending(*page));
-        }
+        let error = self.unrepairable_code();
+        self.damage.wake_requests(self.now, error);
+        self.damage.resume_entries(|page| self.upkeep.repairer.is_pending(page));
     }
 
+    /// Runs the retries and timeouts of everything that waits for the repair.
     pub(super) fn repair_housekeeping(&mut self) {
         self.retry_after_damage();
-        if let Some(stall) = &mut self.stall
-            && let Some(cutoff) = self.now.checked_sub(self.config.request_timeout())
-        {
-            stall.expire(cutoff);
+        if let Some(cutoff) = self.now.checked_sub(self.config.request_timeout()) {
+            self.damage.expire_responses(cutoff);
         }
-        let is_stuck =
-            self.stall.as_ref().is_some_and(|stall| self.now >= stall.since + self.config.election);
+
+        let is_stuck = self.damage.is_stalled_for(self.config.election, self.now);
         if is_stuck || self.awaits_store() || self.long_entry.lacks_space() {
             self.yield_leadership();
         }
-        if self.compaction_retry.fire(self.now, COMPACTION_RETRY_INTERVAL) && self.repair_refusal().is_none()
-        {
+
+        if self.damage.take_compaction_retry(self.now) && self.unrepairable_code().is_none() {
             self.upkeep.compactor.unblock();
         }
+
         // An election may need this member to apply a conf change.
         if self.leadership.is_leader_lost(self.now) {
             self.upkeep.installer.cancel_repair();
@@ -100,18 +100,21 @@ impl Core {
 
     /// Whether committed entries must wait for the repair.
     pub(super) fn awaits_repair(&self) -> bool {
-        self.stall.as_ref().is_some_and(|stall| stall.awaited_page.is_some()) || self.awaits_store()
+        self.damage.awaited_page().is_some() || self.awaits_store()
     }
 
+    /// Whether a snapshot that replaces the damaged store is requested or being built.
     pub(super) fn awaits_store(&self) -> bool {
         self.upkeep.repairer.fetch.is_waiting() || self.upkeep.installer.is_repairing()
     }
 
+    /// Asks the leader for a snapshot once single pages have failed for long enough.
     fn fetch_store_if_needed(&mut self) {
         let repairer = &mut self.upkeep.repairer;
-        if !repairer.wants_store(self.stall.is_some()) {
+        if !repairer.wants_store(self.damage.is_stalled()) {
             return;
         }
+
         let status = self.node.status();
         if status.leader == 0 && repairer.fetch.is_waiting() {
             repairer.fetch.back_off(self.now);
@@ -119,6 +122,8 @@ impl Core {
         if status.leader == 0 || !self.upkeep.installer.is_idle() || !repairer.fetch.poll(self.now) {
             return;
         }
+
+        // Only a leader sends snapshots, so a damaged leader must step down first.
         if status.is_leader {
             repairer.fetch.back_off(self.now);
             self.yield_leadership();
@@ -127,19 +132,18 @@ impl Core {
         }
     }
 
-    /// Transfers leadership. The voters take turns as the target, since one of them may be damaged as well.
+    /// Transfers leadership to a connected voter, because this member cannot apply entries.
     fn yield_leadership(&mut self) {
-        let interval = HAND_OVER_INTERVAL_TIMEOUTS * self.config.election;
-        if !self.is_leader() || !self.hand_over_timer.fire(self.now, interval) {
+        if !self.is_leader() {
             return;
         }
+
         let is_eligible =
             |id| self.group.has_voter(id) && self.shared.connections.is_up_for(id, Duration::ZERO);
-        let voters = self.group.peers(is_eligible).into_iter();
-        if let Some(successor) = voters.min_by_key(|&id| (id <= self.last_successor, id)) {
+        let voters = || self.group.peers(is_eligible);
+        if let Some(successor) = self.damage.next_successor(self.now, self.config.election, voters) {
             log::warn!("transferee-member-id":% = format!("{successor:x}");
                 "transferring leadership: this member waits for the repair of its database file, or for disk space");
-            self.last_successor = successor;
             self.node.transfer_leader(successor);
         }
     }
@@ -153,6 +157,7 @@ impl Core {
         if repairer.is_failing() || repairer.transfers.has_failed(self.now, to) {
             return Err(Status::internal("the leader cannot send its database at present"));
         }
+
         let (index, term) = self.store.applied();
         if index >= min_index && repairer.transfers.begin(to) {
             let conf_state = Some(self.group.conf_state.clone());
@@ -176,6 +181,8 @@ impl Core {
         let learners = new.learners.iter().filter(|id| !old.learners.contains(id));
         let is_gone = |id: &&u64| !new.voters.contains(id) && !new.learners.contains(id);
         let removed = old.voters.iter().chain(&old.learners).filter(is_gone);
+
+        // Additions come first, because raft cannot remove its last voter.
         let changes = (voters.map(|id| (ConfChangeType::ConfChangeAddNode, id)))
             .chain(learners.map(|id| (ConfChangeType::ConfChangeAddLearnerNode, id)))
             .chain(removed.map(|id| (ConfChangeType::ConfChangeRemoveNode, id)));
@@ -187,7 +194,7 @@ impl Core {
 
     fn raise_damage_alarm(&mut self) {
         if !self.state.alarms.is_raised_by(self.group.own_id, AlarmType::Corrupt) {
-            self.damage_alarm.set_raised(true, &self.config);
+            self.damage.alarm.set_raised(true, &self.config);
             self.raise_alarm(AlarmType::Corrupt);
         }
     }

@@ -5,22 +5,54 @@
 //! is published at once.
 
 use trilith_engine::StoreError;
-use trilith_raft::Committed;
+use trilith_raft::{Body, Committed};
 
 use super::Core;
+use crate::apply::ApplyError;
 use crate::apply::alarm::Alarms;
 use crate::apply::auth::{Auth, AuthStatus};
 use crate::apply::command::Command;
-use crate::core::damage::Stall;
+use crate::error::Fatal;
 use crate::lease::SavedLease;
 
 /// The entries that are applied but not published, and what they have changed in memory.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
-    pub(super) entries: Vec<Committed>,
+    entries: Vec<Committed>,
+    data_bytes: usize,
+
+    // The state before the batch.
     leases: Vec<SavedLease>,
     auth: Option<AuthStatus>,
     alarms: Option<Alarms>,
+}
+
+impl Batch {
+    pub(super) fn push(&mut self, entry: Committed) {
+        if let Body::Normal(data) = &entry.body {
+            self.data_bytes += data.len();
+        }
+        self.entries.push(entry);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) fn last_index(&self) -> Option<u64> {
+        self.entries.last().map(|entry| entry.index)
+    }
+
+    pub(super) fn data_bytes(&self) -> usize {
+        self.data_bytes
+    }
+
+    /// Empties the batch, and keeps its buffers.
+    fn clear(&mut self) {
+        self.entries.clear();
+        self.leases.clear();
+        (self.data_bytes, self.auth, self.alarms) = (0, None, None);
+    }
 }
 
 impl Core {
@@ -38,22 +70,31 @@ impl Core {
 
     /// Records that all entries up to `index` are published.
     pub(super) fn end_batch(&mut self, index: u64) {
-        self.batch.entries.clear();
-        self.batch.leases.clear();
-        (self.batch.auth, self.batch.alarms) = (None, None);
-        let Some(stall) = &mut self.stall else { return };
-        if index >= stall.answered_index {
-            self.answers.append(&mut stall.answers);
-            self.stall.take_if(|stall| index >= stall.index);
+        self.batch.clear();
+        self.damage.entries_published(index, &mut self.responses);
+    }
+
+    /// Handles an entry that has failed. If it has met damage that a peer can repair, it is applied again later. Any
+    /// other error stops the member.
+    pub(super) fn roll_back_or_fail(&mut self, failed: Committed, error: ApplyError) -> Result<(), Fatal> {
+        if let ApplyError::Store(error) = &error
+            && let Some(page) = error.damaged_page()
+            && !self.group.is_sole_member()
+        {
+            return Ok(self.roll_back(failed, page)?);
         }
+        Err(Fatal::Entry { index: failed.index, term: failed.term, error })
     }
 
     /// Undoes the batch and the entry that failed at `page`, and puts them back into the queue.
-    pub(super) fn roll_back(&mut self, failed: Committed, page: Option<u64>) -> Result<(), StoreError> {
+    fn roll_back(&mut self, failed: Committed, page: u64) -> Result<(), StoreError> {
         trilith_failpoint::plant!("bugSkipDamagedEntry", self.skip_batch(&failed));
         self.store.rollback()?;
         self.state.unpublished.clear();
-        let Batch { mut entries, leases, auth, alarms } = std::mem::take(&mut self.batch);
+        let last_undone = self.batch.last_index();
+        let Batch { mut entries, leases, auth, alarms, .. } = std::mem::take(&mut self.batch);
+
+        // Newest first, so that a lease which the batch changed twice ends in its oldest state.
         leases.into_iter().rev().for_each(|saved| self.shared.lessor().reset(saved));
         if let Some(switch) = auth {
             self.state.auth = Auth::new(switch);
@@ -61,12 +102,8 @@ impl Core {
         if let Some(alarms) = alarms {
             self.state.alarms = alarms;
         }
-        let stall = self.stall.get_or_insert_with(|| Stall { since: self.now, ..Stall::default() });
-        (stall.index, stall.awaited_page) = (failed.index, page.filter(|_| entries.is_empty()));
-        if let Some(last) = entries.last() {
-            stall.answered_index = stall.answered_index.max(last.index);
-            stall.answers.append(&mut self.answers);
-        }
+
+        self.damage.stall_at(self.now, failed.index, page, last_undone, &mut self.responses);
         entries.push(failed);
         self.apply_queue.put_back(entries);
         self.upkeep.suspect_damage();
@@ -76,6 +113,7 @@ impl Core {
     /// The planted bug of [`Core::roll_back`].
     fn skip_batch(&mut self, failed: &Committed) -> Result<(), StoreError> {
         self.store.rollback()?;
+        self.batch.clear();
         self.store.set_applied(failed.index, failed.term);
         Ok(())
     }

@@ -12,7 +12,7 @@ const STORE: u8 = 2;
 /// A request for the transport. The peer passes `body` to `Handle::answer_repair`.
 #[derive(Debug)]
 pub struct RepairCall {
-    /// The peer's id.
+    /// The member id of the peer to ask.
     pub to: u64,
     /// Identifies the response.
     pub id: u64,
@@ -27,6 +27,7 @@ impl RepairCall {
     pub const MAX_BYTES: usize = REPAIR_MESSAGE_BYTES_MAX + 1;
 }
 
+/// The decoded body of a [`RepairCall`].
 #[derive(Debug)]
 pub(crate) enum Request {
     /// The content of damaged pages, in the engine's encoding.

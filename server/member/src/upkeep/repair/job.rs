@@ -6,12 +6,16 @@ use trilith_engine::{Damage, Repair, Root, Sweep};
 /// How much of the store one job reads in search of leaked pages.
 const SWEEP_CHUNK_BYTES: u64 = 256 << 10;
 
+/// The work of a [`RepairJob`].
 #[derive(Debug)]
 pub(super) enum Task {
+    /// Finds the damaged pages in their trees.
     Locate(Vec<Damage>),
     /// Checks a peer's response.
     Accept(Box<Repair>, Bytes),
-    ReportLosses(Vec<Damage>),
+    /// Logs the data that these pages held.
+    ReportLostData(Vec<Damage>),
+    /// Continues the search for leaked pages.
     Sweep(Box<Sweep>),
 }
 
@@ -30,7 +34,7 @@ pub enum RepairResult {
     Advanced(Box<Repair>),
     /// The peer's response is unusable.
     Rejected(Box<Repair>),
-    /// The losses are logged.
+    /// The lost data is logged.
     Reported,
     /// The sweep for leaked pages, and whether it has ended.
     Swept(Box<Sweep>, bool),
@@ -50,7 +54,7 @@ impl RepairJob {
                     RepairResult::Rejected(repair)
                 }
             },
-            Task::ReportLosses(damage) => {
+            Task::ReportLostData(damage) => {
                 for lost in Repair::locate(&root, damage, max_bytes).losses(&root) {
                     log::error!(lost:%;
                         "no peer can supply the damaged data; start a member that has it, replace this member, or \

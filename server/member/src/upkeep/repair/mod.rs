@@ -1,8 +1,8 @@
 //! Repairs a damaged store while the member runs: see docs/repair.md.
 //!
-//! The store counts as damaged from the first finding until a pass of the scrub finds nothing and all patches are
-//! durable. `pages` rebuilds single pages, and `whole_store` fetches a snapshot if that fails. This file decides when
-//! to move from one to the other, and when to report data as lost. The attempts never end.
+//! The store counts as damaged from the first damaged page until a pass of the scrub finds nothing and all patches
+//! are durable. `pages` rebuilds single pages, and `whole_store` fetches a snapshot if that fails. This file decides
+//! when to move from one to the other, and when to report data as lost. The attempts never end.
 
 mod call;
 mod job;
@@ -34,7 +34,7 @@ const PATCHES_PER_STEP: usize = 8;
 const STORE_FETCH_DELAY: Duration = Duration::from_secs(10);
 const STALLED_STORE_FETCH_DELAY: Duration = Duration::from_secs(1);
 /// How long attempts must fail, with a leader that offers no snapshot, before the data counts as lost.
-const LOSS_DELAY: Duration = Duration::from_secs(20);
+const DATA_LOSS_DELAY: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub(crate) struct Repairer {
@@ -50,19 +50,21 @@ pub(crate) struct Repairer {
     metrics: Arc<Metrics>,
 }
 
-/// The time from the first finding until the store is intact again.
+/// The time from the first damaged page until the store is intact again.
 #[derive(Debug, Default)]
 struct Episode {
     /// Damage was found since the last fast pass of the scrub began.
     needs_pass: bool,
     repaired_pages: u64,
+    /// The page of the last installed patch, so that each page counts once.
     last_page: u64,
     /// Failures before this time do not show that data is lost.
     excused_until: Duration,
+    /// No peer has supplied the data of some page for too long.
     is_lost: bool,
     /// Data counted as lost, and a peer has supplied it since.
     is_recovered: bool,
-    must_report_loss: bool,
+    must_report_lost_data: bool,
 }
 
 impl Repairer {
@@ -83,12 +85,12 @@ impl Repairer {
         self.episode.is_some()
     }
 
-    /// Whether a page has resisted at least one attempt.
+    /// Whether at least one attempt to rebuild a page has failed.
     pub(crate) fn is_failing(&self) -> bool {
         self.pages.failing().is_some()
     }
 
-    /// Whether a page is known to be damaged still.
+    /// Whether a page is known to be damaged, and not repaired yet.
     pub(crate) fn is_pending(&self, page: u64) -> bool {
         self.pages.is_pending(page)
     }
@@ -116,6 +118,7 @@ impl Repairer {
         self.episode.get_or_insert_default().needs_pass = true;
     }
 
+    /// Logs a damaged page, and queues it for repair.
     pub(crate) fn add(&mut self, damage: Damage, scrubber: &mut Scrubber) {
         let (tree, page, error) = (damage.tree.name(), damage.page, damage.message.as_str());
         log::error!(tree, page, error; "found damaged data in the database file; check the disk");
@@ -138,6 +141,7 @@ impl Repairer {
     ) -> Result<bool, StoreError> {
         let Some(episode) = &mut self.episode else { return Ok(false) };
         let round_ended = self.pages.step(now, peers, &mut self.outbox);
+
         let patches = self.pages.patches.len().min(PATCHES_PER_STEP);
         for patch in self.pages.patches.drain(..patches) {
             let page = patch.page();
@@ -153,12 +157,14 @@ impl Repairer {
                 Ok(false) | Err(_) => {}
             }
         }
+
         if !self.pages.needs_store() {
             self.fetch = StoreFetch::default();
         }
         Ok((round_ended || patches > 0) && self.pages.patches.is_empty())
     }
 
+    /// Whether to ask for the leader's whole store. `is_stalled` means that committed entries wait for the repair.
     pub(crate) fn wants_store(&self, is_stalled: bool) -> bool {
         let delay = if is_stalled { STALLED_STORE_FETCH_DELAY } else { STORE_FETCH_DELAY };
         self.pages.needs_store()
@@ -167,29 +173,33 @@ impl Repairer {
     }
 
     /// Returns whether data has just come to count as lost. While `is_excused`, failures prove nothing.
-    pub(crate) fn check_loss(&mut self, now: Duration, has_peers: bool, is_excused: bool) -> bool {
+    pub(crate) fn check_data_loss(&mut self, now: Duration, has_peers: bool, is_excused: bool) -> bool {
         let Some(episode) = &mut self.episode else { return false };
         if is_excused || self.fetch.is_offered() {
             episode.excused_until = now;
         }
+
         let Some((first, last)) = self.pages.failing() else {
             episode.is_recovered |= std::mem::take(&mut episode.is_lost) && has_peers;
             return false;
         };
-        if episode.is_lost || (has_peers && last < first.max(episode.excused_until) + LOSS_DELAY) {
+
+        if episode.is_lost || (has_peers && last < first.max(episode.excused_until) + DATA_LOSS_DELAY) {
             return false;
         }
-        (episode.is_lost, episode.is_recovered, episode.must_report_loss) = (true, false, true);
+        (episode.is_lost, episode.is_recovered, episode.must_report_lost_data) = (true, false, true);
         true
     }
 
-    /// Whether a pass of the scrub has ended, and all findings are resolved.
+    /// Whether a pass of the scrub has ended, and all known damage is repaired.
     pub(crate) fn has_caught_up(&self, scrubber: &Scrubber) -> bool {
         self.pages.is_done() && !scrubber.is_fast()
     }
 
     /// Starts a pass that must find nothing, or ends the episode after one. The repair must have caught up.
     pub(crate) fn verify(&mut self, store: &mut Store, scrubber: &mut Scrubber) {
+        assert!(self.has_caught_up(scrubber), "a store with known damage is not verified");
+
         let Some(episode) = &mut self.episode else { return };
         if std::mem::take(&mut episode.needs_pass) {
             store.rewrite_checkpoints();
@@ -204,7 +214,7 @@ impl Repairer {
         (!self.pages.patches.is_empty()).then_some(Duration::ZERO)
     }
 
-    /// `urgent_page` is the one that committed entries wait for.
+    /// Returns the next job, if there is any work for one. `urgent_page` is the one that committed entries wait for.
     pub(crate) fn begin_job(
         &mut self,
         now: Duration,
@@ -221,11 +231,12 @@ impl Repairer {
         } else if let Some(task) = self.pages.begin_task(now, urgent_page) {
             task
         // The report waits for the scrub, so that it is complete.
-        } else if !scrubber.is_fast() && std::mem::take(&mut self.episode.as_mut()?.must_report_loss) {
-            Task::ReportLosses(self.pages.failed())
+        } else if !scrubber.is_fast() && std::mem::take(&mut self.episode.as_mut()?.must_report_lost_data) {
+            Task::ReportLostData(self.pages.failed())
         } else {
             return None;
         };
+
         Some(RepairJob { task, root: store.reader().root(), max_bytes: self.round_bytes })
     }
 
@@ -239,7 +250,7 @@ impl Repairer {
         }
     }
 
-    /// Forgets the findings. The new store is on the same disk, so it is verified too.
+    /// Forgets the damaged pages. The new store is on the same disk, so it is verified too.
     pub(super) fn store_replaced(&mut self) {
         (self.pages, self.fetch, self.sweep) = Default::default();
         if let Some(episode) = &mut self.episode {

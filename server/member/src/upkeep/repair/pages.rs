@@ -1,8 +1,8 @@
 //! Rebuilds damaged pages from the entries of peers.
 //!
-//! A round takes a batch of findings, locates them, and asks one peer after another for what is still missing. The
-//! engine checks each response against this member's own tree, so any peer will do, however far ahead or behind it is.
-//! Findings that a round leaves unresolved are tried again, with a growing delay.
+//! A round takes a batch of damaged pages, locates them, and asks one peer after another for what is still missing.
+//! The engine checks each response against this member's own tree, so any peer will do, however far ahead or behind it
+//! is. Pages that a round leaves unresolved are tried again, with a growing delay.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,26 +14,30 @@ use super::call::{Outbox, PendingCall, Request};
 use super::job::Task;
 
 /// Keeps a round short, since a request may be waiting for the next one.
-const MAX_ROUND_FINDINGS: usize = 32;
-/// Further unresolved findings are dropped. A later pass of the scrub finds them again.
-const MAX_FAILED_FINDINGS: usize = 1024;
+const ROUND_PAGES_MAX: usize = 32;
+/// Further unresolved pages are forgotten. A later pass of the scrub finds them again.
+const FAILED_PAGES_MAX: usize = 1024;
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
+/// How far the current round has come.
 #[derive(Debug, Default)]
 enum Stage {
     #[default]
     Idle,
-    /// A job has the repair.
+    /// A background job owns the `Repair`.
     Working,
     /// The repair needs its next request, or ends.
     Ready(Box<Repair>),
+    /// A request is on its way to the peer.
     Asking(Box<Repair>, PendingCall),
-    Answered(Box<Repair>, Bytes),
+    /// The peer's response waits for a job that checks it.
+    Responded(Box<Repair>, Bytes),
 }
 
+/// A page that a round could not rebuild, with the times of its first and its last failure.
 #[derive(Debug)]
-struct Failure {
+struct FailedPage {
     damage: Damage,
     reason: Unresolved,
     first_at: Duration,
@@ -43,15 +47,15 @@ struct Failure {
 #[derive(Debug, Default)]
 pub(super) struct PageRepair {
     stage: Stage,
-    /// Findings for the next rounds, the most urgent first.
+    /// Damaged pages for the next rounds, the most urgent first.
     queue: VecDeque<Damage>,
     /// The pages of the current round, and the peers that it has finished with.
     round_pages: Vec<u64>,
     asked: Vec<u64>,
     /// The peer that is asked. It stays the same across rounds for as long as it supplies everything.
     peer: u64,
-    /// Unresolved findings by page.
-    failed: BTreeMap<u64, Failure>,
+    /// The unresolved pages, by number.
+    failed: BTreeMap<u64, FailedPage>,
     /// The first and the last attempt at the page that has failed for the longest time.
     failing: Option<(Duration, Duration)>,
     needs_store: bool,
@@ -61,16 +65,17 @@ pub(super) struct PageRepair {
 }
 
 impl PageRepair {
-    /// The newest finding goes first: the scrub pauses while there is a backlog, so it comes from a request.
+    /// Queues a damaged page at the front. The scrub pauses while there is a backlog, so the newest page is one that a
+    /// request has met.
     pub(super) fn add(&mut self, damage: Damage) {
         self.queue.push_front(damage);
     }
 
     pub(super) fn has_backlog(&self) -> bool {
-        self.queue.len() >= MAX_ROUND_FINDINGS
+        self.queue.len() >= ROUND_PAGES_MAX
     }
 
-    /// Whether all findings are resolved.
+    /// Whether all known damage is repaired.
     pub(super) fn is_done(&self) -> bool {
         matches!(self.stage, Stage::Idle)
             && self.queue.is_empty()
@@ -82,7 +87,7 @@ impl PageRepair {
         self.failing
     }
 
-    /// Whether a page is known to be damaged still.
+    /// Whether a page is known to be damaged, and not repaired yet.
     pub(super) fn is_pending(&self, page: u64) -> bool {
         self.failed.contains_key(&page)
             || self.round_pages.contains(&page)
@@ -98,25 +103,32 @@ impl PageRepair {
         self.failed.values().map(|failure| failure.damage.clone()).collect()
     }
 
+    /// Returns the next task for a job: the check of a response, or the start of a new round.
     pub(super) fn begin_task(&mut self, now: Duration, urgent_page: Option<u64>) -> Option<Task> {
         match std::mem::replace(&mut self.stage, Stage::Working) {
-            Stage::Answered(repair, response) => return Some(Task::Accept(repair, response)),
+            Stage::Responded(repair, response) => return Some(Task::Accept(repair, response)),
             unchanged => self.stage = unchanged,
         }
+
         if !matches!(self.stage, Stage::Idle) || !self.patches.is_empty() {
             return None;
         }
+
+        // Failed pages return to the queue together, once their previous retry has left it.
         if now >= self.retry_at && !self.queue.iter().any(|damage| self.failed.contains_key(&damage.page)) {
             self.queue.extend(self.failed());
         }
         if self.queue.is_empty() {
             return None;
         }
+
         // An urgent page gets its first round to itself.
         let urgent_page = urgent_page.filter(|page| !self.failed.contains_key(page));
         let urgent = self.queue.iter().position(|damage| Some(damage.page) == urgent_page);
-        let round = urgent.map_or(0..self.queue.len().min(MAX_ROUND_FINDINGS), |at| at..at + 1);
+        let round = urgent.map_or(0..self.queue.len().min(ROUND_PAGES_MAX), |at| at..at + 1);
         let batch: Vec<Damage> = self.queue.drain(round).collect();
+
+        assert!(self.round_pages.is_empty(), "one round runs at a time");
         self.round_pages = batch.iter().map(|damage| damage.page).collect();
         self.asked.clear();
         self.stage = Stage::Working;
@@ -138,7 +150,7 @@ impl PageRepair {
     pub(super) fn receive(&mut self, id: u64, response: Option<Bytes>) {
         self.stage = match (std::mem::take(&mut self.stage), response) {
             (Stage::Asking(repair, call), Some(response)) if call.id == id => {
-                Stage::Answered(repair, response)
+                Stage::Responded(repair, response)
             }
             (Stage::Asking(mut repair, call), None) if call.id == id => {
                 self.leave_peer(&mut repair);
@@ -160,6 +172,7 @@ impl PageRepair {
         {
             self.receive(call.id, None);
         }
+
         let mut repair = match std::mem::take(&mut self.stage) {
             Stage::Ready(repair) => repair,
             unchanged => {
@@ -167,6 +180,7 @@ impl PageRepair {
                 return false;
             }
         };
+
         let peers = peers();
         while !repair.is_complete() {
             if self.asked.contains(&self.peer) || !peers.contains(&self.peer) {
@@ -180,15 +194,18 @@ impl PageRepair {
             }
             self.leave_peer(&mut repair);
         }
+
         self.end_round(now, &repair);
         true
     }
 
+    /// Asks the current peer nothing more in this round.
     fn leave_peer(&mut self, repair: &mut Repair) {
         self.asked.push(self.peer);
         repair.next_peer();
     }
 
+    /// Records which pages the round has left unresolved, and schedules their retry.
     fn end_round(&mut self, now: Duration, repair: &Repair) {
         let mut resolved = std::mem::take(&mut self.round_pages);
         for (damage, reason) in repair.unresolved() {
@@ -196,12 +213,13 @@ impl PageRepair {
             let first_at = self.failed.get(&damage.page).map(|failure| failure.first_at);
             if matches!(reason, Unresolved::Deferred) {
                 self.queue.push_back(damage);
-            } else if first_at.is_some() || self.failed.len() < MAX_FAILED_FINDINGS {
+            } else if first_at.is_some() || self.failed.len() < FAILED_PAGES_MAX {
                 let first_at = first_at.unwrap_or(now);
                 self.retry_at = now + ((now - first_at) / 4).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-                self.failed.insert(damage.page, Failure { damage, reason, first_at, last_at: now });
+                self.failed.insert(damage.page, FailedPage { damage, reason, first_at, last_at: now });
             }
         }
+
         self.failed.retain(|page, _| !resolved.contains(page));
         let attempts = self.failed.values().map(|failure| (failure.first_at, failure.last_at));
         self.failing = attempts.max_by_key(|&(first_at, last_at)| last_at - first_at);

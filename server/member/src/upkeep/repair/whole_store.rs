@@ -41,7 +41,10 @@ impl StoreFetch {
         self.call.is_none() && now >= self.next_at
     }
 
+    /// Requests a snapshot at `applied` or later.
     pub(crate) fn ask(&mut self, now: Duration, leader: u64, applied: u64, outbox: &mut Outbox) {
+        assert!(self.call.is_none(), "one request for the store is outstanding at a time");
+
         if !std::mem::replace(&mut self.is_waiting, true) {
             self.is_offered = false;
             log::warn!("the damaged pages cannot be rebuilt; asking the leader for its whole database");
@@ -50,6 +53,7 @@ impl StoreFetch {
         self.next_at = now + POLL_INTERVAL;
     }
 
+    /// Gives up on this attempt, and schedules the next one.
     pub(crate) fn back_off(&mut self, now: Duration) {
         let retry_delay = (2 * self.retry_delay).clamp(POLL_INTERVAL, MAX_RETRY_DELAY);
         *self =

@@ -1,6 +1,6 @@
 //! Has each running member compare its keys with its peers', as the server does, and stops one that differs.
 //!
-//! The script's faults never split the history, so under a script every such finding is a false alarm.
+//! The script's faults never split the history, so under a script every such report is a false alarm.
 
 use std::pin::pin;
 use std::time::Duration;

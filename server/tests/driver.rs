@@ -14,9 +14,9 @@ use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
 use trilith_member::reply::Body;
 use trilith_member::{service, status};
+use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb as pb;
 use trilith_server::driver;
-use trilith_server::runtime::Tokio;
 use trilith_testkit::TempDir;
 use trilith_wal::IoChoice;
 

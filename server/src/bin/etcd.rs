@@ -27,8 +27,8 @@ use std::time::Duration;
 
 use mimalloc::MiMalloc;
 use rustix::process::{Signal, getpid, kill_process};
-use trilith_server::debug::{self, CallStack, Signals};
-use trilith_server::memory;
+use trilith_process::memory;
+use trilith_process::profiles::{self, CallStack, Signals};
 use trilith_server::run::End;
 
 #[global_allocator]
@@ -106,7 +106,7 @@ fn main() -> ExitCode {
         eprintln!("failed to start a thread: {error}");
         return ExitCode::FAILURE;
     }
-    debug::set_signals(Signals { set_timer, interrupt });
+    profiles::set_signals(Signals { set_timer, interrupt });
     match trilith_server::run::main(std::env::args_os().skip(1), std::env::vars_os()) {
         End::Exit(code) => code,
         End::Signal(cause) => exit_by_signal(cause),
@@ -128,7 +128,7 @@ fn restart() -> io::Result<Infallible> {
 
 /// Returns free memory to the system, follows the memory limit, and enables huge pages while they pay off.
 fn manage_memory(may_use_huge_pages: bool) {
-    trilith_server::runtime::lower_thread_priority();
+    trilith_process::runtime::lower_thread_priority();
     loop {
         let limit = memory::limit();
         if let (Some(limit), Some(resident)) = (limit, memory::resident()) {
@@ -174,8 +174,8 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller upholds the contract of `GlobalAlloc`, which is also mimalloc's, here and below.
         let memory = unsafe { MiMalloc.alloc(placed(layout)) };
-        if debug::counts_allocations() {
-            debug::allocated(memory.addr(), layout.size(), capture_stack);
+        if profiles::counts_allocations() {
+            profiles::allocated(memory.addr(), layout.size(), capture_stack);
         }
         memory
     }
@@ -183,15 +183,15 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: as above.
         let memory = unsafe { MiMalloc.alloc_zeroed(placed(layout)) };
-        if debug::counts_allocations() {
-            debug::allocated(memory.addr(), layout.size(), capture_stack);
+        if profiles::counts_allocations() {
+            profiles::allocated(memory.addr(), layout.size(), capture_stack);
         }
         memory
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        if debug::counts_allocations() {
-            debug::freed(memory.addr());
+        if profiles::counts_allocations() {
+            profiles::freed(memory.addr());
         }
         // SAFETY: as above.
         unsafe { MiMalloc.dealloc(memory, layout) };
@@ -213,13 +213,13 @@ unsafe impl GlobalAlloc for Allocator {
         }
 
         // Another thread may get the old memory before this returns.
-        if debug::counts_allocations() {
-            debug::freed(memory.addr());
+        if profiles::counts_allocations() {
+            profiles::freed(memory.addr());
         }
         // SAFETY: as above.
         let memory = unsafe { MiMalloc.realloc(memory, layout, size) };
-        if debug::counts_allocations() {
-            debug::allocated(memory.addr(), size, capture_stack);
+        if profiles::counts_allocations() {
+            profiles::allocated(memory.addr(), size, capture_stack);
         }
         memory
     }
@@ -284,18 +284,18 @@ extern "C" fn on_interrupt(_signal: c_int, _info: *mut libc::siginfo_t, context:
     // SAFETY: both only return the identity of the current thread.
     let (thread, descriptor) = unsafe { (libc::gettid(), libc::pthread_self() as usize) };
     // C libraries store a thread's descriptor at the outer end of its stack, except for the main thread.
-    let begin = registers[debug::STACK_POINTER] as usize;
+    let begin = registers[profiles::STACK_POINTER] as usize;
     let end = if descriptor > begin { descriptor } else { MAIN_STACK_END.load(Ordering::Relaxed) };
     let stack = (begin..end).step_by(size_of::<u64>()).map(|address| {
         // SAFETY: a stack is readable from the stack pointer to its end, and its thread is in this handler.
         unsafe { ptr::with_exposed_provenance::<u64>(address).read_volatile() }
     });
-    debug::interrupted(thread as u32, instruction, registers, stack);
+    profiles::interrupted(thread as u32, instruction, registers, stack);
 }
 
 /// The address of the next instruction, and registers by their numbers in DWARF.
 #[cfg(target_arch = "x86_64")]
-fn registers(context: &libc::ucontext_t) -> (u64, [u64; debug::REGISTERS]) {
+fn registers(context: &libc::ucontext_t) -> (u64, [u64; profiles::REGISTERS]) {
     use libc::{REG_R8, REG_R9, REG_R10, REG_R11, REG_R12, REG_R13, REG_R14, REG_R15};
     use libc::{REG_RAX, REG_RBP, REG_RBX, REG_RCX, REG_RDI, REG_RDX, REG_RIP, REG_RSI, REG_RSP};
     const NUMBERS: [c_int; 16] = [
@@ -309,7 +309,7 @@ fn registers(context: &libc::ucontext_t) -> (u64, [u64; debug::REGISTERS]) {
 
 /// The address of the next instruction, and registers by their numbers in DWARF.
 #[cfg(target_arch = "aarch64")]
-fn registers(context: &libc::ucontext_t) -> (u64, [u64; debug::REGISTERS]) {
+fn registers(context: &libc::ucontext_t) -> (u64, [u64; profiles::REGISTERS]) {
     let machine = &context.uc_mcontext;
     let register = |number| machine.regs.get(number).copied().unwrap_or(machine.sp);
     (machine.pc, std::array::from_fn(register))
@@ -317,7 +317,7 @@ fn registers(context: &libc::ucontext_t) -> (u64, [u64; debug::REGISTERS]) {
 
 /// On other architectures the register numbers are not known, so profiles show no functions.
 #[cfg(not(any(target_arch = "aarch64", target_arch = "x86_64")))]
-fn registers(_context: &libc::ucontext_t) -> (u64, [u64; debug::REGISTERS]) {
+fn registers(_context: &libc::ucontext_t) -> (u64, [u64; profiles::REGISTERS]) {
     // This stack pointer is above all stacks, so no stack is copied.
-    (0, [u64::MAX; debug::REGISTERS])
+    (0, [u64::MAX; profiles::REGISTERS])
 }

@@ -1,10 +1,10 @@
 //! Fits the member into the memory that the process may use: `--trilith-memory-budget` and what comes on top of it.
 
 use trilith_member::config::{Config, MemorySizes};
+use trilith_process::memory;
 
 use super::parse::{Flags, Note};
 use super::value;
-use crate::memory;
 
 /// Smallest explicit budget, in bytes. Unwritten changes that fill a quarter of the budget start a checkpoint, and a
 /// quarter of this one still holds two requests of the default size limit.

@@ -8,10 +8,10 @@ use trilith_disk::RealDisk;
 use trilith_member::apply::quota::Quota;
 use trilith_member::config::{Config, Retention};
 use trilith_wal::IoChoice;
+use trilith_process::runtime::Tokio;
 
 use super::parse::Flags;
 use super::{duration, flag_is_true, uint, value};
-use crate::runtime::Tokio;
 
 /// The value that --snapshot-count=0 selects.
 const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;

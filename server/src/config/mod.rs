@@ -38,8 +38,8 @@ use std::time::Duration;
 use trilith_member::config::Config as MemberConfig;
 use trilith_member::url::{self, Url};
 use trilith_proto::ETCD_VERSION;
+use trilith_process::logging;
 
-use crate::logging;
 use discovery::Discovery;
 use parse::Flags;
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::logging;
+use trilith_process::logging;
+
 
 /// Validates a value for a type name from the table of flags. The error texts are Go's.
 pub(super) fn check(type_name: &str, text: &str) -> Result<(), String> {

@@ -28,11 +28,11 @@ use trilith_member::status::Status;
 use trilith_member::{blocking, log_value};
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use trilith_process::runtime::Tokio;
+use trilith_net::tls::Connector;
 
 use crate::config::Checks;
 use crate::peer::{PeerError, fetch_hash_kv};
-use crate::runtime::Tokio;
-use crate::tls::Connector;
 use decide::{Answer, KvHash, LocalState, Round};
 pub(crate) use divergence::Monitor;
 

@@ -17,8 +17,8 @@ use trilith_member::status::{Status, WATCH_CANCELED};
 use trilith_member::url::Url;
 use trilith_proto::mvccpb::{Event, KeyValue};
 use trilith_proto::{etcdserverpb as pb, ids};
+use trilith_net::grpc::client::failover::Client;
 
-use super::client::Client;
 use super::{Members, format_cluster, texts};
 use crate::config::discovery::Service;
 use crate::config::parse_cluster;

@@ -13,10 +13,10 @@ use std::process::ExitCode;
 use tokio::net::TcpListener;
 use tokio::task::LocalSet;
 use trilith_dns::{Resolver, Srv};
+use trilith_net::socket::raise_backlog;
+use trilith_process::{logging, systemd};
 
 use crate::discovery::endpoints::discover;
-use crate::socket::raise_backlog;
-use crate::{logging, systemd};
 use flags::Flags;
 
 const CLIENT_PORT: u16 = 2379;

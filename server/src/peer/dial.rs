@@ -8,8 +8,8 @@ use http::{Method, Response, StatusCode};
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep_until, timeout};
 use trilith_member::core::PeerEvent;
+use trilith_net::http::client::{Connection, Payload, next_data, read_response};
 
-use super::client::{Connection, Payload, next_data, read_response};
 use super::codec::{CodecError, Decoder, Frame, Kind};
 use super::link::{Link, Peer, RAFT_TO, SERVER_VERSION_HEADER};
 use super::route::version_of;

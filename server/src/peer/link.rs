@@ -11,8 +11,8 @@ use trilith_member::core::PeerEvent;
 use trilith_member::metrics::PeerMetrics;
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::{Message, MessageType};
+use trilith_net::http::client::Pool;
 
-use super::client::Pool;
 use super::codec::Kind;
 use super::queue::{Queue, Refused};
 use super::receive::{PartialFile, ResumeSlot};
@@ -87,7 +87,7 @@ impl Link {
         }
         let (sending, receiving) =
             (Arc::new(Semaphore::new(OUTGOING_SNAPSHOTS_MAX)), Semaphore::new(INCOMING_SNAPSHOTS_MAX));
-        let body_budget = Semaphore::new(BODY_BUDGET_BYTES.min(crate::memory::usable() / 4));
+        let body_budget = Semaphore::new(BODY_BUDGET_BYTES.min(trilith_process::memory::usable() / 4));
         Link {
             options,
             sink,

@@ -10,10 +10,10 @@ use trilith_member::service::cluster;
 use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse, ResponseHeader};
 use trilith_proto::raftpb::Message;
+use trilith_process::runtime::Tokio;
 
 use super::{BoxFuture, Sink};
-use crate::runtime::Tokio;
-use crate::versions::Versions;
+use super::versions::Versions;
 
 impl Sink for Handle {
     fn event(&self, event: PeerEvent) -> Result<(), QueueFull> {

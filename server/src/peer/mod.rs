@@ -51,9 +51,9 @@ use trilith_member::metrics::Metrics;
 use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse};
 use trilith_proto::raftpb::Message;
+use trilith_net::tls::Connector;
 
-use crate::tls::Connector;
-use crate::versions::Versions;
+use crate::peer::versions::Versions;
 
 pub use fetch::{HashHeader, HashKv, fetch_downgrade_enabled, fetch_hash_kv, fetch_members, fetch_version};
 pub use port::Listener;

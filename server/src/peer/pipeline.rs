@@ -7,9 +7,9 @@ use bytes::Bytes;
 use http::{Method, header};
 use prost::Message as _;
 use tokio::time::timeout;
+use trilith_net::http::client::{Connection, Payload, read_response};
 
 use super::PeerError;
-use super::client::{Connection, Payload, read_response};
 use super::link::{Link, Peer};
 use super::queue::LaneFilter;
 

@@ -15,12 +15,12 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use trilith_member::url::Url;
+use trilith_net::http::half_close::{HalfClosable, HalfClose};
+use trilith_net::socket::{self, Socket};
+use trilith_net::tls::{Acceptor, Stream};
 
 use super::transport::Shared;
 use super::{Options, route};
-use crate::half_close::{HalfClosable, HalfClose};
-use crate::socket::{self, Socket};
-use crate::tls::{Acceptor, Stream};
 
 /// Buffer size per connection, which also limits the request headers.
 const BUFFER_BYTES: usize = 64 << 10;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Request;
 use tokio::time::{Instant, sleep_until};
+use trilith_net::http::client::IO_TIMEOUT;
 
-use super::client::IO_TIMEOUT;
 use super::link::{Link, Peer};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);

@@ -20,13 +20,13 @@ use tokio::time::{Instant, sleep_until, timeout};
 use trilith_disk::{Disk, Open};
 use trilith_member::core::{RECEIVED_DB_SUFFIX, stored_snapshot};
 use trilith_proto::raftpb::{Message, MessageType};
+use trilith_net::http::client::next_data;
+use trilith_process::worker;
 
-use super::client::next_data;
 use super::codec::decode_message;
 use super::link::Link;
 use super::reply::Refusal;
 use super::snapshot::{ResumePoint, metadata_index};
-use crate::worker;
 
 /// etcd's size limit for the raft message before the database.
 const MESSAGE_BYTES_MAX: u64 = 64 << 20;

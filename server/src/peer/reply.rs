@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use http::header::{self, HeaderName};
 use http::{HeaderValue, Response, StatusCode};
+use trilith_net::http::text;
 
 use super::stream::Reply;
-use crate::http_text;
 
 /// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Refusal {
             let text = serde_json::json!({ "message": self.text }).to_string();
             with_type("application/json", text)
         } else {
-            http_text::error(self.code, &self.text).map(|text| Reply::Whole(text.into()))
+            text::error(self.code, &self.text).map(|text| Reply::Whole(text.into()))
         };
         *response.status_mut() = self.code;
         if let Some(allow) = self.allow {

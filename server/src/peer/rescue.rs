@@ -30,9 +30,11 @@ use trilith_member::core::{Handle, stored_snapshot};
 use trilith_member::repair::{Entries, Peers};
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::SnapshotMetadata;
+use trilith_net::http::client::{Connection, IO_TIMEOUT, Payload, call, next_data, read_response};
+use trilith_net::tls::Connector;
+use trilith_process::worker;
 
 use super::CLUSTER_ID;
-use super::client::{Connection, IO_TIMEOUT, Payload, call, next_data, read_response};
 use super::codec::MESSAGE_BYTES_MAX;
 use super::export::{Format, ResumableExport};
 use super::fetch::fetch_members;
@@ -41,8 +43,6 @@ use super::link::{
 };
 use super::reply::{Refusal, add, with_type};
 use super::stream::Reply;
-use crate::tls::Connector;
-use crate::worker;
 
 pub(super) const PATH_PREFIX: &str = "/raft/rescue/";
 /// The position of a store: a raftpb.SnapshotMetadata in base64.

@@ -21,8 +21,9 @@ use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use trilith_proto::raftpb::MessageType;
+use trilith_net::http::client::next_data;
+use trilith_process::runtime::Tokio;
 
-use super::client::next_data;
 use super::codec::{Kind, MESSAGE_BYTES_MAX, decode_message};
 use super::export::IMAGE_VERSION_PATH;
 use super::link::{
@@ -34,7 +35,6 @@ use super::snapshot::OFFSET_HEADER;
 use super::stream::{Reply, StreamBody};
 use super::transport::Shared;
 use super::{CLUSTER_ID, Remote, digest, receive, repair, rescue};
-use crate::runtime::Tokio;
 
 /// etcd's size limit for lease requests. Also used for hash requests.
 const SMALL_BODY_BYTES_MAX: u64 = 64 << 10;

@@ -20,12 +20,12 @@ use tokio::time::{Instant, sleep_until};
 use trilith_engine::{Root, StoreError};
 use trilith_member::core::PeerEvent;
 use trilith_proto::raftpb::Message;
+use trilith_net::http::client::{Connection, IO_TIMEOUT, Payload, call, read_response};
+use trilith_process::worker;
 
 use super::PeerError;
-use super::client::{Connection, IO_TIMEOUT, Payload, call, read_response};
 use super::export::{Format, IMAGE_VERSION_PATH, ResumableExport};
 use super::link::{Link, Peer};
-use crate::worker;
 
 /// A Trilith extension: the database offset at which the body continues. It also tells the receiver that the sender
 /// can resume.

@@ -21,7 +21,7 @@ use super::{
     Listener, Options, PeerError, Remote, Sink, dial, digest, fetch, pipeline, port, probe, receive, repair,
     snapshot,
 };
-use crate::versions::Versions;
+use super::versions::Versions;
 
 /// Limits the unknown senders that are registered as remotes.
 const SENDERS_MAX: usize = 64;

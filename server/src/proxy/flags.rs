@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use trilith_member::url::Url;
 use trilith_tls::{Limits, Settings};
+use trilith_net::grpc::server;
 
 use super::upstream;
 use crate::config::subcommand::{Command, Values};
 use crate::discovery::endpoints::Lookup;
-use crate::{ports, rpc};
+use crate::run::ports;
 
 pub(super) const START: Command = Command::start("grpc-proxy", ABOUT, include_str!("flags.tsv"));
 
@@ -30,7 +31,7 @@ pub(super) struct Flags {
     pub(super) auto_sync_interval: Duration,
     pub(super) listen: Url,
     pub(super) metrics_url: Option<Url>,
-    pub(super) server: rpc::Options,
+    pub(super) server: server::Options,
     /// TLS towards clients. It has no certificate yet under --auto-tls.
     pub(super) tls: Settings,
     pub(super) validity_years: u32,
@@ -150,8 +151,8 @@ fn upstream_options(values: &Values) -> upstream::Options {
     }
 }
 
-fn server_options(values: &Values, max_send_bytes: usize) -> rpc::Options {
-    rpc::Options {
+fn server_options(values: &Values, max_send_bytes: usize) -> server::Options {
+    server::Options {
         receive_limit: max_send_bytes.max(REQUEST_BYTES_MAX),
         // The members log slow calls.
         slow_call: Duration::MAX,
@@ -163,10 +164,10 @@ fn server_options(values: &Values, max_send_bytes: usize) -> rpc::Options {
         keepalive_timeout: duration_or(values, "grpc-keepalive-timeout", 20),
         ping_interval_min: duration_or(values, "grpc-keepalive-min-time", 300),
         limits_pings_over_tls: true,
-        idle_timeout: rpc::IDLE_TIMEOUT,
+        idle_timeout: server::IDLE_TIMEOUT,
         max_connections: ports::max_connections(),
         io_threads: 1,
-        pools: crate::memory::pools(),
+        pools: trilith_process::memory::pools(),
     }
 }
 

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use http::header::{CONTENT_LENGTH, HOST, HeaderMap};
 use trilith_member::pool::Pool;
 use trilith_member::status::{self, Status};
+use trilith_net::grpc::client::Receiver;
+use trilith_net::grpc::server::{Call, Outlet, Replies, Requests};
 
 use super::messages::Messages;
 use super::seen::Seen;
 use super::upstream::Upstream;
-use crate::grpc_client::Receiver;
-use crate::rpc::{Call, Outlet, Replies, Requests};
 
 /// The methods of the Auth service that change no permission.
 const AUTH_READS: [&str; 6] = ["Authenticate", "AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList"];

@@ -14,13 +14,13 @@ use trilith_member::pool::Pool;
 use trilith_member::reply::Reply;
 use trilith_member::status::{self, Code, Status};
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use trilith_net::grpc::client::{Receiver, Sender};
+use trilith_net::grpc::server::{Call, Replies, Requests};
 
 use super::identity::Identity;
 use super::leader::Leader;
 use super::seen::Seen;
 use super::upstream::Upstream;
-use crate::grpc_client::{Receiver, Sender};
-use crate::rpc::{Call, Replies, Requests};
 
 /// The maximum number of unanswered requests on a client's stream.
 const PENDING_REQUESTS_MAX: usize = 128;

@@ -45,7 +45,7 @@ impl Leader {
         metadata: &HeaderMap,
         serve: impl Future<Output = Result<(), Status>>,
     ) -> Result<(), Status> {
-        if !crate::rpc::requires_leader(metadata) {
+        if !trilith_net::grpc::server::requires_leader(metadata) {
             return serve.await;
         }
         let mut present = self.subscribe();

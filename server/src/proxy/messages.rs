@@ -9,11 +9,11 @@ use trilith_member::reply::Reply;
 use trilith_member::status::{Code, Status};
 use trilith_member::watch::allowance;
 use trilith_proto::etcdserverpb::ResponseHeader;
+use trilith_net::grpc::client::Receiver;
+use trilith_net::grpc::frame::HEADER_BYTES;
+use trilith_net::grpc::server::Outlet;
 
 use super::rewrite::Rewriter;
-use crate::grpc_client::Receiver;
-use crate::grpc_frame::HEADER_BYTES;
-use crate::rpc::Outlet;
 
 /// A response header ends within this many bytes of its message.
 const PREFIX_BYTES: usize = 64;

@@ -10,14 +10,14 @@ use tokio::time::timeout;
 use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
+use trilith_net::http::text::{error, with_type};
+use trilith_net::tls::Connector;
+use trilith_net::http::{self, Page, Site, health_report};
 
 use super::metrics::ProxyMetrics;
 use super::upstream::{Options, Upstream};
-use crate::http_text::{error, with_type};
-use crate::metrics::ServerMetrics;
+use crate::api::ServerMetrics;
 use crate::peer;
-use crate::tls::Connector;
-use crate::web::{self, Page, Site, health_report};
 
 /// The key and the time limits of etcd's health checks.
 const HEALTH_KEY: &str = "a";
@@ -92,8 +92,8 @@ impl ProxySite {
     }
 
     fn own_metrics(&self) -> Response<String> {
-        match web::metrics::without_member(self.proxy_metrics.families(), &self.server_metrics) {
-            Ok(text) => with_type(web::metrics::CONTENT_TYPE, text),
+        match http::metrics::without_member(self.proxy_metrics.families(), &self.server_metrics) {
+            Ok(text) => with_type(http::metrics::CONTENT_TYPE, text),
             Err(status) => error(StatusCode::INTERNAL_SERVER_ERROR, &status.message),
         }
     }

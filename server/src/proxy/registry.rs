@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb as pb;
+use trilith_net::grpc::server::Stop;
 
 use super::upstream::Upstream;
-use crate::rpc::Stop;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time limit for a step of the registration.

@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use prost::encoding::decode_varint;
 use trilith_member::status::{Code, Status};
+use trilith_net::grpc::frame::HEADER_BYTES;
 
 use super::namespace::Namespace;
-use crate::grpc_frame::HEADER_BYTES;
 
 /// Field 15, which no message with keys has: as the number 0, and as the tag of bytes.
 const PADDING: [u8; 2] = [15 << 3, 0];

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use trilith_member::reply::Reply;
 use trilith_proto::etcdserverpb::MemberListRequest;
+use trilith_net::grpc::metrics::CallMetrics;
+use trilith_net::grpc::server::{Call, PlainHttp, Routes};
 
 use super::budget::Budget;
 use super::flags::Flags;
@@ -16,8 +18,6 @@ use super::registry::Registry;
 use super::seen::Seen;
 use super::upstream::Upstream;
 use super::watch::{Context, Watches};
-use crate::metrics::CallMetrics;
-use crate::rpc::{Call, PlainHttp, Routes};
 
 /// All services of the proxy's port. Clones share them.
 #[derive(Debug, Clone)]

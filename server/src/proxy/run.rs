@@ -18,6 +18,13 @@ use trilith_member::status;
 use trilith_member::url::Url;
 use trilith_proto::etcdserverpb as pb;
 use trilith_tls::{CertificateInfo, Settings, Source, pem};
+use trilith_net::http::Access;
+use trilith_net::grpc::server::monitoring_options;
+use trilith_net::grpc::server::{Server, Stop};
+use trilith_process::signals::{log_shutdown, shutdown_signal};
+use trilith_net::tls::{Acceptor, Connector, Handshakes, self_signed};
+use trilith_net::http::Pages;
+use trilith_process::{profiles, logging, systemd};
 
 use super::budget::Budget;
 use super::flags::{self, Flags};
@@ -27,15 +34,8 @@ use super::registry::Registry;
 use super::routes::Proxy;
 use super::upstream::{self, Upstream};
 use crate::config::subcommand::Refusal;
-use crate::config::web::Access;
 use crate::discovery::endpoints::discover;
-use crate::metrics::ServerMetrics;
-use crate::ports::monitoring_options;
-use crate::rpc::{Server, Stop};
-use crate::signals::{log_shutdown, shutdown_signal};
-use crate::tls::{Acceptor, Connector, Handshakes, self_signed};
-use crate::web::Pages;
-use crate::{debug, logging, systemd};
+use crate::api::ServerMetrics;
 
 /// Time limit for reading the cluster's member list.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ fn start(mut flags: Flags) -> Result<Signal, String> {
         flags.tls = self_signed(flags.tls, &dir, &hosts, flags.validity_years)?;
     }
     if flags.pprof {
-        debug::enable();
+        profiles::enable();
     }
     let outcome = LocalSet::new().block_on(&runtime, serve(&flags));
     // The remaining threads only look up names.
@@ -80,7 +80,7 @@ async fn serve(flags: &Flags) -> Result<Signal, String> {
     let source = flags.listen.is_tls().then(|| Source::open(flags.tls.clone()).map(Arc::new));
     let source = source.transpose().map_err(|error| format!("failed to create TLS listener: {error}"))?;
     let acceptor = source.clone().map(|source| Acceptor::for_clients(source, Handshakes::default()));
-    let budget = Budget::new(crate::memory::pools());
+    let budget = Budget::new(trilith_process::memory::pools());
     let site = site(flags, connect(flags, &budget)?, source);
     let clients = bind(Some(&flags.listen), acceptor.as_ref(), "listening for gRPC proxy client requests")?;
     let monitoring = bind(flags.metrics_url.as_ref(), acceptor.as_ref(), "gRPC proxy listening for metrics")?;
@@ -90,7 +90,7 @@ async fn serve(flags: &Flags) -> Result<Signal, String> {
     let registry = Arc::new(Registry::new(site.cluster.clone(), flags.advertise.clone(), prefix));
     let (calls, metrics) = (Arc::clone(&site.server_metrics.calls), Arc::clone(&site.proxy_metrics));
     let proxy = Proxy::new(flags, site.cluster.clone(), &registry, calls, metrics, budget);
-    let gateway = (proxy.clone(), crate::memory::pools().gateway.clone());
+    let gateway = (proxy.clone(), trilith_process::memory::pools().gateway.clone());
     let pages = Pages::for_clients(site.clone(), Access::default(), Some(gateway));
     let (stop, stopped) = Stop::new();
     let options = monitoring_options(flags.server);

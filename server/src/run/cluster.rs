@@ -2,13 +2,13 @@
 
 use trilith_member::config::Join;
 use trilith_member::quarantine::{Cause, Quarantine};
+use trilith_net::tls::Connector;
 
-use crate::bootstrap;
+use super::bootstrap;
 use crate::config::Config;
 use crate::config::discovery::Discovery;
 use crate::discovery::{self, JoinError};
 use crate::peer::Remote;
-use crate::tls::Connector;
 
 /// Looks up the initial cluster in DNS, if --discovery-srv asks for that.
 pub(super) fn discover_by_dns(config: &mut Config) -> Result<(), String> {

@@ -14,11 +14,12 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use rustix::process::Signal;
+use trilith_process::logging;
 
 use self::failure::Failure;
 use crate::config::{Config, Refusal, help};
-use crate::default_host::default_host;
-use crate::{gateway, logging, proxy};
+use crate::run::default_host::default_host;
+use crate::{gateway, proxy};
 
 /// How the process ends.
 #[derive(Debug)]
@@ -38,7 +39,7 @@ pub fn main(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> End {
-    crate::ports::raise_open_file_limit();
+    trilith_process::open_files::raise_limit();
     let outcome = run(args, env);
     log::logger().flush();
     outcome.unwrap_or_else(End::Exit)

@@ -5,11 +5,11 @@ use trilith_engine::bolt::{Kind, kind_of};
 use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
 use trilith_member::repair::StartupRepair;
+use trilith_net::tls::Connector;
 
 use crate::peer::rescue::Client;
-use crate::ports::Ports;
-use crate::tls::Connector;
-use crate::web::Phase;
+use super::ports::Ports;
+use crate::api::Phase;
 
 /// No attempt begins after this many election timeouts. The peers may be starting too, or electing a leader.
 const WAIT_ELECTION_TIMEOUTS: u32 = 30;

@@ -10,18 +10,20 @@ use tokio::task::JoinHandle;
 use trilith_member::core::{Core, Handle};
 use trilith_member::error::Fatal;
 use trilith_member::quarantine::Quarantine;
+use trilith_process::signals::log_shutdown;
+use trilith_net::tls::Connector;
+use trilith_process::{memory, systemd};
 
 use super::failure::Failure;
-use crate::backup::Backup;
+use crate::driver::backup::Backup;
 use crate::config::Config;
 use crate::config::budget::Budget;
 use crate::corruption::Monitor;
 use crate::driver::{self, Ended};
 use crate::peer::Transport;
-use crate::ports::Ports;
-use crate::signals::log_shutdown;
-use crate::tls::Connector;
-use crate::{corruption, disk_space, dispatch, memory, systemd};
+use super::ports::Ports;
+use crate::corruption;
+use crate::driver::{disk_space, dispatch};
 
 /// Runs the core until a signal arrives, and the client ports once the member is ready. Then stops them in order.
 pub(super) async fn serve(

@@ -13,6 +13,12 @@ use trilith_member::config::{Config as MemberConfig, Join, Peer};
 use trilith_member::repair::has_run_before;
 use trilith_member::url::Url;
 use trilith_wal::{IoChoice, Wal};
+use trilith_process::runtime::lower_thread_priority;
+use trilith_process::signals::{log_shutdown, shutdown_signal};
+use trilith_net::grpc::tracing::Exporter;
+use trilith_process::profiles;
+use trilith_process::runtime::page_loads;
+use trilith_net::tls;
 
 use super::failure::Failure;
 use super::serve::serve;
@@ -20,12 +26,9 @@ use super::{cluster, data_dir, rescue};
 use crate::config::Config;
 use crate::config::discovery::Discovery;
 use crate::peer::{self, Transport};
-use crate::ports::Ports;
-use crate::runtime::lower_thread_priority;
-use crate::signals::{log_shutdown, shutdown_signal};
-use crate::tracing::Exporter;
-use crate::web::Phase;
-use crate::{auth, corruption, debug, page_loads, tls};
+use super::ports::Ports;
+use crate::api::Phase;
+use crate::{auth, corruption};
 
 /// How long the process waits for its threads at the end.
 const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -137,7 +140,7 @@ async fn open_and_serve(
         metrics: Arc::clone(handle.metrics()),
     };
     if config.pprof {
-        debug::enable();
+        profiles::enable();
     }
     let exporter = config.tracing.take().map(Exporter::start);
     let transport = Transport::start(options, listener, handle.clone());

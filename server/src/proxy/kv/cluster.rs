@@ -6,9 +6,9 @@ use http::HeaderMap;
 use trilith_member::pool::Pool;
 use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::ResponseHeader;
+use trilith_net::grpc::client::Receiver;
 
 use super::keys::Keyed;
-use crate::grpc_client::Receiver;
 use crate::proxy::messages::{Messages, Start};
 use crate::proxy::namespace::Namespace;
 use crate::proxy::seen::Seen;

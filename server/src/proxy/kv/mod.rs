@@ -21,6 +21,7 @@ use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::{self as pb, RangeRequest};
 use trilith_proto::{v3electionpb as election, v3lockpb as lock};
+use trilith_net::grpc::server::{Call, Outlet, Replies};
 
 use self::cache::{Cache, Miss};
 use self::cluster::{Cluster, RANGE, TXN};
@@ -35,7 +36,6 @@ use super::namespace::Namespace;
 use super::rewrite::{Rewriter, Shape};
 use super::seen::Seen;
 use super::upstream::Upstream;
-use crate::rpc::{Call, Outlet, Replies};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
@@ -130,7 +130,7 @@ impl Kv {
                 );
             }
             // A member may accept another spelling of the paths above, such as one without the first slash.
-            _ if !path.starts_with('/') => call.refuse(crate::rpc::no_such_method(path)),
+            _ if !path.starts_with('/') => call.refuse(trilith_net::grpc::server::no_such_method(path)),
             _ => forward(&self.cluster.upstream, &self.cluster.seen, &self.cluster.pool, path, call),
         }
     }

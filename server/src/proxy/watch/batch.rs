@@ -9,10 +9,10 @@ use trilith_member::watch::allowance;
 use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use trilith_proto::mvccpb::{self, event::EventType};
+use trilith_net::grpc::frame::HEADER_BYTES;
+use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Outlet};
 
-use crate::grpc_frame::HEADER_BYTES;
 use crate::proxy::namespace::Namespace;
-use crate::rpc::{CHUNK_BYTES_MAX, Outlet};
 
 /// The number of the field `WatchResponse.events`.
 pub(super) const EVENTS_FIELD: u32 = 11;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use trilith_member::reply::Reply;
 use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
+use trilith_net::grpc::server::Outlet;
 
 use super::batch::{Batch, Format, head, send_events};
 use super::catch_up::CatchUp;
@@ -15,7 +16,6 @@ use super::feed::{Feeds, Subscription};
 use super::queue::Queue;
 use super::relay::Relay;
 use super::source::{Context, End};
-use crate::rpc::Outlet;
 
 /// The response side of a client's stream.
 pub(super) struct Output<'r> {

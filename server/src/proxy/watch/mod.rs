@@ -21,7 +21,8 @@ mod stream;
 
 use std::sync::Arc;
 
-use crate::rpc::{Call, Replies, Requests};
+use trilith_net::grpc::server::{Call, Replies, Requests};
+
 use feed::Feeds;
 pub(super) use source::Context;
 

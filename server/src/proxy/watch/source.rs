@@ -16,9 +16,9 @@ use trilith_proto::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use trilith_proto::mvccpb;
+use trilith_net::grpc::client::Sender;
 
 use super::batch::{Batch, EVENTS_FIELD, Event};
-use crate::grpc_client::Sender;
 use crate::proxy::budget::Budget;
 use crate::proxy::identity::Identity;
 use crate::proxy::leader::Leader;

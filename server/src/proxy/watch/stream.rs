@@ -18,6 +18,7 @@ use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use trilith_net::grpc::server::{Outlet, Replies, Requests};
 
 use super::batch::{Format, head};
 use super::feed::Feeds;
@@ -25,7 +26,6 @@ use super::group::{Group, Output};
 use super::queue::Queue;
 use super::source::{Admission, DUPLICATE_ID, NO_WATCHER, RETRY_DELAY, Topic};
 use crate::proxy::identity::Identity;
-use crate::rpc::{Outlet, Replies, Requests};
 
 /// The maximum number of pipelined requests that are answered together.
 const REQUESTS_PER_ROUND_MAX: usize = 64;

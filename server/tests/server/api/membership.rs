@@ -10,10 +10,11 @@ use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::service::cluster::{Peers, Promoting};
 use trilith_member::url::Url;
+use trilith_net::grpc::server::{Options, Server, Stop};
+use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb as pb;
+use trilith_server::api::Api;
 use trilith_server::driver;
-use trilith_server::rpc::{Api, Options, Server, Stop};
-use trilith_server::runtime::Tokio;
 
 use crate::support::{Client, block_on, new_data_dir};
 
@@ -55,10 +56,10 @@ fn with_member<F: Future<Output = ()>>(name: &str, test: impl FnOnce(Client) -> 
             keepalive_timeout: Duration::from_secs(20),
             ping_interval_min: Duration::from_secs(5),
             limits_pings_over_tls: true,
-            idle_timeout: trilith_server::rpc::IDLE_TIMEOUT,
+            idle_timeout: trilith_net::grpc::server::IDLE_TIMEOUT,
             max_connections: 1000,
             io_threads: 1,
-            pools: trilith_server::memory::pools(),
+            pools: trilith_process::memory::pools(),
         };
         let serving = tokio::task::spawn_local(server.run(api, options, stopped));
         test(Client::connect(address).await).await;

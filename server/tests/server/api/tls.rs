@@ -13,9 +13,9 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::{ClientConnection, ProtocolVersion};
 use trilith_member::reply::Reply;
 use trilith_member::url::Url;
+use trilith_net::grpc::server::{Call, Options, Routes, Server, Stop};
+use trilith_net::tls::{Acceptor, Connector, HANDSHAKES_MAX, Handshakes};
 use trilith_proto::mvccpb::KeyValue;
-use trilith_server::rpc::{Call, Options, Routes, Server, Stop};
-use trilith_server::tls::{Acceptor, Connector, HANDSHAKES_MAX, Handshakes};
 use trilith_testkit::{Rng, TempDir, free_address};
 use trilith_tls::{Limits, Settings, Source};
 
@@ -330,7 +330,7 @@ fn slow_handshakes_do_not_affect_other_clients() {
         }
         let begin = std::time::Instant::now();
         put(address, &fixture.anonymous()).await.unwrap();
-        assert!(begin.elapsed() < trilith_server::tls::HANDSHAKE_TIMEOUT / 4, "{:?}", begin.elapsed());
+        assert!(begin.elapsed() < trilith_net::tls::HANDSHAKE_TIMEOUT / 4, "{:?}", begin.elapsed());
         // The oldest handshakes were evicted, and the others time out.
         let mut rest = Vec::new();
         for mut socket in silent {
@@ -475,10 +475,10 @@ fn the_common_name_stays_with_the_connection() {
                 keepalive_timeout: WAIT_TIMEOUT,
                 ping_interval_min: std::time::Duration::from_secs(5),
                 limits_pings_over_tls: true,
-                idle_timeout: trilith_server::rpc::IDLE_TIMEOUT,
+                idle_timeout: trilith_net::grpc::server::IDLE_TIMEOUT,
                 max_connections: 1000,
                 io_threads: 1,
-                pools: trilith_server::memory::pools(),
+                pools: trilith_process::memory::pools(),
             };
             let (stop, stopped) = Stop::new();
             let running = tokio::task::spawn_local(server.run(EchoCommonName, options, stopped));
@@ -544,7 +544,7 @@ fn peers_check_each_other() {
         // With self-signed certificates, neither side verifies the other.
         let urls = trilith_member::url::parse_list("https://127.0.0.1:1").unwrap();
         let dir = fixture.files.path("fixtures/peer");
-        let own = trilith_server::tls::self_signed(Settings::default(), &dir, &urls, 1).unwrap();
+        let own = trilith_net::tls::self_signed(Settings::default(), &dir, &urls, 1).unwrap();
         assert_eq!(handshake(&own, &own, "somewhere.example").await, (true, Ok(b'x')));
         assert!(Path::new(&own.key_file).ends_with("fixtures/peer/key.pem"));
     });

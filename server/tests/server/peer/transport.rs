@@ -16,11 +16,11 @@ use trilith_engine::bolt::{Export, Import, import};
 use trilith_member::apply::members::Member;
 use trilith_member::core::PeerEvent;
 use trilith_member::url::Url;
+use trilith_net::tls::Connector;
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_server::peer::{
     Listener, Options, PeerError, Remote, Transport, fetch_downgrade_enabled, fetch_members, fetch_version,
 };
-use trilith_server::tls::Connector;
 use trilith_testkit::{TempDir, free_address};
 
 use crate::support::WAIT_TIMEOUT;

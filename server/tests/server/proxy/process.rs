@@ -5,8 +5,8 @@ use std::os::unix::net::UnixDatagram;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use trilith_net::tls::{Connector, Handshakes};
 use trilith_proto::etcdserverpb as pb;
-use trilith_server::tls::{Connector, Handshakes};
 use trilith_testkit::{TempDir, free_address};
 use trilith_tls::{Limits, Settings};
 

@@ -22,8 +22,8 @@ use trilith_member::status::{self, Status};
 use trilith_member::url::Url;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse, ResponseHeader};
 use trilith_proto::raftpb::{Entry, Message, MessageType, Snapshot, SnapshotMetadata};
+use trilith_server::peer::versions::Versions;
 use trilith_server::peer::{BoxFuture, Listener, Options, Remote, Sink, Transport};
-use trilith_server::versions::Versions;
 use trilith_testkit::{Rng, TempDir};
 
 use super::WAIT_TIMEOUT;

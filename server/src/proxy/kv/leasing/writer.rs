@@ -13,6 +13,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::response_op::Response;
 use trilith_proto::mvccpb::KeyValue;
+use trilith_net::grpc::server::Outlet;
 
 use super::marker::{changed, created_at, txn};
 use super::owner::Leasing;
@@ -21,7 +22,6 @@ use crate::proxy::kv::keys::Keyed;
 use crate::proxy::messages::{Messages, fits};
 use crate::proxy::namespace::NO_END;
 use crate::proxy::rewrite::{Rewriter, Shape};
-use crate::rpc::Outlet;
 
 const REVOKE: &[u8] = b"REVOKE";
 /// The most guards or revocations in one transaction. They count against the cluster's `--max-txn-ops`.

@@ -1,0 +1,280 @@
+//! The two halves of a call. Dropping both cancels it.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+
+use bytes::{BufMut, Bytes};
+use h2::client::ResponseFuture;
+use h2::{RecvStream, SendStream};
+use http::HeaderMap;
+use prost::Message;
+use trilith_member::reply::Reply;
+use trilith_member::status::{Code, Status};
+
+use super::unavailable;
+use crate::grpc::flow_control::poll_send;
+use crate::grpc::frame::Frames;
+use crate::percent;
+
+/// Copying this much of a message is cheaper than a separate DATA frame for its length.
+const COPY_BYTES_MAX: usize = 4 << 10;
+
+/// State shared by the calls of a connection.
+#[derive(Debug)]
+pub(super) struct Calls {
+    pub(super) open: AtomicUsize,
+    /// Calls that were canceled without an answer since the last answer.
+    pub(super) abandoned: AtomicUsize,
+    pub(super) lost: Status,
+    receive_limit: usize,
+}
+
+impl Calls {
+    pub(super) fn new(receive_limit: usize, lost: Status) -> Calls {
+        Calls { open: AtomicUsize::new(0), abandoned: AtomicUsize::new(0), lost, receive_limit }
+    }
+
+    pub(super) fn interrupted(&self, error: &h2::Error) -> Status {
+        log::debug!(error:% = error; "outgoing gRPC call was interrupted");
+        self.lost.clone()
+    }
+}
+
+/// Sends the requests of a call.
+#[derive(Debug)]
+pub struct Sender {
+    stream: SendStream<Bytes>,
+    /// The unsent part of the current message.
+    rest: Bytes,
+    limit: usize,
+}
+
+impl Sender {
+    pub(super) fn new(stream: SendStream<Bytes>, limit: usize) -> Sender {
+        Sender { stream, rest: Bytes::new(), limit }
+    }
+
+    /// Sends a message as the server's window allows. If canceled, the next operation completes the message.
+    ///
+    /// # Errors
+    /// The message is too large, or the call has ended (`Unavailable`). The [`Receiver`] reports why it ended.
+    pub async fn send(&mut self, message: &impl Message) -> Result<(), Status> {
+        self.check_len(message.encoded_len())?;
+        self.send_frame(Reply::of(message).0).await
+    }
+
+    /// Like [`Sender::send`], for an encoded message.
+    pub async fn send_bytes(&mut self, message: &[u8]) -> Result<(), Status> {
+        self.check_len(message.len())?;
+        self.send_frame(Reply::build(message.len(), |frame| frame.put_slice(message)).0).await
+    }
+
+    /// Queues the only request of a call and half-closes it. Fails only if the message is too large.
+    pub fn send_only(mut self, mut message: Bytes) -> Result<(), Status> {
+        self.check_len(message.len())?;
+        let len = (message.len() as u32).to_be_bytes();
+        let first = [&[0][..], &len, &message.split_to(message.len().min(COPY_BYTES_MAX))].concat();
+        if self.stream.send_data(first.into(), message.is_empty()).is_ok() && !message.is_empty() {
+            self.rest = message;
+            self.close();
+        }
+        Ok(())
+    }
+
+    /// Tells the server that no more requests follow.
+    pub fn close(&mut self) {
+        // Fails only if the call has ended, which the receiver reports.
+        let _ = self.stream.send_data(std::mem::take(&mut self.rest), true);
+    }
+
+    async fn send_frame(&mut self, frame: Bytes) -> Result<(), Status> {
+        self.flush().await?;
+        self.rest = frame;
+        self.flush().await
+    }
+
+    async fn flush(&mut self) -> Result<(), Status> {
+        let sent = poll_fn(|cx| poll_send(&mut self.stream, &mut self.rest, cx)).await;
+        sent.map_err(|_| unavailable("the call has ended"))
+    }
+
+    fn check_len(&self, len: usize) -> Result<(), Status> {
+        if len <= self.limit {
+            return Ok(());
+        }
+        let message = format!("trying to send message larger than max ({len} vs. {})", self.limit).into();
+        Err(Status { code: Code::ResourceExhausted, message })
+    }
+}
+
+/// Receives the replies of a call.
+#[derive(Debug)]
+pub struct Receiver {
+    state: State,
+    frames: Frames,
+    calls: Arc<Calls>,
+}
+
+#[derive(Debug)]
+enum State {
+    Head(ResponseFuture),
+    Body(RecvStream),
+    Ended(Result<(), Status>, Option<HeaderMap>),
+}
+
+impl State {
+    fn ended(trailers: HeaderMap) -> State {
+        match outcome(&trailers) {
+            Some(outcome) => State::Ended(outcome, Some(trailers)),
+            None => State::failed(unavailable("the server ended the call without a status")),
+        }
+    }
+
+    fn failed(status: Status) -> State {
+        State::Ended(Err(status), None)
+    }
+}
+
+impl Receiver {
+    pub(super) fn new(response: ResponseFuture, calls: Arc<Calls>) -> Receiver {
+        calls.open.fetch_add(1, Relaxed);
+        Receiver { state: State::Head(response), frames: Frames::new(calls.receive_limit), calls }
+    }
+
+    /// Returns the next message, or `None` once the call has succeeded. Cancel safe.
+    pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
+        self.next_bytes().await?.map(M::decode).transpose().map_err(Status::internal)
+    }
+
+    /// Like [`Receiver::next`], without decoding.
+    pub async fn next_bytes(&mut self) -> Result<Option<Bytes>, Status> {
+        poll_fn(|cx| self.poll_next(cx)).await
+    }
+
+    /// Returns the reply of a unary call.
+    pub async fn single<M: Message + Default>(mut self) -> Result<M, Status> {
+        let reply = self.next_bytes().await?;
+        match (reply, self.next_bytes().await?) {
+            (Some(reply), None) => M::decode(reply).map_err(Status::internal),
+            _ => Err(Status::new(Code::Internal, "the server did not send exactly one reply")),
+        }
+    }
+
+    /// The polling form of [`Receiver::next_bytes`].
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        loop {
+            if let Some(message) = self.frames.take()? {
+                return Poll::Ready(Ok(Some(message)));
+            }
+            match ready!(self.poll_chunk(cx))? {
+                Some(chunk) => self.frames.push(chunk),
+                None if self.frames.is_partial() => {
+                    return Poll::Ready(Err(Status::new(Code::Internal, "unexpected EOF")));
+                }
+                None => return Poll::Ready(Ok(None)),
+            }
+        }
+    }
+
+    /// Waits for the response headers. Returns `None` if the call ended without any, or if reading has begun.
+    pub(crate) async fn headers(&mut self) -> Option<HeaderMap> {
+        poll_fn(|cx| self.poll_headers(cx)).await
+    }
+
+    /// Returns the next bytes of the response, regardless of message boundaries. Do not mix it with `next`.
+    pub(crate) async fn next_chunk(&mut self) -> Result<Option<Bytes>, Status> {
+        poll_fn(|cx| self.poll_chunk(cx)).await
+    }
+
+    /// Returns the length in a frame header, if the connection accepts such a message.
+    pub(crate) fn message_len(&self, header: &[u8]) -> Result<usize, Status> {
+        self.frames.check_header(header)
+    }
+
+    /// Takes the trailers, including the status, if the server has ended the call.
+    pub(crate) fn take_trailers(&mut self) -> Option<HeaderMap> {
+        let State::Ended(_, trailers) = &mut self.state else { return None };
+        trailers.take()
+    }
+
+    fn poll_headers(&mut self, cx: &mut Context<'_>) -> Poll<Option<HeaderMap>> {
+        let State::Head(response) = &mut self.state else { return Poll::Ready(None) };
+        let response = ready!(Pin::new(response).poll(cx));
+        self.calls.abandoned.store(0, Relaxed);
+        let mut headers = None;
+        self.state = match response.map(http::Response::into_parts) {
+            Ok((head, _)) if head.headers.contains_key("grpc-status") => State::ended(head.headers),
+            Ok((head, body)) if head.status.is_success() => {
+                headers = Some(head.headers);
+                State::Body(body)
+            }
+            Ok((head, _)) => {
+                State::failed(unavailable(format!("unexpected HTTP status code {}", head.status)))
+            }
+            Err(error) => State::failed(self.calls.interrupted(&error)),
+        };
+        Poll::Ready(headers)
+    }
+
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        loop {
+            match &mut self.state {
+                State::Head(_) => drop(ready!(self.poll_headers(cx))),
+                State::Body(body) => {
+                    let trailers = match ready!(body.poll_data(cx)) {
+                        Some(Ok(chunk)) => {
+                            // Fails only on a closed stream, which the next read reports.
+                            let _ = body.flow_control().release_capacity(chunk.len());
+                            return Poll::Ready(Ok(Some(chunk)));
+                        }
+                        Some(Err(error)) => Err(error),
+                        None => ready!(body.poll_trailers(cx)),
+                    };
+                    self.state = match trailers {
+                        Ok(trailers) => State::ended(trailers.unwrap_or_default()),
+                        Err(error) => State::failed(self.calls.interrupted(&error)),
+                    };
+                }
+                State::Ended(outcome, _) => return Poll::Ready(outcome.clone().map(|()| None)),
+            }
+        }
+    }
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        self.calls.open.fetch_sub(1, Relaxed);
+        if matches!(self.state, State::Head(_)) {
+            self.calls.abandoned.fetch_add(1, Relaxed);
+        }
+    }
+}
+
+/// Parses the gRPC status, if the headers contain one.
+fn outcome(headers: &HeaderMap) -> Option<Result<(), Status>> {
+    let code = headers.get("grpc-status")?.to_str().ok().and_then(|code| code.parse().ok());
+    let code = code.and_then(Code::from_number).unwrap_or(Code::Unknown);
+    if code == Code::Ok {
+        return Some(Ok(()));
+    }
+    let message = headers.get("grpc-message").map(|message| percent::decode(message.as_bytes()));
+    Some(Err(Status { code, message: message.unwrap_or_default().into() }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn statuses_are_parsed_from_headers() {
+        let mut headers = HeaderMap::new();
+        assert_eq!(outcome(&headers), None);
+        headers.insert("grpc-status", "14".parse().unwrap());
+        headers.insert("grpc-message", "no%20leader".parse().unwrap());
+        assert_eq!(outcome(&headers), Some(Err(Status::new(Code::Unavailable, "no leader"))));
+    }
+}

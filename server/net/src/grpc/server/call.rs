@@ -1,0 +1,692 @@
+//! One call: reads request messages from an h2 stream, writes replies and the status.
+//!
+//! A handler is dropped at its next wait when the client cancels, the connection dies or the deadline passes.
+//! Streaming replies wait for the client's window. A message that has begun is sent to its end before the status:
+//! without its end, the client would report an unexpected end of the stream instead of the status.
+
+use std::cell::RefCell;
+use std::future::{Future, poll_fn};
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use h2::server::SendResponse;
+use h2::{RecvStream, SendStream};
+use http::uri::PathAndQuery;
+use http::{HeaderMap, StatusCode, request};
+use prost::Message;
+use tokio::time::{Instant, Sleep};
+use trilith_member::auth::Caller;
+use trilith_member::metrics::Stopwatch;
+use trilith_member::pool::Reservation;
+use trilith_member::reply::{Body, Parts, Reply};
+use trilith_member::scope::Scope;
+use trilith_member::status::{self, Code, Status};
+use trilith_member::{blocking, slow};
+use trilith_process::runtime::Tokio;
+
+use super::account::Account;
+use super::call_log::CallLog;
+use super::class::Class;
+use super::delivery::{Delivery, EVICTED, Evicted};
+use super::inflow::Inflow;
+use super::{Options, Stop};
+use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
+use super::windows::{Credit, WIDE_BYTES, Windows};
+use super::wire::{self, Refusal};
+use crate::grpc::flow_control::{poll_send, poll_window};
+use crate::grpc::frame::{Frames, HEADER_BYTES};
+use crate::grpc::metrics::{CallMetrics, CallRecorder, SendRecorder};
+use crate::grpc::tracing;
+
+/// The memory to reserve for a part of a unary reply until its size is known, unless the part before was larger.
+const PART_BYTES: usize = 512 << 10;
+
+/// The client has canceled the call or disconnected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClientGone;
+
+/// State shared by the calls of a connection. Each open call holds a reference.
+#[derive(Debug)]
+pub(super) struct Connection {
+    /// The common name of the client's certificate, with `--client-cert-auth`.
+    pub(super) common_name: Option<Arc<str>>,
+    /// The client's address; `None` on a unix socket.
+    pub(super) remote: Option<SocketAddr>,
+    /// The server's address. Set only when tracing is enabled.
+    pub(super) local_addr: Option<SocketAddr>,
+    /// Largest request message, in bytes.
+    pub(super) receive_limit: usize,
+    /// A unary call that takes longer is logged.
+    pub(super) slow_call: Duration,
+    pub(super) stop: Stop,
+    pub(super) account: Rc<Account>,
+    pub(super) windows: Rc<Windows>,
+}
+
+impl Connection {
+    /// An in-process connection, which has no address and no certificate.
+    pub(super) fn local(options: &Options, stop: Stop) -> Connection {
+        let Options { receive_limit, slow_call, pools, .. } = *options;
+        let (account, windows) = (Account::new(pools), Rc::default());
+        Connection {
+            common_name: None,
+            remote: None,
+            local_addr: None,
+            receive_limit,
+            slow_call,
+            stop,
+            account,
+            windows,
+        }
+    }
+}
+
+/// A call that waits for its handler.
+#[derive(Debug)]
+pub struct Call {
+    headers: HeaderMap,
+    requests: Requests,
+    respond: SendResponse<Bytes>,
+    deadline: Option<Instant>,
+    class: Class,
+}
+
+/// The request messages of a call.
+#[derive(Debug)]
+pub struct Requests {
+    inflow: Inflow,
+    connection: Rc<Connection>,
+    /// The client's address, for the log.
+    remote: Option<SocketAddr>,
+    counting: CallRecorder,
+    call_log: Option<Box<CallLog>>,
+}
+
+impl Requests {
+    /// Returns the next encoded message, or `None` after the client's half-close. Cancel safe.
+    pub async fn next_bytes(&mut self) -> Result<Option<Bytes>, Status> {
+        self.receive(false).await
+    }
+
+    async fn receive(&mut self, may_refuse: bool) -> Result<Option<Bytes>, Status> {
+        let message = self.inflow.next(may_refuse).await?;
+        Ok(message.inspect(|message| self.counting.received(message.len())))
+    }
+
+    /// Returns the next message, or `None` after the client's half-close. Cancel safe.
+    pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
+        match self.next_bytes().await? {
+            Some(bytes) => decode(bytes).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Reads the request of a call without client streaming.
+    pub(crate) async fn single(&mut self) -> Result<Bytes, Status> {
+        let missing = || Status::new(Code::Internal, "no request message before the end of the stream");
+        self.receive(true).await?.ok_or_else(missing)
+    }
+
+    fn log_outcome(&mut self, status: &Status) {
+        if let Some(mut log) = self.call_log.take() {
+            log.code = status.code;
+        }
+    }
+
+    /// Records a unary call in its trace span, and logs it if it was slow.
+    fn log(&self, request: Bytes, took: Duration, answer: Option<&Body>) {
+        let (remote, slow_call) = (self.remote, self.connection.slow_call);
+        if let Some(method) = self.counting.method() {
+            if let Some(span) = self.counting.span().filter(|_| answer.is_some()) {
+                span.add_operation(method, request.clone(), took);
+            }
+            slow::Call { method, remote, request, took, expected: slow_call }.log(answer);
+        }
+    }
+}
+
+fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
+    M::decode(bytes).map_err(|error| Status {
+        code: Code::Internal,
+        message: format!("grpc: error unmarshalling request: {error}").into(),
+    })
+}
+
+/// The response side of a stream. `stream` is set once the headers are sent.
+#[derive(Debug)]
+struct Outgoing {
+    respond: SendResponse<Bytes>,
+    stream: Option<SendStream<Bytes>>,
+    /// The unsent part of the current message.
+    rest: Bytes,
+    /// Another server's trailers, which replace the status.
+    trailers: Option<HeaderMap>,
+    /// Set once the call sends in chunks.
+    delivery: Option<Rc<Delivery>>,
+}
+
+impl Outgoing {
+    fn new(respond: SendResponse<Bytes>) -> Outgoing {
+        Outgoing { respond, stream: None, rest: Bytes::new(), trailers: None, delivery: None }
+    }
+
+    fn stream(&mut self) -> Result<&mut SendStream<Bytes>, ClientGone> {
+        if self.stream.is_none() {
+            self.stream = Some(self.respond.send_response(wire::head(), false).map_err(|_| ClientGone)?);
+        }
+        self.stream.as_mut().ok_or(ClientGone)
+    }
+
+    fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        match &mut self.stream {
+            Some(stream) => stream.poll_reset(cx).map(|_| ()),
+            None => self.respond.poll_reset(cx).map(|_| ()),
+        }
+    }
+
+    /// Hands over the rest of the message as the client's window allows.
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ClientGone>> {
+        if self.rest.is_empty() {
+            return Poll::Ready(Ok(()));
+        }
+        let mut rest = std::mem::take(&mut self.rest);
+        let sent = self.stream().map(|stream| poll_send(stream, &mut rest, cx).map_err(|_| ClientGone));
+        self.rest = rest;
+        sent.unwrap_or_else(|gone| Poll::Ready(Err(gone)))
+    }
+
+    /// Hands over a chunk at once, together with its memory.
+    fn send_chunk(&mut self, chunk: &[Bytes], memory: Reservation) -> Result<(), ClientGone> {
+        let delivery = self.delivery.clone().ok_or(ClientGone)?;
+        delivery.send(self.stream()?, chunk, Some(memory)).map_err(|_| ClientGone)
+    }
+
+    /// Sends the status. Errors are ignored: they mean that the client is gone.
+    fn finish(&mut self, outcome: Result<(), Status>) {
+        if let Some(trailers) = self.trailers.take() {
+            let _ = match &mut self.stream {
+                Some(stream) => stream.send_trailers(trailers),
+                None => self.respond.send_response(wire::relayed(trailers), true).map(|_| ()),
+            };
+            return;
+        }
+        let _ = match (self.stream.as_mut(), outcome) {
+            (None, Err(status)) => {
+                self.respond.send_response(wire::trailers_only(StatusCode::OK, &status), true).map(|_| ())
+            }
+            (None, Ok(())) => self
+                .respond
+                .send_response(wire::head(), false)
+                .and_then(|mut stream| stream.send_trailers(wire::ok_trailers())),
+            (Some(stream), Ok(())) => stream.send_trailers(wire::ok_trailers()),
+            (Some(stream), Err(status)) => stream.send_trailers(wire::trailers(&status)),
+        };
+    }
+}
+
+/// The reply messages of a streaming call.
+#[derive(Debug)]
+pub struct Replies(Rc<RefCell<Outgoing>>, SendRecorder, Rc<Account>);
+
+impl Replies {
+    /// Sends the response headers without waiting for the first reply.
+    pub fn open(&mut self) -> Result<(), ClientGone> {
+        self.0.borrow_mut().stream().map(|_| ())
+    }
+
+    /// Hands a reply to h2 as the client's window allows; waits until all of it is handed over.
+    pub async fn send(&mut self, reply: Reply) -> Result<(), ClientGone> {
+        self.1.sent(reply.0.len() - HEADER_BYTES);
+        send(&self.0, reply.0).await
+    }
+
+    /// Waits for the memory of the next chunk of a large response, before the handler builds it. The first call fails
+    /// if waiting does not help.
+    pub(super) async fn reserve_chunk(&mut self, bytes: usize) -> Result<Reservation, Status> {
+        if self.0.borrow().delivery.is_some() {
+            return reserve_chunk(&self.0, bytes).await;
+        }
+        let (delivery, memory) = Delivery::begin(Rc::clone(&self.2), bytes, true).await?;
+        self.0.borrow_mut().delivery = Some(Rc::new(delivery));
+        Ok(memory)
+    }
+
+    /// Hands the replies of a chunk to h2 at once.
+    pub(super) fn send_chunk(&mut self, chunk: Vec<Reply>, memory: Reservation) -> Result<(), ClientGone> {
+        chunk.iter().for_each(|reply| self.1.sent(reply.0.len() - HEADER_BYTES));
+        self.0.borrow_mut().send_chunk(&Vec::from_iter(chunk.into_iter().map(|reply| reply.0)), memory)
+    }
+
+    /// Like [`Replies::open`], with another server's headers.
+    pub(crate) fn open_with(&mut self, headers: HeaderMap) -> Result<(), ClientGone> {
+        let outgoing = &mut *self.0.borrow_mut();
+        let stream = outgoing.respond.send_response(wire::relayed(headers), false);
+        outgoing.stream = Some(stream.map_err(|_| ClientGone)?);
+        Ok(())
+    }
+
+    /// Records a message that is sent with [`Replies::send_part`] in the metrics.
+    pub(crate) fn count(&self, message_bytes: usize) {
+        self.1.sent(message_bytes);
+    }
+
+    /// Like [`Replies::send`], for a part of a frame.
+    pub(crate) async fn send_part(&mut self, part: Bytes) -> Result<(), ClientGone> {
+        send(&self.0, part).await
+    }
+
+    /// Reserves up to `wanted` bytes of the client's window for the next part.
+    pub(super) fn poll_window(
+        &mut self,
+        wanted: usize,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<usize, ClientGone>> {
+        poll_window(self.0.borrow_mut().stream()?, wanted, cx).map_err(|_| ClientGone)
+    }
+
+    /// Sends another server's trailers when the handler returns, instead of the handler's status.
+    pub(crate) fn end_with(&mut self, trailers: HeaderMap) {
+        self.0.borrow_mut().trailers = Some(trailers);
+    }
+}
+
+/// Hands bytes to h2 as the client's window allows; waits until all are handed over.
+async fn send(outgoing: &RefCell<Outgoing>, bytes: Bytes) -> Result<(), ClientGone> {
+    outgoing.borrow_mut().rest = bytes;
+    poll_fn(|cx| outgoing.borrow_mut().poll_send(cx)).await
+}
+
+/// Completes the current message and sends the status, unless the client is gone.
+async fn finish(outgoing: &RefCell<Outgoing>, outcome: Result<(), Status>) {
+    let sent = poll_fn(|cx| {
+        let mut outgoing = outgoing.borrow_mut();
+        match outgoing.poll_gone(cx) {
+            Poll::Ready(()) => Poll::Ready(Err(ClientGone)),
+            Poll::Pending => outgoing.poll_send(cx),
+        }
+    });
+    if sent.await.is_err() {
+        return;
+    }
+    outgoing.borrow_mut().finish(outcome);
+    let Some(delivery) = outgoing.borrow_mut().delivery.take() else { return };
+    let Some(mut stream) = outgoing.borrow_mut().stream.take() else { return };
+    Box::pin(delivery.finish(&mut stream)).await;
+}
+
+/// Waits for the memory of another chunk. Resets the stream if its client must give way.
+async fn reserve_chunk(outgoing: &RefCell<Outgoing>, bytes: usize) -> Result<Reservation, Status> {
+    let delivery = outgoing.borrow().delivery.clone().ok_or(status::CANCELED)?;
+    delivery.next_chunk(bytes).await.map_err(|Evicted| {
+        outgoing.borrow_mut().respond.send_reset(EVICTED);
+        Status::new(Code::ResourceExhausted, "trilith: the client does not read its response")
+    })
+}
+
+/// Sends a large unary reply in parts, encoding the next part while one is sent.
+///
+/// The deadline applies until the first part is ready. As in gRPC's own servers, a client whose deadline passes later
+/// cancels the call, and the call counts as successful.
+async fn send_parts(
+    respond: SendResponse<Bytes>,
+    parts: Box<dyn Parts>,
+    (account, execution): (Rc<Account>, Execution),
+    mut deadline: Deadline,
+    mut counting: CallRecorder,
+) {
+    let outgoing = RefCell::new(Outgoing::new(respond));
+    let poll_gone = |cx: &mut Context<'_>| outgoing.borrow_mut().poll_gone(cx);
+    let message_bytes = parts.message_len();
+    let first = pin!(async {
+        let may_refuse = execution.may_refuse();
+        let (delivery, memory) = match execution.memory {
+            Some(reserved) => *reserved,
+            None => Delivery::begin(Rc::clone(&account), LONG_READ_BYTES, may_refuse).await?,
+        };
+        outgoing.borrow_mut().delivery = Some(Rc::new(delivery));
+        Ok((next_part(&account, parts).await?, memory))
+    });
+    let ((mut part, mut rest), mut memory) = match run_cancelable(first, &mut deadline, poll_gone).await {
+        Some(Ok(first)) => first,
+        Some(Err(status)) => {
+            counting.end(&status);
+            return outgoing.borrow_mut().finish(Err(status));
+        }
+        None => return,
+    };
+    counting.sent(message_bytes as usize);
+    let outcome = {
+        let sending = pin!(async {
+            let mut unsent = HEADER_BYTES as u64 + message_bytes;
+            while let Some(bytes) = part {
+                let len = bytes.len();
+                unsent = unsent.saturating_sub(len as u64);
+                if outgoing.borrow_mut().send_chunk(&[bytes], memory).is_err() || unsent == 0 {
+                    break;
+                }
+                memory = reserve_chunk(&outgoing, PART_BYTES.max(len)).await?;
+                (part, rest) = next_part(&account, rest).await?;
+            }
+            Ok(())
+        });
+        run_cancelable(sending, &mut None, poll_gone).await
+    };
+    counting.end(outcome.as_ref().map_or(&status::OK, status_of));
+    if let Some(outcome) = outcome {
+        finish(&outgoing, outcome).await;
+    }
+}
+
+fn status_of<T>(outcome: &Result<T, Status>) -> &Status {
+    outcome.as_ref().err().unwrap_or(&status::OK)
+}
+
+async fn next_part(
+    account: &Account,
+    mut parts: Box<dyn Parts>,
+) -> Result<(Option<Bytes>, Box<dyn Parts>), Status> {
+    let mut read = pin!(blocking::read(&Tokio, move || {
+        let part = parts.next().transpose()?;
+        Ok((part, parts))
+    }));
+    poll_fn(|cx| Scope::new(account.id).enter(|| read.as_mut().poll(cx))).await
+}
+
+type Deadline = Option<Pin<Box<Sleep>>>;
+
+fn timer(deadline: Option<Instant>) -> Deadline {
+    deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)))
+}
+
+/// Fails if the deadline has passed. A timer would tell only after the runtime's next turn.
+fn check_deadline(deadline: Option<Instant>) -> Result<(), Status> {
+    if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+        Err(status::DEADLINE_EXCEEDED)
+    } else {
+        Ok(())
+    }
+}
+
+/// Drives `answer` until it is done (`Some`), the deadline passes (`Some` error) or the client is gone (`None`).
+///
+/// The caller pins `answer`, because a future that is moved into another one is stored twice.
+async fn run_cancelable<T>(
+    mut answer: Pin<&mut impl Future<Output = Result<T, Status>>>,
+    deadline: &mut Deadline,
+    mut poll_gone: impl FnMut(&mut Context<'_>) -> Poll<()>,
+) -> Option<Result<T, Status>> {
+    poll_fn(|cx| {
+        // No work is done for a call that has ended while it waited. A client whose deadline has passed cancels.
+        if let Some(deadline) = deadline {
+            if poll_gone(cx).is_ready() {
+                return Poll::Ready(None);
+            }
+            if deadline.is_elapsed() {
+                return Poll::Ready(Some(Err(status::DEADLINE_EXCEEDED)));
+            }
+        }
+        if let Poll::Ready(outcome) = answer.as_mut().poll(cx) {
+            return Poll::Ready(Some(outcome));
+        }
+        match deadline {
+            Some(deadline) => deadline.as_mut().poll(cx).map(|()| Some(Err(status::DEADLINE_EXCEEDED))),
+            None => poll_gone(cx).map(|()| None),
+        }
+    })
+    .await
+}
+
+/// An HTTP/2 request that is not a valid gRPC call.
+pub struct PlainRequest {
+    pub(crate) head: request::Parts,
+    pub(crate) body: RecvStream,
+    pub(crate) respond: SendResponse<Bytes>,
+    refusal: Refusal,
+}
+
+impl PlainRequest {
+    /// Whether the content type is not gRPC's.
+    pub(super) fn is_plain_http(&self) -> bool {
+        !wire::is_grpc(&self.head.headers)
+    }
+
+    /// Responds with gRPC's error for this request.
+    pub(super) fn refuse(mut self) {
+        let head = wire::trailers_only(self.refusal.http, &self.refusal.status);
+        // Fails only if the client is gone.
+        let _ = self.respond.send_response(head, true);
+    }
+}
+
+impl Call {
+    /// Validates and admits a request. Returns its path and the call, or None if it was refused for lack of memory.
+    pub(super) fn accept(
+        request: http::Request<RecvStream>,
+        mut respond: SendResponse<Bytes>,
+        connection: &Rc<Connection>,
+    ) -> Result<Option<(PathAndQuery, Call)>, Box<PlainRequest>> {
+        let Connection { account, windows, receive_limit, .. } = &**connection;
+        let (mut head, body) = request.into_parts();
+        let (timeout, is_gzip) = match wire::check_request(&head) {
+            Ok(checked) => checked,
+            Err(refusal) => {
+                // The handler of plain HTTP uses h2's own flow control.
+                if !body.is_end_stream() && !wire::is_grpc(&head.headers) {
+                    Credit::new().grant(windows, &body, WIDE_BYTES);
+                }
+                return Err(Box::new(PlainRequest { head, body, respond, refusal }));
+            }
+        };
+        if is_gzip {
+            // Handlers get inflated messages, and the proxy passes them on with these headers.
+            head.headers.remove(wire::GRPC_ENCODING);
+        }
+        let path = head.uri.into_parts().path_and_query.unwrap_or(PathAndQuery::from_static("/"));
+        let (class, header_bytes) =
+            (Class::of(path.path()), head.headers.values().map(|value| value.len()).sum());
+        let Some(charge) = account.admit(header_bytes, class == Class::Urgent) else {
+            // Fails only if the client is gone.
+            let _ =
+                respond.send_response(wire::trailers_only(StatusCode::OK, &status::TOO_MANY_REQUESTS), true);
+            return Ok(None);
+        };
+
+        let shared = (Rc::clone(account), Rc::clone(windows));
+        let frames = Frames::new(*receive_limit).allow_compressed(is_gzip);
+        let requests = Requests {
+            inflow: Inflow::new(body, frames, shared, charge, class == Class::Lasting),
+            connection: Rc::clone(connection),
+            remote: connection.remote,
+            counting: CallRecorder::default(),
+            call_log: None,
+        };
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        Ok(Some((path, Call { headers: head.headers, requests, respond, deadline, class })))
+    }
+
+    /// Starts metrics and tracing for the call.
+    pub(crate) fn count(&mut self, calls: &Arc<CallMetrics>, path: &str) {
+        self.requests.counting = CallRecorder::begin(calls, path);
+        if tracing::is_on() {
+            self.requests.counting.trace(&self.headers, self.requests.connection.local_addr);
+        }
+    }
+
+    /// Records the client's API version in the metrics.
+    pub(super) fn count_version(&self) {
+        self.requests.counting.count_version(&self.headers);
+    }
+
+    /// The client's metadata.
+    pub fn headers(&self) -> &HeaderMap {
+        &self.headers
+    }
+
+    /// Takes the client's metadata out of the call.
+    pub(crate) fn take_headers(&mut self) -> HeaderMap {
+        std::mem::take(&mut self.headers)
+    }
+
+    /// Names the client on whose behalf the JSON gateway makes the call.
+    pub(crate) fn set_remote(&mut self, remote: Option<SocketAddr>) {
+        self.requests.remote = remote;
+    }
+
+    /// Logs the call's start and end. Call this after [`Call::count`].
+    pub(crate) fn log(&mut self) {
+        let (method, remote) = (self.requests.counting.method(), self.requests.remote);
+        self.requests.call_log = Some(Box::new(CallLog::begin(method, remote)));
+    }
+
+    /// Returns the client's credentials: its token, and its certificate's common name with `--client-cert-auth`. The
+    /// common name is ignored for calls through a gRPC gateway, where it identifies the gateway.
+    pub fn caller(&self) -> Caller {
+        let headers = &self.headers;
+        let token = headers.get("token").or_else(|| headers.get("authorization"));
+        let token = token.map(|token| String::from_utf8_lossy(token.as_bytes()));
+        let common_name = self.requests.connection.common_name.clone();
+        let common_name = common_name.filter(|_| !headers.contains_key("grpcgateway-accept"));
+        Caller::new(token.as_deref(), common_name)
+    }
+
+    /// Refuses the call. A unary request is read first, so that the metrics count it.
+    pub fn refuse(mut self, status: Status) {
+        if self.requests.counting.is_unary() {
+            return self.unary(async move |()| Err(status));
+        }
+        self.requests.log_outcome(&status);
+        self.requests.counting.end(&status);
+        let _ = self.respond.send_response(wire::trailers_only(StatusCode::OK, &status), true);
+    }
+
+    /// Starts a task for a call with one request and one reply.
+    pub fn unary<M, F>(self, handler: impl FnOnce(M) -> F + 'static)
+    where
+        M: Message + Default,
+        F: Future<Output = Result<Reply, Status>>,
+    {
+        self.answer(handler);
+    }
+
+    /// Like [`Call::unary`], for a reply that may be sent in parts.
+    pub fn unary_in_parts<M, F>(self, handler: impl FnOnce(M) -> F + 'static)
+    where
+        M: Message + Default,
+        F: Future<Output = Result<Body, Status>>,
+    {
+        self.answer(handler);
+    }
+
+    fn answer<M, F, B>(self, handler: impl FnOnce(M) -> F + 'static)
+    where
+        M: Message + Default,
+        F: Future<Output = Result<B, Status>>,
+        B: Into<Body>,
+    {
+        let Call { mut requests, mut respond, deadline, class, .. } = self;
+        tokio::task::spawn_local(async move {
+            let account = Rc::clone(&requests.connection.account);
+            let (mut timer, mut execution) = (timer(deadline), Execution::new(&account));
+            let mut started = None;
+            let outcome = {
+                let answer = pin!(async {
+                    let request = requests.single().await?;
+                    let handler = pin!(async {
+                        check_deadline(deadline)?;
+                        let _decoded = charge_decoding(&account, class, &request)?;
+                        let message = decode(request.clone())?;
+                        started = Some((request, Stopwatch::start()));
+                        handler(message).await
+                    });
+                    let body = execution.run(&account, class == Class::Urgent, handler).await?.into();
+                    if let Body::Whole(reply) = &body {
+                        execution.check(&account, reply)?;
+                    }
+                    Ok(body)
+                });
+                run_cancelable(answer, &mut timer, |cx| respond.poll_reset(cx).map(|_| ())).await
+            };
+            if let Some((request, mut stopwatch)) = started {
+                let answer = outcome.as_ref().and_then(|outcome| outcome.as_ref().ok());
+                requests.log(request, stopwatch.lap(), answer);
+            }
+            let Some(outcome) = outcome else { return };
+            requests.log_outcome(status_of(&outcome));
+            let mut counting = std::mem::take(&mut requests.counting);
+            // A client that reads slowly must not hold the memory of requests.
+            requests.inflow.release_message();
+
+            match outcome {
+                Ok(Body::Parts(parts)) => {
+                    Box::pin(send_parts(respond, parts, (account, execution), timer, counting)).await;
+                }
+                Ok(Body::Whole(reply)) => {
+                    counting.sent(reply.0.len() - HEADER_BYTES);
+                    counting.end(&status::OK);
+                    if let Some(sending) = execution.send(&account, &mut respond, reply) {
+                        sending.await;
+                    }
+                }
+                Err(status) => {
+                    counting.end(&status);
+                    // Fails only if the client is gone.
+                    let _ = respond.send_response(wire::trailers_only(StatusCode::OK, &status), true);
+                }
+            }
+        });
+    }
+
+    /// Starts a task for a call with one request and any number of replies.
+    pub fn server_streaming<M: Message + Default>(
+        self,
+        handler: impl AsyncFnOnce(M, &mut Replies) -> Result<(), Status> + 'static,
+    ) {
+        let deadline = self.deadline;
+        self.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
+            let request = decode(requests.single().await?)?;
+            check_deadline(deadline)?;
+            handler(request, replies).await
+        });
+    }
+
+    /// Starts a task for a bidirectional stream. At shutdown it ends with etcd's "server stopped" error, unless
+    /// the method is unary.
+    pub fn streaming(
+        self,
+        handler: impl AsyncFnOnce(&mut Requests, &mut Replies) -> Result<(), Status> + 'static,
+    ) {
+        let Call { mut requests, respond, deadline, .. } = self;
+        tokio::task::spawn_local(async move {
+            let outgoing = Rc::new(RefCell::new(Outgoing::new(respond)));
+            let account = Rc::clone(&requests.connection.account);
+            let mut scope = Scope::new(account.id);
+            let mut replies = Replies(outgoing.clone(), requests.counting.sending(), account);
+            let outcome = {
+                let is_unary = requests.counting.is_unary();
+                let mut stopped = pin!(requests.connection.stop.wait_owned());
+                let mut answer = pin!(handler(&mut requests, &mut replies));
+                let answer_or_stop = pin!(poll_fn(|cx| {
+                    if let Poll::Ready(outcome) = scope.enter(|| answer.as_mut().poll(cx)) {
+                        return Poll::Ready(outcome);
+                    }
+                    if is_unary {
+                        return Poll::Pending;
+                    }
+                    stopped.as_mut().poll(cx).map(|()| Err(status::STOPPED))
+                }));
+                let mut deadline = timer(deadline);
+                run_cancelable(answer_or_stop, &mut deadline, |cx| outgoing.borrow_mut().poll_gone(cx)).await
+            };
+            if let Some(outcome) = outcome {
+                requests.log_outcome(status_of(&outcome));
+                requests.counting.end(status_of(&outcome));
+                finish(&outgoing, outcome).await;
+            }
+        });
+    }
+}

@@ -1,0 +1,197 @@
+//! Drives one HTTP/2 connection: dispatches its requests, sends keepalive pings and shuts down gracefully.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::time::Duration;
+
+use h2::server::Builder;
+use h2::{Ping, PingPong};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{Instant, Sleep, timeout};
+
+use super::call::Connection;
+use super::frame_filter::FrameFilter;
+use super::pings::PingPolicy;
+use super::{Options, Stop};
+use super::throttle::{Throttled, Turn};
+use super::windows::{Narrowed, WIDE_BYTES};
+use super::{Call, PlainRequest, Routes};
+use crate::cork::with_corked;
+use crate::tls::Stream;
+use crate::grpc::tracing;
+
+/// Time limit for the HTTP/2 handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Wide enough that large requests are not held up by round trips. The windows of the streams bound the memory.
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
+/// Limits the unsent output that h2 buffers per stream.
+const SEND_BUFFER_BYTES_MAX: usize = 64 << 10;
+
+/// Limits the streams that are reset before they are accepted. It is high because ordinary clients cancel many calls
+/// at once when deadlines pass while this thread is busy.
+const RESETS_BEFORE_ACCEPT_MAX: usize = 4096;
+
+/// Serves a client's connection until it ends, or, after `stop`, until its calls have ended.
+pub(super) async fn serve<R: Routes>(mut stream: Stream, routes: R, options: Options, stop: Stop) {
+    let plain_handler = routes.pages().map(|pages| pages.http2_handler(&mut stream, options, stop.clone()));
+    let shared = Connection {
+        common_name: stream.common_name().cloned(),
+        remote: stream.peer_addr(),
+        local_addr: tracing::is_on().then(|| stream.local_addr()).flatten(),
+        ..Connection::local(&options, stop)
+    };
+    let shared = Rc::new(shared);
+    let limits_pings = options.limits_pings_over_tls || !stream.is_tls();
+    let policy = PingPolicy::new(limits_pings.then_some(options.ping_interval_min), Rc::clone(&shared));
+    let windows = Rc::clone(&shared.windows);
+    let serve =
+        |stream| drive(FrameFilter::new(stream, policy, windows), routes, plain_handler, &options, shared);
+    if let Err(error) = with_corked(stream, serve).await {
+        log::debug!(error:% = error; "failed to write to a client connection");
+    }
+}
+
+/// Serves in-process calls over a pipe such as `tokio::io::duplex`. `remote` is the client on whose behalf they are
+/// made. Runs inside a `LocalSet`.
+pub async fn serve_local<R: Routes>(
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    routes: R,
+    remote: Option<SocketAddr>,
+    options: Options,
+    stop: Stop,
+) {
+    let shared = Connection { remote, ..Connection::local(&options, stop) };
+    drive(io, routes, None, &options, Rc::new(shared)).await;
+}
+
+async fn drive<R: Routes>(
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    routes: R,
+    plain_handler: Option<Box<dyn Fn(PlainRequest)>>,
+    options: &Options,
+    shared: Rc<Connection>,
+) {
+    let turn = Turn::default();
+    let io = Narrowed::new(
+        Throttled::new(io, Rc::clone(&shared.account), turn.clone()),
+        Rc::clone(&shared.windows),
+    );
+    let mut serving = pin!(serve_calls(io, routes, plain_handler, options, shared));
+    poll_fn(|cx| {
+        turn.set(0);
+        serving.as_mut().poll(cx)
+    })
+    .await;
+}
+
+async fn serve_calls<R: Routes>(
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    routes: R,
+    plain_handler: Option<Box<dyn Fn(PlainRequest)>>,
+    options: &Options,
+    shared: Rc<Connection>,
+) {
+    let Ok(handshake) = timeout(HANDSHAKE_TIMEOUT, builder(options).handshake(io)).await else { return };
+    let mut connection = match handshake {
+        Ok(connection) => connection,
+        Err(error) => {
+            return log::debug!(error:% = error; "client connection failed before its first call");
+        }
+    };
+    let Some(ping) = connection.ping_pong() else {
+        unreachable!("the handle of a new connection is taken once");
+    };
+    let mut keepalive = Keepalive::new(ping, options);
+    let mut stopped = pin!(shared.stop.wait_owned());
+    let mut stopping = false;
+    loop {
+        let next = tokio::select! {
+            biased;
+            next = connection.accept() => next,
+            () = &mut stopped, if !stopping => {
+                stopping = true;
+                connection.graceful_shutdown();
+                continue;
+            }
+            () = keepalive.lost() => {
+                return log::debug!("client connection does not answer keepalive pings: closing it");
+            }
+        };
+        match next {
+            Some(Ok((request, respond))) => match Call::accept(request, respond, &shared) {
+                Ok(Some((path, call))) => routes.route(path.path(), call),
+                Ok(None) => {}
+                Err(other) => match plain_handler.as_ref().filter(|_| other.is_plain_http()) {
+                    Some(plain_handler) => plain_handler(*other),
+                    None => other.refuse(),
+                },
+            },
+            Some(Err(error)) => return log::debug!(error:% = error; "client connection ended with an error"),
+            None => return,
+        }
+    }
+}
+
+fn builder(options: &Options) -> Builder {
+    let mut builder = Builder::new();
+    builder
+        .initial_window_size(WIDE_BYTES as u32)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_header_list_size(HEADER_LIST_BYTES_MAX)
+        .max_send_buffer_size(SEND_BUFFER_BYTES_MAX)
+        .max_pending_accept_reset_streams(RESETS_BEFORE_ACCEPT_MAX);
+    // `u32::MAX` means no limit, which is not announced.
+    if options.max_concurrent_streams != u32::MAX {
+        builder.max_concurrent_streams(options.max_concurrent_streams);
+    }
+    builder
+}
+
+/// Pings the client periodically to detect a dead connection.
+struct Keepalive {
+    ping: PingPong,
+    timer: Pin<Box<Sleep>>,
+    waiting: bool,
+    interval: Duration,
+    timeout: Duration,
+}
+
+impl Keepalive {
+    fn new(ping: PingPong, options: &Options) -> Keepalive {
+        Keepalive {
+            ping,
+            timer: Box::pin(tokio::time::sleep(options.keepalive_interval)),
+            waiting: false,
+            interval: options.keepalive_interval,
+            timeout: options.keepalive_timeout,
+        }
+    }
+
+    /// Completes when a ping times out. Cancel safe.
+    async fn lost(&mut self) {
+        loop {
+            if self.waiting {
+                tokio::select! {
+                    biased;
+                    pong = poll_fn(|cx| self.ping.poll_pong(cx)) => match pong {
+                        Ok(_) => self.waiting = false,
+                        // The connection has closed; `drive` handles that.
+                        Err(_) => std::future::pending().await,
+                    },
+                    () = &mut self.timer => return,
+                }
+                self.timer.as_mut().reset(Instant::now() + self.interval);
+            } else {
+                self.timer.as_mut().await;
+                if self.ping.send_ping(Ping::opaque()).is_err() {
+                    std::future::pending().await
+                }
+                self.waiting = true;
+                self.timer.as_mut().reset(Instant::now() + self.timeout);
+            }
+        }
+    }
+}

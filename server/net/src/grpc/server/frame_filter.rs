@@ -1,0 +1,385 @@
+//! Scans a client's HTTP/2 frames between the socket and h2.
+//!
+//! One pass does three things that h2 has no hook for. It replaces `:authority` values that h2 would reject
+//! (`authority.rs`), counts pings, which h2 acknowledges without reporting them (`pings.rs`), and notices padded data
+//! (`windows.rs`).
+//!
+//! Input is read into h2's buffer and scanned in place. It is copied only when an authority must be replaced, or when
+//! a read ends inside a frame header or a HEADERS frame.
+
+use std::io;
+use std::ops::Range;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::authority::{self, REPLACEMENT};
+use super::pings::{GoAway, PingPolicy};
+use super::windows::Windows;
+
+/// Length of the client connection preface.
+const PREFACE_BYTES: usize = 24;
+const FRAME_HEADER_BYTES: usize = 9;
+/// HTTP/2's default limit. The server announces no other.
+const PAYLOAD_BYTES_MAX: usize = 16 << 10;
+const READ_BYTES: usize = 16 << 10;
+
+const DATA: u8 = 0;
+
+/// The type of a HEADERS frame, and its flags.
+const HEADERS: u8 = 1;
+const END_HEADERS: u8 = 0x4;
+const PADDED: u8 = 0x8;
+const PRIORITY: u8 = 0x20;
+/// Length of the priority fields before the header block.
+const PRIORITY_BYTES: usize = 5;
+
+/// The type of a PING frame, and its flag.
+const PING: u8 = 6;
+const ACK: u8 = 0x1;
+const PING_FRAME_BYTES: usize = FRAME_HEADER_BYTES + 8;
+
+/// Tracks frame boundaries across reads.
+#[derive(Debug)]
+struct Scanner {
+    /// Distance to the next frame header.
+    skip_bytes: usize,
+    /// Pings not yet reported to the policy. Acknowledgements do not count.
+    pings: u32,
+    windows: Rc<Windows>,
+}
+
+impl Scanner {
+    /// Returns how many bytes pass unchanged. The rest begins with an incomplete frame, or with a frame that has an
+    /// invalid authority. The range locates that authority within its frame.
+    fn scan(&mut self, bytes: &[u8]) -> (usize, Option<Range<usize>>) {
+        let mut at = 0;
+        loop {
+            let passed = self.skip_bytes.min(bytes.len() - at);
+            self.skip_bytes -= passed;
+            at += passed;
+            let Some(header @ &[_, _, _, kind, flags, ..]) = bytes[at..].first_chunk::<FRAME_HEADER_BYTES>()
+            else {
+                return (at, None);
+            };
+            let frame_bytes = FRAME_HEADER_BYTES + payload_bytes(header);
+            if kind == HEADERS && frame_bytes <= FRAME_HEADER_BYTES + PAYLOAD_BYTES_MAX {
+                let Some(frame) = bytes.get(at..at + frame_bytes) else { return (at, None) };
+                if let Some(value) = invalid_authority(frame, flags) {
+                    return (at, Some(value));
+                }
+            }
+            self.pings += u32::from(kind == PING && flags & ACK == 0);
+            if kind == DATA && flags & PADDED != 0 {
+                self.windows.is_padded.set(true);
+            }
+            self.skip_bytes = frame_bytes;
+        }
+    }
+}
+
+fn payload_bytes(header: &[u8]) -> usize {
+    u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize
+}
+
+/// Locates an invalid authority in a HEADERS frame. A padded or continued header block is left to h2.
+fn invalid_authority(frame: &[u8], flags: u8) -> Option<Range<usize>> {
+    if flags & END_HEADERS == 0 || flags & PADDED != 0 {
+        return None;
+    }
+    let priority_bytes = if flags & PRIORITY != 0 { PRIORITY_BYTES } else { 0 };
+    authority::find_invalid(frame, FRAME_HEADER_BYTES + priority_bytes)
+}
+
+/// Whether a write consists of PING frames, judging by its length and its first frame.
+fn is_only_pings(parts: &[io::IoSlice<'_>]) -> bool {
+    let mut parts = parts.iter().filter(|part| !part.is_empty());
+    parts.next().is_none_or(|first| {
+        first.len().is_multiple_of(PING_FRAME_BYTES) && first[3] == PING && parts.next().is_none()
+    })
+}
+
+/// A client connection that accepts any authority and enforces the ping policy.
+#[derive(Debug)]
+pub(super) struct FrameFilter<S> {
+    socket: S,
+    scanner: Scanner,
+    /// Input that h2 has not read yet. The first `ready_bytes` are scanned; the rest is an incomplete frame.
+    buffered: Vec<u8>,
+    ready_bytes: usize,
+    policy: PingPolicy,
+    /// Set once the client violates the policy. From then on h2's writes are discarded.
+    go_away: Option<GoAway>,
+}
+
+impl<S: AsyncRead + Unpin> FrameFilter<S> {
+    pub(super) fn new(socket: S, policy: PingPolicy, windows: Rc<Windows>) -> FrameFilter<S> {
+        let scanner = Scanner { skip_bytes: PREFACE_BYTES, pings: 0, windows };
+        FrameFilter { socket, scanner, buffered: Vec::new(), ready_bytes: 0, policy, go_away: None }
+    }
+
+    /// Advances `ready_bytes` as far as possible, replacing invalid authorities.
+    fn scan_buffered(&mut self) {
+        loop {
+            let (passed, invalid) = self.scanner.scan(&self.buffered[self.ready_bytes..]);
+            self.ready_bytes += passed;
+            let Some(value) = invalid else { return };
+            let frame = self.ready_bytes;
+            let new_len = payload_bytes(&self.buffered[frame..]) - value.len() + REPLACEMENT.len();
+            self.buffered[frame..frame + 3].copy_from_slice(&(new_len as u32).to_be_bytes()[1..]);
+            self.buffered.splice(frame + value.start..frame + value.end, REPLACEMENT);
+        }
+    }
+
+    /// Appends scanned input to `buffer`.
+    fn poll_scanned(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        while self.ready_bytes == 0 {
+            if self.buffered.is_empty() {
+                // Fast path: scan in the caller's buffer.
+                let before = buffer.filled().len();
+                ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
+                let read = &buffer.filled()[before..];
+                let (passed, _) = self.scanner.scan(read);
+                if passed == read.len() {
+                    return Poll::Ready(Ok(()));
+                }
+                self.buffered.extend_from_slice(&read[passed..]);
+                buffer.set_filled(before + passed);
+                self.scan_buffered();
+                if passed > 0 {
+                    return Poll::Ready(Ok(()));
+                }
+                continue;
+            }
+            let mut bytes = [0; READ_BYTES];
+            let mut read = ReadBuf::new(&mut bytes);
+            ready!(Pin::new(&mut self.socket).poll_read(context, &mut read))?;
+            if read.filled().is_empty() {
+                // The stream ends inside a frame. Let h2 report that.
+                self.ready_bytes = self.buffered.len();
+                break;
+            }
+            self.buffered.extend_from_slice(read.filled());
+            self.scan_buffered();
+        }
+        let len = self.ready_bytes.min(buffer.remaining());
+        buffer.put_slice(&self.buffered[..len]);
+        self.buffered.drain(..len);
+        self.ready_bytes -= len;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for FrameFilter<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = &mut *self;
+        if this.go_away.is_none() {
+            let before = buffer.filled().len();
+            ready!(this.poll_scanned(context, buffer))?;
+            for _ in 0..std::mem::take(&mut this.scanner.pings) {
+                this.policy.on_ping();
+            }
+            if !this.policy.is_violated() {
+                return Poll::Ready(Ok(()));
+            }
+            buffer.set_filled(before);
+        }
+        this.go_away.get_or_insert_with(GoAway::new).poll(&mut this.socket, context).map(Err)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for FrameFilter<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        if self.go_away.is_some() {
+            return Poll::Ready(Ok(bytes.len()));
+        }
+        if !is_only_pings(&[io::IoSlice::new(bytes)]) {
+            self.policy.on_data_sent();
+        }
+        Pin::new(&mut self.socket).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if self.go_away.is_some() {
+            return Poll::Ready(Ok(parts.iter().map(|part| part.len()).sum()));
+        }
+        if !is_only_pings(parts) {
+            self.policy.on_data_sent();
+        }
+        Pin::new(&mut self.socket).poll_write_vectored(context, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+    use crate::grpc::server::Stop;
+    use crate::grpc::server::authority::HUFFMAN;
+    use crate::grpc::server::authority::tests::WITH_SCHEME;
+    use crate::grpc::server::call::Connection;
+    use crate::grpc::server::tests::options;
+
+    fn filter<S: AsyncRead + Unpin>(socket: S) -> FrameFilter<S> {
+        let connection = Rc::new(Connection::local(&options(), Stop::new().1));
+        FrameFilter::new(socket, PingPolicy::new(Some(Duration::ZERO), connection), Rc::default())
+    }
+
+    fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
+        let mut frame = (payload.len() as u32).to_be_bytes()[1..].to_vec();
+        frame.extend_from_slice(&[kind, flags, 0, 0, 0, stream]);
+        frame.extend_from_slice(payload);
+        frame
+    }
+
+    /// The header block of `POST /a`, with an indexed authority and one more header.
+    fn block(authority: &[u8], huffman: u8) -> Vec<u8> {
+        let mut block = vec![0x83, 0x86, 0x04, 2, b'/', b'a', 0x41, huffman | authority.len() as u8];
+        block.extend_from_slice(authority);
+        block.extend_from_slice(&[0x40, 1, b'x', 1, b'y']);
+        block
+    }
+
+    fn client(requests: &[Vec<u8>]) -> Vec<u8> {
+        let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+        bytes.extend(frame(4, 0, 0, &[]));
+        for (number, request) in requests.iter().enumerate() {
+            let stream = number as u8 * 2 + 1;
+            bytes.extend(frame(HEADERS, END_HEADERS, stream, request));
+            bytes.extend(frame(0, 1, stream, b"body"));
+        }
+        bytes
+    }
+
+    /// Returns the authorities that h2 sees when the input arrives in chunks.
+    async fn authorities(bytes: Vec<u8>, chunk_bytes: usize) -> Vec<String> {
+        let (mut ours, theirs) = tokio::io::duplex(1 << 16);
+        let sending = async move {
+            for part in bytes.chunks(chunk_bytes) {
+                ours.write_all(part).await.unwrap();
+                tokio::task::yield_now().await;
+            }
+            ours.shutdown().await.unwrap();
+            let mut answers = Vec::new();
+            ours.read_to_end(&mut answers).await.unwrap();
+        };
+        let serving = async {
+            let mut connection = h2::server::handshake(filter(theirs)).await.unwrap();
+            let mut authorities = Vec::new();
+            while let Some(Ok((request, mut respond))) = connection.accept().await {
+                assert_eq!(request.headers()["x"], "y");
+                authorities.push(request.uri().authority().unwrap().to_string());
+                respond.send_response(http::Response::new(()), true).unwrap();
+            }
+            authorities
+        };
+        tokio::join!(sending, serving).1
+    }
+
+    #[tokio::test]
+    async fn invalid_authorities_are_replaced_at_any_read_size() {
+        // Refers to the dynamic table entries of the previous request.
+        let again = vec![0x83, 0x86, 0x04, 2, b'/', b'a', 0xbf, 0xbe];
+        let mut with_named_authority = vec![0x83, 0x86, 0x04, 2, b'/', b'a', 0x40, 10];
+        with_named_authority.extend_from_slice(b":authority\x0f%2Ftmp%2Fx.sock\x40\x01x\x01y");
+        let requests = [
+            block(&WITH_SCHEME, HUFFMAN),
+            again.clone(),
+            block(b"localhost:2379", 0),
+            again,
+            block(b"/tmp/x.sock", 0),
+            block(b"svc%2Ffoo", 0),
+            block(b"a b", 0),
+            block("\u{fc}".as_bytes(), 0),
+            block(b"x", 0),
+            block(b"", 0),
+            with_named_authority,
+        ];
+        for chunk_bytes in [1, 2, 7, 40, 1000] {
+            let authorities = authorities(client(&requests), chunk_bytes).await;
+            let expected = ["-", "-", "localhost:2379", "localhost:2379", "-", "-", "-", "-", "x", "-", "-"];
+            assert_eq!(authorities, expected, "{chunk_bytes} at a time");
+        }
+    }
+
+    #[tokio::test]
+    async fn valid_authorities_and_unparsable_blocks_pass_unchanged() {
+        let mut payloads = vec![block(b"localhost:2379", 0), block(b"[::1]:2379", 0)];
+        payloads.extend(
+            [&[0x41][..], &[0x41, 0xff, 0xff, 0xff, 0xff, 0xff], &[0x00, 0x7f], &[0x41, 5, b'h']]
+                .map(Vec::from),
+        );
+        let mut bytes = client(&payloads);
+        bytes.extend(frame(HEADERS, 0, 9, &block(b"a b", 0)));
+        bytes.extend(frame(HEADERS, END_HEADERS | PADDED, 9, &block(b"a b", 0)));
+        for cut in 0..=bytes.len() {
+            let mut passed = Vec::new();
+            filter(tokio::io::join(&bytes[..cut], tokio::io::sink())).read_to_end(&mut passed).await.unwrap();
+            assert_eq!(passed, bytes[..cut]);
+        }
+    }
+
+    #[tokio::test]
+    async fn pings_are_counted_once_at_any_read_size() {
+        let bytes = [
+            vec![b'P'; PREFACE_BYTES],
+            frame(4, 0, 0, &[]),
+            frame(PING, 0, 0, &[PING; 8]),
+            frame(0, 1, 0, &[PING; 300]),
+            frame(HEADERS, END_HEADERS, 1, &block(b"a b", 0)),
+            frame(PING, ACK, 0, &[PING; 8]),
+            frame(PING, 0, 0, &[PING; 8]),
+        ]
+        .concat();
+        for size in 1..=bytes.len() {
+            let (mut ours, theirs) = tokio::io::duplex(size);
+            let mut filter = filter(theirs);
+            let sending = async {
+                ours.write_all(&bytes).await.unwrap();
+                ours.shutdown().await.unwrap();
+            };
+            let scanning = async {
+                let mut storage = [0; 1024];
+                loop {
+                    let mut buffer = ReadBuf::new(&mut storage);
+                    poll_fn(|cx| filter.poll_scanned(cx, &mut buffer)).await.unwrap();
+                    if buffer.filled().is_empty() {
+                        break;
+                    }
+                }
+            };
+            tokio::join!(sending, scanning);
+            assert_eq!(filter.scanner.pings, 2, "{size}");
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Sends the responses of a long-lived stream, and charges them to a pool until they are written to the socket.
+//!
+//! The client's window alone is no bound: a client can announce a large one and then stop reading from its socket.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+use trilith_member::pool::{Pool, Reservation};
+use trilith_member::reply::Reply;
+use trilith_member::status::{self, Status};
+use trilith_member::watch::allowance;
+
+use super::call::Replies;
+use crate::grpc::frame::HEADER_BYTES;
+
+/// The memory that h2 needs for a queued frame besides its payload.
+const FRAME_OVERHEAD_BYTES: usize = 384;
+/// Larger chunks save no time.
+pub(crate) const CHUNK_BYTES_MAX: usize = 256 << 10;
+
+/// The response side of a stream. Its methods fail only if the client is gone.
+#[derive(Debug)]
+pub(crate) struct Outlet<'r> {
+    pub(crate) replies: &'r mut Replies,
+    pub(crate) pool: Arc<Pool>,
+    backlog: Arc<Backlog>,
+}
+
+/// The chunks of a stream that are not written yet.
+#[derive(Debug, Default)]
+struct Backlog {
+    bytes: AtomicUsize,
+    shrunk: Notify,
+}
+
+/// A chunk. h2 drops it once it is written.
+struct Unwritten {
+    bytes: Bytes,
+    memory: Reservation,
+    backlog: Arc<Backlog>,
+}
+
+impl AsRef<[u8]> for Unwritten {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Unwritten {
+    fn drop(&mut self) {
+        self.backlog.bytes.fetch_sub(self.memory.bytes(), Ordering::SeqCst);
+        self.backlog.shrunk.notify_one();
+    }
+}
+
+impl<'r> Outlet<'r> {
+    pub(crate) fn new(replies: &'r mut Replies, pool: &Arc<Pool>) -> Outlet<'r> {
+        Outlet { replies, pool: Arc::clone(pool), backlog: Arc::default() }
+    }
+
+    /// Sends a whole response.
+    pub(crate) async fn send(&mut self, reply: Reply) -> Result<(), Status> {
+        self.replies.count(reply.0.len() - HEADER_BYTES);
+        self.send_chunk(reply.0).await
+    }
+
+    /// Sends any part of the stream. Then waits until the stream holds no more than a stalled one may.
+    pub(crate) async fn send_chunk(&mut self, bytes: Bytes) -> Result<(), Status> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        let memory = self.pool.charge(bytes.len() + FRAME_OVERHEAD_BYTES);
+        self.backlog.bytes.fetch_add(memory.bytes(), Ordering::SeqCst);
+        let chunk = Bytes::from_owner(Unwritten { bytes, memory, backlog: Arc::clone(&self.backlog) });
+        self.replies.send_part(chunk).await.map_err(|_| status::CANCELED)?;
+
+        loop {
+            let bytes = self.backlog.bytes.load(Ordering::SeqCst);
+            if bytes <= allowance::STALLED_BYTES_MIN || bytes <= allowance::stalled(&self.pool) {
+                return Ok(());
+            }
+            self.backlog.shrunk.notified().await;
+        }
+    }
+
+    /// Waits until the client accepts data. Returns the size for the next chunk, which is at most `wanted`.
+    pub(crate) async fn window(&mut self, wanted: usize) -> Result<usize, Status> {
+        let wanted = wanted.min(CHUNK_BYTES_MAX);
+        let window =
+            poll_fn(|cx| self.replies.poll_window(wanted, cx)).await.map_err(|_| status::CANCELED)?;
+        Ok(window.min(allowance::active(&self.pool)))
+    }
+
+    /// The size of a chunk that the client would accept at once.
+    pub(crate) async fn open_window(&mut self) -> usize {
+        let window = poll_fn(|cx| {
+            let window = self.replies.poll_window(CHUNK_BYTES_MAX, cx);
+            // An unused reservation would keep the connection's window from its other streams.
+            let _ = self.replies.poll_window(0, cx);
+            Poll::Ready(window)
+        });
+        match window.await {
+            Poll::Ready(Ok(window)) => window.min(allowance::active(&self.pool)),
+            _ => 0,
+        }
+    }
+}

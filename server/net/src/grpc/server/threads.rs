@@ -1,0 +1,241 @@
+//! Binds ports, and runs the threads that serve them.
+//!
+//! One thread accepts connections and serves HTTP/1.1 (`accept.rs`). It assigns HTTP/2 connections to workers
+//! round-robin. The first worker is the runtime that calls [`Server::run`]; each other has its own thread. A
+//! connection stays with its worker.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::runtime;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::LocalSet;
+use trilith_member::pool::Pools;
+use trilith_member::url::Url;
+use trilith_process::runtime::lower_thread_priority;
+
+use super::accept::{self, Incoming};
+use super::{Routes, conn};
+use crate::socket::Listener;
+use crate::tls::Acceptor;
+
+/// How long calls in flight may continue after shutdown begins.
+pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_millis(900);
+/// The value of [`Options::idle_timeout`] outside tests.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Limits of each connection.
+#[derive(Debug, Clone, Copy)]
+pub struct Options {
+    /// Largest request message, in bytes.
+    pub receive_limit: usize,
+    /// A unary call that takes longer is logged.
+    pub slow_call: Duration,
+    /// Streams that a client may have open; `u32::MAX` for no limit.
+    pub max_concurrent_streams: u32,
+    /// Time between keepalive pings to the client.
+    pub keepalive_interval: Duration,
+    /// Time that a client has to answer a ping.
+    pub keepalive_timeout: Duration,
+    /// Minimum time between a client's pings.
+    pub ping_interval_min: Duration,
+    /// Whether that minimum also applies to clients with TLS.
+    pub limits_pings_over_tls: bool,
+    /// A full port closes the connections that have waited this long for their first bytes or an HTTP/1.1 request.
+    pub idle_timeout: Duration,
+    /// Maximum open connections. Further clients wait in the listen backlog.
+    pub max_connections: usize,
+    /// Runtimes that serve HTTP/2, the calling one included. With 0 the thread that accepts serves everything.
+    pub io_threads: usize,
+    /// The memory for connections and their calls.
+    pub pools: &'static Pools,
+}
+
+/// The shutdown signal for tasks on any thread.
+#[derive(Debug, Clone)]
+pub struct Stop(watch::Receiver<bool>);
+
+impl Stop {
+    /// Sending `true` or dropping the sender triggers the signal.
+    pub fn new() -> (watch::Sender<bool>, Stop) {
+        let (sender, receiver) = watch::channel(false);
+        (sender, Stop(receiver))
+    }
+
+    /// Waits for the signal.
+    pub async fn wait(&mut self) {
+        // A dropped sender also means shutdown.
+        let _ = self.0.wait_for(|&stopped| stopped).await;
+    }
+
+    /// Like [`Stop::wait`], without borrowing `self`.
+    pub(crate) fn wait_owned(&self) -> impl Future<Output = ()> + use<> {
+        let mut own = self.clone();
+        async move { own.wait().await }
+    }
+}
+
+/// Bound listeners, not yet served.
+#[derive(Debug)]
+pub struct Server {
+    ports: Vec<Port>,
+}
+
+/// One bound address, which may serve clients with and without TLS.
+#[derive(Debug)]
+pub(super) struct Port {
+    pub(super) listener: Listener,
+    /// The first URL with this address.
+    pub(super) url: Url,
+    /// Set if TLS clients are served.
+    pub(super) acceptor: Option<Acceptor>,
+    /// Whether clients without TLS are served.
+    pub(super) plain: bool,
+}
+
+impl Port {
+    /// The bound address as text.
+    fn address(&self) -> io::Result<String> {
+        Ok(self.listener.local_addr()?.map_or_else(|| self.url.address.clone(), |own| own.to_string()))
+    }
+}
+
+impl Server {
+    /// Binds all addresses; URLs with an acceptor speak TLS. URLs with the same address share its port. With
+    /// `reuse_port`, other listeners that have the option may share them too. The error names the address.
+    pub fn bind(urls: Vec<(Url, Option<Acceptor>)>, reuse_port: bool) -> io::Result<Server> {
+        let mut ports: Vec<Port> = Vec::new();
+        for (url, acceptor) in urls {
+            let same = |port: &&mut Port| {
+                port.url.address == url.address && port.url.host_port().is_some() == url.host_port().is_some()
+            };
+            let plain = acceptor.is_none();
+            match ports.iter_mut().find(same) {
+                Some(port) => {
+                    port.acceptor = port.acceptor.take().or(acceptor);
+                    port.plain |= plain;
+                }
+                None => {
+                    ports.push(Port { listener: Listener::bind(&url, reuse_port)?, url, acceptor, plain })
+                }
+            }
+        }
+        Ok(Server { ports })
+    }
+
+    /// The bound TCP addresses, with port 0 resolved.
+    pub fn local_addrs(&self) -> io::Result<Vec<SocketAddr>> {
+        self.ports.iter().filter_map(|port| port.listener.local_addr().transpose()).collect()
+    }
+
+    /// The bound addresses as text, and whether they speak TLS. An address that serves both kinds of clients is listed
+    /// twice.
+    pub fn addresses(&self) -> io::Result<Vec<(String, bool)>> {
+        let mut addresses = Vec::new();
+        for port in &self.ports {
+            let served = [(port.plain, false), (port.acceptor.is_some(), true)];
+            for (_, secure) in served.into_iter().filter(|(served, _)| *served) {
+                addresses.push((port.address()?, secure));
+            }
+        }
+        Ok(addresses)
+    }
+
+    /// Serves until `stop`, then until calls in flight have ended or the grace period is over. Runs inside a
+    /// `LocalSet` of a current-thread runtime. Without ports it ends at once.
+    pub async fn run<R: Routes>(self, routes: R, options: Options, stop: Stop) -> io::Result<()> {
+        self.start(routes, options, stop)?.await
+    }
+
+    /// Like [`Server::run`], but the other threads start at once, and serve while the calling one is blocked.
+    pub(crate) fn start<R: Routes>(
+        self,
+        routes: R,
+        options: Options,
+        stop: Stop,
+    ) -> io::Result<impl Future<Output = io::Result<()>> + use<R>> {
+        let has_ports = !self.ports.is_empty();
+        let io_threads = if has_ports { options.io_threads } else { 0 };
+        let (workers, mut incoming): (Vec<_>, VecDeque<_>) =
+            (0..io_threads).map(|_| mpsc::unbounded_channel()).unzip();
+        let own = incoming.pop_front();
+        let mut threads = Vec::new();
+        for (number, incoming) in (1..).zip(incoming) {
+            let (routes, stop) = (routes.clone(), stop.clone());
+            let worker = move || serve(incoming, routes, options, stop);
+            threads.push(start_thread(format!("rpc-{number}"), worker)?);
+        }
+        if has_ports {
+            let (routes, stop) = (routes.clone(), stop.clone());
+            let accept = move || accept::run(self.ports, workers, routes, options, stop);
+            threads.push(start_thread("http".to_owned(), accept)?);
+        }
+
+        Ok(async move {
+            if let Some(incoming) = own {
+                serve(incoming, routes, options, stop).await?;
+            }
+            for ended in threads {
+                let panicked = |_| io::Error::other("a thread that serves client connections has panicked");
+                ended.await.map_err(panicked)??;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Runs one worker: serves the HTTP/2 connections assigned to it.
+async fn serve<R: Routes>(
+    mut incoming: Incoming,
+    routes: R,
+    options: Options,
+    mut stop: Stop,
+) -> io::Result<()> {
+    // Each connection task holds a sender, so the channel closes with the last one.
+    let (alive, mut ended) = mpsc::channel::<()>(1);
+    loop {
+        let next = tokio::select! {
+            next = incoming.recv() => next,
+            () = stop.wait() => None,
+        };
+        let Some((parked, permit)) = next else { break };
+        match parked.adopt() {
+            Ok(stream) => {
+                let (alive, routes, stop) = (alive.clone(), routes.clone(), stop.clone());
+                tokio::task::spawn_local(async move {
+                    conn::serve(stream, routes, options, stop).await;
+                    drop((alive, permit));
+                });
+            }
+            Err(error) => log::warn!(error:% = error; "failed to take over a client connection"),
+        }
+    }
+    drop(alive);
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, ended.recv()).await;
+    Ok(())
+}
+
+/// Runs `work` on a new thread and runtime. The receiver gets its result.
+fn start_thread<F: Future<Output = io::Result<()>>>(
+    name: String,
+    work: impl FnOnce() -> F + Send + 'static,
+) -> io::Result<oneshot::Receiver<io::Result<()>>> {
+    let run = move || {
+        let runtime = runtime::Builder::new_current_thread()
+            .enable_all()
+            .on_thread_start(lower_thread_priority)
+            .build()?;
+        let outcome = LocalSet::new().block_on(&runtime, work());
+        // Do not wait for blocking reads whose callers are gone.
+        runtime.shutdown_background();
+        outcome
+    };
+    let (ended, end) = oneshot::channel();
+    std::thread::Builder::new().name(name).spawn(move || {
+        // The receiver is gone when the process ends early.
+        let _ = ended.send(run());
+    })?;
+    Ok(end)
+}

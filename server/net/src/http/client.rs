@@ -1,0 +1,273 @@
+//! The HTTP/1.1 client for requests to peers, with bounded response sizes and a small connection pool.
+//!
+//! It follows no redirects, and retries a request only when a pooled connection fails.
+
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::{Mutex, MutexGuard};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use http::request::Builder;
+use http::response::Parts;
+use http::{HeaderValue, Request, Response, header};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use trilith_dns::HttpProxy;
+use trilith_member::url::Url;
+use trilith_server::peer::PeerError;
+
+use crate::outbound::proxy_for_http;
+use crate::tls::Connector;
+
+/// etcd's default read and write timeout between peers.
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Used where the election timeout is not known.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const ERROR_BODY_BYTES_MAX: usize = 4 << 10;
+
+const CONCURRENT_CALLS_MAX: usize = 32;
+
+/// The body of a request.
+#[derive(Debug)]
+pub(super) enum Payload {
+    /// A single buffer.
+    Whole(Option<Bytes>),
+    /// A stream of chunks with `left` bytes remaining, if that is known.
+    Parts { parts: mpsc::Receiver<io::Result<Bytes>>, left: Option<u64> },
+}
+
+impl Payload {
+    pub(super) fn of(bytes: Bytes) -> Payload {
+        Payload::Whole(Some(bytes).filter(|bytes| !bytes.is_empty()))
+    }
+}
+
+impl Body for Payload {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let next = match &mut *self {
+            Payload::Whole(bytes) => bytes.take().map(Ok),
+            Payload::Parts { left: Some(0), .. } => None,
+            Payload::Parts { parts, left: None } => ready!(parts.poll_recv(context)),
+            Payload::Parts { parts, left: Some(left) } => Some(match ready!(parts.poll_recv(context)) {
+                Some(Ok(part)) if part.len() as u64 <= *left => {
+                    *left -= part.len() as u64;
+                    Ok(part)
+                }
+                Some(Err(error)) => Err(error),
+                _ => Err(io::ErrorKind::UnexpectedEof.into()),
+            }),
+        };
+        Poll::Ready(next.map(|bytes| bytes.map(Frame::data)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, Payload::Whole(None) | Payload::Parts { left: Some(0), .. })
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Payload::Whole(bytes) => {
+                SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
+            }
+            Payload::Parts { left, .. } => left.map_or_else(SizeHint::new, SizeHint::with_exact),
+        }
+    }
+}
+
+/// Returns the next chunk of a body, skipping trailers, or `None` at its end.
+pub(super) async fn next_data(body: &mut Incoming) -> Result<Option<Bytes>, hyper::Error> {
+    while let Some(frame) = std::future::poll_fn(|context| pin!(&mut *body).poll_frame(context)).await {
+        if let Ok(data) = frame?.into_data() {
+            return Ok(Some(data));
+        }
+    }
+    Ok(None)
+}
+
+/// A connection to a member; it is closed when this is dropped.
+#[derive(Debug)]
+pub(super) struct Connection {
+    url: String,
+    host: HeaderValue,
+    proxy: Option<HttpProxy>,
+    sender: http1::SendRequest<Payload>,
+    driver: JoinHandle<()>,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.driver.abort();
+    }
+}
+
+impl Connection {
+    /// Connects within `limit`. Writes fail when they make no progress for `stall`.
+    pub(super) async fn open(
+        dialer: &Connector,
+        url: &str,
+        limit: Duration,
+        stall: Duration,
+    ) -> Result<Connection, PeerError> {
+        let parsed = Url::parse(url).map_err(PeerError::Url)?;
+        let connect = |error| PeerError::Connect { url: url.to_owned(), error };
+        let proxy = proxy_for_http(&parsed);
+        let stream = dialer.dial(&parsed, proxy.as_ref(), limit, stall).await.map_err(connect)?;
+        let http = |error| PeerError::Http { url: url.to_owned(), error };
+        let (sender, driving) = http1::handshake(TokioIo::new(stream)).await.map_err(http)?;
+        let driver = tokio::spawn(async move {
+            // The pending request reports the error.
+            let _ = driving.await;
+        });
+        let host = parsed.host_port().and_then(|_| HeaderValue::from_str(&parsed.address).ok());
+        let host = host.unwrap_or(HeaderValue::from_static("localhost"));
+        Ok(Connection { url: url.to_owned(), host, proxy, sender, driver })
+    }
+
+    /// Sends a request and waits for the response headers.
+    pub(super) async fn send(
+        &mut self,
+        request: Builder,
+        payload: Payload,
+    ) -> Result<Response<Incoming>, PeerError> {
+        let mut request: Request<Payload> =
+            request.body(payload).map_err(|error| PeerError::Url(error.to_string()))?;
+        request.headers_mut().insert(header::HOST, self.host.clone());
+        if let Some(proxy) = &self.proxy {
+            proxy.prepare(&mut request).map_err(|error| PeerError::Url(error.to_string()))?;
+        }
+        let http = |error| PeerError::Http { url: self.url.clone(), error };
+        self.sender.ready().await.map_err(http)?;
+        self.sender.send_request(request).await.map_err(http)
+    }
+
+    /// Whether no close has been observed yet.
+    pub(super) fn is_open(&self) -> bool {
+        !self.sender.is_closed()
+    }
+
+    pub(super) fn url(&self) -> &str {
+        &self.url
+    }
+}
+
+/// Reads a whole response. Fails on an error status or a body of more than `max` bytes.
+pub(super) async fn read_response(
+    url: &str,
+    response: Response<Incoming>,
+    max: usize,
+) -> Result<(Parts, Bytes), PeerError> {
+    let (head, mut body) = response.into_parts();
+    let max = if head.status.is_success() { max } else { ERROR_BODY_BYTES_MAX };
+    let mut read = BytesMut::new();
+    let http = |error| PeerError::Http { url: url.to_owned(), error };
+    while let Some(data) = next_data(&mut body).await.map_err(http)? {
+        if read.len() + data.len() > max {
+            return Err(PeerError::Answer { url: url.to_owned(), what: format!("more than {max} bytes") });
+        }
+        read.extend_from_slice(&data);
+    }
+    if !head.status.is_success() {
+        let text = String::from_utf8_lossy(&read).trim_end().to_owned();
+        return Err(PeerError::Refused { url: url.to_owned(), code: head.status.as_u16(), text });
+    }
+    Ok((head, read.freeze()))
+}
+
+/// Sends one request on a new connection.
+pub(crate) async fn call(
+    dialer: &Connector,
+    url: &str,
+    request: Builder,
+    body: Bytes,
+    limit: Duration,
+    response_bytes_max: usize,
+) -> Result<(Parts, Bytes), PeerError> {
+    let exchange = async {
+        let mut connection = Connection::open(dialer, url, limit.min(CONNECT_TIMEOUT), IO_TIMEOUT).await?;
+        let response = connection.send(request, Payload::of(body)).await?;
+        read_response(url, response, response_bytes_max).await
+    };
+    match timeout(limit, exchange).await {
+        Ok(outcome) => outcome,
+        Err(_) => Err(PeerError::Timeout { url: url.to_owned() }),
+    }
+}
+
+/// Reuses connections for frequent requests, mostly to the leader, and limits their concurrency.
+#[derive(Debug)]
+pub(super) struct Pool {
+    permits: Semaphore,
+    idle: Mutex<Vec<Connection>>,
+}
+
+impl Pool {
+    pub(super) fn new() -> Pool {
+        Pool { permits: Semaphore::new(CONCURRENT_CALLS_MAX), idle: Mutex::default() }
+    }
+
+    /// Sends one request. If the peer has closed the pooled connections, retries on a new one.
+    pub(super) async fn call(
+        &self,
+        dialer: &Connector,
+        url: &str,
+        request: impl Fn() -> Builder,
+        body: Bytes,
+        limit: Duration,
+        response_bytes_max: usize,
+    ) -> Result<(Parts, Bytes), PeerError> {
+        let exchange = async {
+            let _permit = self.permits.acquire().await.expect("never closed");
+            while let Some(connection) = self.take_idle(url) {
+                match self.exchange(connection, request(), body.clone(), response_bytes_max).await {
+                    Err(PeerError::Http { .. }) => {}
+                    outcome => return outcome,
+                }
+            }
+            let connection = Connection::open(dialer, url, limit.min(CONNECT_TIMEOUT), IO_TIMEOUT).await?;
+            self.exchange(connection, request(), body, response_bytes_max).await
+        };
+        match timeout(limit, exchange).await {
+            Ok(outcome) => outcome,
+            Err(_) => Err(PeerError::Timeout { url: url.to_owned() }),
+        }
+    }
+
+    /// Returns the connection to the pool if the response was read completely.
+    async fn exchange(
+        &self,
+        mut connection: Connection,
+        request: Builder,
+        body: Bytes,
+        response_bytes_max: usize,
+    ) -> Result<(Parts, Bytes), PeerError> {
+        let response = connection.send(request, Payload::of(body)).await?;
+        let outcome = read_response(connection.url(), response, response_bytes_max).await;
+        if matches!(outcome, Ok(_) | Err(PeerError::Refused { .. })) {
+            self.idle().push(connection);
+        }
+        outcome
+    }
+
+    fn take_idle(&self, url: &str) -> Option<Connection> {
+        let mut idle = self.idle();
+        idle.retain(Connection::is_open);
+        let at = idle.iter().position(|connection| connection.url() == url)?;
+        Some(idle.swap_remove(at))
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
+        self.idle.lock().expect("no holder of this lock panics")
+    }
+}

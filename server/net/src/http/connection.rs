@@ -1,0 +1,196 @@
+//! Serves plain HTTP: HTTP/1.1 connections, and non-gRPC requests on HTTP/2 connections.
+//!
+//! Memory per connection is bounded. HTTP/1.1 holds one request's headers and one response. HTTP/2 holds [`PAGES_MAX`]
+//! pages, plus JSON gateway calls. Unused request bodies are discarded.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use h2::server::SendResponse;
+use h2::{Reason, SendStream};
+use http::header::CONTENT_LENGTH;
+use http::{HeaderValue, Method, Request, Response};
+use hyper::body::{Body, Incoming};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::short_reads::ShortReads;
+use super::{Client, Pages};
+use crate::json_gateway::{RequestBody, ResponseBody};
+use crate::grpc::flow_control::poll_send;
+use super::half_close::{HalfClosable, HalfClose};
+use crate::grpc::server::{Call, ClientGone, IdleTimer, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method};
+use crate::tls::Stream;
+
+/// Buffer size per connection, which also limits the request headers.
+const BUFFER_BYTES: usize = 64 << 10;
+/// Limits for draining an unused HTTP/2 request body. Beyond them the stream is reset.
+const BODY_BYTES_MAX: usize = 256 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Concurrent page requests per HTTP/2 connection. Further ones wait.
+const PAGES_MAX: usize = 4;
+
+/// An HTTP-only port refuses all gRPC calls.
+impl Routes for Pages {
+    fn route(&self, path: &str, call: Call) {
+        call.refuse(no_such_method(path));
+    }
+
+    fn pages(&self) -> Option<&dyn PlainHttp> {
+        Some(self)
+    }
+}
+
+impl PlainHttp for Pages {
+    fn serve_http1(
+        &self,
+        stream: Stream,
+        options: Options,
+        idle: IdleTimer,
+        stop: Stop,
+    ) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(serve_http1(stream, self.clone(), options, idle, stop))
+    }
+
+    fn http2_handler(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(PlainRequest)> {
+        let plain_handler = Http2Handler::new(self.clone(), stream, options, stop);
+        Box::new(move |request| plain_handler.answer(request))
+    }
+}
+
+/// Serves an HTTP/1.1 connection until it closes. After `stop` or a half-close, only the current request is
+/// completed.
+async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, idle: IdleTimer, stop: Stop) {
+    let client = Client::new(pages, &mut stream, options, stop.clone());
+    let (client, half_close) = (&client, &Arc::new(HalfClose::default()));
+    let service = service_fn(move |request: Request<Incoming>| {
+        let (head, body) = request.into_parts();
+        half_close.tolerate(client.is_short(&head));
+        // hyper keeps the space of this future while the connection is idle.
+        async move { Ok::<_, Infallible>(Box::pin(client.answer(head, &mut RequestBody::Http1(body))).await) }
+    });
+    let serving = http1::Builder::new()
+        .timer(idle)
+        .header_read_timeout(options.idle_timeout)
+        .max_buf_size(BUFFER_BYTES)
+        .title_case_headers(true)
+        .serve_connection(TokioIo::new(HalfClosable(ShortReads(stream), Arc::clone(half_close))), service)
+        .with_upgrades();
+    let mut serving = pin!(serving);
+    let ended = tokio::select! {
+        ended = &mut serving => Some(ended),
+        () = stop.wait_owned() => None,
+        () = half_close.happened() => None,
+    };
+    let ended = match ended {
+        Some(ended) => ended,
+        None => {
+            serving.as_mut().graceful_shutdown();
+            serving.await
+        }
+    };
+    if let Err(error) = ended {
+        log::debug!(error:% = error; "HTTP/1.1 connection ended with an error");
+    }
+    Box::pin(client.serve_websocket()).await;
+}
+
+/// Serves pages and the JSON gateway on one HTTP/2 connection.
+#[derive(Debug)]
+struct Http2Handler {
+    client: Rc<Client>,
+    permits: Rc<Semaphore>,
+}
+
+impl Http2Handler {
+    fn new(pages: Pages, stream: &mut Stream, options: Options, stop: Stop) -> Http2Handler {
+        let client = Rc::new(Client::new(pages, stream, options, stop));
+        Http2Handler { client, permits: Rc::new(Semaphore::new(PAGES_MAX)) }
+    }
+
+    /// Starts a task for a request.
+    fn answer(&self, request: PlainRequest) {
+        let PlainRequest { head, body, mut respond, .. } = request;
+        let (client, permits) = (self.client.clone(), self.permits.clone());
+        tokio::task::spawn_local(async move {
+            let only_head = head.method == Method::HEAD;
+            let len = head.headers.get(CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
+            let mut body = RequestBody::Http2(body, len);
+            let answer = async {
+                // Gateway calls need no permit: a long-lived stream must not block pages.
+                let permit = if client.is_page(&head) { permits.acquire().await.ok() } else { None };
+                (client.answer(head, &mut body).await, permit)
+            };
+            let (answer, _permit) = tokio::select! {
+                answer = answer => answer,
+                _ = poll_fn(|cx| respond.poll_reset(cx)) => return,
+            };
+            // Fails only if the client is gone.
+            let _ = send(respond, answer, body, only_head).await;
+        });
+    }
+}
+
+/// Sends a response under flow control, and drains the request before ending it. Otherwise h2 would reset the stream,
+/// which curl reports as a failure.
+async fn send(
+    mut respond: SendResponse<Bytes>,
+    answer: Response<ResponseBody>,
+    request: RequestBody,
+    only_head: bool,
+) -> Result<(), ClientGone> {
+    let (mut head, mut body) = answer.into_parts();
+    if let Some(length) = body.size_hint().exact() {
+        head.headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
+    }
+    if only_head {
+        body = ResponseBody::Whole(Bytes::new());
+    }
+    let ends = body.is_end_stream() && request.has_ended();
+    let sent = respond.send_response(Response::from_parts(head, ()), ends);
+    let mut stream = sent.map_err(|_| ClientGone)?;
+    if ends {
+        return Ok(());
+    }
+    while let Some(mut part) = poll_fn(|cx| poll_part(&mut stream, &mut body, cx)).await? {
+        poll_fn(|cx| poll_send(&mut stream, &mut part, cx)).await.map_err(|_| ClientGone)?;
+    }
+    // If the body is too long or too slow, h2 resets the stream anyway.
+    let _ = timeout(BODY_TIMEOUT, drain(request)).await;
+    stream.send_data(Bytes::new(), true).map_err(|_| ClientGone)
+}
+
+/// Polls for the next response chunk. Fails if either side resets the stream.
+fn poll_part(
+    stream: &mut SendStream<Bytes>,
+    body: &mut ResponseBody,
+    cx: &mut Context<'_>,
+) -> Poll<Result<Option<Bytes>, ClientGone>> {
+    match Pin::new(body).poll_frame(cx).map(Option::transpose) {
+        Poll::Ready(Ok(part)) => Poll::Ready(Ok(part.and_then(|part| part.into_data().ok()))),
+        Poll::Ready(Err(_)) => {
+            stream.send_reset(Reason::INTERNAL_ERROR);
+            Poll::Ready(Err(ClientGone))
+        }
+        Poll::Pending => stream.poll_reset(cx).map(|_| Err(ClientGone)),
+    }
+}
+
+/// Discards a request body, up to [`BODY_BYTES_MAX`].
+async fn drain(mut request: RequestBody) {
+    let mut skipped = 0;
+    while skipped <= BODY_BYTES_MAX
+        && let Ok(Some(part)) = request.next().await
+    {
+        skipped += part.len();
+    }
+}

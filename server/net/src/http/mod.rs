@@ -1,0 +1,210 @@
+//! Plain HTTP endpoints, matching etcd's: the JSON gateway, and pages for health, version and metrics.
+//!
+//! [`Client`] routes requests independently of the HTTP version, and `connection` does the I/O. A page ignores the
+//! request body and is buffered in full, so it must be short. Pages need no authentication. Gateway calls are
+//! authorized like any gRPC call.
+
+mod access;
+mod body;
+mod connection;
+mod gateway;
+mod health;
+mod member;
+pub(crate) mod metrics;
+mod monitoring;
+mod short_reads;
+
+use std::cell::RefCell;
+use std::fmt::Debug;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use http::header::{self, HeaderValue};
+use http::request::Parts;
+use http::{Method, Response, StatusCode};
+use trilith_member::pool::Pool;
+use trilith_process::profiles;
+
+use crate::http::Access;
+use crate::http::text::{error, with_type};
+use crate::grpc::server::{Options, Routes, Stop};
+use crate::tls::Stream;
+use crate::json_gateway::json;
+use body::{RequestBody, ResponseBody};
+use gateway::{Backend, Gateway, WebSocket};
+
+pub(crate) use health::report as health_report;
+pub use member::MemberSite;
+pub(crate) use monitoring::{MonitoringSite, Phase};
+
+/// A page that is rendered when it is awaited.
+pub type Page<'a> = Pin<Box<dyn Future<Output = Response<String>> + 'a>>;
+
+/// The pages in which a member and the gRPC proxy differ.
+pub trait Site: Debug + Send + Sync + 'static {
+    /// Returns the page at the request's path, if the port has one.
+    fn page<'a>(&'a self, head: &'a Parts, at_client_port: bool) -> Option<Page<'a>>;
+
+    /// Whether the common name of a client certificate identifies the user of a gRPC call.
+    fn authenticates_by_certificate(&self) -> bool;
+}
+
+/// The pages of a port. Clones share them.
+#[derive(Debug, Clone)]
+pub struct Pages(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    site: Box<dyn Site>,
+    /// Host and origin restrictions. `None` on a monitoring port, which has fewer pages and no restrictions.
+    access: Option<Access>,
+    /// The services behind the JSON gateway; None without `--enable-grpc-gateway`.
+    gateway: Option<Backend>,
+}
+
+impl Pages {
+    /// The pages of a client port. `gateway` enables the JSON gateway, with its services and the pool for its buffers.
+    pub fn for_clients(
+        site: impl Site,
+        access: Access,
+        gateway: Option<(impl Routes + Sync, Arc<Pool>)>,
+    ) -> Pages {
+        let gateway = gateway.map(|(routes, pool)| Backend::new(routes, pool));
+        Pages(Arc::new(Shared { site: Box::new(site), access: Some(access), gateway }))
+    }
+
+    /// The pages of a monitoring port.
+    pub fn for_monitoring(site: impl Site) -> Pages {
+        Pages(Arc::new(Shared { site: Box::new(site), access: None, gateway: None }))
+    }
+
+    /// Answers a request for a page.
+    pub async fn page(&self, head: &Parts) -> Response<String> {
+        let path = head.uri.path();
+        let page: Option<Page<'_>> = match path {
+            "/openapi.json" if self.0.gateway.is_some() => {
+                Some(Box::pin(async { with_type("application/json", json::openapi().to_owned()) }))
+            }
+            _ => self.0.site.page(head, self.0.access.is_some()),
+        };
+        let Some(page) = page else { return error(StatusCode::NOT_FOUND, "404 page not found") };
+        // etcd serves metrics for every method.
+        if head.method != Method::GET && !path.ends_with("/metrics") {
+            let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+            response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+            return response;
+        }
+        page.await
+    }
+}
+
+/// The client of one connection.
+#[derive(Debug)]
+pub(crate) struct Client {
+    pages: Pages,
+    /// Whether the connection uses TLS.
+    secure: bool,
+    /// Whether the certificate has a common name that would authenticate a gRPC call.
+    has_common_name: bool,
+    gateway: Option<Gateway>,
+    /// Set once a WebSocket upgrade is accepted.
+    websocket: RefCell<Option<WebSocket>>,
+}
+
+impl Client {
+    pub(crate) fn new(pages: Pages, stream: &mut Stream, options: Options, stop: Stop) -> Client {
+        let gateway = pages.0.gateway.as_ref();
+        Client {
+            secure: stream.is_tls(),
+            has_common_name: stream.common_name().is_some_and(|name| !name.is_empty()),
+            gateway: gateway.map(|backend| Gateway::new(backend, stream.peer_addr(), options, stop)),
+            websocket: RefCell::default(),
+            pages,
+        }
+    }
+
+    /// Handles a request. The caller may discard the unread rest of the body.
+    pub(crate) async fn answer(&self, mut head: Parts, body: &mut RequestBody) -> Response<ResponseBody> {
+        let shared = &self.pages.0;
+        let Some(access) = &shared.access else {
+            return self.pages.page(&head).await.map(ResponseBody::from);
+        };
+        if let Some(refusal) = access::refuse_host(access, &head, self.secure) {
+            return refusal.map(ResponseBody::from);
+        }
+        let call = self.gateway.as_ref().zip(gateway::path_of(&head));
+        if call.is_some() && self.has_common_name && shared.site.authenticates_by_certificate() {
+            let text = "CommonName of client sending a request against gateway will be ignored \
+                        and not used as expected";
+            return error(StatusCode::BAD_REQUEST, text).map(ResponseBody::from);
+        }
+        let mut response = match call {
+            _ if head.method == Method::OPTIONS => Response::new(ResponseBody::from(String::new())),
+            _ if is_unclean(head.uri.path()) || self.gateway.is_some() && head.uri.path() == "/v3" => {
+                redirect(&head)
+            }
+            Some((_, path)) if gateway::is_websocket(&head) => {
+                let (response, websocket) = gateway::accept(path, &mut head);
+                self.websocket.replace(websocket);
+                response
+            }
+            Some((gateway, path)) => gateway.answer(&path, &head, body).await,
+            None => match profiles::page(&head).await {
+                Some(profile) => profile.map(ResponseBody::Whole),
+                None => self.pages.page(&head).await.map(ResponseBody::from),
+            },
+        };
+        access::allow_origin(access, &head, &mut response);
+        response
+    }
+
+    /// Whether a request is for a page rather than for the gateway.
+    pub(crate) fn is_page(&self, head: &Parts) -> bool {
+        self.gateway.is_none() || gateway::path_of(head).is_none()
+    }
+
+    /// Whether a request soon ends by itself. A gateway call or a profile may end only with its client.
+    pub(crate) fn is_short(&self, head: &Parts) -> bool {
+        self.is_page(head) && !head.uri.path().starts_with(profiles::PREFIX)
+    }
+
+    /// Serves the WebSocket, if the connection was upgraded.
+    pub(crate) async fn serve_websocket(&self) {
+        let websocket = self.websocket.take();
+        if let Some((websocket, gateway)) = websocket.zip(self.gateway.as_ref()) {
+            websocket.serve(gateway).await;
+        }
+    }
+}
+
+/// Whether a path has empty or dot segments, as when a client appends `/v3/...` to a URL that ends with a slash.
+fn is_unclean(path: &str) -> bool {
+    path.contains("//")
+        || path.contains("/./")
+        || path.contains("/../")
+        || path.ends_with("/.")
+        || path.ends_with("/..")
+}
+
+/// Redirects to the cleaned path, and from `/v3` to `/v3/`, as Go's router does.
+fn redirect(head: &Parts) -> Response<ResponseBody> {
+    let path = head.uri.path();
+    let mut parts: Vec<&str> = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()),
+            part => parts.push(part),
+        }
+    }
+    let end = if (path.ends_with('/') || path == "/v3") && !parts.is_empty() { "/" } else { "" };
+    let query = head.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    // Browsers treat a backslash as a slash, so `/\host` would be an open redirect.
+    let location = format!("/{}{end}{query}", parts.join("/")).replace('\\', "%5C");
+    let mut response = Response::new(ResponseBody::from(String::new()));
+    *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+    if let Ok(location) = HeaderValue::try_from(location) {
+        response.headers_mut().insert(header::LOCATION, location);
+    }
+    response
+}

@@ -1,0 +1,136 @@
+//! The JSON gateway: requests at `/v3/` become calls of the member's own gRPC services, as with etcd's grpc-gateway.
+//!
+//! `crate::json_gateway::json` transcodes messages, `requests` and `responses` apply that to bodies, and `memory` accounts for their
+//! buffers. `transport` makes the calls, `websocket` carries calls over a WebSocket, and `errors` formats failures.
+//!
+//! A disconnect cancels the call. Authorization is left to the gRPC services.
+
+mod errors;
+mod memory;
+mod requests;
+mod responses;
+mod services;
+#[cfg(test)]
+mod tests;
+mod transport;
+mod websocket;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use http::request::Parts;
+use http::{Method, Response};
+use trilith_member::pool::Pool;
+use trilith_member::status::Status;
+
+use crate::json_gateway::{RequestBody, ResponseBody};
+use crate::grpc::server::{Options, Routes, Stop};
+use crate::json_gateway::json;
+use crate::percent;
+use memory::Memory;
+use requests::Reader;
+use responses::Forwarding;
+use services::Services;
+use transport::{Channel, Pipes};
+
+pub(crate) use responses::Responses;
+pub(super) use websocket::{WebSocket, accept, is_requested as is_websocket};
+
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+/// grpc-gateway forwards gRPC response headers with a prefix. This is the only such header.
+const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
+
+/// The path prefix of all methods, and its legacy aliases.
+const PREFIX: &str = "/v3/";
+const OLD_PREFIXES: [&str; 2] = ["/v3beta/", "/v3alpha/"];
+
+/// How much larger JSON may be than its message: base64 adds a third, and field names and digits add more.
+const JSON_SIZE_FACTOR: usize = 2;
+
+/// Returns the decoded path with the current prefix, or `None` if it is not a gateway path.
+pub(super) fn path_of(head: &Parts) -> Option<String> {
+    let path = percent::decode(head.uri.path().as_bytes());
+    if path.starts_with(PREFIX) {
+        return Some(path);
+    }
+    OLD_PREFIXES.iter().find_map(|old| path.strip_prefix(old)).map(|rest| format!("{PREFIX}{rest}"))
+}
+
+/// What the gateways of all connections share.
+#[derive(Debug)]
+pub(super) struct Backend {
+    pipes: Pipes,
+    memory: Memory,
+}
+
+impl Backend {
+    pub(super) fn new(routes: impl Routes + Sync, pool: Arc<Pool>) -> Backend {
+        Backend { pipes: Pipes::new(Services::new(routes)), memory: Memory::new(pool) }
+    }
+}
+
+/// The gateway of one client's connection.
+#[derive(Debug)]
+pub(super) struct Gateway {
+    channel: Channel,
+    memory: Memory,
+    /// Size limit for one JSON value.
+    json_bytes_max: usize,
+}
+
+impl Gateway {
+    pub(super) fn new(
+        backend: &Backend,
+        remote: Option<SocketAddr>,
+        options: Options,
+        stop: Stop,
+    ) -> Gateway {
+        let json_bytes_max = options.receive_limit.saturating_mul(JSON_SIZE_FACTOR);
+        let channel = backend.pipes.channel(remote, options, stop);
+        Gateway { channel, memory: backend.memory.clone(), json_bytes_max }
+    }
+
+    /// Answers a request for this path.
+    pub(super) async fn answer(
+        &self,
+        path: &str,
+        head: &Parts,
+        body: &mut RequestBody,
+    ) -> Response<ResponseBody> {
+        self.call(path, head, body).await.unwrap_or_else(|status| errors::answer(&status))
+    }
+
+    async fn call(
+        &self,
+        path: &str,
+        head: &Parts,
+        body: &mut RequestBody,
+    ) -> Result<Response<ResponseBody>, Status> {
+        let method = json::method(path).ok_or(errors::NOT_FOUND)?;
+        if head.method != Method::POST {
+            return Err(errors::METHOD_NOT_ALLOWED);
+        }
+        let metadata = transport::metadata(&head.headers)?;
+
+        let reader = Reader { method, memory: self.memory.clone(), json_bytes_max: self.json_bytes_max };
+        let (replies, requests) = if method.client_streams {
+            let (requests, replies) = self.channel.open(&method.path, metadata).await?;
+            (replies, Some(Box::pin(reader.send_all(std::mem::take(body), requests)) as Forwarding))
+        } else {
+            let request = reader.single(body).await?;
+            let (requests, replies) = self.channel.open(&method.path, metadata).await?;
+            requests.send_only(request)?;
+            (replies, None)
+        };
+        Ok(Responses::new(method, self.memory.clone(), replies, requests).answer().await)
+    }
+}
+
+/// Adds the headers of a successful call.
+fn success(body: ResponseBody) -> Response<ResponseBody> {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    response.headers_mut().insert(GRPC_CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
+}

@@ -1,0 +1,409 @@
+//! Routes gRPC calls to their handlers, with one function per service, after the checks that apply to every call.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::HeaderMap;
+use trilith_member::core::Handle;
+use trilith_member::service::cluster::{self, Peers};
+use trilith_member::service::{auth, downgrade, election, kv, lease, lock, maintenance, snapshot};
+use trilith_member::status::{self, Code, Status};
+use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, RangeRequest, SnapshotRequest};
+use trilith_proto::healthpb::HealthListRequest;
+use trilith_proto::v3electionpb::LeaderRequest;
+use trilith_net::grpc::server::{Call, PlainHttp, Replies, Requests, Routes};
+use trilith_net::grpc::metrics::CallMetrics;
+
+use super::grpc::watch::Watches;
+use super::grpc::health;
+
+/// The memory for a batch of a snapshot's messages, and for the buffers that build it.
+const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
+
+/// Starts the handler for a method of one service.
+///
+/// Each handler is spawned as its own future type, so a put does not allocate the state of a larger, rarer call.
+type RouteFn = fn(&Api, Handle, &str, Call);
+
+/// The path prefix of each service. Searched in order, so KV comes first.
+const SERVICES: [(&str, RouteFn); 9] = [
+    ("/etcdserverpb.KV/", route_kv),
+    ("/etcdserverpb.Watch/", route_watch),
+    ("/etcdserverpb.Lease/", route_lease),
+    ("/etcdserverpb.Cluster/", route_cluster),
+    ("/etcdserverpb.Maintenance/", route_maintenance),
+    ("/etcdserverpb.Auth/", route_auth),
+    ("/v3lockpb.Lock/", route_lock),
+    ("/v3electionpb.Election/", route_election),
+    ("/grpc.health.v1.Health/", route_health),
+];
+
+/// All services of a member's client port. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Api {
+    core: Handle,
+    peers: Arc<dyn Peers>,
+    calls: Arc<CallMetrics>,
+    watches: Arc<Watches>,
+    pages: Option<Arc<dyn PlainHttp>>,
+}
+
+impl Api {
+    /// Creates the services. Watch responses of at least `fragment_bytes` are fragmented if the client allows it.
+    /// `progress_interval` is the time between progress notifications.
+    pub fn new(
+        core: Handle,
+        peers: Arc<dyn Peers>,
+        calls: Arc<CallMetrics>,
+        fragment_bytes: usize,
+        progress_interval: Duration,
+    ) -> Api {
+        let watches = Watches { hub: core.hub(), fragment_bytes, progress_interval };
+        Api { core, peers, calls, watches: Arc::new(watches), pages: None }
+    }
+
+    /// Also serves plain HTTP on the same port.
+    #[must_use]
+    pub fn with_pages(self, pages: Arc<dyn PlainHttp>) -> Api {
+        Api { pages: Some(pages), ..self }
+    }
+
+    fn dispatch(&self, core: Handle, path: &str, mut call: Call) {
+        call.count(&self.calls, path);
+        if let Err(status) = admit(&core, path, &call) {
+            return call.refuse(status);
+        }
+        match SERVICES.iter().find(|(prefix, _)| path.starts_with(prefix)) {
+            Some((_, route)) => route(self, core, path, call),
+            None => call.refuse(no_such_method(path)),
+        }
+    }
+}
+
+impl Routes for Api {
+    fn route(&self, path: &str, call: Call) {
+        // KV calls are short-lived, so they need credentials only if authentication is already enabled.
+        let anonymous = path.starts_with("/etcdserverpb.KV/") && !self.core.auth_enabled();
+        let core = if anonymous { self.core.clone() } else { self.core.called_by(call.caller()) };
+        if !core.is_behind_caller() {
+            return self.dispatch(core, path, call);
+        }
+        let (api, path) = (self.clone(), path.to_owned());
+        tokio::task::spawn_local(async move {
+            // Catch up with the login that issued the token. If that fails, the token is rejected as unknown.
+            let _ = core.read_point().await;
+            api.dispatch(core, &path, call);
+        });
+    }
+
+    fn pages(&self) -> Option<&dyn PlainHttp> {
+        self.pages.as_deref()
+    }
+}
+
+fn route_kv(_: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/etcdserverpb.KV/Put" => call.unary(move |request| kv::put(&core, request)),
+        "/etcdserverpb.KV/Range" => {
+            call.unary_in_parts(async move |request| kv::range(&core, request).await);
+        }
+        "/etcdserverpb.KV/Txn" => call.unary_in_parts(async move |request| kv::txn(&core, request).await),
+        "/etcdserverpb.KV/DeleteRange" => {
+            call.unary_in_parts(move |request| kv::delete_range(&core, request))
+        }
+        "/etcdserverpb.KV/Compact" => call.unary(move |request| kv::compact(&core, request)),
+        "/etcdserverpb.KV/RangeStream" => {
+            call.server_streaming(async move |request, replies: &mut Replies| {
+                range_stream(&core, request, replies).await
+            })
+        }
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+fn route_watch(api: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/etcdserverpb.Watch/Watch" => {
+            let watches = api.watches.clone();
+            let leader_required = requires_leader(call.headers());
+            call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
+                until_leader_lost(&core, leader_required, watches.serve(&core, requests, replies)).await
+            });
+        }
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+fn route_lease(_: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/etcdserverpb.Lease/LeaseGrant" => {
+            call.unary(async move |request| lease::grant(&core, request).await)
+        }
+        "/etcdserverpb.Lease/LeaseRevoke" => {
+            call.unary(async move |request| lease::revoke(&core, request).await)
+        }
+        "/etcdserverpb.Lease/LeaseKeepAlive" => {
+            let leader_required = requires_leader(call.headers());
+            call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
+                until_leader_lost(&core, leader_required, keep_alive(&core, requests, replies)).await
+            });
+        }
+        "/etcdserverpb.Lease/LeaseTimeToLive" => {
+            call.unary_in_parts(async move |request| lease::time_to_live(&core, request).await);
+        }
+        "/etcdserverpb.Lease/LeaseLeases" => {
+            call.unary(async move |request| lease::leases(&core, request).await)
+        }
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+fn route_cluster(api: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/etcdserverpb.Cluster/MemberList" => {
+            call.unary(async move |request| cluster::member_list(&core, request).await);
+        }
+        "/etcdserverpb.Cluster/MemberAdd" => {
+            let peers = api.peers.clone();
+            call.unary(async move |request| cluster::member_add(&core, &*peers, request).await);
+        }
+        "/etcdserverpb.Cluster/MemberRemove" => {
+            let peers = api.peers.clone();
+            call.unary(async move |request| cluster::member_remove(&core, &*peers, request).await);
+        }
+        "/etcdserverpb.Cluster/MemberUpdate" => {
+            call.unary(async move |request| cluster::member_update(&core, request).await);
+        }
+        "/etcdserverpb.Cluster/MemberPromote" => {
+            let peers = api.peers.clone();
+            call.unary(async move |request| cluster::member_promote(&core, &*peers, request).await);
+        }
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+fn route_maintenance(_: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/etcdserverpb.Maintenance/MoveLeader" => {
+            call.unary(async move |request| maintenance::move_leader(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/Alarm" => {
+            call.unary(async move |request| maintenance::alarm(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/Status" => {
+            call.unary(async move |request| maintenance::status(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/Hash" => {
+            call.unary(async move |request| maintenance::hash(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/Defragment" => {
+            call.unary(async move |request| maintenance::defragment(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/Downgrade" => {
+            call.unary(async move |request| downgrade::downgrade(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/HashKV" => {
+            call.unary(async move |request| maintenance::hash_kv(&core, request).await);
+        }
+        "/etcdserverpb.Maintenance/Snapshot" => {
+            call.server_streaming(async move |request, replies: &mut Replies| {
+                send_snapshot(&core, request, replies).await
+            })
+        }
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+fn route_auth(_: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/etcdserverpb.Auth/AuthEnable" => call.unary(move |request| auth::enable(&core, request)),
+        "/etcdserverpb.Auth/AuthDisable" => call.unary(move |request| auth::disable(&core, request)),
+        "/etcdserverpb.Auth/AuthStatus" => {
+            call.unary(async move |request| auth::status(&core, request).await);
+        }
+        "/etcdserverpb.Auth/Authenticate" => {
+            call.unary(async move |request| auth::authenticate(&core, request).await);
+        }
+        "/etcdserverpb.Auth/UserAdd" => {
+            call.unary(async move |request| auth::user_add(&core, request).await);
+        }
+        "/etcdserverpb.Auth/UserGet" => {
+            call.unary(async move |request| auth::user_get(&core, request).await);
+        }
+        "/etcdserverpb.Auth/UserList" => {
+            call.unary(async move |request| auth::user_list(&core, request).await);
+        }
+        "/etcdserverpb.Auth/UserDelete" => call.unary(move |request| auth::user_delete(&core, request)),
+        "/etcdserverpb.Auth/UserChangePassword" => {
+            call.unary(async move |request| auth::user_change_password(&core, request).await);
+        }
+        "/etcdserverpb.Auth/UserGrantRole" => {
+            call.unary(move |request| auth::user_grant_role(&core, request));
+        }
+        "/etcdserverpb.Auth/UserRevokeRole" => {
+            call.unary(move |request| auth::user_revoke_role(&core, request));
+        }
+        "/etcdserverpb.Auth/RoleAdd" => call.unary(move |request| auth::role_add(&core, request)),
+        "/etcdserverpb.Auth/RoleGet" => {
+            call.unary(async move |request| auth::role_get(&core, request).await);
+        }
+        "/etcdserverpb.Auth/RoleList" => {
+            call.unary(async move |request| auth::role_list(&core, request).await);
+        }
+        "/etcdserverpb.Auth/RoleDelete" => call.unary(move |request| auth::role_delete(&core, request)),
+        "/etcdserverpb.Auth/RoleGrantPermission" => {
+            call.unary(move |request| auth::role_grant_permission(&core, request));
+        }
+        "/etcdserverpb.Auth/RoleRevokePermission" => {
+            call.unary(move |request| auth::role_revoke_permission(&core, request));
+        }
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+fn route_lock(_: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/v3lockpb.Lock/Lock" => call.unary(async move |request| lock::lock(&core, request).await),
+        "/v3lockpb.Lock/Unlock" => call.unary(async move |request| lock::unlock(&core, request).await),
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+fn route_election(_: &Api, core: Handle, path: &str, call: Call) {
+    match path {
+        "/v3electionpb.Election/Campaign" => {
+            call.unary(async move |request| election::campaign(&core, request).await);
+        }
+        "/v3electionpb.Election/Proclaim" => {
+            call.unary(async move |request| election::proclaim(&core, request).await);
+        }
+        "/v3electionpb.Election/Leader" => {
+            call.unary(async move |request| election::leader(&core, request).await);
+        }
+        "/v3electionpb.Election/Resign" => {
+            call.unary(async move |request| election::resign(&core, request).await);
+        }
+        "/v3electionpb.Election/Observe" => {
+            let leader_required = requires_leader(call.headers());
+            call.server_streaming(async move |request, replies: &mut Replies| {
+                until_leader_lost(&core, leader_required, observe(&core, request, replies)).await
+            })
+        }
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+fn route_health(_: &Api, _: Handle, path: &str, call: Call) {
+    match path {
+        "/grpc.health.v1.Health/Check" => call.unary(async |request| health::check(&request)),
+        "/grpc.health.v1.Health/List" => call.unary(async |_: HealthListRequest| Ok(health::list())),
+        "/grpc.health.v1.Health/Watch" => call.server_streaming(health::watch),
+        _ => call.refuse(no_such_method(path)),
+    }
+}
+
+/// A learner serves only its status and local reads. The Range handler checks that the read is serializable.
+fn is_served_by_learners(path: &str) -> bool {
+    matches!(
+        path,
+        "/etcdserverpb.KV/Range" | "/etcdserverpb.Maintenance/Status" | "/etcdserverpb.Maintenance/Snapshot"
+    )
+}
+
+/// Refuses a call that a learner does not serve, has an API version that is not UTF-8, or requires a leader while
+/// there is none.
+fn admit(core: &Handle, path: &str, call: &Call) -> Result<(), Status> {
+    let headers = call.headers();
+    if core.is_learner() && !is_served_by_learners(path) {
+        return Err(status::NOT_SUPPORTED_FOR_LEARNER);
+    }
+    if let Some(version) = headers.get("client-api-version")
+        && std::str::from_utf8(version.as_bytes()).is_err()
+    {
+        return Err(status::INVALID_CLIENT_API_VERSION);
+    }
+    call.count_version();
+    if requires_leader(headers) && core.facts().leader == 0 {
+        return Err(status::NO_LEADER);
+    }
+    Ok(())
+}
+
+pub(crate) fn requires_leader(headers: &HeaderMap) -> bool {
+    headers.get("hasleader").is_some_and(|value| value == "true")
+}
+
+/// Runs a stream. If the client requires a leader, the stream ends once the member has had none for a while.
+async fn until_leader_lost(
+    core: &Handle,
+    leader_required: bool,
+    serve: impl Future<Output = Result<(), Status>>,
+) -> Result<(), Status> {
+    if !leader_required {
+        return serve.await;
+    }
+    tokio::select! {
+        outcome = serve => outcome,
+        () = core.leader_lost() => Err(status::NO_LEADER),
+    }
+}
+
+/// Streams a range, reading the next chunk while one is sent.
+async fn range_stream(core: &Handle, request: RangeRequest, replies: &mut Replies) -> Result<(), Status> {
+    // A chunk may have twice the size that the stream aims at.
+    let chunk_bytes = 2 * core.max_request_bytes();
+    let mut stream = kv::range_stream(core, request).await?;
+    loop {
+        let memory = replies.reserve_chunk(chunk_bytes).await?;
+        let (Some(reply), rest) = stream.next_chunk().await? else { return Ok(()) };
+        if replies.send_chunk(vec![reply], memory).is_err() {
+            return Ok(());
+        }
+        stream = rest;
+    }
+}
+
+/// Streams the leaders of an election until the client disconnects.
+async fn observe(core: &Handle, request: LeaderRequest, replies: &mut Replies) -> Result<(), Status> {
+    let mut observer = election::Observer::new(core, request);
+    // Sending fails only if the client is gone, so the status does not matter.
+    while replies.send(observer.next().await?).await.is_ok() {}
+    Ok(())
+}
+
+/// Streams a snapshot. Another thread reads the next part while one is sent.
+async fn send_snapshot(core: &Handle, request: SnapshotRequest, replies: &mut Replies) -> Result<(), Status> {
+    let mut snapshot = snapshot::begin(core, request)?;
+    loop {
+        let memory = replies.reserve_chunk(SNAPSHOT_CHUNK_BYTES).await?;
+        let part = snapshot.next_part().await?;
+        if part.is_empty() || replies.send_chunk(part, memory).is_err() {
+            return Ok(());
+        }
+    }
+}
+
+/// Renews leases in request order until the client half-closes.
+async fn keep_alive(core: &Handle, requests: &mut Requests, replies: &mut Replies) -> Result<(), Status> {
+    let failed = |status: &Status| core.metrics().receive_failed("lease-keepalive", status);
+    while let Some(request) = requests.next().await.inspect_err(failed)? {
+        let request: LeaseKeepAliveRequest = request;
+        if replies.send(lease::keep_alive(core, request).await?).await.is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns gRPC's standard error for an unknown method or service.
+pub(crate) fn no_such_method(path: &str) -> Status {
+    let is_known = |service| SERVICES.iter().any(|(prefix, _)| prefix.trim_matches('/') == service);
+    let message = match path.strip_prefix('/').unwrap_or(path).rsplit_once('/') {
+        None => format!("malformed method name: {path:?}"),
+        Some((service, method)) if is_known(service) => {
+            format!("unknown method {method} for service {service}")
+        }
+        Some((service, _)) => format!("unknown service {service}"),
+    };
+    Status { code: Code::Unimplemented, message: message.into() }
+}

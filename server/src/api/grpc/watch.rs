@@ -1,0 +1,267 @@
+//! The Watch call: passes requests to a stream of the watch hub, and sends its events to the client.
+
+use std::future::poll_fn;
+use std::hash::{BuildHasher, RandomState};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::task::yield_now;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+use trilith_engine::Root;
+use trilith_member::blocking;
+use trilith_member::core::Handle;
+use trilith_member::metrics::Stopwatch;
+use trilith_member::reply::Reply;
+use trilith_member::service::watch::refusal;
+use trilith_member::status::{self, Code, Status};
+use trilith_member::watch::{Delivery, Encoder, Hub, Refused, Stream, Transfer, allowance};
+use trilith_proto::etcdserverpb::watch_request::RequestUnion;
+use trilith_proto::etcdserverpb::{ResponseHeader, WatchRequest};
+use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Outlet};
+use trilith_net::grpc::server::{Replies, Requests};
+use trilith_net::grpc::frame::HEADER_BYTES;
+use trilith_process::runtime::Tokio;
+
+
+/// State shared by all watch streams.
+#[derive(Debug, Clone)]
+pub(super) struct Watches {
+    pub(super) hub: Arc<Hub>,
+    /// Responses of at least this size are fragmented if the client allows it.
+    pub(super) fragment_bytes: usize,
+    /// Time between progress notifications. Each stream adds up to 10% jitter.
+    pub(super) progress_interval: Duration,
+}
+
+impl Watches {
+    fn encoder(&self, core: &Handle) -> Encoder {
+        let facts = core.facts();
+        let header = ResponseHeader {
+            cluster_id: facts.cluster_id,
+            member_id: facts.member_id,
+            revision: 0,
+            raft_term: facts.applied_term,
+        };
+        Encoder { header, fragment_bytes: self.fragment_bytes }
+    }
+
+    /// Serves one stream until the client is gone. Events continue after a half-close.
+    pub(super) async fn serve(
+        &self,
+        core: &Handle,
+        requests: &mut Requests,
+        replies: &mut Replies,
+    ) -> Result<(), Status> {
+        // Sending fails only if the client is gone, so the status does not matter.
+        if replies.open().is_err() {
+            return Ok(());
+        }
+        match self.run(core, requests, &mut Outlet::new(replies, &core.pools().watches)).await {
+            Err(status) if status == status::CANCELED => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    async fn run(
+        &self,
+        core: &Handle,
+        requests: &mut Requests,
+        outlet: &mut Outlet<'_>,
+    ) -> Result<(), Status> {
+        let mut stream = self.hub.open();
+        let jitter = RandomState::new().hash_one(0) % 1000;
+        let interval = self.progress_interval + self.progress_interval.mul_f64(jitter as f64 / 10_000.0);
+        let mut progress = interval_at(Instant::now() + interval, interval);
+        progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut reading = true;
+        let mut damaged_since = None;
+        loop {
+            tokio::select! {
+                request = requests.next::<WatchRequest>(), if reading && !stream.owes_progress() => {
+                    let failed = |status: &Status| core.metrics().receive_failed("watch", status);
+                    let Some(request) = request.inspect_err(failed)? else {
+                        reading = false;
+                        continue;
+                    };
+                    let mut stopwatch = Stopwatch::start();
+                    if let Some(reply) = self.answer(core, &mut stream, request) {
+                        send(outlet.send(reply), &mut stream, Vec::new()).await?;
+                    }
+                    core.metrics().observe_watch_control(stopwatch.lap());
+                }
+                deliveries = poll_fn(|cx| stream.poll_deliveries(cx)) => {
+                    let deliveries = match deliveries {
+                        Ok(deliveries) => deliveries,
+                        Err(error) => {
+                            let since = *damaged_since.get_or_insert_with(|| core.now());
+                            core.wait_for_repair(since, error.into()).await.map_err(read_failed)?;
+                            continue;
+                        }
+                    };
+                    damaged_since = None;
+                    self.deliver(core, &mut stream, deliveries, outlet).await?;
+                    // A watcher that is catching up is always ready, and would starve other tasks.
+                    yield_now().await;
+                }
+                _ = progress.tick() => stream.tick_progress(),
+            }
+        }
+    }
+
+    /// Sends deliveries until the client stalls, or one needs a transfer. The rest returns to the stream.
+    async fn deliver(
+        &self,
+        core: &Handle,
+        stream: &mut Stream,
+        mut deliveries: Vec<Delivery>,
+        outlet: &mut Outlet<'_>,
+    ) -> Result<(), Status> {
+        let encoder = self.encoder(core);
+        while !deliveries.is_empty() {
+            let (count, chunk) = self.encode_chunk(core, &encoder, &deliveries, outlet).await?;
+            if count == 0 {
+                let first = deliveries.remove(0);
+                let Some(transfer) = stream.transfer(&encoder, first, deliveries) else { break };
+                return Box::pin(self.send_transfer(core, transfer, outlet)).await;
+            }
+            deliveries.drain(..count);
+            deliveries = send(outlet.send_chunk(chunk), stream, deliveries).await?;
+        }
+        Ok(())
+    }
+
+    /// Encodes as many deliveries as the stream has memory for. Returns their number and their responses.
+    async fn encode_chunk(
+        &self,
+        core: &Handle,
+        encoder: &Encoder,
+        deliveries: &[Delivery],
+        outlet: &mut Outlet<'_>,
+    ) -> Result<(usize, Bytes), Status> {
+        let root = core.root();
+        let mut limit = allowance::stalled(&outlet.pool);
+        if limit < CHUNK_BYTES_MAX {
+            limit = limit.max(outlet.open_window().await);
+        }
+
+        let (mut count, mut bytes, mut frames) = (0, 0, Vec::new());
+        for delivery in deliveries {
+            let mut stopwatch = Stopwatch::start();
+            let replies = match encoder.delivery_within(delivery, root.view().nonblocking(), limit - bytes) {
+                Ok(replies) => replies,
+                // Encoded responses do not wait for the disk.
+                Err(_) if count > 0 => None,
+                Err(_) => Box::pin(self.encode_cold(core, encoder, deliveries, &root)).await?,
+            };
+            let Some(replies) = replies else { break };
+            for reply in replies {
+                blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
+                outlet.replies.count(reply.0.len() - HEADER_BYTES);
+                bytes += reply.0.len();
+                frames.push(reply.0);
+            }
+            core.metrics().observe_watch_delivery(delivery.events(), stopwatch.lap());
+            count += 1;
+            if bytes >= limit.min(CHUNK_BYTES_MAX) {
+                break;
+            }
+        }
+        Ok((count, if frames.len() == 1 { frames.remove(0) } else { frames.concat().into() }))
+    }
+
+    /// Encodes the first delivery, whose previous pairs are on the disk. If one is damaged, waits for its repair.
+    async fn encode_cold(
+        &self,
+        core: &Handle,
+        encoder: &Encoder,
+        deliveries: &[Delivery],
+        root: &Root,
+    ) -> Result<Option<Vec<Reply>>, Status> {
+        // Encoding meets any damage again.
+        let _ = self.hub.load_previous(deliveries, root).await;
+        let encode = || async { Ok(self.hub.encode(encoder, &deliveries[0], &core.root()).await?) };
+        core.with_repair(encode).await.map_err(read_failed)
+    }
+
+    /// Sends responses from the store. Each chunk is read when the client's window has room for it.
+    async fn send_transfer(
+        &self,
+        core: &Handle,
+        mut transfer: Transfer,
+        outlet: &mut Outlet<'_>,
+    ) -> Result<(), Status> {
+        let (mut stopwatch, mut events, mut damaged_since) = (Stopwatch::start(), 0, None);
+        while transfer.has_more()? {
+            let window = outlet.window(transfer.unsent()).await?;
+            let chunk = match self.hub.step(&mut transfer, window).await {
+                Ok(chunk) => chunk,
+                Err(error) => {
+                    outlet.window(0).await?;
+                    let since = *damaged_since.get_or_insert_with(|| core.now());
+                    core.wait_for_repair(since, error.into()).await.map_err(read_failed)?;
+                    continue;
+                }
+            };
+            damaged_since = None;
+
+            if let Some((len, count)) = chunk.begins {
+                blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
+                outlet.replies.count(len);
+                events += count;
+            }
+            outlet.send_chunk(chunk.bytes).await?;
+            yield_now().await;
+        }
+        if events > 0 {
+            core.metrics().observe_watch_delivery(events, stopwatch.lap());
+        }
+        Ok(())
+    }
+
+    fn answer(&self, core: &Handle, stream: &mut Stream, request: WatchRequest) -> Option<Reply> {
+        match request.request_union? {
+            RequestUnion::CreateRequest(create) => {
+                let created = match refusal(core, &create) {
+                    None => stream.create(&create),
+                    Some(reason) => Err(Refused { reason, revision: stream.root().view().revision() }),
+                };
+                Some(self.encoder(core).created(created))
+            }
+            RequestUnion::CancelRequest(cancel) => {
+                let revision = stream.cancel(cancel.watch_id)?;
+                Some(self.encoder(core).canceled(cancel.watch_id, revision))
+            }
+            RequestUnion::ProgressRequest(_) => {
+                trilith_failpoint::hit("beforeProgressIfSync");
+                stream.request_progress();
+                None
+            }
+        }
+    }
+}
+
+/// Waits until bytes are sent. If that depends on the client, the stream gets the `unsent` deliveries back meanwhile.
+/// Otherwise they are returned.
+async fn send(
+    sending: impl Future<Output = Result<(), Status>>,
+    stream: &mut Stream,
+    unsent: Vec<Delivery>,
+) -> Result<Vec<Delivery>, Status> {
+    let mut sending = pin!(sending);
+    tokio::select! {
+        biased;
+        sent = &mut sending => return sent.map(|()| unsent),
+        // The connection's task gets one turn to write.
+        () = yield_now() => {}
+    }
+    stream.give_back(unsent);
+    sending.await.map(|()| Vec::new())
+}
+
+/// Logs a failed store read and returns the status that ends the stream. After Unavailable, clients resume elsewhere.
+fn read_failed(error: Status) -> Status {
+    log::error!(error:% = error; "failed to read the history for a watch stream");
+    if error.code == Code::Unavailable { error } else { Status { code: Code::Unknown, ..error } }
+}

@@ -1,0 +1,171 @@
+//! Binds and serves the client ports: gRPC with plain HTTP, optional HTTP-only ports, and monitoring.
+//!
+//! All ports are bound before the log and the store are opened. Monitoring starts at once, so that it can report a
+//! member that is still opening or has no leader. Clients are served once the member is ready. Each kind of port has
+//! its own accept thread, so HTTP/1.1 and monitoring wait neither for the core nor for other ports.
+
+use std::io;
+use std::sync::{Arc, LazyLock};
+
+use rustix::process::{Resource, Rlimit};
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, spawn_local};
+use trilith_member::core::Handle;
+use trilith_member::pool::Pools;
+use trilith_member::url::Url;
+use trilith_net::grpc::metrics::CallMetrics;
+use trilith_net::grpc::server::{IDLE_TIMEOUT, Options, Server, Stop};
+use trilith_net::tls;
+use trilith_net::http::Pages;
+
+use crate::config::Config;
+use crate::api::{ServerMetrics, disk_check};
+use crate::peer::Transport;
+use crate::api::Api;
+use crate::api::{MemberSite, MonitoringSite, Phase};
+
+/// File descriptors kept from clients, including those for monitoring connections.
+const RESERVED_FILES: u64 = 150;
+const MONITORING_CONNECTIONS_MAX: usize = 50;
+/// Sizes the pools of a monitoring port so that they hold that many connections.
+const MONITORING_MEMORY_BYTES: usize = MONITORING_CONNECTIONS_MAX * (128 << 10);
+/// HTTP-only ports get the connection limit divided by this.
+const HTTP_SHARE_DIVISOR: usize = 8;
+
+/// The listeners, of which only the monitoring ports are served yet. Dropping this stops them.
+#[derive(Debug)]
+pub(crate) struct Ports {
+    /// --listen-client-urls
+    clients: Server,
+    /// --listen-client-http-urls
+    http: Server,
+    /// --listen-metrics-urls
+    monitoring_addresses: Vec<(String, bool)>,
+    monitoring_site: MonitoringSite,
+    metrics: Arc<ServerMetrics>,
+    stop: watch::Sender<bool>,
+    stopped: Stop,
+}
+
+/// The task that serves a group of ports until shutdown.
+pub(crate) type Serving = JoinHandle<io::Result<()>>;
+
+impl Ports {
+    /// Binds all URLs, and starts serving the monitoring ports. TLS URLs use the client certificate settings.
+    ///
+    /// # Errors
+    /// The error includes the address.
+    pub(crate) fn bind(config: &Config, tls: &tls::Ports) -> io::Result<(Ports, Serving)> {
+        let acceptor = tls.client.as_ref();
+        let bind = |urls: &[Url]| {
+            let with_tls = |url: &Url| (url.clone(), acceptor.filter(|_| url.is_tls()).cloned());
+            Server::bind(urls.iter().map(with_tls).collect(), config.system.reuse_port)
+        };
+        let (clients, http) = (bind(&config.listen_client_urls)?, bind(&config.web.client_urls)?);
+        let monitoring = bind(&config.web.metrics_urls)?;
+        let (stop, stopped) = Stop::new();
+        let ports = Ports {
+            clients,
+            http,
+            monitoring_addresses: monitoring.addresses()?,
+            monitoring_site: MonitoringSite::default(),
+            metrics: Arc::new(ServerMetrics {
+                calls: Arc::new(CallMetrics::new(config.web.extensive_metrics)),
+                features: config.gates.clone(),
+                certificates: tls.certificates(),
+                disk_check: disk_check::find(&config.wal_dir(), &config.member.data_dir).unwrap_or_default(),
+            }),
+            stop,
+            stopped,
+        };
+
+        let pages = Pages::for_monitoring(ports.monitoring_site.clone());
+        let serving =
+            monitoring.start(pages, monitoring_options(options(config, 0)), ports.stopped.clone())?;
+        Ok((ports, spawn_local(serving)))
+    }
+
+    /// Tells the monitoring ports what the member does while it is not open.
+    pub(crate) fn set_phase(&self, phase: Phase) {
+        self.monitoring_site.set_phase(phase);
+    }
+
+    /// Lets the monitoring ports report on the open member.
+    pub(crate) fn monitor(&self, core: &Handle) {
+        self.monitoring_site.set_member(MemberSite::new(core.clone(), Arc::clone(&self.metrics)));
+        for (address, _) in &self.monitoring_addresses {
+            log::info!(address = address.as_str(); "serving metrics");
+        }
+    }
+
+    /// Starts serving clients. The second task ends at once if there are no HTTP-only ports. The sender stops all
+    /// ports.
+    pub(crate) fn serve_clients(
+        self,
+        config: &Config,
+        core: Handle,
+        peers: &Transport,
+    ) -> io::Result<([Serving; 2], watch::Sender<bool>)> {
+        let separate_http = !config.web.client_urls.is_empty();
+        let client_traffic = if separate_http { "grpc" } else { "grpc+http" };
+        for (server, traffic) in [(&self.clients, client_traffic), (&self.http, "http")] {
+            for (address, secure) in server.addresses()? {
+                let message = match secure {
+                    true => "serving client traffic securely",
+                    false => "serving client traffic insecurely; this is strongly discouraged!",
+                };
+                log::info!(traffic, address = address.as_str(); "{message}");
+            }
+        }
+        let interval = config.watch_progress_interval;
+        let (peers, calls) = (Arc::new(peers.clone()), Arc::clone(&self.metrics.calls));
+        let api = Api::new(core.clone(), peers, calls, config.grpc_message_bytes(), interval);
+        let gateway = config.web.gateway.then(|| (api.clone(), Arc::clone(&core.pools().gateway)));
+        let pages =
+            Pages::for_clients(MemberSite::new(core, self.metrics), config.web.access.clone(), gateway);
+        let api = if separate_http { api } else { api.with_pages(Arc::new(pages.clone())) };
+        let all = max_connections();
+        let for_http = if separate_http { (all / HTTP_SHARE_DIVISOR).max(1) } else { 0 };
+        // etcd serves a TLS port that also has HTTP with Go's HTTP server, which allows any pings.
+        let for_grpc = Options { limits_pings_over_tls: separate_http, ..options(config, all - for_http) };
+        let clients = self.clients.run(api, for_grpc, self.stopped.clone());
+        let options = Options { io_threads: 0, ..options(config, for_http) };
+        Ok(([spawn_local(clients), spawn_local(self.http.run(pages, options, self.stopped))], self.stop))
+    }
+}
+
+fn options(config: &Config, max_connections: usize) -> Options {
+    let (keepalive_interval, keepalive_timeout, ping_interval_min) = config.grpc_keepalive;
+    Options {
+        receive_limit: config.grpc_message_bytes(),
+        slow_call: config.warning_unary_request_duration,
+        max_concurrent_streams: config.max_concurrent_streams,
+        keepalive_interval,
+        keepalive_timeout,
+        ping_interval_min,
+        limits_pings_over_tls: false,
+        idle_timeout: IDLE_TIMEOUT,
+        max_connections,
+        io_threads: config.io_threads,
+        pools: trilith_process::memory::pools(),
+    }
+}
+
+/// The limits of a monitoring port. It has its own files and memory, so that clients cannot keep probes out.
+pub(crate) fn monitoring_options(clients: Options) -> Options {
+    static POOLS: LazyLock<Pools> = LazyLock::new(|| Pools::new(MONITORING_MEMORY_BYTES));
+    Options { io_threads: 0, max_connections: MONITORING_CONNECTIONS_MAX, pools: &POOLS, ..clients }
+}
+
+/// Raises the soft limit of open files to the hard limit, as Go does in every program.
+pub(crate) fn raise_open_file_limit() {
+    let limit = rustix::process::getrlimit(Resource::Nofile);
+    // If the limit stays, the ports accept fewer connections.
+    let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+}
+
+/// Returns the open file limit minus [`RESERVED_FILES`].
+pub(crate) fn max_connections() -> usize {
+    let limit = rustix::process::getrlimit(Resource::Nofile);
+    limit.current.map_or(usize::MAX, |files| files.saturating_sub(RESERVED_FILES).max(1) as usize)
+}

@@ -9,7 +9,7 @@ use trilith_member::url::Url;
 use crate::socket::Socket;
 
 /// The proxy for gRPC calls to a URL, if there is one.
-pub(crate) fn proxy_for_grpc(url: &Url) -> Option<HttpProxy> {
+pub fn proxy_for_grpc(url: &Url) -> Option<HttpProxy> {
     let (host, port) = url.host_port()?;
     HttpProxy::for_target(Protocol::Grpc, host, port)
 }

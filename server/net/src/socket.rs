@@ -159,7 +159,7 @@ fn keep_alive(socket: &impl AsFd) -> io::Result<()> {
 }
 
 /// Applies [`LISTEN_BACKLOG`] to a listener that was bound with a shorter backlog.
-pub(crate) fn raise_backlog(listener: impl AsFd) -> io::Result<()> {
+pub fn raise_backlog(listener: impl AsFd) -> io::Result<()> {
     Ok(rustix::net::listen(listener, LISTEN_BACKLOG.into())?)
 }
 

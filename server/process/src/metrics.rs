@@ -6,7 +6,7 @@ use rustix::process::Resource;
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Returns the metrics by name. Values that cannot be read are omitted.
-pub(crate) fn all() -> Vec<(&'static str, f64)> {
+pub fn all() -> Vec<(&'static str, f64)> {
     let mut found = Vec::new();
     let mut add = |name, value: Option<f64>| found.extend(value.map(|value| (name, value)));
     let limit = |resource| rustix::process::getrlimit(resource).current.map(|limit| limit as f64);

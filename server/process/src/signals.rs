@@ -4,7 +4,7 @@ use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Returns a future that waits for SIGTERM or SIGINT.
-pub(crate) fn shutdown_signal() -> Result<impl Future<Output = Signal>, String> {
+pub fn shutdown_signal() -> Result<impl Future<Output = Signal>, String> {
     let listen = |kind| signal(kind).map_err(|error| format!("failed to listen for signals: {error}"));
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     Ok(async move {
@@ -16,7 +16,7 @@ pub(crate) fn shutdown_signal() -> Result<impl Future<Output = Signal>, String> 
 }
 
 /// Logs the signal that stops the process, with its name in Go.
-pub(crate) fn log_shutdown(signal: Signal) -> Signal {
+pub fn log_shutdown(signal: Signal) -> Signal {
     let name = if signal == Signal::INT { "interrupt" } else { "terminated" };
     log::info!(signal = name; "received signal; shutting down");
     signal

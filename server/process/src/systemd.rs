@@ -6,7 +6,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// Sends the notification. Does nothing if systemd has not asked for it, and logs an error if it fails.
-pub(crate) fn ready() {
+pub fn ready() {
     let Some(name) = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else { return };
     let notify = || -> io::Result<()> {
         // A leading @ means an abstract socket, whose name begins with a zero byte instead.

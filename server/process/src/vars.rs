@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use rustix::process::Resource;
 use serde_json::{Value, json};
-use trilith_member::core::Handle;
+
+use crate::open_files;
 
 /// The flag whose value is never shown.
 const SECRET: &str = "-discovery-password";
 
 /// The command line, without secrets.
-pub(super) fn arguments() -> Vec<String> {
+pub(crate) fn arguments() -> Vec<String> {
     hide(std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()))
 }
 
@@ -28,16 +28,13 @@ fn hide(arguments: impl Iterator<Item = String>) -> Vec<String> {
     shown.collect()
 }
 
-/// A JSON object with one variable per line, as in etcd.
-pub(crate) fn page(core: &Handle) -> String {
+/// A JSON object with one variable per line, as in etcd. `raft_status` becomes the variable `raft.status`.
+pub fn page(raft_status: Value) -> String {
     let variables = BTreeMap::from([
         ("cmdline", json!(arguments())),
-        (
-            "file_descriptor_limit",
-            json!(rustix::process::getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)),
-        ),
+        ("file_descriptor_limit", json!(open_files::limit().unwrap_or(u64::MAX))),
         ("memstats", memory(&std::fs::read_to_string("/proc/self/status").unwrap_or_default())),
-        ("raft.status", raft(core)),
+        ("raft.status", raft_status),
     ]);
     let lines: Vec<String> = variables.iter().map(|(name, value)| format!("\"{name}\": {value}")).collect();
     format!("{{\n{}\n}}\n", lines.join(",\n"))
@@ -53,23 +50,6 @@ fn memory(status: &str) -> Value {
     json!({
         "Alloc": used, "Sys": reserved, "HeapAlloc": used, "HeapSys": reserved, "HeapInuse": used,
         "StackInuse": bytes("VmStk"), "PauseTotalNs": 0, "NumGC": 0, "GCCPUFraction": 0, "EnableGC": false,
-    })
-}
-
-/// Raft's status, without two of etcd's fields: the member does not publish its vote or a leadership transfer.
-fn raft(core: &Handle) -> Value {
-    let facts = core.facts();
-    let leads = facts.leader == facts.member_id;
-    let progress = if leads { core.progress() } else { Vec::new() };
-    let progress = progress.into_iter().map(|(id, entry)| (format!("{id:x}"), json!({ "match": entry })));
-    json!({
-        "id": format!("{:x}", facts.member_id),
-        "term": facts.term,
-        "commit": facts.commit,
-        "lead": format!("{:x}", facts.leader),
-        "raftState": if leads { "StateLeader" } else { "StateFollower" },
-        "applied": facts.applied,
-        "progress": progress.collect::<serde_json::Map<_, _>>(),
     })
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 /// Starts a job. The caller may wait for its result or drop the receiver; the job runs to its end either way. The
 /// receiver fails if the job could not start or panicked.
-pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
+pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
     let (done, outcome) = oneshot::channel();
     // The receiver is gone if the caller stopped waiting.
     let thread = Builder::new().name("worker".to_owned()).spawn(move || drop(done.send(work())));

@@ -1,26 +1,11 @@
-//! The metrics that the server adds to those of its member: gRPC calls, and facts about the process.
+//! What a member serves on its client ports.
+//!
+//! `grpc` routes each method to its handler in `trilith_member::service`. `http` has the pages for health, version and
+//! metrics. `trilith_net` carries both, and turns requests to the JSON gateway into gRPC calls.
 
-mod calls;
-pub(crate) mod disk_check;
-pub(crate) mod process;
+mod grpc;
+mod http;
 
-use std::sync::Arc;
-
-use trilith_tls::Source;
-use trilith_wal::disk_check::DiskCheck;
-
-pub use calls::CallMetrics;
-pub(crate) use calls::{CallRecorder, SendRecorder};
-
-/// The server's own metrics.
-#[derive(Debug, Default)]
-pub struct ServerMetrics {
-    /// The counters of gRPC calls.
-    pub calls: Arc<CallMetrics>,
-    /// Feature gates: name, stage, and whether it is enabled.
-    pub features: Vec<(&'static str, &'static str, bool)>,
-    /// The certificates of the listeners, by port.
-    pub certificates: Vec<(&'static str, Arc<Source>)>,
-    /// The saved figures of `etcdutl disk check`; empty if there are none.
-    pub disk_check: DiskCheck,
-}
+pub use self::grpc::Api;
+pub use self::http::{MemberSite, ServerMetrics};
+pub(crate) use self::http::{MonitoringSite, Phase, disk_check};

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use trilith_member::url::Url;
+use trilith_net::grpc::client::endpoint;
 use trilith_tls::Settings;
 
 use super::advertise::lists_cluster;
@@ -58,7 +59,7 @@ impl std::fmt::Debug for Service {
 impl Service {
     /// The URL of an endpoint.
     pub fn url(&self, endpoint: &str) -> Result<Url, String> {
-        super::endpoint::parse(endpoint, self.secure)
+        endpoint::parse(endpoint, self.secure)
     }
 }
 
@@ -160,7 +161,7 @@ fn check_endpoint(endpoint: &str) -> Result<(), String> {
     if endpoint.is_empty() {
         return Err("--discovery-endpoints must not contain empty endpoints".to_owned());
     }
-    let parsed = super::endpoint::parse(endpoint, false);
+    let parsed = endpoint::parse(endpoint, false);
     parsed.map(drop).map_err(|error| format!("--discovery-endpoints: {error}"))
 }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use trilith_disk::RealDisk;
 use trilith_member::apply::quota::Quota;
 use trilith_member::config::{Config, Retention};
-use trilith_wal::IoChoice;
 use trilith_process::runtime::Tokio;
+use trilith_wal::IoChoice;
 
 use super::parse::Flags;
 use super::{duration, flag_is_true, uint, value};

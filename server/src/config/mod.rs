@@ -9,7 +9,6 @@ pub mod budget;
 pub mod discovery;
 mod effective;
 mod encoding;
-pub(crate) mod endpoint;
 mod file;
 mod gates;
 pub(crate) mod help;
@@ -37,8 +36,8 @@ use std::time::Duration;
 
 use trilith_member::config::Config as MemberConfig;
 use trilith_member::url::{self, Url};
-use trilith_proto::ETCD_VERSION;
 use trilith_process::logging;
+use trilith_proto::ETCD_VERSION;
 
 use discovery::Discovery;
 use parse::Flags;

@@ -1,23 +1,9 @@
 //! Flags for distributed tracing.
 
+pub use trilith_net::grpc::tracing::{Options, RATE_MAX};
+
 use super::parse::Flags;
 use super::{flag_is_true, value};
-
-/// The `--distributed-tracing-sampling-rate` that records all calls.
-pub const RATE_MAX: u32 = 1_000_000;
-
-/// The settings of the flags that begin with `--distributed-tracing-`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Options {
-    /// The collector's `host:port`.
-    pub address: String,
-    /// Name of the cluster in traces: the same for all members.
-    pub service_name: String,
-    /// Name of this member in traces; may be empty.
-    pub instance_id: String,
-    /// How many of a million calls without a trace id from the client are recorded.
-    pub sampling_rate: u32,
-}
 
 /// Parses the flags; None if tracing is disabled. Like etcd, it then ignores errors in the other flags.
 pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {

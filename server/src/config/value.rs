@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use trilith_process::logging;
 
-
 /// Validates a value for a type name from the table of flags. The error texts are Go's.
 pub(super) fn check(type_name: &str, text: &str) -> Result<(), String> {
     let parse_error = || Err("parse error".to_owned());

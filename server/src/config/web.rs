@@ -1,6 +1,7 @@
 //! Flags for plain HTTP: its extra listeners, and which hosts and origins it accepts.
 
 use trilith_member::url::{self, Url};
+pub use trilith_net::http::{Access, Allowlist};
 
 use super::parse::Flags;
 use super::{flag_is_true, list, listen_urls};
@@ -42,32 +43,4 @@ impl Web {
             },
         })
     }
-}
-
-/// An allowlist of names.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Allowlist(Vec<String>);
-
-impl Allowlist {
-    /// Allows only these names. An empty list, or one that contains `*`, allows every name.
-    pub fn new(names: Vec<String>) -> Allowlist {
-        Allowlist(if names.iter().any(|name| name == "*") { Vec::new() } else { names })
-    }
-
-    pub(crate) fn allows_all(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub(crate) fn has(&self, name: &str) -> bool {
-        self.allows_all() || self.0.iter().any(|other| other == name)
-    }
-}
-
-/// The hosts and origins that HTTP requests may have.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Access {
-    /// --host-whitelist: allowed values of the Host header in requests without TLS.
-    pub hosts: Allowlist,
-    /// --cors: origins whose scripts may read responses.
-    pub origins: Allowlist,
 }

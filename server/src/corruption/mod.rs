@@ -26,10 +26,10 @@ use trilith_member::apply::members;
 use trilith_member::core::Handle;
 use trilith_member::status::Status;
 use trilith_member::{blocking, log_value};
+use trilith_net::tls::Connector;
+use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmRequest, AlarmType};
-use trilith_process::runtime::Tokio;
-use trilith_net::tls::Connector;
 
 use crate::config::Checks;
 use crate::peer::{PeerError, fetch_hash_kv};

@@ -15,9 +15,9 @@ use bytes::Bytes;
 use tokio::time::sleep;
 use trilith_member::status::{Status, WATCH_CANCELED};
 use trilith_member::url::Url;
+use trilith_net::grpc::client::failover::{Client, Options};
 use trilith_proto::mvccpb::{Event, KeyValue};
 use trilith_proto::{etcdserverpb as pb, ids};
-use trilith_net::grpc::client::failover::Client;
 
 use super::{Members, format_cluster, texts};
 use crate::config::discovery::Service;
@@ -140,7 +140,7 @@ pub async fn join(service: &Service, name: &str, urls: &[Url]) -> Result<Members
     let id = ids::member_id(&texts(urls), &service.token, None);
     let keys = Keys::new(&service.token);
     let own_key = format!("{}/{id:x}", keys.members);
-    let mut registry = Registry { client: Client::new(service), service, keys, own_key, failures: 0 };
+    let mut registry = Registry { client: client(service), service, keys, own_key, failures: 0 };
     let outcome = registry.join(&format_cluster(&vec![(name.to_owned(), urls.to_vec())])).await;
     let (token, endpoints) = (service.token.as_str(), service.endpoints.join(","));
     match &outcome {
@@ -158,8 +158,21 @@ pub async fn join(service: &Service, name: &str, urls: &[Url]) -> Result<Members
     outcome
 }
 
+fn client(service: &Service) -> Client {
+    Client::new(Options {
+        endpoints: service.endpoints.clone(),
+        secure: service.secure,
+        tls: service.tls.clone(),
+        dial_timeout: service.dial_timeout,
+        request_timeout: service.request_timeout,
+        keepalive_time: service.keepalive_time,
+        keepalive_timeout: service.keepalive_timeout,
+        user: service.user.clone(),
+    })
+}
+
 struct Registry<'a> {
-    client: Client<'a>,
+    client: Client,
     service: &'a Service,
     keys: Keys,
     own_key: String,

@@ -2,6 +2,13 @@
 //!
 //! The driver makes no decisions of its own. On a current-thread runtime that also serves connections, the core's task
 //! runs after theirs. So all their proposals form one batch, and waking the core needs no system call.
+//!
+//! Three tasks run beside it: `dispatch` passes its output to the peers, `backup` steps the backup's writer, and
+//! `disk_space` watches the free space.
+
+pub(crate) mod backup;
+pub(crate) mod disk_space;
+pub(crate) mod dispatch;
 
 use std::future::{pending, poll_fn, ready};
 use std::io;
@@ -18,7 +25,6 @@ use trilith_member::error::Fatal;
 use trilith_member::upkeep::{Job, JobKind, JobResult};
 use trilith_process::runtime::event_fd;
 use trilith_process::worker;
-
 
 /// The reason for a clean shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,14 +10,14 @@ use prost::Message as _;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep_until, timeout};
 use trilith_member::apply::members::Member;
-use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest};
-use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use trilith_net::http::client::call;
 use trilith_net::tls::Connector;
+use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest};
+use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 
 use super::link::Link;
-use super::{CLUSTER_ID, PeerError};
 use super::versions::Versions;
+use super::{CLUSTER_ID, PeerError};
 
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// Limits a response that lists the keys of a lease.

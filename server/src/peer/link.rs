@@ -9,9 +9,9 @@ use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 use trilith_member::core::PeerEvent;
 use trilith_member::metrics::PeerMetrics;
+use trilith_net::http::client::Pool;
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::{Message, MessageType};
-use trilith_net::http::client::Pool;
 
 use super::codec::Kind;
 use super::queue::{Queue, Refused};
@@ -99,7 +99,7 @@ impl Link {
             body_budget,
             installing: Arc::default(),
             resumable: Arc::new(AsyncMutex::new(resumable)),
-            pool: Pool::new(),
+            pool: Pool::default(),
         }
     }
 

@@ -8,12 +8,12 @@ use trilith_member::blocking;
 use trilith_member::core::{Handle, PeerEvent, QueueFull};
 use trilith_member::service::cluster;
 use trilith_member::status::Status;
+use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse, ResponseHeader};
 use trilith_proto::raftpb::Message;
-use trilith_process::runtime::Tokio;
 
-use super::{BoxFuture, Sink};
 use super::versions::Versions;
+use super::{BoxFuture, Sink};
 
 impl Sink for Handle {
     fn event(&self, event: PeerEvent) -> Result<(), QueueFull> {

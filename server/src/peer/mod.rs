@@ -14,7 +14,6 @@
 //! retransmits. Heartbeats and votes never queue behind entries or snapshots. A stalled or misbehaving peer affects
 //! only its own connection. The core interprets the messages ([`Sink`]).
 
-pub(crate) mod client;
 pub mod codec;
 mod dial;
 mod digest;
@@ -34,9 +33,9 @@ mod route;
 mod snapshot;
 mod stream;
 mod transport;
+pub mod versions;
 
 use std::future::Future;
-use std::io;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -49,15 +48,17 @@ use trilith_member::apply::members::Member;
 use trilith_member::core::{Handle, PeerEvent, QueueFull};
 use trilith_member::metrics::Metrics;
 use trilith_member::status::Status;
+use trilith_net::http::client::IO_TIMEOUT;
+use trilith_net::tls::Connector;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse};
 use trilith_proto::raftpb::Message;
-use trilith_net::tls::Connector;
 
-use crate::peer::versions::Versions;
+use versions::Versions;
 
 pub use fetch::{HashHeader, HashKv, fetch_downgrade_enabled, fetch_hash_kv, fetch_members, fetch_version};
 pub use port::Listener;
 pub use transport::Transport;
+pub use trilith_net::http::client::RequestError as PeerError;
 
 /// Header with a cluster's id.
 const CLUSTER_ID: &str = "x-etcd-cluster-id";
@@ -104,8 +105,8 @@ impl Options {
             cluster_id,
             advertise_urls,
             election: Duration::from_millis(1000),
-            read_timeout: client::IO_TIMEOUT,
-            write_timeout: client::IO_TIMEOUT,
+            read_timeout: IO_TIMEOUT,
+            write_timeout: IO_TIMEOUT,
             snap_dir,
             disk: Arc::new(RealDisk),
             dialer: Connector::default(),
@@ -148,55 +149,4 @@ pub trait Sink: Send + Sync + 'static {
     fn promote(&self, id: u64, token: Option<String>) -> BoxFuture<Result<Vec<Member>, Status>>;
     /// Whether a downgrade is in progress. The read is linearizable.
     fn downgrade_enabled(&self) -> BoxFuture<Result<bool, Status>>;
-}
-
-/// Why a request to a peer failed.
-#[derive(Debug, thiserror::Error)]
-pub enum PeerError {
-    /// The list of URLs is empty.
-    #[error("no peer URL is known")]
-    NoUrls,
-    /// The URL is invalid.
-    #[error("{0}")]
-    Url(String),
-    /// Connecting failed.
-    #[error("{url}: {error}")]
-    Connect {
-        /// The peer URL.
-        url: String,
-        /// The cause.
-        error: io::Error,
-    },
-    /// The connection broke, or the response is not valid HTTP.
-    #[error("{url}: {error}")]
-    Http {
-        /// The peer URL.
-        url: String,
-        /// The cause.
-        error: hyper::Error,
-    },
-    /// The request timed out.
-    #[error("{url}: request timed out")]
-    Timeout {
-        /// The peer URL.
-        url: String,
-    },
-    /// The peer responded with an error status.
-    #[error("{url}: {code} {text}")]
-    Refused {
-        /// The peer URL.
-        url: String,
-        /// HTTP status.
-        code: u16,
-        /// The response body.
-        text: String,
-    },
-    /// The response is invalid.
-    #[error("{url}: unexpected response: {what}")]
-    Answer {
-        /// The peer URL.
-        url: String,
-        /// What is wrong with it.
-        what: String,
-    },
 }

@@ -7,9 +7,8 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
-use trilith_proto::raftpb::{Message, MessageType};
 use trilith_process::memory;
-
+use trilith_proto::raftpb::{Message, MessageType};
 
 /// The bulk lane holds the process's memory divided by this, within two bounds. The lower one leaves room for the
 /// large writes in flight. An empty lane accepts one message of any size.

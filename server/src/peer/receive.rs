@@ -19,9 +19,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 use trilith_disk::{Disk, Open};
 use trilith_member::core::{RECEIVED_DB_SUFFIX, stored_snapshot};
-use trilith_proto::raftpb::{Message, MessageType};
 use trilith_net::http::client::next_data;
 use trilith_process::worker;
+use trilith_proto::raftpb::{Message, MessageType};
 
 use super::codec::decode_message;
 use super::link::Link;

@@ -28,11 +28,11 @@ use trilith_member::apply::members::Member;
 use trilith_member::config::{Config, Join};
 use trilith_member::core::{Handle, stored_snapshot};
 use trilith_member::repair::{Entries, Peers};
-use trilith_proto::ETCD_VERSION;
-use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_net::http::client::{Connection, IO_TIMEOUT, Payload, call, next_data, read_response};
 use trilith_net::tls::Connector;
 use trilith_process::worker;
+use trilith_proto::ETCD_VERSION;
+use trilith_proto::raftpb::SnapshotMetadata;
 
 use super::CLUSTER_ID;
 use super::codec::MESSAGE_BYTES_MAX;

@@ -19,9 +19,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use trilith_engine::{Root, StoreError};
 use trilith_member::core::PeerEvent;
-use trilith_proto::raftpb::Message;
 use trilith_net::http::client::{Connection, IO_TIMEOUT, Payload, call, read_response};
 use trilith_process::worker;
+use trilith_proto::raftpb::Message;
 
 use super::PeerError;
 use super::export::{Format, IMAGE_VERSION_PATH, ResumableExport};

@@ -17,11 +17,11 @@ use trilith_proto::raftpb::{Message, MessageType};
 
 use super::codec::Kind;
 use super::link::{Link, Peer};
+use super::versions::Versions;
 use super::{
     Listener, Options, PeerError, Remote, Sink, dial, digest, fetch, pipeline, port, probe, receive, repair,
     snapshot,
 };
-use super::versions::Versions;
 
 /// Limits the unknown senders that are registered as remotes.
 const SENDERS_MAX: usize = 64;

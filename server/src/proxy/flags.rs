@@ -5,13 +5,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use trilith_member::url::Url;
-use trilith_tls::{Limits, Settings};
 use trilith_net::grpc::server;
+use trilith_tls::{Limits, Settings};
 
 use super::upstream;
 use crate::config::subcommand::{Command, Values};
 use crate::discovery::endpoints::Lookup;
-use crate::run::ports;
 
 pub(super) const START: Command = Command::start("grpc-proxy", ABOUT, include_str!("flags.tsv"));
 
@@ -165,7 +164,7 @@ fn server_options(values: &Values, max_send_bytes: usize) -> server::Options {
         ping_interval_min: duration_or(values, "grpc-keepalive-min-time", 300),
         limits_pings_over_tls: true,
         idle_timeout: server::IDLE_TIMEOUT,
-        max_connections: ports::max_connections(),
+        max_connections: server::max_connections(),
         io_threads: 1,
         pools: trilith_process::memory::pools(),
     }

@@ -13,9 +13,9 @@ use tokio::time::timeout;
 use trilith_member::pool::Pool;
 use trilith_member::reply::Reply;
 use trilith_member::status::{self, Code, Status};
-use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use trilith_net::grpc::client::{Receiver, Sender};
 use trilith_net::grpc::server::{Call, Replies, Requests};
+use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 
 use super::identity::Identity;
 use super::leader::Leader;

@@ -8,10 +8,10 @@ use trilith_member::pool::{Pool, Reservation};
 use trilith_member::reply::Reply;
 use trilith_member::status::{Code, Status};
 use trilith_member::watch::allowance;
-use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_net::grpc::client::Receiver;
 use trilith_net::grpc::frame::HEADER_BYTES;
 use trilith_net::grpc::server::Outlet;
+use trilith_proto::etcdserverpb::ResponseHeader;
 
 use super::rewrite::Rewriter;
 

@@ -8,16 +8,16 @@ use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode};
 use tokio::time::timeout;
 use trilith_member::status::{self, Status};
+use trilith_net::grpc::metrics::CallMetrics;
+use trilith_net::http::text::{error, with_type};
+use trilith_net::http::{Page, Site, client, health, metrics};
+use trilith_net::tls::Connector;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
-use trilith_net::http::text::{error, with_type};
-use trilith_net::tls::Connector;
-use trilith_net::http::{self, Page, Site, health_report};
+use trilith_tls::Source;
 
 use super::metrics::ProxyMetrics;
 use super::upstream::{Options, Upstream};
-use crate::api::ServerMetrics;
-use crate::peer;
 
 /// The key and the time limits of etcd's health checks.
 const HEALTH_KEY: &str = "a";
@@ -37,18 +37,20 @@ pub(super) struct ProxySite {
     pub(super) own: Arc<OnceLock<Result<Upstream, String>>>,
     /// Dials members for HTTP/1.1.
     pub(super) dialer: Connector,
-    pub(super) server_metrics: Arc<ServerMetrics>,
+    pub(super) calls: Arc<CallMetrics>,
+    /// The certificate of the proxy's listener, if it uses TLS.
+    pub(super) certificates: Vec<(&'static str, Arc<Source>)>,
     pub(super) proxy_metrics: Arc<ProxyMetrics>,
 }
 
 impl Site for ProxySite {
     fn page<'a>(&'a self, head: &'a Parts, _at_client_port: bool) -> Option<Page<'a>> {
         Some(match head.uri.path() {
-            "/health" => Box::pin(async { health_report(check_read(&self.cluster).await) }),
+            "/health" => Box::pin(async { health::report(check_read(&self.cluster).await) }),
             "/metrics" => Box::pin(self.relay("/metrics", "text/plain; version=0.0.4")),
             // Clients of the JSON gateway choose their path prefix by the version.
             "/version" => Box::pin(self.relay("/version", "application/json")),
-            "/proxy/health" => Box::pin(async { health_report(self.check_own_address().await) }),
+            "/proxy/health" => Box::pin(async { health::report(self.check_own_address().await) }),
             "/proxy/metrics" => Box::pin(async { self.own_metrics() }),
             _ => return None,
         })
@@ -72,15 +74,8 @@ impl ProxySite {
     async fn relay(&self, path: &str, content_type: &'static str) -> Response<String> {
         for url in self.cluster.endpoints().iter().filter_map(|endpoint| self.cluster.url(endpoint).ok()) {
             let (url, request) = (url.to_string(), Request::get(path));
-            match peer::client::call(
-                &self.dialer,
-                &url,
-                request,
-                Bytes::new(),
-                RELAY_TIMEOUT,
-                RELAY_BYTES_MAX,
-            )
-            .await
+            match client::call(&self.dialer, &url, request, Bytes::new(), RELAY_TIMEOUT, RELAY_BYTES_MAX)
+                .await
             {
                 Ok((_, page)) => {
                     return with_type(content_type, String::from_utf8_lossy(&page).into_owned());
@@ -92,8 +87,8 @@ impl ProxySite {
     }
 
     fn own_metrics(&self) -> Response<String> {
-        match http::metrics::without_member(self.proxy_metrics.families(), &self.server_metrics) {
-            Ok(text) => with_type(http::metrics::CONTENT_TYPE, text),
+        match metrics::Page::new(self.proxy_metrics.families(), &self.calls, &self.certificates).encode() {
+            Ok(text) => with_type(metrics::CONTENT_TYPE, text),
             Err(status) => error(StatusCode::INTERNAL_SERVER_ERROR, &status.message),
         }
     }

@@ -12,8 +12,8 @@ use prost::Message;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 use trilith_member::status::{self, Status};
-use trilith_proto::etcdserverpb as pb;
 use trilith_net::grpc::server::Stop;
+use trilith_proto::etcdserverpb as pb;
 
 use super::upstream::Upstream;
 

@@ -16,15 +16,13 @@ use tokio::time::{sleep, timeout};
 use trilith_dns::Resolver;
 use trilith_member::status;
 use trilith_member::url::Url;
+use trilith_net::grpc::server::{Server, Stop, monitoring_options};
+use trilith_net::http::{Access, Pages};
+use trilith_net::tls::{Acceptor, Connector, Handshakes, self_signed};
+use trilith_process::signals::{log_shutdown, shutdown_signal};
+use trilith_process::{logging, profiles, systemd};
 use trilith_proto::etcdserverpb as pb;
 use trilith_tls::{CertificateInfo, Settings, Source, pem};
-use trilith_net::http::Access;
-use trilith_net::grpc::server::monitoring_options;
-use trilith_net::grpc::server::{Server, Stop};
-use trilith_process::signals::{log_shutdown, shutdown_signal};
-use trilith_net::tls::{Acceptor, Connector, Handshakes, self_signed};
-use trilith_net::http::Pages;
-use trilith_process::{profiles, logging, systemd};
 
 use super::budget::Budget;
 use super::flags::{self, Flags};
@@ -35,7 +33,6 @@ use super::routes::Proxy;
 use super::upstream::{self, Upstream};
 use crate::config::subcommand::Refusal;
 use crate::discovery::endpoints::discover;
-use crate::api::ServerMetrics;
 
 /// Time limit for reading the cluster's member list.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,7 +85,7 @@ async fn serve(flags: &Flags) -> Result<Signal, String> {
     let prefix =
         (!flags.resolver_prefix.is_empty()).then(|| flags.namespace.clone() + &flags.resolver_prefix);
     let registry = Arc::new(Registry::new(site.cluster.clone(), flags.advertise.clone(), prefix));
-    let (calls, metrics) = (Arc::clone(&site.server_metrics.calls), Arc::clone(&site.proxy_metrics));
+    let (calls, metrics) = (Arc::clone(&site.calls), Arc::clone(&site.proxy_metrics));
     let proxy = Proxy::new(flags, site.cluster.clone(), &registry, calls, metrics, budget);
     let gateway = (proxy.clone(), trilith_process::memory::pools().gateway.clone());
     let pages = Pages::for_clients(site.clone(), Access::default(), Some(gateway));
@@ -123,7 +120,8 @@ fn site(flags: &Flags, cluster: Upstream, certificate: Option<Arc<Source>>) -> P
         own_options,
         own: Arc::default(),
         dialer: Connector::new(flags.upstream.tls.clone(), Handshakes::default()),
-        server_metrics: Arc::new(ServerMetrics { certificates, ..Default::default() }),
+        calls: Arc::default(),
+        certificates,
         proxy_metrics: Arc::new(ProxyMetrics::default()),
     }
 }

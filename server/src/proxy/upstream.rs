@@ -15,11 +15,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use trilith_member::status::{self, Code, Status};
 use trilith_member::url::Url;
-use trilith_net::grpc::client::endpoint;
-use trilith_net::grpc::client::{Connection, Keepalive, Receiver, Sender, Settings, unavailable};
+use trilith_net::grpc::client::{Connection, Keepalive, Receiver, Sender, Settings, endpoint, unavailable};
 use trilith_net::outbound::proxy_for_grpc;
 use trilith_net::tls::{Connector, Handshakes};
-
 
 /// Time between probes of the current endpoint, if there are others.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);

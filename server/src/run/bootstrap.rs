@@ -10,12 +10,12 @@ use std::time::Duration;
 use trilith_member::apply::members::{self, Member};
 use trilith_member::config::Join;
 use trilith_member::url::Url;
-use trilith_proto::{ETCD_VERSION, ids};
 use trilith_net::tls::Connector;
+use trilith_proto::{ETCD_VERSION, ids};
 
 use crate::config::Config;
-use crate::peer::{self, Remote};
 use crate::peer::versions::Versions;
+use crate::peer::{self, Remote};
 
 /// Time limit for a request to a member of the cluster to join.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);

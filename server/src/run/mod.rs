@@ -2,13 +2,17 @@
 //!
 //! Every error ends the process with one log line and exit status 1, or 2 if the command line cannot be parsed.
 
+mod bootstrap;
 mod cluster;
 mod config_log;
 mod data_dir;
+mod default_host;
 mod failure;
+mod ports;
 mod rescue;
 mod serve;
 mod start;
+pub(crate) mod tls;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -16,9 +20,9 @@ use std::process::ExitCode;
 use rustix::process::Signal;
 use trilith_process::logging;
 
+use self::default_host::default_host;
 use self::failure::Failure;
 use crate::config::{Config, Refusal, help};
-use crate::run::default_host::default_host;
 use crate::{gateway, proxy};
 
 /// How the process ends.

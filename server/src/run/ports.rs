@@ -5,30 +5,21 @@
 //! its own accept thread, so HTTP/1.1 and monitoring wait neither for the core nor for other ports.
 
 use std::io;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
-use rustix::process::{Resource, Rlimit};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_local};
 use trilith_member::core::Handle;
-use trilith_member::pool::Pools;
 use trilith_member::url::Url;
 use trilith_net::grpc::metrics::CallMetrics;
-use trilith_net::grpc::server::{IDLE_TIMEOUT, Options, Server, Stop};
-use trilith_net::tls;
+use trilith_net::grpc::server::{IDLE_TIMEOUT, Options, Server, Stop, max_connections, monitoring_options};
 use trilith_net::http::Pages;
 
+use super::tls;
+use crate::api::{Api, MemberSite, MonitoringSite, Phase, ServerMetrics, disk_check};
 use crate::config::Config;
-use crate::api::{ServerMetrics, disk_check};
 use crate::peer::Transport;
-use crate::api::Api;
-use crate::api::{MemberSite, MonitoringSite, Phase};
 
-/// File descriptors kept from clients, including those for monitoring connections.
-const RESERVED_FILES: u64 = 150;
-const MONITORING_CONNECTIONS_MAX: usize = 50;
-/// Sizes the pools of a monitoring port so that they hold that many connections.
-const MONITORING_MEMORY_BYTES: usize = MONITORING_CONNECTIONS_MAX * (128 << 10);
 /// HTTP-only ports get the connection limit divided by this.
 const HTTP_SHARE_DIVISOR: usize = 8;
 
@@ -149,23 +140,4 @@ fn options(config: &Config, max_connections: usize) -> Options {
         io_threads: config.io_threads,
         pools: trilith_process::memory::pools(),
     }
-}
-
-/// The limits of a monitoring port. It has its own files and memory, so that clients cannot keep probes out.
-pub(crate) fn monitoring_options(clients: Options) -> Options {
-    static POOLS: LazyLock<Pools> = LazyLock::new(|| Pools::new(MONITORING_MEMORY_BYTES));
-    Options { io_threads: 0, max_connections: MONITORING_CONNECTIONS_MAX, pools: &POOLS, ..clients }
-}
-
-/// Raises the soft limit of open files to the hard limit, as Go does in every program.
-pub(crate) fn raise_open_file_limit() {
-    let limit = rustix::process::getrlimit(Resource::Nofile);
-    // If the limit stays, the ports accept fewer connections.
-    let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-}
-
-/// Returns the open file limit minus [`RESERVED_FILES`].
-pub(crate) fn max_connections() -> usize {
-    let limit = rustix::process::getrlimit(Resource::Nofile);
-    limit.current.map_or(usize::MAX, |files| files.saturating_sub(RESERVED_FILES).max(1) as usize)
 }

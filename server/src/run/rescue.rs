@@ -7,9 +7,9 @@ use trilith_member::core::{Core, Handle};
 use trilith_member::repair::StartupRepair;
 use trilith_net::tls::Connector;
 
-use crate::peer::rescue::Client;
 use super::ports::Ports;
 use crate::api::Phase;
+use crate::peer::rescue::Client;
 
 /// No attempt begins after this many election timeouts. The peers may be starting too, or electing a leader.
 const WAIT_ELECTION_TIMEOUTS: u32 = 30;

@@ -10,20 +10,19 @@ use tokio::task::JoinHandle;
 use trilith_member::core::{Core, Handle};
 use trilith_member::error::Fatal;
 use trilith_member::quarantine::Quarantine;
-use trilith_process::signals::log_shutdown;
 use trilith_net::tls::Connector;
+use trilith_process::signals::log_shutdown;
 use trilith_process::{memory, systemd};
 
 use super::failure::Failure;
-use crate::driver::backup::Backup;
+use super::ports::Ports;
 use crate::config::Config;
 use crate::config::budget::Budget;
-use crate::corruption::Monitor;
-use crate::driver::{self, Ended};
-use crate::peer::Transport;
-use super::ports::Ports;
 use crate::corruption;
-use crate::driver::{disk_space, dispatch};
+use crate::corruption::Monitor;
+use crate::driver::backup::Backup;
+use crate::driver::{self, Ended, disk_space, dispatch};
+use crate::peer::Transport;
 
 /// Runs the core until a signal arrives, and the client ports once the member is ready. Then stops them in order.
 pub(super) async fn serve(

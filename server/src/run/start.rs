@@ -12,22 +12,20 @@ use tokio::task::LocalSet;
 use trilith_member::config::{Config as MemberConfig, Join, Peer};
 use trilith_member::repair::has_run_before;
 use trilith_member::url::Url;
-use trilith_wal::{IoChoice, Wal};
-use trilith_process::runtime::lower_thread_priority;
-use trilith_process::signals::{log_shutdown, shutdown_signal};
 use trilith_net::grpc::tracing::Exporter;
 use trilith_process::profiles;
-use trilith_process::runtime::page_loads;
-use trilith_net::tls;
+use trilith_process::runtime::{disable_io_uring, lower_thread_priority};
+use trilith_process::signals::{log_shutdown, shutdown_signal};
+use trilith_wal::{IoChoice, Wal};
 
 use super::failure::Failure;
+use super::ports::Ports;
 use super::serve::serve;
-use super::{cluster, data_dir, rescue};
+use super::{cluster, data_dir, rescue, tls};
+use crate::api::Phase;
 use crate::config::Config;
 use crate::config::discovery::Discovery;
 use crate::peer::{self, Transport};
-use super::ports::Ports;
-use crate::api::Phase;
 use crate::{auth, corruption};
 
 /// How long the process waits for its threads at the end.
@@ -50,7 +48,7 @@ pub(super) fn run_member(mut config: Config) -> Result<Option<Signal>, Failure> 
         data_dir::create(dir)?;
     }
     if config.member.wal_io == IoChoice::Sync {
-        page_loads::disable_io_uring();
+        disable_io_uring();
     }
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()

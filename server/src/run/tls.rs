@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use trilith_member::url::Url;
-use trilith_tls::{Settings, Source};
 use trilith_net::tls::{Acceptor, Connector, Handshakes, self_signed};
+use trilith_tls::{Settings, Source};
 
 use crate::config::Config;
 use crate::config::tls::Port;

@@ -64,7 +64,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/net/src/tls/self_signed.rs", WALL_CLOCK, "the validity of a certificate"),
     ("server/net/src/grpc/tracing/", CLOCK, "the duration of a span"),
     ("server/net/src/grpc/tracing/", WALL_CLOCK, "the start of a span"),
-    ("server/src/api/http/metrics.rs", CLOCK, "reads the current certificates"),
+    ("server/net/src/http/metrics.rs", CLOCK, "reads the current certificates"),
     ("server/process/src/worker.rs", THREAD, "work that a recovery waits for"),
     ("tests/sim/src/bin/", CLOCK, "reports the simulator's speed"),
     ("wal/src/io.rs", CLOCK, "the histogram of sync times"),

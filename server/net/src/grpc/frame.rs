@@ -1,12 +1,13 @@
 //! The gRPC message frame: a flag byte, a length (4 bytes, big endian), the message.
 //!
-//! [`Frames`] extracts messages from the chunks that h2 delivers. Only a frame that spans chunks is copied. The buffer
+//! `Frames` extracts messages from the chunks that h2 delivers. Only a frame that spans chunks is copied. The buffer
 //! grows with the received bytes, up to the message size limit.
 
 use bytes::{Buf, Bytes, BytesMut};
 use trilith_member::status::{Code, Status};
 
-pub(crate) const HEADER_BYTES: usize = 5;
+/// The flag and the length that precede each message.
+pub const HEADER_BYTES: usize = 5;
 /// The flag of a compressed message.
 const COMPRESSED: u8 = 1;
 /// Limits the memory reserved for a message whose length is announced but not yet received.

@@ -77,7 +77,12 @@ fn method(line: &'static str) -> Method {
     Method { path: format!("/{service}/{name}"), service, name, kind }
 }
 
-/// The counters of all calls of a member.
+/// Whether etcd has a service of this name, such as `etcdserverpb.KV`.
+pub(super) fn is_known_service(name: &str) -> bool {
+    METHODS.iter().any(|method| method.service == name)
+}
+
+/// The counters of all calls of a server.
 #[derive(Debug)]
 pub struct CallMetrics {
     cells: Cells,
@@ -98,7 +103,7 @@ impl Default for CallMetrics {
 
 impl CallMetrics {
     /// Creates the counters. With `extensive`, durations are measured too.
-    pub(crate) fn new(extensive: bool) -> CallMetrics {
+    pub fn new(extensive: bool) -> CallMetrics {
         let all = METHODS.len() * CELLS_PER_METHOD;
         let values = |method: &Method| labels_of(method).map(str::to_owned).to_vec();
         let versions: [OnceLock<Box<str>>; VERSIONS_MAX] = Default::default();
@@ -135,7 +140,8 @@ impl CallMetrics {
         self.cells.add(self.sent_bytes, bytes as u64);
     }
 
-    pub(crate) fn families(&self) -> Vec<MetricFamily> {
+    /// Sums the cells of all threads, for `/metrics`.
+    pub fn families(&self) -> Vec<MetricFamily> {
         let by_method = |name: &str, at: usize| {
             let row = row(name);
             let metrics = METHODS.iter().enumerate();

@@ -9,8 +9,35 @@ use http::header::{self, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Response, StatusCode};
 
-use super::Access;
 use super::text::error;
+
+/// An allowlist of names.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Allowlist(Vec<String>);
+
+impl Allowlist {
+    /// Allows only these names. An empty list, or one that contains `*`, allows every name.
+    pub fn new(names: Vec<String>) -> Allowlist {
+        Allowlist(if names.iter().any(|name| name == "*") { Vec::new() } else { names })
+    }
+
+    fn allows_all(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.allows_all() || self.0.iter().any(|other| other == name)
+    }
+}
+
+/// The hosts and origins that HTTP requests may have.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Access {
+    /// --host-whitelist: allowed values of the Host header in requests without TLS.
+    pub hosts: Allowlist,
+    /// --cors: origins whose scripts may read responses.
+    pub origins: Allowlist,
+}
 
 /// Returns an error response if a request without TLS names a host that is not allowed.
 pub(super) fn refuse_host(access: &Access, head: &Parts, secure: bool) -> Option<Response<String>> {

@@ -1,4 +1,4 @@
-//! The HTTP/1.1 client for requests to peers, with bounded response sizes and a small connection pool.
+//! The HTTP/1.1 client for requests to members, with bounded response sizes and a small connection pool.
 //!
 //! It follows no redirects, and retries a request only when a pooled connection fails.
 
@@ -20,30 +20,86 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use trilith_dns::HttpProxy;
 use trilith_member::url::Url;
-use trilith_server::peer::PeerError;
 
 use crate::outbound::proxy_for_http;
 use crate::tls::Connector;
 
 /// etcd's default read and write timeout between peers.
-pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(5);
+pub const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Used where the election timeout is not known.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const ERROR_BODY_BYTES_MAX: usize = 4 << 10;
 
 const CONCURRENT_CALLS_MAX: usize = 32;
 
+/// Why a request to a member has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    /// The list of URLs is empty.
+    #[error("no peer URL is known")]
+    NoUrls,
+    /// The URL is invalid.
+    #[error("{0}")]
+    Url(String),
+    /// Connecting failed.
+    #[error("{url}: {error}")]
+    Connect {
+        /// The peer URL.
+        url: String,
+        /// The cause.
+        error: io::Error,
+    },
+    /// The connection broke, or the response is not valid HTTP.
+    #[error("{url}: {error}")]
+    Http {
+        /// The peer URL.
+        url: String,
+        /// The cause.
+        error: hyper::Error,
+    },
+    /// The request timed out.
+    #[error("{url}: request timed out")]
+    Timeout {
+        /// The peer URL.
+        url: String,
+    },
+    /// The peer responded with an error status.
+    #[error("{url}: {code} {text}")]
+    Refused {
+        /// The peer URL.
+        url: String,
+        /// HTTP status.
+        code: u16,
+        /// The response body.
+        text: String,
+    },
+    /// The response is invalid.
+    #[error("{url}: unexpected response: {what}")]
+    Answer {
+        /// The peer URL.
+        url: String,
+        /// What is wrong with it.
+        what: String,
+    },
+}
+
 /// The body of a request.
 #[derive(Debug)]
-pub(super) enum Payload {
+pub enum Payload {
     /// A single buffer.
     Whole(Option<Bytes>),
-    /// A stream of chunks with `left` bytes remaining, if that is known.
-    Parts { parts: mpsc::Receiver<io::Result<Bytes>>, left: Option<u64> },
+    /// A stream of chunks.
+    Parts {
+        /// An error aborts the request.
+        parts: mpsc::Receiver<io::Result<Bytes>>,
+        /// The bytes that remain, if the length is known.
+        left: Option<u64>,
+    },
 }
 
 impl Payload {
-    pub(super) fn of(bytes: Bytes) -> Payload {
+    /// A body that is already in memory. It may be empty.
+    pub fn of(bytes: Bytes) -> Payload {
         Payload::Whole(Some(bytes).filter(|bytes| !bytes.is_empty()))
     }
 }
@@ -87,7 +143,7 @@ impl Body for Payload {
 }
 
 /// Returns the next chunk of a body, skipping trailers, or `None` at its end.
-pub(super) async fn next_data(body: &mut Incoming) -> Result<Option<Bytes>, hyper::Error> {
+pub async fn next_data(body: &mut Incoming) -> Result<Option<Bytes>, hyper::Error> {
     while let Some(frame) = std::future::poll_fn(|context| pin!(&mut *body).poll_frame(context)).await {
         if let Ok(data) = frame?.into_data() {
             return Ok(Some(data));
@@ -98,7 +154,7 @@ pub(super) async fn next_data(body: &mut Incoming) -> Result<Option<Bytes>, hype
 
 /// A connection to a member; it is closed when this is dropped.
 #[derive(Debug)]
-pub(super) struct Connection {
+pub struct Connection {
     url: String,
     host: HeaderValue,
     proxy: Option<HttpProxy>,
@@ -114,17 +170,17 @@ impl Drop for Connection {
 
 impl Connection {
     /// Connects within `limit`. Writes fail when they make no progress for `stall`.
-    pub(super) async fn open(
+    pub async fn open(
         dialer: &Connector,
         url: &str,
         limit: Duration,
         stall: Duration,
-    ) -> Result<Connection, PeerError> {
-        let parsed = Url::parse(url).map_err(PeerError::Url)?;
-        let connect = |error| PeerError::Connect { url: url.to_owned(), error };
+    ) -> Result<Connection, RequestError> {
+        let parsed = Url::parse(url).map_err(RequestError::Url)?;
+        let connect = |error| RequestError::Connect { url: url.to_owned(), error };
         let proxy = proxy_for_http(&parsed);
         let stream = dialer.dial(&parsed, proxy.as_ref(), limit, stall).await.map_err(connect)?;
-        let http = |error| PeerError::Http { url: url.to_owned(), error };
+        let http = |error| RequestError::Http { url: url.to_owned(), error };
         let (sender, driving) = http1::handshake(TokioIo::new(stream)).await.map_err(http)?;
         let driver = tokio::spawn(async move {
             // The pending request reports the error.
@@ -136,64 +192,65 @@ impl Connection {
     }
 
     /// Sends a request and waits for the response headers.
-    pub(super) async fn send(
+    pub async fn send(
         &mut self,
         request: Builder,
         payload: Payload,
-    ) -> Result<Response<Incoming>, PeerError> {
+    ) -> Result<Response<Incoming>, RequestError> {
         let mut request: Request<Payload> =
-            request.body(payload).map_err(|error| PeerError::Url(error.to_string()))?;
+            request.body(payload).map_err(|error| RequestError::Url(error.to_string()))?;
         request.headers_mut().insert(header::HOST, self.host.clone());
         if let Some(proxy) = &self.proxy {
-            proxy.prepare(&mut request).map_err(|error| PeerError::Url(error.to_string()))?;
+            proxy.prepare(&mut request).map_err(|error| RequestError::Url(error.to_string()))?;
         }
-        let http = |error| PeerError::Http { url: self.url.clone(), error };
+        let http = |error| RequestError::Http { url: self.url.clone(), error };
         self.sender.ready().await.map_err(http)?;
         self.sender.send_request(request).await.map_err(http)
     }
 
     /// Whether no close has been observed yet.
-    pub(super) fn is_open(&self) -> bool {
+    pub fn is_open(&self) -> bool {
         !self.sender.is_closed()
     }
 
-    pub(super) fn url(&self) -> &str {
+    /// The URL that was dialed.
+    pub fn url(&self) -> &str {
         &self.url
     }
 }
 
 /// Reads a whole response. Fails on an error status or a body of more than `max` bytes.
-pub(super) async fn read_response(
+pub async fn read_response(
     url: &str,
     response: Response<Incoming>,
     max: usize,
-) -> Result<(Parts, Bytes), PeerError> {
+) -> Result<(Parts, Bytes), RequestError> {
     let (head, mut body) = response.into_parts();
     let max = if head.status.is_success() { max } else { ERROR_BODY_BYTES_MAX };
     let mut read = BytesMut::new();
-    let http = |error| PeerError::Http { url: url.to_owned(), error };
+    let http = |error| RequestError::Http { url: url.to_owned(), error };
     while let Some(data) = next_data(&mut body).await.map_err(http)? {
         if read.len() + data.len() > max {
-            return Err(PeerError::Answer { url: url.to_owned(), what: format!("more than {max} bytes") });
+            return Err(RequestError::Answer { url: url.to_owned(), what: format!("more than {max} bytes") });
         }
         read.extend_from_slice(&data);
     }
     if !head.status.is_success() {
         let text = String::from_utf8_lossy(&read).trim_end().to_owned();
-        return Err(PeerError::Refused { url: url.to_owned(), code: head.status.as_u16(), text });
+        return Err(RequestError::Refused { url: url.to_owned(), code: head.status.as_u16(), text });
     }
     Ok((head, read.freeze()))
 }
 
 /// Sends one request on a new connection.
-pub(crate) async fn call(
+pub async fn call(
     dialer: &Connector,
     url: &str,
     request: Builder,
     body: Bytes,
     limit: Duration,
     response_bytes_max: usize,
-) -> Result<(Parts, Bytes), PeerError> {
+) -> Result<(Parts, Bytes), RequestError> {
     let exchange = async {
         let mut connection = Connection::open(dialer, url, limit.min(CONNECT_TIMEOUT), IO_TIMEOUT).await?;
         let response = connection.send(request, Payload::of(body)).await?;
@@ -201,24 +258,26 @@ pub(crate) async fn call(
     };
     match timeout(limit, exchange).await {
         Ok(outcome) => outcome,
-        Err(_) => Err(PeerError::Timeout { url: url.to_owned() }),
+        Err(_) => Err(RequestError::Timeout { url: url.to_owned() }),
     }
 }
 
 /// Reuses connections for frequent requests, mostly to the leader, and limits their concurrency.
 #[derive(Debug)]
-pub(super) struct Pool {
+pub struct Pool {
     permits: Semaphore,
     idle: Mutex<Vec<Connection>>,
 }
 
-impl Pool {
-    pub(super) fn new() -> Pool {
+impl Default for Pool {
+    fn default() -> Pool {
         Pool { permits: Semaphore::new(CONCURRENT_CALLS_MAX), idle: Mutex::default() }
     }
+}
 
+impl Pool {
     /// Sends one request. If the peer has closed the pooled connections, retries on a new one.
-    pub(super) async fn call(
+    pub async fn call(
         &self,
         dialer: &Connector,
         url: &str,
@@ -226,12 +285,12 @@ impl Pool {
         body: Bytes,
         limit: Duration,
         response_bytes_max: usize,
-    ) -> Result<(Parts, Bytes), PeerError> {
+    ) -> Result<(Parts, Bytes), RequestError> {
         let exchange = async {
             let _permit = self.permits.acquire().await.expect("never closed");
             while let Some(connection) = self.take_idle(url) {
                 match self.exchange(connection, request(), body.clone(), response_bytes_max).await {
-                    Err(PeerError::Http { .. }) => {}
+                    Err(RequestError::Http { .. }) => {}
                     outcome => return outcome,
                 }
             }
@@ -240,7 +299,7 @@ impl Pool {
         };
         match timeout(limit, exchange).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(PeerError::Timeout { url: url.to_owned() }),
+            Err(_) => Err(RequestError::Timeout { url: url.to_owned() }),
         }
     }
 
@@ -251,10 +310,10 @@ impl Pool {
         request: Builder,
         body: Bytes,
         response_bytes_max: usize,
-    ) -> Result<(Parts, Bytes), PeerError> {
+    ) -> Result<(Parts, Bytes), RequestError> {
         let response = connection.send(request, Payload::of(body)).await?;
         let outcome = read_response(connection.url(), response, response_bytes_max).await;
-        if matches!(outcome, Ok(_) | Err(PeerError::Refused { .. })) {
+        if matches!(outcome, Ok(_) | Err(RequestError::Refused { .. })) {
             self.idle().push(connection);
         }
         outcome

@@ -23,12 +23,14 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::half_close::{HalfClosable, HalfClose};
 use super::short_reads::ShortReads;
 use super::{Client, Pages};
-use crate::json_gateway::{RequestBody, ResponseBody};
 use crate::grpc::flow_control::poll_send;
-use super::half_close::{HalfClosable, HalfClose};
-use crate::grpc::server::{Call, ClientGone, IdleTimer, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method};
+use crate::grpc::server::{
+    Call, ClientGone, IdleTimer, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method,
+};
+use crate::json_gateway::{RequestBody, ResponseBody};
 use crate::tls::Stream;
 
 /// Buffer size per connection, which also limits the request headers.

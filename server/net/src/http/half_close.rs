@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 
 /// The state of one connection.
 #[derive(Debug, Default)]
-pub(crate) struct HalfClose {
+pub struct HalfClose {
     is_tolerated: AtomicBool,
     happened: Notify,
 }
@@ -23,19 +23,19 @@ pub(crate) struct HalfClose {
 impl HalfClose {
     /// Sets whether the newest request is answered after the end of the input. Call this before hyper reads again:
     /// in the service's call, not in its future.
-    pub(crate) fn tolerate(&self, is_tolerated: bool) {
+    pub fn tolerate(&self, is_tolerated: bool) {
         self.is_tolerated.store(is_tolerated, Ordering::Relaxed);
     }
 
     /// Waits until the end of the input is withheld.
-    pub(crate) async fn happened(&self) {
+    pub async fn happened(&self) {
         self.happened.notified().await;
     }
 }
 
 /// A stream that withholds the end of its input while a half-close is tolerated.
 #[derive(Debug)]
-pub(crate) struct HalfClosable<S>(pub(crate) S, pub(crate) Arc<HalfClose>);
+pub struct HalfClosable<S>(pub S, pub Arc<HalfClose>);
 
 impl<S: AsyncRead + Unpin> AsyncRead for HalfClosable<S> {
     fn poll_read(

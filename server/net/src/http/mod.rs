@@ -1,18 +1,19 @@
 //! Plain HTTP endpoints, matching etcd's: the JSON gateway, and pages for health, version and metrics.
 //!
-//! [`Client`] routes requests independently of the HTTP version, and `connection` does the I/O. A page ignores the
+//! `Client` routes requests independently of the HTTP version, and `connection` does the I/O. A page ignores the
 //! request body and is buffered in full, so it must be short. Pages need no authentication. Gateway calls are
 //! authorized like any gRPC call.
+//!
+//! [`health`], [`metrics`] and [`text`] format pages. [`client`] sends HTTP/1.1 requests to members.
 
 mod access;
-mod body;
+pub mod client;
 mod connection;
-mod gateway;
-mod health;
-mod member;
-pub(crate) mod metrics;
-mod monitoring;
+pub mod half_close;
+pub mod health;
+pub mod metrics;
 mod short_reads;
+pub mod text;
 
 use std::cell::RefCell;
 use std::fmt::Debug;
@@ -25,17 +26,12 @@ use http::{Method, Response, StatusCode};
 use trilith_member::pool::Pool;
 use trilith_process::profiles;
 
-use crate::http::Access;
-use crate::http::text::{error, with_type};
 use crate::grpc::server::{Options, Routes, Stop};
+use crate::json_gateway::{self, Backend, Gateway, RequestBody, ResponseBody, WebSocket};
 use crate::tls::Stream;
-use crate::json_gateway::json;
-use body::{RequestBody, ResponseBody};
-use gateway::{Backend, Gateway, WebSocket};
+use text::{Query, error, with_type};
 
-pub(crate) use health::report as health_report;
-pub use member::MemberSite;
-pub(crate) use monitoring::{MonitoringSite, Phase};
+pub use access::{Access, Allowlist};
 
 /// A page that is rendered when it is awaited.
 pub type Page<'a> = Pin<Box<dyn Future<Output = Response<String>> + 'a>>;
@@ -83,7 +79,7 @@ impl Pages {
         let path = head.uri.path();
         let page: Option<Page<'_>> = match path {
             "/openapi.json" if self.0.gateway.is_some() => {
-                Some(Box::pin(async { with_type("application/json", json::openapi().to_owned()) }))
+                Some(Box::pin(async { with_type("application/json", json_gateway::openapi().to_owned()) }))
             }
             _ => self.0.site.page(head, self.0.access.is_some()),
         };
@@ -132,7 +128,7 @@ impl Client {
         if let Some(refusal) = access::refuse_host(access, &head, self.secure) {
             return refusal.map(ResponseBody::from);
         }
-        let call = self.gateway.as_ref().zip(gateway::path_of(&head));
+        let call = self.gateway.as_ref().zip(json_gateway::path_of(&head));
         if call.is_some() && self.has_common_name && shared.site.authenticates_by_certificate() {
             let text = "CommonName of client sending a request against gateway will be ignored \
                         and not used as expected";
@@ -143,13 +139,11 @@ impl Client {
             _ if is_unclean(head.uri.path()) || self.gateway.is_some() && head.uri.path() == "/v3" => {
                 redirect(&head)
             }
-            Some((_, path)) if gateway::is_websocket(&head) => {
-                let (response, websocket) = gateway::accept(path, &mut head);
-                self.websocket.replace(websocket);
-                response
-            }
+            Some((_, path)) if json_gateway::is_websocket(&head) => self.upgrade(path, &mut head),
             Some((gateway, path)) => gateway.answer(&path, &head, body).await,
-            None => match profiles::page(&head).await {
+            None => match profiles::page(&head, |name| Query::of(&head).all(name).next().map(str::to_owned))
+                .await
+            {
                 Some(profile) => profile.map(ResponseBody::Whole),
                 None => self.pages.page(&head).await.map(ResponseBody::from),
             },
@@ -158,9 +152,20 @@ impl Client {
         response
     }
 
+    /// Responds to a request for a WebSocket, and keeps an accepted one for [`Client::serve_websocket`].
+    fn upgrade(&self, path: String, head: &mut Parts) -> Response<ResponseBody> {
+        match json_gateway::accept(path, head) {
+            Ok((response, websocket)) => {
+                self.websocket.replace(Some(websocket));
+                response
+            }
+            Err(code) => error(code, code.canonical_reason().unwrap_or_default()).map(ResponseBody::from),
+        }
+    }
+
     /// Whether a request is for a page rather than for the gateway.
     pub(crate) fn is_page(&self, head: &Parts) -> bool {
-        self.gateway.is_none() || gateway::path_of(head).is_none()
+        self.gateway.is_none() || json_gateway::path_of(head).is_none()
     }
 
     /// Whether a request soon ends by itself. A gateway call or a profile may end only with its client.

@@ -6,7 +6,6 @@ use http::{Response, StatusCode};
 use trilith_member::status::{Code, Status};
 
 use super::JSON;
-use super::ResponseBody;
 
 /// nginx's nonstandard status for a request that the client abandoned.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
@@ -17,7 +16,7 @@ pub(super) const NOT_FOUND: Status = Status::new(Code::NotFound, "Not Found");
 pub(super) const METHOD_NOT_ALLOWED: Status = Status::new(Code::Unimplemented, "Method Not Allowed");
 
 /// The answer to a request that failed before any result.
-pub(super) fn answer(status: &Status) -> Response<ResponseBody> {
+pub(super) fn answer(status: &Status) -> Response<Bytes> {
     let mut response = with_body(status, json(status).into());
     if status.code == Code::Unauthenticated
         && let Ok(message) = HeaderValue::from_str(&status.message)
@@ -28,8 +27,8 @@ pub(super) fn answer(status: &Status) -> Response<ResponseBody> {
 }
 
 /// A response with the HTTP status that corresponds to the error.
-pub(super) fn with_body(status: &Status, body: Bytes) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Whole(body));
+pub(super) fn with_body(status: &Status, body: Bytes) -> Response<Bytes> {
+    let mut response = Response::new(body);
     *response.status_mut() = http_status(status.code);
     response.headers_mut().insert(CONTENT_TYPE, JSON);
     response

@@ -1,12 +1,14 @@
 //! The JSON gateway: requests at `/v3/` become calls of the member's own gRPC services, as with etcd's grpc-gateway.
 //!
-//! `crate::json_gateway::json` transcodes messages, `requests` and `responses` apply that to bodies, and `memory` accounts for their
+//! `json` transcodes messages, `requests` and `responses` apply that to bodies, and `memory` accounts for their
 //! buffers. `transport` makes the calls, `websocket` carries calls over a WebSocket, and `errors` formats failures.
 //!
 //! A disconnect cancels the call. Authorization is left to the gRPC services.
 
 mod errors;
+mod json;
 mod memory;
+mod request_body;
 mod requests;
 mod responses;
 mod services;
@@ -24,18 +26,18 @@ use http::{Method, Response};
 use trilith_member::pool::Pool;
 use trilith_member::status::Status;
 
-use crate::json_gateway::{RequestBody, ResponseBody};
 use crate::grpc::server::{Options, Routes, Stop};
-use crate::json_gateway::json;
 use crate::percent;
 use memory::Memory;
 use requests::Reader;
-use responses::Forwarding;
+use responses::{Forwarding, Responses};
 use services::Services;
 use transport::{Channel, Pipes};
 
-pub(crate) use responses::Responses;
-pub(super) use websocket::{WebSocket, accept, is_requested as is_websocket};
+pub(crate) use json::openapi;
+pub(crate) use request_body::RequestBody;
+pub(crate) use responses::ResponseBody;
+pub(crate) use websocket::{WebSocket, accept, is_requested as is_websocket};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// grpc-gateway forwards gRPC response headers with a prefix. This is the only such header.
@@ -49,7 +51,7 @@ const OLD_PREFIXES: [&str; 2] = ["/v3beta/", "/v3alpha/"];
 const JSON_SIZE_FACTOR: usize = 2;
 
 /// Returns the decoded path with the current prefix, or `None` if it is not a gateway path.
-pub(super) fn path_of(head: &Parts) -> Option<String> {
+pub(crate) fn path_of(head: &Parts) -> Option<String> {
     let path = percent::decode(head.uri.path().as_bytes());
     if path.starts_with(PREFIX) {
         return Some(path);
@@ -59,20 +61,20 @@ pub(super) fn path_of(head: &Parts) -> Option<String> {
 
 /// What the gateways of all connections share.
 #[derive(Debug)]
-pub(super) struct Backend {
+pub(crate) struct Backend {
     pipes: Pipes,
     memory: Memory,
 }
 
 impl Backend {
-    pub(super) fn new(routes: impl Routes + Sync, pool: Arc<Pool>) -> Backend {
+    pub(crate) fn new(routes: impl Routes + Sync, pool: Arc<Pool>) -> Backend {
         Backend { pipes: Pipes::new(Services::new(routes)), memory: Memory::new(pool) }
     }
 }
 
 /// The gateway of one client's connection.
 #[derive(Debug)]
-pub(super) struct Gateway {
+pub(crate) struct Gateway {
     channel: Channel,
     memory: Memory,
     /// Size limit for one JSON value.
@@ -80,7 +82,7 @@ pub(super) struct Gateway {
 }
 
 impl Gateway {
-    pub(super) fn new(
+    pub(crate) fn new(
         backend: &Backend,
         remote: Option<SocketAddr>,
         options: Options,
@@ -92,13 +94,15 @@ impl Gateway {
     }
 
     /// Answers a request for this path.
-    pub(super) async fn answer(
+    pub(crate) async fn answer(
         &self,
         path: &str,
         head: &Parts,
         body: &mut RequestBody,
     ) -> Response<ResponseBody> {
-        self.call(path, head, body).await.unwrap_or_else(|status| errors::answer(&status))
+        self.call(path, head, body)
+            .await
+            .unwrap_or_else(|status| errors::answer(&status).map(ResponseBody::Whole))
     }
 
     async fn call(

@@ -1,16 +1,13 @@
-//! Request and response bodies, independent of the HTTP version.
+//! The body of a request, independent of the HTTP version. Only the gateway reads it.
 
 use std::future::poll_fn;
-use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use h2::RecvStream;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Incoming};
 use tokio::sync::mpsc;
 
-use super::Responses;
 use crate::grpc::server::ClientGone;
 
 /// A request body, read in chunks.
@@ -72,47 +69,6 @@ impl RequestBody {
             RequestBody::Http1(body) => body.is_end_stream(),
             RequestBody::Http2(body, _) => body.is_end_stream(),
             RequestBody::Messages(_) => false,
-        }
-    }
-}
-
-/// A response body.
-#[derive(Debug)]
-pub(crate) enum ResponseBody {
-    Whole(Bytes),
-    /// The results of a streaming call, or a large result of a unary one.
-    Chunks(Box<Responses>),
-}
-
-impl From<String> for ResponseBody {
-    fn from(text: String) -> ResponseBody {
-        ResponseBody::Whole(text.into())
-    }
-}
-
-impl Body for ResponseBody {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let part = match self.get_mut() {
-            ResponseBody::Whole(bytes) => Ok(Some(std::mem::take(bytes)).filter(|rest| !rest.is_empty())),
-            ResponseBody::Chunks(responses) => match ready!(responses.poll_chunk(cx)) {
-                Ok(chunk) => Ok(chunk.map(|chunk| chunk.json)),
-                Err(status) => Err(io::Error::other(status.message)),
-            },
-        };
-        Poll::Ready(part.map(|part| part.map(Frame::data)).transpose())
-    }
-
-    fn is_end_stream(&self) -> bool {
-        matches!(self, ResponseBody::Whole(rest) if rest.is_empty())
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self {
-            ResponseBody::Whole(rest) => SizeHint::with_exact(rest.len() as u64),
-            ResponseBody::Chunks(_) => SizeHint::default(),
         }
     }
 }

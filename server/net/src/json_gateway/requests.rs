@@ -7,10 +7,10 @@ use tokio::time::timeout;
 use trilith_member::pool::Reservation;
 use trilith_member::status::{self, Code, Status};
 
+use super::RequestBody;
+use super::json::{self, Method, Values};
 use super::memory::{FREE_BYTES, Memory, guarded};
 use crate::grpc::client::Sender;
-use super::json::{self, Method, Values};
-use super::RequestBody;
 
 /// How long a refused body is drained.
 const REFUSED_BODY_TIMEOUT: Duration = Duration::from_secs(5);

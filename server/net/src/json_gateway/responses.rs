@@ -4,27 +4,68 @@
 //! short. Otherwise it is sent in small chunks. A chunk is encoded only when the previous one has been written, so a
 //! slow reader holds one chunk. Dropping the body cancels the call.
 
-use std::fmt;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
+use std::{fmt, io};
 
 use bytes::{Buf, Bytes};
 use http::Response;
+use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::oneshot;
 use trilith_member::status::{Code, Status};
 
+use super::json::{Encoder, Method};
 use super::memory::{FREE_BYTES, Lasting, Memory, guarded};
 use super::{errors, success};
 use crate::grpc::client::Receiver;
 use crate::grpc::frame::HEADER_BYTES;
-use super::json::{Encoder, Method};
-use super::ResponseBody;
 
 /// The largest message that may become a single chunk. An event with two values of the default maximum size fits.
 const WHOLE_MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// How much of a message is encoded between two checks of the chunk's size.
 const STEP_BYTES: usize = 2 << 10;
+
+/// A response body.
+#[derive(Debug)]
+pub(crate) enum ResponseBody {
+    Whole(Bytes),
+    /// The results of a streaming call, or a large result of a unary one.
+    Chunks(Box<Responses>),
+}
+
+impl From<String> for ResponseBody {
+    fn from(text: String) -> ResponseBody {
+        ResponseBody::Whole(text.into())
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let part = match self.get_mut() {
+            ResponseBody::Whole(bytes) => Ok(Some(std::mem::take(bytes)).filter(|rest| !rest.is_empty())),
+            ResponseBody::Chunks(responses) => match ready!(responses.poll_chunk(cx)) {
+                Ok(chunk) => Ok(chunk.map(|chunk| chunk.json)),
+                Err(status) => Err(io::Error::other(status.message)),
+            },
+        };
+        Poll::Ready(part.map(|part| part.map(Frame::data)).transpose())
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, ResponseBody::Whole(rest) if rest.is_empty())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            ResponseBody::Whole(rest) => SizeHint::with_exact(rest.len() as u64),
+            ResponseBody::Chunks(_) => SizeHint::default(),
+        }
+    }
+}
 
 /// A part of a response body.
 #[derive(Debug)]
@@ -106,8 +147,10 @@ impl Responses {
                 success(ResponseBody::Chunks(Box::new(self)))
             }
             Ok(None) => Response::new(ResponseBody::Whole(Bytes::new())),
-            Err(status) if has_lines => errors::with_body(&status, error_line(&status)),
-            Err(status) => errors::answer(&status),
+            Err(status) if has_lines => {
+                errors::with_body(&status, error_line(&status)).map(ResponseBody::Whole)
+            }
+            Err(status) => errors::answer(&status).map(ResponseBody::Whole),
         }
     }
 

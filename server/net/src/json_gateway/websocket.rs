@@ -19,9 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
-use super::Gateway;
-use crate::http::text::error;
-use super::{RequestBody, ResponseBody};
+use super::{Gateway, RequestBody, ResponseBody};
 
 /// The GUID from which `Sec-WebSocket-Accept` is computed.
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -70,11 +68,13 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
     lists.flat_map(|list| list.split(',')).any(|one| one.trim().eq_ignore_ascii_case(token))
 }
 
-/// Responds to an upgrade request. Returns no WebSocket if the request is invalid.
-pub(crate) fn accept(path: String, head: &mut Parts) -> (Response<ResponseBody>, Option<WebSocket>) {
-    let refuse = |code, text| (error(code, text).map(ResponseBody::from), None);
+/// Responds to an upgrade request. The error is the HTTP status for an invalid request.
+pub(crate) fn accept(
+    path: String,
+    head: &mut Parts,
+) -> Result<(Response<ResponseBody>, WebSocket), StatusCode> {
     if head.method != Method::GET {
-        return refuse(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+        return Err(StatusCode::METHOD_NOT_ALLOWED);
     }
     let key = head.headers.get(header::SEC_WEBSOCKET_KEY).map(HeaderValue::as_bytes).unwrap_or_default();
     let key_is_valid = STANDARD.decode(key).is_ok_and(|key| key.len() == 16);
@@ -82,7 +82,7 @@ pub(crate) fn accept(path: String, head: &mut Parts) -> (Response<ResponseBody>,
     let (true, true, Some(upgrade)) =
         (key_is_valid, has_token(&head.headers, &header::SEC_WEBSOCKET_VERSION, "13"), upgrade)
     else {
-        return refuse(StatusCode::BAD_REQUEST, "Bad Request");
+        return Err(StatusCode::BAD_REQUEST);
     };
     let accepted = [key, KEY_SUFFIX.as_bytes()].concat();
     let accepted = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, &accepted);
@@ -101,7 +101,7 @@ pub(crate) fn accept(path: String, head: &mut Parts) -> (Response<ResponseBody>,
     if let Some(token) = token(&head.headers) {
         call.headers.insert(header::AUTHORIZATION, token);
     }
-    (response, Some(WebSocket { upgrade, path, head: call }))
+    Ok((response, WebSocket { upgrade, path, head: call }))
 }
 
 fn text<'h>(headers: &'h HeaderMap, name: &HeaderName) -> &'h str {

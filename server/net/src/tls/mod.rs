@@ -8,7 +8,6 @@
 
 mod hello;
 mod origin;
-mod ports;
 mod self_signed;
 mod stream;
 
@@ -34,7 +33,6 @@ use crate::socket::Socket;
 use hello::Hello;
 use stream::MovableSocket;
 
-pub use ports::Ports;
 pub use self_signed::self_signed;
 pub use stream::{Parked, Stream};
 

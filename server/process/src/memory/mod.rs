@@ -39,19 +39,19 @@ static POOLS: LazyLock<Pools> = LazyLock::new(|| Pools::new(usable()));
 static STORE: OnceLock<(Reader, BudgetFor)> = OnceLock::new();
 
 /// Returns the store's budget for a usable memory.
-type BudgetFor = Box<dyn Fn(usize) -> usize + Send + Sync>;
+pub type BudgetFor = Box<dyn Fn(usize) -> usize + Send + Sync>;
 
 fn to_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
 /// The memory for which the elastic parts are sized: the limit, or less while other parts take much of it.
-pub(crate) fn usable() -> usize {
+pub fn usable() -> usize {
     *USABLE.borrow()
 }
 
 /// Reports [`usable`] now, and after each change.
-pub(crate) fn changes() -> watch::Receiver<usize> {
+pub fn changes() -> watch::Receiver<usize> {
     USABLE.subscribe()
 }
 
@@ -61,7 +61,7 @@ pub fn pools() -> &'static Pools {
 }
 
 /// Counts a store as elastic. The caller must resize it after [`changes`].
-pub(crate) fn add_store(reader: Reader, budget: BudgetFor) {
+pub fn add_store(reader: Reader, budget: BudgetFor) {
     STORE.get_or_init(|| (reader, budget));
 }
 

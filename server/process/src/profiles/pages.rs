@@ -11,7 +11,6 @@ use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Response, StatusCode};
 use tokio::sync::{Semaphore, oneshot};
-use trilith_net::http::text::Query;
 
 use super::modules::{self, Module};
 use super::profile::{Samples, Value};
@@ -20,7 +19,7 @@ use super::{cpu, heap, threads};
 use crate::vars;
 
 /// Path of all pages. That of the index ends with another slash.
-pub(crate) const PREFIX: &str = "/debug/pprof";
+pub const PREFIX: &str = "/debug/pprof";
 /// Length of a CPU profile by default, and the most that a request may ask for.
 const SECONDS_DEFAULT: u64 = 30;
 const SECONDS_MAX: u64 = 300;
@@ -62,7 +61,7 @@ const HEAP: [Value; 4] = [
 static ENABLED: AtomicBool = AtomicBool::new(false);
 
 /// Starts to serve profiles, and to sample allocations for them.
-pub(crate) fn enable() {
+pub fn enable() {
     heap::start();
     ENABLED.store(true, Ordering::Relaxed);
     log::info!(path = PREFIX; "pprof is enabled");
@@ -81,12 +80,14 @@ struct ProfileRequest {
 }
 
 /// Answers a request for a page below [`PREFIX`]. None if there is no such page.
-pub(crate) async fn page(head: &Parts) -> Option<Page> {
+///
+/// `parameter` returns the first value of a query parameter, decoded.
+pub async fn page(head: &Parts, parameter: impl Fn(&str) -> Option<String>) -> Option<Page> {
     static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
     let path = head.uri.path().strip_prefix(PREFIX).filter(|_| ENABLED.load(Ordering::Relaxed))?;
     let Some(name) = path.strip_prefix('/') else { return path.is_empty().then(redirect_to_index) };
-    let (query, addresses) = (Query::of(head), head.uri.query().unwrap_or_default().to_owned());
-    let first = |name| query.all(name).next().filter(|value| !value.is_empty()).map(str::to_owned);
+    let addresses = head.uri.query().unwrap_or_default().to_owned();
+    let first = |name| parameter(name).filter(|value| !value.is_empty());
     let debug = first("debug").and_then(|debug| debug.parse().ok()).unwrap_or_default();
     let request = ProfileRequest { name: name.to_owned(), seconds: first("seconds"), debug };
     // A CPU profile does not wait for its turn: a second one gets an error at once.

@@ -11,6 +11,6 @@ use tokio::io::unix::AsyncFd;
 /// The deprecated constructor requires that the descriptor is neither closed nor replaced while registered. An
 /// `OwnedFd` guarantees that, and the constructor's replacement is an unsafe function.
 #[allow(deprecated)]
-pub(crate) fn register(fd: BorrowedFd<'_>) -> io::Result<AsyncFd<OwnedFd>> {
+pub fn register(fd: BorrowedFd<'_>) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(fd.try_clone_to_owned()?, Interest::READABLE)
 }

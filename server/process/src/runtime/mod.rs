@@ -1,13 +1,17 @@
 //! The member's runtime on tokio, and the priority of the threads in tokio's blocking pool.
 
+pub mod event_fd;
+mod page_loads;
+
 use std::time::Duration;
 
 use rustix::process::setpriority_process;
 use trilith_disk::OptionalCall;
 use trilith_member::runtime::{PageLoad, Runtime, Task};
 
-use crate::runtime::page_loads;
 use crate::worker;
+
+pub use page_loads::disable_io_uring;
 
 /// The nice value of blocking threads. Next to a busy thread that serves connections, such a thread gets a quarter of
 /// a processor.

@@ -29,7 +29,7 @@ thread_local! {
 }
 
 /// Keeps the process from reading through io_uring. Call it before the first load.
-pub(crate) fn disable_io_uring() {
+pub fn disable_io_uring() {
     USES_IO_URING.store(false, Ordering::Relaxed);
 }
 

@@ -1,21 +1,24 @@
 //! Routes gRPC calls to their handlers, with one function per service, after the checks that apply to every call.
 
+mod health;
+mod watch;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::HeaderMap;
 use trilith_member::core::Handle;
 use trilith_member::service::cluster::{self, Peers};
 use trilith_member::service::{auth, downgrade, election, kv, lease, lock, maintenance, snapshot};
-use trilith_member::status::{self, Code, Status};
+use trilith_member::status::{self, Status};
+use trilith_net::grpc::metrics::CallMetrics;
+use trilith_net::grpc::server::{
+    Call, PlainHttp, Replies, Requests, Routes, no_such_method, requires_leader,
+};
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, RangeRequest, SnapshotRequest};
 use trilith_proto::healthpb::HealthListRequest;
 use trilith_proto::v3electionpb::LeaderRequest;
-use trilith_net::grpc::server::{Call, PlainHttp, Replies, Requests, Routes};
-use trilith_net::grpc::metrics::CallMetrics;
 
-use super::grpc::watch::Watches;
-use super::grpc::health;
+use self::watch::Watches;
 
 /// The memory for a batch of a snapshot's messages, and for the buffers that build it.
 const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
@@ -329,10 +332,6 @@ fn admit(core: &Handle, path: &str, call: &Call) -> Result<(), Status> {
     Ok(())
 }
 
-pub(crate) fn requires_leader(headers: &HeaderMap) -> bool {
-    headers.get("hasleader").is_some_and(|value| value == "true")
-}
-
 /// Runs a stream. If the client requires a leader, the stream ends once the member has had none for a while.
 async fn until_leader_lost(
     core: &Handle,
@@ -393,17 +392,4 @@ async fn keep_alive(core: &Handle, requests: &mut Requests, replies: &mut Replie
         }
     }
     Ok(())
-}
-
-/// Returns gRPC's standard error for an unknown method or service.
-pub(crate) fn no_such_method(path: &str) -> Status {
-    let is_known = |service| SERVICES.iter().any(|(prefix, _)| prefix.trim_matches('/') == service);
-    let message = match path.strip_prefix('/').unwrap_or(path).rsplit_once('/') {
-        None => format!("malformed method name: {path:?}"),
-        Some((service, method)) if is_known(service) => {
-            format!("unknown method {method} for service {service}")
-        }
-        Some((service, _)) => format!("unknown service {service}"),
-    };
-    Status { code: Code::Unimplemented, message: message.into() }
 }

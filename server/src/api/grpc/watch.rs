@@ -17,13 +17,11 @@ use trilith_member::reply::Reply;
 use trilith_member::service::watch::refusal;
 use trilith_member::status::{self, Code, Status};
 use trilith_member::watch::{Delivery, Encoder, Hub, Refused, Stream, Transfer, allowance};
+use trilith_net::grpc::frame::HEADER_BYTES;
+use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Outlet, Replies, Requests};
+use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchRequest};
-use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Outlet};
-use trilith_net::grpc::server::{Replies, Requests};
-use trilith_net::grpc::frame::HEADER_BYTES;
-use trilith_process::runtime::Tokio;
-
 
 /// State shared by all watch streams.
 #[derive(Debug, Clone)]

@@ -11,9 +11,9 @@ use trilith_engine::KeyRange;
 use trilith_member::apply::alarm::Alarms;
 use trilith_member::core::Handle;
 use trilith_member::status::{self, Status};
-use trilith_proto::etcdserverpb::AlarmType;
+use trilith_net::http::health::report;
 use trilith_net::http::text::{PLAIN, Query, error, with_type};
-
+use trilith_proto::etcdserverpb::AlarmType;
 
 /// GET /health.
 pub(super) async fn health(core: &Handle, query: &Query) -> Response<String> {
@@ -27,17 +27,6 @@ pub(super) async fn health(core: &Handle, query: &Query) -> Response<String> {
 /// Whether a request for `/health` asks only about this member, not about its cluster.
 pub(super) fn is_serializable(query: &Query) -> bool {
     query.all("serializable").next() == Some("true")
-}
-
-/// The response for the outcome of a health check, whose error is the reason.
-pub(crate) fn report(outcome: Result<(), String>) -> Response<String> {
-    let (healthy, reason) = (outcome.is_ok(), outcome.err().unwrap_or_default());
-    let json = serde_json::json!({ "health": healthy.to_string(), "reason": reason }).to_string();
-    if healthy {
-        return with_type(PLAIN, json);
-    }
-    log::warn!(output = json.as_str(), "status-code" = 503; "/health error");
-    error(StatusCode::SERVICE_UNAVAILABLE, &json)
 }
 
 /// Checks the alarms, the leader and a read, in that order. The error is the reported reason.

@@ -1,20 +1,30 @@
 //! The pages of a member: health, version, metrics and variables.
 
+pub(crate) mod disk_check;
+mod health;
+mod metrics;
+mod monitoring;
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
 
 use http::request::Parts;
 use http::{Response, StatusCode};
+use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use trilith_member::blocking;
 use trilith_member::core::Handle;
-use trilith_net::http::{Page, Site};
-use trilith_process::profiles;
+use trilith_net::http::metrics::CONTENT_TYPE;
 use trilith_net::http::text::{Query, error, with_type};
+use trilith_net::http::{Page, Site};
 use trilith_process::runtime::Tokio;
+use trilith_process::vars;
 
-use super::http::{health, metrics};
-use super::ServerMetrics;
 use crate::peer::versions::Versions;
+
+pub use metrics::ServerMetrics;
+pub(crate) use monitoring::{MonitoringSite, Phase};
 
 /// The source of a member's pages.
 #[derive(Debug, Clone)]
@@ -37,9 +47,9 @@ impl Site for MemberSite {
             "/metrics" => Box::pin(metrics_page(self.clone())),
             "/health" => Box::pin(async move { health::health(core, &Query::of(head)).await }),
             "/version" if at_client_port => Box::pin(async move { version(core) }),
-            "/debug/vars" if at_client_port => {
-                Box::pin(async move { with_type("application/json; charset=utf-8", profiles::vars(core)) })
-            }
+            "/debug/vars" if at_client_port => Box::pin(async move {
+                with_type("application/json; charset=utf-8", vars::page(raft_status(core)))
+            }),
             path => {
                 let checks = health::checks_of(path)?;
                 Box::pin(async move { checks.run(core, &Query::of(head)).await })
@@ -57,7 +67,7 @@ async fn metrics_page(site: MemberSite) -> Response<String> {
     static RENDERING: Semaphore = Semaphore::const_new(1);
     let _permit = RENDERING.acquire().await;
     match blocking::run(&Tokio, move || metrics::page(&site.core, &site.metrics)).await {
-        Ok(text) => with_type(metrics::CONTENT_TYPE, text),
+        Ok(text) => with_type(CONTENT_TYPE, text),
         Err(status) => error(StatusCode::INTERNAL_SERVER_ERROR, &status.message),
     }
 }
@@ -70,4 +80,21 @@ fn version(core: &Handle) -> Response<String> {
         }
         Err(status) => error(StatusCode::INTERNAL_SERVER_ERROR, &status.message),
     }
+}
+
+/// Raft's status, without two of etcd's fields: the member does not publish its vote or a leadership transfer.
+fn raft_status(core: &Handle) -> Value {
+    let facts = core.facts();
+    let leads = facts.leader == facts.member_id;
+    let progress = if leads { core.progress() } else { Vec::new() };
+    let progress = progress.into_iter().map(|(id, entry)| (format!("{id:x}"), json!({ "match": entry })));
+    json!({
+        "id": format!("{:x}", facts.member_id),
+        "term": facts.term,
+        "commit": facts.commit,
+        "lead": format!("{:x}", facts.leader),
+        "raftState": if leads { "StateLeader" } else { "StateFollower" },
+        "applied": facts.applied,
+        "progress": progress.collect::<serde_json::Map<_, _>>(),
+    })
 }

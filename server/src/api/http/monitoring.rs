@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use http::request::Parts;
 use http::{Response, StatusCode};
-use trilith_net::http::{Page, Site};
+use trilith_net::http::health::report;
 use trilith_net::http::text::{Query, error};
+use trilith_net::http::{Page, Site};
 
-use crate::api::MemberSite;
-use super::health;
+use super::{MemberSite, health};
 
 /// What a member does before it is open.
 #[derive(Debug, Clone, Copy, Default)]
@@ -62,7 +62,7 @@ impl MonitoringSite {
     fn overall_health(&self, query: &Query) -> Response<String> {
         // Older releases of kubeadm use the serializable check as their liveness probe.
         let is_liveness = health::is_serializable(query);
-        health::report(if is_liveness { Ok(()) } else { Err(format!("STARTING: {}", self.reason())) })
+        report(if is_liveness { Ok(()) } else { Err(format!("STARTING: {}", self.reason())) })
     }
 }
 

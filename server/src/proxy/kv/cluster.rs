@@ -5,8 +5,8 @@ use std::sync::Arc;
 use http::HeaderMap;
 use trilith_member::pool::Pool;
 use trilith_member::status::Status;
-use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_net::grpc::client::Receiver;
+use trilith_proto::etcdserverpb::ResponseHeader;
 
 use super::keys::Keyed;
 use crate::proxy::messages::{Messages, Start};

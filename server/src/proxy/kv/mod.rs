@@ -18,10 +18,10 @@ use trilith_member::apply::txn::{is_read_only, is_serializable};
 use trilith_member::pool::Pool;
 use trilith_member::reply::Reply;
 use trilith_member::status::Status;
+use trilith_net::grpc::server::{Call, Outlet, Replies};
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::{self as pb, RangeRequest};
 use trilith_proto::{v3electionpb as election, v3lockpb as lock};
-use trilith_net::grpc::server::{Call, Outlet, Replies};
 
 use self::cache::{Cache, Miss};
 use self::cluster::{Cluster, RANGE, TXN};

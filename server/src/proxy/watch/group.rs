@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use trilith_member::reply::Reply;
 use trilith_member::status::Status;
-use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use trilith_net::grpc::server::Outlet;
+use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 
 use super::batch::{Batch, Format, head, send_events};
 use super::catch_up::CatchUp;

@@ -11,12 +11,12 @@ use prost::{DecodeError, Message};
 use trilith_member::pool::Reservation;
 use trilith_member::status::{self, Code, Status};
 use trilith_member::watch::allowance::STALLED_BYTES_MIN;
+use trilith_net::grpc::client::Sender;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use trilith_proto::mvccpb;
-use trilith_net::grpc::client::Sender;
 
 use super::batch::{Batch, EVENTS_FIELD, Event};
 use crate::proxy::budget::Budget;

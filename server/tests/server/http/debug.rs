@@ -89,7 +89,7 @@ fn profiles_name_the_functions_of_the_member() {
         let cpu = cpu.profile();
         assert_eq!(names(&cpu), ["samples", "cpu"]);
         let all = sum(&cpu, 1, "");
-        let [metrics, threads] = ["trilith_server::web::metrics::page", "__rust_begin_short_backtrace"]
+        let [metrics, threads] = ["trilith_server::api::http::metrics::page", "__rust_begin_short_backtrace"]
             .map(|name| sum(&cpu, 1, name));
         assert!(all > 50_000_000, "{all} ns of CPU time in three seconds of scraping");
         assert!(metrics > all / 4, "{metrics} of {all} ns render metrics");
@@ -101,7 +101,7 @@ fn profiles_name_the_functions_of_the_member() {
         }
         let heap = get(address, "/debug/pprof/heap").await.profile();
         assert_eq!(names(&heap), ["alloc_objects", "alloc_space", "inuse_objects", "inuse_space"]);
-        let (allocated, in_use) = (sum(&heap, 1, "trilith_server::"), sum(&heap, 3, "trilith_server::"));
+        let (allocated, in_use) = (sum(&heap, 1, "trilith_"), sum(&heap, 3, "trilith_"));
         assert!(allocated > in_use && in_use > 5_000_000, "{allocated} bytes allocated, {in_use} in use");
     });
     member.stop();

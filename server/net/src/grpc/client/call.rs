@@ -181,22 +181,22 @@ impl Receiver {
     }
 
     /// Waits for the response headers. Returns `None` if the call ended without any, or if reading has begun.
-    pub(crate) async fn headers(&mut self) -> Option<HeaderMap> {
+    pub async fn headers(&mut self) -> Option<HeaderMap> {
         poll_fn(|cx| self.poll_headers(cx)).await
     }
 
     /// Returns the next bytes of the response, regardless of message boundaries. Do not mix it with `next`.
-    pub(crate) async fn next_chunk(&mut self) -> Result<Option<Bytes>, Status> {
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Status> {
         poll_fn(|cx| self.poll_chunk(cx)).await
     }
 
     /// Returns the length in a frame header, if the connection accepts such a message.
-    pub(crate) fn message_len(&self, header: &[u8]) -> Result<usize, Status> {
+    pub fn message_len(&self, header: &[u8]) -> Result<usize, Status> {
         self.frames.check_header(header)
     }
 
     /// Takes the trailers, including the status, if the server has ended the call.
-    pub(crate) fn take_trailers(&mut self) -> Option<HeaderMap> {
+    pub fn take_trailers(&mut self) -> Option<HeaderMap> {
         let State::Ended(_, trailers) = &mut self.state else { return None };
         trailers.take()
     }

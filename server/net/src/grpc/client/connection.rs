@@ -35,16 +35,17 @@ const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// The limits of a connection.
 #[derive(Debug, Clone)]
-pub(crate) struct Settings {
-    pub(crate) keepalive: Option<Keepalive>,
+pub struct Settings {
+    /// `None` sends no pings.
+    pub keepalive: Option<Keepalive>,
     /// Largest request message, in bytes.
-    pub(crate) send_limit: usize,
+    pub send_limit: usize,
     /// Largest reply message, in bytes.
-    pub(crate) receive_limit: usize,
+    pub receive_limit: usize,
     /// Limits the unread replies of one call.
-    pub(crate) window_bytes: u32,
+    pub window_bytes: u32,
     /// The status of calls that the connection's failure interrupts.
-    pub(crate) lost: Status,
+    pub lost: Status,
 }
 
 impl Default for Settings {
@@ -62,15 +63,18 @@ impl Default for Settings {
 
 /// When to ping the server, and how long it has to answer.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Keepalive {
-    pub(crate) interval: Duration,
-    pub(crate) timeout: Duration,
-    pub(crate) without_calls: bool,
+pub struct Keepalive {
+    /// Time between pings.
+    pub interval: Duration,
+    /// The connection fails if a ping is not acknowledged within this time.
+    pub timeout: Duration,
+    /// Whether to ping while no call is open.
+    pub without_calls: bool,
 }
 
 /// A handle to a connection.
 #[derive(Debug, Clone)]
-pub(crate) struct Connection {
+pub struct Connection {
     requests: SendRequest<Bytes>,
     scheme: Scheme,
     authority: Authority,
@@ -81,7 +85,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Starts HTTP/2 on a socket that is connected to `url`, or on a pipe. Does not wait for the server.
-    pub(crate) async fn start(
+    pub async fn start(
         socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         url: Option<&Url>,
         settings: Settings,
@@ -106,7 +110,7 @@ impl Connection {
     }
 
     /// Starts a call. Beyond the server's stream limit it waits in a queue. After an error nothing has been sent.
-    pub(crate) fn open(&self, path: &str, mut metadata: HeaderMap) -> Result<(Sender, Receiver), Status> {
+    pub fn open(&self, path: &str, mut metadata: HeaderMap) -> Result<(Sender, Receiver), Status> {
         let uri = Uri::builder().scheme(self.scheme.clone()).authority(self.authority.clone());
         for (name, value) in [(CONTENT_TYPE, "application/grpc"), (TE, "trailers")] {
             metadata.try_insert(name, HeaderValue::from_static(value)).map_err(Status::internal)?;
@@ -125,23 +129,24 @@ impl Connection {
     }
 
     /// Whether the connection takes new calls. One that does not may still complete its open calls.
-    pub(crate) fn is_usable(&self) -> bool {
+    pub fn is_usable(&self) -> bool {
         // A new handle is ready unless the connection has failed, got a GOAWAY or run out of stream ids.
         let ready = self.requests.clone().poll_ready(&mut Context::from_waker(Waker::noop()));
         matches!(ready, Poll::Ready(Ok(()))) && self.calls.abandoned.load(Relaxed) < ABANDONED_CALLS_MAX
     }
 
     /// Whether another call would start at once, without endangering the open ones.
-    pub(crate) fn has_room(&self) -> bool {
+    pub fn has_room(&self) -> bool {
         self.open_calls() < self.requests.current_max_send_streams().min(CALLS_MAX) && self.is_usable()
     }
 
-    pub(crate) fn open_calls(&self) -> usize {
+    /// The number of calls that have been started and not dropped.
+    pub fn open_calls(&self) -> usize {
         self.calls.open.load(Relaxed)
     }
 
     /// Closes the connection. Its calls fail.
-    pub(crate) fn abort(&self) {
+    pub fn abort(&self) {
         self.task.abort();
     }
 }

@@ -1,9 +1,9 @@
-//! Parses the endpoints that the server dials as a client of a cluster, in the forms that etcd's client accepts.
+//! Parses the endpoints that a client dials, in the forms that etcd's client accepts.
 
 use trilith_member::url::Url;
 
 /// Parses a URL or `host:port`. The latter uses TLS if `secure` is set. An empty host means this machine.
-pub(crate) fn parse(endpoint: &str, secure: bool) -> Result<Url, String> {
+pub fn parse(endpoint: &str, secure: bool) -> Result<Url, String> {
     let endpoint = endpoint.trim();
     let (scheme, rest) = match (endpoint.split_once("://"), endpoint.split_once(':')) {
         (Some(parts), _) | (None, Some(parts @ ("unix" | "unixs", _))) => parts,

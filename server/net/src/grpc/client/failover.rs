@@ -10,19 +10,37 @@ use prost::Message;
 use tokio::time::timeout;
 use trilith_member::status::{AUTH_NOT_ENABLED, Code, Status};
 use trilith_proto::etcdserverpb as pb;
-use trilith_server::config::discovery::Service;
 
-use crate::grpc::client;
-use super::{Keepalive, Receiver, Settings, unavailable};
+use super::{Keepalive, Receiver, Settings, endpoint, unavailable};
 use crate::outbound::proxy_for_grpc;
 use crate::tls::{Connector, Handshakes};
 
 /// Largest message that the client accepts.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
+/// Where and how to connect. It has no `Debug`, because it may hold a password.
+pub struct Options {
+    /// URLs or `host:port`; tried in turn.
+    pub endpoints: Vec<String>,
+    /// Whether to use TLS for endpoints without a scheme.
+    pub secure: bool,
+    /// Certificate, key and certificate authorities.
+    pub tls: trilith_tls::Settings,
+    /// Time limit for connecting to one endpoint.
+    pub dial_timeout: Duration,
+    /// Time limit for one request.
+    pub request_timeout: Duration,
+    /// Time without data after which the client pings the server.
+    pub keepalive_time: Duration,
+    /// Time limit for the acknowledgement of a ping.
+    pub keepalive_timeout: Duration,
+    /// User name and password, if the server requires authentication.
+    pub user: Option<(String, String)>,
+}
+
 /// The endpoints of a service, and the connection to one of them.
-pub(crate) struct Client<'a> {
-    service: &'a Service,
+pub struct Client {
+    options: Options,
     dialer: Connector,
     connection: Option<Connection>,
     /// The endpoint to try first.
@@ -30,7 +48,7 @@ pub(crate) struct Client<'a> {
 }
 
 struct Connection {
-    grpc: client::Connection,
+    grpc: super::Connection,
     /// The authentication token, if the client has credentials.
     metadata: HeaderMap,
 }
@@ -52,34 +70,35 @@ async fn with_timeout<T>(
     timeout(limit, call).await.map_err(|_| deadline_exceeded())?
 }
 
-impl<'a> Client<'a> {
-    pub(crate) fn new(service: &'a Service) -> Client<'a> {
-        let dialer = Connector::new(service.tls.clone(), Handshakes::default());
-        Client { service, dialer, connection: None, next: 0 }
+impl Client {
+    /// Creates a client. It connects with its first request.
+    pub fn new(options: Options) -> Client {
+        let dialer = Connector::new(options.tls.clone(), Handshakes::default());
+        Client { options, dialer, connection: None, next: 0 }
     }
 
     /// Checks the TLS files and the credentials, so that errors in them are reported at once. Connects only if there
     /// are credentials.
-    pub(super) async fn sign_in(&mut self) -> Result<(), Status> {
-        if self.service.secure {
+    pub async fn sign_in(&mut self) -> Result<(), Status> {
+        if self.options.secure {
             let invalid =
                 |error: std::io::Error| Status { code: Code::Unknown, message: error.to_string().into() };
             self.dialer.check().map_err(invalid)?;
         }
-        if self.service.user.is_none() {
+        if self.options.user.is_none() {
             return Ok(());
         }
-        let limit = self.service.dial_timeout;
+        let limit = self.options.dial_timeout;
         with_timeout(limit, self.connect_any()).await
     }
 
     /// Sends a unary request to the endpoints in turn, until one answers.
-    pub(crate) async fn call<R: Message + Default>(
+    pub async fn call<R: Message + Default>(
         &mut self,
         path: &str,
         request: &impl Message,
     ) -> Result<R, Status> {
-        let limit = self.service.request_timeout;
+        let limit = self.options.request_timeout;
         let response = with_timeout(limit, self.call_any(path, request)).await;
         if response.is_err() {
             self.connection = None;
@@ -93,7 +112,7 @@ impl<'a> Client<'a> {
         request: &impl Message,
     ) -> Result<R, Status> {
         let mut outcome = Err(unavailable("no endpoint"));
-        for _ in 0..self.service.endpoints.len() {
+        for _ in 0..self.options.endpoints.len() {
             outcome = match self.connect_any().await {
                 Ok(()) => match &self.connection {
                     Some(connection) => connection.call(path, request).await,
@@ -112,8 +131,8 @@ impl<'a> Client<'a> {
     }
 
     /// Opens a stream, and sends its first message.
-    pub(super) async fn open(&mut self, path: &str, first: &impl Message) -> Result<Receiver, Status> {
-        let limit = self.service.request_timeout;
+    pub async fn open(&mut self, path: &str, first: &impl Message) -> Result<Receiver, Status> {
+        let limit = self.options.request_timeout;
         let opened = with_timeout(limit, async {
             self.connect_any().await?;
             match &self.connection {
@@ -125,7 +144,7 @@ impl<'a> Client<'a> {
     }
 
     /// Closes the connection. The next request goes to another endpoint.
-    pub(super) fn disconnect(&mut self) {
+    pub fn disconnect(&mut self) {
         self.connection = None;
     }
 
@@ -135,10 +154,10 @@ impl<'a> Client<'a> {
             return Ok(());
         }
         let mut last = unavailable("no endpoint");
-        for _ in 0..self.service.endpoints.len() {
-            let endpoint = &self.service.endpoints[self.next % self.service.endpoints.len()];
+        for _ in 0..self.options.endpoints.len() {
+            let endpoint = &self.options.endpoints[self.next % self.options.endpoints.len()];
             self.next += 1;
-            let Ok(connected) = timeout(self.service.dial_timeout, self.connect(endpoint)).await else {
+            let Ok(connected) = timeout(self.options.dial_timeout, self.connect(endpoint)).await else {
                 last = deadline_exceeded();
                 continue;
             };
@@ -156,20 +175,20 @@ impl<'a> Client<'a> {
     }
 
     async fn connect(&self, endpoint: &str) -> Result<Connection, Status> {
-        let url = self.service.url(endpoint).map_err(unavailable)?;
-        let (limit, stall) = (self.service.dial_timeout, self.service.request_timeout);
+        let url = endpoint::parse(endpoint, self.options.secure).map_err(unavailable)?;
+        let (limit, stall) = (self.options.dial_timeout, self.options.request_timeout);
         let proxy = proxy_for_grpc(&url);
         let stream = self.dialer.dial(&url, proxy.as_ref(), limit, stall).await.map_err(unavailable)?;
         let keepalive = Keepalive {
-            interval: self.service.keepalive_time,
-            timeout: self.service.keepalive_timeout,
+            interval: self.options.keepalive_time,
+            timeout: self.options.keepalive_timeout,
             without_calls: false,
         };
         let settings =
             Settings { keepalive: Some(keepalive), receive_limit: RESPONSE_BYTES_MAX, ..Settings::default() };
-        let grpc = client::Connection::start(stream, Some(&url), settings).await?;
+        let grpc = super::Connection::start(stream, Some(&url), settings).await?;
         let mut connection = Connection { grpc, metadata: HeaderMap::new() };
-        if let Some((name, password)) = &self.service.user {
+        if let Some((name, password)) = &self.options.user {
             let request = pb::AuthenticateRequest { name: name.clone(), password: password.clone() };
             let response: Result<pb::AuthenticateResponse, Status> =
                 connection.call("/etcdserverpb.Auth/Authenticate", &request).await;

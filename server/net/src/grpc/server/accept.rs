@@ -14,10 +14,11 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use trilith_member::pool::{Pool, Reservation};
+use trilith_member::url::Url;
 
-use super::threads::{Port, SHUTDOWN_GRACE};
+use super::stop::SHUTDOWN_GRACE;
 use super::{IdleTimer, Options, Routes, Stop, conn};
-use crate::socket::Socket;
+use crate::socket::{Listener, Socket};
 use crate::tls::{Acceptor, Parked, Stream};
 
 /// The first byte of a TLS handshake. No HTTP request begins with it.
@@ -31,6 +32,25 @@ const HTTP2_BYTES: usize = 24 << 10;
 const TLS_BYTES: usize = 12 << 10;
 /// The output that the kernel keeps for a client that does not read. By default that is up to 4 MiB, outside any pool.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
+
+/// One bound address, which may serve clients with and without TLS.
+#[derive(Debug)]
+pub(super) struct Port {
+    pub(super) listener: Listener,
+    /// The first URL with this address.
+    pub(super) url: Url,
+    /// Set if TLS clients are served.
+    pub(super) acceptor: Option<Acceptor>,
+    /// Whether clients without TLS are served.
+    pub(super) plain: bool,
+}
+
+impl Port {
+    /// The bound address as text.
+    pub(super) fn address(&self) -> io::Result<String> {
+        Ok(self.listener.local_addr()?.map_or_else(|| self.url.address.clone(), |own| own.to_string()))
+    }
+}
 
 /// Counts against the limits of files and memory until it is dropped.
 #[derive(Debug)]

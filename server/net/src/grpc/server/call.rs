@@ -34,10 +34,10 @@ use super::call_log::CallLog;
 use super::class::Class;
 use super::delivery::{Delivery, EVICTED, Evicted};
 use super::inflow::Inflow;
-use super::{Options, Stop};
 use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
 use super::windows::{Credit, WIDE_BYTES, Windows};
 use super::wire::{self, Refusal};
+use super::{Options, Stop};
 use crate::grpc::flow_control::{poll_send, poll_window};
 use crate::grpc::frame::{Frames, HEADER_BYTES};
 use crate::grpc::metrics::{CallMetrics, CallRecorder, SendRecorder};
@@ -127,7 +127,7 @@ impl Requests {
     }
 
     /// Reads the request of a call without client streaming.
-    pub(crate) async fn single(&mut self) -> Result<Bytes, Status> {
+    pub async fn single(&mut self) -> Result<Bytes, Status> {
         let missing = || Status::new(Code::Internal, "no request message before the end of the stream");
         self.receive(true).await?.ok_or_else(missing)
     }
@@ -247,7 +247,7 @@ impl Replies {
 
     /// Waits for the memory of the next chunk of a large response, before the handler builds it. The first call fails
     /// if waiting does not help.
-    pub(super) async fn reserve_chunk(&mut self, bytes: usize) -> Result<Reservation, Status> {
+    pub async fn reserve_chunk(&mut self, bytes: usize) -> Result<Reservation, Status> {
         if self.0.borrow().delivery.is_some() {
             return reserve_chunk(&self.0, bytes).await;
         }
@@ -257,13 +257,13 @@ impl Replies {
     }
 
     /// Hands the replies of a chunk to h2 at once.
-    pub(super) fn send_chunk(&mut self, chunk: Vec<Reply>, memory: Reservation) -> Result<(), ClientGone> {
+    pub fn send_chunk(&mut self, chunk: Vec<Reply>, memory: Reservation) -> Result<(), ClientGone> {
         chunk.iter().for_each(|reply| self.1.sent(reply.0.len() - HEADER_BYTES));
         self.0.borrow_mut().send_chunk(&Vec::from_iter(chunk.into_iter().map(|reply| reply.0)), memory)
     }
 
     /// Like [`Replies::open`], with another server's headers.
-    pub(crate) fn open_with(&mut self, headers: HeaderMap) -> Result<(), ClientGone> {
+    pub fn open_with(&mut self, headers: HeaderMap) -> Result<(), ClientGone> {
         let outgoing = &mut *self.0.borrow_mut();
         let stream = outgoing.respond.send_response(wire::relayed(headers), false);
         outgoing.stream = Some(stream.map_err(|_| ClientGone)?);
@@ -271,12 +271,12 @@ impl Replies {
     }
 
     /// Records a message that is sent with [`Replies::send_part`] in the metrics.
-    pub(crate) fn count(&self, message_bytes: usize) {
+    pub fn count(&self, message_bytes: usize) {
         self.1.sent(message_bytes);
     }
 
     /// Like [`Replies::send`], for a part of a frame.
-    pub(crate) async fn send_part(&mut self, part: Bytes) -> Result<(), ClientGone> {
+    pub async fn send_part(&mut self, part: Bytes) -> Result<(), ClientGone> {
         send(&self.0, part).await
     }
 
@@ -290,7 +290,7 @@ impl Replies {
     }
 
     /// Sends another server's trailers when the handler returns, instead of the handler's status.
-    pub(crate) fn end_with(&mut self, trailers: HeaderMap) {
+    pub fn end_with(&mut self, trailers: HeaderMap) {
         self.0.borrow_mut().trailers = Some(trailers);
     }
 }
@@ -510,7 +510,7 @@ impl Call {
     }
 
     /// Starts metrics and tracing for the call.
-    pub(crate) fn count(&mut self, calls: &Arc<CallMetrics>, path: &str) {
+    pub fn count(&mut self, calls: &Arc<CallMetrics>, path: &str) {
         self.requests.counting = CallRecorder::begin(calls, path);
         if tracing::is_on() {
             self.requests.counting.trace(&self.headers, self.requests.connection.local_addr);
@@ -518,7 +518,7 @@ impl Call {
     }
 
     /// Records the client's API version in the metrics.
-    pub(super) fn count_version(&self) {
+    pub fn count_version(&self) {
         self.requests.counting.count_version(&self.headers);
     }
 
@@ -528,7 +528,7 @@ impl Call {
     }
 
     /// Takes the client's metadata out of the call.
-    pub(crate) fn take_headers(&mut self) -> HeaderMap {
+    pub fn take_headers(&mut self) -> HeaderMap {
         std::mem::take(&mut self.headers)
     }
 
@@ -538,7 +538,7 @@ impl Call {
     }
 
     /// Logs the call's start and end. Call this after [`Call::count`].
-    pub(crate) fn log(&mut self) {
+    pub fn log(&mut self) {
         let (method, remote) = (self.requests.counting.method(), self.requests.remote);
         self.requests.call_log = Some(Box::new(CallLog::begin(method, remote)));
     }

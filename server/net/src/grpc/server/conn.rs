@@ -14,13 +14,12 @@ use tokio::time::{Instant, Sleep, timeout};
 use super::call::Connection;
 use super::frame_filter::FrameFilter;
 use super::pings::PingPolicy;
-use super::{Options, Stop};
 use super::throttle::{Throttled, Turn};
 use super::windows::{Narrowed, WIDE_BYTES};
-use super::{Call, PlainRequest, Routes};
+use super::{Call, Options, PlainRequest, Routes, Stop};
 use crate::cork::with_corked;
-use crate::tls::Stream;
 use crate::grpc::tracing;
+use crate::tls::Stream;
 
 /// Time limit for the HTTP/2 handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);

@@ -1,6 +1,6 @@
 //! The gRPC server, built directly on h2. It shares its ports with plain HTTP.
 //!
-//! [`accept`] accepts connections on a dedicated thread, [`server`] runs the single-threaded runtimes that serve
+//! [`accept`] accepts connections on a dedicated thread, [`threads`] runs the single-threaded runtimes that serve
 //! HTTP/2, and [`conn`] drives one connection. [`Routes`] maps a path to a handler, which reads and writes messages
 //! through a [`Call`]. All other requests go to the port's [`PlainHttp`], if it has one.
 //!
@@ -22,18 +22,17 @@ mod conn;
 mod delivery;
 mod frame_filter;
 mod gzip;
-mod health;
 mod idle;
 mod inflow;
+mod options;
 mod outlet;
 mod patience;
 mod pings;
-mod router;
-mod server;
+mod stop;
+mod threads;
 mod throttle;
 mod txn_size;
 mod unary;
-mod watch;
 mod windows;
 mod wire;
 
@@ -43,15 +42,19 @@ mod tests;
 use std::fmt::Debug;
 use std::pin::Pin;
 
+use http::HeaderMap;
+use trilith_member::status::{Code, Status};
+
+use super::metrics::is_known_service;
 use crate::tls::Stream;
 
 pub use call::{Call, ClientGone, PlainRequest, Replies, Requests};
 pub use conn::serve_local;
 pub use idle::IdleTimer;
-pub(crate) use outlet::{CHUNK_BYTES_MAX, Outlet};
-pub use router::Api;
-pub(crate) use router::{no_such_method, requires_leader};
-pub use server::{IDLE_TIMEOUT, Options, Server, Stop};
+pub use options::{IDLE_TIMEOUT, Options, max_connections, monitoring_options};
+pub use outlet::{CHUNK_BYTES_MAX, Outlet};
+pub use stop::Stop;
+pub use threads::Server;
 
 /// Maps calls to handlers. Each thread and connection gets a clone.
 pub trait Routes: Clone + Send + 'static {
@@ -77,4 +80,21 @@ pub trait PlainHttp: Debug + Send + Sync {
 
     /// Returns the handler for the plain HTTP requests of one HTTP/2 connection.
     fn http2_handler(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(PlainRequest)>;
+}
+
+/// Returns gRPC's standard error for an unknown method or service.
+pub fn no_such_method(path: &str) -> Status {
+    let message = match path.strip_prefix('/').unwrap_or(path).rsplit_once('/') {
+        None => format!("malformed method name: {path:?}"),
+        Some((service, method)) if is_known_service(service) => {
+            format!("unknown method {method} for service {service}")
+        }
+        Some((service, _)) => format!("unknown service {service}"),
+    };
+    Status { code: Code::Unimplemented, message: message.into() }
+}
+
+/// Whether the client wants its call to fail while the cluster has no leader (`WithRequireLeader` in etcd's client).
+pub fn requires_leader(headers: &HeaderMap) -> bool {
+    headers.get("hasleader").is_some_and(|value| value == "true")
 }

@@ -20,13 +20,15 @@ use crate::grpc::frame::HEADER_BYTES;
 /// The memory that h2 needs for a queued frame besides its payload.
 const FRAME_OVERHEAD_BYTES: usize = 384;
 /// Larger chunks save no time.
-pub(crate) const CHUNK_BYTES_MAX: usize = 256 << 10;
+pub const CHUNK_BYTES_MAX: usize = 256 << 10;
 
 /// The response side of a stream. Its methods fail only if the client is gone.
 #[derive(Debug)]
-pub(crate) struct Outlet<'r> {
-    pub(crate) replies: &'r mut Replies,
-    pub(crate) pool: Arc<Pool>,
+pub struct Outlet<'r> {
+    /// The stream, for messages that the caller counts itself.
+    pub replies: &'r mut Replies,
+    /// The pool that unwritten chunks are charged to.
+    pub pool: Arc<Pool>,
     backlog: Arc<Backlog>,
 }
 
@@ -58,18 +60,19 @@ impl Drop for Unwritten {
 }
 
 impl<'r> Outlet<'r> {
-    pub(crate) fn new(replies: &'r mut Replies, pool: &Arc<Pool>) -> Outlet<'r> {
+    /// Charges all that is sent through the outlet to `pool`.
+    pub fn new(replies: &'r mut Replies, pool: &Arc<Pool>) -> Outlet<'r> {
         Outlet { replies, pool: Arc::clone(pool), backlog: Arc::default() }
     }
 
     /// Sends a whole response.
-    pub(crate) async fn send(&mut self, reply: Reply) -> Result<(), Status> {
+    pub async fn send(&mut self, reply: Reply) -> Result<(), Status> {
         self.replies.count(reply.0.len() - HEADER_BYTES);
         self.send_chunk(reply.0).await
     }
 
     /// Sends any part of the stream. Then waits until the stream holds no more than a stalled one may.
-    pub(crate) async fn send_chunk(&mut self, bytes: Bytes) -> Result<(), Status> {
+    pub async fn send_chunk(&mut self, bytes: Bytes) -> Result<(), Status> {
         if bytes.is_empty() {
             return Ok(());
         }
@@ -88,7 +91,7 @@ impl<'r> Outlet<'r> {
     }
 
     /// Waits until the client accepts data. Returns the size for the next chunk, which is at most `wanted`.
-    pub(crate) async fn window(&mut self, wanted: usize) -> Result<usize, Status> {
+    pub async fn window(&mut self, wanted: usize) -> Result<usize, Status> {
         let wanted = wanted.min(CHUNK_BYTES_MAX);
         let window =
             poll_fn(|cx| self.replies.poll_window(wanted, cx)).await.map_err(|_| status::CANCELED)?;
@@ -96,7 +99,7 @@ impl<'r> Outlet<'r> {
     }
 
     /// The size of a chunk that the client would accept at once.
-    pub(crate) async fn open_window(&mut self) -> usize {
+    pub async fn open_window(&mut self) -> usize {
         let window = poll_fn(|cx| {
             let window = self.replies.poll_window(CHUNK_BYTES_MAX, cx);
             // An unused reservation would keep the connection's window from its other streams.

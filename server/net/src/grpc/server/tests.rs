@@ -5,7 +5,6 @@ mod overload;
 
 use std::cell::RefCell;
 use std::future::Future;
-use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,20 +19,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
-use trilith_disk::sim::SimDisk;
-use trilith_member::config::Config;
-use trilith_member::core::Core;
 use trilith_member::reply::{Body, Parts, RangeSize, Reply};
 use trilith_member::status::{Code, Status};
 use trilith_member::url::Url;
+use trilith_proto::healthpb::HealthCheckResponse;
 use trilith_proto::mvccpb::KeyValue;
-use trilith_server::api::grpc::health;
-use trilith_server::api::grpc;
-use trilith_process::runtime::Tokio;
-use trilith_server::api::MemberSite;
 
-use super::Stop;
-use super::{Call, Options, Replies, Requests, Routes, Server, serve_local};
+use super::{Call, Options, Replies, Requests, Routes, Server, Stop, serve_local};
 use crate::http::{Page, Pages, Site};
 
 const LIMIT: usize = 100_000;
@@ -147,8 +139,13 @@ impl Routes for TestRoutes {
                 }
                 Err(Status::new(Code::Aborted, "bye"))
             }),
-            "/grpc.health.v1.Health/Watch" => call.server_streaming(health::watch),
-            other => call.refuse(grpc::no_such_method(other)),
+            "/grpc.health.v1.Health/Watch" => {
+                call.server_streaming(async |_: KeyValue, replies: &mut Replies| {
+                    let _ = replies.send(Reply::of(&HealthCheckResponse { status: 1 })).await;
+                    std::future::pending().await
+                })
+            }
+            other => call.refuse(super::no_such_method(other)),
         }
     }
 }
@@ -300,26 +297,6 @@ fn unary_calls_on_one_and_on_several_threads() {
             }
         });
     }
-}
-
-/// Blocking reads stall the thread that serves calls, and the core never runs.
-#[test]
-fn health_and_metrics_wait_neither_for_calls_nor_for_the_core() {
-    let config = Config::new("data".into(), Arc::new(SimDisk::new()), &Tokio);
-    let (_core, handle) = Core::open(config).unwrap();
-    let pages = Pages::for_monitoring(MemberSite::new(handle, Arc::default()));
-    with_routes(pages, options(), async |address, _| {
-        // Lets the server's task start its threads.
-        tokio::task::yield_now().await;
-        for path in ["/livez", "/health?serializable=true", "/metrics"] {
-            let mut socket = std::net::TcpStream::connect(address).unwrap();
-            socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-            write!(socket, "GET {path} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").unwrap();
-            let mut answer = String::new();
-            socket.read_to_string(&mut answer).unwrap();
-            assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{path}: {answer}");
-        }
-    });
 }
 
 #[test]

@@ -7,99 +7,23 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use tokio::runtime;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::LocalSet;
-use trilith_member::pool::Pools;
 use trilith_member::url::Url;
 use trilith_process::runtime::lower_thread_priority;
 
-use super::accept::{self, Incoming};
-use super::{Routes, conn};
+use super::accept::{self, Incoming, Port};
+use super::stop::SHUTDOWN_GRACE;
+use super::{Options, Routes, Stop, conn};
 use crate::socket::Listener;
 use crate::tls::Acceptor;
-
-/// How long calls in flight may continue after shutdown begins.
-pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_millis(900);
-/// The value of [`Options::idle_timeout`] outside tests.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Limits of each connection.
-#[derive(Debug, Clone, Copy)]
-pub struct Options {
-    /// Largest request message, in bytes.
-    pub receive_limit: usize,
-    /// A unary call that takes longer is logged.
-    pub slow_call: Duration,
-    /// Streams that a client may have open; `u32::MAX` for no limit.
-    pub max_concurrent_streams: u32,
-    /// Time between keepalive pings to the client.
-    pub keepalive_interval: Duration,
-    /// Time that a client has to answer a ping.
-    pub keepalive_timeout: Duration,
-    /// Minimum time between a client's pings.
-    pub ping_interval_min: Duration,
-    /// Whether that minimum also applies to clients with TLS.
-    pub limits_pings_over_tls: bool,
-    /// A full port closes the connections that have waited this long for their first bytes or an HTTP/1.1 request.
-    pub idle_timeout: Duration,
-    /// Maximum open connections. Further clients wait in the listen backlog.
-    pub max_connections: usize,
-    /// Runtimes that serve HTTP/2, the calling one included. With 0 the thread that accepts serves everything.
-    pub io_threads: usize,
-    /// The memory for connections and their calls.
-    pub pools: &'static Pools,
-}
-
-/// The shutdown signal for tasks on any thread.
-#[derive(Debug, Clone)]
-pub struct Stop(watch::Receiver<bool>);
-
-impl Stop {
-    /// Sending `true` or dropping the sender triggers the signal.
-    pub fn new() -> (watch::Sender<bool>, Stop) {
-        let (sender, receiver) = watch::channel(false);
-        (sender, Stop(receiver))
-    }
-
-    /// Waits for the signal.
-    pub async fn wait(&mut self) {
-        // A dropped sender also means shutdown.
-        let _ = self.0.wait_for(|&stopped| stopped).await;
-    }
-
-    /// Like [`Stop::wait`], without borrowing `self`.
-    pub(crate) fn wait_owned(&self) -> impl Future<Output = ()> + use<> {
-        let mut own = self.clone();
-        async move { own.wait().await }
-    }
-}
 
 /// Bound listeners, not yet served.
 #[derive(Debug)]
 pub struct Server {
     ports: Vec<Port>,
-}
-
-/// One bound address, which may serve clients with and without TLS.
-#[derive(Debug)]
-pub(super) struct Port {
-    pub(super) listener: Listener,
-    /// The first URL with this address.
-    pub(super) url: Url,
-    /// Set if TLS clients are served.
-    pub(super) acceptor: Option<Acceptor>,
-    /// Whether clients without TLS are served.
-    pub(super) plain: bool,
-}
-
-impl Port {
-    /// The bound address as text.
-    fn address(&self) -> io::Result<String> {
-        Ok(self.listener.local_addr()?.map_or_else(|| self.url.address.clone(), |own| own.to_string()))
-    }
 }
 
 impl Server {
@@ -150,7 +74,7 @@ impl Server {
     }
 
     /// Like [`Server::run`], but the other threads start at once, and serve while the calling one is blocked.
-    pub(crate) fn start<R: Routes>(
+    pub fn start<R: Routes>(
         self,
         routes: R,
         options: Options,

@@ -12,11 +12,9 @@ use trilith_proto::otlp::{
     ScopeSpans, Span,
 };
 use trilith_tls::Settings;
-use trilith_server::config::discovery::Service;
 
-use super::{Scope, TRACER, Tracer, attribute};
-use super::Options;
-use crate::grpc::client::failover::Client;
+use super::{Options, Scope, TRACER, Tracer, attribute};
+use crate::grpc::client::failover::{self, Client};
 
 /// The instrumentation scopes that etcd's spans have. Dashboards may filter by them.
 const CALLS: &str = "go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc";
@@ -38,14 +36,14 @@ type EndedSpan = (Scope, Span);
 
 /// The task that sends spans.
 #[derive(Debug)]
-pub(crate) struct Exporter {
+pub struct Exporter {
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
 impl Exporter {
     /// Starts to trace calls. Must be called at most once per process.
-    pub(crate) fn start(options: Options) -> Exporter {
+    pub fn start(options: Options) -> Exporter {
         let (spans, ended) = mpsc::channel(QUEUED_SPANS_MAX);
         log::info!(collector = options.address.as_str(); "distributed tracing setup enabled");
         let (sampling_rate, ids) = (options.sampling_rate, RandomState::new());
@@ -56,7 +54,7 @@ impl Exporter {
     }
 
     /// Sends the remaining spans, for at most [`SHUTDOWN_TIMEOUT`].
-    pub(crate) async fn stop(self) {
+    pub async fn stop(self) {
         // This fails only if the task has ended by itself, which it never does.
         let _ = self.stop.send(());
         let _ = timeout(SHUTDOWN_TIMEOUT, self.task).await;
@@ -64,8 +62,7 @@ impl Exporter {
 }
 
 async fn run(options: Options, mut ended: mpsc::Receiver<EndedSpan>, mut stopped: oneshot::Receiver<()>) {
-    let service = service(&options.address);
-    let (mut client, mut is_losing) = (Client::new(&service), false);
+    let (mut client, mut is_losing) = (collector(&options.address), false);
     loop {
         let mut batch = Vec::new();
         let is_stopping = tokio::select! {
@@ -112,10 +109,9 @@ async fn gather(ended: &mut mpsc::Receiver<EndedSpan>, batch: &mut Vec<EndedSpan
     let _ = timeout(BATCH_INTERVAL, fill).await;
 }
 
-/// How to connect to the collector: without TLS, as in etcd.
-fn service(address: &str) -> Service {
-    Service {
-        token: String::new(),
+/// The client of the collector. It uses no TLS, as in etcd.
+fn collector(address: &str) -> Client {
+    Client::new(failover::Options {
         endpoints: vec![address.to_owned()],
         secure: false,
         tls: Settings::default(),
@@ -124,8 +120,7 @@ fn service(address: &str) -> Service {
         keepalive_time: EXPORT_TIMEOUT,
         keepalive_timeout: EXPORT_TIMEOUT,
         user: None,
-        backoff: EXPORT_TIMEOUT,
-    }
+    })
 }
 
 fn request(options: &Options, batch: Vec<EndedSpan>) -> ExportTraceServiceRequest {

@@ -26,10 +26,25 @@ use trilith_proto::otlp::span::SpanKind;
 use trilith_proto::otlp::status::StatusCode;
 use trilith_proto::otlp::{self, AnyValue, KeyValue};
 
-use super::tracing::RATE_MAX;
 use context::Parent;
 
-pub(crate) use export::Exporter;
+pub use export::Exporter;
+
+/// The `--distributed-tracing-sampling-rate` that records all calls.
+pub const RATE_MAX: u32 = 1_000_000;
+
+/// The settings of the flags that begin with `--distributed-tracing-`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Options {
+    /// The collector's `host:port`.
+    pub address: String,
+    /// Name of the cluster in traces: the same for all members.
+    pub service_name: String,
+    /// Name of this member in traces; may be empty.
+    pub instance_id: String,
+    /// How many of a million calls without a trace id from the client are recorded.
+    pub sampling_rate: u32,
+}
 
 /// Flags of a span beside those of its trace: whether it is known if the parent is remote, and whether the parent is
 /// remote. Like etcd, Trilith sets both even for calls without a parent.

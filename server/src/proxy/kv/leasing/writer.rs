@@ -9,11 +9,11 @@ use http::HeaderMap;
 use prost::Message;
 use trilith_member::reply::Reply;
 use trilith_member::status::Status;
+use trilith_net::grpc::server::Outlet;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::response_op::Response;
 use trilith_proto::mvccpb::KeyValue;
-use trilith_net::grpc::server::Outlet;
 
 use super::marker::{changed, created_at, txn};
 use super::owner::Leasing;

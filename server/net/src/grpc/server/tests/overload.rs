@@ -4,6 +4,7 @@ use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, spawn_local};
 use trilith_member::blocking;
 use trilith_member::pool::Pools;
+use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb::{RequestOp, TxnRequest};
 
 use super::*;

@@ -1,0 +1,22 @@
+//! The network stack of a member and the proxies.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`http`](mod@http) | plain HTTP: pages, access rules, and the HTTP/1.1 client |
+//! | `json_gateway` | etcd's JSON gateway at `/v3/`, which turns HTTP requests into gRPC calls |
+//! | [`grpc`] | the gRPC server and client, their metrics and their traces |
+//! | [`tls`] | TLS handshakes and streams |
+//! | [`socket`], [`outbound`] | TCP and unix sockets, and dialing through an HTTP proxy |
+//!
+//! Each module uses only those below it in the table. The crate reads no flags and serves no method of its own: its
+//! user fills in the options, and provides [`grpc::server::Routes`] and a [`http::Site`].
+#![forbid(unsafe_code)]
+
+mod cork;
+pub mod grpc;
+pub mod http;
+mod json_gateway;
+pub mod outbound;
+mod percent;
+pub mod socket;
+pub mod tls;

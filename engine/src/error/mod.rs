@@ -1,14 +1,14 @@
 //! Errors of the store. Each one names the file, page or entry where it occurred.
 
-mod clue;
 mod miss;
+mod page_hint;
 
 use std::io;
 use std::path::PathBuf;
 
-pub(crate) use clue::Clue;
 pub use miss::Miss;
 pub(crate) use miss::PendingRead;
+pub(crate) use page_hint::Clue;
 
 /// An error of the store.
 #[derive(Debug, thiserror::Error)]

@@ -1,6 +1,6 @@
 //! Collects the entries of one hole from one peer. They ascend, are within the span, and never exceed the hole's size.
 
-use super::hole::{Hole, Unresolved};
+use super::lost_subtree::{Hole, Unresolved};
 use super::wire::{Decoder, MalformedMessage, Record};
 use crate::mvcc::reconstruct::Entry;
 use crate::page::order::Order;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::hole::{Hole, Target, Unresolved};
+use super::lost_subtree::{Hole, Target, Unresolved};
 use super::patch::Patch;
 use crate::error::{Clue, StoreError};
 use crate::file::access::ReadMode;

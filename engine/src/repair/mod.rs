@@ -13,9 +13,9 @@
 
 mod answer;
 mod fetch;
-mod hole;
 mod locate;
-mod loss;
+mod loss_report;
+mod lost_subtree;
 mod patch;
 mod sweep;
 mod wire;
@@ -24,15 +24,15 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 pub use answer::answer_repair;
-pub use hole::Unresolved;
-pub use loss::Loss;
+pub use loss_report::Loss;
+pub use lost_subtree::Unresolved;
 pub use patch::Patch;
 pub use sweep::Sweep;
 pub use wire::{MalformedMessage, REPAIR_MESSAGE_BYTES_MAX};
 
 use self::fetch::{Fetch, Progress};
-use self::hole::Hole;
 use self::locate::Located;
+use self::lost_subtree::Hole;
 use self::wire::{Decoder, Encoder};
 use crate::file::damage::Damage;
 use crate::file::source::Source;
@@ -161,6 +161,6 @@ impl Repair {
 
     /// Describes the entries that no peer has supplied.
     pub fn losses(&self, root: &Root) -> Vec<Loss> {
-        loss::describe(&root.0, self.fetches.iter().map(|fetch| &fetch.hole).chain(&self.too_large))
+        loss_report::describe(&root.0, self.fetches.iter().map(|fetch| &fetch.hole).chain(&self.too_large))
     }
 }

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Weak};
 
-use super::hole::{Hole, Target};
+use super::lost_subtree::{Hole, Target};
 use crate::error::StoreError;
 use crate::file::meta::UNSWEPT_REPAIRS;
 use crate::file::source::Source;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::hole::Hole;
+use super::lost_subtree::Hole;
 use crate::mvcc::current_revisions;
 use crate::mvcc::reconstruct::covering;
 use crate::page::order::Order;

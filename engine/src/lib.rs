@@ -60,7 +60,7 @@ pub use mvcc_state::compaction::ObsoleteRevisions;
 pub use options::Options;
 pub use page::value::{KEY_MAX, VALUE_MAX, Value};
 pub use repair::{
-    Loss, MalformedMessage, Patch, REPAIR_MESSAGE_BYTES_MAX, Repair, Sweep, Unresolved, answer_repair,
+    LossReport, MalformedMessage, Patch, REPAIR_MESSAGE_BYTES_MAX, Repair, Sweep, Unresolved, answer_repair,
 };
 pub use root::{Reader, Root, View};
 pub use scrub::{KeySpan, Scrub, ScrubPiece};
@@ -69,3 +69,7 @@ pub use store::{Fork, Store};
 pub use tree::cursor::Cursor;
 pub use tree_id::TreeId;
 pub use verify::{Fault, FilePart, Verification, verify};
+
+// An earlier name.
+#[doc(hidden)]
+pub use repair::LossReport as Loss;

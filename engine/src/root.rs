@@ -163,17 +163,17 @@ impl<'a> View<'a> {
         Cursor::last(tree, root)
     }
 
-    /// The sums of the entries in [from, to), where None is unbounded. Skips the keys in `holes`, which must ascend
+    /// The sums of the entries in [from, to), where None is unbounded. Skips the keys in `skipped`, which must ascend
     /// and be within the interval.
     pub(crate) fn sums_without<H: Deref<Target = [u8]>>(
         &self,
         tree: TreeId,
         from: Option<&[u8]>,
         to: Option<&[u8]>,
-        holes: &[H],
+        skipped: &[H],
     ) -> Result<Sums, StoreError> {
         let mut sums = Sums::default();
-        let part = Interval { from, to, holes };
+        let part = Interval { from, to, skipped };
         let (tree, root) = self.tree(tree);
         let mut steps = usize::MAX;
         tree.visit_sums(root, part, &mut steps, &mut |part| sums = sums.then(part))?;
@@ -199,7 +199,7 @@ impl<'a> View<'a> {
         steps: &mut usize,
     ) -> Result<Option<i64>, StoreError> {
         let mut live = 0;
-        let part = Interval::<&[u8]> { from, to, holes: &[] };
+        let part = Interval::<&[u8]> { from, to, skipped: &[] };
         let (tree, root) = self.tree(TreeId::Index);
         let complete = tree.visit_sums(root, part, steps, &mut |part| live += part.live)?;
         Ok(complete.then_some(live))

@@ -4,13 +4,13 @@
 //! caches and checks checksums, structure and key bounds. It continues past damage. It changes nothing and uses no
 //! clock. A cached copy of a damaged page stays in use, since it was verified.
 //!
-//! It works in pieces. Each piece holds a root, whose pages cannot be overwritten, so every finding is real damage.
+//! It works in pieces. Each piece holds a root, whose pages cannot be overwritten, so every failed check is damage.
 //! The next piece resumes by key in a newer root.
 //!
 //! Meta pages and bitmaps are skipped. Checkpoints overwrite them during a pass, they have their own checksums, and
 //! opening can recover without the newest ones.
 
-use crate::error::{Clue, StoreError};
+use crate::error::{PageHint, StoreError};
 use crate::file::damage::Damage;
 use crate::page::extent::Extent;
 use crate::page::order::Order;
@@ -67,7 +67,7 @@ impl KeySpan {
 }
 
 /// Receives a page that cannot be verified, and the keys that depend on it.
-type Report<'a> = &'a mut dyn FnMut(u64, KeySpan, &StoreError, Clue);
+type Report<'a> = &'a mut dyn FnMut(u64, KeySpan, &StoreError, PageHint);
 
 /// Scrubs a whole tree at once. Returns the bytes read.
 pub(crate) fn scrub_tree<'a>(tree: Tree<'a>, root: &'a TreeRoot, report: Report<'a>) -> u64 {
@@ -105,27 +105,31 @@ impl Scrub {
     }
 
     /// Scrubs about `bytes` bytes of the root's pages. Blocks, so it must not run on the writer's thread.
-    /// `Store::take_damage` returns the findings.
+    /// `Store::take_damage` returns the damage that it finds.
     pub fn run(&mut self, root: &Root, bytes: u64) -> ScrubPiece {
         let state = &root.0;
+        // A new pass reports the damage that remains again.
         if self.tree == 0 && self.from.is_empty() {
             state.source.damage_log().forget();
         }
+
         let (mut read, mut cost) = (0, 0);
         while cost < bytes {
             let id = TreeId::ALL[self.tree];
             let tree = Tree::new(&state.source, id);
-            let mut report = |page, _, error: &StoreError, clue| match Damage::of(id, error, clue) {
+            let mut report = |page, _, error: &StoreError, hint| match Damage::of(id, error, hint) {
                 Some(damage) => state.source.damage_log().add(damage, true),
                 None => log::warn!("the scrub skips page {page} until its next pass: {error}"),
             };
             let mut scrubber = Scrubber::new(tree, bytes - cost, &mut report);
             scrubber.tree(&state.trees[self.tree], &self.from);
             (read, cost) = (read + scrubber.read, cost + scrubber.cost);
+
             if let Some(next) = scrubber.next {
                 self.from = next;
                 break;
             }
+
             self.from.clear();
             self.tree = (self.tree + 1) % TREES;
             if self.tree == 0 {
@@ -166,14 +170,14 @@ impl<'a> Scrubber<'a> {
                                 link.page,
                                 self.span(Some((parent, i))),
                                 &error,
-                                Clue::Contradiction,
+                                PageHint::Contradiction,
                             );
                         }
                         self.below(&node, parent, from);
                     }
                     Err(error) => {
-                        let clue = parent.map_or(Clue::ROOT, |(parent, i)| parent.clue(i));
-                        self.damaged(link.page, self.span(parent), &error, clue);
+                        let hint = parent.map_or(PageHint::ROOT, |(parent, i)| parent.page_hint(i));
+                        self.damaged(link.page, self.span(parent), &error, hint);
                     }
                 }
             }
@@ -199,6 +203,7 @@ impl<'a> Scrubber<'a> {
         if page.is_leaf() {
             return;
         }
+
         let order = self.tree.order();
         // Skips unreadable separators. Their damage is already recorded.
         let first = self.tree.covering(node, from).unwrap_or_else(|_| {
@@ -206,6 +211,8 @@ impl<'a> Scrubber<'a> {
                 |i: &usize| self.tree.key(node, *i).is_ok_and(|key| order.compare(&key, from).is_le());
             (1..page.count()).rev().find(leads).unwrap_or(0)
         });
+
+        // A piece ends only at a key after its start, so that the scrub always makes progress.
         for i in first..page.count() {
             if i > first
                 && self.cost >= self.cost_max
@@ -231,7 +238,7 @@ impl<'a> Scrubber<'a> {
                 source.verify_large(&large, &bytes[large.at as usize..][..large.stored as usize])
             });
             if let Err(&error) | Ok(Err(error)) = checked.as_ref() {
-                self.damaged(extent.page, self.span_of_cell(node, i), error, node.clue(i));
+                self.damaged(extent.page, self.span_of_cell(node, i), error, node.page_hint(i));
             }
         }
     }
@@ -257,7 +264,7 @@ impl<'a> Scrubber<'a> {
         self.cost += bytes;
     }
 
-    fn damaged(&mut self, page: u64, span: KeySpan, error: &StoreError, clue: Clue) {
-        (self.report)(page, span, error, clue);
+    fn damaged(&mut self, page: u64, span: KeySpan, error: &StoreError, hint: PageHint) {
+        (self.report)(page, span, error, hint);
     }
 }

@@ -32,6 +32,7 @@ pub fn survey(disk: &dyn Disk, dir: &Path, mut each: impl FnMut(Item)) -> Result
             decode(record).into_iter().for_each(&mut each);
             Ok::<(), WalError>(())
         });
+
         is_damaged |= match end {
             Err(error) if error.is_unreadable() => true,
             end => classify(&end?.findings).verdict == Verdict::Reject,
@@ -50,6 +51,7 @@ pub fn committed_entries(disk: &dyn Disk, dir: &Path, after: u64) -> Result<Vec<
             break;
         }
     }
+
     let replay = reader.into_replay(dir)?;
     let state = replay.hard_state;
     // A hard state with a damaged type reads as an entry whose term is a member's id.
@@ -80,6 +82,7 @@ impl NewLog {
         let name = SegmentName::new(dir, old.last().map_or(0, |last| last.seq.saturating_add(1)), 0);
         let sync_dir = || disk.sync_dir(dir).map_err(io_error("sync directory", dir));
         let remove = |path: &Path| disk.remove(path).map_err(io_error("remove", path));
+
         // The writer reuses a file of this name, so a failed attempt leaves no garbage.
         let temporary = dir.join("0.tmp");
         // If a killed process has just recycled a segment to this name, a power failure must not undo that.
@@ -87,11 +90,13 @@ impl NewLog {
         self.write(&Segment::open(disk, &temporary, Open::OpenOrCreate, false)?)?;
         disk.rename(&temporary, &name.path).map_err(io_error("rename", &temporary))?;
         sync_dir()?;
+
         if keep_old {
             let files = disk.list(dir).map_err(io_error("list", dir))?;
             let mut earlier = files.iter().filter(|path| path.to_string_lossy().ends_with(".wal.broken"));
             earlier.try_for_each(|path| remove(path))?;
         }
+
         for SegmentName { path, .. } in &old {
             match keep_old {
                 true => {
@@ -109,6 +114,7 @@ impl NewLog {
         let mut batch = encode_header(&mut encoder, self.metadata, |encoder, out| {
             encoder.snapshot(out, &self.marker.encode_to_vec());
         });
+
         let mut offset = 0;
         for entry in &self.entries {
             let (kind, term, index, data) = (entry.r#type(), entry.term(), entry.index(), entry.data());
@@ -120,6 +126,7 @@ impl NewLog {
                 batch.clear();
             }
         }
+
         let state = &self.hard_state;
         encoder.hard_state(&mut batch, state.term(), state.vote(), state.commit());
         encoder.pad(&mut batch, BLOCK_BYTES);

@@ -1,6 +1,6 @@
 //! The buckets of a bbolt file, and the structural check that walks all of them.
 
-use super::entries::{BucketAt, Entries, Seen};
+use super::entries::{BucketAt, Entries, VisitedPages};
 use super::error::BoltError;
 use super::file::{BoltFile, READ_BYTES, Trailer};
 use super::format::{BUCKET, COUNT_OVERFLOW, HEADER, Header, PAGE_FREELIST};
@@ -21,10 +21,10 @@ pub struct Bucket {
 impl BoltFile {
     /// The buckets, sorted by name. Errors: Io, Damaged.
     pub fn buckets(&self) -> Result<Vec<Bucket>, BoltError> {
-        self.read_buckets(&mut Seen::new(self))
+        self.read_buckets(&mut VisitedPages::new(self))
     }
 
-    fn read_buckets(&self, seen: &mut Seen) -> Result<Vec<Bucket>, BoltError> {
+    fn read_buckets(&self, seen: &mut VisitedPages) -> Result<Vec<Bucket>, BoltError> {
         let mut buckets = Vec::new();
         let mut entries = Entries::new(self, BucketAt::Page(self.meta.root), true, std::mem::take(seen))?;
         while let Some(entry) = entries.next()? {
@@ -74,7 +74,7 @@ impl BoltFile {
 
     /// The entries of a bucket, in key order. Errors: Io, Damaged.
     pub fn entries(&self, bucket: &Bucket) -> Result<Entries<'_>, BoltError> {
-        Entries::new(self, bucket.at, false, Seen::new(self))
+        Entries::new(self, bucket.at, false, VisitedPages::new(self))
     }
 
     /// Like [`BoltFile::verify`], but returns an error unless the hash matches. After a mismatch, the error names the
@@ -97,7 +97,7 @@ impl BoltFile {
     /// Checks the whole structure. No page may be used twice, and if the file has a freelist, every page is either
     /// used or free. Errors: Damaged for the first violation; Io.
     pub fn check(&self) -> Result<(), BoltError> {
-        let mut seen = Seen::new(self);
+        let mut seen = VisitedPages::new(self);
         for bucket in self.read_buckets(&mut seen)? {
             let mut entries = Entries::new(self, bucket.at, false, seen)?;
             while entries.next()?.is_some() {}
@@ -111,7 +111,7 @@ impl BoltFile {
         }
     }
 
-    fn check_freelist(&self, page: u64, seen: &mut Seen) -> Result<(), BoltError> {
+    fn check_freelist(&self, page: u64, seen: &mut VisitedPages) -> Result<(), BoltError> {
         let mut bytes = [0; HEADER + 8];
         self.read(&mut bytes, page * self.page_size())?;
         let header = Header::decode(&bytes);

@@ -27,11 +27,11 @@ pub(super) enum BucketAt {
 
 /// The pages visited so far, one bit for each.
 #[derive(Debug, Default)]
-pub(super) struct Seen(Vec<u64>);
+pub(super) struct VisitedPages(Vec<u64>);
 
-impl Seen {
-    pub(super) fn new(file: &BoltFile) -> Seen {
-        Seen(vec![0; file.pages().div_ceil(64) as usize])
+impl VisitedPages {
+    pub(super) fn new(file: &BoltFile) -> VisitedPages {
+        VisitedPages(vec![0; file.pages().div_ceil(64) as usize])
     }
 
     pub(super) fn contains(&self, page: u64) -> bool {
@@ -81,7 +81,7 @@ struct Element {
 }
 
 impl Page {
-    fn open(file: &BoltFile, id: u64, seen: &mut Seen) -> Result<Page, BoltError> {
+    fn open(file: &BoltFile, id: u64, seen: &mut VisitedPages) -> Result<Page, BoltError> {
         seen.add(file, id, 0)?;
         let size = file.page_size() as usize;
         let offset = id * file.page_size();
@@ -195,7 +195,7 @@ pub struct Entries<'f> {
     file: &'f BoltFile,
     /// The pages from the root to the leaf, each with the index of its next element.
     path: Vec<(Page, usize)>,
-    seen: Seen,
+    seen: VisitedPages,
     /// Whether the entries must be buckets.
     of_buckets: bool,
     /// The last key, and the key of the last branch element that was followed, which is a lower bound for the next
@@ -211,7 +211,7 @@ impl<'f> Entries<'f> {
         file: &'f BoltFile,
         at: BucketAt,
         of_buckets: bool,
-        mut seen: Seen,
+        mut seen: VisitedPages,
     ) -> Result<Entries<'f>, BoltError> {
         let page = match at {
             BucketAt::Page(id) => Page::open(file, id, &mut seen)?,
@@ -221,7 +221,7 @@ impl<'f> Entries<'f> {
         Ok(Entries { file, path: vec![(page, 0)], seen, of_buckets, last, low, key, value })
     }
 
-    pub(super) fn into_seen(self) -> Seen {
+    pub(super) fn into_seen(self) -> VisitedPages {
         self.seen
     }
 

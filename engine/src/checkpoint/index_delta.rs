@@ -2,7 +2,7 @@
 //!
 //! Between two checkpoints, puts to random keys change nearly every leaf of the index, each by an entry or two. A
 //! *light* checkpoint therefore leaves the index on disk as it is. It appends the new entries to the delta as one
-//! sorted *segment*. Only the next start reads the delta, and replays it in memory.
+//! sorted *delta run*. Only the next start reads the delta, and replays it in memory.
 //!
 //! Invariants:
 //! - The index on disk plus the delta equals the frozen index.
@@ -136,14 +136,13 @@ impl PendingDelta {
         let (new_count, new_bytes) = new
             .iter()
             .fold((0, 0), |(count, bytes), chunk| (count + chunk.lens.len(), bytes + chunk.bytes.len()));
-        let (segments, sums) =
-            before.map_or_else(Default::default, |before| (before.segments, before.root.sums));
+        let (runs, sums) = before.map_or_else(Default::default, |before| (before.runs, before.root.sums));
         // The sums of a damaged root can have any value.
         let count = sums.count.saturating_add(new_count as u64);
         let bytes = sums.bytes.saturating_add(new_bytes as u64);
         let pages = index_bytes.div_ceil(PAGE) as u64;
         let factor = (index_entries / ENTRIES_PER_LIMIT_FACTOR).clamp(1, LIMIT_FACTOR_MAX);
-        segments < u8::MAX
+        runs < u8::MAX
             && count <= factor * DELTA_ENTRIES_MAX
             && bytes <= factor * DELTA_BYTES_MAX
             && pages <= factor * INDEX_PAGES_MAX
@@ -171,16 +170,16 @@ impl PendingDelta {
 pub(crate) struct StoredDelta {
     pub(crate) root: Link,
     /// The number of checkpoints that have appended to it.
-    segments: u8,
+    runs: u8,
     /// All pages that it occupies.
     pub(crate) extents: Vec<Extent>,
 }
 
-/// A delta with one more segment, not written yet.
+/// A delta with one more run, not written yet.
 #[derive(Debug, Default)]
 pub(crate) struct DeltaUpdate {
     pub(crate) root: TreeRoot,
-    segments: u8,
+    runs: u8,
     /// Pages of the previous delta that stay in use.
     extents: Vec<Extent>,
     /// Pages of the previous delta that this one replaces.
@@ -188,7 +187,7 @@ pub(crate) struct DeltaUpdate {
 }
 
 impl DeltaUpdate {
-    /// Appends a segment. Errors: Io or Corrupt if the previous delta cannot be read.
+    /// Appends a run. Errors: Io or Corrupt if the previous delta cannot be read.
     pub(crate) fn new(
         source: &Source,
         before: Option<&StoredDelta>,
@@ -197,7 +196,7 @@ impl DeltaUpdate {
         let mut update = DeltaUpdate::default();
         if let Some(before) = before {
             update.root = TreeRoot::Disk(before.root);
-            (update.segments, update.extents) = (before.segments, before.extents.clone());
+            (update.runs, update.extents) = (before.runs, before.extents.clone());
         }
         let new = sorted(new);
         if new.is_empty() {
@@ -211,7 +210,7 @@ impl DeltaUpdate {
             garbage: &mut garbage,
             dirty_bytes: &mut dirty_bytes,
         };
-        let mut delta_key = vec![update.segments];
+        let mut delta_key = vec![update.runs];
         for (key, value) in new {
             delta_key.truncate(1);
             delta_key.extend_from_slice(key);
@@ -219,7 +218,7 @@ impl DeltaUpdate {
                 edit.insert(&mut update.root, &delta_key, value)?;
             }
         }
-        update.segments += 1;
+        update.runs += 1;
         update.replaced = garbage.extents.others;
         update.extents.retain(|extent| !update.replaced.contains(extent));
         Ok(update)
@@ -228,7 +227,7 @@ impl DeltaUpdate {
     /// Completes the update after the checkpoint has written it to the extents `new`.
     pub(crate) fn written(self, root: Option<Link>, new: Vec<Extent>) -> Option<StoredDelta> {
         let extents = [self.extents, new].concat();
-        root.map(|root| StoredDelta { root, segments: self.segments, extents })
+        root.map(|root| StoredDelta { root, runs: self.runs, extents })
     }
 }
 
@@ -244,17 +243,17 @@ pub(crate) struct RestoredIndex {
 
 /// Applies a checkpoint's delta to its index, in memory. Errors: Corrupt, Io.
 pub(crate) fn replay(source: &Source, index: TreeRoot, delta: &Link) -> Result<RestoredIndex, StoreError> {
-    let mut written = StoredDelta { root: *delta, segments: 0, extents: Vec::new() };
+    let mut written = StoredDelta { root: *delta, runs: 0, extents: Vec::new() };
     let root = TreeRoot::Disk(*delta);
     walk_tree(source, TreeId::IndexDelta, &root, &mut written.extents)?;
     let mut entries = Entries::default();
     let tree = Tree::new(source, TreeId::IndexDelta).with_mode(ReadMode::SinglePass);
     let mut cursor = Cursor::at_or_after(tree, &root, b"")?;
     while let (Some(key), Some(value)) = (cursor.key(), cursor.value()?) {
-        let Some((segment, key)) = key.split_first() else {
+        let Some((run, key)) = key.split_first() else {
             return Err(source.corrupt(delta.page, "key length in the index delta", 1, 0));
         };
-        written.segments = segment.saturating_add(1);
+        written.runs = run.saturating_add(1);
         entries.push(key, &value);
         cursor.next()?;
     }

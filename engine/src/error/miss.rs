@@ -3,13 +3,13 @@
 use std::os::fd::BorrowedFd;
 use std::{fmt, io};
 
-use super::{Clue, StoreError};
+use super::{PageHint, StoreError};
 
 /// The file layer's side of a [`Miss`].
 pub(crate) trait PendingRead: Send + Sync {
     fn fd(&self) -> BorrowedFd<'_>;
-    fn complete(&self, read: io::Result<&[u8]>, clue: Clue) -> Result<(), StoreError>;
-    fn read(&self, clue: Clue) -> Result<(), StoreError>;
+    fn complete(&self, read: io::Result<&[u8]>, hint: PageHint) -> Result<(), StoreError>;
+    fn read(&self, hint: PageHint) -> Result<(), StoreError>;
 }
 
 /// Blocks of the store's file that a read needs. The caller reads them, completes the miss, and repeats its read.
@@ -18,7 +18,7 @@ pub(crate) trait PendingRead: Send + Sync {
 pub struct Miss {
     pub(crate) offset: u64,
     pub(crate) len: usize,
-    pub(crate) clue: Clue,
+    pub(crate) hint: PageHint,
     pub(crate) pending: Box<dyn PendingRead>,
 }
 
@@ -41,12 +41,12 @@ impl Miss {
 
     /// Verifies and caches the blocks. Errors: Corrupt or Unreadable, which are recorded as damage; Io.
     pub fn complete(self, read: io::Result<&[u8]>) -> Result<(), StoreError> {
-        self.pending.complete(read, self.clue)
+        self.pending.complete(read, self.hint)
     }
 
     /// Reads the blocks on this thread, and completes the miss.
     pub fn read(self) -> Result<(), StoreError> {
-        self.pending.read(self.clue)
+        self.pending.read(self.hint)
     }
 }
 

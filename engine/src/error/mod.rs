@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 pub use miss::Miss;
 pub(crate) use miss::PendingRead;
-pub(crate) use page_hint::Clue;
+pub(crate) use page_hint::PageHint;
 
 /// An error of the store.
 #[derive(Debug, thiserror::Error)]

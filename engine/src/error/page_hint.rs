@@ -2,7 +2,7 @@
 
 /// Tells a repair where to look for the reference to a damaged page.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Clue {
+pub(crate) enum PageHint {
     /// On the path from the root to this key.
     Key(Vec<u8>),
     /// In any branch.
@@ -13,7 +13,7 @@ pub(crate) enum Clue {
     Contradiction,
 }
 
-impl Clue {
+impl PageHint {
     /// Every path passes the root.
-    pub(crate) const ROOT: Clue = Clue::Key(Vec::new());
+    pub(crate) const ROOT: PageHint = PageHint::Key(Vec::new());
 }

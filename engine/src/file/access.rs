@@ -12,7 +12,7 @@ use super::os_cache::Attempt;
 use super::source::Source;
 use super::space::InUse;
 use super::window::Window;
-use crate::error::{Clue, Miss, PendingRead, StoreError};
+use crate::error::{Miss, PageHint, PendingRead, StoreError};
 use crate::page::extent::LargeRef;
 use crate::page::value::Value;
 use crate::page::{Link, PAGE, PageView};
@@ -292,7 +292,7 @@ impl<'a> Access<'a> {
         let pending =
             Box::new(Pending { generation: generation.clone(), tree: self.tree, item, direct, origin });
         let (offset, len) = item.blocks();
-        Err(StoreError::NotCached(Box::new(Miss { offset, len, clue: Clue::Leaf, pending })))
+        Err(StoreError::NotCached(Box::new(Miss { offset, len, hint: PageHint::Leaf, pending })))
     }
 
     /// Whether this reader gains from reading ahead, which fills the operating system's cache.
@@ -335,7 +335,7 @@ struct Pending {
 }
 
 impl Pending {
-    fn finish(&self, read: io::Result<Vec<u8>>, clue: Clue) -> Result<(), StoreError> {
+    fn finish(&self, read: io::Result<Vec<u8>>, hint: PageHint) -> Result<(), StoreError> {
         let source = &self.generation.source;
         if self.direct && read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput) {
             // The retry reads without O_DIRECT.
@@ -343,7 +343,7 @@ impl Pending {
             return Ok(());
         }
         let verified = self.item.verify(source, read);
-        let bytes = verified.inspect_err(|error| source.damage_log().record(self.tree, error, clue))?;
+        let bytes = verified.inspect_err(|error| source.damage_log().record(self.tree, error, hint))?;
         self.item.cache(source, bytes, self.origin);
         if self.origin == Origin::Scan {
             source.os_cache.count_transit(self.item.blocks().1);
@@ -357,11 +357,11 @@ impl PendingRead for Pending {
         self.generation.source.os_cache.fd(self.direct).expect("only a file with a descriptor has misses")
     }
 
-    fn complete(&self, read: io::Result<&[u8]>, clue: Clue) -> Result<(), StoreError> {
-        self.finish(read.and_then(|blocks| self.item.extract(blocks)), clue)
+    fn complete(&self, read: io::Result<&[u8]>, hint: PageHint) -> Result<(), StoreError> {
+        self.finish(read.and_then(|blocks| self.item.extract(blocks)), hint)
     }
 
-    fn read(&self, clue: Clue) -> Result<(), StoreError> {
-        self.finish(self.item.read(&self.generation.source, self.direct), clue)
+    fn read(&self, hint: PageHint) -> Result<(), StoreError> {
+        self.finish(self.item.read(&self.generation.source, self.direct), hint)
     }
 }

@@ -140,7 +140,7 @@ impl Visit {
                         tree.before_value(&node, i);
                     }
                     let read = tree.access().stored_in_run(&large, &mut window);
-                    let stored = tree.record_damage(read, || node.clue(i))?;
+                    let stored = tree.record_damage(read, || node.page_hint(i))?;
                     packer.add(&mut copy, (i, part), (&stored, large), put)?;
                 }
             }

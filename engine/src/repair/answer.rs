@@ -1,4 +1,4 @@
-//! The peer's side of a repair: reads the requested spans. It keeps no state, and each answer is bounded work.
+//! The peer's side of a repair: reads the requested spans. It keeps no state, and each response is bounded work.
 
 use super::wire::{Decoder, Encoder, MalformedMessage, PIECE_BYTES, Record};
 use crate::error::StoreError;
@@ -12,21 +12,23 @@ use crate::tree_id::TreeId;
 pub fn answer_repair(root: &Root, request: &[u8]) -> Result<Vec<u8>, MalformedMessage> {
     let (revision, mut spans) = Decoder::new(request, b"")?;
     let view = root.view().scanning();
-    let mut answer = Answer { view, revision, response: Encoder::new(view.revision()), unsent_bytes: 0 };
-    while !spans.is_empty() && !answer.is_full() {
+    let mut builder =
+        ResponseBuilder { view, revision, response: Encoder::new(view.revision()), unsent_bytes: 0 };
+
+    while !spans.is_empty() && !builder.is_full() {
         let Record::Span(tree, from, to) = spans.record()? else {
             return Err(MalformedMessage("it is not a request"));
         };
         // The read has recorded the damage, for this member's own repair.
-        if answer.span(tree, from, to).is_err() {
-            answer.response.push(Record::Unreadable);
+        if builder.span(tree, from, to).is_err() {
+            builder.response.push(Record::Unreadable);
         }
-        answer.unsent_bytes += PAGE;
+        builder.unsent_bytes += PAGE;
     }
-    Ok(answer.response.finish(request))
+    Ok(builder.response.finish(request))
 }
 
-struct Answer<'a> {
+struct ResponseBuilder<'a> {
     view: View<'a>,
     /// The revision of the damaged member. It lacks later entries.
     revision: i64,
@@ -35,7 +37,7 @@ struct Answer<'a> {
     unsent_bytes: usize,
 }
 
-impl Answer<'_> {
+impl ResponseBuilder<'_> {
     fn is_full(&self) -> bool {
         self.response.is_full() || self.unsent_bytes >= PIECE_BYTES
     }
@@ -49,13 +51,16 @@ impl Answer<'_> {
                 self.response.push(Record::Resume(key));
                 return Ok(());
             }
+
             match main_revision(tree, key).is_some_and(|main| main > self.revision) {
+                // The history is sorted by revision, so all further entries are too new as well.
                 true if tree == TreeId::Key => break,
                 true => self.unsent_bytes += key.len(),
                 false => self.response.push(Record::Entry(key, &cursor.value()?.unwrap_or_default())),
             }
             cursor.next()?;
         }
+
         self.response.push(Record::End);
         Ok(())
     }

@@ -1,18 +1,20 @@
-//! Collects the entries of one hole from one peer. They ascend, are within the span, and never exceed the hole's size.
+//! Collects the entries of one lost subtree from one peer.
+//!
+//! The entries ascend, are within the subtree's span, and never exceed its sums.
 
-use super::lost_subtree::{Hole, Unresolved};
+use super::lost_subtree::{LostSubtree, Unresolved};
 use super::wire::{Decoder, MalformedMessage, Record};
 use crate::mvcc::reconstruct::Entry;
 use crate::page::order::Order;
 
-/// A hole, and what the current peer has sent for it.
+/// A lost subtree, and the entries that the current peer has sent for it.
 #[derive(Debug)]
 pub(super) struct Fetch {
-    pub(super) hole: Hole,
+    pub(super) lost: LostSubtree,
     pub(super) entries: Vec<Entry>,
     bytes: u64,
     pub(super) progress: Progress,
-    /// The result of all peers so far.
+    /// Why the peers that were asked so far could not supply the entries.
     pub(super) reason: Unresolved,
 }
 
@@ -20,7 +22,7 @@ pub(super) struct Fetch {
 pub(super) enum Progress {
     /// The entries from this key on are to be requested.
     From(Vec<u8>),
-    /// The entries have the sums of the hole.
+    /// The entries have the sums of the lost subtree.
     Matches,
     /// The peer has other entries, although it is not behind.
     Differs,
@@ -29,15 +31,15 @@ pub(super) enum Progress {
 }
 
 impl Fetch {
-    pub(super) fn new(hole: Hole, reason: Unresolved) -> Fetch {
-        let progress = Progress::From(hole.span.start().to_vec());
-        Fetch { hole, entries: Vec::new(), bytes: 0, progress, reason }
+    pub(super) fn new(lost: LostSubtree, reason: Unresolved) -> Fetch {
+        let progress = Progress::From(lost.span.start().to_vec());
+        Fetch { lost, entries: Vec::new(), bytes: 0, progress, reason }
     }
 
     /// The span that is still to be requested.
     pub(super) fn rest(&self) -> Option<Record<'_>> {
         let Progress::From(from) = &self.progress else { return None };
-        Some(Record::Span(self.hole.damage.tree, from, self.hole.span.to.as_deref().unwrap_or_default()))
+        Some(Record::Span(self.lost.damage.tree, from, self.lost.span.to.as_deref().unwrap_or_default()))
     }
 
     /// Takes the records that answer [`Fetch::rest`].
@@ -47,15 +49,17 @@ impl Fetch {
         is_behind: bool,
     ) -> Result<(), MalformedMessage> {
         let Progress::From(from) = &self.progress else { return Ok(()) };
-        let (order, sums) = (Order::of(self.hole.damage.tree), self.hole.sums);
+        let (order, sums) = (Order::of(self.lost.damage.tree), self.lost.sums);
         let mut overflows = false;
+
         let is_readable = loop {
             let follows = |key| {
-                self.hole.span.contains(order, key)
+                self.lost.span.contains(order, key)
                     && self.entries.last().is_none_or(|(last, _)| order.compare(last, key).is_lt())
             };
             match response.record()? {
                 Record::Entry(key, value) if follows(key) => {
+                    // Surplus entries are dropped but still parsed, since the records of the next span follow them.
                     self.bytes += (key.len() + value.len()) as u64;
                     overflows |= self.bytes > sums.bytes || self.entries.len() as u64 == sums.count;
                     if !overflows {
@@ -72,8 +76,11 @@ impl Fetch {
                 _ => return Err(MalformedMessage("its records are out of order")),
             }
         };
+
+        assert!(self.entries.len() as u64 <= sums.count, "a fetch keeps no more entries than were lost");
+
         // Only the sums decide. The peer's own damage may come after the last entry that is needed.
-        self.progress = match self.hole.matches(&self.entries) {
+        self.progress = match self.lost.matches(&self.entries) {
             true => Progress::Matches,
             false if is_readable && !is_behind => Progress::Differs,
             false => Progress::Failed,

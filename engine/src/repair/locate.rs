@@ -1,13 +1,13 @@
-//! Finds damaged pages in a root, by the clues of the reads that met them.
+//! Locates damaged pages in a root, using the page hints of the failed reads.
 //!
-//! A finding may come from an older root. It is stale if this root does not refer to the page, or if the page is
-//! intact now. Only what fails again here is repaired.
+//! A report of damage may come from an older root. It is stale if this root does not refer to the page, or if the page
+//! is intact now. Only a page that fails again here is repaired.
 
 use std::collections::BTreeSet;
 
-use super::lost_subtree::{Hole, Target, Unresolved};
+use super::lost_subtree::{DamagedItem, LostSubtree, Unresolved};
 use super::patch::Patch;
-use crate::error::{Clue, StoreError};
+use crate::error::{PageHint, StoreError};
 use crate::file::access::ReadMode;
 use crate::file::damage::Damage;
 use crate::page::extent::{CellPart, Extent};
@@ -18,41 +18,44 @@ use crate::tree::node::NodeRef;
 use crate::tree::search::{Tree, TreeRoot};
 use crate::tree::sums;
 
-/// The findings that are not stale.
+/// The damage that is not stale, sorted by how it can be repaired.
 #[derive(Debug, Default)]
 pub(super) struct Located {
-    pub(super) holes: Vec<Hole>,
+    pub(super) subtrees: Vec<LostSubtree>,
     /// Made from verified copies in a cache.
     pub(super) patches: Vec<Patch>,
-    pub(super) too_large: Vec<Hole>,
+    pub(super) too_large: Vec<LostSubtree>,
     pub(super) skipped: Vec<(Damage, Unresolved)>,
     /// The pages of all the above.
     pages: BTreeSet<u64>,
     bytes: u64,
 }
 
-/// Locates findings in order, until holes and patches need `bytes_max` of memory.
-pub(super) fn locate(state: &State, findings: &[Damage], bytes_max: u64) -> Located {
+/// Locates damage in the given order, until lost subtrees and patches need `bytes_max` of memory.
+pub(super) fn locate(state: &State, reports: &[Damage], bytes_max: u64) -> Located {
     let mut found = Located::default();
-    let wanted = findings.iter().map(|damage| damage.page).collect();
+    let wanted = reports.iter().map(|damage| damage.page).collect();
     let mut walked = Vec::new();
-    for damage in findings {
-        let walk = (damage.tree, &damage.clue);
+
+    for damage in reports {
+        let walk = (damage.tree, &damage.hint);
         // The index delta is in no root. The next full checkpoint drops it.
         let Some(root) = state.trees.get(damage.tree as usize) else { continue };
         if found.pages.contains(&damage.page) || walked.contains(&walk) {
             continue;
         }
-        if damage.clue == Clue::Contradiction {
+        if damage.hint == PageHint::Contradiction {
             found.skipped.push((damage.clone(), Unresolved::NeedsWholeStore));
             found.pages.insert(damage.page);
             continue;
         }
+
         let tree = state.tree(damage.tree).0.with_mode(ReadMode::SinglePass);
         let mut search =
-            Search { state, tree, clue: &damage.clue, wanted: &wanted, found: &mut found, bytes_max };
+            Search { state, tree, hint: &damage.hint, wanted: &wanted, found: &mut found, bytes_max };
         match search.root(root) {
-            Ok(()) if matches!(damage.clue, Clue::Key(_)) => {}
+            Ok(()) if matches!(damage.hint, PageHint::Key(_)) => {}
+            // A hint without a key makes the search walk the whole tree, which finds all such pages at once.
             Ok(()) => walked.push(walk),
             Err(error) => {
                 log::warn!("cannot locate damaged page {}; trying again later: {error}", damage.page);
@@ -60,15 +63,17 @@ pub(super) fn locate(state: &State, findings: &[Damage], bytes_max: u64) -> Loca
             }
         }
     }
+
+    // The other reports were stale. New damage at their pages must be reported again.
     wanted.difference(&found.pages).for_each(|page| state.source.damage_log().forget_page(*page));
     found
 }
 
-/// A walk over the nodes that a clue names. Its errors are those that say nothing about the medium.
+/// A walk over the nodes that a page hint names. It returns only errors that do not mean damage.
 struct Search<'a> {
     state: &'a State,
     tree: Tree<'a>,
-    clue: &'a Clue,
+    hint: &'a PageHint,
     wanted: &'a BTreeSet<u64>,
     found: &'a mut Located,
     bytes_max: u64,
@@ -96,20 +101,23 @@ impl<'a> Search<'a> {
         level: Option<u8>,
         span: KeySpan,
     ) -> Result<(), StoreError> {
-        let target = Target::Page { link, level };
+        let item = DamagedItem::Page { link, level };
         let node = match read {
             Ok(node) => node,
-            Err(error) => return self.lost_subtree(error, target, span, link.sums),
+            Err(error) => return self.lost_subtree(error, item, span, link.sums),
         };
+
+        // The read may have come from a cache. If the page is damaged on disk, that copy repairs it.
         if self.is_wanted(link.page)
             && let Err(error) = self.tree.source.page_on_disk(&link, self.tree.id as u8, level)
         {
-            let hole =
-                Hole { damage: self.damage(error, &span)?, target, span: span.clone(), sums: link.sums };
-            if self.reserve(&hole.damage, PAGE as u64) {
-                self.found.patches.push(Patch::of_page(self.state, hole, node.page()));
+            let lost =
+                LostSubtree { damage: self.damage(error, &span)?, item, span: span.clone(), sums: link.sums };
+            if self.reserve(&lost.damage, PAGE as u64) {
+                self.found.patches.push(Patch::of_page(self.state, lost, node.page()));
             }
         }
+
         self.node(&node, &span, &|| link.sums)
     }
 
@@ -120,10 +128,13 @@ impl<'a> Search<'a> {
         sums: &dyn Fn() -> Sums,
     ) -> Result<(), StoreError> {
         let page = node.page();
+
+        // Any search in the node may need the unreadable key, so the whole node is lost.
         let mut large_keys = page.large_refs().filter(|(_, part, _)| *part == CellPart::Key);
         if let Some(error) = large_keys.find_map(|(i, ..)| self.tree.key(node, i).err()) {
-            return self.lost_subtree(error, Target::Node { level: page.level() }, span.clone(), sums());
+            return self.lost_subtree(error, DamagedItem::Node { level: page.level() }, span.clone(), sums());
         }
+
         for usage in page.usages() {
             if self.is_wanted(usage.extent.page) {
                 self.extent(node, usage.extent)?;
@@ -132,9 +143,10 @@ impl<'a> Search<'a> {
         if page.is_leaf() {
             return Ok(());
         }
-        let on_path = match self.clue {
-            Clue::Key(key) => self.tree.covering(node, key).map(|i| i..i + 1)?,
-            Clue::Branch if page.level() == 1 => 0..0,
+
+        let on_path = match self.hint {
+            PageHint::Key(key) => self.tree.covering(node, key).map(|i| i..i + 1)?,
+            PageHint::Branch if page.level() == 1 => 0..0,
             _ => 0..page.count(),
         };
         for i in 0..page.count() {
@@ -172,52 +184,54 @@ impl<'a> Search<'a> {
             })
         });
         let Err(error) = checked else { return Ok(()) };
-        let damage = Damage::of(tree.id, &error, node.clue(0)).ok_or(error)?;
+        let damage = Damage::of(tree.id, &error, node.page_hint(0)).ok_or(error)?;
+
         for (i, _, large) in parts() {
             let (key, len) = (tree.key(node, i)?, u64::from(large.len));
             let crc = crc::combine(crc32c::crc32c(&key), large.crc, len);
             let sums = Sums { count: 1, bytes: key.len() as u64 + len, crc, live: 0 };
-            let hole = Hole {
+            let lost = LostSubtree {
                 damage: damage.clone(),
-                target: Target::Large(large),
+                item: DamagedItem::Large(large),
                 span: KeySpan::single(&key),
                 sums,
             };
+            // A cache may still hold a verified copy. Otherwise a peer must supply the entry.
             match tree.large(node, i, Location::Disk(large)) {
                 Ok(bytes) if self.reserve(&damage, len) => {
-                    self.found.patches.push(Patch::of_large(self.state, hole, &bytes))
+                    self.found.patches.push(Patch::of_large(self.state, lost, &bytes))
                 }
                 Ok(_) => {}
-                Err(_) => self.add(hole),
+                Err(_) => self.add(lost),
             }
         }
         Ok(())
     }
 
     fn damage(&self, error: StoreError, span: &KeySpan) -> Result<Damage, StoreError> {
-        Damage::of(self.tree.id, &error, Clue::Key(span.start().to_vec())).ok_or(error)
+        Damage::of(self.tree.id, &error, PageHint::Key(span.start().to_vec())).ok_or(error)
     }
 
     fn lost_subtree(
         &mut self,
         error: StoreError,
-        target: Target,
+        item: DamagedItem,
         span: KeySpan,
         sums: Sums,
     ) -> Result<(), StoreError> {
-        let hole = Hole { damage: self.damage(error, &span)?, target, span, sums };
-        if self.found.pages.insert(hole.damage.page) {
-            match hole.memory_bytes() > self.bytes_max {
-                true => self.found.too_large.push(hole),
-                false => self.add(hole),
+        let lost = LostSubtree { damage: self.damage(error, &span)?, item, span, sums };
+        if self.found.pages.insert(lost.damage.page) {
+            match lost.memory_bytes() > self.bytes_max {
+                true => self.found.too_large.push(lost),
+                false => self.add(lost),
             }
         }
         Ok(())
     }
 
-    fn add(&mut self, hole: Hole) {
-        if self.reserve(&hole.damage, hole.memory_bytes()) {
-            self.found.holes.push(hole);
+    fn add(&mut self, lost: LostSubtree) {
+        if self.reserve(&lost.damage, lost.memory_bytes()) {
+            self.found.subtrees.push(lost);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Holes: the parts of a tree that cannot be read, and what their parents still know about them.
+//! Lost subtrees: the parts of a tree that cannot be read, and what their parents still know about them.
 
 use crate::file::damage::Damage;
 use crate::mvcc::reconstruct::Entry;
@@ -11,27 +11,27 @@ use crate::tree_id::TreeId;
 /// The memory that a fetched entry takes beside its bytes.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
-/// What a repair replaces. The writer recognizes it in its own, newer tree.
+/// The item that a repair replaces. The writer recognizes it in its own, newer tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Target {
-    /// A page with all below it. The level of a root is unknown.
+pub(super) enum DamagedItem {
+    /// A page and its subtree. The level of a root is unknown.
     Page { link: Link, level: Option<u8> },
-    /// A node, dirty or clean, with an unreadable large key, and all below it.
+    /// A node, dirty or clean, with an unreadable large key, and its subtree.
     Node { level: u8 },
     /// A large key or value.
     Large(LargeRef),
 }
 
-/// A damaged part of a tree. It holds all entries of its span.
+/// An unreadable subtree, or a single large key or value. Every entry in `span` is lost.
 #[derive(Debug, Clone)]
-pub(super) struct Hole {
+pub(super) struct LostSubtree {
     pub(super) damage: Damage,
-    pub(super) target: Target,
+    pub(super) item: DamagedItem,
     pub(super) span: KeySpan,
     pub(super) sums: Sums,
 }
 
-impl Hole {
+impl LostSubtree {
     /// The memory for its entries, in bytes.
     pub(super) fn memory_bytes(&self) -> u64 {
         let overhead = self.sums.count.saturating_mul(ENTRY_OVERHEAD_BYTES);
@@ -55,9 +55,9 @@ impl Hole {
 pub enum Unresolved {
     /// This repair had no memory left for it. The next one can begin at once.
     Deferred,
-    /// No peer has answered, or could read the entries.
+    /// No peer has responded, or could read the entries.
     Unavailable,
-    /// The peers have other entries there. That passes if they are only behind.
+    /// The peers' entries do not match our sums. This resolves itself if the peers are merely lagging.
     Mismatch,
     /// The entries do not fit in memory, or pages with valid checksums contradict each other.
     NeedsWholeStore,

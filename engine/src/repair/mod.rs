@@ -3,7 +3,7 @@
 //! Members have the same entries, but not the same pages. So a repair asks for the entries between the separators
 //! around the damaged page, and checks them against the sums in the link to it.
 //!
-//! 1. `locate` turns findings into *holes*: a tree, a span of keys and the expected sums.
+//! 1. `locate` turns reports of damage into *lost subtrees*: a tree, a span of keys and the expected sums.
 //! 2. `fetch` collects the entries that a peer's `answer` sends. If the peer has changed or compacted them since,
 //!    `mvcc::reconstruct` tries the member's other trees.
 //! 3. `patch` builds dirty nodes from them, which the writer links into its tree.
@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 pub use answer::answer_repair;
-pub use loss_report::Loss;
+pub use loss_report::LossReport;
 pub use lost_subtree::Unresolved;
 pub use patch::Patch;
 pub use sweep::Sweep;
@@ -32,7 +32,7 @@ pub use wire::{MalformedMessage, REPAIR_MESSAGE_BYTES_MAX};
 
 use self::fetch::{Fetch, Progress};
 use self::locate::Located;
-use self::lost_subtree::Hole;
+use self::lost_subtree::LostSubtree;
 use self::wire::{Decoder, Encoder};
 use crate::file::damage::Damage;
 use crate::file::source::Source;
@@ -46,21 +46,21 @@ use crate::tree_id::TreeId;
 #[derive(Debug)]
 pub struct Repair {
     source: Weak<Source>,
-    /// The revision of the root in which the holes were located.
+    /// The revision of the root in which the damage was located.
     revision: i64,
     fetches: Vec<Fetch>,
     patches: Vec<Patch>,
-    too_large: Vec<Hole>,
+    too_large: Vec<LostSubtree>,
     skipped: Vec<(Damage, Unresolved)>,
 }
 
 impl Repair {
-    /// Locates findings in the newest root, and drops stale ones. The content that the repair holds is limited to
-    /// `bytes_max`, or to one value. Earlier findings have priority.
+    /// Locates damage in the newest root, and drops stale reports. The content that the repair holds is limited to
+    /// `bytes_max`, or to one value. Earlier reports have priority.
     pub fn locate(root: &Root, damage: Vec<Damage>, bytes_max: usize) -> Repair {
-        let Located { holes, patches, too_large, skipped, .. } =
+        let Located { subtrees, patches, too_large, skipped, .. } =
             locate::locate(&root.0, &damage, bytes_max as u64);
-        let fetches = holes.into_iter().map(|hole| Fetch::new(hole, Unresolved::Unavailable)).collect();
+        let fetches = subtrees.into_iter().map(|lost| Fetch::new(lost, Unresolved::Unavailable)).collect();
         let (source, revision) = (Arc::downgrade(&root.0.source), root.view().revision());
         Repair { source, revision, fetches, patches, too_large, skipped }
     }
@@ -86,6 +86,7 @@ impl Repair {
             self.fetches.clear();
             return Ok(());
         }
+
         let request = self.request().ok_or(MalformedMessage("it answers no request"))?;
         let (revision, mut response) = Decoder::new(response, &request)?;
         for fetch in self.fetches.iter_mut().filter(|fetch| fetch.rest().is_some()) {
@@ -94,9 +95,12 @@ impl Repair {
                 break;
             }
         }
+
         for fetch in self.take_fetches(|fetch| fetch.progress == Progress::Matches) {
-            self.patch(&root.0, fetch.hole, &fetch.entries, false);
+            self.patch(&root.0, fetch.lost, &fetch.entries, false);
         }
+
+        // Reconstruction scans whole trees, so it waits until this peer has sent everything.
         if self.fetches.iter().all(|fetch| fetch.rest().is_none()) {
             for tree in [TreeId::Key, TreeId::Index, TreeId::LeaseKey] {
                 self.reconstruct(&root.0, tree);
@@ -109,27 +113,29 @@ impl Repair {
         self.fetches.extract_if(.., wanted).collect()
     }
 
-    fn patch(&mut self, state: &State, hole: Hole, entries: &[Entry], is_compacted: bool) {
-        match Patch::of_entries(state, hole.clone(), entries, is_compacted) {
+    fn patch(&mut self, state: &State, lost: LostSubtree, entries: &[Entry], is_compacted: bool) {
+        match Patch::of_entries(state, lost.clone(), entries, is_compacted) {
             Some(patch) => self.patches.push(patch),
-            None => self.too_large.push(hole),
+            None => self.too_large.push(lost),
         }
     }
 
-    /// Fills the holes of a tree in which the peer has other entries, with one scan of another tree.
+    /// Rebuilds the lost subtrees of a tree in which the peer has other entries, with one scan of another tree.
     fn reconstruct(&mut self, state: &State, tree: TreeId) {
         let mut fetches =
-            self.take_fetches(|fetch| fetch.hole.damage.tree == tree && fetch.progress == Progress::Differs);
-        fetches.sort_by(|a, b| Order::of(tree).compare(a.hole.span.start(), b.hole.span.start()));
+            self.take_fetches(|fetch| fetch.lost.damage.tree == tree && fetch.progress == Progress::Differs);
+        fetches.sort_by(|a, b| Order::of(tree).compare(a.lost.span.start(), b.lost.span.start()));
+
         let part = |fetch: &mut Fetch| {
-            Reconstruction::new(fetch.hole.span.clone(), fetch.hole.sums, std::mem::take(&mut fetch.entries))
+            Reconstruction::new(fetch.lost.span.clone(), fetch.lost.sums, std::mem::take(&mut fetch.entries))
         };
         let mut parts: Vec<_> = fetches.iter_mut().map(part).collect();
         // An error means more damage, which the read has recorded.
         let is_scanned = reconstruct::scan(state.view(), tree, &mut parts).unwrap_or(false);
+
         for (fetch, part) in fetches.into_iter().zip(parts) {
-            match part.finish(tree, |entries| fetch.hole.matches(entries)).filter(|_| is_scanned) {
-                Some(entries) => self.patch(state, fetch.hole, &entries, tree == TreeId::Key),
+            match part.finish(tree, |entries| fetch.lost.matches(entries)).filter(|_| is_scanned) {
+                Some(entries) => self.patch(state, fetch.lost, &entries, tree == TreeId::Key),
                 None => self.fetches.push(fetch),
             }
         }
@@ -137,7 +143,7 @@ impl Repair {
 
     /// Prepares to request all that is still missing from another peer.
     pub fn next_peer(&mut self) {
-        self.fetches = self.fetches.drain(..).map(|fetch| Fetch::new(fetch.hole, fetch.reason)).collect();
+        self.fetches = self.fetches.drain(..).map(|fetch| Fetch::new(fetch.lost, fetch.reason)).collect();
     }
 
     /// Whether nothing is left to request from any peer.
@@ -152,15 +158,15 @@ impl Repair {
 
     /// The damage without a patch, once for each page.
     pub fn unresolved(&self) -> Vec<(Damage, Unresolved)> {
-        let too_large = self.too_large.iter().map(|hole| (hole.damage.clone(), Unresolved::NeedsWholeStore));
-        let missing = self.fetches.iter().map(|fetch| (fetch.hole.damage.clone(), fetch.reason));
+        let too_large = self.too_large.iter().map(|lost| (lost.damage.clone(), Unresolved::NeedsWholeStore));
+        let missing = self.fetches.iter().map(|fetch| (fetch.lost.damage.clone(), fetch.reason));
         let mut pages = BTreeSet::new();
         let all = too_large.chain(missing).chain(self.skipped.iter().cloned());
         all.filter(|(damage, _)| pages.insert(damage.page)).collect()
     }
 
     /// Describes the entries that no peer has supplied.
-    pub fn losses(&self, root: &Root) -> Vec<Loss> {
-        loss_report::describe(&root.0, self.fetches.iter().map(|fetch| &fetch.hole).chain(&self.too_large))
+    pub fn losses(&self, root: &Root) -> Vec<LossReport> {
+        loss_report::describe(&root.0, self.fetches.iter().map(|fetch| &fetch.lost).chain(&self.too_large))
     }
 }

@@ -1,11 +1,11 @@
-//! Patches: dirty nodes that take the place of a hole.
+//! Patches: dirty nodes that take the place of a lost subtree.
 //!
 //! A job builds a patch. The writer only links it into its tree, and the next checkpoint writes it to new pages. The
 //! tree has changed in between, so the writer first looks for the very page, sums or extent that the patch replaces.
 
 use std::sync::{Arc, Weak};
 
-use super::lost_subtree::{Hole, Target};
+use super::lost_subtree::{DamagedItem, LostSubtree};
 use crate::error::StoreError;
 use crate::file::meta::UNSWEPT_REPAIRS;
 use crate::file::source::Source;
@@ -27,11 +27,11 @@ const BATCH: u64 = 0;
 #[derive(Debug)]
 pub struct Patch {
     source: Weak<Source>,
-    hole: Hole,
+    lost: LostSubtree,
     content: Content,
     dirty_bytes: usize,
     is_from_peer: bool,
-    /// Whether the hole may own pages that only its lost content names.
+    /// Whether the lost subtree may own pages that only its unreadable content names.
     leaks: bool,
     /// If obsolete revisions are left out: the batch whose index shows that they are obsolete.
     compacted_in: Option<u64>,
@@ -46,58 +46,60 @@ enum Content {
 }
 
 impl Patch {
-    fn new(state: &State, hole: Hole, content: Content, dirty_bytes: usize) -> Patch {
+    fn new(state: &State, lost: LostSubtree, content: Content, dirty_bytes: usize) -> Patch {
         let source = Arc::downgrade(&state.source);
-        Patch { source, hole, content, dirty_bytes, is_from_peer: false, leaks: false, compacted_in: None }
+        Patch { source, lost, content, dirty_bytes, is_from_peer: false, leaks: false, compacted_in: None }
     }
 
     /// Replaces a page with its copy, which keeps its children and extents.
-    pub(super) fn of_page(state: &State, hole: Hole, page: PageView<'_>) -> Patch {
+    pub(super) fn of_page(state: &State, lost: LostSubtree, page: PageView<'_>) -> Patch {
         let node = Node::from_disk(page, BATCH, state.source.memory(), &mut NodePool::default());
-        Patch::new(state, hole, Content::Subtree(node), PAGE)
+        Patch::new(state, lost, Content::Subtree(node), PAGE)
     }
 
     /// Replaces a large key or value with its copy.
-    pub(super) fn of_large(state: &State, hole: Hole, bytes: &[u8]) -> Patch {
-        Patch::new(state, hole, Content::Large(Blob::new(bytes.into(), state.source.memory())), bytes.len())
+    pub(super) fn of_large(state: &State, lost: LostSubtree, bytes: &[u8]) -> Patch {
+        Patch::new(state, lost, Content::Large(Blob::new(bytes.into(), state.source.memory())), bytes.len())
     }
 
-    /// Replaces a hole with its entries; without some obsolete ones if `is_compacted`. None if they do not fit there.
+    /// Replaces a lost subtree with its entries; without some obsolete ones if `is_compacted`. None if they need more
+    /// levels than the subtree had.
     pub(super) fn of_entries(
         state: &State,
-        hole: Hole,
+        lost: LostSubtree,
         entries: &[Entry],
         is_compacted: bool,
     ) -> Option<Patch> {
         let has_large =
             entries.iter().any(|(key, value)| key.len() > KEY_INLINE_MAX || value.len() > VALUE_INLINE_MAX);
-        let (level, leaks) = match hole.target {
-            Target::Page { level, .. } => (level, level != Some(0) || has_large || is_compacted),
-            Target::Node { level } => (Some(level), true),
-            Target::Large(_) => (None, false),
+        let (level, leaks) = match lost.item {
+            DamagedItem::Page { level, .. } => (level, level != Some(0) || has_large || is_compacted),
+            DamagedItem::Node { level } => (Some(level), true),
+            DamagedItem::Large(_) => (None, false),
         };
-        let patch = match (hole.target, entries) {
-            (_, []) => Patch::new(state, hole, Content::Nothing, 0),
-            (Target::Large(large), [(_, value)]) if value.len() == large.len as usize => {
-                Patch::of_large(state, hole, value)
+
+        let patch = match (lost.item, entries) {
+            (_, []) => Patch::new(state, lost, Content::Nothing, 0),
+            (DamagedItem::Large(large), [(_, value)]) if value.len() == large.len as usize => {
+                Patch::of_large(state, lost, value)
             }
-            (Target::Large(_), _) => return None,
+            (DamagedItem::Large(_), _) => return None,
             _ => {
-                let (node, dirty_bytes) = build(&state.source, hole.damage.tree, entries, level)?;
-                Patch::new(state, hole, Content::Subtree(node), dirty_bytes)
+                let (node, dirty_bytes) = build(&state.source, lost.damage.tree, entries, level)?;
+                Patch::new(state, lost, Content::Subtree(node), dirty_bytes)
             }
         };
         Some(Patch { is_from_peer: true, leaks, compacted_in: is_compacted.then_some(state.batch), ..patch })
     }
 
-    /// The damaged tree.
+    /// The tree that the patch belongs to.
     pub fn tree(&self) -> TreeId {
-        self.hole.damage.tree
+        self.lost.damage.tree
     }
 
     /// The damaged page. An extent has one patch for each of its keys and values.
     pub fn page(&self) -> u64 {
-        self.hole.damage.page
+        self.lost.damage.page
     }
 
     /// False if this member still had a verified copy.
@@ -113,12 +115,15 @@ fn build(source: &Source, id: TreeId, entries: &[Entry], level: Option<u8>) -> O
     // Ascending inserts fill every leaf, so the subtree has no more of them than the lost one.
     entries.iter().try_for_each(|(key, value)| edit.insert(&mut root, key, value)).ok()?;
     let TreeRoot::Memory(mut top) = root else { return None };
+
+    // All leaves of a tree have the same depth, so a subtree that is too low gets branches with one child.
     let level = level.unwrap_or(top.page().level());
     while top.page().level() < level {
         let mut branch = edit.new_node(top.page().level() + 1);
         branch.insert_child(0, b"", Child::Memory(top));
         top = Arc::new(branch);
     }
+
     // Caches the sums, so that no reader has to compute them.
     sums::of_node(&top);
     (top.page().level() == level).then_some((top, dirty_bytes))
@@ -134,6 +139,7 @@ impl Store {
         if patch.source.as_ptr() != Arc::as_ptr(&source) {
             return Ok(false);
         }
+
         let page = patch.page();
         let installed = self.link_patch(patch);
         self.publish();
@@ -147,25 +153,28 @@ impl Store {
         if patch.compacted_in.is_some_and(|batch| batch < self.removal.batch) {
             return Ok(false);
         }
-        let Some(path) = find(&self.state, &patch.hole)? else { return Ok(false) };
+        let Some(path) = find(&self.state, &patch.lost)? else { return Ok(false) };
+
         let (mut edit, root) = self.edit(patch.tree());
-        match (patch.content, patch.hole.target) {
-            (Content::Nothing, Target::Large(_)) => edit.remove(root, patch.hole.span.start())?,
+        match (patch.content, patch.lost.item) {
+            (Content::Nothing, DamagedItem::Large(_)) => edit.remove(root, patch.lost.span.start())?,
             (Content::Nothing, _) if path.is_empty() => *root = TreeRoot::Empty,
             (Content::Subtree(node), _) if path.is_empty() => *root = TreeRoot::Memory(node),
-            (content, target) => {
+            (content, item) => {
                 if let TreeRoot::Disk(link) = *root {
                     *root = TreeRoot::Memory(edit.load_root(&link)?);
                 }
-                let TreeRoot::Memory(top) = root else { unreachable!("the tree has the hole") };
-                replace(&mut edit, top, &path, target, content)?;
+                let TreeRoot::Memory(top) = root else { unreachable!("the tree contains the lost subtree") };
+                replace(&mut edit, top, &path, item, content)?;
             }
         }
+
         *edit.dirty_bytes += patch.dirty_bytes;
-        if let Target::Page { link, .. } = patch.hole.target {
+        if let DamagedItem::Page { link, .. } = patch.lost.item {
             edit.freed().push(Extent::single(link.page));
         }
         edit.collapse_root(root);
+
         if patch.leaks {
             self.set_counter(UNSWEPT_REPAIRS, self.view().counter(UNSWEPT_REPAIRS).saturating_add(1));
         }
@@ -186,37 +195,39 @@ impl Store {
     }
 }
 
-/// The children that lead from the root to a hole, or to the node that owns it if it is a large key or value.
-fn find(state: &State, hole: &Hole) -> Result<Option<Vec<usize>>, StoreError> {
-    let (tree, root) = state.tree(hole.damage.tree);
-    let is_target =
-        |found: Option<Link>| matches!(hole.target, Target::Page { link, .. } if found == Some(link));
+/// The children that lead from the root to a lost subtree, or to the node that owns a lost large key or value.
+fn find(state: &State, lost: &LostSubtree) -> Result<Option<Vec<usize>>, StoreError> {
+    let (tree, root) = state.tree(lost.damage.tree);
+    let is_item =
+        |found: Option<Link>| matches!(lost.item, DamagedItem::Page { link, .. } if found == Some(link));
     let mut link = if let TreeRoot::Disk(link) = root { Some(*link) } else { None };
     let mut path = Vec::new();
-    if is_target(link) {
+    if is_item(link) {
         return Ok(Some(path));
     }
+
     let Some(mut node) = tree.top(root)? else { return Ok(None) };
     loop {
         let page = node.page();
-        match hole.target {
-            Target::Large(large) if page.large_refs().any(|(.., found)| found == large) => {
+        match lost.item {
+            DamagedItem::Large(large) if page.large_refs().any(|(.., found)| found == large) => {
                 return Ok(Some(path));
             }
-            Target::Node { level } if level == page.level() => {
+            DamagedItem::Node { level } if level == page.level() => {
                 let sums = match node {
                     NodeRef::Dirty(node) => Some(sums::of_node(node)),
                     _ => link.map(|link| link.sums),
                 };
-                return Ok((sums == Some(hole.sums)).then_some(path));
+                return Ok((sums == Some(lost.sums)).then_some(path));
             }
             _ if page.is_leaf() => return Ok(None),
             _ => {}
         }
-        let i = tree.covering(&node, hole.span.start())?;
+
+        let i = tree.covering(&node, lost.span.start())?;
         path.push(i);
         link = if let Location::Disk(link) = page.child(i) { Some(link) } else { None };
-        if is_target(link) {
+        if is_item(link) {
             return Ok(Some(path));
         }
         node = tree.child(&node, i)?;
@@ -228,13 +239,13 @@ fn replace(
     edit: &mut Edit<'_>,
     node: &mut Arc<Node>,
     path: &[usize],
-    target: Target,
+    item: DamagedItem,
     content: Content,
 ) -> Result<(), StoreError> {
     let node = edit.own(node);
     match (path, content) {
         ([], Content::Large(blob)) => {
-            let found = node.page().large_refs().find(|(.., large)| Target::Large(*large) == target);
+            let found = node.page().large_refs().find(|(.., large)| DamagedItem::Large(*large) == item);
             let (i, part, large) = found.expect("the path ends at the owner");
             node.set_blob(i, part, blob);
             edit.free_unused(node, &mut vec![large.extent]);
@@ -247,7 +258,7 @@ fn replace(
         },
         (&[i, ref rest @ ..], content) => {
             let child = edit.child_mut(node, i)?;
-            replace(edit, child, rest, target, content)?;
+            replace(edit, child, rest, item, content)?;
             if child.page().count() == 0 {
                 *edit.dirty_bytes -= PAGE;
                 edit.drop_child(node, i);

@@ -26,11 +26,11 @@ pub struct Sweep {
     source: Arc<Source>,
     /// Keeps the checkpoint's pages from being overwritten.
     _generation: Arc<Generation>,
-    /// The number of repairs whose leaks the checkpoint has.
+    /// The number of repairs whose leaked pages the checkpoint contains.
     repairs: u64,
     /// The trees that the walk has not entered.
     roots: Vec<(TreeId, Link)>,
-    /// The branches with children left, each with the next one.
+    /// The traversal stack: each branch, with the index of its next unvisited child.
     path: Vec<(TreeId, Bytes, usize)>,
     unreached: InUse,
     /// The leaked pages, once the walk has ended.
@@ -65,6 +65,7 @@ impl Sweep {
         } else {
             return Ok(Some(self.unreached.data_pages().collect()));
         };
+
         let page = node.page();
         self.unreached.remove(Extent::single(page.id()));
         page.usages().iter().for_each(|usage| self.unreached.remove(usage.extent));
@@ -84,10 +85,12 @@ impl Store {
         if repairs == 0 || self.is_sweeping || self.rewrite.is_pending() || self.has_spilled {
             return None;
         }
+
         self.is_sweeping = true;
         let mut unreached = self.state.generation.in_use.clone();
         let delta = self.durable.delta.iter().flat_map(|delta| &delta.extents);
         delta.for_each(|extent| unreached.remove(*extent));
+
         let roots = TreeId::ALL.into_iter().zip(self.durable.roots);
         Some(Sweep {
             source: self.state.source.clone(),
@@ -105,6 +108,7 @@ impl Store {
         if !Arc::ptr_eq(&sweep.source, &self.state.source) {
             return;
         }
+
         self.is_sweeping = false;
         self.rewrite_checkpoints();
         match sweep.outcome {

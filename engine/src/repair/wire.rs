@@ -64,7 +64,7 @@ impl Encoder {
         }
     }
 
-    /// Ends the message. `request` is what it answers, or empty.
+    /// Appends the checksum. `request` is the message that this one responds to, or empty.
     pub(super) fn finish(mut self, request: &[u8]) -> Vec<u8> {
         self.0.extend_from_slice(&checksum(request, &self.0));
         self.0
@@ -81,7 +81,7 @@ fn checksum(request: &[u8], body: &[u8]) -> [u8; 4] {
 pub(super) struct Decoder<'m>(&'m [u8]);
 
 impl<'m> Decoder<'m> {
-    /// Verifies a message, and returns its sender's revision. `request` is what it answers, or empty.
+    /// Verifies a message, and returns its sender's revision. `request` is the message that it responds to, or empty.
     pub(super) fn new(message: &'m [u8], request: &[u8]) -> Result<(i64, Decoder<'m>), MalformedMessage> {
         let (body, check) = message.split_last_chunk().ok_or(TRUNCATED)?;
         let mut decoder = Decoder(body);

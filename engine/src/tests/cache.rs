@@ -478,7 +478,7 @@ fn an_unreadable_sector_that_a_miss_meets_is_repaired() {
         fixture.fail(miss.offset() / PAGE as u64, Errno::IO);
         miss.read().unwrap_err();
         let damage = store.take_damage();
-        assert!(matches!(damage[0].clue, crate::error::Clue::Key(_)));
+        assert!(matches!(damage[0].hint, crate::error::PageHint::Key(_)));
         let mut repair = super::repair::fetch(&store, damage, &peer);
         super::repair::install(&mut store, &mut repair);
         get(store.view(), n, 0).unwrap();

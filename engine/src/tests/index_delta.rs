@@ -213,7 +213,7 @@ fn the_next_checkpoint_writes_an_abandoned_delta() {
 
 /// Mixes both kinds of checkpoints, removals, large keys, and restarts.
 #[test]
-fn delta_segments_equal_the_model() {
+fn delta_runs_equal_the_model() {
     let seed = seed(31);
     let mut rng = Rng::new(seed);
     let mut disk = SimDisk::new();

@@ -53,7 +53,7 @@ impl Run {
         }
     }
 
-    /// Makes a change in both stores. The clue to a large key can be wrong after a rollback; the scrub then finds it.
+    /// Makes a change in both stores. The hint to a large key can be wrong after a rollback; the scrub then finds it.
     fn apply(&mut self, change: impl Fn(&mut Store) -> Result<(), StoreError>) {
         for attempt in 0.. {
             let Err(error) = change(&mut self.store) else { break };

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::page_buffer::PageBuffer;
 use super::written_at::WrittenAt;
-use crate::error::Clue;
+use crate::error::PageHint;
 use crate::file::access::CleanPage;
 use crate::file::map::prefetch;
 use crate::file::memory::{Memory, Reservation};
@@ -84,13 +84,13 @@ impl<'a> NodeRef<'a> {
     }
 
     /// Says how to find cell `i` again. Uses only inline keys: a large one may be unreadable.
-    pub(crate) fn clue(&self, i: usize) -> Clue {
+    pub(crate) fn page_hint(&self, i: usize) -> PageHint {
         let page = self.page();
         let cells = (i..page.count()).chain((0..i).rev()).filter(|i| *i >= page.first_keyed());
         match cells.map(|i| page.key(i)).find(|(_, is_large)| !is_large) {
-            Some((key, _)) => Clue::Key(key.to_vec()),
-            None if page.is_leaf() => Clue::Leaf,
-            None => Clue::Branch,
+            Some((key, _)) => PageHint::Key(key.to_vec()),
+            None if page.is_leaf() => PageHint::Leaf,
+            None => PageHint::Branch,
         }
     }
 

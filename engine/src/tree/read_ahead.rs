@@ -39,7 +39,7 @@ impl Tree<'_> {
             if n == 0 {
                 self.access().read_extent_ahead(&large, 0);
             }
-            self.record_damage(self.access().stored_in_run(&large, &mut window), || node.clue(0))?;
+            self.record_damage(self.access().stored_in_run(&large, &mut window), || node.page_hint(0))?;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use super::node::{Node, NodeRef};
-use crate::error::{Clue, StoreError};
+use crate::error::{PageHint, StoreError};
 use crate::file::access::{Access, Generation, ReadMode};
 use crate::file::source::Source;
 use crate::file::window::Window;
@@ -96,17 +96,17 @@ impl<'a> Tree<'a> {
     pub(crate) fn record_damage<T>(
         &self,
         read: Result<T, StoreError>,
-        clue: impl FnOnce() -> Clue,
+        hint: impl FnOnce() -> PageHint,
     ) -> Result<T, StoreError> {
-        read.map_err(|error| self.failed(error, clue))
+        read.map_err(|error| self.failed(error, hint))
     }
 
     #[cold]
-    fn failed(&self, mut error: StoreError, clue: impl FnOnce() -> Clue) -> StoreError {
+    fn failed(&self, mut error: StoreError, hint: impl FnOnce() -> PageHint) -> StoreError {
         match &mut error {
             // The read that completes the miss may find damage.
-            StoreError::NotCached(miss) => miss.clue = clue(),
-            error => self.source.damage_log().record(self.id, error, clue()),
+            StoreError::NotCached(miss) => miss.hint = hint(),
+            error => self.source.damage_log().record(self.id, error, hint()),
         }
         error
     }
@@ -133,7 +133,7 @@ impl<'a> Tree<'a> {
 
     /// A root on disk.
     pub(crate) fn root_page(&self, link: &Link) -> Result<NodeRef<'a>, StoreError> {
-        self.record_damage(self.page(link, None, |_| Ok(true)), || Clue::ROOT)
+        self.record_damage(self.page(link, None, |_| Ok(true)), || PageHint::ROOT)
     }
 
     /// Reads a child of a branch. Checks only the key bounds that the branch itself knows.
@@ -154,7 +154,9 @@ impl<'a> Tree<'a> {
             (Location::Memory(location), NodeRef::Dirty(node)) => Ok(NodeRef::Dirty(node.child_at(location))),
             (Location::Disk(link), _) => {
                 let fits = |page: &NodeRef<'a>| self.fits(page, node, i, bounds);
-                self.record_damage(self.page(&link, Some(node.page().level() - 1), fits), || node.clue(i))
+                self.record_damage(self.page(&link, Some(node.page().level() - 1), fits), || {
+                    node.page_hint(i)
+                })
             }
             (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
         }
@@ -200,7 +202,9 @@ impl<'a> Tree<'a> {
     ) -> Result<Value<'a>, StoreError> {
         match (location, node) {
             (Location::Memory(location), NodeRef::Dirty(node)) => Ok(Value::Page(&node.blob(location).bytes)),
-            (Location::Disk(large), _) => self.record_damage(self.access().large(&large), || node.clue(i)),
+            (Location::Disk(large), _) => {
+                self.record_damage(self.access().large(&large), || node.page_hint(i))
+            }
             (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
         }
     }
@@ -221,7 +225,7 @@ impl<'a> Tree<'a> {
     #[cold]
     pub(crate) fn malformed(&self, node: &NodeRef<'_>, field: &'static str, found: usize) -> StoreError {
         let error = self.source.corrupt(node.page().id(), field, 0, found as u64);
-        self.source.damage_log().record(self.id, &error, Clue::Contradiction);
+        self.source.damage_log().record(self.id, &error, PageHint::Contradiction);
         error
     }
 
@@ -271,7 +275,7 @@ impl<'a> Tree<'a> {
         match node.page().value(i) {
             CellValue::Inline(range) => Ok(node.slice(range)),
             CellValue::Large(Location::Disk(large), _) => {
-                self.record_damage(self.access().large_in_run(&large, window), || node.clue(i))
+                self.record_damage(self.access().large_in_run(&large, window), || node.page_hint(i))
             }
             CellValue::Large(location, _) => self.large(node, i, location),
         }

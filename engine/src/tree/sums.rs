@@ -135,12 +135,12 @@ struct SumVisitor<'w, 'a> {
     visit: &'w mut dyn FnMut(Sums),
 }
 
-/// The keys in [from, to), except for `holes`, which must ascend.
+/// The keys in [from, to), except for `skipped`, which must ascend.
 #[derive(Clone, Copy)]
 pub(crate) struct Interval<'p, H> {
     pub(crate) from: Option<&'p [u8]>,
     pub(crate) to: Option<&'p [u8]>,
-    pub(crate) holes: &'p [H],
+    pub(crate) skipped: &'p [H],
 }
 
 impl<'a> SumVisitor<'_, 'a> {
@@ -155,21 +155,21 @@ impl<'a> SumVisitor<'_, 'a> {
         }
         let first = interval.from.map_or(Ok(0), |from| self.tree.covering(node, from))?;
         let last = interval.to.map_or(Ok(page.count() - 1), |to| self.tree.covering(node, to))?;
-        let mut rest = interval.holes;
+        let mut rest = interval.skipped;
         for i in first..=last {
             let mut inside = 0;
             while inside < rest.len() && (i == last || self.tree.covering(node, &rest[inside])? <= i) {
                 inside += 1;
             }
-            let (holes, after) = rest.split_at(inside);
+            let (skipped, after) = rest.split_at(inside);
             rest = after;
             let from = interval.from.filter(|_| i == first);
             let to = interval.to.filter(|_| i == last);
             // With at least one hole per child on average, most children are read.
-            if interval.holes.len() > last - first {
+            if interval.skipped.len() > last - first {
                 self.tree.before_child(node, i);
             }
-            self.child(node, i, Interval { from, to, holes })?;
+            self.child(node, i, Interval { from, to, skipped })?;
         }
         Ok(())
     }
@@ -180,7 +180,7 @@ impl<'a> SumVisitor<'_, 'a> {
         i: usize,
         interval: Interval<'_, H>,
     ) -> Result<(), Halt> {
-        if interval.from.is_some() || interval.to.is_some() || !interval.holes.is_empty() {
+        if interval.from.is_some() || interval.to.is_some() || !interval.skipped.is_empty() {
             return self.node(&self.tree.child(node, i)?, interval);
         }
         match (node.page().child(i), node) {
@@ -211,7 +211,7 @@ impl<'a> SumVisitor<'_, 'a> {
             NodeRef::Dirty(node) => Some(*node),
             _ => None,
         };
-        for hole in interval.holes {
+        for hole in interval.skipped {
             if let (i, true) = self.tree.lower_bound(node, hole)? {
                 (self.visit)(cells(page, memory, at..i));
                 at = i + 1;
@@ -233,7 +233,7 @@ impl<'a> SumVisitor<'_, 'a> {
         if empty {
             return Ok(());
         }
-        if interval.from.is_none() && interval.to.is_none() && interval.holes.is_empty() {
+        if interval.from.is_none() && interval.to.is_none() && interval.skipped.is_empty() {
             match root {
                 TreeRoot::Empty => {}
                 TreeRoot::Disk(link) => (self.visit)(link.sums),

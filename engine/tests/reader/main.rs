@@ -72,8 +72,8 @@ fn fill(path: &Path, compress: bool) -> Store {
         }
     }
     checkpoint(&mut store, false);
-    // The last checkpoints write an index delta in three segments, with new entries, and one entry that has another
-    // value in the second segment.
+    // The last checkpoints write an index delta in three runs, with new entries, and one entry that has another
+    // value in the second run.
     let last = store.view().last(TreeId::Index).unwrap();
     let (entry, value) = (last.key().unwrap().to_vec(), last.value().unwrap().unwrap().to_vec());
     for (n, value) in [&value[..], b"\0", &value].into_iter().enumerate() {

@@ -176,10 +176,10 @@ class Reader:
 
     def replay(self, entries, changes):
         index = {key.data: (key, value) for key, value in entries}
-        segment = 0
+        run = 0
         for key, value in changes:
-            need(key.data[0] in (segment, segment + 1), "segment", key.data[0], "follows segment", segment)
-            segment = key.data[0]
+            need(key.data[0] in (run, run + 1), "run", key.data[0], "follows run", run)
+            run = key.data[0]
             index[key.data[1:]] = (short(key.data[1:]), value)
         entries = sorted(index.values(), key=lambda entry: order(INDEX, entry[0].data))
         self.entries = []

@@ -45,7 +45,7 @@ impl Edit<'_> {
                 tree.access().read_extent_ahead(&large, 0);
             }
             let read = tree.access().large_in_run(&large, &mut window);
-            let bytes = tree.record_damage(read, || NodeRef::Dirty(node).clue(i))?[..].into();
+            let bytes = tree.record_damage(read, || NodeRef::Dirty(node).page_hint(i))?[..].into();
             loaded.push((i, part, large.extent, bytes));
         }
         let mut extents = Vec::new();

@@ -3,6 +3,8 @@
 //! Changes accumulate in a *batch*, which [`Store::publish`] makes visible atomically. They become durable with the
 //! next checkpoint. Checkpoints and shrink scans are jobs: the store creates one, the caller runs it on another
 //! thread, and the store takes its result. The store itself starts no threads and uses no clock.
+//!
+//! Batches and checkpoints are numbered in ascending order. One checkpoint or fork at a time has the space manager.
 
 mod fork;
 
@@ -61,7 +63,7 @@ const FLUSH_BYTES_MAX: usize = 32 << 20;
 /// The share of a server CPU's last cache that the index can expect.
 const CPU_CACHE_BYTES: usize = 8 << 20;
 
-/// The single writer. Everything it does becomes visible to readers with `publish`.
+/// The single writer. Its changes become visible to readers with [`Store::publish`].
 #[derive(Debug)]
 pub struct Store {
     /// The writer's own state: the published one and the batch being built.
@@ -126,9 +128,11 @@ impl Store {
                 return Err(opened.source.corrupt(opened.durable.slot, field, REVISION_MAX, counter));
             }
         }
+
         // Damage in a rejected checkpoint does not affect the one that was opened.
         opened.source.damage_log().take();
         opened.source.damage_log().forget();
+
         let generation = Generation::new(&opened.source, opened.space.in_use());
         let mut state = State {
             trees: opened.meta.roots.map(TreeRoot::from),
@@ -144,11 +148,13 @@ impl Store {
         state.trees[TreeId::Index as usize] = opened.index.root;
         let mut dirty_bytes = [0; TREES];
         dirty_bytes[TreeId::Index as usize] = opened.index.dirty_bytes;
+
         let published = Arc::new(ArcSwap::from_pointee(state.clone()));
         state.batch = 1;
         let (high_water, used_pages) = (opened.space.high_water(), opened.space.used_pages());
         let mut reclaimer = Reclaimer::default();
         reclaimer.add(opened.durable.checkpoint, generation, opened.held);
+
         Ok(Store {
             state,
             published,
@@ -361,19 +367,27 @@ impl Store {
     }
 
     /// Makes everything since the last call visible to readers, atomically.
+    ///
+    /// # Panics
+    /// If the store is a fork.
     pub fn publish(&mut self) {
+        assert!(!self.is_fork(), "a fork is merged, never published");
         if !self.changed || self.state.source.check_running().is_err() {
             return;
         }
+
+        debug_assert_eq!(self.published.load().batch + 1, self.state.batch, "batches are published in order");
         let changes = self.newest.unpublished();
         let newest = Some(self.newest.publish());
         self.pending_delta.publish();
         self.published.store(Arc::new(State { newest, ..self.state.clone() }));
         self.relinked = false;
+
         self.free_retired();
         // Recycled last and so reused first: the nodes that this batch replaced are still in the CPU cache.
         self.garbage.publish(&mut self.batch_garbage, self.frozen);
         self.state.source.end_batch(changes);
+
         self.state.batch += 1;
         self.changed = false;
         self.sizes_before_batch = (self.dirty_bytes, self.inserted_bytes[0]);
@@ -389,11 +403,13 @@ impl Store {
         }
         source.check_not_stopped()?;
         source.resume_batch();
+
         if self.removal.batch == self.state.batch {
             self.removal.restart();
             // Its progress is undone, so patches from the published root stay valid.
             self.removal.batch -= 1;
         }
+
         self.state = State { batch: self.state.batch, newest: None, ..State::clone(&self.published()) };
         (self.dirty_bytes, self.inserted_bytes[0]) = self.sizes_before_batch;
         self.batch_garbage = Garbage::default();
@@ -496,17 +512,22 @@ impl Store {
     fn begin(&mut self, mut light: bool) -> Option<CheckpointJob> {
         self.state.source.check_running().ok().filter(|()| !self.relinked)?;
         let mut space = self.space.take()?;
+        assert!(self.frozen.is_none(), "one checkpoint runs at a time");
+
         if self.rewrite.begin() {
             light = false;
             space.touch_all();
         }
         for extent in self.reclaimer.take_reusable(self.durable.checkpoint) {
+            assert!(!self.state.generation.in_use.has(extent.page), "a reused page is in no current root");
             space.release(extent);
         }
+
         trilith_failpoint::hit("commitBeforePreCommitHook");
         let state = self.published.load_full();
         self.frozen = Some(state.batch);
         trilith_failpoint::hit("commitAfterPreCommitHook");
+
         assert!(self.garbage.nodes.is_empty(), "the last checkpoint resolved all replaced nodes");
         let freed = std::mem::take(&mut self.garbage.extents);
         let checkpoint = self.next_checkpoint;
@@ -516,6 +537,7 @@ impl Store {
         if !self.no_space {
             self.memory_at_begin = self.memory_bytes();
         }
+
         let (durable, pending_delta) = (self.durable.clone(), self.pending_delta.freeze());
         let spent = self.removal.take_spent();
         self.inserted_bytes = [0, self.inserted_bytes.iter().sum()];
@@ -530,9 +552,12 @@ impl Store {
     pub fn finish_checkpoint(&mut self, mut done: CheckpointDone) -> Result<CheckpointInfo, StoreError> {
         assert_eq!(self.frozen, Some(done.state.batch), "the outcome of the running checkpoint");
         self.frozen = None;
+
         self.no_space = done.durable.is_err();
         self.durable = match done.durable {
             Ok(durable) => {
+                assert!(durable.checkpoint > self.durable.checkpoint, "checkpoint numbers only grow");
+                assert_ne!(durable.slot, self.durable.slot, "a checkpoint keeps the previous meta page");
                 (self.inserted_bytes[1], self.has_spilled) = (0, false);
                 self.rewrite.finish();
                 durable
@@ -547,16 +572,22 @@ impl Store {
                 return Err(error);
             }
         };
+
         (self.high_water, self.used_pages) = (done.space.high_water(), done.space.used_pages());
+        assert!(self.used_pages <= self.high_water, "all used pages are below the high-water mark");
         self.garbage.extents.index.append(&mut done.freed.index);
         self.shrink.checkpoint(done.space.occupancy(), &done.state.trees, self.is_busy);
         let generation = Generation::new(&self.state.source, done.space.in_use());
         self.space = Some(done.space);
+
+        // The checkpoint also wrote nodes that the writer has replaced since. Their pages are garbage, and so are
+        // their extents, unless a copy of the node takes them over while it is relinked.
         let mut orphans = HashMap::new();
         self.garbage.resolve(&mut orphans);
         self.batch_garbage.resolve(&mut orphans);
         // The remaining ones are replaced index nodes that a light checkpoint skipped.
         self.retired.append(&mut self.garbage.nodes);
+
         let mut relink =
             Relink { batch: self.state.batch, garbage: &mut self.batch_garbage, orphans: &mut orphans };
         for (tree, root) in self.state.trees.iter_mut().enumerate() {
@@ -567,11 +598,13 @@ impl Store {
         for (extent, tree) in orphans {
             self.batch_garbage.extents.of(tree).push(extent);
         }
+
         self.reclaimer.add(self.durable.checkpoint, generation.clone(), done.freed.others);
         self.state.generation = generation;
         self.retire(&done.state);
         drop(done.state);
         self.relinked = true;
+
         // Between batches, publishes the clean pages at once, so that the written nodes can be freed.
         if !self.changed {
             self.changed = true;
@@ -644,6 +677,7 @@ impl Store {
         let Some(target_end) = self.shrink.target_end().filter(|_| self.shrink_has_work()) else {
             return Ok(false);
         };
+
         let mut loaded = 0;
         while loaded < pages
             && let Some(work) = self.shrink.next_work()
@@ -672,6 +706,7 @@ impl Store {
     pub fn check(&self) -> Result<(), StoreError> {
         let mut extents = Vec::new();
         walk(&self.state.source, &self.state.trees, &mut extents)?;
+
         let Some(space) = &self.space else { return Ok(()) };
         extents.extend(self.durable.delta.iter().flat_map(|delta| &delta.extents));
         for garbage in [&self.garbage, &self.batch_garbage] {

@@ -1,7 +1,7 @@
 //! Verifies a store's file offline, and finds out what depends on each damaged place.
 //!
 //! It chooses the checkpoint as opening does, and scrubs it. If the scrub finds nothing, the integrity check follows.
-//! It never writes, and works on files that cannot be opened as a store. The number of findings is bounded.
+//! It never writes, and works on files that cannot be opened as a store. The number of listed faults is bounded.
 
 use std::cmp::Reverse;
 
@@ -87,6 +87,7 @@ pub fn verify(options: &Options, progress: &mut dyn FnMut(u64)) -> Result<Verifi
         metas.extend(result.attempt(FilePart::Meta, read_meta(&source, slot))?.map(|meta| (slot, meta)));
     }
     metas.sort_by_key(|(_, meta)| Reverse(meta.checkpoint));
+
     for (slot, meta) in &metas {
         let loaded = load(&source, *slot, meta);
         if let Some((space, index)) = result.attempt(FilePart::Checkpoint(meta.checkpoint), loaded)? {
@@ -99,6 +100,7 @@ pub fn verify(options: &Options, progress: &mut dyn FnMut(u64)) -> Result<Verifi
             return Ok(result);
         }
     }
+
     if let Some((_, newest)) = metas.first() {
         result.scrub(&source, newest, progress);
         result.lost_keys_unknown = true;
@@ -136,12 +138,14 @@ impl Verification {
         self.applied = Some(meta.applied);
         self.revision = meta.counters[CURRENT_REVISION].max(1);
         self.members = meta.roots[TreeId::Members as usize].map_or(0, |link| link.sums.count);
+
         for (region, slot) in meta.bitmap_slots.iter().enumerate() {
             if read_bitmap(source, region, *slot, meta.checkpoint).is_none() {
                 let problem = format!("the free-space bitmap of region {region} is invalid");
                 self.add(FilePart::Bitmap, Some(bitmap_page(region, *slot)), problem);
             }
         }
+
         for (id, root) in stored_trees(meta) {
             let stem = |key: Vec<u8>| Order::of(id).stem(&key).to_vec();
             self.bytes += scrub_tree(Tree::new(source, id), &root, &mut |page, span, error, _| {
@@ -159,6 +163,7 @@ impl Verification {
             let walked = walk_tree(source, id, &root, &mut extents);
             complete &= self.attempt(FilePart::Tree(id, KeySpan::default()), walked)?.is_some();
         }
+
         self.lost_keys_unknown = !complete;
         if complete && meta.counters[UNSWEPT_REPAIRS] > 0 {
             // The member will free the pages that a repair has leaked.

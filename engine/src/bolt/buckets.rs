@@ -13,7 +13,7 @@ const BUCKETS_MAX: usize = 64;
 /// A bucket of the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bucket {
-    /// Its name.
+    /// The key of its entry in the root bucket, such as `key` or `meta`.
     pub name: Vec<u8>,
     pub(super) at: BucketAt,
 }
@@ -34,6 +34,7 @@ impl BoltFile {
                 let problem = format!("{len} bytes, expected at least {BUCKET}");
                 return Err(self.damaged(page, "bucket header", problem));
             }
+
             let at = match get_u64(entry.value, 0) {
                 0 => BucketAt::Inline {
                     offset: entry.offset + BUCKET as u64,
@@ -42,6 +43,7 @@ impl BoltFile {
                 },
                 root => BucketAt::Page(root),
             };
+
             if buckets.len() == BUCKETS_MAX {
                 return Err(self.damaged(page, "buckets", format!("more than {BUCKETS_MAX}")));
             }
@@ -103,6 +105,7 @@ impl BoltFile {
             while entries.next()?.is_some() {}
             seen = entries.into_seen();
         }
+
         let Some(freelist) = self.freelist() else { return Ok(()) };
         self.check_freelist(freelist, &mut seen)?;
         match (2..self.pages()).find(|page| !seen.contains(*page)) {
@@ -120,6 +123,7 @@ impl BoltFile {
             return Err(self.damaged(page, "page header", problem));
         }
         seen.add(self, page, header.overflow)?;
+
         let capacity = (u64::from(header.overflow) + 1) * self.page_size();
         let (count, begin) = match header.count {
             COUNT_OVERFLOW => (get_u64(&bytes, HEADER), HEADER as u64 + 8),
@@ -128,6 +132,7 @@ impl BoltFile {
         if count > (capacity - begin) / 8 {
             return Err(self.damaged(page, "count", format!("{count} ids in {capacity} bytes")));
         }
+
         let mut last = 1;
         let mut buf = vec![0; READ_BYTES.min(count as usize * 8)];
         for first in (0..count).step_by(READ_BYTES / 8) {

@@ -133,6 +133,7 @@ impl Builder {
         let bytes: usize = pending.iter().map(Pending::bytes).sum();
         state.bytes -= bytes;
         state.pages += 1;
+
         let pages = (HEADER + bytes).div_ceil(self.page_size).max(1);
         let mut first = Vec::new();
         if !self.measuring {
@@ -144,9 +145,11 @@ impl Builder {
             self.out.extend_from_slice(&page);
             state.data.drain(..bytes - ELEMENT * count);
         }
+
         self.next += pages as u64;
         let up = Pending { number: id, key: pending.first().map_or(0, |first| first.key), value: 0 };
         self.push(level + 1, up, &first, &[]);
+
         // Leaves two elements pending, so that the last page of a level never has a single child.
         let above = &self.levels[level + 1];
         if HEADER + above.bytes > self.page_size {
@@ -162,6 +165,7 @@ impl Builder {
         if self.levels.is_empty() {
             self.levels.push(Level::default());
         }
+
         let leaf = &mut self.levels[0];
         if may_inline && leaf.pages == 0 && HEADER + leaf.bytes <= self.page_size / 4 {
             let mut page = Vec::with_capacity(HEADER + leaf.bytes);
@@ -172,7 +176,9 @@ impl Builder {
             self.levels.clear();
             return Built::Inline(page);
         }
+
         self.complete(0, self.levels[0].pending.len());
+        // Completes the levels from the bottom up, until one has a single page: the root.
         let mut level = 0;
         while self.levels[level].pages > 1 {
             level += 1;
@@ -187,6 +193,7 @@ impl Builder {
                 self.complete(level, count);
             }
         }
+
         let root = self.levels[level + 1].pending[0].number;
         self.levels.clear();
         Built::Page(root)
@@ -197,6 +204,7 @@ impl Builder {
 fn page_bytes(page: &mut Vec<u8>, id: u64, leaf: bool, pending: &[Pending], data: &[u8], overflow: u32) {
     let flags = if leaf { PAGE_LEAF } else { PAGE_BRANCH };
     Header { id, flags, count: pending.len(), overflow }.encode(page);
+
     let mut at = HEADER + ELEMENT * pending.len();
     for (i, element) in pending.iter().enumerate() {
         // The position counts from the beginning of the element.

@@ -87,6 +87,7 @@ impl Page {
         let offset = id * file.page_size();
         let mut bytes = vec![0; size];
         file.read(&mut bytes, offset)?;
+
         let header = Header::decode(&bytes);
         if header.id != id {
             return Err(file.damaged(id, "page number", format!("{}", header.id)));
@@ -128,6 +129,7 @@ impl Page {
         if header.count == COUNT_OVERFLOW || elements > capacity {
             return Err(file.damaged(id, "count", format!("{} elements in {capacity} bytes", header.count)));
         }
+
         if elements > bytes.len() {
             bytes.resize(elements, 0);
             file.read(&mut bytes, offset)?;
@@ -142,6 +144,7 @@ impl Page {
             true => (number(0), number(4), number(8) as usize, number(12) as usize, 0),
             false => (0, number(0), number(4) as usize, 0, get_u64(&self.bytes, at + 8)),
         };
+
         let damaged = |field, problem| Err(file.damaged(self.id, field, format!("element {i}: {problem}")));
         if key_len == 0 || key_len > BOLT_KEY_MAX {
             return damaged("key length", format!("{key_len}, expected 1 to {BOLT_KEY_MAX}"));
@@ -149,6 +152,7 @@ impl Page {
         if value_len > VALUE_MAX {
             return damaged("value length", format!("{value_len}, expected at most {VALUE_MAX}"));
         }
+
         let key = at + pos as usize;
         if key < HEADER + ELEMENT * self.count || key + key_len + value_len > self.capacity {
             return damaged(
@@ -240,6 +244,7 @@ impl<'f> Entries<'f> {
                 return Err(error);
             }
         };
+
         let Some((page, _)) = self.path.last() else { return Ok(None) };
         let at = element.key + element.key_len;
         let value = page.slice(self.file, at, element.value_len, &mut self.value)?;
@@ -252,12 +257,14 @@ impl<'f> Entries<'f> {
         let Some((page, next)) = self.path.last_mut() else { return Ok(None) };
         let i = *next;
         *next += 1;
+
         let element = page.element(file, i)?;
         if element.flags != if self.of_buckets { ELEMENT_BUCKET } else { 0 } {
             let what = if self.of_buckets { "a bucket" } else { "an entry" };
             let problem = format!("element {i}: {:#x} is not {what}'s", element.flags);
             return Err(file.damaged(page.id, "element flags", problem));
         }
+
         let key = page.slice(file, element.key, element.key_len, &mut self.key)?;
         if !self.last.is_empty() && key <= self.last.as_slice() || key < self.low.as_slice() {
             let problem = format!("element {i}: not above the keys before it");
@@ -278,6 +285,7 @@ impl<'f> Entries<'f> {
             if page.leaf {
                 return Ok(());
             }
+
             let element = page.element(self.file, *next)?;
             *next += 1;
             let key = page.slice(self.file, element.key, element.key_len, &mut self.key)?;
@@ -287,6 +295,7 @@ impl<'f> Entries<'f> {
             }
             self.low.clear();
             self.low.extend_from_slice(key);
+
             if self.path.len() == HEIGHT_MAX {
                 let problem = format!("more than {HEIGHT_MAX} levels");
                 return Err(self.file.damaged(element.child, "level", problem));

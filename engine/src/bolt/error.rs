@@ -11,7 +11,7 @@ pub enum BoltError {
     /// The disk returned an error.
     #[error("{path}: {action}: {source}", path = path.display())]
     Io {
-        /// The file.
+        /// The path of the bbolt file.
         path: PathBuf,
         /// The operation that failed.
         action: &'static str,
@@ -21,9 +21,9 @@ pub enum BoltError {
     /// The structure of the file is damaged. No data of the page has been used.
     #[error("{path}: page {page}: {field}: {problem}", path = path.display())]
     Damaged {
-        /// The file.
+        /// The path of the bbolt file.
         path: PathBuf,
-        /// The page.
+        /// The number of the damaged page.
         page: u64,
         /// The invalid field.
         field: &'static str,
@@ -33,19 +33,19 @@ pub enum BoltError {
     /// The structure is valid, but etcd never writes such an entry to its bucket.
     #[error("{path}: bucket {bucket}: entry {key}: {problem}", path = path.display())]
     Entry {
-        /// The file.
+        /// The path of the bbolt file.
         path: PathBuf,
-        /// The bucket.
+        /// The name of the bucket with the entry.
         bucket: &'static str,
         /// The entry's key, escaped.
         key: String,
-        /// The reason.
+        /// The rule that the entry breaks.
         problem: &'static str,
     },
     /// The file does not end with a hash: it was copied from a data directory, or truncated.
     #[error("{path}: {len} bytes without a SHA-256 at the end: not a snapshot, or truncated", path = path.display())]
     HashMissing {
-        /// The file.
+        /// The path of the bbolt file.
         path: PathBuf,
         /// The length of the file in bytes.
         len: u64,
@@ -53,7 +53,7 @@ pub enum BoltError {
     /// The content does not match the hash at the end. `place` is the first page that is visibly damaged.
     #[error("expected sha256 {stored}, got {computed}: {path} is damaged: {place}", path = path.display())]
     HashMismatch {
-        /// The file.
+        /// The path of the bbolt file.
         path: PathBuf,
         /// The hash at the end of the file, formatted as etcd does.
         stored: String,

@@ -90,6 +90,7 @@ impl Export {
             }
             pace();
         };
+
         let measured = (page, builder.high_water());
         let mut builder = Builder::new(page_size, FIRST, false);
         builder.out = head(page_size, measured);
@@ -117,12 +118,14 @@ impl Export {
         if self.ended {
             return Ok(None);
         }
+
         while self.builder.out.len() < CHUNK_BYTES && self.position.root.is_none() {
             if let Err(error) = self.position.advance(&self.root, &mut self.builder, false) {
                 self.ended = true;
                 return Err(error);
             }
         }
+
         if self.builder.out.is_empty() {
             self.ended = true;
             let found = (self.position.root.unwrap_or(0), self.builder.high_water());
@@ -132,6 +135,7 @@ impl Export {
             }
             return Ok(self.hash.take().map(|hash| Bytes::copy_from_slice(&hash.finalize())));
         }
+
         let len = self.builder.out.len().min(CHUNK_BYTES);
         let chunk = self.builder.out.split_to(len).freeze();
         if let Some(hash) = &mut self.hash {
@@ -156,6 +160,7 @@ impl Export {
             let path = part.clone();
             move |source| BoltError::Io { path, action, source }
         };
+
         let file = disk.open(&part, Open::OpenOrCreate).map_err(io("open"))?;
         file.set_len(0).map_err(io("truncate"))?;
         let mut at = 0;
@@ -164,6 +169,7 @@ impl Export {
             at += chunk.len() as u64;
             progress(at);
         }
+
         file.sync_data().map_err(io("sync"))?;
         disk.rename(&part, path).map_err(io("rename"))?;
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -234,6 +240,7 @@ impl Position {
             }
             return Ok(self.root);
         };
+
         let from_root = from_root(root, *tree);
         let view = root.view().with_mode(ReadMode::SinglePass);
         let mut cursor = view.seek(*tree, &self.next)?;
@@ -254,6 +261,7 @@ impl Position {
                 self.next.clear();
                 return Ok(None);
             };
+
             if key.is_empty() || key.len() > BOLT_KEY_MAX {
                 let text = format!("tree {tree:?}: a key of {} bytes does not fit a bbolt file", key.len());
                 return Err(StoreError::Inconsistent(text));
@@ -269,6 +277,7 @@ impl Position {
             }
             cursor.next()?;
         }
+
         match cursor.key() {
             Some(key) => {
                 self.next.clear();

@@ -51,6 +51,7 @@ impl BoltFile {
         let file = disk.open(path, Open::ReadOnly).map_err(io("open"))?;
         let len = file.len().map_err(io("read the length"))?;
         let damaged = |field, problem| BoltError::Damaged { path: path.to_owned(), page: 0, field, problem };
+
         let mut newest: Option<Meta> = None;
         let first = read_meta(file.as_ref(), 0, len).map_err(io("read a meta page"))?;
         let offsets =
@@ -64,6 +65,7 @@ impl BoltFile {
         for meta in found.into_iter().flatten() {
             newest = Some(newest.filter(|newest| newest.txid >= meta.txid).unwrap_or(meta));
         }
+
         let meta = newest.ok_or_else(|| {
             damaged(
                 "meta",
@@ -73,6 +75,7 @@ impl BoltFile {
         if !(PAGE_SIZE_MIN..=PAGE_SIZE_MAX).contains(&meta.page_size) || !meta.page_size.is_power_of_two() {
             return Err(damaged("page size", format!("{} is not supported", meta.page_size)));
         }
+
         let file = BoltFile { path: path.to_owned(), file, len, meta };
         let pages = file.content_len() / meta.page_size;
         if meta.high_water > pages {
@@ -82,6 +85,7 @@ impl BoltFile {
             );
             return Err(file.damaged(pages, "high-water mark", problem));
         }
+
         for (field, page) in [("root", Some(meta.root)), ("freelist", file.freelist())] {
             if page.is_some_and(|page| page < 2 || page >= meta.high_water) {
                 return Err(damaged(field, format!("page {page:?} is not among {} pages", meta.high_water)));
@@ -142,6 +146,7 @@ impl BoltFile {
         if !self.has_hash() {
             return Ok(Trailer::Missing);
         }
+
         let end = self.content_len();
         let mut hash = Sha256::new();
         let mut buf = vec![0; READ_BYTES];
@@ -153,6 +158,7 @@ impl BoltFile {
             at += chunk.len() as u64;
             progress(at);
         }
+
         let mut stored = [0; TRAILER as usize];
         self.read(&mut stored, end)?;
         let computed: [u8; 32] = hash.finalize().into();

@@ -71,12 +71,14 @@ pub fn import(options: &Import, progress: &mut dyn FnMut(u64, u64)) -> Result<Im
     if options.disk.exists(&options.to) {
         return Err(io("create")(std::io::ErrorKind::AlreadyExists.into()));
     }
+
     // The file is read twice: to check its hash, and to copy it.
     let total = file.size() * 2;
     match options.skip_hash_check {
         true => file.check()?,
         false => file.require_hash(&mut |done| progress(done, total))?,
     }
+
     let mut name = options.to.clone().into_os_string();
     name.push(".import");
     let new = PathBuf::from(name);
@@ -87,6 +89,7 @@ pub fn import(options: &Import, progress: &mut dyn FnMut(u64, u64)) -> Result<Im
         let _ = remove(options.disk.as_ref(), &new);
     }
     let imported = built?;
+
     options.disk.rename(&new, &options.to).map_err(io("rename"))?;
     let dir = options.to.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     options.disk.sync_dir(dir).map_err(io("sync the directory"))?;
@@ -114,6 +117,7 @@ fn build_store(
         dirty_bytes_max: (memory / 2).min(DIRTY_BYTES_MAX),
         compress: true,
     })?;
+
     let sorter = |end: &str, order| {
         let mut stem = new.as_os_str().to_owned();
         stem.push(end);
@@ -129,6 +133,7 @@ fn build_store(
         done: 0,
         progress,
     };
+
     let mut skipped_buckets = Vec::new();
     for bucket in file.buckets()? {
         match BUCKETS.iter().find(|(name, _)| name.as_bytes() == bucket.name) {
@@ -136,12 +141,14 @@ fn build_store(
             None => skipped_buckets.push(bucket.name.escape_ascii().to_string()),
         }
     }
+
     importer.bump_revision(options.bump_revision)?;
     let (applied, newest, entries) = (importer.applied, importer.newest, importer.entries);
     let mut store = importer.index_and_attachments(sorter(".attached", Order::Bytes))?;
     store.set_history(newest)?;
     store.set_applied(applied.0, applied.1);
     checkpoint(&mut store)?;
+
     let view = store.view();
     let (revision, compact_revision) = (view.revision(), view.compact_revision());
     Ok(Imported { applied, revision, compact_revision, entries, skipped_buckets })
@@ -191,6 +198,7 @@ impl Importer<'_> {
                 Ok(bytes) => Ok(u64::from_be_bytes(bytes)),
                 Err(_) => Err(bad("the value is not an 8-byte number")),
             };
+
             match (tree, key) {
                 // A store keeps these in its root.
                 (TreeId::Meta, CONSISTENT_INDEX) => self.applied.0 = number()?,
@@ -201,6 +209,7 @@ impl Importer<'_> {
                 self.newest = index_record(key, value, &mut record, &mut index_value).map_err(bad)?;
                 self.index.push(&record, &index_value)?;
             }
+
             self.entries += 1;
             self.done += (key.len() + value.len()) as u64;
             if self.entries.is_multiple_of(4096) {
@@ -220,11 +229,13 @@ impl Importer<'_> {
         let main = bumped.ok_or_else(|| {
             StoreError::Inconsistent(format!("revision {} cannot be bumped by {by}", self.newest))
         })?;
+
         let (key, (marker, compacted)) = bump_revision(main);
         let (mut record, mut index_value) = (Vec::new(), Vec::new());
         index_record(&key, b"", &mut record, &mut index_value).map_err(|problem| {
             StoreError::Inconsistent(format!("revision {} cannot be bumped by {by}: {problem}", self.newest))
         })?;
+
         insert(&mut self.store, TreeId::Key, &key, b"")?;
         insert(&mut self.store, TreeId::Meta, marker, &compacted)?;
         self.index.push(&record, &index_value)?;

@@ -60,6 +60,7 @@ impl Sorter {
         if !self.offsets.is_empty() && buffered + bytes > self.budget {
             self.spill()?;
         }
+
         self.offsets.push(self.data.len());
         for len in [key.len(), value.len()] {
             self.data.extend_from_slice(&(len as u32).to_le_bytes());
@@ -77,6 +78,7 @@ impl Sorter {
     /// Writes the records in memory as a run.
     fn spill(&mut self) -> Result<(), BoltError> {
         self.sort();
+
         let mut name = self.stem.clone().into_os_string();
         name.push(format!(".sort{}", self.runs.len()));
         let path = PathBuf::from(name);
@@ -88,6 +90,7 @@ impl Sorter {
         // Registered before anything is written, so that the file is removed in any case.
         self.runs.push(Run { path: path.clone(), file: file.clone(), len: 0, crc: 0 });
         file.set_len(0).map_err(io("truncate"))?;
+
         let (mut block, mut len, mut crc) = (Vec::with_capacity(BLOCK_BYTES), 0, 0);
         for (i, offset) in self.offsets.iter().enumerate() {
             let (key, value) = record(&self.data[*offset..]);
@@ -99,6 +102,7 @@ impl Sorter {
                 block.clear();
             }
         }
+
         if let Some(run) = self.runs.last_mut() {
             (run.len, run.crc) = (len, crc);
         }
@@ -120,6 +124,7 @@ impl Sorter {
             }
             return Ok(());
         }
+
         if !self.offsets.is_empty() {
             self.spill()?;
         }
@@ -131,6 +136,7 @@ impl Sorter {
                 readers.push(reader);
             }
         }
+
         while let Some(first) = (0..readers.len()).min_by(|a, b| self.compare(&readers[*a], &readers[*b])) {
             let (key, value) = readers[first].record();
             each(key, value)?;
@@ -184,6 +190,7 @@ impl RunReader<'_> {
             }
             return Ok(false);
         }
+
         self.fill(LENGTHS_BYTES)?;
         let lengths = &self.block[self.begin..];
         let len = LENGTHS_BYTES + get_u32(lengths, 0) as usize + get_u32(lengths, 4) as usize;
@@ -198,11 +205,13 @@ impl RunReader<'_> {
         if buffered >= bytes {
             return Ok(());
         }
+
         self.block.drain(..self.begin);
         self.begin = 0;
         let left = self.run.len - self.at;
         let more = (BLOCK_BYTES.max(bytes - buffered) as u64).min(left);
         self.block.resize(buffered + more as usize, 0);
+
         let io = |source| BoltError::Io { path: self.run.path.clone(), action: "read", source };
         self.run.file.read_exact_at(&mut self.block[buffered..], self.at).map_err(io)?;
         self.crc = crc32c::crc32c_append(self.crc, &self.block[buffered..]);

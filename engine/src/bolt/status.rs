@@ -60,6 +60,7 @@ pub fn summarize(
             done += (entry.key.len() + entry.value.len()) as u64;
             progress(done);
         }
+
         let mut next = (bucket.name == b"key").then(Vec::new);
         while let Some(from) = next {
             let (count, end) = live_keys(file, &bucket, &from, memory)?;
@@ -105,11 +106,14 @@ fn live_keys(
         if entry.value.is_empty() || key < from || end.as_deref().is_some_and(|end| key >= end) {
             continue;
         }
+
         if is_put && live.insert(key.to_vec()) {
             bytes += key.len() + KEY_OVERHEAD_BYTES;
         } else if !is_put && live.remove(key) {
             bytes -= key.len() + KEY_OVERHEAD_BYTES;
         }
+
+        // Keys that do not fit are left to the next pass, which begins at `end`.
         while bytes > memory && live.len() > 1 {
             end = live.pop_last().inspect(|last| bytes -= last.len() + KEY_OVERHEAD_BYTES);
         }

@@ -133,6 +133,7 @@ impl PendingDelta {
         index_entries: u64,
     ) -> bool {
         let Some(new) = &self.published else { return false };
+
         let (new_count, new_bytes) = new
             .iter()
             .fold((0, 0), |(count, bytes), chunk| (count + chunk.lens.len(), bytes + chunk.bytes.len()));
@@ -142,6 +143,7 @@ impl PendingDelta {
         let bytes = sums.bytes.saturating_add(new_bytes as u64);
         let pages = index_bytes.div_ceil(PAGE) as u64;
         let factor = (index_entries / ENTRIES_PER_LIMIT_FACTOR).clamp(1, LIMIT_FACTOR_MAX);
+
         runs < u8::MAX
             && count <= factor * DELTA_ENTRIES_MAX
             && bytes <= factor * DELTA_BYTES_MAX
@@ -198,10 +200,12 @@ impl DeltaUpdate {
             update.root = TreeRoot::Disk(before.root);
             (update.runs, update.extents) = (before.runs, before.extents.clone());
         }
+
         let new = sorted(new);
         if new.is_empty() {
             return Ok(update);
         }
+
         let (mut garbage, mut dirty_bytes) = (Garbage::default(), 0);
         let mut edit = Edit {
             source,
@@ -210,6 +214,8 @@ impl DeltaUpdate {
             garbage: &mut garbage,
             dirty_bytes: &mut dirty_bytes,
         };
+
+        assert!(update.runs < u8::MAX, "a full checkpoint replaces a delta whose run numbers are used up");
         let mut delta_key = vec![update.runs];
         for (key, value) in new {
             delta_key.truncate(1);
@@ -218,6 +224,7 @@ impl DeltaUpdate {
                 edit.insert(&mut update.root, &delta_key, value)?;
             }
         }
+
         update.runs += 1;
         update.replaced = garbage.extents.others;
         update.extents.retain(|extent| !update.replaced.contains(extent));
@@ -246,6 +253,7 @@ pub(crate) fn replay(source: &Source, index: TreeRoot, delta: &Link) -> Result<R
     let mut written = StoredDelta { root: *delta, runs: 0, extents: Vec::new() };
     let root = TreeRoot::Disk(*delta);
     walk_tree(source, TreeId::IndexDelta, &root, &mut written.extents)?;
+
     let mut entries = Entries::default();
     let tree = Tree::new(source, TreeId::IndexDelta).with_mode(ReadMode::SinglePass);
     let mut cursor = Cursor::at_or_after(tree, &root, b"")?;
@@ -257,6 +265,7 @@ pub(crate) fn replay(source: &Source, index: TreeRoot, delta: &Link) -> Result<R
         entries.push(key, &value);
         cursor.next()?;
     }
+
     let mut restored = RestoredIndex { root: index, delta: Some(written), ..RestoredIndex::default() };
     let mut edit = Edit {
         source,
@@ -265,11 +274,13 @@ pub(crate) fn replay(source: &Source, index: TreeRoot, delta: &Link) -> Result<R
         garbage: &mut restored.garbage,
         dirty_bytes: &mut restored.dirty_bytes,
     };
+
     let entries = sorted(std::slice::from_ref(&entries));
     let (mut keys, mut loaded) = (SortedKeys::default(), 0);
     // Of several entries for one key, the last one wins.
     let newest: Vec<_> = entries.chunk_by(|a, b| a.0 == b.0).filter_map(<[_]>::last).collect();
     newest.iter().for_each(|(key, _)| keys.push(key));
+
     for (i, (key, value)) in newest.into_iter().enumerate() {
         if i == loaded {
             // An insert meets the error again if it matters.

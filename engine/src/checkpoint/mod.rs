@@ -137,6 +137,7 @@ impl CheckpointJob {
     pub fn run(mut self) -> Result<CheckpointDone, StoreError> {
         self.retired.clear();
         self.spent.clear();
+
         self.space.begin();
         let durable = self.write_new().and_then(|written| {
             trilith_failpoint::hit("beforeCommit");
@@ -144,6 +145,7 @@ impl CheckpointJob {
             trilith_failpoint::hit("afterCommit");
             durable
         });
+
         let durable = match durable {
             // A sync that failed for lack of space has stopped the store, and cannot be retried.
             Err(error) if error.is_no_space() && self.state.source.check_not_stopped().is_ok() => {
@@ -152,6 +154,7 @@ impl CheckpointJob {
             }
             durable => Ok(durable.inspect_err(|error| self.state.source.stop(error))?),
         };
+
         if durable.is_ok() && !self.light {
             self.freed.others.append(&mut self.freed.index);
         }
@@ -168,6 +171,7 @@ impl CheckpointJob {
             log::warn!("cannot read the index delta; writing the whole index instead: {error}");
             None
         });
+
         self.light = added.is_some();
         if let TreeRoot::Memory(index) = &self.state.trees[TreeId::Index as usize] {
             // Caches the sums, as writing the nodes would. Counts and hashes use them.
@@ -185,12 +189,15 @@ impl CheckpointJob {
             Some(delta) => take(&mut delta.replaced),
             None => self.durable.delta.iter().flat_map(|delta| delta.extents.iter().copied()).collect(),
         };
+
+        // Freed pages are held, not released: the previous checkpoint still refers to them.
         let of_index = if self.light { &[][..] } else { &self.freed.index };
         for extent in self.freed.others.iter().chain(of_index).chain(&written.replaced) {
             let held = self.space.hold(*extent);
             held.map_err(|page| source.corrupt(page, "bit of a page in use", 1, 0))?;
             source.invalidate(*extent);
         }
+
         let caches_index = !source.fits_os_cache()
             || self.durable.index().is_some_and(|index| index.sums.count >= CACHED_INDEX_ENTRIES_MIN);
         let mut out = PageWriter::new(&source, &mut self.space, self.checkpoint, caches_index);
@@ -200,11 +207,13 @@ impl CheckpointJob {
                 false => out.root(&self.state.trees[tree])?,
             };
         }
+
         if let Some(delta) = delta {
             out.allocated.clear();
             let root = out.root(&delta.root)?;
             written.delta = delta.written(root, take(&mut out.allocated));
         }
+
         out.flush()?;
         for (page, bytes) in self.space.touched_bitmaps(self.checkpoint) {
             source.write(&bytes, page)?;
@@ -222,7 +231,9 @@ impl CheckpointJob {
     fn commit(&mut self, written: WrittenRoots) -> Result<Durable, StoreError> {
         let WrittenRoots { roots, delta, mut replaced } = written;
         let source = &self.state.source;
+        // The pages must be durable before a meta page refers to them.
         source.sync()?;
+
         let meta = Meta {
             checkpoint: self.checkpoint,
             applied: self.state.applied,
@@ -232,11 +243,13 @@ impl CheckpointJob {
             high_water: self.space.used_end(),
             bitmap_slots: self.space.next_slots().collect(),
         };
+
         let slot = 1 - self.durable.slot;
         trilith_failpoint::hit("trilithBeforeMeta");
         source.write(&meta.encode(), slot)?;
         source.sync()?;
         source.end_checkpoint();
+
         self.freed.others.append(&mut replaced);
         self.space.commit();
         self.space.survey();

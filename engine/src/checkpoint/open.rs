@@ -47,6 +47,7 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
     let source = Arc::new(Source::new(options, file)?);
     // A crashed process may have left writes in the page cache. They must be durable before we build on them.
     source.sync()?;
+
     let (mut metas, mut errors) = (Vec::new(), Vec::new());
     for slot in [0, 1] {
         match read_meta(&source, slot) {
@@ -58,8 +59,11 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
             Err(error) => errors.push(error),
         }
     }
+
+    // A rejected checkpoint keeps its number, so that the next one is newer than both meta pages.
     metas.sort_by_key(|(_, meta)| std::cmp::Reverse(meta.checkpoint));
     let next_checkpoint = metas.first().map_or(0, |(_, meta)| meta.checkpoint) + 1;
+
     for (i, (slot, meta)) in metas.iter().enumerate() {
         match load(&source, *slot, meta) {
             Err(error @ StoreError::Io { .. }) => return Err(error),
@@ -82,6 +86,7 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
                     delta: index.delta.take(),
                     bolt_bytes: meta.bolt_bytes(),
                 };
+
                 // After a failed sync, the page cache may show this page although it never reached the disk.
                 source.rewrite(&source.read(*slot, PAGE)?, *slot)?;
                 source.sync()?;
@@ -117,6 +122,7 @@ fn create(options: &Options) -> Result<Arc<dyn File>, StoreError> {
         // Another process has created it in the meantime, and holds its lock.
         return open_locked(options, path, Open::Existing);
     }
+
     file.set_len(0).map_err(io("create"))?;
     file.allocate(0, RESERVED_PAGES * PAGE as u64).map_err(io("create"))?;
     let space = Space::empty();
@@ -127,6 +133,7 @@ fn create(options: &Options) -> Result<Arc<dyn File>, StoreError> {
         let meta = Meta::empty(slot, space.used_end(), space.next_slots().collect());
         file.write_all_at(&meta.encode(), slot * PAGE as u64).map_err(io("create"))?;
     }
+
     file.sync_data().map_err(io("create"))?;
     disk.rename(&new, path).map_err(io("create"))?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -155,14 +162,17 @@ pub(crate) fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Re
             source.file_pages(),
         ));
     }
+
     let regions = meta.high_water.div_ceil(REGION_PAGES);
     if meta.bitmap_slots.len() as u64 != regions {
         return Err(source.corrupt(slot, "region count", regions, meta.bitmap_slots.len() as u64));
     }
+
     let trees = meta.roots.map(TreeRoot::from);
     for id in TreeId::ALL {
         Tree::new(source, id).top(&trees[id as usize])?;
     }
+
     let (mut space, mut lost) = (Space::default(), false);
     for (region, bitmap_slot) in meta.bitmap_slots.iter().enumerate() {
         match read_bitmap(source, region, *bitmap_slot, meta.checkpoint) {
@@ -176,6 +186,7 @@ pub(crate) fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Re
             }
         }
     }
+
     if lost {
         let mut extents = Vec::new();
         walk(source, &trees, &mut extents)?;
@@ -187,9 +198,11 @@ pub(crate) fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Re
                 .map_err(|page| source.corrupt(page, "region", space.region_count() as u64, page))?;
         }
     }
+
     if space.used_end() != meta.high_water {
         return Err(source.corrupt(slot, "high water", space.used_end(), meta.high_water));
     }
+
     let [_, index, ..] = trees;
     let index = match &meta.delta {
         None => RestoredIndex { root: index, ..RestoredIndex::default() },

@@ -7,7 +7,7 @@ use std::mem::take;
 
 use crate::error::StoreError;
 use crate::file::source::Source;
-use crate::file::space::{REGION_PAGES, REGIONS_MAX, Space};
+use crate::file::space::{REGION_PAGES, REGIONS_MAX, RESERVED_PAGES, Space};
 use crate::page::compress::Compressor;
 use crate::page::extent::Extent;
 use crate::page::{Link, Location, PAGE, PageMut};
@@ -96,6 +96,7 @@ impl<'o> PageWriter<'o> {
         let mut bytes = *node.bytes();
         let mut page = PageMut(&mut bytes);
         self.write_large(node, &mut page, is_last)?;
+
         for i in 0..node.page().count() {
             if node.page().is_leaf() {
                 break;
@@ -108,22 +109,27 @@ impl<'o> PageWriter<'o> {
             };
             page.set_child(i, Location::Disk(link));
         }
+
         let sums = sums::of_node(node);
         if !sums.fit() {
             // Only damaged links can add up to sums this large.
             return Err(self.source.corrupt(node.page().id(), "sums below the page", 1 << 48, sums.count));
         }
+
+        debug_assert!(!page.view().refers_to_memory(), "a written page refers only to the file");
         page.clear_gap();
         let id = self.allocate(1)?;
         page.stamp(id, self.checkpoint);
         let link = Link { page: id, check: crc32c::crc32c(&bytes), sums };
         self.append(id, &bytes)?;
+
         // The writer needs most pages again soon. But of a tree that it only appends to, it needs just the last leaf.
         let is_appended = [TreeId::Key as u8, TreeId::IndexDelta as u8].contains(&node.page().tree());
         let is_cheap = node.page().tree() == TreeId::Index as u8 && !self.caches_index;
         if is_last || !(is_appended || is_cheap) || !node.page().is_leaf() {
             self.source.cache_page(&link, &bytes);
         }
+
         node.written_at.set(self.checkpoint, link);
         Ok(link)
     }
@@ -134,6 +140,7 @@ impl<'o> PageWriter<'o> {
         if node.blobs().next().is_none() {
             return Ok(());
         }
+
         let (mut packer, mut compressor) = (take(&mut self.packer), take(&mut self.compressor));
         let mut small = Vec::new();
         let put = &mut |bytes: &[u8], pages| {
@@ -144,6 +151,7 @@ impl<'o> PageWriter<'o> {
             }
             Ok(Extent { page: first, pages })
         };
+
         for (i, part, location) in node.memory_parts() {
             packer.add(page, (i, part), stored_form(node.blob(location), part, &mut compressor), put)?;
         }
@@ -165,6 +173,7 @@ impl<'o> PageWriter<'o> {
         let max = REGIONS_MAX as u64 * REGION_PAGES * PAGE as u64;
         let full = || StoreError::Full { path: self.source.path().to_owned(), max };
         let first = self.space.allocate(pages).ok_or_else(full)?;
+        assert!(first % REGION_PAGES >= RESERVED_PAGES, "data never overwrites a meta page or a bitmap");
         self.source.prepare(first, pages)?;
         self.allocated.push(Extent { page: first, pages: pages as u32 });
         Ok(first)
@@ -184,10 +193,16 @@ impl<'o> PageWriter<'o> {
 
     pub(crate) fn flush(&mut self) -> Result<(), StoreError> {
         if !self.buffer.is_empty() {
+            let end = self.buffer_page + (self.buffer.len() / PAGE) as u64;
+            assert!(
+                end <= self.source.file_pages(),
+                "pages are allocated in the file before they are written"
+            );
             self.source.write(&self.buffer, self.buffer_page)?;
             self.unsynced += self.buffer.len();
             self.buffer.clear();
         }
+
         if self.unsynced >= (self.synced / SYNC_STEP_DIVISOR).clamp(SYNC_BYTES_MIN, SYNC_BYTES_MAX) {
             self.synced += take(&mut self.unsynced);
             self.source.sync()?;

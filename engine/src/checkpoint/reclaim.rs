@@ -35,6 +35,10 @@ pub(crate) struct Reclaimer {
 impl Reclaimer {
     /// Registers a durable checkpoint with the extents that it has freed.
     pub(crate) fn add(&mut self, checkpoint: u64, generation: Arc<Generation>, extents: Vec<Extent>) {
+        assert!(
+            self.freed.back().is_none_or(|last| last.checkpoint <= checkpoint),
+            "checkpoints are added in order"
+        );
         self.freed.push_back(Freed { checkpoint, extents });
         self.pinned.push(Pinned { generation, extents: Vec::new(), pages: 0 });
     }
@@ -57,6 +61,7 @@ impl Reclaimer {
             }
             has_roots
         });
+
         while self.freed.front().is_some_and(|freed| freed.checkpoint < durable) {
             extents.extend(self.freed.pop_front().into_iter().flat_map(|freed| freed.extents));
         }

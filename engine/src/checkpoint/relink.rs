@@ -45,6 +45,7 @@ impl Relink<'_> {
                     dirty_bytes += self.node(own.child_at_mut(location));
                 }
             }
+
             own.relink_children();
             own.relink_large(|extent, live| {
                 !extent.is_sparse(live) && self.orphans.remove(&extent).is_some()

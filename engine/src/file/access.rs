@@ -167,6 +167,7 @@ impl<'a> Access<'a> {
         let (source, key) = (self.source, Key::page(link.page));
         #[cfg(test)]
         source.pages_read.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+
         let generation = self.generation.filter(|_| level.is_none_or(|level| level >= TOP_LEVEL_MIN));
         let slot = generation.map(|generation| &generation.top[link.page as usize % TOP_PAGES]);
         if let Some((page, check, bytes)) = slot.and_then(OnceLock::get)
@@ -175,6 +176,7 @@ impl<'a> Access<'a> {
             source.verify_kind(link.page, PageView(bytes), self.tree as u8, level)?;
             return Ok(CleanPage::Borrowed(bytes));
         }
+
         // Branches are few, and scans return to them, too.
         let is_branch = level != Some(0);
         let (bytes, in_bounds) = match source.cache.get(key, link.check, is_branch || !self.mode.is_scan()) {
@@ -182,12 +184,14 @@ impl<'a> Access<'a> {
             None => (self.load(Item::Page(*link), is_branch)?, false),
         };
         source.verify_kind(link.page, PageView(&bytes), self.tree as u8, level)?;
+
         if !in_bounds {
             if !fits(CleanPage::Cached(bytes.clone()))? {
                 return Ok(CleanPage::Cached(bytes));
             }
             source.cache.set_in_bounds(key);
         }
+
         if let Some(slot) = slot {
             slot.get_or_init(|| (link.page, link.check, bytes.clone()));
         }
@@ -241,12 +245,14 @@ impl<'a> Access<'a> {
                 source.check_in_file(item.page(), large.at as usize + large.stored as usize)?
             }
         }
+
         let read = self.read_without_waiting(item)?.map_or_else(|| self.read(item), Ok);
         let bytes = item.verify(source, read)?;
         if !self.mode.is_scan() {
             item.cache(source, bytes.clone(), Origin::Demand);
             return Ok(bytes);
         }
+
         source.os_cache.count_transit(item.blocks().1);
         // Reading a value from the operating system's cache again costs less than a second copy of a whole list.
         let is_cheap = matches!(item, Item::Large(_)) && source.fits_os_cache();
@@ -277,6 +283,7 @@ impl<'a> Access<'a> {
         let may_miss =
             (is_lookahead || self.mode == ReadMode::NonBlocking) && self.source.file.fd().is_some();
         let Some(generation) = self.generation.filter(|_| may_miss) else { return Ok(None) };
+
         let direct = !is_lookahead && os_cache.wants_direct();
         if !direct {
             let (offset, len) = item.span();
@@ -288,6 +295,7 @@ impl<'a> Access<'a> {
                 Attempt::Unknown | Attempt::WouldBlock => os_cache.mark_cold(),
             }
         }
+
         let origin = if is_lookahead { Origin::Scan } else { Origin::Miss };
         let pending =
             Box::new(Pending { generation: generation.clone(), tree: self.tree, item, direct, origin });
@@ -342,6 +350,7 @@ impl Pending {
             source.os_cache.reject_direct();
             return Ok(());
         }
+
         let verified = self.item.verify(source, read);
         let bytes = verified.inspect_err(|error| source.damage_log().record(self.tree, error, hint))?;
         self.item.cache(source, bytes, self.origin);

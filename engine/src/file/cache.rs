@@ -179,7 +179,8 @@ impl Queues {
 
     fn unlink(&mut self, entry: &Entry) {
         let fifo = &mut self.fifos[entry.queue as usize];
-        fifo.by_ticket.remove(&entry.ticket);
+        let removed = fifo.by_ticket.remove(&entry.ticket);
+        assert!(removed.is_some(), "each entry is in its queue");
         fifo.bytes -= entry.cost();
     }
 
@@ -315,6 +316,7 @@ impl Cache {
             Origin::Miss => Queue::Awaited,
         };
         let mut entry = Entry { bytes, checksum, in_bounds: false.into(), uses: 0.into(), queue, ticket: 0 };
+
         let mut table = self.table_mut(key);
         if let Some(old) = table.get(&key) {
             // Another reader was faster. Its entry may be awaited, and must then stay so.
@@ -324,10 +326,12 @@ impl Cache {
             queues.unlink(old);
             self.bytes.fetch_sub(old.cost(), Relaxed);
         }
+
         queues.push(queue, key, &mut entry);
         self.bytes.fetch_add(entry.cost(), Relaxed);
         table.insert(key, entry);
         drop(table);
+
         if key.is_value() {
             queues.values.insert(key);
         }
@@ -398,6 +402,9 @@ impl Cache {
     }
 
     fn evict(&self, queues: &mut Queues) {
+        let queued_bytes: usize = queues.fifos.iter().map(|fifo| fifo.bytes).sum();
+        assert_eq!(self.bytes(), queued_bytes, "the queues account for all cached bytes");
+
         self.release_awaited(queues);
         let capacity = self.capacity();
         for step in 0.. {
@@ -405,6 +412,7 @@ impl Cache {
             if self.bytes().saturating_sub(capacity) <= tolerated {
                 return;
             }
+
             let Some(key) = queues.candidate(capacity) else { return };
             if !self.requeue(queues, key, Queue::Main, false) {
                 if queues.head(Queue::Probation).is_some_and(|(_, head)| head == key) {

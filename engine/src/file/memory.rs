@@ -36,6 +36,7 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.memory.0.fetch_sub(self.bytes, Ordering::Relaxed);
+        let total = self.memory.0.fetch_sub(self.bytes, Ordering::Relaxed);
+        assert!(total >= self.bytes, "the total includes every live reservation");
     }
 }

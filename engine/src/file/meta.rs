@@ -46,8 +46,12 @@ const ROOT_SIZE_AT: usize = 24;
 const ROOT_CRC_AT: usize = 32;
 const ROOT_LIVE_AT: usize = 40;
 
-const _: () =
-    assert!(COUNTERS_AT + 8 * COUNTERS == ROOTS_AT && BITMAP_SLOTS_AT + REGIONS_MAX / 8 == CHECKSUM_AT);
+const _: () = {
+    assert!(COUNTERS_AT + 8 * COUNTERS == ROOTS_AT, "the roots follow the counters");
+    assert!(ROOTS_AT + ROOT_BYTES * ROOTS_USED as usize <= BITMAP_SLOTS_AT, "the roots fit their area");
+    assert!(BITMAP_SLOTS_AT + REGIONS_MAX / 8 == CHECKSUM_AT, "the bitmap slots fill the rest of the page");
+    assert!(UNSWEPT_REPAIRS < HISTORY_ID && HISTORY_ID < COUNTERS, "each counter has its own slot");
+};
 
 /// The content of a meta page.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,9 +113,11 @@ impl Meta {
         put_u64(&mut page, HIGH_WATER_AT, self.high_water);
         put_u32(&mut page, REGION_COUNT_AT, self.bitmap_slots.len() as u32);
         put_u32(&mut page, ROOT_COUNT_AT, ROOTS_USED);
+
         for (i, counter) in self.counters.iter().enumerate() {
             put_u64(&mut page, COUNTERS_AT + 8 * i, *counter);
         }
+
         for (i, root) in self.roots.iter().chain([&self.delta]).enumerate() {
             if let Some(link) = root {
                 let at = ROOTS_AT + ROOT_BYTES * i;
@@ -126,6 +132,7 @@ impl Meta {
         for (region, bitmap_slot) in self.bitmap_slots.iter().enumerate() {
             page[BITMAP_SLOTS_AT + region / 8] |= (*bitmap_slot as u8) << (region % 8);
         }
+
         let check = crc32c::crc32c(&page[..CHECKSUM_AT]);
         put_u32(&mut page, CHECKSUM_AT, check);
         page
@@ -140,6 +147,8 @@ impl Meta {
         if get_u32(page, CHECKSUM_AT) != check {
             return damaged("meta checksum", u64::from(get_u32(page, CHECKSUM_AT)), u64::from(check));
         }
+
+        // The checksum comes first, so that damage to these fields is not taken for another format.
         for (field, expected, found) in [
             ("format version", FORMAT, get_u32(page, VERSION_AT)),
             ("page size", PAGE as u32, get_u32(page, PAGE_SIZE_AT)),
@@ -153,6 +162,7 @@ impl Meta {
                 });
             }
         }
+
         let regions = get_u32(page, REGION_COUNT_AT) as usize;
         if regions == 0 || regions > REGIONS_MAX {
             return damaged("region count", REGIONS_MAX as u64, regions as u64);
@@ -163,6 +173,7 @@ impl Meta {
         if checkpoint > CHECKPOINT_MAX {
             return damaged("checkpoint", CHECKPOINT_MAX, checkpoint);
         }
+
         let mut meta = Meta::empty(checkpoint, get_u64(page, HIGH_WATER_AT), bitmap_slots);
         meta.applied = (get_u64(page, APPLIED_INDEX_AT), get_u64(page, APPLIED_TERM_AT));
         for (i, counter) in meta.counters.iter_mut().enumerate() {

@@ -98,6 +98,7 @@ impl Source {
             #[cfg(test)]
             fast_puts: Default::default(),
         };
+
         let bytes = source.file.len().map_err(source.io("read the length"))?;
         source.set_file_pages(bytes / PAGE as u64);
         Ok(source)
@@ -206,6 +207,7 @@ impl Source {
         if now <= end + growth(end) {
             return Ok(());
         }
+
         while now > end {
             let next = end.max(now.saturating_sub(TRUNCATE_STEP_PAGES));
             if let Err(error) = self.file.set_len(next * PAGE as u64).map_err(self.io("truncate")) {
@@ -389,6 +391,7 @@ impl Source {
         if found != link.check {
             return Err(self.corrupt(link.page, "checksum", u64::from(link.check), u64::from(found)));
         }
+
         let page = PageView(bytes);
         let by_revision = [TreeId::Index as u8, TreeId::IndexDelta as u8].contains(&page.tree());
         if page.0[ORDER_AT] != u8::from(by_revision) {
@@ -399,6 +402,7 @@ impl Source {
                 u64::from(page.0[ORDER_AT]),
             ));
         }
+
         page.validate().map_err(|bad| self.corrupt(link.page, bad.field, 0, bad.found))?;
         if page.refers_to_memory() {
             return Err(self.corrupt(link.page, "in-memory flag of a cell", 0, 1));

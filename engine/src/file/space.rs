@@ -15,6 +15,7 @@
 use std::sync::Arc;
 
 use crate::page::extent::Extent;
+use crate::page::value::{KEY_MAX, VALUE_MAX};
 use crate::page::{PAGE, get_u32, get_u64, put_u32, put_u64};
 
 /// Pages of a region: 128 MiB.
@@ -43,6 +44,15 @@ const CHECKPOINT_AT: usize = 8;
 const REGION_AT: usize = 16;
 const CHECKSUM_AT: usize = 20;
 const BITS_AT: usize = 32;
+
+const _: () = {
+    assert!(BITS_AT + 8 * WORDS <= BITMAP_BYTES, "a region's bitmap fits its slot");
+    assert!(BITMAP_AT[1] + (BITMAP_BYTES / PAGE) as u64 <= RESERVED_PAGES, "both slots are reserved");
+    assert!(VALUE_MAX.div_ceil(PAGE) as u64 <= EXTENT_PAGES_MAX, "the longest value fits one extent");
+    assert!(KEY_MAX.div_ceil(PAGE) as u64 <= EXTENT_PAGES_MAX, "the longest key fits one extent");
+    assert!(EXTENT_PAGES_MAX <= u16::MAX as u64, "a reference has 16 bits for the length of its extent");
+    assert!(REGIONS_MAX as u64 * REGION_PAGES < u32::MAX as u64, "the cache has 32 bits for a page number");
+};
 
 #[derive(Debug, Clone)]
 struct Region {
@@ -218,9 +228,11 @@ impl Space {
     /// Allocates contiguous pages within one region. Returns the first, or None if the file has its maximum size.
     pub(crate) fn allocate(&mut self, pages: u64) -> Option<u64> {
         assert!((1..=EXTENT_PAGES_MAX).contains(&pages), "the store bounds the length of keys and values");
+
         while self.regions.get(self.low_region).is_some_and(|r| r.free == 0) {
             self.low_region += 1;
         }
+
         for i in self.low_region.. {
             if i == self.regions.len() {
                 if i == REGIONS_MAX {
@@ -228,6 +240,7 @@ impl Space {
                 }
                 self.regions.push(Region::new());
             }
+
             let region = &mut self.regions[i];
             if u64::from(region.free) < pages || u64::from(region.run_max) < pages {
                 continue;
@@ -311,6 +324,7 @@ impl Space {
         if let Some(page) = extent.range().find(|page| !of_region(*page) || !self.is_used(*page)) {
             return Err(page);
         }
+
         let region = self.touch(at as usize);
         for page in extent.range() {
             let (word, mask) = bit(page);
@@ -334,6 +348,7 @@ impl Space {
             assert!(region.held[word] & mask != 0, "page {page} is released but was not held");
             region.held[word] &= !mask;
         }
+
         region.free += extent.pages;
         region.run_max = EXTENT_PAGES_MAX as u32;
         region.low_word = region.low_word.min(bit(extent.page).0);
@@ -402,6 +417,13 @@ impl Space {
             occupancy.held += count(&region.held);
             occupancy.free += u64::from(region.free);
         }
+        assert_eq!(
+            occupancy.used + occupancy.held + occupancy.free,
+            self.regions.len() as u64 * EXTENT_PAGES_MAX,
+            "each data page is used, held or free"
+        );
+
+        // Moves the end down, 64 pages at a time, while the used pages after it fit into the free ones before it.
         occupancy.target_end = self.regions.len() as u64 * REGION_PAGES;
         let mut used_after = 0;
         for (i, region) in self.regions.iter().enumerate().rev() {
@@ -489,6 +511,7 @@ impl Space {
             // The newest checkpoint omits this region.
             self.regions.push(Region { slot, ..Region::new() });
         }
+
         let r = &mut self.regions[region];
         let mut held = Vec::new();
         for (w, bits) in older.0.iter().enumerate() {
@@ -541,6 +564,7 @@ pub(crate) fn decode_bitmap(bytes: &[u8], region: usize, newest: u64) -> Option<
     if !good {
         return None;
     }
+
     let mut used = Box::new([0; WORDS]);
     for (i, word) in used.iter_mut().enumerate() {
         *word = get_u64(bytes, BITS_AT + 8 * i);

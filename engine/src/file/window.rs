@@ -37,6 +37,7 @@ impl Window {
             self.run_start = start;
         }
         self.run_end = start + len;
+
         if start < self.offset || start + len > self.offset + self.bytes.len() as u64 {
             let wanted = (2 * (start - self.run_start)).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
             let wanted = wanted.min(extent_start + large.extent.bytes() - start);

@@ -40,6 +40,7 @@ impl Placement {
         if offset == 0 || offset + u64::from(pages) > REGION_PAGES {
             self.end = self.end.next_multiple_of(REGION_PAGES) + RESERVED_PAGES;
         }
+
         let extent = Extent { page: self.end, pages };
         self.end += u64::from(pages);
         extent

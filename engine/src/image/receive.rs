@@ -52,6 +52,7 @@ pub fn install_image(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), Stor
         if extent == Extent::single(META_RECORD) {
             break Meta::decode(bytes.try_into().expect("the record has one page")).ok();
         }
+
         let expected = placement.place(extent.pages);
         if extent != expected || placement.regions() > REGIONS_MAX {
             return Err(corrupt(from, extent.page, "position in the image", expected.page, extent.page));
@@ -117,6 +118,7 @@ impl Input<'_> {
                 extent.pages.into(),
             ));
         }
+
         let bytes = self.take(extent.bytes() as usize)?;
         match crc32c::crc32c(bytes) {
             found if found == check => Ok((extent, bytes)),

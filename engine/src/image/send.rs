@@ -130,6 +130,7 @@ impl Visit {
                 return Ok(());
             }
             let put = &mut |bytes: &[u8], pages| Ok(records.push_extent(bytes, pages));
+
             match location {
                 Location::Memory(location) => {
                     let stored = stored_form(self.original.dirty().blob(location), part, compressor);
@@ -146,6 +147,7 @@ impl Visit {
             }
             self.packed_parts += 1;
         }
+
         self.is_packed = true;
         packer.finish(&mut copy, &mut |bytes, pages| Ok(records.push_extent(bytes, pages)))
     }
@@ -209,6 +211,7 @@ impl Image {
             self.has_ended = true;
             return Ok(());
         };
+
         let (tree, root) = self.root.view().with_mode(ReadMode::SinglePass).tree(id);
         let Some(visit) = self.path.last_mut() else {
             match root {

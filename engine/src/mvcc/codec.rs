@@ -207,6 +207,7 @@ impl Pair<'_> {
             + numbers
                 .map(|(_, number)| if number == 0 { 0 } else { 1 + varint_len(number as u64) })
                 .sum::<usize>();
+
         let buffer = chunks.begin(len);
         put_bytes_field(buffer, 0x0a, self.key);
         for (tag, number) in self.numbers() {
@@ -269,7 +270,7 @@ pub(super) fn parse_pair(pair: &[u8]) -> Option<(&[u8], Live, i64)> {
 
 impl Chunks {
     fn begin(&mut self, len: usize) -> &mut BytesMut {
-        debug_assert!(self.0.is_empty(), "the last piece was taken");
+        assert!(self.0.is_empty(), "the last piece was taken");
         if self.0.capacity() < len {
             self.0 = BytesMut::with_capacity(len.max(CHUNK_BYTES));
         }

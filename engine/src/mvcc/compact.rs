@@ -56,6 +56,7 @@ impl Store {
         if revision > current {
             return Err(StoreError::Future);
         }
+
         let finished = self.view().finished_compaction()? >= compacted;
         if self.removal.running.is_none() && finished {
             self.removal.settled = true;
@@ -63,6 +64,7 @@ impl Store {
         if finished {
             self.removal.hash = Some((compacted, revision));
         }
+
         let marker = RevisionKey::new(Revision { main: revision, sub: 0 }, false);
         self.insert(TreeId::Meta, SCHEDULED, &marker)?;
         self.set_counter(COMPACT_REVISION, (revision + 1) as u64);
@@ -88,6 +90,7 @@ impl Store {
         let removal = &mut self.removal;
         let mut hash = None;
         let target = state.view().compact_revision();
+
         let running = match &mut removal.running {
             // A root older than the target lacks the revisions that make others obsolete.
             Some(running) if running.target > target => return Ok(None),
@@ -112,6 +115,7 @@ impl Store {
                 removal.running.insert(RunningCompaction { target, position, hash: None, rest: None })
             }
         };
+
         let (target, position, rest) = (running.target, running.position.clone(), running.rest.take());
         let (restarts, spent) = (removal.restarts, removal.take_spent());
         Ok(Some(CompactionJob { state, target, restarts, position, limit, hash, rest, spent }))
@@ -132,6 +136,7 @@ impl Store {
         if obsolete.is_done() {
             return Ok(0);
         }
+
         self.removal.batch = self.state.batch;
         let mut left = work.max(1);
         let lists = [
@@ -147,6 +152,7 @@ impl Store {
                 list.removed = self.remove_sorted(tree, &list.keys, successor, run, &mut left)?;
             }
         }
+
         let mut obsolete = obsolete.take();
         // A piece of another compaction than the running one was only done twice.
         if let Some(running) = &mut self.removal.running
@@ -164,6 +170,7 @@ impl Store {
                 None => self.finish_compaction(obsolete.target)?,
             }
         }
+
         self.removal.spent.extend([obsolete.history.keys, obsolete.index.keys]);
         Ok(work.max(1) - left)
     }
@@ -194,6 +201,7 @@ impl Store {
                 }
             }
         };
+
         self.remove_obsolete(&mut obsolete, budget)?;
         if !obsolete.is_done() {
             self.removal.piece = Some(obsolete);

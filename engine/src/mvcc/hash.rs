@@ -83,6 +83,7 @@ impl<'a> View<'a> {
         if let Some(kept) = kept.find(|kept| kept.revision == revision) {
             return Ok((kept.hash, kept.before, revision));
         }
+
         let compacted = self.compact_revision();
         let revision = if revision == 0 { self.revision() } else { revision };
         if revision > 0 && revision < compacted {
@@ -94,6 +95,7 @@ impl<'a> View<'a> {
         if revision < 0 {
             return Ok((crc32c::crc32c(b"key"), compacted, revision));
         }
+
         Ok((self.scanning().hash_between(compacted, revision, false)?, compacted, revision))
     }
 
@@ -157,6 +159,7 @@ impl<'a> View<'a> {
         let (middle, end) = (first_of(compacted + 1), first_of(revision + 1));
         let above = self.sums(TreeId::Key, Some(&middle), Some(&end))?;
         let below = self.sums(TreeId::Key, None, Some(&middle))?;
+
         let settled = self.finished_compaction()? >= compacted;
         let fewer_above = settled && above.count < below.count;
         let lookups = if fewer_above { above.count } else { below.count };
@@ -171,6 +174,7 @@ impl<'a> View<'a> {
         } else {
             None
         };
+
         let hash = match superseded {
             _ if below.count == 0 => name,
             None => self.kept(name, compacted, revision, compacts)?,
@@ -179,6 +183,7 @@ impl<'a> View<'a> {
                 crc::combine(name, kept.crc, kept.bytes)
             }
         };
+
         Ok(crc::combine(hash, above.crc, above.bytes))
     }
 
@@ -197,6 +202,7 @@ impl<'a> View<'a> {
             superseded.extend(entry.map(|(at, tombstone)| RevisionKey::new(at, tombstone)));
             superseded.len() <= len_max
         };
+
         // The newest compacted entry of the current key, until a later one supersedes it.
         let (mut key, mut newest) = (Vec::new(), None);
         let mut cursor = self.seek(TreeId::Index, b"")?;
@@ -211,6 +217,7 @@ impl<'a> View<'a> {
             if !supersede(gone) {
                 return Ok(None);
             }
+
             let older = match at.main {
                 main if main <= compacted => newest.replace((at, is_tombstone(&cursor)?)),
                 main if main <= kept_at => newest.take(),
@@ -221,6 +228,7 @@ impl<'a> View<'a> {
             }
             cursor.next()?;
         }
+
         supersede(newest.filter(|(_, tombstone)| *tombstone));
         superseded.sort_unstable_by(|a, b| a[..].cmp(&b[..]));
         Ok(Some(superseded))
@@ -238,6 +246,7 @@ impl<'a> View<'a> {
         if self.kept_at(compacted, revision, compacts)? != revision {
             return Ok(superseded);
         }
+
         let mut probe = Vec::new();
         self.each(compacted + 1, revision, |at, _, cursor| {
             let pair = cursor.value()?;
@@ -251,6 +260,7 @@ impl<'a> View<'a> {
             }
             Ok(())
         })?;
+
         superseded.sort_unstable_by(|a, b| a[..].cmp(&b[..]));
         Ok(superseded)
     }

@@ -5,7 +5,7 @@
 //! attached to each lease. A transaction changes all three together, and one publish makes the change visible. So a
 //! start rebuilds nothing, and a reader never sees half a transaction.
 //!
-//! Promises:
+//! Invariants:
 //! - Every change creates a new revision, and no revision is ever rewritten.
 //! - Reads at a revision return the same result until that revision is compacted.
 //! - `Key` holds exactly the entries that etcd would hold after the same requests, so hashes and snapshots are equal.

@@ -6,7 +6,7 @@
 //! since the last compaction, only their keys are looked up: the work is then proportional to what was written, not
 //! to the number of keys.
 //!
-//! Promises:
+//! Invariants:
 //! - Every revision in a result is obsolete by the rule in `compact`, and stays so.
 //! - A piece is bounded in memory and time.
 //! - The pages from which the writer will remove entries are read and verified here, not on the writer's thread.
@@ -89,6 +89,7 @@ impl CompactionJob {
             Some(rest) => *rest,
             None => self.scan()?,
         };
+
         let mut budget = self.state.source.preload_bytes();
         for (tree, list) in [(TreeId::Key, &mut obsolete.history), (TreeId::Index, &mut obsolete.index)] {
             list.loaded = list.removed..list.removed;
@@ -98,6 +99,11 @@ impl CompactionJob {
                 list.loaded.end = bulk::preload(&tree, root, &list.keys, list.removed, &mut budget)?;
             }
         }
+
+        assert!(
+            obsolete.index.loaded.is_empty() || obsolete.history.loaded.end == obsolete.history.keys.len(),
+            "an entry leaves the history before it leaves the index"
+        );
         Ok(obsolete)
     }
 
@@ -105,6 +111,7 @@ impl CompactionJob {
         let view = self.state.view().scanning();
         let hash =
             self.hash.map(|(before, revision)| view.hash_of_compaction(before, revision)).transpose()?;
+
         let mut scan = Scan::new(view, self.target, self.limit);
         let next = match &self.position {
             Position::Index(from) => scan.scan_index(from)?,
@@ -116,12 +123,14 @@ impl CompactionJob {
                 None => scan.scan_index(b"")?,
             },
         };
+
         let Scan { index, mut history, .. } = scan;
         history.sort_unstable();
         if let Some(pair) = history.windows(2).find(|pair| pair[0] == pair[1]) {
             let key = RevisionKey::new(pair[0].0, pair[0].1);
             return Err(inconsistent(TreeId::Index, "two entries for a revision", &key));
         }
+
         let mut keys = SortedKeys::default();
         history.iter().for_each(|(revision, tombstone)| keys.push(&RevisionKey::new(*revision, *tombstone)));
         Ok(ObsoleteRevisions {
@@ -201,6 +210,7 @@ impl<'a> Scan<'a> {
                 key.clear();
                 key.extend_from_slice(user_key);
             }
+
             self.scanned += 1;
             if revision.main > self.target {
                 self.finish_key(&key, newest.take());
@@ -213,6 +223,7 @@ impl<'a> Scan<'a> {
             }
             cursor.next()?;
         }
+
         self.finish_key(&key, newest);
         Ok(None)
     }
@@ -222,6 +233,7 @@ impl<'a> Scan<'a> {
         if self.target - finished >= LOOKUP_REVISIONS_MAX {
             return Ok(None);
         }
+
         let start = RevisionKey::new(Revision { main: finished, sub: 0 }, false);
         // Counts them first, without reading the pairs, which may be large.
         let (mut count, mut cursor) = (0, self.view.seek(TreeId::Key, &start)?);
@@ -232,6 +244,7 @@ impl<'a> Scan<'a> {
             }
             cursor.next()?;
         }
+
         let (mut keys, mut bytes) = (Vec::new(), 0);
         cursor = self.view.seek(TreeId::Key, &start)?;
         while self.is_covered(&cursor)? {
@@ -247,6 +260,7 @@ impl<'a> Scan<'a> {
             keys.push(key.to_vec());
             cursor.next()?;
         }
+
         keys.sort_unstable();
         keys.dedup();
         Ok(Some(keys))

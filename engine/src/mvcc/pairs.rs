@@ -101,6 +101,7 @@ impl<'a> View<'a> {
         let mut steps = LOOKAHEAD_STEPS;
         let next = std::iter::from_fn(|| keys.next_within(&mut steps).ok()?);
         let mut wanted: Vec<_> = next.take(LOOKAHEAD_KEYS).map(|key| key.modified).collect();
+
         for _ in 0..LOOKAHEAD_ROUNDS {
             let (mut misses, mut bytes) = (Vec::new(), 0);
             for revision in std::mem::take(&mut wanted) {

@@ -59,6 +59,7 @@ impl<'a> View<'a> {
             let (position, probe) = (Position::Single(found), Vec::new());
             return Ok(Keys { view: *self, revision, end: None, position, key, begun: false, probe });
         }
+
         let mut probe = Vec::with_capacity(range.start.len() + codec::INDEX_SUFFIX);
         let position = match range.end {
             None => match self.newest_at(range.start, revision, &mut probe)? {
@@ -70,6 +71,7 @@ impl<'a> View<'a> {
                 Position::At(self.seek(TreeId::Index, &probe)?)
             }
         };
+
         let end = range.end.filter(|end| !end.is_empty()).map(<[u8]>::to_vec);
         let key = match range.end {
             None => {
@@ -86,12 +88,14 @@ impl<'a> View<'a> {
     fn newest_pair(&self, key: &[u8], revision: i64) -> Result<Option<(Value<'a>, Found<'a>)>, StoreError> {
         let modified = self.state.newest.as_ref().and_then(|newest| newest.find(key, self.revision()));
         let Some(modified) = modified.filter(|modified| modified.main <= revision) else { return Ok(None) };
+
         let pair = match self.get(TreeId::Key, &RevisionKey::new(modified, false)) {
             Ok(Some(pair)) => pair,
             Err(miss @ StoreError::NotCached(_)) => return Err(miss),
             // The lookup in the index meets an error again if it matters.
             Ok(None) | Err(_) => return Ok(None),
         };
+
         // The cache may name a pair of another key with the same hash.
         let Some((_, live, _)) = parse_pair(&pair).filter(|(found, ..)| *found == key) else {
             return Ok(None);
@@ -261,6 +265,7 @@ impl<'a> Keys<'a> {
             let live = u64::try_from(live);
             return live.map(Some).map_err(|_| inconsistent(TreeId::Index, "wrong count of live keys", from));
         }
+
         let mut count = 0;
         while self.advance(steps)?.is_some() {
             count += 1;
@@ -296,6 +301,7 @@ impl<'a> Keys<'a> {
                     if self.begun && *key <= *self.key {
                         return Err(inconsistent(TreeId::Index, "keys out of order", &key));
                     }
+
                     (self.key, self.begun) = (key, true);
                     if self.end.as_ref().is_some_and(|end| *self.key >= **end) {
                         return Ok(None);
@@ -325,6 +331,7 @@ impl<'a> Keys<'a> {
         if self.revision_here(&cursor)?.is_none() {
             return Ok((newest, cursor));
         }
+
         // The key has many versions. Seeks to its last one, which is the answer to a read at the current revision.
         codec::index_key_after(&mut self.probe, &self.key);
         let mut last = self.view.seek_before(TreeId::Index, &self.probe)?;
@@ -379,6 +386,7 @@ impl Changes<'_> {
             self.cursor = None;
             return Ok(None);
         }
+
         let pair = cursor.value()?;
         let (kv, key) = pair
             .and_then(|pair| self.chunks.copy_pair(&pair))

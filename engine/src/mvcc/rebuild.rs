@@ -25,6 +25,7 @@ pub(crate) fn index_record(
     if !(1..=NUMBER_MAX).contains(&revision.main) || !(0..=i64::from(u32::MAX)).contains(&revision.sub) {
         return Err("the revision is out of range");
     }
+
     let (key, live, modified) = parse_pair(pair).ok_or("the value is not a key-value pair")?;
     if tombstone {
         index_value.clear();
@@ -39,6 +40,7 @@ pub(crate) fn index_record(
         }
         live.encode(false, index_value);
     }
+
     codec::index_key(record, key, revision);
     Ok(revision.main)
 }
@@ -74,6 +76,7 @@ impl Indexer {
             self.key.clear();
             self.key.extend_from_slice(key);
         }
+
         self.value.clear();
         self.value.extend_from_slice(index_value);
         if self.live.is_some() {
@@ -109,6 +112,7 @@ impl Store {
                 .ok_or_else(|| codec::inconsistent(TreeId::Meta, "malformed revision", name))?;
             compacted = compacted.max(revision.main);
         }
+
         self.set_counter(CURRENT_REVISION, newest.max(compacted).max(0) as u64);
         self.set_counter(COMPACT_REVISION, (compacted + 1) as u64);
         Ok(())

@@ -100,6 +100,7 @@ impl Reconstruction {
     pub(crate) fn finish(self, tree: TreeId, matches: impl Fn(&[Entry]) -> bool) -> Option<Vec<Entry>> {
         let (order, mut entries) = (Order::of(tree), self.entries);
         entries.sort_unstable_by(|a, b| order.compare(&a.0, &b.0));
+
         if tree == TreeId::Index {
             for i in 1..entries.len() {
                 let (key, value) = &entries[i - 1];
@@ -112,6 +113,7 @@ impl Reconstruction {
                 codec::after_a_put(&mut entries.first_mut()?.1);
             }
         }
+
         let is_proven = if tree == TreeId::Key { self.is_compacted } else { matches(&entries) };
         (is_proven && !self.failed).then_some(entries)
     }
@@ -123,6 +125,7 @@ pub(crate) fn scan(view: View<'_>, tree: TreeId, parts: &mut [Reconstruction]) -
     if parts.is_empty() || parts.windows(2).any(|pair| pair[0].span.contains(order, pair[1].span.start())) {
         return Ok(false);
     }
+
     let (compacted, mut key) = (view.compact_revision(), Vec::new());
     match tree {
         TreeId::Key if view.finished_compaction()? < compacted => scan_index(view, |entry| {

@@ -77,11 +77,13 @@ impl Txn<'_> {
             Some(old) => old,
             None => self.view().newest_at(key, self.main, &mut buffers.key)?.and_then(|(_, live)| live),
         };
+
         let live = next_version(key, old, self.main, lease)?;
         let (kv, kept_key) = Pair { key, value, modified: self.main, live }.encode(&mut buffers.chunks);
         if indexed.is_none() {
             live.encode(old.is_some(), &mut buffers.value);
         }
+
         let leases = (old.map_or(0, |live| live.lease), lease);
         let change = Change { revision: self.next_revision(), deleted: false, key: kept_key, kv };
         self.write(buffers, change, leases, indexed.is_some())
@@ -153,6 +155,7 @@ impl Txn<'_> {
             if keys.is_empty() {
                 return Ok(self.count - before);
             }
+
             for key in &keys {
                 // Going on would find the same attachment again.
                 if self.delete_range(KeyRange { start: key, end: None })? == 0 {
@@ -197,13 +200,16 @@ impl Txn<'_> {
         let begun = indexed || self.count > 0;
         let written = self.store.append(TreeId::Key, &key, &change.kv);
         written.inspect_err(|error| self.stop_if(begun, error))?;
+
         let written = self.write_rest(buffers, &change, leases, indexed);
         written.inspect_err(|error| self.stop_if(true, error))?;
         self.count += 1;
+
         if self.store.is_fork() {
             self.store.newest.evict(&change.key, self.main);
             return Ok(());
         }
+
         let is_short_put = !change.deleted && change.kv.len() <= VALUE_INLINE_MAX;
         self.store.newest.record(&change.key, change.revision, is_short_put);
         self.changes.push(change);
@@ -218,6 +224,7 @@ impl Txn<'_> {
         indexed: bool,
     ) -> Result<(), StoreError> {
         if self.count == 0 {
+            assert_eq!(self.main, self.view().revision() + 1, "a transaction takes the next revision");
             // From the first change on, the transaction reads at its own revision.
             self.store.set_counter(CURRENT_REVISION, self.main as u64);
         }

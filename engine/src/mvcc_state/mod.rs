@@ -19,9 +19,9 @@ pub(crate) const COUNTER_NAMES: [&str; 2] = ["current revision", "compact revisi
 /// from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct Revision {
-    /// The transaction.
+    /// The number of the transaction, which clients see as the revision.
     pub main: i64,
-    /// The change within it.
+    /// The position of the change within that transaction.
     pub sub: i64,
 }
 

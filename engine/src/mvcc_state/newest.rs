@@ -32,6 +32,12 @@ const TAG_BITS: u32 = 24;
 const MAIN_BITS: u32 = 32;
 const SUB_BITS: u32 = 8;
 
+const _: () = {
+    assert!(TAG_BITS + MAIN_BITS + SUB_BITS == u64::BITS, "an entry is one atomic word");
+    assert!(SHARD_BITS_MAX <= TAG_BITS, "the tag selects the bucket");
+    assert!(size_of::<Bucket>() == 64, "a bucket is one cache line");
+};
+
 /// A bucket. An entry holds a tag of the key's hash and the lower bits of its newest revision; 0 is an empty entry.
 #[derive(Debug, Default)]
 #[repr(align(64))]
@@ -57,6 +63,7 @@ impl Hash {
             let product = u128::from(hash ^ word) * u128::from(ODD);
             (product >> 64) as u64 ^ product as u64
         };
+
         let (words, rest) = key.as_chunks::<8>();
         let hash = words.iter().fold(ODD, |hash, word| mix(hash, u64::from_le_bytes(*word)));
         let mut last = [0; 8];
@@ -104,6 +111,7 @@ impl NewestCache {
         if entry == 0 || bucket.changed.load(Ordering::Relaxed) > now as u64 {
             return None;
         }
+
         // Restores the upper bits: the entry means the last revision up to `now` with these lower bits. If the entry
         // is older than that, the result names another key's pair or none, never an old version of this key: a later
         // put would have replaced the entry.
@@ -135,6 +143,7 @@ impl NewestCacheWriter {
 
     /// Records a change to a key. `cacheable` says whether readers may find its new pair through the cache.
     pub(crate) fn record(&mut self, key: &[u8], revision: Revision, cacheable: bool) {
+        assert!(self.batch.last().is_none_or(|(_, last, _)| *last < revision), "revisions only grow");
         let hash = Hash::of(key);
         prefetch(self.table.bucket(hash));
         self.batch.push((hash, revision, cacheable && revision.sub < 1 << SUB_BITS));
@@ -206,6 +215,7 @@ impl Bucket {
                 _ => {}
             }
         }
+
         let slot = own.or(free);
         if entry != 0 || own.is_some() {
             self.entries[slot.unwrap_or(main as usize % BUCKET_ENTRIES)].store(entry, Ordering::Release);

@@ -43,6 +43,7 @@ impl Compressor {
             // The only error is a lack of memory, and then values are stored as they are.
             None => self.zstd.insert(zstd::bulk::Compressor::new(ZSTD_LEVEL).ok()?),
         };
+
         let len_max = value.len() - value.len() / 8;
         self.buffer.clear();
         self.buffer.reserve(len_max);

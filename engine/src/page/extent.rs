@@ -39,7 +39,7 @@ impl Extent {
         Extent { page, pages: 1 }
     }
 
-    /// Its page numbers. Saturates, since a damaged file can name any page.
+    /// The page numbers, from first to last. Saturates, since a damaged file can name any page.
     pub(crate) fn range(self) -> Range<u64> {
         self.page..self.page.saturating_add(u64::from(self.pages))
     }

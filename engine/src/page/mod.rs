@@ -77,6 +77,20 @@ pub(crate) const PREFIX_MAX: usize = KEY_PREFIX - 4;
 /// A page number with this bit is really an index into the node's side table. It never appears on disk.
 const IN_MEMORY: u64 = 1 << 47;
 
+const _: () = {
+    assert!(PAGE <= u16::MAX as usize, "offsets within a page fit 16 bits");
+    assert!(PREFIX_AT + 2 <= HEADER && LINK_LIVE_AT + 6 == LINK_BYTES, "the fields fit their records");
+    assert!(
+        KEY_PREFIX + LARGE_REF_BYTES <= KEY_INLINE_MAX,
+        "a large key takes no more room than an inline one"
+    );
+    assert!(LARGE_REF_BYTES <= VALUE_INLINE_MAX, "a large value takes no more room than an inline one");
+    let leaf_cell_max = SLOT_BYTES + LEAF_CELL_HEAD + KEY_INLINE_MAX + VALUE_INLINE_MAX;
+    let branch_cell_max = SLOT_BYTES + BRANCH_CELL_HEAD + KEY_INLINE_MAX;
+    assert!(2 * leaf_cell_max <= PAGE - HEADER, "a leaf holds at least two cells, so that it can split");
+    assert!(2 * branch_cell_max <= PAGE - HEADER, "a branch holds at least two cells, so that it can split");
+};
+
 pub(crate) fn get_u16(bytes: &[u8], at: usize) -> usize {
     usize::from(u16::from_le_bytes([bytes[at], bytes[at + 1]]))
 }
@@ -396,10 +410,12 @@ impl PageMut<'_> {
 
     /// Inserts a slot and a cell of `bytes` bytes. Returns the cell's offset. The caller fills the cell and the head.
     fn open_cell(&mut self, i: usize, bytes: usize) -> usize {
+        assert!(i <= self.view().count(), "slots have no gaps");
         assert!(self.view().free_bytes() >= bytes + SLOT_BYTES, "the caller splits full pages");
         if self.view().gap_bytes() < bytes + SLOT_BYTES {
             self.compact();
         }
+
         let count = self.view().count();
         let at = get_u16(self.0, CELLS_AT) - bytes;
         let slot = slot_at(i);
@@ -432,6 +448,7 @@ impl PageMut<'_> {
             // The first cell of a branch has no key, but the cell that it displaced now needs a head.
             return self.refresh_heads();
         }
+
         let other = if i == first { first + 1 } else { first };
         let shared = match other < page.count() {
             true => common_prefix_len(&page.stem(other)[..page.prefix_bytes()], stem),
@@ -588,6 +605,7 @@ impl PageMut<'_> {
     /// Removes cells, given in ascending order: one pass over the slots.
     pub(crate) fn remove_many(&mut self, cells: &[usize]) {
         let Some(&first) = cells.first() else { return };
+
         let (mut kept, mut dead) = (first, 0);
         let mut removed = cells.iter().peekable();
         for i in first..self.view().count() {
@@ -598,6 +616,8 @@ impl PageMut<'_> {
             self.0.copy_within(slot_at(i)..slot_at(i + 1), slot_at(kept));
             kept += 1;
         }
+
+        assert!(removed.next().is_none(), "the cells exist and ascend");
         put_u16(self.0, COUNT_AT, kept);
         self.add_dead(dead);
     }
@@ -617,7 +637,7 @@ impl PageMut<'_> {
         self.0[at..at + bytes].copy_from_slice(&from.0[start..start + bytes]);
     }
 
-    /// Closes the holes between cells.
+    /// Moves the cells together, so that all free bytes are in the gap.
     fn compact(&mut self) {
         let old = *self.0;
         let old = PageView(&old);
@@ -628,6 +648,8 @@ impl PageMut<'_> {
             self.0[at..at + bytes].copy_from_slice(&old.0[start..start + bytes]);
             put_u16(self.0, slot_at(i), at);
         }
+
+        assert_eq!(at - slot_at(old.count()), old.free_bytes(), "the header accounts for every cell");
         put_u16(self.0, CELLS_AT, at);
         put_u16(self.0, DEAD_AT, 0);
     }

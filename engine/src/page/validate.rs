@@ -88,6 +88,7 @@ impl PageView<'_> {
                 }
                 continue;
             }
+
             let (key, large) = self.key(i);
             let stem = if large { key } else { order.stem(key) };
             if stem.len() < prefix {
@@ -106,6 +107,7 @@ impl PageView<'_> {
                 }
             }
         }
+
         if any_large {
             self.large_refs().try_for_each(|(_, part, large)| large.fault(part).map_or(Ok(()), Err))?;
         }
@@ -162,6 +164,15 @@ impl PageView<'_> {
             end += if large { LARGE_REF_BYTES } else { value };
         }
         if is_key && end <= PAGE { Ok((at, end)) } else { bad("cell length", key) }
+    }
+
+    /// Whether a new key sorts between the cells `i - 1` and `i` of a leaf, as far as their keys are inline.
+    pub(crate) fn sorts_before_cell(self, i: usize, key: &[u8]) -> bool {
+        let inline_key = |i| Some(self.key(i)).filter(|(_, is_large)| !is_large).map(|(key, _)| key);
+        let before = i.checked_sub(1).and_then(inline_key);
+        let after = (i < self.count()).then_some(i).and_then(inline_key);
+        before.is_none_or(|before| self.order().compare(before, key).is_lt())
+            && after.is_none_or(|after| self.order().compare(key, after).is_lt())
     }
 
     /// Whether any cell refers to something that is not on disk. The page must be valid.

@@ -86,6 +86,7 @@ impl Patch {
             (DamagedItem::Large(_), _) => return None,
             _ => {
                 let (node, dirty_bytes) = build(&state.source, lost.damage.tree, entries, level)?;
+                debug_assert!(is_compacted || sums::of_node(&node) == lost.sums, "a patch has the lost sums");
                 Patch::new(state, lost, Content::Subtree(node), dirty_bytes)
             }
         };

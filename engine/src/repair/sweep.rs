@@ -109,6 +109,7 @@ impl Store {
             return;
         }
 
+        assert!(self.is_sweeping, "one sweep runs at a time");
         self.is_sweeping = false;
         self.rewrite_checkpoints();
         match sweep.outcome {

@@ -39,6 +39,7 @@ impl Edit<'_> {
             *root = TreeRoot::Memory(self.load_root(&link.clone())?);
         }
         let TreeRoot::Memory(top) = root else { return Ok(1) };
+
         let before = *self.dirty_bytes;
         let mut loaded = 1;
         if top.page().level() <= work.level {
@@ -63,6 +64,7 @@ impl Edit<'_> {
             let child = self.child_mut(branch, i)?;
             return self.relocate_below(child, work, target_end);
         }
+
         let count = work.count.min(branch.page().count() - i);
         let mut left = count;
         if self.may_pack(branch, i, count)? {
@@ -85,6 +87,7 @@ impl Edit<'_> {
         let has_extents = !extents_to_rewrite(child.page(), target_end).is_empty();
         let is_past_end = matches!(branch.child(i), Location::Disk(link) if link.page >= target_end);
         drop(child);
+
         if is_past_end || has_extents {
             let child = self.child_mut(branch, i)?;
             if has_extents {
@@ -111,6 +114,7 @@ impl Edit<'_> {
     fn pack(&mut self, branch: &mut Node, i: usize, count: usize) -> Result<usize, StoreError> {
         let Some(packing) = self.packing(branch, i, count)? else { return Ok(count) };
         let is_leaf = branch.page().level() == 1;
+
         for at in 0..count {
             let child = self.child_mut(branch, i + at)?;
             let child = self.own(child);
@@ -125,20 +129,24 @@ impl Edit<'_> {
                 false => self.load_large(child, |_| true)?,
             }
         }
-        // Nothing fails from here on.
+
+        // Nothing fails from here on. A placeholder keeps the first neighbour's cell in the parent.
         let mut neighbours = Vec::with_capacity(count);
         for _ in 1..count {
             neighbours.push(self.drop_child(branch, i + 1));
         }
-        let hole = Arc::new(self.bare_node(branch.page().level() - 1));
+        let placeholder = Arc::new(self.bare_node(branch.page().level() - 1));
         let location = branch.child_in_memory(i).expect("the child was loaded into memory");
-        neighbours.insert(0, Child::Memory(std::mem::replace(branch.child_at_mut(location), hole)));
+        neighbours.insert(0, Child::Memory(std::mem::replace(branch.child_at_mut(location), placeholder)));
         let neighbours = neighbours.into_iter().map(own_child).collect();
         let packed = match is_leaf {
             true => self.pack_leaves(neighbours, &packing.starts),
             false => self.pack_branches(neighbours, &packing.starts, packing.keys),
         };
+
         let left = packed.len();
+        assert!(left < count, "packing frees at least one page");
+        assert_eq!(left, packing.separators.len() + 1, "a separator lies between each two packed nodes");
         *self.dirty_bytes -= (count - left) * PAGE;
         for (at, node) in packed.into_iter().enumerate() {
             match at {
@@ -160,12 +168,14 @@ impl Edit<'_> {
         let mut packing = Packing { starts: Vec::new(), separators: Vec::new(), keys: Vec::new() };
         let (mut filled, mut free_bytes) = (0, branch.page().free_bytes());
         let mut before: Option<(NodeRef<'_>, usize)> = None;
+
         for at in 0..count {
             let node = tree.child(&parent, i + at)?;
             if let Some((before, _)) = &before {
                 free_bytes += branch.page().cell_bytes(i + at) + SLOT_BYTES;
                 tree.check_separator(before, &node, &tree.key(&parent, i + at)?)?;
             }
+
             for cell in 0..node.page().count() {
                 let key = match (is_leaf, cell, at) {
                     (true, ..) | (_, 0, 0) => Vec::new(),
@@ -176,6 +186,7 @@ impl Edit<'_> {
                     true => node.page().cell_bytes(cell) + SLOT_BYTES,
                     false => branch_cell_bytes(key.len()),
                 };
+
                 filled += bytes;
                 if let Some((before, last)) = &before
                     && filled > PACKED_BYTES
@@ -194,10 +205,12 @@ impl Edit<'_> {
                     packing.separators.push(separator);
                     filled = bytes;
                 }
+
                 packing.keys.push(key);
                 before = Some((node.clone(), cell));
             }
         }
+
         Ok(Some(packing).filter(|packing| packing.starts.len() + 1 < count))
     }
 

@@ -83,6 +83,7 @@ impl ShrinkScan {
             reads: PAGE_READS_MAX,
             loads: self.state.source.preload_bytes() / PAGE,
         };
+
         for number in self.from.tree..TREES {
             let (tree, root) = self.state.view().with_mode(ReadMode::SinglePass).tree(TreeId::ALL[number]);
             let Some(top) = tree.top(root)? else { continue };
@@ -158,6 +159,7 @@ impl<'a> Scanner<'_, 'a> {
         let page = node.page();
         self.budget.reads = self.budget.reads.saturating_sub(1);
         let first = if from.is_empty() { 0 } else { self.tree.covering(node, from)? };
+
         let mut children = Vec::new();
         for i in first..page.count() {
             if self.stopped.is_some() {
@@ -167,6 +169,7 @@ impl<'a> Scanner<'_, 'a> {
                 self.stopped = Some(self.low_key(node, i, low)?);
                 break;
             }
+
             if page.level() > 1 || self.scan.leaves {
                 self.tree.before_child(node, i);
             }
@@ -187,6 +190,7 @@ impl<'a> Scanner<'_, 'a> {
             };
             children.push(child);
         }
+
         let saved = self.plan_children(node, low, first, &children)?;
         let cell = page.used_bytes() / page.count();
         // Saturates, since damaged links can inflate the estimate.
@@ -200,6 +204,7 @@ impl<'a> Scanner<'_, 'a> {
         let children = children.map(|i| tree.child(branch, i)).collect::<Result<Vec<_>, _>>()?;
         let used: usize = children.iter().map(|child| child.page().used_bytes()).sum();
         let (packs, mut filled) = (used.div_ceil(PACKED_BYTES) < children.len(), 0);
+
         for node in &children {
             let page = node.page();
             let mut extents = extents_to_rewrite(page, self.scan.target_end);
@@ -214,6 +219,7 @@ impl<'a> Scanner<'_, 'a> {
                 self.budget.loads = self.budget.loads.saturating_sub(extent.pages as usize);
             }
         }
+
         self.budget.loads = self.budget.loads.saturating_sub(children.len());
         Ok(())
     }
@@ -269,6 +275,7 @@ impl<'a> Scanner<'_, 'a> {
                 at += 1;
                 continue;
             }
+
             let mut pages = 0;
             let fits = |child: &&Candidate| {
                 pages += 1 + child.pages;
@@ -276,6 +283,7 @@ impl<'a> Scanner<'_, 'a> {
             };
             let count = rest[..count].iter().take_while(fits).count();
             let extent_pages = rest[..count].iter().map(|child| child.pages).sum::<usize>();
+
             self.preload(node, first + at..first + at + count)?;
             self.add(
                 level,
@@ -303,6 +311,7 @@ pub(crate) fn extents_to_rewrite(page: PageView<'_>, target_end: u64) -> Vec<Ext
     for usage in usages.iter().filter(|usage| sparse(usage)) {
         (pages, live) = (pages + usage.extent.pages as usize, live + usage.live);
     }
+
     let freed = pages - (live as usize).div_ceil(PAGE);
     let worth = freed > 0 && freed * EXTENT_PAGES_PER_FREED >= pages;
     usages.retain(|usage| usage.extent.page >= target_end || worth && sparse(usage));

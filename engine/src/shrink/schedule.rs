@@ -146,6 +146,7 @@ impl Shrink {
     /// Creates the next scan, if one is due.
     pub(crate) fn begin_scan(&mut self, state: Arc<State>, dirty_bytes_max: usize) -> Option<ShrinkScan> {
         let pass = self.pass.as_ref().filter(|_| self.phase == Phase::Ready)?;
+
         let free = self.occupancy.free.max(GROW_PAGES + self.occupancy.high_water / GROW_DIVISOR);
         let pages_max =
             free.min((dirty_bytes_max / DIRTY_SCAN_DIVISOR / PAGE) as u64).min(SCAN_PAGES_MAX) as usize;
@@ -199,6 +200,7 @@ impl Shrink {
         if !self.is_oversized(0) {
             self.stuck_excess = None;
         }
+
         match self.phase {
             Phase::Idle => {
                 let more =
@@ -258,11 +260,13 @@ impl Shrink {
         let Some(pass) = &mut self.pass else { return self.end_pass() };
         pass.found |= !plan.work.is_empty();
         self.work = plan.work;
+
         match plan.rest {
             Some(from) => pass.from = from,
             None if pass.leaves => pass.complete = true,
             None => (pass.from, pass.leaves) = (ScanPosition::default(), true),
         }
+
         if self.work.is_empty() {
             self.finish_plan(0);
         } else {

@@ -54,6 +54,7 @@ impl Store {
         self.publish();
         let mut space = self.space.take()?;
         space.begin();
+
         let spilling = Spilling {
             base: space.in_use(),
             shared_bytes: self.dirty_bytes(),
@@ -94,11 +95,15 @@ impl Store {
 
     /// Takes over the changes of a fork. They cannot be rolled back, so the caller publishes them next.
     pub fn merge(&mut self, mut fork: Fork) {
+        assert!(Arc::ptr_eq(&fork.0.state.source, &self.state.source), "the fork belongs to this store");
         assert!(self.is_forked() && !self.changed, "the store has not changed since the fork");
+
         let mut space = fork.take_space();
         space.keep();
         let mut fork = *fork.0;
+
         if fork.changed {
+            assert_eq!(fork.state.batch, self.state.batch, "the store has not published since the fork");
             let before = std::mem::replace(&mut self.state, fork.state);
             self.retire(&before);
             self.batch_garbage.extents.append(&mut fork.batch_garbage.extents);
@@ -107,6 +112,7 @@ impl Store {
             self.pending_delta.invalidate();
             (self.changed, self.relinked) = (true, true);
         }
+
         if fork.has_spilled {
             // Later roots refer to the spilled pages, and must pin them.
             self.state.generation = Generation::new(&self.state.source, space.in_use());
@@ -114,6 +120,7 @@ impl Store {
             (self.high_water, self.used_pages) = (space.high_water(), space.used_pages());
             self.has_spilled = true;
         }
+
         self.space = Some(space);
     }
 
@@ -123,6 +130,7 @@ impl Store {
         let space = self.space.insert(fork.take_space());
         space.abandon();
         clear_locations(&self.state.trees, self.next_checkpoint);
+
         let source = &self.state.source;
         source.resume_batch();
         source.check_not_stopped()?;

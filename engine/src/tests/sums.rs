@@ -12,7 +12,7 @@ use crate::tree::sums::weight;
 use crate::{Store, TreeId, View};
 
 /// Computes the sums from every entry.
-fn scan(view: View<'_>, tree: TreeId, from: Option<&[u8]>, to: Option<&[u8]>, holes: &[Vec<u8>]) -> Sums {
+fn scan(view: View<'_>, tree: TreeId, from: Option<&[u8]>, to: Option<&[u8]>, skipped: &[Vec<u8>]) -> Sums {
     let order = crate::page::order::Order::of(tree);
     let mut sums = Sums::default();
     let mut cursor = view.seek(tree, from.unwrap_or_default()).unwrap();
@@ -20,7 +20,7 @@ fn scan(view: View<'_>, tree: TreeId, from: Option<&[u8]>, to: Option<&[u8]>, ho
         if to.is_some_and(|to| order.compare(key, to).is_ge()) {
             break;
         }
-        if !holes.iter().any(|hole| hole == key) {
+        if !skipped.iter().any(|skipped| skipped == key) {
             let value = cursor.value().unwrap().unwrap();
             sums.count += 1;
             sums.bytes += (key.len() + value.len()) as u64;
@@ -38,7 +38,7 @@ fn check_interval(rng: &mut Rng, view: View<'_>) {
     let (from, to) = (bound(rng), bound(rng));
     let (from, to) = (from.as_deref(), to.as_deref());
     assert_eq!(view.sums(tree, from, to).unwrap(), scan(view, tree, from, to, &[]), "{tree:?}");
-    let mut holes = Vec::new();
+    let mut skipped = Vec::new();
     let mut cursor = view.seek(tree, from.unwrap_or_default()).unwrap();
     let one_in = 1 + rng.below(200);
     while let Some(key) = cursor.key() {
@@ -46,12 +46,12 @@ fn check_interval(rng: &mut Rng, view: View<'_>) {
             break;
         }
         if rng.one_in(one_in) {
-            holes.push(key.to_vec());
+            skipped.push(key.to_vec());
         }
         cursor.next().unwrap();
     }
-    let found = view.sums_without(tree, from, to, &holes).unwrap();
-    assert_eq!(found, scan(view, tree, from, to, &holes), "{tree:?} without {}", holes.len());
+    let found = view.sums_without(tree, from, to, &skipped).unwrap();
+    assert_eq!(found, scan(view, tree, from, to, &skipped), "{tree:?} without {}", skipped.len());
 }
 
 #[test]

@@ -58,6 +58,7 @@ pub(crate) fn check_pages(source: &Source, space: &Space, extents: &[Extent]) ->
             }
         }
     }
+
     let expected = reached.len() as u64 + space.region_count() as u64 * RESERVED_PAGES;
     if space.used_pages() != expected {
         return Err(source.corrupt(0, "pages in use", expected, space.used_pages()));
@@ -96,6 +97,7 @@ impl<'a> Checker<'_, 'a> {
         if page.tree() != self.tree.id as u8 {
             return Err(self.bad(node, "tree", self.tree.id as usize, usize::from(page.tree())));
         }
+
         let first = page.first_keyed();
         let order = self.tree.order();
         let mut before = from.map(<[u8]>::to_vec);
@@ -116,6 +118,7 @@ impl<'a> Checker<'_, 'a> {
             }
             before = Some(key.to_vec());
         }
+
         self.extents_of(node)?;
         let sums = if page.is_leaf() { sums } else { self.children(node, from, to)? };
         if let NodeRef::Dirty(node) = node
@@ -141,6 +144,7 @@ impl<'a> Checker<'_, 'a> {
                 ));
             }
         }
+
         large_refs.dedup_by_key(|large| large.extent);
         self.extents.extend(large_refs.iter().map(|large| large.extent));
         Ok(())
@@ -178,6 +182,7 @@ impl<'a> Checker<'_, 'a> {
                     usize::from(child.page().level()),
                 ));
             }
+
             let low = if i == 0 { None } else { Some(self.tree.key(node, i)?) };
             let high = if i + 1 == page.count() { None } else { Some(self.tree.key(node, i + 1)?) };
             let found = self.node(&child, low.as_deref().or(from), high.as_deref().or(to))?;
@@ -187,7 +192,7 @@ impl<'a> Checker<'_, 'a> {
             }
             sums = sums.then(found);
         }
-        debug_assert!(page.used_bytes() <= PAGE);
+        assert!(page.used_bytes() <= PAGE, "the cells of a validated page fit into it");
         Ok(sums)
     }
 }

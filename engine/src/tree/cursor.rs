@@ -96,6 +96,7 @@ impl<'a> Cursor<'a> {
             cursor.path.push((node, i));
             node = child;
         }
+
         let (i, _) = tree.lower_bound(&node, key)?;
         cursor.path.push((node, i));
         Ok(cursor)
@@ -185,12 +186,14 @@ impl<'a> Cursor<'a> {
             self.position = Position::At;
             return Ok(());
         }
+
         let forward = to == Position::After;
         let (leaf, i) = self.path.last_mut().expect("a path that is not empty");
         let inside = if forward { *i + 1 < leaf.page().count() } else { *i > 0 };
         if !inside {
             return self.step_leaf(forward, to);
         }
+
         let before = *i;
         *i = if forward { *i + 1 } else { *i - 1 };
         if self.large_key.is_none() && !leaf.page().key(*i).1 {
@@ -230,12 +233,14 @@ impl<'a> Cursor<'a> {
             self.position = end;
             return Ok(());
         };
+
         let (node, i) = &self.path[depth];
         let i = if forward { i + 1 } else { i - 1 };
         if forward {
             self.tree.before_child(node, i);
         }
         let child = self.tree.child_within(node, i, || Some(Bounds::of(&self.path[..depth])))?;
+
         let old = self.path.split_off(depth + 1);
         let before = std::mem::replace(&mut self.path[depth].1, i);
         let large_key = self.large_key.take();
@@ -245,6 +250,7 @@ impl<'a> Cursor<'a> {
             self.push_edge(child, forward)?;
             self.load_and_check_key(&key, forward)
         });
+
         if moved.is_err() {
             self.large_key = large_key;
             self.path.truncate(depth + 1);

@@ -342,12 +342,20 @@ impl Node {
 
     /// Inserts a child that fits.
     pub(crate) fn insert_child(&mut self, i: usize, key: &[u8], child: Child) {
+        if let Child::Memory(node) = &child {
+            self.assert_is_parent_of(node);
+        }
+
         let large_key = self.add_large(key, KEY_INLINE_MAX);
         let child = match child {
             Child::Disk(link) => Location::Disk(link),
             Child::Memory(node) => Location::Memory(self.children.add(node)),
         };
         self.edit().insert_child(i, key, large_key, child);
+    }
+
+    fn assert_is_parent_of(&self, child: &Node) {
+        assert_eq!(child.page().level() + 1, self.page().level(), "all leaves have the same depth");
     }
 
     pub(crate) fn child(&self, i: usize) -> Location<Link> {
@@ -394,6 +402,7 @@ impl Node {
 
     /// Replaces a link to a page with a dirty node. Returns its index in the side table.
     pub(crate) fn adopt(&mut self, i: usize, node: Arc<Node>) -> usize {
+        self.assert_is_parent_of(&node);
         let location = self.children.add(node);
         self.edit().set_child(i, Location::Memory(location));
         location
@@ -461,6 +470,8 @@ impl Node {
     /// Moves the cells from `from` on to the end of another node of the same kind. The caller ensures that no extent
     /// is needed on both sides.
     pub(crate) fn move_tail(&mut self, from: usize, to: &mut Node) {
+        assert_eq!(self.page().level(), to.page().level(), "cells move only within a level");
+
         let shift = to.page().count();
         let memory: Vec<(usize, CellPart, usize)> =
             self.memory_parts().filter(|(i, ..)| *i >= from).collect();
@@ -471,9 +482,11 @@ impl Node {
                 to.edit().set_child(shift + i - from, Location::Memory(location));
             }
         }
+
         for (i, part, location) in memory {
             to.set_blob(shift + i - from, part, self.take_blob(location));
         }
+
         self.edit().truncate(from);
         self.edit().refresh_heads();
         to.edit().refresh_heads();
@@ -525,9 +538,11 @@ impl Node {
                 Some((i, part, location, self.blob(location).written_at.get()?))
             })
             .collect();
+
         let mut usages = Vec::new();
         written.iter().for_each(|(.., large)| add_usage(&mut usages, large));
         usages.retain(|usage| claim(usage.extent, usage.live));
+
         for (i, part, location, large) in written {
             let blob = self.take_blob(location);
             match usages.iter().any(|usage| usage.extent == large.extent) {
@@ -559,6 +574,7 @@ impl NodePool {
 
     /// Adds a node, which must be cleared and unshared.
     pub(crate) fn put(&mut self, node: Arc<Node>) {
+        assert_eq!(Arc::strong_count(&node), 1, "{POOLED_IS_UNSHARED}");
         if self.leaves.len() + self.branches.len() < POOL_NODES_MAX {
             let list = if node.is_shared() { &mut self.branches } else { &mut self.leaves };
             list.push(node);

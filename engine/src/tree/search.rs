@@ -176,6 +176,7 @@ impl<'a> Tree<'a> {
         let above = if inside { None } else { above() };
         let mut known = inside || above.is_some();
         let bounds = above.unwrap_or_default().of_child(node, i);
+
         let (first, count) = (child.page().first_keyed(), child.page().count());
         if first == count {
             return Ok(known);
@@ -404,6 +405,7 @@ impl<'a> Tree<'a> {
             main[..len].copy_from_slice(&key[..len]);
             u64::from_be_bytes(main)
         };
+
         let Location::Disk(Link { page, sums, .. }) = branch.page().child(i) else { return };
         let before = main(key).saturating_sub(main(branch.page().key(i).0));
         let cell = sums.bytes / sums.count.max(1) + LEAF_CELL_HEAD as u64;

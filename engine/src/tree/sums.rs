@@ -35,7 +35,7 @@ pub(crate) fn weight(value: &[u8]) -> i64 {
     }
 }
 
-/// The sums of a node and all below it.
+/// The sums of a node's subtree.
 pub(crate) fn of_node(node: &Node) -> Sums {
     // Without a bound the walk cannot stop early.
     let mut steps = usize::MAX;
@@ -48,6 +48,7 @@ fn of_node_within(node: &Node, steps: &mut usize) -> Option<Sums> {
     if let Some(sums) = node.sums.get() {
         return Some(*sums);
     }
+
     let count = node.page().count();
     *steps = steps.checked_sub(count)?;
     let mut sums = Sums::default();
@@ -64,6 +65,7 @@ fn of_node_within(node: &Node, steps: &mut usize) -> Option<Sums> {
             });
         }
     }
+
     // Another reader may have cached the same sums first.
     let _ = node.sums.set(sums);
     Some(sums)
@@ -89,6 +91,7 @@ fn cells(page: PageView<'_>, node: Option<&Node>, range: Range<usize>) -> Sums {
             gathered.extend_from_slice(&page.0[range.clone()]);
             continue;
         }
+
         sums = append(sums, &gathered);
         gathered.clear();
         sums = if large_key { sums.then(large(node, page.large_key(i).0)) } else { append(sums, key) };
@@ -153,6 +156,7 @@ impl<'a> SumVisitor<'_, 'a> {
         if page.is_leaf() {
             return self.leaf(node, interval);
         }
+
         let first = interval.from.map_or(Ok(0), |from| self.tree.covering(node, from))?;
         let last = interval.to.map_or(Ok(page.count() - 1), |to| self.tree.covering(node, to))?;
         let mut rest = interval.skipped;
@@ -163,9 +167,10 @@ impl<'a> SumVisitor<'_, 'a> {
             }
             let (skipped, after) = rest.split_at(inside);
             rest = after;
+
             let from = interval.from.filter(|_| i == first);
             let to = interval.to.filter(|_| i == last);
-            // With at least one hole per child on average, most children are read.
+            // With at least one skipped key per child on average, most children are read.
             if interval.skipped.len() > last - first {
                 self.tree.before_child(node, i);
             }
@@ -207,12 +212,13 @@ impl<'a> SumVisitor<'_, 'a> {
         let mut at = interval.from.map_or(Ok(0), |from| bound(from).map(|(i, _)| i))?;
         let end = interval.to.map_or(Ok(page.count()), |to| bound(to).map(|(i, _)| i))?;
         *self.steps = self.steps.checked_sub(end.saturating_sub(at)).ok_or(Halt::Steps)?;
+
         let memory = match node {
             NodeRef::Dirty(node) => Some(*node),
             _ => None,
         };
-        for hole in interval.skipped {
-            if let (i, true) = self.tree.lower_bound(node, hole)? {
+        for key in interval.skipped {
+            if let (i, true) = self.tree.lower_bound(node, key)? {
                 (self.visit)(cells(page, memory, at..i));
                 at = i + 1;
             }
@@ -233,6 +239,7 @@ impl<'a> SumVisitor<'_, 'a> {
         if empty {
             return Ok(());
         }
+
         if interval.from.is_none() && interval.to.is_none() && interval.skipped.is_empty() {
             match root {
                 TreeRoot::Empty => {}
@@ -241,6 +248,7 @@ impl<'a> SumVisitor<'_, 'a> {
             }
             return Ok(());
         }
+
         match self.tree.top(root)? {
             None => Ok(()),
             Some(top) => self.node(&top, interval),

@@ -60,6 +60,7 @@ impl SortedKeys {
             low += stride;
             stride *= 2;
         }
+
         let mut high = (low + stride).min(run.end);
         while low < high {
             let middle = (low + high) / 2;
@@ -114,6 +115,7 @@ impl<'k> BulkRemoval<'k> {
     fn find<'a>(&mut self, tree: &Tree<'a>, leaf: &NodeRef<'a>, run: Range<usize>) -> Result<(), StoreError> {
         self.spend(&run);
         self.cells.clear();
+
         let (mut at, mut last) = (0, run.start);
         for i in run {
             if at == leaf.page().count() {
@@ -132,6 +134,7 @@ impl<'k> BulkRemoval<'k> {
             }
             at = cell + usize::from(found);
         }
+
         if self.cells.last().is_some_and(|cell| cell + 1 == leaf.page().count()) {
             self.at_leaf_end.push(last);
         }
@@ -180,6 +183,7 @@ impl<'a> Preload<'a> {
             children.push((i, run.start..end));
             run.start = end;
         }
+
         self.tree.read_children_ahead(branch, children.iter().map(|(i, _)| *i));
         for (i, run) in children {
             let (child, mut stopped) = (self.child(branch, i)?, run.end);
@@ -201,6 +205,7 @@ impl<'a> Preload<'a> {
     /// Loads the values that stay in extents that become sparse. Returns whether the leaf becomes underfull.
     fn leaf(&mut self, leaf: &NodeRef<'a>, run: Range<usize>) -> Result<bool, StoreError> {
         self.removal.find(&self.tree, leaf, run)?;
+
         let (page, cells) = (leaf.page(), &self.removal.cells);
         let kept =
             || page.large_refs().filter(|(i, ..)| cells.binary_search(i).is_err()).map(|(.., large)| large);
@@ -210,6 +215,7 @@ impl<'a> Preload<'a> {
             self.tree.load_extent(leaf, kept().filter(|large| large.extent == usage.extent))?;
             *self.budget = self.budget.saturating_sub(usage.live as usize);
         }
+
         let removed: usize = cells.iter().map(|i| page.cell_bytes(*i) + SLOT_BYTES).sum();
         Ok((1..MERGE_BELOW_BYTES).contains(&(page.used_bytes() - removed)))
     }
@@ -245,7 +251,9 @@ impl Edit<'_> {
             *root = TreeRoot::Memory(self.load_root(&link.clone())?);
         }
         let TreeRoot::Memory(top) = root else { return Ok(run.end) };
+
         let mut removal = BulkRemoval::new(keys, successor, work);
+        let listed = run.start..=run.end;
         let stopped = if top.page().is_leaf() {
             removal.find(&self.tree(), &NodeRef::Dirty(top), run.clone())?;
             self.remove_cells(top, &mut removal)?;
@@ -253,6 +261,9 @@ impl Edit<'_> {
         } else {
             self.remove_run(top, &mut removal, run)?
         };
+
+        assert!(listed.contains(&stopped), "a removal stops within its run");
+
         let at_leaf_end = removal.at_leaf_end;
         self.collapse_root(root);
         if let Some(successor) = successor {
@@ -289,6 +300,7 @@ impl Edit<'_> {
         let branch = self.own(node);
         // A child that was changed, to be merged when its right neighbour has had its turn.
         let mut before: Option<usize> = None;
+
         loop {
             let (mut i, end) =
                 child_of_run(&self.tree(), &NodeRef::Dirty(branch), removal.keys, run.clone())?;
@@ -299,6 +311,7 @@ impl Edit<'_> {
             {
                 i -= 1;
             }
+
             let outcome;
             (outcome, run.start) = self.remove_below_child(branch, i, removal, run.start..end)?;
             before = match outcome {
@@ -310,6 +323,7 @@ impl Edit<'_> {
                 break;
             }
         }
+
         if let Some(last) = before
             && self.is_underfull(branch, last)
         {
@@ -330,6 +344,7 @@ impl Edit<'_> {
             let end = run.end;
             return Ok((self.remove_in_leaf(branch, i, removal, run)?, end));
         }
+
         let child = self.child_mut(branch, i)?;
         let stopped = self.remove_run(child, removal, run)?;
         if child.page().count() > 0 {
@@ -350,6 +365,7 @@ impl Edit<'_> {
         let tree = self.tree();
         let leaf = tree.child(&NodeRef::Dirty(branch), i)?;
         removal.find(&tree, &leaf, run)?;
+
         if removal.cells.is_empty() {
             return Ok(Outcome::Unchanged);
         }
@@ -375,6 +391,7 @@ impl Edit<'_> {
             Some(successor) => self.successor_updates(leaf, &removal.cells, successor)?,
             None => Vec::new(),
         };
+
         let leaf = self.own(leaf);
         for (range, value) in changed {
             leaf.edit().overwrite(range, &value);
@@ -399,6 +416,7 @@ impl Edit<'_> {
         let order = tree.order();
         let leaf = NodeRef::Dirty(leaf);
         let mut changed = Vec::new();
+
         for (n, &cell) in cells.iter().enumerate() {
             let next = cell + 1;
             if next == page.count() || cells.get(n + 1) == Some(&next) {
@@ -420,6 +438,7 @@ impl Edit<'_> {
         let leaf = self.tree().child(&NodeRef::Dirty(branch), i)?;
         let usages = leaf.page().usages();
         self.freed().extend(usages.iter().map(|usage| usage.extent));
+
         if let NodeRef::Dirty(leaf) = leaf {
             *self.dirty_bytes -= leaf.blobs().map(|blob| blob.bytes.len()).sum::<usize>();
         }
@@ -444,7 +463,7 @@ impl Edit<'_> {
     }
 
     /// Merges a changed child into its left neighbour, if the neighbour is dirty or the child is underfull. Returns
-    /// the child's new index. This packs the remains of many leaves into few.
+    /// the child's new index. This packs the remaining entries of many leaves into few.
     fn merge_leftwards(&mut self, branch: &mut Node, i: usize) -> usize {
         let wanted = i > 0 && (self.is_underfull(branch, i) || branch.child_in_memory(i - 1).is_some());
         if wanted && self.merge_pair(branch, i - 1) { i - 1 } else { i }

@@ -26,6 +26,7 @@ impl<'s> Edit<'s> {
         if !fits || self.tree().compare(&NodeRef::Dirty(leaf), end - 1, key)?.is_ge() {
             return Ok(false);
         }
+
         self.insert_fitting(leaf, end, key, value);
         #[cfg(test)]
         self.source.fast_puts[0].fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -52,9 +53,12 @@ impl<'s> Edit<'s> {
             let Some(before) = i.checked_sub(1) else { return Ok(None) };
             (decide(&tree.key(&node, before)?, &tree.value(&node, before)?, value)?, i)
         };
+
         if leaf.page().free_bytes() < leaf_cell_bytes(key.len(), value.len()) {
             return Ok(None);
         }
+
+        debug_assert!(leaf.page().sorts_before_cell(i, key), "an insert keeps the leaf sorted");
         self.insert_fitting(leaf, i, key, value);
         #[cfg(test)]
         self.source.fast_puts[1].fetch_add(1, std::sync::atomic::Ordering::Relaxed);

@@ -27,6 +27,7 @@ use crate::tree_id::TreeId;
 /// A node that uses fewer bytes is merged with a sibling, if the result is at most [`MERGED_BYTES_MAX`].
 pub(crate) const MERGE_BELOW_BYTES: usize = (PAGE - HEADER) / 4;
 const MERGED_BYTES_MAX: usize = (PAGE - HEADER) * 3 / 4;
+const _: () = assert!(MERGE_BELOW_BYTES < MERGED_BYTES_MAX && MERGED_BYTES_MAX <= PAGE - HEADER);
 
 /// Extents that the trees no longer use. Those of the index are listed separately, because a light checkpoint keeps
 /// using them.
@@ -196,6 +197,8 @@ impl<'s> Edit<'s> {
             *root = TreeRoot::Memory(Arc::new(leaf));
             return Ok(());
         };
+
+        // A split of the root adds a level.
         if let Some(split) = self.insert_below(top, key, value, true)? {
             let mut branch = self.new_node(top.page().level() + 1);
             branch.insert_child(0, b"", Child::Memory(top.clone()));
@@ -217,6 +220,7 @@ impl<'s> Edit<'s> {
         if node.page().is_leaf() {
             return self.insert_leaf(node, key, value, edge);
         }
+
         let i = self.tree().covering(&NodeRef::Dirty(node), key)?;
         let branch = self.own(node);
         let last = i + 1 == branch.page().count();
@@ -238,6 +242,8 @@ impl<'s> Edit<'s> {
         edge: bool,
     ) -> Result<Option<Split>, StoreError> {
         let (i, found) = self.tree().lower_bound(&NodeRef::Dirty(node), key)?;
+        debug_assert!(found || node.page().sorts_before_cell(i, key), "an insert keeps the leaf sorted");
+
         if found
             && let CellValue::Inline(range) = node.page().value(i)
             && range.len() == value.len()
@@ -245,6 +251,8 @@ impl<'s> Edit<'s> {
             self.own(node).edit().overwrite(range, value);
             return Ok(None);
         }
+
+        // The split is planned first: that reads keys and may fail, and an error must leave the entries unchanged.
         let free = node.page().free_bytes() + if found { node.page().cell_bytes(i) + SLOT_BYTES } else { 0 };
         let split = match free < leaf_cell_bytes(key.len(), value.len()) {
             false => None,
@@ -255,16 +263,19 @@ impl<'s> Edit<'s> {
             }
             true => Some(self.leaf_split(node, i, key, value, edge)?),
         };
+
         let leaf = self.own(node);
         if let Some((at, _)) = &split {
             // Uses the index that a cell will have after the insert.
             let is_left = |cell| cell + usize::from(!found && cell >= i) < *at;
             self.separate_extents(leaf, is_left, found.then_some(i))?;
         }
+
         if found {
             let released = leaf.remove_entry(i);
             self.release(leaf, released);
         }
+
         let Some((at, separator)) = split else {
             self.insert_fitting(leaf, i, key, value);
             return Ok(None);
@@ -326,6 +337,8 @@ impl<'s> Edit<'s> {
             leaf.move_tail(at, &mut right);
             right.insert_entry(i - at, key, value);
         }
+
+        assert!(leaf.page().count() > 0 && right.page().count() > 0, "a split leaves entries on both sides");
         Split { separator, right: Arc::new(right) }
     }
 
@@ -339,6 +352,7 @@ impl<'s> Edit<'s> {
     ) -> Result<Option<Split>, StoreError> {
         let Split { separator: key, right: child } = split;
         self.check_new_separator(branch, i, &key)?;
+
         let child = Child::Memory(child);
         if branch.fits_child(key.len()) {
             self.count_large(&key, KEY_INLINE_MAX);
@@ -346,6 +360,7 @@ impl<'s> Edit<'s> {
             branch.edit().set_run_position(i + 1);
             return Ok(None);
         }
+
         let at = split_point(branch, i, branch_cell_bytes(key.len()), edge);
         self.separate_extents(branch, |cell| cell + usize::from(cell >= i) < at, None)?;
         let mut right = self.new_node(branch.page().level());
@@ -354,11 +369,14 @@ impl<'s> Edit<'s> {
             right.insert_child(0, b"", child);
             return Ok(Some(Split { separator: key, right: Arc::new(right) }));
         }
+
+        // The key of the first cell on the right moves up to the parent.
         let first = if i < at { at - 1 } else { at };
         let separator = self.tree().key(&NodeRef::Dirty(branch), first)?.to_vec();
         branch.move_tail(first, &mut right);
         let released = right.blank_first_key();
         self.release(&mut right, released);
+
         self.count_large(&key, KEY_INLINE_MAX);
         let (into, i) = if i < at { (branch, i) } else { (&mut right, i - at) };
         into.insert_child(i, &key, child);
@@ -414,10 +432,12 @@ impl<'s> Edit<'s> {
             self.release(leaf, released);
             return Ok(());
         }
+
         let i = self.tree().covering(&NodeRef::Dirty(node), key)?;
         let branch = self.own(node);
         let child = self.child_mut(branch, i)?;
         self.remove_below(child, key)?;
+
         let (count, used) = (child.page().count(), child.page().used_bytes());
         if count == 0 {
             *self.dirty_bytes -= PAGE;
@@ -469,9 +489,11 @@ impl<'s> Edit<'s> {
         if a.page().used_bytes() + b.page().used_bytes() + extra > MERGED_BYTES_MAX {
             return Ok(false);
         }
+
         tree.check_separator(&a, &b, &separator)?;
         let separator = separator.to_vec();
         drop((a, b));
+
         self.child_mut(branch, left)?;
         self.child_mut(branch, left + 1)?;
         let Child::Memory(mut right) = self.drop_child(branch, left + 1) else {
@@ -480,12 +502,14 @@ impl<'s> Edit<'s> {
         let right = self.own(&mut right);
         let target = self.child_mut(branch, left)?;
         let target = self.own(target);
+
         if level > 0 {
             // The first cell of the right node has no key. It gets the separator.
             let (first, _) = right.remove_child(0);
             self.count_large(&separator, KEY_INLINE_MAX);
             target.insert_child(target.page().count(), &separator, first);
         }
+
         right.move_tail(0, target);
         *self.dirty_bytes -= PAGE;
         Ok(true)
@@ -495,6 +519,7 @@ impl<'s> Edit<'s> {
 /// Makes a node writable: replaces it with a copy, unless the current batch created it.
 pub(crate) fn own<'n>(node: &'n mut Arc<Node>, batch: u64, garbage: &mut Garbage) -> &'n mut Node {
     if node.batch != batch {
+        assert!(node.batch < batch, "a node is never newer than the batch that is being built");
         let copy = node.copy(batch, &mut garbage.pool);
         garbage.nodes.push(std::mem::replace(node, copy));
     }
@@ -513,6 +538,7 @@ fn split_point(node: &Node, i: usize, bytes: usize, edge: bool) -> usize {
     if i == count && (edge || page.run_position() == i) {
         return i;
     }
+
     let size = |cell: usize| match cell.cmp(&i) {
         std::cmp::Ordering::Less => page.cell_bytes(cell) + SLOT_BYTES,
         std::cmp::Ordering::Equal => bytes,
@@ -525,6 +551,7 @@ fn split_point(node: &Node, i: usize, bytes: usize, edge: bool) -> usize {
             return if left <= PAGE - HEADER { i + 1 } else { i };
         }
     }
+
     let (mut left, mut at) = (0, 0);
     while at < count {
         let next = left + size(at);

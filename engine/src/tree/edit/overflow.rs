@@ -48,6 +48,7 @@ impl Edit<'_> {
             let bytes = tree.record_damage(read, || NodeRef::Dirty(node).page_hint(i))?[..].into();
             loaded.push((i, part, large.extent, bytes));
         }
+
         let mut extents = Vec::new();
         for (i, part, extent, bytes) in loaded {
             *self.dirty_bytes += bytes.len();
@@ -126,6 +127,7 @@ impl Edit<'_> {
             }
             _ => false,
         };
+
         if left.is_empty() || right.is_empty() {
             return Ok(());
         }

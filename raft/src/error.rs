@@ -17,7 +17,7 @@ pub enum RaftError {
     /// A peer sent an invalid message, which was ignored.
     #[error("raft message of type {kind} from member {from:x} refused: {reason}")]
     Message {
-        /// Its sender.
+        /// The id of the member that sent the message.
         from: u64,
         /// Its raftpb.MessageType.
         kind: i32,
@@ -96,7 +96,7 @@ pub enum RaftError {
     /// The log contains an invalid entry.
     #[error("raft entry {index}: {reason}")]
     Entry {
-        /// Its index.
+        /// The raft index of the invalid entry.
         index: u64,
         /// What is wrong with it.
         reason: String,

@@ -49,6 +49,7 @@ impl Window {
             self.appends.pop_front();
             self.bytes -= bytes;
         }
+        assert!(!self.appends.is_empty() || self.bytes == 0, "an empty window has no bytes in flight");
     }
 
     fn needed_slots(&self) -> usize {
@@ -71,6 +72,7 @@ impl Windows {
         self.0.retain(|&id, window| {
             let is_leader = raft.state == StateRole::Leader;
             let Some(progress) = raft.mut_prs().get_mut(id).filter(|_| is_leader) else { return false };
+
             window.acknowledge(progress.matched);
             let needed = window.needed_slots();
             if progress.state == ProgressState::Replicate && progress.ins.full() && needed < WINDOW_SLOTS {

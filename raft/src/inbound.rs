@@ -62,6 +62,7 @@ fn check_snapshot(raft: &Raft<LogStorage>, message: &Message) -> Result<(), Stri
             metadata.index, metadata.term
         ));
     }
+
     let conf_state = transcode::conf_state_out(metadata.get_conf_state().clone());
     start::check_conf_state(&conf_state).map_err(|error| error.to_string())?;
     if !conf_state.voters.iter().chain(&conf_state.learners).any(|id| *id == raft.id) {
@@ -126,6 +127,7 @@ fn check_append(raft: &Raft<LogStorage>, message: &Message) -> Result<(), String
     if (message.log_term == 0) != (message.index == 0) {
         return Err(format!("entry {} cannot have term {}", message.index, message.log_term));
     }
+
     let mut term = message.log_term.max(1);
     for (index, entry) in (message.index + 1..).zip(message.entries.iter()) {
         if entry.index != index {

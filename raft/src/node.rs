@@ -6,6 +6,8 @@
 //!
 //! Each committed entry is returned once and in order, possibly before it is durable locally. The node is
 //! deterministic: the same calls, seed and log give the same results.
+//!
+//! After each `poll`, applied <= returned <= committed <= last index. The term and the commit index only grow.
 
 mod catch_up;
 mod committed;
@@ -115,6 +117,7 @@ impl<L: Log> Node<L> {
         conf_state: raftpb::ConfState,
     ) -> Result<Node<L>, RaftError> {
         let mut storage = start::restart(replay, applied, applied_term, conf_state)?;
+        assert_eq!(storage.term_of(applied), Some(applied_term), "the log contains the store's last entry");
         storage.set_applied(applied);
         storage.trim(applied, config.tail_bytes);
         Node::start(&config, log, storage, applied)
@@ -139,6 +142,7 @@ impl<L: Log> Node<L> {
         };
         let raw = RawNode::new(&raft_config, storage, &logger::logger())
             .map_err(|error| RaftError::Config(error.to_string()))?;
+
         let mut node = Node {
             cursor: ApplyCursor::new(applied, raw.raft.raft_log.committed, raw.raft.term),
             windows: Windows::default(),
@@ -197,6 +201,7 @@ impl<L: Log> Node<L> {
         if refused {
             return Err(RaftError::Dropped);
         }
+
         self.proposal_bytes += storage::memory_bytes(&entry);
         self.proposals.push(entry);
         if self.proposal_bytes as u64 >= MAX_MESSAGE_BYTES {
@@ -211,6 +216,7 @@ impl<L: Log> Node<L> {
             return;
         }
         self.proposal_bytes = 0;
+
         let message = Message {
             msg_type: MessageType::MsgPropose,
             from: self.raw.raft.id,
@@ -252,6 +258,7 @@ impl<L: Log> Node<L> {
         } else {
             self.oldest_write = (oldest, 1);
         }
+
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::Leader
             && !raft.prs().is_singleton()
@@ -357,6 +364,8 @@ impl<L: Log> Node<L> {
             Ok(None) => return Ok(()),
             Err(error) => return self.recover_from(error),
         };
+
+        // A member must not campaign during an installation: see `tick`.
         if self.is_installing_snapshot() && message.msg_type == MessageType::MsgTimeoutNow {
             return Ok(());
         }
@@ -367,6 +376,7 @@ impl<L: Log> Node<L> {
         if message.msg_type == MessageType::MsgPropose && !self.defer_changes(&mut message) {
             return Ok(());
         }
+
         let (from, kind) = (message.from, message.msg_type as i32);
         let result = self.raw.step(message);
         self.reseed_election_timeout();
@@ -421,6 +431,7 @@ impl<L: Log> Node<L> {
         if let Some(error) = self.failed.take() {
             return Err(error);
         }
+
         loop {
             self.flush_proposals();
             self.try_campaign();
@@ -430,9 +441,11 @@ impl<L: Log> Node<L> {
                 self.handle_ready(out);
             }
             self.windows.reopen(&mut self.raw.raft);
+            // Reopened windows may have produced messages, which need another ready.
             if !self.raw.raft.msgs.is_empty() {
                 continue;
             }
+
             self.durable = self.poll_log()?;
             if !self.confirm_durable(out) {
                 break;
@@ -442,8 +455,10 @@ impl<L: Log> Node<L> {
                 return Ok(true);
             }
         }
+
         self.release_applied();
         self.return_committed(out)?;
+        self.assert_positions();
         Ok(out.count() > before)
     }
 
@@ -475,9 +490,11 @@ impl<L: Log> Node<L> {
         if self.raw.raft.state == StateRole::Leader {
             trilith_failpoint::hit("raftBeforeLeaderSend");
         }
+
         if !ready.snapshot().is_empty() {
             self.restore_snapshot(ready.snapshot().get_metadata());
         }
+
         trilith_failpoint::hit("raftBeforeSave");
         let hard_state = ready.hs().map(transcode::hard_state_out);
         if hard_state.is_some() || !ready.entries().is_empty() {
@@ -488,11 +505,14 @@ impl<L: Log> Node<L> {
                 self.cursor.term_logged(self.raw.raft.term, ticket);
             }
         }
+
         // From now on raft reads the entries from storage. It tracks separately that they are not durable yet.
         let entries = ready.take_entries();
         let first_index = entries.first().map(|entry| entry.index);
         self.raw.mut_store().append(entries);
+
         ready.messages().iter().for_each(|message| self.windows.record(message));
+        // Messages that do not vouch for the log need not wait for it.
         let mut messages = ready.take_persisted_messages();
         messages.retain_mut(|message| {
             let waits = requires_sync(message.msg_type);
@@ -501,6 +521,7 @@ impl<L: Log> Node<L> {
             }
             waits
         });
+
         if self.cursor.is_term_durable(self.durable) {
             out.messages.extend(ready.take_messages().into_iter().map(transcode::message_out));
         } else {
@@ -508,12 +529,11 @@ impl<L: Log> Node<L> {
             // learners would mistake the entries that it lost for its new ones.
             messages.extend(ready.take_messages());
         }
-        self.in_flight.push_back(InFlight {
-            number: ready.number(),
-            ticket: self.barrier,
-            first_index,
-            messages,
-        });
+
+        let number = ready.number();
+        assert!(self.in_flight.back().is_none_or(|last| last.number < number), "readies are queued in order");
+        self.in_flight.push_back(InFlight { number, ticket: self.barrier, first_index, messages });
+
         trilith_failpoint::hit("raftBeforeAdvance");
         self.raw.advance_append_async(ready);
         self.confirm_durable(out);
@@ -527,16 +547,19 @@ impl<L: Log> Node<L> {
             term: converted.term,
             conf_state: converted.conf_state.clone(),
         };
+
         trilith_failpoint::hit("raftBeforeSaveSnap");
         trilith_failpoint::hit("raftBeforeWALSaveSnaphot");
         self.barrier = self.log.append_snapshot(&marker);
         trilith_failpoint::hit("raftAfterSaveSnap");
+
         let storage = self.raw.mut_store();
         trilith_failpoint::hit("raftBeforeApplySnap");
         storage.reset(metadata.index, metadata.term);
         storage.conf_state = metadata.get_conf_state().clone();
         self.cursor.skip_to(metadata.index);
         trilith_failpoint::hit("raftAfterApplySnap");
+
         self.pending_snapshot =
             Some(PendingSnapshot { metadata: converted, ticket: self.barrier, reported: false });
     }
@@ -553,11 +576,13 @@ impl<L: Log> Node<L> {
                 out.messages.push(message);
             }
         }
+
         let Some(number) = newest else { return false };
         trilith_failpoint::hit("raftAfterSave");
         if self.raw.raft.state != StateRole::Leader {
             trilith_failpoint::hit("raftBeforeFollowerSend");
         }
+
         self.raw.on_persist_ready(number);
         // Raft recognises a written entry by index and term. But later writes may replace it and then restore it.
         if let Some(first) = self.in_flight.iter().filter_map(|ready| ready.first_index).min() {
@@ -588,6 +613,7 @@ impl<L: Log> Node<L> {
             // need the vote of a member that is gone, and could then never elect a leader.
             self.log.append([], None, true);
         }
+
         let conf_state = self.raw.raft.prs().conf().to_conf_state();
         self.raw.mut_store().conf_state = conf_state.clone();
         transcode::conf_state_out(conf_state)
@@ -610,6 +636,7 @@ impl<L: Log> Node<L> {
             previous <= index && index <= applied,
             "checkpoint {previous}..={index} with {applied} applied and durable"
         );
+
         let marker = walpb::Snapshot { index: Some(index), term: Some(term), conf_state: Some(conf_state) };
         trilith_failpoint::hit("raftBeforeWALSaveSnaphot");
         self.log.append_snapshot(&marker);

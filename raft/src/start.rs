@@ -30,6 +30,7 @@ pub(crate) fn bootstrap(
     if peers.is_empty() {
         return Err(RaftError::Config("a new cluster needs at least one member".to_owned()));
     }
+
     let mut entries = Vec::with_capacity(peers.len());
     for (index, (id, context)) in (1..).zip(peers) {
         let change = raftpb::ConfChange {
@@ -46,6 +47,7 @@ pub(crate) fn bootstrap(
         };
         entries.push(transcode::entry_in(entry).map_err(|reason| RaftError::Entry { index, reason })?);
     }
+
     let hard_state = raftpb::HardState { term: Some(1), vote: Some(0), commit: Some(entries.len() as u64) };
     let mut storage = LogStorage::new(raft_state(&hard_state, conf_state), (0, 0));
     storage.append(entries.clone());
@@ -60,12 +62,14 @@ pub(crate) fn restart(
     conf_state: raftpb::ConfState,
 ) -> Result<LogStorage, RaftError> {
     check_conf_state(&conf_state)?;
+
     let earlier = replay.earlier;
     let mut entries = Vec::with_capacity(replay.entries.len());
     for entry in replay.entries {
         let index = entry.index.unwrap_or_default();
         entries.push(transcode::entry_in(entry).map_err(|reason| RaftError::Entry { index, reason })?);
     }
+
     let commit = replay.hard_state.commit();
     let Some(first) = entries.first().map(|entry| entry.index) else {
         // There is nothing to replay, but a log that belongs to this store must reach the applied index.
@@ -80,6 +84,7 @@ pub(crate) fn restart(
         if commit > applied {
             return Err(RaftError::Commit { commit, last: applied });
         }
+
         let hard_state = recover_hard_state(&replay.hard_state, applied, applied_term);
         let mut storage = LogStorage::new(raft_state(&hard_state, conf_state), (applied, applied_term));
         if replay.after == applied {
@@ -87,6 +92,7 @@ pub(crate) fn restart(
         }
         return Ok(storage);
     };
+
     check_entries(&entries, first, if first == applied + 1 { applied_term } else { 0 })?;
     let last = entries[entries.len() - 1].index;
     if first > applied + 1 {
@@ -104,6 +110,7 @@ pub(crate) fn restart(
             return Err(RaftError::Term { index: applied, log, store: applied_term });
         }
     }
+
     // Raft needs the term of the entry before the tail. It is the store's term, or 0 at the start of the log.
     // Otherwise the first replayed entry takes that role.
     let compacted = if first == applied + 1 {
@@ -114,6 +121,7 @@ pub(crate) fn restart(
         let entry = entries.remove(0);
         (entry.index, entry.term)
     };
+
     let last_term = entries.last().map_or(compacted.1, |entry| entry.term);
     let hard_state = recover_hard_state(&replay.hard_state, applied, last_term);
     let mut storage = LogStorage::new(raft_state(&hard_state, conf_state), compacted);

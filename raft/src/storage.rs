@@ -129,10 +129,13 @@ impl LogStorage {
             self.tail_first(),
             self.last()
         );
+
+        assert!(first.index > self.applied.0, "an applied entry is never replaced");
         while self.last() >= first.index {
             let entry = self.tail.pop_back().expect("the last index is above the compacted one");
             self.bytes -= memory_bytes(&entry);
         }
+
         let mut next = (first.index, self.tail.back().map_or(self.before_tail.1, |entry| entry.term));
         self.tail.reserve(entries.len());
         for entry in entries {
@@ -164,13 +167,16 @@ impl LogStorage {
             }
             self.before_tail = (entry.index, entry.term);
         }
+        assert!(!self.tail.is_empty() || self.bytes == 0, "an empty tail takes no memory");
     }
 
     /// Makes the entries up to `index` unavailable.
     pub(crate) fn compact(&mut self, index: u64) {
         let Some(term) = self.term_of(index).filter(|_| index > self.compacted.0) else { return };
         self.trim(index, 0);
+        assert!(index <= self.before_tail.0, "compacted entries have left the tail");
         self.compacted = (index, term);
+
         while self.terms.get(1).is_some_and(|(first, _)| *first <= index + 1) {
             self.terms.pop_front();
         }
@@ -249,6 +255,7 @@ impl LogStorage {
         context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
         let mut fetches = self.fetches.borrow_mut();
+
         for range in &fetches.fetched {
             let first = range.first().map_or(u64::MAX, |entry| entry.index);
             if (first..first.saturating_add(range.len() as u64)).contains(&low) {
@@ -257,6 +264,7 @@ impl LogStorage {
                 return Ok(limit_size(range[from..to].iter(), limit));
             }
         }
+
         if !context.can_async() {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
@@ -300,6 +308,7 @@ impl Storage for LogStorage {
         if high > self.last() + 1 || low > high {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
+
         let limit = max_size.into().unwrap_or(u64::MAX);
         if low < self.tail_first() && low < high {
             return self.evicted_entries(low, high, limit, context);

@@ -44,6 +44,7 @@ pub(crate) fn message_in(message: raftpb::Message) -> Result<eraftpb::Message, S
     for entry in message.entries {
         entries.push(entry_in(entry)?);
     }
+
     let mut into = eraftpb::Message {
         msg_type: *kind,
         to: message.to.unwrap_or_default(),
@@ -73,6 +74,7 @@ pub(crate) fn message_out(mut message: eraftpb::Message) -> raftpb::Message {
         kind,
         raftpb::MessageType::MsgApp | raftpb::MessageType::MsgHeartbeat | raftpb::MessageType::MsgSnap
     );
+
     raftpb::Message {
         r#type: Some(*kind as i32),
         to: Some(message.to),

@@ -28,7 +28,7 @@ pub struct Committed {
     pub index: u64,
     /// The term of the leader that wrote it.
     pub term: u64,
-    /// Its payload.
+    /// The command or membership change to apply.
     pub body: Body,
 }
 

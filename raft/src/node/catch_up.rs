@@ -88,9 +88,11 @@ impl<L: Log> Node<L> {
         if self.is_installing_snapshot() {
             return Ok(());
         }
+
         if self.accepts_snapshots() && message.term < self.raw.raft.term {
             (message.term, message.from) = (self.raw.raft.term, self.raw.raft.leader_id);
         }
+
         let (from, kind) = (message.from, message.msg_type as i32);
         let result = self.raw.step(message);
         self.reseed_election_timeout();

@@ -40,6 +40,7 @@ impl ApplyCursor {
 
     /// Records that the batch with this ticket has a hard state of this term.
     pub(super) fn term_logged(&mut self, term: u64, ticket: Ticket) {
+        assert!(term >= self.term.0, "the term only grows");
         if term != self.term.0 {
             self.term = (term, ticket);
         }
@@ -52,6 +53,7 @@ impl ApplyCursor {
 
     /// Continues after a snapshot.
     pub(super) fn skip_to(&mut self, index: u64) {
+        assert!(index >= self.returned, "a snapshot never takes back a returned entry");
         self.returned = index;
     }
 
@@ -59,6 +61,7 @@ impl ApplyCursor {
         while self.unsynced.len() as u64 > self.returned.saturating_sub(persisted) {
             self.unsynced_bytes -= self.unsynced.pop_front().unwrap_or_default();
         }
+        assert!(!self.unsynced.is_empty() || self.unsynced_bytes == 0, "durable entries take no budget");
     }
 }
 
@@ -68,17 +71,21 @@ impl<L: Log> Node<L> {
         if self.is_installing_snapshot() {
             return Ok(());
         }
+
         let (cursor, log) = (&mut self.cursor, &self.raw.raft.raft_log);
         // A checkpoint implies a commit index. If a restart paired that with an older term, this member would
         // acknowledge the index to a deposed leader, whose entries may differ.
         if cursor.is_term_durable(self.durable) {
+            assert!(log.committed >= cursor.commit, "the commit index only grows");
             cursor.commit = log.committed;
         }
         cursor.forget_durable(log.persisted);
+
         // A full log needs checkpoints to free segments, and a checkpoint ahead of the log would wait for it.
         let may_run_ahead = cursor.commit > log.persisted && self.log.has_room();
         for index in cursor.returned + 1..=cursor.commit {
             let entry = log.store.get(index).expect("an entry stays in the tail until it is applied");
+            assert_eq!(entry.index, index, "the tail has consecutive indexes");
             if index > log.persisted {
                 // A member must not act on a membership that it could lose: quorums would no longer overlap.
                 let changes_membership = entry.entry_type != EntryType::EntryNormal;
@@ -89,10 +96,21 @@ impl<L: Log> Node<L> {
                 cursor.unsynced.push_back(bytes);
                 cursor.unsynced_bytes += bytes;
             }
+
             out.committed.push(committed(entry)?);
             cursor.returned = index;
         }
         Ok(())
+    }
+
+    /// Asserts the order of the log positions. Raft must have no ready left.
+    pub(super) fn assert_positions(&self) {
+        let (cursor, log) = (&self.cursor, &self.raw.raft.raft_log);
+        assert!(log.applied <= cursor.applied, "raft learns of applied entries from the owner");
+        assert!(cursor.applied <= cursor.returned, "only returned entries are applied");
+        assert!(cursor.returned <= log.committed, "only committed entries are returned");
+        assert!(log.committed <= log.last_index(), "the log contains every committed entry");
+        assert!(log.persisted <= log.last_index(), "the log contains every durable entry");
     }
 
     /// Reports that the owner has applied all entries up to `index`, or installed the snapshot at that index.
@@ -102,6 +120,7 @@ impl<L: Log> Node<L> {
             returned.contains(&index),
             "applied index {index} is outside the returned range {returned:?}"
         );
+
         self.cursor.applied = index;
         self.pending_snapshot.take_if(|pending| pending.metadata.index() <= index);
         self.raw.mut_store().set_applied(index);

@@ -11,7 +11,7 @@ use crate::transcode;
 /// The result of [`Node::applied_after`].
 #[derive(Debug)]
 pub enum AppliedEntries {
-    /// The entries.
+    /// The entries were still in the tail, so no read is needed.
     InMemory(Vec<raftpb::Entry>),
     /// The caller must read them, on a thread that may block.
     OnDisk(EntryReader),
@@ -26,6 +26,7 @@ impl Node {
             let fetch = storage.evicted_from(from);
             return self.log.entry_reader(from, fetch.to, fetch.terms, max_bytes).map(AppliedEntries::OnDisk);
         }
+
         let entries =
             storage.entries(from, applied + 1, max_bytes as u64, GetEntriesContext::empty(false)).ok()?;
         Some(AppliedEntries::InMemory(entries.into_iter().map(transcode::entry_out).collect()))

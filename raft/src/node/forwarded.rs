@@ -56,6 +56,7 @@ impl<L: Log> Node<L> {
         if raft.state != StateRole::Leader || !message.entries.iter().any(is_change) {
             return true;
         }
+
         let mut must_defer = raft.has_pending_conf() || !self.deferred_changes.changes.is_empty();
         let ticks = raft.election_timeout();
         for entry in std::mem::take(&mut message.entries) {

@@ -61,6 +61,7 @@ impl<L: Log> Node<L> {
 
     /// Handles a request of this member or of a peer. It must have exactly one entry.
     pub(super) fn request_read_index(&mut self, request: Message) {
+        assert_eq!(request.entries.len(), 1, "a read-index request has one context");
         if self.raw.raft.state != StateRole::Leader {
             // This never fails: raft forwards the request, or drops it silently if no leader is known.
             let _ = self.raw.raft.step(request);

@@ -53,6 +53,7 @@ impl DiskCheck {
     pub fn decode(text: &str) -> Result<DiskCheck, String> {
         let mut check = DiskCheck::default();
         let mut fields = check.fields();
+
         let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
         for (index, line) in lines.enumerate().filter(|(_, line)| !line.is_empty()) {
             let (name, value) = line.split_once(char::is_whitespace).unwrap_or_default();

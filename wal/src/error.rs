@@ -9,7 +9,7 @@ pub enum WalError {
     /// A system call failed.
     #[error("write-ahead log: {what} {path}: {source}")]
     Io {
-        /// The operation.
+        /// The operation that failed, such as "rename".
         what: &'static str,
         /// The file or directory.
         path: PathBuf,
@@ -20,7 +20,7 @@ pub enum WalError {
     /// version whose records this one cannot read.
     #[error("write-ahead log: {}", corruption_message(path, *offset, *case, what))]
     Corrupt {
-        /// The segment.
+        /// The path of the affected segment file.
         path: PathBuf,
         /// Offset of the first byte that cannot be trusted.
         offset: u64,
@@ -34,7 +34,7 @@ pub enum WalError {
         "write-ahead log: {path}: entry {found} at offset {offset} follows entry {last}: entries are missing"
     )]
     Gap {
-        /// The segment.
+        /// The path of the affected segment file.
         path: PathBuf,
         /// Offset of the record of the entry found.
         offset: u64,
@@ -46,7 +46,7 @@ pub enum WalError {
     /// Two metadata records of one log name different members or clusters.
     #[error("write-ahead log: {path}: metadata at offset {offset} differs from the log's own")]
     MetadataConflict {
-        /// The segment.
+        /// The path of the affected segment file.
         path: PathBuf,
         /// Offset of the differing record.
         offset: u64,
@@ -62,19 +62,19 @@ pub enum WalError {
     /// The directory already contains a log.
     #[error("write-ahead log: {path} already contains a log")]
     Exists {
-        /// The directory.
+        /// The directory of the log.
         path: PathBuf,
     },
     /// Another process has locked the log.
     #[error("write-ahead log: {path} is locked by another process; stop that process first")]
     Locked {
-        /// The segment.
+        /// The path of the affected segment file.
         path: PathBuf,
     },
     /// io_uring was requested but is unavailable.
     #[error("write-ahead log: io_uring is unavailable in {path}: {reason}; use --trilith-wal-io=auto")]
     NoUring {
-        /// The directory.
+        /// The directory of the log.
         path: PathBuf,
         /// The step that failed, and the kernel's error.
         reason: String,
@@ -83,7 +83,7 @@ pub enum WalError {
     /// blocking indefinitely.
     #[error("write-ahead log: {path}: cannot write buffered records: the disk is full; free some space")]
     Full {
-        /// The directory.
+        /// The directory of the log.
         path: PathBuf,
     },
     /// An earlier write or sync failed, so the log accepts no more records.

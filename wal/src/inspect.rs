@@ -13,7 +13,7 @@ use crate::names;
 use crate::open::find_history_start;
 use crate::read_buffer::ReadBuffer;
 use crate::record::{self, Checksums, Frame, LENGTH_BYTES, Record, fields};
-use crate::recover::{Findings, Reader, Verdict, classify, scan};
+use crate::recover::{Evidence, Reader, Verdict, classify, scan};
 use crate::segment::Segment;
 use crate::types::{Metadata, Replay};
 
@@ -76,7 +76,8 @@ pub fn items<E: From<WalError>>(
                 }
                 emit(at, item.unwrap_or_else(|| Item::Damage("a record does not match its type".into())))
             })?;
-            let case = classify(&Findings { store_is_ahead: applied > last_index, ..end.findings });
+
+            let case = classify(&Evidence { store_is_ahead: applied > last_index, ..end.evidence });
             let what = format!("{}; {}", end.what, case.reason);
             match case.verdict {
                 Verdict::Clean => {}

@@ -39,6 +39,7 @@ fn choose_io_path(options: &Options, dir: &Path, simulated: bool) -> Result<IoPa
         let io = Box::new(InlineIo { fsync, written: Vec::new(), refused: Vec::new(), may_block: false });
         return Ok(IoPath { io, notifier, direct: false, simulated });
     }
+
     let log_dir = options.dir.display();
     let reason = if options.io == IoChoice::Sync {
         "as configured".to_owned()
@@ -52,6 +53,7 @@ fn choose_io_path(options: &Options, dir: &Path, simulated: bool) -> Result<IoPa
             Err(reason) => reason,
         }
     };
+
     log::info!("write-ahead log {log_dir}: I/O path sync (pwrite, fdatasync): {reason}");
     let threaded = ThreadedIo::start(notifier.clone(), fsync).map_err(io_error("start a thread for", dir))?;
     Ok(IoPath { io: Box::new(threaded), notifier, direct: false, simulated })
@@ -77,6 +79,7 @@ fn start(
         direct,
         fsync: options.fsync,
     };
+
     let segment = Arc::new(segment);
     let mut preparer = Preparer::start(config, notifier.clone(), !simulated)?;
     if segment.frontier() != NO_FRONTIER {
@@ -101,6 +104,7 @@ impl Wal {
         if Wal::exists(disk, dir) {
             return Err(WalError::Exists { path: dir.to_owned() });
         }
+
         disk.create_dir_all(dir).map_err(io_error("create directory", dir))?;
         let staging = dir.join("first.new");
         let mut segment = Segment::open(disk, &staging, Open::OpenOrCreate, false)?;
@@ -110,10 +114,12 @@ impl Wal {
         if io_path.direct {
             segment.make_direct()?;
         }
+
         segment.reserve(0, options.segment_bytes)?;
         let zeroed = zeroing_step(options.segment_bytes);
         segment.zero(0, zeroed, &AtomicBool::new(false))?;
         segment.set_frontier(if zeroed == options.segment_bytes { NO_FRONTIER } else { zeroed });
+
         let mut encoder = Encoder::default();
         // An empty walpb.Snapshot: index 0 and term 0, both written.
         let block = encode_header(&mut encoder, metadata, |e, out| e.snapshot(out, &[0x08, 0, 0x10, 0]));
@@ -122,10 +128,12 @@ impl Wal {
             segment.sync()?;
             segment.evict(0, zeroed);
         }
+
         let newest = SegmentName::new(dir, 0, 0);
         disk.rename(&staging, &newest.path).map_err(io_error("rename", &staging))?;
         disk.sync_dir(dir).map_err(io_error("sync directory", dir))?;
         let segment = segment.renamed(&newest.path);
+
         let initial = InitialState {
             metadata,
             state: HardState::default(),
@@ -159,6 +167,7 @@ impl Wal {
         let (disk, dir) = (&*options.disk, options.dir.as_path());
         let mut all = names::list(disk, dir)?;
         let names = all.split_off(find_history_start(dir, &all, after_index, history)?);
+
         let mut reader = Reader::new(after_index, &names[0]);
         let mut retained = VecDeque::new();
         let mut end = None;
@@ -177,6 +186,7 @@ impl Wal {
                 what: "the directory contains no log".into(),
             });
         };
+
         if end.verdict == Verdict::Repair {
             repair_torn_tail(disk, &segment, end.at, end.data_end)?;
         }
@@ -191,6 +201,7 @@ impl Wal {
             segment.evict(0, segment.len()?);
         }
         disk.sync_dir(dir).map_err(io_error("sync directory", dir))?;
+
         let len = segment.len()?;
         let written =
             position.next_multiple_of(BLOCK_BYTES as u64).max(len / BLOCK_BYTES as u64 * BLOCK_BYTES as u64);
@@ -199,6 +210,7 @@ impl Wal {
         if io_path.direct {
             segment.make_direct()?;
         }
+
         let last_index = reader.last_index;
         let replay = reader.into_replay(dir)?;
         let retained =
@@ -241,6 +253,7 @@ fn find_start(dir: &Path, names: &[SegmentName], after: u64) -> Result<usize, Wa
             "the log begins at entry {first_index}, but the store ends at entry {after}"
         )));
     };
+
     for pair in names[start..].windows(2) {
         if pair[0].seq.checked_add(1) != Some(pair[1].seq) {
             let (a, b) = (pair[0].path.display(), pair[1].path.display());
@@ -270,6 +283,7 @@ fn repair_torn_tail(disk: &dyn Disk, segment: &Segment, from: usize, used: usize
         }
         copied => copied?,
     }
+
     match write_zeros(segment, from, used) {
         Err(e) if e.is_full() => {
             let block_end = from.next_multiple_of(BLOCK_BYTES);
@@ -313,10 +327,12 @@ fn pad_last_block(segment: &Segment, end: usize, encoder: &mut Encoder) -> Resul
     if end.is_multiple_of(SECTOR_BYTES) {
         return Ok(end as u64);
     }
+
     let mut block = AlignedBuf::with_capacity(2 * BLOCK_BYTES);
     block.pad_to(offset_in_block);
     encoder.pad(&mut block, BLOCK_BYTES);
     let padding = &block[offset_in_block..];
+
     let write =
         || segment.file().write_all_at(padding, end as u64).map_err(io_error("write", segment.path()));
     match write() {

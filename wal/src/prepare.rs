@@ -109,7 +109,10 @@ impl Worker {
         match job {
             Job::ZeroRemainder(segment) => current = Some(segment),
             Job::Prepare => self.next_requested = true,
-            Job::Install(install) => self.install = Some(install),
+            Job::Install(install) => {
+                assert!(self.install.is_none(), "segments are installed one at a time");
+                self.install = Some(install);
+            }
             Job::Recycle(path) => {
                 if let Err(e) = self.recycle(&path) {
                     log::warn!("cannot recycle an old log segment; it keeps its disk space: {e}");
@@ -117,11 +120,13 @@ impl Worker {
             }
             Job::Retry => {}
         }
+
         let (result, full) = match self.run_pending(current) {
             Err(e) if e.is_full() => (None, Some(e)),
             Err(e) => (Some(Err(e)), None),
             Ok(installed) => (installed.map(Ok), None),
         };
+
         let was_full = self.status.full.swap(full.is_some(), Ordering::Release);
         match &full {
             Some(e) if !was_full => {
@@ -130,6 +135,7 @@ impl Worker {
             None if was_full => log::info!("the write-ahead log has disk space again"),
             _ => {}
         }
+
         self.status.done.fetch_add(1, Ordering::Release);
         if was_full || full.is_some() {
             self.notifier.notify();
@@ -151,6 +157,7 @@ impl Worker {
                 finished => finished?,
             }
         }
+
         if self.next_requested {
             match self.prepare() {
                 Err(e) if e.is_full() => return Err(e),
@@ -161,6 +168,7 @@ impl Worker {
             }
             self.next_requested = false;
         }
+
         let Some(install) = self.install.take() else { return Ok(None) };
         match self.install(&install) {
             Err(e) if e.is_full() => {
@@ -176,11 +184,13 @@ impl Worker {
         if at >= self.segment_bytes {
             return Ok(());
         }
+
         // The kernel reports a writeback error once per open file. With the writer's descriptor, a sync here could
         // consume the error of a lost batch, and the writer's own sync would then succeed.
         let separate =
             self.disk.open(segment.path(), Open::Existing).map_err(io_error("open", segment.path()))?;
         let sync = || if self.fsync { segment.sync_through(&*separate) } else { Ok(()) };
+
         let reserved = segment.reserve(at, self.segment_bytes)?;
         while at < self.segment_bytes && !self.stopped() {
             let end = (at + zeroing_step(self.segment_bytes)).min(self.segment_bytes);
@@ -267,6 +277,7 @@ impl Worker {
         if len > self.segment_bytes {
             set_len(self.segment_bytes)?;
         }
+
         match self.fill(&segment, len) {
             Err(e) if e.is_full() && len < self.segment_bytes => {
                 // Free the partial allocation: a smaller write may need the space.
@@ -281,6 +292,7 @@ impl Worker {
         if len < self.segment_bytes {
             segment.reserve(len, self.segment_bytes)?;
         }
+
         let mut at = 0;
         while at < self.segment_bytes && !self.stopped() {
             segment.set_frontier(at);
@@ -303,10 +315,12 @@ impl Worker {
         if install.bytes > self.segment_bytes {
             segment.reserve(self.segment_bytes, install.bytes)?;
         }
+
         segment.write(&install.header, 0)?;
         if self.fsync {
             segment.sync()?;
         }
+
         // Take the segment only now. On a copy-on-write file system the header write may fail and be retried.
         let (path, segment) = self.ready.take().ok_or_else(thread_exited)?;
         let SegmentName { path: name, .. } = &install.name;
@@ -386,6 +400,7 @@ impl Preparer {
             notifier,
         };
         worker.adopt_temporary_files()?;
+
         let executor = if thread {
             let (jobs, inbox) = channel::<Job>();
             let (outbox, installed) = channel();
@@ -405,6 +420,7 @@ impl Preparer {
         } else {
             Executor::Inline { worker: Box::new(worker), installed: VecDeque::new() }
         };
+
         let pace = ZeroingPace::new(progress, segment_bytes, batch_bytes);
         Ok(Preparer { executor, pace, submitted: 0, stop, status })
     }

@@ -90,6 +90,7 @@ impl EntryReader {
                 if index != self.from + found.len() as u64 || entry.term != self.term_of(index) {
                     continue;
                 }
+
                 bytes += entry.data.as_ref().map_or(0, Bytes::len);
                 found.push(entry);
                 if index + 1 >= self.to || bytes >= self.max_bytes {
@@ -97,6 +98,7 @@ impl EntryReader {
                 }
             }
         }
+
         if found.is_empty() {
             let what = format!("entry {} is not in the log", self.from);
             return Err(WalError::Missing { path: self.dir, what });
@@ -142,12 +144,14 @@ impl Scan<'_> {
                 Frame::End => return Ok(None),
                 Frame::Bad(error) => return Err(self.damaged(error.what)),
             };
+
             if !self.checksums.verify_crc(&record) {
                 return Err(self.damaged("a record's checksum is wrong"));
             }
             if let Err(error) = self.checksums.verify_types(&record) {
                 return Err(self.damaged(error.what));
             }
+
             let entry = match record.kind {
                 record::ENTRY => Some(entry(record.data).ok_or_else(|| self.damaged("malformed entry"))?),
                 _ => None,

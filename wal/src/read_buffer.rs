@@ -59,6 +59,7 @@ impl ReadBuffer<'_> {
             self.bytes.drain(..unneeded);
             self.start += unneeded;
         }
+
         let end = range.end.next_multiple_of(CHUNK_BYTES).min(self.file_len);
         self.bytes.resize(end - self.start, 0);
         self.segment.read(&mut self.bytes[loaded - self.start..], loaded as u64)

@@ -161,6 +161,7 @@ impl Encoder {
         let mut body = Prefix::new();
         body.field(TAG_1, CRC);
         body.field(TAG_2, u64::from(self.crc));
+
         let mut len = body.len;
         let room = frame.unwrap_or(EMPTY_CRC_BYTES) - LENGTH_BYTES;
         if frame.is_some() {
@@ -171,6 +172,7 @@ impl Encoder {
             len = body.len + data;
             body.slice(&types.to_le_bytes());
         }
+
         let start = out.len();
         out.extend_from_slice(&length_field(len).to_le_bytes());
         out.extend_from_slice(&body);
@@ -183,12 +185,18 @@ impl Encoder {
         let data = first.len() + second.len();
         let crc = u64::from(self.crc);
         let len = 2 + 1 + varint_len(crc) + 1 + varint_len(data as u64) + data;
+
         let mut prefix = Prefix::new();
         prefix.slice(&length_field(len).to_le_bytes());
         prefix.field(TAG_1, kind);
         prefix.field(TAG_2, crc);
         prefix.field(TAG_3_BYTES, data as u64);
         prefix.slice(first);
+
+        assert!(
+            LENGTH_BYTES + len.next_multiple_of(LENGTH_BYTES) <= frame_bound(second.len()),
+            "the writer reserves room by `frame_bound`"
+        );
         let end = out.len() + LENGTH_BYTES + len.next_multiple_of(LENGTH_BYTES);
         out.extend_from_slice(&prefix);
         out.extend_from_slice(second);
@@ -277,6 +285,7 @@ fn parse_frame(file: &[u8], at: usize, field: u64) -> Result<Record<'_>, ParseEr
     if !valid_padding || len == 0 || !(len + pad).is_multiple_of(LENGTH_BYTES as u64) {
         return Err(ParseError { what: "malformed length field", at });
     }
+
     // A 56-bit length fits a usize on all supported targets, so the sum cannot overflow.
     let body_end = at + LENGTH_BYTES + len as usize;
     let end = body_end + pad as usize;
@@ -293,6 +302,7 @@ fn parse_frame(file: &[u8], at: usize, field: u64) -> Result<Record<'_>, ParseEr
             _ => {}
         }
     }
+
     if end > file.len() {
         return Err(ParseError { what: "record runs beyond the end of the file", at: file.len() });
     }
@@ -356,6 +366,7 @@ impl Checksums {
             self.types = add_type(self.types, record.kind);
             return Ok(());
         }
+
         let complete = !std::mem::take(&mut self.mid_batch);
         if complete && !record.data.is_empty() && !record.data.starts_with(&self.types.to_le_bytes()) {
             let what = "the checksum of a batch's record types is wrong";

@@ -70,7 +70,7 @@ pub(crate) enum Verdict {
 
 /// The evidence at the offset where replay of a segment stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Findings {
+pub(crate) struct Evidence {
     /// The segment's header (crc record and metadata) is valid.
     pub(crate) header: bool,
     /// A zero length (or the end of the file), and nothing but zeros after it.
@@ -88,7 +88,7 @@ pub(crate) struct Findings {
 /// A row of the decision table. The first row that matches applies.
 pub(crate) struct Case {
     pub(crate) letter: char,
-    pub(crate) test: fn(&Findings) -> bool,
+    pub(crate) test: fn(&Evidence) -> bool,
     pub(crate) verdict: Verdict,
     pub(crate) reason: &'static str,
 }
@@ -135,8 +135,8 @@ pub(crate) const CASES: [Case; 7] = [
 ];
 
 /// Returns the first row that matches.
-pub(crate) fn classify(findings: &Findings) -> &'static Case {
-    CASES.iter().find(|c| (c.test)(findings)).unwrap_or(&CASES[CASES.len() - 1])
+pub(crate) fn classify(evidence: &Evidence) -> &'static Case {
+    CASES.iter().find(|c| (c.test)(evidence)).unwrap_or(&CASES[CASES.len() - 1])
 }
 
 /// The end of a segment's valid records, and the verdict on what follows.
@@ -165,7 +165,7 @@ pub(crate) struct Scanned {
     /// Describes the invalid record at `at`.
     pub(crate) what: &'static str,
     /// The evidence in the segment. The caller adds that of the store.
-    pub(crate) findings: Findings,
+    pub(crate) evidence: Evidence,
     pub(crate) data_end: usize,
     tail: Vec<u8>,
 }
@@ -182,6 +182,7 @@ pub(crate) fn scan<E: From<WalError>>(
     let mut at = from;
     let mut count = if from == 0 { 0 } else { HEADER_TYPES.len() };
     let mut batches = VecDeque::from([from]);
+
     let stop = loop {
         buffer.load_frame(if last { batches[0] } else { at }, at)?;
         let (start, bytes) = buffer.contents();
@@ -199,9 +200,11 @@ pub(crate) fn scan<E: From<WalError>>(
                     let what = "the segment does not begin with a crc record and metadata";
                     break StopReason::ParseError(ParseError { what, at: at - start });
                 }
+
                 count += 1;
                 each(at, &record)?;
                 at = start + record.end;
+                // Such a record closes a batch. Only the starts of those that may have been in flight are kept.
                 if record.kind == record::CRC && at.is_multiple_of(SECTOR_BYTES) {
                     batches.push_back(at);
                     batches.drain(..batches.len().saturating_sub(MAX_IN_FLIGHT + 1));
@@ -209,6 +212,7 @@ pub(crate) fn scan<E: From<WalError>>(
             }
         }
     };
+
     let (start, bytes) = buffer.contents();
     let data_end = buffer.end_of_data(at)?;
     let clean = matches!(stop, StopReason::Zero) && data_end == at;
@@ -218,11 +222,12 @@ pub(crate) fn scan<E: From<WalError>>(
         StopReason::ParseError(error) => (error.what, at),
         StopReason::Checksum(record) => ("a record's checksum is wrong", start + record.end),
     };
+
     let tail_start = if last { batches[0] } else { at } / BLOCK_BYTES * BLOCK_BYTES;
     // The padding of the last batch is zeros.
     buffer.load(tail_start..data_end + MAX_PADDING_BYTES)?;
     let (start, bytes) = buffer.contents();
-    let findings = Findings {
+    let evidence = Evidence {
         header: count >= HEADER_TYPES.len(),
         clean,
         last,
@@ -230,7 +235,7 @@ pub(crate) fn scan<E: From<WalError>>(
         beyond_window: whole_batches_after(bytes, after - start) > MAX_IN_FLIGHT,
         store_is_ahead: false,
     };
-    Ok(Scanned { at, what, findings, data_end, tail: buffer.into_vec(tail_start..at) })
+    Ok(Scanned { at, what, evidence, data_end, tail: buffer.into_vec(tail_start..at) })
 }
 
 /// Replays consecutive segments.
@@ -287,6 +292,12 @@ impl Reader {
         let missing = || WalError::Missing { path: dir.to_owned(), what: "the log has no metadata".into() };
         let metadata = self.metadata.ok_or_else(missing)?;
         let entries = self.take_entries();
+
+        assert!(
+            entries.last().is_none_or(|last| last.index() - self.after == entries.len() as u64),
+            "the replayed entries follow the caller's state without a gap"
+        );
+
         let Reader { after, history, hard_state, snapshots, last_index, .. } = self;
         let earlier = history.up_to(after);
         Ok(Replay { metadata, after, earlier, hard_state, entries, snapshots, last_index })
@@ -301,10 +312,11 @@ impl Reader {
     ) -> Result<SegmentEnd, WalError> {
         self.last_index = self.last_index.max(name.index.saturating_sub(1));
         let mut checksums = std::mem::take(&mut self.checksums);
-        let Scanned { at, what, findings, data_end, tail } =
+        let Scanned { at, what, evidence, data_end, tail } =
             scan(segment, 0, last, &mut checksums, |at, record| self.replay_record(name, at, record))?;
         self.checksums = checksums;
-        let case = classify(&Findings { store_is_ahead: self.after > self.last_index, ..findings });
+
+        let case = classify(&Evidence { store_is_ahead: self.after > self.last_index, ..evidence });
         Ok(SegmentEnd { at, verdict: case.report(&name.path, at, what)?, data_end, tail })
     }
 
@@ -342,6 +354,7 @@ impl Reader {
                 if term == 0 || kind == EntryType::EntryConfChange && data.is_none() {
                     return Err(malformed("an entry has no term, or a membership change is empty"));
                 }
+
                 // For entries that the store has applied, only index and term are needed.
                 let data = data.filter(|_| self.keeps_data && index > self.after).map(Bytes::copy_from_slice);
                 let (r#type, term, index) = (Some(kind.into()), Some(term), Some(index));
@@ -387,6 +400,7 @@ impl Reader {
                 existing.is_none_or(|entry| entry.term != Some(term))
             }
         };
+
         if installed {
             if index <= self.snapshot_index {
                 return false;
@@ -395,6 +409,7 @@ impl Reader {
             self.history = History::default();
             (self.after, self.last_index) = (self.after.max(index), index);
         }
+
         self.last_index = self.last_index.max(index);
         self.snapshot_index = self.snapshot_index.max(index);
         true
@@ -415,6 +430,7 @@ impl Reader {
             self.history.push(index, entry.term.unwrap_or_default());
             return Ok(true);
         }
+
         let position = index - self.after - 1;
         if position > self.entries.len() as u64 {
             return Err(WalError::Gap {
@@ -424,6 +440,7 @@ impl Reader {
                 found: index,
             });
         }
+
         self.entries.truncate(position as usize);
         let ordered = self.entries.last().is_none_or(|before| before.term <= entry.term);
         self.entries.push(entry);
@@ -541,13 +558,13 @@ fn batch_end(file: &[u8], mut at: usize) -> Result<usize, usize> {
 mod tests {
     use super::*;
 
-    /// Checks the table against its specification for every combination of findings.
+    /// Checks the table against its specification for every combination of evidence.
     #[test]
     fn only_a_possible_torn_write_is_repaired() {
         let mut reached = std::collections::BTreeSet::new();
         for bits in 0..64u32 {
             let bit = |n: u32| bits >> n & 1 == 1;
-            let f = Findings {
+            let f = Evidence {
                 header: bit(0),
                 clean: bit(1),
                 last: bit(2),

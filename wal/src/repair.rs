@@ -35,7 +35,7 @@ pub fn survey(disk: &dyn Disk, dir: &Path, mut each: impl FnMut(Item)) -> Result
 
         is_damaged |= match end {
             Err(error) if error.is_unreadable() => true,
-            end => classify(&end?.findings).verdict == Verdict::Reject,
+            end => classify(&end?.evidence).verdict == Verdict::Reject,
         };
     }
     Ok(is_damaged)

@@ -1,7 +1,7 @@
 //! Verifies the segments of a live log in small steps, on any thread.
 //!
 //! A step reads from the device, and checks the durable records and then the zeros after them. It takes no lock, so
-//! the writer may fill those zeros or recycle the segment meanwhile. [`Wal::finish_scrub`] discards such findings.
+//! the writer may fill those zeros or recycle the segment meanwhile. [`Wal::finish_scrub`] ignores false alarms.
 
 use std::io;
 use std::path::PathBuf;
@@ -62,7 +62,7 @@ enum Outcome {
 pub struct SegmentDamage {
     /// The segment's sequence number.
     pub seq: u64,
-    /// Its file.
+    /// The path of the segment's file.
     pub path: PathBuf,
     /// The offset of the damaged record or byte.
     pub offset: u64,
@@ -98,6 +98,7 @@ impl Wal {
             Outcome::Intact => return (next, None),
             Outcome::Damaged(what) => what,
         };
+
         let offset = position.at as u64;
         let is_damage = match position.part {
             Part::Unwritten => self.range_in_flight(seq).is_some_and(|range| offset >= range.end),
@@ -133,6 +134,7 @@ impl ScrubStep {
         if frame_bytes(&bytes) > STEP_BYTES {
             bytes = read(file, start, frame_bytes(&bytes))?;
         }
+
         while self.durable_end.is_none_or(|end| *at < end) {
             let rest = &bytes[*at - start..];
             if *at > start && frame_bytes(rest) > rest.len() {
@@ -144,6 +146,7 @@ impl ScrubStep {
                 Frame::End => return Ok(Outcome::Damaged("a record is missing")),
                 Frame::Bad(error) => return Ok(Outcome::Damaged(error.what)),
             };
+
             if !checksums.verify_crc(&record) {
                 return Ok(Outcome::Damaged("a record's checksum is wrong"));
             }
@@ -152,6 +155,7 @@ impl ScrubStep {
             }
             *at += record.end;
         }
+
         *part = if self.durable_end.is_some() { Part::Unwritten } else { Part::Zeros };
         Ok(Outcome::Unfinished)
     }

@@ -69,6 +69,7 @@ impl Uring {
             .build(RING_ENTRIES)
             .or_else(|_| IoUring::new(RING_ENTRIES))
             .map_err(|e| format!("setting up a ring: {e}"))?;
+
         let mut probe = Probe::new();
         ring.submitter().register_probe(&mut probe).map_err(|e| format!("probing the ring: {e}"))?;
         if !probe.is_supported(opcode::Write::CODE) {
@@ -80,6 +81,7 @@ impl Uring {
         let in_flight = [const { None }; MAX_IN_FLIGHT];
         let mut uring =
             Uring { ring, in_flight, fsync, enter: |ring| ring.submit(), notifier, failpoint_io: None };
+
         let path = dir.join("probe.tmp");
         let written = match uring.probe_write(disk, &path) {
             // ENOSPC shows that the kernel supports the write.
@@ -109,6 +111,7 @@ impl Uring {
         let Some(slot) = self.in_flight.iter().position(Option::is_none) else {
             return Err(WalError::Stopped("more batches in flight than io_uring has slots".into()));
         };
+
         assert_aligned(&batch.buf, batch.offset);
         batch.assert_disjoint(self.in_flight.iter().flatten().map(|write| &write.batch));
         self.in_flight[slot] = Some(PendingWrite { batch, written: 0, started: Instant::now() });
@@ -152,6 +155,7 @@ impl Uring {
         let Some(write) = self.in_flight.get_mut(slot).and_then(Option::as_mut) else {
             return Err(WalError::Stopped(format!("io_uring completed an unknown write (slot {slot})")));
         };
+
         let left = write.batch.buf.len() - write.written;
         let outcome = match usize::try_from(result) {
             Ok(n) if n == left => Ok(true),
@@ -166,6 +170,7 @@ impl Uring {
                 e => Err(e),
             },
         };
+
         let outcome = match outcome {
             Ok(false) => match self.push(slot) {
                 Ok(()) => return Ok(None),
@@ -175,6 +180,7 @@ impl Uring {
             Ok(true) => Ok(()),
             Err(e) => Err(e),
         };
+
         let Some(PendingWrite { batch, started, .. }) = self.in_flight[slot].take() else { return Ok(None) };
         let micros = self.fsync.then(|| started.elapsed().as_micros() as u64);
         let result = outcome.map_err(crate::error::io_error("write", batch.segment.path()));

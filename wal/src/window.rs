@@ -47,6 +47,7 @@ impl Window {
         let completed = &mut self.completed[(ticket - oldest) as usize];
         assert!(!*completed, "batch {ticket} completed twice");
         *completed = true;
+
         while self.completed.front() == Some(&true) {
             self.completed.pop_front();
             self.durable += 1;

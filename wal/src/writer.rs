@@ -33,6 +33,8 @@ const MAX_BATCH_BYTES: u64 = 1 << 20;
 /// Limits on the buffers that are kept for reuse.
 const MAX_SPARE_BUFFERS: usize = MAX_IN_FLIGHT + 1;
 const MAX_SPARE_BUFFER_BYTES: usize = 2 << 20;
+const _: () =
+    assert!(MAX_BATCH_BYTES as usize <= MAX_SPARE_BUFFER_BYTES, "a full batch's buffer can be reused");
 /// The limit on each buffer while batches are small.
 const SMALL_SPARE_BUFFER_BYTES: usize = 256 << 10;
 
@@ -198,10 +200,12 @@ impl Wal {
             "the log resumes at unaligned offset {position}"
         );
         assert_eq!(partial_block.len(), offset_in_block(position), "the last block is incomplete in memory");
+
         let mut open_batch = AlignedBuf::with_capacity(BLOCK_BYTES);
         open_batch.extend_from_slice(&partial_block);
         let (seq, segment_end) = (newest.seq, options.segment_bytes);
         retained.push_back(RetainedSegment { name: newest, segment: segment.clone() });
+
         let mut wal = Wal {
             options,
             io,
@@ -258,6 +262,7 @@ impl Wal {
         if self.failed.is_some() {
             return self.newest_ticket();
         }
+
         for entry in entries {
             assert!(
                 !self.has_appended || entry.index <= self.last_index.saturating_add(1),
@@ -270,6 +275,7 @@ impl Wal {
             self.encoder.entry(&mut self.open_batch, &entry);
             self.last_index = entry.index;
         }
+
         if let Some(state) = hard_state.map(HardState::from_proto).filter(|s| !s.is_empty()) {
             self.make_room(0);
             self.state = state;
@@ -284,11 +290,13 @@ impl Wal {
         if self.failed.is_some() {
             return self.newest_ticket();
         }
+
         let index = snapshot.index.unwrap_or(0);
         let mut marker = snapshot.clone();
         marker.index = Some(index);
         marker.term.get_or_insert(0);
         let data = marker.encode_to_vec();
+
         self.make_room(frame_bound(data.len()));
         self.encoder.snapshot(&mut self.open_batch, &data);
         self.last_index = self.last_index.max(index);
@@ -328,15 +336,20 @@ impl Wal {
         if !self.has_open_records() {
             return;
         }
+
         let (ticket, start) = (self.next_ticket, self.position);
         let alignment = self.packing.next_alignment(offset_in_block(start), self.open_batch.len());
         self.encoder.pad(&mut self.open_batch, alignment);
+
         let mut next = self.spare_buffers.pop().unwrap_or_else(|| AlignedBuf::with_capacity(BLOCK_BYTES));
         next.clear();
         let mut buf = std::mem::replace(&mut self.open_batch, next);
         self.next_ticket += 1;
         self.position = block_start(start) + buf.len() as u64;
         assert!(self.position <= self.segment_end, "batch {ticket} at offset {start} overruns its segment");
+        assert!(self.position.is_multiple_of(SECTOR_BYTES as u64), "batches never share a sector");
+
+        // The next batch begins with this one's partial last block, which it writes again.
         self.open_batch.extend_from_slice(&buf[buf.len() - offset_in_block(self.position)..]);
         buf.pad_to(buf.len().next_multiple_of(BLOCK_BYTES));
         self.queue.push_back(Queued::Batch { ticket, range: start..self.position, buf });
@@ -347,6 +360,7 @@ impl Wal {
         if self.has_open_records() || self.state_due {
             self.close_batch();
         }
+
         self.seq += 1;
         let name = SegmentName::new(&self.options.dir, self.seq, self.last_index.saturating_add(1));
         let state = self.state;
@@ -354,6 +368,7 @@ impl Wal {
         self.state_pending = false;
         self.state_due = false;
         assert_eq!(header.len(), BLOCK_BYTES, "a segment header must fill exactly one block");
+
         self.open_batch.clear();
         self.position = header.len() as u64;
         self.segment_end = bytes.max(self.options.segment_bytes);
@@ -420,6 +435,7 @@ impl Wal {
                 }
                 result => result?,
             }
+
             self.lacks_space = false;
             self.in_flight.complete(batch.ticket);
             self.stats.bytes_written += batch.new_bytes;
@@ -429,6 +445,7 @@ impl Wal {
             }
             self.keep_buffer(batch.buf);
         }
+
         self.completions = completions;
         assert!(self.refused.len() <= self.in_flight.incomplete(), "a refused batch is no longer in flight");
         Ok(())
@@ -453,6 +470,7 @@ impl Wal {
             assert_eq!(Some(name.seq), expected_seq, "segments must be numbered consecutively");
             self.retained.push_back(RetainedSegment { name, segment: self.segment.clone() });
             self.next_requested = false;
+
             let zeroed = self.segment.frontier();
             if zeroed != NO_FRONTIER && self.preparer.skips_zeroing() {
                 self.segment.set_frontier(NO_FRONTIER);
@@ -461,6 +479,7 @@ impl Wal {
                 self.segment.set_frontier(zeroed.max(zeroing_step(self.options.segment_bytes)));
                 self.preparer.zero_remainder(self.segment.clone())?;
             }
+
             self.recycle_surplus()?;
         }
         Ok(())
@@ -482,6 +501,7 @@ impl Wal {
             if self.queue.is_empty() && due && room {
                 self.close_batch();
             }
+
             match self.queue.pop_front() {
                 None => break,
                 Some(Queued::Rotate { name, header, bytes }) if self.in_flight.is_empty() => {
@@ -497,11 +517,23 @@ impl Wal {
                         range.start, self.submitted_end,
                         "batch {ticket} does not follow the previous one"
                     );
+
+                    assert!(
+                        offset_in_block(range.start) == 0 || self.in_flight.is_empty(),
+                        "a block is rewritten only when its earlier batches are durable"
+                    );
+
                     let (offset, new_bytes) = (block_start(range.start), range.end - range.start);
+                    assert_eq!(
+                        offset + buf.len() as u64,
+                        range.end.next_multiple_of(BLOCK_BYTES as u64),
+                        "a write covers whole blocks"
+                    );
                     self.preparer.record_batch(new_bytes);
                     self.in_flight.submit(ticket);
                     self.batch_starts[ticket as usize % MAX_IN_FLIGHT] = range.start;
                     self.submitted_end = range.end;
+
                     let segment = self.segment.clone();
                     self.io.submit(Batch { ticket, segment, offset, buf, new_bytes })?;
                     self.prepare_ahead(offset)?;
@@ -572,6 +604,7 @@ impl Wal {
         self.check_not_failed()?;
         let result = self.submit_refused();
         self.stop_on_error(result)?;
+
         if !self.preparer.is_full() || !self.preparer.is_idle() {
             return Ok(());
         }
@@ -584,6 +617,7 @@ impl Wal {
     /// Returns [`WalError::Full`] if space is short. The log stays usable after that.
     pub fn flush(&mut self) -> Result<Ticket, WalError> {
         self.check_not_failed()?;
+
         self.close_batch();
         let target = Ticket(self.next_ticket - 1);
         let mut retried = false;
@@ -593,6 +627,7 @@ impl Wal {
             if durable >= target && self.queue.is_empty() && self.installing.is_none() {
                 return Ok(durable);
             }
+
             // Check `is_idle` before `is_full`: a running job may still change the latter. A refused batch does not
             // wait for the preparer, which may itself be waiting for the writer.
             let stuck = !self.refused.is_empty() || self.preparer.is_idle() && self.is_full();
@@ -603,6 +638,7 @@ impl Wal {
                 self.retry()?;
                 continue;
             }
+
             if let Some(notifier) = &self.notifier {
                 let waited = notifier.wait().map_err(io_error("wait for", &self.options.dir));
                 notifier.clear();
@@ -622,9 +658,11 @@ impl Wal {
     /// stays.
     pub fn release_to(&mut self, index: u64) -> Result<(), WalError> {
         self.check_not_failed()?;
+
         let needed = names::replay_start(self.retained.iter().map(|h| h.name.index), index).unwrap_or(0);
         self.released.extend(self.retained.drain(..needed).map(|h| h.name));
         assert!(!self.retained.is_empty(), "the current segment was released");
+
         let result = self.recycle_surplus();
         self.stop_on_error(result)
     }

@@ -36,6 +36,7 @@ impl Overlay {
         if let Some(known) = files.get(path) {
             return known.clone().ok_or_else(|| io::ErrorKind::NotFound.into());
         }
+
         let below = self.below.open(path, Open::ReadOnly)?;
         let len = below.len()?;
         let changes = Mutex::new(Changes { len, visible_len: len, writes: Vec::new() });
@@ -80,6 +81,7 @@ impl Disk for Overlay {
             if created_dirs.contains(dir) { BTreeMap::new() } else { self.below.entries(dir)? };
         let name_in_dir =
             |path: &Path| Some(path.file_name().filter(|_| path.parent() == Some(dir))?.to_owned());
+
         entries.extend(created_dirs.iter().filter_map(|path| Some((name_in_dir(path)?, Entry::Directory))));
         for (path, file) in locked(&self.files).iter() {
             match (name_in_dir(path), file) {

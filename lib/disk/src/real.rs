@@ -137,6 +137,7 @@ impl File for RealFile {
             Some(read) => return read.map(|()| bytes),
             None => {}
         }
+
         self.file.read_exact_at(&mut bytes, offset)?;
         Ok(bytes)
     }
@@ -202,6 +203,7 @@ fn create_directories(
     if dir.as_os_str().is_empty() {
         return Ok(());
     }
+
     let parent =
         dir.parent().map(|parent| if parent.as_os_str().is_empty() { Path::new(".") } else { parent });
     let created = match (create(dir), parent) {
@@ -211,6 +213,7 @@ fn create_directories(
         }
         (created, _) => created,
     };
+
     match (created, parent) {
         (Err(_), _) if dir.is_dir() => Ok(()),
         (Ok(()), Some(parent)) => match sync(parent) {

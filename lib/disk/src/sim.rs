@@ -214,6 +214,7 @@ impl SimDisk {
             .filter(|(at, _)| durable[*at])
             .filter_map(|(at, op)| Some((op.file()?, at)))
             .collect();
+
         let mut remaining = Vec::new();
         let (mut names_pending, mut unsynced_files) = (false, BTreeSet::new());
         for (at, (op, durable)) in ops.into_iter().zip(durable).enumerate() {
@@ -243,6 +244,7 @@ impl SimDisk {
                 inner.start.apply(&op);
             }
         }
+
         inner.ops = remaining;
         inner.free_unlinked_files();
     }
@@ -280,8 +282,10 @@ impl SimDisk {
             Survivors::Random(seed) => seed ^ 0x9e37_79b9_7f4a_7c15,
             _ => 1,
         });
+
         let mut state = inner.start.clone();
         state.resize(inner.now.files.len());
+
         for (op, durable) in done.iter().zip(durable_ops(done)) {
             let whole = durable || survivors == Survivors::All;
             match op {
@@ -457,6 +461,7 @@ fn durable_ops(ops: &[Op]) -> Vec<bool> {
             Op::Rename(from, to) => parent_synced(from) || parent_synced(to),
             Op::Sync(_) | Op::LostSync(_) | Op::SyncDir(_) => false,
         };
+
         match op {
             Op::Sync(id) => drop(files.insert(*id)),
             Op::LostSync(id) => drop(files.remove(id)),

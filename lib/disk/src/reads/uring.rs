@@ -52,6 +52,7 @@ impl<R: ReadRequest> RingReader<R> {
         let entries = MAX_IN_FLIGHT as u32;
         let ring =
             IoUring::builder().setup_coop_taskrun().build(entries).or_else(|_| IoUring::new(entries))?;
+
         let mut probe = Probe::new();
         ring.submitter().register_probe(&mut probe)?;
         if !probe.is_supported(opcode::Read::CODE) {
@@ -116,6 +117,7 @@ impl<R: ReadRequest> RingReader<R> {
             if unsafe { self.ring.submission().push(&entry) }.is_err() {
                 return self.waiting.push_front(request);
             }
+
             self.slots[slot] = Some(InFlight { request, buf, len });
             self.free_slots.pop();
             self.bytes_in_flight += len;
@@ -128,6 +130,11 @@ impl<R: ReadRequest> RingReader<R> {
             let Some(InFlight { request, buf, len }) = self.slots[slot].take() else { continue };
             self.free_slots.push(slot);
             self.bytes_in_flight -= len;
+            assert!(
+                self.free_slots.len() < MAX_IN_FLIGHT || self.bytes_in_flight == 0,
+                "an idle ring has no bytes in flight"
+            );
+
             if usize::try_from(completion.result()) == Ok(len) {
                 request.complete(Ok(&buf[..len]));
             } else {

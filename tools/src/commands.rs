@@ -1,8 +1,9 @@
 //! Finds the command of a command line, like Cobra, the library of etcd's tools: its words may be mixed with flags and
 //! abbreviated. For unknown commands, it suggests similar ones. Also renders usage texts in Cobra's layout.
 
+use trilith_gocompat::pflag::{Flag, describe, describe_with_help, first_positional};
+
 use crate::exit::Failure;
-use crate::flags::{Flag, describe, describe_with_help, first_positional};
 
 /// The words of a command, such as `["snapshot", "save"]`.
 pub(crate) type Path = &'static [&'static str];
@@ -120,29 +121,13 @@ pub(crate) fn listing(commands: &[(&str, String)]) -> String {
 pub(crate) fn suggestions(names: &[&str], word: &str) -> String {
     let word = word.to_lowercase();
     let mut similar: Vec<&str> = names.to_vec();
-    similar.retain(|name| name.starts_with(&word) || distance(name, &word) <= MAX_EDIT_DISTANCE);
+    similar.retain(|name| name.starts_with(&word) || strsim::levenshtein(name, &word) <= MAX_EDIT_DISTANCE);
     similar.sort_unstable();
     if similar.is_empty() {
         return String::new();
     }
     let lines: String = similar.iter().map(|name| format!("\t{name}\n")).collect();
     format!("\n\nDid you mean this?\n{lines}")
-}
-
-/// The edit distance (Levenshtein) between two words.
-fn distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (done, letter) in one.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = done + 1;
-        for at in 0..other.len() {
-            let replaced = diagonal + usize::from(other[at] != letter);
-            diagonal = row[at + 1];
-            row[at + 1] = replaced.min(diagonal + 1).min(row[at] + 1);
-        }
-    }
-    row[other.len()]
 }
 
 #[cfg(test)]

@@ -3,8 +3,9 @@
 //! A script knows all commands and flags of the tool's table, and completes them without running the tool. The shell
 //! completes all other words as file names.
 
+use trilith_gocompat::pflag::{Flag, Kind};
+
 use crate::exit::Failure;
-use crate::flags::{Flag, Kind};
 
 /// The shells, in the order of the usage text.
 pub(crate) const SHELLS: [&str; 4] = ["bash", "zsh", "fish", "powershell"];
@@ -272,10 +273,10 @@ end
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::flags::flag;
+    use trilith_gocompat::pflag::flag;
 
     static GLOBALS: &[Flag] =
-        &[Flag { short: Some('w'), ..flag("write-out", Kind::Text, "", "the format's name") }];
+        &[Flag { short: Some('w'), ..flag("write-out", Kind::Str, "", "the format's name") }];
     static FLAGS: &[Flag] = &[flag("prefix", Kind::Bool, "false", "keys: all with a prefix")];
 
     fn commands() -> [Entry; 3] {

@@ -1,27 +1,27 @@
 //! The global flags of `etcdctl`: connection, authentication and output format. The texts are etcd's.
 
-use crate::flags::Kind::{Bool, Duration, Int, List, Text};
-use crate::flags::{Flag, flag, short};
+use trilith_gocompat::pflag::Kind::{Bool, Duration, Int, List, Str};
+use trilith_gocompat::pflag::{Flag, flag, short};
 
 /// The flags of all commands. Each can also be set with an `ETCDCTL_` variable.
 pub(crate) static GLOBAL_FLAGS: &[Flag] = &[
     flag(
         "auth-jwt-token",
-        Text,
+        Str,
         "",
         "JWT token used for authentication (if this option is used, --user and \
              --password should not be set)",
     ),
-    flag("cacert", Text, "", "verify certificates of TLS-enabled secure servers using this CA bundle"),
-    flag("cert", Text, "", "identify secure client using this TLS certificate file"),
+    flag("cacert", Str, "", "verify certificates of TLS-enabled secure servers using this CA bundle"),
+    flag("cert", Str, "", "identify secure client using this TLS certificate file"),
     flag("command-timeout", Duration, "5s", "timeout for short running command (excluding dial timeout)"),
     flag("debug", Bool, "false", "enable client-side debug logging"),
     flag("dial-timeout", Duration, "2s", "dial timeout for client connections"),
     short(
         'd',
-        flag("discovery-srv", Text, "", "domain name to query for SRV records describing cluster endpoints"),
+        flag("discovery-srv", Str, "", "domain name to query for SRV records describing cluster endpoints"),
     ),
-    flag("discovery-srv-name", Text, "", "service name to query when using DNS discovery"),
+    flag("discovery-srv-name", Str, "", "service name to query when using DNS discovery"),
     flag("endpoints", List, "127.0.0.1:2379", "gRPC endpoints"),
     flag("hex", Bool, "false", "print byte strings as hex encoded strings"),
     flag("insecure-discovery", Bool, "true", "accept insecure SRV records describing cluster endpoints"),
@@ -35,7 +35,7 @@ pub(crate) static GLOBAL_FLAGS: &[Flag] = &[
     flag("insecure-transport", Bool, "true", "disable transport security for client connections"),
     flag("keepalive-time", Duration, "2s", "keepalive time for client connections"),
     flag("keepalive-timeout", Duration, "6s", "keepalive timeout for client connections"),
-    flag("key", Text, "", "identify secure client using this TLS key file"),
+    flag("key", Str, "", "identify secure client using this TLS key file"),
     flag(
         "max-recv-bytes",
         Int,
@@ -52,20 +52,20 @@ pub(crate) static GLOBAL_FLAGS: &[Flag] = &[
     ),
     flag(
         "password",
-        Text,
+        Str,
         "",
         "password for authentication (if this option is used, --user option \
              shouldn't include password)",
     ),
     flag(
         "user",
-        Text,
+        Str,
         "",
         "username[:password] for authentication (prompt if password is not \
              supplied)",
     ),
     short(
         'w',
-        flag("write-out", Text, "simple", "set the output format (fields, json, protobuf, simple, table)"),
+        flag("write-out", Str, "simple", "set the output format (fields, json, protobuf, simple, table)"),
     ),
 ];

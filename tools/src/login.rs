@@ -3,9 +3,9 @@
 use std::io::Write;
 
 use http::HeaderValue;
+use trilith_gocompat::pflag::FlagSet;
 
 use crate::exit::Failure;
-use crate::flags::Flags;
 use crate::terminal::prompt_password;
 
 /// The credentials from the flags.
@@ -26,8 +26,8 @@ impl Login {
     ///
     /// # Errors
     /// Code 128: the token is malformed. Code 1: the password cannot be read.
-    pub(crate) fn from_flags(flags: &Flags, screen: &mut dyn Write) -> Result<Login, Failure> {
-        let text = |name: &str| if flags.has(name) { flags.text(name) } else { "" };
+    pub(crate) fn from_flags(flags: &FlagSet, screen: &mut dyn Write) -> Result<Login, Failure> {
+        let text = |name: &str| if flags.has(name) { flags.string(name) } else { "" };
         let (user, password, token) = (text("user"), text("password"), text("auth-jwt-token"));
         if !token.is_empty() {
             return token_header(token).map(Login::Token).map_err(Failure::bad_args);
@@ -75,7 +75,7 @@ mod tests {
     use crate::global_flags::GLOBAL_FLAGS;
 
     fn login(args: &[&str]) -> Result<Login, Failure> {
-        let mut flags = Flags::new(&[GLOBAL_FLAGS]);
+        let mut flags = FlagSet::new(&[GLOBAL_FLAGS]);
         let args: Vec<_> = args.iter().map(|arg| arg.as_bytes().to_vec()).collect();
         flags.parse(&args).unwrap();
         Login::from_flags(&flags, &mut std::io::sink())

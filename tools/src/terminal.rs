@@ -10,10 +10,10 @@ use rustix::process::{Signal, kill_current_process_group};
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
 };
+use trilith_member::log_value::Timestamp;
 
 use crate::exit::Failure;
 use crate::gojson::{Object, object};
-use crate::gotext::timestamp;
 
 /// Writes to standard output, and flushes it.
 ///
@@ -113,7 +113,7 @@ pub(crate) fn info(caller: &str, message: &str, fill: impl FnOnce(&mut Object<'_
 /// Writes a log line to standard error like `etcdutl`: in columns, with the fields as JSON in the last column.
 pub(crate) fn column_info(caller: &str, message: &str, fill: impl FnOnce(&mut Object<'_>)) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let time = timestamp(now);
+    let time = Timestamp::utc(now).to_string();
     let seconds = time.split('.').next().unwrap_or_default();
     let mut fields = String::new();
     object(&mut fields, fill);
@@ -145,7 +145,7 @@ fn log(level: &str, caller: &str, message: &str, fill: impl FnOnce(&mut Object<'
     let mut line = String::new();
     object(&mut line, |line| {
         line.text("level", level);
-        line.text("ts", &timestamp(now));
+        line.text("ts", &Timestamp::utc(now).to_string());
         line.text("caller", caller);
         line.text("msg", message);
         fill(line);

@@ -22,10 +22,10 @@ use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tonic::body::Body;
 use trilith_dns::{HttpProxy, Protocol};
+use trilith_gocompat::pflag::FlagSet;
 use trilith_tls::{Settings, Source, error_text};
 
 use crate::exit::Failure;
-use crate::flags::Flags;
 
 /// The frame type SETTINGS of HTTP/2.
 const SETTINGS_FRAME: u8 = 4;
@@ -47,13 +47,13 @@ impl Tls {
     ///
     /// # Errors
     /// Code 128: a file cannot be used.
-    pub(crate) fn from_flags(flags: &Flags) -> Result<Tls, Failure> {
+    pub(crate) fn from_flags(flags: &FlagSet) -> Result<Tls, Failure> {
         Tls::from_prefixed_flags(flags, "")
     }
 
     /// Like [`Tls::from_flags`], for flags whose names begin with `prefix`.
-    pub(crate) fn from_prefixed_flags(flags: &Flags, prefix: &str) -> Result<Tls, Failure> {
-        let path = |name: &str| PathBuf::from(flags.text(&format!("{prefix}{name}")));
+    pub(crate) fn from_prefixed_flags(flags: &FlagSet, prefix: &str) -> Result<Tls, Failure> {
+        let path = |name: &str| PathBuf::from(flags.string(&format!("{prefix}{name}")));
         let is = |name: &str, value: bool| {
             let name = format!("{prefix}{name}");
             flags.has(&name) && flags.bool(&name) == value
@@ -72,7 +72,7 @@ impl Tls {
         // answers could be forged.
         let secure_discovery = is("insecure-discovery", false);
         let server_name =
-            if secure_discovery { flags.text("discovery-srv").to_owned() } else { String::new() };
+            if secure_discovery { flags.string("discovery-srv").to_owned() } else { String::new() };
         let by_default =
             has_files || secure_transport || settings.insecure_skip_verify || !server_name.is_empty();
         let tls = Tls { settings, by_default, server_name, config: OnceLock::new() };

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use trilith_gocompat::parse_duration;
+
 /// What a failpoint does when it triggers.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Action {
@@ -126,28 +128,10 @@ fn argument(text: &str) -> Option<(String, &str)> {
 
 /// Parses a number of milliseconds, or a Go duration such as `1s200ms`.
 fn duration(text: &str) -> Option<Duration> {
-    if let Ok(ms) = text.parse() {
-        return Some(Duration::from_millis(ms));
+    match text.parse() {
+        Ok(ms) => Some(Duration::from_millis(ms)),
+        Err(_) => parse_duration(text).ok()?.non_negative(),
     }
-    let mut sum = Duration::ZERO;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
-        let end = after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len());
-        let seconds = match &after[..end] {
-            "ns" => 1e-9,
-            "us" => 1e-6,
-            "ms" => 1e-3,
-            "s" => 1.0,
-            "m" => 60.0,
-            "h" => 3600.0,
-            _ => return None,
-        };
-        let time = Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds).ok()?;
-        sum = sum.checked_add(time)?;
-        rest = &after[end..];
-    }
-    (!text.is_empty()).then_some(sum)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 use std::fmt::Write as _;
 
+use trilith_gocompat::quote_protobuf;
 use trilith_proto::etcdserverpb::compare::TargetUnion;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{
@@ -25,7 +26,7 @@ impl Fields {
     }
 
     fn bytes(self, name: &str, value: &[u8]) -> Fields {
-        if value.is_empty() { self } else { self.field(name, quoted(value)) }
+        if value.is_empty() { self } else { self.field(name, quote_protobuf(value)) }
     }
 
     fn int(self, name: &str, value: i64) -> Fields {
@@ -45,31 +46,6 @@ impl Fields {
     fn trimmed(self) -> String {
         self.0.trim_end().to_owned()
     }
-}
-
-fn quoted(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len() + 2);
-    text.push('"');
-    let escape = |text: &mut String, bytes: &[u8]| {
-        for byte in bytes {
-            let _ = write!(text, "\\x{byte:02x}");
-        }
-    };
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '"' | '\\' => text.extend(['\\', c]),
-                '\n' => text += "\\n",
-                '\r' => text += "\\r",
-                '\t' => text += "\\t",
-                c if c.is_control() => escape(&mut text, c.encode_utf8(&mut [0; 4]).as_bytes()),
-                c => text.push(c),
-            }
-        }
-        escape(&mut text, chunk.invalid());
-    }
-    text.push('"');
-    text
 }
 
 pub(crate) fn range(request: &RangeRequest) -> String {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use log::Level;
 use prost::Message;
+use trilith_gocompat::format_duration;
 use trilith_proto::etcdserverpb::response_op::Response as OpResponse;
 use trilith_proto::etcdserverpb::{
     DeleteRangeResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
@@ -45,7 +46,7 @@ impl Call {
         log::log!(
             level,
             "start time" = log_value::time_before(self.took).as_str(),
-            "time spent" = log_value::duration(self.took).as_str(),
+            "time spent" = format_duration(self.took).as_str(),
             "remote" = remote.as_str(),
             "response type" = self.method,
             "request count" = stats.request_count,
@@ -202,7 +203,7 @@ fn log_slow_apply(
     response: Result<String, &Status>,
 ) {
     metrics.slow_applies.inc();
-    let (took, expected) = (log_value::duration(took), log_value::duration(expected));
+    let (took, expected) = (format_duration(took), format_duration(expected));
     match response {
         Ok(response) => log::warn!(
             took = took.as_str(),

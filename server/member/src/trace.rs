@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use prost::Message;
+use trilith_gocompat::format_duration;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use crate::apply::command::{self, Command};
@@ -100,7 +101,7 @@ fn log(operation: &str, detail: &Detail, steps: &[Step], only_long: bool) {
     let min_duration = if only_long { THRESHOLD / (steps.len() as u32 + 1) } else { Duration::ZERO };
     let long = steps.iter().filter(|(_, took)| *took > min_duration);
     let shown: Vec<String> =
-        long.map(|(name, took)| format!("'{name}'  (duration: {})", log_value::duration(*took))).collect();
+        long.map(|(name, took)| format!("'{name}'  (duration: {})", format_duration(*took))).collect();
     let took = total(steps);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     log::info!(
@@ -108,7 +109,7 @@ fn log(operation: &str, detail: &Detail, steps: &[Step], only_long: bool) {
         trace_id = now.as_nanos() as u32 & i32::MAX as u32,
         operation,
         detail:% = format!("{{{}}}", detail.0),
-        duration:% = log_value::duration(took),
+        duration:% = format_duration(took),
         start:% = log_value::time_before(took),
         end:% = log_value::time_before(Duration::ZERO),
         steps:% = List(&shown),

@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
+use trilith_gocompat::parse_duration;
 use trilith_member::auth::{BCRYPT_COSTS, BCRYPT_DEFAULT_COST, Options, Provider};
 
 use super::jwt::Jwt;
 use super::keys::{Files, Key};
-use crate::config::value::parse_duration;
 
 const INVALID: &str = "auth: invalid auth options";
 /// The default lifetime of a signed token, and of a simple one if --auth-token-ttl is 0.
@@ -60,7 +60,7 @@ fn open_jwt(options: &[(&str, &str)]) -> Result<std::sync::Arc<Jwt>, String> {
     }
     let ttl = match option("ttl") {
         None => TTL_DEFAULT,
-        Some(text) => parse_duration(text).ok_or_else(|| format!("{INVALID}: ttl: {text}"))?,
+        Some(text) => parse_duration(text).map_err(|_| format!("{INVALID}: ttl: {text}"))?.clamped(),
     };
     let private_path = option("priv-key").unwrap_or_default().into();
     let files = Files { private: file("priv-key")?, private_path, public: file("pub-key")? };

@@ -4,7 +4,7 @@ use trilith_backup::writer::Policy;
 use trilith_objects::Location;
 
 use super::parse::Flags;
-use super::{duration, uint};
+use super::{duration, non_negative_duration, uint};
 
 /// The settings of the flags that begin with `--trilith-backup-`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {
     let location = url.parse().map_err(|error| format!("--trilith-backup-url is invalid: {error}"))?;
     let policy = Policy {
         base_interval: duration(flags, "trilith-backup-base-interval"),
-        max_age: duration(flags, "trilith-backup-max-age"),
+        max_age: non_negative_duration(flags, "trilith-backup-max-age")?,
         max_bases: uint(flags, "trilith-backup-max-bases")?,
     };
     if policy.base_interval.as_secs() == 0 {

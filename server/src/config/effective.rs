@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use trilith_gocompat::format_duration;
 use trilith_member::config::Retention;
-use trilith_member::log_value;
 use trilith_member::url::{self, Url};
 
 use super::parse::{Flags, SECRET_FLAG};
-use super::table::{Kind, ROWS, Row, Support};
-use super::{Config, duration, flag_is_true, list, value};
+use super::table::{Kind, ROWS, Row, Support, Type};
+use super::{Config, duration, flag_is_true, int, list, signed_duration, uint};
 
 /// A value in effect, with the type that it has in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,11 +46,11 @@ pub(super) fn settings(flags: &Flags, config: &Config) -> Vec<(&'static str, Set
 /// A flag's value in the usual spelling of its type.
 fn given(flags: &Flags, row: &Row) -> Setting {
     let text = flags.text(row.name);
-    match row.type_name {
-        "bool" => Setting::Bool(flag_is_true(flags, row.name)),
-        "int" | "int64" => Setting::Number(value::parse_int(text).unwrap_or_default().into()),
-        "uint" | "uint32" | "uint64" => Setting::Number(value::parse_uint(text).unwrap_or_default().into()),
-        "duration" => time(duration(flags, row.name)),
+    match row.value_type {
+        Type::Bool => Setting::Bool(flag_is_true(flags, row.name)),
+        Type::Int => Setting::Number(int(flags, row.name).into()),
+        Type::Uint | Type::Uint32 => Setting::Number(uint::<u64>(flags, row.name).unwrap_or_default().into()),
+        Type::Duration => Setting::Text(signed_duration(flags, row.name).to_string()),
         _ => Setting::Text(text.to_owned()),
     }
 }
@@ -117,5 +117,5 @@ fn text(value: impl ToString) -> Setting {
 }
 
 fn time(value: Duration) -> Setting {
-    Setting::Text(log_value::duration(value))
+    Setting::Text(format_duration(value))
 }

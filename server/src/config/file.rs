@@ -10,10 +10,11 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::time::Duration;
 
-use trilith_member::log_value;
+use trilith_gocompat::help::closest;
+use trilith_gocompat::{SignedDuration, parse_duration};
 
 use super::parse::{self, Flags, Note};
-use super::table::{Kind, ROWS, Row, Support, flag};
+use super::table::{Kind, ROWS, Row, Support, Type, flag};
 use super::yaml::{self, Diagnostic, Node, Section, Value};
 use super::{Refusal, encoding, older, suggest, value};
 
@@ -143,8 +144,9 @@ fn fill_section(flags: &mut Flags, section: &Section, prefix: &str) -> Result<()
 fn fill_key(flags: &mut Flags, row: &'static Row, node: &Node) -> Result<(), String> {
     let text = text_of(row, &node.value)?;
     // An empty value counts as a value only if the flag may be any text.
-    let is_text = row.type_name == "string" && matches!(node.value, Value::Text(_)) && !row.has_older_key();
-    let is_default = value::same(row.type_name, &text, row.default) && !older::is_deprecated(row);
+    let is_text =
+        row.value_type == Type::String && matches!(node.value, Value::Text(_)) && !row.has_older_key();
+    let is_default = value::same(row.value_type, &text, row.default) && !older::is_deprecated(row);
     if (text.is_empty() && !is_text) || is_default {
         return Ok(());
     }
@@ -177,7 +179,7 @@ fn advice(name: &str, prefix: &str) -> Option<String> {
                 .map(|row| row.key)
                 .filter(|key| !key.is_empty());
             let names = keys.filter_map(|key| key.strip_prefix(prefix)?.split('.').next());
-            format!("{prefix}{}", suggest::closest(name, names)?)
+            format!("{prefix}{}", closest(name, names)?)
         }
     };
     Some(format!("did you mean {key}?"))
@@ -204,13 +206,10 @@ fn text_of(row: &Row, value: &Value) -> Result<String, String> {
 /// Converts a spelling that only the file allows. None if the flag's own rules apply.
 fn scalar_text(row: &Row, text: &str) -> Option<String> {
     let text = text.trim();
-    match row.type_name {
-        "bool" => yaml::boolean(text).map(|value| value.to_string()),
-        "duration" => {
-            let nanos = u64::try_from(yaml::integer(text)?).ok()?;
-            Some(log_value::duration(Duration::from_nanos(nanos)))
-        }
-        "int" | "int64" | "uint" | "uint32" | "uint64" | "size" => {
+    match row.value_type {
+        Type::Bool => yaml::boolean(text).map(|value| value.to_string()),
+        Type::Duration => Some(SignedDuration(yaml::integer(text)?.try_into().ok()?).to_string()),
+        Type::Int | Type::Uint | Type::Uint32 | Type::Size => {
             yaml::integer(text).or_else(|| with_unit(row, text)).map(|number| number.to_string())
         }
         _ => None,
@@ -223,7 +222,7 @@ fn with_unit(row: &Row, text: &str) -> Option<i128> {
         return value::parse_size(text).map(i128::from);
     }
     let (_, unit) = TIME_UNITS.iter().find(|(name, _)| *name == row.name)?;
-    let (nanos, unit) = (value::parse_duration(text)?.as_nanos(), unit.as_nanos());
+    let (nanos, unit) = (parse_duration(text).ok()?.non_negative()?.as_nanos(), unit.as_nanos());
     i128::try_from(nanos / unit).ok().filter(|_| nanos.is_multiple_of(unit))
 }
 
@@ -239,21 +238,20 @@ fn items_of(items: &[Node]) -> Option<Vec<String>> {
 
 /// Whether the key's value is a list, which may be written as a YAML list or as a comma-separated string.
 fn is_list(row: &Row) -> bool {
-    ["string-list", "string-set", "list", "url-list"].contains(&row.type_name)
-        || ["initial-cluster", "feature-gates"].contains(&row.name)
+    matches!(row.value_type, Type::List | Type::UrlList | Type::FeatureGates) || row.name == "initial-cluster"
 }
 
 /// For an error: the values that the key allows. None if it takes a string.
 fn allowed(row: &Row) -> Option<&'static str> {
-    Some(match row.type_name {
-        "bool" => "true or false",
-        "duration" => "a duration such as 5s or 1h30m, or a number of nanoseconds",
-        _ if row.type_name == "size" || row.name.ends_with("-bytes") => {
+    Some(match row.value_type {
+        Type::Bool => "true or false",
+        Type::Duration => "a duration such as 5s or 1h30m, or a number of nanoseconds",
+        _ if row.value_type == Type::Size || row.name.ends_with("-bytes") => {
             "a whole number of bytes, KiB, MiB or GiB, such as 8GiB"
         }
-        "int" | "int64" => "a whole number",
-        "uint32" => "a whole number from 0 to 4294967295",
-        "uint" | "uint64" => "a whole number that is not negative",
+        Type::Int => "a whole number",
+        Type::Uint32 => "a whole number from 0 to 4294967295",
+        Type::Uint => "a whole number that is not negative",
         _ if is_list(row) => "a list of strings, such as [a, b]",
         _ => return None,
     })

@@ -1,9 +1,10 @@
 //! Parses `--feature-gates`, which enables and disables features.
 
+use trilith_gocompat::help::closest;
+use trilith_gocompat::parse_bool;
+
 use super::parse::{Flags, Note};
-use super::suggest::closest;
 use super::table::{Row, gates};
-use super::value::parse_bool;
 
 /// Validates the flag's value. The errors begin like etcd's.
 pub(super) fn check(text: &str) -> Result<(), String> {
@@ -13,7 +14,7 @@ pub(super) fn check(text: &str) -> Result<(), String> {
         if !setting.contains('=') {
             return Err(format!("missing bool value for {name}"));
         }
-        if parse_bool(value).is_none() {
+        if parse_bool(value).is_err() {
             return Err(format!("invalid value of {name}={value}, err: it must be true or false"));
         }
         if !gates().any(|gate| gate.name == name) {
@@ -55,7 +56,7 @@ impl Flags {
     pub(super) fn gate_setting(&self, name: &str) -> Option<bool> {
         let mut settings =
             self.text("feature-gates").rsplit(',').filter_map(|setting| setting.split_once('='));
-        settings.find(|(gate, _)| gate.trim() == name).and_then(|(_, value)| parse_bool(value.trim()))
+        settings.find(|(gate, _)| gate.trim() == name).and_then(|(_, value)| parse_bool(value.trim()).ok())
     }
 
     /// The gates that are set, by name or by stage, in the form of the flag and sorted.

@@ -1,12 +1,10 @@
 //! Formats the text of `etcd --help` from the table of flags.
 
 use std::fmt::Write;
-use std::io::{self, Write as _};
+
+use trilith_gocompat::help::{LINE_COLUMNS_MAX, paragraph};
 
 use super::table::{Kind, Row, described};
-
-/// Longest line, in columns. Only a single longer word exceeds it.
-const WIDTH: usize = 100;
 
 const USAGE: &str = "\
 Trilith is a server for etcd clusters: clients, tools and other members see etcd 3.7.
@@ -46,7 +44,7 @@ fn describe(text: &mut String, row: &Row) {
         _ => (6, format!("{}={}", row.name, row.default)),
     };
     // If the line is too long, the default and the variable move to lines of their own.
-    let heading = match indent + heading.len() <= WIDTH {
+    let heading = match indent + heading.len() <= LINE_COLUMNS_MAX {
         true => heading,
         false => heading.replace(" '", "\n      '").replace(" [", "\n      ["),
     };
@@ -56,25 +54,4 @@ fn describe(text: &mut String, row: &Row) {
         let _ = write!(purpose, " Has no effect here: {}.", row.no_effect);
     }
     paragraph(text, indent + 4, &purpose);
-}
-
-/// Appends words as lines of at most [`WIDTH`] columns, indented by `indent`.
-pub(super) fn paragraph(text: &mut String, indent: usize, words: &str) {
-    let mut line = String::new();
-    for word in words.split(' ') {
-        if !line.is_empty() && indent + line.len() + 1 + word.len() > WIDTH {
-            let _ = writeln!(text, "{:indent$}{line}", "");
-            line.clear();
-        }
-        if !line.is_empty() {
-            line.push(' ');
-        }
-        line += word;
-    }
-    let _ = writeln!(text, "{:indent$}{line}", "");
-}
-
-/// Prints a text to standard output. Errors are ignored, because a reader such as `head` may stop early.
-pub(crate) fn show(text: &str) {
-    let _ = io::stdout().write_all(text.as_bytes());
 }

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trilith_disk::RealDisk;
+use trilith_gocompat::{SignedDuration, parse_duration};
 use trilith_member::apply::quota::Quota;
 use trilith_member::config::{Config, Retention};
 use trilith_process::runtime::Tokio;
 use trilith_wal::IoChoice;
 
 use super::parse::Flags;
-use super::{duration, flag_is_true, uint, value};
+use super::{duration, flag_is_true, int, non_negative_duration, signed_duration, uint};
 
 /// The value that --snapshot-count=0 selects.
 const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;
@@ -19,6 +20,9 @@ const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;
 const CATCHUP_ENTRIES_DEFAULT: u64 = 5000;
 /// The value that --compaction-batch-limit=0 selects in etcd.
 const COMPACTION_BATCH_DEFAULT: usize = 1000;
+/// The interval that a negative --downgrade-check-time selects. etcd then checks without a pause, while 0 disables the
+/// check.
+const DOWNGRADE_CHECK_CONTINUOUS: Duration = Duration::from_millis(1);
 
 /// Parses the member's flags. The caller adds the URLs, the cluster token and raft's timing, which it validates in
 /// etcd's order among the server's flags.
@@ -33,21 +37,23 @@ pub(super) fn read(flags: &Flags) -> Result<Config, String> {
         force_new_cluster: flag_is_true(flags, "force-new-cluster"),
         pre_vote: flag_is_true(flags, "pre-vote"),
         fast_first_election: flag_is_true(flags, "initial-election-tick-advance"),
-        downgrade_check_interval: duration(flags, "downgrade-check-time"),
+        downgrade_check_interval: signed_duration(flags, "downgrade-check-time")
+            .non_negative()
+            .unwrap_or(DOWNGRADE_CHECK_CONTINUOUS),
         max_learners: uint(flags, "max-learners")?,
         strict_reconfig_check: flag_is_true(flags, "strict-reconfig-check"),
         snapshot_count: uint_or(flags, "snapshot-count", SNAPSHOT_COUNT_DEFAULT)?,
         catchup_entries: uint_or(flags, "snapshot-catchup-entries", CATCHUP_ENTRIES_DEFAULT)?,
         max_wals: uint(flags, "max-wals")?,
         compress_values: flag_is_true(flags, "trilith-compress-values"),
-        scrub_interval: duration(flags, "trilith-scrub-interval"),
+        scrub_interval: non_negative_duration(flags, "trilith-scrub-interval")?,
         wal_io: wal_io(flags),
         fsync: !flag_is_true(flags, "unsafe-no-fsync"),
         lock_memory: flag_is_true(flags, "memory-mlock"),
         max_request_bytes: max_request_bytes(flags)?,
         max_txn_ops: uint(flags, "max-txn-ops")?,
         slow_apply: duration(flags, "warning-apply-duration"),
-        quota: Quota::new(value::parse_int(flags.text("quota-backend-bytes")).unwrap_or_default()),
+        quota: Quota::new(int(flags, "quota-backend-bytes")),
         retention: retention(flags)?,
         compaction_batch: compaction_batch(flags, compaction_pause),
         compaction_pause,
@@ -104,7 +110,8 @@ fn retention(flags: &Flags) -> Result<Retention, String> {
     let number = text.parse::<u64>().ok();
     let period = match number {
         Some(hours) => hours.checked_mul(SECONDS_PER_HOUR).map(Duration::from_secs),
-        None => value::parse_duration(text),
+        // etcd accepts a negative period. No history is that recent, so it can only be a mistake.
+        None => parse_duration(text).ok().and_then(SignedDuration::non_negative),
     };
     let retention = match (mode, number) {
         ("revision", Some(kept)) => i64::try_from(kept).ok().map(Retention::Revisions),
@@ -118,9 +125,8 @@ fn retention(flags: &Flags) -> Result<Retention, String> {
 }
 
 fn compaction_batch(flags: &Flags, pause: Duration) -> usize {
-    match value::parse_int(flags.text("compaction-batch-limit")).and_then(|limit| usize::try_from(limit).ok())
-    {
-        Some(limit) if limit > 0 => limit,
+    match usize::try_from(int(flags, "compaction-batch-limit")) {
+        Ok(limit) if limit > 0 => limit,
         // With --compaction-sleep-interval, compactions pause as often as in etcd.
         _ if pause > Duration::ZERO => COMPACTION_BATCH_DEFAULT,
         _ => usize::MAX,

@@ -21,7 +21,7 @@ pub mod system;
 mod table;
 pub mod tls;
 pub mod tracing;
-pub(crate) mod value;
+mod value;
 pub mod web;
 mod yaml;
 
@@ -34,6 +34,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use trilith_gocompat::{SignedDuration, parse_bool, parse_duration, parse_int, parse_uint};
 use trilith_member::config::Config as MemberConfig;
 use trilith_member::url::{self, Url};
 use trilith_process::logging;
@@ -343,18 +344,32 @@ pub fn version() -> String {
 }
 
 fn flag_is_true(flags: &Flags, name: &str) -> bool {
-    value::parse_bool(flags.text(name)) == Some(true)
+    parse_bool(flags.text(name)) == Ok(true)
+}
+
+fn int(flags: &Flags, name: &str) -> i64 {
+    parse_int(flags.text(name), 0).unwrap_or_default()
 }
 
 fn uint<T: TryFrom<u64>>(flags: &Flags, name: &str) -> Result<T, String> {
     let text = flags.text(name);
-    let number = value::parse_uint(text).and_then(|n| T::try_from(n).ok());
+    let number = parse_uint(text, 0).ok().and_then(|n| T::try_from(n).ok());
     number.ok_or_else(|| format!("--{name}={text} is out of range"))
 }
 
-/// The value of a duration flag. Parsing has validated it, so it has no error.
+fn signed_duration(flags: &Flags, name: &str) -> SignedDuration {
+    parse_duration(flags.text(name)).unwrap_or_default()
+}
+
+/// The value of a duration flag for which etcd treats a negative value like zero.
 fn duration(flags: &Flags, name: &str) -> Duration {
-    value::parse_duration(flags.text(name)).unwrap_or_default()
+    signed_duration(flags, name).clamped()
+}
+
+/// The value of a duration flag that must not be negative, because zero disables its feature.
+fn non_negative_duration(flags: &Flags, name: &str) -> Result<Duration, String> {
+    let duration = signed_duration(flags, name);
+    duration.non_negative().ok_or_else(|| format!("--{name} must be >=0 (set to {duration})"))
 }
 
 /// The intervals of the leader's corruption checks.
@@ -373,7 +388,9 @@ fn checks(flags: &Flags) -> Result<Checks, String> {
         return Err(format!("--{name} must be >0 (set to {})", flags.text(name)));
     }
     let compactions = if flags.gate("CompactHashCheck") { compactions } else { Duration::ZERO };
-    Ok(Checks { periodic: duration(flags, "corrupt-check-time"), compactions })
+
+    // etcd panics if this interval is negative.
+    Ok(Checks { periodic: non_negative_duration(flags, "corrupt-check-time")?, compactions })
 }
 
 /// The items of a comma-separated list, without empty ones.
@@ -392,10 +409,14 @@ fn io_threads(flags: &Flags) -> Result<usize, String> {
 }
 
 fn warning_unary_request_duration(flags: &Flags) -> Duration {
-    or_default(flags, "warning-unary-request-duration", WARNING_UNARY_REQUEST_DURATION_DEFAULT)
+    // As in etcd, only zero selects the default. A negative duration logs every call.
+    match signed_duration(flags, "warning-unary-request-duration") {
+        SignedDuration(0) => WARNING_UNARY_REQUEST_DURATION_DEFAULT,
+        duration => duration.clamped(),
+    }
 }
 
-/// The value of a duration flag, or the default if it is zero.
+/// The value of a duration flag, or the default if it is zero or negative.
 fn or_default(flags: &Flags, name: &str, default: Duration) -> Duration {
     match duration(flags, name) {
         Duration::ZERO => default,

@@ -2,9 +2,10 @@
 //!
 //! `proto/reference/flags.tsv` names the successors. The tables below list what has none that Trilith could set.
 
+use trilith_gocompat::parse_bool;
+
 use super::parse::{Flags, Note};
 use super::table::{ROWS, Row, Support, flag};
-use super::value;
 
 const NO_V2_API: &str = "Trilith does not serve the v2 API";
 const NO_V2_PROXY: &str = "Trilith has no v2 proxy; 'etcd grpc-proxy' serves clients of the v3 API";
@@ -73,7 +74,7 @@ fn apply(flags: &mut Flags, row: &Row) -> String {
     let mut parts = row.successor().unwrap_or_default().trim_start_matches('-').split('=');
     let Some(successor) = parts.next().and_then(flag) else { return "It has no effect.".to_owned() };
     let (name, text) = (successor.name, flags.text(row.name).to_owned());
-    let is_true = value::parse_bool(&text) == Some(true);
+    let is_true = parse_bool(&text) == Ok(true);
     let (is_set, value, shown) = match parts.next() {
         Some(gate) if name == "feature-gates" => {
             let setting = format!("{gate}={is_true}");

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 
-use super::table::{Kind, ROWS, Row, Support, flag};
+use trilith_gocompat::flag::{self as go_flag, Token};
+use trilith_gocompat::quote;
+
+use super::table::{Kind, ROWS, Row, Support, Type, flag};
 use super::{Refusal, file, flag_is_true, suggest, value};
 
 /// The flag whose value is never shown, neither in logs nor in errors.
@@ -108,50 +111,35 @@ pub(super) fn read(
 
 fn read_args(flags: &mut Flags, args: impl IntoIterator<Item = OsString>) -> Result<(), Refusal> {
     let mut args = args.into_iter();
-    while let Some(arg) = args.next() {
-        let bytes = arg.as_bytes();
-        if bytes.len() < 2 || bytes[0] != b'-' {
-            return Err(not_a_flag(&arg));
-        }
-        let dashes = if bytes[1] == b'-' { 2 } else { 1 };
-        let body = &bytes[dashes..];
-        if body.is_empty() {
-            // A lone `--` ends the flags; nothing may follow.
-            return match args.next() {
-                Some(rest) => Err(not_a_flag(&rest)),
-                None => Ok(()),
-            };
-        }
-        let (name, value) = match body.iter().position(|&b| b == b'=') {
-            Some(at) => (&body[..at], Some(OsString::from_vec(body[at + 1..].to_vec()))),
-            None => (body, None),
-        };
-        let name = String::from_utf8_lossy(name);
-        if name.is_empty() || name.starts_with('-') {
-            return Err(Refusal::usage(format!("bad flag syntax: {}", arg.to_string_lossy())));
-        }
-        if name == "h" || name == "help" {
-            return Err(Refusal::help());
-        }
-        let row = match flag(&name) {
-            Some(row) if row.support != Support::Removed => row,
-            _ => {
-                let hint = suggest::for_flag(&name);
-                return Err(Refusal::usage(format!("flag provided but not defined: -{name}{hint}")));
-            }
-        };
-        let value = match value {
-            Some(value) => value,
-            None if ["bool", "ignored"].contains(&row.type_name) => OsString::from("true"),
-            None => args.next().ok_or_else(|| Refusal::usage(format!("flag needs an argument: -{name}")))?,
+    let lookup = |name: &str| {
+        let row = flag(name).filter(|row| row.support != Support::Removed)?;
+        Some((row, matches!(row.value_type, Type::Bool | Type::Ignored)))
+    };
+
+    loop {
+        let (row, value) = match go_flag::next(&mut args, lookup).map_err(syntax_error)? {
+            Token::Flag(row, value) => (row, value),
+            Token::End(Some(arg)) => return Err(not_a_flag(&arg)),
+            Token::End(None) => return Ok(()),
         };
         check(row, &value).and_then(|()| refuse_v2_store(row, &value)).map_err(|error| {
-            let what = if row.type_name == "bool" { "boolean value" } else { "value" };
-            Refusal::usage(format!("invalid {what} {:?} for flag -{name}: {error}", value.to_string_lossy()))
+            let what = if row.value_type == Type::Bool { "boolean value" } else { "value" };
+            Refusal::usage(format!(
+                "invalid {what} {} for flag -{}: {error}",
+                quote(value.as_bytes()),
+                row.name
+            ))
         })?;
         flags.set(row, value);
     }
-    Ok(())
+}
+
+fn syntax_error(error: go_flag::Error) -> Refusal {
+    match &error {
+        go_flag::Error::Help => Refusal::help(),
+        go_flag::Error::Undefined(name) => Refusal::usage(format!("{error}{}", suggest::for_flag(name))),
+        _ => Refusal::usage(error.to_string()),
+    }
 }
 
 /// Refuses the flag that asks for the v2 store. The error begins like etcd's, which etcd's tests expect.
@@ -214,9 +202,9 @@ pub(super) fn check(row: &Row, value: &OsStr) -> Result<(), String> {
     match value.to_str() {
         // The default is always valid, even if it is not a value of the flag's type.
         Some(text) if text == row.default && row.support != Support::Older => Ok(()),
-        Some("") if row.type_name == "url-list" => Ok(()),
+        Some("") if row.value_type == Type::UrlList => Ok(()),
         Some(V2_STORE_KEPT) if row.name == "v2-deprecation" => Ok(()),
-        Some(text) => value::check(row.type_name, text),
+        Some(text) => value::check(row.value_type, text),
         None if row.name == "data-dir" || row.name == "wal-dir" => Ok(()),
         None => Err("not valid UTF-8".to_owned()),
     }
@@ -231,7 +219,7 @@ impl Flags {
     pub(super) fn set(&mut self, row: &'static Row, value: OsString) {
         match row.support {
             Support::Ignored => self.notes.push(Note::Ignored { name: row.name }),
-            Support::NoEffect if !value::same(row.type_name, &value.to_string_lossy(), row.default) => {
+            Support::NoEffect if !value::same(row.value_type, &value.to_string_lossy(), row.default) => {
                 self.notes.push(Note::NoEffect { name: row.name, reason: row.no_effect });
             }
             _ => {}
@@ -244,7 +232,7 @@ impl Flags {
                 all
             }
             // As in etcd, an empty list of URLs selects the default.
-            _ if row.type_name == "url-list" && value.is_empty() => row.default.into(),
+            _ if row.value_type == Type::UrlList && value.is_empty() => row.default.into(),
             _ => value,
         };
         self.values.insert(row.name, value);

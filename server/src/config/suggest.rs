@@ -1,28 +1,12 @@
 //! Suggestions for misspelt names, and for flags that etcd has removed.
 
+use trilith_gocompat::help::closest;
+use trilith_gocompat::parse_bool;
+
 use super::table::{Row, Support, flag, flags};
-use super::value::parse_bool;
 
 /// The subcommands of `etcd`.
 const COMMANDS: [&str; 3] = ["gateway", "grpc-proxy", "help"];
-
-/// Longest word that gets a suggestion. All names are shorter, and this bounds the work.
-const WORD_BYTES_MAX: usize = 64;
-/// A name is suggested if it differs from the word in at most one letter, plus one for each `LETTERS_PER_EDIT` letters
-/// of the word.
-const LETTERS_PER_EDIT: usize = 6;
-
-/// The name that is most similar to a misspelt word, if one is similar enough. Case and `_` instead of `-` do not
-/// count as differences.
-pub(crate) fn closest<'n>(word: &str, names: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
-    if word.len() > WORD_BYTES_MAX {
-        return None;
-    }
-    let word = normalize(word);
-    let distances = names.into_iter().map(|name| (edit_distance(&word, &normalize(name)), name));
-    let (distance, name) = distances.min_by_key(|(distance, _)| *distance)?;
-    (distance <= 1 + word.len() / LETTERS_PER_EDIT).then_some(name)
-}
 
 /// A suggestion for an unknown flag, which begins with a line break; empty if there is none.
 pub(super) fn for_flag(name: &str) -> String {
@@ -36,7 +20,7 @@ pub(super) fn for_flag(name: &str) -> String {
 
 /// A suggestion for an argument that is not a flag; empty if there is none.
 pub(super) fn for_argument(word: &str) -> String {
-    if parse_bool(word).is_some() {
+    if parse_bool(word).is_ok() {
         return format!(": a flag that is true or false takes its value after '=', as in --pre-vote={word}");
     }
     closest(word, COMMANDS).map(|command| format!(": did you mean 'etcd {command}'?")).unwrap_or_default()
@@ -65,44 +49,9 @@ pub(super) fn removal(row: &Row) -> String {
     }
 }
 
-fn normalize(word: &str) -> Vec<u8> {
-    word.bytes().map(|letter| if letter == b'_' { b'-' } else { letter.to_ascii_lowercase() }).collect()
-}
-
-/// The edit distance: how many letters must be inserted, removed, replaced or swapped with the next one to turn one
-/// word into the other.
-fn edit_distance(a: &[u8], b: &[u8]) -> usize {
-    let mut distances = vec![vec![0; b.len() + 1]; a.len() + 1];
-    for i in 0..=a.len() {
-        for j in 0..=b.len() {
-            distances[i][j] = if i == 0 || j == 0 {
-                i + j
-            } else {
-                let replaced = distances[i - 1][j - 1] + usize::from(a[i - 1] != b[j - 1]);
-                let swapped = match i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                    true => distances[i - 2][j - 2] + 1,
-                    false => usize::MAX,
-                };
-                replaced.min(swapped).min(distances[i - 1][j] + 1).min(distances[i][j - 1] + 1)
-            };
-        }
-    }
-    distances[a.len()][b.len()]
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn edit_distance_counts_edits_in_both_directions() {
-        for (a, b, count) in
-            [("", "", 0), ("name", "name", 0), ("", "abc", 3), ("nmae", "name", 1), ("kitten", "sitting", 3)]
-        {
-            assert_eq!(edit_distance(a.as_bytes(), b.as_bytes()), count, "{a} {b}");
-            assert_eq!(edit_distance(b.as_bytes(), a.as_bytes()), count, "{b} {a}");
-        }
-    }
 
     #[test]
     fn misspelt_flags_get_a_suggestion() {

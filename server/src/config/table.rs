@@ -9,16 +9,16 @@ const TABLE: &str = include_str!("../../../proto/reference/flags.tsv");
 const HELP: &str = include_str!("help.tsv");
 
 /// Trilith's own flags: name, variable, type and default.
-const TRILITH_FLAGS: [[&str; 4]; 9] = [
-    ["trilith-wal-io", "ETCD_TRILITH_WAL_IO", "enum(auto|uring|sync)", "auto"],
-    ["trilith-io-threads", "ETCD_TRILITH_IO_THREADS", "uint", "0"],
-    ["trilith-memory-budget", "ETCD_TRILITH_MEMORY_BUDGET", "size", "0"],
-    ["trilith-compress-values", "ETCD_TRILITH_COMPRESS_VALUES", "bool", "true"],
-    ["trilith-scrub-interval", "ETCD_TRILITH_SCRUB_INTERVAL", "duration", "24h0m0s"],
-    ["trilith-backup-url", "ETCD_TRILITH_BACKUP_URL", "string", ""],
-    ["trilith-backup-base-interval", "ETCD_TRILITH_BACKUP_BASE_INTERVAL", "duration", "6h0m0s"],
-    ["trilith-backup-max-age", "ETCD_TRILITH_BACKUP_MAX_AGE", "duration", "168h0m0s"],
-    ["trilith-backup-max-bases", "ETCD_TRILITH_BACKUP_MAX_BASES", "uint", "0"],
+const TRILITH_FLAGS: [(&str, &str, Type, &str); 9] = [
+    ("trilith-wal-io", "ETCD_TRILITH_WAL_IO", Type::Choice("auto|uring|sync"), "auto"),
+    ("trilith-io-threads", "ETCD_TRILITH_IO_THREADS", Type::Uint, "0"),
+    ("trilith-memory-budget", "ETCD_TRILITH_MEMORY_BUDGET", Type::Size, "0"),
+    ("trilith-compress-values", "ETCD_TRILITH_COMPRESS_VALUES", Type::Bool, "true"),
+    ("trilith-scrub-interval", "ETCD_TRILITH_SCRUB_INTERVAL", Type::Duration, "24h0m0s"),
+    ("trilith-backup-url", "ETCD_TRILITH_BACKUP_URL", Type::String, ""),
+    ("trilith-backup-base-interval", "ETCD_TRILITH_BACKUP_BASE_INTERVAL", Type::Duration, "6h0m0s"),
+    ("trilith-backup-max-age", "ETCD_TRILITH_BACKUP_MAX_AGE", Type::Duration, "168h0m0s"),
+    ("trilith-backup-max-bases", "ETCD_TRILITH_BACKUP_MAX_BASES", Type::Uint, "0"),
 ];
 
 /// What a row of the table describes.
@@ -32,6 +32,50 @@ pub(super) enum Kind {
     EnvOnly,
     /// A key of the configuration file without a flag.
     ConfigKey,
+}
+
+/// The type of a flag's value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Type {
+    Bool,
+    Int,
+    Uint,
+    Uint32,
+    /// A number of bytes, KiB, MiB or GiB. Only Trilith's own flags have this type.
+    Size,
+    Duration,
+    String,
+    /// Comma-separated strings.
+    List,
+    /// Comma-separated URLs, or `*`.
+    UrlList,
+    LogLevel,
+    /// Comma-separated settings such as `LeaseCheckpoint=true`.
+    FeatureGates,
+    /// One of these `|`-separated words.
+    Choice(&'static str),
+    /// Any value, or none: etcd ignores the flag.
+    Ignored,
+}
+
+impl Type {
+    /// Parses the column `type` of etcd's table.
+    fn from_name(name: &'static str) -> Option<Type> {
+        Some(match name {
+            "bool" => Type::Bool,
+            "int" | "int64" => Type::Int,
+            "uint" | "uint64" => Type::Uint,
+            "uint32" => Type::Uint32,
+            "duration" => Type::Duration,
+            "string" => Type::String,
+            "list" | "string-list" | "string-set" => Type::List,
+            "url-list" => Type::UrlList,
+            "level" => Type::LogLevel,
+            "ignored" => Type::Ignored,
+            _ if name.starts_with("map[string]bool") => Type::FeatureGates,
+            _ => Type::Choice(name.strip_prefix("enum(")?.strip_suffix(')')?),
+        })
+    }
 }
 
 /// What a flag does in Trilith.
@@ -58,8 +102,8 @@ pub(super) struct Row {
     pub kind: Kind,
     /// The variable's name; empty if it has none.
     pub env: &'static str,
-    /// The type's name in Go, or our own name for lists, enums and sizes.
-    pub type_name: &'static str,
+    /// Which values are valid.
+    pub value_type: Type,
     /// The default as text.
     pub default: &'static str,
     /// Path in the configuration file; empty if it has none there.
@@ -98,11 +142,11 @@ impl Row {
 /// All rows, etcd's first.
 pub(super) static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| {
     let help: HashMap<&str, [&'static str; 2]> = help_lines().collect();
-    let own = TRILITH_FLAGS.iter().map(|&[name, env, type_name, default]| Row {
+    let own = TRILITH_FLAGS.iter().map(|&(name, env, value_type, default)| Row {
         name,
         kind: Kind::Flag,
         env,
-        type_name,
+        value_type,
         default,
         key: name,
         group: "Trilith",
@@ -169,8 +213,11 @@ fn row(line: &'static str) -> Row {
         _ if status.starts_with("removed") => Support::Older,
         _ => Support::Works,
     };
+
+    let value_type =
+        Type::from_name(type_name).expect("the table has only known types: tests read every row");
     let (purpose, no_effect) = ("", "");
     let row =
-        Row { name, kind, env, type_name, default, key, group, support, status, note, purpose, no_effect };
+        Row { name, kind, env, value_type, default, key, group, support, status, note, purpose, no_effect };
     if row.has_older_key() { Row { key: name, ..row } } else { row }
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use trilith_member::config::Retention;
 
-use super::table::{Kind, ROWS, Row, Support};
+use super::table::{Kind, ROWS, Row, Support, Type};
 use super::*;
 
 const HOST: DefaultHost = || Ok(IpAddr::V4(Ipv4Addr::new(10, 9, 8, 7)));
@@ -24,18 +24,17 @@ fn config_error(args: &[&str]) -> String {
 
 /// A valid value that is not the default.
 fn other_value(row: &Row) -> String {
-    match row.type_name {
-        "bool" => (row.default != "true").to_string(),
-        "uint" | "uint32" | "uint64" | "int" | "int64" => "7".to_owned(),
-        "duration" => "7m".to_owned(),
-        "size" => "700MiB".to_owned(),
-        "url-list" => "http://127.0.0.1:7777".to_owned(),
-        list if list.starts_with("enum(") => {
-            let mut choices = list["enum(".len()..list.len() - 1].split('|');
-            choices.rfind(|choice| *choice != row.default).unwrap().to_owned()
+    match row.value_type {
+        Type::Bool => (row.default != "true").to_string(),
+        Type::Int | Type::Uint | Type::Uint32 => "7".to_owned(),
+        Type::Duration => "7m".to_owned(),
+        Type::Size => "700MiB".to_owned(),
+        Type::UrlList => "http://127.0.0.1:7777".to_owned(),
+        Type::Choice(choices) => {
+            choices.split('|').rfind(|choice| *choice != row.default).unwrap().to_owned()
         }
-        gates if gates.starts_with("map[") => "CompactHashCheck=true".to_owned(),
-        "level" => "debug".to_owned(),
+        Type::FeatureGates => "CompactHashCheck=true".to_owned(),
+        Type::LogLevel => "debug".to_owned(),
         _ => "something".to_owned(),
     }
 }
@@ -401,6 +400,30 @@ fn timeouts_of_peer_connections_are_raised_to_five_seconds() {
         ([5, 7], vec![raised("raft-read-timeout")])
     );
     assert_eq!(timeouts(&["--raft-write-timeout=0"]), ([5, 5], vec![raised("raft-write-timeout")]));
+}
+
+/// etcd 3.7.4 starts with each of the accepted flags. It panics with a negative --corrupt-check-time.
+#[test]
+fn negative_durations_have_their_meaning_in_etcd() {
+    let with = |name: &str| read(&[&format!("--{name}=-1s")], &[]).unwrap();
+    assert_eq!(with("watch-progress-notify-interval").watch_progress_interval, Duration::from_secs(600));
+    assert_eq!(with("grpc-keepalive-interval").grpc_keepalive.0, Duration::from_secs(7200));
+    assert_eq!(with("raft-read-timeout").system.peer_read_timeout, Duration::from_secs(5));
+    assert_eq!(with("warning-unary-request-duration").warning_unary_request_duration, Duration::ZERO);
+    assert_eq!(with("warning-apply-duration").member.slow_apply, Duration::ZERO);
+    assert_eq!(with("compaction-sleep-interval").member.compaction_pause, Duration::ZERO);
+    assert!(!with("downgrade-check-time").member.downgrade_check_interval.is_zero());
+    let logged = ("backend-batch-interval", Setting::Text("-1s".to_owned()));
+    assert!(with("backend-batch-interval").effective.contains(&logged));
+
+    for (name, bound) in
+        [("compact-hash-check-time", ">0"), ("corrupt-check-time", ">=0"), ("trilith-scrub-interval", ">=0")]
+    {
+        assert_eq!(
+            config_error(&[&format!("--{name}=-1s")]),
+            format!("--{name} must be {bound} (set to -1s)")
+        );
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 pub use trilith_net::grpc::tracing::{Options, RATE_MAX};
 
 use super::parse::Flags;
-use super::{flag_is_true, value};
+use super::{flag_is_true, int};
 
 /// Parses the flags; None if tracing is disabled. Like etcd, it then ignores errors in the other flags.
 pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {
@@ -11,7 +11,7 @@ pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {
         return Ok(None);
     }
     let text = |name| flags.text(name).to_owned();
-    let rate = value::parse_int(flags.text("distributed-tracing-sampling-rate")).unwrap_or_default();
+    let rate = int(flags, "distributed-tracing-sampling-rate");
     // etcd's text, including its spelling mistake.
     let invalid = |what| Err(format!("distributed tracing configurition is not valid: ({what})"));
     if rate < 0 {

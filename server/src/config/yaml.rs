@@ -11,8 +11,7 @@ use std::fmt;
 
 use base64::Engine as _;
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
-
-use super::value::parse_uint;
+use trilith_gocompat::parse_uint;
 
 /// Deepest nesting of lists and sections.
 const DEPTH_MAX: usize = 64;
@@ -265,7 +264,7 @@ pub(super) fn integer(text: &str) -> Option<i128> {
         Some(digits) => (-1, digits),
         None => (1, plain.strip_prefix('+').unwrap_or(&plain)),
     };
-    if let Some(number) = parse_uint(digits) {
+    if let Ok(number) = parse_uint(digits, 0) {
         return Some(sign * i128::from(number));
     }
     plain.parse::<f64>().ok()?.to_string().parse().ok()

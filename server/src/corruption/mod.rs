@@ -20,12 +20,13 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use trilith_engine::{KeyRange, Root};
+use trilith_gocompat::format_duration;
 use trilith_member::apply::alarm::Alarms;
 use trilith_member::apply::command::Command;
 use trilith_member::apply::members;
+use trilith_member::blocking;
 use trilith_member::core::Handle;
 use trilith_member::status::Status;
-use trilith_member::{blocking, log_value};
 use trilith_net::tls::Connector;
 use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -42,7 +43,7 @@ pub(crate) use divergence::Monitor;
 /// The data of another member differs, or the hashes cannot be computed. The member must not serve clients.
 pub async fn check_at_start(handle: &Handle, dialer: &Connector) -> Result<(), String> {
     let own_id = format!("{:x}", handle.facts().member_id);
-    log::info!("local-member-id" = own_id.as_str(), timeout:% = log_value::duration(handle.request_timeout());
+    log::info!("local-member-id" = own_id.as_str(), timeout:% = format_duration(handle.request_timeout());
         "starting initial corruption check");
     let own =
         local_state(handle).await.map_err(|status| format!("{own_id} failed to fetch hash: {status}"))?;
@@ -74,7 +75,7 @@ pub async fn run_checks(handle: Handle, dialer: Connector, checks: Checks) {
 async fn run_periodic_checks(handle: &Handle, dialer: &Connector, every: Duration) {
     if !every.is_zero() {
         log::info!("local-member-id":% = format!("{:x}", handle.facts().member_id),
-            interval:% = log_value::duration(every);
+            interval:% = format_duration(every);
             "enabled corruption checking");
     }
     let mut ticker = Ticker::every(every);
@@ -101,7 +102,7 @@ async fn run_compaction_checks(handle: &Handle, dialer: &Connector, every: Durat
             continue;
         }
         log::info!("local-member-id":% = format!("{:x}", handle.facts().member_id),
-            timeout:% = log_value::duration(handle.request_timeout());
+            timeout:% = format_duration(handle.request_timeout());
             "starting compact hash check");
         match check_compactions(handle, dialer, &mut checked).await {
             Ok(hashes) => log::info!("number-of-hashes-checked" = hashes; "finished compaction hash check"),

@@ -2,8 +2,7 @@
 
 use tokio::net::TcpStream;
 use trilith_dns::{Endpoint, Resolver};
-
-use crate::config::subcommand::Values;
+use trilith_gocompat::pflag::FlagSet;
 
 /// The SRV records to look up.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -18,12 +17,12 @@ pub(crate) struct Lookup {
 
 impl Lookup {
     /// Reads the discovery flags. The commands differ in the name of the flag for the CA file.
-    pub(crate) fn read(values: &Values, ca_flag: &str) -> Lookup {
+    pub(crate) fn read(values: &FlagSet, ca_flag: &str) -> Lookup {
         Lookup {
-            domain: values.text("discovery-srv"),
-            suffix: values.text("discovery-srv-name"),
-            insecure: values.is_true("insecure-discovery"),
-            ca_file: values.text(ca_flag),
+            domain: values.string("discovery-srv").to_owned(),
+            suffix: values.string("discovery-srv-name").to_owned(),
+            insecure: values.bool("insecure-discovery"),
+            ca_file: values.string(ca_flag).to_owned(),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use crate::config::subcommand::{Command, Refusal};
+use crate::config::subcommand::{Command, Usage};
 use crate::discovery::endpoints::Lookup;
 
 const START: Command = Command::start("gateway", ABOUT, include_str!("flags.tsv"));
@@ -23,11 +23,11 @@ pub(super) struct Flags {
 
 impl Flags {
     /// Parses the arguments after `etcd gateway`.
-    pub(super) fn read(args: &[OsString]) -> Result<Flags, Refusal> {
+    pub(super) fn read(args: &[OsString]) -> Result<Flags, Usage> {
         let values = START.read(args)?;
         Ok(Flags {
-            listen_addr: values.text("listen-addr"),
-            endpoints: values.list("endpoints"),
+            listen_addr: values.string("listen-addr").to_owned(),
+            endpoints: values.list("endpoints").to_vec(),
             lookup: Lookup::read(&values, "trusted-ca-file"),
             retry_delay: values.duration("retry-delay"),
         })
@@ -51,7 +51,7 @@ mod tests {
         }
     }
 
-    fn read(args: &[&str]) -> Result<Flags, Refusal> {
+    fn read(args: &[&str]) -> Result<Flags, Usage> {
         Flags::read(&args.iter().map(OsString::from).collect::<Vec<_>>())
     }
 
@@ -83,7 +83,13 @@ mod tests {
         assert_eq!(read(&["start", "--endpoints="]).unwrap().endpoints, Vec::<String>::new());
     }
 
-    /// The texts are those of a real etcd.
+    #[test]
+    fn lists_may_span_lines_and_durations_may_be_negative() {
+        let flags = read(&["start", "--endpoints=a:1,\n  b:2\n", "--retry-delay=-1s"]).unwrap();
+        assert_eq!((flags.endpoints.join(" ").as_str(), flags.retry_delay), ("a:1 b:2", Duration::ZERO));
+    }
+
+    /// The messages are those of a real etcd.
     #[test]
     fn usage_errors_match_etcd() {
         for (args, error) in [
@@ -101,8 +107,8 @@ mod tests {
                  invalid syntax",
             ),
         ] {
-            let refusal = read(&[&["start"], args].concat()).unwrap_err();
-            assert_eq!(refusal, START.refuse(error));
+            let usage = read(&[&["start"], args].concat()).unwrap_err();
+            assert_eq!(usage, START.refuse(error));
         }
         for (args, error) in [
             (&["--endpoints=a:1"][..], "unknown flag: --endpoints\nIt belongs to 'etcd gateway start'."),

@@ -31,7 +31,7 @@ enum Failure {
 pub(crate) fn main(args: &[OsString]) -> ExitCode {
     let flags = match Flags::read(args) {
         Ok(flags) => flags,
-        Err(refusal) => return refusal.report(),
+        Err(usage) => return usage.report(),
     };
     match start(&flags) {
         Ok(()) => {}

@@ -4,12 +4,13 @@ use std::net::ToSocketAddrs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use trilith_gocompat::pflag::FlagSet;
 use trilith_member::url::Url;
 use trilith_net::grpc::server;
 use trilith_tls::{Limits, Settings};
 
 use super::upstream;
-use crate::config::subcommand::{Command, Values};
+use crate::config::subcommand::Command;
 use crate::discovery::endpoints::Lookup;
 
 pub(super) const START: Command = Command::start("grpc-proxy", ABOUT, include_str!("flags.tsv"));
@@ -48,14 +49,14 @@ pub(super) struct Flags {
 }
 
 impl Flags {
-    pub(super) fn read(values: &Values) -> Result<Flags, String> {
+    pub(super) fn read(values: &FlagSet) -> Result<Flags, String> {
         check(values)?;
         let tls = listener_tls(values)?;
-        let scheme = if values.is_true("auto-tls") || !tls.is_empty() { "https" } else { "http" };
-        let listen = Url::parse(&format!("{scheme}://{}", values.text("listen-addr")));
-        let listen =
-            listen.map_err(|_| format!("--listen-addr {:?} is not HOST:PORT", values.text("listen-addr")))?;
-        let metrics_url = match values.text("metrics-addr").trim_end_matches('/') {
+        let scheme = if values.bool("auto-tls") || !tls.is_empty() { "https" } else { "http" };
+        let listen = Url::parse(&format!("{scheme}://{}", values.string("listen-addr")));
+        let listen = listen
+            .map_err(|_| format!("--listen-addr {:?} is not HOST:PORT", values.string("listen-addr")))?;
+        let metrics_url = match values.string("metrics-addr").trim_end_matches('/') {
             "" => None,
             text => Some(Url::parse(text).map_err(|error| format!("--metrics-addr: {error}"))?),
         };
@@ -71,34 +72,34 @@ impl Flags {
             listen,
             metrics_url,
             tls,
-            validity_years: values.uint("self-signed-cert-validity"),
-            data_dir: values.text("data-dir").into(),
-            advertise: values.text("advertise-client-url"),
-            resolver_prefix: values.text("resolver-prefix"),
+            validity_years: values.uint32("self-signed-cert-validity"),
+            data_dir: values.string("data-dir").into(),
+            advertise: values.string("advertise-client-url").to_owned(),
+            resolver_prefix: values.string("resolver-prefix").to_owned(),
             resolver_ttl: values.int("resolver-ttl"),
-            namespace: values.text("namespace"),
-            serializable_ordering: values.is_true("experimental-serializable-ordering"),
-            leasing_prefix: values.text("experimental-leasing-prefix"),
-            grpc_logging: values.is_true("experimental-enable-grpc-logging"),
-            pprof: values.is_true("enable-pprof"),
-            debug: values.is_true("debug"),
+            namespace: values.string("namespace").to_owned(),
+            serializable_ordering: values.bool("experimental-serializable-ordering"),
+            leasing_prefix: values.string("experimental-leasing-prefix").to_owned(),
+            grpc_logging: values.bool("experimental-enable-grpc-logging"),
+            pprof: values.bool("enable-pprof"),
+            debug: values.bool("debug"),
         })
     }
 }
 
 /// Checks the flags that depend on each other. Each error begins with etcd's text.
-fn check(values: &Values) -> Result<(), String> {
-    let (registers, ttl) = (!values.text("resolver-prefix").is_empty(), values.int("resolver-ttl"));
+fn check(values: &FlagSet) -> Result<(), String> {
+    let (registers, ttl) = (!values.string("resolver-prefix").is_empty(), values.int("resolver-ttl"));
     if registers && ttl < 1 {
         return Err(format!("invalid resolver-ttl {ttl}: --resolver-prefix needs at least 1 second"));
     }
     if !registers && ttl > 0 {
         return Err("invalid resolver-prefix \"\": --resolver-ttl needs a prefix".to_owned());
     }
-    if registers && values.text("advertise-client-url").is_empty() {
+    if registers && values.string("advertise-client-url").is_empty() {
         return Err("invalid advertise-client-url \"\": --resolver-prefix needs an address".to_owned());
     }
-    if values.is_true("auto-tls") && values.uint("self-signed-cert-validity") == 0 {
+    if values.bool("auto-tls") && values.uint32("self-signed-cert-validity") == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
     }
     Ok(())
@@ -108,54 +109,53 @@ fn no_certificate(address: &str) -> String {
     format!("cannot listen on TLS for {address}: KeyFile and CertFile are not presented")
 }
 
-fn listener_tls(values: &Values) -> Result<Settings, String> {
+fn listener_tls(values: &FlagSet) -> Result<Settings, String> {
     let version = |name: &str| {
-        let text = values.text(name);
-        Limits::parse(&text, "", &[]).map(|_| text).map_err(|error| format!("{name} is invalid: {error}"))
+        let text = values.string(name);
+        Limits::parse(text, "", &[]).map(|_| text).map_err(|error| format!("{name} is invalid: {error}"))
     };
     let (min, max) = (version("tls-min-version")?, version("tls-max-version")?);
     let settings = Settings {
-        cert_file: values.text("cert-file").into(),
-        key_file: values.text("key-file").into(),
-        trusted_ca_file: values.text("trusted-ca-file").into(),
-        crl_file: values.text("client-crl-file").into(),
-        limits: Limits::parse(&min, &max, &values.list("listen-cipher-suites"))?,
+        cert_file: values.string("cert-file").into(),
+        key_file: values.string("key-file").into(),
+        trusted_ca_file: values.string("trusted-ca-file").into(),
+        crl_file: values.string("client-crl-file").into(),
+        limits: Limits::parse(min, max, values.list("listen-cipher-suites"))?,
         alpn: vec![b"h2".to_vec(), b"http/1.1".to_vec()],
         ..Settings::default()
     };
     // Neither a plain port nor a self-signed one would check clients.
     if settings.is_empty() && settings.wants_client_certificates() {
-        return Err(no_certificate(&values.text("listen-addr")));
+        return Err(no_certificate(values.string("listen-addr")));
     }
     Ok(settings)
 }
 
-fn upstream_options(values: &Values) -> upstream::Options {
-    let bytes = |name| usize::try_from(values.int(name)).unwrap_or(0);
+fn upstream_options(values: &FlagSet) -> upstream::Options {
     upstream::Options {
-        endpoints: values.list("endpoints"),
+        endpoints: values.list("endpoints").to_vec(),
         tls: Settings {
-            cert_file: values.text("cert").into(),
-            key_file: values.text("key").into(),
-            trusted_ca_file: values.text("cacert").into(),
-            insecure_skip_verify: values.is_true("insecure-skip-tls-verify"),
+            cert_file: values.string("cert").into(),
+            key_file: values.string("key").into(),
+            trusted_ca_file: values.string("cacert").into(),
+            insecure_skip_verify: values.bool("insecure-skip-tls-verify"),
             ..Settings::default()
         },
         keepalive_time: values.duration("dial-keepalive-time"),
         keepalive_timeout: values.duration("dial-keepalive-timeout"),
-        permit_without_stream: values.is_true("permit-without-stream"),
-        max_send_bytes: bytes("max-send-bytes"),
-        max_recv_bytes: bytes("max-recv-bytes"),
+        permit_without_stream: values.bool("permit-without-stream"),
+        max_send_bytes: values.size("max-send-bytes"),
+        max_recv_bytes: values.size("max-recv-bytes"),
         window_bytes: None,
     }
 }
 
-fn server_options(values: &Values, max_send_bytes: usize) -> server::Options {
+fn server_options(values: &FlagSet, max_send_bytes: usize) -> server::Options {
     server::Options {
         receive_limit: max_send_bytes.max(REQUEST_BYTES_MAX),
         // The members log slow calls.
         slow_call: Duration::MAX,
-        max_concurrent_streams: match values.uint("max-concurrent-streams") {
+        max_concurrent_streams: match values.uint32("max-concurrent-streams") {
             0 => u32::MAX,
             streams => streams,
         },
@@ -171,7 +171,7 @@ fn server_options(values: &Values, max_send_bytes: usize) -> server::Options {
 }
 
 /// A duration for which zero selects the default of Go's gRPC library.
-fn duration_or(values: &Values, name: &str, default_seconds: u64) -> Duration {
+fn duration_or(values: &FlagSet, name: &str, default_seconds: u64) -> Duration {
     Some(values.duration(name)).filter(|time| !time.is_zero()).unwrap_or(Duration::from_secs(default_seconds))
 }
 
@@ -196,7 +196,8 @@ mod tests {
         let theirs: Vec<Vec<&str>> = rows
             .map(|row| row.split('\t').take(3).map(|cell| cell.trim_matches(['[', ']'])).collect())
             .collect();
-        let mut ours: Vec<_> = START.flags().map(|flag| vec![flag.name, flag.kind, flag.default]).collect();
+        let mut ours: Vec<_> =
+            START.flags().map(|flag| vec![flag.name, flag.kind.name(), flag.default]).collect();
         ours.sort();
         assert_eq!(ours, theirs);
     }

@@ -31,7 +31,7 @@ use super::pages::ProxySite;
 use super::registry::Registry;
 use super::routes::Proxy;
 use super::upstream::{self, Upstream};
-use crate::config::subcommand::Refusal;
+use crate::config::subcommand::Usage;
 use crate::discovery::endpoints::discover;
 
 /// Time limit for reading the cluster's member list.
@@ -39,7 +39,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the proxy with the arguments after the subcommand. Returns the signal that stopped it, or the exit status.
 pub(crate) fn main(args: &[OsString]) -> Result<Signal, ExitCode> {
-    let values = flags::START.read(args).map_err(Refusal::report)?;
+    let values = flags::START.read(args).map_err(Usage::report)?;
     Flags::read(&values).and_then(start).map_err(|error| {
         log::logger().flush();
         eprintln!("{error}");

@@ -18,6 +18,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use rustix::process::Signal;
+use trilith_gocompat::help::show;
 use trilith_process::logging;
 
 use self::default_host::default_host;
@@ -64,7 +65,7 @@ fn run(
         Some("gateway") => return Err(gateway::main(&args[1..])),
         Some("grpc-proxy") => return proxy::run::main(&args[1..]).map(End::Signal),
         Some("help") => {
-            help::show(&help::text());
+            show(&help::text());
             return Ok(End::Exit(ExitCode::SUCCESS));
         }
         _ => {}
@@ -72,7 +73,7 @@ fn run(
     let config = match Config::read(args, env, default_host) {
         Ok(config) => config,
         Err(Refusal::Print(text)) => {
-            help::show(&text);
+            show(&text);
             return Ok(End::Exit(ExitCode::SUCCESS));
         }
         Err(Refusal::Usage(text)) => {

@@ -10,7 +10,8 @@ use crate::tree::{SOURCES, assert_none, paths, read};
 const CRATES: &[(&str, &[&str])] = &[
     ("tests/tidy", &[]),
     ("tests/testkit", &[]),
-    ("lib/failpoint", &[]),
+    ("lib/gocompat", &[]),
+    ("lib/failpoint", &["gocompat"]),
     ("proto", &[]),
     ("lib/disk", &[]),
     ("lib/tls", &[]),
@@ -18,11 +19,11 @@ const CRATES: &[(&str, &[&str])] = &[
     ("wal", &["disk", "failpoint", "proto"]),
     ("engine", &["disk", "failpoint", "proto"]),
     ("raft", &["disk", "failpoint", "proto", "wal"]),
-    ("server/member", &["disk", "engine", "failpoint", "proto", "raft", "wal"]),
+    ("server/member", &["disk", "engine", "failpoint", "gocompat", "proto", "raft", "wal"]),
     ("lib/objects", &["disk", "tls"]),
     ("server/backup", &["disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
     ("server/process", &["disk", "engine", "member", "proto"]),
-    ("server/net", &["disk", "dns", "member", "process", "proto", "tls"]),
+    ("server/net", &["disk", "dns", "gocompat", "member", "process", "proto", "tls"]),
     (
         "server",
         &[
@@ -31,6 +32,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "dns",
             "engine",
             "failpoint",
+            "gocompat",
             "member",
             "net",
             "objects",
@@ -41,7 +43,7 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("tests/sim", &["backup", "disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
-    ("tools", &["backup", "disk", "dns", "engine", "member", "objects", "proto", "tls", "wal"]),
+    ("tools", &["backup", "disk", "dns", "engine", "gocompat", "member", "objects", "proto", "tls", "wal"]),
     ("benches", &["proto", "testkit"]),
     ("benches/engine", &["disk", "engine", "testkit"]),
 ];

@@ -5,6 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use tonic::Status;
+use trilith_gocompat::format_duration;
+use trilith_gocompat::pflag::FlagSet;
+use trilith_member::log_value::human_bytes;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request;
 
@@ -12,8 +15,6 @@ use super::output::Section;
 use super::setup::{Bench, MAX_CONCURRENCY, keys, number, periodically, value};
 use crate::client::{Client, Config, status_failure};
 use crate::exit::Failure;
-use crate::flags::Flags;
-use crate::gotext::{duration, human_bytes};
 use crate::key_range::prefix_range;
 use crate::load::{Recorder, alongside, random};
 use crate::terminal::print_out;
@@ -23,7 +24,7 @@ const PAGE_KEYS: i64 = 10_000;
 const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maps the number of a request to its put.
-pub(super) fn puts(flags: &Flags) -> Result<impl Fn(u64) -> pb::PutRequest, Failure> {
+pub(super) fn puts(flags: &FlagSet) -> Result<impl Fn(u64) -> pb::PutRequest, Failure> {
     let (keys, value) = (keys(flags)?, value(flags)?);
     Ok(move |at| pb::PutRequest { key: keys(at), value: value.clone(), ..Default::default() })
 }
@@ -34,7 +35,7 @@ pub(super) fn txn(requests: impl IntoIterator<Item = Request>) -> pb::TxnRequest
     pb::TxnRequest { success, ..Default::default() }
 }
 
-pub(super) async fn put(flags: &Flags) -> Result<(), Failure> {
+pub(super) async fn put(flags: &FlagSet) -> Result<(), Failure> {
     let puts = puts(flags)?;
     let bench = Bench::open(flags).await?;
     let load = bench.measure(async |client, turn| client.kv().put(puts(turn.number)).await);
@@ -46,7 +47,7 @@ pub(super) async fn put(flags: &Flags) -> Result<(), Failure> {
     if flags.bool("check-hashkv") { check_hash(&bench.config).await } else { Ok(()) }
 }
 
-pub(super) async fn txn_put(flags: &Flags) -> Result<(), Failure> {
+pub(super) async fn txn_put(flags: &FlagSet) -> Result<(), Failure> {
     let puts = puts(flags)?;
     let ops = number(flags, "txn-ops", 0..=MAX_CONCURRENCY)?;
     let space = flags.size("key-space-size") as u64;
@@ -61,14 +62,14 @@ pub(super) async fn txn_put(flags: &Flags) -> Result<(), Failure> {
     bench.output.write(&[Section::new("txn-put", "", measured)], "\n")
 }
 
-pub(super) async fn txn_mixed(flags: &Flags) -> Result<(), Failure> {
-    let (puts, text) = (puts(flags)?, flags.text("rw-ratio"));
+pub(super) async fn txn_mixed(flags: &FlagSet) -> Result<(), Failure> {
+    let (puts, text) = (puts(flags)?, flags.string("rw-ratio"));
     let Some(ratio) = text.parse().ok().filter(|ratio| (0.0..f64::INFINITY).contains(ratio)) else {
         return Err(Failure::error(format_args!("expected --rw-ratio of at least 0, got {text:?}")));
     };
     let mut read = read_request(flags, prefix_range(Bytes::new()))?;
-    if !flags.text("end-key").is_empty() {
-        read.range_end = flags.text("end-key").to_owned().into();
+    if !flags.string("end-key").is_empty() {
+        read.range_end = flags.string("end-key").to_owned().into();
     }
     let bench = Bench::open(flags).await?;
     let (reads, writes) = (Recorder::start(), Recorder::start());
@@ -89,7 +90,7 @@ pub(super) async fn txn_mixed(flags: &Flags) -> Result<(), Failure> {
     bench.output.write(&sections, "\n")
 }
 
-pub(super) async fn range(flags: &Flags, args: &[Vec<u8>]) -> Result<(), Failure> {
+pub(super) async fn range(flags: &FlagSet, args: &[Vec<u8>]) -> Result<(), Failure> {
     let argument = |at: usize| Bytes::from(args.get(at).cloned().unwrap_or_default());
     let range = match (args.len(), flags.bool("prefix")) {
         (0..=2, true) => prefix_range(argument(0)),
@@ -115,8 +116,8 @@ pub(super) async fn range(flags: &Flags, args: &[Vec<u8>]) -> Result<(), Failure
 }
 
 /// Applies `--limit` and `--consistency`, and announces the latter.
-fn read_request(flags: &Flags, (key, range_end): (Bytes, Bytes)) -> Result<pb::RangeRequest, Failure> {
-    let (serializable, name) = match flags.text("consistency") {
+fn read_request(flags: &FlagSet, (key, range_end): (Bytes, Bytes)) -> Result<pb::RangeRequest, Failure> {
+    let (serializable, name) = match flags.string("consistency") {
         "l" => (false, "linearizable"),
         "s" => (true, "serializable"),
         other => return Err(Failure::error(format_args!("expected --consistency l or s, got {other:?}"))),
@@ -160,7 +161,7 @@ async fn check_hash(config: &Config) -> Result<(), Failure> {
     let hash = hash.map_err(|text| {
         Failure::error(format_args!("Failed to get the hashkv of endpoint {endpoint} ({text})"))
     })?;
-    let took = duration(started.elapsed());
+    let took = format_duration(started.elapsed());
     let status = client.call(client.maintenance().status(pb::StatusRequest {})).await;
     let status = status.map_err(|text| {
         Failure::error(format_args!("Failed to get the status of endpoint {endpoint} ({text})"))

@@ -2,17 +2,17 @@
 
 use futures_util::future::try_join_all;
 use tonic::Status;
+use trilith_gocompat::pflag::FlagSet;
 use trilith_proto::etcdserverpb as pb;
 
 use super::output::Section;
 use super::setup::Bench;
 use crate::client::{Client, status_failure};
 use crate::exit::Failure;
-use crate::flags::Flags;
 
 const TTL_SECONDS: i64 = 100;
 
-pub(super) async fn keepalive(flags: &Flags) -> Result<(), Failure> {
+pub(super) async fn keepalive(flags: &FlagSet) -> Result<(), Failure> {
     let bench = Bench::open(flags).await?;
     let leases = grant_all(&bench).await?;
     let measured = bench.measure(async |client, turn| renew(client, leases[turn.client]).await).await;

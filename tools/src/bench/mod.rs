@@ -14,10 +14,11 @@ mod watch;
 
 use std::time::Duration;
 
+use trilith_gocompat::pflag::FlagSet;
+
 use crate::commands::{self, Usage};
 use crate::completion::{self, Entry};
 use crate::exit::Failure;
-use crate::flags::Flags;
 use crate::load::{Load, Pace, Pool, Recorder, Turn, alongside};
 use crate::terminal::print_out;
 
@@ -41,8 +42,8 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
              run `benchmark put` against a member instead",
         ));
     }
-    let mut flags = Flags::new(&[command.map_or(&[], |command| command.flags), GLOBAL_FLAGS, HELP_FLAG]);
-    let parsed = flags.parse(&args).map_err(|failure| format!("{}\n{}", failure.text, usage(command)));
+    let mut flags = FlagSet::new(&[command.map_or(&[], |command| command.flags), GLOBAL_FLAGS, HELP_FLAG]);
+    let parsed = flags.parse(&args).map_err(|error| format!("{error}\n{}", usage(command)));
     let args = parsed.map_err(|text| Failure { code: USAGE_EXIT_CODE, text })?.args;
     match (command.and_then(|command| command.verb), path, args.as_slice()) {
         _ if flags.bool("help") => help(command),
@@ -63,7 +64,7 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     }
 }
 
-async fn dispatch(verb: Verb, flags: &Flags, args: &[Vec<u8>]) -> Result<(), Failure> {
+async fn dispatch(verb: Verb, flags: &FlagSet, args: &[Vec<u8>]) -> Result<(), Failure> {
     match verb {
         Verb::LeaseKeepalive => Box::pin(lease::keepalive(flags)).await,
         Verb::Put => Box::pin(kv::put(flags)).await,
@@ -111,8 +112,10 @@ pub(crate) async fn put_rate(
     connections: usize,
     time: Duration,
 ) -> Result<f64, Failure> {
-    let mut flags = Flags::new(&[PUT_FLAGS, GLOBAL_FLAGS]);
-    flags.parse(&[format!("--endpoints={endpoint}").into_bytes(), b"--val-size=256".to_vec()])?;
+    let mut flags = FlagSet::new(&[PUT_FLAGS, GLOBAL_FLAGS]);
+    flags
+        .parse(&[format!("--endpoints={endpoint}").into_bytes(), b"--val-size=256".to_vec()])
+        .map_err(Failure::error)?;
     let puts = kv::puts(&flags)?;
     let pool = Pool::open(&setup::config(&flags)?, connections).await?;
     let (load, recorder) = (Load::new(clients, u64::MAX, Pace::Unlimited), Recorder::start());

@@ -8,10 +8,11 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use trilith_gocompat::pflag::FlagSet;
+use trilith_member::log_value::Timestamp;
+
 use super::{export, plot, report};
 use crate::exit::Failure;
-use crate::flags::Flags;
-use crate::gotext::timestamp;
 use crate::load::Measurements;
 use crate::stream::{is_stream, open_stream};
 use crate::terminal::print_out;
@@ -42,10 +43,10 @@ pub(super) struct Output {
 }
 
 impl Output {
-    pub(super) fn open(flags: &Flags) -> Result<Output, Failure> {
+    pub(super) fn open(flags: &FlagSet) -> Result<Output, Failure> {
         let (mut files, mut inodes) = (Vec::new(), Vec::new());
-        for (flag, format) in FORMATS.into_iter().filter(|(flag, _)| !flags.text(flag).is_empty()) {
-            let path = PathBuf::from(flags.text(flag));
+        for (flag, format) in FORMATS.into_iter().filter(|(flag, _)| !flags.string(flag).is_empty()) {
+            let path = PathBuf::from(flags.string(flag));
             if is_stream(&path) {
                 let file = open_stream(&path).map_err(cannot_write(&path))?;
                 files.push((path, file, format));
@@ -96,7 +97,7 @@ fn write_result(path: &Path, mut file: &File, text: &str) -> io::Result<()> {
 }
 
 fn write_perfdash(dir: &Path, Section { operation, measured, .. }: &Section) -> Result<(), Failure> {
-    let time = timestamp(measured.began + measured.elapsed);
+    let time = Timestamp::utc(measured.began + measured.elapsed).to_string();
     let seconds = time.split('.').next().unwrap_or_default();
     let path = dir.join(format!("EtcdAPI_benchmark_{operation}_{seconds}Z.json"));
     fs::write(&path, report::perfdash(operation, measured)).map_err(cannot_write(&path))?;

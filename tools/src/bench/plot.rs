@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::gotext::duration;
+use trilith_gocompat::format_duration;
+
 use crate::load::{Measurements, SECOND_PERCENTILES};
 
 /// The size of a chart's area in pixels, and the margin on each side of it.
@@ -89,7 +90,7 @@ impl Chart {
             let latency = Duration::from_nanos(10u64.saturating_pow(power));
             let y = chart.y(latency);
             chart.svg += &format!("<path d='M0 {y:.1}h{WIDTH}' stroke='#ddd'/>\n");
-            chart.text(-6.0, y + 4.0, "text-anchor='end'", &duration(latency));
+            chart.text(-6.0, y + 4.0, "text-anchor='end'", &format_duration(latency));
         }
         chart
     }

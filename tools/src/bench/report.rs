@@ -3,7 +3,8 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use crate::gotext::duration;
+use trilith_gocompat::{format_duration, format_float};
+
 use crate::load::{Measurements, Totals};
 
 const PERCENTILES: [f64; 8] = [10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.9];
@@ -12,7 +13,7 @@ const BAR_LENGTH: u64 = 40;
 
 /// Formats the report. `precise` prints all digits, `sample` adds the figures of each second.
 pub(super) fn text(measured: &Measurements, precise: bool, sample: bool) -> String {
-    let show = |figure: f64| if precise { shortest(figure) } else { format!("{figure:.4}") };
+    let show = |figure: f64| if precise { format_float(figure) } else { format!("{figure:.4}") };
     let (mut out, totals) = (String::new(), measured.totals);
     if totals.count > 0 {
         let _ = writeln!(out, "\nSummary:");
@@ -88,23 +89,10 @@ fn samples(measured: &Measurements, out: &mut String) {
     let seconds = || measured.samples.keys().copied();
     for second in seconds().min().unwrap_or(0)..=seconds().max().unwrap_or(0) {
         let totals: Totals = measured.samples.get(&second).copied().unwrap_or_default();
-        let latencies = [totals.min, totals.mean(), totals.max].map(duration).join(",");
+        let latencies = [totals.min, totals.mean(), totals.max].map(format_duration).join(",");
         let _ = writeln!(out, "{second},{latencies},{}", totals.count);
     }
     out.push('\n');
-}
-
-/// Formats a number with all its digits, like Go: with an exponent if it is very small or very large.
-fn shortest(figure: f64) -> String {
-    let text = format!("{figure:e}");
-    let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
-    match exponent.parse::<i32>() {
-        Ok(exponent) if !(-4..21).contains(&exponent) => {
-            let sign = if exponent < 0 { '-' } else { '+' };
-            format!("{digits}e{sign}{:02}", exponent.abs())
-        }
-        _ => figure.to_string(),
-    }
 }
 
 #[cfg(test)]
@@ -139,18 +127,5 @@ mod tests {
              \nError distribution:\n  [2]\tetcdserver: too many requests\n"
         );
         assert_eq!(text(&crate::load::Recorder::start().finish(), false, true), "");
-    }
-
-    #[test]
-    fn precise_figures_have_all_their_digits() {
-        for (figure, text) in [
-            (0.5, "0.5"),
-            (0.0000123, "1.23e-05"),
-            (0.000123, "0.000123"),
-            (1e21, "1e+21"),
-            (12345.678, "12345.678"),
-        ] {
-            assert_eq!(shortest(figure), text);
-        }
     }
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tonic::Status;
+use trilith_gocompat::pflag::FlagSet;
 use trilith_proto::etcdserverpb as pb;
 
 use super::output::Output;
 use crate::client::{Client, Config};
 use crate::exit::Failure;
-use crate::flags::Flags;
 use crate::load::{Load, Measurements, Pace, Pool, Recorder, Turn, alongside, key_of, random, random_bytes};
 use crate::login::Login;
 use crate::terminal::{print_err, progress_bar};
@@ -25,7 +25,7 @@ pub(super) const MAX_ITEM_BYTES: u64 = 256 << 20;
 
 /// A command that is ready to send its load.
 pub(super) struct Bench<'a> {
-    flags: &'a Flags,
+    flags: &'a FlagSet,
     pub(super) config: Config,
     pub(super) pool: Pool,
     pub(super) clients: usize,
@@ -35,7 +35,7 @@ pub(super) struct Bench<'a> {
 
 impl Bench<'_> {
     /// Opens the output files and connects. Commands check their own flags first.
-    pub(super) async fn open(flags: &Flags) -> Result<Bench<'_>, Failure> {
+    pub(super) async fn open(flags: &FlagSet) -> Result<Bench<'_>, Failure> {
         let clients = number(flags, "clients", 0..=MAX_CONCURRENCY)?.max(1) as usize;
         let connections = number(flags, "conns", 0..=MAX_CONCURRENCY)? as usize;
         if flags.bool("target-leader") && !flags.duration("auto-sync-interval").is_zero() {
@@ -101,7 +101,7 @@ fn dial_error(failure: Failure) -> Failure {
 }
 
 /// Reads a flag that must be within a range.
-pub(super) fn number(flags: &Flags, name: &str, range: RangeInclusive<u64>) -> Result<u64, Failure> {
+pub(super) fn number(flags: &FlagSet, name: &str, range: RangeInclusive<u64>) -> Result<u64, Failure> {
     let (value, low, high) = (flags.int(name), range.start(), range.end());
     u64::try_from(value).ok().filter(|value| range.contains(value)).ok_or_else(|| match (low, high) {
         (1, &u64::MAX) => Failure::error(format_args!("expected positive --{name}, got ({value})")),
@@ -110,12 +110,12 @@ pub(super) fn number(flags: &Flags, name: &str, range: RangeInclusive<u64>) -> R
 }
 
 /// A value of `--val-size` bytes.
-pub(super) fn value(flags: &Flags) -> Result<Bytes, Failure> {
+pub(super) fn value(flags: &FlagSet) -> Result<Bytes, Failure> {
     Ok(random_bytes(0, number(flags, "val-size", 0..=MAX_ITEM_BYTES)?))
 }
 
 /// Maps the number of a request to its key.
-pub(super) fn keys(flags: &Flags) -> Result<impl Fn(u64) -> Bytes, Failure> {
+pub(super) fn keys(flags: &FlagSet) -> Result<impl Fn(u64) -> Bytes, Failure> {
     let space = number(flags, "key-space-size", 1..=u64::MAX)?;
     let size = number(flags, "key-size", 1..=MAX_ITEM_BYTES)? as usize;
     if key_of(space - 1, size).len() > size {
@@ -127,7 +127,7 @@ pub(super) fn keys(flags: &Flags) -> Result<impl Fn(u64) -> Bytes, Failure> {
     Ok(move |at| key_of(if sequential { at } else { random(at) } % space, size))
 }
 
-fn pace(flags: &Flags) -> Result<Pace, Failure> {
+fn pace(flags: &FlagSet) -> Result<Pace, Failure> {
     let name = ["rate", "put-rate"].into_iter().find(|name| flags.has(name));
     let rate = name.map_or(0, |name| flags.size(name) as u64);
     let interval = 1_000_000_000u64.checked_div(rate).map(Duration::from_nanos);
@@ -141,7 +141,7 @@ fn pace(flags: &Flags) -> Result<Pace, Failure> {
     }
 }
 
-pub(super) fn config(flags: &Flags) -> Result<Config, Failure> {
+pub(super) fn config(flags: &FlagSet) -> Result<Config, Failure> {
     let dial_timeout = flags.duration("dial-timeout");
     let dial_timeout = if dial_timeout.is_zero() { DIAL_TIMEOUT } else { dial_timeout };
     let config = Config {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use tonic::Status;
+use trilith_gocompat::pflag::FlagSet;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::request_op::Request;
@@ -17,7 +18,6 @@ use super::output::Section;
 use super::setup::{Bench, MAX_CONCURRENCY, number, periodically, value};
 use crate::client::{Client, status_failure};
 use crate::exit::Failure;
-use crate::flags::Flags;
 use crate::load::{alongside, key_of, random};
 
 const KEY_BYTES: usize = 16;
@@ -32,9 +32,9 @@ enum Isolation {
     Snapshot,
 }
 
-pub(super) async fn stm(flags: &Flags) -> Result<(), Failure> {
+pub(super) async fn stm(flags: &FlagSet) -> Result<(), Failure> {
     let transactions = Transactions::from_flags(flags)?;
-    let locker = match flags.text("stm-locker") {
+    let locker = match flags.string("stm-locker") {
         "stm" => None,
         "lock-client" => Some(Locker::Client),
         "lock-rpc" => Some(Locker::Server),
@@ -76,11 +76,11 @@ struct Transactions {
 }
 
 impl Transactions {
-    fn from_flags(flags: &Flags) -> Result<Transactions, Failure> {
+    fn from_flags(flags: &FlagSet) -> Result<Transactions, Failure> {
         let key_space = number(flags, "keys", 1..=u64::MAX)?;
         let reads = number(flags, "keys-per-txn", 0..=key_space.min(MAX_CONCURRENCY))? as usize;
         let writes = reads * number(flags, "txn-wr-percent", 0..=100)? as usize / 100;
-        let isolation = match flags.text("isolation") {
+        let isolation = match flags.string("isolation") {
             "c" => Isolation::Committed,
             "r" => Isolation::Repeatable,
             "s" => Isolation::Serializable,

@@ -1,8 +1,9 @@
 //! The commands of `benchmark` and their flags. Names and defaults are etcd's.
 
+use trilith_gocompat::pflag::Kind::{Bool, Duration, Int, List, Str, Uint};
+use trilith_gocompat::pflag::{Flag, flag, short};
+
 use crate::commands::Path;
-use crate::flags::Kind::{Bool, Duration, Int, List, Text, Uint};
-use crate::flags::{Flag, flag, short};
 
 /// Identifies the function of a command.
 #[derive(Clone, Copy)]
@@ -53,26 +54,26 @@ pub(super) static COMMANDS: &[Command] = &[
 pub(super) static HELP_FLAG: &[Flag] = &[short('h', flag("help", Bool, "false", "show this help"))];
 pub(super) static GLOBAL_FLAGS: &[Flag] = &[
     flag("auto-sync-interval", Duration, "0s", "time between updates of the endpoints from the member list"),
-    flag("cacert", Text, "", "CA bundle for verifying server certificates"),
-    flag("cert", Text, "", "certificate file of the client"),
+    flag("cacert", Str, "", "CA bundle for verifying server certificates"),
+    flag("cert", Str, "", "certificate file of the client"),
     flag("clients", Uint, "1", "number of clients, each with one request in flight"),
     flag("conns", Uint, "1", "number of connections to each endpoint"),
-    flag("csv-file", Text, "", "write the figures of each second to this CSV file"),
+    flag("csv-file", Str, "", "write the figures of each second to this CSV file"),
     flag("dial-timeout", Duration, "0s", "timeout for connecting (0s: 5s)"),
     flag("endpoints", List, "127.0.0.1:2379", "client endpoints of the cluster's members"),
-    flag("histogram-file", Text, "", "write all latencies to this HdrHistogram log"),
+    flag("histogram-file", Str, "", "write all latencies to this HdrHistogram log"),
     flag("insecure-skip-tls-verify", Bool, "false", "accept any server certificate"),
-    flag("key", Text, "", "key file of the client's certificate"),
+    flag("key", Str, "", "key file of the client's certificate"),
     flag("open-loop", Bool, "false", "keep the rate's schedule, and measure from when each request was due"),
-    flag("plot-file", Text, "", "draw latency over time and by percentile to this SVG file"),
+    flag("plot-file", Str, "", "draw latency over time and by percentile to this SVG file"),
     flag("precise", Bool, "false", "print all digits of the figures"),
     flag("report-perfdash", Bool, "false", "write a Perfdash report to $ARTIFACTS or ./_artifacts"),
     flag("sample", Bool, "false", "also print the figures of each second"),
     flag("target-leader", Bool, "false", "connect only to the leader"),
-    flag("user", Text, "", "user to authenticate, as name[:password]"),
+    flag("user", Str, "", "user to authenticate, as name[:password]"),
 ];
 
-const CONSISTENCY: Flag = flag("consistency", Text, "l", "linearizable (l) or serializable (s)");
+const CONSISTENCY: Flag = flag("consistency", Str, "l", "linearizable (l) or serializable (s)");
 const KEY_SIZE: Flag = flag("key-size", Int, "8", "key size in bytes");
 const KEY_SPACE: Flag = flag("key-space-size", Int, "1", "number of different keys");
 const PUT_RATE: Flag = flag("put-rate", Int, "0", "maximum puts per second (0: no limit)");
@@ -106,23 +107,23 @@ static RANGE_FLAGS: &[Flag] = &[
     TOTAL,
 ];
 static STM_FLAGS: &[Flag] = &[
-    flag("isolation", Text, "r", "read committed (c), repeatable (r), serializable (s) or snapshot (ss)"),
+    flag("isolation", Str, "r", "read committed (c), repeatable (r), serializable (s) or snapshot (ss)"),
     Flag { name: "keys", ..KEY_SPACE },
     flag("keys-per-txn", Int, "1", "keys that a transaction reads"),
     RATE,
-    flag("stm-locker", Text, "stm", "lock around each transaction: stm (none), lock-client or lock-rpc"),
+    flag("stm-locker", Str, "stm", "lock around each transaction: stm (none), lock-client or lock-rpc"),
     TOTAL,
     flag("txn-wr-percent", Int, "50", "percentage of its keys that a transaction writes, rounded down"),
     VAL_SIZE,
 ];
 static TXN_MIXED_FLAGS: &[Flag] = &[
     CONSISTENCY,
-    flag("end-key", Text, "", "read only the keys before this one"),
+    flag("end-key", Str, "", "read only the keys before this one"),
     KEY_SIZE,
     KEY_SPACE,
     flag("limit", Int, "1000", "maximum keys in an answer (0: no limit)"),
     RATE,
-    flag("rw-ratio", Text, "1", "reads per write, such as 0.25"),
+    flag("rw-ratio", Str, "1", "reads per write, such as 0.25"),
     TOTAL,
     VAL_SIZE,
 ];

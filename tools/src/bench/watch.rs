@@ -13,6 +13,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
+use trilith_gocompat::pflag::FlagSet;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::mvccpb::KeyValue;
@@ -21,7 +22,6 @@ use super::output::Section;
 use super::setup::{Bench, MAX_CONCURRENCY, MAX_ITEM_BYTES, keys, number, value};
 use crate::client::{Client, cancel_text, status_failure};
 use crate::exit::Failure;
-use crate::flags::Flags;
 use crate::load::{Load, Pace, Pool, Recorder, Turn, alongside, random_bytes};
 use crate::terminal::progress_bar;
 
@@ -68,7 +68,7 @@ impl Watches {
     }
 }
 
-pub(super) async fn watch(flags: &Flags) -> Result<(), Failure> {
+pub(super) async fn watch(flags: &FlagSet) -> Result<(), Failure> {
     let streams = number(flags, "streams", 1..=MAX_CONCURRENCY)?;
     let watchers = streams * number(flags, "watch-per-stream", 0..=MAX_COUNT / streams)?;
     let (keys, watched) = (keys(flags)?, number(flags, "watched-key-total", 1..=MAX_COUNT)?);
@@ -101,7 +101,7 @@ pub(super) async fn watch(flags: &Flags) -> Result<(), Failure> {
     bench.output.write(&[creations, events], "")
 }
 
-pub(super) async fn get(flags: &Flags) -> Result<(), Failure> {
+pub(super) async fn get(flags: &FlagSet) -> Result<(), Failure> {
     let streams = number(flags, "streams", 1..=MAX_CONCURRENCY)?;
     let watchers = number(flags, "watchers", 1..=MAX_COUNT)?;
     let events = number(flags, "events", 0..=MAX_COUNT)?;
@@ -131,7 +131,7 @@ pub(super) async fn get(flags: &Flags) -> Result<(), Failure> {
     bench.output.write(&[Section::new("watch-get", "Get during watch summary:\n", reads.finish())], "")
 }
 
-pub(super) async fn latency(flags: &Flags) -> Result<(), Failure> {
+pub(super) async fn latency(flags: &FlagSet) -> Result<(), Failure> {
     let streams = number(flags, "streams", 1..=MAX_CONCURRENCY)?;
     let watchers = streams * number(flags, "watchers-per-stream", 0..=MAX_COUNT / streams)?;
     let (total, value) = (number(flags, "put-total", 0..=MAX_COUNT)?, value(flags)?);

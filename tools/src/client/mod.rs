@@ -14,9 +14,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 use trilith_dns::Resolver;
+use trilith_gocompat::pflag::FlagSet;
 
 use crate::exit::Failure;
-use crate::flags::Flags;
 use crate::login::Login;
 use crate::srv;
 use crate::terminal::print_err;
@@ -74,9 +74,9 @@ impl Config {
     ///
     /// # Errors
     /// Code 128: a flag is invalid, or a file cannot be used. Code 1: the domain of `--discovery-srv` has no records.
-    pub(crate) fn from_flags(flags: &Flags, screen: &mut dyn Write) -> Result<Config, Failure> {
+    pub(crate) fn from_flags(flags: &FlagSet, screen: &mut dyn Write) -> Result<Config, Failure> {
         for name in ["cert", "key", "cacert"] {
-            if flags.changed(name) && flags.text(name).is_empty() {
+            if flags.changed(name) && flags.string(name).is_empty() {
                 return Err(Failure::bad_args(format_args!("empty string is passed to --{name} option")));
             }
         }
@@ -159,11 +159,11 @@ impl Config {
 }
 
 /// The endpoints that `--discovery-srv` finds, or those of `--endpoints` if it finds none.
-fn endpoints(flags: &Flags) -> Result<Vec<String>, Failure> {
-    let found = match flags.text("discovery-srv") {
+fn endpoints(flags: &FlagSet) -> Result<Vec<String>, Failure> {
+    let found = match flags.string("discovery-srv") {
         "" => Vec::new(),
         domain => {
-            let (name, insecure) = (flags.text("discovery-srv-name"), flags.bool("insecure-discovery"));
+            let (name, insecure) = (flags.string("discovery-srv-name"), flags.bool("insecure-discovery"));
             srv::endpoints(&Resolver::system(), domain, name, insecure)?
         }
     };
@@ -294,7 +294,7 @@ mod tests {
     use crate::global_flags::GLOBAL_FLAGS;
 
     fn parse(args: &[&str]) -> Result<Config, Failure> {
-        let mut flags = Flags::new(&[GLOBAL_FLAGS]);
+        let mut flags = FlagSet::new(&[GLOBAL_FLAGS]);
         let args: Vec<_> = args.iter().map(|arg| arg.as_bytes().to_vec()).collect();
         flags.parse(&args).unwrap();
         Config::from_flags(&flags, &mut std::io::sink())

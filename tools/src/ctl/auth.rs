@@ -67,8 +67,8 @@ pub(super) async fn user_add(session: &Session) -> Result<(), Failure> {
     let flags = &session.flags;
     let (name, password) = match given.split_once(':') {
         _ if flags.bool("no-password") => (given, String::new()),
-        _ if !flags.text("new-user-password").is_empty() => {
-            (given, flags.text("new-user-password").to_owned())
+        _ if !flags.string("new-user-password").is_empty() => {
+            (given, flags.string("new-user-password").to_owned())
         }
         Some(("", _)) => return Err(Failure::bad_args("empty user name is not allowed")),
         Some((name, password)) => (name.to_owned(), password.to_owned()),

@@ -12,13 +12,13 @@ use tokio::signal::unix::SignalKind;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::body::Body;
 use trilith_dns::Protocol;
+use trilith_gocompat::pflag::Kind::{Bool, Str};
+use trilith_gocompat::pflag::{Flag, FlagSet, flag};
+use trilith_gocompat::quote;
 use trilith_proto::etcdserverpb as pb;
 
 use crate::client::{Client, Config, DEADLINE_EXCEEDED};
 use crate::exit::Failure;
-use crate::flags::Kind::{Bool, Text};
-use crate::flags::{Flag, Flags, flag};
-use crate::gotext::quote;
 use crate::key_range::prefix_range;
 use crate::load::{Load, Measurements, Pace, Pool, Recorder, Turn, alongside, key_of, random};
 use crate::signals::Signals;
@@ -39,8 +39,8 @@ const SIGNAL_EXIT_BASE: u8 = 128;
 
 const AUTO_COMPACT: Flag = flag("auto-compact", Bool, "false", "Compact the whole history after the check");
 const AUTO_DEFRAG: Flag = flag("auto-defrag", Bool, "false", "Defragment each endpoint after the check");
-const LOAD: Flag = flag("load", Text, "s", "The workload: s(small), m(medium), l(large) or xl(xLarge)");
-const PREFIX: Flag = flag("prefix", Text, "/etcdctl-check-perf/", "The prefix of the check's keys");
+const LOAD: Flag = flag("load", Str, "s", "The workload: s(small), m(medium), l(large) or xl(xLarge)");
+const PREFIX: Flag = flag("prefix", Str, "/etcdctl-check-perf/", "The prefix of the check's keys");
 pub(super) static PERF_FLAGS: &[Flag] = &[AUTO_COMPACT, AUTO_DEFRAG, LOAD, PREFIX];
 pub(super) static DATASCALE_FLAGS: &[Flag] =
     &[AUTO_COMPACT, AUTO_DEFRAG, LOAD, Flag { default: "/etcdctl-check-datascale/", ..PREFIX }];
@@ -53,8 +53,8 @@ struct Workload {
     keys: u64,
 }
 
-fn workload(flags: &Flags) -> Result<Workload, Failure> {
-    match flags.text("load") {
+fn workload(flags: &FlagSet) -> Result<Workload, Failure> {
+    match flags.string("load") {
         "s" | "small" => Ok(Workload { clients: 50, rate: 150, keys: 10_000 }),
         "m" | "medium" => Ok(Workload { clients: 200, rate: 1000, keys: 100_000 }),
         "l" | "large" => Ok(Workload { clients: 500, rate: 8000, keys: 1_000_000 }),
@@ -63,7 +63,7 @@ fn workload(flags: &Flags) -> Result<Workload, Failure> {
     }
 }
 
-pub(super) async fn perf(flags: &Flags, config: &Config) -> Result<(), Failure> {
+pub(super) async fn perf(flags: &FlagSet, config: &Config) -> Result<(), Failure> {
     let Workload { clients, rate, .. } = workload(flags)?;
     let check = Check::open(flags, config, clients).await?;
     check.require_unused_prefix("'").await?;
@@ -95,7 +95,7 @@ async fn perf_steps(check: &Check<'_>, load: &Load, rate: u32) -> Result<(), Fai
     if passed { Ok(()) } else { Err(Failure::silent(1)) }
 }
 
-pub(super) async fn datascale(flags: &Flags, config: &Config) -> Result<(), Failure> {
+pub(super) async fn datascale(flags: &FlagSet, config: &Config) -> Result<(), Failure> {
     let Workload { clients, keys, .. } = workload(flags)?;
     let check = Check::open(flags, config, clients).await?;
     check.require_unused_prefix("").await?;
@@ -136,14 +136,14 @@ enum Phase {
 }
 
 struct Check<'a> {
-    flags: &'a Flags,
+    flags: &'a FlagSet,
     config: &'a Config,
     pool: Pool,
     phase: Cell<Phase>,
 }
 
 impl<'a> Check<'a> {
-    async fn open(flags: &'a Flags, config: &'a Config, clients: usize) -> Result<Self, Failure> {
+    async fn open(flags: &'a FlagSet, config: &'a Config, clients: usize) -> Result<Self, Failure> {
         Ok(Check {
             flags,
             config,
@@ -168,7 +168,7 @@ impl<'a> Check<'a> {
             load.stop();
             // When a terminal closes, both the shell and the kernel send SIGHUP.
             while signals.recv().await == SignalKind::hangup() {}
-            let prefix = quote(self.flags.text("prefix").as_bytes());
+            let prefix = quote(self.flags.string("prefix").as_bytes());
             Failure { code, text: format!("interrupted; keys with the prefix {prefix} may remain") }
         };
         tokio::select! {
@@ -187,7 +187,7 @@ impl<'a> Check<'a> {
     }
 
     fn range(&self) -> (Bytes, Bytes) {
-        prefix_range(self.flags.text("prefix").to_owned().into())
+        prefix_range(self.flags.string("prefix").to_owned().into())
     }
 
     /// Protects existing keys from the cleanup. `mark` surrounds the suggested command.
@@ -197,7 +197,7 @@ impl<'a> Check<'a> {
         if client.call(client.kv().range(request)).await.map_err(Failure::error)?.kvs.is_empty() {
             return Ok(());
         }
-        let prefix = self.flags.text("prefix");
+        let prefix = self.flags.string("prefix");
         Err(Failure::invalid_input(format_args!(
             "prefix {} has keys. Delete with {mark}etcdctl del --prefix {prefix}{mark} first",
             quote(prefix.as_bytes())
@@ -212,7 +212,7 @@ impl<'a> Check<'a> {
         value_bytes: usize,
         progress: impl Fn(),
     ) -> Measurements {
-        let (prefix, value) = (self.flags.text("prefix").as_bytes(), Bytes::from(vec![0; value_bytes]));
+        let (prefix, value) = (self.flags.string("prefix").as_bytes(), Bytes::from(vec![0; value_bytes]));
         let recorder = Recorder::start();
         let send = async |turn: Turn| {
             let key = [prefix, &key_of(random(turn.number), key_bytes)].concat().into();

@@ -1,12 +1,12 @@
 //! `defrag`: shrinks the database file of each member, one after the other.
 
 use tokio::time::Instant;
+use trilith_gocompat::format_duration;
 use trilith_proto::etcdserverpb::DefragmentRequest;
 
 use super::{Session, endpoint};
 use crate::client::Config;
 use crate::exit::Failure;
-use crate::gotext::duration;
 use crate::terminal::{print_err, print_out};
 
 pub(super) async fn defrag(session: &Session) -> Result<(), Failure> {
@@ -14,7 +14,7 @@ pub(super) async fn defrag(session: &Session) -> Result<(), Failure> {
     for endpoint in endpoint::endpoints(session).await? {
         let started = Instant::now();
         let outcome = member(&session.config.only(&endpoint)).await;
-        let took = duration(started.elapsed());
+        let took = format_duration(started.elapsed());
         match outcome {
             Ok(()) => {
                 print_out(

@@ -1,12 +1,12 @@
 //! `endpoint status`, `endpoint health` and `endpoint hashkv`: send the same request to each member.
 
+use trilith_gocompat::format_duration;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::AlarmType;
 
 use super::Session;
 use crate::client::{Client, Config};
 use crate::exit::Failure;
-use crate::gotext::duration;
 use crate::print::{Answer, Format, Health};
 use crate::terminal::print_err;
 
@@ -85,8 +85,8 @@ async fn probe(config: &Config, endpoint: String) -> Health {
         alarms(&client).await.map(|()| took)
     };
     match outcome.await {
-        Ok(took) => Health { endpoint, took: duration(took), error: String::new() },
-        Err(error) => Health { endpoint, took: duration(started.elapsed()), error },
+        Ok(took) => Health { endpoint, took: format_duration(took), error: String::new() },
+        Err(error) => Health { endpoint, took: format_duration(started.elapsed()), error },
     }
 }
 

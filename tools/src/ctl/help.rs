@@ -1,8 +1,9 @@
 //! The help texts of `etcdctl`, in the layout of etcd's tool: usage, examples and flags.
 
+use trilith_gocompat::pflag::{Flag, describe};
+
 use super::table::{COMMANDS, ENDPOINT_FLAGS, lookup};
 use crate::commands::{Usage, listing, suggestions};
-use crate::flags::Flag;
 use crate::global_flags::GLOBAL_FLAGS;
 use crate::terminal::print_err;
 
@@ -104,7 +105,7 @@ pub(super) fn suggest(path: &[&str], word: &str) {
 
 /// The output of `etcdctl options`.
 pub(super) fn options() -> String {
-    let list = crate::flags::describe(GLOBAL_FLAGS);
+    let list = describe(GLOBAL_FLAGS);
     format!("The following options can be passed to any command:\n\n{list}")
 }
 

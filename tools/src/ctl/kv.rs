@@ -4,13 +4,13 @@ use std::io::Read;
 use std::time::Duration;
 
 use bytes::Bytes;
+use trilith_gocompat::pflag::FlagSet;
+use trilith_gocompat::{parse_int, quote};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 use super::Session;
 use crate::exit::Failure;
-use crate::flags::Flags;
-use crate::gotext::{parse_int, quote};
 use crate::key_range::{ZERO_KEY, prefix_range};
 use crate::print::{Answer, Format};
 use crate::terminal::{print_err, print_out};
@@ -94,7 +94,7 @@ pub(super) async fn compaction(session: &Session) -> Result<(), Failure> {
     print_out(format!("compacted revision {revision}\n").as_bytes())
 }
 
-pub(super) fn range_request(flags: &Flags, args: &[Vec<u8>]) -> Result<pb::RangeRequest, Failure> {
+pub(super) fn range_request(flags: &FlagSet, args: &[Vec<u8>]) -> Result<pb::RangeRequest, Failure> {
     if args.is_empty() {
         return Err(Failure::bad_args(
             "get command needs one argument as key and an optional argument as range_end",
@@ -124,8 +124,8 @@ pub(super) fn range_request(flags: &Flags, args: &[Vec<u8>]) -> Result<pb::Range
 }
 
 /// Reads `--consistency`.
-pub(super) fn linearizable(flags: &Flags) -> Result<bool, Failure> {
-    match flags.text("consistency") {
+pub(super) fn linearizable(flags: &FlagSet) -> Result<bool, Failure> {
+    match flags.string("consistency") {
         "l" => Ok(true),
         "s" => Ok(false),
         other => {
@@ -134,15 +134,15 @@ pub(super) fn linearizable(flags: &Flags) -> Result<bool, Failure> {
     }
 }
 
-fn sorting(flags: &Flags) -> Result<(SortOrder, SortTarget), Failure> {
-    let order = flags.text("order");
+fn sorting(flags: &FlagSet) -> Result<(SortOrder, SortTarget), Failure> {
+    let order = flags.string("order");
     let order = match order.to_uppercase().as_str() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
         _ => return Err(Failure::bad_feature(format_args!("bad sort order {order}"))),
     };
-    let target = flags.text("sort-by");
+    let target = flags.string("sort-by");
     let target = match target.to_uppercase().as_str() {
         "" | "KEY" => SortTarget::Key,
         "CREATE" => SortTarget::Create,
@@ -161,7 +161,7 @@ fn sorting(flags: &Flags) -> Result<(SortOrder, SortTarget), Failure> {
 
 /// Builds a put request. `stdin` provides the value if it is not among the arguments.
 pub(super) fn put_request(
-    flags: &Flags,
+    flags: &FlagSet,
     args: &[Vec<u8>],
     stdin: impl FnOnce() -> Vec<u8>,
 ) -> Result<pb::PutRequest, Failure> {
@@ -180,14 +180,14 @@ pub(super) fn put_request(
     Ok(pb::PutRequest {
         key: Bytes::copy_from_slice(key),
         value: value.into(),
-        lease: parse_int(flags.text("lease"), 16).map_err(bad_lease)?,
+        lease: parse_int(flags.string("lease"), 16).map_err(bad_lease)?,
         prev_kv: flags.bool("prev-kv"),
         ignore_value,
         ignore_lease: flags.bool("ignore-lease"),
     })
 }
 
-pub(super) fn delete_request(flags: &Flags, args: &[Vec<u8>]) -> Result<pb::DeleteRangeRequest, Failure> {
+pub(super) fn delete_request(flags: &FlagSet, args: &[Vec<u8>]) -> Result<pb::DeleteRangeRequest, Failure> {
     if args.is_empty() || args.len() > 2 {
         return Err(Failure::bad_args(
             "del command needs one argument as key and an optional argument as range_end",
@@ -220,11 +220,13 @@ fn key_range(prefix: bool, from_key: bool, args: &[Vec<u8>]) -> Result<(Bytes, B
 
 #[cfg(test)]
 mod tests {
+    use trilith_gocompat::pflag::Flag;
+
     use super::*;
     use crate::ctl::table::{DEL_FLAGS, GET_FLAGS, PUT_FLAGS};
 
-    fn parse(table: &'static [crate::flags::Flag], line: &[&[u8]]) -> (Flags, Vec<Vec<u8>>) {
-        let mut flags = Flags::new(&[table]);
+    fn parse(table: &'static [Flag], line: &[&[u8]]) -> (FlagSet, Vec<Vec<u8>>) {
+        let mut flags = FlagSet::new(&[table]);
         let line: Vec<_> = line.iter().map(|word| word.to_vec()).collect();
         let rest = flags.parse(&line).unwrap();
         (flags, rest.args)

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tonic::{Response, Status};
+use trilith_gocompat::parse_int;
 use trilith_proto::etcdserverpb as pb;
 
 use super::Session;
 use crate::client::Client;
 use crate::exit::Failure;
-use crate::gotext::parse_int;
 use crate::print::{Answer, Format};
 use crate::terminal::{print_out, warn};
 

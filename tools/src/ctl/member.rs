@@ -1,10 +1,10 @@
 //! `member list`, `add`, `remove`, `update` and `promote`; `move-leader`.
 
+use trilith_gocompat::{parse_uint, quote};
 use trilith_proto::etcdserverpb as pb;
 
 use super::{Session, kv};
 use crate::exit::Failure;
-use crate::gotext::{parse_hex, quote};
 use crate::print::{Answer, Format};
 use crate::terminal::print_out;
 
@@ -39,7 +39,7 @@ pub(super) async fn add(session: &Session) -> Result<(), Failure> {
     session.print(&Answer::MemberAdd(&answer))?;
     if session.printer.format == Format::Simple {
         let cluster = initial_cluster(&answer, &name);
-        let advertised = session.flags.text("peer-urls");
+        let advertised = session.flags.string("peer-urls");
         let settings = [
             ("NAME", name.as_str()),
             ("INITIAL_CLUSTER", &cluster),
@@ -94,7 +94,7 @@ pub(super) async fn move_leader(session: &Session) -> Result<(), Failure> {
     if session.args().len() != 1 {
         return Err(Failure::bad_args("move-leader command needs 1 argument"));
     }
-    let target = parse_hex(&session.text(0)).map_err(Failure::bad_args)?;
+    let target = parse_uint(&session.text(0), 16).map_err(Failure::bad_args)?;
     let endpoints = &session.config.endpoints;
     for endpoint in endpoints {
         let client = session.config.only(endpoint).connect(session.deadline()).await?;
@@ -115,11 +115,11 @@ fn member_id(session: &Session) -> Result<u64, Failure> {
         return Err(Failure::bad_args("member ID is not provided"));
     }
     let bad = |reason| Failure::bad_args(format_args!("bad member ID arg ({reason}), expecting ID in Hex"));
-    parse_hex(&session.text(0)).map_err(bad)
+    parse_uint(&session.text(0), 16).map_err(bad)
 }
 
 fn peer_urls(session: &Session) -> Result<Vec<String>, Failure> {
-    match session.flags.text("peer-urls") {
+    match session.flags.string("peer-urls") {
         "" => Err(Failure::bad_args("member peer urls not provided")),
         urls => Ok(urls.split(',').map(str::to_owned).collect()),
     }

@@ -6,6 +6,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
+use trilith_gocompat::pflag::Kind::{Bool, Int, Str, Uint};
+use trilith_gocompat::pflag::{Flag, flag};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::mvccpb::Event;
@@ -14,24 +16,22 @@ use trilith_proto::mvccpb::event::EventType;
 use super::Session;
 use crate::client::{Client, Config, Watcher, cancel_text, status_failure};
 use crate::exit::Failure;
-use crate::flags::Kind::{Bool, Int, Text, Uint};
-use crate::flags::{Flag, flag};
 use crate::key_range::prefix_range;
 use crate::login::Login;
 use crate::terminal::{print_err, print_out};
 use crate::transport::Tls;
 
 pub(super) const FLAGS: &[Flag] = &[
-    flag("dest-cacert", Text, "", "CA bundle that verifies the destination's certificate"),
-    flag("dest-cert", Text, "", "Client certificate file for the destination"),
+    flag("dest-cacert", Str, "", "CA bundle that verifies the destination's certificate"),
+    flag("dest-cert", Str, "", "Client certificate file for the destination"),
     flag("dest-insecure-transport", Bool, "true", "Connect to the destination without TLS"),
-    flag("dest-key", Text, "", "Key file of --dest-cert"),
-    flag("dest-password", Text, "", "Password at the destination; --dest-user is then only the name"),
-    flag("dest-prefix", Text, "", "Prefix that replaces --prefix at the destination"),
-    flag("dest-user", Text, "", "username[:password] at the destination; prompts for a missing password"),
+    flag("dest-key", Str, "", "Key file of --dest-cert"),
+    flag("dest-password", Str, "", "Password at the destination; --dest-user is then only the name"),
+    flag("dest-prefix", Str, "", "Prefix that replaces --prefix at the destination"),
+    flag("dest-user", Str, "", "username[:password] at the destination; prompts for a missing password"),
     flag("max-txn-ops", Uint, "128", "Split the changes of a revision into transactions of this size"),
     flag("no-dest-prefix", Bool, "false", "Remove --prefix from the keys at the destination"),
-    flag("prefix", Text, "", "Mirror only the keys with this prefix"),
+    flag("prefix", Str, "", "Mirror only the keys with this prefix"),
     flag("rev", Int, "0", "Skip the initial copy and mirror the changes from this revision on"),
 ];
 
@@ -45,8 +45,8 @@ pub(super) async fn make_mirror(session: &Session) -> Result<(), Failure> {
     if session.args().len() != 1 {
         return Err(Failure::bad_args("make-mirror takes one destination argument"));
     }
-    let destination_prefix = match (flags.text("dest-prefix"), flags.bool("no-dest-prefix")) {
-        ("", false) => flags.text("prefix"),
+    let destination_prefix = match (flags.string("dest-prefix"), flags.bool("no-dest-prefix")) {
+        ("", false) => flags.string("prefix"),
         ("", true) => "",
         (prefix, false) => prefix,
         (_, true) => {
@@ -58,8 +58,8 @@ pub(super) async fn make_mirror(session: &Session) -> Result<(), Failure> {
         endpoints: vec![session.text(0)],
         tls: Tls::from_prefixed_flags(flags, "dest-")?,
         login: Login::user(
-            flags.text("dest-user"),
-            flags.text("dest-password"),
+            flags.string("dest-user"),
+            flags.string("dest-password"),
             &mut std::io::stdout(),
             "Destination Password: ",
         )?,
@@ -68,7 +68,7 @@ pub(super) async fn make_mirror(session: &Session) -> Result<(), Failure> {
     let mirror = Mirror {
         destination: destination.connect(destination.deadline()).await?.retry_forever(),
         source: session.config.connect(session.config.deadline()).await?.retry_forever(),
-        prefix: Bytes::from(flags.text("prefix").to_owned()),
+        prefix: Bytes::from(flags.string("prefix").to_owned()),
         destination_prefix: destination_prefix.as_bytes(),
         max_txn_ops: Some(flags.size("max-txn-ops")).filter(|max| *max > 0).unwrap_or(usize::MAX),
         mirrored: Cell::new(0),

@@ -9,6 +9,7 @@ mod concurrency;
 mod defrag;
 mod downgrade;
 mod endpoint;
+mod environment;
 mod exec;
 mod help;
 mod kv;
@@ -23,13 +24,13 @@ mod watch;
 use std::io::IsTerminal;
 
 use tokio::time::Instant;
+use trilith_gocompat::pflag::{FlagSet, Positional};
 use trilith_proto::{ETCD_VERSION, api_version};
 
 use crate::client::{Client, Config};
 use crate::commands;
 use crate::completion::{self, Entry};
 use crate::exit::Failure;
-use crate::flags::{Flags, Positional};
 use crate::global_flags::GLOBAL_FLAGS;
 use crate::print::{Answer, Printer};
 use crate::terminal::{columns, print_err, print_out, warn};
@@ -41,7 +42,7 @@ const ENV_PREFIX: &str = "ETCDCTL";
 
 /// A running command with its flags and arguments.
 struct Session {
-    flags: Flags,
+    flags: FlagSet,
     rest: Positional,
     config: Config,
     printer: Printer,
@@ -81,16 +82,16 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     let (path, args) = find(&args)?;
     let command = table::lookup(&path);
     let own = command.map_or(help::group_flags(&path), |command| command.flags);
-    let mut flags = Flags::new(&[own, table::old_flags(&path), GLOBAL_FLAGS, table::HELP_FLAG]);
-    let rest = flags.parse(&args).map_err(|failure| with_usage(failure, &path))?;
+    let mut flags = FlagSet::new(&[own, table::old_flags(&path), GLOBAL_FLAGS, table::HELP_FLAG]);
+    let rest = flags.parse(&args).map_err(|error| with_usage(Failure::error(error), &path))?;
     let Some(command) = command.filter(|_| !flags.bool("help")) else {
         return print_help(&path, rest.args.first().filter(|_| !flags.bool("help")));
     };
     match command.verb {
         Verb::SnapshotStatus => return for_etcdctl::snapshot_status(&flags, &rest),
         Verb::SnapshotRestore => return for_etcdctl::snapshot_restore(&flags, &rest),
-        Verb::Defrag if !flags.text("data-dir").is_empty() => {
-            return for_etcdctl::defrag(flags.text("data-dir"));
+        Verb::Defrag if !flags.string("data-dir").is_empty() => {
+            return for_etcdctl::defrag(flags.string("data-dir"));
         }
         Verb::Version => {
             return print_out(
@@ -103,7 +104,7 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
         _ => {}
     }
     read_environment(&mut flags, command)?;
-    let printer = Printer::new(flags.text("write-out"), flags.bool("hex"))?;
+    let printer = Printer::new(flags.string("write-out"), flags.bool("hex"))?;
     let printer = Printer { columns: columns(), ..printer };
     // A password prompt must not become part of the snapshot.
     let config = if matches!(command.verb, Verb::SnapshotSave) && snapshot::goes_to_stdout(&rest.args) {
@@ -214,10 +215,10 @@ fn print_help(path: &[&str], unknown: Option<&Vec<u8>>) -> Result<(), Failure> {
 }
 
 /// Sets flags from `ETCDCTL_*` variables, and warns about unknown ones.
-fn read_environment(flags: &mut Flags, command: &Command) -> Result<(), Failure> {
-    let globals = Flags::new(&[GLOBAL_FLAGS]).listing(ENV_PREFIX);
+fn read_environment(flags: &mut FlagSet, command: &Command) -> Result<(), Failure> {
+    let globals = environment::listing(&FlagSet::new(&[GLOBAL_FLAGS]), ENV_PREFIX);
     let known = |name: &str| globals.iter().any(|(known, _)| known == name);
-    flags.read_environment(ENV_PREFIX, |name| if known(name) { std::env::var_os(name) } else { None })?;
+    environment::read(flags, ENV_PREFIX, |name| if known(name) { std::env::var_os(name) } else { None })?;
     for (name, value) in std::env::vars_os() {
         let Some(name) = name.to_str().filter(|name| name.starts_with("ETCDCTL_")) else { continue };
         let is_watch_variable =
@@ -231,7 +232,9 @@ fn read_environment(flags: &mut Flags, command: &Command) -> Result<(), Failure>
         }
     }
     if flags.bool("debug") {
-        for (name, value) in flags.listing(ENV_PREFIX).into_iter().filter(|(name, _)| known(name)) {
+        for (name, value) in
+            environment::listing(flags, ENV_PREFIX).into_iter().filter(|(name, _)| known(name))
+        {
             print_err(format_args!("{name}={}", without_secret(&name, &value)));
         }
     }
@@ -283,6 +286,8 @@ fn with_usage(failure: Failure, path: &[&str]) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use trilith_gocompat::pflag::Flag;
+
     use super::*;
 
     fn words(line: &str) -> Vec<Vec<u8>> {
@@ -313,13 +318,11 @@ mod tests {
     }
 
     /// A flag in the notation of the reference.
-    fn notation(flag: &crate::flags::Flag) -> String {
+    fn notation(flag: &Flag) -> String {
         let short = flag.short.map(|letter| format!(",-{letter}")).unwrap_or_default();
-        let kind = format!("{:?}", flag.kind).to_lowercase();
-        let value = match (kind.as_str(), flag.default) {
-            ("text", "") => "string:\"\"".to_owned(),
-            ("text", default) => format!("string:{default}"),
-            ("list", default) => format!("stringSlice:[{default}]"),
+        let value = match (flag.kind.name(), flag.default) {
+            ("string", "") => "string:\"\"".to_owned(),
+            ("stringSlice", default) => format!("stringSlice:[{default}]"),
             (kind, default) => format!("{kind}:{default}"),
         };
         format!("--{}{short}:{value}", flag.name)
@@ -357,7 +360,7 @@ mod tests {
     #[test]
     fn every_command_has_valid_default_flags() {
         for command in COMMANDS {
-            let flags = Flags::new(&[command.flags, GLOBAL_FLAGS, table::HELP_FLAG]);
+            let flags = FlagSet::new(&[command.flags, GLOBAL_FLAGS, table::HELP_FLAG]);
             assert!(!flags.bool("help") && !flags.changed("help"));
             assert!(command.usage.starts_with(&command.path.join(" ")), "{:?}", command.path);
         }

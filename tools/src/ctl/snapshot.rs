@@ -15,12 +15,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rustix::fs::{Advice, fadvise};
 use tonic::{Status, Streaming};
+use trilith_gocompat::format_duration;
+use trilith_member::log_value::human_bytes;
 use trilith_proto::etcdserverpb as pb;
 
 use super::Session;
 use crate::client::{DEADLINE_EXCEEDED, rpc_error_text};
 use crate::exit::Failure;
-use crate::gotext::{duration, human_bytes};
 use crate::stream::{is_stdout, is_stream, open_stream};
 use crate::terminal::{info, print_err, print_out, progress_bar, warn};
 use crate::utl::trial::{Verified, verify_snapshot};
@@ -193,7 +194,7 @@ async fn fetch(session: &Session, name: &str) -> Result<(String, Option<Verified
     info(CALLER, "fetched snapshot", |line| {
         line.text("endpoint", endpoint);
         line.text("size", &human_bytes(size));
-        line.text("took", &duration(started.elapsed()));
+        line.text("took", &format_duration(started.elapsed()));
         line.text("etcd-version", &version);
     });
     let verified = if session.flags.bool("verify") { Some(target.verify(name).await?) } else { None };

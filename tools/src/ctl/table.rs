@@ -1,7 +1,7 @@
 //! The tables of `etcdctl`'s commands and their flags. The texts are etcd's.
 
-use crate::flags::Kind::{Bool, Int, Text};
-use crate::flags::{Flag, flag, short};
+use trilith_gocompat::pflag::Kind::{Bool, Int, Str};
+use trilith_gocompat::pflag::{Flag, flag, short};
 
 /// Identifies the function of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub(super) struct Command {
 pub(super) static HELP_FLAG: &[Flag] = &[short('h', flag("help", Bool, "false", "show this help"))];
 
 pub(super) static GET_FLAGS: &[Flag] = &[
-    flag("consistency", Text, "l", "Linearizable(l) or Serializable(s)"),
+    flag("consistency", Str, "l", "Linearizable(l) or Serializable(s)"),
     flag("count-only", Bool, "false", "Get only the count"),
     flag(
         "from-key",
@@ -90,18 +90,18 @@ pub(super) static GET_FLAGS: &[Flag] = &[
     flag("max-mod-rev", Int, "0", "Maximum modification revision"),
     flag("min-create-rev", Int, "0", "Minimum create revision"),
     flag("min-mod-rev", Int, "0", "Minimum modification revision"),
-    flag("order", Text, "", "Order of results; ASCEND or DESCEND (ASCEND by default)"),
+    flag("order", Str, "", "Order of results; ASCEND or DESCEND (ASCEND by default)"),
     flag("prefix", Bool, "false", "Get keys with matching prefix"),
     flag("print-value-only", Bool, "false", "Only write values when using the \"simple\" output format"),
     flag("rev", Int, "0", "Specify the kv revision"),
-    flag("sort-by", Text, "", "Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION"),
+    flag("sort-by", Str, "", "Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION"),
     flag("stream", Bool, "false", "Use the RangeStream RPC"),
 ];
 
 pub(super) static PUT_FLAGS: &[Flag] = &[
     flag("ignore-lease", Bool, "false", "updates the key using its current lease"),
     flag("ignore-value", Bool, "false", "updates the key using its current value"),
-    flag("lease", Text, "0", "lease ID (in hexadecimal) to attach to the key"),
+    flag("lease", Str, "0", "lease ID (in hexadecimal) to attach to the key"),
     flag("prev-kv", Bool, "false", "return the previous key-value pair before modification"),
 ];
 
@@ -149,13 +149,13 @@ static HASH_KV_FLAGS: &[Flag] =
     &[ENDPOINT_CLUSTER, flag("rev", Int, "0", "maximum revision to hash (default: latest revision)")];
 const ENDPOINT_CLUSTER: Flag =
     flag("cluster", Bool, "false", "use all endpoints from the cluster member list");
-static MEMBER_LIST_FLAGS: &[Flag] = &[flag("consistency", Text, "l", "Linearizable(l) or Serializable(s)")];
+static MEMBER_LIST_FLAGS: &[Flag] = &[flag("consistency", Str, "l", "Linearizable(l) or Serializable(s)")];
 static MEMBER_ADD_FLAGS: &[Flag] = &[
     flag("learner", Bool, "false", "indicates if the new member is raft learner"),
-    flag("peer-urls", Text, "", "comma separated peer URLs for the new member."),
+    flag("peer-urls", Str, "", "comma separated peer URLs for the new member."),
 ];
 static MEMBER_UPDATE_FLAGS: &[Flag] =
-    &[flag("peer-urls", Text, "", "comma separated peer URLs for the updated member.")];
+    &[flag("peer-urls", Str, "", "comma separated peer URLs for the updated member.")];
 const INTERACTIVE: Flag = flag(
     "interactive",
     Bool,
@@ -164,7 +164,7 @@ const INTERACTIVE: Flag = flag(
 );
 static USER_ADD_FLAGS: &[Flag] = &[
     INTERACTIVE,
-    flag("new-user-password", Text, "", "Supply password from the command line flag"),
+    flag("new-user-password", Str, "", "Supply password from the command line flag"),
     flag("no-password", Bool, "false", "Create a user without password (CN based auth only)"),
 ];
 static USER_GET_FLAGS: &[Flag] =
@@ -223,7 +223,7 @@ pub(super) static OLD_COMMANDS: &[Command] = &[
 
 /// The flags that a command had in etcd 3.5, and that later releases lack. The help omits them too.
 pub(super) fn old_flags(path: &[&str]) -> &'static [Flag] {
-    static DEFRAG: &[Flag] = &[flag("data-dir", Text, "", "defragment the files of a stopped member")];
+    static DEFRAG: &[Flag] = &[flag("data-dir", Str, "", "defragment the files of a stopped member")];
     if path == ["defrag"] { DEFRAG } else { NO_FLAGS }
 }
 

@@ -3,14 +3,14 @@
 
 use std::io::{BufRead, IsTerminal};
 
+use trilith_gocompat::pflag::{Flag, FlagSet};
+use trilith_gocompat::{parse_int, quote, unquote_prefix};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::request_op::Request;
 
 use super::{Session, kv, table};
 use crate::exit::Failure;
-use crate::flags::Flags;
-use crate::gotext::{parse_int, quote, unquote_prefix};
 use crate::print::Answer;
 use crate::terminal::print_out;
 
@@ -130,10 +130,10 @@ fn operation(line: &[u8]) -> Result<pb::RequestOp, Failure> {
     if args.is_empty() {
         return Err(Failure::invalid_input(format_args!("invalid txn compare request: {shown}")));
     }
-    let invalid = |_| Failure::invalid_input(format_args!("invalid txn request: {shown}"));
-    let parse = |flags: &'static [crate::flags::Flag]| {
-        let mut flags = Flags::new(&[flags]);
-        flags.parse(args).map(|rest| (flags, rest.args)).map_err(invalid)
+    let invalid = || Failure::invalid_input(format_args!("invalid txn request: {shown}"));
+    let parse = |flags: &'static [Flag]| {
+        let mut flags = FlagSet::new(&[flags]);
+        flags.parse(args).map(|rest| (flags, rest.args)).map_err(|_| invalid())
     };
     let request = match verb.as_slice() {
         b"get" => {
@@ -149,7 +149,7 @@ fn operation(line: &[u8]) -> Result<pb::RequestOp, Failure> {
             let (flags, args) = parse(table::DEL_FLAGS)?;
             Request::RequestDeleteRange(kv::delete_request(&flags, &args)?)
         }
-        _ => return Err(invalid(Failure::silent(0))),
+        _ => return Err(invalid()),
     };
     Ok(pb::RequestOp { request: Some(request) })
 }

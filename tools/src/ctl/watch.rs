@@ -6,14 +6,14 @@ use std::os::unix::ffi::OsStrExt;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tonic::Status;
+use trilith_gocompat::pflag::{FlagSet, Positional};
+use trilith_gocompat::quote;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::Event;
 
 use super::{Session, exec, table, txn};
 use crate::client::{Watcher, cancel_text, status_text};
 use crate::exit::Failure;
-use crate::flags::{Flags, Positional};
-use crate::gotext::quote;
 use crate::key_range::prefix_range;
 use crate::print::{Answer, event_type};
 use crate::terminal::{print_err, print_out};
@@ -60,7 +60,7 @@ impl Environment {
 }
 
 /// Reads the key and range from the arguments or the environment, and the command to run from the words after `--`.
-fn plan(flags: &Flags, rest: &Positional, environment: &Environment) -> Result<Plan, &'static str> {
+fn plan(flags: &FlagSet, rest: &Positional, environment: &Environment) -> Result<Plan, &'static str> {
     let (words, exec) = rest.args.split_at(rest.before_dashes.unwrap_or(rest.args.len()));
     if rest.before_dashes.is_some() && exec.is_empty() {
         return Err("bad number of arguments (found separator --, but no commands)");
@@ -179,8 +179,8 @@ impl<'a> Watches<'a> {
                 print_err(format_args!("Invalid command {shown} (command type or key is not provided)"));
             }
             Some(b"watch") => {
-                let mut flags = Flags::new(&[table::WATCH_FLAGS]);
-                let rest = flags.parse(&words[1..]).map_err(|failure| Failure::bad_args(failure.text))?;
+                let mut flags = FlagSet::new(&[table::WATCH_FLAGS]);
+                let rest = flags.parse(&words[1..]).map_err(Failure::bad_args)?;
                 match plan(&flags, &rest, &self.environment) {
                     Ok(plan) => self.add(plan).await?,
                     Err(reason) if reason.starts_with('`') => {
@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     fn planned(line: &str, environment: &Environment) -> Result<Plan, &'static str> {
-        let mut flags = Flags::new(&[table::WATCH_FLAGS]);
+        let mut flags = FlagSet::new(&[table::WATCH_FLAGS]);
         let rest = flags.parse(&txn::split(line.as_bytes()).unwrap()).unwrap();
         plan(&flags, &rest, environment)
     }

@@ -2,13 +2,13 @@
 
 use std::fmt::{Display, Write};
 
+use trilith_gocompat::quote;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::response_op::Response;
 use trilith_proto::mvccpb::KeyValue;
 
 use super::Answer;
 use super::simple::{alarm_type, event_type};
-use crate::gotext::quote;
 
 pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
     let mut writer = Writer { out: String::new(), hex };

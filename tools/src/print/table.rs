@@ -1,9 +1,9 @@
 //! The table format. The simple format uses some of the same rows.
 
+use trilith_member::log_value::human_bytes;
 use trilith_proto::etcdserverpb as pb;
 
 use super::{Answer, Health};
-use crate::gotext::human_bytes;
 
 /// Column titles and rows.
 type Table = (&'static [&'static str], Vec<Vec<String>>);

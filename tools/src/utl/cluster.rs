@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::net::ToSocketAddrs;
 
+use trilith_gocompat::quote;
 use trilith_proto::{ids, raftpb};
 
 use crate::exit::Failure;
 use crate::gojson::{array, object};
-use crate::gotext::quote;
 
 /// A member of the new cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]

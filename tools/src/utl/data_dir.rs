@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use trilith_disk::File;
+use trilith_gocompat::pflag::FlagSet;
 
 use super::files::{lock, path_error};
 use crate::exit::Failure;
-use crate::flags::Flags;
 
 #[derive(Debug)]
 pub(super) struct DataDir {
@@ -20,13 +20,13 @@ pub(super) struct DataDir {
 
 impl DataDir {
     /// Uses the flags `--wal-dir` and `--timeout`. The store or the log may be missing.
-    pub(super) fn open(dir: &Path, flags: &Flags) -> Result<DataDir, Failure> {
+    pub(super) fn open(dir: &Path, flags: &FlagSet) -> Result<DataDir, Failure> {
         let member = dir.join("member");
         if let Err(error) = std::fs::read_dir(&member) {
             let cause = path_error("open", &member, &error).text;
             return Err(Failure::error(format_args!("{cause}; expected the --data-dir of a member")));
         }
-        let wal = match flags.text("wal-dir") {
+        let wal = match flags.string("wal-dir") {
             "" => member.join("wal"),
             given => PathBuf::from(given),
         };

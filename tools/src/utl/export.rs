@@ -7,22 +7,22 @@ use std::path::{Path, PathBuf};
 
 use trilith_disk::RealDisk;
 use trilith_engine::bolt::{Kind, kind_of};
+use trilith_gocompat::pflag::FlagSet;
 
 use super::files::{open_store, save_as_bolt};
 use super::in_place::export_in_place;
 use super::wal::open_log;
 use crate::exit::Failure;
-use crate::flags::Flags;
 use crate::terminal::print_out;
 
 /// Runs `export`. `to` is None with `--in-place`.
-pub(super) fn export(to: Option<&Path>, flags: &Flags) -> Result<(), Failure> {
-    let data_dir = flags.text("data-dir");
+pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> {
+    let data_dir = flags.string("data-dir");
     if data_dir.is_empty() {
         return Err(Failure::error("required flag(s) \"data-dir\" not set"));
     }
     let member = Path::new(data_dir).join("member");
-    let wal_dir = match flags.text("wal-dir") {
+    let wal_dir = match flags.string("wal-dir") {
         "" => member.join("wal"),
         given => PathBuf::from(given),
     };

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use trilith_gocompat::pflag::{FlagSet, Positional};
+
 use super::files::lock;
 use super::{maintenance, one_argument, restore, status};
 use crate::exit::Failure;
-use crate::flags::{Flags, Positional};
 use crate::terminal::print_err;
 
 pub(crate) use super::table::RESTORE_FLAGS;
@@ -13,13 +14,13 @@ pub(crate) use super::table::RESTORE_FLAGS;
 /// How long `defrag` waits for a member to stop: the default of `etcdutl --timeout`.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) fn snapshot_status(flags: &Flags, rest: &Positional) -> Result<(), Failure> {
+pub(crate) fn snapshot_status(flags: &FlagSet, rest: &Positional) -> Result<(), Failure> {
     name_successor("snapshot status");
     let file = one_argument(rest, "snapshot status requires exactly one argument")?;
-    status::status_of_3_5(&file, flags.text("write-out"))
+    status::status_of_3_5(&file, flags.string("write-out"))
 }
 
-pub(crate) fn snapshot_restore(flags: &Flags, rest: &Positional) -> Result<(), Failure> {
+pub(crate) fn snapshot_restore(flags: &FlagSet, rest: &Positional) -> Result<(), Failure> {
     name_successor("snapshot restore");
     restore::restore(&one_argument(rest, "snapshot restore requires exactly one argument")?, flags)
 }

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use trilith_engine::bolt::Kind;
 use trilith_engine::{Store, StoreError, TreeId};
+use trilith_gocompat::parse_int;
 
 use super::files::{kind, open_store};
 use crate::exit::Failure;
-use crate::gotext::parse_int;
 use crate::terminal::column_info as info;
 
 /// The number of pages to relocate in one step.

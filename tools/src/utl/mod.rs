@@ -24,12 +24,12 @@ pub(crate) mod trial;
 mod verify;
 mod wal;
 
+use trilith_gocompat::pflag::{FlagSet, Positional};
 use trilith_proto::{ETCD_VERSION, api_version};
 
 use crate::commands;
 use crate::completion::{self, Entry};
 use crate::exit::Failure;
-use crate::flags::{Flags, Positional};
 use crate::terminal::{print_err, print_out};
 use files::lock;
 use help::{help, with_usage};
@@ -46,14 +46,14 @@ pub fn run(args: &[Vec<u8>]) -> Result<(), Failure> {
         text: format!("{text}\nRun 'etcdutl --help' for usage.\nError: {text}"),
     })?;
     let command = COMMANDS.iter().find(|command| command.path == path.as_slice());
-    let mut flags = Flags::new(&[command.map_or(&[], |command| command.flags), GLOBAL_FLAGS, HELP_FLAG]);
+    let mut flags = FlagSet::new(&[command.map_or(&[], |command| command.flags), GLOBAL_FLAGS, HELP_FLAG]);
     if path == ["backup"] && args.iter().any(|arg| arg.starts_with(b"--backup-dir")) {
         return Err(Failure::error(
             "the backup command of etcd 3.5 copied the v2 store, which no longer exists; \
              use 'etcdctl snapshot save', or 'etcdutl export' for a stopped member",
         ));
     }
-    let rest = flags.parse(&args).map_err(|failure| with_usage(failure, &path))?;
+    let rest = flags.parse(&args).map_err(|error| with_usage(Failure::error(error), &path))?;
     let Some(command) = command.filter(|_| !flags.bool("help")) else {
         return match rest.args.first().filter(|_| !flags.bool("help")) {
             Some(word) => Err(unknown_subcommand(&path, word)),
@@ -74,7 +74,7 @@ fn unknown_subcommand(group: &[&str], word: &[u8]) -> Failure {
 }
 
 /// Checks the number of arguments and the required flags.
-fn check_command_line(command: &Command, flags: &Flags, rest: &Positional) -> Result<(), Failure> {
+fn check_command_line(command: &Command, flags: &FlagSet, rest: &Positional) -> Result<(), Failure> {
     let count = rest.args.len();
     if count != 1 && [Verb::Completion, Verb::HashKv].contains(&command.verb) {
         return Err(Failure::error(format_args!("accepts 1 arg(s), received {count}")));
@@ -91,12 +91,12 @@ fn check_command_line(command: &Command, flags: &Flags, rest: &Positional) -> Re
     }
 }
 
-fn dispatch(verb: Verb, flags: &Flags, rest: &Positional) -> Result<(), Failure> {
+fn dispatch(verb: Verb, flags: &FlagSet, rest: &Positional) -> Result<(), Failure> {
     // As in etcd's tool, commands that open a database wait until no other process has it locked.
     match verb {
         Verb::Defrag | Verb::Migrate | Verb::Export => {
             // The command reports a lock that remains, in its own words.
-            let _ = lock(&maintenance::store_file(flags.text("data-dir")), flags.duration("timeout"));
+            let _ = lock(&maintenance::store_file(flags.string("data-dir")), flags.duration("timeout"));
         }
         Verb::HashKv => drop(lock(&one_argument(rest, "")?, flags.duration("timeout"))?),
         _ => {}
@@ -110,20 +110,22 @@ fn dispatch(verb: Verb, flags: &Flags, rest: &Positional) -> Result<(), Failure>
         Verb::BackupList => backup::list(rest, flags),
         Verb::BackupRestore => backup::restore(rest, flags),
         Verb::BackupVerify => backup::verify(rest, flags),
-        Verb::Defrag => maintenance::defrag(flags.text("data-dir")),
-        Verb::Migrate => {
-            maintenance::migrate(flags.text("data-dir"), flags.text("target-version"), flags.bool("force"))
-        }
+        Verb::Defrag => maintenance::defrag(flags.string("data-dir")),
+        Verb::Migrate => maintenance::migrate(
+            flags.string("data-dir"),
+            flags.string("target-version"),
+            flags.bool("force"),
+        ),
         Verb::DiskCheck => {
             disk::check(&one_argument(rest, "disk check requires exactly one directory")?, flags)
         }
         Verb::Status => {
             let file = one_argument(rest, "snapshot status requires exactly one argument")?;
-            status::status(&file, flags.text("write-out"))
+            status::status(&file, flags.string("write-out"))
         }
         Verb::HashKv => {
             let file = one_argument(rest, "")?;
-            status::hash_kv(&file, flags.int("rev"), Printer::new(flags.text("write-out"))?)
+            status::hash_kv(&file, flags.int("rev"), Printer::new(flags.string("write-out"))?)
         }
         Verb::Verify => verify::verify(&one_argument(rest, "verify requires one data directory")?, flags),
         Verb::WalDump => dump::wal::dump(&one_argument(rest, "wal dump requires one data directory")?, flags),
@@ -206,7 +208,7 @@ mod tests {
     #[test]
     fn every_command_has_valid_default_flags() {
         for command in COMMANDS {
-            let flags = Flags::new(&[command.flags, GLOBAL_FLAGS, HELP_FLAG]);
+            let flags = FlagSet::new(&[command.flags, GLOBAL_FLAGS, HELP_FLAG]);
             assert!(!flags.bool("help") && command.required.iter().all(|name| flags.has(name)));
         }
     }

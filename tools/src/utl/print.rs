@@ -1,14 +1,15 @@
 //! Prints results in the output formats of etcd's `etcdutl`, byte for byte.
 
+use trilith_gocompat::pflag::FlagSet;
+
 use crate::exit::Failure;
-use crate::flags::Flags;
 use crate::gojson::object;
 use crate::print::draw;
 use crate::terminal::print_out;
 
 /// Whether `--write-out` is `json`, for commands whose only other format is `simple`.
-pub(super) fn wants_json(flags: &Flags) -> Result<bool, Failure> {
-    match flags.text("write-out") {
+pub(super) fn wants_json(flags: &FlagSet) -> Result<bool, Failure> {
+    match flags.string("write-out") {
         "simple" => Ok(false),
         "json" => Ok(true),
         _ => Err(Failure::bad_feature("unsupported output format; use simple or json")),

@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use trilith_engine::bolt::{BoltError, Import, Kind};
 use trilith_engine::{Store, StoreError, TreeId};
+use trilith_gocompat::pflag::FlagSet;
+use trilith_gocompat::quote;
 use trilith_member::history::{self, RESTORING_STORE_NAME};
 use trilith_proto::{raftpb, walpb};
 use trilith_wal::label::{Label, Origin};
@@ -23,8 +25,6 @@ use super::files::{
 };
 use super::wal::log_options;
 use crate::exit::Failure;
-use crate::flags::Flags;
-use crate::gotext::quote;
 use crate::terminal::{column_info as info, print_err};
 
 const CALLER: &str = "snapshot/v3_snapshot.go";
@@ -44,21 +44,21 @@ pub(super) struct Destination {
 
 impl Destination {
     /// Checks the flags, and that the directories are unused. Creates nothing.
-    pub(super) fn new(flags: &Flags) -> Result<Destination, Failure> {
+    pub(super) fn new(flags: &FlagSet) -> Result<Destination, Failure> {
         check_bump(flags)?;
         let advertised: Vec<String> =
-            flags.text("initial-advertise-peer-urls").split(',').map(str::to_owned).collect();
+            flags.string("initial-advertise-peer-urls").split(',').map(str::to_owned).collect();
         let cluster = Cluster::new(
-            flags.text("name"),
-            flags.text("initial-cluster"),
-            flags.text("initial-cluster-token"),
+            flags.string("name"),
+            flags.string("initial-cluster"),
+            flags.string("initial-cluster-token"),
             &advertised,
         )?;
-        let data_dir = match flags.text("data-dir") {
-            "" => PathBuf::from(format!("{}.etcd", flags.text("name"))),
+        let data_dir = match flags.string("data-dir") {
+            "" => PathBuf::from(format!("{}.etcd", flags.string("name"))),
             given => PathBuf::from(given),
         };
-        let wal_dir = match flags.text("wal-dir") {
+        let wal_dir = match flags.string("wal-dir") {
             "" => data_dir.join("member/wal"),
             given => PathBuf::from(given),
         };
@@ -84,7 +84,7 @@ impl Destination {
     }
 }
 
-pub(super) fn check_bump(flags: &Flags) -> Result<(), Failure> {
+pub(super) fn check_bump(flags: &FlagSet) -> Result<(), Failure> {
     if (flags.int("bump-revision") > 0) != flags.bool("mark-compacted") {
         return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
     }
@@ -92,12 +92,12 @@ pub(super) fn check_bump(flags: &Flags) -> Result<(), Failure> {
 }
 
 /// The value of `--bump-revision`.
-pub(super) fn requested_bump(flags: &Flags) -> u64 {
+pub(super) fn requested_bump(flags: &FlagSet) -> u64 {
     u64::try_from(flags.int("bump-revision")).expect("the flag is unsigned")
 }
 
 /// Runs `snapshot restore`. A snapshot cannot tell which revisions came after it, so the user has to compare.
-pub(super) fn restore(snapshot: &Path, flags: &Flags) -> Result<(), Failure> {
+pub(super) fn restore(snapshot: &Path, flags: &FlagSet) -> Result<(), Failure> {
     let revision = create_member(snapshot, flags, requested_bump(flags))?;
     let message = "if clients have seen a higher revision than the restored one, restart them, or restore again with \
                    --mark-compacted and a --bump-revision that exceeds the difference";
@@ -106,7 +106,7 @@ pub(super) fn restore(snapshot: &Path, flags: &Flags) -> Result<(), Failure> {
 }
 
 /// Creates the data directory and the log, with the revision raised by `bump`. Returns the revision.
-pub(super) fn create_member(snapshot: &Path, flags: &Flags, bump: u64) -> Result<i64, Failure> {
+pub(super) fn create_member(snapshot: &Path, flags: &FlagSet, bump: u64) -> Result<i64, Failure> {
     let destination = Destination::new(flags)?;
     let snap_dir = destination.snap_dir();
     let Destination { cluster, data_dir, wal_dir } = destination;
@@ -179,7 +179,7 @@ fn is_empty(dir: &Path, wal_dir: &Path) -> bool {
 
 /// Creates the store from a snapshot. A copy of a Trilith store is first converted to a snapshot. Like a copy of
 /// etcd's database, it has no hash, so it needs `--skip-hash-check`.
-fn create_store(snapshot: &Path, db: &Path, flags: &Flags, bump: u64) -> Result<(), Failure> {
+fn create_store(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Result<(), Failure> {
     if kind(snapshot)? != Kind::Store {
         return import_bolt(snapshot, db, flags, bump);
     }
@@ -218,7 +218,7 @@ fn create_store(snapshot: &Path, db: &Path, flags: &Flags, bump: u64) -> Result<
     Ok(())
 }
 
-pub(super) fn import_bolt(snapshot: &Path, db: &Path, flags: &Flags, bump: u64) -> Result<(), Failure> {
+pub(super) fn import_bolt(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Result<(), Failure> {
     let options = Import {
         disk: disk(),
         from: snapshot.to_owned(),

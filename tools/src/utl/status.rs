@@ -7,12 +7,12 @@ use std::path::Path;
 
 use trilith_disk::RealDisk;
 use trilith_engine::bolt::{BoltFile, Kind, Summary, summarize, summarize_root};
+use trilith_member::log_value::human_bytes;
 
 use super::files::{MEMORY_BYTES, ScratchDir, kind, read_store};
 use super::print::{Column, Printer};
 use super::trial;
 use crate::exit::Failure;
-use crate::gotext::human_bytes;
 use crate::terminal::progress_bar;
 
 fn summarize_bolt(path: &Path) -> Result<Summary, Failure> {

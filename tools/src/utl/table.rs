@@ -1,7 +1,7 @@
 //! The tables of `etcdutl`'s commands and their flags. Commands that etcd has use its texts.
 
-use crate::flags::Kind::{Bool, Duration, Int, Text, Uint};
-use crate::flags::{Flag, flag};
+use trilith_gocompat::pflag::Kind::{Bool, Duration, Int, Str, Uint};
+use trilith_gocompat::pflag::{Flag, flag};
 
 /// Identifies the function of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub(super) static GLOBAL_FLAGS: &[Flag] = &[
     ),
     Flag {
         short: Some('w'),
-        ..flag("write-out", Text, "simple", "set the output format (fields, json, protobuf, simple, table)")
+        ..flag("write-out", Str, "simple", "set the output format (fields, json, protobuf, simple, table)")
     },
 ];
 
@@ -62,22 +62,22 @@ pub(super) static HELP_FLAG: &[Flag] =
 
 const BUMP_REVISION: Flag =
     flag("bump-revision", Uint, "0", "How much to increase the latest revision after restore");
-const NEW_DATA_DIR: Flag = flag("data-dir", Text, "", "Path to the output data directory");
+const NEW_DATA_DIR: Flag = flag("data-dir", Str, "", "Path to the output data directory");
 const PEER_URLS: Flag = flag(
     "initial-advertise-peer-urls",
-    Text,
+    Str,
     "http://localhost:2380",
     "List of this member's peer URLs to advertise to the rest of the cluster",
 );
 const CLUSTER: Flag = flag(
     "initial-cluster",
-    Text,
+    Str,
     "default=http://localhost:2380",
     "Initial cluster configuration for restore bootstrap",
 );
 const CLUSTER_TOKEN: Flag = flag(
     "initial-cluster-token",
-    Text,
+    Str,
     "etcd-cluster",
     "Initial cluster token for the etcd cluster during restore bootstrap",
 );
@@ -94,7 +94,7 @@ const MARK_COMPACTED: Flag = flag(
     "Mark the latest revision after restore as the point of scheduled compaction \
          (required if --bump-revision > 0, disallowed otherwise)",
 );
-const NAME: Flag = flag("name", Text, "default", "Human-readable name for this member");
+const NAME: Flag = flag("name", Str, "default", "Human-readable name for this member");
 const SKIP_HASH_CHECK: Flag = flag(
     "skip-hash-check",
     Bool,
@@ -102,7 +102,7 @@ const SKIP_HASH_CHECK: Flag = flag(
     "Ignore snapshot integrity hash value (required if copied from data directory)",
 );
 const NEW_WAL_DIR: Flag =
-    flag("wal-dir", Text, "", "Path to the WAL directory (use --data-dir if none given)");
+    flag("wal-dir", Str, "", "Path to the WAL directory (use --data-dir if none given)");
 pub(crate) static RESTORE_FLAGS: &[Flag] = &[
     BUMP_REVISION,
     NEW_DATA_DIR,
@@ -116,10 +116,10 @@ pub(crate) static RESTORE_FLAGS: &[Flag] = &[
     NEW_WAL_DIR,
 ];
 
-const CHAIN: Flag = flag("chain", Text, "", "Use only this history of the backup, as named by 'backup list'");
+const CHAIN: Flag = flag("chain", Str, "", "Use only this history of the backup, as named by 'backup list'");
 const TO_REVISION: Flag = flag("to-revision", Int, "0", "Stop at this revision (default: the newest)");
 const TO_TIME: Flag =
-    flag("to-time", Text, "", "Stop at this time, such as 2026-03-01T12:30:00Z or '10m ago'");
+    flag("to-time", Str, "", "Stop at this time, such as 2026-03-01T12:30:00Z or '10m ago'");
 static BACKUP_RESTORE_FLAGS: &[Flag] = &[
     flag(
         "bump-from-highest",
@@ -137,7 +137,7 @@ static BACKUP_RESTORE_FLAGS: &[Flag] = &[
     MARK_COMPACTED,
     NAME,
     Flag { help: "Has no effect: a backup is always checked", ..SKIP_HASH_CHECK },
-    flag("snapshot", Text, "", "Write this snapshot file instead of a data directory"),
+    flag("snapshot", Str, "", "Write this snapshot file instead of a data directory"),
     TO_REVISION,
     TO_TIME,
     NEW_WAL_DIR,
@@ -146,14 +146,14 @@ static BACKUP_RESTORE_FLAGS: &[Flag] = &[
 static HASHKV_FLAGS: &[Flag] =
     &[flag("rev", Int, "0", "maximum revision to hash (default: latest revision)")];
 static EXPORT_FLAGS: &[Flag] = &[
-    flag("data-dir", Text, "", "Required. Data directory of a member that is not running"),
+    flag("data-dir", Str, "", "Required. Data directory of a member that is not running"),
     flag("in-place", Bool, "false", "Convert the data directory itself to etcd's format"),
-    flag("wal-dir", Text, "", "Path to the WAL directory (use --data-dir if none given)"),
+    flag("wal-dir", Str, "", "Path to the WAL directory (use --data-dir if none given)"),
 ];
 static DEFRAG_FLAGS: &[Flag] =
-    &[flag("data-dir", Text, "", "Required. Defragments a data directory not in use by etcd.")];
+    &[flag("data-dir", Str, "", "Required. Defragments a data directory not in use by etcd.")];
 static MIGRATE_FLAGS: &[Flag] = &[
-    flag("data-dir", Text, "", "Path to the etcd data dir"),
+    flag("data-dir", Str, "", "Path to the etcd data dir"),
     flag(
         "force",
         Bool,
@@ -162,16 +162,16 @@ static MIGRATE_FLAGS: &[Flag] = &[
     ),
     flag(
         "target-version",
-        Text,
+        Str,
         "",
         "Target etcd version to migrate contents of data dir. Minimal value 3.5. Format \"X.Y\" for example 3.6.",
     ),
 ];
 
 const WAL_DIR: Flag =
-    flag("wal-dir", Text, "", "Path to the WAL directory, if it is not in the data directory");
+    flag("wal-dir", Str, "", "Path to the WAL directory, if it is not in the data directory");
 const KEYS_ONLY: Flag = flag("keys-only", Bool, "false", "Omit the values");
-const PREFIX: Flag = flag("prefix", Text, "", "Print only records that name a key with this prefix");
+const PREFIX: Flag = flag("prefix", Str, "", "Print only records that name a key with this prefix");
 static WAL_DUMP_FLAGS: &[Flag] = &[
     flag("end-index", Uint, "0", "Print only entries up to this index"),
     KEYS_ONLY,
@@ -180,7 +180,7 @@ static WAL_DUMP_FLAGS: &[Flag] = &[
     WAL_DIR,
 ];
 static DB_DUMP_FLAGS: &[Flag] = &[
-    flag("bucket", Text, "", "Print only this bucket, such as key, lease, members or meta"),
+    flag("bucket", Str, "", "Print only this bucket, such as key, lease, members or meta"),
     flag("end-rev", Uint, "0", "Print only changes up to this revision"),
     KEYS_ONLY,
     PREFIX,

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
+use trilith_gocompat::format_duration;
 use trilith_raft::{Node, RaftError, Status as RaftStatus};
 
 use super::group::Group;
 use super::timer::Timer;
 use crate::config::Config;
-use crate::log_value;
 use crate::metrics::Metrics;
 
 /// How long after the start the first election timeout may be shortened.
@@ -190,9 +190,9 @@ pub(super) fn reads_are_local(status: &RaftStatus, applied_term: u64, group: &Gr
 
 fn log_late_heartbeat(interval: Duration, exceeded: Duration) {
     log::warn!(
-        "heartbeat-interval":% = log_value::duration(interval),
-        "expected-duration":% = log_value::duration(2 * interval),
-        "exceeded-duration":% = log_value::duration(exceeded);
+        "heartbeat-interval":% = format_duration(interval),
+        "expected-duration":% = format_duration(2 * interval),
+        "exceeded-duration":% = format_duration(exceeded);
         "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
     );
 }

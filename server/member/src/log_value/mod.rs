@@ -1,4 +1,4 @@
-//! Values of log lines in etcd's format: lists, sizes, times and durations.
+//! Values of log lines in etcd's format: lists, sizes and times.
 
 mod time;
 pub mod zone;
@@ -6,7 +6,9 @@ pub mod zone;
 use std::cell::Cell;
 use std::fmt::{self, Write as _};
 
-pub use time::{Timestamp, duration, time_before};
+pub use time::{Timestamp, time_before};
+#[doc(hidden)]
+pub use trilith_gocompat::format_duration as duration;
 
 /// The separator of JSON values. The console format is `spaced`.
 pub fn separator(spaced: bool) -> &'static str {
@@ -83,5 +85,27 @@ impl fmt::Display for List<'_> {
         text.push(']');
         RAW_JSON.set(RawJson::Written);
         f.write_str(&text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_human_readable() {
+        for (size, text) in [
+            (0, "0 B"),
+            (9, "9 B"),
+            (82, "82 B"),
+            (999, "999 B"),
+            (1000, "1.0 kB"),
+            (20_480, "20 kB"),
+            (1_700_000, "1.7 MB"),
+            (2_147_483_648, "2.1 GB"),
+            (8_589_934_592, "8.6 GB"),
+        ] {
+            assert_eq!(human_bytes(size), text);
+        }
     }
 }

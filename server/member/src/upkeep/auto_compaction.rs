@@ -6,10 +6,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use log::kv::Value;
+use trilith_gocompat::format_duration;
 
 use crate::apply::Answer;
 use crate::config::Retention;
-use crate::{log_value, status};
+use crate::status;
 
 /// The interval between compactions in revision mode.
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
@@ -45,7 +46,7 @@ impl AutoCompaction {
         let samples = VecDeque::new();
         AutoCompaction {
             retention,
-            period_for_log: log_value::duration(wait),
+            period_for_log: format_duration(wait),
             samples,
             due_at,
             succeeded_at: Duration::ZERO,
@@ -102,7 +103,7 @@ impl AutoCompaction {
 
     /// Records the proposal's result. A failed compaction is retried at the next sample.
     pub(crate) fn finish(&mut self, now: Duration, revision: i64, response: &Answer) {
-        let took = log_value::duration(now - self.proposed_at.take().expect("a compaction is in flight"));
+        let took = format_duration(now - self.proposed_at.take().expect("a compaction is in flight"));
         let (mode, key, retention) = self.log_fields();
         match response {
             Err(status) if *status != status::COMPACTED => {

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use trilith_engine::{Store, StoreError};
+use trilith_gocompat::format_duration;
 
 use crate::apply::quota;
-use crate::log_value::{self, human_bytes};
+use crate::log_value::human_bytes;
 
 /// A compaction that has begun, and whose end is not logged yet.
 #[derive(Debug)]
@@ -29,7 +30,7 @@ impl CompactionLog {
 
     /// Logs the end if the compaction has finished. Returns whether it has.
     pub(super) fn end_if_finished(&self, now: Duration, store: &Store) -> Result<bool, StoreError> {
-        let (view, took) = (store.view(), log_value::duration(now - self.began_at));
+        let (view, took) = (store.view(), format_duration(now - self.began_at));
         let revision = view.finished_compaction()?;
         if revision < self.revision {
             return Ok(false);

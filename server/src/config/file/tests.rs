@@ -42,16 +42,16 @@ fn every_key_sets_its_flag() {
     let mut count = 0;
     for row in ROWS.iter().filter(|row| row.kind == Kind::Flag && !row.key.is_empty() && !row.has_older_key())
     {
-        let (yaml, text) = match row.type_name {
-            "bool" => ((row.default != "true").to_string(), (row.default != "true").to_string()),
-            "duration" => ("7000000000".to_owned(), "7s".to_owned()),
-            "uint" | "uint32" | "uint64" | "int" | "int64" | "size" => ("7".to_owned(), "7".to_owned()),
-            "level" => ("debug".to_owned(), String::new()),
-            "url-list" => ("http://127.0.0.1:7777,http://127.0.0.1:7778".to_owned(), String::new()),
-            "enum(new|existing)" => ("existing".to_owned(), String::new()),
-            "enum(auto|uring|sync)" => ("sync".to_owned(), String::new()),
-            name if name.starts_with("enum(") => ("gone".to_owned(), String::new()),
-            _ if row.name == "feature-gates" => ("AllAlpha=true".to_owned(), String::new()),
+        let (yaml, text) = match row.value_type {
+            Type::Bool => ((row.default != "true").to_string(), (row.default != "true").to_string()),
+            Type::Duration => ("7000000000".to_owned(), "7s".to_owned()),
+            Type::Int | Type::Uint | Type::Uint32 | Type::Size => ("7".to_owned(), "7".to_owned()),
+            Type::LogLevel => ("debug".to_owned(), String::new()),
+            Type::UrlList => ("http://127.0.0.1:7777,http://127.0.0.1:7778".to_owned(), String::new()),
+            Type::Choice("new|existing") => ("existing".to_owned(), String::new()),
+            Type::Choice("auto|uring|sync") => ("sync".to_owned(), String::new()),
+            Type::Choice(_) => ("gone".to_owned(), String::new()),
+            Type::FeatureGates => ("AllAlpha=true".to_owned(), String::new()),
             _ if is_list(row) => ("[a, b]".to_owned(), "a,b".to_owned()),
             _ => ("'something, and more'".to_owned(), "something, and more".to_owned()),
         };

@@ -6,7 +6,7 @@ use trilith_testkit::TempDir;
 
 use super::*;
 use crate::config::subcommand::Command;
-use crate::config::table::gates;
+use crate::config::table::{Type, gates};
 use crate::config::{Config, Refusal, Setting};
 
 const LISTS: &str = include_str!("../../../../proto/reference/older-flags.tsv");
@@ -81,10 +81,10 @@ fn meaning(row: &Row) -> (&'static str, String) {
     if let Some([_, value, same]) = MEANINGS.iter().find(|[name, ..]| *name == row.name) {
         return (value, (*same).to_owned());
     }
-    let value = match row.type_name {
-        "bool" => "true",
-        "duration" => "7m",
-        "string" => "localhost:7",
+    let value = match row.value_type {
+        Type::Bool => "true",
+        Type::Duration => "7m",
+        Type::String => "localhost:7",
         _ => "7",
     };
     (value, format!("--{}={value}", row.name.strip_prefix("experimental-").unwrap()))

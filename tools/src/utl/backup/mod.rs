@@ -13,6 +13,7 @@ use std::time::UNIX_EPOCH;
 
 use trilith_backup::{Chain, Goal, Problem, Restore, RestoreError, Restored, SegmentName, chains, choose};
 use trilith_engine::Options;
+use trilith_gocompat::pflag::{FlagSet, Positional};
 use trilith_objects::Location;
 
 use self::output::Output;
@@ -21,7 +22,6 @@ use super::files::{MEMORY_BYTES, ScratchDir, disk, store_options};
 use super::print::Printer;
 use super::trial::Verified;
 use crate::exit::Failure;
-use crate::flags::{Flags, Positional};
 use crate::signals::Signals;
 use crate::terminal::{print_err, progress_bar};
 
@@ -30,13 +30,13 @@ const CLOCK_SKEW_SECONDS: u64 = 300;
 /// The exit code of `verify` for an archive whose only problems are past gaps.
 const EXIT_ONLY_GAPS: u8 = 2;
 
-pub(super) fn list(rest: &Positional, flags: &Flags) -> Result<(), Failure> {
-    let printer = Printer::supported(flags.text("write-out"))?;
+pub(super) fn list(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
+    let printer = Printer::supported(flags.string("write-out"))?;
     report::list(Archive::open(rest, flags)?.selected(), printer)
 }
 
-pub(super) fn verify(rest: &Positional, flags: &Flags) -> Result<(), Failure> {
-    let (printer, goal) = (Printer::supported(flags.text("write-out"))?, goal(flags)?);
+pub(super) fn verify(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
+    let (printer, goal) = (Printer::supported(flags.string("write-out"))?, goal(flags)?);
     let archive = Archive::open(rest, flags)?;
     let print = move |chain: &Chain, restored: Restored| {
         report::state("Verified", chain, Verified::of(restored.root.view())?, printer)
@@ -70,8 +70,8 @@ fn has_only_past_gaps(chain: &Chain, error: &RestoreError) -> bool {
         && chain.spans().last().is_some_and(|span| span.last == chain.last_index())
 }
 
-pub(super) fn restore(rest: &Positional, flags: &Flags) -> Result<(), Failure> {
-    let (printer, goal) = (Printer::supported(flags.text("write-out"))?, goal(flags)?);
+pub(super) fn restore(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
+    let (printer, goal) = (Printer::supported(flags.string("write-out"))?, goal(flags)?);
     let (output, archive, flags) = (Output::new(flags)?, Archive::open(rest, flags)?, flags.clone());
     with_scratch(move |scratch| {
         let (chain, restored) = archive.restore(goal, scratch)?;
@@ -82,7 +82,7 @@ pub(super) fn restore(rest: &Positional, flags: &Flags) -> Result<(), Failure> {
     })
 }
 
-fn goal(flags: &Flags) -> Result<Goal, Failure> {
+fn goal(flags: &FlagSet) -> Result<Goal, Failure> {
     match (flags.changed("to-revision"), flags.changed("to-time")) {
         (false, false) => Ok(Goal::Newest),
         (true, true) => Err(Failure::bad_args("give either --to-revision or --to-time, not both")),
@@ -91,7 +91,7 @@ fn goal(flags: &Flags) -> Result<Goal, Failure> {
             _ => Err(Failure::bad_args("--to-revision must be at least 1; omit it for the newest revision")),
         },
         (false, true) => {
-            let text = flags.text("to-time");
+            let text = flags.string("to-time");
             time::parse(text, UNIX_EPOCH.elapsed().unwrap_or_default()).map(Goal::Time).ok_or_else(|| {
                 Failure::bad_args(format_args!(
                     "--to-time {text:?} is invalid or ambiguous; write it like 2026-03-01T12:30:00Z, \
@@ -129,7 +129,7 @@ struct Archive {
 }
 
 impl Archive {
-    fn open(rest: &Positional, flags: &Flags) -> Result<Archive, Failure> {
+    fn open(rest: &Positional, flags: &FlagSet) -> Result<Archive, Failure> {
         let [url] = rest.args.as_slice() else {
             return Err(Failure::bad_args(
                 "expected one argument: the backup's folder, or s3://BUCKET/PREFIX",
@@ -148,7 +148,7 @@ impl Archive {
                 "{location} holds no backup: it has no folder chain-* with pieces; use the URL in --trilith-backup-url"
             )));
         }
-        let name = flags.text("chain").trim_end_matches('/');
+        let name = flags.string("chain").trim_end_matches('/');
         let named = chains.iter().position(|chain| chain.id.to_string().eq_ignore_ascii_case(name));
         if flags.changed("chain") && named.is_none() {
             let contents = report::contents(&chains);

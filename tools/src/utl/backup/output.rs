@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use trilith_engine::Root;
+use trilith_gocompat::pflag::FlagSet;
 
 use crate::exit::Failure;
-use crate::flags::Flags;
 use crate::utl::files::{read_store, save_root_as_bolt};
 use crate::utl::restore::{self, Destination, check_bump, import_bolt};
 use crate::utl::trial::Verified;
@@ -27,7 +27,7 @@ pub(super) enum Output {
 
 impl Output {
     /// Checks the flags and the destination, so that a mistake shows before the long replay.
-    pub(super) fn new(flags: &Flags) -> Result<Output, Failure> {
+    pub(super) fn new(flags: &FlagSet) -> Result<Output, Failure> {
         if flags.bool("bump-from-highest") && flags.int("bump-revision") == 0 {
             return Err(Failure::bad_args(
                 "--bump-from-highest needs --mark-compacted and a --bump-revision, such as 1000000000",
@@ -42,7 +42,7 @@ impl Output {
                 "--snapshot creates no data directory; omit it or --{flag}"
             )));
         }
-        let path = PathBuf::from(flags.text("snapshot"));
+        let path = PathBuf::from(flags.string("snapshot"));
         if path.symlink_metadata().is_ok() || path.file_name().is_none() || !path.with_file_name(".").is_dir()
         {
             return Err(Failure::error(format_args!(
@@ -56,7 +56,7 @@ impl Output {
     pub(super) fn write(
         &self,
         root: Root,
-        flags: &Flags,
+        flags: &FlagSet,
         bump: u64,
         scratch: &Path,
     ) -> Result<Verified, Failure> {

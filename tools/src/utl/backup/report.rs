@@ -1,10 +1,10 @@
 //! What the backup commands print: results on standard output, and warnings and advice on standard error.
 
 use trilith_backup::{BaseName, Chain, PieceError, Point, Problem, RestoreError, Restored, Span};
+use trilith_member::log_value::human_bytes;
 
 use super::time;
 use crate::exit::Failure;
-use crate::gotext::human_bytes;
 use crate::terminal::{print_err, print_out};
 use crate::utl::print::{Column, Printer};
 use crate::utl::trial::Verified;

@@ -4,13 +4,13 @@
 //! chains count, whichever of them is restored.
 
 use trilith_backup::Chain;
+use trilith_gocompat::pflag::FlagSet;
 
-use crate::flags::Flags;
 use crate::terminal::print_err;
 use crate::utl::restore::requested_bump;
 
 /// How much to raise the `restored` revision.
-pub(super) fn bump(flags: &Flags, chains: &[Chain], restored: i64) -> u64 {
+pub(super) fn bump(flags: &FlagSet, chains: &[Chain], restored: i64) -> u64 {
     if !flags.bool("bump-from-highest") {
         return requested_bump(flags);
     }

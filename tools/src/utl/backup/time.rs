@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use chrono::{DateTime, FixedOffset, Local, NaiveDateTime};
-
-use crate::gotext::{parse_duration, timestamp};
+use trilith_gocompat::parse_duration;
+use trilith_member::log_value::Timestamp;
 
 /// The number of digits of a Unix time since 2001. Other numbers may be dates, years or milliseconds.
 const UNIX_SECONDS_DIGITS: usize = 10;
 
 pub(super) fn text(micros: u64) -> String {
-    timestamp(Duration::from_micros(micros))
+    Timestamp::utc(Duration::from_micros(micros)).to_string()
 }
 
 /// Parses RFC 3339, its ordinary variants, Unix seconds, or `DURATION ago`. `now` counts from 1970. A time without a
@@ -47,7 +47,7 @@ fn parse_age(text: &str) -> Option<Duration> {
         "m" | "min" | "minute" | "minutes" => 60,
         "h" | "hour" | "hours" => 60 * 60,
         "d" | "day" | "days" => 24 * 60 * 60,
-        _ => return parse_duration(&text.replace(' ', "")).ok(),
+        _ => return parse_duration(&text.replace(' ', "")).ok()?.non_negative(),
     };
     Some(Duration::from_secs(count.parse::<u64>().ok()?.checked_mul(seconds)?))
 }

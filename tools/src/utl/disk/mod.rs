@@ -15,11 +15,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use trilith_gocompat::pflag::{Flag, FlagSet, Kind, flag};
 use trilith_wal::disk_check::{FIO_JOB_FILE, RESULT_FILE};
 use trilith_wal::{IoChoice, WalError};
 
 use crate::exit::Failure;
-use crate::flags::{Flag, Flags, Kind, flag};
 use crate::signals::Signals;
 use crate::terminal::{print_err, print_out, progress_bar};
 use report::Report;
@@ -35,8 +35,8 @@ const MAX_TRIAL_TIME: Duration = Duration::from_millis(1500);
 const DISK_STEPS: u32 = 5;
 
 /// Checks the disk of `dir`, saves the result there and prints it. Fails silently unless the verdict is "good".
-pub(super) fn check(dir: &Path, flags: &Flags) -> Result<(), Failure> {
-    let render = match flags.text("write-out") {
+pub(super) fn check(dir: &Path, flags: &FlagSet) -> Result<(), Failure> {
+    let render = match flags.string("write-out") {
         "simple" => Report::simple,
         "json" => Report::json,
         _ => return Err(Failure::bad_feature("unsupported output format: use simple or json")),

@@ -6,9 +6,9 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use trilith_disk::{Disk, Open, RealDisk};
+use trilith_member::log_value::human_bytes;
 
 use crate::exit::Failure;
-use crate::gotext::human_bytes;
 use crate::terminal::print_err;
 
 const NAME: &str = "trilith-disk-check.tmp";

@@ -5,17 +5,17 @@ use std::path::Path;
 use trilith_disk::RealDisk;
 use trilith_engine::bolt::{BoltFile, Kind, exported_entries};
 use trilith_engine::{BUCKETS, TreeId, parse_revision_key};
+use trilith_gocompat::pflag::FlagSet;
 
 use super::fields::{Fields, decode, plain, text, word};
 use super::output::{Output, range};
 use crate::exit::Failure;
-use crate::flags::Flags;
 use crate::utl::files::{kind, lock, read_store};
 
-pub(in crate::utl) fn dump(path: &Path, flags: &Flags) -> Result<(), Failure> {
+pub(in crate::utl) fn dump(path: &Path, flags: &FlagSet) -> Result<(), Failure> {
     let mut output = Output::new(flags)?;
     let revisions = range(flags, "start-rev", "end-rev")?;
-    let trees = selected_buckets(flags.text("bucket"), revisions.is_some())?;
+    let trees = selected_buckets(flags.string("bucket"), revisions.is_some())?;
     let path = if path.is_dir() { &path.join("member/snap/db") } else { path };
     let lock = lock(path, flags.duration("timeout"))?;
     let mut print = |tree: TreeId, key: &[u8], value: &[u8]| {

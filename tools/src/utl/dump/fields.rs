@@ -5,9 +5,9 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Value};
+use trilith_gocompat::quote;
 
 use crate::gojson::{Object, array, bytes, object};
-use crate::gotext::quote;
 
 /// Strings and bytes are secret if their field's name contains one of these words.
 const SECRET_WORDS: [&str; 2] = ["password", "token"];

@@ -3,9 +3,10 @@
 use std::io::{BufWriter, StdoutLock, Write};
 use std::ops::RangeInclusive;
 
+use trilith_gocompat::pflag::FlagSet;
+
 use super::fields::{Field, Fields};
 use crate::exit::Failure;
-use crate::flags::Flags;
 use crate::utl::print::wants_json;
 
 pub(super) struct Output<'a> {
@@ -16,12 +17,12 @@ pub(super) struct Output<'a> {
 }
 
 impl Output<'_> {
-    pub(super) fn new(flags: &Flags) -> Result<Output<'_>, Failure> {
+    pub(super) fn new(flags: &FlagSet) -> Result<Output<'_>, Failure> {
         let out = BufWriter::new(std::io::stdout().lock());
         Ok(Output {
             json: wants_json(flags)?,
             keys_only: flags.bool("keys-only"),
-            prefix: flags.text("prefix"),
+            prefix: flags.string("prefix"),
             out,
         })
     }
@@ -48,7 +49,7 @@ impl Output<'_> {
 }
 
 /// The range between two flags. None if neither is given.
-pub(super) fn range(flags: &Flags, start: &str, end: &str) -> Result<Option<RangeInclusive<u64>>, Failure> {
+pub(super) fn range(flags: &FlagSet, start: &str, end: &str) -> Result<Option<RangeInclusive<u64>>, Failure> {
     let given = |name| flags.changed(name).then(|| flags.int(name).unsigned_abs());
     let range = given(start).unwrap_or(0)..=given(end).unwrap_or(u64::MAX);
     match range.is_empty() {

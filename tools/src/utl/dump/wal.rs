@@ -4,17 +4,17 @@ use std::path::Path;
 
 use prost::Message;
 use trilith_disk::RealDisk;
+use trilith_gocompat::pflag::FlagSet;
 use trilith_proto::raftpb::{Entry, EntryType};
 use trilith_wal::inspect::{self, Item};
 
 use super::fields::{Fields, decode, plain, word};
 use super::output::{Output, range};
 use crate::exit::Failure;
-use crate::flags::Flags;
 use crate::terminal::print_err;
 use crate::utl::data_dir::DataDir;
 
-pub(in crate::utl) fn dump(dir: &Path, flags: &Flags) -> Result<(), Failure> {
+pub(in crate::utl) fn dump(dir: &Path, flags: &FlagSet) -> Result<(), Failure> {
     let mut output = Output::new(flags)?;
     let indexes = range(flags, "start-index", "end-index")?;
     let dir = DataDir::open(dir, flags)?;

@@ -10,6 +10,7 @@ mod store;
 use std::io::Read;
 use std::path::Path;
 
+use trilith_gocompat::pflag::FlagSet;
 use trilith_member::error::Fatal;
 use trilith_member::history::{self, Pairing};
 use trilith_wal::snapshot_file;
@@ -18,7 +19,6 @@ use super::data_dir::DataDir;
 use super::files::{disk, path_error};
 use super::print::wants_json;
 use crate::exit::Failure;
-use crate::flags::Flags;
 use crate::terminal::print_out;
 use report::{Finding, Report, Severity};
 use start::Start;
@@ -26,7 +26,7 @@ use start::Start;
 /// A `.snap` file holds little more than the membership, so a longer one is not read to its end.
 const SNAP_FILE_BYTES_MAX: u64 = 256 << 20;
 
-pub(super) fn verify(dir: &Path, flags: &Flags) -> Result<(), Failure> {
+pub(super) fn verify(dir: &Path, flags: &FlagSet) -> Result<(), Failure> {
     let json = wants_json(flags)?;
     let mut dir = DataDir::open(dir, flags)?;
     let (start, obstacle) = Start::predict(&dir);

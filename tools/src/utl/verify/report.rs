@@ -3,9 +3,10 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use trilith_gocompat::quote;
+
 use super::start::Start;
 use crate::gojson::{Object, array, bytes, object};
-use crate::gotext::quote;
 
 const FINDINGS_MAX: usize = 2000;
 

@@ -5,11 +5,12 @@ use std::path::Path;
 use trilith_disk::RealDisk;
 use trilith_engine::bolt::{BoltError, BoltFile, Kind, kind_of, summarize};
 use trilith_engine::{Fault, FilePart, KeySpan, TreeId};
+use trilith_gocompat::quote;
+use trilith_member::log_value::human_bytes;
 
 use super::report::Severity::{Fatal, Note, Recoverable};
 use super::report::{Finding, Report};
 use crate::exit::Failure;
-use crate::gotext::{human_bytes, quote};
 use crate::terminal::progress_bar;
 use crate::utl::files::{MEMORY_BYTES, disk, path_error, store_options};
 

@@ -5,8 +5,9 @@
 
 use std::borrow::Cow;
 
+use trilith_gocompat::quote;
+
 use super::Invalid;
-use super::quote::quote;
 
 /// A JSON token. [`Lexer::text`] returns the digits of a `Number`.
 #[derive(Debug, PartialEq, Eq)]
@@ -225,7 +226,7 @@ impl<'j> Lexer<'j> {
 
     fn invalid_escape(&self, at: usize, len: usize) -> Invalid {
         let escape = &self.json[at..self.json.len().min(at + len)];
-        self.syntax_error(self.next, &format!("invalid escape code \"{}\" in string", quote(escape)))
+        self.syntax_error(self.next, &format!("invalid escape code {} in string", quote(escape)))
     }
 }
 

@@ -14,7 +14,6 @@ mod descriptor;
 mod encode;
 mod lexer;
 mod openapi;
-mod quote;
 mod schema;
 #[cfg(test)]
 mod tests;

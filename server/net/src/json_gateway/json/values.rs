@@ -1,9 +1,9 @@
 //! Finds the JSON values in a stream of bytes, with the errors of Go's encoding/json.
 
 use bytes::{Buf, Bytes, BytesMut};
+use trilith_gocompat::escape;
 
 use super::Invalid;
-use super::quote::quote;
 
 /// How many objects and arrays a value may nest, as in Go.
 const MAX_DEPTH: usize = 10_000;
@@ -228,7 +228,7 @@ fn invalid(byte: u8, context: &str) -> Invalid {
     let character = match byte {
         b'\'' => "\\'".to_owned(),
         b'"' => "\"".to_owned(),
-        _ => quote(char::from(byte).encode_utf8(&mut [0; 2]).as_bytes()),
+        _ => escape(char::from(byte).encode_utf8(&mut [0; 2]).as_bytes()),
     };
     Invalid(format!("invalid character '{character}' {context}"))
 }

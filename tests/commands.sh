@@ -31,5 +31,5 @@ HEAD
             exit 1
         fi
     )
-    echo "mixed: all $(grep -c '^check ' "$work/script") blocks of commands in $1 work as written"
+    echo "docs: all $(grep -c '^check ' "$work/script") blocks of commands in $1 work as written"
 }

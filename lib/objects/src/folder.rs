@@ -1,4 +1,4 @@
-//! A [`Target`] in a directory, which several processes may share.
+//! A [`BackupTarget`] in a directory, which several processes may share.
 //!
 //! An object is written to a file in [`PARTIAL`], synced, and renamed. The writer locks that file, so an unlocked one
 //! was left by a killed process. The names of these files are never reused: where locks do not reach other hosts, a
@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use trilith_disk::{Disk, Entry, File, Open};
 
-use crate::target::{Listing, Object, Target, check_name};
+use crate::target::{BackupTarget, Listing, Object, check_name};
 
 /// The directory of unfinished objects, and the suffix of their files.
 const PARTIAL: &str = ".partial";
@@ -31,7 +31,7 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// Does not access the disk.
+    /// Creates the target without accessing the disk.
     pub fn new(disk: Arc<dyn Disk>, root: impl Into<PathBuf>) -> Folder {
         let writer = format!("{:016x}", RandomState::new().hash_one(()));
         Folder { disk, root: root.into(), writer, files_created: AtomicU64::new(0) }
@@ -47,6 +47,7 @@ impl Folder {
         let dir = self.root.join(PARTIAL);
         self.disk.create_dir_all(&dir)?;
         self.remove_leftovers(&dir)?;
+
         loop {
             let number = self.files_created.fetch_add(1, Ordering::Relaxed);
             let path = dir.join(format!("{}-{number}{PARTIAL}", self.writer));
@@ -74,6 +75,7 @@ impl Folder {
         Ok(())
     }
 
+    /// Gives a synced file its final name, durably.
     fn publish(&self, partial: &Path, path: &Path) -> io::Result<()> {
         let dir = path.parent().unwrap_or(&self.root);
         self.disk.create_dir_all(dir)?;
@@ -88,7 +90,7 @@ impl Folder {
     }
 }
 
-impl Target for Folder {
+impl BackupTarget for Folder {
     fn put(&self, name: &str, content: &mut dyn BufRead) -> io::Result<()> {
         self.at("write", name, |path| {
             let (partial, file) = self.create_partial()?;
@@ -111,6 +113,7 @@ impl Target for Folder {
             "" => self.disk.entries(&self.root).map_err(|error| failed("list", &self.root, &error))?,
             folder => self.at("list", folder, |dir| ignore(ErrorKind::NotFound, self.disk.entries(dir)))?,
         };
+
         let mut listing = Listing::default();
         for (name, entry) in entries {
             let Some(name) = name.into_string().ok().filter(|name| check_name(name).is_ok()) else {
@@ -132,6 +135,7 @@ impl Target for Folder {
                 ignore(ErrorKind::NotFound, self.disk.remove(path))
             })?;
         }
+
         for dir in dirs {
             ignore(ErrorKind::NotFound, self.sync_dir(&dir)).map_err(|error| failed("sync", &dir, &error))?;
             for dir in dir.ancestors().take_while(|&dir| dir != self.root) {
@@ -152,6 +156,7 @@ fn copy(content: &mut dyn BufRead, file: &dyn File) -> io::Result<()> {
         if bytes == 0 {
             return file.sync_data();
         }
+
         file.write_all_at(&available[..bytes], offset)?;
         content.consume(bytes);
         offset += bytes as u64;

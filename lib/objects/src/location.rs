@@ -14,7 +14,7 @@ use trilith_disk::RealDisk;
 
 use crate::folder::Folder;
 use crate::s3::Bucket;
-use crate::target::Target;
+use crate::target::BackupTarget;
 
 /// How long a request to S3 may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -26,14 +26,14 @@ pub enum Location {
     Folder(PathBuf),
     /// `s3://bucket/prefix`.
     S3 {
-        /// The bucket's name.
+        /// The name of a bucket, which must already exist.
         bucket: String,
         /// Empty, or a path without `/` at its ends.
         prefix: String,
     },
 }
 
-/// Why a text is not the URL of a target.
+/// Why a string is not the URL of a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum UrlError {
@@ -54,13 +54,13 @@ pub enum UrlError {
 }
 
 /// Parses a URL and opens its target.
-pub fn open(url: &str) -> io::Result<Arc<dyn Target>> {
+pub fn open(url: &str) -> io::Result<Arc<dyn BackupTarget>> {
     url.parse::<Location>().map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?.open()
 }
 
 impl Location {
     /// Opens the target without contacting it. For S3, this reads the environment and the shared AWS files.
-    pub fn open(&self) -> io::Result<Arc<dyn Target>> {
+    pub fn open(&self) -> io::Result<Arc<dyn BackupTarget>> {
         Ok(match self {
             Location::Folder(path) => Arc::new(Folder::new(Arc::new(RealDisk), path)),
             Location::S3 { bucket, prefix } => {

@@ -1,4 +1,4 @@
-//! What a backup needs from its storage.
+//! The interface between a backup and its storage: put, get, list and delete.
 
 use std::fmt::Debug;
 use std::io::{self, BufRead, Read};
@@ -6,12 +6,12 @@ use std::io::{self, BufRead, Read};
 /// A place that stores objects. A name is a relative path with `/` between its parts.
 ///
 /// All calls block, so none may be made in a task. Errors name the object and never contain credentials.
-pub trait Target: Debug + Send + Sync {
+pub trait BackupTarget: Debug + Send + Sync {
     /// Stores or replaces an object, durably and in bounded memory. It appears whole or not at all, also if reading
     /// `content` fails. After an error it may still have been stored.
     fn put(&self, name: &str, content: &mut dyn BufRead) -> io::Result<()>;
 
-    /// Like [`Target::put`], for content of up to `max_bytes`. Without that bound, S3 takes at most 78 GiB.
+    /// Like [`BackupTarget::put`], for content of up to `max_bytes`. Without that bound, S3 takes at most 78 GiB.
     fn put_bounded(&self, name: &str, content: &mut dyn BufRead, _max_bytes: u64) -> io::Result<()> {
         self.put(name, content)
     }
@@ -51,7 +51,7 @@ pub struct Listing {
 pub struct Object {
     /// The last part of its name.
     pub name: String,
-    /// Its length.
+    /// The stored size.
     pub bytes: u64,
 }
 

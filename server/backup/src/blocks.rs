@@ -7,7 +7,7 @@ use std::io::{self, BufRead, Cursor, Read};
 
 use bytes::BufMut;
 use crc32c::{crc32c, crc32c_append};
-use trilith_objects::Target;
+use trilith_objects::BackupTarget;
 use zstd::bulk::{Compressor, Decompressor};
 
 use crate::error::PieceError;
@@ -40,10 +40,13 @@ impl<S: FnMut(&mut Vec<u8>) -> io::Result<()>> Encoder<S> {
     }
 
     fn encode_next(&mut self, mut source: S) -> io::Result<()> {
+        assert_eq!(self.consumed, self.blocks.out.len(), "a block is read to its end before the next");
+
         self.content.clear();
         source(&mut self.content)?;
         self.blocks.out.clear();
         self.consumed = 0;
+
         if self.content.is_empty() {
             return self.blocks.append(&[]);
         }
@@ -63,6 +66,7 @@ impl<S: FnMut(&mut Vec<u8>) -> io::Result<()>> BufRead for Encoder<S> {
 
     fn consume(&mut self, bytes: usize) {
         self.consumed += bytes;
+        assert!(self.consumed <= self.blocks.out.len(), "a reader consumes only what it was given");
     }
 }
 
@@ -82,8 +86,11 @@ struct Blocks {
 }
 
 impl Blocks {
-    /// Empty content makes the last block.
+    /// Appends one block. Empty content ends the piece.
     fn append(&mut self, content: &[u8]) -> io::Result<()> {
+        assert!(content.len() <= BLOCK_BYTES, "a reader accepts the content of every block");
+
+        // The frame is compressed in place, so its length is filled in afterwards.
         self.out.reserve(zstd::compress_bound(content.len()) + 8);
         self.out.put_u32_le(0);
         let start = self.out.len();
@@ -92,7 +99,9 @@ impl Blocks {
             end.set_position(start as u64);
             self.compressor.compress_to_buffer(content, &mut end)?;
         }
+
         let (head, stored) = self.out.split_at_mut(start);
+        assert!(stored.len() <= STORED_BYTES_MAX, "a reader accepts the length of every block");
         head[start - 4..].copy_from_slice(&(stored.len() as u32).to_le_bytes());
         self.crc = continue_crc(self.crc, stored);
         self.out.put_u32_le(self.crc);
@@ -114,10 +123,11 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
-    pub(crate) fn open(target: &dyn Target, name: String) -> Result<Decoder, PieceError> {
+    pub(crate) fn open(target: &dyn BackupTarget, name: String) -> Result<Decoder, PieceError> {
         let source = target.get(&name).map_err(|error| PieceError::from_target(&name, error))?;
         let crc = crc32c(name.as_bytes());
         let mut decoder = Decoder { name, source, decompressor: Decompressor::default(), offset: 0, crc };
+
         let (magic, version) = (decoder.take(MAGIC.len())?, decoder.take_u32()?);
         if magic != MAGIC || decoder.take_u32()? != crc32c_append(crc32c(MAGIC), &version.to_le_bytes()) {
             return Err(PieceError::damaged(decoder.name, "it does not begin like a piece of a backup"));
@@ -134,6 +144,7 @@ impl Decoder {
         let damaged = |name: &str, problem| {
             PieceError::damaged(name, format_args!("the block at byte {start} {problem}"))
         };
+
         let len = self.take_u32()? as usize;
         if len > STORED_BYTES_MAX {
             return Err(damaged(&self.name, "is too long"));
@@ -143,6 +154,7 @@ impl Decoder {
         if self.take_u32()? != self.crc {
             return Err(damaged(&self.name, "has a wrong checksum"));
         }
+
         if len > 0 {
             let content = self.decompressor.decompress(&stored, BLOCK_BYTES);
             return content.map(Some).map_err(|_| damaged(&self.name, "does not decompress"));

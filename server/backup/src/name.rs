@@ -1,6 +1,6 @@
 //! The names of an archive's objects. A name says what its object holds, so a listing describes the whole archive.
 //!
-//! Only the exact text that `Display` writes is parsed. Any other object is foreign, and is never read or deleted.
+//! Only the exact string that `Display` writes is parsed. Any other object is foreign, and is never read or deleted.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ pub(crate) const SEGMENTS_PER_GROUP: u64 = 1000;
 /// One history of one cluster. It displays as the name of its folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChainId {
-    /// The cluster's id.
+    /// The id of the cluster that wrote the chain.
     pub cluster: u64,
     /// Tells apart histories with the same cluster id, as before and after a restore.
     pub id: u64,
@@ -27,19 +27,19 @@ pub struct Point {
     pub micros: u64,
 }
 
-/// The name of a base.
+/// The name of a base. It displays as the object's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BaseName {
-    /// Its chain.
+    /// The chain in whose folder the piece is stored.
     pub chain: ChainId,
     /// The state that it holds.
     pub point: Point,
 }
 
-/// The name of a segment.
+/// The name of a backup segment. It displays as the object's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentName {
-    /// Its chain.
+    /// The chain in whose folder the piece is stored.
     pub chain: ChainId,
     /// The index of its first entry.
     pub first: u64,
@@ -47,7 +47,7 @@ pub struct SegmentName {
     pub last: u64,
     /// One more than the number of its predecessor. It only selects the folder, and need not be unique.
     pub number: u64,
-    /// The newest mark at or before `last`. It may belong to an earlier piece.
+    /// The newest sample at or before `last`. It may belong to an earlier piece.
     pub point: Point,
 }
 

@@ -1,6 +1,8 @@
 //! The content of bases and segments: a protobuf header, followed by a snapshot or by log entries.
 //!
-//! A segment is validated as a whole when it is read, so a caller never applies part of a damaged one.
+//! A backup segment has exactly the entries that its name gives, and ascending samples of those entries. The encoder
+//! checks that before it ends the object, and the reader checks it again. The reader validates the whole segment
+//! first, so a caller never applies part of a damaged one.
 
 use std::io::{self, BufRead};
 
@@ -9,7 +11,7 @@ use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
 use trilith_engine::bolt::{CHUNK_BYTES, Export};
 use trilith_engine::{Root, StoreError, View};
-use trilith_objects::Target;
+use trilith_objects::BackupTarget;
 
 use crate::blocks::{BLOCK_BYTES, Decoder, Encoder};
 use crate::error::PieceError;
@@ -18,7 +20,7 @@ use crate::secrets::without_secrets;
 
 /// The most content in a segment. It bounds a reader's memory, and leaves room for very large requests.
 const SEGMENT_BYTES_MAX: usize = 1 << 30;
-/// The longest header of a segment: room for half a million marks.
+/// The longest header of a segment: room for half a million samples.
 const HEADER_BYTES_MAX: usize = 16 << 20;
 /// The usual content of a segment's block. Its buffers stay in the processor's cache.
 const SEGMENT_BLOCK_BYTES: usize = 256 << 10;
@@ -29,7 +31,7 @@ const SEGMENT_ZSTD_LEVEL: i32 = -1;
 /// The result of HashKV at a store's current revision.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Hash {
-    /// The hash.
+    /// The checksum over all revisions that the store holds.
     #[prost(fixed32, tag = "1")]
     pub hash: u32,
     /// The compact revision, on which the hash depends; -1 for none.
@@ -46,8 +48,8 @@ impl Hash {
 
 /// An observation of the live store, which a replay must reproduce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Mark {
-    /// Index, revision and time.
+pub struct Sample {
+    /// The entry after which the store was observed, with the revision and time.
     pub point: Point,
     /// The hash at that index, if it was computed.
     pub hash: Option<Hash>,
@@ -79,11 +81,11 @@ struct SegmentHeader {
     #[prost(message, required, tag = "1")]
     settings: Settings,
     #[prost(message, repeated, tag = "2")]
-    marks: Vec<StoredMark>,
+    samples: Vec<StoredSample>,
 }
 
 #[derive(Message)]
-struct StoredMark {
+struct StoredSample {
     #[prost(uint64, tag = "1")]
     index: u64,
     #[prost(int64, tag = "2")]
@@ -97,25 +99,26 @@ struct StoredMark {
 }
 
 /// Returns a reader that encodes a segment, one block at a time, from the term and data of each entry. A membership
-/// change is passed with empty data, since a restore replaces the membership. `marks` are ascending, and refer to
+/// change is passed with empty data, since a restore replaces the membership. `samples` are ascending, and refer to
 /// these entries.
 ///
 /// Reading fails before the end if the arguments do not match the name, or the segment is too large.
 pub fn encode_segment<'a>(
     name: &SegmentName,
     settings: Settings,
-    marks: &[Mark],
+    samples: &[Sample],
     entries: impl IntoIterator<Item = (u64, &'a [u8])>,
 ) -> io::Result<impl BufRead> {
-    let store = |&Mark { point: Point { index, revision, micros }, hash, uncompacted_hash }| StoredMark {
+    let store = |&Sample { point: Point { index, revision, micros }, hash, uncompacted_hash }| StoredSample {
         index,
         revision,
         micros,
         hash,
         uncompacted_hash,
     };
-    let header = SegmentHeader { settings, marks: marks.iter().map(store).collect() };
+    let header = SegmentHeader { settings, samples: samples.iter().map(store).collect() };
     let mut header = header.encode_length_delimited_to_vec();
+
     let (mut entries, mut next, mut written) = (entries.into_iter().fuse(), name.first, 0);
     Encoder::new(&name.to_string(), SEGMENT_ZSTD_LEVEL, move |block: &mut Vec<u8>| {
         let header_bytes = header.len();
@@ -129,30 +132,32 @@ pub fn encode_segment<'a>(
             block.extend_from_slice(&data);
             next += 1;
         }
+
         written += block.len();
         if header_bytes > HEADER_BYTES_MAX || written > SEGMENT_BYTES_MAX {
             return Err(io::Error::other(format!("{name} is too large")));
         }
-        if block.is_empty() && (next != name.last + 1 || !marks_fit(name, marks)) {
+        // Failing before the last block keeps the object from appearing in the archive.
+        if block.is_empty() && (next != name.last + 1 || !samples_fit(name, samples)) {
             return Err(io::Error::other(format!("the entries or marks of {name} do not match its name")));
         }
         Ok(())
     })
 }
 
-fn marks_fit(name: &SegmentName, marks: &[Mark]) -> bool {
-    marks.is_sorted_by_key(|mark| mark.point.index)
-        && marks.iter().all(|mark| (name.first..=name.last).contains(&mark.point.index))
+fn samples_fit(name: &SegmentName, samples: &[Sample]) -> bool {
+    samples.is_sorted_by_key(|sample| sample.point.index)
+        && samples.iter().all(|sample| (name.first..=name.last).contains(&sample.point.index))
 }
 
-/// A committed log entry in a segment.
+/// A committed log entry in a backup segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Its raft index.
+    /// The raft index. It is not stored, but counted from the first index in the segment's name.
     pub index: u64,
-    /// Its raft term.
+    /// The term of the leader that appended the entry.
     pub term: u64,
-    /// Its request. Empty if a restore does not need it.
+    /// The encoded request, without secrets. Empty if a restore does not need it.
     pub data: Bytes,
 }
 
@@ -163,21 +168,21 @@ impl Entry {
     }
 }
 
-/// A verified segment.
+/// A backup segment that has been read and verified.
 #[derive(Debug, Clone)]
 pub struct Segment {
-    /// Its name.
+    /// The name under which it was read, which the checksums cover.
     pub name: SegmentName,
     /// The settings of the member that wrote it.
     pub settings: Settings,
-    /// Its marks, in ascending order. There may be none.
-    pub marks: Vec<Mark>,
+    /// Its samples, in ascending order. There may be none.
+    pub marks: Vec<Sample>,
     entries: Bytes,
 }
 
 impl Segment {
     /// Downloads and verifies a segment.
-    pub fn read(target: &dyn Target, name: &SegmentName) -> Result<Segment, PieceError> {
+    pub fn read(target: &dyn BackupTarget, name: &SegmentName) -> Result<Segment, PieceError> {
         let mut decoder = Decoder::open(target, name.to_string())?;
         let mut content = Vec::new();
         while let Some(block) = decoder.next_block()? {
@@ -186,24 +191,33 @@ impl Segment {
             }
             content.extend_from_slice(&block);
         }
+
         Segment::parse(*name, content.into())
             .ok_or_else(|| PieceError::damaged(name, "its content is malformed"))
     }
 
     fn parse(name: SegmentName, mut content: Bytes) -> Option<Segment> {
         let header = take_delimited(&mut content).filter(|header| header.len() <= HEADER_BYTES_MAX)?;
-        let SegmentHeader { settings, marks } = SegmentHeader::decode(header).ok()?;
-        let load = |StoredMark { index, revision, micros, hash, uncompacted_hash }| Mark {
+        let SegmentHeader { settings, samples } = SegmentHeader::decode(header).ok()?;
+
+        let load = |StoredSample { index, revision, micros, hash, uncompacted_hash }| Sample {
             point: Point { index, revision, micros },
             hash,
             uncompacted_hash,
         };
-        let marks: Vec<Mark> = marks.into_iter().map(load).collect();
+        let samples: Vec<Sample> = samples.into_iter().map(load).collect();
+
+        // Parse all entries once, so that `entries` cannot stop halfway.
         let entries = content.clone();
         for index in name.first..=name.last {
             take_entry(&mut content, index)?;
         }
-        (content.is_empty() && marks_fit(&name, &marks)).then_some(Segment { name, settings, marks, entries })
+        (content.is_empty() && samples_fit(&name, &samples)).then_some(Segment {
+            name,
+            settings,
+            marks: samples,
+            entries,
+        })
     }
 
     /// Its entries, from `name.first` to `name.last`.
@@ -232,6 +246,7 @@ pub fn encode_base(name: &BaseName, root: Root, pace: &mut dyn FnMut()) -> io::R
         BaseHeader { term: root.applied().1, hash: Hash::of(root.view()).map_err(io::Error::other)? };
     let mut header = Some(header.encode_to_vec());
     let mut export = Export::paced(root, pace).map_err(io::Error::other)?;
+
     // Blocks that do not compress grow by far less than a hundredth.
     let max_bytes = export.total_bytes() + export.total_bytes() / 100 + BLOCK_BYTES as u64;
     let content = Encoder::new(&name.to_string(), BASE_ZSTD_LEVEL, move |block: &mut Vec<u8>| {
@@ -251,7 +266,7 @@ pub fn encode_base(name: &BaseName, root: Root, pace: &mut dyn FnMut()) -> io::R
 
 /// The bytes of a base, which are produced while they are read.
 pub struct EncodedBase {
-    /// An upper bound for their number.
+    /// An upper bound for the encoded size, from which S3 chooses the size of its parts.
     pub max_bytes: u64,
     content: Box<dyn BufRead + Send>,
 }
@@ -283,7 +298,7 @@ pub struct Base {
 
 impl Base {
     /// Reads the header of a base.
-    pub fn open(target: &dyn Target, name: &BaseName) -> Result<Base, PieceError> {
+    pub fn open(target: &dyn BackupTarget, name: &BaseName) -> Result<Base, PieceError> {
         let mut decoder = Decoder::open(target, name.to_string())?;
         let header = decoder.next_block()?.and_then(|block| BaseHeader::decode(&*block).ok());
         let BaseHeader { term, hash } =

@@ -18,11 +18,13 @@ pub(crate) fn without_secrets(index: u64, data: &[u8]) -> Cow<'_, [u8]> {
     if data.first().is_none_or(|tag| KEY_VALUE_TAGS.contains(tag)) {
         return data.into();
     }
+
     let Ok(Request { id, identity, command: Some(mut command) }) =
         command::decode(Bytes::copy_from_slice(data))
     else {
         return data.into();
     };
+
     let (password, hashed) = match &mut command {
         // A login does not change the store.
         Command::Authenticate(_) => return Cow::default(),
@@ -30,6 +32,7 @@ pub(crate) fn without_secrets(index: u64, data: &[u8]) -> Cow<'_, [u8]> {
         Command::AuthUserChangePassword(request) => (&mut request.password, &mut request.hashed_password),
         _ => return data.into(),
     };
+
     if let Some(stored) = passwords::stored(&std::mem::take(password), hashed, index) {
         *hashed = STANDARD.encode(stored);
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use trilith_backup::writer::Policy;
 use trilith_member::service;
-use trilith_objects::Target;
+use trilith_objects::BackupTarget;
 use trilith_proto::etcdserverpb::PutRequest;
 use trilith_sim::{Crash, World, small_config};
 

@@ -1,4 +1,4 @@
-//! A [`Target`] below a prefix in an S3 bucket.
+//! A [`BackupTarget`] below a prefix in an S3 bucket.
 //!
 //! The calling thread signs and hashes its own requests. One more thread drives the sockets and timers.
 
@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use super::credentials::Credentials;
 use super::settings::{Settings, invalid};
 use super::transport::{Transport, cause, malformed};
-use crate::target::{Listing, Object, Target, check_name, read_chunk};
+use crate::target::{BackupTarget, Listing, Object, check_name, read_chunk};
 
 /// S3's limit for one upload.
 const MAX_PARTS: usize = 10_000;
@@ -71,6 +71,7 @@ impl Bucket {
         if endpoint.as_str().len() + name.len() + prefix.len() > MAX_URL_PART_BYTES {
             return Err(invalid("the backup URL or AWS_ENDPOINT_URL is too long"));
         }
+
         let transport =
             Transport::new(settings.get("ca_bundle").unwrap_or_default(), &endpoint, stall_timeout)?;
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(2), ..Default::default() };
@@ -86,10 +87,13 @@ impl Bucket {
             .with_disable_bulk_delete(true)
             .build()
             .map_err(io::Error::other)?;
+
+        // Callers block on their requests, but only a running runtime drives sockets and timers.
         let driver = Builder::new_current_thread().enable_all().build()?;
         let runtime = driver.handle().clone();
         let (running, dropped) = oneshot::channel();
         std::thread::Builder::new().name("s3".into()).spawn(move || driver.block_on(dropped))?;
+
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
         Ok(Bucket { store, transport, name: name.to_owned(), prefix, runtime, _running: Arc::new(running) })
     }
@@ -143,6 +147,7 @@ impl Bucket {
             sizes.extend(
                 page.result.objects.iter().filter_map(|found| Some((name(&found.location)?, found.size))),
             );
+
             let Some(token) = page.page_token.filter(|token| !token.is_empty()) else {
                 let objects = sizes.into_iter().map(|(name, bytes)| Object { name, bytes }).collect();
                 return Ok(Listing { folders: folders.into_iter().collect(), objects });
@@ -156,17 +161,19 @@ impl Bucket {
     }
 }
 
-impl Target for Bucket {
+impl BackupTarget for Bucket {
     fn put(&self, name: &str, content: &mut dyn BufRead) -> io::Result<()> {
         self.put_bounded(name, content, 0)
     }
 
     fn put_bounded(&self, name: &str, content: &mut dyn BufRead, max_bytes: u64) -> io::Result<()> {
         self.at("write", name, |key| {
+            // An object that is smaller than one part needs only one request.
             let first = read_chunk(content, part_bytes(max_bytes))?;
             if (first.len() as u64) < part_bytes(max_bytes) {
                 return self.run(self.store.put(&key, first.into())).map(drop);
             }
+
             let id = self.run(self.store.create_multipart(&key))?;
             if id.len() > MAX_URL_PART_BYTES {
                 return Err(malformed());

@@ -35,12 +35,15 @@ enum Source {
 }
 
 impl Source {
+    /// Selects the first source that is configured: keys in the environment, a web identity, keys in the profile, the
+    /// container, or the instance.
     fn choose(settings: &Settings) -> io::Result<Source> {
         let keys = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"];
         let given = keys.map(|name| settings.variable(&name.to_uppercase()));
         if given[..2] != [None, None] {
             return credential("the environment", given).map(Source::Keys);
         }
+
         if let Some(file) = settings.get("web_identity_token_file") {
             let role =
                 settings.get("role_arn").ok_or_else(|| invalid("a web identity needs AWS_ROLE_ARN"))?;
@@ -50,6 +53,7 @@ impl Source {
                 token_file: file.into(),
             });
         }
+
         if let Some(name) = UNSUPPORTED.iter().find(|name| settings.property(name).is_some()) {
             let advice = "set the variables that `aws configure export-credentials --format env` prints";
             return Err(invalid(&format!("{name} in an AWS profile is not supported; {advice}")));
@@ -58,6 +62,7 @@ impl Source {
         if given[..2] != [None, None] {
             return credential("the AWS profile", given).map(Source::Keys);
         }
+
         for (variable, base) in [
             ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "http://169.254.170.2/"),
             ("AWS_CONTAINER_CREDENTIALS_FULL_URI", ""),
@@ -67,6 +72,7 @@ impl Source {
                     .map(Source::Container);
             }
         }
+
         if settings
             .variable("AWS_EC2_METADATA_DISABLED")
             .is_some_and(|value| value.eq_ignore_ascii_case("true"))
@@ -135,6 +141,7 @@ async fn assume_role(
         ("RoleSessionName", settings.get("role_session_name").unwrap_or("trilith")),
         ("WebIdentityToken", &read_text(token_file)?),
     ]);
+
     let request = Request::post(sts.as_str()).header("content-type", "application/x-www-form-urlencoded");
     let xml = transport.fetch(request, form.query().unwrap_or_default()).await?;
     credential(
@@ -200,11 +207,13 @@ impl Credentials {
         Source::choose(&settings)?.fetch(&settings, &self.transport).await
     }
 
+    /// The cached credentials, renewed if that is due. Old ones outlast a few failed renewals.
     async fn current(&self, now: Instant) -> io::Result<Arc<AwsCredential>> {
         let mut cached = self.cached.lock().await;
         if let Some(fresh) = cached.as_ref().filter(|cached| now < cached.renew_at) {
             return Ok(fresh.credential.clone());
         }
+
         let renew_at = now + self.interval;
         let renewed = match (self.fetch().await, cached.take()) {
             (Ok(credential), _) => {

@@ -26,6 +26,7 @@ impl Settings {
         let mut settings = Settings { variables, profile: Values::new() };
         let config = settings.shared_file("AWS_CONFIG_FILE", "config")?;
         let credentials = settings.shared_file("AWS_SHARED_CREDENTIALS_FILE", "credentials")?;
+
         let name = settings.variable("AWS_PROFILE").unwrap_or("default");
         let sections = [
             section(&config, name),
@@ -37,6 +38,7 @@ impl Settings {
                 "the profile in AWS_PROFILE is neither in the config file nor in the credentials file",
             ));
         }
+
         settings.profile = sections.into_iter().flatten().flatten().collect();
         let services =
             settings.property("services").and_then(|name| section(&config, &format!("services {name}")));
@@ -151,6 +153,7 @@ fn section(file: &str, title: &str) -> Option<Values> {
         if !inside {
             continue;
         }
+
         let properties: &mut Values = found.get_or_insert_default();
         let Some((name, value)) = line.split_once('=') else { continue };
         let (name, value) = (name.trim().to_lowercase(), value.trim());

@@ -59,7 +59,8 @@ struct Draining<'a>(&'a AtomicU64);
 
 impl Drop for Draining<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        let before = self.0.fetch_sub(1, Ordering::Relaxed);
+        assert!(before > 0, "a request is subtracted only after it was counted");
     }
 }
 
@@ -70,6 +71,7 @@ impl Transport {
         let source = trilith_tls::Source::open(settings)
             .map_err(|error| io::Error::other(format!("cannot use AWS_CA_BUNDLE: {error}")))?;
         let tls = source.current(Instant::now()).client;
+
         let builder = || {
             Client::builder()
                 .tls_backend_preconfigured((*tls).clone())
@@ -79,6 +81,7 @@ impl Transport {
                 // A redirect would carry the session token to another host.
                 .redirect(reqwest::redirect::Policy::none())
         };
+
         let proxied = builder().build().map_err(io::Error::other)?;
         let mut direct = builder().no_proxy();
         // Such names mean this machine (RFC 6761), but not every resolver knows that.
@@ -110,7 +113,7 @@ impl Transport {
         Transport { proxied: self.direct.clone(), ..self.clone() }
     }
 
-    /// Sends a request once, and returns the text of a successful response.
+    /// Sends a request once, and returns the body of a successful response.
     pub(super) async fn fetch(&self, request: http::request::Builder, body: &str) -> io::Result<String> {
         let request = request.body(body.to_owned().into()).map_err(io::Error::other)?;
         let exchange = async { self.document(&mut self.send(request).await?).await };
@@ -128,6 +131,7 @@ impl Transport {
         let joining = self.stall_timeout * if completes { COMPLETION_TIMEOUT_FACTOR } else { 0 };
         let client = if is_loopback(&url) { &self.direct } else { &self.proxied };
         let mut request = client.request(head.method.clone(), url);
+
         // The offset of the last frame that the connection has accepted.
         let (progress, mut offset) = watch::channel(0);
         if matches!(head.method, Method::PUT | Method::POST) {
@@ -135,6 +139,8 @@ impl Transport {
             head.headers.insert(CONTENT_LENGTH, bytes.len().into());
             request = request.body(reporting_body(bytes, progress.clone()));
         }
+
+        // Each accepted frame restarts the timer.
         let mut sending = pin!(request.headers(head.headers).send());
         let mut response = loop {
             let buffered = MAX_BUFFERED_BYTES.min(*offset.borrow_and_update()) as u32;
@@ -146,6 +152,7 @@ impl Transport {
                 () = self.stall(unseen) => return Err(stalled(unseen + self.stall_timeout)),
             }
         };
+
         if response.status().is_success() {
             return Ok(response);
         }
@@ -153,7 +160,7 @@ impl Transport {
         if head.method == Method::HEAD && response.status() == StatusCode::NOT_FOUND {
             return Err(permanent(ErrorKind::NotFound, "the server answered 404 Not Found"));
         }
-        Err(refusal(response.status(), &self.document(&mut response).await.unwrap_or_default()))
+        Err(error_of_response(response.status(), &self.document(&mut response).await.unwrap_or_default()))
     }
 
     async fn chunk(&self, response: &mut Response) -> Result<Option<Bytes>, HttpError> {
@@ -179,7 +186,7 @@ impl HttpService for Transport {
         let is_download = request.method() == Method::GET && request.uri().query().is_none();
         let mut response = self.send(request).await?;
         let (status, headers) = (response.status(), response.headers().clone());
-        let mut answer = HttpResponse::new(if is_download {
+        let mut converted = HttpResponse::new(if is_download {
             let frames =
                 stream::try_unfold((self.clone(), response), |(transport, mut response)| async move {
                     let chunk = transport.chunk(&mut response).await?;
@@ -190,12 +197,13 @@ impl HttpService for Transport {
             let document = self.document(&mut response).await?;
             // The completion of an upload can fail after its status was sent.
             if element(&String::from_utf8_lossy(&document), "Code").is_some() {
-                return Err(refusal(status, &document));
+                return Err(error_of_response(status, &document));
             }
             document.into()
         });
-        (*answer.status_mut(), *answer.headers_mut()) = (status, headers);
-        Ok(answer)
+
+        (*converted.status_mut(), *converted.headers_mut()) = (status, headers);
+        Ok(converted)
     }
 }
 
@@ -243,7 +251,8 @@ fn broken(error: reqwest::Error) -> HttpError {
     transient(ErrorKind::Other, &format!("the connection to {server} failed: {cause}{advice}"))
 }
 
-fn refusal(status: StatusCode, body: &[u8]) -> HttpError {
+/// Decides from the status and the error code whether the request is repeated, and adds advice.
+fn error_of_response(status: StatusCode, body: &[u8]) -> HttpError {
     let body = String::from_utf8_lossy(body);
     let is_word = |code: &&str| code.len() <= 64 && code.chars().all(|c| c.is_ascii_alphanumeric());
     let code = element(&body, "Code").filter(is_word).or(status.canonical_reason()).unwrap_or_default();

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufReader, ErrorKind, Read};
 
-use trilith_objects::{Listing, Object, Target};
+use trilith_objects::{BackupTarget, Listing, Object};
 
 /// Content that calls a function at its end.
 pub(crate) struct End<F>(pub(crate) F);
@@ -20,18 +20,18 @@ pub(crate) fn pattern(len: usize) -> Vec<u8> {
     bytes
 }
 
-pub(crate) fn put(target: &dyn Target, name: &str, mut content: &[u8]) {
+pub(crate) fn put(target: &dyn BackupTarget, name: &str, mut content: &[u8]) {
     target.put(name, &mut content).unwrap();
 }
 
-pub(crate) fn get(target: &dyn Target, name: &str) -> io::Result<Vec<u8>> {
+pub(crate) fn get(target: &dyn BackupTarget, name: &str) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     target.get(name)?.read_to_end(&mut content)?;
     Ok(content)
 }
 
 /// Tests an empty target that writes in steps of `step` bytes, and leaves it empty.
-pub(crate) fn check(target: &dyn Target, step: usize) {
+pub(crate) fn check(target: &dyn BackupTarget, step: usize) {
     let names = ["a", "b/c/d", "b/e", "b-2/f", "z ü+%41&<"].map(String::from);
     for (name, len) in names.iter().zip([0, step, 2 * step + 1, 1, 7]) {
         put(target, name, b"replaced");

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, RealDisk};
-use trilith_objects::{Folder, Target};
+use trilith_objects::{BackupTarget, Folder};
 use trilith_testkit::TempDir;
 
 use crate::contract::{End, check, get, pattern, put};

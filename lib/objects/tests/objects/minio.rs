@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, thread};
 
-use trilith_objects::{Bucket, Listing, Target};
+use trilith_objects::{BackupTarget, Bucket, Listing};
 use trilith_testkit::{Process, TempDir, free_address};
 
 use crate::contract::{End, check, get, pattern, put};

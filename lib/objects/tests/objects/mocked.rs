@@ -5,7 +5,7 @@ use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 use std::{fs, thread};
 
-use trilith_objects::Target;
+use trilith_objects::BackupTarget;
 use trilith_testkit::TempDir;
 
 use crate::contract::{get, pattern};

@@ -12,11 +12,11 @@ pub enum Goal {
     Newest,
     /// The state right after the entry that made this revision.
     Revision(i64),
-    /// The last mark at or before this time, in microseconds since 1970.
+    /// The last sample at or before this time, in microseconds since 1970.
     Time(u64),
 }
 
-/// A chain with its oldest and newest mark.
+/// A chain with its oldest and newest sample.
 struct Extent<'c> {
     chain: &'c Chain,
     from: Point,
@@ -43,9 +43,9 @@ impl Extent<'_> {
         match goal {
             Goal::Newest => is_newest,
             Goal::Revision(revision) => {
-                // Each entry after the last mark may have made a revision.
-                let unmarked = self.chain.last_index() - to.index;
-                (from.revision..=to.revision.saturating_add_unsigned(unmarked)).contains(&revision)
+                // Each entry after the last sample may have made a revision.
+                let unsampled = self.chain.last_index() - to.index;
+                (from.revision..=to.revision.saturating_add_unsigned(unsampled)).contains(&revision)
             }
             // An idle cluster writes nothing, so its chain stays valid until it writes to another one.
             Goal::Time(micros) => {
@@ -68,33 +68,39 @@ pub fn choose(chains: &[Chain], goal: Goal) -> Result<&Chain, RestoreError> {
     }
 }
 
-/// The last mark before the first one that is later than `micros`, and that later one, if there is any. So a clock
-/// that was set back does not bring in later changes. A problem instead of the later mark means that the time falls
-/// into a lost part of the chain. None if the chain begins after `micros`.
-pub(super) fn marks_around(
+/// Returns the two adjacent samples around a time. None if the chain begins after `micros`.
+///
+/// The second is the first sample, in log order, that is later than `micros`. So a clock that was set back does not
+/// bring in later changes. It is None at the end of the chain, and a problem if the time falls into a lost part.
+pub(super) fn samples_around(
     mut segments: Segments<'_>,
     micros: u64,
 ) -> Option<(Point, Result<Option<Point>, Problem>)> {
     let chain = segments.chain;
-    // A member that replays its log marks old entries with the present time. Where those entries cannot be restored
-    // anyway, their marks must not hide the base with which the next span begins.
+
+    // A member that replays its log stamps old entries with the present time. Where those entries cannot be restored
+    // anyway, their samples must not hide the base with which the next span begins.
     let spans = chain.spans();
     let precedes_span = |point: &Point| {
         let next = spans.get(spans.partition_point(|span| span.last < point.index));
         next.is_some_and(|span| point.index <= span.from.index && span.from.micros <= micros)
     };
+
+    // The names narrow the search without a download.
     let is_later = |point: &Point| point.micros > micros && !precedes_span(point);
     let Some(after) = chain.points().filter(is_later).min() else {
         return Some((chain.points().max()?, Ok(None)));
     };
     let mut before = chain.points().filter(|point| *point < after).max()?;
+
+    // The segments between the two names have more samples.
     let mut next = before.index + 1;
     while next <= after.index {
         let segment = match segments.read_at(next) {
             Ok(segment) => segment?,
             Err(problem) => return Some((before, Err(problem))),
         };
-        let points = segment.marks.iter().map(|mark| mark.point);
+        let points = segment.marks.iter().map(|sample| sample.point);
         for point in points.filter(|point| point.index >= next && *point < after) {
             if point.micros > micros {
                 return Some((before, Ok(Some(point))));

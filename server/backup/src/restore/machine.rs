@@ -31,6 +31,7 @@ const COMPACTION_STEP_ENTRIES: usize = 10_000;
 /// An entry with more work runs on a fork of the store, which bounds its memory.
 const LONG_ENTRY_BYTES: usize = 4 << 20;
 
+/// The temporary store, and the state that applying an entry needs beside it.
 pub(super) struct Machine {
     pub(super) store: Store,
     /// The settings with which `lessor` was loaded.
@@ -53,6 +54,7 @@ impl Machine {
             bump_revision: 0,
             memory: scratch.cache_bytes,
         };
+
         remove(&*scratch.disk, &options.to)?;
         let machine = download(base, &*scratch.disk, &options.from).and_then(|()| {
             let opened = import(&options, &mut |_, _| {}).and_then(|_| Ok(Machine::open(scratch)?));
@@ -80,11 +82,14 @@ impl Machine {
     }
 
     pub(super) fn apply(&mut self, entry: Entry, settings: Settings) -> Result<(), ApplyError> {
+        assert_eq!(entry.index, self.store.applied().0 + 1, "a replay applies every entry once, in order");
+
         if self.settings != Some(settings) {
             let mut lessor = Lessor::new(settings.min_lease_ttl);
             apply::restore_leases(&self.store, &mut lessor)?;
             (self.lessor, self.settings) = (Mutex::new(lessor), Some(settings));
         }
+
         if !entry.data.is_empty()
             && let Request { identity, command: Some(command), .. } = command::decode(entry.data)?
         {
@@ -106,6 +111,7 @@ impl Machine {
                 changes: &mut Vec::new(),
                 work: Budget::of(LONG_ENTRY_BYTES),
             };
+
             if let Applied::Long(write) = apply::apply(&mut self.store, command, &mut context)? {
                 self.apply_long(*write)?;
             }
@@ -113,6 +119,7 @@ impl Machine {
                 finish_compaction(&mut self.store)?;
             }
         }
+
         self.store.set_applied(entry.index, entry.term);
         Ok(checkpoint_if_due(&mut self.store)?)
     }

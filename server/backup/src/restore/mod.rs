@@ -11,7 +11,7 @@ mod segments;
 use std::collections::BTreeSet;
 
 use trilith_engine::{Options, Root};
-use trilith_objects::Target;
+use trilith_objects::BackupTarget;
 
 pub use self::error::{Problem, RestoreError};
 pub use self::goal::{Goal, choose};
@@ -21,10 +21,10 @@ use crate::catalog::Chain;
 use crate::name::{BaseName, Point, SegmentName};
 use crate::piece::Segment;
 
-/// What a restore works with.
+/// The archive and the temporary store of a restore or a verification.
 pub struct Restore<'a> {
-    /// The archive.
-    pub target: &'a dyn Target,
+    /// The archive, which is only read.
+    pub target: &'a dyn BackupTarget,
     /// The temporary store. It and the files that share its name are replaced; the caller removes it.
     pub scratch: Options,
     /// Is called with a segment that is about to be read, and those after it. The caller may download ahead.
@@ -38,7 +38,7 @@ pub struct Restored {
     pub root: Root,
     /// The newest revision whose hash has matched. It is below the root's only if no later hash could be read.
     pub checked_revision: i64,
-    /// For [`Goal::Time`]: the restored mark and the next one, if any.
+    /// For [`Goal::Time`]: the restored sample and the next one, if any.
     pub marks: Option<(Point, Option<Point>)>,
     /// Problems that did not prevent this restore.
     pub problems: Vec<Problem>,
@@ -55,7 +55,7 @@ impl Restore<'_> {
             Goal::Revision(revision) => self.restore_revision(chain, revision),
             Goal::Time(micros) => {
                 let (before, after) =
-                    goal::marks_around(self.segments(chain), micros).ok_or(RestoreError::Outside)?;
+                    goal::samples_around(self.segments(chain), micros).ok_or(RestoreError::Outside)?;
                 let restored = self.restore_index(chain, before.index)?;
                 let after = after.map_err(|problem| problem.after(Some(before.revision)))?;
                 Ok(Restored { marks: Some((before, after)), ..restored })
@@ -69,6 +69,7 @@ impl Restore<'_> {
         let oldest = chain.bases.first().ok_or_else(|| Problem::NoBase(chain.id).after(None))?;
         let (mut problems, mut complete, mut newest) = (Vec::new(), None, None);
         let mut intact = BTreeSet::new();
+
         let ends = chain.bases[1..].iter().map(|base| base.point.index).chain([chain.last_index()]);
         for (base, end) in chain.bases.iter().zip(ends) {
             // Frees the space of the previous store.
@@ -78,6 +79,7 @@ impl Restore<'_> {
                 intact.extend(replay.intact.drain(..));
                 outcome.map(|()| newest.insert(replay).revision())
             });
+
             let (found, reached) = match outcome {
                 Ok(revision) => (Vec::new(), Some(revision)),
                 Err(error) => error.into_problems()?,
@@ -87,6 +89,7 @@ impl Restore<'_> {
             }
             problems.extend(found);
         }
+
         // Segments before the oldest base only wait for their deletion.
         let is_unread = |name: &SegmentName| name.last > oldest.point.index && !intact.contains(name);
         let unread: Vec<_> = chain.segments.iter().copied().filter(is_unread).collect();
@@ -94,6 +97,8 @@ impl Restore<'_> {
             (self.upcoming)(&unread[position..]);
             problems.extend(Segment::read(self.target, name).err().map(Problem::from));
         }
+
+        // Two replays, or a replay and the loop above, can meet the same problem.
         let mut reported = BTreeSet::new();
         problems.retain(|problem| reported.insert(problem.to_string()));
         match newest {
@@ -108,7 +113,9 @@ impl Restore<'_> {
 
     fn restore_index(&self, chain: &Chain, index: u64) -> Result<Restored, RestoreError> {
         let bases = chain.bases.iter().rev().filter(|base| base.point.index <= index);
-        self.restore(chain, bases, |replay| replay.index() >= index)
+        let restored = self.restore(chain, bases, |replay| replay.index() >= index)?;
+        assert_eq!(restored.root.applied().0, index, "a restore stops exactly at the requested entry");
+        Ok(restored)
     }
 
     fn restore_revision(&self, chain: &Chain, revision: i64) -> Result<Restored, RestoreError> {
@@ -148,6 +155,7 @@ impl Restore<'_> {
             }
             return outcome;
         }
+
         match skipped.is_empty() {
             true => Err(RestoreError::Outside),
             false => Err(RestoreError::Incomplete { problems: skipped, complete: None }),
@@ -161,7 +169,9 @@ fn finish(mut replay: Replay<'_>, reached: impl Fn(&Replay<'_>) -> bool) -> Resu
     if !reached(&replay) {
         return Err(RestoreError::Outside);
     }
+
     let (root, index) = (replay.machine.root()?, replay.index());
+    // A problem after the goal is fatal only if it casts doubt on the restored revision.
     let problems = match replay.run_until(|replay| replay.checked.is_some_and(|point| point.index >= index)) {
         Ok(()) => Vec::new(),
         Err(RestoreError::Incomplete { problems, complete }) if complete >= Some(root.view().revision()) => {

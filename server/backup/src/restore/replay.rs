@@ -1,4 +1,4 @@
-//! Replays a chain from a base, and compares the store with every mark and base that it passes.
+//! Replays a chain from a base, and compares the store with every sample and base that it passes.
 
 use std::fmt::Display;
 use std::iter::Peekable;
@@ -10,14 +10,14 @@ use super::error::{Problem, RestoreError};
 use super::machine::Machine;
 use super::segments::Segments;
 use crate::name::{BaseName, Point, SegmentName};
-use crate::piece::{Base, Entry, Hash, Mark, Settings};
+use crate::piece::{Base, Entry, Hash, Sample, Settings};
 
 /// The unapplied rest of a segment.
 struct Pending {
     name: SegmentName,
     settings: Settings,
     entries: Box<dyn Iterator<Item = Entry>>,
-    marks: Peekable<std::vec::IntoIter<Mark>>,
+    samples: Peekable<std::vec::IntoIter<Sample>>,
 }
 
 /// A replay. It cannot continue after an error.
@@ -38,12 +38,13 @@ impl<'a> Replay<'a> {
         scratch: &Options,
     ) -> Result<Replay<'a>, RestoreError> {
         let base = Base::open(segments.target, name)?;
-        let (term, mark) =
-            (base.term, Mark { point: name.point, hash: Some(base.hash), uncompacted_hash: None });
+        let (term, sample) =
+            (base.term, Sample { point: name.point, hash: Some(base.hash), uncompacted_hash: None });
         let mut machine = Machine::load(name, base, scratch)?;
         machine.store.set_applied(name.point.index, term);
+
         let mut replay = Replay { machine, checked: None, intact: Vec::new(), segments, pending: None };
-        replay.check(name, mark)?;
+        replay.check(name, sample)?;
         Ok(replay)
     }
 
@@ -59,14 +60,20 @@ impl<'a> Replay<'a> {
     pub(super) fn run_until(&mut self, reached: impl Fn(&Replay<'_>) -> bool) -> Result<(), RestoreError> {
         while !reached(self) {
             let Some(mut pending) = self.take_pending()? else { break };
-            let Some(entry) = pending.entries.next() else { continue };
+            let Some(entry) = pending.entries.next() else {
+                assert_eq!(self.index(), pending.name.last, "a segment is replayed to its end");
+                assert!(pending.samples.peek().is_none(), "every sample of a segment is compared");
+                continue;
+            };
+
             let index = entry.index;
             self.machine.apply(entry, pending.settings).map_err(|error| match error {
                 ApplyError::Store(error @ StoreError::Io { .. }) => error.into(),
                 error => self.mismatch(pending.name, index, format!("cannot apply it: {error}")),
             })?;
-            while let Some(mark) = pending.marks.next_if(|mark| mark.point.index == index) {
-                self.check(pending.name, mark)?;
+
+            while let Some(sample) = pending.samples.next_if(|sample| sample.point.index == index) {
+                self.check(pending.name, sample)?;
             }
             self.check_base(index)?;
             self.pending = Some(pending);
@@ -74,20 +81,24 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
+    /// The rest of the current segment, or else the next one. None at the end of the chain.
     fn take_pending(&mut self) -> Result<Option<Pending>, RestoreError> {
         if self.pending.is_some() {
             return Ok(self.pending.take());
         }
+
         let next = self.index() + 1;
         let segment = self.segments.read_at(next).map_err(|problem| problem.after(Some(self.revision())))?;
         let Some(mut segment) = segment else { return Ok(None) };
         self.intact.push(segment.name);
-        segment.marks.retain(|mark| mark.point.index >= next);
+
+        // The segment may overlap the base or its predecessor. Skip what has been applied.
+        segment.marks.retain(|sample| sample.point.index >= next);
         Ok(Some(Pending {
             name: segment.name,
             settings: segment.settings,
             entries: Box::new(segment.entries().skip_while(move |entry| entry.index < next)),
-            marks: segment.marks.into_iter().peekable(),
+            samples: segment.marks.into_iter().peekable(),
         }))
     }
 
@@ -97,11 +108,13 @@ impl<'a> Replay<'a> {
         let Ok(found) = bases.binary_search_by_key(&index, |base| base.point.index) else { return Ok(()) };
         let name = bases[found];
         let Ok(Base { hash, .. }) = Base::open(self.segments.target, &name) else { return Ok(()) };
-        self.check(name, Mark { point: name.point, hash: Some(hash), uncompacted_hash: None })
+        self.check(name, Sample { point: name.point, hash: Some(hash), uncompacted_hash: None })
     }
 
-    fn check(&mut self, name: impl Display, mark: Mark) -> Result<(), RestoreError> {
-        let Mark { point, hash, uncompacted_hash } = mark;
+    fn check(&mut self, name: impl Display, sample: Sample) -> Result<(), RestoreError> {
+        let Sample { point, hash, uncompacted_hash } = sample;
+        assert_eq!(point.index, self.index(), "a sample is compared with the state after its own entry");
+
         if point.revision != self.revision() {
             let difference =
                 format!("it records revision {}, but the replay gives {}", point.revision, self.revision());

@@ -1,7 +1,7 @@
 //! Reads the segments of a chain in order. Where two writers overlapped, one intact copy of an entry is enough,
 //! but all intact copies must agree.
 
-use trilith_objects::Target;
+use trilith_objects::BackupTarget;
 
 use super::error::Problem;
 use crate::catalog::Chain;
@@ -10,7 +10,7 @@ use crate::piece::Segment;
 
 /// A position in a chain's segments.
 pub(super) struct Segments<'a> {
-    pub(super) target: &'a dyn Target,
+    pub(super) target: &'a dyn BackupTarget,
     pub(super) chain: &'a Chain,
     pub(super) upcoming: &'a dyn Fn(&[SegmentName]),
     pub(super) rest: &'a [SegmentName],
@@ -32,6 +32,7 @@ impl Segments<'_> {
                 }
             }
         }
+
         failure.or_else(|| self.gap_at(index)).map_or(Ok(None), Err)
     }
 
@@ -45,6 +46,7 @@ impl Segments<'_> {
         })
     }
 
+    /// The missing entries from `first` up to the next piece. None if no piece follows.
     fn gap_at(&self, first: u64) -> Option<Problem> {
         let segment = self.rest.first().map(|name| (name.first - 1, name.to_string()));
         let base = self.chain.bases.iter().find(|base| base.point.index >= first);

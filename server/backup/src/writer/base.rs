@@ -16,12 +16,12 @@ use crate::piece::encode_base;
 type Stream = Mutex<Box<dyn Read + Send>>;
 
 /// The content of an upload. Dropping it releases the root, and makes the upload fail.
-pub(super) struct Upload(Arc<Stream>);
+pub(super) struct BaseUpload(Arc<Stream>);
 
-impl Upload {
+impl BaseUpload {
     /// Returns the upload, and the work that stores the published root as a base.
-    pub(super) fn new(chain: ChainId) -> (Upload, impl FnOnce(&Context) -> io::Result<()> + Send) {
-        let upload = Upload(Arc::new(Mutex::new(Box::new(io::empty()))));
+    pub(super) fn new(chain: ChainId) -> (BaseUpload, impl FnOnce(&Context) -> io::Result<()> + Send) {
+        let upload = BaseUpload(Arc::new(Mutex::new(Box::new(io::empty()))));
         let stream = Arc::downgrade(&upload.0);
         (upload, move |context: &Context| run(context, chain, &stream))
     }
@@ -37,7 +37,7 @@ fn run(context: &Context, chain: ChainId, stream: &Weak<Stream>) -> io::Result<(
     let max_bytes = encoded.max_bytes;
     *stream.upgrade().ok_or_else(released)?.lock().expect("no holder of this lock panics") = encoded;
 
-    let paced = BufReader::with_capacity(BLOCK_BYTES, Paced { context, stream, pacer });
+    let paced = BufReader::with_capacity(BLOCK_BYTES, PacedReader { context, stream, pacer });
     let bytes = context.store(&name.to_string(), paced, Some(max_bytes))?;
     context.metrics().bases.inc();
     log::info!(name:%, revision, bytes; "wrote a base backup");
@@ -48,15 +48,16 @@ fn released() -> io::Error {
     io::Error::other("the base was given up, because the target stalled or the member stops")
 }
 
-struct Paced<'a> {
+/// Reads the encoded base, and pauses after each read.
+struct PacedReader<'a> {
     context: &'a Context,
     stream: &'a Weak<Stream>,
     pacer: Pacer,
 }
 
-impl Read for Paced<'_> {
+impl Read for PacedReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        // The wait for the target since the last read is no work.
+        // The time since the last read was spent waiting for the target, and must not lengthen the pause.
         self.pacer.begin(self.context.now());
         let stream = self.stream.upgrade().ok_or_else(released)?;
         let read = stream.lock().expect("no holder of this lock panics").read(buf)?;

@@ -10,7 +10,7 @@ use trilith_engine::Root;
 use trilith_member::core::{EntryFeed, Handle, WallClock};
 use trilith_member::metrics::{BackupMetrics, Metrics};
 use trilith_member::pace::{Pacer, Urgency};
-use trilith_objects::Target;
+use trilith_objects::BackupTarget;
 
 use crate::piece::Settings;
 
@@ -33,9 +33,9 @@ pub struct Policy {
 
 #[derive(Debug, Clone)]
 pub(super) struct Context {
-    pub(super) target: Arc<dyn Target>,
+    pub(super) target: Arc<dyn BackupTarget>,
     pub(super) clock: Arc<dyn Clock>,
-    pub(super) tap: Arc<EntryFeed>,
+    pub(super) feed: Arc<EntryFeed>,
     pub(super) member: Weak<Handle>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) cluster_id: u64,
@@ -61,7 +61,7 @@ impl Context {
 
     /// Pauses between two slices of a job that writes or reads a whole base.
     pub(super) fn pause(&self, pacer: &mut Pacer) {
-        self.clock.pause(pacer.end(self.now(), self.tap.newest().index, Urgency::Background));
+        self.clock.pause(pacer.end(self.now(), self.feed.newest().index, Urgency::Background));
         pacer.begin(self.now());
     }
 
@@ -79,7 +79,7 @@ impl Context {
 
     /// The time since the member applied the entry after `index`. Zero if there is none.
     pub(super) fn lag_after(&self, index: u64) -> Duration {
-        self.tap.stamp_from(index.saturating_add(1)).map_or(Duration::ZERO, |stamp| self.since(stamp.micros))
+        self.feed.stamp_from(index.saturating_add(1)).map_or(Duration::ZERO, |stamp| self.since(stamp.micros))
     }
 
     /// The time since a reading of the wall clock.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::watchdog::WatchedTarget;
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(500);
-/// Each such time in which a job waits for the target without progress counts as a failure.
+/// A job that waits for the target without progress counts as one failure per interval.
 const STALL_REPORT_INTERVAL: Duration = Duration::from_secs(15);
 /// A job is abandoned after this time without progress. It keeps its thread, so the time doubles with each abandoned
 /// job that is still blocked.
@@ -48,16 +48,19 @@ impl Lane {
     }
 
     pub(super) fn begin(&mut self, job: WatchedTarget) {
+        assert!(self.running.is_none(), "a lane runs one job at a time");
         self.running = Some(job);
     }
 
     /// Ends the job, and keeps the backoff.
     pub(super) fn ended(&mut self) {
+        assert!(self.running.is_some(), "only the running job reports a result");
         self.running = None;
     }
 
     pub(super) fn succeeded(&mut self) {
-        (self.running, self.backoff, self.retry_at) = (None, Duration::ZERO, Duration::ZERO);
+        self.ended();
+        (self.backoff, self.retry_at) = (Duration::ZERO, Duration::ZERO);
     }
 
     pub(super) fn failed(&mut self, now: Duration) {
@@ -66,7 +69,7 @@ impl Lane {
     }
 
     /// Returns the stall of the running job, if a report is due.
-    pub(super) fn poll_stall(&mut self, now: Duration) -> Option<Stall> {
+    pub(super) fn stall_to_report(&mut self, now: Duration) -> Option<Stall> {
         let time = self.running.as_ref()?.stalled_for(now);
         self.reported = self.reported.min(time);
         if time < self.reported + STALL_REPORT_INTERVAL {

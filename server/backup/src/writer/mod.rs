@@ -1,8 +1,11 @@
 //! Writes a member's changes to an archive, continuously.
 //!
 //! [`Writer`] is a state machine beside the core, and never blocks. It hands out jobs in separate lanes, so that
-//! no other work delays the segments. It stores no state of its own: after a start, an election or a failure it looks
-//! at the archive, and continues where that ends.
+//! no other work delays the segments. It stores no state of its own: after a start, an election or a failure it polls
+//! the archive, and continues where that ends.
+//!
+//! Each lane runs one job at a time. Polls and backup segments share a lane, so each segment begins right after the
+//! position that the writer knows. Within a chain, no poll moves that position back, whatever the listing shows.
 
 mod base;
 mod check;
@@ -25,18 +28,18 @@ use std::time::Duration;
 use trilith_member::apply::members;
 use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
-use trilith_objects::Target;
+use trilith_objects::BackupTarget;
 
-use self::base::Upload;
-use self::check::Checked;
+use self::base::BaseUpload;
+use self::check::BaseCheck;
 use self::context::Context;
 pub use self::context::{Clock, Policy};
 use self::lane::{Lane, MAX_STALL};
 use self::position::Position;
 use self::report::Report;
 use self::role::{Role, SEARCH_INTERVAL};
-use self::search::Found;
-use self::segment::{Shipment, Shipped};
+use self::search::PollResult;
+use self::segment::{SegmentOutcome, SegmentUpload};
 use self::watchdog::WatchedTarget;
 use crate::error::PieceError;
 use crate::name::{BaseName, ChainId};
@@ -47,8 +50,8 @@ pub const STEP_INTERVAL: Duration = Duration::from_millis(100);
 const SEGMENT_INTERVAL: Duration = Duration::from_secs(1);
 /// Retention runs this often, and after each base.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(3600);
-/// This often, a look lists all segments since the newest base, and so finds deleted ones.
-const FULL_LOOK_INTERVAL: Duration = Duration::from_secs(3600);
+/// At this interval, a poll lists all segments since the newest base, and so finds deleted ones.
+const FULL_POLL_INTERVAL: Duration = Duration::from_secs(3600);
 /// Entries are given up after this many failed reads in a row.
 const MAX_FAILED_READS: u32 = 3;
 const MAX_SEGMENT_BACKOFF: Duration = Duration::from_secs(2);
@@ -73,11 +76,11 @@ pub struct JobResult(Outcome, WatchedTarget);
 
 #[derive(Debug)]
 enum Outcome {
-    Look(io::Result<Found>),
-    Segment(io::Result<Shipped>),
+    Poll(io::Result<PollResult>),
+    Segment(io::Result<SegmentOutcome>),
     Base(io::Result<()>),
     Retention(Result<(), retention::Failure>),
-    Check(io::Result<Checked>),
+    Check(io::Result<BaseCheck>),
 }
 
 /// Waits for a linearizable read point. Yields a chain if that proves it to be another history.
@@ -90,20 +93,22 @@ pub struct Writer {
     member: Arc<Handle>,
     role: Role,
     report: Report,
+    stepped_at: Duration,
     /// The last entry to be stored before a shutdown.
     closing_at: Option<u64>,
 
     // What is known about the archive.
     position: Option<Position>,
+    /// Chains of this cluster id that hold another history.
     foreign: Vec<ChainId>,
     barrier: Option<Barrier>,
-    /// The time of the last look. None if the position may be out of date.
-    looked_at: Option<Duration>,
-    /// Until then, a look may list only the newest segments.
+    /// The time of the last poll. None if the position may be out of date.
+    polled_at: Option<Duration>,
+    /// Until then, a poll may list only the newest segments.
     search_due: Duration,
-    full_look_due: Duration,
+    full_poll_due: Duration,
 
-    /// Runs looks and segments, which both move the position.
+    /// Runs polls and segments, which both move the position.
     changes: Lane,
     segment_due: Duration,
     failed_reads: u32,
@@ -113,7 +118,7 @@ pub struct Writer {
     is_writable: bool,
 
     bases: Lane,
-    upload: Option<Upload>,
+    upload: Option<BaseUpload>,
     /// A base that retention could not read back.
     damaged_base: Option<BaseName>,
     /// The size of the entries that this member has stored since the newest base.
@@ -133,11 +138,11 @@ impl Writer {
     pub fn new(
         core: &mut Core,
         config: &Config,
-        target: Arc<dyn Target>,
+        target: Arc<dyn BackupTarget>,
         policy: Policy,
         clock: Arc<dyn Clock>,
     ) -> Writer {
-        let (tap, member) = (core.tap(clock.clone()), Arc::new(core.handle()));
+        let (feed, member) = (core.tap(clock.clone()), Arc::new(core.handle()));
         let settings = Settings {
             min_lease_ttl: config.min_lease_ttl(),
             persist_lease_checkpoints: config.lease_checkpoint_persist,
@@ -147,7 +152,7 @@ impl Writer {
             context: Context {
                 target,
                 clock,
-                tap,
+                feed,
                 member: Arc::downgrade(&member),
                 metrics: member.metrics().clone(),
                 cluster_id: member.facts().cluster_id,
@@ -157,13 +162,14 @@ impl Writer {
             },
             member,
             report: Report::default(),
+            stepped_at: Duration::ZERO,
             closing_at: None,
             position: None,
             foreign: Vec::new(),
             barrier: None,
-            looked_at: None,
+            polled_at: None,
             search_due: Duration::ZERO,
-            full_look_due: Duration::ZERO,
+            full_poll_due: Duration::ZERO,
             changes: Lane::new(MAX_SEGMENT_BACKOFF),
             segment_due: Duration::ZERO,
             failed_reads: 0,
@@ -184,14 +190,18 @@ impl Writer {
 
     /// Returns the jobs that are due. They may run concurrently. `now` must never decrease.
     pub fn step(&mut self, now: Duration) -> Vec<Job> {
-        let (facts, is_ready) = (self.member.facts(), self.member.is_ready());
-        let is_leader = is_ready && facts.leader == facts.member_id;
+        assert!(now >= self.stepped_at, "the time of the steps never decreases");
+        self.stepped_at = now;
+
+        let (status, is_ready) = (self.member.facts(), self.member.is_ready());
+        let is_leader = is_ready && status.leader == status.member_id;
         if (is_leader || self.closing_at.is_none()) && self.role.observe_leadership(is_leader) {
-            self.looked_at = None;
+            // The previous leader may have stored more since the last poll.
+            self.polled_at = None;
         }
         self.role.observe_backlog(now, is_ready && self.is_behind());
         self.handle_stalls(now);
-        self.poll_barrier();
+        self.resolve_barrier();
         let restorable = self.position.and_then(|position| position.restorable).map(|end| end.point);
         self.report.update(&self.context, now, restorable, self.role.writes());
 
@@ -199,8 +209,9 @@ impl Writer {
         if !is_ready || self.barrier.is_some() || !self.changes.is_free(now) {
             return jobs;
         }
+
         match self.position.filter(|_| self.role.writes()) {
-            _ if self.is_look_due(now) => jobs.push(self.begin_look(now)),
+            _ if self.is_poll_due(now) => jobs.push(self.begin_poll(now)),
             Some(position) => {
                 jobs.extend(self.begin_segment(now, position));
                 jobs.extend(self.begin_base(now, position));
@@ -219,17 +230,18 @@ impl Writer {
         if matches!(outcome, Outcome::Base(_)) {
             self.upload = None;
         }
+
         let (lane, action, error) = match outcome {
-            Outcome::Look(Ok(found)) => return self.finish_look(now, found),
-            Outcome::Segment(Ok(shipped)) => return self.finish_segment(now, shipped),
+            Outcome::Poll(Ok(found)) => return self.finish_poll(now, found),
+            Outcome::Segment(Ok(outcome)) => return self.finish_segment(now, outcome),
             Outcome::Base(Ok(())) => {
-                self.looked_at = None;
+                self.polled_at = None;
                 return self.bases.succeeded();
             }
             Outcome::Retention(Ok(())) => return self.retention.succeeded(),
             Outcome::Check(Ok(checked)) => return self.finish_check(checked),
             Outcome::Check(Err(error)) => (&mut self.checks, "read the archive", error),
-            Outcome::Look(Err(error)) => {
+            Outcome::Poll(Err(error)) => {
                 self.role.stand_by();
                 (&mut self.changes, "read the archive", error)
             }
@@ -246,15 +258,16 @@ impl Writer {
                 (&mut self.retention, "delete expired pieces", io::Error::other(failure))
             }
         };
+
         lane.failed(now);
         self.report.failure(&self.context, now, action, &error);
         // A failed request may have had an effect.
-        self.looked_at = None;
+        self.polled_at = None;
     }
 
     /// Prepares a shutdown: the next steps store all entries so far without delay.
     pub fn close(&mut self) {
-        self.closing_at = Some(self.context.tap.newest().index);
+        self.closing_at = Some(self.context.feed.newest().index);
         self.segment_due = Duration::ZERO;
         self.hash_due = self.hash_due.saturating_sub(MAX_FINAL_HASH_TIME * PAUSE_PER_HASH_TIME);
     }
@@ -269,13 +282,13 @@ impl Writer {
     /// Reports the jobs that the target blocks, and releases what they hold up.
     fn handle_stalls(&mut self, now: Duration) {
         let lanes = [&mut self.changes, &mut self.bases, &mut self.retention, &mut self.checks];
-        let stalls = lanes.map(|lane| lane.poll_stall(now));
+        let stalls = lanes.map(|lane| lane.stall_to_report(now));
         for stall in stalls.iter().flatten() {
             let error =
                 io::Error::other(format!("the target has not responded for {} s", stall.time.as_secs()));
             self.report.failure(&self.context, now, "reach its target", &error);
             // An abandoned job may have had an effect.
-            self.looked_at.take_if(|_| stall.is_abandoned);
+            self.polled_at.take_if(|_| stall.is_abandoned);
         }
 
         let [changes, base, retention, _] = stalls;
@@ -303,72 +316,80 @@ impl Writer {
         }))
     }
 
-    fn finish_check(&mut self, Checked { lost, newest }: Checked) {
+    fn finish_check(&mut self, BaseCheck { lost, newest }: BaseCheck) {
         self.checks.succeeded();
         self.checked_base = newest;
         let Some(lost) = lost else { return };
         report::lost_base(&self.context, lost);
 
-        // Nothing counts as restorable until a look has shown what is left.
+        // Nothing counts as restorable until a poll has shown what is left.
         if let Some(position) = self.position.as_mut().filter(|position| position.base > newest) {
             (position.base, position.restorable) = (None, None);
         }
-        (self.looked_at, self.full_look_due) = (None, Duration::ZERO);
+        (self.polled_at, self.full_poll_due) = (None, Duration::ZERO);
     }
 
     fn is_behind(&self) -> bool {
-        self.position.is_none_or(|position| position.last() < self.context.tap.newest().index)
+        self.position.is_none_or(|position| position.last() < self.context.feed.newest().index)
     }
 
-    /// A writer looks just before its next segment, when those of a second writer reach further than its own.
-    fn is_look_due(&self, now: Duration) -> bool {
-        let next_look = |at| self.role.next_look(at, self.position, self.is_behind());
-        self.looked_at.is_none_or(|at| now >= next_look(at) && self.is_segment_due(now))
+    /// A writer polls just before its next segment. At that moment, a second writer's segments reach further than its
+    /// own, so the poll notices them.
+    fn is_poll_due(&self, now: Duration) -> bool {
+        let next_poll = |at| self.role.next_poll(at, self.position, self.is_behind());
+        self.polled_at.is_none_or(|at| now >= next_poll(at) && self.is_segment_due(now))
     }
 
     fn is_segment_due(&self, now: Duration) -> bool {
         now >= self.segment_due
-            || self.position.is_some_and(|position| self.context.tap.is_filling(position.written.last + 1))
+            || self.position.is_some_and(|position| self.context.feed.is_filling(position.written.last + 1))
     }
 
-    fn begin_look(&mut self, now: Duration) -> Job {
-        let is_current = self.looked_at.replace(now).is_some();
+    fn begin_poll(&mut self, now: Duration) -> Job {
+        let is_current = self.polled_at.replace(now).is_some();
         let may_follow = is_current && now < self.search_due && !self.role.is_substitute();
         if !may_follow {
             self.search_due = now + SEARCH_INTERVAL;
         }
 
         let (mut known, foreign, writes) = (self.position, self.foreign.clone(), self.role.writes());
-        if let Some(known) = known.as_mut().filter(|_| now >= self.full_look_due) {
-            (known.restorable, self.full_look_due) = (None, now + FULL_LOOK_INTERVAL);
+        if let Some(known) = known.as_mut().filter(|_| now >= self.full_poll_due) {
+            (known.restorable, self.full_poll_due) = (None, now + FULL_POLL_INTERVAL);
         }
         job(&self.context, &mut self.changes, move |context| {
             let followed = known.filter(|_| may_follow).map(|known| search::follow(context, known, writes));
-            Outcome::Look(match followed.and_then(Result::transpose) {
-                Some(position) => position.map(Found::Chain),
+            Outcome::Poll(match followed.and_then(Result::transpose) {
+                Some(position) => position.map(PollResult::Chain),
                 None => search::run(context, known, &foreign, writes),
             })
         })
     }
 
-    fn finish_look(&mut self, now: Duration, found: Found) {
+    fn finish_poll(&mut self, now: Duration, found: PollResult) {
         // The backoff stays, since a target that lists may still refuse to store.
         self.changes.ended();
-        // Counting from the end leaves time for segments even if looks are slow.
-        self.looked_at = self.looked_at.and(Some(now));
+        // Counting from the end leaves time for segments even if polls are slow.
+        self.polled_at = self.polled_at.and(Some(now));
         if let Ok(members) = members::list(self.member.root().view()) {
             let own_id = self.member.facts().member_id;
             self.role.observe_rank(members.iter().filter(|member| member.id < own_id).count(), members.len());
         }
 
         match found {
-            Found::Chain(position) => {
+            PollResult::Chain(position) => {
                 let known = self.position.replace(position).filter(|known| known.chain == position.chain);
+                if let Some(known) = known {
+                    assert!(position.written >= known.written, "a poll never moves the end of a chain back");
+                    assert!(position.next_number >= known.next_number, "segment numbers only grow");
+                }
+
                 self.role.observe_backlog(now, self.is_behind());
                 match known.is_some_and(|known| known.written.last == position.written.last) {
                     true => self.role.observe_no_progress(now),
                     false => self.role.observe_progress(now, self.context.lag_after(position.last())),
                 }
+
+                // Report a gap only in the poll that finds it.
                 if let Some(end) = position.restorable.filter(|_| position.lacks_base())
                     && known.is_none_or(|known| !known.lacks_base())
                 {
@@ -378,24 +399,25 @@ impl Writer {
                     (self.replay_bytes, self.retention_due) = (0, now);
                 }
             }
-            Found::Ahead { chain, last } => {
+            PollResult::Ahead { chain, last } => {
                 self.role.stand_by();
+                // After a linearizable read, a member that merely lagged has applied `last`.
                 let member = self.member.clone();
                 self.barrier = Some(Box::pin(async move {
                     (member.read_point().await.is_ok() && member.facts().applied < last).then_some(chain)
                 }));
                 self.changes.failed(now);
-                self.looked_at = None;
+                self.polled_at = None;
             }
-            Found::Mixed(chain) => self.avoid(chain),
-            Found::Nothing { chain, gap_after } => {
+            PollResult::TwoHistories(chain) => self.avoid(chain),
+            PollResult::Nothing { chain, gap_after } => {
                 self.role.observe_no_progress(now);
                 if self.role.writes() {
                     if let Some(point) = gap_after {
                         report::gap(&self.context, point, "the log no longer reaches back to the last chain");
                     }
                     log::info!(chain:%; "the backup has no chain that this member's log continues; starting one");
-                    self.position = Some(Position::of_new_chain(chain, &self.context.tap));
+                    self.position = Some(Position::of_new_chain(chain, &self.context.feed));
                 }
             }
         }
@@ -407,10 +429,10 @@ impl Writer {
             log::error!(chain:%; "a copy of this cluster writes to its backup; give the copy another target");
         }
         self.foreign.push(chain);
-        self.looked_at = None;
+        self.polled_at = None;
     }
 
-    fn poll_barrier(&mut self) {
+    fn resolve_barrier(&mut self) {
         if let Some(barrier) = &mut self.barrier
             && let Poll::Ready(foreign) = barrier.as_mut().poll(&mut task::Context::from_waker(Waker::noop()))
         {
@@ -422,23 +444,28 @@ impl Writer {
     }
 
     fn begin_segment(&mut self, now: Duration, position: Position) -> Option<Job> {
-        if self.context.tap.newest().index <= position.written.last || !self.is_segment_due(now) {
+        if self.context.feed.newest().index <= position.written.last || !self.is_segment_due(now) {
             return None;
         }
+
         self.segment_due = now + SEGMENT_INTERVAL;
-        let shipment = Shipment::new(&self.context, position, now >= self.hash_due);
-        Some(job(&self.context, &mut self.changes, move |context| Outcome::Segment(shipment.run(context))))
+        let upload = SegmentUpload::new(&self.context, position, now >= self.hash_due);
+        Some(job(&self.context, &mut self.changes, move |context| Outcome::Segment(upload.run(context))))
     }
 
-    fn finish_segment(&mut self, now: Duration, shipped: Shipped) {
+    fn finish_segment(&mut self, now: Duration, outcome: SegmentOutcome) {
         self.changes.succeeded();
         let failed_reads = std::mem::take(&mut self.failed_reads) + 1;
         let position = self.position.as_mut().expect("segments are written only to a known chain");
-        match shipped {
-            Shipped::Stored { name, entry_bytes, hash_time } => {
+        match outcome {
+            SegmentOutcome::Stored { name, entry_bytes, hash_time } => {
+                assert_eq!(name.chain, position.chain, "the chain stays the same during an upload");
+                assert_eq!(name.first, position.written.last + 1, "a writer's segments are contiguous");
+                assert_eq!(name.number, position.next_number, "a writer's segments are numbered in order");
                 position.add(&name);
                 self.is_writable = true;
                 self.replay_bytes += entry_bytes;
+
                 if let Some(took) = hash_time {
                     // The interval grows in steps, since a single slow hash may only have waited for a processor.
                     let limit = (self.hash_interval * 4).clamp(2 * SEGMENT_INTERVAL, MAX_HASH_INTERVAL);
@@ -446,36 +473,38 @@ impl Writer {
                     self.hash_due = now + self.hash_interval;
                 }
             }
-            Shipped::Postponed => self.changes.failed(now),
-            Shipped::Lost(_) if failed_reads < MAX_FAILED_READS => {
+            SegmentOutcome::Postponed => self.changes.failed(now),
+            SegmentOutcome::Lost(_) if failed_reads < MAX_FAILED_READS => {
                 self.failed_reads = failed_reads;
                 self.changes.failed(now);
             }
-            Shipped::Lost(cause) => {
+            SegmentOutcome::Lost(cause) => {
                 report::gap(&self.context, position.written.point, &cause);
-                position.skip_gap(&self.context.tap);
+                position.skip_gap(&self.context.feed);
                 self.segment_due = now;
             }
         }
     }
 
     fn begin_base(&mut self, now: Duration, position: Position) -> Option<Job> {
-        let (context, facts) = (&self.context, self.member.facts());
-        let max_replay_bytes = MIN_REPLAY_BYTES.max(facts.db_size_in_use * REPLAY_BYTES_PER_STORE_BYTE);
+        let (context, status) = (&self.context, self.member.facts());
+        let max_replay_bytes = MIN_REPLAY_BYTES.max(status.db_size_in_use * REPLAY_BYTES_PER_STORE_BYTE);
         let is_outdated = position.base.is_some_and(|base| {
             // A base from a clock that was far ahead must not postpone the next one.
             let age = Duration::from_micros(context.clock.micros().abs_diff(base.point.micros));
             let is_old = age >= context.policy.base_interval || self.replay_bytes > max_replay_bytes;
-            (is_old && base.point.index < facts.applied) || self.damaged_base == Some(base)
+            (is_old && base.point.index < status.applied) || self.damaged_base == Some(base)
         });
+
         let is_due = position.lacks_base() || (is_outdated && self.closing_at.is_none());
         // A base must not end before the segments begin, and should not pin a root for a target that fails.
-        let may_begin = position.written.last == facts.applied
-            || (position.written.last < facts.applied && self.is_writable);
+        let may_begin = position.written.last == status.applied
+            || (position.written.last < status.applied && self.is_writable);
         if !(is_due && may_begin && self.bases.is_free(now)) {
             return None;
         }
-        let (upload, store) = Upload::new(position.chain);
+
+        let (upload, store) = BaseUpload::new(position.chain);
         self.upload = Some(upload);
         Some(job(&self.context, &mut self.bases, move |context| Outcome::Base(store(context))))
     }

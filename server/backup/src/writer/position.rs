@@ -6,7 +6,7 @@
 use std::io;
 
 use trilith_member::core::{EntryFeed, Stamp};
-use trilith_objects::Target;
+use trilith_objects::BackupTarget;
 
 use crate::catalog::Chain;
 use crate::name::{BaseName, ChainId, Point, SegmentName};
@@ -20,7 +20,7 @@ pub(super) fn point_of(Stamp { index, revision, micros }: Stamp) -> Point {
 pub(super) struct End {
     /// The last entry.
     pub(super) last: u64,
-    /// The newest mark up to that entry.
+    /// The newest sample up to that entry.
     pub(super) point: Point,
 }
 
@@ -35,8 +35,8 @@ impl End {
 
     /// Where segments begin without a predecessor. They include a request, by whose unique id other members recognise
     /// the chain even if the cluster stays idle.
-    fn fresh(tap: &EntryFeed) -> End {
-        End::at(point_of(tap.stamp_before_request().unwrap_or_else(|| tap.newest())))
+    fn fresh(feed: &EntryFeed) -> End {
+        End::at(point_of(feed.stamp_before_request().unwrap_or_else(|| feed.newest())))
     }
 }
 
@@ -53,32 +53,35 @@ pub(super) struct Position {
 }
 
 impl Position {
-    pub(super) fn of_new_chain(chain: ChainId, tap: &EntryFeed) -> Position {
-        Position { chain, written: End::fresh(tap), next_number: 0, base: None, restorable: None }
+    pub(super) fn of_new_chain(chain: ChainId, feed: &EntryFeed) -> Position {
+        Position { chain, written: End::fresh(feed), next_number: 0, base: None, restorable: None }
     }
 
     /// Lists a chain backwards, to its newest base or to what is `known` to be restorable. None if the chain is
     /// empty and unknown.
     pub(super) fn list(
-        target: &dyn Target,
+        target: &dyn BackupTarget,
         id: ChainId,
         known: Option<Position>,
     ) -> io::Result<Option<Position>> {
         let mut chain = Chain::list_bases(target, id)?;
         let base = chain.bases.last().copied();
         let at_base = base.map(|base| End::at(base.point));
-        let vouched = known.filter(|known| known.base == base).and_then(|known| known.restorable);
+        let known_end = known.filter(|known| known.base == base).and_then(|known| known.restorable);
         let mut restorable = at_base;
+
         while let Some(group) = chain.groups.pop() {
             chain.list_group(target, group)?;
             let (Some(first), Some(last)) = (chain.segments.first(), chain.last_segment()) else { continue };
-            // Earlier looks vouch only for the groups that this one does not list.
-            let vouched = vouched.filter(|end| !chain.groups.is_empty() && end.last <= last.last);
-            restorable = at_base.max(vouched.map(|end| end.min(End::of(first))));
+
+            // The result of earlier polls counts only for the groups that this one does not list.
+            let known_end = known_end.filter(|end| !chain.groups.is_empty() && end.last <= last.last);
+            restorable = at_base.max(known_end.map(|end| end.min(End::of(first))));
             if restorable.is_none_or(|end| first.first <= end.last + 1) {
                 break;
             }
         }
+
         let written = known.map(|known| known.written).or(chain.last_segment().map(End::of)).or(at_base);
         let next_number = known.map_or(0, |known| known.next_number);
         Ok(written.map(|written| {
@@ -90,6 +93,9 @@ impl Position {
 
     /// Accounts for a stored segment.
     pub(super) fn add(&mut self, segment: &SegmentName) {
+        assert_eq!(segment.chain, self.chain, "a position covers one chain");
+        assert!(segment.point.index <= segment.last, "a segment's name has no sample beyond its end");
+
         self.written = self.written.max(End::of(segment));
         self.next_number = self.next_number.max(segment.number.saturating_add(1));
         if let Some(end) = self.restorable.as_mut().filter(|end| continues(segment, end.last)) {
@@ -98,9 +104,9 @@ impl Position {
     }
 
     /// Gives up the entries after `written`. Continues at a base beyond them, or else at the present.
-    pub(super) fn skip_gap(&mut self, tap: &EntryFeed) {
+    pub(super) fn skip_gap(&mut self, feed: &EntryFeed) {
         let beyond = self.restorable.filter(|end| end.last > self.written.last);
-        self.written = beyond.unwrap_or_else(|| End::fresh(tap));
+        self.written = beyond.unwrap_or_else(|| End::fresh(feed));
     }
 
     /// The newest entry that any piece covers.

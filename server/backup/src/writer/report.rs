@@ -32,6 +32,7 @@ impl Report {
         metrics.age_seconds.set(age as i64);
         metrics.revision.set(revision);
         metrics.writing.set(i64::from(writing));
+
         let is_first = restorable.is_some() && !std::mem::replace(&mut self.has_been_restorable, true);
         if is_first || now >= self.logged_at + LOG_INTERVAL {
             self.logged_at = now;
@@ -65,7 +66,7 @@ pub(super) fn lost_base(context: &Context, base: BaseName) {
 }
 
 fn age(context: &Context, restorable: Option<Point>) -> Duration {
-    let at_start = context.tap.stamp_from(0).unwrap_or_default();
+    let at_start = context.feed.stamp_from(0).unwrap_or_default();
     match restorable {
         None => context.since(at_start.micros),
         // An earlier process has applied the next entry, at an unknown time.

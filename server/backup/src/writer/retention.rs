@@ -1,13 +1,13 @@
 //! Deletes the pieces that the policy no longer needs.
 //!
 //! Only recognised names in chains of this cluster id are deleted. No base is deleted before the newest one has been
-//! read back intact. Bases go before their segments, so an interrupted run leaves nothing that only looks restorable.
+//! read back intact. Bases go before their segments, so an interrupted run leaves nothing that only appears restorable.
 
 use std::io;
 use std::time::Duration;
 
 use trilith_member::pace::Pacer;
-use trilith_objects::Target;
+use trilith_objects::BackupTarget;
 
 use super::context::{Context, Policy};
 use super::search::chains_of_cluster;
@@ -35,14 +35,21 @@ pub(super) fn run(context: &Context, id: ChainId) -> Result<(), Failure> {
     let ages: Vec<Duration> = chain.bases.iter().map(|base| context.since(base.point.micros)).collect();
     let expired = expired_bases(policy, &ages);
     let predecessors = expired_predecessors(context, newest)?;
+
     if expired > 0 || !predecessors.is_empty() {
         read_back(context, newest).map_err(|error| Failure::ReadBack(*newest, error))?;
         log::info!(bases = expired, chains = predecessors.len(); "deleting expired backups");
     }
+
     for chain in predecessors {
+        assert!(
+            chain.id < id && chain.id.cluster == id.cluster,
+            "only earlier chains of this cluster expire"
+        );
         delete(target, chain.bases.iter())?;
         delete_segments(target, chain, u64::MAX)?;
     }
+
     delete(target, chain.bases[..expired].iter())?;
     let oldest_kept = chain.bases[expired].point.index;
     Ok(delete_segments(target, chain, oldest_kept)?)
@@ -63,7 +70,9 @@ fn is_too_old(policy: &Policy, age: Duration) -> bool {
 fn expired_bases(policy: &Policy, ages: &[Duration]) -> usize {
     let by_age = ages.iter().skip(1).take_while(|age| is_too_old(policy, **age)).count();
     let by_count = if policy.max_bases == 0 { 0 } else { ages.len().saturating_sub(policy.max_bases) };
-    by_age.min(MAX_AGED_BASES_PER_RUN).max(by_count)
+    let expired = by_age.min(MAX_AGED_BASES_PER_RUN).max(by_count);
+    assert!(expired < ages.len(), "the newest base never expires");
+    expired
 }
 
 /// Earlier chains expire only by age, counted from the start of their successor, and once the own base has reached
@@ -94,7 +103,7 @@ fn read_back(context: &Context, name: &BaseName) -> Result<(), PieceError> {
 }
 
 /// Deletes the segments that end before an entry.
-fn delete_segments(target: &dyn Target, mut chain: Chain, index: u64) -> io::Result<()> {
+fn delete_segments(target: &dyn BackupTarget, mut chain: Chain, index: u64) -> io::Result<()> {
     for group in std::mem::take(&mut chain.groups) {
         chain.segments.clear();
         chain.list_group(target, group)?;
@@ -106,7 +115,7 @@ fn delete_segments(target: &dyn Target, mut chain: Chain, index: u64) -> io::Res
     Ok(())
 }
 
-fn delete(target: &dyn Target, names: impl Iterator<Item = impl ToString>) -> io::Result<()> {
+fn delete(target: &dyn BackupTarget, names: impl Iterator<Item = impl ToString>) -> io::Result<()> {
     let names: Vec<String> = names.map(|name| name.to_string()).collect();
     if names.is_empty() { Ok(()) } else { target.delete(&names) }
 }

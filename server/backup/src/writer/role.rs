@@ -1,27 +1,27 @@
-//! Decides whether this member writes the backup, and when it looks at the archive.
+//! Decides whether this member writes the backup, and when it polls the archive.
 //!
 //! The leader writes. Another member substitutes for it if the archive stays behind, and stops when it sees pieces
 //! that it has not written. Two writers only waste work, so the members need no agreement.
 //!
-//! Listings cost money. So a member that does not write looks when it would have to take over, and rarely otherwise.
+//! Listings cost money. So a member that does not write polls when it would have to take over, and rarely otherwise.
 
 use std::time::Duration;
 
 use super::position::Position;
 
 /// A member substitutes after this time without progress, plus a share of `MAX_STAGGER` that its rank selects.
-/// With `MIN_WAIT`, that stays below the documented 25 seconds.
-const MIN_PATIENCE: Duration = Duration::from_secs(19);
+/// With `MIN_WAIT_AFTER_PROGRESS`, that stays below the documented 25 seconds.
+const MIN_TAKEOVER_DELAY: Duration = Duration::from_secs(19);
 const MAX_STAGGER: Duration = Duration::from_secs(2);
-/// The shortest time between a look that finds progress and a takeover. A writer stores several segments in it.
-const MIN_WAIT: Duration = Duration::from_secs(3);
-/// The time between looks of a member that knows no chain.
-const NO_CHAIN_LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// The time between looks of a substitute, and of other members while the writer catches up or stores a first base.
-const BUSY_LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// The time between all other looks of a writer. They notice a second writer, or deleted segments.
-const WRITER_LOOK_INTERVAL: Duration = Duration::from_secs(60);
-/// This often, a look of any member also lists the chains and bases.
+/// The shortest time between a poll that finds progress and a takeover. A writer stores several segments in it.
+const MIN_WAIT_AFTER_PROGRESS: Duration = Duration::from_secs(3);
+/// The time between polls of a member that knows no chain.
+const NO_CHAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between polls of a substitute, and of other members while the writer catches up or stores a first base.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between all other polls of a writer. They notice a second writer, or deleted segments.
+const WRITER_POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// At this interval, a poll of any member also lists the chains and bases.
 pub(super) const SEARCH_INTERVAL: Duration = Duration::from_secs(600);
 /// The time between checks of the newest base.
 const WRITER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -29,10 +29,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct Role {
-    patience: Duration,
+    takeover_delay: Duration,
     is_leader: bool,
     is_substitute: bool,
-    /// A look that finds no progress from this time on makes the member a substitute.
+    /// A poll that finds no progress from this time on makes the member a substitute.
     takeover_at: Option<Duration>,
     observed_at: Duration,
     /// The archive was far behind at its last progress.
@@ -42,7 +42,7 @@ pub(super) struct Role {
 impl Role {
     pub(super) fn new() -> Role {
         Role {
-            patience: MIN_PATIENCE,
+            takeover_delay: MIN_TAKEOVER_DELAY,
             is_leader: false,
             is_substitute: false,
             takeover_at: None,
@@ -69,25 +69,26 @@ impl Role {
 
     /// Records how many of the cluster's members have a lower id. It keeps them from taking over at the same time.
     pub(super) fn observe_rank(&mut self, rank: usize, members: usize) {
-        self.patience =
-            MIN_PATIENCE + MAX_STAGGER * rank as u32 / members.saturating_sub(1).max(rank).max(1) as u32;
+        self.takeover_delay = MIN_TAKEOVER_DELAY
+            + MAX_STAGGER * rank as u32 / members.saturating_sub(1).max(rank).max(1) as u32;
     }
 
-    /// Records whether the member has entries that the archive lacked at the last look.
+    /// Records whether the member has entries that the archive lacked at the last poll.
     pub(super) fn observe_backlog(&mut self, now: Duration, is_behind: bool) {
         self.takeover_at =
-            (is_behind && !self.writes()).then(|| self.takeover_at.unwrap_or(now + self.patience));
+            (is_behind && !self.writes()).then(|| self.takeover_at.unwrap_or(now + self.takeover_delay));
     }
 
-    /// Records a look that found new pieces of another writer. `lag` is the age of the oldest entry that they lack.
+    /// Records a poll that found new pieces of another writer. `lag` is the age of the oldest entry that they lack.
     pub(super) fn observe_progress(&mut self, now: Duration, lag: Duration) {
-        // The other writer may have stopped right after that entry appeared, but not before the previous look.
+        // The other writer may have stopped right after that entry appeared, but not before the previous poll.
         let longest_stall = lag.min(now - std::mem::replace(&mut self.observed_at, now));
-        self.takeover_at = Some(now + self.patience.saturating_sub(longest_stall).max(MIN_WAIT));
-        (self.is_substitute, self.is_catching_up) = (false, lag >= BUSY_LOOK_INTERVAL);
+        self.takeover_at =
+            Some(now + self.takeover_delay.saturating_sub(longest_stall).max(MIN_WAIT_AFTER_PROGRESS));
+        (self.is_substitute, self.is_catching_up) = (false, lag >= BUSY_POLL_INTERVAL);
     }
 
-    /// Records a look that found no new pieces of another writer.
+    /// Records a poll in which no other member had uploaded anything.
     pub(super) fn observe_no_progress(&mut self, now: Duration) {
         self.observed_at = now;
         if self.takeover_at.take_if(|at| now >= *at).is_some() {
@@ -105,20 +106,20 @@ impl Role {
         if self.writes() { WRITER_CHECK_INTERVAL } else { CHECK_INTERVAL }
     }
 
-    /// When the look after the one at `looked_at` is due.
-    pub(super) fn next_look(
+    /// When the poll after the one at `polled_at` is due.
+    pub(super) fn next_poll(
         &self,
-        looked_at: Duration,
+        polled_at: Duration,
         position: Option<Position>,
         is_behind: bool,
     ) -> Duration {
         let interval = match position {
-            _ if self.is_substitute && is_behind => BUSY_LOOK_INTERVAL,
-            _ if self.writes() => WRITER_LOOK_INTERVAL,
-            None => NO_CHAIN_LOOK_INTERVAL,
-            Some(position) if position.lacks_base() || self.is_catching_up => BUSY_LOOK_INTERVAL,
+            _ if self.is_substitute && is_behind => BUSY_POLL_INTERVAL,
+            _ if self.writes() => WRITER_POLL_INTERVAL,
+            None => NO_CHAIN_POLL_INTERVAL,
+            Some(position) if position.lacks_base() || self.is_catching_up => BUSY_POLL_INTERVAL,
             Some(_) => SEARCH_INTERVAL,
         };
-        (looked_at + interval).min(self.takeover_at.unwrap_or(Duration::MAX))
+        (polled_at + interval).min(self.takeover_at.unwrap_or(Duration::MAX))
     }
 }

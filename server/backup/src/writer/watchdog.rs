@@ -1,4 +1,4 @@
-//! Notices a job that waits for the target in vain, and cuts it off.
+//! Notices a job that the target blocks, and makes its further calls fail.
 //!
 //! A blocked system call cannot be interrupted, so the writer observes its jobs from outside. Only the time since the
 //! last progress counts: a transfer may take any time while it moves.
@@ -7,7 +7,7 @@ use std::io::{self, BufRead, Read};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use trilith_objects::{Listing, Target};
+use trilith_objects::{BackupTarget, Listing};
 
 /// A deletion shows progress after this many objects.
 const NAMES_PER_DELETION: usize = 32;
@@ -25,12 +25,12 @@ struct State {
 /// One job's view of the target. Clones share their state.
 #[derive(Debug, Clone)]
 pub(super) struct WatchedTarget {
-    target: Arc<dyn Target>,
+    target: Arc<dyn BackupTarget>,
     state: Arc<Mutex<State>>,
 }
 
 impl WatchedTarget {
-    pub(super) fn new(target: Arc<dyn Target>) -> WatchedTarget {
+    pub(super) fn new(target: Arc<dyn BackupTarget>) -> WatchedTarget {
         WatchedTarget { target, state: Arc::default() }
     }
 
@@ -76,7 +76,7 @@ impl WatchedTarget {
     }
 }
 
-impl Target for WatchedTarget {
+impl BackupTarget for WatchedTarget {
     fn put(&self, name: &str, content: &mut dyn BufRead) -> io::Result<()> {
         self.call(true, || self.target.put(name, &mut Content { content, watched: self }))
     }
@@ -102,7 +102,7 @@ impl Target for WatchedTarget {
     }
 }
 
-/// The content of a put. The time that it takes to produce is no wait for the target.
+/// The content of a put. The time that it takes to produce does not count as waiting for the target.
 struct Content<'a> {
     content: &'a mut dyn BufRead,
     watched: &'a WatchedTarget,

@@ -9,7 +9,7 @@ use trilith_backup::*;
 use trilith_disk::sim::SimDisk;
 use trilith_engine::{KeyRange, Options, Store};
 use trilith_member::apply::command::{self, Command};
-use trilith_objects::{Folder, Target};
+use trilith_objects::{BackupTarget, Folder};
 use trilith_proto::etcdserverpb as pb;
 
 pub(crate) const CHAIN: ChainId = ChainId { cluster: 0xc1, id: 7 };
@@ -31,7 +31,7 @@ fn options() -> Options {
 pub(crate) struct Fixture {
     pub(crate) target: Folder,
     /// The data of each entry and the state after it, by index. Entry N has the time 10 N.
-    pub(crate) log: Vec<(Bytes, Mark)>,
+    pub(crate) log: Vec<(Bytes, Sample)>,
     store: Store,
 }
 
@@ -65,7 +65,7 @@ impl Fixture {
     fn append(&mut self, data: Bytes) {
         let (index, view) = (self.log.len() as u64, self.store.view());
         let point = Point { index, revision: view.revision(), micros: 10 * index };
-        self.log.push((data, Mark { point, hash: Some(Hash::of(view).unwrap()), uncompacted_hash: None }));
+        self.log.push((data, Sample { point, hash: Some(Hash::of(view).unwrap()), uncompacted_hash: None }));
         self.store.set_applied(index, 1);
     }
 
@@ -105,26 +105,31 @@ impl Fixture {
             .unwrap();
     }
 
-    /// Stores a segment with a mark for each entry, and a hash for the last.
+    /// Stores a segment with a sample for each entry, and a hash for the last.
     pub(crate) fn segment(&self, indexes: RangeInclusive<u64>) -> SegmentName {
         let (first, last) = indexes.into_inner();
         let entries = &self.log[first as usize..=last as usize];
-        let mut marks: Vec<_> = entries.iter().map(|entry| entry.1).collect();
-        marks.iter_mut().rev().skip(1).for_each(|mark| mark.hash = None);
-        let name =
-            SegmentName { chain: CHAIN, first, last, number: first * 50, point: marks.last().unwrap().point };
-        self.write_segment(name, &marks, entries.iter().map(|entry| &*entry.0)).unwrap();
+        let mut samples: Vec<_> = entries.iter().map(|entry| entry.1).collect();
+        samples.iter_mut().rev().skip(1).for_each(|sample| sample.hash = None);
+        let name = SegmentName {
+            chain: CHAIN,
+            first,
+            last,
+            number: first * 50,
+            point: samples.last().unwrap().point,
+        };
+        self.write_segment(name, &samples, entries.iter().map(|entry| &*entry.0)).unwrap();
         name
     }
 
     pub(crate) fn write_segment<'a>(
         &self,
         name: SegmentName,
-        marks: &[Mark],
+        samples: &[Sample],
         entries: impl IntoIterator<Item = &'a [u8]>,
     ) -> io::Result<()> {
         let entries = entries.into_iter().map(|data| (1, data));
-        self.target.put(&name.to_string(), &mut encode_segment(&name, SETTINGS, marks, entries)?)
+        self.target.put(&name.to_string(), &mut encode_segment(&name, SETTINGS, samples, entries)?)
     }
 
     pub(crate) fn read(&self, name: impl ToString) -> Vec<u8> {
@@ -163,10 +168,10 @@ impl Fixture {
     /// Asserts that a goal gives the state after the entry `index`.
     #[track_caller]
     pub(crate) fn assert_restores(&self, goal: Goal, index: u64) -> Restored {
-        let (restored, mark) = (self.restore(goal).unwrap(), self.log[index as usize].1);
+        let (restored, sample) = (self.restore(goal).unwrap(), self.log[index as usize].1);
         let view = restored.root.view();
         let found = (restored.root.applied().0, view.revision(), Hash::of(view).ok());
-        assert_eq!(found, (index, mark.point.revision, mark.hash), "{goal:?}");
+        assert_eq!(found, (index, sample.point.revision, sample.hash), "{goal:?}");
         restored
     }
 }

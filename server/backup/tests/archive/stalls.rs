@@ -14,7 +14,7 @@ use trilith_member::config::Config;
 use trilith_member::core::{Core, WallClock};
 use trilith_member::metrics::BackupMetrics;
 use trilith_member::runtime::Inline;
-use trilith_objects::{Folder, Listing, Target};
+use trilith_objects::{BackupTarget, Folder, Listing};
 use trilith_testkit::TempDir;
 
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ impl BlockingTarget {
     }
 }
 
-impl Target for BlockingTarget {
+impl BackupTarget for BlockingTarget {
     fn put(&self, name: &str, content: &mut dyn BufRead) -> io::Result<()> {
         let mut start = Vec::new();
         while name.ends_with(".base") && self.blocks_bases.load(Ordering::Relaxed) && self.block() {

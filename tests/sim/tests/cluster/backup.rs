@@ -8,7 +8,7 @@ use trilith_backup::{Chain, Goal, Segment, encode_segment};
 use trilith_member::config::Config;
 use trilith_member::metrics::BackupMetrics;
 use trilith_member::service;
-use trilith_objects::Target;
+use trilith_objects::BackupTarget;
 use trilith_sim::{Crash, SimTarget, World, small_config};
 
 use crate::messages::put;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 
 use trilith_backup::{Chain, ChainId, SegmentName};
-use trilith_objects::{Listing, Target};
+use trilith_objects::{BackupTarget, Listing};
 
 const PARALLEL_REQUESTS: usize = 16;
 /// The rest of a longer object is downloaded when it is needed.
@@ -17,12 +17,12 @@ type Download = JoinHandle<io::Result<Box<dyn Read + Send>>>;
 /// A target that begins to download segments before they are requested.
 #[derive(Debug)]
 pub(super) struct ReadAhead {
-    target: Arc<dyn Target>,
+    target: Arc<dyn BackupTarget>,
     downloads: Mutex<HashMap<String, Download>>,
 }
 
 impl ReadAhead {
-    pub(super) fn new(target: Arc<dyn Target>) -> ReadAhead {
+    pub(super) fn new(target: Arc<dyn BackupTarget>) -> ReadAhead {
         ReadAhead { target, downloads: Mutex::default() }
     }
 
@@ -52,7 +52,7 @@ impl ReadAhead {
     }
 }
 
-impl Target for ReadAhead {
+impl BackupTarget for ReadAhead {
     fn get(&self, name: &str) -> io::Result<Box<dyn Read + Send>> {
         match self.downloads().remove(name) {
             Some(download) => download.join().expect("a download does not panic"),
@@ -74,7 +74,7 @@ impl Target for ReadAhead {
 }
 
 /// Like [`Chain::list`], but lists several groups at once.
-pub(super) fn list(target: &dyn Target, id: ChainId) -> io::Result<Chain> {
+pub(super) fn list(target: &dyn BackupTarget, id: ChainId) -> io::Result<Chain> {
     let mut chain = Chain::list_bases(target, id)?;
     let list_group = |group| {
         let mut part = Chain { id, bases: Vec::new(), segments: Vec::new(), groups: Vec::new(), bytes: 0 };

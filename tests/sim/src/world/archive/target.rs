@@ -5,7 +5,7 @@ use std::io::{self, BufRead, Read};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Buf, Bytes};
-use trilith_objects::{Listing, Object, Target};
+use trilith_objects::{BackupTarget, Listing, Object};
 
 /// What happens to the requests of a job.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl SimTarget {
     }
 }
 
-impl Target for SimTarget {
+impl BackupTarget for SimTarget {
     fn put(&self, name: &str, content: &mut dyn BufRead) -> io::Result<()> {
         let mut bytes = Vec::new();
         content.read_to_end(&mut bytes)?;

@@ -87,6 +87,7 @@ impl Jwt {
             |value: serde_json::Result<Vec<u8>>| BASE64.encode(value.expect("plain structs always encode"));
         let header = json(serde_json::to_vec(&Header { alg: self.method, typ: "JWT" }));
         let mut token = format!("{header}.{}", json(serde_json::to_vec(&claims)));
+
         let signature = self.key.sign(token.as_bytes())?.ok_or(status::VERIFY_ONLY)?;
         token.push('.');
         BASE64.encode_string(signature, &mut token);
@@ -97,15 +98,18 @@ impl Jwt {
         if let Some((identity, expiry)) = self.cache().get(token) {
             return (now < *expiry).then(|| identity.clone());
         }
+
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         let header = BASE64.decode(header).ok()?;
+        // The flags choose the method, never the token.
         if serde_json::from_slice::<Header<'_>>(&header).ok()?.alg != self.method {
             return None;
         }
         if !self.key.verify(signed.as_bytes(), &BASE64.decode(signature).ok()?) {
             return None;
         }
+
         let claims: Claims = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
         if claims.nbf.is_some_and(|from| (now as f64) < from) {
             return None;
@@ -115,6 +119,7 @@ impl Jwt {
         if now >= expiry {
             return None;
         }
+
         let mut cache = self.cache();
         if cache.len() >= CACHED_TOKENS_MAX {
             cache.clear();

@@ -16,7 +16,7 @@ use sha2::{Sha256, Sha384, Sha512};
 use trilith_member::status::Status;
 use trilith_tls::pem;
 
-use super::der;
+use super::key_formats;
 
 /// A key with its method.
 pub(super) enum Key {
@@ -72,7 +72,7 @@ impl Files {
         }
         let der = pem::private_key(&self.private, &self.private_path)
             .map_err(|error| format!("auth: {}: {error}", self.private_path.display()))?;
-        Ok(Some(der::pkcs8(&der).map(<[u8]>::to_vec).unwrap_or(der)))
+        Ok(Some(key_formats::pkcs8(&der).map(<[u8]>::to_vec).unwrap_or(der)))
     }
 
     /// The public key from its file, or else that of the private key. If both exist, they must match.
@@ -80,8 +80,9 @@ impl Files {
         if self.public.is_empty() {
             return derived_public.ok_or_else(|| MISSING.to_owned());
         }
+
         let blocks = pem::blocks(&self.public).map_err(|error| format!("auth: the public key: {error}"))?;
-        let public = blocks.first().and_then(|block| der::public_key(&block.der));
+        let public = blocks.first().and_then(|block| key_formats::public_key(&block.der));
         let public = public.ok_or("auth: the public key cannot be read")?;
         match derived_public {
             Some(other) if other != public => Err(MISMATCH.to_owned()),
@@ -114,6 +115,7 @@ impl Files {
             derived_public = Some(public.into_vec());
             private = Some(Box::new(key));
         }
+
         let public = self.public(derived_public)?;
         let public = rsa::PublicKey::from_pkcs1_der(&public).map_err(|error| refused(&error))?;
         let is_short = public.size() < RING_RSA_BYTES_MIN;
@@ -121,6 +123,8 @@ impl Files {
         if is_short {
             return Ok(key);
         }
+
+        // `ring` refuses some private keys that are long enough. The slower library keeps those.
         let ring_key = self.pair(method, |key| {
             let pair = RsaKeyPair::from_der(key).map_err(|error| refused(&error))?;
             let public = pair.public().as_ref().to_vec();
@@ -136,7 +140,8 @@ impl Files {
     ) -> Result<Key, String> {
         self.pair(method, |key| {
             let refused = |error: &dyn std::fmt::Display| format!("auth: the EC key is refused: {error}");
-            let (private, public) = der::sec1(key).ok_or_else(|| refused(&"it has no public part"))?;
+            let (private, public) =
+                key_formats::sec1(key).ok_or_else(|| refused(&"it has no public part"))?;
             let random = SystemRandom::new();
             let pair =
                 signature::EcdsaKeyPair::from_private_key_and_public_key(signing, private, public, &random);
@@ -160,7 +165,7 @@ impl Files {
         let (mut private, mut derived_public) = (None, None);
         if let Some(key) = self.private()? {
             let (secret, public) =
-                der::sec1(&key).ok_or("auth: the EC key is refused: it has no public part")?;
+                key_formats::sec1(&key).ok_or("auth: the EC key is refused: it has no public part")?;
             private = Some(p521::ecdsa::SigningKey::from_slice(secret).map_err(refused)?);
             derived_public = Some(public.to_vec());
         }
@@ -269,7 +274,7 @@ impl Key {
         })
     }
 
-    /// Verifies a signature.
+    /// Whether the signature is valid for the message. A malformed signature is invalid.
     pub(super) fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         match self {
             Key::Secret(key) => hmac::verify(key, message, signature).is_ok(),

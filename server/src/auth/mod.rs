@@ -1,7 +1,7 @@
 //! Turns the authentication flags into the member's options, and supplies the member with signed tokens.
 
-mod der;
 mod jwt;
+mod key_formats;
 mod keys;
 mod options;
 

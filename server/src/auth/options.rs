@@ -27,6 +27,7 @@ pub fn open(auth_token: &str, token_ttl: Duration, bcrypt_cost: u32) -> Result<O
         }
         options.push((name, value));
     }
+
     let provider = match kind {
         "simple" => {
             log::warn!("simple token is not cryptographically signed");
@@ -36,6 +37,7 @@ pub fn open(auth_token: &str, token_ttl: Duration, bcrypt_cost: u32) -> Result<O
         "" => Provider::Disabled,
         _ => return Err(INVALID.to_owned()),
     };
+
     if !BCRYPT_COSTS.contains(&bcrypt_cost) {
         log::warn!("given-cost" = bcrypt_cost, "default-cost" = BCRYPT_DEFAULT_COST;
             "use default bcrypt cost instead of the invalid given cost");
@@ -53,11 +55,13 @@ fn open_jwt(options: &[(&str, &str)]) -> Result<std::sync::Arc<Jwt>, String> {
         None => Ok(Vec::new()),
         Some(path) => std::fs::read(path).map_err(|error| format!("{INVALID}: {name}: {path}: {error}")),
     };
+
     for (name, _) in options {
         if !["sign-method", "pub-key", "priv-key", "ttl"].contains(name) {
             log::warn!(key = *name; "unknown JWT options");
         }
     }
+
     let ttl = match option("ttl") {
         None => TTL_DEFAULT,
         Some(text) => parse_duration(text).map_err(|_| format!("{INVALID}: ttl: {text}"))?.clamped(),

@@ -34,7 +34,7 @@ impl Kind {
     /// Both kinds, in discriminant order.
     pub const ALL: [Kind; 2] = [Kind::MsgApp, Kind::Message];
 
-    /// Its name in paths.
+    /// The part of the URL path that selects this stream.
     pub fn name(self) -> &'static str {
         match self {
             Kind::MsgApp => "msgapp",
@@ -42,7 +42,7 @@ impl Kind {
         }
     }
 
-    /// Its name in etcd's log lines.
+    /// What etcd's log lines call this stream.
     pub fn title(self) -> &'static str {
         match self {
             Kind::MsgApp => "stream MsgApp v2",
@@ -138,9 +138,9 @@ fn position_after(message: &Message) -> (u64, u64) {
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are messages")]
 pub enum Frame {
-    /// A link heartbeat.
+    /// A link heartbeat, which only keeps the stream alive.
     Heartbeat,
-    /// A raft message.
+    /// A message for raft. A short append has been expanded.
     Message(Message),
 }
 

@@ -10,10 +10,10 @@ use tokio::time::{Instant, sleep_until, timeout};
 use trilith_member::core::PeerEvent;
 use trilith_net::http::client::{Connection, Payload, next_data, read_response};
 
+use super::PeerError;
 use super::codec::{CodecError, Decoder, Frame, Kind};
-use super::link::{Link, Peer, RAFT_TO, SERVER_VERSION_HEADER};
-use super::route::version_of;
-use super::{CLUSTER_ID, PeerError};
+use super::headers::{CLUSTER_ID, RAFT_TO, SERVER_VERSION_HEADER, version_of};
+use super::link::{Link, Peer};
 
 /// Minimum time between two dials, as in etcd.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
@@ -39,6 +39,7 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
                     "remote-peer-id" = id.as_str();
                     "established TCP streaming connection with remote peer"
                 );
+
                 let ended = read(&link, &peer, kind, connection.url(), body).await;
                 peer.metrics.received_failures.inc();
                 let error = ended.as_ref().map_or_else(ToString::to_string, |()| "EOF".to_owned());
@@ -92,6 +93,7 @@ fn log_refusal(id: &str, error: &PeerError, last_logged: &mut String) -> Option<
 async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connection, Incoming), PeerError> {
     let mut connection =
         Connection::open(&link.options.dialer, url, link.dial_timeout(), link.options.write_timeout).await?;
+
     let path = format!("/raft/stream/{}/{:x}", kind.name(), link.options.member_id);
     let request = link.request(Method::GET, &path).header(RAFT_TO, format!("{:x}", peer.id));
     let exchange = async {
@@ -103,6 +105,7 @@ async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connec
     };
     let timed_out = || PeerError::Timeout { url: url.to_owned() };
     let response = timeout(link.options.read_timeout, exchange).await.map_err(|_| timed_out())??;
+
     let theirs = version_of(response.headers(), SERVER_VERSION_HEADER);
     if !has_streams(theirs) {
         let what = format!("version {theirs:?} does not support streams");
@@ -135,9 +138,11 @@ async fn read(link: &Link, peer: &Peer, kind: Kind, url: &str, mut body: Incomin
             .map_err(|_| PeerError::Timeout { url: url.to_owned() })?
             .map_err(|error| PeerError::Http { url: url.to_owned(), error })?;
         let Some(data) = next else { return Ok(()) };
+
         // A late pipeline failure may have marked the peer inactive.
         peer.activate();
         peer.metrics.received_bytes.inc_by(data.len() as u64);
+
         decoder.push(&data);
         let broken = |error: CodecError| PeerError::Answer { url: url.to_owned(), what: error.to_string() };
         while let Some(frame) = decoder.next_frame().map_err(broken)? {

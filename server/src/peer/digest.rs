@@ -13,24 +13,24 @@ use trilith_member::core::Handle;
 
 use super::fetch::fetch_hash_kv;
 use super::link::Link;
-use super::reply::{Refusal, with_type};
-use super::stream::Reply;
+use super::response::{ErrorResponse, with_type};
+use super::stream::ResponseBody;
 
 pub(super) const PATH: &str = "/raft/digest";
 /// Both messages hold a few numbers.
 pub(super) const BODY_BYTES_MAX: usize = 1024;
 
 /// Answers a request of a member of this cluster.
-pub(super) async fn answer(handle: &Handle, body: Bytes) -> Result<Response<Reply>, Refusal> {
-    let position =
-        Position::decode(body).map_err(|error| Refusal::new(StatusCode::BAD_REQUEST, error.to_string()))?;
+pub(super) async fn respond(handle: &Handle, body: Bytes) -> Result<Response<ResponseBody>, ErrorResponse> {
+    let position = Position::decode(body)
+        .map_err(|error| ErrorResponse::new(StatusCode::BAD_REQUEST, error.to_string()))?;
     match agreement::digest_for_peer(handle, position).await {
         Ok(digest) => Ok(with_type("application/protobuf", digest.encode_to_vec())),
-        Err(error) => Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error.message)),
+        Err(error) => Err(ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, error.message)),
     }
 }
 
-/// Asks the other members.
+/// Requests digests and hashes from the other members.
 pub(super) struct Client {
     pub(super) link: Arc<Link>,
     /// How long one URL may take for a digest.
@@ -57,6 +57,8 @@ impl Peers for Client {
             let (link, urls, limit) = (self.link.clone(), member.peer_urls.clone(), self.limit);
             spawn_local(async move { fetch(&link, &urls, own.encode_to_vec().into(), limit).await })
         };
+
+        // Collecting starts all requests before the first is awaited.
         let mut digests = Vec::new();
         for request in members.iter().map(start).collect::<Vec<_>>() {
             digests.push(request.await.ok().flatten());

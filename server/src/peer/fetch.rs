@@ -15,9 +15,10 @@ use trilith_net::tls::Connector;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest};
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 
+use super::PeerError;
+use super::headers::CLUSTER_ID;
 use super::link::Link;
 use super::versions::Versions;
-use super::{CLUSTER_ID, PeerError};
 
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// Limits a response that lists the keys of a lease.
@@ -29,7 +30,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct HashKv {
-    /// The response header.
+    /// etcd's response header, of which peers fill in only the revision.
     pub header: HashHeader,
     /// The hash of the key-value store at the requested revision.
     pub hash: u32,
@@ -204,6 +205,7 @@ async fn forward(
     if urls.is_empty() {
         return Err(PeerError::NoUrls);
     }
+
     let (mut last, dialer) = (PeerError::NoUrls, &link.options.dialer);
     let share = limit / urls.len() as u32;
     let rounds = async {

@@ -14,17 +14,13 @@ use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::{Message, MessageType};
 
 use super::codec::Kind;
-use super::queue::{Queue, Refused};
-use super::receive::{PartialFile, ResumeSlot};
-use super::{CLUSTER_ID, Options, Sink};
-
-pub(super) const SERVER_FROM: &str = "x-server-from";
-pub(super) const SERVER_VERSION_HEADER: &str = "x-server-version";
-pub(super) const MIN_CLUSTER_VERSION_HEADER: &str = "x-min-cluster-version";
-pub(super) const RAFT_TO: &str = "x-raft-to";
-pub(super) const PEER_URLS: &str = "x-peerurls";
-/// The oldest cluster that this member understands.
-pub(super) const MIN_CLUSTER_VERSION: &str = "3.0.0";
+use super::headers::{
+    CLUSTER_ID, MIN_CLUSTER_VERSION, MIN_CLUSTER_VERSION_HEADER, PEER_URLS, SERVER_FROM,
+    SERVER_VERSION_HEADER,
+};
+use super::queue::{PushError, Queue};
+use super::transfer::{StoreReceiver, StoreSender};
+use super::{Options, Sink};
 
 /// Capacity of each lane of a stream's queue.
 pub(super) const STREAM_QUEUE_MESSAGES: usize = 4096;
@@ -53,8 +49,8 @@ pub(super) struct Link {
     pub(super) receiving: Semaphore,
     /// Held while the core builds a store from a snapshot.
     pub(super) installing: Arc<AsyncMutex<()>>,
-    /// The received prefix of an interrupted snapshot.
-    pub(super) resumable: ResumeSlot,
+    /// Writes the databases of incoming snapshots.
+    pub(super) receiver: StoreReceiver,
     /// Connections for forwarded requests and probes.
     pub(super) pool: Pool,
     /// Limits the total bytes of request bodies being received.
@@ -72,7 +68,7 @@ pub(super) enum Rejected {
 
 impl Link {
     /// Advertised URLs that are not a valid header value are omitted. Peers then learn them from the membership.
-    pub(super) fn new(options: Options, sink: Arc<dyn Sink>, resumable: Option<PartialFile>) -> Link {
+    pub(super) fn new(options: Options, sink: Arc<dyn Sink>) -> Link {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             (SERVER_FROM, format!("{:x}", options.member_id)),
@@ -85,9 +81,14 @@ impl Link {
                 headers.insert(name, value);
             }
         }
+
         let (sending, receiving) =
             (Arc::new(Semaphore::new(OUTGOING_SNAPSHOTS_MAX)), Semaphore::new(INCOMING_SNAPSHOTS_MAX));
         let body_budget = Semaphore::new(BODY_BUDGET_BYTES.min(trilith_process::memory::usable() / 4));
+        let syncs = options.metrics.received_snapshot_syncs.clone();
+        let receiver =
+            StoreReceiver::open(options.disk.clone(), options.snap_dir.clone(), options.read_timeout, syncs);
+
         Link {
             options,
             sink,
@@ -98,7 +99,7 @@ impl Link {
             receiving,
             body_budget,
             installing: Arc::default(),
-            resumable: Arc::new(AsyncMutex::new(resumable)),
+            receiver,
             pool: Pool::default(),
         }
     }
@@ -122,6 +123,7 @@ impl Link {
         } else {
             return Ok(());
         };
+
         let now = Instant::now();
         let mut quiet_until = locked(&self.quiet_until);
         if quiet_until.is_none_or(|until| now >= until) {
@@ -198,6 +200,8 @@ pub(super) struct Peer {
     active_since: Mutex<Option<Instant>>,
     /// The queue of each stream that the peer has open, indexed by [`Kind`].
     streams: Mutex<[Option<Arc<Queue>>; 2]>,
+    /// The store that the peer is fetching for its repair at startup, kept so that the peer can resume.
+    store_sender: Mutex<Option<StoreSender>>,
     pub(super) pipeline: Queue,
     pub(super) metrics: PeerMetrics,
 }
@@ -213,6 +217,7 @@ impl Peer {
             urls: Mutex::new(Urls { all: urls, picked: 0 }),
             active_since: Mutex::default(),
             streams: Mutex::default(),
+            store_sender: Mutex::default(),
             pipeline: Queue::new(PIPELINE_QUEUE_MESSAGES),
             metrics,
         }
@@ -269,6 +274,9 @@ impl Peer {
 
     /// Installs the queue of a new stream and closes the previous one. Returns whether that dropped any messages.
     pub(super) fn attach(&self, kind: Kind, queue: Arc<Queue>) -> bool {
+        // A member that opens a stream has finished any repair at startup.
+        self.set_store_sender(None);
+
         let former = locked(&self.streams)[kind as usize].replace(queue);
         former.is_some_and(|former| former.close())
     }
@@ -292,8 +300,18 @@ impl Peer {
         locked(&self.streams).iter().any(Option::is_some)
     }
 
-    /// Closes all send queues.
+    pub(super) fn store_sender(&self) -> Option<StoreSender> {
+        locked(&self.store_sender).clone()
+    }
+
+    /// Replaces the transfer that the peer can resume. The previous one releases its root when its response ends.
+    pub(super) fn set_store_sender(&self, sender: Option<StoreSender>) {
+        *locked(&self.store_sender) = sender;
+    }
+
+    /// Closes all send queues, and gives up an interrupted transfer.
     pub(super) fn close(&self) {
+        self.set_store_sender(None);
         for queue in locked(&self.streams).iter_mut().filter_map(Option::take) {
             queue.close();
         }
@@ -312,8 +330,8 @@ impl Peer {
             let Some(queue) = locked(&self.streams)[kind as usize].clone() else { continue };
             match queue.push(*message) {
                 Ok(()) => return true,
-                Err(Refused::Full) => return false,
-                Err(Refused::Closed(back)) => message = back,
+                Err(PushError::Full) => return false,
+                Err(PushError::Closed(back)) => message = back,
             }
         }
         self.pipeline.push(*message).is_ok()

@@ -13,25 +13,28 @@
 //! Sending never blocks. Queues are bounded: a message that does not fit is dropped and reported, and raft
 //! retransmits. Heartbeats and votes never queue behind entries or snapshots. A stalled or misbehaving peer affects
 //! only its own connection. The core interprets the messages ([`Sink`]).
+//!
+//! `transfer/` moves a whole store between two members. `snapshot/` uses it for raft's snapshots, and `repair/` for a
+//! member whose data directory is damaged.
 
 pub mod codec;
 mod dial;
 mod digest;
-mod export;
 mod fetch;
+mod headers;
 mod link;
 mod local;
 mod pipeline;
 mod port;
 mod probe;
 mod queue;
-mod receive;
+mod registry;
 mod repair;
-mod reply;
-pub(crate) mod rescue;
+mod response;
 mod route;
 mod snapshot;
 mod stream;
+mod transfer;
 mod transport;
 pub mod versions;
 
@@ -57,18 +60,16 @@ use versions::Versions;
 
 pub use fetch::{HashHeader, HashKv, fetch_downgrade_enabled, fetch_hash_kv, fetch_members, fetch_version};
 pub use port::Listener;
+pub(crate) use repair::StartupRepairClient;
 pub use transport::Transport;
 pub use trilith_net::http::client::RequestError as PeerError;
-
-/// Header with a cluster's id.
-const CLUSTER_ID: &str = "x-etcd-cluster-id";
 
 /// The id and addresses of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remote {
-    /// Its id.
+    /// The member's raft id.
     pub id: u64,
-    /// Its peer URLs.
+    /// Peer URLs. The transport uses one until it fails, and then the next.
     pub urls: Vec<String>,
 }
 

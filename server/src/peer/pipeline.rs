@@ -27,6 +27,7 @@ pub(super) async fn post(link: Arc<Link>, peer: Arc<Peer>, take: LaneFilter) {
         let bytes = body.len();
         let limit = link.options.write_timeout + Duration::from_secs((bytes / MIN_BYTES_PER_SECOND) as u64);
         let url = peer.url();
+
         let timed_out = || PeerError::Timeout { url: url.clone() };
         let delivered = timeout(limit, deliver(&link, &url, &mut idle, body)).await;
         match delivered.unwrap_or_else(|_| Err(timed_out())) {
@@ -61,6 +62,7 @@ async fn deliver(
             }
         }
     }
+
     let mut connection =
         Connection::open(&link.options.dialer, url, link.dial_timeout(), link.options.write_timeout).await?;
     exchange(link, &mut connection, body).await?;

@@ -19,7 +19,7 @@ use trilith_net::http::half_close::{HalfClosable, HalfClose};
 use trilith_net::socket::{self, Socket};
 use trilith_net::tls::{Acceptor, Stream};
 
-use super::transport::Shared;
+use super::registry::Registry;
 use super::{Options, route};
 
 /// Buffer size per connection, which also limits the request headers.
@@ -63,20 +63,20 @@ impl Listener {
 }
 
 /// Serves the port. Dropping the future closes all connections.
-pub(super) async fn serve(listener: Listener, shared: Arc<Shared>) {
+pub(super) async fn serve(listener: Listener, registry: Arc<Registry>) {
     let mut ports = JoinSet::new();
     for (bound, acceptor) in listener.bound {
-        ports.spawn(serve_one(bound, acceptor, shared.clone()));
+        ports.spawn(serve_one(bound, acceptor, registry.clone()));
     }
     while ports.join_next().await.is_some() {}
 }
 
-async fn serve_one(bound: socket::Listener, acceptor: Option<Acceptor>, shared: Arc<Shared>) {
+async fn serve_one(bound: socket::Listener, acceptor: Option<Acceptor>, registry: Arc<Registry>) {
     let mut connections = JoinSet::new();
     loop {
         match bound.accept().await {
             Ok(socket) => {
-                connections.spawn(connection(socket, acceptor.clone(), shared.clone()));
+                connections.spawn(connection(socket, acceptor.clone(), registry.clone()));
             }
             Err(error) => {
                 log::warn!(error:% = error; "failed to accept a peer's connection");
@@ -87,8 +87,8 @@ async fn serve_one(bound: socket::Listener, acceptor: Option<Acceptor>, shared: 
     }
 }
 
-async fn connection(socket: Socket, acceptor: Option<Acceptor>, shared: Arc<Shared>) {
-    let Options { read_timeout, write_timeout, .. } = shared.link.options;
+async fn connection(socket: Socket, acceptor: Option<Acceptor>, registry: Arc<Registry>) {
+    let Options { read_timeout, write_timeout, .. } = registry.link.options;
     let address = socket.peer_addr().ok().flatten();
     let socket = socket.with_write_timeout(write_timeout);
     let stream = match &acceptor {
@@ -98,11 +98,12 @@ async fn connection(socket: Socket, acceptor: Option<Acceptor>, shared: Arc<Shar
             None => return,
         },
     };
+
     let half_close = &Arc::new(HalfClose::default());
     let service = service_fn(move |request: Request<Incoming>| {
         half_close.tolerate(PROBE_PATHS.contains(&request.uri().path()));
-        let shared = shared.clone();
-        async move { Ok::<_, Infallible>(route::answer(shared, address, request).await) }
+        let registry = registry.clone();
+        async move { Ok::<_, Infallible>(route::respond(registry, address, request).await) }
     });
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -110,6 +111,7 @@ async fn connection(socket: Socket, acceptor: Option<Acceptor>, shared: Arc<Shar
         .max_buf_size(BUFFER_BYTES)
         .title_case_headers(true)
         .serve_connection(TokioIo::new(HalfClosable(stream, Arc::clone(half_close))), service);
+
     let mut serving = pin!(serving);
     let ended = tokio::select! {
         ended = &mut serving => ended,

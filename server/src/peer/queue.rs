@@ -29,7 +29,7 @@ pub(super) enum LaneFilter {
 
 /// Why a message was not queued.
 #[derive(Debug, PartialEq)]
-pub(super) enum Refused {
+pub(super) enum PushError {
     Full,
     /// Returns the message, so that the caller can try another queue.
     Closed(Box<Message>),
@@ -61,25 +61,27 @@ impl Queue {
         self.lanes.lock().expect("no holder of this lock panics")
     }
 
-    pub(super) fn push(&self, message: Message) -> Result<(), Refused> {
+    pub(super) fn push(&self, message: Message) -> Result<(), PushError> {
         let mut lanes = self.lanes();
         if lanes.closed {
-            return Err(Refused::Closed(Box::new(message)));
+            return Err(PushError::Closed(Box::new(message)));
         }
+
         if is_urgent(&message) {
             if lanes.urgent.len() >= self.messages_max {
-                return Err(Refused::Full);
+                return Err(PushError::Full);
             }
             lanes.urgent.push_back(message);
         } else {
             let bytes = cost(&message);
             let full = !lanes.bulk.is_empty() && exceeds_bulk_lane(lanes.bulk_bytes + bytes);
             if full || lanes.bulk.len() >= self.messages_max {
-                return Err(Refused::Full);
+                return Err(PushError::Full);
             }
             lanes.bulk_bytes += bytes;
             lanes.bulk.push_back(message);
         }
+
         let waiting = std::mem::take(&mut lanes.waiting);
         drop(lanes);
         waiting.into_iter().for_each(Waker::wake);
@@ -92,14 +94,17 @@ impl Queue {
         if lanes.closed {
             return Poll::Ready(None);
         }
+
         let mut next = lanes.urgent.pop_front();
         if next.is_none() && take == LaneFilter::Any {
             next = lanes.bulk.pop_front();
             lanes.bulk_bytes -= next.as_ref().map_or(0, cost);
+            assert_eq!(lanes.bulk.is_empty(), lanes.bulk_bytes == 0, "the bytes of a lane return to zero");
         }
         if next.is_some() {
             return Poll::Ready(next);
         }
+
         if !lanes.waiting.iter().any(|waker| waker.will_wake(context.waker())) {
             lanes.waiting.push(context.waker().clone());
         }
@@ -147,7 +152,7 @@ mod tests {
 
     use trilith_proto::raftpb::{Entry, Message, MessageType};
 
-    use super::{BULK_BYTES_MAX, LaneFilter, Queue, Refused};
+    use super::{BULK_BYTES_MAX, LaneFilter, PushError, Queue};
 
     fn message(kind: MessageType, index: u64, bytes: usize) -> Message {
         let entry = Entry { data: Some(vec![0; bytes].into()), ..Entry::default() };
@@ -179,13 +184,13 @@ mod tests {
         for index in 0..3 {
             queue.push(message(MessageType::MsgApp, index, 0)).unwrap();
         }
-        assert_eq!(queue.push(message(MessageType::MsgApp, 3, 0)), Err(Refused::Full));
+        assert_eq!(queue.push(message(MessageType::MsgApp, 3, 0)), Err(PushError::Full));
         queue.push(message(MessageType::MsgHeartbeat, 9, 0)).unwrap();
         assert_eq!([pop(&queue, LaneFilter::Any), pop(&queue, LaneFilter::Any)], [Some(9), Some(0)]);
-        assert_eq!(queue.push(message(MessageType::MsgApp, 4, BULK_BYTES_MAX)), Err(Refused::Full));
+        assert_eq!(queue.push(message(MessageType::MsgApp, 4, BULK_BYTES_MAX)), Err(PushError::Full));
         while pop(&queue, LaneFilter::Any).is_some() {}
         queue.push(message(MessageType::MsgApp, 5, 2 * BULK_BYTES_MAX)).unwrap();
-        assert_eq!(queue.push(message(MessageType::MsgApp, 6, 0)), Err(Refused::Full));
+        assert_eq!(queue.push(message(MessageType::MsgApp, 6, 0)), Err(PushError::Full));
         assert_eq!(pop(&queue, LaneFilter::Urgent), None);
         assert_eq!(pop(&queue, LaneFilter::Any), Some(5));
         queue.push(message(MessageType::MsgApp, 7, 1)).unwrap();
@@ -196,7 +201,7 @@ mod tests {
         let queue = Queue::new(3);
         assert!(!queue.close());
         let heartbeat = message(MessageType::MsgHeartbeat, 1, 0);
-        assert_eq!(queue.push(heartbeat.clone()), Err(Refused::Closed(Box::new(heartbeat.clone()))));
+        assert_eq!(queue.push(heartbeat.clone()), Err(PushError::Closed(Box::new(heartbeat.clone()))));
         let queue = Queue::new(3);
         queue.push(heartbeat).unwrap();
         assert!(queue.close());

@@ -25,16 +25,17 @@ use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use trilith_proto::raftpb::MessageType;
 
 use super::codec::{Kind, MESSAGE_BYTES_MAX, decode_message};
-use super::export::IMAGE_VERSION_PATH;
-use super::link::{
-    Link, MIN_CLUSTER_VERSION, MIN_CLUSTER_VERSION_HEADER, PEER_URLS, RAFT_TO, SERVER_FROM,
-    SERVER_VERSION_HEADER,
+use super::headers::{
+    CLUSTER_ID, MIN_CLUSTER_VERSION, MIN_CLUSTER_VERSION_HEADER, PEER_URLS, RAFT_TO, SERVER_FROM,
+    SERVER_VERSION_HEADER, parse_version, version_of,
 };
-use super::reply::{Refusal, add, no_content, with_type};
-use super::snapshot::OFFSET_HEADER;
-use super::stream::{Reply, StreamBody};
-use super::transport::Shared;
-use super::{CLUSTER_ID, Remote, digest, receive, repair, rescue};
+use super::link::Link;
+use super::registry::Registry;
+use super::repair::{self, startup_server};
+use super::response::{ErrorResponse, add, no_content, with_type};
+use super::stream::{ResponseBody, StreamBody};
+use super::transfer::{IMAGE_VERSION_PATH, OFFSET_HEADER};
+use super::{Remote, digest, snapshot};
 
 /// etcd's size limit for lease requests. Also used for hash requests.
 const SMALL_BODY_BYTES_MAX: u64 = 64 << 10;
@@ -46,45 +47,48 @@ const JSON: &str = "application/json";
 const CATCH_UP_TIMED_OUT: &str = "waiting for node to catch up its applied index has timed out";
 const NO_LEASE: &str = "lease not found";
 
-type Outcome = Result<Response<Reply>, Refusal>;
+type Outcome = Result<Response<ResponseBody>, ErrorResponse>;
 
 /// Routes a request and adds the cluster headers to the response. `address` is the sender's, unless it uses a unix
 /// socket.
-pub(super) async fn answer(
-    shared: Arc<Shared>,
+pub(super) async fn respond(
+    registry: Arc<Registry>,
     address: Option<SocketAddr>,
     request: Request<Incoming>,
-) -> Response<Reply> {
+) -> Response<ResponseBody> {
     let path = request.uri().path().to_owned();
     let outcome = match &*path {
-        "/raft" => raft(&shared, request).await,
-        "/raft/snapshot" => snapshot(&shared, request).await,
+        "/raft" => raft(&registry, request).await,
+        "/raft/snapshot" => snapshot(&registry, request).await,
         IMAGE_VERSION_PATH => Ok(with_type("text/plain", IMAGE_VERSION.to_string())),
-        repair::PATH => answer_repair(&shared, request).await,
-        digest::PATH => answer_digest(&shared, request).await,
+        repair::RUNNING_PATH => running_repair(&registry, request).await,
+        digest::PATH => key_digest(&registry, request).await,
         "/raft/probing" => Ok(probing()),
-        "/version" => versions(&shared, &request),
-        "/members" => member_list(&shared, &request),
-        "/members/hashkv" => hash_kv(&shared, request).await,
-        "/leases" => renew(&shared, request).await,
-        "/leases/internal" => lease(&shared, request).await,
-        "/downgrade/enabled" => downgrade_enabled(&shared, &request).await,
-        _ if path.starts_with(rescue::PATH_PREFIX) => rescue_peer(&shared, address, &request).await,
+        "/version" => versions(&registry, &request),
+        "/members" => member_list(&registry, &request),
+        "/members/hashkv" => hash_kv(&registry, request).await,
+        "/leases" => renew(&registry, request).await,
+        "/leases/internal" => lease(&registry, request).await,
+        "/downgrade/enabled" => downgrade_enabled(&registry, &request).await,
+        _ if path.starts_with(repair::STARTUP_PATH_PREFIX) => {
+            startup_repair(&registry, address, &request).await
+        }
         _ => match (path.strip_prefix("/raft/stream/"), path.strip_prefix("/members/promote/")) {
-            (Some(rest), _) => stream(&shared, &request, rest),
-            (_, Some(id)) => promote(&shared, &request, id).await,
-            _ => Err(Refusal::new(StatusCode::NOT_FOUND, "404 page not found")),
+            (Some(rest), _) => stream(&registry, &request, rest),
+            (_, Some(id)) => promote(&registry, &request, id).await,
+            _ => Err(ErrorResponse::new(StatusCode::NOT_FOUND, "404 page not found")),
         },
     };
+
     let refused = outcome.as_ref().err();
     let wants_id = path == "/raft"
         || path == "/raft/snapshot"
         || ["/raft/stream/", "/members", "/downgrade/"].iter().any(|prefix| path.starts_with(prefix));
     let knows_path =
         refused.is_none_or(|refused| refused.allow.is_none() && refused.text != "404 page not found");
-    let mut response = outcome.unwrap_or_else(Refusal::reply);
+    let mut response = outcome.unwrap_or_else(ErrorResponse::into_response);
     if wants_id && knows_path {
-        add(&mut response, CLUSTER_ID, &format!("{:x}", shared.link.options.cluster_id));
+        add(&mut response, CLUSTER_ID, &format!("{:x}", registry.link.options.cluster_id));
         if path.starts_with("/raft/stream/") {
             add(&mut response, SERVER_VERSION_HEADER, ETCD_VERSION);
         }
@@ -92,34 +96,21 @@ pub(super) async fn answer(
     response
 }
 
-fn require_method(request: &Request<Incoming>, method: Method) -> Result<(), Refusal> {
+fn require_method(request: &Request<Incoming>, method: Method) -> Result<(), ErrorResponse> {
     let allow = if method == Method::GET { "GET" } else { "POST" };
-    if *request.method() == method { Ok(()) } else { Err(Refusal::method(Some(allow))) }
-}
-
-/// Returns the major and minor version.
-pub(super) fn parse_version(text: &str) -> Option<(u32, u32)> {
-    members::parse_version(text).map(|(major, minor, _)| (major, minor))
-}
-
-/// Reads a version header. As in etcd, a missing header means 2.0.
-pub(super) fn version_of(headers: &HeaderMap, name: &str) -> Option<(u32, u32)> {
-    match headers.get(name) {
-        None => Some((2, 0)),
-        Some(value) => parse_version(value.to_str().ok()?),
-    }
+    if *request.method() == method { Ok(()) } else { Err(ErrorResponse::method(Some(allow))) }
 }
 
 /// Checks that the sender has a compatible version and this cluster's id.
-fn check_cluster(shared: &Shared, headers: &HeaderMap) -> Result<(), Refusal> {
-    let precondition = |text| Err(Refusal::new(StatusCode::PRECONDITION_FAILED, text));
+fn check_cluster(registry: &Registry, headers: &HeaderMap) -> Result<(), ErrorResponse> {
+    let precondition = |text| Err(ErrorResponse::new(StatusCode::PRECONDITION_FAILED, text));
     let theirs = version_of(headers, SERVER_VERSION_HEADER);
     let minimum = version_of(headers, MIN_CLUSTER_VERSION_HEADER);
     let new_enough = theirs.is_some() && theirs >= parse_version(MIN_CLUSTER_VERSION);
     if !new_enough || minimum.is_none() || minimum > parse_version(ETCD_VERSION) {
         return precondition("incompatible version");
     }
-    let local_id = format!("{:x}", shared.link.options.cluster_id);
+    let local_id = format!("{:x}", registry.link.options.cluster_id);
     if headers.get(CLUSTER_ID).is_none_or(|id| id.as_bytes() != local_id.as_bytes()) {
         return precondition("cluster ID mismatch");
     }
@@ -134,12 +125,12 @@ fn is_older_build(headers: &HeaderMap) -> bool {
 }
 
 /// Registers the sender's URLs, so that raft can respond to a member that it does not know yet.
-fn add_sender(shared: &Shared, headers: &HeaderMap) {
+fn add_sender(registry: &Registry, headers: &HeaderMap) {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let id = text(SERVER_FROM).and_then(|id| u64::from_str_radix(id, 16).ok());
     if let (Some(id), Some(urls)) = (id, text(PEER_URLS)) {
         let urls = urls.split(',').map(str::to_owned).collect();
-        shared.add_sender(Remote { id, urls });
+        registry.add_sender(Remote { id, urls });
     }
 }
 
@@ -170,81 +161,89 @@ async fn read_body(link: &Link, mut body: Incoming, max: u64) -> Result<Bytes, B
 }
 
 /// Receives one pipeline message. Must never respond with 403: some senders would conclude that they were removed.
-async fn raft(shared: &Arc<Shared>, request: Request<Incoming>) -> Outcome {
+async fn raft(registry: &Arc<Registry>, request: Request<Incoming>) -> Outcome {
     require_method(&request, Method::POST)?;
-    check_cluster(shared, request.headers())?;
-    add_sender(shared, request.headers());
-    let bad = |text| Refusal::new(StatusCode::BAD_REQUEST, text);
-    let body = read_body(&shared.link, request.into_body(), MESSAGE_BYTES_MAX).await;
+    check_cluster(registry, request.headers())?;
+    add_sender(registry, request.headers());
+
+    let bad = |text| ErrorResponse::new(StatusCode::BAD_REQUEST, text);
+    let body = read_body(&registry.link, request.into_body(), MESSAGE_BYTES_MAX).await;
     let body = body.map_err(|_| bad("error reading raft message"))?;
     let bytes = body.len() as u64;
     let message = decode_message(body).map_err(|_| bad("error unmarshalling raft message"))?;
-    if let Some(peer) = shared.peer(message.from()) {
+    if let Some(peer) = registry.peer(message.from()) {
         peer.metrics.received_bytes.inc_by(bytes);
     }
+
     let taken = match message.r#type() {
-        _ if shared.link.check(&message).is_err() => false,
+        _ if registry.link.check(&message).is_err() => false,
         // A snapshot is useless without its database.
         MessageType::MsgSnap => false,
-        _ => shared.link.sink.event(PeerEvent::Message(message)).is_ok(),
+        _ => registry.link.sink.event(PeerEvent::Message(message)).is_ok(),
     };
     if taken {
         return Ok(no_content());
     }
-    let failed = Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "error processing raft message");
-    let mut response = failed.reply();
+
+    let failed = ErrorResponse::new(StatusCode::INTERNAL_SERVER_ERROR, "error processing raft message");
+    let mut response = failed.into_response();
     add(&mut response, "connection", "close");
     Ok(response)
 }
 
 /// POST receives a snapshot. GET, a Trilith extension, returns the resume point of an interrupted one.
-async fn snapshot(shared: &Arc<Shared>, request: Request<Incoming>) -> Outcome {
+async fn snapshot(registry: &Arc<Registry>, request: Request<Incoming>) -> Outcome {
     let text = |name| request.headers().get(name).and_then(|value| value.to_str().ok());
     let requested = request.uri().query().and_then(|query| query.strip_prefix("index="));
     if let (&Method::GET, Some(index)) = (request.method(), requested) {
-        check_cluster(shared, request.headers())?;
+        check_cluster(registry, request.headers())?;
         let number = |text: Option<&str>| {
             let number = text.and_then(|text| u64::from_str_radix(text, 16).ok());
-            number.ok_or_else(|| Refusal::new(StatusCode::BAD_REQUEST, "invalid snapshot index or sender id"))
+            number.ok_or_else(|| {
+                ErrorResponse::new(StatusCode::BAD_REQUEST, "invalid snapshot index or sender id")
+            })
         };
         let resume_point =
-            receive::resume_point(&shared.link, number(Some(index))?, number(text(SERVER_FROM))?).await?;
+            snapshot::resume_point(&registry.link, number(Some(index))?, number(text(SERVER_FROM))?).await?;
         return Ok(with_type(
             JSON,
             serde_json::to_vec(&resume_point).expect("a struct of numbers always encodes"),
         ));
     }
+
     require_method(&request, Method::POST)?;
-    check_cluster(shared, request.headers())?;
-    add_sender(shared, request.headers());
+    check_cluster(registry, request.headers())?;
+    add_sender(registry, request.headers());
     let offset = text(OFFSET_HEADER).and_then(|offset| offset.parse().ok());
-    receive::receive(&shared.link, request.into_body(), offset).await?;
+    snapshot::receive(&registry.link, request.into_body(), offset).await?;
     Ok(no_content())
 }
 
 /// Opens a stream to the requesting peer. The response body continues until either side closes it.
-fn stream(shared: &Arc<Shared>, request: &Request<Incoming>, rest: &str) -> Outcome {
+fn stream(registry: &Arc<Registry>, request: &Request<Incoming>, rest: &str) -> Outcome {
     require_method(request, Method::GET)?;
-    check_cluster(shared, request.headers())?;
-    let missing = |text| Refusal::new(StatusCode::NOT_FOUND, text);
+    check_cluster(registry, request.headers())?;
+    let missing = |text| ErrorResponse::new(StatusCode::NOT_FOUND, text);
     let named = |name: &str| Kind::ALL.into_iter().find(|kind| kind.name() == name);
     let (name, id) = rest.rsplit_once('/').unwrap_or((rest, ""));
     let kind = named(name).ok_or_else(|| missing("invalid path"))?;
     let id = u64::from_str_radix(id, 16).map_err(|_| missing("invalid from"))?;
-    if shared.link.is_removed(id) {
-        return Err(Refusal::new(StatusCode::GONE, "removed member"));
+
+    if registry.link.is_removed(id) {
+        return Err(ErrorResponse::new(StatusCode::GONE, "removed member"));
     }
-    let Some(peer) = shared.peer(id) else {
-        add_sender(shared, request.headers());
+    let Some(peer) = registry.peer(id) else {
+        add_sender(registry, request.headers());
         return Err(missing("error sender not found"));
     };
-    let local_id = format!("{:x}", shared.link.options.member_id);
+    let local_id = format!("{:x}", registry.link.options.member_id);
     if request.headers().get(RAFT_TO).is_none_or(|to| to.as_bytes() != local_id.as_bytes()) {
-        return Err(Refusal::new(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
+        return Err(ErrorResponse::new(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
     }
-    shared.link.sink.older_build(id, is_older_build(request.headers()));
-    let body = StreamBody::attach(shared.link.clone(), peer, kind);
-    Ok(Response::new(Reply::Stream(Box::new(body))))
+
+    registry.link.sink.older_build(id, is_older_build(request.headers()));
+    let body = StreamBody::attach(registry.link.clone(), peer, kind);
+    Ok(Response::new(ResponseBody::Stream(Box::new(body))))
 }
 
 fn sender(request: &Request<Incoming>) -> Option<u64> {
@@ -252,65 +251,81 @@ fn sender(request: &Request<Incoming>) -> Option<u64> {
 }
 
 /// Checks that a POST comes from another member of this cluster. Returns the local member and the sender's id.
-fn check_member<'a>(shared: &'a Shared, request: &Request<Incoming>) -> Result<(&'a Handle, u64), Refusal> {
+fn check_member<'a>(
+    registry: &'a Registry,
+    request: &Request<Incoming>,
+) -> Result<(&'a Handle, u64), ErrorResponse> {
     require_method(request, Method::POST)?;
-    check_cluster(shared, request.headers())?;
-    let link = &shared.link;
-    let handle =
-        link.sink.local_member().ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "404 page not found"))?;
+    check_cluster(registry, request.headers())?;
+    let link = &registry.link;
+    let handle = link
+        .sink
+        .local_member()
+        .ok_or_else(|| ErrorResponse::new(StatusCode::NOT_FOUND, "404 page not found"))?;
     let members = link.sink.members().map_err(internal)?;
     let is_peer = |id: &u64| *id != link.options.member_id && members.iter().any(|member| member.id == *id);
-    let not_a_member = || Refusal::new(StatusCode::GONE, "the sender is not a member of this cluster");
+    let not_a_member = || ErrorResponse::new(StatusCode::GONE, "the sender is not a member of this cluster");
     Ok((handle, sender(request).filter(is_peer).ok_or_else(not_a_member)?))
 }
 
 /// Answers a member that repairs its data directory at startup. These requests give away all data, so each is logged.
-async fn rescue_peer(shared: &Shared, address: Option<SocketAddr>, request: &Request<Incoming>) -> Outcome {
-    let admitted = check_member(shared, request).and_then(|(handle, from)| {
-        match shared.peer(from).is_some_and(|peer| peer.has_any_stream()) {
-            true => Err(Refusal::new(StatusCode::CONFLICT, "the member that the request names is running")),
-            false => Ok(handle),
+async fn startup_repair(
+    registry: &Registry,
+    address: Option<SocketAddr>,
+    request: &Request<Incoming>,
+) -> Outcome {
+    let admitted = check_member(registry, request).and_then(|(handle, from)| {
+        let peer = registry.peer(from);
+        match peer.as_ref().is_some_and(|peer| peer.has_any_stream()) {
+            true => {
+                Err(ErrorResponse::new(StatusCode::CONFLICT, "the member that the request names is running"))
+            }
+            false => Ok((handle, peer)),
         }
     });
-    rescue::log_request(request.uri().path(), address, sender(request), admitted.as_ref().err());
-    rescue::answer(&shared.link, admitted?, request).await
+    startup_server::log_request(request.uri().path(), address, sender(request), admitted.as_ref().err());
+    let (handle, peer) = admitted?;
+    startup_server::respond(&registry.link, handle, peer.as_deref(), request).await
 }
 
-async fn answer_digest(shared: &Shared, request: Request<Incoming>) -> Outcome {
-    let (handle, _) = check_member(shared, &request)?;
-    let body = read_body(&shared.link, request.into_body(), digest::BODY_BYTES_MAX as u64).await;
-    digest::answer(handle, body.map_err(|_| Refusal::new(StatusCode::BAD_REQUEST, "error reading body"))?)
-        .await
+async fn key_digest(registry: &Registry, request: Request<Incoming>) -> Outcome {
+    let (handle, _) = check_member(registry, &request)?;
+    let body = read_body(&registry.link, request.into_body(), digest::BODY_BYTES_MAX as u64).await;
+    digest::respond(
+        handle,
+        body.map_err(|_| ErrorResponse::new(StatusCode::BAD_REQUEST, "error reading body"))?,
+    )
+    .await
 }
 
-/// Answers a member that repairs its store. A Trilith extension.
-async fn answer_repair(shared: &Shared, request: Request<Incoming>) -> Outcome {
+/// Answers a running member that repairs damaged pages of its store. A Trilith extension.
+async fn running_repair(registry: &Registry, request: Request<Incoming>) -> Outcome {
     require_method(&request, Method::POST)?;
-    check_cluster(shared, request.headers())?;
-    let peer = sender(&request).and_then(|id| shared.peer(id));
-    let peer = peer.ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "error sender not found"))?;
-    let body = read_body(&shared.link, request.into_body(), RepairCall::MAX_BYTES as u64).await;
-    let body = body.map_err(|_| Refusal::new(StatusCode::BAD_REQUEST, "error reading body"))?;
-    match shared.link.sink.repair(peer.id, body).await {
+    check_cluster(registry, request.headers())?;
+    let peer = sender(&request).and_then(|id| registry.peer(id));
+    let peer = peer.ok_or_else(|| ErrorResponse::new(StatusCode::NOT_FOUND, "error sender not found"))?;
+    let body = read_body(&registry.link, request.into_body(), RepairCall::MAX_BYTES as u64).await;
+    let body = body.map_err(|_| ErrorResponse::new(StatusCode::BAD_REQUEST, "error reading body"))?;
+    match registry.link.sink.repair(peer.id, body).await {
         Ok(response) => Ok(with_type("application/octet-stream", response)),
         Err(error) if error.code == Code::InvalidArgument => Err(unmarshal_error()),
         Err(error) => Err(internal(error)),
     }
 }
 
-fn probing() -> Response<Reply> {
+fn probing() -> Response<ResponseBody> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = log_value::Timestamp::utc(since);
     with_type("text/plain; charset=utf-8", format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n"))
 }
 
-fn internal(status: Status) -> Refusal {
-    Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, status.message)
+fn internal(status: Status) -> ErrorResponse {
+    ErrorResponse::new(StatusCode::INTERNAL_SERVER_ERROR, status.message)
 }
 
-fn versions(shared: &Shared, request: &Request<Incoming>) -> Outcome {
+fn versions(registry: &Registry, request: &Request<Incoming>) -> Outcome {
     require_method(request, Method::GET)?;
-    let versions = shared.link.sink.versions().map_err(internal)?;
+    let versions = registry.link.sink.versions().map_err(internal)?;
     let json = serde_json::to_vec(&versions).expect("a struct of strings always encodes");
     Ok(with_type(JSON, json))
 }
@@ -327,34 +342,34 @@ fn list(members: &[Member]) -> Vec<u8> {
     json
 }
 
-fn member_list(shared: &Shared, request: &Request<Incoming>) -> Outcome {
+fn member_list(registry: &Registry, request: &Request<Incoming>) -> Outcome {
     require_method(request, Method::GET)?;
-    let members = shared.link.sink.members().map_err(internal)?;
+    let members = registry.link.sink.members().map_err(internal)?;
     Ok(with_type(JSON, list(&members)))
 }
 
 /// Promotes a learner on behalf of a follower.
-async fn promote(shared: &Shared, request: &Request<Incoming>, text: &str) -> Outcome {
+async fn promote(registry: &Registry, request: &Request<Incoming>, text: &str) -> Outcome {
     require_method(request, Method::POST)?;
-    let missing = |text| Refusal::new(StatusCode::NOT_FOUND, text);
+    let missing = |text| ErrorResponse::new(StatusCode::NOT_FOUND, text);
     let id = text.parse().map_err(|_| missing(format!("member {text} not found in cluster")))?;
     let token = request.headers().get(header::AUTHORIZATION);
     let token = token.and_then(|token| token.to_str().ok()).map(str::to_owned);
-    match shared.link.sink.promote(id, token).await {
+    match registry.link.sink.promote(id, token).await {
         Ok(members) => Ok(with_type(JSON, list(&members))),
         Err(error) if error == status::MEMBER_NOT_FOUND => {
             Err(missing("membership: ID not found".to_owned()))
         }
         Err(error) if error == status::MEMBER_NOT_LEARNER => {
             let text = "membership: can only promote a learner member";
-            Err(Refusal::new(StatusCode::PRECONDITION_FAILED, text))
+            Err(ErrorResponse::new(StatusCode::PRECONDITION_FAILED, text))
         }
         Err(error) if error == status::LEARNER_NOT_READY => {
-            Err(Refusal::new(StatusCode::PRECONDITION_FAILED, error.message))
+            Err(ErrorResponse::new(StatusCode::PRECONDITION_FAILED, error.message))
         }
         Err(error) => {
             log::warn!(error:%; "failed to promote a member");
-            Err(Refusal::json(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error"))
+            Err(ErrorResponse::json(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error"))
         }
     }
 }
@@ -391,104 +406,86 @@ fn is_zero_u32(number: &u32) -> bool {
     *number == 0
 }
 
-async fn hash_kv(shared: &Shared, request: Request<Incoming>) -> Outcome {
+async fn hash_kv(registry: &Registry, request: Request<Incoming>) -> Outcome {
     require_method(&request, Method::GET)?;
-    let local_id = format!("{:x}", shared.link.options.cluster_id);
+    let local_id = format!("{:x}", registry.link.options.cluster_id);
     let requested = request.headers().get(CLUSTER_ID);
     if requested.is_some_and(|id| !id.is_empty() && id.as_bytes() != local_id.as_bytes()) {
-        return Err(Refusal::new(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch"));
+        return Err(ErrorResponse::new(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch"));
     }
-    let bad = |text: &str| Refusal::new(StatusCode::BAD_REQUEST, text);
-    let body = read_body(&shared.link, request.into_body(), SMALL_BODY_BYTES_MAX).await;
+
+    let bad = |text: &str| ErrorResponse::new(StatusCode::BAD_REQUEST, text);
+    let body = read_body(&registry.link, request.into_body(), SMALL_BODY_BYTES_MAX).await;
     let body = body.map_err(|_| bad("error reading body"))?;
     let request: HashRequest =
         serde_json::from_slice(&body).map_err(|_| bad("error unmarshalling request"))?;
-    let found = shared.link.sink.hash_kv(request.revision).await.map_err(|error| {
+
+    let found = registry.link.sink.hash_kv(request.revision).await.map_err(|error| {
         // Between peers, etcd sends the store's errors without this prefix.
         bad(error.message.strip_prefix("etcdserver: ").unwrap_or(&error.message))
     })?;
-    let answer = HashResponse {
+    let response = HashResponse {
         header: HashHeader { revision: found.header.as_ref().map_or(0, |header| header.revision) },
         hash: found.hash,
         compact_revision: found.compact_revision,
         hash_revision: found.hash_revision,
     };
-    Ok(with_type(JSON, serde_json::to_vec(&answer).expect("a struct of numbers always encodes")))
+    Ok(with_type(JSON, serde_json::to_vec(&response).expect("a struct of numbers always encodes")))
 }
 
-async fn lease_body(shared: &Shared, request: Request<Incoming>) -> Result<Bytes, Refusal> {
+async fn lease_body(registry: &Registry, request: Request<Incoming>) -> Result<Bytes, ErrorResponse> {
     if request.method() != Method::POST {
-        return Err(Refusal::method(None));
+        return Err(ErrorResponse::method(None));
     }
-    read_body(&shared.link, request.into_body(), SMALL_BODY_BYTES_MAX).await.map_err(|error| match error {
-        BodyError::TooLong => Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "request body too large"),
-        BodyError::Broken => Refusal::new(StatusCode::BAD_REQUEST, "error reading body"),
+    read_body(&registry.link, request.into_body(), SMALL_BODY_BYTES_MAX).await.map_err(|error| match error {
+        BodyError::TooLong => ErrorResponse::new(StatusCode::PAYLOAD_TOO_LARGE, "request body too large"),
+        BodyError::Broken => ErrorResponse::new(StatusCode::BAD_REQUEST, "error reading body"),
     })
 }
 
-fn unmarshal_error() -> Refusal {
-    Refusal::new(StatusCode::BAD_REQUEST, "error unmarshalling request")
+fn unmarshal_error() -> ErrorResponse {
+    ErrorResponse::new(StatusCode::BAD_REQUEST, "error unmarshalling request")
 }
 
-async fn caught_up<T>(answer: impl Future<Output = T>) -> Result<T, Refusal> {
-    let timed_out = |_| Refusal::new(StatusCode::REQUEST_TIMEOUT, CATCH_UP_TIMED_OUT);
-    timeout(CATCH_UP_TIMEOUT, answer).await.map_err(timed_out)
+async fn caught_up<T>(call: impl Future<Output = T>) -> Result<T, ErrorResponse> {
+    let timed_out = |_| ErrorResponse::new(StatusCode::REQUEST_TIMEOUT, CATCH_UP_TIMED_OUT);
+    timeout(CATCH_UP_TIMEOUT, call).await.map_err(timed_out)
 }
 
-async fn renew(shared: &Shared, request: Request<Incoming>) -> Outcome {
-    let body = lease_body(shared, request).await?;
+async fn renew(registry: &Registry, request: Request<Incoming>) -> Outcome {
+    let body = lease_body(registry, request).await?;
     let LeaseKeepAliveRequest { id } = LeaseKeepAliveRequest::decode(body).map_err(|_| unmarshal_error())?;
     blocking::failpoint(&Tokio, "beforeServeHTTPLeaseRenew").await;
-    match caught_up(shared.link.sink.renew(id)).await? {
-        Ok(0) => Err(Refusal::new(StatusCode::NOT_FOUND, NO_LEASE)),
+    match caught_up(registry.link.sink.renew(id)).await? {
+        Ok(0) => Err(ErrorResponse::new(StatusCode::NOT_FOUND, NO_LEASE)),
         Ok(ttl) => {
-            let answer = LeaseKeepAliveResponse { header: None, id, ttl };
-            Ok(with_type(PROTOBUF, answer.encode_to_vec()))
+            let response = LeaseKeepAliveResponse { header: None, id, ttl };
+            Ok(with_type(PROTOBUF, response.encode_to_vec()))
         }
-        Err(error) => Err(Refusal::new(StatusCode::BAD_REQUEST, error.message)),
+        Err(error) => Err(ErrorResponse::new(StatusCode::BAD_REQUEST, error.message)),
     }
 }
 
-async fn lease(shared: &Shared, request: Request<Incoming>) -> Outcome {
-    let body = lease_body(shared, request).await?;
+async fn lease(registry: &Registry, request: Request<Incoming>) -> Outcome {
+    let body = lease_body(registry, request).await?;
     let request = LeaseInternalRequest::decode(body).map_err(|_| unmarshal_error())?;
     let request = request.lease_time_to_live_request.ok_or_else(unmarshal_error)?;
     blocking::failpoint(&Tokio, "beforeLookupWhenForwardLeaseTimeToLive").await;
-    match caught_up(shared.link.sink.lease(request.id, request.keys)).await? {
-        Ok(None) => Err(Refusal::new(StatusCode::NOT_FOUND, NO_LEASE)),
+    match caught_up(registry.link.sink.lease(request.id, request.keys)).await? {
+        Ok(None) => Err(ErrorResponse::new(StatusCode::NOT_FOUND, NO_LEASE)),
         Ok(found) => {
-            let answer = LeaseInternalResponse { lease_time_to_live_response: found };
-            Ok(with_type(PROTOBUF, answer.encode_to_vec()))
+            let response = LeaseInternalResponse { lease_time_to_live_response: found };
+            Ok(with_type(PROTOBUF, response.encode_to_vec()))
         }
         Err(error) => Err(internal(error)),
     }
 }
 
-async fn downgrade_enabled(shared: &Shared, request: &Request<Incoming>) -> Outcome {
+async fn downgrade_enabled(registry: &Registry, request: &Request<Incoming>) -> Outcome {
     require_method(request, Method::GET)?;
-    let enabled = shared.link.sink.downgrade_enabled().await.map_err(|error| {
+    let enabled = registry.link.sink.downgrade_enabled().await.map_err(|error| {
         let text = format!("failed linearized read: {}", error.message);
-        Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, text)
+        ErrorResponse::new(StatusCode::INTERNAL_SERVER_ERROR, text)
     })?;
     Ok(with_type("text/plain", if enabled { "true" } else { "false" }))
-}
-
-#[cfg(test)]
-mod tests {
-    use http::{HeaderMap, HeaderValue};
-
-    use super::{parse_version, version_of};
-
-    #[test]
-    fn peer_h1_versions() {
-        assert_eq!(parse_version("3.7.4"), Some((3, 7)));
-        assert_eq!(parse_version("3.6.0-rc.2+git"), Some((3, 6)));
-        for broken in ["", "3", "3.7", "3.7.x", "3.7.4.2", "a.b.c", "-1.2.3", "3..1"] {
-            assert_eq!(parse_version(broken), None, "{broken:?}");
-        }
-        let mut headers = HeaderMap::new();
-        assert_eq!(version_of(&headers, "x-server-version"), Some((2, 0)));
-        headers.insert("x-server-version", HeaderValue::from_static("nonsense"));
-        assert_eq!(version_of(&headers, "x-server-version"), None);
-    }
 }

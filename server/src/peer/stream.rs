@@ -24,7 +24,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_nanos(5_000_000_000 / 3);
 const BATCH_BYTES: usize = 64 << 10;
 
 /// A response body of the peer port.
-pub(super) enum Reply {
+pub(super) enum ResponseBody {
     Whole(Bytes),
     Chunks(mpsc::Receiver<Bytes>),
     Stream(Box<StreamBody>),
@@ -54,6 +54,7 @@ impl StreamBody {
             "remote-peer-id" = id.as_str();
             "established TCP streaming connection with remote peer"
         );
+
         let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         StreamBody { link, peer, kind, queue, encoder: Encoder::new(kind), heartbeat, batch: BytesMut::new() }
@@ -67,6 +68,7 @@ impl StreamBody {
                 Poll::Pending => break,
             }
         }
+
         if self.batch.is_empty() {
             if self.heartbeat.poll_tick(context).is_pending() {
                 return Poll::Pending;
@@ -75,6 +77,7 @@ impl StreamBody {
             // Poll again to register the waker for the next tick.
             let _ = self.heartbeat.poll_tick(context);
         }
+
         self.peer.metrics.sent_bytes.inc_by(self.batch.len() as u64);
         Poll::Ready(Some(self.batch.split().freeze()))
     }
@@ -97,7 +100,7 @@ impl Drop for StreamBody {
     }
 }
 
-impl Body for Reply {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -106,21 +109,23 @@ impl Body for Reply {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let batch = match &mut *self {
-            Reply::Whole(bytes) => Poll::Ready(Some(std::mem::take(bytes)).filter(|bytes| !bytes.is_empty())),
-            Reply::Chunks(chunks) => chunks.poll_recv(context),
-            Reply::Stream(stream) => stream.poll_batch(context),
+            ResponseBody::Whole(bytes) => {
+                Poll::Ready(Some(std::mem::take(bytes)).filter(|bytes| !bytes.is_empty()))
+            }
+            ResponseBody::Chunks(chunks) => chunks.poll_recv(context),
+            ResponseBody::Stream(stream) => stream.poll_batch(context),
         };
         batch.map(|batch| batch.map(|bytes| Ok(Frame::data(bytes))))
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self, Reply::Whole(bytes) if bytes.is_empty())
+        matches!(self, ResponseBody::Whole(bytes) if bytes.is_empty())
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Reply::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Reply::Chunks(_) | Reply::Stream(_) => SizeHint::new(),
+            ResponseBody::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            ResponseBody::Chunks(_) | ResponseBody::Stream(_) => SizeHint::new(),
         }
     }
 }

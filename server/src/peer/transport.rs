@@ -1,118 +1,25 @@
-//! The transport's public interface. Tracks the set of peers and owns the tasks that serve each one.
+//! The transport's public interface. It starts and stops the transport, changes its peers, and routes messages.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::runtime::Handle;
-use tokio::task::{AbortHandle, JoinSet};
 use trilith_engine::Root;
 use trilith_member::agreement;
 use trilith_member::apply::members::Member;
 use trilith_member::upkeep::RepairCall;
-use trilith_member::url::Url;
 use trilith_proto::leasepb::LeaseInternalResponse;
 use trilith_proto::raftpb::{Message, MessageType};
 
-use super::codec::Kind;
-use super::link::{Link, Peer};
+use super::link::Link;
+use super::registry::Registry;
 use super::versions::Versions;
-use super::{
-    Listener, Options, PeerError, Remote, Sink, dial, digest, fetch, pipeline, port, probe, receive, repair,
-    snapshot,
-};
-
-/// Limits the unknown senders that are registered as remotes.
-const SENDERS_MAX: usize = 64;
-
-/// A peer and its tasks, which end when this is dropped.
-struct Running {
-    peer: Arc<Peer>,
-    tasks: JoinSet<()>,
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.peer.close();
-    }
-}
-
-#[derive(Default)]
-struct Members {
-    /// Known members, with streams and a pipeline.
-    peers: HashMap<u64, Running>,
-    /// Not known as members yet; pipeline only.
-    remotes: HashMap<u64, Running>,
-    snapshots: JoinSet<()>,
-    port: Option<AbortHandle>,
-    stopped: bool,
-}
-
-/// State shared by the request handlers and the [`Transport`] handles.
-pub(super) struct Shared {
-    pub(super) link: Arc<Link>,
-    runtime: Handle,
-    members: Mutex<Members>,
-}
-
-impl Shared {
-    fn members(&self) -> MutexGuard<'_, Members> {
-        self.members.lock().expect("no holder of this lock panics")
-    }
-
-    /// Starts the pipeline to a member.
-    fn run(&self, remote: Remote) -> Running {
-        let options = &self.link.options;
-        let metrics = options.metrics.for_peer(options.member_id, remote.id);
-        let peer = Arc::new(Peer::new(remote.id, remote.urls, metrics));
-        let mut tasks = JoinSet::new();
-        for take in pipeline::SENDERS {
-            tasks.spawn_on(pipeline::post(self.link.clone(), peer.clone(), take), &self.runtime);
-        }
-        Running { peer, tasks }
-    }
-
-    /// Dials a member's streams, and probes it.
-    fn add_streams(&self, Running { peer, tasks }: &mut Running) {
-        for kind in Kind::ALL {
-            tasks.spawn_on(dial::run(self.link.clone(), peer.clone(), kind), &self.runtime);
-        }
-        tasks.spawn_on(probe::run(self.link.clone(), peer.clone()), &self.runtime);
-    }
-
-    /// A member that has streams.
-    pub(super) fn peer(&self, id: u64) -> Option<Arc<Peer>> {
-        self.members().peers.get(&id).map(|running| running.peer.clone())
-    }
-
-    fn peer_or_remote(&self, id: u64) -> Option<Arc<Peer>> {
-        let members = self.members();
-        let running = members.peers.get(&id).or_else(|| members.remotes.get(&id));
-        running.map(|running| running.peer.clone())
-    }
-
-    fn add_remote(&self, members: &mut Members, remote: Remote) {
-        let known = members.peers.contains_key(&remote.id) || members.remotes.contains_key(&remote.id);
-        if !known && !members.stopped && remote.id != self.link.options.member_id {
-            let running = self.run(remote);
-            members.remotes.insert(running.peer.id, running);
-        }
-    }
-
-    /// Registers an unknown sender as a remote, so that raft can respond to it.
-    pub(super) fn add_sender(&self, remote: Remote) {
-        let mut members = self.members();
-        let valid = remote.urls.iter().all(|url| Url::parse(url).is_ok());
-        if valid && !self.link.is_removed(remote.id) && members.remotes.len() < SENDERS_MAX {
-            self.add_remote(&mut members, remote);
-        }
-    }
-}
+use super::{Listener, Options, PeerError, Remote, Sink, digest, fetch, port, repair, snapshot};
 
 /// A handle to the peer transport. It is cheap to clone, usable from any thread, and never blocks.
 #[derive(Clone)]
-pub struct Transport(Arc<Shared>);
+pub struct Transport(Arc<Registry>);
 
 impl fmt::Debug for Transport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -127,40 +34,40 @@ impl Transport {
     /// Starts the transport on the current runtime, and serves the port until [`Transport::stop`]. Removes partial
     /// snapshot files that cannot be resumed.
     pub fn start(options: Options, listener: Listener, sink: impl Sink) -> Transport {
-        let resumable = receive::clean(options.disk.as_ref(), &options.snap_dir).unwrap_or_else(|error| {
-            log::warn!(error:% = error; "failed to remove old files from the snapshot directory");
-            None
-        });
-        let link = Arc::new(Link::new(options, Arc::new(sink), resumable));
-        let shared = Arc::new(Shared { link, runtime: Handle::current(), members: Mutex::default() });
-        let port = tokio::spawn(port::serve(listener, shared.clone()));
-        shared.members().port = Some(port.abort_handle());
-        let transport = Transport(shared);
-        transport.spawn(receive::expire_partial_file(transport.0.link.clone()));
+        let link = Arc::new(Link::new(options, Arc::new(sink)));
+        let registry = Arc::new(Registry::new(link));
+        let port = tokio::spawn(port::serve(listener, registry.clone()));
+        registry.members().port = Some(port.abort_handle());
+        let transport = Transport(registry);
+
+        let link = transport.0.link.clone();
+        transport.spawn(async move { link.receiver.expire_partial_files().await });
         transport
     }
 
     /// Replaces the set of peers, ignoring this member's own entry. Remaining peers keep their streams; new URLs apply
     /// from the next dial. Requests from `removed` members are refused.
     pub fn set_members(&self, members: Vec<Remote>, removed: impl IntoIterator<Item = u64>) {
-        let shared = &self.0;
-        shared.link.set_removed(removed.into_iter().collect());
-        let mut known = shared.members();
+        let registry = &self.0;
+        registry.link.set_removed(removed.into_iter().collect());
+        let mut known = registry.members();
         if known.stopped {
             return;
         }
+
         let ids: HashSet<u64> = members.iter().map(|member| member.id).collect();
         known.peers.retain(|id, _| ids.contains(id));
-        known.remotes.retain(|id, _| !shared.link.is_removed(*id));
-        for member in members.into_iter().filter(|member| member.id != shared.link.options.member_id) {
+        known.remotes.retain(|id, _| !registry.link.is_removed(*id));
+
+        for member in members.into_iter().filter(|member| member.id != registry.link.options.member_id) {
             match known.peers.get(&member.id) {
                 Some(running) => running.peer.set_urls(member.urls),
                 None => {
                     // A remote keeps its pipeline, which may hold a joining member's first proposal.
                     let remote = known.remotes.remove(&member.id);
-                    let mut running = remote.unwrap_or_else(|| shared.run(member.clone()));
+                    let mut running = remote.unwrap_or_else(|| registry.run(member.clone()));
                     running.peer.set_urls(member.urls);
-                    shared.add_streams(&mut running);
+                    registry.add_streams(&mut running);
                     known.peers.insert(running.peer.id, running);
                 }
             }
@@ -193,6 +100,7 @@ impl Transport {
                 full.insert(to);
             }
         }
+
         for id in full {
             self.0.link.unreachable(id);
         }
@@ -213,7 +121,7 @@ impl Transport {
 
     /// Sends a repair request. The core gets the outcome as `PeerEvent::RepairResponse`.
     pub fn send_repair(&self, call: RepairCall) {
-        self.spawn(repair::send(self.0.link.clone(), self.0.peer_or_remote(call.to), call));
+        self.spawn(repair::running::send(self.0.link.clone(), self.0.peer_or_remote(call.to), call));
     }
 
     fn undelivered(&self, to: u64) {
@@ -225,8 +133,8 @@ impl Transport {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut members = self.0.members();
         if !members.stopped {
-            while members.snapshots.try_join_next().is_some() {}
-            members.snapshots.spawn_on(task, &self.0.runtime);
+            while members.tasks.try_join_next().is_some() {}
+            members.tasks.spawn_on(task, &self.0.runtime);
         }
     }
 
@@ -235,11 +143,11 @@ impl Transport {
         Some(self.0.peer(id)?.active_since()?.elapsed())
     }
 
-    /// [`Transport::active_since`] for the member, which the transport refers to. A cycle of references would keep the
-    /// store open and locked after a shutdown, for as long as the kernel blocks any thread of the process.
+    /// [`Transport::active_since`] as a function that the member can hold. Its reference is weak: a cycle would keep
+    /// the store open and locked after a shutdown, for as long as the kernel blocks any thread of the process.
     pub(crate) fn peer_uptime(&self) -> impl Fn(u64) -> Option<Duration> + Send + Sync + use<> {
-        let shared = Arc::downgrade(&self.0);
-        move |id| Transport(shared.upgrade()?).active_since(id)
+        let registry = Arc::downgrade(&self.0);
+        move |id| Transport(registry.upgrade()?).active_since(id)
     }
 
     /// Whether a peer has both streams open, so that its messages bypass the pipeline.
@@ -256,12 +164,13 @@ impl Transport {
                 std::mem::take(&mut members.peers),
                 std::mem::take(&mut members.remotes),
                 members.port.take(),
-                std::mem::take(&mut members.snapshots),
+                std::mem::take(&mut members.tasks),
             )
         };
-        let (peers, remotes, port, mut snapshots) = ended;
+
+        let (peers, remotes, port, mut tasks) = ended;
         drop((peers, remotes));
-        snapshots.shutdown().await;
+        tasks.shutdown().await;
         if let Some(port) = port {
             port.abort();
             while !port.is_finished() {

@@ -9,7 +9,7 @@ mod data_dir;
 mod default_host;
 mod failure;
 mod ports;
-mod rescue;
+mod repair;
 mod serve;
 mod start;
 pub(crate) mod tls;

@@ -9,7 +9,7 @@ use trilith_net::tls::Connector;
 
 use super::ports::Ports;
 use crate::api::Phase;
-use crate::peer::rescue::Client;
+use crate::peer::StartupRepairClient;
 
 /// No attempt begins after this many election timeouts. The peers may be starting too, or electing a leader.
 const WAIT_ELECTION_TIMEOUTS: u32 = 30;
@@ -23,15 +23,17 @@ pub(super) async fn open_core(
 ) -> Result<(Core, Handle), String> {
     let is_etcds = matches!(kind_of(config.disk.as_ref(), &config.store_path()), Ok(Kind::Bolt));
     ports.set_phase(if is_etcds { Phase::Converting } else { Phase::Opening });
+
     for _ in 0..REPAIRS_MAX {
         let error = match Core::open(config.clone()) {
             Ok(opened) => return Ok(opened),
             Err(error) => error,
         };
-        let mut rescue = StartupRepair::after(&error, &config).ok_or_else(|| error.to_string())?;
+        let mut repair = StartupRepair::after(&error, &config).ok_or_else(|| error.to_string())?;
         ports.set_phase(Phase::Repairing);
+
         let deadline = Instant::now() + config.election * WAIT_ELECTION_TIMEOUTS;
-        while let Err(reasons) = rescue.attempt(&Client { config: &config, dialer }).await {
+        while let Err(reasons) = repair.attempt(&StartupRepairClient { config: &config, dialer }).await {
             if Instant::now() >= deadline {
                 return Err(format!(
                     "{error}. No peer could repair this member ({reasons}). It repairs itself if it is started \

@@ -21,7 +21,7 @@ use trilith_wal::{IoChoice, Wal};
 use super::failure::Failure;
 use super::ports::Ports;
 use super::serve::serve;
-use super::{cluster, data_dir, rescue, tls};
+use super::{cluster, data_dir, repair, tls};
 use crate::api::Phase;
 use crate::config::Config;
 use crate::config::discovery::Discovery;
@@ -108,7 +108,7 @@ async fn open_and_serve(
     let (join, remotes) = joined.unzip();
     let (core, handle) = tokio::select! {
         biased;
-        opened = Box::pin(rescue::open_core(member_config(&config, join), &tls.dialer, &ports)) => opened?,
+        opened = Box::pin(repair::open_core(member_config(&config, join), &tls.dialer, &ports)) => opened?,
         signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
     };
     let facts = handle.facts();

@@ -14,7 +14,6 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{Method, header};
 use prost::Message as _;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use trilith_engine::{Root, StoreError};
@@ -23,13 +22,11 @@ use trilith_net::http::client::{Connection, IO_TIMEOUT, Payload, call, read_resp
 use trilith_process::worker;
 use trilith_proto::raftpb::Message;
 
-use super::PeerError;
-use super::export::{Format, IMAGE_VERSION_PATH, ResumableExport};
-use super::link::{Link, Peer};
+use super::metadata_index;
+use crate::peer::PeerError;
+use crate::peer::link::{Link, Peer};
+use crate::peer::transfer::{Format, IMAGE_VERSION_PATH, OFFSET_HEADER, ResumableExport, ResumePoint};
 
-/// A Trilith extension: the database offset at which the body continues. It also tells the receiver that the sender
-/// can resume.
-pub(super) const OFFSET_HEADER: &str = "x-trilith-snapshot-offset";
 /// Generous, because the receiver may be waiting for its disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the receiver may take to build its store. The log is retained meanwhile, so a hung receiver must not fill
@@ -42,23 +39,15 @@ const RESUME_POINT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay before repeating a report to the core or a request for the resume point.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The prefix of a database that the receiver already has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ResumePoint {
-    /// Length of the prefix.
-    pub(super) bytes: u64,
-    /// CRC-32C of the prefix.
-    pub(super) crc: u32,
-}
-
 /// Sends a snapshot and reports the outcome, which raft waits for.
-pub(super) async fn send(link: Arc<Link>, peer: Arc<Peer>, message: Message, root: Root) {
+pub(in crate::peer) async fn send(link: Arc<Link>, peer: Arc<Peer>, message: Message, root: Root) {
     let (id, index) = (format!("{:x}", peer.id), metadata_index(&message));
     log::info!("remote-peer-id" = id.as_str(), "snapshot-index" = index; "sending database snapshot");
     let transfer = link.options.metrics.sends_snapshot(peer.id);
     let outcome = deliver(&link, &peer, &message, root.clone()).await;
     // Dropping the last reference may free a lot of memory, which is slow.
     drop(worker::spawn(move || drop(root)));
+
     let delivered = match outcome {
         Ok(bytes) => {
             log::info!("remote-peer-id" = id.as_str(), "snapshot-index" = index, bytes; "sent database snapshot");
@@ -79,16 +68,10 @@ pub(super) async fn send(link: Arc<Link>, peer: Arc<Peer>, message: Message, roo
 }
 
 /// Reports the outcome to the core, retrying while its inbox is full.
-pub(super) async fn report(link: &Link, to: u64, delivered: bool) {
+pub(in crate::peer) async fn report(link: &Link, to: u64, delivered: bool) {
     while link.sink.event(PeerEvent::SnapshotSent { to, delivered }).is_err() {
         sleep_until(Instant::now() + RETRY_DELAY).await;
     }
-}
-
-/// The snapshot index of a MsgSnap, or 0 if it has none.
-pub(super) fn metadata_index(message: &Message) -> u64 {
-    let metadata = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
-    metadata.map_or(0, |metadata| metadata.index())
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -118,6 +101,7 @@ impl Failure {
 async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Result<u64, Failure> {
     let format = fetch_format(link, peer).await;
     let mut database = worker::spawn(move || ResumableExport::new(root, format)).await??;
+
     let mut offset = 0;
     let mut deadline = Instant::now() + RESUME_TIMEOUT;
     loop {
@@ -130,11 +114,14 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
         if matches!(error, Failure::Peer(_)) {
             peer.failed(&url);
         }
+
         let Some(rest) = returned.filter(|_| error.is_resumable(offset)) else { return Err(error) };
         let Some(resume_point) = fetch_resume_point(link, peer, metadata_index(message), deadline).await
         else {
             return Err(error);
         };
+
+        // The receiver's bytes must be a prefix of this export, or its file would mix two states.
         let (rest, same) = worker::spawn(move || {
             let mut rest = rest;
             let same = rest.seek(resume_point.bytes, resume_point.crc);
@@ -144,9 +131,11 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
         if !same? {
             return Err(error);
         }
+
         let (id, text) = (format!("{:x}", peer.id), error.to_string());
         log::info!("remote-peer-id" = id.as_str(), bytes = resume_point.bytes, error = text.as_str();
             "resuming an interrupted database snapshot");
+        // Only progress extends the time for which the root stays pinned.
         if resume_point.bytes > offset {
             deadline = Instant::now() + RESUME_TIMEOUT;
         }
@@ -165,11 +154,13 @@ async fn post(
     head.put_u64(message.encoded_len() as u64);
     head.extend_from_slice(&message.encode_to_vec());
     let left = database.len().map(|len| head.len() as u64 + len - offset);
+
     let opened = Connection::open(&link.options.dialer, url, link.dial_timeout(), WRITE_TIMEOUT).await;
     let mut connection = match opened {
         Ok(connection) => connection,
         Err(error) => return (Err(error.into()), Some(database)),
     };
+
     let (to_send, parts) = mpsc::channel(1);
     let mut feeding = worker::spawn(move || feed(database, head.freeze(), &to_send));
     let request = link
@@ -195,6 +186,7 @@ async fn post(
             }
         }
     };
+
     // Closes the channel, which ends the export thread.
     drop(connection);
     match outcome {

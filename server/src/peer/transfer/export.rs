@@ -1,4 +1,4 @@
-//! Streams a root as a bbolt file or an image, and rewinds to resume an interrupted snapshot transfer.
+//! Streams a root as a bbolt file or an image, and rewinds to resume an interrupted transfer.
 //!
 //! The receiver reports how many bytes it has and their CRC-32C. The transfer resumes only if they match this stream.
 //! Recent cursors are saved to make a short rewind cheap; a longer one reads again from the start.
@@ -10,7 +10,7 @@ use trilith_engine::bolt::Export;
 use trilith_engine::{IMAGE_VERSION, Image, Root, StoreError};
 
 /// The path at which a Trilith member returns the version of the images that it accepts. etcd answers 404.
-pub(super) const IMAGE_VERSION_PATH: &str = "/raft/image-version";
+pub(in crate::peer) const IMAGE_VERSION_PATH: &str = "/raft/image-version";
 
 /// Kept small: the connection's task writes a chunk without yielding.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -21,7 +21,7 @@ const SAVED_CURSORS_MAX: usize = 8;
 
 /// The form in which a peer gets a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Format {
+pub(in crate::peer) enum Format {
     /// A bbolt file, which every peer accepts.
     Bolt,
     /// Much cheaper for both sides, but only for a peer with the same store format.
@@ -30,7 +30,7 @@ pub(super) enum Format {
 
 impl Format {
     /// The best format for a peer that has named the version of its images.
-    pub(super) fn for_image_version(version: &[u8]) -> Format {
+    pub(in crate::peer) fn for_image_version(version: &[u8]) -> Format {
         if version == IMAGE_VERSION.to_string().as_bytes() { Format::Image } else { Format::Bolt }
     }
 }
@@ -54,7 +54,7 @@ struct Cursor {
 
 /// A rewindable export. It pins its root until it is dropped.
 #[derive(Debug)]
-pub(super) struct ResumableExport {
+pub(in crate::peer) struct ResumableExport {
     current: Cursor,
     start: Cursor,
     /// Oldest first.
@@ -74,6 +74,7 @@ impl Cursor {
                 None => return Ok(None),
             }
         }
+
         let bytes = self.rest.split_to(self.rest.len().min(usize::try_from(max_bytes).unwrap_or(usize::MAX)));
         self.at += bytes.len() as u64;
         self.crc = crc32c::crc32c_append(self.crc, &bytes);
@@ -83,7 +84,7 @@ impl Cursor {
 
 impl ResumableExport {
     /// For a bbolt file, scans all trees of the root to compute the length.
-    pub(super) fn new(root: Root, format: Format) -> Result<ResumableExport, StoreError> {
+    pub(in crate::peer) fn new(root: Root, format: Format) -> Result<ResumableExport, StoreError> {
         let encoder = match format {
             Format::Bolt => Encoder::Bolt(Export::new(root)?.without_hash()),
             Format::Image => Encoder::Image(Image::new(root)),
@@ -93,7 +94,7 @@ impl ResumableExport {
     }
 
     /// The total length in bytes. That of an image is not known in advance.
-    pub(super) fn len(&self) -> Option<u64> {
+    pub(in crate::peer) fn len(&self) -> Option<u64> {
         match &self.current.encoder {
             Encoder::Bolt(export) => Some(export.total_bytes()),
             Encoder::Image(_) => None,
@@ -101,18 +102,19 @@ impl ResumableExport {
     }
 
     /// The offset of the next chunk.
-    pub(super) fn position(&self) -> u64 {
+    pub(in crate::peer) fn position(&self) -> u64 {
         self.current.at
     }
 
     /// Returns the next chunk, or `None` at the end.
-    pub(super) fn next(&mut self) -> Result<Option<Bytes>, StoreError> {
+    pub(in crate::peer) fn next(&mut self) -> Result<Option<Bytes>, StoreError> {
         if self.current.at >= self.saved.back().map_or(0, |cursor| cursor.at) + SAVE_INTERVAL_BYTES {
             self.saved.push_back(self.current.clone());
             if self.saved.len() > SAVED_CURSORS_MAX {
                 self.saved.pop_front();
             }
         }
+
         let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
         while chunk.len() < CHUNK_BYTES {
             match self.current.read((CHUNK_BYTES - chunk.len()) as u64)? {
@@ -124,7 +126,7 @@ impl ResumableExport {
     }
 
     /// Moves to offset `at`. Returns whether the bytes before it have this CRC-32C.
-    pub(super) fn seek(&mut self, at: u64, crc: u32) -> Result<bool, StoreError> {
+    pub(in crate::peer) fn seek(&mut self, at: u64, crc: u32) -> Result<bool, StoreError> {
         self.saved.retain(|cursor| cursor.at <= at);
         self.current = self.saved.back().unwrap_or(&self.start).clone();
         while self.current.at < at {
@@ -132,6 +134,7 @@ impl ResumableExport {
                 return Ok(false);
             }
         }
+        assert_eq!(self.current.at, at, "a seek never passes its offset");
         Ok(self.current.crc == crc)
     }
 }

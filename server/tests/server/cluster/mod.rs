@@ -12,5 +12,5 @@ mod partition;
 mod priority;
 mod reconfigure;
 mod repair;
-mod rescue;
+mod startup_repair;
 mod tls;

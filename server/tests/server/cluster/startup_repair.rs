@@ -4,8 +4,11 @@ use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use trilith_testkit::{Rng, free_address};
+
 use crate::support::block_on;
-use crate::support::cluster::{Cluster, alarms, get, hash, put, until};
+use crate::support::cluster::{Cluster, MemberSpec, alarms, get, hash, put, until};
+use crate::support::peers::{Faults, Proxy};
 
 fn flip(path: &Path, offset: u64) {
     let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
@@ -28,10 +31,12 @@ fn write(cluster: &Cluster, at: usize, value: &str) -> i64 {
     block_on(until(async || put(cluster.client(at), "key", value).await.ok()))
 }
 
-fn assert_repaired(cluster: &mut Cluster, source: &str) {
+/// Returns the lines that the member has logged up to the end of its repair.
+fn assert_repaired(cluster: &mut Cluster, source: &str) -> Vec<String> {
     let revision = write(cluster, 1, source);
     let member = cluster.specs[0].spawn(&cluster.initial_cluster, &[]);
-    let line = member.wait_for("repaired the data directory from a peer").pop().unwrap();
+    let lines = member.wait_for("repaired the data directory from a peer");
+    let line = lines.last().unwrap();
     assert!(line.contains(&format!(r#""source":"{source}""#)), "{line}");
     member.wait_for("ready to serve client requests");
     cluster.members[0] = Some(member);
@@ -40,6 +45,7 @@ fn assert_repaired(cluster: &mut Cluster, source: &str) {
         assert_eq!(hash(cluster.client(0), revision).await, hash(cluster.client(1), revision).await);
         assert!(alarms(cluster.client(0)).await.is_empty());
     });
+    lines
 }
 
 #[test]
@@ -59,6 +65,97 @@ fn a_damaged_log_and_a_damaged_store_are_repaired_at_startup() {
     assert_repaired(&mut cluster, "store");
     assert!(store.with_extension("broken").exists());
     assert!(!segment(&cluster, 0).with_extension("wal.broken").exists());
+}
+
+/// Puts a proxy with these faults in front of a member's peer port. It runs until the returned sender is dropped.
+fn proxy_peer_port(spec: &mut MemberSpec, faults: Faults) -> tokio::sync::oneshot::Sender<()> {
+    let listener = free_address();
+    let (started, address) = std::sync::mpsc::channel();
+    let (running, stopped) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let proxy = Proxy::new(listener).await;
+            proxy.faults.send_replace(faults);
+            started.send(proxy.address).unwrap();
+            let _ = stopped.await;
+        });
+    });
+    (spec.peer, spec.peer_listener) = (address.recv().unwrap(), Some(listener));
+    running
+}
+
+/// No connection carries the whole store, so only a transfer that resumes can complete.
+#[test]
+fn an_interrupted_transfer_of_a_store_resumes() {
+    const CUT_BYTES: usize = 2 << 20;
+    let faults = Faults { head: "POST /raft/rescue/store", cut_after: Some(CUT_BYTES), ..Faults::default() };
+    let mut specs = Vec::from_iter((0..3).map(|at| MemberSpec::new("repair-resumes", &format!("infra{at}"))));
+    let _proxies = Vec::from_iter(specs[1..].iter_mut().map(|spec| proxy_peer_port(spec, faults.clone())));
+    let mut cluster = Cluster::start_with(specs, &[]);
+
+    // At least 7 MB after compression.
+    let mut rng = Rng::new(1);
+    for _ in 0..24 {
+        let value = String::from_iter(rng.bytes(512 << 10).iter().map(|byte| char::from(b'a' + byte % 26)));
+        write(&cluster, 0, &value);
+    }
+    cluster.members[0].take().unwrap().stop();
+    let snap_dir = cluster.specs[0].dir.join("member/snap");
+    (100..40_000).step_by(1000).for_each(|offset| flip(&snap_dir.join("db"), offset));
+    let lines = assert_repaired(&mut cluster, "store");
+
+    let resumed = lines.iter().filter(|line| line.contains("resuming the interrupted transfer of a store"));
+    let offsets =
+        resumed.map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap()["bytes"].as_u64());
+    let offsets = Vec::from_iter([0].into_iter().chain(offsets.map(Option::unwrap)));
+    assert!(offsets.len() > 3, "{lines:#?}");
+    assert!(offsets.is_sorted_by(|a, b| a + CUT_BYTES as u64 / 2 < *b), "little is sent again: {offsets:?}");
+    for file in std::fs::read_dir(snap_dir).unwrap() {
+        assert_ne!(file.unwrap().path().extension(), Some("part".as_ref()));
+    }
+}
+
+#[test]
+fn a_peer_resumes_only_the_store_whose_prefix_the_member_has() {
+    let mut cluster = Cluster::start("repair-prefix", 2, &[]);
+    let stopped = block_on(cluster.status(1)).header.unwrap();
+    cluster.kill(1);
+    let fetch = |headers: &str| {
+        let mut stream = std::net::TcpStream::connect(cluster.specs[0].peer).unwrap();
+        let request = format!(
+            "POST /raft/rescue/store HTTP/1.1\r\nHost: peer\r\nConnection: close\r\nX-Server-Version: 3.7.0\r\n\
+             X-Etcd-Cluster-Id: {:x}\r\nX-Server-From: {:x}\r\n{headers}\r\n",
+            stopped.cluster_id, stopped.member_id
+        );
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut head = Vec::new();
+        stream.read_to_end(&mut head).unwrap();
+        let body = head.split_off(head.windows(4).position(|end| end == b"\r\n\r\n").unwrap() + 4);
+        (String::from_utf8(head).unwrap(), body)
+    };
+
+    // An older member does not ask to resume.
+    let (head, _) = block_on(until(async || Some(fetch("")).filter(|(head, _)| head.contains(" 200 OK"))));
+    assert!(!head.contains("X-Trilith-Snapshot-Offset"), "{head}");
+
+    let (head, store) = fetch("X-Trilith-Snapshot-Offset: 0\r\n");
+    assert!(head.contains("X-Trilith-Snapshot-Offset: 0\r\n"), "{head}");
+    let position = head.lines().find_map(|line| line.strip_prefix("X-Trilith-Snapshot: ")).unwrap();
+    let resume = |position: &str, crc: u32| {
+        fetch(&format!(
+            "X-Trilith-Snapshot-Offset: 5000\r\nX-Trilith-Snapshot-Crc: {crc}\r\nX-Trilith-Snapshot: {position}\r\n"
+        ))
+    };
+    let crc = crc32c::crc32c(&store[..5000]);
+    let (head, rest) = resume(position, crc);
+    assert!(head.contains("X-Trilith-Snapshot-Offset: 5000\r\n") && rest == store[5000..], "{head}");
+
+    // "EAE=" is a position with index 1 and nothing else.
+    for (position, crc) in [("EAE=", crc), (position, crc ^ 1)] {
+        let (head, _) = resume(position, crc);
+        assert!(head.starts_with("HTTP/1.1 409"), "{head}");
+    }
 }
 
 #[test]

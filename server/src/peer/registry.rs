@@ -1,0 +1,105 @@
+//! Tracks the set of peers, and owns the tasks that serve each one. Removing a peer ends its tasks.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use tokio::runtime::Handle;
+use tokio::task::{AbortHandle, JoinSet};
+use trilith_member::url::Url;
+
+use super::codec::Kind;
+use super::link::{Link, Peer};
+use super::{Remote, dial, pipeline, probe};
+
+/// Limits the unknown senders that are registered as remotes.
+const SENDERS_MAX: usize = 64;
+
+/// A peer and its tasks, which end when this is dropped.
+pub(super) struct Running {
+    pub(super) peer: Arc<Peer>,
+    tasks: JoinSet<()>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.peer.close();
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Members {
+    /// Known members, with streams and a pipeline.
+    pub(super) peers: HashMap<u64, Running>,
+    /// Not known as members yet; pipeline only.
+    pub(super) remotes: HashMap<u64, Running>,
+    /// Snapshots, repair requests and other tasks that belong to no peer.
+    pub(super) tasks: JoinSet<()>,
+    pub(super) port: Option<AbortHandle>,
+    pub(super) stopped: bool,
+}
+
+/// State registry by the request handlers and the [`Transport`](super::Transport) handles.
+pub(super) struct Registry {
+    pub(super) link: Arc<Link>,
+    pub(super) runtime: Handle,
+    members: Mutex<Members>,
+}
+
+impl Registry {
+    /// Creates an empty registry, whose tasks run on the current runtime.
+    pub(super) fn new(link: Arc<Link>) -> Registry {
+        Registry { link, runtime: Handle::current(), members: Mutex::default() }
+    }
+
+    pub(super) fn members(&self) -> MutexGuard<'_, Members> {
+        self.members.lock().expect("no holder of this lock panics")
+    }
+
+    /// Starts the pipeline to a member.
+    pub(super) fn run(&self, remote: Remote) -> Running {
+        let options = &self.link.options;
+        let metrics = options.metrics.for_peer(options.member_id, remote.id);
+        let peer = Arc::new(Peer::new(remote.id, remote.urls, metrics));
+        let mut tasks = JoinSet::new();
+        for take in pipeline::SENDERS {
+            tasks.spawn_on(pipeline::post(self.link.clone(), peer.clone(), take), &self.runtime);
+        }
+        Running { peer, tasks }
+    }
+
+    /// Dials a member's streams, and probes it.
+    pub(super) fn add_streams(&self, Running { peer, tasks }: &mut Running) {
+        for kind in Kind::ALL {
+            tasks.spawn_on(dial::run(self.link.clone(), peer.clone(), kind), &self.runtime);
+        }
+        tasks.spawn_on(probe::run(self.link.clone(), peer.clone()), &self.runtime);
+    }
+
+    /// A member that has streams.
+    pub(super) fn peer(&self, id: u64) -> Option<Arc<Peer>> {
+        self.members().peers.get(&id).map(|running| running.peer.clone())
+    }
+
+    pub(super) fn peer_or_remote(&self, id: u64) -> Option<Arc<Peer>> {
+        let members = self.members();
+        let running = members.peers.get(&id).or_else(|| members.remotes.get(&id));
+        running.map(|running| running.peer.clone())
+    }
+
+    pub(super) fn add_remote(&self, members: &mut Members, remote: Remote) {
+        let known = members.peers.contains_key(&remote.id) || members.remotes.contains_key(&remote.id);
+        if !known && !members.stopped && remote.id != self.link.options.member_id {
+            let running = self.run(remote);
+            members.remotes.insert(running.peer.id, running);
+        }
+    }
+
+    /// Registers an unknown sender as a remote, so that raft can respond to it.
+    pub(super) fn add_sender(&self, remote: Remote) {
+        let mut members = self.members();
+        let valid = remote.urls.iter().all(|url| Url::parse(url).is_ok());
+        if valid && !self.link.is_removed(remote.id) && members.remotes.len() < SENDERS_MAX {
+            self.add_remote(&mut members, remote);
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Feeds a store into the responses with which a peer pulls it.
+//!
+//! One thread owns the export and its root. After each response it waits for a request to resume, since it cannot know
+//! how much of the response has arrived. It ends after [`RETENTION`], or when the last [`StoreSender`] is dropped.
+
+use std::sync::mpsc as blocking;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use trilith_engine::StoreError;
+use trilith_process::worker;
+use trilith_proto::raftpb::SnapshotMetadata;
+
+use super::ResumePoint;
+use super::export::ResumableExport;
+
+/// How long the root stays pinned after a response. The peer may need a minute to notice a stalled connection.
+const RETENTION: Duration = Duration::from_secs(90);
+const QUEUED_CHUNKS_MAX: usize = 8;
+
+/// The bytes of a store from an offset to its end.
+pub(in crate::peer) struct StoreBody {
+    pub(in crate::peer) offset: u64,
+    /// The number of bytes in this body, if it is known in advance.
+    pub(in crate::peer) len: Option<u64>,
+    /// After an error it ends early. It then lacks its announced length or its last record, which the peer notices.
+    pub(in crate::peer) chunks: mpsc::Receiver<Bytes>,
+}
+
+/// A handle to the thread that exports one root.
+#[derive(Debug, Clone)]
+pub(in crate::peer) struct StoreSender {
+    /// The index, term and membership of that root.
+    pub(in crate::peer) position: SnapshotMetadata,
+    requests: blocking::Sender<(ResumePoint, oneshot::Sender<StoreBody>)>,
+}
+
+impl StoreSender {
+    /// Starts the thread, which holds `permit` until it ends. Also returns the body of the first response.
+    pub(in crate::peer) fn start(
+        mut export: ResumableExport,
+        position: SnapshotMetadata,
+        permit: OwnedSemaphorePermit,
+    ) -> (StoreSender, StoreBody) {
+        let (requests, incoming) = blocking::channel::<(ResumePoint, oneshot::Sender<StoreBody>)>();
+        let sender = StoreSender { position, requests };
+        let (mut chunks, first) = open_body(&export);
+
+        drop(worker::spawn(move || {
+            let _permit = permit;
+            while feed(&mut export, chunks).is_ok()
+                && let Ok((point, respond)) = incoming.recv_timeout(RETENTION)
+                && export.seek(point.bytes, point.crc).unwrap_or(false)
+            {
+                let (next, body) = open_body(&export);
+                // If the request is gone, this drops the body, and the next `feed` returns at once.
+                drop(respond.send(body));
+                chunks = next;
+            }
+        }));
+        (sender, first)
+    }
+
+    /// Returns the rest of the store, once the previous response has ended. `None` if the root has been released, or
+    /// its export does not begin with the peer's bytes.
+    pub(in crate::peer) async fn resume(&self, point: ResumePoint) -> Option<StoreBody> {
+        let (respond, body) = oneshot::channel();
+        self.requests.send((point, respond)).ok()?;
+        body.await.ok()
+    }
+}
+
+fn open_body(export: &ResumableExport) -> (mpsc::Sender<Bytes>, StoreBody) {
+    let (to_send, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let offset = export.position();
+    (to_send, StoreBody { offset, len: export.len().map(|len| len.saturating_sub(offset)), chunks })
+}
+
+/// Sends chunks until the store ends or the body is dropped. Dropping `chunks` ends the body.
+fn feed(export: &mut ResumableExport, chunks: mpsc::Sender<Bytes>) -> Result<(), StoreError> {
+    while let Some(chunk) = export.next()?
+        && chunks.blocking_send(chunk).is_ok()
+    {}
+    drop(chunks);
+    Ok(())
+}

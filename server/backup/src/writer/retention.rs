@@ -1,7 +1,8 @@
 //! Deletes the pieces that the policy no longer needs.
 //!
 //! Only recognised names in chains of this cluster id are deleted. No base is deleted before the newest one has been
-//! read back intact. Bases go before their segments, so an interrupted run leaves nothing that only appears restorable.
+//! read back intact. Bases go before their segments, so an interrupted run leaves nothing that only appears
+//! restorable.
 
 use std::io;
 use std::time::Duration;

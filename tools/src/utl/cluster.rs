@@ -1,35 +1,14 @@
-//! The members of the new cluster that `snapshot restore` creates. Derives their ids and their encoding from the
-//! flags, exactly like etcd.
+//! The members of the new cluster that `snapshot restore` creates. Derives their ids from the flags, exactly like
+//! etcd.
 
 use std::collections::BTreeMap;
 use std::net::ToSocketAddrs;
 
 use trilith_gocompat::quote;
+use trilith_member::apply::members::Member;
 use trilith_proto::{ids, raftpb};
 
 use crate::exit::Failure;
-use crate::gojson::{array, object};
-
-/// A member of the new cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Member {
-    pub(super) id: u64,
-    pub(super) name: String,
-    pub(super) peer_urls: Vec<String>,
-}
-
-impl Member {
-    /// The member as JSON, for the store and the log.
-    pub(super) fn json(&self) -> Vec<u8> {
-        let mut out = String::new();
-        object(&mut out, |line| {
-            line.plain("id", self.id);
-            line.texts_set("peerURLs", &self.peer_urls);
-            line.text_set("name", &self.name);
-        });
-        out.into_bytes()
-    }
-}
 
 /// The new cluster.
 #[derive(Debug)]
@@ -61,6 +40,7 @@ impl Cluster {
                 "couldn't find local name {name} in the initial cluster configuration"
             )));
         };
+
         let mut all: Vec<&String> = named.values().flatten().collect();
         let count = all.len();
         all.sort();
@@ -69,12 +49,14 @@ impl Cluster {
             return Err(Failure::error(format_args!("initial cluster {initial_cluster} has duplicate url")));
         }
         check_same_urls(name, own, &advertised)?;
+
         let mut members: Vec<Member> = named
             .iter()
             .map(|(name, peer_urls)| Member {
                 id: ids::member_id(peer_urls, token, None),
                 name: name.clone(),
                 peer_urls: peer_urls.clone(),
+                ..Member::default()
             })
             .collect();
         members.sort_by_key(|member| member.id);
@@ -86,17 +68,6 @@ impl Cluster {
     pub(super) fn conf_state(&self) -> raftpb::ConfState {
         let voters = self.members.iter().map(|member| member.id).collect();
         raftpb::ConfState { voters, auto_leave: Some(false), ..Default::default() }
-    }
-
-    /// The Raft configuration as JSON, for the store.
-    pub(super) fn conf_state_json(&self) -> Vec<u8> {
-        let mut out = String::new();
-        object(&mut out, |line| {
-            let voters = self.members.iter().map(|member| member.id);
-            array(line.name("voters"), voters, |out, id| out.push_str(&id.to_string()));
-            line.plain("auto_leave", false);
-        });
-        out.into_bytes()
     }
 }
 
@@ -210,6 +181,8 @@ fn urls<'a>(list: impl Iterator<Item = &'a str>) -> Result<Vec<String>, Failure>
 
 #[cfg(test)]
 mod tests {
+    use trilith_member::apply::members;
+
     use super::*;
 
     #[test]
@@ -230,10 +203,14 @@ mod tests {
             Cluster::new("default", "default=http://localhost:2380", "etcd-cluster", &urls).unwrap();
         assert_eq!((cluster.own, cluster.id), (0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32));
         assert_eq!(
-            String::from_utf8(cluster.members[0].json()).unwrap(),
+            String::from_utf8(members::encode(&cluster.members[0])).unwrap(),
             r#"{"id":10276657743932975437,"peerURLs":["http://localhost:2380"],"name":"default"}"#
         );
-        assert_eq!(cluster.conf_state_json(), br#"{"voters":[10276657743932975437],"auto_leave":false}"#);
+        let voters = vec![10_276_657_743_932_975_437];
+        assert_eq!(
+            cluster.conf_state(),
+            raftpb::ConfState { voters, auto_leave: Some(false), ..Default::default() }
+        );
     }
 
     #[test]

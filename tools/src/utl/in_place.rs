@@ -17,8 +17,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use trilith_disk::{File, Open};
+use trilith_engine::Store;
 use trilith_engine::bolt::Kind;
-use trilith_engine::{Store, StoreError, TreeId, View};
+use trilith_member::apply::{members, v2_store};
 use trilith_proto::{raftpb, walpb};
 use trilith_wal::label::Label;
 use trilith_wal::{Replay, snapshot_file};
@@ -26,7 +27,6 @@ use trilith_wal::{Replay, snapshot_file};
 use super::files::{disk, kind, open_store, path_error, save_as_bolt};
 use super::wal::open_log;
 use crate::exit::Failure;
-use crate::gojson::object;
 use crate::terminal::print_out;
 
 /// The name of the new database until it replaces the store.
@@ -71,7 +71,8 @@ fn convert(data_dir: &Path, snap_dir: &Path, db: &Path, wal_dir: &Path) -> Resul
     save_as_bolt(&store, &new)?;
     let (index, term) = store.applied();
     if index > 0 {
-        let conf_state = conf_state(store.view()).map_err(Failure::error)?;
+        let stored = members::conf_state(store.view()).map_err(Failure::error)?;
+        let conf_state = raftpb::ConfState { auto_leave: Some(false), ..stored };
         save_snapshot_file(snap_dir, &store, &conf_state)?;
         log.append([], Some(&hard_state(&replay, index, term)), true);
         log.append_snapshot(&walpb::Snapshot {
@@ -131,28 +132,10 @@ fn remove(dir: &Path, matches: impl Fn(&str) -> bool) -> Result<(), Failure> {
     disk().sync_dir(dir).map_err(|error| path_error("sync", dir, &error))
 }
 
-/// Reads the Raft configuration from the store, where it is JSON with lists of member ids.
-fn conf_state(view: View<'_>) -> Result<raftpb::ConfState, StoreError> {
-    let json = view.get(TreeId::Meta, b"confState")?;
-    let json = String::from_utf8_lossy(json.as_deref().unwrap_or_default()).into_owned();
-    let ids = |name: &str| -> Result<Vec<u64>, StoreError> {
-        let list = json.split_once(&format!("\"{name}\":[")).and_then(|(_, rest)| rest.split_once(']'));
-        let ids = list.map(|(list, _)| list.split(',').map(|id| id.trim().parse()).collect());
-        let bad = |error| StoreError::Inconsistent(format!("meta/confState: {name}: {error}"));
-        ids.unwrap_or(Ok(Vec::new())).map_err(bad)
-    };
-    Ok(raftpb::ConfState {
-        voters: ids("voters")?,
-        learners: ids("learners")?,
-        auto_leave: Some(false),
-        ..Default::default()
-    })
-}
-
 /// Writes the snapshot file for the last entry in the store.
 fn save_snapshot_file(dir: &Path, store: &Store, conf_state: &raftpb::ConfState) -> Result<(), Failure> {
     let (index, term) = store.applied();
-    let data = members_document(store.view()).map_err(Failure::error)?;
+    let data = v2_store::encode(store.view()).map_err(Failure::error)?;
     let metadata = raftpb::SnapshotMetadata {
         conf_state: Some(conf_state.clone()),
         index: Some(index),
@@ -166,67 +149,4 @@ fn save_snapshot_file(dir: &Path, store: &Store, conf_state: &raftpb::ConfState)
         open.sync_data()
     });
     written.and_then(|()| disk().sync_dir(dir)).map_err(|error| path_error("write", &path, &error))
-}
-
-/// The members in the format of etcd's v2 store: a JSON tree whose leaves are texts. Each member has two leaves with
-/// different fields. Readers ignore unknown fields, so both leaves simply contain all fields.
-fn members_document(view: View<'_>) -> Result<String, StoreError> {
-    let mut members = Vec::new();
-    let mut cursor = view.seek(TreeId::Members, b"")?;
-    while let Some(id) = cursor.key().map(|key| String::from_utf8_lossy(key).into_owned()) {
-        let json = String::from_utf8_lossy(cursor.value()?.as_deref().unwrap_or_default()).into_owned();
-        let leaves = ["attributes", "raftAttributes"].map(|name| (name.to_owned(), Node::Leaf(json.clone())));
-        members.push((id, Node::Dir(leaves.into())));
-        cursor.next()?;
-    }
-    let mut removed = Vec::new();
-    let mut cursor = view.seek(TreeId::MembersRemoved, b"")?;
-    while let Some(id) = cursor.key().map(|key| String::from_utf8_lossy(key).into_owned()) {
-        removed.push((id, Node::Leaf(String::new())));
-        cursor.next()?;
-    }
-    let mut cluster =
-        vec![("members".to_owned(), Node::Dir(members)), ("removed_members".to_owned(), Node::Dir(removed))];
-    if let Some(version) = view.get(TreeId::Cluster, b"clusterVersion")? {
-        cluster.push(("version".to_owned(), Node::Leaf(String::from_utf8_lossy(&version).into_owned())));
-    }
-    let root = Node::Dir(vec![("0".to_owned(), Node::Dir(cluster)), ("1".to_owned(), Node::Dir(Vec::new()))]);
-    let mut out = String::new();
-    object(&mut out, |document| {
-        root.write(document.name("Root"), "/");
-        document.plain("CurrentIndex", 1);
-        document.plain("CurrentVersion", 2);
-    });
-    Ok(out)
-}
-
-/// A node of etcd's v2 store.
-enum Node {
-    Leaf(String),
-    Dir(Vec<(String, Node)>),
-}
-
-impl Node {
-    fn write(&self, out: &mut String, path: &str) {
-        object(out, |node| {
-            node.text("Path", path);
-            node.plain("CreatedIndex", 1);
-            node.plain("ModifiedIndex", 1);
-            node.text("ExpireTime", "0001-01-01T00:00:00Z");
-            match self {
-                Node::Leaf(value) => {
-                    node.text("Value", value);
-                    node.plain("Children", "null");
-                }
-                Node::Dir(children) => {
-                    node.text("Value", "");
-                    object(node.name("Children"), |dir| {
-                        for (name, child) in children {
-                            child.write(dir.name(name), &format!("{}/{name}", path.trim_end_matches('/')));
-                        }
-                    });
-                }
-            }
-        });
-    }
 }

@@ -14,6 +14,7 @@ use trilith_engine::bolt::{BoltError, Import, Kind};
 use trilith_engine::{Store, StoreError, TreeId};
 use trilith_gocompat::pflag::FlagSet;
 use trilith_gocompat::quote;
+use trilith_member::apply::members;
 use trilith_member::history::{self, RESTORING_STORE_NAME};
 use trilith_proto::{raftpb, walpb};
 use trilith_wal::label::{Label, Origin};
@@ -242,9 +243,9 @@ fn replace_membership(store: &mut Store, cluster: &Cluster) -> Result<(), StoreE
     store.clear(TreeId::Members)?;
     store.clear(TreeId::MembersRemoved)?;
     for member in &cluster.members {
-        store.insert(TreeId::Members, format!("{:x}", member.id).as_bytes(), &member.json())?;
+        members::put(store, member)?;
     }
-    store.insert(TreeId::Meta, b"confState", &cluster.conf_state_json())?;
+    members::put_conf_state(store, &cluster.conf_state())?;
     store.set_applied(cluster.members.len() as u64, TERM);
     Ok(())
 }
@@ -264,7 +265,7 @@ fn create_log(dir: PathBuf, cluster: &Cluster, history: u64) -> Result<(), Failu
                 id: None,
                 r#type: Some(raftpb::ConfChangeType::ConfChangeAddNode as i32),
                 node_id: Some(member.id),
-                context: Some(member.json().into()),
+                context: Some(members::encode(member).into()),
             }
             .encode_to_vec()
         })

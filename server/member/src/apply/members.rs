@@ -52,7 +52,7 @@ fn null_is_empty<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<String>, D::
 }
 
 /// Encodes JSON as Go does, which escapes characters that have a meaning in HTML.
-fn go_json<T: Serialize>(value: &T) -> Vec<u8> {
+pub(super) fn go_json<T: Serialize>(value: &T) -> Vec<u8> {
     let plain = serde_json::to_string(value).expect("structs of numbers, strings and lists always encode");
     let mut out = String::with_capacity(plain.len());
     for c in plain.chars() {
@@ -68,12 +68,12 @@ fn inconsistent(what: &str, error: impl std::fmt::Display) -> StoreError {
     StoreError::Inconsistent(format!("{what}: {error}"))
 }
 
-/// Encodes a member as JSON.
+/// Encodes a member as etcd does, for the store and for the context of a conf change.
 pub fn encode(member: &Member) -> Vec<u8> {
     go_json(member)
 }
 
-/// Decodes a member from JSON.
+/// Decodes a member's record, or the context of a conf change. Ignores unknown fields.
 pub fn decode(json: &[u8]) -> Result<Member, serde_json::Error> {
     serde_json::from_slice(json)
 }
@@ -92,6 +92,8 @@ pub fn list(view: View<'_>) -> Result<Vec<Member>, StoreError> {
         }
         cursor.next()?;
     }
+
+    // The tree orders ids as hexadecimal strings, which is not their numeric order.
     members.sort_by_key(|member: &Member| member.id);
     Ok(members)
 }
@@ -102,7 +104,7 @@ pub fn get(view: View<'_>, id: u64) -> Result<Option<Member>, StoreError> {
     decode(&value).map(Some).map_err(|e| inconsistent("tree members", e))
 }
 
-/// Stores a member.
+/// Adds a member's record, or replaces it.
 pub fn put(store: &mut Store, member: &Member) -> Result<(), StoreError> {
     store.insert(TreeId::Members, tree_key(member.id).as_bytes(), &encode(member))
 }
@@ -144,7 +146,7 @@ pub fn conf_state(view: View<'_>) -> Result<raftpb::ConfState, StoreError> {
     })
 }
 
-/// Stores raft's conf state.
+/// Stores raft's conf state in the tree `Meta`, as JSON.
 pub fn put_conf_state(store: &mut Store, state: &raftpb::ConfState) -> Result<(), StoreError> {
     let json = ConfStateJson {
         voters: state.voters.clone(),
@@ -156,18 +158,18 @@ pub fn put_conf_state(store: &mut Store, state: &raftpb::ConfState) -> Result<()
     store.insert(TreeId::Meta, CONF_STATE, &go_json(&json))
 }
 
-fn text(view: View<'_>, tree: TreeId, key: &[u8]) -> Result<Option<String>, StoreError> {
+fn string_at(view: View<'_>, tree: TreeId, key: &[u8]) -> Result<Option<String>, StoreError> {
     Ok(view.get(tree, key)?.map(|value| String::from_utf8_lossy(&value).into_owned()))
 }
 
 /// The cluster version, `X.Y.0`. None until the first leader has set it.
 pub fn cluster_version(view: View<'_>) -> Result<Option<String>, StoreError> {
-    text(view, TreeId::Cluster, CLUSTER_VERSION)
+    string_at(view, TreeId::Cluster, CLUSTER_VERSION)
 }
 
 /// The version of the store's schema, `X.Y.0`.
 pub fn storage_version(view: View<'_>) -> Result<Option<String>, StoreError> {
-    text(view, TreeId::Meta, STORAGE_VERSION)
+    string_at(view, TreeId::Meta, STORAGE_VERSION)
 }
 
 /// Stores the cluster version. From 3.6 on, the storage version follows it.

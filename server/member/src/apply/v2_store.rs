@@ -1,6 +1,8 @@
-//! The membership in the format of etcd's v2 store. A MsgSnap carries it for members up to 3.6, which panic if they
-//! cannot read it. etcd also keeps it in its snapshot files, from which this server reads it when it takes over a data
-//! directory. Members of version 3.7 ignore it.
+//! The membership in the format of etcd's v2 store, a tree of JSON nodes.
+//!
+//! A MsgSnap carries it for members up to 3.6, which panic if they cannot read it. etcd also keeps it in its snapshot
+//! files: this server reads it when it takes over a data directory, and `etcdutl export --in-place` writes it. Members
+//! of version 3.7 ignore it.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +10,7 @@ use serde::de::Error;
 use serde::{Deserialize, Serialize};
 use trilith_engine::{StoreError, View};
 
-use super::members::{self, Member};
+use super::members::{self, Member, go_json};
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -61,33 +63,37 @@ impl Node {
     }
 }
 
-fn json<T: Serialize>(value: &T) -> Result<String, StoreError> {
-    serde_json::to_string(value).map_err(|error| StoreError::Inconsistent(format!("membership: {error}")))
+fn json<T: Serialize>(value: &T) -> String {
+    String::from_utf8(go_json(value)).expect("JSON is UTF-8")
 }
 
-fn member(member: &Member) -> Result<Node, StoreError> {
+/// A member's directory. As in etcd, its fields are divided between two leaves.
+fn member(member: &Member) -> Node {
     let path = format!("/0/members/{:x}", member.id);
     let attributes = Attributes { name: &member.name, client_urls: &member.client_urls };
     let raft = RaftAttributes { peer_urls: &member.peer_urls, is_learner: member.is_learner };
     let leaves = [
-        Node::leaf(format!("{path}/attributes"), json(&attributes)?),
-        Node::leaf(format!("{path}/raftAttributes"), json(&raft)?),
+        Node::leaf(format!("{path}/attributes"), json(&attributes)),
+        Node::leaf(format!("{path}/raftAttributes"), json(&raft)),
     ];
-    Ok(Node::directory(&path, leaves))
+    Node::directory(&path, leaves)
 }
 
 /// Encodes the membership as a v2 store in JSON.
 pub fn encode(view: View<'_>) -> Result<Vec<u8>, StoreError> {
-    let members = members::list(view)?.iter().map(member).collect::<Result<Vec<_>, _>>()?;
+    let members: Vec<_> = members::list(view)?.iter().map(member).collect();
     let removed = members::removed(view)?;
     let removed = removed.iter().map(|id| Node::leaf(format!("/0/removed_members/{id:x}"), String::new()));
+
     let mut cluster =
         vec![Node::directory("/0/members", members), Node::directory("/0/removed_members", removed)];
     if let Some(version) = members::cluster_version(view)? {
         cluster.push(Node::leaf("/0/version".to_owned(), version));
     }
+
+    // etcd keeps the cluster under `/0`, and the keys of the v2 API under `/1`.
     let root = Node::directory("/", [Node::directory("/0", cluster), Node::directory("/1", [])]);
-    Ok(json(&Document { root, current_index: 1, current_version: 2 })?.into_bytes())
+    Ok(go_json(&Document { root, current_index: 1, current_version: 2 }))
 }
 
 /// The part of a v2 store that is read. Those written by etcd have more fields.
@@ -142,7 +148,7 @@ pub struct Membership {
     pub removed: Vec<u64>,
 }
 
-/// Decodes a v2 store.
+/// Reads the members and the removed members from a v2 store. Ignores everything else in it.
 pub fn decode(document: &[u8]) -> Result<Membership, serde_json::Error> {
     let Stored { root } = serde_json::from_slice(document)?;
     let members = root.nodes_by_member("members")?.into_iter().map(|(id, node)| node.member(id));
@@ -189,6 +195,13 @@ mod tests {
         );
         let read = decode(&encode(store.view()).unwrap()).unwrap();
         assert_eq!(read, Membership { members: vec![learner], removed: vec![0xcd] });
+    }
+
+    #[test]
+    fn strings_are_escaped_as_in_go() {
+        let named = Member { id: 1, name: "a&b".into(), ..Member::default() };
+        let leaves = member(&named).children.unwrap();
+        assert_eq!(leaves["attributes"].value, r#"{"name":"a\u0026b"}"#);
     }
 
     #[test]
